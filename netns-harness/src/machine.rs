@@ -61,14 +61,41 @@ unshare --mount chroot root sh -e /add-docker
 rm -r root/add-docker root/usr/sbin/policy-rc.d root/var/lib/apt/lists/*
 "#;
 
-/// Writes the machine's own files into its layer. Arguments: DIRECTORY DIST.
+/// Makes a copy of the tree that is like a rented server: Debian's own Docker, OpenSSH and sudo, but no podman and no nftables.
+/// The only source of apt is a directory with the packages that tests install later. Argument: TREE.
+const MAKE_FRESH: &str = r#"
+cp -a "$1" root
+printf '#!/bin/sh\nexit 101\n' >root/usr/sbin/policy-rc.d
+chmod +x root/usr/sbin/policy-rc.d
+cp /etc/resolv.conf /etc/hosts root/etc
+apt-config dump | grep -i '^Acquire::https\?::Proxy' >root/etc/apt/apt.conf.d/proxy || true
+cat >root/make-fresh <<'END'
+mount -t proc proc /proc
+export DEBIAN_FRONTEND=noninteractive
+apt='apt-get -qq -y -o Acquire::Retries=3 -o Dpkg::Options::=--force-unsafe-io --no-install-recommends'
+$apt update
+$apt purge podman netavark aardvark-dns nftables
+$apt install docker.io docker-cli docker-compose openssh-server sudo ca-certificates curl tcsh
+apt-get clean
+$apt --download-only install nftables wireguard-tools wireguard-go openresolv
+mkdir /srv/packages
+cd /srv/packages
+mv /var/cache/apt/archives/*.deb .
+for file in *.deb; do
+    dpkg-deb --field "$file"
+    printf 'Filename: ./%s\nSize: %s\nSHA256: %s\n\n' "$file" "$(stat -c %s "$file")" "$(sha256sum "$file" | cut -c -64)"
+done >Packages
+echo 'deb [trusted=yes] file:/srv/packages ./' >/etc/apt/sources.list
+$apt update
+END
+unshare --mount chroot root sh -e /make-fresh
+rm root/make-fresh root/usr/sbin/policy-rc.d root/etc/apt/apt.conf.d/proxy
+"#;
+
+/// Writes the machine's own files into its layer. Argument: DIRECTORY.
 const PREPARE: &str = r#"
 cd "$1"
 mkdir -p work root cgroup storage docker containerd upper/etc/systemd/system/multi-user.target.wants upper/etc/containers upper/usr/bin
-cp -r "$2/sysctl.d" "$2/sysusers.d" upper/etc
-cp "$2/overlayd.service" "$2"/overlay-docker.* "$2"/overlay-mesh* upper/etc/systemd/system
-ln -s ../overlayd.service upper/etc/systemd/system/multi-user.target.wants
-ln -s /opt/overlay/overlayd /opt/overlay/overlayctl /opt/overlay/overlay-docker /opt/overlay/overlay-proxy upper/usr/bin
 for unit in timers.target getty.target systemd-binfmt.service systemd-modules-load.service systemd-random-seed.service \
     proc-sys-fs-binfmt_misc.automount systemd-logind.service; do
     ln -s /dev/null "upper/etc/systemd/system/$unit"
@@ -77,6 +104,15 @@ done
 tr -d - </proc/sys/kernel/random/uuid >upper/etc/machine-id
 # The machine's cgroup may have no controllers, and the real host's limits cannot be raised.
 printf '[containers]\npids_limit = 0\ndefault_ulimits = ["nofile=1024:1024", "nproc=4096:4096"]\n' >upper/etc/containers/containers.conf
+"#;
+
+/// Adds overlayd's service to the layer, with the lab's programs. Arguments: DIRECTORY DIST.
+const ADD_OVERLAYD: &str = r#"
+cd "$1"
+cp -r "$2/sysctl.d" "$2/sysusers.d" upper/etc
+cp "$2/overlayd.service" "$2"/overlay-docker.* "$2"/overlay-mesh* upper/etc/systemd/system
+ln -s ../overlayd.service upper/etc/systemd/system/multi-user.target.wants
+ln -s /opt/overlay/overlayd /opt/overlay/overlayctl /opt/overlay/overlay-docker /opt/overlay/overlay-proxy upper/usr/bin
 "#;
 
 /// Boots in a cgroup of its own, and removes that afterwards. Arguments: DIRECTORY GROUP, then a command.
@@ -151,18 +187,25 @@ pub struct Machine {
 impl Machine {
     /// Boots a host of a lab, and makes the tree where that has not been done yet. overlayd runs, and is no member of a cluster.
     pub fn boot(lab: &Lab, host: &str) -> Result<Machine> {
-        Self::boot_from(tree()?, lab, host)
+        Self::boot_from(tree()?, &[PREPARE, ADD_OVERLAYD], lab, host)
     }
 
     /// The same with Docker, which runs too.
     pub fn boot_with_docker(lab: &Lab, host: &str) -> Result<Machine> {
-        Self::boot_from(docker_tree()?, lab, host)
+        Self::boot_from(docker_tree()?, &[PREPARE, ADD_OVERLAYD], lab, host)
     }
 
-    fn boot_from(tree: PathBuf, lab: &Lab, host: &str) -> Result<Machine> {
+    /// Boots a host on which overlayd is not installed. It runs Debian 13's own Docker and OpenSSH server.
+    pub fn boot_fresh(lab: &Lab, host: &str) -> Result<Machine> {
+        Self::boot_from(fresh_tree()?, &[PREPARE], lab, host)
+    }
+
+    fn boot_from(tree: PathBuf, preparations: &[&str], lab: &Lab, host: &str) -> Result<Machine> {
         // This prefix lets the lab be cleaned up even if this process is interrupted.
         let directory = tempfile::Builder::new().prefix(&format!("{PREFIX}{}-{host}-", lab.name())).tempdir()?;
-        run(Command::new("sh").args(["-ec", PREPARE, "sh"]).arg(directory.path()).arg(workspace().join("dist")))?;
+        for script in preparations {
+            run(Command::new("sh").args(["-ec", script, "sh"]).arg(directory.path()).arg(workspace().join("dist")))?;
+        }
         let programs = PathBuf::from(lab.binaries.path(""));
         let mut machine = Machine {
             name: host.to_owned(),
@@ -324,6 +367,16 @@ pub(crate) fn docker_tree() -> Result<PathBuf> {
         let mut command = Command::new("sh");
         command.args(["-ec", ADD_DOCKER, "sh"]).arg(&base).args([DOCKER_SUITE, &packages::mirror()?]);
         run(command.current_dir(directory)).map(drop)
+    });
+    Ok(made?.join("root"))
+}
+
+/// The root of the machines without overlayd, which is made once.
+pub(crate) fn fresh_tree() -> Result<PathBuf> {
+    let base = tree()?;
+    let made = cache::once(&format!("{SUITE}-fresh"), (&base, MAKE_FRESH), |directory| {
+        println!("adding Docker and OpenSSH to a tree of Debian {SUITE} (once)");
+        run(Command::new("sh").args(["-ec", MAKE_FRESH, "sh"]).arg(&base).current_dir(directory)).map(drop)
     });
     Ok(made?.join("root"))
 }

@@ -28,7 +28,7 @@ pub struct Download {
 }
 
 /// Every download of the system tests. Those that may install Debian packages come first.
-pub const DOWNLOADS: [Download; 16] = [
+pub const DOWNLOADS: [Download; 17] = [
     Download {
         name: "a kernel for qemu",
         users: &["interop_kernel", "interop_wireguard"],
@@ -47,6 +47,7 @@ pub const DOWNLOADS: [Download; 16] = [
         users: &["server", "projects"],
         fetch: || machine::docker_tree().map(drop),
     },
+    Download { name: "a Debian host with OpenSSH", users: &["fresh_hosts"], fetch: || machine::fresh_tree().map(drop) },
     Download {
         name: "Debian's firewall managers",
         users: &["coexistence", "kubernetes"],
@@ -61,7 +62,11 @@ pub const DOWNLOADS: [Download; 16] = [
     },
     Download { name: "Nomad", users: &["discovery"], fetch: || nomad().map(drop) },
     Download { name: "Consul", users: &["discovery"], fetch: || consul().map(drop) },
-    Download { name: "Pebble", users: &["sites", "guides::walks::sites_work"], fetch: || pebble().map(drop) },
+    Download {
+        name: "Pebble",
+        users: &["sites", "fresh_hosts", "guides::walks::sites_work"],
+        fetch: || pebble().map(drop),
+    },
     Download { name: "h2spec", users: &["sites"], fetch: || h2spec().map(drop) },
     Download { name: "cnitool", users: &["cni"], fetch: || cnitool().map(drop) },
     Download { name: "boringtun-cli", users: &["interop_wireguard"], fetch: || boringtun_cli().map(drop) },

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
+mod fresh_hosts;
 mod guides;
 mod image;
 mod lab_commands;

@@ -16,6 +16,7 @@ const CLOSEST: &[(&str, &str)] = &[
     ("README.md", "tests/guides"),
     ("cli/", "tests/startup tests/trace"),
     ("cli/src/command/flow", "tests/flow_watch"),
+    ("cli/src/command/node/", "tests/fresh_hosts"),
     ("cli/src/command/report", "tests/selftest"),
     ("cli/src/command/selftest/", "tests/selftest"),
     ("libs/commit/", "tests/startup"),

@@ -1,0 +1,130 @@
+//! Two fresh hosts with a user who can log in from the first to the second, and the release's files on the first.
+
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::{Mutex, PoisonError};
+use std::{env, fs};
+
+use anyhow::{Result, ensure};
+use overlay_netns_harness::machine::Machine;
+use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, run};
+use overlay_tests::{can_make_namespaces, lab_name};
+use serde_json::Value;
+
+use super::terminal::{LIMIT, Terminal};
+
+/// The variable that names a directory with a release's files, to use instead of the development build.
+const RELEASE: &str = "OVERLAY_RELEASE_DIR";
+
+/// Makes the user. Each login over SSH leaves the number of its server process in `/tmp/session`.
+const ADD_USER: &str = r#"
+printf '127.0.0.1 localhost\n192.0.2.1 h1\n192.0.2.2 h2\n192.0.2.3 h3\n' >/etc/hosts
+useradd --create-home --shell /bin/bash admin
+chmod 0755 /home/admin
+chmod 0666 /dev/pts/ptmx
+install -d -o admin -m 0700 /home/admin/.ssh
+echo 'echo $PPID >/tmp/session' >/home/admin/.bashrc
+echo 'admin ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/admin
+"#;
+
+/// Gives the user a key that only their agent has, and prints its public half. All machines have the same host key.
+const ADD_KEY: &str = r#"
+cd /home/admin
+echo "h?,[h2]:2222 $(cat /etc/ssh/ssh_host_ed25519_key.pub)" >.ssh/known_hosts
+runuser -u admin -- sh -ec 'ssh-keygen -q -t ed25519 -N "" -f key; eval $(ssh-agent -s -a $PWD/agent); ssh-add key' >&2
+rm key
+cat key.pub
+"#;
+
+pub(super) struct Hosts {
+    pub(super) h1: Machine,
+    pub(super) h2: Machine,
+    /// It has a third host, which is not booted.
+    pub(super) lab: Lab,
+}
+
+impl Hosts {
+    pub(super) fn boot(subject: &str) -> Result<Option<Self>> {
+        if !can_make_namespaces(subject) {
+            return Ok(None);
+        }
+        let lab = Lab::create(&lab_name(subject), Topology::Routed, &HostSpec::numbered(3), Binaries::for_tests()?)?;
+        // The machines are switched off one after the other.
+        lab.expect_problems(&["ALONE", "MEMBER_DOWN", "DATA_DOWN"]);
+        let h1 = boot_machine(&lab, "h1")?;
+        let h2 = boot_machine(&lab, "h2")?;
+
+        fs::write(h2.path("/home/admin/.ssh/authorized_keys"), h1.sh(ADD_KEY)?)?;
+        download_package(&h1)?;
+        Ok(Some(Self { h1, h2, lab }))
+    }
+
+    /// The same, with a cluster on h1. The package is no longer where it was installed from.
+    pub(super) fn with_cluster(subject: &str) -> Result<Option<Self>> {
+        let Some(hosts) = Self::boot(subject)? else { return Ok(None) };
+        hosts
+            .h1
+            .sh("apt-get -y install /home/admin/*.deb; mv /home/admin/*.deb /srv/kept.deb; overlayctl setup --yes")?;
+        Ok(Some(hosts))
+    }
+
+    /// Types `sudo overlayctl node add` on h1.
+    pub(super) fn add(&self, words: &str) -> Result<Terminal> {
+        Terminal::start(&self.h1, &format!("sudo overlayctl node add {words}"))
+    }
+
+    /// Checks that exactly these hosts have a valid certificate, and that no token is open.
+    pub(super) fn assert_members(&self, names: &[&str]) -> Result<()> {
+        let certificates = self.list("cert", "certificates")?;
+        let valid = certificates.iter().filter(|certificate| certificate["state"] == "valid");
+        let found: Vec<&str> = valid.filter_map(|certificate| certificate["name"].as_str()).collect();
+        ensure!(found == names, "the members are {found:?}");
+
+        let tokens = self.list("token", "tokens")?;
+        ensure!(tokens.iter().all(|token| token["state"] == "revoked"), "{tokens:?}");
+        Ok(())
+    }
+
+    /// Waits until h2 has finished its step, and has no temporary files.
+    pub(super) fn await_tidy(&self) -> Result<()> {
+        self.h2.until("! ls -A /tmp /usr/local | grep -e '^tmp[.]' -e '^[.]overlayd'", LIMIT).map(drop)
+    }
+
+    pub(super) fn list(&self, noun: &str, field: &str) -> Result<Vec<Value>> {
+        let mut answer: Value = serde_json::from_str(&self.h1.sh(&format!("overlayctl --json {noun} list"))?)?;
+        Ok(serde_json::from_value(answer[field].take())?)
+    }
+}
+
+pub(super) fn boot_machine(lab: &Lab, name: &str) -> Result<Machine> {
+    let machine = Machine::boot_fresh(lab, name)?;
+    machine.sh(&format!("hostname {name}"))?;
+    machine.sh(ADD_USER)?;
+    Ok(machine)
+}
+
+/// Puts the Debian package into the user's home. It is built once for all tests, and kept in memory.
+fn download_package(machine: &Machine) -> Result<()> {
+    static PACKAGES: Mutex<Vec<(PathBuf, Vec<u8>)>> = Mutex::new(Vec::new());
+    let mut packages = PACKAGES.lock().unwrap_or_else(PoisonError::into_inner);
+
+    if packages.is_empty() {
+        let built = tempfile::tempdir()?;
+        let release = env::var_os(RELEASE).map(PathBuf::from);
+        if release.is_none() {
+            let binaries = Binaries::for_tests()?;
+            let mut dist = Command::new(binaries.path("overlay-lab"));
+            run(dist.args(["dist", "--dev", "--format", "deb", "--out"]).arg(built.path()))?;
+        }
+        for file in fs::read_dir(release.as_deref().unwrap_or(built.path()))? {
+            let file = file?;
+            if file.path().extension().is_some_and(|ending| ending == "deb") {
+                packages.push((file.file_name().into(), fs::read(file.path())?));
+            }
+        }
+    }
+
+    ensure!(packages.len() == 1, "{RELEASE} must have exactly one Debian package");
+    let (name, bytes) = &packages[0];
+    Ok(fs::write(machine.path("/home/admin").join(name), bytes)?)
+}

@@ -1,0 +1,8 @@
+//! Booted Debian 13 hosts that have only Docker and OpenSSH, and get overlayd from its packages as a user's hosts do.
+
+mod failures;
+mod hosts;
+mod logins;
+mod readme;
+mod releases;
+mod terminal;

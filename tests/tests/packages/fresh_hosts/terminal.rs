@@ -1,0 +1,77 @@
+//! A command that the user `admin` types on a terminal.
+
+use std::fs;
+use std::io::Write as _;
+use std::process::{Child, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_netns_harness::machine::Machine;
+use overlay_netns_harness::wait_for;
+use tempfile::NamedTempFile;
+
+/// The time for one command, which may pack, send and install unoptimised programs.
+pub(super) const LIMIT: Duration = Duration::from_secs(240);
+pub(super) const QUESTION: &str = "[y/N]";
+
+pub(super) struct Terminal {
+    command: String,
+    child: Child,
+    screen: NamedTempFile,
+    /// The length of the output that has been answered.
+    answered: usize,
+}
+
+impl Terminal {
+    pub(super) fn start(machine: &Machine, command: &str) -> Result<Self> {
+        let screen = NamedTempFile::new()?;
+        let mut login = machine.command(
+            "cd /home/admin; export HOME=$PWD SSH_AUTH_SOCK=$PWD/agent SHELL=/bin/bash
+             exec env --default-signal setpriv --reuid admin --regid admin --init-groups script -qec \"$TYPED\" /dev/null",
+        );
+        login.env("TYPED", command).stdin(Stdio::piped());
+        login.stdout(screen.as_file().try_clone()?).stderr(screen.as_file().try_clone()?);
+        Ok(Self { command: command.to_owned(), child: login.spawn()?, screen, answered: 0 })
+    }
+
+    /// Waits for a prompt, and types a line.
+    pub(super) fn answer(&mut self, prompt: &str, line: &str) -> Result<()> {
+        self.await_text(prompt)?;
+        self.press(&format!("{line}\n"))
+    }
+
+    pub(super) fn await_text(&mut self, text: &str) -> Result<()> {
+        let waited = wait_for(text, LIMIT, || (self.has_ended() || self.shows(text)).then_some(()));
+        ensure!(waited.is_ok() && self.shows(text), "`{}` does not show {text}:\n{}", self.command, self.text());
+        self.answered = self.text().len();
+        Ok(())
+    }
+
+    pub(super) fn press(&mut self, keys: &str) -> Result<()> {
+        Ok(self.child.stdin.as_mut().context("a pipe")?.write_all(keys.as_bytes())?)
+    }
+
+    /// Waits for the end, checks the exit code and a part of the output, and returns all of it.
+    pub(super) fn expect(mut self, code: i32, text: &str) -> Result<String> {
+        wait_for("the command to end", LIMIT, || self.has_ended().then_some(())).with_context(|| self.text())?;
+        let status = self.child.wait()?;
+        let shown = self.text();
+
+        println!("$ {}\n{shown}", self.command);
+        ensure!(status.code() == Some(code) && shown.contains(text), "expected {code} and `{text}`, got {status}");
+        ensure!(!shown.contains("OVL1-"), "a token is on the screen");
+        Ok(shown)
+    }
+
+    fn has_ended(&mut self) -> bool {
+        !matches!(self.child.try_wait(), Ok(None))
+    }
+
+    fn shows(&self, text: &str) -> bool {
+        self.text().get(self.answered..).is_some_and(|new| new.contains(text))
+    }
+
+    fn text(&self) -> String {
+        String::from_utf8_lossy(&fs::read(self.screen.path()).unwrap_or_default()).replace('\r', "")
+    }
+}
