@@ -19,6 +19,8 @@ pub(super) use self::scratch::{ANSWER_WITHIN, echo, exchange};
 use super::{Context, doctor};
 use crate::output::{Failure, Outcome};
 
+/// The name of the check that calls the other members.
+pub(super) const PEERS: &str = "peers";
 /// The port of the scratch service.
 const PORT: u16 = 7007;
 /// How long a check is repeated. The daemon needs a moment to put a new container's names and service in force.
@@ -212,16 +214,16 @@ impl Selftest<'_, '_> {
             match self.client.ping(&targets) {
                 Ok(answered) => silent.retain(|(_, address, _)| address.is_none_or(|it| !answered.contains(&it))),
                 Err(error) => {
-                    self.note("peers", FindingStatus::Bad, format!("cannot send an echo request: {error}"));
+                    self.note(PEERS, FindingStatus::Bad, format!("cannot send an echo request: {error}"));
                     return Ok(());
                 }
             }
         }
         match members - silent.len() {
-            0 if members == 0 => self.note("peers", FindingStatus::Skipped, "there is no other member".to_owned()),
+            0 if members == 0 => self.note(PEERS, FindingStatus::Skipped, "there is no other member".to_owned()),
             0 => {}
             count => {
-                self.note("peers", FindingStatus::Ok, format!("{count} of {members} members answer at their full MTU"))
+                self.note(PEERS, FindingStatus::Ok, format!("{count} of {members} members answer at their full MTU"))
             }
         }
         let icmp = if self.client.address.is_ipv4() { protocol::ICMP } else { protocol::ICMPV6 };
@@ -229,11 +231,11 @@ impl Selftest<'_, '_> {
             let what = format!("{name} does not answer packets of {mtu} bytes");
             match address {
                 Some(address) if number < MAX_EXPLAINED => {
-                    self.fail("peers", &what, Some(((address, 0).into(), icmp, mtu)))?
+                    self.fail(PEERS, &what, Some(((address, 0).into(), icmp, mtu)))?
                 }
-                Some(_) => self.note("peers", FindingStatus::Bad, what),
+                Some(_) => self.note(PEERS, FindingStatus::Bad, what),
                 None => self.note(
-                    "peers",
+                    PEERS,
                     FindingStatus::Bad,
                     format!("no subnet of {name} is known; see `overlayctl peer show {name}`"),
                 ),

@@ -31,7 +31,7 @@ pub(super) fn run(context: &mut Context<'_>, request: &Request, report: &mut Rep
         report.notes.push(note.to_owned());
     }
 
-    let has_failed = report.findings.iter().any(|finding| finding.status == FindingStatus::Bad);
+    let has_failed = blame_this_host(&report.findings);
     if !context.output.json && (has_failed || !context.output.quiet) {
         report::print(context.output, |output| {
             if report.has(State::Done) {
@@ -47,6 +47,15 @@ pub(super) fn run(context: &mut Context<'_>, request: &Request, report: &mut Rep
         });
     }
     Ok(if has_failed { exit::FAILED } else { exit::OK })
+}
+
+/// Whether the findings count against this host. A silent member does not, as long as another one answers.
+fn blame_this_host(findings: &[Finding]) -> bool {
+    let is_about_peers = |finding: &Finding| finding.check == selftest::PEERS;
+    let reaches_a_peer = findings.iter().any(|finding| is_about_peers(finding) && finding.status == FindingStatus::Ok);
+
+    let mut bad = findings.iter().filter(|finding| finding.status == FindingStatus::Bad);
+    bad.any(|finding| !(reaches_a_peer && is_about_peers(finding)))
 }
 
 fn settle(context: &mut Context<'_>, report: &Report) -> Result<(), Failure> {
@@ -102,7 +111,10 @@ fn print_success(output: &mut Output, request: &Request, status: &Status) -> Res
 
     let mut advice = Vec::new();
     for problem in &status.problems {
-        advice.push(format!("see `overlayctl status`: {}", problem.what));
+        advice.push(match ProblemCode::from_name(&problem.code) {
+            Some(ProblemCode::NoBackup) => "`overlayctl ca export FILE` backs up the cluster's key".to_owned(),
+            _ => format!("see `overlayctl status`: {}", problem.what),
+        });
     }
     if status.peers.is_empty() {
         advice.push("`overlayctl node add USER@HOST` adds a host".to_owned());
