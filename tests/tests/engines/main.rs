@@ -10,3 +10,4 @@ mod outside_dns;
 mod podman;
 mod projects;
 mod server;
+mod setup_booted;

@@ -13,6 +13,7 @@ mod join;
 mod membership;
 mod membership_figures;
 mod reach;
+mod setup;
 mod sim;
 mod startup;
 mod take_over;

@@ -1,0 +1,214 @@
+//! `overlayctl setup` on booted hosts, with real engines and firewalls.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use overlay_netns_harness::machine::Machine;
+use overlay_netns_harness::timing::MAX_WAIT;
+use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, newest, workspace};
+use overlay_tests::page::{Block, Step};
+use overlay_tests::{can_make_namespaces, lab_name};
+use serde_json::Value;
+
+const LIMIT: Duration = MAX_WAIT.saturating_mul(4);
+/// No name is claimed here, so nothing calls this authority.
+const DOMAIN: &str = "--domain example.test --acme-directory https://127.0.0.1:14000/dir";
+const IMAGE: &str = "tar -C /usr -c bin/busybox";
+const DOCKERD: &str = "systemctl show --value -p MainPID docker";
+/// Machines have no terminals until this has run.
+const TERMINALS: &str = "mkdir -p /dev/pts; mountpoint -q /dev/pts || mount -t devpts -o newinstance devpts /dev/pts";
+
+fn start(subject: &str, hosts: usize) -> Option<Lab> {
+    let specs = HostSpec::numbered(hosts);
+    let create = || Lab::create(&lab_name(subject), Topology::Routed, &specs, Binaries::for_tests().unwrap()).unwrap();
+    let lab = can_make_namespaces(subject).then(create)?;
+
+    // The machines are switched off one after the other.
+    lab.expect_problems(&["ALONE"]);
+    Some(lab)
+}
+
+#[track_caller]
+fn sh(machine: &Machine, script: &str) -> String {
+    let said = machine.sh(script).unwrap();
+    println!("$ {script}\n{said}");
+    said.trim().to_owned()
+}
+
+/// Runs it, and returns the kinds of its steps.
+#[track_caller]
+fn setup(machine: &Machine, options: &str) -> String {
+    let report: Value =
+        serde_json::from_str(&machine.sh(&format!("overlayctl --json setup {options}")).unwrap()).unwrap();
+    let kinds = report["steps"].as_array().unwrap().iter().map(|step| step["kind"].as_str().unwrap());
+    kinds.collect::<Vec<_>>().join(" ")
+}
+
+/// Runs a command on a terminal, where these answers are typed.
+#[track_caller]
+fn answer(machine: &Machine, command: &str, answers: &str) -> String {
+    sh(machine, &format!("{TERMINALS}; printf '%s\\n' {answers} | script -qec '{command}' /dev/null"))
+}
+
+/// Kills a run when it is about to call a program with these words.
+#[track_caller]
+fn interrupt(machine: &Machine, options: &str, program: &str, words: &str) {
+    let script = format!(
+        r#"trap=$(mktemp -d -p /srv)
+        printf '#!/bin/sh\ncase "$*" in *"{words}"*) kill -9 $PPID ;; *) exec %s "$@" ;; esac\n' $(command -v {program}) >$trap/{program}
+        chmod +x $trap/{program}
+        PATH=$trap:$PATH overlayctl setup --yes {options} || echo "ended with $?""#
+    );
+    assert!(sh(machine, &script).ends_with("ended with 137"));
+}
+
+/// Copies files into a machine, and keeps those that it has.
+fn copy(machine: &Machine, from: &Path, files: &str, to: &str) {
+    let mut pack = Command::new("sh");
+    let mut pack =
+        pack.args(["-c", &format!("tar -c {files}")]).current_dir(from).stdout(Stdio::piped()).spawn().unwrap();
+    let mut unpack = machine.command(&format!("tar -x --skip-old-files -C {to}"));
+    assert!(unpack.stdin(pack.stdout.take().unwrap()).status().unwrap().success());
+    assert!(pack.wait().unwrap().success());
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn guide_connects_docker_and_podman_without_a_restart_and_the_first_status_is_healthy() {
+    let Some(lab) = start("suguide", 2) else { return };
+    let h1 = Machine::boot_with_docker(&lab, "h1").unwrap();
+    let h2 = Machine::boot(&lab, "h2").unwrap();
+    sh(&h1, "hostname h1; iptables -P FORWARD DROP");
+    sh(&h2, "hostname h2");
+    let dockerd = sh(&h1, DOCKERD);
+
+    // None of these ranges has a route.
+    sh(
+        &h1,
+        "docker network create --config-only --subnet 10.52.1.0/24 old; podman network create --subnet 10.56.1.0/24 old",
+    );
+    sh(&h1, r#"echo '{"default-address-pools": [{"base": "10.60.0.0/16", "size": 24}]}' >/etc/docker/daemon.json"#);
+
+    let mut token = String::new();
+    for step in Block::find("docs/guide/install.md", "sudo overlayctl setup").unwrap().steps().unwrap() {
+        let Step::Run { host, command, prints, .. } = step else { continue };
+        let machine = if host == "h1" { &h1 } else { &h2 };
+        let shown = answer(machine, &command.replace("sudo ", "").replace("OVL1-…", &token), "y");
+
+        assert!(shown.contains(&prints));
+        token.extend(shown.split_whitespace().find(|word| word.starts_with("OVL1-")));
+        sh(machine, "overlayctl status --check");
+    }
+    assert_eq!([setup(&h1, ""), setup(&h2, "")], ["", ""]);
+    assert_eq!(sh(&h1, DOCKERD), dockerd);
+
+    sh(&h1, &format!("{IMAGE} | docker import - box; docker network create -d overlayd --ipam-driver overlayd front"));
+    sh(&h1, "docker run -d --name web --network front box /bin/busybox sleep 600");
+    sh(&h2, &format!("{IMAGE} | podman import -q - box; podman network create -d overlayd front"));
+    let pinged =
+        h2.until("podman run --rm --cap-add NET_RAW --network front box /bin/busybox ping -c1 -W2 web", LIMIT).unwrap();
+    assert!(pinged.contains("from 10.64.0."), "{pinged}");
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn interrupted_runs_are_finished_and_docker_is_restarted_once_and_only_with_consent() {
+    let Some(lab) = start("sucut", 1) else { return };
+    let host = Machine::boot_with_docker(&lab, "h1").unwrap();
+    sh(&host, "echo 5.10.0 >/run/release; mount --bind /run/release /proc/sys/kernel/osrelease");
+    sh(
+        &host,
+        &format!(
+            "{IMAGE} | docker import - box; docker run -d --stop-timeout 0 --name shop box /bin/busybox sleep 600"
+        ),
+    );
+    let dockerd = sh(&host, DOCKERD);
+
+    interrupt(&host, "", "systemctl", "enable --now");
+    assert_eq!(setup(&host, "--dry-run"), "docker docker_dns restart_docker podman");
+    interrupt(&host, "", "systemctl", "restart docker");
+    assert_eq!(setup(&host, "--dry-run"), "restart_docker podman");
+
+    assert!(answer(&host, "overlayctl setup", "y n").contains("this stops shop"));
+    assert_eq!(setup(&host, "--yes --no-restart"), "restart_docker");
+    assert_eq!(sh(&host, DOCKERD), dockerd);
+
+    // A reader that has gone does not stop the work.
+    sh(&host, "overlayctl setup --yes | true; overlayctl status --check");
+    let restarted = sh(&host, DOCKERD);
+    assert_ne!(restarted, dockerd);
+    assert_eq!(setup(&host, "--yes"), "");
+    assert_eq!(sh(&host, DOCKERD), restarted);
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn containerd_is_connected_unless_that_takes_pods_or_containers_from_their_network() {
+    let Some(lab) = start("sucni", 1) else { return };
+    let host = Machine::boot_with_docker(&lab, "h1").unwrap();
+    sh(&host, "systemctl stop docker.socket docker; rm -f /run/docker.sock $(command -v dockerd) /usr/bin/podman");
+    sh(&host, "iptables -P FORWARD ACCEPT; rm -rf /etc/cni; mkdir -p /etc/cni/net.d /var/lib/kubelet/pods");
+    assert!(sh(&host, "! overlayctl setup --yes 2>&1").contains("this host is a Kubernetes node"));
+
+    sh(&host, "overlayctl init prod --pool 10.42.0.0/16");
+    assert_eq!(setup(&host, "--dry-run"), "");
+    sh(&host, "rm -r /var/lib/kubelet; echo {} >/etc/cni/net.d/50-other.conflist");
+    assert_eq!(setup(&host, "--dry-run"), "");
+
+    sh(&host, "rm /etc/cni/net.d/50-other.conflist");
+    assert_eq!(setup(&host, "--yes"), "cni");
+    assert_eq!(setup(&host, "--dry-run"), "");
+
+    // A firewall that it cannot open is no success.
+    sh(&host, "nft 'table inet mine { chain out { type filter hook forward priority 0; policy drop; }; }'");
+    host.until("overlayctl status | grep FORWARD_DROPPED", LIMIT).unwrap();
+    assert!(sh(&host, "! overlayctl setup").contains("nft insert rule inet mine out"));
+    sh(&host, "nft delete table inet mine");
+}
+
+/// Sets h1 up behind a firewall, with a run that is cut at each of `cuts`. After a reboot, h2 joins through it and calls its proxy.
+fn check_firewall(subject: &str, enable: &str, program: &str, cuts: &[&str]) {
+    let Some(lab) = start(subject, 2) else { return };
+    let mut h1 = Machine::boot(&lab, "h1").unwrap();
+    let h2 = Machine::boot(&lab, "h2").unwrap();
+    copy(&h1, &newest::unpacked_from("trixie").unwrap(), "usr etc", "/");
+    copy(&h1, &workspace().join("dist"), "overlay-proxy*", "/etc/systemd/system");
+    sh(
+        &h1,
+        &format!("mkdir -p /etc/overlay-proxy; systemctl daemon-reload; systemctl start overlay-proxy.path; {enable}"),
+    );
+
+    for words in cuts {
+        interrupt(&h1, DOMAIN, program, words);
+    }
+    sh(&h1, &format!("overlayctl setup --yes {DOMAIN}; overlayctl status --check"));
+    // The definitions are recognised as its own.
+    assert_eq!(setup(&h1, &format!("--yes --no-firewall {DOMAIN} --acme-email me@example.test")), "sites");
+
+    h1.reboot().unwrap();
+    assert_eq!(setup(&h1, DOMAIN), "");
+    let token = sh(&h1, "overlayctl invite");
+    sh(&h2, &format!("echo {token} | overlayctl setup --yes --name h2 --join -"));
+
+    sh(&h1, "busybox httpd -p 8080 -h /srv; busybox nc 127.0.0.1 8080");
+    let address = lab.host("h1").unwrap().underlay_v4();
+    let is_open = |port: u16| h2.sh(&format!("busybox nc -w 5 {address} {port} -e true")).is_ok();
+    assert_eq!([80, 443, 8080].map(is_open), [true, true, false]);
+    sh(&h1, "overlayctl status --check");
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn ufw_is_opened_for_good() {
+    check_firewall("suufw", "systemctl enable ufw; ufw --force enable", "ufw", &["route allow out"]);
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn firewalld_is_opened_for_good() {
+    // The package's own script would choose a policy and make the users.
+    let enable = "cd /usr/share/polkit-1/actions; cp *FirewallD1.server.policy* org.fedoraproject.FirewallD1.policy
+                  systemd-sysusers; systemctl reload-or-restart dbus; systemctl enable --now firewalld";
+    check_firewall("sufwd", enable, "firewall-cmd", &["--add-egress-zone", "--reload"]);
+}
