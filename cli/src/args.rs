@@ -41,7 +41,7 @@ pub(crate) use cluster_file::{Apply, Diff};
 pub(crate) use flow::{FlowWatch, VerdictWord};
 pub(crate) use kubernetes::{Kubernetes, KubernetesPolicy, PolicyTry, Removal};
 pub(crate) use limit::{Limit, LimitDirection};
-pub(crate) use membership::{Ca, Cert, Init, Invite, Join, Node, Token};
+pub(crate) use membership::{Ca, Cert, Init, Invite, Join, Node, NodeAdd, Token};
 pub(crate) use mesh::{HttpWords, Mesh};
 pub(crate) use network::{Ipam, Network};
 pub(crate) use policy::Policy;

@@ -22,6 +22,7 @@ use overlay_control::codes::{Code, exit};
 
 use self::plan::Step;
 use self::report::{Report, State};
+pub(super) use self::report::{print, say};
 use self::request::Request;
 pub(super) use self::sites::{SiteRole, extend_sites};
 use self::survey::Survey;
@@ -90,7 +91,7 @@ fn agree(output: &Output, report: &mut Report) -> Result<bool, Failure> {
 }
 
 /// Anything but a yes is a no, and so is a terminal that has gone.
-fn ask(question: &str) -> bool {
+pub(super) fn ask(question: &str) -> bool {
     let mut answer = String::new();
     let answered = write!(io::stderr(), "{question} [y/N] ")
         .and_then(|()| io::stdin().lock().take(MAX_ANSWER_BYTES).read_line(&mut answer));

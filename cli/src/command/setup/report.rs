@@ -109,12 +109,12 @@ impl Report {
 }
 
 /// Prints a line of progress at once, unless quiet or JSON.
-pub(super) fn say(output: &mut Output, line: &str) {
+pub(crate) fn say(output: &mut Output, line: &str) {
     print(output, |output| output.note(line));
 }
 
 /// Prints at once. After a failure, all further output is dropped.
-pub(super) fn print(output: &mut Output, write: impl FnOnce(&mut Output) -> Result<(), Failure>) {
+pub(crate) fn print(output: &mut Output, write: impl FnOnce(&mut Output) -> Result<(), Failure>) {
     let Err(Failure::Output(error)) = write(output).and_then(|()| output.flush()) else { return };
     if error.kind() != ErrorKind::BrokenPipe {
         output.warn(&format!("cannot write the output: {error}"));
