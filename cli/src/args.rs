@@ -17,6 +17,7 @@ mod plugin;
 mod policy;
 mod route;
 mod service;
+mod setup;
 mod site;
 mod tree;
 
@@ -40,12 +41,13 @@ pub(crate) use cluster_file::{Apply, Diff};
 pub(crate) use flow::{FlowWatch, VerdictWord};
 pub(crate) use kubernetes::{Kubernetes, KubernetesPolicy, PolicyTry, Removal};
 pub(crate) use limit::{Limit, LimitDirection};
-pub(crate) use membership::{Ca, Cert, Init, Invite, Join, Node, Token};
+pub(crate) use membership::{Ca, Cert, Init, Invite, Join, Node, NodeAdd, Token};
 pub(crate) use mesh::{HttpWords, Mesh};
 pub(crate) use network::{Ipam, Network};
 pub(crate) use policy::Policy;
 pub(crate) use route::Route;
 pub(crate) use service::{Check, Instance, InstanceWords, Lb, Service, ServiceWords};
+pub(crate) use setup::Setup;
 pub(crate) use site::{Proxy, ProxyWords, SettingWords, Site, SiteWords, Tap, Top, TrialWords};
 pub(crate) use tree::{parse, tree, usage_error};
 
@@ -85,6 +87,10 @@ pub(crate) enum Command {
         #[arg(long)]
         problems: bool,
     },
+    /// Set this host up: found or join a cluster, open the firewall, connect the container engines, and test it all.
+    ///
+    /// It shows its plan and asks before it changes anything. A second run does only what is still missing.
+    Setup(Box<Setup>),
     /// Found a cluster, with this host as its first member and issuer.
     Init(Init),
     /// Make a token that admits a host.

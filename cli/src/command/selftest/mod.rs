@@ -19,6 +19,8 @@ pub(super) use self::scratch::{ANSWER_WITHIN, echo, exchange};
 use super::{Context, doctor};
 use crate::output::{Failure, Outcome};
 
+/// The name of the check that calls the other members.
+pub(super) const PEERS: &str = "peers";
 /// The port of the scratch service.
 const PORT: u16 = 7007;
 /// How long a check is repeated. The daemon needs a moment to put a new container's names and service in force.
@@ -28,6 +30,14 @@ const PING_ROUNDS: usize = 3;
 const MAX_EXPLAINED: usize = 10;
 
 pub(super) fn run(context: &mut Context<'_>) -> Outcome {
+    let problems = context.call(call::Status)?.problems;
+    let mut findings = findings(context)?;
+    findings.extend(problems.into_iter().filter_map(docker_finding));
+    doctor::print(context.output, "selftest", &findings, "`overlayctl doctor` checks the host around the daemon")
+}
+
+/// Runs the checks that send packets.
+pub(super) fn findings(context: &mut Context<'_>) -> Result<Vec<Finding>, Failure> {
     let status = context.call(call::Status)?;
     // Names count in the whole cluster.
     let name = format!("selftest-{:.8}-{}", status.host.id.to_string(), std::process::id());
@@ -44,10 +54,22 @@ pub(super) fn run(context: &mut Context<'_>) -> Outcome {
     test.fast_path(connection)?;
     test.peers()?;
     test.policy()?;
-    test.docker();
     let Selftest { findings, client, .. } = test;
     drop((client, server));
-    doctor::print(context.output, "selftest", &findings, "`overlayctl doctor` checks the host around the daemon")
+    Ok(findings)
+}
+
+/// Reports a problem of Docker's side, which the test's own containers do not meet.
+fn docker_finding(problem: Problem) -> Option<Finding> {
+    use ProblemCode::{DockerDetached, DockerDns, DockerNetworkStale, DockerRestart, LabelsIgnored};
+    let code = ProblemCode::from_name(&problem.code)?;
+    matches!(code, DockerDetached | DockerDns | DockerNetworkStale | DockerRestart | LabelsIgnored).then(|| Finding {
+        check: "docker".to_owned(),
+        status: FindingStatus::Bad,
+        why: format!("{}: {}", problem.what, problem.why),
+        fix: Some(problem.next),
+        undo: None,
+    })
 }
 
 struct Selftest<'a, 'b> {
@@ -63,26 +85,6 @@ type Packet = (SocketAddr, u8, u16);
 impl Selftest<'_, '_> {
     fn note(&mut self, check: &str, status: FindingStatus, why: String) {
         self.findings.push(Finding { check: check.to_owned(), status, why, fix: None, undo: None });
-    }
-
-    /// Adds the problems of Docker's side, which the test's own containers do not meet.
-    fn docker(&mut self) {
-        use ProblemCode::{DockerDetached, DockerDns, DockerNetworkStale, DockerRestart, LabelsIgnored};
-        for problem in &self.status.problems {
-            if let Some(DockerDetached | DockerDns | DockerNetworkStale | DockerRestart | LabelsIgnored) =
-                ProblemCode::from_name(&problem.code)
-            {
-                let why = format!("{}: {}", problem.what, problem.why);
-                let fix = Some(problem.next.clone());
-                self.findings.push(Finding {
-                    check: "docker".to_owned(),
-                    status: FindingStatus::Bad,
-                    why,
-                    fix,
-                    undo: None,
-                });
-            }
-        }
     }
 
     /// The step at which the daemons would stop a packet.
@@ -212,16 +214,16 @@ impl Selftest<'_, '_> {
             match self.client.ping(&targets) {
                 Ok(answered) => silent.retain(|(_, address, _)| address.is_none_or(|it| !answered.contains(&it))),
                 Err(error) => {
-                    self.note("peers", FindingStatus::Bad, format!("cannot send an echo request: {error}"));
+                    self.note(PEERS, FindingStatus::Bad, format!("cannot send an echo request: {error}"));
                     return Ok(());
                 }
             }
         }
         match members - silent.len() {
-            0 if members == 0 => self.note("peers", FindingStatus::Skipped, "there is no other member".to_owned()),
+            0 if members == 0 => self.note(PEERS, FindingStatus::Skipped, "there is no other member".to_owned()),
             0 => {}
             count => {
-                self.note("peers", FindingStatus::Ok, format!("{count} of {members} members answer at their full MTU"))
+                self.note(PEERS, FindingStatus::Ok, format!("{count} of {members} members answer at their full MTU"))
             }
         }
         let icmp = if self.client.address.is_ipv4() { protocol::ICMP } else { protocol::ICMPV6 };
@@ -229,11 +231,11 @@ impl Selftest<'_, '_> {
             let what = format!("{name} does not answer packets of {mtu} bytes");
             match address {
                 Some(address) if number < MAX_EXPLAINED => {
-                    self.fail("peers", &what, Some(((address, 0).into(), icmp, mtu)))?
+                    self.fail(PEERS, &what, Some(((address, 0).into(), icmp, mtu)))?
                 }
-                Some(_) => self.note("peers", FindingStatus::Bad, what),
+                Some(_) => self.note(PEERS, FindingStatus::Bad, what),
                 None => self.note(
-                    "peers",
+                    PEERS,
                     FindingStatus::Bad,
                     format!("no subnet of {name} is known; see `overlayctl peer show {name}`"),
                 ),
