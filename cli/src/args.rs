@@ -4,6 +4,7 @@ mod capture;
 mod changes;
 mod cluster_access;
 mod cluster_file;
+mod device;
 mod dns;
 mod edge;
 mod flow;
@@ -29,6 +30,7 @@ use clap::{Parser, Subcommand, ValueEnum};
 use overlay_config::PublicKey;
 use overlay_wire::{Encapsulation, Prefix};
 
+pub(crate) use device::{Device, DeviceAdd, DeviceSet};
 pub(crate) use dns::Dns;
 pub(crate) use edge::{Edge, Egress, EgressWords, PublicWords};
 pub(crate) use nat::{HostPort, Nat, Target};
@@ -44,7 +46,7 @@ pub(crate) use limit::{Limit, LimitDirection};
 pub(crate) use membership::{Ca, Cert, Init, Invite, Join, Node, NodeAdd, Token};
 pub(crate) use mesh::{HttpWords, Mesh};
 pub(crate) use network::{Ipam, Network};
-pub(crate) use policy::Policy;
+pub(crate) use policy::{Policy, TestedEnd};
 pub(crate) use route::Route;
 pub(crate) use service::{Check, Instance, InstanceWords, Lb, Service, ServiceWords};
 pub(crate) use setup::Setup;
@@ -126,6 +128,9 @@ pub(crate) enum Command {
     /// Peers: members of the cluster and foreign ones.
     #[command(subcommand)]
     Peer(Peer),
+    /// Laptops and phones that connect with a WireGuard client.
+    #[command(subcommand)]
+    Device(Device),
     /// Prefixes, who owns them and why.
     #[command(subcommand)]
     Route(Route),

@@ -8,6 +8,7 @@ mod cluster_policy;
 mod config;
 mod deferred;
 mod definition;
+mod device;
 mod dns;
 mod doctor;
 mod edge;
@@ -155,6 +156,7 @@ pub(crate) fn run(args: Args, output: &mut Output) -> Outcome {
         Some(Command::Node(verb)) => node::run(context, verb),
         Some(Command::Ca(verb)) => authority::ca(context, verb),
         Some(Command::Peer(verb)) => peer::run(context, verb),
+        Some(Command::Device(verb)) => device::run(context, verb),
         Some(Command::Route(verb)) => route::run(context, verb),
         Some(Command::Policy(verb)) => policy::run(context, verb),
         Some(Command::Flow(verb)) => flow::run(context, verb),

@@ -20,6 +20,8 @@ pub(crate) enum Reporter {
     Metrics,
     /// The listener for streams.
     Streams,
+    /// The DNS names in `node.endpoints`, of this host and of members.
+    EndpointNames,
     /// The DNS server.
     Names,
     Http,

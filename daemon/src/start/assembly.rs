@@ -1,6 +1,6 @@
 //! Opens what a member needs and builds its parts, in dependency order: from the state files, or from a predecessor.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
@@ -45,7 +45,7 @@ use crate::changes::saved_driver::SavedDriver;
 use crate::discovery::services::{Registry, ServiceFlowFile};
 use crate::driver::{
     ANYWHERE, Driver, DriverParts, Links, MembershipLink, Queries, Traces, announcements, enter, foreign_prefixes,
-    own_endpoints, own_host, publish, static_members,
+    own_endpoints, own_host, publish, publish_names, static_members,
 };
 use crate::edge::EdgeState;
 use crate::health::events::EventLog;
@@ -508,9 +508,12 @@ fn gossip(
     saved: Option<&SavedDriver>,
 ) -> Result<Gossip, ApiError> {
     let config = parts.settings.config.load_full();
-    let endpoints = match saved.filter(|_| config.node.endpoints.is_empty()) {
+    let endpoints = match saved.filter(|_| config.detects_endpoints()) {
         Some(saved) => saved.endpoints.clone(),
-        None => own_endpoints(&config, &[], &BTreeSet::new(), &parts.kubernetes.underlay()),
+        None => {
+            let earlier = inputs.keeper.borrow().as_ref().and_then(|saved| saved.endpoints_of(identity.host_id()));
+            own_endpoints(&config, &earlier.unwrap_or_default(), &parts.kubernetes.underlay())
+        }
     };
     parts.gossip_view.own_endpoints.store(Arc::new(endpoints.clone()));
     let gossip_config = GossipConfig {
@@ -531,6 +534,8 @@ fn gossip(
         None => Gossip::new(gossip_config, seed, now, inputs.boot_epoch),
     };
     let mut gossip = gossip.map_err(refused)?;
+    // Loading the membership withdraws the saved records that this run has not published.
+    publish_names(&mut gossip, &config, now);
     if let Some(membership) = inputs.keeper.borrow().as_ref() {
         enter(&mut gossip, membership, is_issuer, now)?;
         publish(&parts.member_state, &gossip);

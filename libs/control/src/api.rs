@@ -89,9 +89,9 @@ pub use policy::{
     PolicyWritten,
 };
 pub use proxy::{
-    CertificateState, FormerInstance, PROXY_NAME, PROXY_WANTED_FILE, PoolInstance, PoolShares, ProxyHost, ProxyPeer,
-    ProxyReport, ProxyRequest, ProxyRun, ProxyState, ProxyTables, RequestLine, STREAM_NAME, SiteFigure, SiteText,
-    UpstreamFailure, WAIT_BOUNDS_MS, pool_key,
+    CertificateState, DeviceGroup, FormerInstance, PROXY_NAME, PROXY_WANTED_FILE, PoolInstance, PoolShares, ProxyHost,
+    ProxyPeer, ProxyReport, ProxyRequest, ProxyRun, ProxyState, ProxyTables, RequestLine, STREAM_NAME, SiteFigure,
+    SiteText, UpstreamFailure, WAIT_BOUNDS_MS, pool_key,
 };
 pub use request::{Answer, ConfigText, EncapsulationSetting, Request, Response};
 pub use request_log::RequestLog;
@@ -101,7 +101,7 @@ pub use service::{
     Candidate, CheckInfo, Choice, EndpointServices, EngineKind, InstanceInfo, SaidBy, ServiceInfo, ServiceRequest,
     ServiceResponse,
 };
-pub use site::{ProxyInfo, SiteDefinition, SiteDetail, SiteInfo, SiteList, SiteRequest, Tapped};
+pub use site::{ProxyInfo, RefusedDevice, SiteDefinition, SiteDetail, SiteInfo, SiteList, SiteRequest, Tapped};
 pub use status::{
     ControlState, DataState, FastPathStatus, FlowUse, Health, HostInfo, PeerKind, PeerStatus, Status, VersionInfo,
 };

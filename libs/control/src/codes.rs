@@ -109,7 +109,7 @@ codes! {
     NotReady "NOT_READY" TIMED_OUT "The host did not become ready in time."
         "See `overlayctl status`.";
     NotMember "NOT_MEMBER" NOT_MEMBER "This host is in no cluster."
-        "Run `overlayctl init` or `join`.";
+        "Run `overlayctl setup`.";
     AlreadyMember "ALREADY_MEMBER" CONFLICT "This host is already in a cluster."
         "Run `overlayctl leave`, or edit the file that makes it a member.";
     NotIssuer "NOT_ISSUER" PERMISSION "This host lacks the authority's key."

@@ -391,6 +391,9 @@ problem_codes! {
     DockerSearch "DOCKER_SEARCH" Fallback Flows
         "Yes, but a fixed search list in `daemon.json` lets containers hide LAN names."
         "[Remove the setting](../guide/containers.md#docker-and-dns).";
+    EndpointUnresolved "ENDPOINT_UNRESOLVED" Fallback Flows
+        "Yes, at the last known addresses. A host whose address changes may not be found again."
+        "Check the name in that host's `node.endpoints`, its DNS record, and this host's resolver.";
     FlowLogFailed "FLOW_LOG_FAILED" Fallback Flows
         "Yes, but finished connections are not logged."
         "Check the disk and `services.flow_log`.";

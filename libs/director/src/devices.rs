@@ -2,6 +2,8 @@
 //!
 //! A definition counts only while its host owns its addresses. That host also needs them reserved, so that no container has them.
 
+mod plain;
+mod review;
 mod text;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +24,8 @@ use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
 use overlay_wire::policy::PolicySet;
 use overlay_wire::service::SpecError;
 
+pub use self::plain::DeviceHosts;
+pub use self::review::{Surroundings, check_name, review};
 use crate::Step;
 use crate::stored::ParsedDefinitions;
 use crate::turn::Turn;

@@ -160,6 +160,7 @@ impl Director {
                 if before.listeners != now.listeners || before.public != now.public {
                     agenda.mark(&[Step::Routes, Step::ServiceTable]);
                 }
+                agenda.mark_if(before.confirmed_devices != now.confirmed_devices, Step::Routes);
                 agenda.mark_if(before.names != now.names, Step::Zone);
                 return agenda.mark_if(before.public != now.public, Step::Edge);
             }

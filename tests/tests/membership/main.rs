@@ -8,6 +8,7 @@ mod cluster_policy;
 mod copies;
 mod crash;
 mod definitions;
+mod dynamic_dns;
 mod gossip;
 mod join;
 mod membership;

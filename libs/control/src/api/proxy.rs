@@ -108,6 +108,17 @@ pub struct ProxyPeer {
     pub certificates: Vec<CertificateState>,
 }
 
+/// Devices that a proxy may lead to the same instances.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceGroup {
+    /// The devices' addresses.
+    pub addresses: Vec<IpAddr>,
+    /// The fingerprints of their definitions, which the proxy reports back.
+    pub fingerprints: Vec<u64>,
+    /// The instances.
+    pub instances: BTreeSet<SocketAddr>,
+}
+
 /// Everything that a proxy needs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -130,6 +141,9 @@ pub struct ProxyTables {
     pub shares: BTreeMap<String, PoolShares>,
     /// The instances that have left the pools.
     pub former: Vec<FormerInstance>,
+    /// All devices, grouped by the instances that they may reach.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub devices: Vec<DeviceGroup>,
     /// All hosts of the proxy, this one included.
     pub peers: Vec<ProxyPeer>,
     /// The sites for which another of its hosts has a certificate file.
@@ -272,6 +286,9 @@ pub struct ProxyState {
     /// Its lasting failures towards instances.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failures: Vec<UpstreamFailure>,
+    /// The fingerprints of the devices that it confines. The packet filter keeps all others away from it.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub devices: BTreeSet<u64>,
 }
 
 /// News from a proxy.

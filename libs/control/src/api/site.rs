@@ -121,6 +121,24 @@ pub struct SiteDetail {
     /// The lasting failures towards its instances, by the host of the proxy.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub failures: BTreeMap<String, Vec<UpstreamFailure>>,
+    /// The devices that may not reach one of its services.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub refused_devices: Vec<RefusedDevice>,
+}
+
+/// A device that proxies do not lead to a service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RefusedDevice {
+    /// Its name.
+    pub name: String,
+    /// Its addresses.
+    pub addresses: Vec<std::net::IpAddr>,
+    /// The service, as the site names it.
+    pub service: String,
+    /// An instance that it may not call.
+    pub instance: std::net::SocketAddr,
+    /// The rule or default that refuses it.
+    pub why: String,
 }
 
 /// A proxy.

@@ -104,7 +104,7 @@ pub struct WatchedEnd {
     /// Its name at the time, if one is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// The kind of thing that has this name.
+    /// The kind of thing that has this name. A device has none, which older releases would refuse; its name is `device:NAME`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kind: Option<EndKind>,
     /// The network of a container.
@@ -188,13 +188,13 @@ impl WatchFilter {
     }
 }
 
-/// Whether a word is a name, with or without its namespace, or begins like it and ends in `*`.
+/// Whether a word is a name, with or without its namespace or `device:`, or begins like it and ends in `*`.
 fn is_named(name: &str, word: &str) -> bool {
     let fits = |name: &str| match word.strip_suffix('*') {
         Some(start) => name.get(..start.len()).is_some_and(|own| own.eq_ignore_ascii_case(start)),
         None => name.eq_ignore_ascii_case(word),
     };
-    fits(name) || name.split_once('/').is_some_and(|(_, short)| fits(short))
+    fits(name) || name.split_once(['/', ':']).is_some_and(|(_, short)| fits(short))
 }
 
 #[cfg(test)]

@@ -58,6 +58,8 @@ pub enum Grounds {
     DeviceExpired,
     /// The destination's host would have to check a device's requests, and its release knows no devices.
     DeviceUnknownThere,
+    /// The destination is a proxy that has not confirmed the device's current definition; no rule can allow it.
+    DeviceUnknownToProxy,
 }
 
 impl fmt::Display for Grounds {
@@ -87,6 +89,7 @@ impl fmt::Display for Grounds {
                 "the destination is in none of the device's networks, and no rule about the device allows it"
             }
             Self::DeviceClosed => "a device is closed to the cluster unless a rule about it opens it",
+            Self::DeviceUnknownToProxy => "the proxy has not confirmed that it knows the device's networks",
             Self::DeviceExpired => "the device has expired",
             Self::DeviceUnknownThere => "the destination's host needs release 0.4.0 to check a device's requests",
         })

@@ -3,20 +3,23 @@
 //! It reaches its networks, and whatever a rule allows it by name. So a broad allowance never widens its access, while a broad refusal
 //! still holds.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::Hasher as _;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use overlay_routing::fib::Fib;
+use overlay_wire::device::Device;
 use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, Rule, Selector};
+use siphasher::sip::SipHasher13;
 
 use super::{CompiledPolicy, DecidedBy, Decision, Grounds, Tuple};
 use crate::end::End;
 
 const DNS_PORT: u16 = 53;
 /// The ports at which a proxy serves sites on its own address.
-const SITE_PORTS: [u16; 2] = [80, 443];
+pub const SITE_PORTS: [u16; 2] = [80, 443];
 
 /// The filter's view of one device.
 #[derive(Clone, Debug)]
@@ -29,6 +32,22 @@ pub struct DeviceAccess {
     pub host_addresses: Vec<IpAddr>,
     /// Whether its time is over.
     pub is_expired: bool,
+    /// The fingerprint of its definition.
+    pub fingerprint: u64,
+}
+
+impl DeviceAccess {
+    /// Hashes the parts of a definition on which a device's rights depend. Hosts compare the result, so it must never change.
+    #[must_use]
+    pub fn fingerprint_of(name: &str, device: &Device) -> u64 {
+        let mut words = vec![name.to_owned()];
+        words.extend(device.addresses.iter().map(IpAddr::to_string));
+        words.extend(device.networks.iter().cloned());
+
+        let mut hasher = SipHasher13::new();
+        hasher.write(words.join(" ").as_bytes());
+        hasher.finish()
+    }
 }
 
 /// The cluster's devices.
@@ -38,6 +57,8 @@ pub struct DeviceTable {
     pub by_address: BTreeMap<IpAddr, Arc<DeviceAccess>>,
     /// The addresses of the proxies for sites.
     pub proxies: Vec<IpAddr>,
+    /// The ports that serve sites, each with the fingerprints of the devices that its proxy confines.
+    pub confirmed: BTreeMap<SocketAddr, BTreeSet<u64>>,
     /// The prefixes of the hosts whose release takes a device for a container.
     pub on_older_hosts: Fib<()>,
     /// Whether a rule about requests names a device. Those hosts would not enforce it.
@@ -78,6 +99,12 @@ impl CompiledPolicy {
         Self { devices, ..self }
     }
 
+    /// The devices, under each of their addresses.
+    #[must_use]
+    pub fn devices(&self) -> &BTreeMap<IpAddr, Arc<DeviceAccess>> {
+        &self.devices.by_address
+    }
+
     /// The name of the device that has an address.
     #[must_use]
     pub fn device_name(&self, address: IpAddr) -> Option<&Arc<str>> {
@@ -115,6 +142,8 @@ impl CompiledPolicy {
             Some(allow(Grounds::DeviceHost))
         } else if self.devices.has_request_rules && self.devices.on_older_hosts.lookup(tuple.dst).is_some() {
             Some(reject(Grounds::DeviceUnknownThere))
+        } else if source.is_some_and(|device| self.is_unknown_to_proxy(device, tuple)) {
+            Some(reject(Grounds::DeviceUnknownToProxy))
         } else {
             None
         };
@@ -126,6 +155,12 @@ impl CompiledPolicy {
             fixed,
             by_default,
         })
+    }
+
+    /// Whether a flow leads to a proxy that would take the device for a container, or grant it its former networks.
+    fn is_unknown_to_proxy(&self, device: &DeviceAccess, tuple: &Tuple) -> bool {
+        let confirmed = self.devices.confirmed.get(&SocketAddr::new(tuple.dst, tuple.dst_port));
+        tuple.protocol == protocol::TCP && confirmed.is_some_and(|known| !known.contains(&device.fingerprint))
     }
 
     fn default_for(&self, device: &DeviceAccess, tuple: &Tuple, to: End) -> Decision {

@@ -38,7 +38,7 @@ use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Rule, Selector};
 
 pub use default::Grounds;
-pub use devices::{DeviceAccess, DeviceTable};
+pub use devices::{DeviceAccess, DeviceTable, SITE_PORTS};
 pub use host::{Guarded, HostPolicy, HostRule, HostWay};
 pub use labels::LabelUse;
 pub use node::Node;

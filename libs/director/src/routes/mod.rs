@@ -76,6 +76,7 @@ impl Routes {
     ) {
         let (config, members) = (&turn.facts.config, turn.gossip.members());
         let devices = Arc::new(self.devices.refresh(turn, &members));
+        turn.agenda.mark_if(devices.served_here().ne(self.view.devices.served_here()), Step::Zone);
         let Built { mut snapshot, plain, learned, hosts } =
             builder::build(turn, &member_inputs(turn, &members), &devices, kubernetes);
         self.memory.update(turn, &members, policy, &services.watched.catalogue);

@@ -21,7 +21,7 @@ use super::settings::Settings;
 use crate::ipam::{Grant, Holder, Space, Supply};
 use crate::lease::LeaseStore;
 use crate::ledger::Ledger;
-use crate::reservations::PluginReservations;
+use crate::reservations::{DEVICE_OWNER, PluginReservations};
 use crate::{PlumbingConfig, PlumbingError, endpoint};
 
 /// The networks this host takes part in, with its blocks of them, as last saved.
@@ -199,7 +199,10 @@ impl Addresses {
                 return Err(PlumbingError::AddressRefused { address, why });
             }
             Holder::Plugin(owner) => {
-                let why = format!("{owner} has it, and the engine gives it back with its container or network");
+                let why = match owner.split_once('/') {
+                    Some((DEVICE_OWNER, name)) => format!("a device has it, until `overlayctl device rm {name}`"),
+                    _ => format!("{owner} has it, and the engine gives it back with its container or network"),
+                };
                 return Err(PlumbingError::AddressRefused { address, why });
             }
             Holder::Reserved => {

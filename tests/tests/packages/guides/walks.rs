@@ -118,6 +118,11 @@ walks! {
         tools: &[("command -v wg", "wireguard-tools"), ("command -v wireguard-go", "wireguard-go")],
         given: &[("office", WG0)],
     };
+    devices_work_as_written: "gv", Walk {
+        parts: &[FIRST_SERVICE, ("docs/guide/devices.md", &[])],
+        tools: &[("command -v wg-quick", "wireguard-tools"), ("command -v wireguard-go", "wireguard-go")],
+        given: &[],
+    };
     docker_works_as_written: "gd", Walk {
         parts: &[CLUSTER, ("docs/guide/containers.md", &[])],
         tools: &[

@@ -19,6 +19,7 @@ const CLOSEST: &[(&str, &str)] = &[
     ("cli/src/command/node/", "tests/fresh_hosts"),
     ("cli/src/command/report", "tests/selftest"),
     ("cli/src/command/selftest/", "tests/selftest"),
+    ("cli/src/command/setup", "tests/setup tests/setup_booted"),
     ("libs/commit/", "tests/startup"),
     ("config/", "tests/startup"),
     ("libs/control/", "tests/startup tests/upgrade"),

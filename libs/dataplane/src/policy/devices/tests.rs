@@ -36,7 +36,13 @@ fn index(block: &str) -> Fib<()> {
 fn policy(text: &str) -> CompiledPolicy {
     let device = |name: &str, block| {
         let networks = vec![Arc::new(index(block))];
-        Arc::new(DeviceAccess { name: name.into(), networks, host_addresses: vec![ip(HOST)], is_expired: false })
+        Arc::new(DeviceAccess {
+            name: name.into(),
+            networks,
+            host_addresses: vec![ip(HOST)],
+            is_expired: false,
+            fingerprint: 0,
+        })
     };
     let devices = [(ip(LAPTOP), device("laptop", "10.42.2.224/27")), (ip(PHONE), device("phone", "10.42.0.0/16"))];
     CompiledPolicy::compile(&text.parse().unwrap(), &Names)
