@@ -135,6 +135,7 @@ impl Driver {
         }
         if let Some(view) = out.view.take() {
             parts.policy_state.names.save(&view.memory);
+            path.end_flows_of(&view.devices.closed_since(&parts.gossip_view.view.load().devices));
             parts.gossip_view.view.store(view);
         }
         if let Some(statuses) = out.policy_statuses.take() {

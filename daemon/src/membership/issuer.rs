@@ -501,7 +501,11 @@ impl IssuerTask {
         helpers.truncate(MAX_ISSUER_ENDPOINTS.saturating_sub(endpoints.len()).max(1));
         endpoints.truncate(MAX_ISSUER_ENDPOINTS - helpers.len());
         let mut names: Vec<_> = self.settings.config.load().own_names().cloned().collect();
-        names.extend(self.gossip_view.names_at(&helpers));
+        // Older releases cannot read a token with names, so another member's configuration alone adds none, unless
+        // the token depends on that member.
+        if !names.is_empty() || private_only(&endpoints).is_some() {
+            names.extend(self.gossip_view.names_at(&helpers));
+        }
         endpoints.extend(helpers);
         if endpoints.is_empty() {
             return Err(ApiError::new(

@@ -1,14 +1,16 @@
 //! The control plane's handles to the packet path.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use overlay_dataplane::Conntrack;
 use overlay_dataplane::service::ServiceTable;
+use overlay_dataplane::{Conntrack, FlowSelector};
 use overlay_forwarder::shared::SharedRef;
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_forwarder::worker::Workers;
+use overlay_wire::Prefix;
 
 use crate::state::fast_path::Offloader;
 
@@ -25,6 +27,16 @@ pub struct PacketPath {
 }
 
 impl PacketPath {
+    /// Ends the flows and tickets of some addresses, so that their next holders inherit none.
+    pub(crate) fn end_flows_of(&self, addresses: &[IpAddr]) {
+        for address in addresses {
+            let end = Some(Prefix::host(*address));
+            self.conntrack.kill(&FlowSelector { src: end, ..FlowSelector::default() });
+            self.conntrack.kill(&FlowSelector { dst: end, ..FlowSelector::default() });
+            self.shared.translator.end_tickets_of(&[*address]);
+        }
+    }
+
     /// Puts a snapshot in force, for the workers and for the flows in the kernel.
     pub(crate) fn apply(&self, snapshot: Arc<Snapshot>) {
         // A worker closes the connections that are older than such rules.

@@ -76,11 +76,8 @@ pub(crate) fn find(tables: &Tables, origin: Origin, src: IpAddr, dst: IpAddr) ->
 
 /// Whether an address is outside, or belongs to a foreign peer that is no spoke.
 fn is_beyond_cluster(tables: &Tables, owner: Option<Route>, address: IpAddr) -> bool {
-    match owner {
-        Some(Route::Local) => false,
-        Some(Route::Peer(peer)) => !tables.peer(peer).is_some_and(|peer| peer.member),
-        None => !tables.in_pool(address),
-    }
+    let is_foreign = matches!(owner, Some(Route::Peer(peer)) if !tables.peer(peer).is_some_and(|peer| peer.member));
+    is_foreign || tables.is_outside(address)
 }
 
 /// Classifies two addresses by their owners.

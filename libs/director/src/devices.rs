@@ -75,6 +75,16 @@ impl Devices {
         served.map(|(name, known)| (name.as_str(), &known.device))
     }
 
+    /// The addresses of the devices whose tunnels this host has closed since an earlier state.
+    #[must_use]
+    pub fn closed_since(&self, earlier: &Self) -> Vec<IpAddr> {
+        let tunnels = |devices: &Self| -> BTreeSet<([u8; 32], IpAddr)> {
+            let served = devices.served_here().map(|(_, device)| device);
+            served.flat_map(|device| device.addresses.iter().map(|address| (device.public_key, *address))).collect()
+        };
+        tunnels(earlier).difference(&tunnels(self)).map(|(_, address)| *address).collect()
+    }
+
     /// The addresses that `device:NAME` stands for; `None` when there is no such device.
     pub(crate) fn prefixes(&self, name: &str) -> Option<Vec<Prefix>> {
         let known = self.by_name.get(name)?;
@@ -110,6 +120,10 @@ impl Devices {
             });
             table.by_address.extend(known.device.addresses.iter().map(|address| (*address, Arc::clone(&access))));
         }
+
+        let unreserved = self.by_name.values().filter(|known| known.is_here && known.state == DeviceState::Unreserved);
+        let addresses = unreserved.flat_map(|known| &known.device.addresses).copied();
+        table.unreserved = addresses.filter(|address| !table.by_address.contains_key(address)).collect();
 
         let older = members.iter().filter(|member| member.lacks(FEATURE_DEFINITIONS));
         let older: BTreeSet<Owner> = older.map(|member| Owner::Member(member.host)).collect();

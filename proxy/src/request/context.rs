@@ -98,7 +98,8 @@ impl Client {
     fn of(caller: &Caller, tables: &Tables, headers: &HeaderMap) -> Self {
         let peer = caller.ends.client.ip();
         let scheme = if caller.tls.is_some() { Scheme::Https } else { Scheme::Http };
-        if !is_in(&tables.settings.trusted, peer) {
+        // A device cannot speak for another client, even from a trusted range.
+        if !is_in(&tables.settings.trusted, peer) || tables.devices.contains(peer) {
             let forwarded_for = caller.address.clone();
             return Self { address: peer, scheme, forwarded_for, real_ip: None, keeps_forwarded: false };
         }

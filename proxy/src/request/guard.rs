@@ -59,7 +59,6 @@ fn check_source(context: &RequestContext<'_>, route: &Route) -> Result<(), Reaso
         return Err(Reason::SourceDenied);
     }
 
-    // A device cannot speak for another client, even from a trusted range.
     context.shared.tables.load().devices.check(context.caller.ends.client.ip(), route.plan())
 }
 

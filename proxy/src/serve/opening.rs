@@ -95,8 +95,9 @@ impl Opening {
 
 /// Finds room for a connection to a site or a Gateway.
 pub(super) fn admit_public(shared: &Shared, permit: &Arc<ConnectionPermit>, client: IpAddr) -> bool {
-    let settings = &shared.tables.load().settings;
-    if is_in(&settings.trusted, client) {
+    let tables = shared.tables.load();
+    let settings = &tables.settings;
+    if is_in(&settings.trusted, client) && !tables.devices.contains(client) {
         shared.clients.admit_intermediary(permit, settings)
     } else {
         shared.clients.admit(permit, ClientId::public(client), settings)

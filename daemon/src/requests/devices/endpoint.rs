@@ -9,6 +9,10 @@ use crate::state::gossip_view::GossipView;
 
 /// Returns the endpoint that works from the most places, and a note if there are places where it does not.
 pub(super) fn choose(config: &Config, gossip_view: &GossipView) -> Option<(Endpoint, Option<String>)> {
+    if let Some(name) = config.own_names().next() {
+        return Some((Endpoint::Name(name.clone()), None));
+    }
+
     let port = config.overlay.listen_port;
     let own = gossip_view.own_endpoints.load();
     let mut candidates = config.node.endpoints.clone();

@@ -56,6 +56,8 @@ pub enum Grounds {
     DeviceClosed,
     /// One end is a device that has expired; no rule can allow it.
     DeviceExpired,
+    /// The source has an address that a device's definition names, and that this host has not reserved for it.
+    DeviceUnreserved,
     /// The destination's host would have to check a device's requests, and its release knows no devices.
     DeviceUnknownThere,
     /// The destination is a proxy that has not confirmed the device's current definition; no rule can allow it.
@@ -91,6 +93,7 @@ impl fmt::Display for Grounds {
             Self::DeviceClosed => "a device is closed to the cluster unless a rule about it opens it",
             Self::DeviceUnknownToProxy => "the proxy has not confirmed that it knows the device's networks",
             Self::DeviceExpired => "the device has expired",
+            Self::DeviceUnreserved => "a device is defined with this address, but it is not reserved for the device",
             Self::DeviceUnknownThere => "the destination's host needs release 0.4.0 to check a device's requests",
         })
     }

@@ -65,6 +65,8 @@ pub struct DeviceTable {
     pub has_request_rules: bool,
     /// Whether this host's DNS server is off, so that another program may have its port.
     pub is_dns_off: bool,
+    /// The local addresses that other hosts take for a device's, although a container may have them.
+    pub unreserved: Vec<IpAddr>,
 }
 
 /// A flow with a device at one end, or at both.
@@ -121,13 +123,16 @@ impl CompiledPolicy {
     /// Classifies a flow; `None` if neither end is a device.
     #[inline]
     pub(super) fn device_flow(&self, tuple: &Tuple, to: End) -> Option<DeviceFlow<'_>> {
-        if self.devices.by_address.is_empty() { None } else { self.classify(tuple, to) }
+        let has_none = self.devices.by_address.is_empty() && self.devices.unreserved.is_empty();
+        if has_none { None } else { self.classify(tuple, to) }
     }
 
     fn classify(&self, tuple: &Tuple, to: End) -> Option<DeviceFlow<'_>> {
         let source = self.devices.by_address.get(&tuple.src);
         let destination = self.devices.by_address.get(&tuple.dst);
+        let is_unreserved = self.devices.unreserved.contains(&tuple.src);
         let by_default = match (source, destination) {
+            _ if is_unreserved => reject(Grounds::DeviceUnreserved),
             (None, None) => return None,
             (_, Some(_)) => reject(Grounds::DeviceClosed),
             (Some(device), None) => self.default_for(device, tuple, to),
@@ -136,7 +141,9 @@ impl CompiledPolicy {
         let is_dns = matches!(tuple.protocol, protocol::UDP | protocol::TCP)
             && tuple.dst_port == DNS_PORT
             && !self.devices.is_dns_off;
-        let fixed = if source.into_iter().chain(destination).any(|device| device.is_expired) {
+        let fixed = if is_unreserved {
+            Some(by_default)
+        } else if source.into_iter().chain(destination).any(|device| device.is_expired) {
             Some(reject(Grounds::DeviceExpired))
         } else if is_dns && source.is_some_and(|device| device.host_addresses.contains(&tuple.dst)) {
             Some(allow(Grounds::DeviceHost))

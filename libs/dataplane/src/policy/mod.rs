@@ -462,10 +462,12 @@ impl CompiledPolicy {
     /// Whether any rule allows some traffic from one address to another. An earlier rule may still refuse it.
     #[must_use]
     pub fn has_rule_allowing(&self, src: IpAddr, dst: IpAddr) -> bool {
-        let matches = self.matcher.lookup(&Tuple { src, dst, protocol: 0, src_port: 0, dst_port: 0 }, LabelUse::Count);
+        let tuple = Tuple { src, dst, protocol: 0, src_port: 0, dst_port: 0 };
+        let device_flow = self.device_flow(&tuple, End::Member);
+        let matches = self.matcher.lookup(&tuple, LabelUse::Count);
         let mut rules =
             std::iter::successors(matches.first_between_ends(0), |rule| matches.first_between_ends(rule + 1));
-        rules.any(|rule| self.action(rule) == Action::Allow)
+        rules.any(|rule| self.action(rule) == Action::Allow && device_flow.is_none_or(|flow| flow.obeys(rule)))
     }
 
     /// Whether the refusal of a flow depends on what other hosts announce: which networks, services and prefixes exist.
@@ -516,7 +518,7 @@ impl CompiledPolicy {
         if !decision.allows() && !self.proxies.ports.is_empty() && self.device_name(tuple.src).is_none() {
             decision = self.proxies.overrule(self, tuple, ends, labels, decision.by).unwrap_or(decision);
         }
-        if ends.1 == End::Host && decision.allows() {
+        if ends.1 == End::Host && decision.allows() && decision.by != DecidedBy::Default(Grounds::DeviceHost) {
             decision = self.refusal_behind_port(tuple, ends.0, labels, decision.by).unwrap_or(decision);
         }
         if self.has_request_rules() && decision.allows() {

@@ -22,12 +22,15 @@ pub struct Served {
 }
 
 impl Served {
-    /// Opens those of the ports that no `allow` rule of the policy names.
+    /// Opens those of the ports that no `allow` rule of the policy names. A rule about a device takes nothing from containers.
     #[must_use]
     pub fn new(registered: BTreeSet<SocketAddr>, set: &PolicySet, hosts: &impl HostResolver) -> Self {
         let mut open = registered.clone();
-        let allows_tcp =
-            |rule: &Rule| rule.action == Action::Allow && [Protocol::Any, Protocol::TCP].contains(&rule.protocol);
+        let allows_tcp = |rule: &Rule| {
+            rule.action == Action::Allow
+                && [Protocol::Any, Protocol::TCP].contains(&rule.protocol)
+                && !rule.names_device()
+        };
         for (place, rule) in set.rules.iter().enumerate().filter(|(_, rule)| allows_tcp(rule)) {
             let is_named = |at: &SocketAddr| {
                 let address = || Addresses::Prefixes(vec![Prefix::host(at.ip())]);

@@ -335,6 +335,10 @@ impl Scene<'_> {
         if owner.is_none() && is_host(from) {
             return true;
         }
+        // The host's replies to a spoke pass the packet path anyway, and the rules have to see its address.
+        if is_host(address) && self.tables.spoke(from).is_some() {
+            return false;
+        }
         (is_served_here || owner == Some(Route::Local))
             && (bridged.is_some_and(|block| block.contains(from))
                 || from == address

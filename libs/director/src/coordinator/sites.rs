@@ -167,7 +167,8 @@ impl Sites {
     }
 
     pub(super) fn inputs(&self, host: &HostState) -> SiteInputs {
-        let has_devices = !host.snapshot.tables.policy.devices().is_empty();
+        let confines_devices =
+            host.residents.contains_key(PROXY_NAME) && !host.snapshot.tables.policy.devices().is_empty();
         SiteInputs {
             own: host.id,
             config: Arc::clone(&host.config),
@@ -177,7 +178,7 @@ impl Sites {
             endpoint: host.residents.get(PROXY_NAME).map(|proxy| proxy.addresses.clone()).unwrap_or_default(),
             own_addresses: host.own_addresses.clone(),
             has_heard_members: self.has_heard_members,
-            device_filter: has_devices.then(|| Arc::clone(&host.snapshot)),
+            device_filter: confines_devices.then(|| Arc::clone(&host.snapshot)),
         }
     }
 

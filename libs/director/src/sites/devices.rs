@@ -7,14 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::api::{DeviceGroup, PoolInstance, RefusedDevice};
-use overlay_dataplane::policy::{DecidedBy, Inspection, SITE_PORTS};
+use overlay_dataplane::policy::{DecidedBy, Inspection, LabelUse, SITE_PORTS};
 use overlay_dataplane::trace::policy_words;
-use overlay_dataplane::{Tables, Tuple};
+use overlay_dataplane::{End, Tables, Tuple};
+use overlay_routing::ownership::Owner;
 use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, RequestCheck};
 
+use super::Surroundings;
 use super::proxies::Proxy;
-use crate::ProxyListener;
+use crate::host_addresses;
 
 /// The first dynamic port (RFC 6335), which stands for any client's.
 const CLIENT_PORT: u16 = 49_152;
@@ -58,9 +60,9 @@ pub(super) fn groups(tables: &Tables, pools: &Pools, proxy: &[IpAddr]) -> Vec<De
 }
 
 /// Lists the overlay's ports that serve sites, each with the fingerprints that its proxy has reported.
-pub(super) fn confirmed(proxies: &[Proxy], listeners: &[ProxyListener]) -> BTreeMap<SocketAddr, BTreeSet<u64>> {
+pub(super) fn confirmed(proxies: &[Proxy], here: &Surroundings<'_>) -> BTreeMap<SocketAddr, BTreeSet<u64>> {
     let mut confirmed = BTreeMap::new();
-    for host in proxies.iter().flat_map(|proxy| &proxy.hosts) {
+    for (proxy, host) in proxies.iter().flat_map(|proxy| proxy.hosts.iter().map(move |host| (proxy, host))) {
         let mut add = |addresses: &[IpAddr], ports: [u16; 2]| {
             for address in addresses {
                 confirmed
@@ -69,8 +71,13 @@ pub(super) fn confirmed(proxies: &[Proxy], listeners: &[ProxyListener]) -> BTree
         };
 
         add(&host.presence.addresses, SITE_PORTS);
-        if let Some(listener) = listeners.iter().find(|listener| listener.host == host.name && listener.is_running) {
-            add(&listener.overlay, listener.ports);
+        if host.id == Some(here.own) {
+            add(&host_addresses(&here.config.node.prefixes), proxy.definition.ports);
+        } else if let Some(member) = host.id.and_then(|id| here.view.member(id)) {
+            let mut addresses =
+                member.host_record.as_ref().map(|record| host_addresses(&record.prefixes)).unwrap_or_default();
+            addresses.retain(|address| here.view.rib.owner(*address) == Some(Owner::Member(member.host)));
+            add(&addresses, proxy.definition.ports);
         }
     }
     confirmed
@@ -101,15 +108,22 @@ fn by_name(tables: &Tables) -> BTreeMap<&str, Client> {
 impl Client {
     fn check(&self, tables: &Tables, instance: SocketAddr, proxy: &[IpAddr]) -> Result<(), Refusal> {
         let direct = call(&self.addresses, instance).ok_or(Refusal::Family)?;
-        let decision = tables.decide_again(&direct);
-        if !decision.allows() {
-            return Err(Refusal::Connection(direct, decision.by));
+        // This host ignores labels over its plain links, which a direct call may not use.
+        let ends = (End::Member, End::Member);
+        for decision in [tables.decide_again(&direct), tables.policy.decide(&direct, ends.0, ends.1)] {
+            if !decision.allows() {
+                return Err(Refusal::Connection(direct, decision.by));
+            }
         }
 
         // The instance's host judges the requests as the proxy's.
-        if tables.inspection(&direct) == Inspection::Enforced {
+        let with_labels = tables.policy.inspection(&direct, ends, LabelUse::Count);
+        if tables.inspection(&direct).max(with_labels) == Inspection::Enforced {
             let proxied = call(proxy, instance).ok_or(Refusal::Requests)?;
-            if limits(tables, &direct) != limits(tables, &proxied) {
+            let of_proxy = limits(tables.request_checks(&proxied));
+            let of_device =
+                [tables.request_checks(&direct), tables.policy.request_checks(&direct, ends, LabelUse::Count)];
+            if of_device.into_iter().any(|checks| limits(checks) != of_proxy) {
                 return Err(Refusal::Requests);
             }
         }
@@ -133,8 +147,7 @@ fn call(from: &[IpAddr], to: SocketAddr) -> Option<Tuple> {
 }
 
 /// The checks of a connection's requests, without a last one that allows the rest.
-fn limits(tables: &Tables, tuple: &Tuple) -> Vec<RequestCheck> {
-    let mut checks = tables.request_checks(tuple);
+fn limits(mut checks: Vec<RequestCheck>) -> Vec<RequestCheck> {
     checks.pop_if(|check| check.requests.is_none() && check.action == Action::Allow);
     checks
 }

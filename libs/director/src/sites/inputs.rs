@@ -29,7 +29,7 @@ pub struct SiteInputs {
     /// This host's addresses outside the overlay.
     pub(crate) own_addresses: Vec<IpAddr>,
     pub(crate) has_heard_members: bool,
-    /// The packet path's tables, if the cluster has devices.
+    /// The packet path's tables, if the cluster has devices and this host a proxy.
     pub(crate) device_filter: Option<Arc<Snapshot>>,
 }
 

@@ -117,7 +117,7 @@ impl Planner {
         let mut plan = Plan::new((&mut self.definitions, &mut self.ways), &proxies, claims, &here);
         plan.facts.listeners =
             listeners::assemble(&proxies, &self.checkpoint.facts.listeners, &inputs.own_addresses, &here);
-        plan.facts.confirmed_devices = devices::confirmed(&proxies, &plan.facts.listeners);
+        plan.facts.confirmed_devices = devices::confirmed(&proxies, &here);
         if let Some(filter) = &inputs.device_filter {
             plan.tables.devices = devices::groups(&filter.tables, &plan.tables.pools, here.endpoint);
         }

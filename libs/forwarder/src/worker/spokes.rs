@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use overlay_dataplane::{DropReason, Origin, Reply};
 use overlay_wire::offload::{GsoKind, VnetHeader};
-use overlay_wire::packet::Headers;
+use overlay_wire::packet::{Headers, Transport};
 use overlay_wire::{Mtu, PeerIndex, icmp, mss};
 
 use super::Worker;
@@ -28,6 +28,14 @@ impl Worker {
     #[inline(never)]
     pub(super) fn receive_from_spoke(&mut self, turn: &mut Turn<'_>, peer: PeerIndex, packet: &mut SuperPacket<'_>) {
         let Some(info) = turn.snapshot.tables.peer(peer) else { return };
+        // The filter passes an error about any flow that it tracks, whoever sends it.
+        if matches!(packet.headers.transport, Transport::Icmp(icmp) if icmp.is_error) {
+            let quote = icmp::Quote::parse(packet.head(), packet.headers);
+            if quote.and_then(|quote| turn.snapshot.tables.spoke(quote.dst)) != Some(peer) {
+                return self.engine.count_drop(DropReason::IcmpUnrelated, 1);
+            }
+        }
+
         let mut bytes = std::mem::take(&mut self.spoke_buffers.received);
         packet.finish();
         gather(&mut bytes, packet.parts());

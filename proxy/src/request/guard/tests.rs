@@ -175,3 +175,17 @@ async fn device_needs_every_instance_of_a_rule_and_gains_nothing_by_its_removal(
     sleep_secs(60).await;
     assert_eq!(proxy.request("GET web", &[]).await.verdict(), OK, "a container may have the address now");
 }
+
+#[tokio::test(start_paused = true)]
+async fn device_in_a_trusted_range_cannot_claim_another_address() {
+    let (mut proxy, _backend) = serve(Kind::Site, &format!("sources = ['{OTHER_CLIENT}']"));
+    let settings = format!("trusted = ['{CLIENT}']");
+    let claim = format!("X-Forwarded-For: {OTHER_CLIENT}");
+    proxy.configure(&settings);
+    assert_eq!(proxy.request("GET web", &[&claim]).await.verdict(), OK);
+
+    let instances = [proxy.pools["web"][0].address].into();
+    proxy.devices = vec![DeviceGroup { addresses: vec![CLIENT.parse().unwrap()], fingerprints: vec![1], instances }];
+    proxy.configure(&settings);
+    assert_eq!(proxy.request("GET web", &[&claim]).await.verdict(), (403, "source_denied"));
+}

@@ -1,7 +1,7 @@
 use overlay_wire::Prefix;
 
 use super::*;
-use crate::policy::{HostResolver, Inspection, LabelUse, Published};
+use crate::policy::{HostResolver, Inspection, LabelUse, Published, Served};
 use crate::testing::{ip, prefix};
 
 const HOST: &str = "10.42.1.1";
@@ -134,4 +134,21 @@ fn only_a_rule_that_holds_for_devices_shadows_one_about_a_device() {
     assert_eq!(warnings("deny any from host:h1 to any"), 0);
     assert_eq!(warnings("deny any from any to any"), 1);
     assert_eq!(warnings("allow any from device:gone to any"), 1);
+}
+
+#[test]
+fn container_at_the_address_of_a_device_cannot_use_its_rights_elsewhere() {
+    let mut policy = policy("allow any from any to any");
+    assert!(allows(&policy, NEIGHBOUR, OTHER_HOST, 22));
+    policy.devices.unreserved = vec![ip(NEIGHBOUR)];
+    assert!(!allows(&policy, NEIGHBOUR, OTHER_HOST, 22));
+}
+
+#[test]
+fn rule_about_a_device_leaves_a_registered_port_open() {
+    let is_open = |from: &str| {
+        let rules = format!("allow tcp/8080 from {from} to any").parse().unwrap();
+        Served::new([(ip(HOST), 8080).into()].into(), &rules, &Names).has(&tuple(NEIGHBOUR, HOST, 8080))
+    };
+    assert!(is_open("device:laptop") && !is_open("role=admin"));
 }

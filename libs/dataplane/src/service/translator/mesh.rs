@@ -110,7 +110,8 @@ impl Translator {
             return Some(Err(Way::Dropped(DropReason::ServiceFlowsFull)));
         };
         let has_instance = frontend.awaits_backend || frontend.backends().iter().any(|it| it.share() > 0);
-        if has_instance && !ticket.is_admitted(scene.tables.revision, now.ms) {
+        let needs_admission = has_instance || scene.tables.spoke(key.src.ip()).is_some();
+        if needs_admission && !ticket.is_admitted(scene.tables.revision, now.ms) {
             return None;
         }
         let opened = opening::admit(frontend, now).and_then(|_| {

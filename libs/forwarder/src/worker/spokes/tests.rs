@@ -91,3 +91,17 @@ fn packet_above_the_spokes_mtu_is_answered_across_hosts() {
     assert_eq!((&error[20..22], &error[26..28]), (&[3, 4][..], &1280u16.to_be_bytes()[..]));
     assert_eq!(sent_to(&worker, OFFICE), None);
 }
+
+#[test]
+fn spoke_reports_errors_only_about_its_own_flows() {
+    for (called, passes) in [(PRINTER, true), (LOCAL, false)] {
+        let (mut worker, _tun) = hub("default open");
+        let request = datagram(REMOTE, called, &[1]);
+        worker.receive_opened(MEMBER, 0, &request);
+
+        let mut error = [0; Reply::CAPACITY];
+        let len = icmp::build_too_big(&request, &Headers::parse(&request).unwrap(), PRINTER.into(), 1280, &mut error);
+        worker.receive_opened(OFFICE, 0, &error[..len]);
+        assert_eq!(sent_to(&worker, MEMBER).is_some(), passes);
+    }
+}
