@@ -182,6 +182,8 @@ fn token_outlasts_a_move_and_split_dns_hides_nothing() -> Result<()> {
     homes.set_record("h1 from 192.0.2.71", "172.31.1.2");
     homes.gather()?;
     homes.await_published("h2", "172.31.1.2 192.0.2.1")?;
+    let file = lab.ctl_ok("h1", &["device", "add", "laptop"])?;
+    assert!(file.contains(&format!("Endpoint = h1.example.test:{PORT}")), "{file}");
     let token = homes.cluster.invite("h1", &[])?;
     let join = ["join", &token, "--name", "h3", "--timeout", "60s"];
 

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use overlay_netns_harness::load::{self, Amount, Content};
-use overlay_netns_harness::{ip, netns, run_in};
+use overlay_netns_harness::{ip, netns, older, run_in};
 use overlay_tests::refusal::{Denial, POLICY_DROPS};
 use overlay_tests::{Echo, udp_socket};
 use std::net::{IpAddr, SocketAddr};
@@ -182,5 +182,42 @@ fn expiry_and_removal_cut_open_connections() -> Result<()> {
             site.ctl("h2", "device rm laptop")?;
             site.await_reservations("h1", 0)
         })
+    })
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn rule_opens_a_service_on_the_host_itself_and_removal_ends_the_flows() -> Result<()> {
+    on_site("dvh", |site| {
+        let laptop = site.connect("laptop")?;
+        let program = Echo::start(site.lab.view("h1")?.namespace(), "10.42.0.1:7000".parse()?)?;
+        let service = "10.96.0.7:80".parse()?;
+        site.ctl("h1", "service add admin -p 80:7000 --vip 10.96.0.7")?;
+        site.ctl("h1", &format!("instance add admin {}", program.address()))?;
+        site.apply_policy("allow tcp/7000 from device:laptop to host:h1")?;
+        let _open = talk(site.home(), service)?;
+
+        let has_flow = || anyhow::Ok(site.ctl("h1", "flow list --json")?.contains(&laptop.addresses[0].to_string()));
+        assert!(has_flow()?);
+        site.ctl("h1", "device rm laptop")?;
+        eventually("its flows to end", || Ok(!has_flow()?))
+    })
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn older_host_takes_the_policy_and_serves_what_a_rule_allows() -> Result<()> {
+    on_site("dvold", |site| {
+        site.lab.stop_daemon("h2")?;
+        site.lab.install("h2", older::build("0.3.0")?)?;
+        site.lab.start_daemon("h2")?;
+        let server = site.serve("h2", "default")?;
+        let _laptop = site.connect("laptop")?;
+
+        site.apply_policy("allow tcp/7000 from device:laptop to host:h2")?;
+        talk(site.home(), server.v4())?;
+
+        site.apply_policy("allow tcp/7000 from device:laptop to host:h2 http GET")?;
+        site.denial().of_access(site.home(), server.v4())
     })
 }
