@@ -17,13 +17,14 @@ const SECTION: &str = "Install on two hosts";
 /// The most commands up to the site. One that runs on both hosts counts twice.
 const MAX_COMMANDS: usize = 6;
 const SITE: &str = "hello.example.com";
-const SERVICE_URL: &str = "http://hello-web.svc.overlay.internal:8080/hostname";
+const SERVICE_URL: &str = "http://hello-web.svc.overlay.internal";
+const LAPTOP_URL: &str = "http://hello-web";
 const ADDRESSES: [&str; 2] = ["192.0.2.1", "192.0.2.2"];
 /// The address of h3, which stands for the internet: it has the ACME authority, the visitor and the laptop.
 const OUTSIDE: &str = "192.0.2.3";
 
 /// Stands in for the registry.
-const IMPORT_IMAGE: &str = "mkdir -p /srv/image/bin; cd /srv/image; cp /usr/bin/busybox bin
+const IMPORT_IMAGE: &str = "mkdir -p /srv/image/bin /srv/image/tmp; cd /srv/image; cp /usr/bin/busybox bin
     for program in sh httpd; do ln -s busybox bin/$program; done
     tar -c . | docker import - busybox; docker tag busybox busybox:stable";
 
@@ -126,7 +127,7 @@ fn assert_members_healthy(hosts: &Hosts) -> Result<()> {
 fn visit(hosts: &Hosts, directory: &Path, address: &str) -> Result<String> {
     let outside = hosts.lab.view("h3")?;
     let curl = format!(
-        "curl -sSf -m 10 --noproxy '*' --cacert {}/root.crt --resolve {SITE}:443:{address} https://{SITE}/hostname",
+        "curl -sSf -m 10 --noproxy '*' --cacert {}/root.crt --resolve {SITE}:443:{address} https://{SITE}/",
         directory.display()
     );
     let fetch = || run_in(&outside, &["sh", "-c", &curl]);
@@ -134,7 +135,7 @@ fn visit(hosts: &Hosts, directory: &Path, address: &str) -> Result<String> {
 }
 
 fn admit_laptop(hosts: &Hosts, add_device: &Step) -> Result<()> {
-    let call = format!("curl -sSf -m 10 {SERVICE_URL}");
+    let call = format!("curl -sSf -m 10 {LAPTOP_URL}");
     let laptop = boot_machine(&hosts.lab, "h3")?;
     laptop.sh("apt-get -y install wireguard-tools wireguard-go openresolv; resolvconf -u")?;
     assert!(laptop.sh(&call).is_err(), "the service answers without the tunnel");
