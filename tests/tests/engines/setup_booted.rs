@@ -212,3 +212,20 @@ fn firewalld_is_opened_for_good() {
                   systemd-sysusers; systemctl reload-or-restart dbus; systemctl enable --now firewalld";
     check_firewall("sufwd", enable, "firewall-cmd", &["--add-egress-zone", "--reload"]);
 }
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn restricted_ufw_profile_is_kept_and_named_at_the_end() {
+    let Some(lab) = start("suapp", 1) else { return };
+    let host = Machine::boot(&lab, "h1").unwrap();
+    copy(&host, &newest::unpacked_from("trixie").unwrap(), "usr etc", "/");
+    sh(
+        &host,
+        r"printf '[My Mesh]\ntitle=t\ndescription=d\nports=22/tcp|51800:51900/udp\n' >/etc/ufw/applications.d/mesh",
+    );
+    sh(&host, "ufw --force enable; ufw allow from 192.0.2.0/24 to any app 'My Mesh'");
+
+    let shown = sh(&host, "overlayctl setup --yes");
+    assert!(shown.contains("next: check the port 51821/udp") && !shown.contains("drops by default"));
+    assert!(!sh(&host, "ufw show added").contains("51821"));
+}

@@ -20,10 +20,11 @@ use crate::command::{Context, definition, plugin};
 /// The first release of podman that its plugin supports.
 const PODMAN_WITH_PLUGINS: u32 = 5;
 const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
+pub(super) const SNAP_DAEMON_JSON: &str = "/var/snap/docker/current/config/daemon.json";
 /// The keys of daemon.json that hold ranges for Docker's own networks.
 const DOCKER_RANGE_KEYS: [&str; 3] = ["default-address-pools", "bip", "fixed-cidr"];
 /// Paths that show a node of kubeadm, a cloud's Kubernetes, k3s, RKE2, k0s or MicroK8s.
-const KUBERNETES_PATHS: [&str; 7] = [
+pub(crate) const KUBERNETES_PATHS: [&str; 7] = [
     "/etc/kubernetes/kubelet.conf",
     "/var/lib/kubelet/kubeconfig",
     "/var/lib/kubelet/pods",
@@ -43,6 +44,8 @@ pub(super) struct Engines {
 #[derive(Debug, Default)]
 pub(super) struct Docker {
     pub(super) has_plugin: bool,
+    /// Whether it comes from a snap, which has its own service and its own daemon.json.
+    pub(super) is_snap: bool,
     /// Whether daemon.json must name this host's DNS server, and does not.
     pub(super) lacks_dns: bool,
     pub(super) is_running: bool,
@@ -65,7 +68,7 @@ impl Engines {
     pub(super) fn survey(context: &Context<'_>, dns_servers: Option<&[IpAddr]>) -> Result<Self, ApiError> {
         // podman's stand-in for the socket is a link.
         let has_socket = fs::symlink_metadata(DOCKER_SOCKET).is_ok_and(|socket| !socket.is_symlink());
-        let has_docker = has_socket || programs::is_installed("dockerd");
+        let has_docker = has_socket || is_docker_a_snap() || programs::is_installed("dockerd");
         // Docker brings a containerd, which then has no containers of its own.
         let has_containerd =
             Path::new(CONTAINERD_SOCKET).exists() && (!has_docker || programs::is_installed("nerdctl"));
@@ -95,7 +98,7 @@ pub(super) fn sign_of_kubernetes() -> Option<&'static str> {
 /// The ranges that engines have or will take. A network without running containers may have no route.
 pub(super) fn ranges() -> Vec<Prefix> {
     let read = |path: &Path| definition::read_text(path).unwrap_or_default();
-    let settings: Value = serde_json::from_str(&read(Path::new(DAEMON_JSON))).unwrap_or_default();
+    let settings: Value = serde_json::from_str(&read(daemon_json())).unwrap_or_default();
     let mut texts = Vec::from(DOCKER_RANGE_KEYS.map(|key| settings[key].to_string()));
 
     let networks = ask_dockerd("/networks").unwrap_or_default();
@@ -114,16 +117,25 @@ fn files_in(directory: &Path) -> Vec<PathBuf> {
 }
 
 fn docker(dns_servers: Option<&[IpAddr]>) -> Docker {
-    let settings = DockerDns { file: DAEMON_JSON.into() };
+    let settings = DockerDns { file: daemon_json().into() };
     let needs_dns = settings.is_installed() || plugin::is_kernel_too_old();
 
     Docker {
         has_plugin: DockerInstall::is_installed(),
+        is_snap: is_docker_a_snap(),
         lacks_dns: needs_dns && dns_servers.is_none_or(|servers| !settings.lists(servers)),
         is_running: ask_dockerd("/version").is_some(),
         awaits_restart: DockerDns::awaits_restart(),
         stopped_by_restart: stopped_by_restart(),
     }
+}
+
+fn is_docker_a_snap() -> bool {
+    Path::new(SNAP_DAEMON_JSON).exists() && !programs::is_installed("dockerd")
+}
+
+fn daemon_json() -> &'static Path {
+    Path::new(if is_docker_a_snap() { SNAP_DAEMON_JSON } else { DAEMON_JSON })
 }
 
 fn stopped_by_restart() -> Option<Vec<String>> {

@@ -35,17 +35,41 @@ pub(super) enum Firewall {
     Other(String),
 }
 
-/// The commands that a firewall still needs, and notes about anything that is left to the administrator.
+/// The commands that a firewall still needs.
 #[derive(Debug, Default)]
 pub(super) struct Opening {
     pub(super) commands: Vec<String>,
     pub(super) notes: Vec<String>,
+    /// Notes about the ports that may stay closed.
+    pub(super) reminders: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Port {
     number: u16,
     protocol: &'static str,
+}
+
+/// The meaning of an administrator's rule for a port. A ban of single sources has none, because it still holds beside our rule.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Effect {
+    Opens,
+    Closes,
+    /// It admits only some packets, so a general rule would widen it.
+    Restricts,
+}
+
+impl Port {
+    /// Whether a list such as `80`, `22,80:90/tcp` or `80-90/tcp` has this port.
+    fn is_in(self, list: &str) -> bool {
+        let (ranges, protocol) = list.split_once('/').unwrap_or((list, self.protocol));
+        let has_number = |range: &str| {
+            let (first, last) = range.split_once([':', '-']).unwrap_or((range, range));
+            first.parse().is_ok_and(|first: u16| first <= self.number)
+                && last.parse().is_ok_and(|last: u16| self.number <= last)
+        };
+        protocol == self.protocol && ranges.split(',').any(has_number)
+    }
 }
 
 impl fmt::Display for Port {
@@ -63,19 +87,29 @@ impl Needs {
 }
 
 impl Opening {
-    /// A general rule would widen the administrator's own.
-    fn leave_alone(&mut self, port: Port, rule: &str) {
-        self.notes.push(format!("the port {port} is left to your firewall rule `{rule}`"));
+    /// Whether a port is left to the rules that name it, which are given in the firewall's order.
+    fn leave_to(&mut self, port: Port, rules: &[(&str, Effect)]) -> bool {
+        let general = rules.iter().find(|(_, effect)| *effect != Effect::Restricts);
+        let Some((rule, effect)) = general.or(rules.first()) else { return false };
+
+        let state = match effect {
+            Effect::Opens => return true,
+            Effect::Closes => "stays closed by",
+            Effect::Restricts => "stays restricted by",
+        };
+        self.reminders.push(format!("check the port {port}, which {state} your firewall rule `{rule}`"));
+        true
     }
 }
 
 pub(super) fn survey() -> Result<Vec<Firewall>, ApiError> {
     let mut found = Vec::from_iter(Ufw::survey()?.map(Firewall::Ufw));
-    found.extend(Firewalld::survey()?.map(Firewall::Firewalld));
 
-    if found.is_empty() {
-        found.extend(closed_input_chain(&programs::run("nft --terse list ruleset")?).map(Firewall::Other));
-    }
+    let other = match Firewalld::survey()? {
+        Some(firewalld) => Some(Firewall::Firewalld(firewalld)),
+        None => closed_input_chain(&programs::run("nft --terse list ruleset")?).map(Firewall::Other),
+    };
+    found.extend(other);
     Ok(found)
 }
 
@@ -85,7 +119,7 @@ pub(super) fn opening(firewalls: &[Firewall], needs: &Needs) -> Opening {
         match firewall {
             Firewall::Ufw(ufw) => ufw.open(needs, &mut opening),
             Firewall::Firewalld(firewalld) => firewalld.open(needs, &mut opening),
-            Firewall::Other(chain) => opening.notes.push(format!(
+            Firewall::Other(chain) => opening.reminders.push(format!(
                 "the firewall chain {chain} drops by default and is left alone; it must admit {}",
                 units::list(&needs.ports())
             )),
@@ -97,13 +131,40 @@ pub(super) fn opening(firewalls: &[Firewall], needs: &Needs) -> Opening {
 fn closed_input_chain(listing: &str) -> Option<String> {
     let tables = ruleset::tables(listing);
     tables.iter().filter(|table| !table.name.starts_with("overlay")).find_map(|table| {
-        let (name, _) = table.chains_at("input").find(|(_, chain)| chain.drops_by_default())?;
+        let (name, _) = table.chains_at("input").find(|(_, chain)| is_closed(chain))?;
         Some(format!("{} {} {name}", table.family, table.name))
     })
+}
+
+/// ufw sets the policy of the chain that leads to its rules, but puts no rule there that drops.
+fn is_closed(chain: &ruleset::Chain<'_>) -> bool {
+    let leads_to_ufw =
+        chain.rules.iter().flatten().any(|word| ["ufw-before-input", "ufw6-before-input"].contains(word));
+    if leads_to_ufw { chain.rules.iter().any(|rule| ruleset::only_drops(rule)) } else { chain.drops_by_default() }
 }
 
 #[cfg(test)]
 fn sample_needs() -> Needs {
     let addresses = vec!["10.52.0.1".to_owned()];
     Needs { interface: "overlay0".to_owned(), listen_port: 51821, web_ports: vec![80, 443], addresses }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chain_with_a_final_reject_is_named_even_beside_ufw() {
+        for (policy, rules, is_named) in [
+            ("accept", "tcp dport 22 accept\ncounter packets 0 bytes 0 reject with icmp host-prohibited", true),
+            ("accept", "counter packets 0 bytes 0 xt target \"REJECT\"", true),
+            ("accept", "tcp dport 25 reject", false),
+            ("drop", "reject\njump ufw-before-input", true),
+            ("drop", "jump ufw-before-input", false),
+        ] {
+            let chain = format!("chain INPUT {{\ntype filter hook input priority 0; policy {policy};\n{rules}\n}}");
+            let found = closed_input_chain(&format!("table ip filter {{\n{chain}\n}}"));
+            assert_eq!(found.as_deref(), is_named.then_some("ip filter INPUT"), "{rules}");
+        }
+    }
 }

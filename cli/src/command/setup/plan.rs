@@ -5,7 +5,7 @@ use overlay_control::codes::Code;
 use overlay_routing::membership::Token;
 use overlay_wire::Prefix;
 
-use super::engines::{Connection, Docker, Engines};
+use super::engines::{Connection, Docker, Engines, SNAP_DAEMON_JSON};
 use super::firewall::{self, Needs};
 use super::pool;
 use super::request::Request;
@@ -23,6 +23,8 @@ pub(super) struct Plan {
     /// The changes, in the order in which they are made.
     pub(super) steps: Vec<Step>,
     pub(super) notes: Vec<String>,
+    /// The work that is left to the user, which the closing advice repeats.
+    pub(super) reminders: Vec<String>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -112,6 +114,7 @@ pub(super) fn make(request: &Request, survey: &Survey) -> Result<Plan, ApiError>
             sites_step = Some(Step::Sites { domain: domain.clone(), changes: changes.summaries() });
         }
         plan.notes.extend(changes.notes);
+        plan.reminders.extend(changes.reminders);
     }
 
     plan.open_firewall(survey, web_ports);
@@ -172,6 +175,7 @@ impl Plan {
 
         let opening = firewall::opening(&survey.firewalls, &needs);
         self.notes.extend(opening.notes);
+        self.reminders.extend(opening.reminders);
         if !opening.commands.is_empty() {
             self.steps.push(Step::Firewall { commands: opening.commands, web_ports: needs.web_ports });
         }
@@ -201,6 +205,16 @@ impl Plan {
         if !docker.has_plugin {
             self.steps.push(Step::Docker);
         }
+        if docker.is_snap {
+            if docker.lacks_dns {
+                self.reminders.push(format!(
+                    "Docker is a snap, so give it this host's DNS server with `overlayctl plugin docker install --dns \
+                     --file {SNAP_DAEMON_JSON}` and `snap restart docker`"
+                ));
+            }
+            return;
+        }
+
         if docker.lacks_dns {
             self.steps.push(Step::DockerDns);
         }

@@ -29,6 +29,8 @@ pub(super) enum State {
 pub(super) struct Report {
     pub(super) steps: Vec<(Step, State)>,
     pub(super) notes: Vec<String>,
+    /// The work that is left to the user, which the closing advice repeats.
+    pub(super) reminders: Vec<String>,
     /// The names of the host and its cluster, once it is a member.
     pub(super) host: Option<String>,
     pub(super) cluster: Option<String>,
@@ -42,6 +44,7 @@ impl Report {
         Self {
             steps: plan.steps.into_iter().map(|step| (step, State::Planned)).collect(),
             notes: plan.notes,
+            reminders: plan.reminders,
             host: survey.member.as_ref().map(|member| member.name.clone()),
             cluster: survey.member.as_ref().map(|member| member.cluster.clone()),
             busy_web_ports: survey.busy_web_ports.clone(),
@@ -81,7 +84,7 @@ impl Report {
                     output.paragraph((Style::Plain, DETAIL_MARGIN), &detail, DETAIL_MARGIN.len())?;
                 }
             }
-            for note in &self.notes {
+            for note in self.notes.iter().chain(&self.reminders) {
                 output.paragraph((Style::Warning, NOTE_LABEL), note, NOTE_LABEL.len())?;
             }
             output.line("")
@@ -101,6 +104,7 @@ impl Report {
             "busy_web_ports": self.busy_web_ports,
             "steps": self.steps.iter().map(describe).collect::<Value>(),
             "notes": self.notes,
+            "reminders": self.reminders,
             "findings": self.findings,
             "problems": self.problems,
         });

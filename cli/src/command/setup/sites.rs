@@ -24,22 +24,28 @@ use crate::output::Failure;
 /// Adds a member to the definitions that `setup` has made, or will make. It prints nothing, and is safe to repeat.
 pub(crate) fn extend_sites(context: &mut Context<'_>, host: &str, role: SiteRole) -> Result<Done, Failure> {
     let _lock = record::lock()?;
-    let status = context.call(call::Status)?;
-    let mut sites = Sites::read(context, &status)?;
+    let mut sites = current(context)?;
 
-    let id = status.peers.iter().filter(|peer| peer.name == host).find_map(|peer| peer.id);
-    sites.record.added.extend(id.map(|id| (id.to_string(), role)));
-
+    let role = sites.assign(host, role);
     let changes = sites.extend(host, role);
     let remarks = write(context, sites, &changes)?;
     Ok(Done { changed: !changes.edits.is_empty(), notes: [changes.summaries(), changes.notes, remarks].concat() })
 }
 
+/// The role that an earlier `node add` has given a member.
+pub(crate) fn recorded_role(context: &mut Context<'_>, host: &str) -> Result<Option<SiteRole>, Failure> {
+    Ok(current(context)?.role_of(host))
+}
+
+/// Whether a proxy's definition lists the host.
+pub(crate) fn runs_proxy(context: &mut Context<'_>, host: &str) -> Result<bool, Failure> {
+    Ok(current(context)?.proxy_of(host).is_some())
+}
+
 /// Makes the definitions that a domain still lacks, and returns the daemon's notes.
 pub(super) fn serve(context: &mut Context<'_>, domain: &Domain) -> Result<Vec<String>, Failure> {
     let _lock = record::lock()?;
-    let status = context.call(call::Status)?;
-    let sites = Sites::read(context, &status)?;
+    let sites = current(context)?;
 
     let changes = sites.serve(domain)?;
     write(context, sites, &changes)
@@ -55,6 +61,11 @@ impl Sites {
             record: Record::load(&status.host.id.to_string())?,
         })
     }
+}
+
+fn current(context: &mut Context<'_>) -> Result<Sites, Failure> {
+    let status = context.call(call::Status)?;
+    Sites::read(context, &status)
 }
 
 fn read_definitions(context: &mut Context<'_>) -> Result<BTreeMap<Key, Table>, Failure> {

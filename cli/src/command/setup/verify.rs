@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use overlay_control::ProblemCode;
-use overlay_control::api::{Finding, FindingStatus, Problem, ProxyRun, Status, call};
+use overlay_control::api::{Finding, FindingStatus, Problem, ProxyHost, ProxyRun, Status, call};
 use overlay_control::codes::exit;
 
 use super::report::{self, Report, State};
@@ -19,12 +19,15 @@ const SILENT_WAIT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(200);
 
 pub(super) fn run(context: &mut Context<'_>, request: &Request, report: &mut Report) -> Outcome {
-    settle(context, report)?;
+    settle(context, request, report)?;
     report.findings = selftest::findings(context)?;
 
     let status = context.call(call::Status)?;
-    report.findings.extend(unfinished(&status, report));
+    report.findings.extend(unfinished(&status, request, report));
     report.problems.clone_from(&status.problems);
+    for host in proxy_hosts(&status, request).filter(|host| host.state == ProxyRun::Unreachable) {
+        report.reminders.push(format!("check the proxy on {}, which does not answer", host.name));
+    }
     if report.has(State::Declined) {
         let note = "Docker keeps its earlier DNS settings until you run `systemctl restart docker`";
         context.output.remark(note);
@@ -41,9 +44,11 @@ pub(super) fn run(context: &mut Context<'_>, request: &Request, report: &mut Rep
             output.line("")?;
 
             if has_failed {
-                return output.line("This host does not work yet. Fix what is bad, and repeat `overlayctl setup`.");
+                output.line("The setup is not finished. Fix what is bad, and repeat the command.")?;
+            } else {
+                print_success(output, request, &status)?;
             }
-            print_success(output, request, &status)
+            print_advice(output, &report.reminders)
         });
     }
     Ok(if has_failed { exit::FAILED } else { exit::OK })
@@ -58,13 +63,13 @@ fn blame_this_host(findings: &[Finding]) -> bool {
     bad.any(|finding| !(reaches_a_peer && is_about_peers(finding)))
 }
 
-fn settle(context: &mut Context<'_>, report: &Report) -> Result<(), Failure> {
+fn settle(context: &mut Context<'_>, request: &Request, report: &Report) -> Result<(), Failure> {
     let started = Instant::now();
     let mut has_told_user = false;
 
     while started.elapsed() < SETTLE_TIMEOUT {
         let status = context.call(call::Status)?;
-        match unfinished(&status, report).first() {
+        match unfinished(&status, request, report).first() {
             None if status.ready => break,
             Some(finding) if started.elapsed() > SILENT_WAIT && !has_told_user => {
                 context.output.remark(&format!("still waiting, because {}", finding.why));
@@ -78,15 +83,7 @@ fn settle(context: &mut Context<'_>, report: &Report) -> Result<(), Failure> {
 }
 
 /// The conditions that a finished run should have ended.
-fn unfinished(status: &Status, report: &Report) -> Vec<Finding> {
-    let bad = |check: &str, why: String, fix: &str| Finding {
-        check: check.to_owned(),
-        status: FindingStatus::Bad,
-        why,
-        fix: Some(fix.to_owned()),
-        undo: None,
-    };
-
+fn unfinished(status: &Status, request: &Request, report: &Report) -> Vec<Finding> {
     let mut findings = Vec::new();
     for Problem { code, what, why, next } in &status.problems {
         let check = match ProblemCode::from_name(code) {
@@ -98,11 +95,28 @@ fn unfinished(status: &Status, report: &Report) -> Vec<Finding> {
         findings.push(bad(check, format!("{what}: {why}"), next));
     }
 
-    let mut proxy_hosts = status.sites.iter().flat_map(|sites| &sites.proxies).flat_map(|proxy| &proxy.hosts);
-    if proxy_hosts.any(|host| host.name == status.host.name && host.state != ProxyRun::Running) {
-        findings.push(bad("proxy", "the proxy does not run".to_owned(), "see `journalctl -u 'overlay-proxy*'`"));
-    }
+    findings.extend(proxy_hosts(status, request).filter_map(stopped_proxy));
     findings
+}
+
+/// The hosts whose proxy this run answers for: this one, and with a domain all others of the same proxy.
+fn proxy_hosts<'a>(status: &'a Status, request: &Request) -> impl Iterator<Item = &'a ProxyHost> + use<'a> {
+    let is_own = move |host: &ProxyHost| host.name == status.host.name;
+    let has_domain = request.domain.is_some();
+
+    let mut proxies = status.sites.iter().flat_map(|sites| &sites.proxies);
+    let own = proxies.find(|proxy| proxy.hosts.iter().any(is_own));
+    own.into_iter().flat_map(|proxy| &proxy.hosts).filter(move |host| has_domain || is_own(host))
+}
+
+fn stopped_proxy(host: &ProxyHost) -> Option<Finding> {
+    let fix = "see `journalctl -u 'overlay-proxy*'` there; if another program has its ports, stop that, or take the host \
+               out with `overlayctl proxy set NAME --hosts`";
+    (host.state == ProxyRun::Stopped).then(|| bad("proxy", format!("the proxy does not run on {}", host.name), fix))
+}
+
+fn bad(check: &str, why: String, fix: &str) -> Finding {
+    Finding { check: check.to_owned(), status: FindingStatus::Bad, why, fix: Some(fix.to_owned()), undo: None }
 }
 
 fn print_success(output: &mut Output, request: &Request, status: &Status) -> Result<(), Failure> {
@@ -124,7 +138,10 @@ fn print_success(output: &mut Output, request: &Request, status: &Status) -> Res
             "point *.{name} at the proxy's hosts in your DNS, and label a container `overlay.service.host=www.{name}`"
         ));
     }
+    print_advice(output, &advice)
+}
 
+pub(crate) fn print_advice(output: &mut Output, advice: &[String]) -> Result<(), Failure> {
     let label = "next: ";
     advice.iter().try_for_each(|line| output.paragraph((Style::Plain, label), line, label.len()))
 }

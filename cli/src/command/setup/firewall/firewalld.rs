@@ -6,12 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_control::api::ApiError;
 
-use super::{Needs, Opening};
+use super::{Effect, Needs, Opening, Port};
 use crate::command::setup::programs;
 
 /// The names that the daemon's advice uses too.
 const ZONE: &str = "overlayd";
 const POLICY: &str = "overlayd-in";
+/// The predefined services that stand for the ports of a proxy.
+const WEB_SERVICES: [(&str, &str); 2] = [("http", "80/tcp"), ("https", "443/tcp")];
 
 #[derive(Debug)]
 pub(crate) struct Firewalld {
@@ -44,7 +46,7 @@ impl Firewalld {
     pub(super) fn open(&self, needs: &Needs, opening: &mut Opening) {
         let unsaved = self.saved.missing(needs, &self.outer_zones);
         let inactive = self.running.missing(needs, &self.outer_zones);
-        opening.notes.extend(unsaved.notes);
+        opening.reminders.extend(unsaved.reminders);
         if unsaved.commands.is_empty() && inactive.commands.is_empty() {
             return;
         }
@@ -89,11 +91,14 @@ impl Settings {
         let mut options = Vec::new();
 
         for zone in outer_zones {
-            for port in needs.ports().into_iter().filter(|port| !self.has(zone, "ports", &port.to_string())) {
-                let in_rich_rule = format!(r#" port port="{}" protocol="{}""#, port.number, port.protocol);
-                match self.lines(zone).iter().find(|line| line.contains(&in_rich_rule)) {
-                    Some(rule) => opening.leave_alone(port, rule),
-                    None => options.push(format!("--zone={zone} --add-port={port}")),
+            for port in needs.ports() {
+                let lines = self.lines(zone).iter();
+                let mut rules: Vec<_> = lines.filter_map(|line| Some((line.as_str(), effect(line, port)?))).collect();
+                // firewalld denies before it allows.
+                rules.sort_by_key(|(_, effect)| *effect != Effect::Closes);
+
+                if !opening.leave_to(port, &rules) {
+                    options.push(format!("--zone={zone} --add-port={port}"));
                 }
             }
         }
@@ -118,6 +123,45 @@ impl Settings {
         opening.commands = options.iter().map(|words| format!("firewall-cmd --permanent {words}")).collect();
         opening
     }
+}
+
+/// The meaning of one line of a zone for a port.
+fn effect(line: &str, port: Port) -> Option<Effect> {
+    let (key, values) = line.split_once(' ')?;
+    match key {
+        "ports:" => values.split(' ').any(|list| port.is_in(list)).then_some(Effect::Opens),
+        "services:" => values.split(' ').any(|name| service_has(name, port)).then_some(Effect::Opens),
+        "rule" => rich_rule_effect(line, port),
+        _ => None,
+    }
+}
+
+fn rich_rule_effect(rule: &str, port: Port) -> Option<Effect> {
+    let value = |key: &str| rule.split_once(&format!(" {key}=\""))?.1.split('"').next();
+    let names_port = match value("service name") {
+        Some(name) => service_has(name, port),
+        None => port.is_in(value("port port")?) && value("protocol")? == port.protocol,
+    };
+    if !names_port {
+        return None;
+    }
+
+    let has = |wanted: &str| rule.split(' ').any(|word| word == wanted);
+    if has("accept") {
+        let is_narrow = has("source") || has("destination") || value("family").is_some();
+        return Some(if is_narrow { Effect::Restricts } else { Effect::Opens });
+    }
+    if !has("drop") && !has("reject") {
+        return None;
+    }
+
+    // A rule with a positive priority comes after the zone's ports, so ours would override it.
+    let is_late = value("priority").is_some_and(|priority| !priority.starts_with('-'));
+    if is_late || has("NOT") { Some(Effect::Restricts) } else { (!has("source")).then_some(Effect::Closes) }
+}
+
+fn service_has(service: &str, port: Port) -> bool {
+    WEB_SERVICES.iter().any(|(name, list)| *name == service && port.is_in(list))
 }
 
 /// The interfaces with a default route. A family may be turned off.
@@ -160,5 +204,22 @@ mod tests {
         let rule = r#"rule family="ipv4" source address="192.0.2.0/24" port port="51821" protocol="udp" accept"#;
         let listing = format!("{CLOSED}  rich rules: \n\t{rule}\n");
         assert!(!commands(&listing, &listing).concat().contains("51821"));
+    }
+
+    #[test]
+    fn services_and_ranges_count_but_a_ban_of_one_source_does_not() {
+        for (line, expected) in [
+            ("services: ssh http", Some(Effect::Opens)),
+            (r#"rule source ipset="office" service name="http" accept"#, Some(Effect::Restricts)),
+            (r#"rule source ipset="office" port port="1-1024" protocol="tcp" accept"#, Some(Effect::Restricts)),
+            (r#"rule source NOT ipset="office" service name="http" drop"#, Some(Effect::Restricts)),
+            (r#"rule priority="5" source ipset="bots" service name="http" drop"#, Some(Effect::Restricts)),
+            (r#"rule service name="http" reject"#, Some(Effect::Closes)),
+            (r#"rule source ipset="bots" port port="80" protocol="tcp" drop"#, None),
+            (r#"rule service name="https" reject"#, None),
+            (r#"rule service name="http" log"#, None),
+        ] {
+            assert_eq!(effect(line, Port { number: 80, protocol: "tcp" }), expected, "{line}");
+        }
     }
 }

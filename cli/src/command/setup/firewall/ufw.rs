@@ -2,35 +2,41 @@
 
 use overlay_control::api::ApiError;
 
-use super::{Needs, Opening, Port};
+use super::{Effect, Needs, Opening, Port};
 use crate::command::setup::programs;
 
 #[derive(Debug)]
 pub(crate) struct Ufw {
     /// The saved rules, each as the arguments that add it.
     rules: Vec<String>,
+    /// The verbose status, which has the ports of application profiles, even of those that were removed.
+    status: String,
 }
 
 impl Ufw {
     pub(super) fn survey() -> Result<Option<Self>, ApiError> {
-        if !programs::is_installed("ufw") || !programs::run("ufw status")?.contains("Status: active") {
+        if !programs::is_installed("ufw") {
             return Ok(None);
         }
-        Ok(Some(Self::parse(&programs::run("ufw show added")?)))
+        let status = programs::run("ufw status verbose")?;
+        if !status.contains("Status: active") {
+            return Ok(None);
+        }
+        Ok(Some(Self::parse(&programs::run("ufw show added")?, status)))
     }
 
-    fn parse(listing: &str) -> Self {
+    fn parse(listing: &str, status: String) -> Self {
         let rules = listing.lines().filter_map(|line| line.strip_prefix("ufw ")?.split(" comment ").next());
-        Self { rules: rules.map(str::to_owned).collect() }
+        Self { rules: rules.map(str::to_owned).collect(), status }
     }
 
     pub(super) fn open(&self, needs: &Needs, opening: &mut Opening) {
         let mut wanted = Vec::new();
         for port in needs.ports() {
-            let general = format!("allow {port}");
-            match self.rules.iter().find(|rule| is_about(rule, port)) {
-                Some(rule) if !self.rules.contains(&general) => opening.leave_alone(port, rule),
-                _ => wanted.push(general),
+            let rules: Vec<_> =
+                self.rules.iter().filter_map(|rule| Some((rule.as_str(), self.effect(rule, port)?))).collect();
+            if !opening.leave_to(port, &rules) {
+                wanted.push(format!("allow {port}"));
             }
         }
         wanted.extend(["in", "out"].map(|side| format!("route allow {side} on {}", needs.interface)));
@@ -39,15 +45,51 @@ impl Ufw {
         wanted.retain(|rule| !self.rules.contains(rule));
         opening.commands.extend(wanted.iter().map(|rule| format!("ufw {rule} comment overlayd")));
     }
+
+    fn effect(&self, rule: &str, port: Port) -> Option<Effect> {
+        let words = words(rule);
+        let value = |key: &str| words.windows(2).find(|pair| pair[0] == key).map(|pair| pair[1]);
+        let has_other_protocol = value("proto").is_some_and(|protocol| protocol != port.protocol);
+        if words.contains(&"out") || has_other_protocol {
+            return None;
+        }
+
+        let target = match words[..] {
+            [_, target] | [_, "log" | "log-all", target] => target,
+            _ => words.windows(4).find(|part| matches!(part, ["to", _, "port" | "app", _]))?[3],
+        };
+        if !port.is_in(target) && !self.profile_has(target, port) {
+            return None;
+        }
+
+        // ufw prints a rule without further conditions in the short form.
+        match *words.first()? {
+            "allow" | "limit" if words.contains(&"to") => Some(Effect::Restricts),
+            "allow" | "limit" => Some(Effect::Opens),
+            "deny" | "reject" if !words.contains(&"from") => Some(Effect::Closes),
+            _ => None,
+        }
+    }
+
+    fn profile_has(&self, profile: &str, port: Port) -> bool {
+        let status = self.status.replace(" (v6)", "");
+        let mark = format!(" ({profile})");
+        let mut lists = status.lines().filter_map(|line| line.split_once(&mark)?.0.rsplit(' ').next());
+        lists.any(|list| port.is_in(list))
+    }
 }
 
-/// Whether a rule for incoming packets names the port.
-fn is_about(rule: &str, port: Port) -> bool {
-    let other_protocol = if port.protocol == "tcp" { "udp" } else { "tcp" };
-    let is_unrelated = rule.split([' ', '/']).any(|word| ["route", "out", other_protocol].contains(&word));
-
-    let mut numbers = rule.split([' ', ',']).filter_map(|word| word.split('/').next()?.parse::<u16>().ok());
-    !is_unrelated && numbers.any(|number| number == port.number)
+/// Splits a rule into words. A quoted name is one word.
+fn words(rule: &str) -> Vec<&str> {
+    let mut words = Vec::new();
+    for (index, part) in rule.split('\'').enumerate() {
+        if index % 2 == 1 {
+            words.push(part);
+        } else {
+            words.extend(part.split_whitespace());
+        }
+    }
+    words
 }
 
 #[cfg(test)]
@@ -55,9 +97,11 @@ mod tests {
     use super::super::sample_needs;
     use super::*;
 
+    const STATUS: &str = "22/tcp (OpenSSH)  ALLOW IN  Anywhere\n80,443/tcp (Nginx Full (v6))  ALLOW IN  2001:db8::1";
+
     fn opening(listing: &str) -> Opening {
         let mut opening = Opening::default();
-        Ufw::parse(listing).open(&sample_needs(), &mut opening);
+        Ufw::parse(listing, STATUS.to_owned()).open(&sample_needs(), &mut opening);
         opening
     }
 
@@ -68,7 +112,7 @@ mod tests {
         for done in 0..=all.len() {
             let rest = opening(&all[..done].join("\n"));
             assert_eq!(rest.commands, all[done..]);
-            assert!(rest.notes.is_empty());
+            assert!(rest.reminders.is_empty());
         }
     }
 
@@ -77,14 +121,27 @@ mod tests {
         for (rule, is_opened) in [
             ("deny 80/tcp", false),
             ("allow from 192.0.2.0/24 to any port 22,80 proto tcp", false),
+            ("allow from 2001:db8::1 to any app 'Nginx Full'", false),
+            ("deny log 'Nginx Full'\nufw allow 80/tcp", false),
+            ("allow in on eth1 to any port 1:1024 proto tcp", false),
+            ("allow from 192.0.2.1 to any app OpenSSH", true),
+            ("deny from 192.0.2.1 to any port 80", true),
+            ("allow from 192.0.2.1 port 80", true),
+            ("route deny to 192.0.2.1 port 80", true),
             ("allow 80/udp", true),
             ("allow out 80/tcp", true),
             ("allow from 2001:db8::/80", true),
             ("allow 8080/tcp comment 'not 80 here'", true),
         ] {
-            let Opening { commands, notes } = opening(&format!("ufw {rule}"));
+            let Opening { commands, reminders, .. } = opening(&format!("ufw {rule}"));
             assert_eq!(commands.iter().any(|line| line.contains(" 80/tcp")), is_opened, "{rule}");
-            assert_eq!(notes.is_empty(), is_opened, "{rule}");
+            assert_eq!(reminders.is_empty(), is_opened, "{rule}");
         }
+    }
+
+    #[test]
+    fn port_that_is_open_to_all_needs_no_rule_and_no_reminder() {
+        let opening = opening("ufw allow from 192.0.2.1 to any port 80\nufw allow 'Nginx Full'");
+        assert!(!opening.commands.concat().contains("/tcp") && opening.reminders.is_empty(), "{opening:?}");
     }
 }

@@ -41,6 +41,8 @@ pub(crate) struct Changes {
     pub(crate) adds_proxy: bool,
     /// Notes about anything that is left alone.
     pub(crate) notes: Vec<String>,
+    /// The work that is left to the user, which the closing advice repeats.
+    pub(crate) reminders: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -77,9 +79,26 @@ impl Sites {
         Ok(changes)
     }
 
+    /// Records a member's role, and returns it. A role never grows: a web server that had the ports may only be stopped.
+    pub(super) fn assign(&mut self, host: &str, offered: SiteRole) -> SiteRole {
+        let role = self.role_of(host).map_or(offered, |recorded| recorded.min(offered));
+        self.record.added.extend(self.members.get(host).map(|id| (id.clone(), role)));
+        role
+    }
+
+    pub(super) fn role_of(&self, host: &str) -> Option<SiteRole> {
+        self.record.added.get(self.members.get(host)?).copied()
+    }
+
     /// Returns the changes that give a new member its part.
     pub(super) fn extend(&self, host: &str, role: SiteRole) -> Changes {
         let mut changes = Changes::default();
+        if role == SiteRole::Excluded {
+            let listing = self.definitions.iter().filter(|(_, table)| includes(table, host));
+            changes.notes.extend(listing.map(|(key, _)| format!("{key} already includes {host}, and keeps it")));
+            return changes;
+        }
+
         let needs_proxy = role == SiteRole::Proxy && self.proxy_of(host).is_none();
 
         for (key, table) in &self.definitions {
@@ -109,9 +128,10 @@ impl Sites {
         if let [_, others @ ..] = hosts.as_slice()
             && !others.is_empty()
         {
-            changes
-                .notes
-                .push(format!("afterwards, `overlayctl setup` on {} opens the firewall there", others.join(", ")));
+            changes.reminders.push(format!(
+                "run `overlayctl setup` on {} afterwards, to open the firewall there",
+                others.join(", ")
+            ));
         }
 
         let table = Table::from_iter([("acme".to_owned(), acme.clone().into())]);
@@ -179,7 +199,7 @@ impl Sites {
         self.host.as_deref().unwrap_or("this host")
     }
 
-    fn proxy_of(&self, host: &str) -> Option<(&Key, &Table)> {
+    pub(super) fn proxy_of(&self, host: &str) -> Option<(&Key, &Table)> {
         self.all(Kind::PROXY).find(|(_, table)| includes(table, host))
     }
 

@@ -21,14 +21,16 @@ const DIRECTORY: &str = "/var/lib/overlay-setup";
 const FILE: &str = "/var/lib/overlay-setup/sites.json";
 const VERSION: u32 = 1;
 
-/// The part that an added host takes in sites.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+/// The part that an added host takes in sites, from the smallest to the largest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum SiteRole {
-    /// It runs the proxy, and its containers may claim names.
-    Proxy,
+    /// It takes no part.
+    Excluded,
     /// Its containers may claim names.
     InstancesOnly,
+    /// It runs the proxy, and its containers may claim names.
+    Proxy,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -101,3 +101,16 @@ fn later_domain_includes_added_hosts_but_no_other_member() {
     assert_eq!(edits[0].table["hosts"], json!(["h1", "h2"]));
     assert_eq!(edits[1].table["hosts"], json!(["h1", "h2", "h3"]));
 }
+
+#[test]
+fn role_shrinks_but_never_grows() {
+    let mut sites = serving();
+    sites.members.insert("h2".to_owned(), "id-h2".to_owned());
+    for role in [SiteRole::Proxy, SiteRole::InstancesOnly, SiteRole::Excluded] {
+        assert_eq!(sites.assign("h2", role), role);
+        assert_eq!(sites.assign("h2", SiteRole::Proxy), role);
+    }
+
+    assert!(sites.extend("h2", SiteRole::Excluded).edits.is_empty());
+    assert_eq!(sites.serve(&domain("b.test", "me@a.test")).unwrap().edits[0].table["hosts"], json!(["h1"]));
+}
