@@ -176,7 +176,7 @@ pub(crate) enum Node {
     },
 }
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 pub(crate) struct NodeAdd {
     /// The login: USER@HOST, USER@HOST:PORT, an ssh:// address, or an alias from your SSH configuration.
     #[arg(value_parser = destination)]
@@ -199,6 +199,12 @@ pub(crate) struct NodeAdd {
     /// Keep the host out of the proxy and the domains that `setup --domain` made.
     #[arg(long)]
     pub(crate) no_sites: bool,
+    /// Join even if the cluster's pool overlaps a network of that host.
+    #[arg(long)]
+    pub(crate) force: bool,
+    /// Leave the host's Docker, podman and containerd alone.
+    #[arg(long)]
+    pub(crate) no_engines: bool,
     /// Leave the host's firewall as it is.
     #[arg(long)]
     pub(crate) no_firewall: bool,

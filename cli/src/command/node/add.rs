@@ -4,6 +4,7 @@
 
 use std::io::{self, IsTerminal as _};
 use std::net::IpAddr;
+use std::time::{Duration, Instant};
 
 use overlay_control::api::{ApiError, Problem};
 use overlay_control::codes::{Code, exit};
@@ -22,6 +23,10 @@ use crate::output::{Failure, Outcome, Output};
 use crate::terminal::Style;
 use crate::units;
 
+/// The wait for gossip to bring the proxy's definition to the new host.
+const DEFINITION_TIMEOUT: Duration = Duration::from_secs(60);
+const DEFINITION_POLL: Duration = Duration::from_millis(500);
+
 /// The result, as `--json` prints it.
 #[derive(Default, Serialize)]
 struct Summary {
@@ -30,6 +35,8 @@ struct Summary {
     changed: bool,
     plan: Vec<String>,
     notes: Vec<String>,
+    /// The work that is left to the user on the new host.
+    reminders: Vec<String>,
     /// The problems in the new host's status.
     problems: Vec<Problem>,
 }
@@ -40,6 +47,8 @@ struct Addition<'a> {
     interrupt: Interrupt,
     target: Target,
     plan: Plan,
+    /// The largest part in sites that the options and earlier runs allow.
+    role: SiteRole,
     summary: Summary,
 }
 
@@ -63,8 +72,12 @@ pub(super) fn run(context: &mut Context<'_>, words: &NodeAdd) -> Outcome {
     let login_host = ssh::short_host(&words.destination);
     let plan = Plan::decide(&survey, membership.as_ref(), &roster, source, words.name.as_deref(), login_host)?;
 
+    let recorded = if plan.standing == Standing::Member { setup::recorded_role(context, &plan.name)? } else { None };
+    let role = if words.no_sites { SiteRole::Excluded } else { recorded.unwrap_or(SiteRole::Proxy) };
+    context.disconnect();
+
     let summary = Summary { name: plan.name.clone(), cluster: roster.cluster.clone(), ..Summary::default() };
-    let mut addition = Addition { words, interrupt, target, plan, summary };
+    let mut addition = Addition { words, interrupt, target, plan, role, summary };
     addition.show_plan(context.output, &survey, &roster);
 
     if !words.dry_run {
@@ -88,9 +101,9 @@ fn check_caller(output: &Output, words: &NodeAdd) -> Result<(), ApiError> {
         let next = "read the plan with --dry-run, and add --yes to carry it out";
         return Err(ApiError::new(Code::Usage, "nothing was changed", why, next));
     }
-    if !words.no_sites && !rustix::process::geteuid().is_root() {
-        let why = "only root can add a host to the sites that `setup` made";
-        let next = "run it with sudo, which still uses your own SSH keys, or add --no-sites";
+    if !rustix::process::geteuid().is_root() {
+        let why = "only root can record a host's part in the sites that `setup` made";
+        let next = "run it with sudo, which still uses your own SSH keys";
         return Err(ApiError::new(Code::Permission, "node add needs root", why, next));
     }
     Ok(())
@@ -100,15 +113,16 @@ impl Addition<'_> {
     fn show_plan(&mut self, output: &mut Output, survey: &Survey, roster: &Roster) {
         let words = self.words;
         let mut steps = self.plan.steps(survey, &roster.cluster);
-        if !words.no_firewall {
-            steps.push("open its firewall for the overlay, if that is closed".to_owned());
-        }
-        steps.push("connect its container engines".to_owned());
-        if survey.has_docker && words.yes && !words.no_restart {
-            steps.push("restart Docker only if its DNS settings must change, which stops its containers".to_owned());
-        }
-        if roster.has_proxy && !words.no_sites {
-            steps.push("let it serve the domains from `setup`, on ports 80 and 443 if they are free".to_owned());
+        steps.extend(setup_steps(words, survey));
+        if roster.has_proxy {
+            let step = match self.role {
+                SiteRole::Proxy => "let it serve the domains from `setup`, on ports 80 and 443 if they are free",
+                SiteRole::InstancesOnly => {
+                    "let its containers use the domains from `setup`, and leave its ports 80 and 443 alone as before"
+                }
+                SiteRole::Excluded => "add it to no proxy or domain, because of --no-sites now or earlier",
+            };
+            steps.push(step.to_owned());
         }
         steps.push("run the self-test".to_owned());
 
@@ -159,7 +173,7 @@ impl Addition<'_> {
         let addresses = self.words.at.iter().cloned().chain(seen_as.map(|address| address.to_string()));
         let at_flags: Vec<String> = addresses.map(|address| format!("--at={address}")).collect();
 
-        let mut flags = self.setup_flags();
+        let mut flags = setup_flags(self.words);
         if self.words.no_restart || !self.words.yes {
             flags.push("--no-restart");
         }
@@ -178,7 +192,8 @@ impl Addition<'_> {
         let name = self.plan.name.clone();
         let unfinished =
             |error: ApiError| ApiError { what: format!("{}; {}", error.what, admission::UNFINISHED), ..error };
-        let preview = self.target.complete(&["--dry-run"]).map_err(unfinished)?;
+        let mut flags = setup_flags(self.words);
+        let preview = self.target.complete(&[&flags[..], &["--dry-run"]].concat()).map_err(unfinished)?;
 
         let may_restart = match preview.steps.iter().find(|step| step.restarts_docker()) {
             Some(step) if !self.words.no_restart => {
@@ -187,26 +202,33 @@ impl Addition<'_> {
             }
             _ => false,
         };
-        if !self.words.no_sites {
-            self.extend_sites(context, &preview.busy_web_ports)?;
+
+        self.extend_sites(context, &preview.busy_web_ports)?;
+        if setup::runs_proxy(context, &name)? {
+            self.await_proxy_definition().map_err(unfinished)?;
         }
 
-        let mut flags = self.setup_flags();
         if !may_restart {
             flags.push("--no-restart");
         }
         let report = self.target.complete(&flags).map_err(unfinished)?;
         self.record(context.output, report);
+        if self.plan.standing != Standing::Member {
+            self.target.record_machine().map_err(unfinished)?;
+        }
 
         for problem in &self.summary.problems {
             context.output.remark(&format!("see `overlayctl status` on {name}: {}", problem.what));
         }
         say(context.output, &format!("{name} is a member of {}, and has passed its self-test.", self.summary.cluster));
+        if !context.output.json && !context.output.quiet {
+            print(context.output, |output| setup::print_advice(output, &self.summary.reminders));
+        }
         Ok(())
     }
 
     fn extend_sites(&mut self, context: &mut Context<'_>, busy_web_ports: &[u16]) -> Result<(), Failure> {
-        let role = if busy_web_ports.is_empty() { SiteRole::Proxy } else { SiteRole::InstancesOnly };
+        let role = if busy_web_ports.is_empty() { self.role } else { self.role.min(SiteRole::InstancesOnly) };
         let done = setup::extend_sites(context, &self.plan.name, role)?;
 
         self.summary.changed |= done.changed;
@@ -220,8 +242,21 @@ impl Addition<'_> {
         Ok(())
     }
 
-    fn setup_flags(&self) -> Vec<&'static str> {
-        if self.words.no_firewall { vec!["--yes", "--no-firewall"] } else { vec!["--yes"] }
+    /// `setup` opens the proxy's ports, and checks it, only on a host that has its definition.
+    fn await_proxy_definition(&mut self) -> Result<(), ApiError> {
+        let name = &self.plan.name;
+        let deadline = Instant::now() + DEFINITION_TIMEOUT;
+        while Instant::now() < deadline {
+            if self.target.knows_proxy_of(name)? {
+                return Ok(());
+            }
+            std::thread::sleep(DEFINITION_POLL);
+            self.interrupt.check()?;
+        }
+
+        let what = format!("{name} runs no proxy yet");
+        let next = "see `overlayctl status` on both hosts, and run this command again";
+        Err(ApiError::new(Code::NotReady, what, "the proxy's definition has not reached it", next))
     }
 
     fn agrees(&self, question: String) -> Result<bool, ApiError> {
@@ -236,6 +271,7 @@ impl Addition<'_> {
             self.note(output, format!("on {}: {note}", self.plan.name));
         }
         self.summary.changed |= report.changed;
+        self.summary.reminders = report.reminders.iter().map(|text| format!("on {}: {text}", self.plan.name)).collect();
         self.summary.problems = report.problems;
     }
 
@@ -247,7 +283,52 @@ impl Addition<'_> {
     }
 }
 
+/// The changes that `setup` may make. It cannot be asked before it is installed.
+fn setup_steps(words: &NodeAdd, survey: &Survey) -> Vec<String> {
+    let mut steps = Vec::new();
+    if !words.no_firewall {
+        steps.push("open its firewall for the overlay, if that is closed");
+        if survey.has_firewalld {
+            steps.push("reload firewalld in that case, which drops any rules that were added without --permanent");
+        }
+    }
+    if !words.no_engines {
+        steps.push("connect its container engines");
+        // Without --yes, the restart has a question of its own.
+        if survey.has_docker && !words.no_restart && (words.yes || words.dry_run) {
+            steps.push("restart Docker only if its DNS settings must change, which stops its containers");
+        }
+    }
+    steps.into_iter().map(str::to_owned).collect()
+}
+
+/// The flags for every run of `setup` there.
+fn setup_flags(words: &NodeAdd) -> Vec<&'static str> {
+    let mut flags = vec!["--yes"];
+    flags.extend(words.no_firewall.then_some("--no-firewall"));
+    flags.extend(words.no_engines.then_some("--no-engines"));
+    flags.extend(words.force.then_some("--force"));
+    flags
+}
+
 /// A cloud's host does not know its public address, but the other end of its login does.
 fn is_public_v4(address: IpAddr) -> bool {
     matches!(address, IpAddr::V4(v4) if !v4.is_private() && !v4.is_loopback() && !v4.is_link_local())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dry_run_names_the_reload_and_the_restart_unless_options_prevent_them() {
+        let survey = Survey { has_docker: true, has_firewalld: true, ..Survey::default() };
+        let dry_run = NodeAdd { dry_run: true, ..NodeAdd::default() };
+        let steps = setup_steps(&dry_run, &survey).concat();
+        assert!(steps.contains("reload firewalld") && steps.contains("restart Docker"), "{steps}");
+
+        let sparing = NodeAdd { no_firewall: true, no_engines: true, force: true, ..dry_run };
+        assert!(setup_steps(&sparing, &survey).is_empty());
+        assert_eq!(setup_flags(&sparing), ["--yes", "--no-firewall", "--no-engines", "--force"]);
+    }
 }

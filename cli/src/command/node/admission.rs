@@ -25,8 +25,10 @@ const CONTACT_POLL: Duration = Duration::from_millis(200);
 /// Fails unless this host is an issuer.
 pub(super) fn roster(context: &mut Context<'_>) -> Result<Roster, Failure> {
     let tokens = ask(context, call::membership::TokenList)?;
+    let status = ask(context, call::Status)?;
     Ok(Roster {
-        cluster: ask(context, call::Status)?.host.cluster,
+        cluster: status.host.cluster,
+        answering: status.peers.iter().filter(|peer| peer.data == DataState::Up).filter_map(|peer| peer.id).collect(),
         has_proxy: !ask(context, call::site::List)?.proxies.is_empty(),
         certificates: ask(context, call::membership::CertList)?,
         admitted: tokens.into_iter().flat_map(|token| token.redeemed_by).collect(),

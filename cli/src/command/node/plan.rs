@@ -9,6 +9,7 @@ use super::target::{Membership, Survey};
 
 /// The longest name of a host, which is a DNS label.
 const MAX_NAME: usize = 63;
+const ADVICE_FOR_COPY: &str = "to make a copy a host of its own, run `overlayctl leave` there, and add it again";
 
 /// The origin of the package.
 #[derive(Debug, Clone, Copy)]
@@ -29,6 +30,19 @@ pub(super) struct Roster {
     pub(super) certificates: Vec<CertificateInfo>,
     /// The hosts that its tokens have admitted, including forgotten ones.
     pub(super) admitted: Vec<HostId>,
+    /// The other members that answer at present.
+    pub(super) answering: Vec<HostId>,
+}
+
+impl Roster {
+    /// The member that has this name, unless it is the surveyed host.
+    fn rival(&self, survey: &Survey, name: &str) -> Option<&CertificateInfo> {
+        self.certificates.iter().find(|known| known.name == name && !known.is_revoked() && !holds(survey, known))
+    }
+
+    fn is_alive(&self, member: &CertificateInfo) -> bool {
+        member.own || self.answering.contains(&member.id)
+    }
 }
 
 /// A host's relation to this cluster.
@@ -66,9 +80,17 @@ impl Plan {
         }
 
         let standing = standing(survey, membership, roster)?;
+        if let Some(path) = survey.kubernetes.as_ref().filter(|_| standing != Standing::Member) {
+            let next = "install the Helm chart, as docs/guide/kubernetes.md describes";
+            return Err(refusal(Code::Conflict, &format!("it is a Kubernetes node, since it has {path}"), next));
+        }
+
         let name = match membership {
-            Some(member) if standing == Standing::Member => kept_name(member, asked_name)?,
-            _ => free_name(survey, roster, asked_name.or(better_name(survey, roster, login_host)))?,
+            Some(member) if standing == Standing::Member => {
+                check_original(survey, member, asked_name.unwrap_or(login_host))?;
+                kept_name(member, asked_name)?
+            }
+            _ => free_name(survey, roster, asked_name.or(better_name(survey, roster, login_host).as_deref()))?,
         };
         Ok(Self { name, standing, install: package(survey, source)? })
     }
@@ -99,6 +121,9 @@ impl Plan {
 
 fn standing(survey: &Survey, membership: Option<&Membership>, roster: &Roster) -> Result<Standing, ApiError> {
     let Some(member) = membership else {
+        if let Some(sign) = &survey.sign_of_copy {
+            return Err(refusal(Code::AlreadyMember, &format!("it shares a member's state: {sign}"), ADVICE_FOR_COPY));
+        }
         if survey.has_saved_membership {
             let why = "it has the state of a member, but no daemon there says of which cluster";
             let next = "start overlayd there and see `overlayctl status`; `overlayctl leave` ends that membership";
@@ -128,6 +153,15 @@ fn standing(survey: &Survey, membership: Option<&Membership>, roster: &Roster) -
     }
 }
 
+/// A member that has moved looks like a copy, so the user decides by typing its name.
+fn check_original(survey: &Survey, member: &Membership, typed_name: &str) -> Result<(), ApiError> {
+    let name = &member.name;
+    let Some(sign) = survey.sign_of_copy.as_ref().filter(|_| typed_name != name) else { return Ok(()) };
+
+    let next = format!("{ADVICE_FOR_COPY}; if it is {name} itself, add --name {name}");
+    Err(refusal(Code::AlreadyMember, &format!("it may be a copy of the member {name}: {sign}"), &next))
+}
+
 fn kept_name(member: &Membership, asked: Option<&str>) -> Result<String, ApiError> {
     let name = &member.name;
     if asked.is_some_and(|asked| asked != name) {
@@ -137,12 +171,19 @@ fn kept_name(member: &Membership, asked: Option<&str>) -> Result<String, ApiErro
     Ok(name.clone())
 }
 
-/// Machines from one image have one host name, so the name in the login may tell them apart better.
-fn better_name<'a>(survey: &Survey, roster: &Roster, login_host: &'a str) -> Option<&'a str> {
+/// Machines from one image have one host name, so the name in the login or a number tells them apart.
+fn better_name(survey: &Survey, roster: &Roster, login_host: &str) -> Option<String> {
     let machine = label(&survey.hostname);
-    let is_common =
-        machine == "localhost" || roster.certificates.iter().any(|known| known.own && known.name == machine);
-    (is_common && login_host.starts_with(|c: char| c.is_ascii_lowercase())).then_some(login_host)
+    let is_taken = roster.rival(survey, &machine).is_some_and(|rival| roster.is_alive(rival));
+    if (is_taken || machine == "localhost") && login_host.starts_with(|c: char| c.is_ascii_lowercase()) {
+        return Some(label(login_host));
+    }
+    if !is_taken {
+        return None;
+    }
+
+    let mut numbered = (2..=u16::MAX).map(|number| format!("{machine}-{number}"));
+    numbered.find(|name| roster.rival(survey, name).is_none())
 }
 
 fn free_name(survey: &Survey, roster: &Roster, asked: Option<&str>) -> Result<String, ApiError> {
@@ -152,11 +193,12 @@ fn free_name(survey: &Survey, roster: &Roster, asked: Option<&str>) -> Result<St
         return Err(refusal(Code::Invalid, &why, "choose a name with --name"));
     }
 
-    let is_rival = |known: &&CertificateInfo| known.name == name && !known.is_revoked() && !holds(survey, known);
-    if let Some(rival) = roster.certificates.iter().find(is_rival) {
+    if let Some(rival) = roster.rival(survey, &name) {
         let mut next = "choose another with --name".to_owned();
-        if !rival.own {
-            next += &format!("; if it replaces that host, run `overlayctl node forget {name}` first");
+        if !roster.is_alive(rival) {
+            next += &format!(
+                "; if it replaces that host, which does not answer, run `overlayctl node forget {name}` first"
+            );
         }
         return Err(refusal(Code::Conflict, &format!("another member has the name {name}"), &next));
     }
@@ -212,11 +254,45 @@ fn refusal(code: Code, why: &str, next: &str) -> ApiError {
 
 #[cfg(test)]
 mod tests {
+    use overlay_config::PublicKey;
+    use overlay_control::Timestamp;
+
     use super::*;
+
+    const MEMBER_ID: HostId = HostId([2; 16]);
+
+    /// A cluster with the live member `debian`.
+    fn roster() -> Roster {
+        let certificate = CertificateInfo {
+            name: "debian".to_owned(),
+            id: MEMBER_ID,
+            identity: PublicKey([2; 32]),
+            serial: String::new(),
+            grants: Vec::new(),
+            labels: [].into(),
+            rights: Vec::new(),
+            ca: "ours".to_owned(),
+            from: Timestamp::from_unix_ms(0),
+            expires: Timestamp::from_unix_ms(0),
+            state: "valid".to_owned(),
+            own: false,
+        };
+        Roster { certificates: vec![certificate], answering: vec![MEMBER_ID], ..Roster::default() }
+    }
+
+    fn membership() -> Membership {
+        Membership { name: "debian".into(), id: MEMBER_ID, cluster: "prod".into(), authority: Some("ours".into()) }
+    }
+
+    fn name(survey: &Survey, membership: Option<&Membership>, login_host: &str) -> Result<String, ApiError> {
+        Plan::decide(survey, membership, &roster(), Source::Installed, None, login_host).map(|plan| plan.name)
+    }
 
     fn debian(format: Option<Format>, version: Option<&str>) -> Survey {
         Survey {
             architecture: std::env::consts::ARCH.to_owned(),
+            is_supported: true,
+            hostname: "debian".to_owned(),
             has_apt: true,
             format,
             version: version.map(str::to_owned),
@@ -248,5 +324,31 @@ mod tests {
         for bad in ["", "H2", "a.b", "-a", "a b", "é", "$(id)", &"x".repeat(64)] {
             assert!(free_name(&survey, &roster, Some(bad)).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn namesake_gets_another_name_and_only_a_silent_member_is_to_be_forgotten() {
+        let survey = debian(None, None);
+        assert_eq!(name(&survey, None, "h3").unwrap(), "h3");
+        assert_eq!(name(&survey, None, "192").unwrap(), "debian-2");
+        assert!(!name(&survey, None, "debian").unwrap_err().next.contains("forget"));
+
+        let silent = Roster { answering: Vec::new(), ..roster() };
+        assert!(free_name(&survey, &silent, None).unwrap_err().next.contains("forget"));
+    }
+
+    #[test]
+    fn copy_passes_for_the_member_only_under_its_name() {
+        let copy = Survey { sign_of_copy: Some("other cards".to_owned()), ..debian(None, None) };
+        assert!(name(&copy, Some(&membership()), "h3").unwrap_err().why.contains("a copy"));
+        assert!(name(&copy, Some(&membership()), "debian").is_ok());
+        assert!(name(&debian(None, None), Some(&membership()), "h3").is_ok());
+    }
+
+    #[test]
+    fn kubernetes_node_is_refused_unless_it_is_a_member() {
+        let node = Survey { kubernetes: Some("/var/lib/kubelet/pods".to_owned()), ..debian(None, None) };
+        assert!(name(&node, None, "h3").unwrap_err().why.contains("Kubernetes"));
+        assert!(name(&node, Some(&membership()), "h3").is_ok());
     }
 }

@@ -3,7 +3,7 @@
 use std::io::{Cursor, Read};
 use std::net::IpAddr;
 
-use overlay_control::api::{ApiError, Finding, FindingStatus, Problem, SecretText};
+use overlay_control::api::{ApiError, Finding, FindingStatus, Problem, SecretText, SiteList};
 use overlay_control::codes::{Code, exit};
 use overlay_wire::HostId;
 use serde::Deserialize;
@@ -11,6 +11,7 @@ use zeroize::Zeroizing;
 
 use super::package::{Format, Package, VERSION};
 use super::shell::{Reply, Shell, last_lines, quote};
+use crate::command::setup::KUBERNETES_PATHS;
 
 const SCRIPT: &str = include_str!("target.sh");
 const SUDO_SCRIPT: &str = include_str!("sudo.sh");
@@ -27,6 +28,9 @@ pub(super) struct Survey {
     pub(super) hostname: String,
     pub(super) has_apt: bool,
     pub(super) has_docker: bool,
+    pub(super) has_firewalld: bool,
+    /// A path that shows the host to be a Kubernetes node.
+    pub(super) kubernetes: Option<String>,
     /// The distribution's packages that overlayd needs and does not find.
     pub(super) missing: Vec<String>,
     /// The way in which overlayd was installed.
@@ -36,6 +40,8 @@ pub(super) struct Survey {
     /// The public half of its identity key.
     pub(super) identity: Option<String>,
     pub(super) has_saved_membership: bool,
+    /// The reason to think that its membership was copied from another machine.
+    pub(super) sign_of_copy: Option<String>,
 }
 
 /// A daemon's own word on its membership. All releases have these fields.
@@ -56,6 +62,7 @@ pub(super) struct SetupReport {
     pub(super) busy_web_ports: Vec<u16>,
     pub(super) steps: Vec<SetupStep>,
     pub(super) notes: Vec<String>,
+    pub(super) reminders: Vec<String>,
     findings: Vec<Finding>,
     pub(super) problems: Vec<Problem>,
 }
@@ -119,9 +126,10 @@ impl Target {
     }
 
     pub(super) fn survey(&mut self) -> Result<Survey, ApiError> {
-        let reply = self.step(&["survey"])?;
+        let reply = self.step(&[&["survey"][..], &KUBERNETES_PATHS].concat())?;
         self.check(&reply, "examine the system", "correct that, and run the command again")?;
 
+        let has_saved_membership = reply.value("membership").is_some();
         let text = |key| reply.value(key).map(str::to_owned);
         Ok(Survey {
             is_supported: reply.value("systemd").is_some(),
@@ -129,12 +137,49 @@ impl Target {
             hostname: text("hostname").unwrap_or_default(),
             has_apt: reply.value("apt").is_some(),
             has_docker: reply.value("docker").is_some(),
+            has_firewalld: reply.value("firewalld").is_some(),
+            kubernetes: text("kubernetes"),
             missing: reply.value("missing").unwrap_or_default().split_whitespace().map(str::to_owned).collect(),
             format: Format::ALL.into_iter().find(|format| reply.value("format") == Some(format.name())),
             version: text("version"),
             identity: text("identity"),
-            has_saved_membership: reply.value("membership").is_some(),
+            has_saved_membership,
+            sign_of_copy: if has_saved_membership { self.sign_of_copy()? } else { None },
         })
+    }
+
+    /// A copy waits while its original runs. Otherwise it takes that one's place, and only `doctor` can tell.
+    fn sign_of_copy(&mut self) -> Result<Option<String>, ApiError> {
+        #[derive(Deserialize)]
+        struct Diagnosis {
+            findings: Vec<Finding>,
+        }
+
+        if let Some(error) = self.step(&["overlayctl", "--json", "status"])?.object::<ApiError>() {
+            return Ok((error.code == Code::IdentityInUse.name()).then_some(error.what));
+        }
+
+        let diagnosis = self.step(&["overlayctl", "--json", "doctor"])?.object::<Diagnosis>();
+        let mut findings = diagnosis.into_iter().flat_map(|diagnosis| diagnosis.findings);
+        let sign = findings.find(|finding| finding.check == "machine-id" && finding.status == FindingStatus::Bad);
+        Ok(sign.map(|finding| finding.why))
+    }
+
+    /// Runs `doctor`, whose first run records the machine that later copies are compared with.
+    pub(super) fn record_machine(&mut self) -> Result<(), ApiError> {
+        self.step(&["overlayctl", "doctor"]).map(drop)
+    }
+
+    /// Whether its daemon has learnt that the host with this name is to run a proxy.
+    pub(super) fn knows_proxy_of(&mut self, name: &str) -> Result<bool, ApiError> {
+        #[derive(Deserialize)]
+        struct Status {
+            sites: SiteList,
+        }
+
+        let status = self.step(&["overlayctl", "--json", "status"])?.object::<Status>();
+        let proxies = status.into_iter().flat_map(|status| status.sites.proxies);
+        Ok(proxies.flat_map(|proxy| proxy.hosts).any(|host| host.name == name))
     }
 
     /// The membership that a running daemon has in force.

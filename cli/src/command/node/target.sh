@@ -32,13 +32,15 @@ missing_tools() {
 
 dpkg_state() { dpkg-query --show --showformat='${db:Status-Status}' overlayd 2>/dev/null; }
 
-survey() {
+survey() { # survey PATH_OF_KUBERNETES...
+    for path; do [ ! -e "$path" ] || echo "kubernetes=$path"; done
     echo "architecture=$(uname -m)"
     echo "hostname=$(uname -n)"
     echo "missing=$(missing_tools)"
     [ ! -d /run/systemd/system ] || echo systemd=yes
     if [ -e /etc/debian_version ] && have apt-get; then echo apt=yes; fi
     if have dockerd; then echo docker=yes; fi
+    if firewall-cmd --state >/dev/null 2>&1; then echo firewalld=yes; fi
     if ls $state/membership.* >/dev/null 2>&1; then echo membership=yes; fi
     echo "identity=$(overlayctl key public $state/identity.key 2>/dev/null)"
 

@@ -5,4 +5,5 @@ mod hosts;
 mod logins;
 mod readme;
 mod releases;
+mod repeats;
 mod terminal;
