@@ -92,7 +92,6 @@ fn device_reaches_only_the_sites_of_its_networks_and_rules() -> Result<()> {
         return Ok(());
     }
     let scene = Scene::start("sds")?;
-    let _logs = scene.lab().logs_on_failure();
     scene.ctl("h1", "proxy add edge --hosts h2")?;
     let proxy = scene.lab().start_proxy("h2", &[])?;
     for name in ["shop", "books"] {
@@ -143,7 +142,6 @@ fn device_has_its_name_wherever_traffic_is_explained() -> Result<()> {
         return Ok(());
     }
     let scene = Scene::start("sdn")?;
-    let _logs = scene.lab().logs_on_failure();
     scene.ctl("h1", "service add shop -p 80 --http")?;
     let _meshes = [scene.lab().start_mesh_proxy("h1")?, scene.lab().start_mesh_proxy("h2")?];
     let laptop = scene.add_laptop()?;

@@ -197,7 +197,7 @@ fn disrupt(cluster: &Cluster, cases: &[Case], hosts: &[&str]) -> Result<()> {
         })?;
         during(cluster, &forbidden, &format!("at a failed take-over on {host}"), || {
             let mut successor = lab.spawn_successor(host, &[])?;
-            lab.await_successor(host, &mut successor)?;
+            lab.await_successor(host, &mut successor).inspect_err(|_| lab.print_logs())?;
             successor.kill()?;
             Ok(successor.wait().map(drop)?)
         })?;
