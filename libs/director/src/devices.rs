@@ -117,6 +117,7 @@ impl Devices {
                 networks,
                 host_addresses: if known.is_here { turn.facts.addresses.clone() } else { Vec::new() },
                 is_expired: known.state == DeviceState::Expired,
+                fingerprint: DeviceAccess::fingerprint_of(name, &known.device),
             });
             table.by_address.extend(known.device.addresses.iter().map(|address| (*address, Arc::clone(&access))));
         }
@@ -132,6 +133,7 @@ impl Devices {
         table.has_request_rules = policy.rules.iter().any(|rule| rule.names_device() && rule.options.http.is_some());
         table.is_dns_off = !turn.facts.config.dns.enabled;
         table.proxies.clone_from(&turn.inputs.proxies.addresses);
+        table.confirmed.clone_from(&turn.inputs.proxies.confirmed_devices);
         table
     }
 }
