@@ -96,7 +96,9 @@ impl DeviceKeeper {
 
     /// Only a device's own host reports it, and the hosts that can remove it.
     fn fault_of(&self, known: &KnownDevice, failure: Option<&ApiError>) -> Option<Fault> {
-        if known.device.is_expired(unix_ms()) || !known.is_here && !self.writer.has_right() {
+        // Even an expired device keeps a container that has its address from connecting.
+        let is_harmless = known.device.is_expired(unix_ms()) && known.state != DeviceState::Unreserved;
+        if is_harmless || !known.is_here && !self.writer.has_right() {
             return None;
         }
 
