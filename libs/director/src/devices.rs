@@ -18,130 +18,63 @@ use overlay_routing::gossip::MemberView;
 use overlay_routing::ownership::Owner;
 use overlay_routing::rib::{ClaimSource, Rib};
 use overlay_wire::Prefix;
-use overlay_wire::definition::Key;
 use overlay_wire::device::Device;
 use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
 use overlay_wire::policy::PolicySet;
-use overlay_wire::service::SpecError;
 
 pub use self::plain::DeviceHosts;
 pub use self::review::{Surroundings, check_name, review};
 use crate::Step;
+pub use crate::known_devices::{DeviceState, Devices, KnownDevice};
 use crate::stored::ParsedDefinitions;
 use crate::turn::Turn;
 
 /// The longest sleep before an expiry. The wall clock may be set meanwhile.
 const MAX_SLEEP: Duration = Duration::from_secs(30);
 
-/// The devices of the cluster.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Devices {
-    /// The readable ones.
-    pub by_name: BTreeMap<String, KnownDevice>,
-    /// The definitions that this release cannot read.
-    pub unreadable: BTreeMap<Key, SpecError>,
-}
-
-/// A device as this host sees it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KnownDevice {
-    /// Its definition.
-    pub device: Device,
-    /// The name of its host, if that is a member.
-    pub host_name: Option<String>,
-    /// Whether its tunnel ends at this host.
-    pub is_here: bool,
-    /// Whether it is in force.
-    pub state: DeviceState,
-}
-
-/// Whether a device is in force.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DeviceState {
-    /// It is.
-    Active,
-    /// Its time is over. It keeps its addresses.
-    Expired,
-    /// Its host is no member, or does not own its addresses.
-    HostGone,
-    /// This host has not reserved its addresses, or another device has one of them or its key.
-    Unreserved,
-}
-
-impl Devices {
-    /// The devices to which this host has a tunnel.
-    pub(crate) fn served_here(&self) -> impl Iterator<Item = (&str, &Device)> {
-        let served = self.by_name.iter().filter(|(_, known)| known.is_here && known.state == DeviceState::Active);
-        served.map(|(name, known)| (name.as_str(), &known.device))
+/// Builds the filter's table.
+pub(crate) fn filter_table(
+    devices: &Devices,
+    turn: &Turn<'_>,
+    members: &[MemberView],
+    policy: &PolicySet,
+    names: &impl HostResolver,
+) -> DeviceTable {
+    let mut table = DeviceTable::default();
+    if devices.by_name.is_empty() {
+        return table;
     }
 
-    /// The addresses of the devices whose tunnels this host has closed since an earlier state.
-    #[must_use]
-    pub fn closed_since(&self, earlier: &Self) -> Vec<IpAddr> {
-        let tunnels = |devices: &Self| -> BTreeSet<([u8; 32], IpAddr)> {
-            let served = devices.served_here().map(|(_, device)| device);
-            served.flat_map(|device| device.addresses.iter().map(|address| (device.public_key, *address))).collect()
-        };
-        tunnels(earlier).difference(&tunnels(self)).map(|(_, address)| *address).collect()
-    }
-
-    /// The addresses that `device:NAME` stands for; `None` when there is no such device.
-    pub(crate) fn prefixes(&self, name: &str) -> Option<Vec<Prefix>> {
-        let known = self.by_name.get(name)?;
-        let addresses = if known.has_addresses() { &known.device.addresses[..] } else { &[] };
-        Some(addresses.iter().copied().map(Prefix::host).collect())
-    }
-
-    /// Builds the filter's table.
-    pub(crate) fn table(
-        &self,
-        turn: &Turn<'_>,
-        members: &[MemberView],
-        policy: &PolicySet,
-        names: &impl HostResolver,
-    ) -> DeviceTable {
-        let mut table = DeviceTable::default();
-        if self.by_name.is_empty() {
-            return table;
+    let mut indexes: BTreeMap<&str, Arc<Fib<()>>> = BTreeMap::new();
+    for (name, known) in devices.by_name.iter().filter(|(_, known)| known.has_addresses()) {
+        let mut networks = Vec::new();
+        for network in &known.device.networks {
+            let build = || Arc::new(index(names.network(network).unwrap_or_default()));
+            networks.push(Arc::clone(indexes.entry(network).or_insert_with(build)));
         }
-
-        let mut indexes: BTreeMap<&str, Arc<Fib<()>>> = BTreeMap::new();
-        for (name, known) in self.by_name.iter().filter(|(_, known)| known.has_addresses()) {
-            let mut networks = Vec::new();
-            for network in &known.device.networks {
-                let build = || Arc::new(index(names.network(network).unwrap_or_default()));
-                networks.push(Arc::clone(indexes.entry(network).or_insert_with(build)));
-            }
-            let access = Arc::new(DeviceAccess {
-                name: name.as_str().into(),
-                networks,
-                host_addresses: if known.is_here { turn.facts.addresses.clone() } else { Vec::new() },
-                is_expired: known.state == DeviceState::Expired,
-                fingerprint: DeviceAccess::fingerprint_of(name, &known.device),
-            });
-            table.by_address.extend(known.device.addresses.iter().map(|address| (*address, Arc::clone(&access))));
-        }
-
-        let unreserved = self.by_name.values().filter(|known| known.is_here && known.state == DeviceState::Unreserved);
-        let addresses = unreserved.flat_map(|known| &known.device.addresses).copied();
-        table.unreserved = addresses.filter(|address| !table.by_address.contains_key(address)).collect();
-
-        let older = members.iter().filter(|member| member.lacks(FEATURE_DEFINITIONS));
-        let older: BTreeSet<Owner> = older.map(|member| Owner::Member(member.host)).collect();
-        let rib = turn.gossip.rib();
-        table.on_older_hosts = index(rib.best().filter(|claim| older.contains(&claim.owner)).map(|claim| claim.prefix));
-        table.has_request_rules = policy.rules.iter().any(|rule| rule.names_device() && rule.options.http.is_some());
-        table.is_dns_off = !turn.facts.config.dns.enabled;
-        table.proxies.clone_from(&turn.inputs.proxies.addresses);
-        table.confirmed.clone_from(&turn.inputs.proxies.confirmed_devices);
-        table
+        let access = Arc::new(DeviceAccess {
+            name: name.as_str().into(),
+            networks,
+            host_addresses: if known.is_here { turn.facts.addresses.clone() } else { Vec::new() },
+            is_expired: known.state == DeviceState::Expired,
+            fingerprint: DeviceAccess::fingerprint_of(name, &known.device),
+        });
+        table.by_address.extend(known.device.addresses.iter().map(|address| (*address, Arc::clone(&access))));
     }
-}
 
-impl KnownDevice {
-    fn has_addresses(&self) -> bool {
-        matches!(self.state, DeviceState::Active | DeviceState::Expired)
-    }
+    let unreserved = devices.by_name.values().filter(|known| known.is_here && known.state == DeviceState::Unreserved);
+    let addresses = unreserved.flat_map(|known| &known.device.addresses).copied();
+    table.unreserved = addresses.filter(|address| !table.by_address.contains_key(address)).collect();
+
+    let older = members.iter().filter(|member| member.lacks(FEATURE_DEFINITIONS));
+    let older: BTreeSet<Owner> = older.map(|member| Owner::Member(member.host)).collect();
+    let rib = turn.gossip.rib();
+    table.on_older_hosts = index(rib.best().filter(|claim| older.contains(&claim.owner)).map(|claim| claim.prefix));
+    table.has_request_rules = policy.rules.iter().any(|rule| rule.names_device() && rule.options.http.is_some());
+    table.is_dns_off = !turn.facts.config.dns.enabled;
+    table.proxies.clone_from(&turn.inputs.proxies.addresses);
+    table.confirmed.clone_from(&turn.inputs.proxies.confirmed_devices);
+    table
 }
 
 fn index(prefixes: impl IntoIterator<Item = Prefix>) -> Fib<()> {

@@ -19,6 +19,7 @@ mod former_instances;
 mod gates;
 mod inputs;
 mod install;
+mod known_devices;
 mod kubernetes;
 mod memory;
 pub mod mesh;

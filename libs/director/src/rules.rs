@@ -17,7 +17,7 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::NetworkEntry;
 use overlay_wire::policy::{Action, PolicySet, Rule, Selector};
 
-use crate::devices::Devices;
+use crate::known_devices::Devices;
 use crate::{HostKind, NameMemory, ProxyFacts};
 
 /// The facts about the overlay's addresses.

@@ -15,7 +15,7 @@ use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::membership::Certificate;
 use overlay_wire::{HostId, Prefix};
 
-use crate::devices::Devices;
+use crate::known_devices::Devices;
 use crate::{NameMemory, PeerTable};
 
 /// The state of gossip at the last rebuild.

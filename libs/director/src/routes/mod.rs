@@ -25,7 +25,7 @@ use overlay_wire::relay::RelayHeader;
 
 pub use self::builder::foreign_address;
 use self::builder::{Built, MemberInput};
-use crate::devices::DeviceFeed;
+use crate::devices::{DeviceFeed, filter_table};
 use crate::kubernetes::Kubernetes;
 use crate::memory::Memory;
 use crate::rules::{Known, Names, host_policy};
@@ -95,7 +95,7 @@ impl Routes {
         self.host_policy = host_policy(config, policy, &names, &served, &turn.inputs.proxies);
         let node = (kind == HostKind::Node).then(|| Node { pods: config.node.prefixes.clone(), addresses });
         let names = names.with_devices(Arc::clone(&devices));
-        let device_table = devices.table(turn, &members, policy, &names);
+        let device_table = filter_table(&devices, turn, &members, policy, &names);
         let before = &self.snapshot.tables.policy;
         let filter = before.recompile(policy, &names).with_published(published).with_served(served);
         snapshot.tables.policy = filter
