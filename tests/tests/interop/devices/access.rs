@@ -199,6 +199,7 @@ fn rule_opens_a_service_on_the_host_itself_and_removal_ends_the_flows() -> Resul
 
         let has_flow = || anyhow::Ok(site.ctl("h1", "flow list --json")?.contains(&laptop.addresses[0].to_string()));
         assert!(has_flow()?);
+        site.lab.expect_problems(&["POLICY_RULE"]);
         site.ctl("h1", "device rm laptop")?;
         eventually("its flows to end", || Ok(!has_flow()?))
     })
