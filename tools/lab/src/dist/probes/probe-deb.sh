@@ -14,7 +14,8 @@ files() {
 accept_ra() {
     test "$(cat /proc/sys/net/ipv6/conf/card/accept_ra)" = "$1"
 }
-ip link add card type veth peer name other
+# udev would replace random addresses, perhaps after the first snapshot.
+ip link add card address 02:00:00:00:00:01 type veth peer name other address 02:00:00:00:00:02
 accept_ra 1
 
 # Image builders forbid the start of services this way.
