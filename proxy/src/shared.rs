@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8};
 use arc_swap::ArcSwap;
 use overlay_control::api::Problem;
 use overlay_routes::limit::Limiter;
+use overlay_routes::site::TlsVersion;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_rustls::rustls::ServerConfig;
@@ -42,6 +43,8 @@ pub(crate) struct Shared {
     pub(crate) certificates: Store,
     /// The TLS settings of the sites that ask for no client's certificate.
     pub(crate) tls: ServerConfig,
+    /// The same for those that demand TLS 1.3.
+    pub(crate) tls13_only: ServerConfig,
     pub(crate) refused_clients: RefusedClients,
     pub(crate) clients: Clients,
     pub(crate) tickets: Tickets,
@@ -66,7 +69,8 @@ impl Shared {
             tables: ArcSwap::default(),
             is_daemon_away: AtomicBool::new(false),
             certificates: Store::default(),
-            tls: crate::tls::for_clients(None)?,
+            tls: crate::tls::for_clients(None, TlsVersion::Tls12)?,
+            tls13_only: crate::tls::for_clients(None, TlsVersion::Tls13)?,
             refused_clients: RefusedClients::default(),
             clients: Clients::default(),
             tickets: Tickets::default(),

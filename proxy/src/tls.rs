@@ -13,12 +13,14 @@ use std::sync::{Arc, LazyLock};
 
 use anyhow::{Context as _, Result, anyhow};
 use overlay_routes::gateway::{BackendTls, Trust, authorities};
+use overlay_routes::site::TlsVersion;
 use overlay_routes::values::Certificates;
 use tokio_rustls::rustls::client::danger::ServerCertVerifier;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::server::{NoServerSessionStorage, ResolvesServerCertUsingSni, WantsServerCert};
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
+use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{CertificateError, ClientConfig, ConfigBuilder, RootCertStore, ServerConfig, WantsVerifier};
 use x509_parser::certificate::X509Certificate;
 
@@ -67,10 +69,16 @@ pub(crate) fn is_current(der: &[u8], unix_seconds: u64) -> bool {
 }
 
 /// The settings for clients, still without a certificate. If clients must show one, no session is resumed, so that it is always verified.
-pub(crate) fn for_clients(client_ca: Option<&Certificates>) -> Result<ServerConfig> {
+pub(crate) fn for_clients(client_ca: Option<&Certificates>, lowest: TlsVersion) -> Result<ServerConfig> {
+    let builder = match lowest {
+        TlsVersion::Tls12 => server_builder(),
+        TlsVersion::Tls13 => {
+            ServerConfig::builder_with_provider(Arc::clone(&PROVIDER)).with_protocol_versions(&[&TLS13])?
+        }
+    };
     let builder = match client_ca {
-        None => server_builder().with_no_client_auth(),
-        Some(ca) => server_builder().with_client_cert_verifier(Arc::new(verifiers::TrustedClient::new(ca)?)),
+        None => builder.with_no_client_auth(),
+        Some(ca) => builder.with_client_cert_verifier(Arc::new(verifiers::TrustedClient::new(ca)?)),
     };
     let mut config = finish(builder);
     if client_ca.is_none() {

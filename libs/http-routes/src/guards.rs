@@ -18,6 +18,9 @@ pub fn lost(before: &Site, after: &Site) -> BTreeSet<String> {
     if before.settings.client_ca.is_some() && after.settings.client_ca.is_none() {
         lost.insert("`client_ca`".to_owned());
     }
+    if after.settings.min_tls.unwrap_or_default() < before.settings.min_tls.unwrap_or_default() {
+        lost.insert("`min_tls`".to_owned());
+    }
     if !before.settings.rate_limit.is_empty() && after.settings.rate_limit.is_empty() {
         lost.insert("`rate_limit`".to_owned());
     }
@@ -61,7 +64,8 @@ fn lost_keys(old: &Rule, new: &Rule) -> impl Iterator<Item = &'static str> {
         ("jwt", old.jwt.is_some() && new.jwt.is_none()),
         ("forward_auth", old.forward_auth.is_some() && new.forward_auth.is_none()),
         ("rate_limit", !old.rate_limit.is_empty() && new.rate_limit.is_empty()),
-        ("tls", old.tls.is_some() && new.tls.is_none() && new.redirect.is_none()),
+        ("tls", old.tls.is_some() && new.tls.is_none() && !new.to.0.is_empty()),
+        ("respond", old.responds_with_error() && !new.to.0.is_empty()),
         (
             "tls.verify",
             old.tls.as_ref().is_some_and(|tls| tls.verify) && new.tls.as_ref().is_some_and(|tls| !tls.verify),
@@ -91,6 +95,8 @@ mod tests {
             (&exception, &exception, ""),
             (admin, "", "`deny_sources` (path /admin)"),
             ("", admin, ""),
+            (r#","min_tls":1.3"#, r#","min_tls":"1.2""#, "`min_tls`"),
+            (r#","rule":[{"path":"/admin","respond":404}]"#, "", "`respond` (path /admin)"),
             (r#","tls":{"name":"a"}"#, r#","tls":{"verify":false}"#, "`tls.verify` (any path)"),
             ("", r#","http":"serve""#, "the redirect to HTTPS"),
         ] {

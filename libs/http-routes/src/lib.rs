@@ -34,9 +34,11 @@ pub mod proxy;
 pub mod proxy_protocol;
 mod readings;
 pub mod reason;
+pub mod respond;
 pub mod rewrite;
 pub mod rule;
 pub mod site;
+pub mod stand_in;
 pub mod values;
 
 pub use proxy::ProxyDefinition;

@@ -3,13 +3,14 @@
 use serde_json::Value;
 
 use crate::proxy::ProxyDefinition;
-use crate::site::{self, Site, make_lists};
+use crate::site::{self, DESTINATIONS, Site, make_lists};
 use crate::values::{Invalid, read};
 
 /// The name of the mesh's one definition.
 pub const NAME: &str = "mesh";
 /// The keys of a site that mean nothing between services.
-const EDGE_KEYS: [&str; 7] = ["hosts", "proxies", "http", "certificate", "client_ca", "passthrough", "cache"];
+const EDGE_KEYS: [&str; 8] =
+    ["hosts", "proxies", "http", "min_tls", "certificate", "client_ca", "passthrough", "cache"];
 /// The keys of a proxy that the mesh has too.
 const SETTINGS: [&str; 6] =
     ["access_log", "otlp", "sample_percent", "max_connections", "max_client_connections", "normalise_paths"];
@@ -40,8 +41,8 @@ impl ServiceRules {
         }
         make_lists(&mut table, &["ports"])?;
         let ports = table.remove("ports").map_or(Ok(Vec::new()), read).map_err(|fault| fault.below("ports"))?;
-        if !table.contains_key("redirect") {
-            table.entry("to").or_insert(service.into());
+        if !DESTINATIONS.iter().any(|key| table.contains_key(*key)) {
+            table.insert("to".to_owned(), service.into());
         }
         table.entry("protocol").or_insert("same".into());
         table.entry("timeout").or_insert(TIMEOUT.into());

@@ -45,6 +45,7 @@ reasons! {
     Preflight "preflight" 204 "proxy_internal_response" "The rule has `cors`, and this is a preflight request.";
     Challenge "challenge" 200 "proxy_internal_response" "A certificate authority has asked for the answer to its challenge.";
     Healthy "healthy" 200 "proxy_internal_response" "The proxy is running, and a load balancer has asked for `/healthz`.";
+    FixedResponse "fixed_response" 200 "proxy_internal_response" "The rule has `respond`.";
     Redirect "redirect" 302 "proxy_internal_response" "The rule has `redirect`.";
     SignIn "sign_in" 302 "http_request_denied" "The authentication service wants the client to sign in.";
     HttpsOnly "https_only" 308 "proxy_internal_response" "The site is served over HTTPS.";

@@ -18,6 +18,7 @@ use crate::cors::Cors;
 use crate::jwt::Jwt;
 use crate::keys::keyed;
 use crate::limit::RateLimit;
+use crate::respond::FixedResponse;
 use crate::rewrite::{HeaderChanges, HostName, Matched, Path, Redirect, Rewrite};
 use crate::values::{Certificates, Field, Invalid, Method, Pattern, Range, Size, Target, Targets, is_in, parsed};
 
@@ -47,10 +48,12 @@ keyed! {
         pub header: BTreeMap<Field, ValueMatch> => Match Single,
         /// Query parameters that must all match.
         pub query: BTreeMap<String, ValueMatch> => Match Single,
-        /// The services that get the requests; empty for a redirect.
+        /// The services that get the requests; empty if the proxy responds itself.
         pub to: Targets => Connection Single,
-        /// The response, in place of a service's.
+        /// The place to which clients are sent.
         pub redirect: Option<Box<Redirect>> => Request Single,
+        /// The response, in place of a service's.
+        pub respond: Option<Box<FixedResponse>> => Request Single,
         /// The change to the host and path.
         pub rewrite: Option<Box<Rewrite>> => Request Single,
         /// The changes to the request's headers.
@@ -344,6 +347,16 @@ impl Rule {
     #[must_use]
     pub fn admits(&self, client: IpAddr) -> bool {
         (self.sources.is_empty() || is_in(&self.sources, client)) && !is_in(&self.deny_sources, client)
+    }
+
+    /// The number of `to`, `redirect` and `respond` that it has.
+    pub(crate) fn destinations(&self) -> usize {
+        usize::from(!self.to.0.is_empty()) + usize::from(self.redirect.is_some()) + usize::from(self.respond.is_some())
+    }
+
+    /// Whether it responds to every request with a fixed error.
+    pub(crate) fn responds_with_error(&self) -> bool {
+        self.respond.as_ref().is_some_and(|response| response.is_refusal())
     }
 
     /// Whether clients have to prove who they are.

@@ -1,10 +1,11 @@
 //! A site: one name with all its rules.
 //!
 //! Its definition is a JSON object with the same keys as the TOML that users write. Each rule inherits the settings beside `to` that it
-//! does not have itself. The site's own `to` or `redirect` becomes a last rule that takes everything.
+//! does not have itself. The site's own destination becomes a last rule that takes everything.
 
 mod definition;
 mod form;
+mod tls_version;
 
 use std::collections::BTreeSet;
 
@@ -15,6 +16,7 @@ use serde_json::{Map, Value};
 
 use self::definition::Definition;
 use self::form::Dependence;
+pub use self::tls_version::TlsVersion;
 use crate::keys::keyed;
 use crate::limit::RateLimit;
 use crate::matching::{Index, RegexOrder};
@@ -25,6 +27,8 @@ use crate::values::{Certificates, Invalid, Target};
 
 /// The value of `hosts` that allows every host.
 pub const ALL_HOSTS: &str = "all";
+/// The keys that say where a request goes. A rule that has one inherits none of them.
+pub const DESTINATIONS: [&str; 3] = ["to", "redirect", "respond"];
 
 /// The keys of a definition.
 pub type Table = Map<String, Value>;
@@ -36,7 +40,7 @@ pub struct Site {
     pub settings: Settings,
     /// Its rules, as they were written.
     pub rules: Box<[Rule]>,
-    /// Whether the last rule is made of the site's own `to` or `redirect`.
+    /// Whether the last rule is made of the site's own destination.
     has_default: bool,
     index: Index,
     dependence: Dependence,
@@ -57,6 +61,8 @@ keyed! {
         pub certificate: Option<Source> => Request Single,
         /// The authorities of the certificates that clients must show.
         pub client_ca: Option<Certificates> => Request Single,
+        /// The lowest version of TLS that clients may use.
+        pub min_tls: Option<TlsVersion> => Request Single,
         /// Whether the instances end TLS themselves.
         pub passthrough: bool => Connection Single,
         /// The limits on all its requests together.
@@ -111,7 +117,7 @@ impl Source {
             Supply { is_inner: true, .. } => Self::Inner,
             // Wildcards need the DNS challenge.
             Supply { has_acme: true, .. } if !name.starts_with('*') => Self::Acme,
-            Supply { has_acme, .. } if has_acme || settings.client_ca.is_some() => Self::Files,
+            Supply { has_acme, .. } if has_acme || settings.needs_tls() => Self::Files,
             _ => Self::None,
         })
     }
@@ -182,7 +188,7 @@ impl Site {
     pub fn parse(name: &str, text: &str) -> Result<Self, Invalid> {
         let Definition { settings, shared, mut rules } = Definition::read(name, table(text)?)?;
 
-        let has_default = rules.is_empty() || !shared.to.0.is_empty() || shared.redirect.is_some();
+        let has_default = rules.is_empty() || shared.destinations() > 0;
         if has_default {
             shared.check()?;
             rules.push(shared);
@@ -240,7 +246,16 @@ impl Site {
 }
 
 impl Settings {
+    /// Whether it makes a demand on the client's TLS, so that plain HTTP cannot stand in for a missing certificate.
+    #[must_use]
+    pub fn needs_tls(&self) -> bool {
+        self.client_ca.is_some() || self.min_tls.is_some()
+    }
+
     fn check(&self, name: &str) -> Result<(), Invalid> {
+        if self.min_tls.is_some() && self.certificate == Some(Source::None) {
+            return Err(Invalid::new("min_tls", "a site without a certificate speaks no TLS"));
+        }
         if self.client_ca.is_some() && (self.http == Plain::Serve || self.certificate == Some(Source::None)) {
             return Err(Invalid::new(
                 "client_ca",
@@ -266,7 +281,7 @@ pub fn claimed(delegation: &str, service: &str, protocol: Option<&str>) -> Resul
     if !table.contains_key("hosts") {
         return Err(Invalid::new("hosts", "name the hosts whose containers may claim such names"));
     }
-    if let Some(key) = ["to", "redirect"].into_iter().find(|key| table.contains_key(*key)) {
+    if let Some(key) = DESTINATIONS.into_iter().find(|key| table.contains_key(*key)) {
         return Err(Invalid::new(key, "a claimed name leads to the service that claims it"));
     }
     table.insert("to".to_owned(), service.into());
@@ -301,6 +316,8 @@ mod tests {
         for (site, key) in [
             (json!({}), "to"),
             (json!({ "to": "Shop!" }), "to"),
+            (json!({ "to": "a", "min_tls": 1.1 }), "min_tls"),
+            (json!({ "to": "a", "min_tls": 1.3, "certificate": "none" }), "min_tls"),
             (json!({ "to": "a", "compres": false }), "compres"),
             (json!({ "to": "a", "path": "/x" }), "path"),
             (json!({ "to": "a", "sources": [] }), "sources"),

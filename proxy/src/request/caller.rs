@@ -5,6 +5,7 @@ use std::sync::Arc;
 use hyper::HeaderMap;
 use hyper::header::HeaderValue;
 use overlay_routes::names::covers;
+use overlay_routes::site::TlsVersion;
 
 use super::mode::Mode;
 use crate::clients::ConnectionPermit;
@@ -43,6 +44,7 @@ impl Caller {
 /// The outcome of a TLS handshake.
 #[derive(Debug)]
 pub(crate) struct TlsSession {
+    pub(crate) version: TlsVersion,
     /// The name that the client has asked for.
     pub(crate) server_name: Option<String>,
     /// The certificate that it was shown.

@@ -1,9 +1,11 @@
-//! Step 4: checks a request's source, its rate limits and its credentials, and responds to preflights and redirects.
+//! Step 4: checks a request's source, its rate limits and its credentials, and gives the responses that need no service.
 
 use std::hash::BuildHasher as _;
 
+use hyper::Method;
 use hyper::header::{self, HeaderMap, HeaderName};
 use overlay_routes::limit::{By, client_key};
+use overlay_routes::respond::FixedResponse;
 use overlay_routes::rewrite::{Redirect, Scheme};
 use overlay_routes::{Reason, cors, forwarded};
 
@@ -11,7 +13,7 @@ use super::context::{RequestContext, Route};
 use super::mode::{Mode, Network};
 use crate::clock::now_ms;
 use crate::filters::{Permission, Refusal, ask_forward_auth};
-use crate::response::{EarlyResponse, ProxyResponse, append_cookies, local_response_with};
+use crate::response::{EarlyResponse, ProxyResponse, Source, append_cookies, local_response_with, with_reason};
 
 /// Applies the rule's guards. It returns a permission if the rule authenticates.
 pub(super) async fn check(
@@ -42,14 +44,15 @@ pub(super) async fn check(
         }
     }
 
-    if let Some(redirect) = &rule.redirect {
-        let mut response = redirect_response(context, route, redirect)?;
-        if let Some(permission) = permission {
-            append_cookies(&mut response, permission.cookies);
-        }
-        return Err(response.into());
+    let mut response = match (&rule.redirect, &rule.respond) {
+        (Some(redirect), _) => redirect_response(context, route, redirect)?,
+        (_, Some(fixed)) => fixed_response(&context.head.method, fixed)?,
+        (None, None) => return Ok(permission),
+    };
+    if let Some(permission) = permission {
+        append_cookies(&mut response, permission.cookies);
     }
-    Ok(permission)
+    Err(response.into())
 }
 
 fn check_source(context: &RequestContext<'_>, route: &Route) -> Result<(), Reason> {
@@ -145,6 +148,21 @@ async fn authenticate(context: &RequestContext<'_>, route: &Route) -> Result<Per
 
     permission.identity.extend(identity);
     Ok(permission)
+}
+
+fn fixed_response(method: &Method, fixed: &FixedResponse) -> Result<ProxyResponse, Reason> {
+    // A success would promise a tunnel.
+    if method == Method::CONNECT && fixed.status.is_success() {
+        return Err(Reason::NoConnect);
+    }
+
+    let mut response = ProxyResponse::new(Source::Memory(fixed.body.clone().into()));
+    *response.status_mut() = fixed.status;
+    if !fixed.body.is_empty() {
+        response.headers_mut().insert(header::CONTENT_TYPE, fixed.content_type());
+        response.headers_mut().insert(header::CONTENT_LENGTH, fixed.body.len().into());
+    }
+    Ok(with_reason(response, Reason::FixedResponse))
 }
 
 fn redirect_response(

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use overlay_routes::gateway::Mode as ListenerProtocol;
+use overlay_routes::site::TlsVersion;
 
 use super::handshake::Handshake;
 use super::opening::{Opening, Start};
@@ -58,7 +59,7 @@ async fn open_tls(opening: Opening, port: u16) -> Result<()> {
     }
 
     let certificate = listener.keys.pick(&name).context("the listener has no certificate")?;
-    let mut offer = handshake.offer(certificate, listener.keys.client_auth.as_ref());
+    let mut offer = handshake.offer(certificate, listener.keys.client_auth.as_ref(), TlsVersion::Tls12);
     if listener.protocol == ListenerProtocol::Https {
         return handshake.serve_https(offer, Mode::Gateway { port }).await;
     }

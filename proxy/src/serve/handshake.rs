@@ -7,12 +7,13 @@ use anyhow::{Result, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::header::{HeaderMap, HeaderValue};
+use overlay_routes::site::TlsVersion;
 use overlay_routes::{Reason, forwarded};
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::Instant;
 use tokio_rustls::StartHandshake;
-use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::server::{Accepted, Acceptor};
+use tokio_rustls::rustls::{ProtocolVersion, ServerConfig};
 
 use super::connection::{self, Protocol};
 use super::opening::Opening;
@@ -81,8 +82,17 @@ impl Handshake {
         self.accepted.client_hello().alpn().is_some_and(|offered| offered.eq([tls::ACME]))
     }
 
-    pub(super) fn offer(&self, certificate: Arc<Certificate>, client_auth: Option<&ClientAuth>) -> Offer {
-        let base = client_auth.map_or(&self.opening.shared.tls, |auth| &auth.config);
+    pub(super) fn offer(
+        &self,
+        certificate: Arc<Certificate>,
+        client_auth: Option<&ClientAuth>,
+        lowest: TlsVersion,
+    ) -> Offer {
+        let base = match (client_auth, lowest) {
+            (Some(auth), _) => &auth.config,
+            (None, TlsVersion::Tls12) => &self.opening.shared.tls,
+            (None, TlsVersion::Tls13) => &self.opening.shared.tls13_only,
+        };
         let config = tls::showing(base, Arc::clone(&certificate.key));
         Offer { config, certificate, client_auth_id: client_auth.map(|auth| auth.id) }
     }
@@ -109,7 +119,13 @@ impl Handshake {
             _ => HeaderMap::new(),
         };
 
+        let version = match negotiated.protocol_version() {
+            Some(ProtocolVersion::TLSv1_3) => TlsVersion::Tls13,
+            _ => TlsVersion::Tls12,
+        };
+
         let session = TlsSession {
+            version,
             server_name: self.server_name,
             shown: offer.certificate,
             client_auth: offer.client_auth_id,

@@ -65,7 +65,9 @@ async fn open_tls(opening: Opening, network: Network) -> Result<()> {
         handshake.opening.socket.write_all(&UNRECOGNIZED_NAME).await?;
         return Ok(());
     };
-    let offer = handshake.offer(certificate, compiled.and_then(|compiled| compiled.client_auth.as_deref()));
+    let client_auth = compiled.and_then(|compiled| compiled.client_auth.as_deref());
+    let lowest = compiled.and_then(|compiled| compiled.site.settings.min_tls).unwrap_or_default();
+    let offer = handshake.offer(certificate, client_auth, lowest);
 
     // A slow client must not keep old tables alive.
     drop(tables);

@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use overlay_control::ProblemCode;
 use overlay_control::api::{FormerInstance, PoolInstance, PoolShares, Problem, ProxyTables, SiteText};
-use overlay_routes::ProxyDefinition;
 use overlay_routes::names::Names;
+use overlay_routes::{Invalid, ProxyDefinition, stand_in};
 
 use super::Tables;
 use super::devices::Devices;
@@ -122,9 +122,15 @@ impl Compiler {
 
     fn compile_sites(&mut self, texts: &[SiteText], domain: &str, before: &Tables) -> Arc<Names<Arc<CompiledSite>>> {
         let mut sites = Names::default();
+        let mut seen = HashSet::new();
         self.refused_sites.clear();
 
         for text in texts {
+            // A second text for a name is a stand-in, which only proxies of 0.3.0 need.
+            if !seen.insert(&text.name) {
+                continue;
+            }
+
             let mut compiled = before.sites.get(&text.name).cloned();
             if compiled.as_ref().is_none_or(|known| known.id != CompiledSite::id_of(text) || domain != before.domain) {
                 match CompiledSite::new(text, domain, |key| self.service_pool(key)) {
@@ -132,6 +138,13 @@ impl Compiler {
                     Err(why) => {
                         let what = format!("the newest definition of the site {} is not in force here", text.name);
                         self.refused_sites.push(problem(ProblemCode::SiteInvalid, what, format!("{why:#}"), UPGRADE));
+
+                        // The daemon has read it, so it is of a later release, and may have a guard that the old version lacks.
+                        if why.is::<Invalid>() {
+                            let closed = SiteText { text: stand_in::closed(&text.text), ..text.clone() };
+                            compiled =
+                                CompiledSite::new(&closed, domain, |key| self.service_pool(key)).ok().map(Arc::new);
+                        }
                     }
                 }
             }

@@ -10,6 +10,7 @@ use overlay_control::api::{GatewayUpdate, PoolInstance, Problem};
 use overlay_routes::ProxyDefinition;
 use overlay_routes::gateway::{Credential, Listener, Mode, authorities};
 use overlay_routes::names::Names;
+use overlay_routes::site::TlsVersion;
 
 use super::listeners::{GatewayListener, Keys, Listeners, PortKey};
 use super::{ClientAuth, CompiledSite, Compiler, Tables};
@@ -140,7 +141,7 @@ impl GatewayCompiler {
             keys.client_auth = Some(if check.is_optional {
                 ClientAuth { config: tls::for_any_client(&ca)?, id: ClientAuth::UNVERIFIED }
             } else {
-                ClientAuth { config: tls::for_clients(Some(&ca))?, id: digest::short(&[&check.ca]) }
+                ClientAuth { config: tls::for_clients(Some(&ca), TlsVersion::Tls12)?, id: digest::short(&[&check.ca]) }
             });
         }
         Ok(keys)

@@ -104,7 +104,8 @@ impl CompiledSite {
         let mut compiled = Self::of(&text.name, Self::id_of(text), site, plans);
         compiled.is_inner = is_below(&text.name, domain);
         if let Some(ca) = &compiled.site.settings.client_ca {
-            let config = tls::for_clients(Some(ca)).context("client_ca")?;
+            let lowest = compiled.site.settings.min_tls.unwrap_or_default();
+            let config = tls::for_clients(Some(ca), lowest).context("client_ca")?;
             let id = digest::short(&[&digest::fingerprint(&ca.0.concat())]);
             compiled.client_auth = Some(Box::new(ClientAuth { config, id }));
         }

@@ -49,7 +49,10 @@ async fn server_failure(config: Arc<ClientConfig>, name: &'static str, server: T
 }
 
 async fn client_failure(listed: &Certificates, client: TlsConnector) -> Option<Failure> {
-    let server = TlsAcceptor::from(Arc::new(showing(&for_clients(Some(listed)).unwrap(), identity("regular"))));
+    let server = TlsAcceptor::from(Arc::new(showing(
+        &for_clients(Some(listed), TlsVersion::Tls12).unwrap(),
+        identity("regular"),
+    )));
     let (near, far) = memory::pipe();
     let (_, result) = tokio::join!(client.connect("box.test".try_into().unwrap(), near), server.accept(far));
     result.err().map(|error| Failure::of_client(&error).unwrap())

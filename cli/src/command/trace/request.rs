@@ -284,6 +284,9 @@ fn follow(
     // The client's requests may have gone to another host of the proxy, which has the same rules and instances.
     way.note_failures(detail.failures.values().flatten().cloned());
     certificate(way, asked.scheme, &site, detail)?;
+    if let Some(lowest) = site.settings.min_tls.filter(|_| asked.scheme == Scheme::Https) {
+        way.pass("min_tls", format!("the client needs TLS {} or later", lowest.number()));
+    }
     let identity: Vec<_> = site.rules.iter().flat_map(Rule::identity_fields).cloned().collect();
     forwarded::remove_alike(&mut asked.head.headers, &identity);
     let rule = &site.rules[choose_rule(way, &site, asked, &checked)?];

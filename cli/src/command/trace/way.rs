@@ -9,6 +9,7 @@ use overlay_routes::access::{self, Access};
 use overlay_routes::matching::{describe, why_not};
 use overlay_routes::normalise::{self, Checked, Paths};
 use overlay_routes::rewrite::Scheme;
+use overlay_routes::stand_in::CLOSING_RULE;
 use overlay_routes::values::Target;
 use overlay_routes::{Reason, Rule, Site, cors};
 use overlay_wire::policy::RequestCheck;
@@ -219,12 +220,22 @@ pub(super) fn serve<'a>(
     (site, rule): (&Site, &'a Rule),
 ) -> Option<&'a Target> {
     if !rule.admits(asked.client) {
+        if rule.name.as_deref() == Some(CLOSING_RULE) {
+            let cause = "A later release has written the site, so it is closed here.";
+            return way.refuse("source", Reason::SourceDenied, cause, Some("an upgrade of this host".to_owned()));
+        }
         return way.deny(asked.client);
     }
     if rule.cors.is_some() && cors::is_preflight(&asked.head) {
         return way.refuse("cors", Reason::Preflight, "", None);
     }
     filters(way, site, rule);
+    if let Some(fixed) = &rule.respond {
+        let outcome = if fixed.is_refusal() { TraceOutcome::Denied } else { TraceOutcome::Pass };
+        let text = format!("the proxy answers {} itself, with {} bytes", fixed.status.as_u16(), fixed.body.len());
+        way.add("respond", outcome, text, fixed.is_refusal().then(|| "a rule without `respond`".to_owned()));
+        return None;
+    }
     if let Some(redirect) = &rule.redirect {
         let place = redirect.location(rule.matched(), (asked.scheme, checked), &asked.head.uri);
         let place = place.map_or_else(|reason| way.refuse("redirect", reason, "", None), Some)?;

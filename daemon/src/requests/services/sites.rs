@@ -185,6 +185,9 @@ impl SiteRequests {
         if tables.sites_revision == sites_revision {
             tables.sites = None;
         }
+        if let Some(sites) = &mut tables.sites {
+            overlay_director::sites::add_stand_ins(sites);
+        }
         Some(tables)
     }
 

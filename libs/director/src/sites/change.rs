@@ -9,13 +9,13 @@ use overlay_routes::{Invalid, ProxyDefinition, file};
 use overlay_routing::definitions::{Definitions, Edit};
 use overlay_wire::definition::{Content, Key, Kind};
 use overlay_wire::edge::Public;
-use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
+use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_DOCUMENTS};
 use overlay_wire::gossip::sites::Subject;
 use serde_json::Value;
 
 use super::definitions::Outline;
 use super::kinds::{self, KINDS};
-use super::{Surroundings, exposure};
+use super::{Surroundings, exposure, older_proxies, older_releases};
 use crate::definitions::{Proposal, Review, Verdict, end_trials};
 
 /// The most definitions. Hosts of 0.3.0 have room for no more.
@@ -60,6 +60,7 @@ pub fn review(proposal: &Proposal, here: &Surroundings<'_>) -> Review {
     reviewer.check_shared_hosts();
 
     let mut review = reviewer.review;
+    older_proxies::check(proposal, here, &mut review);
     if review.edits.is_empty() {
         review.notes.clear();
         return review;
@@ -231,7 +232,13 @@ impl<'a> Reviewer<'a> {
         all.extend(written);
         all.retain(|_, content| takes_room(content));
 
-        let bytes: usize = all.iter().map(|(key, content)| ENTRY_BYTES + key.name.len() + content.bytes()).sum();
+        let has_older = self.here.view.members.iter().any(|member| member.lacks(FEATURE_DEFINITIONS));
+        let text_bytes = |key: &Key, content: &Content| match key.kind.subject() {
+            Some(subject) if has_older => older_releases::for_older(subject, &key.name, content).bytes(),
+            _ => content.bytes(),
+        };
+        let bytes: usize =
+            all.iter().map(|(key, content)| ENTRY_BYTES + key.name.len() + text_bytes(key, content)).sum();
         let why = if bytes > MAX_BYTES {
             format!("all definitions would take {bytes} bytes, and a cluster has room for {MAX_BYTES}")
         } else if all.len() > MAX_DEFINITIONS.max(count_before) {

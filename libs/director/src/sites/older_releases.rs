@@ -1,15 +1,19 @@
-//! Definitions in the formats of 0.3.0: the members' SITES documents, and the list in the state file.
+//! Definitions in the formats of 0.3.0: the members' SITES documents, the list in the state file, and a proxy's sites.
+//!
+//! Each has a [stand-in](stand_in) for a definition that 0.3.0 cannot read.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use overlay_control::api::SiteText;
+use overlay_routes::stand_in;
 use overlay_routing::definitions::{Definitions, Entry, Import};
 use overlay_routing::gossip::Mirror;
 use overlay_services::book::Definable;
 use overlay_wire::HostId;
 use overlay_wire::definition::{Author, Content};
 use overlay_wire::gossip::services::Timed;
-use overlay_wire::gossip::sites::{Entries, EntryKey};
+use overlay_wire::gossip::sites::{Entries, EntryKey, Subject};
 use serde::{Deserialize, Serialize};
 
 use super::{Surroundings, kinds};
@@ -98,7 +102,7 @@ pub(super) fn copies(store: &Definitions, own: HostId, now_ms: u64) -> Vec<Older
 
     let copies = entries.into_iter().map(|(subject, entry)| {
         let version = entry.version();
-        let definition = (version.content != REMOVAL).then(|| version.content.clone());
+        let definition = (version.content != REMOVAL).then(|| for_older(subject, &version.key.name, &version.content));
         OlderEntry {
             key: (subject, version.key.name.clone()),
             timed: Timed { at_ms: version.rank, definition },
@@ -108,16 +112,48 @@ pub(super) fn copies(store: &Definitions, own: HostId, now_ms: u64) -> Vec<Older
     copies.collect()
 }
 
+/// Appends the stand-ins to a proxy's sites. Of two with one name, a proxy of 0.3.0 takes the last, and others the first.
+pub fn add_stand_ins(sites: &mut Vec<SiteText>) {
+    let mut stand_ins = Vec::new();
+    for SiteText { name, text, scope } in &*sites {
+        if let Some(text) = stand_in::for_older(Subject::Site, name, text) {
+            stand_ins.push(SiteText { name: name.clone(), text, scope: scope.clone() });
+        }
+    }
+    sites.extend(stand_ins);
+}
+
+/// Returns a version as older hosts get it.
+pub(super) fn for_older(subject: Subject, name: &str, content: &Content) -> Content {
+    let mut content = content.clone();
+    for text in texts(&mut content) {
+        if let Some(stand_in) = stand_in::for_older(subject, name, text) {
+            *text = stand_in;
+        }
+    }
+    content
+}
+
+fn texts(content: &mut Content) -> impl Iterator<Item = &mut String> {
+    let before_trial = content.trial.as_mut().and_then(|trial| trial.before.as_mut());
+    content.text.iter_mut().chain(before_trial)
+}
+
 fn import(key: &EntryKey, timed: Timed<Content>, author: Author) -> Option<Import> {
     if !Content::is_valid(key, &timed) {
         return None;
     }
-    Some(Import {
-        key: kinds::store_key(key)?,
-        rank: timed.at_ms,
-        content: timed.definition.unwrap_or(REMOVAL),
-        author,
-    })
+
+    let mut content = timed.definition.unwrap_or(REMOVAL);
+    for text in texts(&mut content) {
+        match stand_in::original(key.0, text) {
+            Some(original) => *text = original.to_owned(),
+            // An older host has edited the stand-in. That must not replace the definition.
+            None if stand_in::is_closed(text) => return None,
+            None => {}
+        }
+    }
+    Some(Import { key: kinds::store_key(key)?, rank: timed.at_ms, content, author })
 }
 
 fn is_newer(import: &Import, store: &Definitions) -> bool {

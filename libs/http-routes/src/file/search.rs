@@ -118,9 +118,9 @@ impl Search<'_> {
         let steps = &location.steps;
         match location.missing {
             "" => self.removed.iter().any(|path| path.len() > steps.len() && path.starts_with(steps)),
-            "to" => {
-                ["to", "redirect", RULE].iter().any(|key| self.was_removed(steps, key) || self.was_removed(&[], key))
-            }
+            "to" => ["to", "redirect", "respond", RULE]
+                .iter()
+                .any(|key| self.was_removed(steps, key) || self.was_removed(&[], key)),
             key => self.was_removed(steps, key),
         }
     }

@@ -46,5 +46,5 @@ impl Guards {
 /// Whether a rule closes its paths. In Kubernetes, one without a backend stands for a refused route.
 fn refuses_all(rule: &Rule) -> bool {
     let fault = rule.fault.as_ref().filter(|fault| fault.percent.is_none_or(|percent| percent >= 100.0));
-    fault.is_some_and(|fault| fault.status.is_some()) || rule.redirect.is_none() && rule.to.0.is_empty()
+    fault.is_some_and(|fault| fault.status.is_some()) || rule.responds_with_error() || rule.destinations() == 0
 }

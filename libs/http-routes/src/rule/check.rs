@@ -56,7 +56,7 @@ pub enum Violation {
     AmbiguousPath,
     #[error("a path already matches everything below it, so leave the * out")]
     WildcardInPath,
-    #[error("give either a service in `to`, or a `redirect`")]
+    #[error("give one of `to`, `redirect` and `respond`")]
     UnclearDestination,
     #[error("it replaces the rule's `path`, and does not go with a new `path`, `exact` or `regex`")]
     MisplacedPrefix { key: &'static str },
@@ -156,7 +156,7 @@ impl Check<'_> {
     }
 
     fn destination(&self) -> Result<(), Violation> {
-        if self.rule.to.0.is_empty() == self.rule.redirect.is_none() {
+        if self.rule.destinations() != 1 {
             self.likely_mistake(Violation::UnclearDestination)?;
         }
         if let Some(rewrite) = &self.rule.rewrite {

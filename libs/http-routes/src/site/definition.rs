@@ -3,7 +3,7 @@
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{Settings, Table, make_list, text};
+use super::{DESTINATIONS, Settings, Table, make_list, text};
 use crate::keys::{Form, Key, Keyed, Scope};
 use crate::rule::Rule;
 use crate::values::{Invalid, read};
@@ -12,8 +12,6 @@ use crate::values::{Invalid, read};
 const MAX_RULES: usize = 8192;
 /// The most bytes of settings that all rules of a site inherit together.
 const MAX_INHERITED_BYTES: usize = 4 << 20;
-/// The keys that say where a request goes. A rule that has one inherits neither.
-const DESTINATIONS: [&str; 2] = ["to", "redirect"];
 /// The value with which a rule declines a key of its site.
 const SWITCHED_OFF: Value = Value::Bool(false);
 

@@ -28,6 +28,31 @@ async fn client_outside_the_sources_is_refused_whatever_it_claims() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn fixed_response_comes_after_the_guards_and_reaches_no_instance() {
+    let keys = format!(
+        "deny_sources = '{OTHER_CLIENT}'\nresponse_headers.set.x-tier = 'a'
+        [[rule]]\nexact = '/info'\nrespond = {{ body = '\"é\"', content_type = 'application/json' }}
+        [[rule]]\npath = '/admin'\nrespond = 404"
+    );
+    for kind in [Kind::Site, Kind::Mesh] {
+        let (proxy, backend) = serve(kind, &keys);
+        let response = proxy.request("GET web/info", &[]).await;
+        assert_eq!(response.verdict(), (200, "fixed_response"));
+        assert_eq!(response.body, "\"é\"".as_bytes());
+        assert_eq!(response.header("content-type"), "application/json");
+        assert_eq!(response.header("x-tier"), "a");
+
+        assert_eq!(proxy.connect_from(OTHER_CLIENT).request("GET web/info", &[]).await.status(), 403);
+        assert_eq!(proxy.request("GET web/admin/users", &[]).await.verdict(), (404, "fixed_response"));
+        assert_eq!(proxy.request("GET web/ADMIN", &[]).await.verdict(), (400, "bad_path"));
+        assert_eq!(backend.requests(), 0);
+
+        // A success guards nothing, so its other spellings pass.
+        assert_eq!(proxy.request("GET web/INFO", &[]).await.verdict(), OK);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn rate_is_limited_by_client_site_or_header_until_retry_after_has_passed() {
     for (by, other_client, other_key) in [("client", 200, 429), ("site", 429, 429), ("header:x-key", 429, 200)] {
         let rule = format!("rate_limit = [{{ rate = '2/h', by = '{by}' }}]");

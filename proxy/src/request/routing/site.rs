@@ -67,7 +67,10 @@ fn check_connection(
 
     let is_misdirected = match &context.caller.tls {
         Some(tls) => {
-            settings.passthrough || tls.client_auth != compiled.client_auth_id() || !tls.covers(checked.host())
+            settings.passthrough
+                || tls.client_auth != compiled.client_auth_id()
+                || !tls.covers(checked.host())
+                || tls.version < settings.min_tls.unwrap_or_default()
         }
         None => needs_own_tls && scheme == Scheme::Https,
     };

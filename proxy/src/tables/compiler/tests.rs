@@ -1,7 +1,9 @@
 //! The end of instances, and their shares.
 
-use overlay_control::api::{FormerInstance, pool_key};
+use overlay_control::api::{FormerInstance, ProxyTables, SiteText, pool_key};
+use overlay_routes::stand_in;
 
+use super::Compiler;
 use crate::testing::{Backend, Kind, OK, Proxy, Wire, serve, sleep_secs, until_idle};
 
 const ENDED: (u16, &str) = (502, "backend_closed");
@@ -76,5 +78,19 @@ async fn instance_without_a_share_gets_requests_only_when_the_other_fails() {
             }
             expected.kill().await;
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn site_of_a_later_release_is_closed_and_a_stand_in_is_ignored() {
+    let (proxy, _backend) = serve(Kind::Site, "");
+    for (text, status) in [(r#"{"respond":204}"#, 204), (r#"{"respond":204,"later_guard":true}"#, 403)] {
+        let texts = [text.to_owned(), stand_in::closed(text)];
+        let sites = texts.map(|text| SiteText { name: "web".to_owned(), text, scope: String::new() });
+        let snapshot = ProxyTables { sites: Some(sites.into()), domain: "inner".to_owned(), ..ProxyTables::default() };
+
+        let tables = Compiler::default().compile(snapshot, &proxy.shared.tables.load(), 0);
+        proxy.shared.put_in_force(tables.into());
+        assert_eq!(proxy.request("GET web", &[]).await.status(), status);
     }
 }

@@ -1,5 +1,7 @@
 //! The documents and the state file that 0.3.0 reads and writes.
 
+use overlay_routes::{site, stand_in};
+
 use super::*;
 
 /// A cluster with a proxy, a site on trial, and a removed site.
@@ -38,6 +40,30 @@ fn state_file_has_all_definitions_in_the_older_format() {
     imported.import(serde_json::from_value::<SavedSites>(file).unwrap().take_imports(&author()), 0);
     cluster.restart();
     assert_eq!(cluster.store, imported);
+}
+
+#[test]
+fn older_host_gets_a_closed_stand_in_that_never_replaces_the_definition() {
+    let mut cluster = Cluster::new();
+    cluster.write(Subject::Site, "s.test", r#"{"min_tls":1.3,"to":"a"}"#, None).unwrap();
+
+    let document = cluster.plan_with(&SiteNews { mirror: Mirror::All, ..cluster.news() }).plan.published;
+    cluster.planner.handle_parts(OLDER, &document);
+    assert_eq!(cluster.plan_with(&cluster.news()).imports, []);
+
+    let mut entries = sites::parse(&document);
+    let edited = entries.get_mut(&(Subject::Site, "s.test".to_owned())).unwrap();
+    let text = edited.definition.as_mut().unwrap().text.as_mut().unwrap();
+    assert!(stand_in::is_closed(text));
+
+    *text = site::text(site::table(text).unwrap());
+    edited.at_ms += 1;
+    cluster.planner.handle_parts(OLDER, &sites::emit(&entries));
+    assert_eq!(cluster.plan_with(&cluster.news()).imports, []);
+
+    let mut upgraded = Definitions::default();
+    upgraded.import(serde_json::from_value::<SavedSites>(cluster.save()).unwrap().take_imports(&author()), 0);
+    assert_eq!(upgraded, cluster.store);
 }
 
 #[test]

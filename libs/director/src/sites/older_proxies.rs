@@ -1,0 +1,104 @@
+//! Finds the changes after which a host of 0.3.0 would have to close a site, because it does not know one of its keys.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use overlay_control::{ApiError, Code, first_names};
+use overlay_routes::{ProxyDefinition, site, stand_in};
+use overlay_routing::definitions::Edit;
+use overlay_wire::definition::{Key, Kind};
+use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_MESH};
+use overlay_wire::gossip::sites::Subject;
+use serde_json::Value;
+
+use super::Surroundings;
+use crate::definitions::{Proposal, Review};
+
+/// Refuses the first newer key of a definition that an older host serves, and warns of those that are closed there anyway.
+pub(super) fn check(proposal: &Proposal, here: &Surroundings<'_>, review: &mut Review) {
+    let older = OlderHosts::new(proposal, here);
+    if older.all.is_empty() {
+        return;
+    }
+
+    let edited: BTreeSet<Key> = review.edits.iter().map(Edit::key).cloned().collect();
+    let changes_proxy = edited.iter().any(|key| key.kind == Kind::PROXY);
+    let mut closed = BTreeSet::new();
+    let mut closing_hosts = BTreeSet::new();
+
+    for subject in [Subject::Site, Subject::Delegation, Subject::Service] {
+        let Some(kind) = Kind::of_subject(subject) else { continue };
+        for (name, text) in proposal.outcome(kind) {
+            let key = Key::new(kind, name);
+            if !changes_proxy && !edited.contains(&key) {
+                continue;
+            }
+            let Some(newer) = stand_in::newer_key(subject, name, text) else { continue };
+            let hosts = older.serving(subject, text);
+            if hosts.is_empty() {
+                continue;
+            }
+
+            let current = proposal.current.text(&key, proposal.now_ms);
+            if current.is_some_and(|current| stand_in::newer_key(subject, name, current).is_some()) {
+                closed.insert(name);
+                closing_hosts.extend(hosts);
+            } else {
+                review.refuse(&key, Some(&newer), refusal(subject, name, &newer, &hosts));
+            }
+        }
+    }
+
+    if !closed.is_empty() {
+        review.notes.push(format!(
+            "warning: the release on {} is too old for the keys of {}, so those requests get 403 there; upgrade it",
+            first_names(closing_hosts),
+            first_names(closed)
+        ));
+    }
+}
+
+/// The members that run 0.3.0. Releases before it have no proxy.
+struct OlderHosts<'a> {
+    all: BTreeSet<&'a str>,
+    /// The proxy that each of them would run.
+    proxies: BTreeMap<&'a str, &'a str>,
+}
+
+impl<'a> OlderHosts<'a> {
+    fn new(proposal: &'a Proposal, here: &Surroundings<'a>) -> Self {
+        let older =
+            here.view.members.iter().filter(|member| member.lacks(FEATURE_DEFINITIONS) && !member.lacks(FEATURE_MESH));
+        let all: BTreeSet<&str> = older.map(|member| member.name.as_str()).collect();
+
+        let mut proxies = BTreeMap::new();
+        for (name, text) in proposal.outcome(Kind::PROXY) {
+            let Ok(proxy) = ProxyDefinition::parse(text) else { continue };
+            for host in proxy.hosts.iter().filter_map(|host| all.get(host.as_str())) {
+                proxies.entry(*host).or_insert(name);
+            }
+        }
+        Self { all, proxies }
+    }
+
+    fn serving(&self, subject: Subject, text: &str) -> BTreeSet<&'a str> {
+        // Every host has a proxy of the mesh.
+        if subject == Subject::Service {
+            return self.all.clone();
+        }
+
+        let table = site::table(text).unwrap_or_default();
+        let serves = |proxy: &str| match table.get("proxies") {
+            Some(Value::Array(named)) => named.iter().any(|name| name == proxy),
+            Some(name) => name == proxy,
+            None => true,
+        };
+        self.proxies.iter().filter(|(_, proxy)| serves(proxy)).map(|(host, _)| *host).collect()
+    }
+}
+
+fn refusal(subject: Subject, name: &str, newer: &str, hosts: &BTreeSet<&str>) -> ApiError {
+    let hosts = first_names(hosts);
+    let what = format!("the {} {name} was refused, and nothing was changed", subject.noun());
+    let why = format!("{newer}: the proxy on {hosts} is of release 0.3.0, which does not know this key or its value");
+    ApiError::new(Code::Invalid, what, why, format!("upgrade {hosts} first"))
+}
