@@ -150,6 +150,16 @@ pub fn oauth2_proxy() -> Result<PathBuf> {
     conda_program("oauth2-proxy", "7.15.1")
 }
 
+/// The program `traefik`.
+pub fn traefik() -> Result<PathBuf> {
+    conda_program("traefik", "3.7.1")
+}
+
+/// The program `caddy`.
+pub fn caddy() -> Result<PathBuf> {
+    conda_program("caddy", "2.11.2")
+}
+
 /// A Python that has the library boto3.
 pub fn boto3() -> Result<PathBuf> {
     python_with("boto3", "1.45.11")

@@ -6,6 +6,7 @@ mod compose;
 mod edge;
 mod engine;
 mod faults;
+mod home_server;
 mod labels;
 mod modes;
 mod named;
@@ -47,12 +48,18 @@ pub(crate) fn overlay_without_docker() -> Option<MutexGuard<'static, Overlay>> {
 /// The same hosts, with Docker installed.
 pub(crate) fn overlay() -> Option<MutexGuard<'static, Overlay>> {
     let overlay = overlay_without_docker()?;
+    install_docker()?;
+    Some(overlay)
+}
+
+/// Returns `None` if the test has to be skipped.
+fn install_docker() -> Option<()> {
     let words = ["docker.io", "docker-compose", "iptables", "busybox-static"];
     let missing: Vec<&str> = words.into_iter().filter(|word| !packages::installed(word)).collect();
     if !missing.is_empty() {
         can_have("docker", packages::install(&missing))?;
     }
-    Some(overlay)
+    Some(())
 }
 
 /// What the daemon has for Docker.

@@ -63,7 +63,7 @@ pub(super) fn command(name: &str, setup: Setup<'_>) -> Result<Vec<String>> {
             let line = format!(
                 "{} --global.checknewversion=false --global.sendanonymoususage=false --providers.file.filename=routes.yml \
                  --entrypoints.a.address=127.0.0.1:{http} --entrypoints.b.address=127.0.0.1:{https}",
-                conda_program("traefik", "3.7.1")?.display()
+                tools::traefik()?.display()
             );
             let routers = json!({
                 "a": { "rule": "PathPrefix(`/`)", "service": "pool", "entryPoints": ["a"] },
@@ -87,7 +87,7 @@ pub(super) fn command(name: &str, setup: Setup<'_>) -> Result<Vec<String>> {
                 "{{\nadmin off\nauto_https off\ndefault_bind 127.0.0.1\nservers {{\nprotocols h1 h2\n}}\n}}\n\
                  http://:{http} {{\n{forward}\n}}\nhttps://:{https} {{\ntls site.crt site.key\n{forward}\n}}\n"
             );
-            (format!("{} run --config Caddyfile", conda_program("caddy", "2.11.2")?.display()), "Caddyfile", text)
+            (format!("{} run --config Caddyfile", tools::caddy()?.display()), "Caddyfile", text)
         }
     };
     std::fs::write(directory.join(file), text)?;
