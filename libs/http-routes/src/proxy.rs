@@ -1,12 +1,13 @@
 //! The definition of a proxy: the hosts that run it, and the settings that all its sites share.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
+use overlay_wire::service::Span;
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::normalise::Paths;
-use crate::site::{make_lists, table};
+use crate::site::{Table, make_lists, table};
 use crate::values::{Certificates, Invalid, Range, Size, Url, read};
 
 /// The directory of Let's Encrypt.
@@ -15,6 +16,24 @@ const DIRECTORY: &str = "https://acme-v02.api.letsencrypt.org/directory";
 const MAX_HOSTS: usize = overlay_wire::edge::MAX_HOSTS;
 /// The highest limit on connections.
 const MAX_CONNECTIONS: u32 = 200_000;
+/// The longest wait for the record of a DNS challenge.
+const MAX_DNS_WAIT: Span = Span::from_secs(3600);
+const MAX_RESOLVERS: usize = 8;
+/// Parts of the names under which people may try to give credentials. No key has one.
+const CREDENTIAL_WORDS: [&str; 12] = [
+    "token",
+    "secret",
+    "password",
+    "key",
+    "eab",
+    "hmac",
+    "provider",
+    "cf_",
+    "cloudflare",
+    "rfc2136",
+    "dnsupdate",
+    "httpreq",
+];
 
 /// A checked definition. `docs/reference/sites.md` describes each key.
 #[derive(Debug, Clone, Deserialize)]
@@ -91,24 +110,113 @@ pub struct Acme {
     pub challenge: Challenge,
     /// The authority's profile for the certificates.
     pub profile: Option<String>,
+    /// The resolvers that find the zone of a DNS challenge; the host's if empty.
+    pub resolvers: Vec<Resolver>,
+    /// The longest wait until the zone's servers have the record.
+    pub dns_timeout: Option<Span>,
+    /// A fixed wait that replaces asking those servers.
+    pub dns_delay: Option<Span>,
 }
 
 impl Default for Acme {
     fn default() -> Self {
         let directory = Url(http::Uri::from_static(DIRECTORY));
-        Self { directory, email: None, ca: None, challenge: Challenge::Http, profile: None }
+        Self {
+            directory,
+            email: None,
+            ca: None,
+            challenge: Challenge::Http,
+            profile: None,
+            resolvers: Vec::new(),
+            dns_timeout: None,
+            dns_delay: None,
+        }
+    }
+}
+
+impl Acme {
+    /// Whether it has a key or value that releases up to 0.3.0 refuse.
+    #[must_use]
+    pub fn has_dns_keys(&self) -> bool {
+        self.challenge == Challenge::Dns || !self.resolvers.is_empty() || self.dns_timeout.or(self.dns_delay).is_some()
+    }
+
+    fn check_dns_keys(&self) -> Result<(), Invalid> {
+        if self.resolvers.len() > MAX_RESOLVERS {
+            return Err(Invalid::new("acme.resolvers", format!("name at most {MAX_RESOLVERS}")));
+        }
+        if self.dns_timeout.is_some_and(|wait| wait < Span::from_secs(1) || wait > MAX_DNS_WAIT) {
+            return Err(Invalid::new("acme.dns_timeout", "write 1s to 1h"));
+        }
+        if self.dns_delay.is_some_and(|wait| wait > MAX_DNS_WAIT) {
+            return Err(Invalid::new("acme.dns_delay", "write at most 1h"));
+        }
+        Ok(())
+    }
+}
+
+/// The address of a recursive DNS server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Resolver(pub SocketAddr);
+
+impl TryFrom<String> for Resolver {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        let address = text.parse().or_else(|_| text.parse().map(|address| SocketAddr::new(address, 53)));
+        match address {
+            Ok(address) if address.ip().is_loopback() => {
+                Err("the proxy has its own loopback interface; name another address")
+            }
+            Ok(address) if address.port() != 0 && !address.ip().is_unspecified() => Ok(Self(address)),
+            _ => Err("write addresses with optional ports, as in [\"1.1.1.1\", \"9.9.9.9:53\"]"),
+        }
     }
 }
 
 /// A kind of ACME challenge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
 pub enum Challenge {
     /// A request at port 80.
-    #[serde(rename = "http-01")]
     Http,
     /// A handshake at port 443 (RFC 8737).
-    #[serde(rename = "tls-alpn-01")]
     TlsAlpn,
+    /// A TXT record in the name's zone.
+    Dns,
+}
+
+impl TryFrom<String> for Challenge {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        match text.as_str() {
+            "http-01" => Ok(Self::Http),
+            "tls-alpn-01" => Ok(Self::TlsAlpn),
+            "dns-01" => Ok(Self::Dns),
+            _ => Err("write `http-01`, `tls-alpn-01` or `dns-01`"),
+        }
+    }
+}
+
+/// Checks that a proxy's table has no key that is named like a credential.
+///
+/// # Errors
+/// The first such key. Its value is not quoted.
+pub fn refuse_credentials(table: &Table) -> Result<(), Invalid> {
+    for (key, value) in table {
+        let name = key.to_ascii_lowercase();
+        if CREDENTIAL_WORDS.iter().any(|word| name.contains(word)) {
+            let why = "every member stores a definition, so the DNS provider and all credentials belong in \
+                       /etc/overlay-proxy/acme.env on the proxy's hosts";
+            return Err(Invalid::new(key, why));
+        }
+        if let Value::Object(inner) = value {
+            refuse_credentials(inner).map_err(|fault| fault.below(key))?;
+        }
+    }
+    Ok(())
 }
 
 impl ProxyDefinition {
@@ -118,13 +226,18 @@ impl ProxyDefinition {
     /// The first fault, with its key.
     pub fn parse(text: &str) -> Result<Self, Invalid> {
         let mut table = table(text)?;
+        refuse_credentials(&table)?;
         make_lists(&mut table, &["hosts", "otlp_hosts", "public", "trusted", "proxy_protocol"])?;
         if let Some(acme @ Value::Bool(_)) = table.get_mut("acme") {
             *acme = if *acme == true { serde_json::json!({}) } else { Value::Null };
         }
+        if let Some(Value::Object(acme)) = table.get_mut("acme") {
+            make_lists(acme, &["resolvers"]).map_err(|fault| fault.below("acme"))?;
+        }
         let proxy: Self = read(Value::Object(table))?;
         let is_repeated = |(at, host): (usize, &String)| proxy.hosts[..at].contains(host);
         let acme = proxy.acme.as_ref();
+        acme.map_or(Ok(()), Acme::check_dns_keys)?;
         let faults = [
             (
                 !(1..=MAX_HOSTS).contains(&proxy.hosts.len()) || proxy.hosts.iter().enumerate().any(is_repeated),
@@ -154,5 +267,39 @@ impl ProxyDefinition {
             .into_iter()
             .find(|(is_fault, ..)| *is_fault)
             .map_or(Ok(proxy.clone()), |(_, key, why)| Err(Invalid::new(key, why)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn parse(acme: Value) -> Result<Acme, Invalid> {
+        ProxyDefinition::parse(&json!({ "hosts": "h1", "acme": acme }).to_string()).map(|proxy| proxy.acme.unwrap())
+    }
+
+    #[test]
+    fn resolver_needs_no_port_or_brackets() {
+        let acme = parse(json!({ "challenge": "dns-01", "resolvers": "2001:db8::1" })).unwrap();
+        assert_eq!(acme.resolvers, [Resolver("[2001:db8::1]:53".parse().unwrap())]);
+        assert!(acme.has_dns_keys() && !parse(json!(true)).unwrap().has_dns_keys());
+    }
+
+    #[test]
+    fn bad_values_and_pasted_tokens_are_refused_without_a_quote() {
+        for (acme, key) in [
+            (json!({ "challenge": "s3cret" }), "acme.challenge"),
+            (json!({ "resolvers": "s3cret" }), "acme.resolvers[0]"),
+            (json!({ "resolvers": "127.0.0.53" }), "acme.resolvers[0]"),
+            (json!({ "dns_timeout": "0s" }), "acme.dns_timeout"),
+            (json!({ "dns_delay": "2h" }), "acme.dns_delay"),
+            (json!({ "dns": { "CF_DNS_API_TOKEN": "s3cret" } }), "acme.dns.CF_DNS_API_TOKEN"),
+        ] {
+            let fault = parse(acme).unwrap_err();
+            assert_eq!(fault.key, key);
+            assert!(!fault.why.contains("s3cret"));
+        }
     }
 }
