@@ -29,7 +29,7 @@ pub(crate) fn enable() {
     PORTS.set(Some(HashMap::new()));
 }
 
-pub(super) fn is_enabled() -> bool {
+pub(crate) fn is_enabled() -> bool {
     PORTS.with_borrow(Option::is_some)
 }
 

@@ -113,7 +113,7 @@ impl Fetcher {
         found.map_err(|error| anyhow!("{error}: {}", error.to_api().why))
     }
 
-    async fn lookup(&self, host: &str) -> Result<Vec<IpAddr>> {
+    pub(crate) async fn lookup(&self, host: &str) -> Result<Vec<IpAddr>> {
         if let Ok(address) = host.parse() {
             return Ok(vec![address]);
         }

@@ -1,0 +1,210 @@
+//! The DNS challenge (RFC 8555, section 8.4): creates a TXT record, waits until the zone's servers have it, and removes it.
+//!
+//! A record is in the [`journal`] before the provider hears of it, and stays there until the provider has removed it.
+//! Only that one value is ever added or removed, so several orders and other ACME clients can share a name.
+
+mod cloudflare;
+mod error;
+mod exchange;
+mod http;
+mod journal;
+mod message;
+mod propagation;
+mod record;
+mod resolvers;
+mod rfc2136;
+#[cfg(test)]
+mod tests;
+mod webhook;
+mod zone;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use instant_acme::ExternalAccountKey;
+use overlay_routes::proxy::{Acme, Challenge};
+use overlay_wire::service::Span;
+use tokio::time::{Instant, sleep};
+
+pub(super) use self::error::DnsError;
+use self::http::HttpClient;
+use self::journal::Journal;
+pub(super) use self::journal::TxtRecord;
+use self::record::{Change, Record};
+use self::zone::{Location, Locator};
+use super::credentials::{Api, Credentials, Provider};
+use crate::board::Board;
+use crate::storage::Storage;
+use crate::tables::Tables;
+use crate::upstream::{Fetcher, Trust};
+
+const TICK: Duration = Duration::from_secs(1);
+/// The wait before an earlier process's records are removed. In that time a resumed order can take its record over.
+const SWEEP_DELAY: Duration = Duration::from_secs(15);
+/// The default of lego for Cloudflare.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(super) struct DnsSolver {
+    directory: PathBuf,
+    credentials: ArcSwap<Credentials>,
+    journal: Journal,
+    fetcher: &'static Fetcher,
+    /// Keeps other members from posing as a webhook that is a service without TLS.
+    trust: ArcSwap<Trust>,
+}
+
+impl DnsSolver {
+    /// Reads the credentials in the directory of certificate files.
+    pub(super) fn open(directory: &Path, storage: &Storage, fetcher: &'static Fetcher) -> Self {
+        Self {
+            directory: directory.to_owned(),
+            credentials: ArcSwap::from_pointee(Credentials::read(directory)),
+            journal: Journal::new(storage.subdirectory("dns-records")),
+            fetcher,
+            trust: ArcSwap::from_pointee(Trust::new(None, Some(&[]))),
+        }
+    }
+
+    /// Follows the file of credentials, reports problems and removes used records, until it is dropped.
+    pub(super) async fn run(&self, tables: &ArcSwap<Tables>, board: &Board) {
+        let follow = async {
+            loop {
+                self.refresh(&tables.load(), board);
+                sleep(TICK).await;
+            }
+        };
+        tokio::join!(follow, self.remove_records());
+    }
+
+    /// Whether this host has the credentials that the challenge needs.
+    pub(super) fn can_order(&self, settings: &Acme) -> bool {
+        settings.challenge != Challenge::Dns || self.credentials.load().provider().is_ok()
+    }
+
+    /// A number that changes with the credentials, and not with a restart.
+    pub(super) fn credentials_revision(&self) -> u64 {
+        self.credentials.load().revision()
+    }
+
+    pub(super) fn external_account(&self, settings: &Acme) -> Result<Option<ExternalAccountKey>, DnsError> {
+        Ok(self.credentials.load().external_account(&settings.directory.0)?)
+    }
+
+    /// Takes the credentials out of a text that a server has sent.
+    pub(super) fn redact(&self, text: &str) -> String {
+        self.credentials.load().redact(text)
+    }
+
+    /// Creates the record for a challenge, and waits until the authority can see it.
+    ///
+    /// The record is removed when the result is dropped, and also if this fails or is cancelled.
+    pub(super) async fn present(
+        &self,
+        settings: &Acme,
+        domain: &str,
+        key_authorization: &str,
+    ) -> Result<TxtRecord, DnsError> {
+        let provider = self.credentials.load().provider()?;
+        let mut record = Record::new(domain, key_authorization);
+        let (guard, location) = self.place(&mut record, settings, &provider).await?;
+
+        if let Some(delay) = settings.dns_delay {
+            sleep(delay.duration()).await;
+        } else {
+            let timeout = settings.dns_timeout.map(Span::duration).or(provider.propagation_timeout);
+            propagation::wait(&location, &record.value(), timeout.unwrap_or(DEFAULT_TIMEOUT)).await?;
+        }
+        Ok(guard)
+    }
+
+    /// Creates a record at the end of its name's chain of CNAMEs.
+    async fn place(
+        &self,
+        record: &mut Record,
+        settings: &Acme,
+        provider: &Provider,
+    ) -> Result<(TxtRecord, Location), DnsError> {
+        let mut locator = Locator::new(settings);
+        let own = locator.locate(message::parse_name(&record.name)?).await?;
+
+        if own.cname.is_some() && provider.follows_cnames {
+            let at_target = async {
+                let target = locator.follow(own.clone()).await?;
+                self.create(record, target).await
+            };
+            let result = at_target.await;
+
+            // `*.example.com` often leads to a dynamic DNS service. A record at the name itself overrides that.
+            if result.is_ok() || !locator.is_from_wildcard(&own).await {
+                return result;
+            }
+        }
+        self.create(record, own).await
+    }
+
+    async fn create(&self, record: &mut Record, location: Location) -> Result<(TxtRecord, Location), DnsError> {
+        record.name = location.name.to_string().to_ascii_lowercase();
+        let is_new = !self.journal.contains(record);
+        let guard = self.journal.insert(record).await.map_err(DnsError::Journal)?;
+
+        if let Err(error) = self.apply(Change::Add, record).await {
+            if is_new && error.has_changed_nothing() {
+                self.journal.remove(record);
+            }
+            return Err(error);
+        }
+
+        self.journal.confirm(record);
+        tracing::info!(name = record.name, "a challenge's record was created");
+        Ok((guard, location))
+    }
+
+    async fn apply(&self, change: Change, record: &Record) -> Result<(), DnsError> {
+        let credentials = self.credentials.load_full();
+        let provider = credentials.provider()?;
+        let trust = self.trust.load_full();
+        let client = HttpClient { fetcher: self.fetcher, trust: &trust, credentials: &credentials };
+
+        match &provider.api {
+            Api::Cloudflare(api) => cloudflare::apply(api, &client, change, record, provider.ttl_s).await,
+            Api::Rfc2136(server) => rfc2136::apply(server, self.fetcher, change, record, provider.ttl_s).await,
+            Api::Webhook(webhook) => webhook::apply(webhook, &client, change, record).await,
+        }
+    }
+
+    fn refresh(&self, tables: &Tables, board: &Board) {
+        let credentials = Credentials::read(&self.directory);
+        if credentials.revision() != self.credentials_revision() {
+            self.journal.retry_now();
+        }
+
+        let problems = credentials.problems(tables.settings.acme.as_ref());
+        board.set_problems("dns challenge", problems.into_iter().chain(self.journal.problems()));
+        self.credentials.store(Arc::new(credentials));
+        self.trust.store(Arc::new(Trust::new(None, Some(&tables.settings.hosts))));
+    }
+
+    async fn remove_records(&self) {
+        let mut sweep_at = Some(Instant::now() + SWEEP_DELAY);
+
+        loop {
+            if sweep_at.take_if(|at| Instant::now() >= *at).is_some() {
+                self.journal.load();
+            }
+
+            while let Some(removal) = self.journal.next_removal() {
+                let record = &removal.record;
+                match self.apply(Change::Remove, record).await {
+                    Ok(()) => {
+                        self.journal.remove(record);
+                        tracing::info!(name = record.name, "a challenge's record was removed");
+                    }
+                    Err(error) => self.journal.postpone(record, error),
+                }
+            }
+            sleep(TICK).await;
+        }
+    }
+}
