@@ -382,6 +382,9 @@ problem_codes! {
     AesUnused "AES_UNUSED" Fallback Flows
         "Yes, with WireGuard's own cipher."
         "[Set `cipher` on both hosts](../guide/encryption.md#when-a-pair-stays-with-wireguard), or remove it.";
+    CertificatePerName "CERTIFICATE_PER_NAME" Fallback Flows
+        "Yes, but each site needs a certificate of its own, and authorities limit those."
+        "Let the proxy order [a wildcard](proxy.md#wildcards).";
     ClientCertificate "CLIENT_CERTIFICATE" Fallback Flows
         "Yes, but a site has refused a client's certificate in the last five minutes."
         "Nothing for a stranger. Otherwise see [which ones pass](proxy.md#certificates-of-clients-and-instances).";

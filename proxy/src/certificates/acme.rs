@@ -1,120 +1,164 @@
 //! Orders certificates (RFC 8555), and asks when to renew them (RFC 9773). Each host has its own account.
+//!
+//! An attempt goes by the status that the authority reports, so it can take up an order at any step.
 
-use std::pin::Pin;
+mod account;
+mod transport;
+
+use std::cell::Cell;
+use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
-use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full};
-use hyper::Request;
-use instant_acme::{
-    Account, AccountBuilder, AccountCredentials, AuthorizationStatus, BodyWrapper, BytesResponse, ChallengeType, Error,
-    HttpClient, Identifier, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
-};
+use instant_acme::{Account, AuthorizationStatus, ChallengeType, Identifier, NewOrder, Order, OrderStatus};
 use overlay_routes::proxy::{Acme, Challenge};
+use parking_lot::Mutex;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
-use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep};
+use tokio_rustls::rustls::pki_types::PrivateKeyDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 
+use self::account::LazyAccount;
+use self::transport::NEXT_POLL_MS;
 use super::challenges::ChallengeResponse;
-use super::remote::{Authority, ChallengeSolver, RenewalInfo};
+use super::error::{ErrorKind, Extent, OrderError, Wait};
+use super::journal::{Journal, SavedOrder, Stage};
+use super::remote::Remote;
+use super::renewal::{self, RenewalInfo};
+use crate::clock::unix_ms;
 use crate::storage::Storage;
 use crate::tls::certificate::{Bundle, Certificate, pem};
-use crate::upstream::{Fetcher, Trust};
 
-/// The schedule for polling an order.
-const POLLING: RetryPolicy =
-    RetryPolicy::new().initial_delay(Duration::from_millis(250)).backoff(1.5).timeout(Duration::from_secs(90));
+/// The first and the longest pause between two polls of an order.
+const POLL_INTERVALS: Range<Duration> = Duration::from_millis(250)..Duration::from_secs(10);
+/// How long one attempt polls. A later attempt resumes the order.
+const POLL_TIMEOUT: Duration = Duration::from_secs(90);
+/// An authority's replicas can lag, so a finalized order is given up only when it is missing after this time.
+const MISSING_GRACE_MS: u64 = 600_000;
 
-pub(super) struct AcmeClient {
-    settings: Acme,
-    fetcher: &'static Fetcher,
-    storage: Storage,
-    account: Mutex<Option<Account>>,
+/// The steps of an order that involve more than the authority.
+pub(super) trait OrderHooks: Sync {
+    /// Puts a response where the authority will look for it. Validation begins when this returns.
+    fn present(&self, response: ChallengeResponse) -> impl Future<Output = Result<(), OrderError>> + Send;
+
+    /// Runs before the authority is first asked to issue, and can prevent that.
+    fn before_finalize(&self) -> impl Future<Output = Result<(), OrderError>> + Send;
 }
 
-impl Authority for AcmeClient {
-    fn settings(&self) -> &Acme {
-        &self.settings
+pub(super) struct AcmeClient<R> {
+    pub(super) settings: Arc<Acme>,
+    pub(super) directory: String,
+    account: LazyAccount<R>,
+    journal: &'static Mutex<Journal>,
+}
+
+impl<R: Remote> AcmeClient<R> {
+    /// Creates a client, without contacting the authority yet.
+    pub(super) fn new(settings: Acme, remote: Arc<R>, storage: Storage, journal: &'static Mutex<Journal>) -> Self {
+        let settings = Arc::new(settings);
+        let account = LazyAccount::new(remote, Arc::clone(&settings), storage);
+        Self { directory: settings.directory.0.to_string(), settings, account, journal }
     }
 
-    async fn order(&self, name: &str, replaces: Option<&Certificate>, solver: &impl ChallengeSolver) -> Result<Bundle> {
-        let account = self.account().await?;
+    /// Resumes the order for a name, or places one. `current` is the name's certificate from this authority.
+    pub(super) async fn order(
+        &self,
+        name: &str,
+        current: Option<&Certificate>,
+        hooks: &impl OrderHooks,
+    ) -> Result<Bundle, OrderError> {
+        let account = self.account.get().await?;
 
-        let created = self.create_order(&account, name, replaces).await;
-        if created.as_ref().is_err_and(is_unknown_account) {
-            self.forget_account().await;
+        let attempt = async {
+            let (order, saved) = match self.resume(&account, name, current).await? {
+                Some(resumed) => resumed,
+                None => self.place(&account, name, current).await?,
+            };
+            self.complete(order, saved, current, hooks).await
+        };
+        let result = NEXT_POLL_MS.scope(Cell::default(), attempt).await;
+
+        if result.as_ref().is_err_and(|error| error.kind == ErrorKind::UnknownAccount) {
+            self.account.forget(&account).await;
         }
-        let mut order = created?;
-
-        self.start_challenges(&mut order, name, solver).await?;
-        wait_until_ready(&mut order).await?;
-        let key = finalize(&mut order, name).await?;
-        let chain = order.poll_certificate(&POLLING).await?;
-
-        Ok(Bundle {
-            name: name.to_owned(),
-            chain,
-            key: pem("PRIVATE KEY", &key.serialize_der()).into(),
-            origin: self.directory(),
-            account: account.id().to_owned(),
-            ..Bundle::default()
-        })
+        result
     }
 
-    async fn renewal_info(&self, certificate: &Certificate) -> Result<RenewalInfo> {
-        let identifier = certificate.identifier.as_ref().context("it names no issuer")?;
-        let (info, retry_after) = self.account().await?.renewal_info(identifier).await?;
+    /// Deactivates an order's authorizations (RFC 8555, section 7.5.2), so that a stolen account cannot use them.
+    pub(super) async fn deactivate(&self, saved: &SavedOrder) -> Result<(), OrderError> {
+        let mut order = self.account.get().await?.order(saved.url.clone()).await?;
+
+        let mut authorizations = order.authorizations();
+        while let Some(mut authorization) = authorizations.next().await.transpose()? {
+            if matches!(authorization.status, AuthorizationStatus::Pending | AuthorizationStatus::Valid) {
+                authorization.deactivate().await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks when a certificate should be renewed.
+    pub(super) async fn renewal_info(&self, certificate: &Certificate) -> Result<RenewalInfo, OrderError> {
+        let Some(identifier) = &certificate.identifier else {
+            return Err(OrderError::new(ErrorKind::BadCertificate, "it names no issuer"));
+        };
+        let (info, retry_after) = self.account.get().await?.renewal_info(identifier).await?;
 
         let window = info.suggested_window;
         Ok(RenewalInfo { window_s: window.start.unix_timestamp()..window.end.unix_timestamp(), retry_after })
     }
-}
 
-impl AcmeClient {
-    pub(super) fn new(settings: Acme, fetcher: &'static Fetcher, storage: Storage) -> Self {
-        Self { settings, fetcher, storage, account: Mutex::default() }
-    }
-
-    fn directory(&self) -> String {
-        self.settings.directory.0.to_string()
-    }
-
-    fn account_file(&self) -> String {
-        format!("account-{}", Bundle::file_name(&self.directory()))
-    }
-
-    /// This host's account, which is loaded or registered on first use.
-    async fn account(&self) -> Result<Account> {
-        let mut cached = self.account.lock().await;
-        if let Some(account) = &*cached {
-            return Ok(account.clone());
+    /// Fetches the unfinished order for a name, unless it can no longer yield a certificate.
+    async fn resume(
+        &self,
+        account: &Account,
+        name: &str,
+        current: Option<&Certificate>,
+    ) -> Result<Option<(Order, SavedOrder)>, OrderError> {
+        let Some(saved) = self.journal.lock().unfinished(name, &self.directory, current) else { return Ok(None) };
+        if saved.account != account.id() {
+            self.journal.lock().remove(&saved);
+            return Ok(None);
         }
 
-        let transport = Transport { fetcher: self.fetcher, trust: Trust::new(self.settings.ca.as_ref(), None) };
-        let builder = Account::builder_with_http(Box::new(transport));
-        let account = match self.storage.load::<AccountCredentials>(&self.account_file()) {
-            Some(credentials) => builder.from_credentials(credentials).await?,
-            None => self.register(builder).await?,
+        let is_just_finalized =
+            matches!(saved.stage, Stage::Finalizing { since_ms } if unix_ms() < since_ms + MISSING_GRACE_MS);
+        match account.order(saved.url.clone()).await.map_err(OrderError::from) {
+            Ok(mut order) => {
+                if order.state().status != OrderStatus::Invalid {
+                    return Ok(Some((order, saved)));
+                }
+            }
+            Err(error) if error.kind.is_transient() || is_just_finalized => return Err(error),
+            Err(why) => tracing::warn!(name, %why, "an order cannot be resumed"),
+        }
+
+        self.journal.lock().close(saved);
+        Ok(None)
+    }
+
+    async fn place(
+        &self,
+        account: &Account,
+        name: &str,
+        current: Option<&Certificate>,
+    ) -> Result<(Order, SavedOrder), OrderError> {
+        tracing::info!(name, "a certificate is ordered");
+        let key = KeyPair::generate().map_err(|error| OrderError::new(ErrorKind::Other, error))?;
+        let order = self.create_order(account, name, current).await?;
+
+        let saved = SavedOrder {
+            name: name.to_owned(),
+            directory: self.directory.clone(),
+            account: account.id().to_owned(),
+            url: order.url().to_owned(),
+            key: pem("PRIVATE KEY", key.serialized_der()).into(),
+            replaces: current.map(|certificate| certificate.fingerprint.clone()),
+            placed_ms: unix_ms(),
+            stage: Stage::Placed,
         };
-
-        *cached = Some(account.clone());
-        Ok(account)
-    }
-
-    async fn register(&self, builder: AccountBuilder) -> Result<Account> {
-        let contact = self.settings.email.as_ref().map(|email| format!("mailto:{email}"));
-        let contact = contact.as_deref();
-        let request =
-            NewAccount { contact: contact.as_slice(), terms_of_service_agreed: true, only_return_existing: false };
-
-        let (account, credentials) = builder.create(&request, self.directory(), None).await?;
-        self.storage.save(&self.account_file(), &credentials).context("the account cannot be saved")?;
-        Ok(account)
-    }
-
-    async fn forget_account(&self) {
-        self.storage.remove(&self.account_file());
-        *self.account.lock().await = None;
+        self.journal.lock().insert(saved.clone());
+        Ok((order, saved))
     }
 
     async fn create_order(
@@ -122,33 +166,85 @@ impl AcmeClient {
         account: &Account,
         name: &str,
         replaces: Option<&Certificate>,
-    ) -> Result<Order, Error> {
+    ) -> Result<Order, OrderError> {
         let identifiers = [Identifier::Dns(name.to_owned())];
         let request = || match &self.settings.profile {
             Some(profile) => NewOrder::new(&identifiers).profile(profile),
             None => NewOrder::new(&identifiers),
         };
 
-        // Only the account that has ordered a certificate can replace it, and only once.
+        // Only the account that has ordered a certificate can replace it, and only once. Let's Encrypt may also hand
+        // back a pending order without `replaces`, which the library refuses.
         if let Some(old) = replaces
             && old.bundle.account == account.id()
             && let Some(identifier) = &old.identifier
         {
-            let replacement = account.new_order(&request().replaces(identifier.clone())).await;
-            let is_refused = matches!(replacement, Err(Error::Unsupported(_) | Error::Api(_)));
-            if !is_refused {
-                return replacement;
+            match account.new_order(&request().replaces(identifier.clone())).await.map_err(OrderError::from) {
+                Err(why) if why.wait.is_none() && why.kind != ErrorKind::RateLimited => {
+                    tracing::debug!(name, %why, "an order is repeated without `replaces`");
+                }
+                result => return result,
             }
         }
 
-        account.new_order(&request()).await
+        Ok(account.new_order(&request()).await?)
+    }
+
+    async fn complete(
+        &self,
+        mut order: Order,
+        mut saved: SavedOrder,
+        current: Option<&Certificate>,
+        hooks: &impl OrderHooks,
+    ) -> Result<Bundle, OrderError> {
+        if order.state().status == OrderStatus::Pending {
+            self.start_challenges(&mut order, &saved.name, hooks).await?;
+            poll_while(&mut order, &[OrderStatus::Pending]).await?;
+        }
+
+        if order.state().status == OrderStatus::Ready {
+            if saved.stage == Stage::Placed {
+                // A host that cannot save must not make the others wait.
+                self.save(&saved, current)?;
+                hooks.before_finalize().await?;
+                saved.stage = Stage::Finalizing { since_ms: unix_ms() };
+                self.save(&saved, current)?;
+            }
+
+            let request = signing_request(&saved).map_err(|error| OrderError::new(ErrorKind::Other, error))?;
+            order.finalize_csr(&request).await?;
+        }
+        poll_while(&mut order, &[OrderStatus::Ready, OrderStatus::Processing]).await?;
+
+        if order.state().status == OrderStatus::Invalid {
+            let error = failure_of(&mut order).await;
+            self.journal.lock().close(saved);
+            return Err(error);
+        }
+
+        let chain = order.certificate().await?.unwrap_or_default();
+        accept(saved, chain)
+    }
+
+    fn save(&self, order: &SavedOrder, current: Option<&Certificate>) -> Result<(), OrderError> {
+        let mut journal = self.journal.lock();
+
+        // A certificate that a crash could lose is better than an expired one.
+        if current.is_some_and(|certificate| certificate.expiry_warning(unix_ms()).is_some()) {
+            journal.insert(order.clone());
+            return Ok(());
+        }
+
+        let saved = journal.try_insert(order);
+        saved.map_err(|error| OrderError::new(ErrorKind::Storage, format!("its key cannot be saved: {error}")))
     }
 
     /// Presents the response to each pending challenge, and asks the authority to validate it.
-    async fn start_challenges(&self, order: &mut Order, name: &str, solver: &impl ChallengeSolver) -> Result<()> {
+    async fn start_challenges(&self, order: &mut Order, name: &str, hooks: &impl OrderHooks) -> Result<(), OrderError> {
         let kind = match self.settings.challenge {
             Challenge::Http => ChallengeType::Http01,
             Challenge::TlsAlpn => ChallengeType::TlsAlpn01,
+            Challenge::Dns => ChallengeType::Dns01,
         };
 
         let mut authorizations = order.authorizations();
@@ -157,77 +253,101 @@ impl AcmeClient {
                 continue;
             }
 
-            let mut challenge = authorization
-                .challenge(kind.clone())
-                .context("the authority does not offer the proxy's kind of challenge")?;
+            let Some(mut challenge) = authorization.challenge(kind.clone()) else {
+                return Err(OrderError::new(
+                    ErrorKind::Other,
+                    "the authority does not offer the proxy's kind of challenge",
+                ));
+            };
             let key_authorization = challenge.key_authorization().as_str().to_owned();
+            hooks.present(ChallengeResponse { name: name.to_owned(), key_authorization }).await?;
 
-            solver.present(ChallengeResponse { name: name.to_owned(), key_authorization }).await;
-            challenge.set_ready().await?;
+            if challenge.status == instant_acme::ChallengeStatus::Pending {
+                match challenge.set_ready().await {
+                    Err(instant_acme::Error::Api(problem)) => return Err(validation_error(&problem)),
+                    result => result?,
+                }
+            }
         }
 
         Ok(())
     }
 }
 
-/// Whether an error has the type `accountDoesNotExist` (RFC 8555, section 6.7).
-fn is_unknown_account(error: &Error) -> bool {
-    let Error::Api(problem) = error else { return false };
-    problem.r#type.as_deref().is_some_and(|urn| urn.ends_with("accountDoesNotExist"))
+/// Polls an order until it has another status, and never sooner than the authority asks.
+async fn poll_while(order: &mut Order, statuses: &[OrderStatus]) -> Result<(), OrderError> {
+    let deadline = Instant::now() + POLL_TIMEOUT;
+    let mut interval = POLL_INTERVALS.start;
+
+    while statuses.contains(&order.state().status) {
+        let asked_ms = NEXT_POLL_MS.with(Cell::take);
+        let pause = interval.max(Duration::from_millis(asked_ms.unwrap_or(0).saturating_sub(unix_ms())));
+        if Instant::now() + pause > deadline {
+            let wait = asked_ms.map(|until_ms| Wait { until_ms, extent: Extent::Name });
+            return Err(OrderError {
+                wait,
+                ..OrderError::new(ErrorKind::Busy, "the authority is still working on it")
+            });
+        }
+
+        sleep(pause).await;
+        interval = (interval * 3 / 2).min(POLL_INTERVALS.end);
+        order.refresh().await?;
+    }
+
+    Ok(())
 }
 
-async fn wait_until_ready(order: &mut Order) -> Result<()> {
-    let general_cause = match order.poll_ready(&POLLING).await {
-        Ok(OrderStatus::Ready) => return Ok(()),
-        Ok(status) => format!("the order is {status:?}"),
-        Err(error) => error.to_string(),
+/// The authority's reason for an invalid order. That of the challenge is the most exact.
+async fn failure_of(order: &mut Order) -> OrderError {
+    let general = match &order.state().error {
+        Some(problem) => OrderError::from(problem),
+        None => OrderError::new(ErrorKind::Validation, "the authority has declared the order invalid"),
     };
 
-    bail!(challenge_error(order).await.unwrap_or(general_cause))
+    match order.authorizations().next().await {
+        Some(Ok(authorization)) => {
+            let problem = authorization.challenges.iter().find_map(|challenge| challenge.error.as_ref());
+            problem.map_or(general, validation_error)
+        }
+        Some(Err(error)) => OrderError { wait: OrderError::from(error).wait, ..general },
+        None => general,
+    }
 }
 
-/// The authority's reason for failing a challenge.
-async fn challenge_error(order: &mut Order) -> Option<String> {
-    let mut authorizations = order.authorizations();
-    let mut authorization = authorizations.next().await?.ok()?;
-    let state = authorization.refresh().await.ok()?;
-
-    let problem = state.challenges.iter().find_map(|challenge| challenge.error.as_ref())?;
-    Some(problem.detail.clone().unwrap_or_else(|| problem.to_string()))
+/// In a challenge, general types such as `unauthorized` mean a wrong response.
+fn validation_error(problem: &instant_acme::Problem) -> OrderError {
+    let mut error = OrderError::from(problem);
+    if error.kind == ErrorKind::Other {
+        error.kind = ErrorKind::Validation;
+    }
+    error
 }
 
-/// Sends a signing request for a new key, and returns the key.
-async fn finalize(order: &mut Order, name: &str) -> Result<KeyPair> {
-    let key = KeyPair::generate()?;
-    let mut params = CertificateParams::new([name.to_owned()])?;
+fn signing_request(order: &SavedOrder) -> anyhow::Result<Vec<u8>> {
+    let key = KeyPair::try_from(&PrivateKeyDer::from_pem_slice(order.key.as_bytes())?)?;
+    let mut params = CertificateParams::new([order.name.clone()])?;
     params.distinguished_name = DistinguishedName::new();
 
-    order.finalize_csr(params.serialize_request(&key)?.der()).await?;
-    Ok(key)
+    Ok(params.serialize_request(&key)?.der().to_vec())
 }
 
-/// Sends the ACME library's requests with the proxy's own HTTP client.
-struct Transport {
-    fetcher: &'static Fetcher,
-    trust: Trust,
-}
+/// Checks a downloaded certificate. After a refusal the order stays open, so that no further one is issued.
+fn accept(order: SavedOrder, chain: String) -> Result<Bundle, OrderError> {
+    let refused = |why: &str| {
+        OrderError::new(ErrorKind::BadCertificate, format!("the authority's certificate is refused: {why}"))
+    };
 
-impl HttpClient for Transport {
-    fn request(
-        &self,
-        request: Request<BodyWrapper<Bytes>>,
-    ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
-        let fetcher = self.fetcher;
-        let trust = self.trust.clone();
+    let SavedOrder { name, key, directory: origin, account, placed_ms, .. } = order;
+    let bundle = Bundle { name, chain, key, origin, account, ..Bundle::default() };
+    let certificate = Certificate::new(bundle).map_err(|error| refused(&format!("{error:#}")))?;
 
-        Box::pin(async move {
-            let (head, body) = request.into_parts();
-            let body = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
-
-            match fetcher.fetch(Request::from_parts(head, body), &trust).await {
-                Ok(response) => Ok(response.map(Full::new).into()),
-                Err(error) => Err(Error::Other(error.into())),
-            }
-        })
+    if !certificate.names.contains(&certificate.bundle.name) {
+        return Err(refused("it has another name"));
     }
+    // A certificate that is due from the start would be ordered again and again.
+    if placed_ms.min(unix_ms()) >= renewal::default_time_ms(&certificate) {
+        return Err(refused("it is old already, or this host's clock is far ahead"));
+    }
+    Ok(certificate.bundle)
 }

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use overlay_routes::names::covers;
 use serde::{Deserialize, Serialize};
 
+use super::error::{ErrorKind, OrderError};
 use crate::storage::Storage;
 
 const FILE: &str = "failures";
@@ -13,23 +15,57 @@ const DELAYS_S: [u64; 6] = [10, 60, 240, 900, 3600, 10_800];
 const MAX_FREE_FAILURES: u32 = 2;
 /// With more, a changed definition only shortens the delay to this.
 const DELAY_AFTER_CHANGE_S: u64 = 900;
-/// The longest cause that is kept. It may quote the authority.
-const MAX_CAUSE_CHARS: usize = 600;
+/// The failures of a wildcard from which its names are tried singly.
+const FALLBACK_AFTER_FAILURES: u32 = 2;
+/// The single names that may fail after each failure of their wildcard, as long as none has succeeded.
+const MAX_PROBES: usize = 3;
 
 /// A hash of a site's definition and the authority's settings. A change of either may have removed a failure's cause.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(super) struct DefinitionsHash(pub(super) u64);
 
+/// The inputs of an order that the administrator can change.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Circumstances {
+    pub(super) definitions: DefinitionsHash,
+    /// Empty for the inner authority, and in the files of 0.3.0.
+    pub(super) directory: String,
+    pub(super) credentials: u64,
+}
+
+/// The steps from a failing wildcard to a certificate for each name.
+///
+/// A passing fault of the DNS provider must not end in hundreds of certificates. So the wildcard has to fail once more
+/// after a single name has succeeded.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Fallback {
+    #[default]
+    Off,
+    /// One name at a time is tried.
+    Probing,
+    /// One has succeeded, and the wildcard is tried again.
+    Rechecking,
+    On,
+}
+
 /// The last failure for a name. Times are Unix times.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Failure {
     /// The number of consecutive failures.
     pub(super) count: u32,
-    until_ms: u64,
+    pub(super) until_ms: u64,
     pub(super) why: String,
     at_ms: u64,
-    definitions: DefinitionsHash,
+    #[serde(flatten)]
+    circumstances: Circumstances,
+    #[serde(default)]
+    pub(super) kind: ErrorKind,
+    pub(super) advice: Option<String>,
+    #[serde(default)]
+    fallback: Fallback,
 }
 
 pub(super) struct Backoff {
@@ -51,19 +87,51 @@ impl Backoff {
         self.failure(name).is_none_or(|failure| now_ms >= failure.until_ms)
     }
 
-    pub(super) fn record(&mut self, name: String, definitions: DefinitionsHash, error: &anyhow::Error, now_ms: u64) {
+    pub(super) fn record(&mut self, name: String, circumstances: Circumstances, error: OrderError, now_ms: u64) {
         let earlier_failures = self.failure(&name).map_or(0, |failure| failure.count);
         let step = (earlier_failures as usize).min(DELAYS_S.len() - 1);
+
+        let fallback = match self.fallback(&name) {
+            unchanged if !name.starts_with('*') || !error.kind.depends_on_name() => unchanged,
+            Fallback::Off if earlier_failures + 1 >= FALLBACK_AFTER_FAILURES => Fallback::Probing,
+            Fallback::Rechecking => Fallback::On,
+            unchanged => unchanged,
+        };
 
         let failure = Failure {
             count: earlier_failures + 1,
             until_ms: now_ms + 1000 * DELAYS_S[step],
-            why: format!("{error:#}").chars().take(MAX_CAUSE_CHARS).collect(),
+            why: error.why,
             at_ms: now_ms,
-            definitions,
+            circumstances,
+            kind: error.kind,
+            advice: error.advice.map(str::to_owned),
+            fallback,
         };
         self.failures.insert(name, failure);
         self.save();
+    }
+
+    pub(super) fn fallback(&self, wildcard: &str) -> Fallback {
+        self.failure(wildcard).map_or(Fallback::Off, |failure| failure.fallback)
+    }
+
+    /// Whether another name below a failing wildcard may be tried before the wildcard's next order.
+    pub(super) fn allows_probe(&self, wildcard: &str) -> bool {
+        let since_ms = self.failure(wildcard).map_or(0, |failure| failure.at_ms);
+        let below = self.failures.iter().filter(|(name, _)| *name != wildcard && covers(wildcard, name));
+        below.filter(|(_, failure)| failure.at_ms >= since_ms).count() < MAX_PROBES
+    }
+
+    /// Notes that a name below a failing wildcard has got a certificate.
+    pub(super) fn recheck(&mut self, wildcard: &str) {
+        if let Some(failure) = self.failures.get_mut(wildcard)
+            && failure.fallback == Fallback::Probing
+        {
+            failure.fallback = Fallback::Rechecking;
+            failure.until_ms = 0;
+            self.save();
+        }
     }
 
     pub(super) fn reset(&mut self, name: &str) {
@@ -72,17 +140,22 @@ impl Backoff {
         }
     }
 
-    /// Shortens the delays of names whose definitions have changed, and forgets names that are no longer required.
-    pub(super) fn update(&mut self, required: &BTreeMap<String, DefinitionsHash>, now_ms: u64) {
-        for (name, failure) in &mut self.failures {
-            if required.get(name).is_some_and(|definitions| *definitions != failure.definitions) {
-                let delay_s = if failure.count <= MAX_FREE_FAILURES { 0 } else { DELAY_AFTER_CHANGE_S };
+    /// Shortens the delays of names whose circumstances have changed, and forgets names that are no longer required.
+    pub(super) fn update(&mut self, required: impl Fn(&str) -> Option<Circumstances>, now_ms: u64) {
+        self.failures.retain(|name, failure| {
+            // Removing a site and adding it again must not end its delay.
+            let Some(present) = required(name) else { return now_ms < failure.until_ms };
+            let past = &failure.circumstances;
+
+            if present.definitions != past.definitions || present.credentials != past.credentials {
+                // Authorities count only failed validations.
+                let is_free = failure.count <= MAX_FREE_FAILURES
+                    || matches!(failure.kind, ErrorKind::DnsProvider | ErrorKind::Account | ErrorKind::Unreachable);
+                let delay_s = if is_free { 0 } else { DELAY_AFTER_CHANGE_S };
                 failure.until_ms = failure.until_ms.min(failure.at_ms + 1000 * delay_s);
             }
-        }
-
-        // Removing a site and adding it again must not end its delay.
-        self.failures.retain(|name, failure| required.contains_key(name) || now_ms < failure.until_ms);
+            past.directory.is_empty() || past.directory == present.directory
+        });
     }
 
     fn save(&self) {

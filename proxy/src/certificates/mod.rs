@@ -1,7 +1,7 @@
 //! Certificates: from files, from an ACME authority, and from the proxies' own authority for inner names.
 //!
 //! Handshakes read the [`Store`], and the loop in [`manager`] fills it. That loop reaches the network only through
-//! the traits in [`remote`], so tests run it under paused time.
+//! the trait in [`remote`], so tests run it under paused time.
 //!
 //! The hosts of a proxy *share* their ACME certificates and the inner authority, without a database. Gossip carries
 //! only fingerprints and expiry dates, and keys travel over mutual TLS, pinned to keys that the hosts have signed.
@@ -9,20 +9,30 @@
 mod acme;
 mod backoff;
 mod challenges;
+mod credentials;
+mod dns;
+mod error;
 mod expected;
 mod files;
 mod inner;
+mod journal;
 mod layout;
+mod limits;
 mod manager;
 mod order;
+mod pacing;
 mod peers;
+mod plain;
+mod public_pki;
 mod ranking;
 mod remote;
 mod renewal;
 mod replication;
 mod report;
 mod requirements;
+mod scheduler;
 mod service;
+mod shelf;
 mod store;
 #[cfg(test)]
 mod tests;

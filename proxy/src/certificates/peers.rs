@@ -23,7 +23,10 @@ use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 
 use self::pinned::PinnedVerifier;
 use super::challenges::ChallengeResponse;
+use super::journal::Stage;
+use super::limits::{Limit, Scope};
 use super::store::Store;
+use crate::clock::unix_ms;
 use crate::socket::Socket;
 use crate::storage::Storage;
 use crate::stream::Stream;
@@ -38,6 +41,10 @@ pub(crate) const PEER_PORT: u16 = 7443;
 pub(super) const MAX_NAMES: usize = 64;
 const MAX_MESSAGE_BYTES: u32 = 2 << 20;
 const MAX_CHALLENGE_BYTES: usize = 1024;
+/// The most certificates of one name in a response.
+const MAX_BUNDLES_PER_NAME: usize = 3;
+/// How long peers leave a name to a running host that cannot collect its certificate.
+const COLLECTION_MS: u64 = 3_600_000;
 const TIMEOUT: Duration = Duration::from_secs(8);
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// The state file with this host's key for the channel.
@@ -54,14 +61,21 @@ pub(super) struct PeerRequest {
     /// The response to a challenge, which the peer must give if the authority asks there.
     #[serde(rename = "proof")]
     pub(super) challenge: Option<ChallengeResponse>,
+    /// The directory from which the caller is about to order. 0.3.0 sends none.
+    pub(super) directory: Option<String>,
+    /// New limits, which the peer must obey too.
+    pub(super) limits: Vec<Limit>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct PeerResponse {
     pub(super) bundles: Vec<Bundle>,
-    /// The requested names for which the peer has an order in flight.
+    /// The requested names that the caller should leave to the peer.
     pub(super) ordering: BTreeSet<String>,
+    /// The limits on the order that the caller is about to place.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) limits: Vec<Limit>,
 }
 
 /// The other hosts whose proxy runs.
@@ -77,14 +91,34 @@ pub(super) fn respond(mut request: PeerRequest, store: &Store) -> PeerResponse {
         store.challenges.insert(challenge);
     }
 
+    store.limits.lock().extend(request.limits);
     request.names.truncate(MAX_NAMES);
+    let directory = request.directory.as_deref();
 
     // Orders are read first, so that one that ends meanwhile shows in at least one of the two lists.
-    let ordering = request.names.iter().filter(|name| store.ordering.lock().contains(*name)).cloned().collect();
-    let certificates = request.names.iter().filter_map(|name| store.shared_certificate(name));
+    let ordering = request.names.iter().filter(|name| is_taken(name, directory, store)).cloned().collect();
+    let certificates = request.names.iter().flat_map(|name| store.held(name).into_iter().take(MAX_BUNDLES_PER_NAME));
     let bundles = certificates.map(|certificate| certificate.bundle.clone()).collect();
 
-    PeerResponse { bundles, ordering }
+    let limits = match (directory, request.names.first()) {
+        (Some(_), Some(name)) => store.limits.lock().concerning(name),
+        _ => Vec::new(),
+    };
+    PeerResponse { bundles, ordering, limits }
+}
+
+/// Whether a peer should leave the order for a name to this host.
+fn is_taken(name: &str, directory: Option<&str>, store: &Store) -> bool {
+    let waits: Vec<Limit> = store.limits.lock().concerning(name);
+
+    // 0.3.0 knows no limits, but it waits for an order.
+    let must_wait = directory.is_none() && waits.iter().any(|limit| !matches!(limit.scope, Scope::Spent { .. }));
+    let is_collecting = store.journal.lock().open_orders(name).any(|order| {
+        let is_recent = matches!(order.stage, Stage::Finalizing { since_ms } if unix_ms() < since_ms + COLLECTION_MS);
+        is_recent && directory.is_none_or(|directory| directory == order.directory)
+    });
+
+    must_wait || is_collecting || store.ordering.lock().contains(name)
 }
 
 /// This host's end of the channel, as client and as server.

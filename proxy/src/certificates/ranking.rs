@@ -3,10 +3,14 @@
 //! The hosts are ranked by their hash with the name. The first orders, and each further one steps in later.
 //! A partition costs a duplicate, and no lock can get stuck.
 
+use std::cmp::Ordering;
 use std::time::Duration;
 
 use overlay_control::api::ProxyRun;
+use overlay_routes::proxy::Challenge;
 
+use super::public_pki::Grade;
+use crate::clock::unix_ms;
 use crate::digest;
 use crate::tables::Tables;
 use crate::tls::certificate::{Certificate, INNER_AUTHORITY};
@@ -19,11 +23,14 @@ const TIME_TO_START: Duration = Duration::from_secs(15);
 /// How long this host waits for those ranked before it to order a certificate.
 pub(super) fn order_delay(name: &str, tables: &Tables) -> Duration {
     let own_rank = rank(name, &tables.host);
+    let needs_dns =
+        name != INNER_AUTHORITY && tables.settings.acme.as_ref().is_some_and(|acme| acme.challenge == Challenge::Dns);
 
     tables
         .others()
         .filter(|peer| rank(name, &peer.host.name) < own_rank)
         .map(|peer| match peer.host.state {
+            ProxyRun::Running if needs_dns && !peer.has_dns_provider => Duration::ZERO,
             ProxyRun::Running => TIME_TO_ORDER,
             ProxyRun::Stopped => TIME_TO_START,
             ProxyRun::Unreachable => Duration::ZERO,
@@ -37,11 +44,34 @@ pub(super) fn rank<'a>(name: &str, host: &'a str) -> (u64, &'a str) {
 }
 
 /// Whether a revoked host may have a certificate's key, or the proxy now uses another authority.
+///
+/// An authority that fewer clients trust takes over only when the certificate is due anyway.
 pub(super) fn must_replace(certificate: &Certificate, tables: &Tables) -> bool {
     let bundle = &certificate.bundle;
-    let is_compromised = !bundle.known_to.is_disjoint(&tables.revoked);
+    let is_acceptable = |required: String| {
+        required == bundle.origin || bundle.name != INNER_AUTHORITY && Grade::of(&required) < Grade::of(&bundle.origin)
+    };
 
-    is_compromised || required_origin(&bundle.name, tables).as_ref() != Some(&bundle.origin)
+    is_compromised(certificate, tables) || !required_origin(&bundle.name, tables).is_some_and(is_acceptable)
+}
+
+/// Compares two certificates that cover a name. The greater one is served.
+pub(super) fn compare_for_serving(left: &Certificate, right: &Certificate, tables: &Tables) -> Ordering {
+    let now_ms = unix_ms();
+    let required = required_origin(&left.bundle.name, tables);
+
+    let merits = |certificate: &Certificate| {
+        let origin = &certificate.bundle.origin;
+        let is_valid = now_ms < certificate.valid_ms.end;
+        let is_trusted = Grade::of(origin) != Grade::Staging;
+        let is_secret = !is_compromised(certificate, tables);
+        (is_valid, is_trusted, is_secret, required.as_ref() == Some(origin), certificate.valid_ms.start)
+    };
+    merits(left).cmp(&merits(right))
+}
+
+fn is_compromised(certificate: &Certificate, tables: &Tables) -> bool {
+    !certificate.bundle.known_to.is_disjoint(&tables.revoked)
 }
 
 /// Whether a peer's certificate should take the place of this host's.

@@ -1,55 +1,47 @@
-//! The certificate manager's view of the network: an ACME authority, and the other hosts of the proxy.
-
-use std::ops::Range;
-use std::time::Duration;
+//! The certificate manager's view of the network: an ACME authority, a DNS provider, and the other hosts of the proxy.
 
 use anyhow::Result;
+use bytes::Bytes;
+use hyper::{Request, Response};
+use instant_acme::ExternalAccountKey;
 use overlay_control::api::ProxyPeer;
 use overlay_routes::proxy::Acme;
 
 use super::challenges::ChallengeResponse;
+use super::error::OrderError;
 use super::peers::{PeerRequest, PeerResponse};
-use crate::tls::certificate::{Bundle, Certificate};
 
-/// Access to other machines.
+/// Access to other machines, and the credentials for it.
 pub(super) trait Remote: Send + Sync + 'static {
-    type Authority: Authority;
-
-    /// Creates a client for an authority, without contacting it yet.
-    fn authority(&self, settings: Acme) -> Self::Authority;
+    /// A record of the DNS challenge, which is removed when this is dropped.
+    type TxtRecord: Send + Sync;
 
     /// The fingerprint by which peers recognise this host.
     fn fingerprint(&self) -> &str;
 
     fn call_peer(&self, peer: &ProxyPeer, request: &PeerRequest) -> impl Future<Output = Result<PeerResponse>> + Send;
-}
 
-/// A client of one ACME authority.
-pub(super) trait Authority: Send + Sync + 'static {
-    fn settings(&self) -> &Acme;
-
-    /// Orders a certificate for a name, with a new key.
-    fn order(
+    fn call_authority(
         &self,
-        name: &str,
-        replaces: Option<&Certificate>,
-        solver: &impl ChallengeSolver,
-    ) -> impl Future<Output = Result<Bundle>> + Send;
+        settings: &Acme,
+        request: Request<Bytes>,
+    ) -> impl Future<Output = Result<Response<Bytes>>> + Send;
 
-    /// Asks when a certificate should be renewed.
-    fn renewal_info(&self, certificate: &Certificate) -> impl Future<Output = Result<RenewalInfo>> + Send;
-}
+    /// Creates the record for a challenge, and waits until the authority can see it.
+    fn publish_record(
+        &self,
+        settings: &Acme,
+        response: &ChallengeResponse,
+    ) -> impl Future<Output = Result<Self::TxtRecord, OrderError>> + Send;
 
-/// Proves control of a name during an order.
-pub(super) trait ChallengeSolver: Sync {
-    /// Puts a response where the authority will look for it. Validation begins when this returns.
-    fn present(&self, response: ChallengeResponse) -> impl Future<Output = ()> + Send;
-}
+    /// Whether this host has the credentials that the kind of challenge needs.
+    fn can_order(&self, settings: &Acme) -> bool;
 
-/// An authority's renewal information (RFC 9773).
-#[derive(Debug, Clone)]
-pub(super) struct RenewalInfo {
-    /// The suggested window, in Unix seconds.
-    pub(super) window_s: Range<i64>,
-    pub(super) retry_after: Duration,
+    /// A number that changes with the credentials.
+    fn credentials_revision(&self) -> u64;
+
+    fn external_account(&self, settings: &Acme) -> Result<Option<ExternalAccountKey>, OrderError>;
+
+    /// Takes the credentials out of a text.
+    fn redact(&self, text: &str) -> String;
 }

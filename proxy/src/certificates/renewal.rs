@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::error::OrderError;
+use super::limits::{Purpose, Subject};
 use super::ranking;
-use super::remote::RenewalInfo;
 use crate::clock::unix_ms;
 use crate::tables::Tables;
 use crate::tls::certificate::{Certificate, INNER_AUTHORITY};
@@ -23,6 +24,14 @@ const ORDER_PAUSE_MS: Range<u64> = 1000..4000;
 /// The Unix time at which a certificate is renewed if the authority suggests none: after two thirds of its lifetime.
 pub(super) fn default_time_ms(certificate: &Certificate) -> u64 {
     certificate.after_sixths(4)
+}
+
+/// An authority's renewal information.
+#[derive(Debug, Clone)]
+pub(super) struct RenewalInfo {
+    /// The suggested window, in Unix seconds.
+    pub(super) window_s: Range<i64>,
+    pub(super) retry_after: Duration,
 }
 
 /// The timers of one name.
@@ -60,12 +69,19 @@ impl Renewal {
     }
 
     /// Updates the timers from the certificate in force.
-    pub(super) fn check(&mut self, name: &str, current: Option<Arc<Certificate>>, tables: &Tables) -> RenewalState {
+    pub(super) fn check(
+        &mut self,
+        subject: &Subject,
+        current: Option<Arc<Certificate>>,
+        tables: &Tables,
+    ) -> RenewalState {
         if self.is_in_flight {
             return RenewalState::InFlight;
         }
 
+        let must_collect = subject.purpose == Purpose::Collection;
         if let Some(certificate) = current
+            && !must_collect
             && !self.is_due(&certificate, tables)
         {
             self.due_since = None;
@@ -75,12 +91,9 @@ impl Renewal {
         let now = Instant::now();
         let due_since = *self.due_since.get_or_insert(now);
         let is_paused = self.paused_until.is_some_and(|until| now < until);
+        let has_turn = must_collect || now >= due_since + ranking::order_delay(&subject.name, tables);
 
-        if is_paused || now < due_since + ranking::order_delay(name, tables) {
-            RenewalState::Waiting
-        } else {
-            RenewalState::Due
-        }
+        if is_paused || !has_turn { RenewalState::Waiting } else { RenewalState::Due }
     }
 
     pub(super) fn needs_info(&self, certificate: &Certificate) -> bool {
@@ -97,10 +110,13 @@ impl Renewal {
         self.paused_until = Some(Instant::now() + Duration::from_millis(fastrand::u64(ORDER_PAUSE_MS)));
     }
 
-    /// Takes the authority's renewal information; `None` if it has given none.
-    pub(super) fn finish_info(&mut self, certificate: &Certificate, info: Option<&RenewalInfo>) {
-        let suggested_ms = info.and_then(|info| suggested_time_ms(certificate, info));
-        let retry_after = info.map_or(MIN_POLL_INTERVAL, |info| info.retry_after);
+    /// Takes the result of a request for renewal information.
+    pub(super) fn finish_info(&mut self, certificate: &Certificate, result: &Result<RenewalInfo, OrderError>) {
+        let suggested_ms = result.as_ref().ok().and_then(|info| suggested_time_ms(certificate, info));
+        let retry_after = match result {
+            Ok(info) => info.retry_after,
+            Err(error) => Duration::from_millis(error.wait.map_or(0, |wait| wait.until_ms.saturating_sub(unix_ms()))),
+        };
 
         self.is_in_flight = false;
         self.suggestion = Some(Suggestion {

@@ -1,5 +1,7 @@
 //! Describes the certificates and their problems, for `status`, `site show` and the other hosts.
 
+mod orders;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -7,12 +9,12 @@ use overlay_control::api::{CertificateState, Problem};
 use overlay_control::{ProblemCode, Timestamp};
 use overlay_routes::site::Source;
 
-use super::backoff::Failure;
+pub(super) use self::orders::OrderReport;
 use super::requirements::{MAX_ORDERED, SiteFault};
 use super::store::CertificatesByName;
 use crate::board::{Board, MAX_SHOWN, problem};
 use crate::tables::Tables;
-use crate::tls::certificate::{Certificate, INNER_AUTHORITY};
+use crate::tls::certificate::Certificate;
 
 /// The most names from files that are reported in full. Every member stores their state.
 const MAX_REPORTED_FILES: usize = 512;
@@ -20,16 +22,20 @@ const MAX_REPORTED_FILES: usize = 512;
 const MAX_FURTHER_BYTES: usize = 256 * 1024;
 /// The JSON of such an entry, without its name.
 const FURTHER_ENTRY_BYTES: usize = 14;
-/// The most names whose file is reported as missing. The whole report must fit one request.
+/// The most names whose certificate is reported as missing. The whole report must fit one request.
 const MAX_REPORTED_MISSING: usize = 1024;
-const ORDER_ADVICE: &str =
-    "check that the name leads to the proxy's ports 80 and 443 from the internet; the order is repeated by itself";
+/// The most notes for `site show`, for the same reason. `status` has the first problems in full.
+const MAX_NOTES: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct Report {
     certificates: Vec<CertificateState>,
+    /// Sites without a certificate or an order.
+    missing: Vec<CertificateState>,
     further_files: BTreeMap<String, u64>,
     unlisted: usize,
+    notes: usize,
+    fallbacks: Vec<Problem>,
     problems: Vec<Problem>,
 }
 
@@ -62,7 +68,24 @@ impl Report {
             SiteFault::TooManyOrders => self.add_problem(
                 &missing,
                 &format!("a proxy orders at most {MAX_ORDERED}"),
-                &format!("put a wildcard certificate into {directory}"),
+                &format!("use `--acme-dns`, or put a wildcard certificate into {directory}"),
+            ),
+            SiteFault::PrivateName => self.add_unordered(
+                name,
+                "no public authority signs a name outside the internet's domains",
+                &format!(
+                    "put its certificate and key into {directory}, or set its `certificate` to `none` for plain HTTP"
+                ),
+            ),
+            SiteFault::WildcardNeedsDns => self.add_unordered(
+                name,
+                "a wildcard needs the DNS challenge",
+                &format!("`overlayctl proxy set {} --acme-dns`", tables.name),
+            ),
+            SiteFault::WildcardTooWide => self.add_unordered(
+                name,
+                "a wildcard must stand on a registered domain, or below one",
+                &format!("use a longer name, or put a certificate and its key into {directory}"),
             ),
             SiteFault::NoFile => self.add_problem(
                 &missing,
@@ -75,11 +98,7 @@ impl Report {
                      it serves plain HTTP only if you set its `certificate` to `none`"
                 );
                 self.add_problem(&missing, reason.explanation(), &next);
-                if self.certificates.len() < MAX_REPORTED_MISSING {
-                    self.certificates.push(state(name, Source::Files, None));
-                } else {
-                    self.unlisted += 1;
-                }
+                self.add_missing(state(name, Source::Files, None));
             }
             SiteFault::ExpiringFile(expiry) => self.add_problem(
                 &format!("the certificate of {name} {expiry}"),
@@ -89,24 +108,29 @@ impl Report {
         }
     }
 
-    /// Adds a name that needs a shared certificate.
-    pub(super) fn add_shared(
-        &mut self,
-        name: &str,
-        current: Option<&Certificate>,
-        failure: Option<&Failure>,
-        now_ms: u64,
-    ) {
-        if let Some(expiry) = current.and_then(|certificate| certificate.expiry_warning(now_ms)) {
-            let why = failure.map_or("no proxy has renewed it", |failure| &failure.why);
-            self.add_problem(&format!("the certificate of {name} {expiry}"), why, ORDER_ADVICE);
-        } else if let Some(failure) = failure {
-            self.add_problem(&format!("the order of a certificate for {name} has failed"), &failure.why, ORDER_ADVICE);
-        }
+    /// Adds a site that speaks plain HTTP until it has a certificate.
+    pub(super) fn add_plain(&mut self, name: &str) {
+        self.add_missing(state(name, Source::None, None));
+    }
 
-        let source = if name == INNER_AUTHORITY { Source::Inner } else { Source::Acme };
-        let failures = failure.map_or(0, |failure| failure.count);
-        self.certificates.push(CertificateState { failures, ..state(name, source, current) });
+    fn add_unordered(&mut self, name: &str, why: &str, next: &str) {
+        self.add_problem(&format!("no certificate is ordered for {name}"), why, next);
+
+        let note = self.note(why.to_owned());
+        self.add_missing(CertificateState { note, ..state(name, Source::Acme, None) });
+    }
+
+    fn add_missing(&mut self, state: CertificateState) {
+        if self.missing.len() < MAX_REPORTED_MISSING {
+            self.missing.push(state);
+        } else {
+            self.unlisted += 1;
+        }
+    }
+
+    fn note(&mut self, text: String) -> Option<String> {
+        self.notes += 1;
+        (self.notes <= MAX_NOTES).then_some(text)
     }
 
     pub(super) fn add_files(&mut self, files: &CertificatesByName) {
@@ -127,8 +151,10 @@ impl Report {
 
     pub(super) fn publish(self, board: &Board, inner_authority: Option<&Certificate>) {
         board.set_problems("certificates", self.problems);
+        board.set_problems("wildcards", self.fallbacks);
         board.change_state(|state| {
-            state.certificates = self.certificates;
+            state.certificates = self.missing;
+            state.certificates.extend(self.certificates);
             state.further_files = self.further_files;
             state.unlisted_certificates = self.unlisted;
             state.authority = inner_authority.map(|authority| authority.bundle.chain.clone());
@@ -148,7 +174,7 @@ fn state(name: &str, source: Source, certificate: Option<&Certificate>) -> Certi
         source: source.name().to_owned(),
         fingerprint: certificate.map(|certificate| certificate.fingerprint.clone()).unwrap_or_default(),
         expires: certificate.map(|certificate| Timestamp::from_unix_ms(certificate.valid_ms.end)),
-        failures: 0,
+        ..CertificateState::default()
     }
 }
 

@@ -1,15 +1,21 @@
 //! Works out which shared certificates the sites need, and which sites have a fault that no order can mend.
 
-use std::collections::BTreeMap;
+mod orders;
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use overlay_routes::names::certificate_names;
 use overlay_routes::site::Source;
 
-use super::backoff::DefinitionsHash;
+use self::orders::Planner;
+use super::backoff::{Backoff, DefinitionsHash};
 use super::expected::MissingFile;
+use super::journal::Stage;
+use super::limits::{Purpose, Share, Subject};
 use super::store::Store;
 use crate::tables::{CompiledSite, Tables};
+use crate::tls;
 use crate::tls::certificate::{Expiry, INNER_AUTHORITY};
-use crate::{digest, tls};
 
 /// The most names with a certificate by ACME. Every member stores their state.
 pub(super) const MAX_ORDERED: usize = 2048;
@@ -17,9 +23,26 @@ pub(super) const MAX_ORDERED: usize = 2048;
 #[derive(Debug, Default)]
 pub(super) struct Requirements<'a> {
     /// The names that need a shared certificate.
-    pub(super) shared: BTreeMap<String, DefinitionsHash>,
+    pub(super) shared: BTreeMap<String, Requirement>,
+    /// The directory of the proxy's authority; empty if it has none.
+    pub(super) directory: String,
+    /// The names of all certificates that would cover a site. A peer may have ordered any of them.
+    pub(super) covering: BTreeSet<String>,
+    /// The names of the certificates that sites are served with.
+    pub(super) in_use: BTreeSet<String>,
+    /// The names that would cover a site which has no certificate.
+    pub(super) awaited: BTreeSet<String>,
     /// Each with the name of its site.
     pub(super) faults: Vec<(&'a str, SiteFault)>,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Requirement {
+    pub(super) definitions: DefinitionsHash,
+    /// Present if only labels ask for the name.
+    pub(super) share: Option<Share>,
+    /// The failing wildcard that the name stands in for.
+    pub(super) instead_of: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -28,14 +51,17 @@ pub(super) enum SiteFault {
     OutsideInnerDomain,
     NoAcmeAuthority,
     TooManyOrders,
+    PrivateName,
+    WildcardNeedsDns,
+    WildcardTooWide,
     NoFile,
     ExpectedFile(MissingFile),
     ExpiringFile(Expiry),
 }
 
 impl<'a> Requirements<'a> {
-    pub(super) fn of(tables: &'a Tables, store: &Store, now_ms: u64) -> Self {
-        let acme_hash = digest::short(&[&format!("{:?}", tables.settings.acme)]);
+    pub(super) fn of(tables: &'a Tables, store: &Store, backoff: &Backoff, now_ms: u64) -> Self {
+        let mut by_acme = Vec::new();
         let mut requirements = Self::default();
 
         for site in tables.sites.values().filter(|site| !site.site.settings.passthrough) {
@@ -45,7 +71,11 @@ impl<'a> Requirements<'a> {
 
             let outcome = match store.source(site, &site.name, tables) {
                 Source::Inner => requirements.require_inner_authority(site),
-                Source::Acme => requirements.require_order(site, tables, acme_hash),
+                Source::Acme if tables.settings.acme.is_none() => Err(SiteFault::NoAcmeAuthority),
+                Source::Acme => {
+                    by_acme.push(site.as_ref());
+                    Ok(())
+                }
                 Source::Files => check_file(site, tables, store, now_ms),
                 Source::None => Ok(()),
             };
@@ -54,7 +84,25 @@ impl<'a> Requirements<'a> {
             }
         }
 
+        if let Some(acme) = &tables.settings.acme {
+            requirements.directory = acme.directory.0.to_string();
+            Planner::new(acme, tables, store, backoff).plan(by_acme, &mut requirements);
+        }
         requirements
+    }
+
+    /// Describes the next order for a name.
+    pub(super) fn subject(&self, name: &str, store: &Store) -> Subject {
+        let directory = if name == INNER_AUTHORITY { "" } else { &self.directory };
+        let current = store.issued_by(name, directory);
+
+        let purpose = match store.journal.lock().unfinished(name, directory, current.as_deref()) {
+            Some(order) if order.stage != Stage::Placed => Purpose::Collection,
+            _ if current.is_some() => Purpose::Renewal,
+            _ => Purpose::FirstCertificate,
+        };
+        let share = self.shared.get(name).and_then(|requirement| requirement.share.clone());
+        Subject { directory: directory.to_owned(), name: name.to_owned(), purpose, share }
     }
 
     fn require_inner_authority(&mut self, site: &CompiledSite) -> Result<(), SiteFault> {
@@ -62,20 +110,19 @@ impl<'a> Requirements<'a> {
             return Err(SiteFault::OutsideInnerDomain);
         }
 
-        self.shared.insert(INNER_AUTHORITY.to_owned(), DefinitionsHash::default());
+        self.shared.insert(INNER_AUTHORITY.to_owned(), Requirement::default());
         Ok(())
     }
 
-    fn require_order(&mut self, site: &CompiledSite, tables: &Tables, acme_hash: u64) -> Result<(), SiteFault> {
-        if tables.settings.acme.is_none() {
-            return Err(SiteFault::NoAcmeAuthority);
-        }
-        if self.shared.len() >= MAX_ORDERED {
-            return Err(SiteFault::TooManyOrders);
-        }
+    fn add_served(&mut self, site: &str, store: &Store, tables: &Tables) {
+        self.covering.extend(certificate_names(site));
 
-        self.shared.insert(site.name.clone(), DefinitionsHash(site.id ^ acme_hash));
-        Ok(())
+        match store.acme_certificate(site, tables) {
+            Some(certificate) => {
+                self.in_use.insert(certificate.bundle.name.clone());
+            }
+            None => self.awaited.extend(certificate_names(site)),
+        }
     }
 }
 

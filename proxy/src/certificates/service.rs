@@ -5,11 +5,16 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use arc_swap::ArcSwap;
+use bytes::Bytes;
+use hyper::{Request, Response};
+use instant_acme::ExternalAccountKey;
 use overlay_control::api::ProxyPeer;
 use overlay_routes::proxy::Acme;
 use tokio::net::TcpListener;
 
-use super::acme::AcmeClient;
+use super::challenges::ChallengeResponse;
+use super::dns::{DnsError, DnsSolver, TxtRecord};
+use super::error::{ErrorKind, OrderError};
 use super::manager::Manager;
 use super::peers::{PeerChannel, PeerRequest, PeerResponse};
 use super::remote::Remote;
@@ -17,7 +22,7 @@ use super::store::Store;
 use crate::board::Board;
 use crate::storage::Storage;
 use crate::tables::Tables;
-use crate::upstream::Fetcher;
+use crate::upstream::{Fetcher, Trust};
 
 /// The parts of the proxy that the service uses.
 #[derive(Debug, Clone, Copy)]
@@ -32,6 +37,7 @@ pub(crate) struct Parts {
 pub(crate) struct CertificateService {
     parts: Parts,
     channel: Arc<PeerChannel>,
+    solver: Arc<DnsSolver>,
     manager: Manager<Network>,
 }
 
@@ -39,31 +45,29 @@ impl CertificateService {
     /// Loads the saved certificates and those in `directory`, so that they are in force before the first connection.
     pub(crate) fn open(parts: Parts, storage: Storage, directory: PathBuf) -> Result<Self> {
         let channel = Arc::new(PeerChannel::open(&storage)?);
-        let network = Network { channel: Arc::clone(&channel), fetcher: parts.fetcher, storage: storage.clone() };
+        let solver = Arc::new(DnsSolver::open(&directory, &storage, parts.fetcher));
+        let network = Network { channel: Arc::clone(&channel), fetcher: parts.fetcher, solver: Arc::clone(&solver) };
         let manager = Manager::open(network, parts.store, parts.tables, parts.board, storage, directory);
 
-        Ok(Self { parts, channel, manager })
+        Ok(Self { parts, channel, solver, manager })
     }
 
     /// Runs until it is dropped.
     pub(crate) async fn run(self, peer_listener: TcpListener) {
         let peer_server = self.channel.serve(peer_listener, self.parts.store, self.parts.tables);
-        tokio::join!(peer_server, self.manager.run());
+        let solver = self.solver.run(self.parts.tables, self.parts.board);
+        tokio::join!(peer_server, solver, self.manager.run());
     }
 }
 
 struct Network {
     channel: Arc<PeerChannel>,
     fetcher: &'static Fetcher,
-    storage: Storage,
+    solver: Arc<DnsSolver>,
 }
 
 impl Remote for Network {
-    type Authority = AcmeClient;
-
-    fn authority(&self, settings: Acme) -> AcmeClient {
-        AcmeClient::new(settings, self.fetcher, self.storage.clone())
-    }
+    type TxtRecord = TxtRecord;
 
     fn fingerprint(&self) -> &str {
         &self.channel.fingerprint
@@ -71,5 +75,35 @@ impl Remote for Network {
 
     async fn call_peer(&self, peer: &ProxyPeer, request: &PeerRequest) -> Result<PeerResponse> {
         self.channel.call(peer, request).await
+    }
+
+    async fn call_authority(&self, settings: &Acme, request: Request<Bytes>) -> Result<Response<Bytes>> {
+        self.fetcher.fetch(request, &Trust::new(settings.ca.as_ref(), None)).await
+    }
+
+    async fn publish_record(&self, settings: &Acme, response: &ChallengeResponse) -> Result<TxtRecord, OrderError> {
+        Ok(self.solver.present(settings, &response.name, &response.key_authorization).await?)
+    }
+
+    fn can_order(&self, settings: &Acme) -> bool {
+        self.solver.can_order(settings)
+    }
+
+    fn credentials_revision(&self) -> u64 {
+        self.solver.credentials_revision()
+    }
+
+    fn external_account(&self, settings: &Acme) -> Result<Option<ExternalAccountKey>, OrderError> {
+        Ok(self.solver.external_account(settings)?)
+    }
+
+    fn redact(&self, text: &str) -> String {
+        self.solver.redact(text)
+    }
+}
+
+impl From<DnsError> for OrderError {
+    fn from(error: DnsError) -> Self {
+        Self { advice: Some(error.advice()), ..Self::new(ErrorKind::DnsProvider, &error) }
     }
 }

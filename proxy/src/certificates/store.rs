@@ -4,13 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use overlay_routes::names::certificate_names;
+use overlay_routes::names::{certificate_names, validated_name};
 use overlay_routes::site::{Source, Supply};
 use parking_lot::{Mutex, RwLock};
 
 use super::challenges::Challenges;
 use super::expected::ExpectedFiles;
-use super::inner;
+use super::journal::Journal;
+use super::limits::Limits;
+use super::{inner, ranking};
 use crate::clock::unix_ms;
 use crate::tables::{CompiledSite, Tables};
 use crate::tls::certificate::{Certificate, INNER_AUTHORITY};
@@ -25,8 +27,14 @@ pub(crate) struct Store {
     /// The certificates from files, under each name that they cover.
     pub(super) files: ArcSwap<CertificatesByName>,
     pub(super) expected: ArcSwap<ExpectedFiles>,
-    /// The certificates that the hosts share: one for each site that uses ACME, and the inner authority.
+    /// The certificates that the hosts share: one for each name that is ordered by ACME, and the inner authority.
     pub(super) shared: RwLock<CertificatesByName>,
+    /// Further certificates for those names, from other directories.
+    pub(super) spare: RwLock<BTreeMap<String, Vec<Arc<Certificate>>>>,
+    pub(super) journal: Mutex<Journal>,
+    pub(super) limits: Mutex<Limits>,
+    /// The sites that have spoken plain HTTP, and have had no certificate since.
+    pub(super) plain: ArcSwap<BTreeSet<String>>,
     /// The names for which this host has an order in flight.
     pub(crate) ordering: Mutex<BTreeSet<String>>,
     pub(crate) challenges: Challenges,
@@ -40,12 +48,32 @@ impl Store {
         let file = self.file_certificate(host).or_else(|| self.file_certificate(&site.name));
         let has_file = file.as_ref().is_some_and(|certificate| unix_ms() < certificate.valid_ms.end);
         let supply = Supply { has_file, is_inner: site.is_inner, has_acme: tables.settings.acme.is_some() };
+        let name = validated_name(&site.name, tables.settings.acme.as_ref());
 
         if file.is_some() || self.expected.load().reason(site, host, tables).is_some() {
-            Source::after_file(&site.name, &site.site.settings, supply)
+            Source::after_file(name, &site.site.settings, supply)
         } else {
-            Source::of(&site.name, &site.site.settings, supply)
+            Source::of(name, &site.site.settings, supply)
         }
+    }
+
+    /// Whether a site's clients are meant to use TLS.
+    pub(crate) fn expects_tls(&self, site: &CompiledSite, host: &str, tables: &Tables) -> bool {
+        self.source(site, host, tables) != Source::None && !self.stays_plain(site, host, tables)
+    }
+
+    /// Whether a site that spoke plain HTTP before ACME goes on doing so, because it has no certificate yet.
+    pub(super) fn stays_plain(&self, site: &CompiledSite, host: &str, tables: &Tables) -> bool {
+        let has_login = site.authenticates || site.client_auth.is_some();
+        let awaits_acme =
+            tables.settings.acme.is_some() && matches!(site.site.settings.certificate, None | Some(Source::Acme));
+
+        awaits_acme
+            && !has_login
+            && !site.is_inner
+            && self.plain.load().contains(&site.name)
+            && self.expected.load().reason(site, host, tables).is_none()
+            && self.pick(Some(site), host, tables).is_none()
     }
 
     /// The certificate for a server name, which is empty if the client has sent none.
@@ -55,7 +83,7 @@ impl Store {
 
         match self.source(site, name, tables) {
             Source::Files | Source::None => file_or_default(),
-            Source::Acme => self.shared_certificate(&site.name).or_else(|| self.file_certificate(name)),
+            Source::Acme => self.acme_certificate(&site.name, tables).or_else(|| self.file_certificate(name)),
             Source::Inner => self.inner_certificate(&site.name),
         }
     }
@@ -75,8 +103,36 @@ impl Store {
         self.shared.read().get(name).cloned()
     }
 
-    pub(super) fn insert_shared(&self, certificate: Certificate) {
-        self.shared.write().insert(certificate.bundle.name.clone(), Arc::new(certificate));
+    /// The better of a site's own certificate and the wildcard that covers it.
+    pub(super) fn acme_certificate(&self, site: &str, tables: &Tables) -> Option<Arc<Certificate>> {
+        let covering = certificate_names(site).filter_map(|name| self.shared_certificate(&name));
+        covering.max_by(|left, right| ranking::compare_for_serving(left, right, tables))
+    }
+
+    /// All shared certificates of a name, beginning with the one in force.
+    pub(super) fn held(&self, name: &str) -> Vec<Arc<Certificate>> {
+        let spare = self.spare.read().get(name).cloned().unwrap_or_default();
+        self.shared_certificate(name).into_iter().chain(spare).collect()
+    }
+
+    /// Puts the first of a name's certificates in force, and keeps the others as spares.
+    pub(super) fn set_held(&self, name: &str, certificates: Vec<Arc<Certificate>>) {
+        let mut certificates = certificates.into_iter();
+        self.shared.write().extend(certificates.next().map(|best| (name.to_owned(), best)));
+        self.spare.write().insert(name.to_owned(), certificates.collect());
+    }
+
+    pub(super) fn issued_by(&self, name: &str, origin: &str) -> Option<Arc<Certificate>> {
+        self.held(name).into_iter().find(|certificate| certificate.bundle.origin == origin)
+    }
+
+    /// Whether a peer's certificate is worth keeping.
+    pub(super) fn is_improved_by(&self, theirs: &Certificate, tables: &Tables) -> bool {
+        let name = &theirs.bundle.name;
+
+        // It would be removed at once as an expired spare, and then fetched again.
+        let is_useless = theirs.valid_ms.end <= unix_ms() && self.shared_certificate(name).is_some();
+        !is_useless && ranking::is_better(theirs, self.issued_by(name, &theirs.bundle.origin).as_deref(), tables)
     }
 
     /// The certificate of an inner site. It is issued on first use, and again after half of its lifetime.

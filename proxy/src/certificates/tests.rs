@@ -2,13 +2,20 @@
 
 mod authority;
 mod cluster;
+mod directories;
 mod files;
 mod inner;
+mod limits;
+mod network;
 mod orders;
+mod resuming;
 mod sharing;
+mod wildcards;
 
 /// The site of most tests.
 const SITE: &str = "shop.example.test";
+/// Requests for it reach only the fake authority.
+const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 
 // All times in these tests are in seconds.
 const HOUR: u64 = 3600;

@@ -110,7 +110,7 @@ pub fn pebble_script(address: &str, names: &str, profiles: &[(&str, u64)]) -> Re
 }
 
 /// Starts Pebble outside. Also returns the file of its root certificate.
-fn start_pebble(edge: &Edge, names: &[String]) -> Result<(Helper, String)> {
+pub fn start_pebble(edge: &Edge, names: &[String]) -> Result<(Helper, String)> {
     let script = pebble_script(OUTSIDE, &names.join(" "), &[("long", 90 * 86_400), ("short", SHORT_S)])?;
     let pebble = edge.spawn(&edge.outside, &["unshare", "--mount", "sh", "-ec", &script])?;
     let root = || run_in(&edge.outside, &["curl", "-sSfk", "--noproxy", "*", "https://127.0.0.1:15000/roots/0"]).ok();

@@ -320,6 +320,9 @@ fn confine(way: &mut Way, rule: &Rule, refusals: &[RefusedDevice]) -> Option<()>
 fn certificate(way: &mut Way, scheme: Scheme, site: &Site, detail: &SiteDetail) -> Option<()> {
     let (source, state) = (detail.info.certificate.as_str(), detail.certificates.get(&way.host));
     match (scheme, state.and_then(|state| Some((state, state.expires?)))) {
+        (Scheme::Http, _) if state.is_some_and(|state| state.source == Source::None.name()) => {
+            way.pass("https", "plain HTTP is served until the site has its first certificate".to_owned());
+        }
         (Scheme::Http, _)
             if (state.is_some() || !source.split(", ").any(|source| source == Source::None.name()))
                 && site.settings.http == Plain::Redirect =>
@@ -350,7 +353,7 @@ fn certificate(way: &mut Way, scheme: Scheme, site: &Site, detail: &SiteDetail) 
             let next = if source == Source::None.name() {
                 "`overlayctl proxy set NAME --acme`, or a file in /etc/overlay-proxy"
             } else {
-                "`overlayctl status` there says why"
+                state.and_then(|state| state.note.as_deref()).unwrap_or("`overlayctl status` there says why")
             };
             way.add(
                 "certificate",

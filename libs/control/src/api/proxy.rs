@@ -106,6 +106,9 @@ pub struct ProxyPeer {
     pub key: String,
     /// The certificates that it can share.
     pub certificates: Vec<CertificateState>,
+    /// Whether it can answer the DNS challenge.
+    #[serde(default)]
+    pub has_dns_provider: bool,
 }
 
 /// Devices that a proxy may lead to the same instances.
@@ -148,6 +151,9 @@ pub struct ProxyTables {
     pub peers: Vec<ProxyPeer>,
     /// The sites for which another of its hosts has a certificate file.
     pub certified_elsewhere: BTreeSet<String>,
+    /// The delegations whose sites may use ACME, each with the names that are claimed under it.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub delegations: BTreeMap<String, BTreeSet<String>>,
     /// The hosts whose instances may be its collector of spans.
     pub collector_hosts: Option<Vec<String>>,
     /// The ids of revoked hosts.
@@ -164,7 +170,7 @@ pub struct ProxyTables {
 pub struct CertificateState {
     /// The name that it covers; empty for the inner authority.
     pub name: String,
-    /// Its source: `files`, `acme` or `inner`.
+    /// Its source: `files`, `acme` or `inner`; `none` for a site that speaks plain HTTP until its first certificate.
     pub source: String,
     /// The start of its SHA-256 fingerprint; empty while there is none.
     pub fingerprint: String,
@@ -172,6 +178,9 @@ pub struct CertificateState {
     pub expires: Option<Timestamp>,
     /// The orders in a row that have failed.
     pub failures: u32,
+    /// The reason why it is not ordered now, or not trusted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub note: Option<String>,
 }
 
 /// The state of a proxy on one host.
@@ -281,6 +290,9 @@ pub struct ProxyState {
     pub further_files: BTreeMap<String, u64>,
     /// The number of certificates for which neither list has room.
     pub unlisted_certificates: usize,
+    /// Whether it can answer the DNS challenge.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_dns_provider: bool,
     /// The certificate of the inner authority, in PEM.
     pub authority: Option<String>,
     /// Its lasting failures towards instances.

@@ -38,6 +38,7 @@ impl ProxyKind {
     fn problem_codes(self) -> &'static [ProblemCode] {
         match self {
             Self::Sites => &[
+                ProblemCode::CertificatePerName,
                 ProblemCode::ClientCertificate,
                 ProblemCode::SiteFaultInjected,
                 ProblemCode::ProxyFault,

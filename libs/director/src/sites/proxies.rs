@@ -117,6 +117,12 @@ impl Host {
         let shared =
             state.certificates.iter().filter(|it| it.source != Source::Files.name() && !it.fingerprint.is_empty());
         let id = self.id.map(|id| id.to_string()).unwrap_or_default();
-        ProxyPeer { host: self.info(), id, key: state.key.clone(), certificates: shared.cloned().collect() }
+        ProxyPeer {
+            host: self.info(),
+            id,
+            key: state.key.clone(),
+            certificates: shared.cloned().collect(),
+            has_dns_provider: state.has_dns_provider,
+        }
     }
 }

@@ -5,22 +5,19 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
 use arc_swap::ArcSwap;
 use overlay_control::api::{Problem, ProxyHost, ProxyPeer, ProxyRun, ProxyState, ProxyTables, SiteText};
-use overlay_routes::proxy::Acme;
 use overlay_routes::site::Source;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 
-use super::authority::{AuthorityState, FakeAuthority};
+use super::authority::{AuthorityState, Fault};
+use super::network::{FakeRemote, Network};
 use super::{SITE, unix_s};
 use crate::board::Board;
 use crate::certificates::manager::Manager;
-use crate::certificates::peers::{self, PeerRequest, PeerResponse};
-use crate::certificates::remote::Remote;
 use crate::certificates::{Store, ranking};
 use crate::clock::now_ms;
 use crate::storage::Storage;
@@ -35,6 +32,7 @@ pub(super) struct Cluster {
     /// The proxy's setting `acme`.
     pub(super) acme: Value,
     pub(super) sites: BTreeMap<String, Value>,
+    pub(super) delegations: BTreeMap<String, BTreeSet<String>>,
     pub(super) revoked: BTreeSet<String>,
 }
 
@@ -51,6 +49,7 @@ impl Cluster {
             network: Arc::default(),
             acme: json!({ "directory": "https://authority.test/directory" }),
             sites: BTreeMap::new(),
+            delegations: BTreeMap::new(),
             revoked: BTreeSet::new(),
         };
         cluster.set_site(SITE, json!({ "to": "shop" }));
@@ -64,6 +63,21 @@ impl Cluster {
 
     pub(super) fn set_site(&mut self, name: &str, definition: Value) {
         self.sites.insert(name.to_owned(), definition);
+    }
+
+    pub(super) fn add_sites(&mut self, names: impl IntoIterator<Item: Into<String>>) {
+        self.sites.extend(names.into_iter().map(|name| (name.into(), json!({ "to": "shop" }))));
+    }
+
+    /// Adds a delegation, and sites that labels have claimed under it.
+    pub(super) fn claim(&mut self, delegation: &str, names: impl IntoIterator<Item: Into<String>>) {
+        let names: BTreeSet<String> = names.into_iter().map(Into::into).collect();
+        self.add_sites(&names);
+        self.delegations.insert(delegation.to_owned(), names);
+    }
+
+    pub(super) fn use_dns(&mut self) {
+        self.acme["challenge"] = json!("dns-01");
     }
 
     /// Stops a host's proxy. The others then see it in `state`.
@@ -125,7 +139,30 @@ impl Cluster {
 
     /// The number of orders that the authority has received.
     pub(super) fn orders(&self) -> usize {
-        self.authority.lock().orders
+        self.authority.lock().orders.len()
+    }
+
+    pub(super) fn issued(&self) -> Vec<String> {
+        self.authority.lock().issued()
+    }
+
+    pub(super) fn requests(&self) -> usize {
+        self.authority.lock().requests.len()
+    }
+
+    /// Runs until a fault has struck. From now on, issuance takes a poll.
+    pub(super) async fn run_into(&mut self, fault: Fault) {
+        println!("{fault:?}");
+        self.authority.lock().processing_s = 1;
+        self.authority.lock().faults.push(fault);
+
+        for _ in 0..10 {
+            self.run(1).await;
+            if self.authority.lock().faults.is_empty() {
+                return;
+            }
+        }
+        panic!("no request has reached the step");
     }
 
     fn gossip(&mut self) {
@@ -149,6 +186,7 @@ impl Cluster {
                 proxy: Some(("edge".to_owned(), json!({ "hosts": names, "acme": self.acme }).to_string())),
                 sites: Some(sites.clone()),
                 peers: self.hosts.iter().map(Host::as_peer).collect(),
+                delegations: self.delegations.clone(),
                 revoked: self.revoked.clone(),
                 ..ProxyTables::default()
             };
@@ -171,7 +209,7 @@ pub(super) struct Host {
     files: TempDir,
     tables: &'static ArcSwap<Tables>,
     pub(super) board: &'static Board,
-    task: Option<JoinHandle<()>>,
+    pub(super) task: Option<JoinHandle<()>>,
 }
 
 impl Host {
@@ -193,7 +231,7 @@ impl Host {
     /// The certificate that a handshake for a name gets.
     pub(super) fn certificate(&self, name: &str) -> Option<Arc<Certificate>> {
         let tables = self.tables.load();
-        self.store.pick(tables.sites.get(name).map(Arc::as_ref), name, &tables)
+        self.store.pick(tables.sites.find(name).map(Arc::as_ref), name, &tables)
     }
 
     /// The same in PEM, for a name that must have one.
@@ -208,6 +246,11 @@ impl Host {
         self.store.source(tables.sites.get(name).unwrap(), name, &tables)
     }
 
+    pub(super) fn expects_tls(&self, name: &str) -> bool {
+        let tables = self.tables.load();
+        self.store.expects_tls(tables.sites.get(name).unwrap(), name, &tables)
+    }
+
     /// A path in its directory of certificates.
     pub(super) fn file(&self, name: &str) -> PathBuf {
         self.files.path().join(name)
@@ -220,6 +263,11 @@ impl Host {
         assert!(is_reported, "{:#?}", self.problems);
     }
 
+    #[track_caller]
+    pub(super) fn assert_advice(&self, words: &str) {
+        assert!(self.problems.iter().any(|problem| problem.next.contains(words)), "{:#?}", self.problems);
+    }
+
     fn as_peer(&self) -> ProxyPeer {
         let mut certificates = self.reported.certificates.clone();
         certificates.retain(|state| state.source != Source::Files.name() && !state.fingerprint.is_empty());
@@ -228,43 +276,8 @@ impl Host {
             host: ProxyHost { name: self.name.clone(), state: self.state, addresses: Vec::new() },
             id: self.name.clone(),
             key: self.reported.key.clone(),
+            has_dns_provider: self.reported.has_dns_provider,
             certificates,
         }
-    }
-}
-
-/// The channel between the hosts.
-#[derive(Default)]
-pub(super) struct Network {
-    /// Whether all calls fail. Gossip still works.
-    pub(super) is_blocked: bool,
-    pub(super) calls: usize,
-    stores: BTreeMap<String, &'static Store>,
-}
-
-struct FakeRemote {
-    host: String,
-    authority: Arc<Mutex<AuthorityState>>,
-    network: Arc<Mutex<Network>>,
-}
-
-impl Remote for FakeRemote {
-    type Authority = FakeAuthority;
-
-    fn authority(&self, settings: Acme) -> FakeAuthority {
-        FakeAuthority { settings, state: Arc::clone(&self.authority) }
-    }
-
-    fn fingerprint(&self) -> &str {
-        &self.host
-    }
-
-    async fn call_peer(&self, peer: &ProxyPeer, request: &PeerRequest) -> Result<PeerResponse> {
-        let mut network = self.network.lock();
-        network.calls += 1;
-        ensure!(!network.is_blocked, "the port is blocked");
-
-        let store = network.stores.get(&peer.host.name).context("nobody listens")?;
-        Ok(peers::respond(request.clone(), store))
     }
 }

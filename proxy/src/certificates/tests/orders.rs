@@ -146,6 +146,7 @@ async fn extreme_retry_after_is_kept_between_an_hour_and_a_day() {
 async fn failed_orders_back_off_until_one_succeeds() {
     let mut cluster = after_first_failure().await;
     cluster.hosts[0].assert_problem("has failed", REFUSAL);
+    cluster.hosts[0].assert_advice("a public address in DNS");
     assert_eq!(cluster.hosts[0].reported.certificates[0].failures, 1);
 
     for delay in [10, 60, 240, 900, HOUR, 3 * HOUR, 3 * HOUR] {
@@ -196,7 +197,10 @@ async fn certificate_that_is_due_on_arrival_counts_as_a_failure() {
     cluster.run(5).await;
 
     cluster.hosts[0].assert_problem("has failed", "clock is far ahead");
-    assert_next_order_after(&mut cluster, 10).await;
+
+    cluster.run(20).await;
+    assert_eq!(cluster.hosts[0].reported.certificates[0].failures, 2);
+    assert_eq!(cluster.issued().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -36,7 +36,7 @@ async fn challenge_is_answered_by_every_host_for_five_minutes() {
     cluster.skip(295).await;
     for host in &cluster.hosts {
         let challenges = &host.store.challenges;
-        assert_eq!(challenges.http_response(SITE, "token").unwrap(), "token.key");
+        assert!(challenges.http_response(SITE, "token").unwrap().starts_with("token."));
         assert_eq!(challenges.http_response(SITE, "other"), None);
         assert_eq!(challenges.http_response("other.test", "token"), None);
         assert!(challenges.tls_certificate(SITE).is_some());

@@ -6,7 +6,7 @@ use hyper::header;
 use overlay_routes::Reason;
 use overlay_routes::normalise::Checked;
 use overlay_routes::rewrite::{Matched, Redirect, Scheme};
-use overlay_routes::site::{Plain, Source as CertificateSource};
+use overlay_routes::site::Plain;
 
 use super::{record_match, remove_claims};
 use crate::request::context::{RequestContext, Route};
@@ -75,7 +75,7 @@ fn check_connection(
         return Err(Reason::Misdirected.into());
     }
 
-    let has_tls = || context.shared.certificates.source(compiled, checked.host(), tables) != CertificateSource::None;
+    let has_tls = || context.shared.certificates.expects_tls(compiled, checked.host(), tables);
     if scheme == Scheme::Http && (needs_own_tls || settings.http == Plain::Redirect && has_tls()) {
         let port = match network {
             Network::Host => Some(tables.settings.https_port),

@@ -1,0 +1,241 @@
+//! The limits on orders that all hosts of a proxy obey: waits that the authority has asked for, certificates that a
+//! host is about to collect, and the weekly shares of delegations.
+//!
+//! Hosts tell each other of a new limit, and ask before each order. Limits are saved, and no edit of a definition
+//! ends one.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::error::{ErrorKind, Extent, MAX_CAUSE_CHARS, OrderError};
+use super::public_pki::registered_domain;
+use crate::clock::unix_ms;
+use crate::storage::Storage;
+
+const FILE: &str = "limits";
+pub(super) const WEEK_MS: u64 = 7 * 86_400_000;
+/// The most limits. The one that ends first gives way to a new one.
+const MAX_LIMITS: usize = 8192;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Limit {
+    pub(super) directory: String,
+    pub(super) scope: Scope,
+    /// A Unix time.
+    pub(super) until_ms: u64,
+    /// The refusal that came with a wait.
+    pub(super) kind: ErrorKind,
+    pub(super) why: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Scope {
+    All,
+    NewNames,
+    NewNamesInDomain(String),
+    Name(String),
+    /// Another host has asked for this name's certificate, and will collect it even after a crash.
+    Reserved(String),
+    /// A name's first certificate counts against the share of a delegation.
+    Spent {
+        delegation: String,
+        domain: String,
+        name: String,
+    },
+}
+
+/// The first certificates that the claims under one delegation get in a week, in each registered domain.
+#[derive(Debug, Clone)]
+pub(super) struct Share {
+    pub(super) delegation: String,
+    /// `None` if they are not limited.
+    pub(super) per_week: Option<usize>,
+}
+
+/// The reason for an order, the most urgent first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Purpose {
+    /// The authority may have issued the certificate already.
+    Collection,
+    Renewal,
+    FirstCertificate,
+}
+
+/// An order, as far as limits concern it.
+#[derive(Debug, Clone)]
+pub(super) struct Subject {
+    pub(super) directory: String,
+    pub(super) name: String,
+    pub(super) purpose: Purpose,
+    /// Present if only labels ask for the name.
+    pub(super) share: Option<Share>,
+}
+
+impl Subject {
+    /// The share that the order draws on. Renewals draw on none.
+    pub(super) fn charged_share(&self) -> Option<&Share> {
+        self.share.as_ref().filter(|_| self.purpose == Purpose::FirstCertificate)
+    }
+
+    pub(super) fn reservation(&self, duration_ms: u64) -> Limit {
+        self.limit(Scope::Reserved(self.name.clone()), unix_ms() + duration_ms)
+    }
+
+    /// The entry that counts the certificate against its share.
+    pub(super) fn expense(&self) -> Option<Limit> {
+        let share = self.charged_share().filter(|share| share.per_week.is_some())?;
+        Some(self.limit(self.spent(share, &self.name), unix_ms() + WEEK_MS))
+    }
+
+    fn spent(&self, share: &Share, name: &str) -> Scope {
+        let domain = registered_domain(&self.name).to_owned();
+        Scope::Spent { delegation: share.delegation.clone(), domain, name: name.to_owned() }
+    }
+
+    fn limit(&self, scope: Scope, until_ms: u64) -> Limit {
+        Limit { directory: self.directory.clone(), scope, until_ms, kind: ErrorKind::Other, why: String::new() }
+    }
+}
+
+impl Limit {
+    /// The limits that follow from the refusal of a request about a name.
+    pub(super) fn after(error: &OrderError, directory: &str, name: &str) -> Vec<Self> {
+        let Some(wait) = error.wait else { return Vec::new() };
+
+        let own = Scope::Name(name.to_owned());
+        let scopes = match wait.extent {
+            Extent::Name => vec![own],
+            Extent::NewNamesInDomain => vec![own, Scope::NewNamesInDomain(registered_domain(name).to_owned())],
+            Extent::NewNames => vec![own, Scope::NewNames],
+            Extent::All => vec![Scope::All],
+        };
+
+        let limit = |scope| Self {
+            directory: directory.to_owned(),
+            scope,
+            until_ms: wait.until_ms,
+            kind: error.kind,
+            why: error.why.clone(),
+        };
+        scopes.into_iter().map(limit).collect()
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Limits {
+    storage: Option<Storage>,
+    by_directory: BTreeMap<String, BTreeMap<Scope, Limit>>,
+}
+
+impl Limits {
+    /// Adds the saved limits, and saves all further ones.
+    pub(super) fn load(&mut self, storage: &Storage) {
+        self.extend(storage.load(FILE).unwrap_or_default());
+        self.storage = Some(storage.clone());
+    }
+
+    /// Adds limits. Of two with one scope, the longer stays.
+    pub(super) fn extend(&mut self, limits: Vec<Limit>) {
+        let mut has_changed = false;
+
+        for mut limit in limits {
+            limit.until_ms = limit.until_ms.min(unix_ms() + WEEK_MS);
+            limit.why = limit.why.chars().take(MAX_CAUSE_CHARS).collect();
+
+            if self.get(&limit.directory, &limit.scope).is_none_or(|known| known.until_ms < limit.until_ms) {
+                self.by_directory.entry(limit.directory.clone()).or_default().insert(limit.scope.clone(), limit);
+                has_changed = true;
+            }
+        }
+
+        if has_changed {
+            self.prune();
+            self.save();
+        }
+    }
+
+    /// Ends the reservation of a name whose certificate has arrived.
+    pub(super) fn end_reservation(&mut self, directory: &str, name: &str) {
+        if let Some(limits) = self.by_directory.get_mut(directory)
+            && limits.remove(&Scope::Reserved(name.to_owned())).is_some()
+        {
+            self.save();
+        }
+    }
+
+    /// The limit that holds an order up for longest.
+    pub(super) fn obstacle(&self, subject: &Subject) -> Option<Limit> {
+        let mut scopes = vec![Scope::All, Scope::Name(subject.name.clone())];
+        if subject.purpose != Purpose::Collection {
+            scopes.push(Scope::Reserved(subject.name.clone()));
+        }
+        if subject.purpose == Purpose::FirstCertificate {
+            scopes.extend([Scope::NewNames, Scope::NewNamesInDomain(registered_domain(&subject.name).to_owned())]);
+        }
+
+        let waits = scopes.iter().filter_map(|scope| self.get(&subject.directory, scope));
+        waits.chain(self.exhausted_share(subject)).max_by_key(|limit| limit.until_ms).cloned()
+    }
+
+    /// If an order's share is used up, the expense whose end makes room.
+    pub(super) fn exhausted_share(&self, subject: &Subject) -> Option<&Limit> {
+        let share = subject.charged_share()?;
+        let per_week = share.per_week?;
+        let own = subject.spent(share, &subject.name);
+
+        // All names sort between these two.
+        let range = subject.spent(share, "")..subject.spent(share, "~");
+        let expenses = self.by_directory.get(&subject.directory)?.range(range).map(|(_, limit)| limit);
+
+        let now_ms = unix_ms();
+        let mut others: Vec<&Limit> = expenses.filter(|limit| now_ms < limit.until_ms && limit.scope != own).collect();
+        others.sort_by_key(|limit| limit.until_ms);
+        others.get(others.len().checked_sub(per_week)?).copied()
+    }
+
+    /// Whether an authority wants no requests at all for now.
+    pub(super) fn is_closed(&self, directory: &str) -> bool {
+        self.get(directory, &Scope::All).is_some()
+    }
+
+    /// The limits that a peer should know before it orders a name. A reservation may be its own, and is left out.
+    pub(super) fn concerning(&self, name: &str) -> Vec<Limit> {
+        let own_domain = registered_domain(name);
+        let applies = |limit: &&Limit| match &limit.scope {
+            Scope::All | Scope::NewNames => true,
+            Scope::NewNamesInDomain(domain) | Scope::Spent { domain, .. } => domain == own_domain,
+            Scope::Name(limited) => limited == name,
+            Scope::Reserved(_) => false,
+        };
+        self.all().filter(applies).filter(|limit| unix_ms() < limit.until_ms).cloned().collect()
+    }
+
+    fn get(&self, directory: &str, scope: &Scope) -> Option<&Limit> {
+        self.by_directory.get(directory)?.get(scope).filter(|limit| unix_ms() < limit.until_ms)
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Limit> {
+        self.by_directory.values().flat_map(BTreeMap::values)
+    }
+
+    fn prune(&mut self) {
+        let mut ends_ms: Vec<u64> = self.all().map(|limit| limit.until_ms).collect();
+        ends_ms.sort_unstable();
+        let cutoff_ms = ends_ms.into_iter().nth_back(MAX_LIMITS).unwrap_or(0).max(unix_ms());
+
+        self.by_directory.retain(|_, limits| {
+            limits.retain(|_, limit| cutoff_ms < limit.until_ms);
+            !limits.is_empty()
+        });
+    }
+
+    fn save(&self) {
+        if let Some(storage) = &self.storage
+            && let Err(error) = storage.save(FILE, &Vec::from_iter(self.all()))
+        {
+            tracing::warn!(%error, "the limits on orders are not saved, and hold only until a restart");
+        }
+    }
+}

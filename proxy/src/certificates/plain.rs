@@ -1,0 +1,50 @@
+//! Remembers the sites that this host has served over plain HTTP, so that they stay up until their first certificate.
+//!
+//! Only this record lets a site with a source of certificates speak plain HTTP. If it is lost, the site redirects.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use overlay_routes::names::certificate_names;
+use overlay_routes::site::Source;
+
+use super::store::Store;
+use crate::storage::Storage;
+use crate::tables::{CompiledSite, Tables};
+
+const FILE: &str = "plain";
+
+pub(super) fn load(store: &Store, storage: &Storage) {
+    store.plain.store(Arc::new(storage.load(FILE).unwrap_or_default()));
+}
+
+/// Brings the record up to date. Returns the sites that speak plain HTTP only because they wait.
+pub(super) fn update<'a>(store: &Store, storage: &Storage, tables: &'a Tables) -> Vec<&'a str> {
+    let offers = tables.peers.iter().flat_map(|peer| &peer.certificates);
+    let offered: BTreeSet<&String> = offers.map(|offer| &offer.name).collect();
+    let is_certified_elsewhere = |site: &CompiledSite| {
+        tables.certified_elsewhere.contains(&site.name)
+            || certificate_names(&site.name).any(|name| offered.contains(&name))
+    };
+
+    let mut plain = BTreeSet::new();
+    let mut waiting = Vec::new();
+    for site in tables.sites.values().filter(|site| !site.site.settings.passthrough) {
+        if store.source(site, &site.name, tables) == Source::None {
+            plain.insert(site.name.clone());
+        } else if store.stays_plain(site, &site.name, tables) && !is_certified_elsewhere(site) {
+            plain.insert(site.name.clone());
+            waiting.push(site.name.as_str());
+        }
+    }
+
+    if plain != **store.plain.load() {
+        if let Err(error) = storage.save(FILE, &plain) {
+            tracing::warn!(%error, "the list of plain sites is not saved");
+            // The old list may name a site that has a certificate now.
+            storage.remove(FILE);
+        }
+        store.plain.store(Arc::new(plain));
+    }
+    waiting
+}

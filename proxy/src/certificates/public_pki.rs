@@ -1,0 +1,112 @@
+//! Facts about the public authorities: which directories are theirs, which names they sign, and how they count them.
+
+use hyper::Uri;
+
+/// The new certificates that Let's Encrypt issues in a week for one registered domain.
+pub(super) const WEEKLY_CERTIFICATES: usize = 50;
+
+const LETS_ENCRYPT: &str = "letsencrypt.org";
+/// The domains of the directories of well-known public authorities.
+const PUBLIC_AUTHORITIES: [&str; 5] = [LETS_ENCRYPT, "zerossl.com", "pki.goog", "ssl.com", "actalis.com"];
+
+/// How widely an authority's certificates are trusted, as far as the URL of its directory tells.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Grade {
+    /// It is meant for trials, and no client trusts it.
+    Staging,
+    Private,
+    Public,
+}
+
+impl Grade {
+    pub(super) fn of(directory: &str) -> Self {
+        let has_word = |word: &str| directory.split(['.', '-', '/', ':']).any(|part| part.eq_ignore_ascii_case(word));
+        let is_public = is_public_authority(directory);
+
+        if has_word("staging") || is_public && has_word("test") {
+            Self::Staging
+        } else if is_public {
+            Self::Public
+        } else {
+            Self::Private
+        }
+    }
+}
+
+/// Whether a directory belongs to a public authority. Its staging directory does too.
+pub(super) fn is_public_authority(directory: &str) -> bool {
+    operator(directory).is_some()
+}
+
+/// Whether [`WEEKLY_CERTIFICATES`] is known to apply.
+pub(super) fn has_weekly_limit(directory: &str) -> bool {
+    operator(directory) == Some(LETS_ENCRYPT) && Grade::of(directory) == Grade::Public
+}
+
+fn operator(directory: &str) -> Option<&'static str> {
+    let host = directory.parse::<Uri>().ok()?.host()?.to_ascii_lowercase();
+    PUBLIC_AUTHORITIES.into_iter().find(|domain| *domain == registered_domain(&host))
+}
+
+/// Whether a name lies below a top-level domain for which public authorities sign.
+pub(super) fn is_public_name(name: &str) -> bool {
+    let name = without_wildcard(name);
+    let is_known = psl::suffix(name.as_bytes()).is_some_and(|suffix| suffix.is_known());
+
+    is_known && name.contains('.') && !name.ends_with(".arpa") && !name.ends_with(".onion")
+}
+
+/// The public suffix of a name with one more label, such as `example.co.uk`.
+pub(super) fn registered_domain(name: &str) -> &str {
+    let name = without_wildcard(name);
+    psl::domain_str(name).unwrap_or(name)
+}
+
+/// The wildcard that covers a name; `None` if it would stand directly on a public suffix.
+pub(super) fn wildcard_for(name: &str) -> Option<String> {
+    let (_, parent) = name.split_once('.')?;
+    psl::domain_str(parent).map(|_| format!("*.{parent}"))
+}
+
+/// The domain whose control an order for a name proves (RFC 8555, section 7.1.3).
+pub(super) fn without_wildcard(name: &str) -> &str {
+    name.strip_prefix("*.").unwrap_or(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directory_is_graded_by_its_url() {
+        for (directory, grade) in [
+            ("https://acme-v02.api.letsencrypt.org/directory", Grade::Public),
+            ("https://acme-staging-v02.api.letsencrypt.org/directory", Grade::Staging),
+            ("https://dv.acme-v02.api.pki.goog/directory", Grade::Public),
+            ("https://dv.acme-v02.test-api.pki.goog/directory", Grade::Staging),
+            ("https://letsencrypt.org.test/directory", Grade::Private),
+            ("https://192.0.2.1:14000/dir", Grade::Private),
+        ] {
+            assert_eq!(Grade::of(directory), grade, "{directory}");
+        }
+    }
+
+    #[test]
+    fn private_names_are_told_from_public_ones() {
+        for name in ["localhost", "app", "printer.lan", "*.a.internal", "nas.home.arpa", "a.local", "a.test"] {
+            assert!(!is_public_name(name), "{name}");
+        }
+        for name in ["example.com", "*.example.co.za", "me.duckdns.org", "example.xn--p1ai"] {
+            assert!(is_public_name(name), "{name}");
+        }
+    }
+
+    #[test]
+    fn no_wildcard_stands_on_a_public_suffix() {
+        for name in ["example.com", "example.co.uk", "me.duckdns.org", "printer.lan", "*.com", "*", "localhost"] {
+            assert_eq!(wildcard_for(name), None, "{name}");
+        }
+        assert_eq!(wildcard_for("a.me.duckdns.org").unwrap(), "*.me.duckdns.org");
+        assert_eq!(wildcard_for("*.example.com").unwrap(), "*.example.com");
+    }
+}

@@ -1,0 +1,195 @@
+//! Describes the shared certificates: why an order has failed or waits, until when, and what would help.
+
+use std::collections::BTreeMap;
+
+use overlay_control::api::{CertificateState, ProxyRun};
+use overlay_control::{ProblemCode, Timestamp};
+use overlay_routes::proxy::Challenge;
+use overlay_routes::site::Source;
+
+use super::{Report, state};
+use crate::board::problem;
+use crate::certificates::backoff::{Backoff, Fallback};
+use crate::certificates::limits::{Limit, Scope};
+use crate::certificates::public_pki::{self, Grade, WEEKLY_CERTIFICATES};
+use crate::certificates::requirements::{MAX_ORDERED, Requirements};
+use crate::certificates::store::Store;
+use crate::clock::unix_ms;
+use crate::tables::Tables;
+use crate::tls::certificate::{Certificate, INNER_AUTHORITY};
+
+/// A limit that ends sooner than this is no problem by itself.
+const MIN_REPORTED_WAIT_MS: u64 = 30_000;
+
+pub(in crate::certificates) struct OrderReport<'a> {
+    pub(in crate::certificates) requirements: &'a Requirements<'a>,
+    pub(in crate::certificates) store: &'a Store,
+    pub(in crate::certificates) backoff: &'a Backoff,
+    pub(in crate::certificates) tables: &'a Tables,
+}
+
+/// The reason why a name is not being ordered.
+struct Delay {
+    why: String,
+    advice: String,
+    /// A Unix time.
+    until_ms: u64,
+}
+
+impl Delay {
+    fn schedule(&self) -> String {
+        if self.until_ms <= unix_ms() {
+            return "the order is repeated soon".to_owned();
+        }
+        format!("the next order waits until {}", Timestamp::from_unix_ms(self.until_ms).to_short_string())
+    }
+
+    fn next(&self) -> String {
+        format!("{}; {}", self.advice, self.schedule())
+    }
+}
+
+impl OrderReport<'_> {
+    pub(in crate::certificates) fn add_to(&self, report: &mut Report) {
+        let Requirements { shared, in_use, .. } = self.requirements;
+
+        let mut required = Vec::from_iter(shared);
+        required.sort_by_key(|(_, requirement)| requirement.share.is_some());
+        let stand_ins = in_use.iter().filter(|name| !shared.contains_key(*name));
+
+        let mut names = required.into_iter().map(|(name, _)| name).chain(stand_ins);
+        for name in names.by_ref().take(MAX_ORDERED) {
+            self.add_name(name, report);
+        }
+        report.unlisted += names.count();
+
+        self.add_crowded_domains(report);
+    }
+
+    fn add_name(&self, name: &str, report: &mut Report) {
+        let current = self.store.shared_certificate(name);
+        let expiry = current.as_ref().and_then(|certificate| certificate.expiry_warning(unix_ms()));
+        let failures = self.backoff.failure(name).map_or(0, |failure| failure.count);
+
+        let needs_order = current.is_none() || expiry.is_some() || failures > 0;
+        let delay = if needs_order { self.delay(name) } else { None };
+
+        match (expiry, &delay) {
+            (_, Some(delay)) if self.is_replaced_by_single_names(name) => {
+                let what = format!("{name} cannot be had, so each of its sites has a certificate of its own");
+                report.fallbacks.push(problem(ProblemCode::CertificatePerName, what, &delay.why, delay.next()));
+            }
+            (Some(expiry), Some(delay)) => {
+                report.add_problem(&format!("the certificate of {name} {expiry}"), &delay.why, &delay.next());
+            }
+            (Some(expiry), None) => {
+                let (why, next) = match Grade::of(&self.requirements.directory) {
+                    Grade::Staging => ("the proxy orders from a staging directory", "set `acme.directory` back"),
+                    _ => ("no proxy has renewed it", "see `overlayctl status` on the proxy's other hosts"),
+                };
+                report.add_problem(&format!("the certificate of {name} {expiry}"), why, next);
+            }
+            (None, Some(delay)) => {
+                let verb = if failures > 0 { "has failed" } else { "has to wait" };
+                report.add_problem(&format!("the order of a certificate for {name} {verb}"), &delay.why, &delay.next());
+            }
+            (None, None) => {}
+        }
+
+        let note = delay.map(|delay| delay.schedule()).or_else(|| self.origin_note(current.as_deref()?));
+        let note = note.and_then(|text| report.note(text));
+        let source = if name == INNER_AUTHORITY { Source::Inner } else { Source::Acme };
+        report.certificates.push(CertificateState { failures, note, ..state(name, source, current.as_deref()) });
+    }
+
+    fn is_replaced_by_single_names(&self, wildcard: &str) -> bool {
+        let Requirements { awaited, in_use, .. } = self.requirements;
+        let has_sites = self.requirements.covering.contains(wildcard);
+        has_sites
+            && self.backoff.fallback(wildcard) != Fallback::Off
+            && !awaited.contains(wildcard)
+            && !in_use.contains(wildcard)
+    }
+
+    fn origin_note(&self, certificate: &Certificate) -> Option<String> {
+        let origin = &certificate.bundle.origin;
+
+        if certificate.bundle.name == INNER_AUTHORITY {
+            None
+        } else if Grade::of(origin) == Grade::Staging {
+            Some("its certificate is from a staging directory, which clients do not trust".to_owned())
+        } else {
+            (*origin != self.requirements.directory).then(|| "its certificate is from a former directory".to_owned())
+        }
+    }
+
+    /// The longer of a name's back-off and the limits on its order.
+    fn delay(&self, name: &str) -> Option<Delay> {
+        let after_failure = self.backoff.failure(name).map(|failure| Delay {
+            why: failure.why.clone(),
+            advice: failure.advice.as_deref().unwrap_or(failure.kind.advice(self.challenge())).to_owned(),
+            until_ms: failure.until_ms,
+        });
+
+        let subject = self.requirements.subject(name, self.store);
+        let limit = self.store.limits.lock().obstacle(&subject);
+        let limit = limit.filter(|limit| after_failure.is_some() || limit.until_ms > unix_ms() + MIN_REPORTED_WAIT_MS);
+
+        let by_limit = limit.and_then(|limit| self.explain(limit));
+        after_failure.into_iter().chain(by_limit).max_by_key(|delay| delay.until_ms)
+    }
+
+    fn explain(&self, limit: Limit) -> Option<Delay> {
+        let (why, advice) = match limit.scope {
+            Scope::Reserved(_) if self.are_all_hosts_running() => return None,
+            Scope::Reserved(_) => (
+                "another host has ordered it, and has not shared it yet".to_owned(),
+                "start the proxy on all its hosts",
+            ),
+            Scope::Spent { delegation, .. } => (
+                format!("the claims under {delegation} have used up their share of this week's certificates"),
+                "define the site, or use `--acme-dns` and names that the delegation's wildcard covers",
+            ),
+            _ => (limit.why, limit.kind.advice(self.challenge())),
+        };
+        Some(Delay { why, advice: advice.to_owned(), until_ms: limit.until_ms })
+    }
+
+    fn are_all_hosts_running(&self) -> bool {
+        self.tables.others().all(|peer| peer.host.state == ProxyRun::Running)
+    }
+
+    fn add_crowded_domains(&self, report: &mut Report) {
+        let mut by_domain: BTreeMap<&str, Vec<&String>> = BTreeMap::new();
+        for name in self.requirements.shared.keys() {
+            by_domain.entry(public_pki::registered_domain(name)).or_default().push(name);
+        }
+
+        let has_limit = public_pki::has_weekly_limit(&self.requirements.directory);
+        for (domain, names) in by_domain.into_iter().filter(|(_, names)| names.len() > WEEKLY_CERTIFICATES) {
+            // Another authority that has issued them all has no such limit.
+            if !has_limit && !names.iter().any(|name| self.requirements.awaited.contains(*name)) {
+                continue;
+            }
+
+            let what = format!("more than {WEEKLY_CERTIFICATES} names in {domain} need a certificate of their own");
+            let why = format!(
+                "Let's Encrypt issues {WEEKLY_CERTIFICATES} new ones a week for a domain, and then one every 202 minutes"
+            );
+            let next = match self.challenge() {
+                Challenge::Dns => {
+                    "put the names directly below one domain, so that its wildcard covers them".to_owned()
+                }
+                _ => format!(
+                    "get a wildcard by the DNS challenge: `overlayctl proxy set {} --acme-dns`",
+                    self.tables.name
+                ),
+            };
+            report.fallbacks.push(problem(ProblemCode::CertificatePerName, what, why, next));
+        }
+    }
+
+    fn challenge(&self) -> Challenge {
+        self.tables.settings.acme.as_ref().map_or(Challenge::Http, |acme| acme.challenge)
+    }
+}

@@ -1,0 +1,173 @@
+//! Chooses the names to order for the sites that use ACME.
+//!
+//! With the DNS challenge a site gets the wildcard of its parent domain. The administrator's names come first, and the
+//! delegations then take turns at the remaining room.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use overlay_routes::names::is_below;
+use overlay_routes::proxy::{Acme, Challenge};
+use overlay_routes::site::Source;
+
+use super::{MAX_ORDERED, Requirement, Requirements, SiteFault};
+use crate::certificates::backoff::{Backoff, DefinitionsHash, Fallback};
+use crate::certificates::limits::Share;
+use crate::certificates::public_pki::{self, WEEKLY_CERTIFICATES, registered_domain, wildcard_for};
+use crate::certificates::store::Store;
+use crate::clock::unix_ms;
+use crate::digest;
+use crate::tables::{CompiledSite, Tables};
+
+/// The part of a registered domain's weekly certificates that claims may use. The rest is for defined sites.
+const WEEKLY_FOR_CLAIMS: usize = WEEKLY_CERTIFICATES * 4 / 5;
+
+pub(super) struct Planner<'a> {
+    tables: &'a Tables,
+    store: &'a Store,
+    backoff: &'a Backoff,
+    acme_hash: u64,
+    has_wildcards: bool,
+    is_public: bool,
+    has_shares: bool,
+}
+
+impl<'a> Planner<'a> {
+    pub(super) fn new(acme: &Acme, tables: &'a Tables, store: &'a Store, backoff: &'a Backoff) -> Self {
+        let directory = acme.directory.0.to_string();
+        let has_wildcards = acme.challenge == Challenge::Dns;
+
+        Self {
+            tables,
+            store,
+            backoff,
+            acme_hash: digest::short(&[&format!("{acme:?}")]),
+            has_wildcards,
+            is_public: public_pki::is_public_authority(&directory),
+            has_shares: has_wildcards || public_pki::has_weekly_limit(&directory),
+        }
+    }
+
+    pub(super) fn plan<'s>(&self, sites: Vec<&'s CompiledSite>, requirements: &mut Requirements<'s>) {
+        for pattern in self.tables.delegations.keys().filter(|pattern| self.is_ordered_ahead(pattern)) {
+            // Without room, its claims report the fault.
+            let _ = require(requirements, pattern, self.wildcard_requirement(None));
+        }
+
+        for (site, share) in self.by_precedence(sites) {
+            if let Err(fault) = self.add_site(site, share, requirements) {
+                requirements.faults.push((&site.name, fault));
+            }
+            requirements.add_served(&site.name, self.store, self.tables);
+        }
+    }
+
+    /// Whether a delegation gets its wildcard before the first claim.
+    fn is_ordered_ahead(&self, pattern: &str) -> bool {
+        self.has_wildcards
+            && wildcard_for(pattern).is_some_and(|wildcard| wildcard == pattern)
+            && !is_below(pattern, &self.tables.domain)
+            && (!self.is_public || public_pki::is_public_name(pattern))
+            && self.store.file_certificate(pattern).is_none_or(|file| file.valid_ms.end <= unix_ms())
+    }
+
+    /// Puts defined sites first. The delegations follow in turns, each beginning with the names that it must renew.
+    fn by_precedence<'s>(&self, mut sites: Vec<&'s CompiledSite>) -> Vec<(&'s CompiledSite, Option<Share>)> {
+        let mut shares = BTreeMap::new();
+        for (pattern, claimed) in self.open_delegations() {
+            let share = self.share(pattern);
+            shares.extend(claimed.iter().map(|name| (name, share.clone())));
+        }
+        sites.sort_by_cached_key(|site| self.store.acme_certificate(&site.name, self.tables).is_none());
+
+        let mut turns: BTreeMap<String, usize> = BTreeMap::new();
+        let mut queue = Vec::new();
+        for site in sites {
+            let share = shares.remove(&site.name);
+            let turn = share.as_ref().map(|share| {
+                let turn = turns.entry(share.delegation.clone()).or_default();
+                *turn += 1;
+                *turn
+            });
+            queue.push((turn, site, share));
+        }
+
+        queue.sort_by_key(|(turn, ..)| *turn);
+        queue.into_iter().map(|(_, site, share)| (site, share)).collect()
+    }
+
+    /// The delegations under which claimants choose the names.
+    fn open_delegations(&self) -> impl Iterator<Item = (&String, &BTreeSet<String>)> {
+        self.tables.delegations.iter().filter(|(pattern, _)| pattern.starts_with('*'))
+    }
+
+    fn share(&self, pattern: &str) -> Share {
+        let domain = registered_domain(pattern);
+        let rivals = self.open_delegations().filter(|(other, _)| registered_domain(other) == domain).count();
+
+        let per_week = (WEEKLY_FOR_CLAIMS / rivals).max(1);
+        Share { delegation: pattern.to_owned(), per_week: self.has_shares.then_some(per_week) }
+    }
+
+    fn add_site(
+        &self,
+        site: &CompiledSite,
+        share: Option<Share>,
+        requirements: &mut Requirements<'_>,
+    ) -> Result<(), SiteFault> {
+        // The list of suffixes ages, so the administrator can overrule it.
+        let is_forced = site.site.settings.certificate == Some(Source::Acme);
+        if self.is_public && !is_forced && !public_pki::is_public_name(&site.name) {
+            return Err(SiteFault::PrivateName);
+        }
+
+        let wildcard = wildcard_for(&site.name);
+        if site.name.starts_with('*') {
+            return match wildcard {
+                None => Err(SiteFault::WildcardTooWide),
+                Some(_) if !self.has_wildcards => Err(SiteFault::WildcardNeedsDns),
+                Some(_) => require(requirements, &site.name, self.wildcard_requirement(share)),
+            };
+        }
+
+        let wildcard = wildcard.filter(|_| self.has_wildcards && !self.is_apex(&site.name));
+        if let Some(wildcard) = &wildcard {
+            require(requirements, wildcard, self.wildcard_requirement(share.clone()))?;
+            if !self.is_out_of_reach(wildcard) {
+                return Ok(());
+            }
+        }
+
+        let definitions = DefinitionsHash(site.id ^ self.acme_hash);
+        require(requirements, &site.name, Requirement { definitions, share, instead_of: wildcard })
+    }
+
+    /// Whether a wildcard stands on a name. Its challenge then works for the name too, and the parent's may not.
+    fn is_apex(&self, name: &str) -> bool {
+        let is_defined =
+            |pattern: &str| self.tables.delegations.contains_key(pattern) || self.tables.sites.get(pattern).is_some();
+        is_defined(&format!("*.{name}")) && !wildcard_for(name).is_some_and(|parent| is_defined(&parent))
+    }
+
+    /// Whether a wildcard keeps failing, and its sites cannot wait for it.
+    fn is_out_of_reach(&self, wildcard: &str) -> bool {
+        self.backoff.fallback(wildcard) != Fallback::Off
+            && self.store.shared_certificate(wildcard).is_none_or(|held| held.expiry_warning(unix_ms()).is_some())
+    }
+
+    fn wildcard_requirement(&self, share: Option<Share>) -> Requirement {
+        Requirement { definitions: DefinitionsHash(self.acme_hash), share, instead_of: None }
+    }
+}
+
+/// Adds a name, unless a site with higher precedence has asked for it.
+fn require(requirements: &mut Requirements<'_>, name: &str, requirement: Requirement) -> Result<(), SiteFault> {
+    if requirements.shared.contains_key(name) {
+        return Ok(());
+    }
+    if requirements.shared.len() >= MAX_ORDERED {
+        return Err(SiteFault::TooManyOrders);
+    }
+
+    requirements.shared.insert(name.to_owned(), requirement);
+    Ok(())
+}

@@ -1,0 +1,153 @@
+//! Keeps the shared certificates: for each name, the newest from each directory, until it expires.
+//!
+//! The best is in force, and is saved where 0.3.0 looks for it. The others are *spare*, so that a return to their
+//! authority needs no order.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+
+use anyhow::Result;
+use overlay_control::api::Problem;
+
+use super::ranking;
+use super::store::Store;
+use crate::storage::Storage;
+use crate::tables::Tables;
+use crate::tls::certificate::{Bundle, Certificate, INNER_AUTHORITY};
+
+pub(super) struct Shelf {
+    store: &'static Store,
+    in_force: Storage,
+    spare: Storage,
+    /// The names whose files are out of date.
+    unsaved: BTreeSet<String>,
+    last_error: Option<io::Error>,
+}
+
+impl Shelf {
+    pub(super) fn new(store: &'static Store, storage: &Storage) -> Self {
+        Self {
+            store,
+            in_force: storage.subdirectory("shared"),
+            spare: storage.subdirectory("spare"),
+            unsaved: BTreeSet::new(),
+            last_error: None,
+        }
+    }
+
+    /// Adds the saved certificates that are missing from the store, or newer than its own.
+    pub(super) fn load(&self) {
+        for bundle in [&self.in_force, &self.spare].into_iter().flat_map(Storage::load_all::<Bundle>) {
+            let name = bundle.name.clone();
+            let mut held = self.store.held(&name);
+            let is_known = held.iter().any(|own| own.bundle.chain == bundle.chain || name == INNER_AUTHORITY);
+            if is_known {
+                continue;
+            }
+
+            let Ok(saved) = Certificate::new(bundle).map(Arc::new) else { continue };
+            match held.iter_mut().find(|own| own.bundle.origin == saved.bundle.origin) {
+                Some(own) if own.valid_ms.start < saved.valid_ms.start => *own = saved,
+                Some(_) => {}
+                None => held.push(saved),
+            }
+            self.store.set_held(&name, held);
+        }
+    }
+
+    /// Adds a certificate and saves it. It fails only if the bundle cannot be parsed.
+    pub(super) fn install(&mut self, mut bundle: Bundle, tables: &Tables) -> Result<()> {
+        bundle.known_to.extend(host_ids(tables).cloned());
+        let name = bundle.name.clone();
+
+        let mut held = self.store.held(&name);
+        held.retain(|own| own.bundle.origin != bundle.origin && name != INNER_AUTHORITY);
+        held.push(Arc::new(Certificate::new(bundle)?));
+        held.sort_by(|left, right| ranking::compare_for_serving(right, left, tables));
+
+        self.store.set_held(&name, held);
+        self.save(&name);
+        Ok(())
+    }
+
+    /// Puts the best certificate of each name in force, and records that new hosts may have the keys.
+    pub(super) fn arrange(&mut self, tables: &Tables) {
+        let names: Vec<String> = self.store.shared.read().keys().cloned().collect();
+
+        for name in names {
+            let held = self.store.held(&name);
+            for (position, certificate) in held.iter().enumerate() {
+                let is_better = position > 0 && ranking::compare_for_serving(certificate, &held[0], tables).is_gt();
+                if is_better || host_ids(tables).any(|id| !certificate.bundle.known_to.contains(id)) {
+                    let _ = self.install(certificate.bundle.clone(), tables);
+                }
+            }
+        }
+
+        for name in self.unsaved.clone() {
+            self.save(&name);
+        }
+    }
+
+    /// Removes the expired certificates, except those in force that a site needs.
+    pub(super) fn remove_expired(&mut self, is_needed: impl Fn(&str) -> bool, now_ms: u64) {
+        let mut spare = self.store.spare.write();
+        spare.retain(|_, certificates| {
+            for expired in certificates.extract_if(.., |certificate| now_ms >= certificate.valid_ms.end) {
+                self.spare.remove(&spare_file(&expired.bundle));
+            }
+            !certificates.is_empty()
+        });
+
+        let is_useless = |certificate: &&Arc<Certificate>| {
+            let name = &certificate.bundle.name;
+            now_ms >= certificate.valid_ms.end && !spare.contains_key(name) && !is_needed(name)
+        };
+        let useless: Vec<_> = self.store.shared.read().values().filter(is_useless).cloned().collect();
+        for certificate in useless {
+            self.store.shared.write().remove(&certificate.bundle.name);
+            self.in_force.remove(&Bundle::file_name(&certificate.bundle.name));
+        }
+    }
+
+    pub(super) fn is_saved(&self, name: &str) -> bool {
+        !self.unsaved.contains(name)
+    }
+
+    pub(super) fn problem(&self) -> Option<Problem> {
+        let error = self.last_error.as_ref().filter(|_| !self.unsaved.is_empty())?;
+        Some(self.in_force.problem("a certificate is in force but not saved", error))
+    }
+
+    fn save(&mut self, name: &str) {
+        self.unsaved.remove(name);
+
+        if let Err(error) = self.write_files(name) {
+            self.unsaved.insert(name.to_owned());
+            self.last_error = Some(error);
+        }
+    }
+
+    /// A certificate that changes places gets its new file before it loses the old one.
+    fn write_files(&self, name: &str) -> io::Result<()> {
+        let held = self.store.held(name);
+        let Some((best, others)) = held.split_first() else { return Ok(()) };
+
+        for other in others {
+            self.spare.save(&spare_file(&other.bundle), &other.bundle)?;
+        }
+        self.in_force.save(&Bundle::file_name(name), &best.bundle)?;
+        self.spare.remove(&spare_file(&best.bundle));
+        Ok(())
+    }
+}
+
+fn spare_file(bundle: &Bundle) -> String {
+    Bundle::file_name(&format!("{} {}", bundle.name, bundle.origin))
+}
+
+/// The known ids of the proxy's hosts.
+fn host_ids(tables: &Tables) -> impl Iterator<Item = &String> {
+    tables.peers.iter().map(|peer| &peer.id).filter(|id| !id.is_empty())
+}

@@ -1,0 +1,94 @@
+//! Everything outside a host, in memory: its peers, the authority and the DNS provider.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use hyper::{Request, Response};
+use instant_acme::ExternalAccountKey;
+use overlay_control::api::ProxyPeer;
+use overlay_routes::proxy::{Acme, Challenge};
+use parking_lot::Mutex;
+
+use super::authority::{self, AuthorityState};
+use crate::certificates::Store;
+use crate::certificates::challenges::ChallengeResponse;
+use crate::certificates::error::{ErrorKind, OrderError};
+use crate::certificates::peers::{self, PeerRequest, PeerResponse};
+use crate::certificates::remote::Remote;
+
+#[derive(Default)]
+pub(super) struct Network {
+    /// Whether all calls between hosts fail. Gossip still works.
+    pub(super) is_blocked: bool,
+    pub(super) calls: usize,
+    pub(super) stores: BTreeMap<String, &'static Store>,
+    /// The DNS provider refuses the names that begin with this.
+    pub(super) refused_prefix: Option<&'static str>,
+    pub(super) hosts_without_provider: BTreeSet<String>,
+    pub(super) has_external_account: bool,
+}
+
+pub(super) struct FakeRemote {
+    pub(super) host: String,
+    pub(super) authority: Arc<Mutex<AuthorityState>>,
+    pub(super) network: Arc<Mutex<Network>>,
+}
+
+pub(super) struct FakeRecord {
+    name: String,
+    authority: Arc<Mutex<AuthorityState>>,
+}
+
+impl Drop for FakeRecord {
+    fn drop(&mut self) {
+        self.authority.lock().records.retain(|name| *name != self.name);
+    }
+}
+
+impl Remote for FakeRemote {
+    type TxtRecord = FakeRecord;
+
+    fn fingerprint(&self) -> &str {
+        &self.host
+    }
+
+    async fn call_peer(&self, peer: &ProxyPeer, request: &PeerRequest) -> Result<PeerResponse> {
+        let mut network = self.network.lock();
+        network.calls += 1;
+        ensure!(!network.is_blocked, "the port is blocked");
+
+        let store = network.stores.get(&peer.host.name).context("nobody listens")?;
+        Ok(peers::respond(request.clone(), store))
+    }
+
+    async fn call_authority(&self, _: &Acme, request: Request<Bytes>) -> Result<Response<Bytes>> {
+        authority::respond(&self.authority, request).await
+    }
+
+    async fn publish_record(&self, _: &Acme, response: &ChallengeResponse) -> Result<FakeRecord, OrderError> {
+        if self.network.lock().refused_prefix.is_some_and(|prefix| response.name.starts_with(prefix)) {
+            return Err(OrderError::new(ErrorKind::DnsProvider, "the zone is not ours"));
+        }
+
+        self.authority.lock().records.push(response.name.clone());
+        Ok(FakeRecord { name: response.name.clone(), authority: Arc::clone(&self.authority) })
+    }
+
+    fn can_order(&self, settings: &Acme) -> bool {
+        settings.challenge != Challenge::Dns || !self.network.lock().hosts_without_provider.contains(&self.host)
+    }
+
+    fn credentials_revision(&self) -> u64 {
+        self.network.lock().has_external_account.into()
+    }
+
+    fn external_account(&self, _: &Acme) -> Result<Option<ExternalAccountKey>, OrderError> {
+        Ok(self.network.lock().has_external_account.then(|| ExternalAccountKey::new("id".to_owned(), b"key")))
+    }
+
+    fn redact(&self, text: &str) -> String {
+        text.to_owned()
+    }
+}
