@@ -1,5 +1,6 @@
 //! HTTP sites on real daemons and proxies, called from a machine outside.
 
+mod acme_faults;
 pub(crate) mod advice;
 mod certificates;
 mod devices;
