@@ -28,13 +28,14 @@ pub struct Download {
 }
 
 /// Every download of the system tests. Those that may install Debian packages come first.
-pub const DOWNLOADS: [Download; 17] = [
+pub const DOWNLOADS: [Download; 18] = [
     Download {
         name: "a kernel for qemu",
         users: &["interop_kernel", "interop_wireguard"],
         fetch: || qemu::Image::prepare().map(drop),
     },
     Download { name: "HTTP applications", users: &["apps"], fetch: http_applications },
+    Download { name: "BIND", users: &["sites", "fresh_hosts"], fetch: install_bind },
     Download { name: "Spring Cloud", users: &["discovery"], fetch: || spring_libraries().map(drop) },
     Download {
         name: "Kubernetes",
@@ -110,6 +111,12 @@ pub fn spring_libraries() -> Result<Vec<PathBuf>> {
 /// Pebble, the ACME authority for tests.
 pub fn pebble() -> Result<PathBuf> {
     go_program("github.com/letsencrypt/pebble/v2/cmd/pebble", "v2.10.3")
+}
+
+/// Installs BIND and its clients.
+pub fn install_bind() -> Result<()> {
+    let packages = ["bind9", "bind9-dnsutils"];
+    if packages.into_iter().all(installed) { Ok(()) } else { install(&packages) }
 }
 
 /// The conformance tests of HTTP/2.

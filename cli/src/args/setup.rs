@@ -31,6 +31,10 @@ pub(crate) struct Setup {
     /// The contact address for the certificate authority.
     #[arg(long, value_name = "ADDRESS", requires = "domain", conflicts_with = "join")]
     pub(crate) acme_email: Option<String>,
+    /// Use the DNS challenge, which gives wildcards and needs no open port. Put the DNS provider's credentials into
+    /// /etc/overlay-proxy/acme.env.
+    #[arg(long, requires = "domain", conflicts_with = "join")]
+    pub(crate) acme_dns: bool,
     /// The directory of the certificate authority; default: OVERLAY_ACME_DIRECTORY, or Let's Encrypt.
     #[arg(long, value_name = "URL", requires = "domain", conflicts_with = "join")]
     pub(crate) acme_directory: Option<String>,

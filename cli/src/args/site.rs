@@ -152,6 +152,10 @@ pub(crate) struct ProxyWords {
     /// Get certificates from Let's Encrypt, and agree to its terms. `--set acme.directory=URL` chooses another authority.
     #[arg(long)]
     pub(crate) acme: bool,
+    /// The same with the DNS challenge, which gives wildcards and needs no open port. Put the DNS provider's credentials into
+    /// /etc/overlay-proxy/acme.env.
+    #[arg(long)]
+    pub(crate) acme_dns: bool,
     #[command(flatten)]
     pub(crate) settings: SettingWords,
 }

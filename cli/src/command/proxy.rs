@@ -5,7 +5,8 @@ use std::process::Command;
 use overlay_control::api::{ApiError, EndpointRequest, EndpointState, PROXY_NAME, ProxyInfo, call};
 use overlay_control::codes::{Code, exit};
 use overlay_plugins::attach::Namespace;
-use overlay_routes::site::Table as Keys;
+use overlay_routes::proxy::refuse_credentials;
+use overlay_routes::site::{self, Table as Keys};
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::sites::Subject;
 use serde_json::json;
@@ -95,10 +96,18 @@ fn define(context: &mut Context<'_>, start: Start, words: &ProxyWords) -> Outcom
         };
         definition::set_list(&mut table, "hosts", &words.hosts);
         definition::set_list(&mut table, "public", &words.public);
-        if words.acme && !table.get("acme").is_some_and(serde_json::Value::is_object) {
+        if (words.acme || words.acme_dns) && !table.get("acme").is_some_and(serde_json::Value::is_object) {
             table.insert("acme".to_owned(), json!({}));
         }
-        Ok(Some(settings.apply(table)))
+        if words.acme_dns {
+            table["acme"]["challenge"] = "dns-01".into();
+        }
+
+        // A pasted token must not even reach the daemon.
+        let text = settings.apply(table);
+        let checked = site::table(&text).and_then(|table| refuse_credentials(&table));
+        checked.map_err(|fault| definition::usage(Subject::Proxy, fault))?;
+        Ok(Some(text))
     })
 }
 

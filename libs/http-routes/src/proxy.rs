@@ -135,12 +135,6 @@ impl Default for Acme {
 }
 
 impl Acme {
-    /// Whether it has a key or value that releases up to 0.3.0 refuse.
-    #[must_use]
-    pub fn has_dns_keys(&self) -> bool {
-        self.challenge == Challenge::Dns || !self.resolvers.is_empty() || self.dns_timeout.or(self.dns_delay).is_some()
-    }
-
     fn check_dns_keys(&self) -> Result<(), Invalid> {
         if self.resolvers.len() > MAX_RESOLVERS {
             return Err(Invalid::new("acme.resolvers", format!("name at most {MAX_RESOLVERS}")));
@@ -284,7 +278,6 @@ mod tests {
     fn resolver_needs_no_port_or_brackets() {
         let acme = parse(json!({ "challenge": "dns-01", "resolvers": "2001:db8::1" })).unwrap();
         assert_eq!(acme.resolvers, [Resolver("[2001:db8::1]:53".parse().unwrap())]);
-        assert!(acme.has_dns_keys() && !parse(json!(true)).unwrap().has_dns_keys());
     }
 
     #[test]

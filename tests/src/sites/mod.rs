@@ -9,12 +9,14 @@ pub mod http2;
 mod message;
 mod suites;
 mod thousands;
+mod zone;
 
 use crate::figures::Row;
 pub use acme::pebble_script;
 pub use backend::Backend;
 pub use edge::{Edge, HOSTS, Helper, OUTSIDE, PUBLIC, await_problem, connect, metric};
 pub use message::{Message, Wire};
+pub use zone::{Accounts, DnsAuthority};
 
 /// Every row, in the order of the soak.
 pub const ROWS: &[Row] = &[

@@ -73,8 +73,9 @@ fn acme_settings(words: &Setup) -> Result<Table, ApiError> {
     let directory = words.acme_directory.clone().or(default_directory);
     let ca_file = words.acme_ca.clone().or(variable("OVERLAY_ACME_CA").map(PathBuf::from));
     let ca = ca_file.as_deref().map(definition::read_text).transpose()?;
+    let challenge = words.acme_dns.then(|| "dns-01".to_owned());
 
-    let given = [("email", words.acme_email.clone()), ("directory", directory), ("ca", ca)];
+    let given = [("email", words.acme_email.clone()), ("directory", directory), ("ca", ca), ("challenge", challenge)];
     let settings: Table = given.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?.into()))).collect();
 
     let sample = json!({ "hosts": ["sample"], "acme": settings }).to_string();

@@ -3,6 +3,7 @@
 pub(crate) mod advice;
 mod certificates;
 mod devices;
+mod dns_challenge;
 mod explaining;
 mod guards;
 mod hostile;

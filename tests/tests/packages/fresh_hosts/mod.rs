@@ -1,5 +1,6 @@
 //! Booted Debian 13 hosts that have only Docker and OpenSSH, and get overlayd from its packages as a user's hosts do.
 
+mod dns_challenge;
 mod failures;
 mod hosts;
 mod logins;
