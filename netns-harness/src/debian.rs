@@ -10,7 +10,8 @@ use std::process::Command;
 /// The script that maintainer scripts consult before they start a service.
 const POLICY: &str = "/usr/sbin/policy-rc.d";
 /// Packages that come with a service.
-const SERVICES: [(&str, &str); 12] = [
+const SERVICES: [(&str, &str); 13] = [
+    ("bind9", "named.service"),
     ("containerd", "containerd.service"),
     ("docker-registry", "docker-registry.service"),
     ("haproxy", "haproxy.service"),
