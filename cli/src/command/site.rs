@@ -229,7 +229,8 @@ fn print_site(output: &mut Output, site: &SiteDetail) -> Result<(), Failure> {
         } else {
             String::new()
         };
-        ("", format!("on {host}: {held}{failures}"))
+        let wildcard = if it.name.starts_with("*.") { format!(", for {}", it.name) } else { String::new() };
+        ("", format!("on {host}: {held}{wildcard}{failures}"))
     }));
     fields.extend(info.claimed_under.iter().map(|name| ("claimed under", name.clone())));
     fields.extend(info.trial_until.map(|until| ("on trial until", until.to_short_string())));

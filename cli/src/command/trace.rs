@@ -1,5 +1,6 @@
 //! `overlayctl trace`.
 
+mod dns_challenge;
 mod entrance;
 mod gateway;
 mod mesh;

@@ -109,7 +109,7 @@ impl Source {
         settings.certificate.unwrap_or(match supply {
             Supply { has_file: true, .. } => Self::Files,
             Supply { is_inner: true, .. } => Self::Inner,
-            // Wildcards need the DNS challenge.
+            // With the DNS challenge, `names::validated_name` has taken the wildcard off.
             Supply { has_acme: true, .. } if !name.starts_with('*') => Self::Acme,
             Supply { has_acme, .. } if has_acme || settings.client_ca.is_some() => Self::Files,
             _ => Self::None,
@@ -247,10 +247,10 @@ impl Settings {
                 "clients without TLS show no certificate, so the site cannot also serve plain HTTP",
             ));
         }
-        if self.certificate == Some(Source::Acme) && name.starts_with('*') {
+        if self.certificate == Some(Source::Acme) && name == "*" {
             return Err(Invalid::new(
                 "certificate",
-                "a wildcard needs the DNS challenge; get the certificate with lego or certbot, and use `files`",
+                "no authority signs a certificate for all names; use `files`, or a name such as *.example.com",
             ));
         }
         Ok(())

@@ -112,6 +112,7 @@ impl Compiler {
             devices: Devices::new(snapshot.devices, &before.devices, now_ms),
             peers,
             certified_elsewhere,
+            delegations: snapshot.delegations,
             collector_hosts,
             revoked,
             streams,

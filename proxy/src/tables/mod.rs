@@ -8,7 +8,7 @@ mod listeners;
 mod mesh;
 mod site;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -41,6 +41,8 @@ pub(crate) struct Tables {
     pub(crate) peers: Vec<ProxyPeer>,
     /// The sites for which another of them has a certificate file.
     pub(crate) certified_elsewhere: BTreeSet<String>,
+    /// The delegations whose sites may use ACME, each with its claimed names.
+    pub(crate) delegations: BTreeMap<String, BTreeSet<String>>,
     /// The hosts whose instances may receive spans.
     pub(crate) collector_hosts: Option<Vec<String>>,
     pub(crate) revoked: BTreeSet<String>,

@@ -12,7 +12,7 @@ mod thousands;
 mod zone;
 
 use crate::figures::Row;
-pub use acme::pebble_script;
+pub use acme::{pebble_script, start_pebble};
 pub use backend::Backend;
 pub use edge::{Edge, HOSTS, Helper, OUTSIDE, PUBLIC, await_problem, connect, metric};
 pub use message::{Message, Wire};

@@ -19,7 +19,7 @@ use overlay_wire::gossip::sites::Subject;
 
 use super::entrance::{self, Connection};
 use super::way::{Asked, Way, begin, choose_rule, packet, serve};
-use super::{gateway, mesh};
+use super::{dns_challenge, gateway, mesh};
 use crate::args::Trace as Words;
 use crate::command::Context;
 use crate::output::Failure;
@@ -181,6 +181,7 @@ fn through_site(
     let settings = read_settings(context, proxy).unwrap_or_default();
     asked.paths = settings.normalise_paths;
     if let Some(detail) = &mut detail {
+        dns_challenge::show(&mut way, &settings, detail);
         detail.refused_devices.retain(|device| device.addresses.contains(&asked.client));
     }
     if let Some(client) = receive_claims(&settings, &mut asked) {

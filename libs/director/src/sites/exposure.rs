@@ -6,10 +6,12 @@ use std::net::IpAddr;
 use overlay_control::api::{Problem, ProxyRun};
 use overlay_control::{ProblemCode, first_names};
 use overlay_routes::mesh::ServiceRules;
+use overlay_routes::proxy::Challenge;
 use overlay_routes::site::{self, ALL_HOSTS};
 use overlay_routes::values::Range;
 use overlay_routes::{ProxyDefinition, Site, guards};
 use overlay_routing::definitions::{Definitions as Store, Edit};
+use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
 use overlay_wire::gossip::sites::{EntryKey, Subject};
 
 use super::definitions::Definitions;
@@ -78,6 +80,33 @@ fn wide_trust(proxy: &ProxyDefinition, here: &Surroundings<'_>) -> Vec<String> {
     keys.into_iter().filter_map(warning).collect()
 }
 
+/// Names the hosts that newly need credentials for the DNS challenge, and those whose release does not have it.
+fn dns_challenge_notes(old: Option<&ProxyDefinition>, new: &ProxyDefinition, here: &Surroundings<'_>) -> Vec<String> {
+    let hosts_by_dns = |proxy: &ProxyDefinition| match &proxy.acme {
+        Some(acme) if acme.challenge == Challenge::Dns => proxy.hosts.iter().cloned().collect(),
+        _ => BTreeSet::new(),
+    };
+    let hosts = hosts_by_dns(new);
+    let mut notes = Vec::new();
+
+    let added = &hosts - &old.map(hosts_by_dns).unwrap_or_default();
+    if !added.is_empty() {
+        let added = first_names(&added);
+        notes.push(format!("the DNS provider's credentials belong in /etc/overlay-proxy/acme.env on {added}"));
+    }
+
+    let older = here.view.members.iter().filter(|member| member.lacks(FEATURE_DEFINITIONS));
+    let older: Vec<&String> = older.map(|member| &member.name).filter(|name| hosts.contains(*name)).collect();
+    if !older.is_empty() {
+        notes.push(format!(
+            "warning: the release on {} has no DNS challenge, so it serves no wildcard and orders each name by HTTP, \
+             which fails unless the authority can reach it; upgrade it",
+            first_names(older)
+        ));
+    }
+    notes
+}
+
 /// The warnings for the author of these edits.
 pub(super) fn notes(store: &Store, edits: &[Edit], here: &Surroundings<'_>) -> Vec<String> {
     let mut written = BTreeMap::new();
@@ -98,6 +127,7 @@ pub(super) fn notes(store: &Store, edits: &[Edit], here: &Surroundings<'_>) -> V
             let [old, new] = [before(key), after(key)].map(|text| ProxyDefinition::parse(text?).ok());
             let Some(new) = new else { continue };
             notes.extend(wide_trust(&new, here).into_iter().map(|why| format!("warning: {why}; {NAME_BALANCERS}")));
+            notes.extend(dns_challenge_notes(old.as_ref(), &new, here));
             if old.is_some_and(|old| old.acme.is_some()) && new.acme.is_none() {
                 notes.push(
                     "warning: this removes protection: without `acme`, sites that have no file speak plain HTTP"

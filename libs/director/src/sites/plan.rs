@@ -9,7 +9,7 @@ use overlay_control::api::{
 };
 use overlay_control::{ProblemCode, Timestamp, first_names};
 use overlay_routes::Invalid;
-use overlay_routes::names::{Names, certificate_names, is_below};
+use overlay_routes::names::{Names, certificate_names, is_below, validated_name};
 use overlay_routes::site::{self, Source, Supply};
 use overlay_routes::values::Target;
 use overlay_wire::HostId;
@@ -28,6 +28,8 @@ use crate::{ProxyFacts, PublicProxy, host_addresses};
 const MAX_SHOWN: usize = 10;
 /// The most sites in `status`.
 const MAX_IN_STATUS: usize = 100;
+/// The longest note on a certificate that is taken from a proxy's report.
+const MAX_NOTE_CHARS: usize = 200;
 /// The source that is shown if a proxy has more certificates than it can list.
 const UNKNOWN_SOURCE: &str = "unknown";
 
@@ -155,6 +157,7 @@ impl Plan {
             plan.add_site(info, detail, &serving, own.is_some_and(|own| own.serves(&outline.settings)));
         }
         plan.add_rules(ways.rules(proxies, host));
+        plan.tables.delegations = own.map(|own| acme_delegations(own, definitions, &plan.list)).unwrap_or_default();
         plan.add_faults(definitions, claims);
         plan.named_hosts = definitions.named_hosts();
         plan.list.delegations =
@@ -403,6 +406,29 @@ impl Plan {
     }
 }
 
+/// The delegations for which a proxy may order certificates, each with its claimed names.
+fn acme_delegations(proxy: &Proxy, definitions: &Definitions, list: &SiteList) -> BTreeMap<String, BTreeSet<String>> {
+    let may_order = |outline: &Outline| {
+        let settings = &outline.settings;
+        let has_other_source =
+            settings.passthrough || settings.certificate.is_some_and(|source| source != Source::Acme);
+        proxy.definition.acme.is_some() && proxy.serves(settings) && !has_other_source
+    };
+
+    let mut delegations = BTreeMap::new();
+    for (pattern, _) in definitions.delegations.iter().filter(|(_, outline)| may_order(outline)) {
+        delegations.insert(pattern.clone(), BTreeSet::new());
+    }
+    for site in &list.sites {
+        if let Some(pattern) = &site.claimed_under
+            && definitions.claimed.get(&site.name).is_some_and(|outline| may_order(outline))
+        {
+            delegations.entry(pattern.clone()).or_default().insert(site.name.clone());
+        }
+    }
+    delegations
+}
+
 fn describe_certificate(info: &mut SiteInfo, detail: &mut Detail, serving: &[&Proxy], held: &Held<'_>, now_ms: u64) {
     let (name, settings) = (info.name.as_str(), &detail.outline.settings);
     if settings.passthrough {
@@ -422,17 +448,23 @@ fn describe_certificate(info: &mut SiteInfo, detail: &mut Detail, serving: &[&Pr
             is_inner: detail.is_inner,
             has_acme: proxy.definition.acme.is_some(),
         };
+        let validated = validated_name(name, proxy.definition.acme.as_ref());
         let source = if file.is_some() {
-            Source::after_file(name, settings, supply)
+            Source::after_file(validated, settings, supply)
         } else {
-            Source::of(name, settings, supply)
+            Source::of(validated, settings, supply)
         };
-        let state = match source {
+        let mut state = match source {
             Source::Files => file,
-            Source::Acme => find(source, name),
+            Source::Acme => {
+                certificate_names(name).filter_map(|name| find(source, &name)).min_by_key(|state| !is_valid(state))
+            }
             Source::Inner => find(source, ""),
             Source::None => None,
         };
+        if let Some(plain) = find(Source::None, name).filter(|_| source != Source::None) {
+            state = Some(CertificateState { source: plain.source.clone(), ..state.unwrap_or(plain) });
+        }
         let is_running = host.run == overlay_control::api::ProxyRun::Running;
         let is_shown = is_running || proxy.running().next().is_none();
         let may_have_one = Source::of(name, settings, Supply { has_file: true, ..supply }) != Source::None;
@@ -452,4 +484,11 @@ fn describe_certificate(info: &mut SiteInfo, detail: &mut Detail, serving: &[&Pr
         info.uncertified_on = Some(first_names(lacking));
     }
     info.notes.extend(info.certificate_note());
+
+    let mut states = detail.certificates.values();
+    let note = states.clone().find_map(|state| state.note.as_ref());
+    info.notes.extend(note.map(|note| note.chars().filter(|it| !it.is_control()).take(MAX_NOTE_CHARS).collect()));
+    if states.any(|state| state.source == Source::None.name()) {
+        info.notes.push("it speaks plain HTTP until it has a certificate".to_owned());
+    }
 }
