@@ -4,6 +4,7 @@ mod acme_faults;
 pub(crate) mod advice;
 mod certificates;
 mod devices;
+mod dns_challenge;
 mod explaining;
 mod guards;
 mod hostile;
