@@ -1,4 +1,6 @@
-//! Basic authentication (RFC 7617). bcrypt is slow on purpose, so checks queue for one thread, and a password that was right is remembered.
+//! Basic authentication (RFC 7617). Hashes are slow on purpose, so checks queue for one thread, and a password that was right is remembered.
+
+mod hashes;
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -26,7 +28,7 @@ const MAX_KNOWN: usize = 16_384;
 
 #[derive(Debug)]
 pub(crate) struct Passwords {
-    /// Hashes of right passwords together with their bcrypt hashes.
+    /// Hashes of right passwords together with their stored hashes.
     known: Mutex<HashSet<String>>,
     waiting: Mutex<Vec<IpAddr>>,
     worker: Arc<Semaphore>,
@@ -74,7 +76,7 @@ impl Passwords {
 
         // An unknown user is checked against another's hash, so that it takes as long as a known one.
         let user = users.iter().find(|user| user.name.as_bytes() == name);
-        let hash = &user.or(users.first()).ok_or_else(unknown_user)?.hash;
+        let hash = &user.or(stand_in(users, name)).ok_or_else(unknown_user)?.hash;
         let key = digest::fingerprint(&[hash.as_bytes(), &credentials].concat());
 
         if !self.is_known(&key) {
@@ -121,12 +123,15 @@ impl Passwords {
     }
 }
 
-/// Runs bcrypt on another thread. That holds the permit meanwhile, so a client cannot free it by leaving.
+/// The user whose hash an unknown name is checked against. Hashes differ in cost, so clients must not be able to predict it.
+fn stand_in<'a>(users: &'a [User], name: &[u8]) -> Option<&'a User> {
+    let choice = digest::short(&[&users.first()?.hash, &String::from_utf8_lossy(name)]);
+    users.get(choice as usize % users.len())
+}
+
+/// Checks a password on another thread. That holds the permit meanwhile, so a client cannot free it by leaving.
 /// The permit comes back if the password is right.
 async fn verify(password: Vec<u8>, hash: String, worker: OwnedSemaphorePermit) -> Option<OwnedSemaphorePermit> {
-    let task = tokio::task::spawn_blocking(move || match bcrypt::verify(password, &hash) {
-        Ok(true) => Some(worker),
-        Ok(false) | Err(_) => None,
-    });
+    let task = tokio::task::spawn_blocking(move || hashes::matches(&password, &hash).then_some(worker));
     task.await.ok()?
 }

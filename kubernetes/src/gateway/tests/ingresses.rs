@@ -43,7 +43,7 @@ impl Cluster {
 fn path_of_a_refused_ingress_does_not_fall_to_a_wider_one() {
     let mut cluster = Cluster::new();
     cluster.ingress("a/all", ("/", "web"), &[]);
-    cluster.secret("a/weak", &[("auth", "ann:$apr1$abcdefgh$0123456789012345678901")]);
+    cluster.secret("a/weak", &[("auth", "ann:lufINxR1Ptv8.")]);
     cluster.secret("b/users", &[("auth", ANN)]);
     for (annotations, why) in [
         (&[("configuration-snippet", "deny all;")][..], "configuration-snippet"),

@@ -89,7 +89,9 @@ fn difference(verdict: &Verdict) -> Option<String> {
         notes.insert(0, format!("these have no effect: {}", ignored.join(", ")));
     }
     if let Some(secret) = &verdict.password_secret {
-        notes.push(format!("the Secret {secret} must be in its namespace, and have only bcrypt hashes"));
+        notes.push(format!(
+            "the Secret {secret} must be in its namespace, and have no passwords in plain text or by crypt"
+        ));
     }
     (!notes.is_empty()).then(|| format!("would be served, but {}", notes.join("; ")))
 }
