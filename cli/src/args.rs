@@ -43,7 +43,7 @@ pub(crate) use cluster_file::{Apply, Diff};
 pub(crate) use flow::{FlowWatch, VerdictWord};
 pub(crate) use kubernetes::{Kubernetes, KubernetesPolicy, PolicyTry, Removal};
 pub(crate) use limit::{Limit, LimitDirection};
-pub(crate) use membership::{Ca, Cert, Init, Invite, Join, Node, NodeAdd, Token};
+pub(crate) use membership::{Ca, Cert, Init, Invite, Join, Leave, Node, NodeAdd, Token};
 pub(crate) use mesh::{HttpWords, Mesh};
 pub(crate) use network::{Ipam, Network};
 pub(crate) use policy::{Policy, TestedEnd};
@@ -100,11 +100,7 @@ pub(crate) enum Command {
     /// Become a member with a token.
     Join(Join),
     /// Give the membership up.
-    Leave {
-        /// Keep the identity key, to come back as the same host. `join --name NEW` then renames it.
-        #[arg(long)]
-        keep_identity: bool,
-    },
+    Leave(Leave),
     /// Print all definitions of the cluster as one file, without secrets.
     Export,
     /// Compare a cluster file with the definitions in force.

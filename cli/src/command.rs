@@ -32,6 +32,7 @@ mod plugin;
 mod plumbing;
 mod policy;
 mod proxy;
+mod removal;
 mod report;
 mod retry;
 mod route;
@@ -147,7 +148,7 @@ pub(crate) fn run(args: Args, output: &mut Output) -> Outcome {
         Some(Command::Init(words)) => membership::init(context, words),
         Some(Command::Invite(words)) => membership::invite(context, words),
         Some(Command::Join(words)) => membership::join(context, words),
-        Some(Command::Leave { keep_identity }) => membership::leave(context, keep_identity),
+        Some(Command::Leave(words)) => membership::leave(context, &words),
         Some(Command::Export) => cluster_file::export(context),
         Some(Command::Diff(words)) => cluster_file::diff(context, &words),
         Some(Command::Apply(words)) => cluster_file::apply(context, &words),

@@ -106,6 +106,19 @@ pub(crate) struct Join {
     pub(crate) force: bool,
 }
 
+#[derive(Debug, clap::Args)]
+pub(crate) struct Leave {
+    /// Keep the identity key, to come back as the same host. `join --name NEW` then renames it.
+    #[arg(long)]
+    pub(crate) keep_identity: bool,
+    /// Also delete the keys of this host's proxy, before `node forget --retired`. It works after leaving too.
+    #[arg(long, conflicts_with = "keep_identity")]
+    pub(crate) retire: bool,
+    /// The proxy's state directory.
+    #[arg(long, value_name = "DIRECTORY", default_value = "/var/lib/overlay-proxy", requires = "retire")]
+    pub(crate) proxy_state: PathBuf,
+}
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum Token {
     /// Every token made here.
@@ -173,6 +186,10 @@ pub(crate) enum Node {
     Forget {
         /// The member's name or host id.
         member: String,
+        /// Vouch that no stranger has its keys. Otherwise a proxy that it ran replaces its inner authority and its
+        /// public certificates.
+        #[arg(long)]
+        retired: bool,
     },
 }
 

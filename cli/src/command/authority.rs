@@ -11,8 +11,8 @@ use overlay_control::codes::{Code, exit};
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
-use super::Context;
 use super::passphrase::{self, Use};
+use super::{Context, removal};
 use crate::args::{Ca, Cert};
 use crate::output::{Failure, Outcome, Output};
 use crate::table::Table;
@@ -63,8 +63,7 @@ pub(super) fn cert(context: &mut Context<'_>, verb: Cert) -> Outcome {
         }
         Cert::Renew => context.change_membership(call::membership::CertRenew, "the certificate is renewed"),
         Cert::Revoke { member } => {
-            let done = format!("{member} is cut off for good");
-            context.change_membership(call::membership::CertRevoke { member }, &done)
+            removal::revoke(context, &member, call::membership::CertRevoke { member: member.clone() })
         }
     }
 }

@@ -19,8 +19,8 @@ use overlay_control::codes::{Code, exit};
 pub(super) use self::engines::pool_warnings;
 use super::authority::read_export;
 use super::passphrase::{self, Use};
-use super::{Context, not_listed};
-use crate::args::{Init, Invite, Join, Token};
+use super::{Context, not_listed, removal};
+use crate::args::{Init, Invite, Join, Leave, Token};
 use crate::output::{Failure, Outcome};
 use crate::table::Table;
 use crate::units;
@@ -111,8 +111,8 @@ pub(super) fn addresses_of(text: &str) -> Result<Vec<SocketAddr>, ApiError> {
     })
 }
 
-pub(super) fn leave(context: &mut Context<'_>, keep_identity: bool) -> Outcome {
-    let code = context.change_membership(call::membership::Leave { keep_identity }, "this host is a member no more")?;
+pub(super) fn leave(context: &mut Context<'_>, words: &Leave) -> Outcome {
+    let code = removal::leave(context, words)?;
     if let Some(warning) = engines::warning_after_leave() {
         context.output.remark(warning);
     }

@@ -15,7 +15,7 @@ use overlay_control::codes::exit;
 use overlay_wire::{HostId, Prefix};
 use serde::Serialize;
 
-use super::{Context, not_listed, status};
+use super::{Context, not_listed, removal, status};
 use crate::args::Node;
 use crate::output::{Failure, Outcome};
 use crate::table::Table;
@@ -60,9 +60,12 @@ pub(super) fn run(context: &mut Context<'_>, verb: Node) -> Outcome {
             let done = format!("{member} can no longer change the cluster");
             context.change_membership(call::membership::NodeDemote { member }, &done)
         }
-        Node::Forget { member } => {
+        Node::Forget { member, retired: false } => {
+            removal::revoke(context, &member, call::membership::NodeForget { member: member.clone() })
+        }
+        Node::Forget { member, retired: true } => {
             let done = format!("{member} is cut off for good");
-            context.change_membership(call::membership::NodeForget { member }, &done)
+            context.change_membership(call::membership::NodeRetire { member }, &done)
         }
     }
 }

@@ -7,6 +7,7 @@
 mod follow;
 mod keys;
 mod lent;
+mod reasons;
 mod rights;
 
 use std::cmp::Reverse;
@@ -20,6 +21,7 @@ use overlay_control::api::{
 };
 use overlay_control::{ApiError, Code, Timestamp, first_names};
 use overlay_director::PeerTable;
+use overlay_director::revocation::Reason;
 use overlay_routing::gossip::{Authority, JoinOrigin};
 use overlay_routing::identity::{IdentityKey, IdentityPublic};
 use overlay_routing::membership::{
@@ -465,14 +467,19 @@ impl IssuerTask {
                 Ok(done("the certificate is renewed"))
             }
             IssuerRequest::Revoke(host) => {
+                self.save_reason(host, Reason::Compromised).await?;
                 let pending = self.trusted_issuer()?.revoke(host).map_err(|error| refused(&error))?;
                 let records = self.commit(pending).await?;
                 Ok(Response::Done { changed: true, notes: self.cut_off(host, records).await? })
             }
-            IssuerRequest::Forget(host) => {
+            IssuerRequest::Forget(host, reason) => {
+                self.save_reason(host, reason).await?;
                 let pending = self.trusted_issuer()?.forget(host, unix_now()).map_err(|error| refused(&error))?;
                 let forgotten = self.commit(pending).await?;
                 let mut notes = self.cut_off(host, forgotten.records).await?;
+                if reason == Reason::Retired {
+                    notes.push(format!("proxies keep their keys; `overlayctl cert revoke {host}` still replaces them"));
+                }
                 notes.extend(forgotten.freed.iter().map(|(prefix, at)| {
                     format!(
                         "{prefix} is free from {} on, or at once for `overlayctl invite --subnet {prefix}`",

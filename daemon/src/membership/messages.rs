@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use overlay_control::ApiError;
 use overlay_control::api::{CustodyRequest, InviteRequest, Problem, Response, SecretText};
+use overlay_director::revocation::Reason;
 use overlay_wire::membership::{Regrant, Rights, SignedCertificate, TokenId};
 use overlay_wire::{HostId, Prefix};
 use serde::{Deserialize, Serialize};
@@ -43,7 +44,7 @@ pub(crate) enum IssuerRequest {
     RenewOwn,
     Revoke(HostId),
     /// Revoke a host and release its subnets.
-    Forget(HostId),
+    Forget(HostId, Reason),
     /// The authority's key, encrypted.
     Export(SecretText),
     /// Become an issuer.

@@ -10,6 +10,7 @@ use overlay_config::{PublicKey, Role};
 use overlay_control::api::{CertificateInfo, MembershipRequest, MembershipResponse, Response, Validity};
 use overlay_control::{ApiError, Code, Timestamp};
 use overlay_director::PeerTable;
+use overlay_director::revocation::Reason;
 use overlay_routing::gossip::{Authority, Standing};
 use overlay_routing::membership::ca_id;
 use overlay_wire::HostId;
@@ -77,7 +78,11 @@ impl MembershipRequests {
             MembershipRequest::NodeDemote { member } => self.demote(&member).await,
             MembershipRequest::NodeForget { member } => {
                 let host = self.host_to_cut_off(&member)?;
-                self.ask_issuer(IssuerRequest::Forget(host)).await
+                self.ask_issuer(IssuerRequest::Forget(host, Reason::Compromised)).await
+            }
+            MembershipRequest::NodeRetire { member } => {
+                let host = self.host_to_cut_off(&member)?;
+                self.ask_issuer(IssuerRequest::Forget(host, Reason::Retired)).await
             }
             MembershipRequest::RouteGrant { prefix, member } => self.regrant(prefix, &member, GrantAction::Give).await,
             MembershipRequest::RouteRevoke { prefix, member } => self.regrant(prefix, &member, GrantAction::End).await,

@@ -32,6 +32,7 @@ mod peer_table;
 mod policy;
 mod proxy_facts;
 mod proxy_frontends;
+pub mod revocation;
 mod routes;
 pub mod rules;
 mod services;

@@ -134,6 +134,11 @@ requests! {
             /// Its name or host id.
             member: String,
         } => changes: true; answer: Done,
+        /// The same for a member whose keys are in no stranger's hands, so that proxies keep theirs.
+        NodeRetire {
+            /// Its name or host id.
+            member: String,
+        } => changes: true; answer: Done,
         /// Gives a member the rights that go by its name.
         NodeGrant {
             /// Its name or host id.
