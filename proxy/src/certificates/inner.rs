@@ -40,7 +40,8 @@ pub(super) fn issue(authority: &Certificate, name: &str) -> Result<Certificate> 
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     params.use_authority_key_identifier_extension = true;
 
-    let key = KeyPair::generate()?;
+    // This key signs every handshake, and the library's default, P-384, is many times slower.
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let certificate = params.signed_by(&key, &issuer)?;
     Certificate::new(Bundle { origin: authority.fingerprint.clone(), ..Bundle::generated(name, &certificate, &key) })
 }
