@@ -1,10 +1,10 @@
 //! Changes definitions, and edits those of a site, a proxy, a delegation or the mesh with options.
 
 mod current;
+mod files;
 mod older_releases;
 mod update;
 
-use std::io::Read as _;
 use std::path::Path;
 
 use overlay_control::api::{ApiError, Done, ServiceInfo, call};
@@ -16,13 +16,11 @@ use overlay_wire::gossip::sites::Subject;
 use serde_json::Value;
 
 pub(super) use self::current::{Current, to_json};
+pub(super) use self::files::read_text;
 pub(super) use self::update::{Updated, update};
 use super::{Context, not_listed};
 use crate::args::TrialWords;
 use crate::output::{Failure, Outcome};
-
-/// The largest file that is read.
-const MAX_FILE_BYTES: u64 = file::MAX_FILE_BYTES as u64;
 
 /// A definition with its keys.
 pub(super) struct Draft {
@@ -158,7 +156,7 @@ fn parse_setting(subject: Subject, option: &str, setting: &str) -> Result<Table,
         setting.split_once('=').ok_or_else(|| usage(subject, Invalid::new(option, "write KEY=VALUE")))?;
     let quoted = |text: &str| file::parse_table(&format!("{key} = {}", Value::from(text)));
     match value.trim().strip_prefix('@') {
-        Some(path) => quoted(&read_text(Path::new(path))?),
+        Some(path) => file::parse_table(&format!("{key} = {}", files::read_value(key, Path::new(path))?)),
         None if value.trim().starts_with(['[', '{', '"', '\'']) => file::parse_table(setting),
         None => {
             file::parse_table(setting).ok().filter(|_| !value.contains('#')).map_or_else(|| quoted(value.trim()), Ok)
@@ -174,21 +172,6 @@ fn merge(table: &mut Table, more: Table) {
             (_, value) => _ = table.insert(key, value),
         }
     }
-}
-
-/// Reads a whole file of text, or standard input for `-`.
-pub(super) fn read_text(path: &Path) -> Result<String, ApiError> {
-    let refused =
-        |why: String, next: &str| ApiError::new(Code::Io, format!("cannot read {}", path.display()), why, next);
-    let mut bytes = Vec::new();
-    let read = match path == Path::new("-") {
-        true => std::io::stdin().take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes),
-        false => std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)),
-    };
-    if read.map_err(|error| refused(error.to_string(), "check the path"))? as u64 > MAX_FILE_BYTES {
-        return Err(refused(format!("it is larger than {} MiB", MAX_FILE_BYTES >> 20), "split it"));
-    }
-    file::decode(bytes).map_err(|error| refused(error.to_string(), "save it as UTF-8 text"))
 }
 
 #[cfg(test)]

@@ -3,8 +3,7 @@
 //! Each is read again when it changes. A bad one leaves the last good one in force, also after a restart.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fs::{self, File};
-use std::io::{self, Read as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -12,23 +11,24 @@ use overlay_control::api::{PROXY_NAME, Problem};
 use overlay_control::{ProblemCode, first_names};
 
 use super::expected::ExpectedFiles;
-use super::layout::{FilePair, Layout};
+use super::layout::Layout;
+use super::reading::{self, FileError, FilePair};
 use super::store::{CertificatesByName, DEFAULT};
 use super::watcher::{FileVersion, Watcher};
 use crate::board::problem;
 use crate::storage::Storage;
 use crate::tls::certificate::{Bundle, Certificate};
 
-/// The most bytes that are read of a file.
-const MAX_BYTES: u64 = 256 * 1024;
 /// The state file with the names that files have covered.
 const COVERED_FILE: &str = "covered";
 /// The most such names.
 const MAX_COVERED: usize = 65_536;
 /// The most refused certificates that one reload tries again, although their files are the same.
 const MAX_RETRIES: usize = 8;
+/// The most unused entries whose format is looked at. That leaves room in `status` for other problems.
+const MAX_EXAMINED: usize = 5;
 const KNOWN_LAYOUTS: &str =
-    "the proxy reads PEM from NAME.crt or NAME.pem with NAME.key, or NAME/fullchain.pem with NAME/privkey.pem";
+    "the proxy reads NAME.crt or NAME.pem with NAME.key, and the layouts of certbot, Caddy, lego, acme.sh and mkcert";
 
 #[derive(Debug)]
 pub(super) struct Files {
@@ -43,8 +43,8 @@ pub(super) struct Files {
     entries: BTreeMap<String, Entry>,
     /// The refused entries, in the order of their next attempts. One may become valid, or an I/O error may pass.
     retries: VecDeque<(String, FilePair)>,
-    /// The directory's entries that are no certificate in a known layout.
-    unknown: BTreeSet<String>,
+    /// The directory's entries that are no certificate in a known layout, each with its format if that is known.
+    unknown: BTreeMap<String, Option<FileError>>,
     /// The names that a file has ever covered.
     covered: BTreeSet<String>,
     list_error: Option<io::Error>,
@@ -67,21 +67,6 @@ struct PairVersion {
     key: Option<FileVersion>,
 }
 
-/// The reason why a certificate's files are refused.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-enum FileError {
-    #[error("{file}: {message}")]
-    Io { file: String, kind: io::ErrorKind, message: String },
-    #[error("{file}: it is not a file")]
-    NotAFile { file: String },
-    #[error("{message}")]
-    InvalidContents { message: String },
-    #[error("it has no subject alternative name, and clients ignore the common name")]
-    NoNames,
-    #[error("it has expired, or is not valid yet")]
-    OutsideValidity,
-}
-
 impl Files {
     /// Loads the saved copies. [`Self::reload`] reads the directory.
     pub(super) fn open(directory: PathBuf, storage: Storage) -> Self {
@@ -100,7 +85,7 @@ impl Files {
             copies,
             entries,
             retries: VecDeque::new(),
-            unknown: BTreeSet::new(),
+            unknown: BTreeMap::new(),
             covered: storage.load(COVERED_FILE).unwrap_or_default(),
             list_error: None,
             save_error: None,
@@ -154,7 +139,11 @@ impl Files {
 
         ExpectedFiles {
             covered: self.covered.clone(),
-            unused: refused().map(|(name, _)| name).chain(&self.unknown).map(|name| name.to_lowercase()).collect(),
+            unused: refused()
+                .map(|(name, _)| name)
+                .chain(self.unknown.keys())
+                .map(|name| name.to_lowercase())
+                .collect(),
             has_unreadable: self.list_error.is_some() || refused().any(|(_, entry)| entry.is_unreadable()),
         }
     }
@@ -162,14 +151,25 @@ impl Files {
     pub(super) fn problems(&self) -> Vec<Problem> {
         let directory = self.directory.display();
         let next = format!("correct it in {directory}, where the group {PROXY_NAME} must be able to read it");
+        let refusal = |what: String, error: &FileError| {
+            problem(ProblemCode::SiteCertificate, what, error, error.advice().unwrap_or_else(|| next.clone()))
+        };
         let mut problems = Vec::new();
 
         if let Some(error) = &self.list_error {
             let what = "the directory of certificates cannot be read";
             problems.push(problem(ProblemCode::SiteCertificate, what, error, &next));
         }
-        if !self.unknown.is_empty() {
-            let what = format!("{} in {directory} is not used", first_names(&self.unknown));
+
+        let mut unexplained = Vec::new();
+        for (name, error) in &self.unknown {
+            match error {
+                Some(error) => problems.push(refusal(format!("{name} in {directory} is not used"), error)),
+                None => unexplained.push(name),
+            }
+        }
+        if !unexplained.is_empty() {
+            let what = format!("{} in {directory} is not used", first_names(unexplained));
             problems.push(problem(ProblemCode::SiteCertificate, what, KNOWN_LAYOUTS, "convert, rename or remove it"));
         }
         if let Some(error) = &self.save_error {
@@ -179,8 +179,7 @@ impl Files {
         for (name, entry) in &self.entries {
             let Some(error) = &entry.error else { continue };
             let fallback = if entry.certificate.is_some() { ", and the one before stays in force" } else { "" };
-            let what = format!("the certificate {name} is refused{fallback}");
-            problems.push(problem(ProblemCode::SiteCertificate, what, error, &next));
+            problems.push(refusal(format!("the certificate {name} is refused{fallback}"), error));
         }
 
         problems
@@ -231,8 +230,12 @@ impl Files {
 
     /// Brings the entries in line with the directory, and returns whether any has changed.
     fn apply_layout(&mut self, layout: Layout, now_ms: u64) -> bool {
-        let mut has_changed = layout.unknown != self.unknown;
-        self.unknown = layout.unknown;
+        let mut unknown: BTreeMap<_, _> = layout.unknown.into_iter().map(|name| (name, None)).collect();
+        for (name, error) in unknown.iter_mut().take(MAX_EXAMINED) {
+            *error = reading::convertible(&self.directory.join(name));
+        }
+        let mut has_changed = unknown != self.unknown;
+        self.unknown = unknown;
 
         let removed: Vec<String> =
             self.entries.keys().filter(|name| !layout.pairs.contains_key(*name)).cloned().collect();
@@ -296,11 +299,7 @@ impl Files {
 impl Entry {
     /// Reads a certificate, and checks that it may replace the one in force.
     fn read_replacement(&self, name: &str, pair: &FilePair, now_ms: u64) -> Result<Certificate, FileError> {
-        let chain = read_text(&pair.chain)?;
-        let key = read_text(&pair.key)?.into();
-        let certificate = Certificate::new(Bundle { name: name.to_owned(), chain, key, ..Bundle::default() })
-            .map_err(|error| FileError::InvalidContents { message: format!("{error:#}") })?;
-
+        let certificate = pair.read(name)?;
         if certificate.names.is_empty() && !is_default(name) {
             return Err(FileError::NoNames);
         }
@@ -325,23 +324,5 @@ impl Entry {
 }
 
 fn is_default(file: &str) -> bool {
-    matches!(file, "default" | "default.crt" | "default.pem")
-}
-
-/// Reads a text file, without its byte order mark.
-fn read_text(path: &Path) -> Result<String, FileError> {
-    let file_name = || path.file_name().unwrap_or_default().display().to_string();
-    let io_error =
-        |error: io::Error| FileError::Io { file: file_name(), kind: error.kind(), message: error.to_string() };
-
-    // Opening a pipe would wait for ever.
-    if !fs::metadata(path).map_err(io_error)?.is_file() {
-        return Err(FileError::NotAFile { file: file_name() });
-    }
-
-    let file = File::open(path).map_err(io_error)?;
-    let mut bytes = Vec::new();
-    file.take(MAX_BYTES).read_to_end(&mut bytes).map_err(io_error)?;
-
-    Ok(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned())
+    matches!(file, "default" | "default.crt" | "default.pem" | "default.cer" | "default.cert" | "default.der")
 }

@@ -5,21 +5,21 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use anyhow::{Context as _, Result, anyhow};
 use instant_acme::CertificateIdentifier;
 use overlay_control::Timestamp;
+pub(crate) use overlay_routes::pem::encode as pem;
 use serde::{Deserialize, Serialize};
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tokio_rustls::rustls::pki_types::{CertificateDer, Der, PrivateKeyDer};
+use tokio_rustls::rustls::pki_types::{CertificateDer, Der};
 use tokio_rustls::rustls::sign::CertifiedKey;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::time::ASN1Time;
 use zeroize::Zeroizing;
 
-use crate::{digest, tls};
+use super::private_key;
+use crate::digest;
 
 /// The name under which the inner authority is kept.
 pub(crate) const INNER_AUTHORITY: &str = "";
@@ -69,12 +69,6 @@ impl Bundle {
     }
 }
 
-/// Writes DER as PEM (RFC 7468).
-pub(crate) fn pem(label: &str, der: &[u8]) -> String {
-    let lines: String = der.chunks(48).map(|line| STANDARD.encode(line) + "\n").collect();
-    format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
-}
-
 /// A parsed certificate chain with the matching key.
 #[derive(Debug)]
 pub(crate) struct Certificate {
@@ -99,9 +93,12 @@ impl Certificate {
         let chain: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(bundle.chain.as_bytes())
             .collect::<Result<_, _>>()
             .map_err(|_| anyhow!("the certificate is not valid PEM"))?;
-        let leaf = chain.first().context("there is no certificate in PEM")?.clone();
-        let (_, parsed) = x509_parser::parse_x509_certificate(&leaf).context("the certificate cannot be read")?;
-        let key = certified_key(chain, &parsed, &bundle.key)?;
+        let first = chain.first().context("there is no certificate in PEM or DER")?;
+        x509_parser::parse_x509_certificate(first).context("the certificate cannot be read")?;
+
+        let key = private_key::certify(chain, &bundle.key)?;
+        let leaf = key.end_entity_cert()?.clone().into_owned();
+        let (_, parsed) = x509_parser::parse_x509_certificate(&leaf)?;
 
         let not_before_ms = to_unix_ms(parsed.validity().not_before);
         let not_after_ms = to_unix_ms(parsed.validity().not_after);
@@ -150,26 +147,6 @@ impl fmt::Display for Expiry {
             Self::Past(time) => write!(f, "expired at {}", time.to_short_string()),
         }
     }
-}
-
-fn certified_key(
-    chain: Vec<CertificateDer<'static>>,
-    leaf: &X509Certificate<'_>,
-    key_pem: &str,
-) -> Result<CertifiedKey> {
-    ensure!(!key_pem.contains("ENCRYPTED"), "the key has a passphrase");
-    let key =
-        PrivateKeyDer::from_pem_slice(key_pem.as_bytes()).map_err(|_| anyhow!("there is no private key in PEM"))?;
-
-    let key = tls::PROVIDER
-        .key_provider
-        .load_private_key(key)
-        .map_err(|error| anyhow!("{error}; RSA with 2,048 to 4,096 bits, P-256, P-384 and Ed25519 are supported"))?;
-
-    // The same check in rustls cannot read a version 1 certificate.
-    let is_pair = key.public_key().is_none_or(|public| *public == *leaf.public_key().raw);
-    ensure!(is_pair, "the key does not belong to the first certificate");
-    Ok(CertifiedKey::new(chain, key))
 }
 
 fn dns_names(certificate: &X509Certificate<'_>) -> Vec<String> {

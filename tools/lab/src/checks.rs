@@ -63,6 +63,7 @@ const PURE: &[(&str, &[&str])] = &[
             "overlay-wire",
             "base64",
             "bytes",
+            "der",
             "http",
             "httpdate",
             "regex-lite",

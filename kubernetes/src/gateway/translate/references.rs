@@ -7,7 +7,8 @@ use base64::engine::general_purpose::STANDARD;
 use overlay_routes::gateway::{self, Credential};
 use overlay_routes::kubernetes::Key;
 use overlay_routes::kubernetes::ingress::SecretError;
-use overlay_routes::rule::User;
+use overlay_routes::password::{self, User};
+use overlay_routes::pem;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{self, InconsistentKeys, RootCertStore};
@@ -104,17 +105,8 @@ pub(super) fn authorities(objects: &Objects, kind: Kind, key: &Key) -> Result<St
 
 /// The users in a Secret's password file. There is at least one.
 pub(super) fn users(objects: &Objects, secret: &Key) -> Result<Vec<User>, SecretError> {
-    let invalid = |why| invalid_data(Kind::Secret, secret, DataKey::Passwords, why);
     let file = data(objects, Kind::Secret, secret, DataKey::Passwords)?;
-
-    let mut users = Vec::new();
-    for line in file.trim_start_matches('\u{feff}').lines().map(str::trim) {
-        if !line.is_empty() && !line.starts_with('#') {
-            users.push(User::try_from(line.to_owned()).map_err(invalid)?);
-        }
-    }
-
-    if users.is_empty() { Err(invalid("it has no users")) } else { Ok(users) }
+    password::parse_file(&file).map_err(|fault| invalid_data(Kind::Secret, secret, DataKey::Passwords, fault.why))
 }
 
 /// The certificate and the key of a Secret, checked against each other.
@@ -134,7 +126,9 @@ fn certificate(objects: &Objects, secret: &Key) -> Result<Credential, SecretErro
 
 /// Checks that a key is usable, and belongs to a certificate.
 fn check_pair(certificate: CertificateDer<'_>, key: PrivateKeyDer<'static>) -> Result<(), rustls::Error> {
-    let key = provider().key_provider.load_private_key(key)?;
+    let load = |key| provider().key_provider.load_private_key(key);
+    let completed = pem::with_public_part(&key, &certificate);
+    let key = load(key).or_else(|error| load(completed.ok_or(error)?))?;
     let Some(public_key) = key.public_key() else { return Ok(()) };
 
     // rustls reads a version 1 certificate only as a trust anchor, whose key lacks the outer DER header.
