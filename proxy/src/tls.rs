@@ -3,6 +3,7 @@
 pub(crate) mod certificate;
 mod failure;
 mod names;
+mod private_key;
 mod private_pki;
 mod refused;
 mod signatures;
@@ -24,6 +25,7 @@ use x509_parser::certificate::X509Certificate;
 
 use self::certificate::Certificate;
 pub(crate) use self::failure::{Failure, Peer};
+pub(crate) use self::private_key::KeyError;
 pub(crate) use self::refused::RefusedClients;
 use self::verifiers::{AnyServer, TrustStore, TrustedServer};
 

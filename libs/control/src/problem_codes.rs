@@ -385,6 +385,9 @@ problem_codes! {
     ClientCertificate "CLIENT_CERTIFICATE" Fallback Flows
         "Yes, but a site has refused a client's certificate in the last five minutes."
         "Nothing for a stranger. Otherwise see [which ones pass](proxy.md#certificates-of-clients-and-instances).";
+    SiteKeysReplaced "SITE_KEYS_REPLACED" Fallback Flows
+        "Yes, but a proxy has replaced its keys in the last week, because a revoked host had them."
+        "If you use inner names, let clients trust the new `overlayctl proxy ca`.";
     DnsUnguarded "DNS_UNGUARDED" Fallback Flows
         "Yes, but while the daemon is stopped a local user could answer containers' DNS queries."
         "Use a kernel with `nft_socket`.";

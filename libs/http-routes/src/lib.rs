@@ -29,6 +29,8 @@ pub mod matching;
 pub mod mesh;
 pub mod names;
 pub mod normalise;
+pub mod password;
+pub mod pem;
 pub mod printable;
 pub mod proxy;
 pub mod proxy_protocol;

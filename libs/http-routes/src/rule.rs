@@ -18,6 +18,7 @@ use crate::cors::Cors;
 use crate::jwt::Jwt;
 use crate::keys::keyed;
 use crate::limit::RateLimit;
+pub use crate::password::User;
 use crate::rewrite::{HeaderChanges, HostName, Matched, Path, Redirect, Rewrite};
 use crate::values::{Certificates, Field, Invalid, Method, Pattern, Range, Size, Target, Targets, is_in, parsed};
 
@@ -25,8 +26,6 @@ use crate::values::{Certificates, Field, Invalid, Method, Pattern, Range, Size, 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest silence of a response or a tunnel. Event streams and WebSockets can be silent for long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
-/// The highest cost of a password's hash. At 14, one check takes about a second.
-const MAX_BCRYPT_COST: u32 = 14;
 
 keyed! {
     /// A rule, with the settings that it inherits from its site. `docs/reference/sites.md` describes each key.
@@ -255,37 +254,6 @@ pub struct Retry {
     /// Whether requests such as POST are retried too, although they may have had an effect.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unsafe_methods: bool,
-}
-
-/// A user with the bcrypt hash of a password, as `htpasswd -nB` prints them.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(try_from = "String")]
-pub struct User {
-    /// The name.
-    pub name: String,
-    /// The hash.
-    pub hash: String,
-}
-
-impl TryFrom<String> for User {
-    type Error = &'static str;
-
-    // The text may be a password by mistake, so no message quotes it.
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        let (name, hash) = text.trim().split_once(':').unwrap_or_default();
-        let is_digit = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'/');
-        let cost = match hash.split('$').collect::<Vec<_>>()[..] {
-            ["", "2a" | "2b" | "2y", cost, digits] if digits.len() == 53 && digits.bytes().all(is_digit) => {
-                cost.parse().ok()
-            }
-            _ => None,
-        };
-        match cost.filter(|_| !name.is_empty() && !name.contains(char::is_control)) {
-            Some(4..=MAX_BCRYPT_COST) => Ok(Self { name: name.to_owned(), hash: hash.to_owned() }),
-            Some(_) => Err("the cost of the hash must be 4 to 14"),
-            None => Err("write NAME:HASH with a bcrypt hash, as `htpasswd -nB NAME` prints it"),
-        }
-    }
 }
 
 parsed! {

@@ -185,7 +185,11 @@ impl TryFrom<String> for Certificates {
                 .filter(|der| webpki::anchor_from_trusted_cert(&CertificateDer::from(&der[..])).is_ok())
         };
         let all: Option<Vec<_>> = text.split("-----BEGIN CERTIFICATE-----").skip(1).map(block).collect();
-        all.filter(|all| !all.is_empty()).map(Self).ok_or("give the text of certificates in PEM, not a file's name")
+        match all {
+            None => Err("a certificate is cut off or damaged"),
+            Some(all) if all.is_empty() => Err("this has no certificate; give the text in PEM, or `--set KEY=@FILE`"),
+            Some(all) => Ok(Self(all)),
+        }
     }
 }
 

@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::backoff::{Backoff, DefinitionsHash};
+use super::exposure::Exposure;
 use super::files::Files;
 use super::order::{Issuer, Order, OrderOutcome};
 use super::peers::{self, PeerRequest, PeerResponse};
@@ -51,6 +52,7 @@ pub(super) struct Manager<R: Remote> {
     board: &'static Board,
     storage: Storage,
     files: Files,
+    exposure: Exposure,
     authority: Option<Arc<R::Authority>>,
     /// One for each name that needs a shared certificate, or still has a job in flight.
     renewals: BTreeMap<String, Renewal>,
@@ -105,6 +107,7 @@ impl<R: Remote> Manager<R> {
             tables,
             board,
             files,
+            exposure: Exposure::load(storage.clone()),
             authority: None,
             renewals: BTreeMap::new(),
             backoff: Backoff::load(storage.clone()),
@@ -190,6 +193,7 @@ impl<R: Remote> Manager<R> {
 
         self.report(&requirements, tables, now_ms);
         self.maintain_shared(&requirements, tables, now_ms);
+        self.exposure.update(requirements.shared.keys(), self.store, tables, self.board, now_ms);
         requirements
     }
 

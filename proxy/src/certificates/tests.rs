@@ -2,7 +2,9 @@
 
 mod authority;
 mod cluster;
+mod exposure;
 mod files;
+mod formats;
 mod inner;
 mod orders;
 mod sharing;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use overlay_wire::HostId;
 use serde::{Deserialize, Serialize};
 
 use super::answer::Done;
@@ -150,7 +151,7 @@ pub struct ProxyTables {
     pub certified_elsewhere: BTreeSet<String>,
     /// The hosts whose instances may be its collector of spans.
     pub collector_hosts: Option<Vec<String>>,
-    /// The ids of revoked hosts.
+    /// The ids of revoked hosts, without those that were retired.
     pub revoked: BTreeSet<String>,
     /// The daemon's listener for streams.
     pub streams: Option<SocketAddr>,
@@ -289,6 +290,14 @@ pub struct ProxyState {
     /// The fingerprints of the devices that it confines. The packet filter keeps all others away from it.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub devices: BTreeSet<u64>,
+    /// The hosts that may have had the keys which it shares, former ones included.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub key_holders: BTreeSet<HostId>,
+}
+
+impl ProxyState {
+    /// The most holders of keys that one proxy reports.
+    pub const MAX_KEY_HOLDERS: usize = 256;
 }
 
 /// News from a proxy.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use overlay_wire::HostId;
 use overlay_wire::gossip::sites::Subject;
 use serde::{Deserialize, Serialize};
 
@@ -155,6 +156,12 @@ pub struct ProxyInfo {
     /// The certificates of its authority for inner names, in PEM.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub authorities: Vec<String>,
+    /// The hosts that may have had the keys which it shares, former ones included.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub key_holders: Vec<HostId>,
+    /// The names of the hosts with such a key that no other running host has.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sole_key_holders: Vec<String>,
 }
 
 /// All sites, proxies and delegations.

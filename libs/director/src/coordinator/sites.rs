@@ -358,6 +358,7 @@ impl Feature for Sites {
 /// Cuts a proxy's state down to the size that members store, and counts the certificates that it loses.
 fn bounded(mut state: ProxyState) -> ProxyState {
     state.failures = UpstreamFailure::bounded(&state.failures);
+    state.key_holders = state.key_holders.into_iter().take(ProxyState::MAX_KEY_HOLDERS).collect();
     let listed = |state: &ProxyState| state.certificates.len() + state.further_files.len();
     let listed_before = listed(&state);
 

@@ -44,6 +44,7 @@ impl ProxyKind {
                 ProblemCode::ProxyOverloaded,
                 ProblemCode::SiteCertificate,
                 ProblemCode::SiteInvalid,
+                ProblemCode::SiteKeysReplaced,
                 ProblemCode::SiteUnserved,
             ],
             Self::Mesh => &[

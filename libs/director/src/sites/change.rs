@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use super::definitions::Outline;
 use super::kinds::{self, KINDS};
-use super::{Surroundings, exposure};
+use super::{Surroundings, exposure, weak_hashes};
 use crate::definitions::{Proposal, Review, Verdict, end_trials};
 
 /// The most definitions. Hosts of 0.3.0 have room for no more.
@@ -66,6 +66,7 @@ pub fn review(proposal: &Proposal, here: &Surroundings<'_>) -> Review {
     }
 
     review.notes.extend(exposure::notes(&proposal.current, &review.edits, here));
+    review.notes.extend(weak_hashes::note(&proposal.current, &review.edits, proposal.now_ms));
     if let Some(trial_ms) = proposal.trial_ms
         && proposal.source == ChangeSource::Command
     {

@@ -22,6 +22,7 @@ mod servers;
 #[cfg(test)]
 pub(crate) mod tests;
 mod ways;
+mod weak_hashes;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

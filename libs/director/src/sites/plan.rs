@@ -214,7 +214,7 @@ impl Plan {
         }
         self.tables.collector_hosts = Some(collector_hosts);
         self.tables.peers = own.hosts.iter().map(|host| host.peer()).collect();
-        self.tables.revoked = here.revoked.iter().map(ToString::to_string).collect();
+        self.tables.revoked = crate::revocation::distrusted(here.revoked, here.own);
         // The proxy passes streams on if the daemon listens for them at another port.
         if let Some(listen) =
             config.relay.listen.filter(|listen| listen.port() != here.proxy.ports[1] && !listen.ip().is_loopback())

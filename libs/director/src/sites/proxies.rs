@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use overlay_control::Timestamp;
-use overlay_control::api::{CertificateState, ProxyHost, ProxyInfo, ProxyPeer, ProxyRun};
+use overlay_control::api::{CertificateState, ProxyHost, ProxyInfo, ProxyPeer, ProxyRun, ProxyState};
 use overlay_routes::ProxyDefinition;
 use overlay_routes::site::{Settings, Source};
 use overlay_wire::HostId;
@@ -86,13 +86,38 @@ impl Proxy {
     pub(super) fn info(&self) -> ProxyInfo {
         let authorities: BTreeSet<&String> =
             self.hosts.iter().flat_map(|host| &host.presence.state.authority).collect();
+        let sole_holders = self.hosts.iter().filter(|host| self.is_sole_holder(host));
+
         ProxyInfo {
             name: self.name.clone(),
             hosts: self.hosts.iter().map(Host::info).collect(),
             public: self.definition.public.clone(),
             acme: self.definition.acme.as_ref().map(|acme| acme.directory.0.to_string()),
             authorities: authorities.into_iter().cloned().collect(),
+            key_holders: self.key_holders(),
+            sole_key_holders: sole_holders.map(|host| host.name.clone()).collect(),
         }
+    }
+
+    fn key_holders(&self) -> Vec<HostId> {
+        let mut holders = BTreeSet::new();
+        for host in &self.hosts {
+            holders.extend(host.presence.state.key_holders.iter().take(ProxyState::MAX_KEY_HOLDERS).copied());
+            // Older proxies report no holders.
+            holders.extend(host.id.filter(|_| host.shared().next().is_some()));
+        }
+        holders.into_iter().collect()
+    }
+
+    /// Whether a host has the inner authority or a name's certificate, and no other running host does.
+    fn is_sole_holder(&self, host: &Host) -> bool {
+        let mut names: BTreeSet<&String> = host.shared().map(|certificate| &certificate.name).collect();
+
+        let others = self.running().filter(|other| other.name != host.name);
+        for certificate in others.flat_map(Host::shared) {
+            names.remove(&certificate.name);
+        }
+        !names.is_empty()
     }
 }
 
@@ -112,11 +137,15 @@ impl Host {
         })
     }
 
+    /// The certificates that it can give to the proxy's other hosts.
+    fn shared(&self) -> impl Iterator<Item = &CertificateState> {
+        let certificates = self.presence.state.certificates.iter();
+        certificates.filter(|state| state.source != Source::Files.name() && !state.fingerprint.is_empty())
+    }
+
     pub(super) fn peer(&self) -> ProxyPeer {
         let state = &self.presence.state;
-        let shared =
-            state.certificates.iter().filter(|it| it.source != Source::Files.name() && !it.fingerprint.is_empty());
         let id = self.id.map(|id| id.to_string()).unwrap_or_default();
-        ProxyPeer { host: self.info(), id, key: state.key.clone(), certificates: shared.cloned().collect() }
+        ProxyPeer { host: self.info(), id, key: state.key.clone(), certificates: self.shared().cloned().collect() }
     }
 }

@@ -8,9 +8,11 @@ mod guards;
 mod hostile;
 mod hosts;
 mod identities;
+mod imports;
 mod protection;
 mod protocols;
 mod resilience;
+mod retirement;
 mod routing;
 
 use anyhow::{Context as _, Result};
