@@ -14,6 +14,7 @@ use overlay_routes::proxy::{Acme, Challenge};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use super::exposure::Exposure;
 use super::files::Files;
 use super::peers::{self, PeerRequest, PeerResponse};
 use super::plain;
@@ -49,6 +50,7 @@ pub(super) struct Manager<R: Remote> {
     files: Files,
     shelf: Shelf,
     scheduler: Scheduler<R>,
+    exposure: Exposure,
     replication: Replication,
     /// The names whose certificates are fetched from peers.
     wanted: BTreeSet<String>,
@@ -104,6 +106,7 @@ impl<R: Remote> Manager<R> {
             files,
             shelf: Shelf::new(store, &storage),
             scheduler: Scheduler::new(remote, store, storage.clone()),
+            exposure: Exposure::load(storage.clone()),
             replication: Replication::default(),
             wanted: BTreeSet::new(),
             fetches: JoinSet::new(),
@@ -197,6 +200,7 @@ impl<R: Remote> Manager<R> {
 
         let is_needed = |name: &str| requirements.shared.contains_key(name) || requirements.in_use.contains(name);
         self.shelf.remove_expired(is_needed, now_ms);
+        self.exposure.update(requirements.shared.keys(), self.store, tables, self.board, now_ms);
         requirements
     }
 

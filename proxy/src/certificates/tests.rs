@@ -3,7 +3,9 @@
 mod authority;
 mod cluster;
 mod directories;
+mod exposure;
 mod files;
+mod formats;
 mod inner;
 mod limits;
 mod network;

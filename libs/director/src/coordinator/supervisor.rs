@@ -45,6 +45,7 @@ impl ProxyKind {
                 ProblemCode::ProxyOverloaded,
                 ProblemCode::SiteCertificate,
                 ProblemCode::SiteInvalid,
+                ProblemCode::SiteKeysReplaced,
                 ProblemCode::SiteUnserved,
             ],
             Self::Mesh => &[

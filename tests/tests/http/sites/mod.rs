@@ -11,9 +11,11 @@ mod hostile;
 mod hosts;
 mod identities;
 mod newer_keys;
+mod imports;
 mod protection;
 mod protocols;
 mod resilience;
+mod retirement;
 mod routing;
 
 use anyhow::{Context as _, Result};

@@ -1,7 +1,6 @@
 //! The other proxies, each with one thread, a pool of connections and no access log.
 
 use anyhow::Result;
-use overlay_netns_harness::packages::conda_program;
 use overlay_netns_harness::tools;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
