@@ -6,6 +6,8 @@ use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::identities::{MAX_LABELS, MAX_LABELS_BYTES};
 use overlay_wire::policy::is_label;
 
+use crate::service_words::{DOUBT_KEY, GUARD_WORDS, split};
+
 /// A network or link option with this prefix sets a label, as in `overlay.label.role=web`.
 pub(crate) const OPTION: &str = "overlay.label.";
 /// Labels with these prefixes belong to an engine or to us, and are not available to rules.
@@ -14,7 +16,14 @@ const RESERVED: [&str; 4] = ["com.docker.", "io.docker.", "org.dockerproject.", 
 /// Removes the labels inherited from the image. Otherwise the image's author, rather than the person who runs it, could
 /// decide how the policy treats its containers.
 pub(crate) fn leave_out_image(labels: &mut BTreeMap<String, String>, image: &BTreeMap<String, String>) {
-    labels.retain(|key, value| image.get(key) != Some(value));
+    let mut inherited = std::mem::take(labels);
+    labels.extend(inherited.extract_if(.., |key, value| image.get(key) != Some(value)));
+
+    // The person may have written the same, and an image must not cancel a guard.
+    if let Some(key) = inherited.keys().find(|key| split(key).is_some_and(|(_, word)| GUARD_WORDS.contains(&word))) {
+        let why = format!("the image has the same label {key}, so it does not count; remove it from the image");
+        labels.insert(DOUBT_KEY.to_owned(), why);
+    }
 }
 
 /// Whether a label can mean something to the overlay: to a rule, or as a service.

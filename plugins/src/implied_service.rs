@@ -10,7 +10,7 @@ use overlay_wire::gossip::names::MAX_LABEL_BYTES;
 use overlay_wire::service::is_service_name;
 use siphasher::sip::SipHasher13;
 
-use crate::service_words::{key_of, split};
+use crate::service_words::{DOUBT_KEY, GUARD_WORDS, key_of, split};
 
 /// The prefix of the labels that Docker's compose and podman-compose set.
 const COMPOSE: &str = "com.docker.compose.";
@@ -48,7 +48,10 @@ impl ServiceDefaults {
         let mut refused = Vec::new();
         for (number, hosts) in unnamed_sites(labels) {
             let name = match &self.origin {
-                Origin::Plain => name_after_site(&hosts),
+                Origin::Plain => match labels.get(&key_of(number, "path")).map(|path| path.trim_end_matches('/')) {
+                    None | Some("") => name_after_site(&hosts),
+                    Some(path) => altered(&format!("{}{path}", name_after_site(&hosts))),
+                },
                 Origin::Compose { project, service } => name_after_compose(project, service, number),
                 Origin::OneOff => {
                     remove_service(labels, number);
@@ -65,6 +68,9 @@ impl ServiceDefaults {
             match ports.first() {
                 Some(port) if ports.len() == 1 => _ = labels.insert(port_key, port.to_string()),
                 _ => {
+                    if GUARD_WORDS.iter().any(|word| labels.contains_key(&key_of(number, word))) {
+                        labels.insert(DOUBT_KEY.to_owned(), format!("the service that lacks {port_key} may guard it"));
+                    }
                     remove_service(labels, number);
                     refused.push(port_refusal(&port_key, ports));
                 }

@@ -19,6 +19,7 @@ pub mod docker_dns;
 pub mod docker_install;
 #[cfg(test)]
 mod double;
+mod foreign_guards;
 pub mod host_firewall;
 pub mod host_links;
 mod implied_service;

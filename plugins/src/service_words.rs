@@ -4,17 +4,40 @@
 //! Checks can target only the container's own address, so that someone who can label a container cannot make its host
 //! send requests elsewhere.
 
+mod sites;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
-use overlay_wire::service::{CheckSpec, HOSTS_META, HTTP2_META, MESH_META, Probe, Registration, Span, UDP_META};
+use overlay_wire::service::claim::SiteClaim;
+use overlay_wire::service::{CheckSpec, HTTP2_META, MESH_META, Probe, Registration, Span, UDP_META};
+
+use self::sites::{Service, SiteWords};
+use crate::foreign_guards;
 
 /// The prefix of the keys.
 pub(crate) const PREFIX: &str = "overlay.service.";
-/// The recognised keys.
-const KNOWN_KEYS: &str =
-    "name, port, host, protocol, http, tags, weight, check, check.http, check.tcp, check.ttl and check.interval";
+/// The recognised words, beside the [options of a claim](SiteClaim::OPTIONS).
+const KNOWN_WORDS: [&str; 13] = [
+    "name",
+    "port",
+    "host",
+    "protocol",
+    "http",
+    "tags",
+    "weight",
+    "check",
+    "check.http",
+    "check.tcp",
+    "check.ttl",
+    "check.interval",
+    "unguarded",
+];
+/// The words without which a site would be more open.
+pub(crate) const GUARD_WORDS: [&str; 3] = ["settings", "path", "except"];
+/// The key of a note among the labels, which says why one of those words may have been lost.
+pub(crate) const DOUBT_KEY: &str = "overlay.doubt";
 /// The maximum number of services per container. Any beyond that are rejected together.
 const MAX_SERVICES: usize = 16;
 /// The interval and timeout of a container's checks.
@@ -30,6 +53,33 @@ pub(crate) struct DeclaredServices {
     pub(crate) refused: Vec<String>,
 }
 
+/// Returns the labels that declare services, with notes about the others that concern their sites.
+pub(crate) fn select(labels: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let mut selected = labels.clone();
+    selected.retain(|key, _| key.starts_with(PREFIX));
+    if selected.is_empty() {
+        return selected;
+    }
+
+    let misspelt = labels.keys().find(|key| is_misspelt_guard(key));
+    let doubt = misspelt.map(|key| format!("the label {} does not begin with {PREFIX}", shown(key)));
+    selected.extend(doubt.or_else(|| labels.get(DOUBT_KEY).cloned()).map(|why| (DOUBT_KEY.to_owned(), why)));
+    selected.extend(foreign_guards::summary(labels));
+    selected
+}
+
+/// Whether a key looks like one of the [`GUARD_WORDS`] with a wrong prefix.
+fn is_misspelt_guard(key: &str) -> bool {
+    let lower = key.trim().to_ascii_lowercase();
+    match lower.split('.').collect::<Vec<_>>()[..] {
+        _ if key.starts_with(PREFIX) => false,
+        ["overlay", "label", ..] => false,
+        ["overlay" | "overlayd", .., word] => GUARD_WORDS.contains(&word),
+        [first, "service", .., "settings"] => first.starts_with('o') && first.contains('y'),
+        _ => false,
+    }
+}
+
 /// Parses the service keys among a container's labels. `container` makes its instance ids unique on the host.
 pub(crate) fn read<'w>(
     labels: impl IntoIterator<Item = (&'w String, &'w String)>,
@@ -37,27 +87,37 @@ pub(crate) fn read<'w>(
     container: &str,
 ) -> DeclaredServices {
     let mut services: BTreeMap<Option<u16>, BTreeMap<&str, &str>> = BTreeMap::new();
+    let mut notes = BTreeMap::new();
     for (key, value) in labels {
-        let Some((number, word)) = split(key) else { continue };
-        services.entry(number).or_default().insert(word, value);
+        match split(key) {
+            Some((number, word)) => services.entry(number).or_default().insert(word, value),
+            None => notes.insert(key.as_str(), value.as_str()),
+        };
     }
+
     let mut asked = DeclaredServices::default();
     if services.len() > MAX_SERVICES {
         asked.refused.push(format!("{} services; a container has at most {MAX_SERVICES}", services.len()));
     }
+
+    let mut valid = Vec::new();
+    let mut refused = Vec::from_iter(services.values().skip(MAX_SERVICES).cloned());
     for (number, words) in services.into_iter().take(MAX_SERVICES) {
-        match service(&words, address) {
-            Ok(mut instance) => {
-                let tail = number.map_or_else(String::new, |number| format!("-{number}"));
-                instance.id = format!("{}-{container}{tail}", instance.service);
-                match instance.complete() {
-                    Ok(instance) => asked.instances.push(instance),
-                    Err(error) => asked.refused.push(refusal(number, &error.to_string())),
-                }
+        let parsed = service(&words, address).and_then(|mut instance| {
+            let tail = number.map_or_else(String::new, |number| format!("-{number}"));
+            instance.id = format!("{}-{container}{tail}", instance.service);
+            instance.clone().complete().map_err(|error| error.to_string())?;
+            Ok(Service { number, instance, site: SiteWords::parse(&words)? })
+        });
+        match parsed {
+            Ok(service) => valid.push(service),
+            Err(why) => {
+                asked.refused.push(refusal(number, &why));
+                refused.push(words);
             }
-            Err(why) => asked.refused.push(refusal(number, &why)),
         }
     }
+    sites::declare(&valid, &refused, &notes, &mut asked);
     asked
 }
 
@@ -80,22 +140,9 @@ fn refusal(number: Option<u16>, why: &str) -> String {
 }
 
 fn service(words: &BTreeMap<&str, &str>, address: IpAddr) -> Result<Registration, String> {
-    let known = [
-        "name",
-        "port",
-        "host",
-        "protocol",
-        "http",
-        "tags",
-        "weight",
-        "check",
-        "check.http",
-        "check.tcp",
-        "check.ttl",
-        "check.interval",
-    ];
+    let known = [&KNOWN_WORDS[..], &SiteClaim::OPTIONS].concat();
     if let Some(word) = words.keys().find(|word| !known.contains(*word)) {
-        return Err(format!("{}: there is no such word; there are {KNOWN_KEYS}", shown(word)));
+        return Err(format!("{}: there is no such word; there are {}", shown(word), known.join(", ")));
     }
     let name = words.get("name").ok_or("name is missing: it says which service this is")?;
     let (port, is_tcp) = match words.get("port").map(|text| text.split_once('/').unwrap_or((text, "tcp"))) {
@@ -109,11 +156,6 @@ fn service(words: &BTreeMap<&str, &str>, address: IpAddr) -> Result<Registration
     }
     if let Some(weight) = words.get("weight") {
         instance.weight = number(words, "weight", weight)?;
-    }
-    // The daemon judges the names, and says in `status` why it refuses one. The instance still serves its service then.
-    if let Some(hosts) = words.get("host") {
-        let names = hosts.split(',').map(|name| name.trim().trim_end_matches('.').to_ascii_lowercase());
-        instance.meta.insert(HOSTS_META.to_owned(), names.collect::<Vec<_>>().join(","));
     }
     match words.get("protocol") {
         None | Some(&"http1") => {}

@@ -200,6 +200,9 @@ pub(crate) struct InstanceWords {
     /// Its address lies outside this host's prefixes.
     #[arg(long)]
     pub(crate) external: bool,
+    /// Claim a site with the words of a container's labels: --site host=a.example.com --site settings=login.
+    #[arg(long, value_name = "WORD=VALUE")]
+    pub(crate) site: Vec<String>,
     /// Check it by connecting to this address, or to its own with `-`.
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub(crate) check_tcp: Option<String>,

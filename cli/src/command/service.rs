@@ -4,6 +4,7 @@ mod change;
 
 use overlay_control::api::{ApiError, InstanceInfo, MeshServiceInfo, ServiceInfo, call};
 use overlay_control::codes::{Code, exit};
+use overlay_wire::service::claim::SiteClaim;
 use overlay_wire::service::{CheckSpec, Probe, Registration, ServicePort};
 use serde::Serialize;
 
@@ -310,14 +311,32 @@ fn registration(context: &mut Context<'_>, words: &InstanceWords) -> Result<Regi
         rise: words.rise,
         ..CheckSpec::new(probe)
     };
+    let claim = site_claim(&words.site).map_err(|why| refuse(why, "write --site host=NAME --site path=/api"))?;
     Ok(Registration {
         id: words.id.clone().unwrap_or_default(),
         weight: words.weight,
         tags: words.tags.clone(),
         external: words.external,
+        meta: claim.iter().map(SiteClaim::emit).collect(),
         checks: probes.into_iter().map(check).collect(),
         ..Registration::new(&words.service, address, port)
     })
+}
+
+fn site_claim(pairs: &[String]) -> Result<Option<SiteClaim>, String> {
+    if pairs.is_empty() {
+        return Ok(None);
+    }
+
+    let mut claim = SiteClaim::default();
+    for pair in pairs {
+        let (word, value) = pair.split_once('=').ok_or_else(|| format!("--site {pair} has no value"))?;
+        claim.set(word, value).map_err(|error| format!("--site {pair}: {error}"))?;
+    }
+    if claim.names.is_empty() {
+        return Err("--site names no host".to_owned());
+    }
+    Ok(Some(claim))
 }
 
 fn show_check(context: &mut Context<'_>, id: &str) -> Outcome {

@@ -1,8 +1,9 @@
 //! `overlayctl site`.
 
 mod claimed;
+mod settings;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use overlay_control::api::{ApiError, ProxyRun, SiteDetail, SiteList, call};
@@ -26,6 +27,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Site) -> Outcome {
         Site::Rm { name, trial } => definition::remove(context, Subject::Site, &name, &trial),
         Site::Allow { name, hosts, settings } => allow(context, &name, &hosts, &settings),
         Site::Disallow { name, trial } => definition::remove(context, Subject::Delegation, &name, &trial),
+        Site::Settings(verb) => settings::run(context, verb),
         Site::Apply { file, prune, trial } => {
             let wanted = read_file(&file)?;
             let pruned = if prune { kinds_to_prune(&wanted) } else { Vec::new() };
@@ -151,7 +153,8 @@ fn read_file(path: &Path) -> Result<Definitions, ApiError> {
 
 /// Sites and the rules of services may be kept in separate files, and one must not remove the contents of the other.
 fn kinds_to_prune(wanted: &Definitions) -> Vec<Subject> {
-    let has_edge = wanted.keys().any(|(subject, _)| !matches!(subject, Subject::Service | Subject::Mesh));
+    let has_edge =
+        wanted.keys().any(|(subject, _)| !matches!(subject, Subject::Service | Subject::Mesh | Subject::Settings));
     let has_services = wanted.keys().any(|(subject, _)| *subject == Subject::Service);
     has_edge.then_some(Subject::Site).into_iter().chain(has_services.then_some(Subject::Service)).collect()
 }
@@ -209,11 +212,14 @@ fn print_list(output: &mut Output, list: &SiteList) -> Result<(), Failure> {
 
 fn print_site(output: &mut Output, site: &SiteDetail) -> Result<(), Failure> {
     let SiteDetail { info, text, pools, certificates, .. } = site;
+    let sets: BTreeSet<&str> = site.origins.iter().flat_map(|origin| &origin.settings).map(String::as_str).collect();
     if output.json {
         let definition = site::table(text).unwrap_or_default();
         return output.object(
             "site",
-            &json!({ "site": info, "definition": definition, "pools": pools, "certificates": certificates }),
+            &json!({
+                "site": info, "definition": definition, "pools": pools, "certificates": certificates, "settings": sets,
+            }),
         );
     }
     let mut fields = vec![
@@ -232,6 +238,7 @@ fn print_site(output: &mut Output, site: &SiteDetail) -> Result<(), Failure> {
         ("", format!("on {host}: {held}{failures}"))
     }));
     fields.extend(info.claimed_under.iter().map(|name| ("claimed under", name.clone())));
+    fields.extend(sets.iter().map(|set| ("settings", (*set).to_owned())));
     fields.extend(info.trial_until.map(|until| ("on trial until", until.to_short_string())));
     for (target, it) in pools.iter().flat_map(|(target, pool)| pool.iter().map(move |it| (target, it))) {
         let draining = if it.weight == 0 { ", draining" } else { "" };

@@ -101,7 +101,9 @@ pub use service::{
     Candidate, CheckInfo, Choice, EndpointServices, EngineKind, InstanceInfo, SaidBy, ServiceInfo, ServiceRequest,
     ServiceResponse,
 };
-pub use site::{ProxyInfo, RefusedDevice, SiteDefinition, SiteDetail, SiteInfo, SiteList, SiteRequest, Tapped};
+pub use site::{
+    ProxyInfo, RefusedDevice, RuleOrigin, SiteDefinition, SiteDetail, SiteInfo, SiteList, SiteRequest, Tapped,
+};
 pub use status::{
     ControlState, DataState, FastPathStatus, FlowUse, Health, HostInfo, PeerKind, PeerStatus, Status, VersionInfo,
 };

@@ -26,6 +26,7 @@ pub use self::emitter::{Export, export, is_exportable, is_same, show};
 pub use self::encoding::decode;
 pub use self::reader::ClusterFile;
 pub use self::secrets::{SECRET_PREFIX, Secrets, changed_secrets};
+use crate::compose::{Base, SettingSet};
 use crate::mesh::{self, ServiceRules};
 use crate::names::site_name;
 use crate::proxy::ProxyDefinition;
@@ -48,7 +49,7 @@ pub type PlainTexts = BTreeMap<Key, String>;
 pub fn name(subject: Subject, text: &str) -> Result<String, Invalid> {
     match subject {
         Subject::Site | Subject::Delegation => site_name(text),
-        Subject::Proxy | Subject::Service if is_service_name(text) => Ok(text.to_owned()),
+        Subject::Proxy | Subject::Service | Subject::Settings if is_service_name(text) => Ok(text.to_owned()),
         Subject::Mesh => Ok(mesh::NAME.to_owned()),
         _ => Err(Invalid::new(
             "",
@@ -63,12 +64,15 @@ pub fn name(subject: Subject, text: &str) -> Result<String, Invalid> {
 /// The first fault, with its key.
 pub fn check(subject: Subject, name: &str, text: &str) -> Result<(), Invalid> {
     match subject {
-        Subject::Site => Site::parse(name, text).map(drop),
+        Subject::Site => Site::parse(name, &Base::of_site(text)?.text).map(drop),
         // A claimed name is never a wildcard.
-        Subject::Delegation => Site::parse("claimed", &site::claimed(text, "claimant", None)?).map(drop),
+        Subject::Delegation => {
+            Site::parse("claimed", &site::claimed(&Base::of_delegation(text)?.text, "claimant", None)?).map(drop)
+        }
         Subject::Proxy | Subject::Presence => ProxyDefinition::parse(text).map(drop),
         Subject::Service => ServiceRules::parse(name, text).map(drop),
         Subject::Mesh => mesh::settings(text).map(drop),
+        Subject::Settings => SettingSet::parse(name, text).map(drop),
     }
 }
 

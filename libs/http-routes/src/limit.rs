@@ -69,6 +69,9 @@ pub struct RateLimit {
     /// Which requests count together.
     #[serde(default, skip_serializing_if = "By::is_default")]
     pub by: By,
+    /// A name under which equal limits in several rules of a site count together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<String>,
 }
 
 /// The address by which limits tell clients apart. An IPv6 client has a whole /64.

@@ -14,6 +14,7 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 use self::evasion::Evasion;
+pub(crate) use self::evasion::loose;
 use crate::normalise::{decoded, other_readings};
 use crate::reason::Reason;
 use crate::rule::Rule;
@@ -45,7 +46,7 @@ pub enum RegexOrder {
     Written,
 }
 
-fn rank(rule: &Rule) -> [usize; 5] {
+pub(crate) fn rank(rule: &Rule) -> [usize; 5] {
     let kind = usize::from(rule.exact.is_some()) * 2 + usize::from(rule.regex.is_some());
     [kind, rule.prefix().len(), usize::from(!rule.method.is_empty()), rule.header.len(), rule.query.len()]
 }
@@ -124,7 +125,7 @@ impl Index {
     }
 }
 
-fn fits_path(rule: &Rule, path: &str) -> bool {
+pub(crate) fn fits_path(rule: &Rule, path: &str) -> bool {
     match (&rule.exact, &rule.regex) {
         (Some(exact), _) => exact.0 == path,
         (_, Some(regex)) => regex.0.is_match(path),

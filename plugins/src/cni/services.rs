@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 use super::config::NetworkConfig;
 use super::error::{self, CniError};
 use super::{labels, names};
-use crate::service_words::PREFIX;
+use crate::service_words::{PREFIX, select};
 
 /// How many characters of a container's id are used to make its instance ids unique.
 const SHORT_ID: usize = 12;
@@ -25,8 +25,8 @@ pub(super) fn words(config: &NetworkConfig) -> Result<BTreeMap<String, String>, 
     if let Some(word) = words.keys().find(|word| !word.starts_with(PREFIX)) {
         return Err(refused(word, "only `service` is known in `overlay`"));
     }
-    words.extend(labels::listed(config.args.as_ref())?.into_iter().filter(|(key, _)| key.starts_with(PREFIX)));
-    Ok(words)
+    words.extend(labels::listed(config.args.as_ref())?);
+    Ok(select(&words))
 }
 
 /// Flattens nested objects into dotted keys, and lists into comma-separated values.

@@ -76,7 +76,7 @@ pub(super) fn check_parsing(answer: &[u8]) {
     let listed = read_list(answer, "web").ok().flatten().and_then(|(container, _)| container.labels);
     for labels in listed.into_iter().chain(read_image(answer).ok().flatten()) {
         let _ = for_rules(&Labels::new(), &labels);
-        let _ = service_words::read(&labels, IpAddr::V4(Ipv4Addr::LOCALHOST), "look");
+        let _ = service_words::read(&service_words::select(&labels), IpAddr::V4(Ipv4Addr::LOCALHOST), "look");
     }
 }
 

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::dockerd::{DockerContainer, ImageLabels};
 use super::message::PortBinding;
 use super::store::Store;
-use crate::service_words::PREFIX;
+use crate::service_words;
 
 /// Seconds since 1970.
 pub(super) fn now_unix() -> u64 {
@@ -213,8 +213,7 @@ impl State {
             endpoint.priority = priority.unwrap_or_default();
             endpoint.accompanied = container.networks.len() > 1;
             endpoint.container = Some(container.id);
-            endpoint.services = container.labels.unwrap_or_default();
-            endpoint.services.retain(|key, _| key.starts_with(PREFIX));
+            endpoint.services = service_words::select(&container.labels.unwrap_or_default());
         })
     }
 

@@ -142,8 +142,9 @@ fn wanted(netns: &str, call: &Call, options: &Options, container: &Container) ->
     labels_left_out
         .extend(conflicts.map(|key| format!("the containers of the pod differ in {key}, and the first value counts")));
     let mut services = options.words.services.clone();
-    services.extend(container.labels.clone().into_iter().filter(|(key, _)| key.starts_with(service_words::PREFIX)));
+    services.extend(container.labels.clone());
     services.extend(own.services);
+    let mut services = service_words::select(&services);
     let refused = container.defaults.complete(&mut services);
     let request = EndpointRequest {
         name: endpoint(call)?,

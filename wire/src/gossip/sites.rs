@@ -34,6 +34,8 @@ pub enum Subject {
     Service,
     /// The settings of the mesh's proxies.
     Mesh,
+    /// A named set of keys that sites share. Releases before 0.4.0 lack it.
+    Settings,
 }
 
 impl Subject {
@@ -46,6 +48,7 @@ impl Subject {
             Self::Delegation => "delegation",
             Self::Service => "service",
             Self::Mesh => "mesh",
+            Self::Settings => "set of settings",
         }
     }
 }

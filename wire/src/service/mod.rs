@@ -1,6 +1,7 @@
 //! Services and their instances: the values that configuration, gossip and the packet path share.
 
 mod check;
+pub mod claim;
 mod definition;
 mod instance;
 mod span;

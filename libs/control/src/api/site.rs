@@ -124,6 +124,18 @@ pub struct SiteDetail {
     /// The devices that may not reach one of its services.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub refused_devices: Vec<RefusedDevice>,
+    /// One for each rule, if shared settings or labels have shaped the site.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub origins: Vec<RuleOrigin>,
+}
+
+/// The shared settings behind one rule of a site.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RuleOrigin {
+    /// The names of the sets.
+    pub settings: Vec<String>,
+    /// The reason why the rule refuses all requests.
+    pub closed: Option<String>,
 }
 
 /// A device that proxies do not lead to a service.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_control::api::{Base, ChangeSet, ChangeSource, DefinitionChange, SiteDefinition};
 use overlay_control::{ApiError, Code, Timestamp, first_names};
+use overlay_routes::compose::{Base as SiteBase, SETTINGS_KEY, SettingSet};
 use overlay_routes::site::{self, ALL_HOSTS, Table};
 use overlay_routes::{Invalid, ProxyDefinition, file};
 use overlay_routing::definitions::{Definitions, Edit};
@@ -138,27 +139,55 @@ impl<'a> Reviewer<'a> {
             return Err(Invalid::new("", format!("write its name as {name}")));
         }
         file::check(subject, &name, text)?;
+        self.check_sets(key, text)?;
 
         let mut table = site::table(text)?;
         let before = self.current_text(key).and_then(|text| site::table(text).ok());
-        if subject != Subject::Site || table.contains_key("hosts") {
+        if !matches!(subject, Subject::Site | Subject::Settings) || table.contains_key("hosts") {
             self.check_hosts(subject, key, &table, before.as_ref());
-        } else if let Some(hosts) = self.implied_hosts(&name, text, before)? {
+        } else if let Some(hosts) = self.implied_hosts(subject, &name, text, before)? {
             table.insert("hosts".to_owned(), hosts);
         }
         Ok(site::text(table))
     }
 
+    /// Refuses a command that would close a site by naming a set that does not exist. A cluster file only gets a warning.
+    fn check_sets(&self, key: &Key, text: &str) -> Result<(), Invalid> {
+        let named = SiteBase::of_site(text)?.settings;
+        if named.is_empty() || self.proposal.source == ChangeSource::File {
+            return Ok(());
+        }
+
+        let before = self.current_text(key).and_then(|text| SiteBase::of_site(text).ok()).unwrap_or_default();
+        let defined = self.proposal.outcome(Kind::SETTINGS);
+        match named.difference(&before.settings).find(|set| !defined.contains_key(set.as_str())) {
+            Some(set) => {
+                let why = format!("there is no set {set}; `overlayctl site settings list` shows them");
+                Err(Invalid::new(SETTINGS_KEY, why))
+            }
+            None => Ok(()),
+        }
+    }
+
     /// Returns the `hosts` for a site that names none. A command keeps those that it had, or takes those of a new site's
     /// instances. A file counts as it is.
-    fn implied_hosts(&mut self, name: &str, text: &str, before: Option<Table>) -> Result<Option<Value>, Invalid> {
+    fn implied_hosts(
+        &mut self,
+        subject: Subject,
+        name: &str,
+        text: &str,
+        before: Option<Table>,
+    ) -> Result<Option<Value>, Invalid> {
         if self.proposal.source == ChangeSource::Command
             && let Some(mut before) = before
         {
             return Ok(before.remove("hosts"));
         }
 
-        let targets = Outline::parse(name, text)?.services(self.here);
+        let targets = match subject {
+            Subject::Settings => SettingSet::parse(name, text)?.targets(),
+            _ => Outline::parse(name, text)?.services(self.here),
+        };
         let services = targets.iter().filter_map(|target| self.here.catalogue.services.get(target.service.as_str()));
         let mut hosts: BTreeSet<&str> =
             services.flat_map(|service| &service.members).map(|member| &*member.node).collect();

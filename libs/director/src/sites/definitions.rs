@@ -1,9 +1,12 @@
 //! The definitions in force, each parsed once. If this release cannot read one, its previous version stays.
+//! A set of settings is the exception: the sites that name it are closed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use overlay_control::api::RuleOrigin;
+use overlay_routes::compose::{Base, Closure, Composed, Recipe, Sets, SettingSet, compose};
 use overlay_routes::mesh::{self, ServiceRules};
 use overlay_routes::names::Names;
 use overlay_routes::site::{self, Settings};
@@ -15,29 +18,112 @@ use overlay_wire::gossip::sites::{EntryKey, Subject};
 use super::{Surroundings, kinds};
 
 /// The parts of a site that concern the daemon.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Outline {
     pub(super) text: String,
     pub(super) settings: Settings,
     pub(super) targets: BTreeSet<Target>,
     /// The host and port of each server that supplies keys for tokens without TLS.
-    key_servers: BTreeSet<(String, u16)>,
+    pub(super) key_servers: BTreeSet<(String, u16)>,
     /// Whether any rule goes by the client's address.
     pub(super) checks_sources: bool,
+    /// The services that decide about its requests.
+    pub(super) login_services: BTreeSet<String>,
+    /// The protection of the widest rule that leads to each target.
+    pub(super) protection: BTreeMap<Target, Protection>,
+    /// For a definition, its keys.
+    pub(super) base: Base,
+    /// For a composed site, its ingredients.
+    pub(super) recipe: Recipe,
+    /// The targets of a composed site's own definition.
+    pub(super) own_targets: BTreeSet<Target>,
+    pub(super) origins: Vec<RuleOrigin>,
+    /// The faults that close rules, each with the shortest of their paths.
+    pub(super) closures: Vec<(String, Closure)>,
+}
+
+/// How far a rule keeps strangers out.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Protection {
+    None,
+    Limited,
+    Guarded,
+}
+
+impl Protection {
+    fn by_target(site: &Site) -> BTreeMap<Target, Self> {
+        let mut rules = Vec::from_iter(site.rules.iter().rev());
+        rules.sort_by_key(|rule| (rule.exact.is_some() || rule.regex.is_some(), rule.prefix().len()));
+
+        let mut found = BTreeMap::new();
+        for rule in rules {
+            let checks_sources = !rule.sources.is_empty() || !rule.deny_sources.is_empty();
+            let has_rate = !rule.rate_limit.is_empty() || !site.settings.rate_limit.is_empty();
+            let protection = if rule.authenticates() || checks_sources || site.settings.client_ca.is_some() {
+                Self::Guarded
+            } else if has_rate || rule.max_body.is_some() || rule.max_requests.is_some() {
+                Self::Limited
+            } else {
+                Self::None
+            };
+            for (target, _) in &rule.to.0 {
+                found.entry(target.clone()).or_insert(protection);
+            }
+        }
+        found
+    }
 }
 
 impl Outline {
     pub(super) fn parse(name: &str, text: &str) -> Result<Self, Invalid> {
-        let site = Site::parse(name, text)?;
+        let base = Base::of_site(text)?;
+        let outline = Self::of(text, Site::parse(name, &base.text)?);
+        Ok(Self { base, ..outline })
+    }
+
+    fn parse_delegation(text: &str) -> Result<Self, Invalid> {
+        let base = Base::of_delegation(text)?;
+        let outline = Self::of(text, Site::parse("claimed", &site::claimed(&base.text, "claimant", None)?)?);
+        Ok(Self { base, ..outline })
+    }
+
+    pub(super) fn compose(recipe: &Recipe) -> Self {
+        let Composed { text, site, origins } = compose(recipe);
+
+        let mut closures = Vec::new();
+        for (rule, origin) in site.rules.iter().zip(&origins) {
+            let path = rule.exact.as_ref().map_or(rule.prefix(), |exact| &exact.0);
+            closures.extend(origin.closure.clone().filter(Closure::is_fault).map(|closure| (path.to_owned(), closure)));
+        }
+        closures.sort_by_cached_key(|(path, closure)| (closure.to_string(), path.len()));
+        closures.dedup_by(|(_, one), (_, other)| one == other);
+
+        let origins = origins.into_iter().map(|origin| RuleOrigin {
+            settings: origin.settings,
+            closed: origin.closure.map(|closure| closure.to_string()),
+        });
+        Self { closures, origins: origins.collect(), ..Self::of(&text, site) }
+    }
+
+    /// The sets that bring a target into the site.
+    pub(super) fn sets_naming(&self, target: &Target) -> impl Iterator<Item = (&String, &SettingSet)> {
+        self.recipe.usable_sets().filter(|(_, set)| set.targets().contains(target))
+    }
+
+    fn of(text: &str, site: Site) -> Self {
+        let logins = site.rules.iter().filter_map(|rule| rule.forward_auth.as_ref());
         let urls = site.rules.iter().filter_map(|rule| Some(&rule.jwt.as_ref()?.keys_url.as_ref()?.0));
         let plain = urls.filter(|url| url.scheme_str() == Some("http"));
-        Ok(Self {
+        Self {
             text: text.to_owned(),
             targets: site.targets(),
             key_servers: plain.filter_map(|url| Some((url.host()?.to_owned(), url.port_u16().unwrap_or(80)))).collect(),
             checks_sources: site.rules.iter().any(|rule| !rule.sources.is_empty() || !rule.deny_sources.is_empty()),
+            login_services: logins.map(|login| login.to.service.clone()).collect(),
+            protection: Protection::by_target(&site),
             settings: site.settings,
-        })
+            ..Self::default()
+        }
     }
 
     /// Every service that the site has to trust: its targets, and those that supply its keys.
@@ -79,8 +165,9 @@ pub(super) struct Definitions {
     /// Each has the delegation's own text, and the settings of a site claimed under it.
     pub(super) delegations: BTreeMap<String, Arc<Outline>>,
     pub(super) proxies: BTreeMap<String, Arc<(String, ProxyDefinition)>>,
-    /// The sites that labels have claimed, from the last plan.
-    pub(super) claimed: BTreeMap<String, Arc<Outline>>,
+    pub(super) sets: Sets,
+    /// The sites that labels have claimed or that name sets, from the last plan.
+    pub(super) composed: BTreeMap<String, Arc<Outline>>,
     /// The definitions that cannot be read.
     pub(super) faults: Vec<(EntryKey, Invalid)>,
     /// The ends of the sites' trials, and the first end of any.
@@ -98,7 +185,7 @@ impl Definitions {
         }
 
         let mut before = std::mem::take(self);
-        self.claimed = std::mem::take(&mut before.claimed);
+        self.composed = std::mem::take(&mut before.composed);
         self.source = store.clone();
 
         for (subject, entry) in kinds::entries(store) {
@@ -117,14 +204,17 @@ impl Definitions {
                 }
                 (Subject::Delegation, _) => {
                     carry((&mut before.delegations, &mut self.delegations), name, is_same, || {
-                        let outline = Outline::parse("claimed", &site::claimed(text, "claimant", None)?)?;
-                        Ok(Outline { text: text.to_owned(), ..outline })
+                        Outline::parse_delegation(text)
                     })
                 }
                 (Subject::Service, _) => {
                     let (maps, parse) =
                         ((&mut before.mesh.services, &mut self.mesh.services), || ServiceOutline::parse(name, text));
                     carry(maps, name, |known| known.text == text, parse)
+                }
+                (Subject::Settings, _) => {
+                    self.sets.insert(name.clone(), SettingSet::parse(name, text).map(Arc::new));
+                    Ok(())
                 }
                 (Subject::Mesh, _) => {
                     self.mesh.settings = before.mesh.settings.take();
@@ -155,6 +245,11 @@ impl Definitions {
                 named.entry(host.clone()).or_default().insert(format!("the {} {name}", subject.noun()));
             }
         }
+        for (name, set) in &self.sets {
+            for host in set.iter().flat_map(|set| set.hosts()) {
+                named.entry(host.clone()).or_default().insert(format!("the {} {name}", Subject::Settings.noun()));
+            }
+        }
         named
     }
 
@@ -169,7 +264,7 @@ impl Definitions {
 type Parsed<T> = BTreeMap<String, Arc<T>>;
 
 /// Moves a definition from one map to the next, and parses it only if it has changed.
-pub(super) fn carry<T>(
+fn carry<T>(
     (before, next): (&mut Parsed<T>, &mut Parsed<T>),
     name: &str,
     is_same: impl Fn(&T) -> bool,

@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use overlay_control::api::{Problem, ProxyRun};
 use overlay_control::{ProblemCode, first_names};
+use overlay_routes::compose::{Base, Closure, Recipe, Sets, SettingSet, compose};
 use overlay_routes::mesh::ServiceRules;
 use overlay_routes::site::{self, ALL_HOSTS};
 use overlay_routes::values::Range;
@@ -33,7 +35,7 @@ pub(super) fn problems(definitions: &Definitions, proxies: &[Proxy], here: &Surr
     let wide = wide_trust(&proxy.definition, here).into_iter();
     let mut problems: Vec<Problem> = wide.map(|why| problem(why, NAME_BALANCERS.to_owned())).collect();
 
-    let mut sites = definitions.sites.values().chain(definitions.claimed.values());
+    let mut sites = definitions.sites.values().chain(definitions.composed.values());
     if host.run == ProxyRun::Running
         && !takes_containers(proxy, host)
         && sites.any(|site| site.checks_sources && proxy.serves(&site.settings))
@@ -107,12 +109,21 @@ pub(super) fn notes(store: &Store, edits: &[Edit], here: &Surroundings<'_>) -> V
             continue;
         }
 
-        let Some((new_key, new)) = in_charge(key, after) else { continue };
+        notes.extend(sharing_warning(key, before(key), after(key)));
+
+        let (new_key, new) = match in_charge(key, after) {
+            Some((new_key, Ok(new))) => (new_key, new),
+            Some((_, Err(closure))) => {
+                notes.push(format!("warning: requests for {name} are refused: {closure}"));
+                continue;
+            }
+            None => continue,
+        };
         if new_key == *key {
             notes.extend(variable_warning(name, &new));
         }
 
-        let Some((old_key, old)) = in_charge(key, before) else { continue };
+        let Some((old_key, Ok(old))) = in_charge(key, before) else { continue };
         let cause = if old_key == new_key {
             String::new()
         } else {
@@ -137,6 +148,19 @@ pub(super) fn notes(store: &Store, edits: &[Edit], here: &Surroundings<'_>) -> V
     notes
 }
 
+fn sharing_warning(key: &EntryKey, before: Option<&str>, after: Option<&str>) -> Option<String> {
+    let is_shared = |text: &str| Base::of_delegation(text).is_ok_and(|base| base.is_shared);
+    match (key, before?, after) {
+        ((Subject::Settings, name), _, None) => {
+            Some(format!("warning: sites that name the set {name} now refuse all requests"))
+        }
+        ((Subject::Delegation, name), before, Some(after)) if is_shared(after) && !is_shared(before) => {
+            Some(format!("warning: with `share`, any container on its hosts can take a free path of {name}"))
+        }
+        _ => None,
+    }
+}
+
 fn variable_warning(name: &str, site: &Site) -> Option<String> {
     let changes = site.rules.iter().flat_map(|rule| rule.request_headers.iter().chain(&rule.response_headers));
     let fields = changes.flat_map(|changes| changes.with_variables());
@@ -153,12 +177,16 @@ fn variable_warning(name: &str, site: &Site) -> Option<String> {
 }
 
 /// The definition that has the requests for a name: its own, or else the narrowest that covers it.
-fn in_charge<'a>(key: &EntryKey, text_of: impl Fn(&EntryKey) -> Option<&'a str>) -> Option<(EntryKey, Site)> {
+fn in_charge<'a>(
+    key: &EntryKey,
+    text_of: impl Fn(&EntryKey) -> Option<&'a str>,
+) -> Option<(EntryKey, Result<Site, Closure>)> {
     let (subject, name) = key;
     match subject {
         Subject::Service => {
-            return Some((key.clone(), ServiceRules::parse(name, text_of(key).unwrap_or("{}")).ok()?.site));
+            return Some((key.clone(), Ok(ServiceRules::parse(name, text_of(key).unwrap_or("{}")).ok()?.site)));
         }
+        Subject::Settings => return Some((key.clone(), Ok(SettingSet::parse(name, text_of(key)?).ok()?.into_site()))),
         Subject::Site | Subject::Delegation => {}
         _ => return None,
     }
@@ -168,9 +196,20 @@ fn in_charge<'a>(key: &EntryKey, text_of: impl Fn(&EntryKey) -> Option<&'a str>)
     let other = if *subject == Subject::Site { Subject::Delegation } else { Subject::Site };
     let mut keys = patterns.flat_map(|pattern| [(*subject, pattern.clone()), (other, pattern)]);
     let (text, key) = keys.find_map(|key| Some((text_of(&key)?, key)))?;
-    let site = match key.0 {
-        Subject::Delegation => Site::parse("claimed", &site::claimed(text, "claimant", None).ok()?),
-        _ => Site::parse(&key.1, text),
+    let (name, base) = match key.0 {
+        Subject::Delegation => ("claimed", Base::of_delegation(&site::claimed(text, "claimant", None).ok()?).ok()?),
+        _ => (key.1.as_str(), Base::of_site(text).ok()?),
     };
-    Some((key, site.ok()?))
+    if base.settings.is_empty() {
+        return Some((key.clone(), Ok(Site::parse(name, &base.text).ok()?)));
+    }
+
+    let mut sets = Sets::new();
+    for set in &base.settings {
+        let text = text_of(&(Subject::Settings, set.clone()));
+        sets.extend(text.map(|text| (set.clone(), SettingSet::parse(set, text).map(Arc::new))));
+    }
+    let composed = compose(&Recipe::new(name, base, Vec::new(), &sets));
+    let fault = composed.origins.into_iter().filter_map(|origin| origin.closure).find(Closure::is_fault);
+    Some((key, fault.map_or(Ok(composed.site), Err)))
 }

@@ -6,7 +6,8 @@ use overlay_wire::definition::{Content, Key, Kind};
 use overlay_wire::gossip::sites::{EntryKey, Subject};
 
 /// The kinds, in the order of their subjects.
-pub const KINDS: [Kind; 5] = [Kind::PROXY, Kind::SITE, Kind::DELEGATION, Kind::SERVICE_RULES, Kind::MESH];
+pub const KINDS: [Kind; 6] =
+    [Kind::PROXY, Kind::SITE, Kind::DELEGATION, Kind::SERVICE_RULES, Kind::MESH, Kind::SETTINGS];
 
 /// Returns the definitions in force, or only one of them.
 #[must_use]

@@ -10,18 +10,19 @@ use overlay_control::api::{
 use overlay_control::{ProblemCode, Timestamp, first_names};
 use overlay_routes::Invalid;
 use overlay_routes::names::{Names, certificate_names, is_below};
-use overlay_routes::site::{self, Source, Supply};
+use overlay_routes::site::{Source, Supply};
 use overlay_routes::values::Target;
 use overlay_wire::HostId;
 use overlay_wire::edge::Public;
 use overlay_wire::gossip::sites::{Parts, Subject};
 
-use super::Surroundings;
 use super::claims::Claims;
-use super::definitions::{Definitions, MeshDefinitions, Outline, carry};
+use super::definitions::{Definitions, MeshDefinitions, Outline};
+use super::findings::{self, Finding};
 use super::pools::{Pool, Scope};
 use super::proxies::Proxy;
 use super::ways::{self, MAX_RULES, Ways};
+use super::{Surroundings, composition};
 use crate::{ProxyFacts, PublicProxy, host_addresses};
 
 /// The most problems of one kind that `status` shows. `site list` has the rest.
@@ -83,45 +84,35 @@ impl Plan {
         let own = proxies.iter().find(|proxy| proxy.hosts.iter().any(|it| it.id == Some(here.own)));
         plan.add_proxies(proxies, own, here);
         plan.add_failures(proxies);
-        let (mut before, definers) = (std::mem::take(&mut definitions.claimed), here.definer_names());
-        for (name, claim) in claims.held.iter().chain(&claims.starting) {
-            let Some(delegation) = definitions.delegations.get(&claim.delegation) else { continue };
-            let Ok(text) = site::claimed(&delegation.text, &claim.service, claim.speaks_http2.then_some("http2"))
-            else {
-                continue;
-            };
-            let parsed = carry(
-                (&mut before, &mut definitions.claimed),
-                name,
-                |it| it.text == text,
-                || Outline::parse(name, &text),
-            );
-            if let Err(fault) = parsed {
-                plan.report_invalid(Subject::Site, name, &fault);
-            }
-        }
+        composition::update(definitions, &claims, &plan.tables.domain);
+        let definers = here.definer_names();
         let hosts = proxies.iter().flat_map(|proxy| &proxy.hosts);
         let held = hosts.flat_map(|host| {
             host.presence.state.certificates.iter().map(move |it| ((&*host.name, &*it.source, &*it.name), it))
         });
         let (held, mut opened): (Held<'_>, _) = (held.collect(), BTreeSet::new());
         ways.begin_plan(here);
-        let all: BTreeMap<_, _> = definitions.claimed.iter().chain(&definitions.sites).collect();
+        let all: BTreeMap<_, _> = definitions.sites.iter().chain(&definitions.composed).collect();
         for (name, outline) in all {
             let claim = claims.held.get(name).or(claims.starting.get(name));
             let scope = Scope {
                 hosts: &outline.settings.hosts,
                 definers: &definers,
                 withheld: &here.view.withheld,
-                claim: claim.map(|_| name.as_str()),
+                // A composed site shares no pools with others.
+                claim: definitions.composed.contains_key(name).then_some(name.as_str()),
             };
             let serving: Vec<&Proxy> = proxies.iter().filter(|proxy| proxy.serves(&outline.settings)).collect();
-            // The instances that supply keys claim no name.
-            let targets = if claim.is_some() { outline.targets.clone() } else { outline.services(here) };
+            let mut found = findings::closures(name, outline, claim);
+            found.extend(claim.and_then(|claim| findings::older_proxies(name, claim, &serving, here)));
+            let targets = outline.services(here);
             for target in &targets {
                 let key = pool_key(target, &scope.words());
-                let pool =
-                    plan.pools.entry(key.clone()).or_insert_with(|| Pool::new(here.catalogue, target, scope, host));
+                let pool = plan
+                    .pools
+                    .entry(key.clone())
+                    .or_insert_with(|| composition::pool(outline, claim, target, scope, here));
+                found.extend(findings::unguarded(name, outline, target, pool, here));
                 for proxy in serving.iter().filter(|proxy| opened.insert((key.clone(), &proxy.name))) {
                     pool.destinations.iter().for_each(|to| ways.open(&proxy.name, to, here));
                 }
@@ -152,7 +143,14 @@ impl Plan {
             if others.any(|other| detail.certificates.get(&other.name).is_some_and(has_file)) {
                 plan.tables.certified_elsewhere.insert(name.clone());
             }
-            plan.add_site(info, detail, &serving, own.is_some_and(|own| own.serves(&outline.settings)));
+            let is_served_here = own.is_some_and(|own| own.serves(&outline.settings));
+            for Finding { problem, hosts } in found.into_iter().take(MAX_SHOWN) {
+                info.notes.push(format!("{}: {}", problem.what, problem.why));
+                if is_served_here || hosts.contains(host.as_str()) {
+                    plan.add_problem(problem);
+                }
+            }
+            plan.add_site(info, detail, &serving, is_served_here);
         }
         plan.add_rules(ways.rules(proxies, host));
         plan.add_faults(definitions, claims);
@@ -261,16 +259,18 @@ impl Plan {
             }
             let (fault, ignored) = (pool.fault.clone(), pool.ignored.clone());
             let wider_hosts = Vec::from_iter(pool.wider_hosts.iter().cloned()).join(",");
+            let set = detail.outline.sets_naming(target).next().map(|(set, _)| set);
+            let is_defined = info.claimed_under.is_none()
+                || set.is_some()
+                || detail.outline.login_services.contains(&target.service);
             // A container that has been stopped for good is no fault, and its name goes soon.
-            if let Some(why) =
-                fault.clone().filter(|_| is_served_here && (info.claimed_under.is_none() || pool.has_trusted))
-            {
+            if let Some(why) = fault.clone().filter(|_| is_served_here && (is_defined || pool.has_trusted)) {
                 let next =
                     format!("see `overlayctl site show {name}` and `overlayctl service show {}`", target.service);
                 self.report(ProblemCode::SiteUnserved, format!("requests for {name} cannot reach {target}"), why, next);
             }
             info.notes.extend(fault);
-            if !ignored.is_empty() && info.claimed_under.is_none() {
+            if !ignored.is_empty() && (info.claimed_under.is_none() || set.is_some()) {
                 let what = format!(
                     "the instances of {} on {} get no requests for {name}",
                     target.service,
@@ -282,11 +282,15 @@ impl Plan {
                     target.service
                 ));
                 if !wider_hosts.is_empty() && (is_served_here || ignored.contains(self.tables.host.as_str())) {
-                    let next = format!("if they are yours: `overlayctl site set '{name}' --hosts {wider_hosts}`");
+                    let (owner, command) = match set {
+                        Some(set) => (format!("the set {set}"), format!("site settings set {set}")),
+                        None => ("the site".to_owned(), format!("site set '{name}'")),
+                    };
+                    let next = format!("if they are yours: `overlayctl {command} --hosts {wider_hosts}`");
                     self.report(
                         ProblemCode::SiteInstanceIgnored,
                         what,
-                        "the site does not name their hosts".to_owned(),
+                        format!("{owner} does not name their hosts"),
                         next,
                     );
                 }
@@ -325,7 +329,10 @@ impl Plan {
             self.report_invalid(*subject, name, fault);
         }
         for refusal in claims.refused {
-            let what = format!("{} on {} does not get the name {}", refusal.service, refusal.host, refusal.name);
+            let what = format!(
+                "{} on {} does not get the name {}{}",
+                refusal.service, refusal.host, refusal.name, refusal.path
+            );
             if let Some(info) = self.details.get(&refusal.name).and_then(|it| self.list.sites.get_mut(it.at)) {
                 info.notes.extend((info.notes.len() < MAX_SHOWN).then(|| format!("{what}: {}", refusal.why)));
             }
@@ -353,7 +360,10 @@ impl Plan {
     }
 
     fn report(&mut self, code: ProblemCode, what: String, why: String, next: String) {
-        let problem = Problem { code: code.into(), what, why, next };
+        self.add_problem(Problem { code: code.into(), what, why, next });
+    }
+
+    fn add_problem(&mut self, problem: Problem) {
         if self.problems.iter().filter(|it| it.code == problem.code).count() < MAX_SHOWN
             && !self.problems.contains(&problem)
         {
@@ -377,6 +387,7 @@ impl Plan {
             certificates: detail.certificates.clone(),
             failures: self.failures.get(&info.name).cloned().unwrap_or_default(),
             refused_devices: Vec::new(),
+            origins: detail.outline.origins.clone(),
         })
     }
 

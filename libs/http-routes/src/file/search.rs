@@ -20,7 +20,7 @@ pub(super) fn all_mistakes(key: &Key, table: &Node, first: Invalid) -> Vec<Mista
     let budget_bytes = EFFORT * table.json_bytes();
     let mut search = Search { key, table: table.clone(), removed: Vec::new(), budget_bytes, mistakes: Vec::new() };
 
-    let has_rules = matches!(key.kind, Kind::SITE | Kind::DELEGATION | Kind::SERVICE_RULES);
+    let has_rules = matches!(key.kind, Kind::SITE | Kind::DELEGATION | Kind::SERVICE_RULES | Kind::SETTINGS);
     match table.get(RULE).and_then(Node::as_list) {
         // A fault of the list itself, such as its length, would be lost among the single rules.
         Some(rules) if has_rules && first.key != RULE && !first.key.is_empty() => search.check_rules(rules),

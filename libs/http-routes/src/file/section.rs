@@ -28,7 +28,7 @@ pub(super) enum Shape {
     List,
 }
 
-pub(super) const SECTIONS: [Section; 12] = [
+pub(super) const SECTIONS: [Section; 13] = [
     Section { name: "policy", kind: Kind::POLICY, shape: Shape::Single },
     Section { name: "network", kind: Kind::NETWORK, shape: Shape::Named },
     Section { name: "service_definition", kind: Kind::SERVICE, shape: Shape::Named },
@@ -37,6 +37,7 @@ pub(super) const SECTIONS: [Section; 12] = [
     Section { name: "grant", kind: Kind::GRANT, shape: Shape::List },
     Section { name: "device", kind: Kind::DEVICE, shape: Shape::Named },
     Section { name: "proxy", kind: Kind::PROXY, shape: Shape::Named },
+    Section { name: "settings", kind: Kind::SETTINGS, shape: Shape::Named },
     Section { name: "site", kind: Kind::SITE, shape: Shape::Named },
     Section { name: "allow", kind: Kind::DELEGATION, shape: Shape::Named },
     Section { name: "service", kind: Kind::SERVICE_RULES, shape: Shape::Named },

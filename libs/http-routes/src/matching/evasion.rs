@@ -193,7 +193,7 @@ fn beats(rules: &[Rule], rival: usize, winner: usize) -> bool {
 }
 
 /// A path as the most tolerant server reads it: decoded twice, in one case, and without final slashes, dots and spaces.
-fn loose(path: &str) -> String {
+pub(crate) fn loose(path: &str) -> String {
     let bytes = decoded(&decoded(path.as_bytes()));
     let folded = String::from_utf8_lossy(&bytes).to_uppercase().to_lowercase();
 

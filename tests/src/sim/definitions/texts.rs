@@ -55,6 +55,7 @@ pub(super) fn text_of(kind: Kind, number: u8) -> String {
         Kind::PROXY | Kind::DELEGATION => json!({ "hosts": [cast::own_host(number.into()).name] }).to_string(),
         Kind::SITE => json!({ "hosts": "all", "to": format!("shop-{number}") }).to_string(),
         Kind::SERVICE_RULES => json!({ "to": format!("shop-{number}") }).to_string(),
+        Kind::SETTINGS => json!({ "max_requests": 1 + number }).to_string(),
         _ => json!({ "max_connections": 1000 + u16::from(number) }).to_string(),
     }
 }

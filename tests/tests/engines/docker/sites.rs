@@ -138,7 +138,8 @@ fn one_label_makes_a_site_of_replicas_and_status_asks_for_an_unclear_port() -> R
     compose("run -d --name once web");
     compose("up -d --scale web=2");
     let plain = "--network blog_default --label overlay.service.host=plain.apps.test";
-    docker.start("plain", &format!("{plain} -p 8099:81"), "httpd -f -p 81 -h /");
+    let moved = "--label overlay.service.timeout=5m --label traefik.http.routers.a.middlewares=auth@file";
+    docker.start("plain", &format!("{plain} {moved} -p 8099:81"), "httpd -f -p 81 -h /");
     docker.start("unclear", &format!("{plain} --expose 81 --expose 82"), "httpd -f -p 81 -h /");
     wait_for("the advice", LIMIT, || {
         let status = format!("{:?}", lab.status("h1").ok()?);
@@ -155,6 +156,9 @@ fn one_label_makes_a_site_of_replicas_and_status_asks_for_an_unclear_port() -> R
             (shown["site"]["to"][0] == service && shown["site"]["instances"] == instances).then_some(())
         })?;
     }
+
+    let warning = lab.status("h1")?.fallbacks.into_iter().find(|fallback| fallback.code == "SITE_UNGUARDED");
+    assert!(warning.is_some_and(|warning| warning.why.contains("auth@file")));
 
     docker.run("rm -f once plain unclear");
     compose("down -t 0");

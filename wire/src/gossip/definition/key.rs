@@ -37,9 +37,11 @@ impl Kind {
     pub const MESH: Self = Self(11);
     /// A laptop or phone.
     pub const DEVICE: Self = Self(12);
+    /// A named set of keys that sites share.
+    pub const SETTINGS: Self = Self(13);
 
     /// The kinds that administrators define.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::POLICY,
         Self::NETWORK,
         Self::SERVICE,
@@ -52,6 +54,7 @@ impl Kind {
         Self::SERVICE_RULES,
         Self::MESH,
         Self::DEVICE,
+        Self::SETTINGS,
     ];
 
     /// Returns its name in commands and JSON.
@@ -70,6 +73,7 @@ impl Kind {
             Self::SERVICE_RULES => "rules",
             Self::MESH => "mesh",
             Self::DEVICE => "device",
+            Self::SETTINGS => "settings",
             _ => "definition",
         }
     }
@@ -83,6 +87,7 @@ impl Kind {
             Self::DELEGATION => Some(Subject::Delegation),
             Self::SERVICE_RULES => Some(Subject::Service),
             Self::MESH => Some(Subject::Mesh),
+            Self::SETTINGS => Some(Subject::Settings),
             _ => None,
         }
     }
@@ -120,6 +125,7 @@ impl fmt::Display for Key {
             Kind::EGRESS => write!(f, "the egress rule {name}"),
             Kind::GRANT => write!(f, "the route grant {name}"),
             Kind::SERVICE_RULES => write!(f, "the rule set of {name}"),
+            Kind::SETTINGS => write!(f, "the set of settings {name}"),
             kind => write!(f, "the {} {name}", kind.name()),
         }
     }

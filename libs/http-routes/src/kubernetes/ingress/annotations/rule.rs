@@ -97,7 +97,12 @@ fn rate_limits(reader: &mut Reader<'_>) -> Result<Vec<RateLimit>, Refusal> {
     for (name, unit) in [("limit-rps", "s"), ("limit-rpm", "m")] {
         let Some(count @ 1..) = reader.number(name)? else { continue };
         let rate = parse(&format!("rate_limit[{}].rate", limits.len()), &format!("{count}/{unit}"))?;
-        limits.push(RateLimit { rate, burst: NonZeroU32::new(count.saturating_mul(multiplier)), by: By::Client });
+        limits.push(RateLimit {
+            rate,
+            burst: NonZeroU32::new(count.saturating_mul(multiplier)),
+            by: By::Client,
+            group: None,
+        });
     }
     Ok(limits)
 }

@@ -1,0 +1,67 @@
+//! `overlayctl site settings`.
+
+use overlay_control::api::{ApiError, call};
+use overlay_control::codes::{Code, exit};
+use overlay_routes::site::{self, Table as Keys};
+use overlay_wire::gossip::sites::Subject;
+use serde_json::json;
+
+use crate::args::{SharedSettings, SharedWords};
+use crate::command::Context;
+use crate::command::definition::{self, Draft, Settings, Start};
+use crate::output::{Failure, Outcome};
+use crate::table::Table;
+
+pub(super) fn run(context: &mut Context<'_>, verb: SharedSettings) -> Outcome {
+    match verb {
+        SharedSettings::Add(words) => define(context, Start::Empty, &words),
+        SharedSettings::Set(words) => define(context, Start::InForce, &words),
+        SharedSettings::Rm { name, trial } => definition::remove(context, Subject::Settings, &name, &trial),
+        SharedSettings::List => list(context).map(|()| exit::OK),
+        SharedSettings::Show { name } => show(context, &name).map(|()| exit::OK),
+    }
+}
+
+fn define(context: &mut Context<'_>, start: Start, words: &SharedWords) -> Outcome {
+    let key = definition::key(Subject::Settings, &words.name)?;
+    let settings = Settings::parse(Subject::Settings, "--set", &words.settings.set, &words.settings.unset)?;
+
+    definition::write(context, &key, &words.settings.trial, &format!("{key} is in force"), |_, current| {
+        let mut table = match start {
+            Start::Empty => Keys::new(),
+            Start::InForce => current.parse(&key)?.ok_or_else(|| undefined(&words.name))?,
+        };
+        definition::set_list(&mut table, "hosts", &words.hosts);
+        Ok(Some(settings.apply(table)))
+    })
+}
+
+fn list(context: &mut Context<'_>) -> Result<(), Failure> {
+    let mut sets = Keys::new();
+    let mut table = Table::new(&["SET", "KEYS"]);
+    for found in context.call(call::site::Read { only: None })? {
+        let Some(text) = found.text.filter(|_| found.subject == Subject::Settings) else { continue };
+        let keys = site::table(&text).unwrap_or_default();
+        table.row(vec![found.name.clone(), Vec::from_iter(keys.keys().cloned()).join(", ")]);
+        sets.insert(found.name, keys.into());
+    }
+
+    if context.output.json {
+        return context.output.object("site-settings-list", &json!({ "settings": sets }));
+    }
+    context.output.table(&table, "no shared settings")
+}
+
+fn show(context: &mut Context<'_>, name: &str) -> Result<(), Failure> {
+    let draft = Draft::find(context, Subject::Settings, name)?.ok_or_else(|| undefined(name))?;
+    if context.output.json {
+        return context.output.object("site-settings", &json!({ "name": name, "definition": draft.table }));
+    }
+    context.output.text(&draft.to_toml())
+}
+
+fn undefined(name: &str) -> Failure {
+    let what = format!("there is no set of settings `{name}`");
+    ApiError::new(Code::NotFound, what, "nothing of this name is defined", "`overlayctl site settings list` shows them")
+        .into()
+}

@@ -1,0 +1,118 @@
+//! The sites that labels or shared settings shape, and the instances behind each of their targets.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::sync::Arc;
+
+use overlay_routes::compose::{Part, Recipe};
+use overlay_routes::names::is_below;
+use overlay_routes::site;
+use overlay_routes::values::Target;
+use overlay_services::catalogue::Member;
+use overlay_wire::service::claim::{ClaimOptions, SITE_META};
+
+use super::Surroundings;
+use super::claims::{Claim, Claims};
+use super::definitions::{Definitions, Outline};
+use super::paths::ClaimedPath;
+use super::pools::{Pool, Scope};
+
+/// Brings [`Definitions::composed`] up to date. A site is composed again only if its recipe has changed.
+pub(super) fn update(definitions: &mut Definitions, claims: &Claims, domain: &str) {
+    let defined = definitions.sites.iter().filter(|(_, site)| !site.base.settings.is_empty());
+    let defined = defined.map(|(name, site)| (name, site, Vec::new()));
+    let claimed = claims.held.iter().chain(&claims.starting).filter_map(|(name, claim)| {
+        let delegation = definitions.delegations.get(&claim.delegation)?;
+        Some((name, delegation, parts(claim, delegation)))
+    });
+
+    let mut composed = BTreeMap::new();
+    for (name, definition, parts) in claimed.chain(defined) {
+        let mut recipe = Recipe::new(name, definition.base.clone(), parts, &definitions.sets);
+        recipe.is_inner = is_below(name, domain);
+
+        let known = definitions.composed.remove(name).filter(|known| known.recipe == recipe);
+        let outline = known.unwrap_or_else(|| {
+            let outline = plain(&recipe).unwrap_or_else(|| Outline::compose(&recipe));
+            Arc::new(Outline { recipe, own_targets: definition.targets.clone(), ..outline })
+        });
+        composed.insert(name.clone(), outline);
+    }
+    definitions.composed = composed;
+}
+
+/// A claim of nothing but a name keeps the delegation's rules as they were written.
+fn plain(recipe: &Recipe) -> Option<Outline> {
+    let [part] = &recipe.parts[..] else { return None };
+    if !part.path.is_empty() || part.options != ClaimOptions::default() || !recipe.base.settings.is_empty() {
+        return None;
+    }
+
+    let text = site::claimed(&recipe.base.text, &part.to.service, part.speaks_http2.then_some("http2")).ok()?;
+    Outline::parse(&recipe.name, &text).ok()
+}
+
+fn parts(claim: &Claim, delegation: &Outline) -> Vec<Part> {
+    let part = |claimed: &ClaimedPath| Part {
+        path: claimed.path.clone(),
+        to: target_of(claim, claimed),
+        speaks_http2: claimed.speaks_http2 && !delegation.settings.passthrough,
+        options: claimed.options.clone(),
+    };
+    claim.paths.iter().map(part).collect()
+}
+
+/// A service with several paths has other instances for each. A made-up name of a port tells their pools apart.
+fn target_of(claim: &Claim, claimed: &ClaimedPath) -> Target {
+    let mut target = Target { service: claimed.service.clone(), port: None };
+    let has_several = claim.paths.iter().filter(|other| other.service == claimed.service).count() > 1;
+    if has_several && !claimed.path.is_empty() {
+        let mut hasher = DefaultHasher::new();
+        claimed.path.hash(&mut hasher);
+        target.port = Some(format!("path-{:x}", hasher.finish()));
+    }
+    target
+}
+
+/// Returns the instances of one of a site's targets. Each definition that names the target has to trust them.
+pub(super) fn pool(
+    outline: &Outline,
+    claim: Option<&Claim>,
+    target: &Target,
+    scope: Scope<'_>,
+    here: &Surroundings<'_>,
+) -> Pool {
+    let paths = claim.map_or(&[][..], |claim| &claim.paths);
+    let claimed = claim.and_then(|claim| paths.iter().find(|claimed| target_of(claim, claimed) == *target));
+    let any_name = Scope { claim: None, ..scope };
+    let of_sets: Vec<Scope<'_>> =
+        outline.sets_naming(target).map(|(_, set)| Scope { hosts: set.hosts(), ..any_name }).collect();
+    let among = |target: &Target, scope, is_wanted: &dyn Fn(&Member) -> bool| {
+        let is_trusted = |member: &Member| of_sets.iter().skip(1).all(|other| other.trusts(&member.node));
+        let scope = of_sets.first().copied().unwrap_or(scope);
+        Pool::among(here.catalogue, target, scope, &here.config.node.name, |member| {
+            is_wanted(member) && is_trusted(member)
+        })
+    };
+
+    if let Some(claimed) = claimed {
+        let serves =
+            |member: &Member| claimed.instances.get(&member.node).is_some_and(|ids| ids.contains(&member.instance.id));
+        return among(&Target { port: None, ..target.clone() }, any_name, &serves);
+    }
+    if !of_sets.is_empty() {
+        return among(target, any_name, &|member| !outline.own_targets.contains(target) || scope.trusts(&member.node));
+    }
+    // The instances that supply keys claim no name.
+    if claim.is_none() || !outline.targets.contains(target) {
+        return among(target, any_name, &|_| true);
+    }
+
+    // A rule of the delegation must not lead to an instance whose own settings were refused with its claim.
+    let has_path = paths.iter().any(|claimed| claimed.service == target.service);
+    let claiming = among(target, scope, &|member| has_path || !member.instance.meta.contains_key(SITE_META));
+    if !claiming.has_trusted && outline.login_services.contains(&target.service) {
+        return among(target, any_name, &|_| true);
+    }
+    claiming
+}

@@ -1,0 +1,102 @@
+//! The problems of a site that come from labels and shared settings.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use overlay_control::api::Problem;
+use overlay_control::{ProblemCode, first_names};
+use overlay_routes::compose::Closure;
+use overlay_routes::values::Target;
+use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
+use overlay_wire::service::claim::{ClaimOptions, FOREIGN_GUARDS_META, FOREIGN_LIMITS_META};
+
+use super::Surroundings;
+use super::claims::Claim;
+use super::definitions::{Outline, Protection};
+use super::pools::Pool;
+use super::proxies::Proxy;
+
+/// A problem for the site's proxies and some other hosts.
+pub(super) struct Finding {
+    pub(super) problem: Problem,
+    pub(super) hosts: BTreeSet<Arc<str>>,
+}
+
+impl Finding {
+    fn of_claim(claim: Option<&Claim>, problem: Problem) -> Self {
+        let paths = claim.into_iter().flat_map(|claim| &claim.paths);
+        Self { problem, hosts: paths.flat_map(|path| path.instances.keys().cloned()).collect() }
+    }
+}
+
+/// One finding for each reason why rules of a site are closed.
+pub(super) fn closures(name: &str, outline: &Outline, claim: Option<&Claim>) -> Vec<Finding> {
+    let finding = |(path, closure): &(String, Closure)| {
+        let next = match closure {
+            Closure::MissingSet(set) => {
+                format!("define it with `overlayctl site settings add {set} --set KEY=VALUE`, or correct its name")
+            }
+            Closure::UnreadableSet(..) => "upgrade this host, or define the set again".to_owned(),
+            _ => "correct the labels or the definitions; `overlayctl site export` shows the latter".to_owned(),
+        };
+        let what = format!("requests for {name}{path} are refused");
+        Finding::of_claim(claim, Problem { code: ProblemCode::SiteClosed.into(), what, why: closure.to_string(), next })
+    };
+    outline.closures.iter().map(finding).collect()
+}
+
+/// Names the hosts of proxies that do not see a claim, because it has more than names.
+pub(super) fn older_proxies(name: &str, claim: &Claim, serving: &[&Proxy], here: &Surroundings<'_>) -> Option<Finding> {
+    if claim.paths.iter().all(|claimed| claimed.path.is_empty() && claimed.options == ClaimOptions::default()) {
+        return None;
+    }
+
+    let members = serving.iter().flat_map(|proxy| &proxy.hosts).filter_map(|host| here.view.member(host.id?));
+    let older = first_names(members.filter(|member| member.lacks(FEATURE_DEFINITIONS)).map(|member| &member.name));
+    if older.is_empty() {
+        return None;
+    }
+
+    let problem = Problem {
+        code: ProblemCode::SiteUnserved.into(),
+        what: format!("the proxy on {older} does not serve {name} as its labels ask"),
+        why: "releases before 0.4.0 see only the containers that claim nothing but a name".to_owned(),
+        next: format!("upgrade {older}, or run the proxy on other hosts"),
+    };
+    Some(Finding::of_claim(Some(claim), problem))
+}
+
+/// Looks for instances that another proxy would guard, and this site does not.
+pub(super) fn unguarded(
+    name: &str,
+    outline: &Outline,
+    target: &Target,
+    pool: &Pool,
+    here: &Surroundings<'_>,
+) -> Option<Finding> {
+    let keys: &[&str] = match outline.protection.get(target)? {
+        Protection::None => &[FOREIGN_GUARDS_META, FOREIGN_LIMITS_META],
+        Protection::Limited => &[FOREIGN_GUARDS_META],
+        Protection::Guarded => return None,
+    };
+
+    let mut guards = None;
+    let mut hosts = BTreeSet::new();
+    for member in &here.catalogue.services.get(target.service.as_str())?.members {
+        let Some(listed) = keys.iter().find_map(|key| member.instance.meta.get(*key)) else { continue };
+        if pool.destinations.iter().any(|to| to.id == member.instance.id && *to.host == *member.node) {
+            guards = Some(listed);
+            hosts.insert(Arc::clone(&member.node));
+        }
+    }
+
+    let problem = Problem {
+        code: ProblemCode::SiteUnguarded.into(),
+        why: format!("its labels for Traefik or Caddy have no effect here: {:.200}", guards?),
+        what: format!("{} is open to everybody at {name}", target.service),
+        next: "guard it with shared settings, as in the label overlay.service.settings=login; \
+               if it may be open, add the label overlay.service.unguarded=true"
+            .to_owned(),
+    };
+    Some(Finding { problem, hosts })
+}

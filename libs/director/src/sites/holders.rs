@@ -1,0 +1,162 @@
+//! Decides which service holds a name, or one path of a name.
+//!
+//! Of two services the current holder stays. Nothing that a claimant says decides that: hosts go by what they have seen, and where
+//! that differs, by the first proxy.
+
+use std::collections::BTreeMap;
+
+use overlay_control::api::ProxyRun;
+use overlay_services::catalogue::Member;
+use overlay_wire::service::HTTP2_META;
+use overlay_wire::service::claim::{ClaimOptions, SiteClaim};
+use serde::{Deserialize, Serialize};
+
+use super::Surroundings;
+use super::proxies::Proxy;
+
+/// How long a name stays with its holder after the last claim, so that a restart does not lose it.
+const GRACE_MS: u64 = 30_000;
+/// How long a proxy waits for another to vouch for a holder, before it vouches for its own choice.
+const WITNESS_WAIT_MS: u64 = 30_000;
+/// The most claimed names.
+pub(super) const MAX_CLAIMED: usize = 8192;
+
+/// An instance with its claim.
+pub(super) struct Claimant<'a> {
+    pub(super) member: &'a Member,
+    pub(super) claim: SiteClaim,
+}
+
+pub(super) type ByService<'a> = BTreeMap<&'a str, Vec<&'a Claimant<'a>>>;
+/// The valid claims to each name or path.
+pub(super) type Contests<'a> = BTreeMap<String, ByService<'a>>;
+
+/// The holders of claimed names.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Holders(pub(super) BTreeMap<String, Holder>);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Holder {
+    pub(super) service: String,
+    pub(super) speaks_http2: bool,
+    /// Whether some host saw it have the name alone, or a proxy has vouched for it. Otherwise it is only the first in the alphabet.
+    is_witnessed: bool,
+    is_contested: bool,
+    /// When its last claim ended.
+    gone_ms: Option<u64>,
+    /// When this host's proxy stops waiting for a witness.
+    #[serde(skip)]
+    vouch_at_ms: Option<u64>,
+    /// For a name, the holders of its paths.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) paths: Holders,
+    /// For a path, the options of its last claims.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) options: ClaimOptions,
+}
+
+impl Holder {
+    /// A holder that nobody has witnessed.
+    pub(super) fn new(service: &str) -> Self {
+        Self { service: service.to_owned(), ..Self::default() }
+    }
+}
+
+impl Holders {
+    pub(super) fn follow(&mut self, valid: &Contests<'_>, proxies: &[Proxy], here: &Surroundings<'_>) {
+        self.0.retain(|name, holder| {
+            let services = valid.get(name.as_str());
+            let is_claiming = services.is_some_and(|services| services.contains_key(holder.service.as_str()));
+            holder.gone_ms = (!is_claiming).then(|| holder.gone_ms.unwrap_or(here.now_ms).min(here.now_ms));
+            if !is_claiming {
+                holder.vouch_at_ms = None;
+            }
+            holder.is_contested = services.is_some_and(|services| services.len() > usize::from(is_claiming));
+            if holder.gone_ms.is_none_or(|gone_ms| here.now_ms < gone_ms + GRACE_MS) {
+                return true;
+            }
+
+            // A name passes to a service that has one of its paths, rather than to a stranger.
+            let mut partners = holder.paths.0.values().map(|partner| &partner.service);
+            let heir =
+                partners.find(|partner| services.is_some_and(|services| services.contains_key(partner.as_str())));
+            let Some(heir) = heir else { return false };
+            holder.service.clone_from(heir);
+            true
+        });
+        let hosts = || proxies.iter().flat_map(|proxy| &proxy.hosts).filter(|host| host.run != ProxyRun::Unreachable);
+        // An unreachable proxy may know who was first, so nobody vouches in its place.
+        let mut members = proxies.iter().flat_map(|proxy| &proxy.hosts).filter(|host| host.id.is_some());
+        let are_all_reachable = members.all(|host| host.run != ProxyRun::Unreachable);
+        let may_vouch = are_all_reachable && hosts().any(|host| host.id == Some(here.own));
+
+        for (name, services) in valid {
+            let known = self.0.get(name);
+            let witnessed = known.filter(|holder| holder.is_witnessed).map(|holder| &holder.service);
+            let mut said = hosts().filter_map(|host| match host.id == Some(here.own) {
+                true => witnessed,
+                false => host.presence.holders.get(name).filter(|service| services.contains_key(service.as_str())),
+            });
+            let said = said.next().filter(|_| services.len() > 1).or(witnessed);
+            // A new name waits for a healthy instance, so that its first answer after 404 is no error.
+            let mut healthy =
+                services.iter().filter(|(_, members)| members.iter().any(|claimant| claimant.member.is_usable()));
+            let (first, has_rival) = (healthy.next().map(|(service, _)| *service), healthy.next().is_some());
+            let service = said.or(known.map(|holder| &holder.service)).map(String::as_str).or(first);
+            let Some((service, members)) = service.and_then(|service| services.get_key_value(service)) else {
+                continue;
+            };
+            let speaks_http2 = speak_http2(members);
+            let is_contested = services.len() > 1;
+            let mut is_witnessed = said.is_some() || known.is_none() && !has_rival || !is_contested;
+
+            // Without a word from a proxy, each other host would keep the holder that it saw first.
+            let mut vouch_at_ms = None;
+            if may_vouch && !is_witnessed {
+                let deadline_ms = known.and_then(|holder| holder.vouch_at_ms).unwrap_or(here.now_ms + WITNESS_WAIT_MS);
+                if here.now_ms < deadline_ms {
+                    vouch_at_ms = Some(deadline_ms);
+                } else {
+                    is_witnessed = true;
+                }
+            }
+
+            if known.is_some() || self.0.len() < MAX_CLAIMED {
+                let holder = Holder {
+                    service: service.to_string(),
+                    speaks_http2,
+                    is_witnessed,
+                    is_contested,
+                    gone_ms: None,
+                    vouch_at_ms,
+                    ..self.0.remove(name).unwrap_or_default()
+                };
+                self.0.insert(name.to_string(), holder);
+            }
+        }
+    }
+
+    /// The contested names and paths whose first holder this host knows.
+    pub(super) fn contested(&self) -> BTreeMap<String, String> {
+        let known = self.with_paths().filter(|(_, holder)| holder.is_contested && holder.is_witnessed);
+        known.map(|(name, holder)| (name.clone(), holder.service.clone())).collect()
+    }
+
+    fn with_paths(&self) -> impl Iterator<Item = (&String, &Holder)> {
+        self.0.iter().chain(self.0.values().flat_map(|holder| &holder.paths.0))
+    }
+
+    pub(super) fn due_ms(&self) -> Option<u64> {
+        let releases = self.with_paths().filter_map(|(_, holder)| holder.gone_ms).map(|gone_ms| gone_ms + GRACE_MS);
+        releases.chain(self.with_paths().filter_map(|(_, holder)| holder.vouch_at_ms)).min()
+    }
+}
+
+pub(super) fn speak_http2(claimants: &[&Claimant<'_>]) -> bool {
+    let (key, wanted) = HTTP2_META;
+    claimants.iter().all(|claimant| claimant.member.instance.meta.get(key).is_some_and(|value| value == wanted))
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}

@@ -1,0 +1,175 @@
+//! Divides a claimed name among services by their paths.
+//!
+//! The holder of the name is its *owner*. Another service gets a path only if the two name each other, or the delegation says so.
+//! Consent is mutual so that the outcome does not depend on which of them starts first.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use overlay_wire::service::claim::ClaimOptions;
+
+use super::Surroundings;
+use super::holders::{ByService, Claimant, Contests, Holder, speak_http2};
+use super::proxies::Proxy;
+
+/// The most paths of one name.
+pub(super) const MAX_PATHS: usize = 64;
+
+/// A path with its service.
+#[derive(Debug, Default)]
+pub(super) struct ClaimedPath {
+    pub(super) path: String,
+    pub(super) service: String,
+    pub(super) speaks_http2: bool,
+    pub(super) options: ClaimOptions,
+    /// The ids of the instances that serve it, by host.
+    pub(super) instances: BTreeMap<Arc<str>, BTreeSet<String>>,
+}
+
+/// The valid claims to one name.
+pub(super) struct Division<'a> {
+    pub(super) name: &'a str,
+    pub(super) services: &'a ByService<'a>,
+    /// Whether the delegation consents for all.
+    pub(super) is_shared: bool,
+}
+
+impl<'a> Division<'a> {
+    /// Updates the holders of the paths.
+    pub(super) fn follow(&self, owner: &mut Holder, proxies: &[Proxy], here: &Surroundings<'_>) {
+        self.hand_over(owner);
+
+        let guests = self.invited_by(owner);
+        let mut paths = std::mem::take(&mut owner.paths);
+        paths.0.retain(|_, holder| self.admits(&owner.service, &guests, &holder.service));
+
+        let contests = self.contests(owner, &guests, |key| paths.0.contains_key(key));
+        paths.follow(&contests, proxies, here);
+        for (key, holder) in &mut paths.0 {
+            if let Some(claimants) = contests.get(key).and_then(|services| services.get(holder.service.as_str())) {
+                holder.options = joint_options(claimants);
+            }
+        }
+        owner.paths = paths;
+    }
+
+    /// Returns the paths of the name. One whose service is starting or has just gone is among them, without instances that serve.
+    pub(super) fn paths(&self, owner: &Holder) -> Vec<ClaimedPath> {
+        let held = &owner.paths.0;
+        let contests = self.contests(owner, &self.invited_by(owner), |key| held.contains_key(key));
+
+        let mut paths = Vec::new();
+        for key in held.keys().chain(contests.keys()).collect::<BTreeSet<_>>() {
+            let (holder, services) = (held.get(key), contests.get(key));
+            let first = services.and_then(|services| services.keys().next().copied());
+            let Some(service) = holder.map(|holder| holder.service.as_str()).or(first) else { continue };
+
+            let path = key.strip_prefix(self.name).unwrap_or_default().trim_end_matches('/').to_owned();
+            let mut claimed = ClaimedPath { path, service: service.to_owned(), ..ClaimedPath::default() };
+            if let Some(claimants) = services.and_then(|services| services.get(service)) {
+                claimed.add_instances(claimants);
+            } else if let Some(holder) = holder {
+                claimed.speaks_http2 = holder.speaks_http2;
+                claimed.options = holder.options.clone();
+            }
+            paths.push(claimed);
+        }
+
+        // The state file of 0.3.0 has no paths.
+        if paths.is_empty() {
+            let (service, speaks_http2) = (owner.service.clone(), owner.speaks_http2);
+            paths.push(ClaimedPath { service, speaks_http2, ..ClaimedPath::default() });
+        }
+        paths
+    }
+
+    /// The services that the owner names, or named before it went.
+    pub(super) fn invited_by(&self, owner: &Holder) -> BTreeSet<String> {
+        match self.services.get(owner.service.as_str()) {
+            Some(claimants) => claimants.iter().flat_map(|claimant| &claimant.claim.options.share).cloned().collect(),
+            None => {
+                let own = owner.paths.0.values().filter(|holder| holder.service == owner.service);
+                own.flat_map(|holder| &holder.options.share).cloned().collect()
+            }
+        }
+    }
+
+    pub(super) fn admits(&self, owner: &str, guests: &BTreeSet<String>, service: &str) -> bool {
+        let is_gone = !self.services.contains_key(service);
+        self.is_shared || service == owner || guests.contains(service) && (is_gone || self.invites(service, owner))
+    }
+
+    fn invites(&self, service: &str, guest: &str) -> bool {
+        self.claimants(service).any(|claimant| claimant.claim.options.share.contains(guest))
+    }
+
+    fn claimants(&self, service: &str) -> impl Iterator<Item = &'a Claimant<'a>> + use<'a> {
+        self.services.get(service).into_iter().flatten().copied()
+    }
+
+    /// An owner that has only a path gives way to a partner that has the rest, as if that one had started first.
+    fn hand_over(&self, owner: &mut Holder) {
+        let has_root = |service: &str| self.claimants(service).any(|claimant| claimant.claim.path.is_empty());
+        if has_root(&owner.service) {
+            return;
+        }
+
+        let is_partner = |service: &str| self.invites(&owner.service, service) && self.invites(service, &owner.service);
+        if let Some(heir) = self.services.keys().find(|service| has_root(service) && is_partner(service)) {
+            owner.service = (*heir).to_owned();
+        }
+    }
+
+    /// The admitted claims to each path, under keys such as `shop.example.com/api/`.
+    fn contests(&self, owner: &Holder, guests: &BTreeSet<String>, is_held: impl Fn(&str) -> bool) -> Contests<'a> {
+        let mut contests = Contests::new();
+        for (service, claimants) in
+            self.services.iter().filter(|(service, _)| self.admits(&owner.service, guests, service))
+        {
+            for claimant in claimants {
+                let services = contests.entry(format!("{}{}/", self.name, claimant.claim.path)).or_default();
+                services.entry(service).or_default().push(claimant);
+            }
+        }
+
+        let room = MAX_PATHS.saturating_sub(contests.keys().filter(|key| is_held(key)).count());
+        let beyond: BTreeSet<String> = contests.keys().filter(|key| !is_held(key)).skip(room).cloned().collect();
+        contests.retain(|key, _| !beyond.contains(key));
+        contests
+    }
+}
+
+impl ClaimedPath {
+    fn add_instances(&mut self, claimants: &[&Claimant<'_>]) {
+        self.options = joint_options(claimants);
+        self.speaks_http2 = speak_http2(claimants);
+
+        for claimant in
+            claimants.iter().filter(|claimant| transport(&claimant.claim.options) == transport(&self.options))
+        {
+            let member = claimant.member;
+            self.instances.entry(Arc::clone(&member.node)).or_default().insert(member.instance.id.clone());
+        }
+    }
+}
+
+/// The options in which instances must agree to share one rule.
+fn transport(options: &ClaimOptions) -> (bool, bool) {
+    (options.is_https, options.strips)
+}
+
+/// Instances differ during a rollout. A guard that any of them asks for holds for all, whatever its health.
+fn joint_options(claimants: &[&Claimant<'_>]) -> ClaimOptions {
+    let mut joint = ClaimOptions::default();
+    for options in claimants.iter().map(|claimant| &claimant.claim.options) {
+        joint.settings.extend(options.settings.iter().cloned());
+        joint.share.extend(options.share.iter().cloned());
+        joint.except.extend(options.except.iter().cloned());
+        joint.timeout = joint.timeout.max(options.timeout);
+        joint.fault = joint.fault.or_else(|| options.fault.clone());
+    }
+
+    let transports = claimants.iter().map(|claimant| (claimant.member.is_usable(), transport(&claimant.claim.options)));
+    (_, (joint.is_https, joint.strips)) = transports.max().unwrap_or_default();
+    joint
+}

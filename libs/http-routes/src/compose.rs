@@ -1,0 +1,113 @@
+//! Makes one ordinary site of a definition, the shared settings that it and its labels name, and the paths that labels claim.
+//!
+//! The definition and each set are *layers*. Each layer picks its own rule for a request, and the request gets the guards of all those
+//! rules. Where one rule cannot express that, the path is closed. docs/adr/0041-layers-of-a-site.md has the reasons.
+
+mod closure;
+mod layer;
+mod merge;
+mod recipe;
+mod rules;
+mod set;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+pub use self::closure::Closure;
+use self::layer::Layer;
+pub use self::recipe::{Base, Part, Recipe, SETTINGS_KEY, Sets};
+use self::rules::Composer;
+pub use self::rules::Origin;
+pub use self::set::SettingSet;
+use crate::keys::Keyed as _;
+use crate::site::{self, Settings, Site, Table};
+
+/// The keys that a closed site keeps, because they say where it is served.
+const PLACEMENT_KEYS: [&str; 3] = ["hosts", "proxies", "certificate"];
+
+/// A site that a proxy can serve.
+#[derive(Debug)]
+pub struct Composed {
+    /// Its definition.
+    pub text: String,
+    /// The same, parsed.
+    pub site: Site,
+    /// One for each rule.
+    pub origins: Vec<Origin>,
+}
+
+/// Composes a site. This cannot fail, or the name's requests would go to a wildcard: a faulty site refuses them instead.
+#[must_use]
+pub fn compose(recipe: &Recipe) -> Composed {
+    try_compose(recipe).unwrap_or_else(|closure| closed(recipe, closure))
+}
+
+fn try_compose(recipe: &Recipe) -> Result<Composed, Closure> {
+    let written = site::table(&recipe.base.text)?;
+    let base = Layer::parse("", written.clone())?;
+
+    let mut table = written;
+    table.retain(|key, _| Settings::key(key).is_some());
+    site::make_lists(&mut table, &["rate_limit"])?;
+    for (name, set) in recipe.usable_sets() {
+        set.add_site_keys(&mut table)?;
+        if recipe.applies_everywhere(name) {
+            merge::insert_all(&mut table, &set.limits)?;
+        }
+    }
+
+    let (mut rules, origins): (Vec<Table>, Vec<Origin>) = Composer::new(recipe, &base).rules()?.into_iter().unzip();
+    remove_needless_groups(&mut rules);
+
+    if is_passthrough(&table) {
+        if let Some(closure) = origins.iter().find_map(|origin| origin.closure.clone()) {
+            return Err(closure);
+        }
+        let [mut only] = <[Table; 1]>::try_from(rules).map_err(|_| Closure::Passthrough)?;
+        only.remove("name");
+        table.extend(only);
+    } else {
+        table.insert("rule".to_owned(), rules.into());
+    }
+
+    let text = site::text(table);
+    Ok(Composed { site: Site::parse(&recipe.name, &text)?, text, origins })
+}
+
+fn closed(recipe: &Recipe, closure: Closure) -> Composed {
+    let mut table = site::table(&recipe.base.text).unwrap_or_default();
+    // Otherwise a certificate would be ordered for it.
+    if is_passthrough(&table) {
+        table.insert("certificate".to_owned(), "none".into());
+    }
+    table.retain(|key, _| PLACEMENT_KEYS.contains(&key.as_str()));
+    table.extend(closure::refusing_keys());
+
+    let parse = |text: String| Site::parse(&recipe.name, &text).map(|site| (text, site));
+    let (text, site) = parse(site::text(table))
+        .or_else(|_| parse(site::text(closure::refusing_keys())))
+        .expect("the refusing keys make a valid site");
+    Composed { text, site, origins: vec![Origin { settings: Vec::new(), closure: Some(closure) }] }
+}
+
+fn is_passthrough(table: &Table) -> bool {
+    table.get("passthrough") == Some(&json!(true))
+}
+
+/// Only a limit that is spread over several rules needs its group, which older proxies cannot read.
+fn remove_needless_groups(rules: &mut [Table]) {
+    let mut by_group: BTreeMap<String, Vec<&mut Table>> = BTreeMap::new();
+    let limits = rules.iter_mut().filter_map(|rule| rule.get_mut("rate_limit")?.as_array_mut()).flatten();
+    for limit in limits.filter_map(Value::as_object_mut) {
+        by_group.entry(site::text(limit.clone())).or_default().push(limit);
+    }
+
+    for limits in by_group.values_mut() {
+        if let [only] = &mut limits[..] {
+            only.remove("group");
+        }
+    }
+}

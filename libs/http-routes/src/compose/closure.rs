@@ -1,0 +1,49 @@
+//! The reasons why a composed rule refuses all requests.
+
+use serde_json::json;
+
+use crate::site::Table;
+use crate::values::Invalid;
+
+/// Why a site or one of its paths is closed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum Closure {
+    #[error("the set of settings {0} is not defined")]
+    MissingSet(String),
+    #[error("this release cannot read the set of settings {0}: {1}")]
+    UnreadableSet(String, Invalid),
+    #[error("its claim cannot be read: {0}")]
+    BadClaim(String),
+    #[error("two of its sets, labels and definition have values for `{0}` that cannot both hold")]
+    Conflict(String),
+    #[error("its keys do not go together: {0}")]
+    Invalid(#[from] Invalid),
+    #[error("the rule for {0} cannot be combined with the paths of its labels and sets")]
+    Entangled(String),
+    #[error("`sources` would open this inner name to clients outside the overlay, which a label may not do")]
+    OpensInnerName,
+    #[error("with `passthrough` the proxy sees no paths")]
+    Passthrough,
+    #[error("its rules and paths together are too large for one site")]
+    TooLarge,
+    #[error("no service has this path")]
+    Unclaimed,
+    #[error("the instance would take this for {0}, which a rule keeps from it")]
+    Hidden(String),
+}
+
+impl Closure {
+    /// Whether somebody has to correct something. Otherwise the path is closed on purpose.
+    #[must_use]
+    pub fn is_fault(&self) -> bool {
+        !matches!(self, Self::Unclaimed | Self::Hidden(_))
+    }
+}
+
+/// Keys that every release reads. No client gets as far as the redirect, but a rule needs a destination.
+pub(super) fn refusing_keys() -> Table {
+    let keys = [("deny_sources", json!(["0.0.0.0/0", "::/0"])), ("redirect", json!({ "path": "/" }))];
+    keys.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
+}

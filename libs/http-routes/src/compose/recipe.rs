@@ -1,0 +1,132 @@
+//! The ingredients of a composed site.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use overlay_wire::service::claim::{ClaimOptions, is_within};
+use overlay_wire::service::is_service_name;
+
+use super::closure::Closure;
+use super::set::SettingSet;
+use crate::site::{self, Table};
+use crate::values::{Invalid, Target, quoted, read};
+
+/// The key by which a site or a delegation names sets.
+pub const SETTINGS_KEY: &str = "settings";
+/// The key by which a delegation lets any services share a name.
+const SHARE_KEY: &str = "share";
+
+/// The sets by name, each with the reason if it cannot be read.
+pub type Sets = BTreeMap<String, Result<Arc<SettingSet>, Invalid>>;
+
+/// The definition of a site or a delegation, split into the keys for proxies and those for the daemon.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Base {
+    /// The keys for proxies, which have not been checked.
+    pub text: String,
+    /// The sets that it names.
+    pub settings: BTreeSet<String>,
+    /// Whether services may share its names without naming each other.
+    pub is_shared: bool,
+}
+
+impl Base {
+    /// Splits the definition of a site.
+    ///
+    /// # Errors
+    /// When `settings` is no list of names.
+    pub fn of_site(text: &str) -> Result<Self, Invalid> {
+        Self::of_table(site::table(text)?)
+    }
+
+    /// Splits the definition of a delegation.
+    ///
+    /// # Errors
+    /// When `settings` or `share` is invalid.
+    pub fn of_delegation(text: &str) -> Result<Self, Invalid> {
+        let mut table = site::table(text)?;
+        let share = table.remove(SHARE_KEY).map(read).transpose().map_err(|fault| fault.below(SHARE_KEY))?;
+        Ok(Self { is_shared: share.unwrap_or_default(), ..Self::of_table(table)? })
+    }
+
+    fn of_table(mut table: Table) -> Result<Self, Invalid> {
+        site::make_lists(&mut table, &[SETTINGS_KEY])?;
+        let named = table.remove(SETTINGS_KEY).map(read).transpose().map_err(|fault| fault.below(SETTINGS_KEY))?;
+
+        let settings: BTreeSet<String> = named.unwrap_or_default();
+        if let Some(name) = settings.iter().find(|name| !is_service_name(name)) {
+            let why = format!("{} is not the name of a set; write several as [\"a\", \"b\"]", quoted(name));
+            return Err(Invalid::new(SETTINGS_KEY, why));
+        }
+        Ok(Self { text: site::text(table), settings, is_shared: false })
+    }
+}
+
+/// One path of a claimed name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Part {
+    /// The prefix, without a final slash.
+    pub path: String,
+    /// The service that has it.
+    pub to: Target,
+    /// Whether its instances speak HTTP/2.
+    pub speaks_http2: bool,
+    /// The wishes of their labels.
+    pub options: ClaimOptions,
+}
+
+/// Everything that a composed site depends on.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Recipe {
+    /// The site's name.
+    pub name: String,
+    /// Whether that lies in the overlay's domain.
+    pub is_inner: bool,
+    /// Its definition or delegation.
+    pub base: Base,
+    /// Its claimed paths; none for a defined site.
+    pub parts: Vec<Part>,
+    sets: Sets,
+}
+
+impl Recipe {
+    /// Creates a recipe with those of the sets that the base and the parts name.
+    #[must_use]
+    pub fn new(name: &str, base: Base, parts: Vec<Part>, all: &Sets) -> Self {
+        let named = base.settings.iter().chain(parts.iter().flat_map(|part| &part.options.settings));
+        let sets = named.filter_map(|name| Some((name.clone(), all.get(name)?.clone()))).collect();
+        Self { name: name.to_owned(), is_inner: false, base, parts, sets }
+    }
+
+    /// The sets that are named and can be read.
+    pub fn usable_sets(&self) -> impl Iterator<Item = (&String, &SettingSet)> {
+        self.sets.iter().filter_map(|(name, set)| Some((name, &**set.as_ref().ok()?)))
+    }
+
+    pub(super) fn set(&self, name: &str) -> Result<&SettingSet, Closure> {
+        match self.sets.get(name) {
+            Some(Ok(set)) => Ok(set),
+            Some(Err(fault)) => Err(Closure::UnreadableSet(name.to_owned(), fault.clone())),
+            None => Err(Closure::MissingSet(name.to_owned())),
+        }
+    }
+
+    pub(super) fn applies_everywhere(&self, set: &str) -> bool {
+        self.base.settings.contains(set) || self.parts.iter().all(|part| part.options.settings.contains(set))
+    }
+
+    /// The part with the longest prefix of a path.
+    pub(super) fn part_at(&self, path: &str) -> Option<&Part> {
+        self.parts.iter().filter(|part| is_within(path, &part.path)).max_by_key(|part| part.path.len())
+    }
+
+    /// The sets that hold for a part, or for the paths without one.
+    pub(super) fn settings_of<'a>(&'a self, part: Option<&'a Part>) -> BTreeSet<&'a String> {
+        self.base.settings.iter().chain(part.into_iter().flat_map(|part| &part.options.settings)).collect()
+    }
+
+    /// The prefixes at which a part begins or ends.
+    pub(super) fn boundaries(&self) -> impl Iterator<Item = &String> {
+        self.parts.iter().flat_map(|part| part.options.except.iter().chain([&part.path]))
+    }
+}

@@ -1,0 +1,336 @@
+//! Cuts a name into the regions in which every layer has the same rules, and merges those rules for each.
+
+use std::collections::BTreeSet;
+use std::ptr;
+
+use overlay_wire::gossip::sites::MAX_TEXT_BYTES;
+use overlay_wire::service::claim::is_within;
+use serde_json::{Value, json};
+
+use super::closure::{Closure, refusing_keys};
+use super::layer::{Entry, Layer, Region};
+use super::merge::{self, Role};
+use super::recipe::{Part, Recipe};
+use crate::forwarded::{USER, is_alike};
+use crate::matching::describe;
+use crate::rule::Rule;
+use crate::site::{self, Table};
+use crate::values::read;
+
+/// The history of a composed rule.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Origin {
+    /// The sets that hold for it.
+    pub settings: Vec<String>,
+    /// The reason why it refuses all requests.
+    pub closure: Option<Closure>,
+}
+
+pub(super) struct Composer<'a> {
+    recipe: &'a Recipe,
+    base: &'a Layer,
+}
+
+/// The requests of one composed rule: those of a region that one rule of the base takes.
+struct Cell<'a> {
+    region: Region,
+    entry: &'a Entry,
+    /// The rules of the base that beat `entry` only by their paths, and so no longer do within the region.
+    overtaken: Vec<&'a Entry>,
+}
+
+/// The rule that one layer has for a cell.
+#[derive(Clone, Copy)]
+struct Choice<'a> {
+    layer: &'a Layer,
+    entry: &'a Entry,
+    /// Whether only a label has asked for the layer.
+    is_by_label: bool,
+}
+
+impl Cell<'_> {
+    fn is_expression(&self) -> bool {
+        self.entry.rule.regex.is_some() && self.region == self.entry.region
+    }
+
+    fn conditions(&self) -> Table {
+        let mut conditions = self.entry.conditions.clone();
+        if self.is_expression() {
+            return conditions;
+        }
+
+        conditions.remove("regex");
+        match &self.region {
+            Region::Exact(path) => conditions.insert("exact".to_owned(), json!(path)),
+            Region::Prefix(path) if path.is_empty() => None,
+            Region::Prefix(path) => conditions.insert("path".to_owned(), json!(path)),
+        };
+        if self.entry.is_default && self.region != self.entry.region {
+            conditions.insert("name".to_owned(), self.region.path().into());
+        }
+        conditions
+    }
+}
+
+impl<'a> Composer<'a> {
+    pub(super) fn new(recipe: &'a Recipe, base: &'a Layer) -> Self {
+        Self { recipe, base }
+    }
+
+    pub(super) fn rules(&self) -> Result<Vec<(Table, Origin)>, Closure> {
+        let added = self.added_regions();
+        let own = self.base.entries.iter().filter(|entry| entry.rule.regex.is_some() || !added.contains(&entry.region));
+        let own = own.map(|entry| Cell { region: entry.region.clone(), entry, overtaken: Vec::new() });
+
+        let mut rules = Vec::new();
+        let mut bytes = 0;
+        for cell in added.iter().flat_map(|region| self.cells_in(region)).chain(own) {
+            let part = self.recipe.part_at(cell.region.path());
+            let (mut rule, closure) = match self.rule(&cell, part) {
+                Ok(rule) => (rule, None),
+                // No rule is wider, so these requests get 404.
+                Err(Closure::Unclaimed) if cell.entry.is_default && cell.region.path().is_empty() && bytes > 0 => {
+                    continue;
+                }
+                Err(closure) => (refusing_keys(), Some(closure)),
+            };
+            rule.extend(cell.conditions());
+
+            bytes += site::text(rule.clone()).len();
+            if bytes > MAX_TEXT_BYTES {
+                return Err(Closure::TooLarge);
+            }
+            let settings = self.recipe.settings_of(part).into_iter().cloned().collect();
+            rules.push((rule, Origin { settings, closure }));
+        }
+        Ok(rules)
+    }
+
+    /// The regions that labels and sets cut out of the base's.
+    fn added_regions(&self) -> BTreeSet<Region> {
+        let of_sets = || self.recipe.usable_sets().flat_map(|(_, set)| &set.layer.entries);
+
+        let mut regions: BTreeSet<Region> = self.recipe.boundaries().cloned().map(Region::Prefix).collect();
+        regions.extend(of_sets().map(|entry| entry.region.clone()));
+        for part in self.recipe.parts.iter().filter(|part| strips(part)) {
+            regions.extend(self.base.entries.iter().chain(of_sets()).flat_map(|entry| entry.region.under(&part.path)));
+        }
+        regions.remove(&Region::Prefix(String::new()));
+        regions
+    }
+
+    fn cells_in(&self, region: &Region) -> Vec<Cell<'a>> {
+        let candidates = self.base.candidates(region);
+
+        let mut cells = Vec::new();
+        for (at, entry) in candidates.iter().enumerate() {
+            let overtaken = candidates[..at].iter().filter(|better| better.condition_rank() < entry.condition_rank());
+            cells.push(Cell { region: region.clone(), entry, overtaken: overtaken.copied().collect() });
+        }
+        cells
+    }
+
+    fn rule(&self, cell: &Cell<'a>, part: Option<&'a Part>) -> Result<Table, Closure> {
+        if let Some(fault) = part.and_then(|part| part.options.fault.clone()) {
+            return Err(Closure::BadClaim(fault));
+        }
+        let straddles = cell.is_expression() && self.recipe.boundaries().any(|path| cell.entry.may_straddle(path));
+        if straddles && !cell.entry.blocks() {
+            return Err(cell.entry.entangled());
+        }
+
+        let choices = self.choices(cell, part)?;
+        let leader = leader(&choices)?;
+        let is_excepted = |part: &Part| part.options.except.iter().any(|path| is_within(cell.region.path(), path));
+        let claimant = match leader {
+            Some(_) => None,
+            None => Some(part.filter(|part| !is_excepted(part)).ok_or(Closure::Unclaimed)?),
+        };
+
+        let mut keys = self.limits(part)?;
+        for choice in &choices {
+            let describes_backend = leader.is_none_or(|leader| {
+                let is_for_base = ptr::eq(leader, cell.entry) && !choice.is_by_label;
+                ptr::eq(leader, choice.entry) || is_for_base && choice.entry.destination().is_none()
+            });
+            let mut own = choice.entry.keys_in(&cell.region)?;
+            own.retain(|key, _| describes_backend || merge::role(key) != Role::Backend);
+            merge::insert_all(&mut keys, &own)?;
+        }
+
+        let mut all = choices.clone();
+        for choice in choices.iter().filter(|_| leader.is_none_or(Entry::forwards)) {
+            for entry in rivals(cell, choice, leader, claimant)? {
+                let mut guards = entry.keys.iter().filter(|(key, _)| merge::role(key) == Role::Guard);
+                guards.try_for_each(|(key, value)| merge::insert(&mut keys, key, value))?;
+                all.push(Choice { entry, ..*choice });
+            }
+        }
+        check_identities(&all)?;
+        self.check_inner_name(&all)?;
+
+        if let Some(part) = claimant {
+            lead_to(&mut keys, part, &cell.region)?;
+        }
+        keys.extend(cell.conditions());
+        read::<Rule>(keys.clone().into())?.check()?;
+        Ok(keys)
+    }
+
+    /// The rule of each layer that has a say in a cell.
+    fn choices(&self, cell: &Cell<'a>, part: Option<&'a Part>) -> Result<Vec<Choice<'a>>, Closure> {
+        let named = self.recipe.settings_of(part);
+        for name in &named {
+            self.recipe.set(name)?;
+        }
+
+        let mut choices = vec![Choice { layer: self.base, entry: cell.entry, is_by_label: false }];
+        for (name, set) in self.recipe.usable_sets() {
+            let entry = set.layer.winner(&cell.region);
+            // The pages of a login lie outside the path that it guards.
+            if named.contains(name) || entry.forwards() && !entry.region.path().is_empty() {
+                let is_by_label = !self.recipe.base.settings.contains(name);
+                choices.push(Choice { layer: &set.layer, entry, is_by_label });
+            }
+        }
+        Ok(choices)
+    }
+
+    /// The limits of those sets that hold for only a part of the site.
+    fn limits(&self, part: Option<&Part>) -> Result<Table, Closure> {
+        let mut keys = Table::new();
+        for name in self.recipe.settings_of(part).into_iter().filter(|name| !self.recipe.applies_everywhere(name)) {
+            let mut limits = self.recipe.set(name)?.limits.clone();
+            merge::group_limits(&mut limits, name);
+            merge::insert_all(&mut keys, &limits)?;
+        }
+        Ok(keys)
+    }
+
+    fn check_inner_name(&self, choices: &[Choice<'_>]) -> Result<(), Closure> {
+        let mut with_sources = choices.iter().filter(|choice| !choice.entry.rule.sources.is_empty()).peekable();
+        if self.recipe.is_inner && with_sources.peek().is_some() && with_sources.all(|choice| choice.is_by_label) {
+            return Err(Closure::OpensInnerName);
+        }
+        Ok(())
+    }
+}
+
+fn strips(part: &Part) -> bool {
+    part.options.strips && !part.path.is_empty()
+}
+
+/// The rule that decides where the requests go; `None` if all leave that to the labels.
+fn leader<'a>(choices: &[Choice<'a>]) -> Result<Option<&'a Entry>, Closure> {
+    let weight = |entry: &Entry| (entry.blocks(), entry.path_rank(), !entry.is_default);
+    let mut leading = choices.iter().map(|choice| choice.entry).filter(|entry| entry.destination().is_some());
+    let Some(best) = leading.clone().rev().max_by_key(|entry| weight(entry)) else { return Ok(None) };
+
+    if best.forwards()
+        && leading.any(|other| weight(other) == weight(best) && other.destination() != best.destination())
+    {
+        return Err(Closure::Conflict("to".to_owned()));
+    }
+    Ok(Some(best))
+}
+
+/// The further rules of a layer whose guards apply, because some of the cell's requests could be theirs.
+fn rivals<'a>(
+    cell: &Cell<'a>,
+    choice: &Choice<'a>,
+    leader: Option<&Entry>,
+    claimant: Option<&Part>,
+) -> Result<Vec<&'a Entry>, Closure> {
+    let layer = choice.layer;
+    let destination = leader.and_then(Entry::destination);
+    let leads_elsewhere = |entry: &Entry| entry.destination().is_some_and(|own| Some(own) != destination);
+
+    let is_base = ptr::eq(choice.entry, cell.entry);
+    let mut rivals = layer.look_alikes(&cell.region);
+    if is_base {
+        rivals.extend(&cell.overtaken);
+    }
+    if let Some(entry) = rivals.iter().find(|entry| leads_elsewhere(entry)) {
+        return Err(entry.entangled());
+    }
+
+    if cell.is_expression() && !is_base {
+        let has_overlap = |entry: &&Entry| entry.rule.exact.is_none() && cell.entry.may_straddle(entry.region.path());
+        rivals.extend(layer.entries.iter().filter(has_overlap));
+        if rivals.iter().any(|entry| entry.blocks()) {
+            return Err(cell.entry.entangled());
+        }
+    }
+
+    // A rule's exemptions are meant for its own destination.
+    if leads_elsewhere(choice.entry) {
+        rivals.push(layer.default());
+    }
+    if let Some(part) = claimant.filter(|part| strips(part)) {
+        rivals.extend(after_stripping(layer, &cell.region, part)?);
+    }
+    Ok(rivals)
+}
+
+/// The rules of a layer for the path that the instance gets.
+fn after_stripping<'a>(layer: &'a Layer, region: &Region, part: &Part) -> Result<Vec<&'a Entry>, Closure> {
+    let stripped = region.moved(&part.path, "/");
+
+    let mut entries = layer.candidates(&stripped);
+    // The same rules have their own cells, each with its conditions.
+    if entries.iter().copied().map(ptr::from_ref).eq(layer.candidates(region).into_iter().map(ptr::from_ref)) {
+        entries.clear();
+    }
+    entries.extend(layer.look_alikes(&stripped));
+    entries.extend(layer.expressions(&stripped));
+
+    match entries.iter().find(|entry| entry.destination().is_some()) {
+        Some(entry) if entry.has_conditions() || entry.rule.regex.is_some() => Err(entry.entangled()),
+        Some(entry) => Err(Closure::Hidden(describe(&entry.rule))),
+        None => Ok(entries),
+    }
+}
+
+/// Refuses a layer's change to a header in which another layer names the user.
+fn check_identities(choices: &[Choice<'_>]) -> Result<(), Closure> {
+    let user = USER;
+    for login in choices {
+        let rule = &login.entry.rule;
+        let of_password = (!rule.basic_auth.is_empty()).then_some(&user);
+        let identity: Vec<_> = rule.identity_fields().chain(of_password).collect();
+
+        let others = choices.iter().filter(|other| !ptr::eq(other.layer, login.layer));
+        let changes = others.filter_map(|other| other.entry.rule.request_headers.as_ref());
+        let mut changed =
+            changes.flat_map(|changes| changes.set.keys().chain(changes.add.keys()).chain(&changes.remove));
+        if changed.any(|name| identity.iter().any(|field| is_alike(name.0.as_str(), field.as_str()))) {
+            return Err(Closure::Conflict("request_headers".to_owned()));
+        }
+    }
+    Ok(())
+}
+
+/// Leads a rule to the service of a part, in the way that its labels ask for.
+fn lead_to(keys: &mut Table, part: &Part, region: &Region) -> Result<(), Closure> {
+    keys.insert("to".to_owned(), json!(part.to));
+    if part.speaks_http2 {
+        keys.insert("protocol".to_owned(), "http2".into());
+    }
+    if let Some(timeout) = part.options.timeout {
+        keys.insert("timeout".to_owned(), json!(timeout));
+    }
+    if part.options.is_https {
+        keys.entry("tls").or_insert(json!({ "verify": false }));
+    }
+    if !strips(part) {
+        return Ok(());
+    }
+
+    let rewrite = keys.entry("rewrite").or_insert(json!({}));
+    if merge::changes_path(rewrite) {
+        return Err(Closure::Conflict("rewrite".to_owned()));
+    }
+    let stripped = region.moved(&part.path, "/");
+    rewrite[stripped.rewrite_key()] = Value::from(stripped.path());
+    merge::insert(keys, "request_headers", &json!({ "set": { "x-forwarded-prefix": part.path } }))
+}

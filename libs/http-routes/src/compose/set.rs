@@ -1,0 +1,109 @@
+//! A named set of keys, which sites, delegations and labels refer to.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+
+use super::closure::Closure;
+use super::layer::{DESTINATIONS, Layer};
+use super::merge;
+use crate::site::{self, Site, Table};
+use crate::values::{Invalid, Target};
+
+/// The keys of a whole site that a set may have.
+const SITE_KEYS: [&str; 4] = ["hosts", "client_ca", "min_tls", "rule"];
+/// The conditions that its rules may have.
+const CONDITIONS: [&str; 3] = ["name", "path", "exact"];
+
+/// A checked set.
+#[derive(Debug)]
+pub struct SettingSet {
+    written: Table,
+    pub(super) layer: Layer,
+    /// Its own `rate_limit`, which its rules do not inherit.
+    pub(super) limits: Table,
+}
+
+impl PartialEq for SettingSet {
+    fn eq(&self, other: &Self) -> bool {
+        self.written == other.written
+    }
+}
+
+impl Eq for SettingSet {}
+
+impl SettingSet {
+    /// Parses and checks a definition.
+    ///
+    /// # Errors
+    /// The first fault, with its key.
+    pub fn parse(name: &str, text: &str) -> Result<Self, Invalid> {
+        let written = site::table(text)?;
+        if let Some(key) = DESTINATIONS.into_iter().find(|key| written.contains_key(*key)) {
+            return Err(Invalid::new(key, "a set has a destination only in a rule for a path"));
+        }
+        let layer = Layer::parse(name, written.clone())?;
+
+        check_keys(&written, &SITE_KEYS)?;
+        let rules = written.get("rule").and_then(Value::as_array).into_iter().flatten();
+        for (rule, number) in rules.filter_map(Value::as_object).zip(1..) {
+            check_keys(rule, &CONDITIONS).map_err(|fault| fault.below(&format!("rule {number}")))?;
+        }
+        if written.keys().all(|key| key == "hosts") {
+            return Err(Invalid::new("", "it has no keys, so the sites that name it would be open"));
+        }
+
+        let mut limits = Table::new();
+        if !layer.site.settings.rate_limit.is_empty() {
+            let rule = crate::Rule { rate_limit: layer.site.settings.rate_limit.clone(), ..Default::default() };
+            limits = rule.to_table();
+        }
+        Ok(Self { written, layer, limits })
+    }
+
+    /// The set as a site whose other requests go to a placeholder.
+    #[must_use]
+    pub fn into_site(self) -> Site {
+        self.layer.site
+    }
+
+    /// The hosts whose instances may serve its targets; those with the right `policy` if empty.
+    #[must_use]
+    pub fn hosts(&self) -> &[String] {
+        &self.layer.site.settings.hosts
+    }
+
+    /// Every service that it sends anything to.
+    #[must_use]
+    pub fn targets(&self) -> BTreeSet<Target> {
+        self.layer.targets()
+    }
+
+    /// Adds its demands on the TLS handshake, which hold for a whole name.
+    pub(super) fn add_site_keys(&self, site: &mut Table) -> Result<(), Closure> {
+        if let Some(authorities) = self.written.get("client_ca") {
+            merge::insert(site, "client_ca", authorities)?;
+        }
+
+        // The only other version is the lowest, which could undercut the site's or the proxy's.
+        if let Some(version) = self.written.get("min_tls")
+            && [json!("1.3"), json!(1.3)].contains(version)
+        {
+            site.insert("min_tls".to_owned(), version.clone());
+        }
+        Ok(())
+    }
+}
+
+/// Refuses the keys for which no way of merging is known, so a new key stays out of sets until it has one.
+fn check_keys(table: &Table, further: &[&str]) -> Result<(), Invalid> {
+    if let Some(key) = table.keys().find(|key| !merge::is_known(key) && !further.contains(&key.as_str())) {
+        return Err(Invalid::new(key, "a set cannot have this key; give it to the site or the delegation"));
+    }
+
+    if table.get("rewrite").is_some_and(merge::changes_path) && !table.contains_key("to") {
+        let why = "a new path could get around the site's own rules, so it needs a rule with `to`";
+        return Err(Invalid::new("rewrite", why));
+    }
+    Ok(())
+}

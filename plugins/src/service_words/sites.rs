@@ -1,0 +1,186 @@
+//! Turns the site labels of a container's services into metadata.
+//!
+//! The services of one container are judged together. One often guards a path that another would serve without that guard.
+
+use std::collections::BTreeMap;
+
+use overlay_wire::service::Registration;
+use overlay_wire::service::claim::{FOREIGN_GUARDS_META, FOREIGN_LIMITS_META, SiteClaim, is_within};
+
+use super::{DOUBT_KEY, DeclaredServices, KNOWN_WORDS, bad, key_of};
+
+/// A service whose labels are valid.
+pub(super) struct Service {
+    pub(super) number: Option<u16>,
+    pub(super) instance: Registration,
+    pub(super) site: SiteWords,
+}
+
+pub(super) struct SiteWords {
+    claim: SiteClaim,
+    /// Whether it is open on purpose.
+    is_unguarded: bool,
+}
+
+impl SiteWords {
+    /// The daemon judges the names, and says in `status` why it refuses one. The instance still serves its service then.
+    pub(super) fn parse(words: &BTreeMap<&str, &str>) -> Result<Self, String> {
+        let mut claim = SiteClaim::default();
+        for word in ["host"].into_iter().chain(SiteClaim::OPTIONS) {
+            let Some(value) = words.get(word) else { continue };
+            claim.set(word, value).map_err(|error| bad(words, word, &error.to_string()))?;
+            if claim.names.is_empty() {
+                return Err(bad(words, word, "it needs the label `host` beside it"));
+            }
+        }
+
+        let is_unguarded = words.get("unguarded").map_or(Ok(false), |value| value.parse());
+        Ok(Self { claim, is_unguarded: is_unguarded.map_err(|_| bad(words, "unguarded", "it is true or false"))? })
+    }
+}
+
+/// Adds the services with their claims. `refused` has the words of the container's invalid ones, and `notes` its other keys.
+pub(super) fn declare(
+    services: &[Service],
+    refused: &[BTreeMap<&str, &str>],
+    notes: &BTreeMap<&str, &str>,
+    declared: &mut DeclaredServices,
+) {
+    for service in services {
+        let mut instance = service.instance.clone();
+        let claim = with_siblings(service, services);
+
+        if !claim.names.is_empty() {
+            let needs_refused = refused.iter().any(|words| may_guard(words, &claim));
+            let doubt = needs_refused.then_some("the refused labels may be meant to guard it");
+            match notes.get(DOUBT_KEY).copied().or(doubt) {
+                Some(why) => declared.refused.push(format!("{} is left out: {why}", key_of(service.number, "host"))),
+                None => instance.meta.extend([claim.emit()]),
+            }
+        }
+
+        // The other proxy's guard may be that of another service of the container.
+        let has_settings = |service: &Service| !service.site.claim.options.settings.is_empty();
+        if !service.site.is_unguarded && (has_settings(service) || !services.iter().any(has_settings)) {
+            for key in [FOREIGN_GUARDS_META, FOREIGN_LIMITS_META] {
+                instance.meta.extend(notes.get(key).map(|names| (key.to_owned(), (*names).to_owned())));
+            }
+        }
+
+        match instance.complete() {
+            Ok(instance) => declared.instances.push(instance),
+            Err(error) => declared.refused.push(key_of(service.number, &error.to_string())),
+        }
+    }
+}
+
+/// The services of a container share their names, and keep out of each other's paths even while only one is known.
+fn with_siblings(service: &Service, all: &[Service]) -> SiteClaim {
+    let own = &service.site.claim;
+
+    let mut claim = own.clone();
+    for sibling in all.iter().filter(|other| other.number != service.number) {
+        let other = &sibling.site.claim;
+        let is_common = |name: &String| other.names.contains(name);
+        if own.is_plain() && other.is_plain() || !own.names.iter().any(is_common) {
+            continue;
+        }
+
+        claim.options.share.insert(sibling.instance.service.clone());
+        if other.path != own.path && is_within(&other.path, &own.path) && own.names.iter().all(is_common) {
+            claim.options.except.insert(other.path.clone());
+        }
+    }
+    claim
+}
+
+/// Whether the words of a refused service could be about the sites of a claim.
+fn may_guard(words: &BTreeMap<&str, &str>, claim: &SiteClaim) -> bool {
+    if words.keys().all(|word| KNOWN_WORDS.contains(word)) {
+        return false;
+    }
+
+    let Some(hosts) = words.get("host") else {
+        return !words.contains_key("name") || words.keys().any(|word| SiteClaim::OPTIONS.contains(word));
+    };
+    let mut refused = SiteClaim::default();
+    refused.set("host", hosts).is_err() || refused.names.iter().any(|name| claim.names.contains(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::container_labels::leave_out_image;
+    use crate::implied_service::ServiceDefaults;
+    use crate::service_words::{PREFIX, read, select};
+
+    /// `@` stands for the prefix.
+    fn labels(text: &str) -> BTreeMap<String, String> {
+        let pairs = text.split(';').map(|pair| pair.split_once('=').unwrap());
+        pairs.map(|(key, value)| (key.replace('@', PREFIX), value.to_owned())).collect()
+    }
+
+    /// The metadata of a container that claims a.test and has more labels, and whether anything is refused.
+    fn declared(more: &str) -> (Vec<String>, bool) {
+        let mut all = labels(&format!("@name=web;@host=a.test;{more}"));
+        leave_out_image(&mut all, &labels("@settings=of-image"));
+        let mut selected = select(&all);
+        ServiceDefaults::default().complete(&mut selected);
+
+        let found = read(&selected, [10, 42, 1, 4].into(), "c0ffee");
+        let meta = found.instances.iter().flat_map(|instance| &instance.meta);
+        (meta.map(|(key, value)| format!("{key}: {value}")).collect(), !found.refused.is_empty())
+    }
+
+    #[test]
+    fn claim_with_more_than_names_is_hidden_from_older_releases() {
+        assert_eq!(declared("@path=/").0, ["overlay-hosts: a.test"]);
+        assert_eq!(
+            declared("@path=/a/;@strip=true;@settings=login, lan;@scheme=https;@timeout=5m").0,
+            ["overlay-site: host=a.test path=/a settings=lan,login strip=true scheme=https timeout=5m"]
+        );
+        assert_eq!(
+            declared("@2.name=admin;@2.host=a.test;@2.path=/admin;@2.settings=login").0,
+            [
+                "overlay-site: host=a.test except=/admin/ share=admin",
+                "overlay-site: host=a.test path=/admin settings=login share=web"
+            ]
+        );
+    }
+
+    #[test]
+    fn mistake_leaves_no_claim() {
+        for mistake in [
+            "@setings=login",
+            "@settings=",
+            "@settings=login@file",
+            "@settings=a path=/",
+            "@settings=of-image",
+            "@path=api",
+            "@path=/a/../b",
+            "@path=/a%2Fb",
+            "@path=//",
+            "@scheme=https://nas.lan",
+            "@timeout=0s",
+            "@strip=yes",
+            "@1.settings=login",
+            "@1.setings=login",
+            "@2.name=admin;@2.host=A.test;@2.path=/admin;@2.setings=login",
+            "@2.host=a.test;@2.path=/no-port",
+            "overlay.settings=login",
+            "overlayd.service.settings=login",
+            "overlay.services.path=/a",
+            "ovrelay.service.settings=login",
+        ] {
+            assert_eq!(declared(mistake), (Vec::new(), true), "{mistake}");
+        }
+        assert_eq!(declared("@2.name=other;@2.host=b.test;@2.path=bad").0, ["overlay-hosts: a.test"]);
+        assert!(!declared("overlay.label.settings=a;com.example.service.path=/a").1);
+    }
+
+    #[test]
+    fn guards_of_another_proxy_are_reported_unless_the_site_may_be_open() {
+        assert_eq!(declared("caddy.import=auth").0[0], "overlay-foreign-guards: import");
+        assert_eq!(declared("caddy.import=auth;@unguarded=true").0, ["overlay-hosts: a.test"]);
+    }
+}
