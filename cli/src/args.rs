@@ -50,7 +50,9 @@ pub(crate) use policy::{Policy, TestedEnd};
 pub(crate) use route::Route;
 pub(crate) use service::{Check, Instance, InstanceWords, Lb, Service, ServiceWords};
 pub(crate) use setup::Setup;
-pub(crate) use site::{Proxy, ProxyWords, SettingWords, Site, SiteWords, Tap, Top, TrialWords};
+pub(crate) use site::{
+    Proxy, ProxyWords, SettingWords, SharedSettings, SharedWords, Site, SiteWords, Tap, Top, TrialWords,
+};
 pub(crate) use tree::{parse, tree, usage_error};
 
 /// Shows and changes the overlay network of this host.

@@ -46,6 +46,9 @@ pub(crate) enum Site {
         #[command(flatten)]
         trial: TrialWords,
     },
+    /// Named sets of keys, such as a login, for sites and labels to share.
+    #[command(subcommand)]
+    Settings(SharedSettings),
     /// Put the definitions of a TOML file in force, all or none.
     Apply {
         /// The file; `-` for standard input.
@@ -78,6 +81,39 @@ pub(crate) struct SiteWords {
     #[arg(long, value_name = "SERVICE[:PORT][=WEIGHT]", value_delimiter = ',')]
     pub(crate) to: Vec<String>,
     /// The hosts whose instances may serve it, with commas, or `all`; default: those with the right `policy`, or else those that have one now.
+    #[arg(long, value_name = "HOST", value_delimiter = ',')]
+    pub(crate) hosts: Vec<String>,
+    #[command(flatten)]
+    pub(crate) settings: SettingWords,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum SharedSettings {
+    /// Define a set. One of the same name is replaced.
+    Add(SharedWords),
+    /// Change some keys of a set.
+    Set(SharedWords),
+    /// Remove a set. The sites that still name it refuse all requests.
+    Rm {
+        /// Its name.
+        name: String,
+        #[command(flatten)]
+        trial: TrialWords,
+    },
+    /// Every set.
+    List,
+    /// One set.
+    Show {
+        /// Its name.
+        name: String,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct SharedWords {
+    /// The set's name, such as login.
+    pub(crate) name: String,
+    /// The hosts whose instances may serve the services that it names, with commas, or `all`; default: as for a site.
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     pub(crate) hosts: Vec<String>,
     #[command(flatten)]

@@ -318,6 +318,9 @@ problem_codes! {
     SiteClaimRefused "SITE_CLAIM_REFUSED" Host Flows
         "Yes, but a container does not get the name that its label claims."
         "Delegate the name with `overlayctl site allow`, or change the label.";
+    SiteClosed "SITE_CLOSED" Host Flows
+        "Yes, but a site or one of its paths refuses all requests, because its shared settings or labels cannot be applied."
+        "Define the missing set with `overlayctl site settings add`, or correct what the message names.";
     SiteInstanceIgnored "SITE_INSTANCE_IGNORED" Host Flows
         "Yes, but some instances get no requests, because the site does not name their hosts."
         "If they are yours, add their hosts with `overlayctl site set NAME --hosts`.";
@@ -439,6 +442,9 @@ problem_codes! {
     SiteFaultInjected "SITE_FAULT_INJECTED" Fallback Flows
         "Yes, but a site's `fault` delays or fails requests on purpose."
         "Remove the key when the test is over.";
+    SiteUnguarded "SITE_UNGUARDED" Fallback Flows
+        "Yes, but a container has labels that guard it behind Traefik or Caddy, and its site has no guard here."
+        "Name a set with the label `overlay.service.settings`, or add `overlay.service.unguarded=true`.";
     TakeOverFailed "TAKE_OVER_FAILED" Fallback Flows
         "Yes, with the old release and the old settings."
         "Correct what the message names, and [upgrade](../guide/operations.md#upgrade) again.";

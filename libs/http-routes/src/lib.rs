@@ -10,6 +10,7 @@ pub mod access;
 pub mod balance;
 pub mod cache;
 pub mod claims;
+pub mod compose;
 pub mod cors;
 pub mod file;
 pub mod forwarded;

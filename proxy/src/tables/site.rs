@@ -188,10 +188,10 @@ impl RulePlan {
         let forward_auth = rule.forward_auth.as_ref().map(|auth| Box::new(backend(&auth.to, &Transport::default())));
 
         let site_limits = site.settings.rate_limit.iter().map(|limit| format!("{limit:?}"));
-        let rule_limits = rule
-            .rate_limit
-            .iter()
-            .map(|limit| format!("{limit:?} {} {:?} {:?}", matching::describe(rule), rule.header, rule.query));
+        let rule_limits = rule.rate_limit.iter().map(|limit| match limit.group {
+            Some(_) => format!("{limit:?} in rules"),
+            None => format!("{limit:?} {} {:?} {:?}", matching::describe(rule), rule.header, rule.query),
+        });
         let limit_ids = site_limits.chain(rule_limits).map(|limit| digest::short(&[&text.name, &limit])).collect();
 
         let protected = rule.changed_fields().cloned().collect();

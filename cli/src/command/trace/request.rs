@@ -6,8 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use http::request::Parts;
 use overlay_control::api::{
-    ApiError, GATEWAY_CONTROLLER, GatewayWay, ProxyHost, ProxyInfo, ProxyRun, RefusedDevice, SiteDetail, Status, Trace,
-    TraceOutcome, call,
+    ApiError, GATEWAY_CONTROLLER, GatewayWay, ProxyHost, ProxyInfo, ProxyRun, RefusedDevice, RuleOrigin, SiteDetail,
+    Status, Trace, TraceOutcome, call,
 };
 use overlay_control::codes::Code;
 use overlay_routes::normalise::{self, Checked, Paths};
@@ -286,7 +286,11 @@ fn follow(
     certificate(way, asked.scheme, &site, detail)?;
     let identity: Vec<_> = site.rules.iter().flat_map(Rule::identity_fields).cloned().collect();
     forwarded::remove_alike(&mut asked.head.headers, &identity);
-    let rule = &site.rules[choose_rule(way, &site, asked, &checked)?];
+    let at = choose_rule(way, &site, asked, &checked)?;
+    let rule = &site.rules[at];
+    if let Some(origin) = detail.origins.get(at) {
+        shared_settings(way, rule, origin)?;
+    }
     if detail.is_inner && !asked.is_inside && rule.sources.is_empty() {
         return way.deny(asked.client);
     }
@@ -301,6 +305,25 @@ fn follow(
         })?,
         instance,
     ))
+}
+
+/// Shows what sets and labels have given a rule. The way ends if they could not be applied.
+fn shared_settings(way: &mut Way, rule: &Rule, origin: &RuleOrigin) -> Option<()> {
+    if let Some(why) = &origin.closed {
+        let next = "other labels or shared settings; `overlayctl site settings list` shows the sets".to_owned();
+        way.add("settings", TraceOutcome::Denied, format!("the proxy answers 403 to everybody: {why}"), Some(next));
+        return None;
+    }
+
+    let mut facts: Vec<String> = origin.settings.iter().map(|set| format!("the set {set}")).collect();
+    facts.extend(rule.timeout.map(|timeout| format!("timeout {timeout}")));
+    if let Some(tls) = &rule.tls {
+        facts.push(format!("{} HTTPS to the instance", if tls.verify { "verified" } else { "unverified" }));
+    }
+    if !facts.is_empty() {
+        way.pass("settings", facts.join(", "));
+    }
+    Some(())
 }
 
 /// Ends the way if the client is a device, and one of its `refusals` is about a service of the rule.

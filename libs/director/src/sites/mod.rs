@@ -5,13 +5,17 @@
 
 mod change;
 mod claims;
+mod composition;
 mod definitions;
 mod devices;
 mod exposure;
+mod findings;
+mod holders;
 mod inputs;
 mod kinds;
 mod listeners;
 mod older_releases;
+mod paths;
 mod plan;
 mod planner;
 mod pools;
@@ -34,9 +38,10 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::sites::{EntryKey, Version};
 
 pub use self::change::{change_set, public_addresses, review, review_verdict};
-pub use self::claims::{Holders, has_claims};
+pub use self::claims::has_claims;
 pub use self::definitions::{MeshDefinitions, ServiceOutline};
 pub use self::devices::refused_devices;
+pub use self::holders::Holders;
 pub use self::inputs::{SiteInputs, SiteNews};
 pub(crate) use self::kinds::has_same_sites;
 pub use self::kinds::{KINDS, in_force};

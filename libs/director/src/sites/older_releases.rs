@@ -9,7 +9,7 @@ use overlay_services::book::Definable;
 use overlay_wire::HostId;
 use overlay_wire::definition::{Author, Content};
 use overlay_wire::gossip::services::Timed;
-use overlay_wire::gossip::sites::{Entries, EntryKey};
+use overlay_wire::gossip::sites::{Entries, EntryKey, Subject};
 use serde::{Deserialize, Serialize};
 
 use super::{Surroundings, kinds};
@@ -91,6 +91,8 @@ pub(super) fn mirrored(store: &Definitions, mirror: Mirror, own: HostId, now_ms:
 /// Returns the definitions, and as many of the latest removals as an older release has room for.
 pub(super) fn copies(store: &Definitions, own: HostId, now_ms: u64) -> Vec<OlderEntry> {
     let mut entries: Vec<_> = kinds::entries(store).filter(|(_, entry)| !is_forgotten(entry, now_ms)).collect();
+    // An older release could not open a file with a subject that it lacks.
+    entries.retain(|(subject, _)| *subject != Subject::Settings);
     if entries.len() > Content::MAX_ENTRIES {
         entries.sort_by_key(|(_, entry)| (is_removed(entry, now_ms), Reverse(entry.version().rank)));
         entries.truncate(Content::MAX_ENTRIES);

@@ -12,8 +12,8 @@ use overlay_wire::definition::Author;
 use overlay_wire::gossip::sites::{self, Parts};
 use serde::{Deserialize, Serialize};
 
-use super::claims::Holders;
 use super::definitions::Definitions;
+use super::holders::Holders;
 use super::inputs::{SiteInputs, SiteNews};
 use super::older_releases::{self, Importer, OlderEntry};
 use super::plan::Plan;
@@ -21,7 +21,7 @@ use super::presence::{Presence, Presences};
 use super::proxies::{self, Proxy};
 use super::recovery::{Dependencies, Recovery};
 use super::ways::{SavedWay, Ways};
-use super::{Surroundings, devices, exposure, kinds, listeners};
+use super::{Surroundings, claims, devices, exposure, kinds, listeners};
 use crate::ProxyFacts;
 use crate::former_instances::FormerInstances;
 
@@ -113,7 +113,7 @@ impl Planner {
         let imports = self.importer.poll_imports(&news.definitions, &news.older_authors, &here);
 
         let proxies = proxies::assemble(&self.definitions, &self.presences, &inputs.own_addresses, &here);
-        let claims = self.holders.assign_names(&self.definitions, &proxies, &here);
+        let claims = claims::assign(&mut self.holders, &self.definitions, &proxies, &here);
         let mut plan = Plan::new((&mut self.definitions, &mut self.ways), &proxies, claims, &here);
         plan.facts.listeners =
             listeners::assemble(&proxies, &self.checkpoint.facts.listeners, &inputs.own_addresses, &here);

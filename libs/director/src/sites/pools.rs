@@ -70,6 +70,17 @@ struct Candidate<'a> {
 impl Pool {
     /// The pool of the proxy on the host `own`.
     pub(super) fn new(catalogue: &Catalogue, target: &Target, scope: Scope<'_>, own: &str) -> Self {
+        Self::among(catalogue, target, scope, own, |_| true)
+    }
+
+    /// The same, of only some instances.
+    pub(super) fn among(
+        catalogue: &Catalogue,
+        target: &Target,
+        scope: Scope<'_>,
+        own: &str,
+        is_wanted: impl Fn(&Member) -> bool,
+    ) -> Self {
         let Some(service) = catalogue.services.get(target.service.as_str()) else {
             return Self { fault: Some(format!("there is no service {}", target.service)), ..Self::default() };
         };
@@ -77,7 +88,7 @@ impl Pool {
 
         let mut pool = Self::default();
         let mut candidates = Vec::new();
-        for (member, phase) in phases(service, catalogue).filter(|(member, _)| claims(member)) {
+        for (member, phase) in phases(service, catalogue).filter(|(member, _)| claims(member) && is_wanted(member)) {
             if !scope.trusts(&member.node) {
                 pool.ignored.insert(Arc::clone(&member.node));
                 continue;

@@ -1,6 +1,7 @@
 //! Plans for a host h1 that may define sites, beside hosts that may not.
 
 mod changes;
+mod labels;
 mod older_releases;
 mod restarts;
 
@@ -15,6 +16,7 @@ use overlay_services::catalogue::{HostReport, Presence};
 use overlay_wire::definition::Author;
 use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::gossip::sites::{self, Subject};
+use overlay_wire::service::claim::SITE_META;
 use overlay_wire::service::{Definition, HOSTS_META, Health, Instance, Locality, LocalityMode};
 
 use super::*;
@@ -35,6 +37,8 @@ struct Cluster {
     planner: Planner,
     /// Host, service and claimed name.
     instances: Vec<(&'static str, &'static str, Option<&'static str>)>,
+    /// Further metadata of all instances.
+    meta: BTreeMap<String, String>,
     /// The hosts that do not answer.
     gone: Vec<&'static str>,
     /// The definitions of services.
@@ -70,7 +74,9 @@ impl Cluster {
     fn inputs(&self) -> SiteInputs {
         let mut reports: BTreeMap<&str, HostReport> = BTreeMap::new();
         for ((host, service, name), last) in self.instances.iter().zip(4..) {
-            let meta = name.iter().map(|name| (HOSTS_META.to_owned(), name.to_string())).collect();
+            let key = |claim: &str| if claim.contains('=') { SITE_META } else { HOSTS_META };
+            let meta =
+                name.iter().map(|name| (key(name).to_owned(), name.to_string())).chain(self.meta.clone()).collect();
             let (service, address, health) = (service.to_string(), [10, 42, 1, last].into(), Health::Passing);
             let (id, tags, checks) = (last.to_string(), Vec::new(), Vec::new());
             let instance = Instance {

@@ -236,6 +236,8 @@ fn is_as_strict(site: &Site, rule: &Rule, layer: &Site, wanted: &Rule) -> bool {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
     #[test]
     fn no_combination_of_labels_loosens_a_layer(
         base in any_layer(

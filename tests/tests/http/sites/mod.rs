@@ -8,6 +8,7 @@ mod guards;
 mod hostile;
 mod hosts;
 mod identities;
+mod labels;
 mod protection;
 mod protocols;
 mod resilience;
