@@ -12,6 +12,7 @@ mod hosts;
 mod identities;
 mod newer_keys;
 mod imports;
+mod labels;
 mod protection;
 mod protocols;
 mod resilience;
