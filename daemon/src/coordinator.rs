@@ -2,6 +2,7 @@
 
 mod host;
 mod jobs;
+mod lookups;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -85,6 +86,9 @@ impl CoordinatorTask {
 
         for action in self.coordinator.turn(&host, now) {
             self.apply(action, jobs);
+        }
+        for name in self.coordinator.poll_lookups(now) {
+            lookups::start(&self.coordinator, &name);
         }
     }
 

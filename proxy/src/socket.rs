@@ -30,7 +30,10 @@ impl Socket {
             return memory::connect(address).await.map(Self::Memory);
         }
 
-        let tcp = TcpStream::connect(address).await?;
+        Self::to_server(TcpStream::connect(address).await?)
+    }
+
+    pub(crate) fn to_server(tcp: TcpStream) -> io::Result<Self> {
         tcp.set_nodelay(true)?;
         SockRef::from(&tcp).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))?;
         Ok(Self::Tcp(tcp))

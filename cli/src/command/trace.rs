@@ -5,6 +5,7 @@ mod gateway;
 mod mesh;
 mod request;
 mod source;
+mod url;
 mod way;
 
 use std::time::Instant;

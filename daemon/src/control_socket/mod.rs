@@ -8,6 +8,7 @@
 
 pub(crate) mod access;
 mod limits;
+mod loopback;
 mod server;
 pub(crate) mod socket_file;
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use tokio::time::timeout;
 
 use super::access::{Access, Caller, Right};
 use super::limits::{ConnectionLimits, too_many_writers};
+use super::loopback;
 use super::socket_file::{self, BindError};
 use crate::net::quota::Slot;
 use crate::process::descriptors::{Descriptors, Lifetime};
@@ -235,6 +237,11 @@ async fn serve<B: Backend>(
             send(&mut stream, answer.map_or_else(Reply::Error, |response| Reply::Ok(Box::new(response)))).await?;
             continue;
         }
+        if let Request::Proxy(ProxyRequest::Connect { address }) = request {
+            let permission = backend.handle(caller, request).await;
+            connect_proxy(&mut stream, address, permission).await?;
+            continue;
+        }
         if request == Request::EventsFollow {
             let events = backend.events();
             return tokio::select! {
@@ -275,6 +282,22 @@ async fn serve<B: Backend>(
         drop(permit);
         send(&mut stream, reply).await?;
     }
+}
+
+/// Gives the proxy a connection to loopback, if the backend has permitted that.
+async fn connect_proxy(
+    stream: &mut UnixStream,
+    address: SocketAddr,
+    permission: Result<Response, ApiError>,
+) -> Result<(), FrameError> {
+    let (response, socket) = match permission.and_then(|response| Ok((response, loopback::connect(address)?))) {
+        Ok(opened) => opened,
+        Err(refusal) => return send(stream, Reply::Error(refusal)).await,
+    };
+
+    send(stream, Reply::Ok(Box::new(response))).await?;
+    timeout(REQUEST_DEADLINE, loopback::pass(stream, socket)).await.map_err(io::Error::from)??;
+    Ok(())
 }
 
 async fn answer_in_time(backend: &impl Backend, caller: Caller, request: Request) -> Reply {

@@ -124,6 +124,15 @@ impl Descriptors {
         Ok(listener)
     }
 
+    /// The ports of all TCP listeners.
+    pub(crate) fn listening_ports(&self) -> Vec<u16> {
+        let entries = self.entries.lock();
+        let listeners = entries.iter().filter(|(name, _)| name.starts_with("tcp/"));
+        listeners
+            .filter_map(|(_, entry)| Some(SockRef::from(&entry.fd).local_addr().ok()?.as_socket()?.port()))
+            .collect()
+    }
+
     /// Copies of all descriptors.
     ///
     /// # Errors

@@ -197,6 +197,7 @@ impl Running {
         let page = Arc::clone(&backend.metrics_page);
         others.extend(figures(parts, descriptors).map(|server| tokio::spawn(server.run(page, stopped.clone()))));
         descriptors.close_unused();
+        parts.coordinator.update(|coordinator| coordinator.handle_daemon_ports(descriptors.listening_ports()));
         servers.extend_from_slice(&self.names.servers);
         if parts.plumbing.serve(servers).await.is_err() {
             tracing::warn!("questions of containers are not led to this host's servers: the host plumbing has stopped");

@@ -54,6 +54,11 @@ impl SharedCoordinator {
         std::iter::from_fn(|| coordinator.poll_action()).collect()
     }
 
+    /// Returns the names that are due for a lookup. Only the coordinator's task calls this.
+    pub(crate) fn poll_lookups(&self, now: Now) -> Vec<String> {
+        self.coordinator.lock().poll_lookups(now.instant)
+    }
+
     /// Waits until the definitions that were just written to the store are in force.
     pub(crate) async fn apply_write(&self) -> Result<(), ApiError> {
         let (reply, in_force) = oneshot::channel();

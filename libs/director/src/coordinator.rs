@@ -29,7 +29,7 @@ use self::round::{Feature as _, Rounds, Turn};
 use self::sites::Sites;
 pub use self::supervisor::{Demand, ProxyKind, ProxySupervisor, Receipt};
 use crate::Now;
-use crate::sites::{Checkpoint, SiteInputs};
+use crate::sites::{Checkpoint, Resolved, SiteInputs};
 
 /// The state machine for sites and the mesh.
 #[derive(Debug)]
@@ -101,6 +101,16 @@ impl Coordinator {
         }
     }
 
+    /// Takes the TCP ports at which the daemon listens. No site may lead there.
+    pub fn handle_daemon_ports(&mut self, ports: Vec<u16>) {
+        self.sites.daemon_ports = ports;
+    }
+
+    /// Takes the answer for a name of [`Self::poll_lookups`], or the cause of its failure.
+    pub fn handle_lookup(&mut self, name: &str, result: Result<Resolved, String>) {
+        self.sites.handle_lookup(name, result);
+    }
+
     /// Takes a report from the proxy for sites.
     pub fn handle_site_report(&mut self, report: ProxyReport) -> Receipt {
         self.sites.handle_report(report)
@@ -148,6 +158,11 @@ impl Coordinator {
     /// Returns the driver's next action. Actions must be applied in order.
     pub fn poll_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
+    }
+
+    /// Returns the names that the driver has to look up after this turn.
+    pub fn poll_lookups(&mut self, now: Instant) -> Vec<String> {
+        self.sites.lookups.poll_due(now)
     }
 
     /// Returns the time of the next turn. A cluster without sites and mesh needs no timer.

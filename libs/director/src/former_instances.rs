@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 
 use overlay_control::api::{FormerInstance, PoolInstance};
+use overlay_routes::backend_url::is_url;
 use overlay_services::Catalogue;
 use overlay_services::lifecycle::{Phase, phases};
 use overlay_wire::service::Instance;
@@ -37,7 +38,8 @@ impl FormerInstances {
         for state in self.0.values_mut().filter(|state| **state == State::Listed) {
             *state = State::Unlisted;
         }
-        for instance in pools.values().flatten() {
+        // Nothing says when a URL's server has ended.
+        for instance in pools.iter().filter(|(key, _)| !is_url(key)).flat_map(|(_, pool)| pool) {
             self.0.insert((instance.address, instance.host.clone(), instance.id.clone()), State::Listed);
         }
 

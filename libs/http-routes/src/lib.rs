@@ -7,6 +7,7 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod access;
+pub mod backend_url;
 pub mod balance;
 pub mod cache;
 pub mod claims;
@@ -37,6 +38,7 @@ pub mod reason;
 pub mod rewrite;
 pub mod rule;
 pub mod site;
+pub mod site_urls;
 pub mod values;
 
 pub use proxy::ProxyDefinition;

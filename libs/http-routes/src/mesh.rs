@@ -4,6 +4,7 @@ use serde_json::Value;
 
 use crate::proxy::ProxyDefinition;
 use crate::site::{self, Site, make_lists};
+use crate::site_urls::urls_of;
 use crate::values::{Invalid, read};
 
 /// The name of the mesh's one definition.
@@ -49,6 +50,9 @@ impl ServiceRules {
         let site = Site::parse(service, &text)?;
         if let Some(index) = site.rules.iter().position(|rule| rule.cache) {
             return Err(at_edge("cache").below(&format!("rule {}", index + 1)));
+        }
+        if let Some((key, _)) = urls_of(&site).first() {
+            return Err(Invalid::new(key, "only a site can lead to a URL; name a service"));
         }
         Ok(Self { ports, text, site })
     }

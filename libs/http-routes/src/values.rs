@@ -14,6 +14,8 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::backend_url::{self, BackendUrl, UrlError};
+
 /// The most services that one rule divides its requests among.
 const MAX_TARGETS: usize = 16;
 /// The most bytes of a compiled regular expression. Matching takes time in proportion to it.
@@ -216,23 +218,46 @@ impl TryFrom<String> for Pattern {
     }
 }
 
-/// A service, and which of its ports.
+/// A service and which of its ports, or the URL of a server.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Target {
-    /// The service.
+    /// The service, or the whole URL in its normal form.
     pub service: String,
     /// The number or name of the port.
     pub port: Option<String>,
+}
+
+impl Target {
+    /// Whether it names a server by URL.
+    #[must_use]
+    pub fn is_url(&self) -> bool {
+        backend_url::is_url(&self.service)
+    }
+
+    /// Returns its URL, unless it is a service.
+    #[must_use]
+    pub fn url(&self) -> Option<BackendUrl> {
+        if self.is_url() { self.service.parse().ok() } else { None }
+    }
 }
 
 impl TryFrom<String> for Target {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
+        if text.contains('@') {
+            return Err(UrlError::Credentials.to_string());
+        }
+        if backend_url::is_url(&text) {
+            let url = text.parse::<BackendUrl>().map_err(|error| error.to_string())?;
+            return Ok(Self { service: url.to_string(), port: None });
+        }
+
         let (service, port) = text.split_once(':').map_or((text.as_str(), None), |(name, port)| (name, Some(port)));
         if !is_service_name(service) || !port.is_none_or(is_service_name) {
-            return Err(format!("{} is not SERVICE or SERVICE:PORT, in lower case", quoted(&text)));
+            let forms = "SERVICE or SERVICE:PORT, in lower case, or a URL such as http://nas.lan:5000";
+            return Err(format!("{} is not {forms}", quoted(&text)));
         }
         Ok(Self { service: service.to_owned(), port: port.map(str::to_owned) })
     }
@@ -275,7 +300,7 @@ impl TryFrom<Value> for Targets {
         let all: Vec<(Target, u32)> = match value {
             Value::String(name) => vec![(name.try_into()?, 1)],
             Value::Object(weights) => weights.into_iter().map(weighted).collect::<Result<_, String>>()?,
-            _ => return Err("give a service, or weights as in { api = 90, api-next = 10 }".to_owned()),
+            _ => return Err("give a service, a URL, or weights as in { api = 90, api-next = 10 }".to_owned()),
         };
         if all.len() > MAX_TARGETS || all.iter().all(|(_, weight)| *weight == 0) {
             return Err(format!("give 1 to {MAX_TARGETS} services, and one with a weight above 0"));

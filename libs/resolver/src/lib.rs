@@ -52,8 +52,17 @@ pub fn lookup(host: &str, port: u16) -> Result<Vec<SocketAddr>, LookupError> {
     if let Some(address) = files::literal(host, port) {
         return Ok(vec![address]);
     }
-    let read = |path| String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
     let settings = Settings::parse(&read("/etc/resolv.conf"), read("/proc/sys/kernel/hostname").trim());
     let found = stub::addresses(host, &read("/etc/hosts"), &settings)?;
     Ok(found.into_iter().map(|address| SocketAddr::new(address, port)).collect())
+}
+
+/// Returns the addresses that `/etc/hosts` gives a name.
+#[must_use]
+pub fn in_hosts_file(name: &str) -> Vec<IpAddr> {
+    files::in_hosts(&read("/etc/hosts"), name.trim_end_matches('.'))
+}
+
+fn read(path: &str) -> String {
+    String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
 }

@@ -16,6 +16,7 @@ use crate::clock::now_ms;
 use crate::shared::{Shared, Stage};
 use crate::storage::Storage;
 use crate::tables::{Compiler, FailureReport};
+use crate::upstream::reach_loopback_through;
 
 const FILE: &str = "tables";
 
@@ -25,6 +26,8 @@ pub(crate) fn follow_sites(
     socket: &Path,
     storage: Storage,
 ) -> io::Result<watch::Receiver<Origin>> {
+    reach_loopback_through(socket);
+
     let (origin, receiver) = watch::channel(Origin::Nothing);
     Follower::new(shared, socket, SitesSubscriber::new(shared, storage, origin)).spawn()?;
     Ok(receiver)

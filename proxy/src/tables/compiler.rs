@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use overlay_control::ProblemCode;
 use overlay_control::api::{FormerInstance, PoolInstance, PoolShares, Problem, ProxyTables, SiteText};
 use overlay_routes::ProxyDefinition;
+use overlay_routes::backend_url::is_url;
 use overlay_routes::names::Names;
 
 use super::Tables;
@@ -53,7 +54,7 @@ enum Unlisted {
     /// They are reset, unless the daemon says that the instance has not ended.
     #[default]
     Reset,
-    /// They go on. In Kubernetes, an endpoint can leave its Service and keep running.
+    /// They go on. In Kubernetes, an endpoint can leave its Service and keep running, as can a name's former address.
     Keep,
 }
 
@@ -147,9 +148,10 @@ impl Compiler {
         self.pool_for_rule(key, Unlisted::Keep)
     }
 
-    /// Finds or makes a pool of one of the overlay's own services.
+    /// Finds or makes a pool of one of the overlay's own services, or of a URL.
     pub(super) fn service_pool(&mut self, key: String) -> Arc<Pool> {
-        self.pool_for_rule(key, Unlisted::Reset)
+        let unlisted = if is_url(&key) { Unlisted::Keep } else { Unlisted::Reset };
+        self.pool_for_rule(key, unlisted)
     }
 
     fn pool_for_rule(&mut self, key: String, unlisted: Unlisted) -> Arc<Pool> {

@@ -53,6 +53,8 @@ struct Subject<'a> {
 struct Finding {
     failing: Failing,
     rules: Vec<usize>,
+    /// The next step, if the usual one does not fit.
+    advice: Option<String>,
 }
 
 struct Collector<'a> {
@@ -83,7 +85,7 @@ impl FailureReport {
             if report.failures.len() < UpstreamFailure::MAX_REPORTED
                 && let Some(failing) = find_failing(pool, transport_id, Role::Mesh, now_ms)
             {
-                report.add(Role::Mesh, name, name, Finding { failing, rules: Vec::new() });
+                report.add(Role::Mesh, name, name, Finding { failing, rules: Vec::new(), advice: None });
             }
         }
         report
@@ -109,12 +111,12 @@ impl FailureReport {
     }
 
     fn add(&mut self, role: Role, site: &str, service: &str, finding: Finding) {
-        let Finding { failing, mut rules } = finding;
+        let Finding { failing, mut rules, advice } = finding;
         rules.sort_unstable();
         rules.dedup();
         rules.truncate(UpstreamFailure::MAX_RULES);
 
-        let next = next_step(role, &failing);
+        let next = advice.unwrap_or_else(|| next_step(role, &failing));
         let failure = UpstreamFailure {
             site: site.to_owned(),
             rules,
@@ -139,12 +141,12 @@ impl<'a> Collector<'a> {
         for (rule, plan) in site.plans.iter().enumerate() {
             // Mirrors are left out, because no client waits for them.
             for backend in plan.backends.iter().chain(plan.forward_auth.as_deref()) {
-                self.check_backend(&site.name, rule, backend);
+                self.check_backend(site, rule, backend);
             }
         }
     }
 
-    fn check_backend(&mut self, site: &'a str, rule: usize, backend: &'a Backend) {
+    fn check_backend(&mut self, site: &'a CompiledSite, rule: usize, backend: &'a Backend) {
         let transport_id = backend.transport.settings_id();
         let checked = self.checked.entry((Arc::as_ptr(&backend.pool), transport_id));
         let Some(failing) =
@@ -153,9 +155,18 @@ impl<'a> Collector<'a> {
             return;
         };
 
-        let subject = Subject { site, service: &backend.name, address: failing.first.address, transport_id };
-        let finding =
-            self.findings.entry(subject).or_insert_with(|| Finding { failing: failing.clone(), rules: Vec::new() });
+        // A server need not listen at every address of its name.
+        if backend.transport.is_to_url && failing.is_bypassed {
+            return;
+        }
+
+        let subject =
+            Subject { site: &site.name, service: &backend.name, address: failing.first.address, transport_id };
+        let finding = self.findings.entry(subject).or_insert_with(|| Finding {
+            failing: failing.clone(),
+            rules: Vec::new(),
+            advice: url_advice(site, rule, backend, failing),
+        });
         finding.rules.push(rule);
     }
 }
@@ -182,6 +193,40 @@ fn find_failing(pool: &Pool, transport_id: u64, role: Role, now_ms: u64) -> Opti
         is_bypassed: streak.is_unreachable() && count < members.len(),
         reason: streak.reason,
         cause: streak.cause,
+    })
+}
+
+fn url_advice(site: &CompiledSite, rule: usize, backend: &Backend, failing: &Failing) -> Option<String> {
+    if !backend.transport.is_to_url {
+        return None;
+    }
+
+    let address = failing.first.address;
+    let is_auth = site.plans[rule].forward_auth.as_deref().is_some_and(|auth| std::ptr::eq(auth, backend));
+    // Other rules would inherit a key of the site.
+    let is_whole_site = site.site.is_default_rule(0);
+
+    Some(match failing.reason {
+        Reason::ConnectFailed | Reason::ConnectTimeout if address.ip().is_loopback() => {
+            format!("check that the server listens on this host: `ss -tlnp sport = :{}`", address.port())
+        }
+        Reason::BackendTls if is_auth => format!("check the server with `curl {}` on this host", backend.name),
+        Reason::BackendTls if is_whole_site => {
+            let set = format!("overlayctl site set '{}' --set", site.name);
+            format!(
+                "if the certificate is at fault, trust it with `{set} tls.ca=@FILE`, or any with `{set} tls.verify=false`"
+            )
+        }
+        Reason::BackendTls => {
+            let rule = site.site.rule_name(rule);
+            format!(
+                "change `tls` or the URL of rule {rule} in `overlayctl site export`, and run `overlayctl site apply FILE`"
+            )
+        }
+        Reason::BackendClosed | Reason::BackendInvalid => {
+            "read the server's log, and check that the URL's scheme and the rule's `protocol` fit it".to_owned()
+        }
+        _ => return None,
     })
 }
 

@@ -7,6 +7,8 @@ mod gateway;
 mod listeners;
 mod mesh;
 mod site;
+#[cfg(test)]
+mod url_tests;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

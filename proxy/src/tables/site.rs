@@ -14,6 +14,7 @@ use overlay_routes::{Reason, Rule, Site};
 use tokio_rustls::rustls::ServerConfig;
 
 use crate::observe::{Observers, Series};
+use crate::tls::Peer;
 use crate::upstream::{Pool, Transport, Transports};
 use crate::{digest, tls};
 
@@ -174,18 +175,26 @@ impl CompiledSite {
 
 impl RulePlan {
     fn of_site(text: &SiteText, site: &Site, rule: &Rule, mut pool: impl FnMut(String) -> Arc<Pool>) -> Result<Self> {
-        let transport = Transport::of(rule).context("tls")?;
-        let mut backend = |target: &Target, transport: &Transport| {
-            Backend::new(&target.to_string(), pool(pool_key(target, &text.scope)), transport.clone())
+        let to_services = Transport::of(rule).context("tls")?;
+        let mut backend = |target: &Target| -> Result<Backend> {
+            let transport = match target.url() {
+                None => to_services.clone(),
+                Some(_) if site.settings.passthrough => Transport::plain_to_url(rule),
+                Some(url) => Transport::to_url(rule, &url, Peer::UrlServer).context("tls")?,
+            };
+            Ok(Backend::new(&target.to_string(), pool(pool_key(target, &text.scope)), transport))
         };
 
-        let backends = rule.to.0.iter().map(|(target, _)| backend(target, &transport)).collect();
+        let backends = rule.to.0.iter().map(|(target, _)| backend(target)).collect::<Result<_>>()?;
         let mirrors = rule
             .mirror
             .iter()
-            .map(|mirror| Mirror { backend: backend(&mirror.to, &transport), percent: mirror.percent.unwrap_or(100.0) })
-            .collect();
-        let forward_auth = rule.forward_auth.as_ref().map(|auth| Box::new(backend(&auth.to, &Transport::default())));
+            .map(|mirror| Ok(Mirror { backend: backend(&mirror.to)?, percent: mirror.percent.unwrap_or(100.0) }))
+            .collect::<Result<_>>()?;
+        let forward_auth = match &rule.forward_auth {
+            Some(auth) => Some(Box::new(Backend::for_auth(&auth.to, pool(pool_key(&auth.to, &text.scope)))?)),
+            None => None,
+        };
 
         let site_limits = site.settings.rate_limit.iter().map(|limit| format!("{limit:?}"));
         let rule_limits = rule
@@ -245,6 +254,17 @@ impl Backend {
             response_headers: None,
             series: OnceLock::new(),
         }
+    }
+
+    /// An authentication service takes none of the rule's settings. A skipped check of an appliance must not weaken it.
+    fn for_auth(target: &Target, pool: Arc<Pool>) -> Result<Self> {
+        let mut backend = Self::new(&target.to_string(), pool, Transport::default());
+        if let Some(url) = target.url() {
+            backend.transport =
+                Transport::to_url(&Rule::default(), &url, Peer::AuthServer).context("forward_auth.to")?;
+            backend.host = Some(Box::new(url.authority().try_into()?));
+        }
+        Ok(backend)
     }
 
     fn of_spec(

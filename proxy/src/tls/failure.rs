@@ -12,6 +12,10 @@ use tokio_rustls::rustls::{AlertDescription, CertificateError, Error, InvalidMes
 pub(crate) enum Peer {
     /// An instance behind a rule's `tls`.
     Instance,
+    /// The server at a rule's URL.
+    UrlServer,
+    /// The server at the URL of `forward_auth`.
+    AuthServer,
     /// A backend of a route or an Ingress.
     KubernetesBackend,
     /// A server that the proxy calls on its own behalf.
@@ -98,7 +102,10 @@ impl Failure {
     pub(crate) fn remedy(&self, peer: Peer) -> &'static str {
         match self {
             Self::UnknownIssuer | Self::BadSignature | Self::NoAuthority => match peer {
-                Peer::Instance => "put the certificate or its authority into `tls.ca`, or set `tls.verify = false`",
+                Peer::AuthServer => "add its authority to the system's, and reload the proxy",
+                Peer::Instance | Peer::UrlServer => {
+                    "put the certificate or its authority into `tls.ca`, or set `tls.verify = false`"
+                }
                 Peer::KubernetesBackend => "name its authority in the BackendTLSPolicy, or in `proxy-ssl-secret`",
                 Peer::OutsideServer => "add its authority to the system's, or to `jwt.ca` or `acme.ca`",
                 Peer::Client => "add the certificate or its authority to `client_ca`, or to the Gateway's authorities",
@@ -106,17 +113,20 @@ impl Failure {
             Self::WrongName { .. } | Self::UnknownName => match peer {
                 Peer::Instance => "set `tls.name` to a name of the certificate",
                 Peer::KubernetesBackend => "correct the names in the BackendTLSPolicy, or `proxy-ssl-name`",
-                Peer::OutsideServer | Peer::Client => "use a name of the certificate in the URL",
+                Peer::UrlServer => "set `tls.name` to a name of the certificate, or set `tls.verify = false`",
+                Peer::AuthServer | Peer::OutsideServer | Peer::Client => "use a name of the certificate in the URL",
             },
             Self::NoTls | Self::Closed | Self::Timeout => match peer {
                 Peer::Instance => "check the port, and remove `tls` if it speaks plain HTTP",
                 Peer::KubernetesBackend => "check the port, and the BackendTLSPolicy or `backend-protocol`",
-                Peer::OutsideServer | Peer::Client => "check the URL's scheme and port",
+                Peer::UrlServer | Peer::AuthServer | Peer::OutsideServer | Peer::Client => {
+                    "check the URL's scheme and port"
+                }
             },
             Self::NoProtocol => match peer {
-                Peer::Instance => "change the rule's `protocol`",
+                Peer::Instance | Peer::UrlServer => "change the rule's `protocol`",
                 Peer::KubernetesBackend => "change the port's `appProtocol`, or `backend-protocol`",
-                Peer::OutsideServer | Peer::Client => "enable HTTP/1.1 there",
+                Peer::AuthServer | Peer::OutsideServer | Peer::Client => "enable HTTP/1.1 there",
             },
             Self::CertificateRequired if peer == Peer::KubernetesBackend => {
                 "name one in the Gateway's `clientCertificateRef`, or in `proxy-ssl-secret`"

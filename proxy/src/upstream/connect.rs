@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use overlay_routes::backend_url::BackendUrl;
 use overlay_routes::gateway::Backend;
-use overlay_routes::rule::Protocol;
+use overlay_routes::rule::{BackendTls, Protocol};
 use overlay_routes::{Reason, Rule, proxy_protocol};
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
@@ -16,6 +17,8 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
+use super::loopback;
+use super::pool::Pool;
 use crate::socket::Socket;
 use crate::stream::Stream;
 use crate::tls::{Failure, Peer};
@@ -57,6 +60,8 @@ pub(crate) struct Transport {
     tls: Option<Arc<TlsSettings>>,
     /// Whether a connection begins with a PROXY header, and so belongs to one client.
     pub(super) sends_proxy_header: bool,
+    /// Whether its instances are the addresses of a URL. Only then does loopback mean the host's.
+    pub(crate) is_to_url: bool,
 }
 
 #[derive(Debug)]
@@ -99,26 +104,52 @@ impl Transports {
 }
 
 impl Transport {
+    /// The transport to a rule's services.
     pub(crate) fn of(rule: &Rule) -> anyhow::Result<Self> {
-        let plain = Self { protocol: rule.protocol, sends_proxy_header: rule.proxy_protocol, ..Self::default() };
-        let Some(wanted) = &rule.tls else { return Ok(plain) };
+        let Some(wanted) = rule.tls.as_deref() else { return Ok(Self::plain(rule)) };
+        Self::plain(rule).with_tls(Peer::Instance, wanted.server_name(), Some(wanted))
+    }
 
-        let config = |protocol| {
-            if wanted.verify {
-                tls::for_servers(wanted.ca.as_ref(), protocol)
-            } else {
-                Ok(tls::for_any_server(protocol))
-            }
+    /// The transport to one of its URLs. The scheme says whether it has TLS, and the rule's `tls` how that is checked.
+    pub(crate) fn to_url(rule: &Rule, url: &BackendUrl, peer: Peer) -> anyhow::Result<Self> {
+        let plain = Self::plain_to_url(rule);
+        if !url.is_secure {
+            return Ok(plain);
+        }
+
+        let host = url.host.to_string();
+        let wanted = rule.tls.as_deref();
+        let name = wanted.and_then(BackendTls::server_name).unwrap_or(host.trim_end_matches('.'));
+        plain.with_tls(peer, Some(name), wanted)
+    }
+
+    pub(crate) fn plain_to_url(rule: &Rule) -> Self {
+        Self { is_to_url: true, ..Self::plain(rule) }
+    }
+
+    fn plain(rule: &Rule) -> Self {
+        Self { protocol: rule.protocol, sends_proxy_header: rule.proxy_protocol, ..Self::default() }
+    }
+
+    fn with_tls(self, peer: Peer, name: Option<&str>, wanted: Option<&BackendTls>) -> anyhow::Result<Self> {
+        let config = |protocol| match wanted {
+            Some(wanted) if !wanted.verify => Ok(tls::for_any_server(protocol)),
+            _ => tls::for_servers(wanted.and_then(|wanted| wanted.ca.as_ref()), protocol),
         };
         let settings = TlsSettings {
-            peer: Peer::Instance,
-            server_name: server_name(wanted.server_name())?,
+            peer,
+            server_name: server_name(name)?,
             http1: config(tls::HTTP1)?,
             http2: config(tls::HTTP2)?,
         };
 
-        let id = digest::short(&[&serde_json::to_string(wanted)?]);
-        Ok(Self { id, tls: Some(Arc::new(settings)), ..plain })
+        let id = digest::short(&[name.unwrap_or_default(), &serde_json::to_string(&wanted)?]);
+        Ok(Self { id, tls: Some(Arc::new(settings)), ..self })
+    }
+
+    /// Raises a limit on attempts to connect, so that every address of a URL gets one.
+    pub(crate) fn max_connects(&self, pool: &Pool, usual: usize) -> usize {
+        if self.is_to_url { usual.max(pool.members.load().len()) } else { usual }
     }
 
     pub(super) fn is_secure(&self) -> bool {
@@ -139,7 +170,11 @@ impl Transport {
         protocol: Protocol,
         ends: Ends,
     ) -> Result<Stream, ConnectError> {
-        let mut socket = dial(address).await?;
+        let mut socket = if self.is_to_url && address.ip().is_loopback() {
+            timeout(CONNECT_TIMEOUT, loopback::connect(address)).await.map_err(io::Error::from)??
+        } else {
+            dial(address).await?
+        };
         if self.sends_proxy_header {
             let header = proxy_protocol::emit(ends.client, ends.server);
             socket.write_all(&header).await?;

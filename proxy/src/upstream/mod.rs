@@ -12,6 +12,7 @@ mod http2;
 mod lease;
 mod local_pools;
 mod logins;
+mod loopback;
 mod pool;
 mod task;
 mod upload;
@@ -23,6 +24,7 @@ pub(crate) use exchange::{Attempts, Call, Downstream};
 pub(crate) use fetch::{Fetcher, Trust};
 pub(crate) use local_pools::LocalPools;
 pub(crate) use logins::{Logins, Session};
+pub(crate) use loopback::reach_loopback_through;
 pub(crate) use pool::{Instance, Member, Pool};
 pub(crate) use upload::{Content, Upload};
 

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32};
 use arc_swap::ArcSwap;
 use overlay_control::api::PoolInstance;
 use overlay_routes::Reason;
+use overlay_routes::backend_url::SERVER_ID;
 use overlay_routes::balance::{self, Budget, Candidate, Health};
 
 use super::connections::Connections;
@@ -37,10 +38,13 @@ pub(crate) struct Instance {
 
 impl Instance {
     pub(crate) fn new(spec: &PoolInstance) -> Self {
+        // The servers of a URL differ only in their addresses.
+        let id = if spec.id == SERVER_ID { spec.address.to_string() } else { spec.id.clone() };
+
         Self {
             address: spec.address,
             name: format!("{} on {}", spec.id, spec.host),
-            token: format!("{:016x}", digest::short(&[&spec.host, &spec.id])),
+            token: format!("{:016x}", digest::short(&[&spec.host, &id])),
             health: Health::default(),
             ended: Signal::default(),
             is_listed: AtomicBool::new(true),

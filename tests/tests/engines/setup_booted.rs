@@ -196,6 +196,10 @@ fn check_firewall(subject: &str, enable: &str, program: &str, cuts: &[&str]) {
     let is_open = |port: u16| h2.sh(&format!("busybox nc -w 5 {address} {port} -e true")).is_ok();
     assert_eq!([80, 443, 8080].map(is_open), [true, true, false]);
     sh(&h1, "overlayctl status --check");
+
+    // The units' sandbox and the firewall both let a site reach that server.
+    sh(&h1, "echo mine >/srv/page; overlayctl site add own.test --to http://localhost:8080 --set certificate=none");
+    h2.until(&format!("busybox wget -qO- --header 'Host: own.test' http://{address}/page | grep mine"), LIMIT).unwrap();
 }
 
 #[test]

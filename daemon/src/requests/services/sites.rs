@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use overlay_control::api::{ProxyRequest, ProxyTables, Response, SiteDefinition, SiteRequest};
+use overlay_control::api::{PROXY_NAME, ProxyRequest, ProxyTables, Response, SiteDefinition, SiteRequest};
 use overlay_control::{ApiError, Code};
 use overlay_director::address_user;
 use overlay_director::coordinator::Coordinator;
 use overlay_director::definitions::{Proposal, Review, Verdict, no_right};
-use overlay_director::sites::{self, Surroundings, trusted_servers};
+use overlay_director::sites::{self, Planner, SiteInputs, SiteNews, Surroundings, trusted_servers};
 use overlay_routing::definitions::Definitions;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{EdgeDefinition, Public};
@@ -60,7 +60,7 @@ impl Area for SiteRequests {
                     review.refuse(&key, Some("public"), error);
                 }
             }
-            Ok(review)
+            self.review_urls(proposal, review).await
         })
     }
 
@@ -124,6 +124,21 @@ impl SiteRequests {
         Ok(done(answer.changed, answer.notes))
     }
 
+    async fn review_urls(&self, proposal: &Proposal, mut review: Review) -> Result<Review, ApiError> {
+        // Other changes need not wait for the planner.
+        if !proposal.changes.values().flatten().any(|text| text.contains("://")) {
+            return Ok(review);
+        }
+
+        let (inputs, news) = self.read_inputs().await?;
+        let proposal = proposal.clone();
+        let work = move |planner: &mut Planner| {
+            planner.review_urls(&proposal, &inputs, &news, &mut review);
+            review
+        };
+        self.sites.with_planner("planner of sites", work).await
+    }
+
     fn check_public(&self, proposal: &Proposal, proxy: &str, public: Public) -> Result<(), ApiError> {
         let definition = EdgeDefinition::Public(public);
         definition.check(proxy).map_err(|error| {
@@ -138,12 +153,16 @@ impl SiteRequests {
         now_ms: u64,
         question: impl FnOnce(&Surroundings<'_>) -> T + Send + 'static,
     ) -> Result<T, ApiError> {
+        let (inputs, news) = self.read_inputs().await?;
+        let thread = tokio::task::spawn_blocking(move || question(&inputs.surroundings(&news, now_ms)));
+        thread.await.map_err(|_| ended("planner of sites"))
+    }
+
+    async fn read_inputs(&self) -> Result<(SiteInputs, SiteNews), ApiError> {
         let host = self.host_reader.read();
         let inputs = self.coordinator.read().site_inputs(&host);
         let news = self.director.call(|done| Change::ReadSites(BTreeSet::new(), done)).await?;
-
-        let thread = tokio::task::spawn_blocking(move || question(&inputs.surroundings(&news, now_ms)));
-        thread.await.map_err(|_| ended("planner of sites"))
+        Ok((inputs, news))
     }
 
     /// Refuses on a host without a proxy.
@@ -169,10 +188,26 @@ impl SiteRequests {
             }
             ProxyRequest::Report(report) => Ok(self.link.report(*report, Coordinator::handle_site_report)),
             ProxyRequest::Lookup { host } => self.lookup(host).await.map(Response::Resolved),
+            ProxyRequest::Connect { address } => self.check_loopback(address).map(|()| done(false, Vec::new())),
             ProxyRequest::Locate { host, port, trusted } => {
                 self.locate(host, port, trusted).await.map(Response::Located)
             }
         }
+    }
+
+    /// Checks that the proxy may have a connection to loopback. The control socket then opens it.
+    fn check_loopback(&self, address: SocketAddr) -> Result<(), ApiError> {
+        let refusal = |why: String| {
+            let what = format!("the proxy may not connect to {address}");
+            Err(ApiError::new(Code::Permission, what, why, "see `overlayctl status`"))
+        };
+        if !self.sites.plan.load().leads_to_loopback(address) {
+            return refusal("no site leads to this host's loopback there".to_owned());
+        }
+
+        let host = self.host_reader.read();
+        let proxy = host.residents.get(PROXY_NAME).map_or(&[][..], |proxy| &proxy.addresses);
+        sites::loopback_refusal(&host.snapshot.tables, proxy, address).map_or(Ok(()), refusal)
     }
 
     /// Waits a moment for tables that the proxy does not have. The sites are left out if it has those.

@@ -12,13 +12,16 @@ use overlay_control::api::{PROXY_NAME, Problem, ProxyReport, ProxyRun, ProxyStat
 use overlay_routing::definitions::{Definitions, Import};
 use overlay_routing::gossip::Mirror;
 use overlay_wire::HostId;
+use overlay_wire::definition::Kind;
 use overlay_wire::gossip::sites::Parts;
 
 use super::messages::{Action, HostState, Input, Job, Publication, WriteId};
 use super::round::{Due, Feature, Turn};
 use super::supervisor::{Demand, Phase, ProxyEndpoint, ProxyKind, ProxySupervisor, Receipt};
 use crate::ProxyFacts;
-use crate::sites::{Checkpoint, MeshDefinitions, Plan, PlannedSites, SiteInputs, has_claims, has_same_sites};
+use crate::sites::{
+    Checkpoint, LookupSchedule, MeshDefinitions, Plan, PlannedSites, Resolved, SiteInputs, has_claims, has_same_sites,
+};
 
 /// The most bytes of a proxy's state, which every member stores.
 const MAX_STATE_BYTES: usize = 500_000;
@@ -30,6 +33,9 @@ const MAX_KEY_CHARS: usize = 64;
 #[derive(Debug)]
 pub(super) struct Sites {
     pub(super) supervisor: ProxySupervisor,
+    pub(super) lookups: LookupSchedule,
+    /// The TCP ports at which this daemon listens.
+    pub(super) daemon_ports: Vec<u16>,
     /// The proxy's last reported state. Only the supervisor knows whether it still serves.
     reported_state: ProxyState,
     has_heard_members: bool,
@@ -78,6 +84,8 @@ impl Sites {
 
         Self {
             supervisor: ProxySupervisor::new(ProxyKind::Sites, vec![endpoint]),
+            lookups: LookupSchedule::new(saved.lookups),
+            daemon_ports: Vec::new(),
             reported_state: saved.proxy,
             has_heard_members: false,
             unread: BTreeSet::new(),
@@ -115,7 +123,8 @@ impl Sites {
     }
 
     pub(super) fn handle_definitions(&mut self, definitions: &Definitions, mirror: Mirror) {
-        if mirror != self.mirror || !has_same_sites(definitions, &self.definitions) {
+        let concerns_urls = self.plan.urls.has_any && !definitions.has_same(&self.definitions, Kind::PUBLIC_ADDRESS);
+        if mirror != self.mirror || concerns_urls || !has_same_sites(definitions, &self.definitions) {
             self.progress.has_new_definitions = true;
             self.progress.has_news = true;
         }
@@ -134,6 +143,10 @@ impl Sites {
         self.progress.is_plan_complete = planned.is_complete;
         self.progress.imports = planned.imports;
         self.progress.must_save = planned.must_save;
+    }
+
+    pub(super) fn handle_lookup(&mut self, name: &str, result: Result<Resolved, String>) {
+        self.progress.has_news |= self.lookups.handle_result(name, result);
     }
 
     pub(super) fn handle_report(&mut self, report: ProxyReport) -> Receipt {
@@ -167,8 +180,8 @@ impl Sites {
     }
 
     pub(super) fn inputs(&self, host: &HostState) -> SiteInputs {
-        let confines_devices =
-            host.residents.contains_key(PROXY_NAME) && !host.snapshot.tables.policy.devices().is_empty();
+        let has_devices = !host.snapshot.tables.policy.devices().is_empty();
+        let needs_filter = host.residents.contains_key(PROXY_NAME) && (has_devices || self.plan.urls.has_loopback);
         SiteInputs {
             own: host.id,
             config: Arc::clone(&host.config),
@@ -178,7 +191,9 @@ impl Sites {
             endpoint: host.residents.get(PROXY_NAME).map(|proxy| proxy.addresses.clone()).unwrap_or_default(),
             own_addresses: host.own_addresses.clone(),
             has_heard_members: self.has_heard_members,
-            device_filter: confines_devices.then(|| Arc::clone(&host.snapshot)),
+            device_filter: needs_filter.then(|| Arc::clone(&host.snapshot)),
+            lookups: Arc::clone(&self.lookups.results),
+            daemon_ports: self.daemon_ports.clone(),
         }
     }
 
@@ -206,6 +221,7 @@ impl Sites {
     fn put_in_force(&mut self, mut plan: Plan, turn: &mut Turn<'_>) {
         let tables = take(&mut plan.tables);
         if self.progress.is_plan_complete {
+            self.lookups.handle_names(&plan.urls.lookups);
             self.send_tables(tables, turn);
             self.supervisor.requests.figures.retain(|(site, _), _| site.is_empty() || plan.has_site(site));
 

@@ -4,7 +4,7 @@
 //! the instances that each device may call directly, and reports which devices it knows. The filter lets only those reach it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use overlay_control::api::{DeviceGroup, PoolInstance, RefusedDevice};
 use overlay_dataplane::policy::{DecidedBy, Inspection, LabelUse, SITE_PORTS};
@@ -37,7 +37,8 @@ pub fn refused_devices(tables: &Tables, pools: &Pools, proxy: &[IpAddr]) -> Vec<
                 name: name.to_owned(),
                 addresses: device.addresses.clone(),
                 service: service.clone(),
-                instance,
+                instance: call(&device.addresses, instance)
+                    .map_or(instance, |tuple| (tuple.dst, tuple.dst_port).into()),
                 why: refusal.describe(tables),
             });
         }
@@ -141,7 +142,13 @@ impl Refusal {
     }
 }
 
-fn call(from: &[IpAddr], to: SocketAddr) -> Option<Tuple> {
+/// Returns the connection that the policy judges. One address stands for all of loopback, so one rule covers `localhost`.
+pub(super) fn call(from: &[IpAddr], mut to: SocketAddr) -> Option<Tuple> {
+    if to.ip().is_loopback() {
+        let has_ipv4 = from.iter().any(IpAddr::is_ipv4);
+        to.set_ip(if has_ipv4 { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
+    }
+
     let src = *from.iter().find(|address| address.is_ipv4() == to.is_ipv4())?;
     Some(Tuple { src, dst: to.ip(), protocol: protocol::TCP, src_port: CLIENT_PORT, dst_port: to.port() })
 }

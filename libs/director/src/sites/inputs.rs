@@ -15,6 +15,7 @@ use overlay_wire::gossip::RecordKind;
 use overlay_wire::gossip::sites::{Parts, Sites};
 
 use super::Surroundings;
+use super::lookups::Lookups;
 use crate::View;
 
 /// The inputs that come from this host. [`Surroundings`] describes them.
@@ -29,8 +30,12 @@ pub struct SiteInputs {
     /// This host's addresses outside the overlay.
     pub(crate) own_addresses: Vec<IpAddr>,
     pub(crate) has_heard_members: bool,
-    /// The packet path's tables, if the cluster has devices and this host a proxy.
+    /// The packet path's tables, if this host's proxy has to confine devices, or calls loopback.
     pub(crate) device_filter: Option<Arc<Snapshot>>,
+    /// The addresses of the names in URLs.
+    pub(crate) lookups: Arc<Lookups>,
+    /// The TCP ports at which this daemon listens.
+    pub(crate) daemon_ports: Vec<u16>,
 }
 
 /// The inputs that come from gossip.
@@ -75,6 +80,8 @@ impl SiteInputs {
             && self.proxy == other.proxy
             && self.endpoint == other.endpoint
             && self.own_addresses == other.own_addresses
+            && Arc::ptr_eq(&self.lookups, &other.lookups)
+            && self.daemon_ports == other.daemon_ports
             && self.has_heard_members == other.has_heard_members
             && self.device_filter.as_ref().map(Arc::as_ptr) == other.device_filter.as_ref().map(Arc::as_ptr)
     }

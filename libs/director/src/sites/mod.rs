@@ -11,6 +11,7 @@ mod exposure;
 mod inputs;
 mod kinds;
 mod listeners;
+mod lookups;
 mod older_releases;
 mod plan;
 mod planner;
@@ -21,6 +22,7 @@ mod recovery;
 mod servers;
 #[cfg(test)]
 pub(crate) mod tests;
+mod urls;
 mod ways;
 
 use std::collections::BTreeSet;
@@ -40,10 +42,13 @@ pub use self::devices::refused_devices;
 pub use self::inputs::{SiteInputs, SiteNews};
 pub(crate) use self::kinds::has_same_sites;
 pub use self::kinds::{KINDS, in_force};
+pub(crate) use self::lookups::LookupSchedule;
+pub use self::lookups::Resolved;
 pub use self::plan::Plan;
 pub use self::planner::{Checkpoint, PlannedSites, Planner, SavedSites};
 pub(crate) use self::pools::pool_of;
 pub use self::servers::trusted_servers;
+pub use self::urls::loopback_refusal;
 use crate::View;
 pub use crate::definitions::Verdict;
 

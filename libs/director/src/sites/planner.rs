@@ -15,14 +15,17 @@ use serde::{Deserialize, Serialize};
 use super::claims::Holders;
 use super::definitions::Definitions;
 use super::inputs::{SiteInputs, SiteNews};
+use super::lookups::Lookups;
 use super::older_releases::{self, Importer, OlderEntry};
 use super::plan::Plan;
 use super::presence::{Presence, Presences};
 use super::proxies::{self, Proxy};
 use super::recovery::{Dependencies, Recovery};
+use super::urls::UrlPools;
 use super::ways::{SavedWay, Ways};
 use super::{Surroundings, devices, exposure, kinds, listeners};
 use crate::ProxyFacts;
+use crate::definitions::{Proposal, Review};
 use crate::former_instances::FormerInstances;
 
 /// How often a host looks whether the download that delays its first tables has ended.
@@ -64,6 +67,8 @@ pub struct Checkpoint {
     presences: BTreeMap<HostId, Presence>,
     ways: Vec<SavedWay>,
     dependencies: Option<Dependencies>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) lookups: Lookups,
 }
 
 /// A plan on its way to the coordinator.
@@ -114,7 +119,9 @@ impl Planner {
 
         let proxies = proxies::assemble(&self.definitions, &self.presences, &inputs.own_addresses, &here);
         let claims = self.holders.assign_names(&self.definitions, &proxies, &here);
-        let mut plan = Plan::new((&mut self.definitions, &mut self.ways), &proxies, claims, &here);
+        let mut urls = UrlPools::new(inputs, &news.definitions, &proxies, &here);
+        let mut plan = Plan::new((&mut self.definitions, &mut self.ways), &mut urls, &proxies, claims, &here);
+        plan.urls = urls.needs;
         plan.facts.listeners =
             listeners::assemble(&proxies, &self.checkpoint.facts.listeners, &inputs.own_addresses, &here);
         plan.facts.confirmed_devices = devices::confirmed(&proxies, &here);
@@ -124,7 +131,7 @@ impl Planner {
         plan.problems.extend(exposure::problems(&self.definitions, &proxies, &here));
         plan.tables.former = self.former.update(&plan.tables.pools, here.catalogue, now_ms);
         plan.mesh = self.definitions.mesh.clone();
-        plan.published = self.document(&proxies, news, &here);
+        plan.published = self.document(&proxies, &plan.urls.lookups, news, &here);
         plan.due_ms = self.due_ms(inputs, now_ms);
 
         if is_complete {
@@ -135,6 +142,13 @@ impl Planner {
             }
         }
         PlannedSites { plan, is_complete, imports, must_save: self.is_unsaved }
+    }
+
+    /// Adds a fault to a review for each new URL that leads to the cluster's own ports or names.
+    pub fn review_urls(&self, proposal: &Proposal, inputs: &SiteInputs, news: &SiteNews, review: &mut Review) {
+        let here = inputs.surroundings(news, proposal.now_ms);
+        let proxies = proxies::assemble(&self.definitions, &self.presences, &inputs.own_addresses, &here);
+        UrlPools::new(inputs, &news.definitions, &proxies, &here).review(proposal, review);
     }
 
     /// Hands the contents of the file to `persist`. `own` is this host.
@@ -164,12 +178,13 @@ impl Planner {
         self.definitions.read(&news.definitions, here.now_ms);
     }
 
-    fn document(&self, proxies: &[Proxy], news: &SiteNews, here: &Surroundings<'_>) -> Parts {
+    fn document(&self, proxies: &[Proxy], lookups: &Lookups, news: &SiteNews, here: &Surroundings<'_>) -> Parts {
         let mut document = older_releases::mirrored(&news.definitions, news.mirror, here.own, here.now_ms);
 
         let mut hosts = proxies.iter().flat_map(|proxy| &proxy.hosts);
         if let Some(own) = hosts.find(|host| host.id == Some(here.own)) {
-            Presence { holders: self.holders.contested(), ..own.presence.clone() }.add_to(&mut document);
+            let presence = Presence { holders: self.holders.contested(), ..own.presence.clone() };
+            presence.with_lookups(lookups).add_to(&mut document);
         }
         sites::emit(&document)
     }
@@ -197,6 +212,7 @@ impl Planner {
             let Some(member) = host.id.filter(|id| *id != here.own) else { continue };
             let mut presence = host.presence.clone();
             presence.state.failures.clear();
+            presence.lookups.clear();
             presences.insert(member, presence);
         }
 
@@ -208,6 +224,7 @@ impl Planner {
             presences,
             ways: self.ways.save(&here.config.node.name, own_proxy),
             dependencies: (!proxies.is_empty()).then(|| Dependencies::of(proxies, &plan.tables, here.own)),
+            lookups: plan.urls.lookups.clone(),
         }
     }
 

@@ -58,6 +58,8 @@ pub(crate) struct Pool {
     pub(super) wider_hosts: BTreeSet<String>,
     /// The reason why no instance serves.
     pub(crate) fault: Option<String>,
+    /// The faults that leave it with instances.
+    pub(super) notes: Vec<String>,
 }
 
 /// A trusted instance that has the wanted port.
@@ -71,7 +73,11 @@ impl Pool {
     /// The pool of the proxy on the host `own`.
     pub(super) fn new(catalogue: &Catalogue, target: &Target, scope: Scope<'_>, own: &str) -> Self {
         let Some(service) = catalogue.services.get(target.service.as_str()) else {
-            return Self { fault: Some(format!("there is no service {}", target.service)), ..Self::default() };
+            let mut fault = format!("there is no service {}", target.service);
+            if target.service == "localhost" {
+                fault = format!("{fault}; a site reaches its proxy's host at http://{target}");
+            }
+            return Self { fault: Some(fault), ..Self::default() };
         };
         let claims = |member: &Member| scope.claim.is_none_or(|claim| names_of(member).any(|name| name == claim));
 
@@ -91,6 +97,7 @@ impl Pool {
                 host: member.node.to_string(),
                 id: member.instance.id.clone(),
                 address,
+                is_local: false,
             });
             candidates.push(Candidate { member, phase, address });
         }
@@ -158,6 +165,14 @@ impl Pool {
         self.instances.sort_by_key(|instance| !shares.contains_key(&instance.address));
         self.shares = Some(shares);
     }
+}
+
+/// Returns the next step for a site whose target has no instance.
+pub(super) fn advice(site: &str, target: &Target) -> String {
+    if target.is_url() {
+        return format!("mend that on this host, or change the URL, which `overlayctl site show '{site}'` shows");
+    }
+    format!("see `overlayctl site show {site}` and `overlayctl service show {}`", target.service)
 }
 
 /// The pool of a service's instances on all hosts, for the proxy on the host `own`.

@@ -16,11 +16,14 @@ use overlay_wire::gossip::sites::{Entries, Subject, Version};
 use serde::{Deserialize, Serialize};
 
 use super::Surroundings;
+use super::lookups::Lookups;
 
 /// An endpoint has one address of each family.
 pub(super) const MAX_ADDRESSES: usize = 2;
 /// The most bytes of a presence: the daemon's limit on its proxy's state, and room for the holders.
 const MAX_PRESENCE_BYTES: usize = 1 << 20;
+/// The most bytes of the lookups in a presence, which is enough for about 2,000 names.
+const MAX_LOOKUP_BYTES: usize = 200_000;
 
 /// The state of a host's proxy, as the host signs it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,9 +36,25 @@ pub(super) struct Presence {
     pub(super) host_addresses: Option<Vec<IpAddr>>,
     /// The service that had each contested name first, as this host has seen it.
     pub(super) holders: BTreeMap<String, String>,
+    /// The addresses of the names in its sites' URLs, which other hosts only show.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) lookups: Lookups,
 }
 
 impl Presence {
+    /// Adds as many lookups as there is room for.
+    pub(super) fn with_lookups(mut self, lookups: &Lookups) -> Self {
+        let mut bytes = 0;
+        for (name, lookup) in lookups {
+            bytes += name.len() + serde_json::to_vec(lookup).map_or(0, |json| json.len());
+            if bytes > MAX_LOOKUP_BYTES {
+                break;
+            }
+            self.lookups.insert(name.clone(), lookup.clone());
+        }
+        self
+    }
+
     pub(super) fn add_to(&self, document: &mut Entries) {
         let definition = Some(Version { text: serde_json::to_string(self).ok(), trial: None });
         document.insert((Subject::Presence, String::new()), Timed { at_ms: 0, definition });

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_control::api::{ProxyRun, ProxyTables};
+use overlay_routes::backend_url::is_url;
 use overlay_wire::HostId;
 use serde::{Deserialize, Serialize};
 
@@ -36,7 +37,8 @@ struct ListedInstance {
 impl Dependencies {
     pub(super) fn of(proxies: &[Proxy], tables: &ProxyTables, own: HostId) -> Self {
         let others = proxies.iter().flat_map(|proxy| &proxy.hosts).filter(|host| host.id != Some(own));
-        let instances = tables.pools.values().flatten().map(|instance| ListedInstance {
+        let services = tables.pools.iter().filter(|(key, _)| !is_url(key));
+        let instances = services.flat_map(|(_, pool)| pool).map(|instance| ListedInstance {
             host: instance.host.clone(),
             id: instance.id.clone(),
             gets_requests: instance.weight > 0,

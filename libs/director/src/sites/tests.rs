@@ -3,6 +3,7 @@
 mod changes;
 mod older_releases;
 mod restarts;
+mod urls;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,6 +34,7 @@ struct Cluster {
     /// Whether the host has only just started.
     is_listening: bool,
     planner: Planner,
+    lookups: LookupSchedule,
     /// Host, service and claimed name.
     instances: Vec<(&'static str, &'static str, Option<&'static str>)>,
     /// The hosts that do not answer.
@@ -109,6 +111,8 @@ impl Cluster {
             own_addresses: Vec::new(),
             has_heard_members: !self.is_listening,
             device_filter: None,
+            lookups: Arc::clone(&self.lookups.results),
+            daemon_ports: Vec::new(),
         }
     }
 

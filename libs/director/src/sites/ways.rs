@@ -1,10 +1,11 @@
-//! The rules that let proxies reach the instances of their sites in other networks.
+//! The rules that let proxies reach the instances of their sites in other networks, or on hosts themselves.
 //!
 //! Each opens one port of one trusted instance. A rule outlasts its site's change, because connections such as WebSockets do.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
+use overlay_routes::backend_url::{BackendUrl, is_url};
 use overlay_routing::ownership::Owner;
 use overlay_wire::policy::Rule;
 use serde::{Deserialize, Serialize};
@@ -25,6 +26,26 @@ pub(super) struct Destination {
     pub(super) host: String,
     pub(super) id: String,
     pub(super) address: SocketAddr,
+    /// Whether only the proxy on its own host gets a rule.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_local: bool,
+}
+
+impl Destination {
+    pub(super) fn of_url(url: &BackendUrl, host: &str, address: SocketAddr) -> Self {
+        Self { service: url.to_string(), host: host.to_owned(), id: String::new(), address, is_local: false }
+    }
+
+    fn may_exist(&self, here: &Surroundings<'_>) -> bool {
+        // A host keeps its address, but that of a container may pass to another unnoticed.
+        if is_url(&self.service) {
+            return self.is_local || here.view.networks.hosts().contains(&self.address.ip());
+        }
+
+        let members = here.catalogue.services.get(self.service.as_str()).map_or(&[][..], |service| &service.members);
+        let at = members.binary_search_by(|member| (&*member.node, &member.instance.id).cmp(&(&self.host, &self.id)));
+        at.map_or(!here.has_heard_members, |at| members[at].instance.address == self.address.ip())
+    }
 }
 
 /// Each destination with a proxy's name, and since when no site has used that way.
@@ -54,10 +75,7 @@ impl Ways {
     /// Notes that no way is in use, until [`Ways::open`] says so again.
     pub(super) fn begin_plan(&mut self, here: &Surroundings<'_>) {
         self.0.retain(|(to, _), unused_ms| {
-            let members = here.catalogue.services.get(to.service.as_str()).map_or(&[][..], |it| &it.members);
-            let at = members.binary_search_by(|it| (&*it.node, &it.instance.id).cmp(&(&to.host, &to.id)));
-            let may_exist = at.map_or(!here.has_heard_members, |at| members[at].instance.address == to.address.ip());
-            may_exist && here.now_ms < *unused_ms.get_or_insert(here.now_ms) + LINGER_MS
+            to.may_exist(here) && here.now_ms < *unused_ms.get_or_insert(here.now_ms) + LINGER_MS
         });
     }
 
@@ -78,12 +96,18 @@ impl Ways {
         }
     }
 
+    /// Opens a port of this host to the proxy that runs here.
+    pub(super) fn open_locally(&mut self, proxy: &str, to: &Destination) {
+        self.0.insert((Destination { is_local: true, ..to.clone() }, proxy.to_owned()), None);
+    }
+
     /// The rules for the ways that begin or end on this host; those in use first if there are too many.
     pub(super) fn rules(&self, proxies: &[Proxy], host: &str) -> Vec<Rule> {
         let mut pairs: Vec<(bool, IpAddr, SocketAddr)> = Vec::new();
         for ((to, proxy), unused_ms) in &self.0 {
             let hosts = proxies.iter().filter(|it| it.name == *proxy).flat_map(|proxy| &proxy.hosts);
-            let sources = hosts.filter(|it| it.name == host || *to.host == *host).flat_map(|it| &it.presence.addresses);
+            let admits_others = to.host == host && !to.is_local;
+            let sources = hosts.filter(|it| it.name == host || admits_others).flat_map(|it| &it.presence.addresses);
             pairs.extend(
                 sources
                     .filter(|from| from.is_ipv4() == to.address.is_ipv4())

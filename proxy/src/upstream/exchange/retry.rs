@@ -18,7 +18,7 @@ use crate::upstream::lease::Lease;
 use crate::upstream::pool::Instance;
 
 /// The most attempts that reach no instance.
-const MAX_UNSENT: u8 = 4;
+const MAX_UNSENT: usize = 4;
 /// The retries of a request that an instance has received, unless the rule says otherwise.
 const DEFAULT_RETRIES: u8 = 2;
 /// The pause before an instance is tried again, times the number of attempts. A new rule of the policy needs that long
@@ -71,7 +71,7 @@ impl Retries {
             rule_allows_retry(call, result, attempts - self.unsent)
         } else {
             self.unsent += 1;
-            self.unsent < MAX_UNSENT
+            usize::from(self.unsent) < call.transport.max_connects(call.pool, MAX_UNSENT)
         };
         if !is_allowed || call.content.progress().is_some_and(|progress| !progress.can_replay) {
             return None;

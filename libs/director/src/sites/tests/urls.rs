@@ -1,0 +1,112 @@
+//! The addresses that URLs lead to.
+
+use super::*;
+
+const SITE: &str = "nas.test";
+
+/// Returns a cluster whose one site leads to a URL.
+fn leading_to(url: &str) -> Cluster {
+    let mut cluster = Cluster::new();
+    cluster.write(Subject::Site, SITE, &format!(r#"{{"to":"{url}"}}"#), None).unwrap();
+    let names = plan(&mut cluster).urls.lookups;
+    cluster.lookups.handle_names(&names);
+    cluster
+}
+
+fn plan(cluster: &mut Cluster) -> Plan {
+    let inputs = SiteInputs {
+        endpoint: vec![[10, 42, 1, 2].into()],
+        own_addresses: vec![[192, 0, 2, 1].into()],
+        daemon_ports: vec![40_000],
+        ..cluster.inputs()
+    };
+    cluster.planner.plan(&inputs, &cluster.news(), cluster.now_ms).plan
+}
+
+fn answer(cluster: &mut Cluster, addresses: &str) -> Plan {
+    let addresses = addresses.split(' ').map(|address| address.parse().unwrap()).collect();
+    cluster.lookups.handle_result("nas.lan", Ok(Resolved { addresses, is_from_hosts_file: false }));
+    plan(cluster)
+}
+
+fn servers(plan: &Plan) -> Vec<String> {
+    plan.tables.pools.values().flatten().map(|instance| instance.address.to_string()).collect()
+}
+
+#[test]
+fn name_that_moves_to_a_forbidden_place_loses_its_servers() {
+    for (address, port, cause) in [
+        ("169.254.7.7", 81, "link-local"),
+        ("::ffff:169.254.7.7", 81, "link-local"),
+        ("0.0.0.0", 81, "unspecified"),
+        ("127.0.0.1", 81, "comes from the DNS"),
+        ("::ffff:127.0.0.2", 81, "comes from the DNS"),
+        ("192.0.2.1", 9821, "port of overlayd"),
+        ("64:ff9b::192.0.2.1", 9821, "port of overlayd"),
+        ("10.42.1.1", 53, "port of overlayd"),
+        ("10.42.1.1", 40_000, "port of overlayd"),
+        ("192.0.2.1", 443, "belongs to a proxy"),
+        ("10.42.1.2", 7443, "belongs to a proxy"),
+        ("10.42.2.3", 7480, "belongs to a proxy"),
+        ("2001:db8::7", 81, "that family"),
+    ] {
+        let mut cluster = leading_to(&format!("http://nas.lan:{port}"));
+        assert_eq!(servers(&answer(&mut cluster, &format!("{address} 192.0.2.7"))), [format!("192.0.2.7:{port}")]);
+
+        let plan = answer(&mut cluster, address);
+        assert!(servers(&plan).is_empty() && plan.facts.rules.is_empty() && plan.tables.former.is_empty(), "{address}");
+        assert!(plan.problems[0].why.contains(cause), "{:?}", plan.problems);
+    }
+}
+
+#[test]
+fn addresses_outlast_failed_lookups_and_a_restart() {
+    let mut cluster = leading_to("https://nas.lan");
+    answer(&mut cluster, "192.0.2.7");
+    cluster.lookups.handle_result("nas.lan", Err("no answer".to_owned()));
+
+    let saved: SavedSites = serde_json::from_value(cluster.save()).unwrap();
+    cluster.lookups = LookupSchedule::new(saved.checkpoint.lookups);
+    cluster.restart();
+
+    let PlannedSites { plan, is_complete, .. } = cluster.plan_with(&cluster.news());
+    assert!(is_complete);
+    assert_eq!(servers(&plan), ["192.0.2.7:443"]);
+    assert!(plan.list.sites[0].notes[0].contains("no answer"));
+}
+
+#[test]
+fn host_opens_one_port_to_the_proxy_alone() {
+    let rules = answer(&mut leading_to("http://nas.lan:81"), "192.0.2.1 192.0.2.7").facts.rules;
+    assert_eq!(rules, ["allow tcp/81 from 10.42.1.2 to 192.0.2.1 name proxy".parse().unwrap()]);
+}
+
+#[test]
+fn loopback_is_open_only_where_a_url_may_lead() {
+    for (port, is_open) in [(81, true), (8500, false), (80, false)] {
+        let plan = plan(&mut leading_to(&format!("http://localhost:{port}")));
+        assert_eq!(plan.leads_to_loopback(([127, 0, 0, 1], port).into()), is_open);
+        assert!(!plan.leads_to_loopback(([127, 0, 0, 1], 82).into()));
+    }
+}
+
+#[test]
+fn url_does_not_get_around_the_hosts_of_its_site() {
+    for name in ["shop.svc.overlay.internal.", "shop.ctr.overlay.internal", "shop.service.consul"] {
+        let plan = plan(&mut leading_to(&format!("http://{name}")));
+        assert!(plan.urls.lookups.is_empty() && plan.problems[0].why.contains("any member"), "{name}");
+    }
+
+    let mut cluster = Cluster { instances: vec![("h2", "shop", None)], ..leading_to("http://nas.lan") };
+    assert_eq!(servers(&answer(&mut cluster, "10.42.1.9")), ["10.42.1.9:80"]);
+
+    let site = SiteDefinition {
+        subject: Subject::Site,
+        name: SITE.to_owned(),
+        text: Some(r#"{"to":"http://nas.lan","hosts":["h2"]}"#.to_owned()),
+    };
+    let source = overlay_control::api::ChangeSource::File;
+    let review = cluster.review(ChangeSet { source, ..change_set(vec![site], None).unwrap() });
+    commit(&mut cluster.store, review, cluster.now_ms).unwrap();
+    assert!(servers(&plan(&mut cluster)).is_empty());
+}
