@@ -6,11 +6,15 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
+use http::{HeaderMap, HeaderValue};
 use rustls_pki_types::DnsName;
 
 /// The id of a URL's server among the instances of a pool.
 pub const SERVER_ID: &str = "the server";
 
+/// The header that counts a request's passes to URLs (RFC 8586), and our entry in it.
+const CDN_LOOP: &str = "cdn-loop";
+const PASS_MARK: &str = "overlay-proxy";
 const HTTP_PORT: u16 = 80;
 const HTTPS_PORT: u16 = 443;
 /// The metadata services outside the link-local range: those of Alibaba Cloud, Azure and Oracle Cloud.
@@ -82,6 +86,18 @@ pub enum Forbidden {
 #[must_use]
 pub fn is_url(text: &str) -> bool {
     text.split_once(':').is_some_and(|(_, rest)| rest.starts_with("//"))
+}
+
+/// Notes in a request that a proxy sends it to a URL.
+pub fn mark_url_pass(headers: &mut HeaderMap) {
+    headers.append(CDN_LOOP, HeaderValue::from_static(PASS_MARK));
+}
+
+/// Counts how often proxies have sent a request to a URL.
+#[must_use]
+pub fn url_passes(headers: &HeaderMap) -> usize {
+    let marks = headers.get_all(CDN_LOOP).into_iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    marks.filter(|mark| mark.trim_ascii() == PASS_MARK.as_bytes()).count()
 }
 
 /// Checks an address that a URL leads to. Loopback passes, because it depends on who has named it.

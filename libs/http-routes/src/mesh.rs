@@ -39,6 +39,9 @@ impl ServiceRules {
         if let Some(key) = EDGE_KEYS.into_iter().find(|key| table.contains_key(*key)) {
             return Err(at_edge(key));
         }
+        if let Some((key, _)) = urls_of(&table).first() {
+            return Err(Invalid::new(key, "only a site can lead to a URL; name a service"));
+        }
         make_lists(&mut table, &["ports"])?;
         let ports = table.remove("ports").map_or(Ok(Vec::new()), read).map_err(|fault| fault.below("ports"))?;
         if !table.contains_key("redirect") {
@@ -50,9 +53,6 @@ impl ServiceRules {
         let site = Site::parse(service, &text)?;
         if let Some(index) = site.rules.iter().position(|rule| rule.cache) {
             return Err(at_edge("cache").below(&format!("rule {}", index + 1)));
-        }
-        if let Some((key, _)) = urls_of(&site).first() {
-            return Err(Invalid::new(key, "only a site can lead to a URL; name a service"));
         }
         Ok(Self { ports, text, site })
     }

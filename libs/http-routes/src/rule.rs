@@ -192,7 +192,7 @@ pub struct Fault {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(try_from = "RawBackendTls", into = "RawBackendTls")]
 pub struct BackendTls {
-    /// The name that their certificates must have. It can be empty if they are not verified.
+    /// The name that their certificates must have. It can be empty for a URL, or if they are not verified.
     pub name: HostName,
     /// The trusted authorities, or the certificates themselves; those of the system if absent.
     pub ca: Option<Certificates>,
@@ -224,7 +224,7 @@ impl TryFrom<RawBackendTls> for BackendTls {
 
     fn try_from(raw: RawBackendTls) -> Result<Self, Self::Error> {
         let verify = raw.verify.unwrap_or(true);
-        if verify && raw.name.is_none() {
+        if raw.name.is_none() && raw.ca.is_none() && raw.verify.is_none() {
             return Err("give the `name` in the instances' certificates, or skip the check with `verify = false`");
         }
         Ok(Self { name: raw.name.unwrap_or(HostName(String::new())), ca: raw.ca, verify })
@@ -234,7 +234,8 @@ impl TryFrom<RawBackendTls> for BackendTls {
 impl From<BackendTls> for RawBackendTls {
     fn from(tls: BackendTls) -> Self {
         let name = tls.server_name().map(|name| HostName(name.to_owned()));
-        let verify = if tls.verify { None } else { Some(false) };
+        let is_implied = tls.verify && (name.is_some() || tls.ca.is_some());
+        let verify = if is_implied { None } else { Some(tls.verify) };
         Self { name, ca: tls.ca, verify }
     }
 }

@@ -1,20 +1,40 @@
-//! Finds the URLs of a site, for the checks that refuse some of them.
+//! Finds the URLs in any definition that has the keys of rules, for the checks that refuse some of them.
 
-use crate::site::Site;
-use crate::values::Target;
+use serde_json::Value;
 
-/// Lists the targets that are URLs, each with its key. The site's own come first, because its rules inherit them.
+use crate::backend_url::BackendUrl;
+use crate::site::Table;
+
+/// Lists the valid URLs that a definition leads to, each with its key.
 #[must_use]
-pub fn urls_of(site: &Site) -> Vec<(String, &Target)> {
-    let mut found = Vec::new();
-    for (index, rule) in site.rules.iter().enumerate().rev() {
-        let parent = if site.is_default_rule(index) { String::new() } else { format!("rule {}.", index + 1) };
+pub fn urls_of(definition: &Table) -> Vec<(String, BackendUrl)> {
+    let rules = match definition.get("rule") {
+        Some(Value::Array(rules)) => rules.as_slice(),
+        Some(single) => std::slice::from_ref(single),
+        None => &[],
+    };
 
-        let mut targets: Vec<_> = rule.to.0.iter().map(|(target, _)| ("to", target)).collect();
-        targets.extend(rule.mirror.iter().map(|mirror| ("mirror.to", &mirror.to)));
-        targets.extend(rule.forward_auth.iter().map(|auth| ("forward_auth.to", &auth.to)));
-        targets.retain(|(_, target)| target.is_url());
-        found.extend(targets.into_iter().map(|(key, target)| (format!("{parent}{key}"), target)));
+    let mut found = in_rule(definition, "");
+    for (rule, number) in rules.iter().filter_map(Value::as_object).zip(1..) {
+        found.extend(in_rule(rule, &format!("rule {number}.")));
+    }
+    found
+}
+
+fn in_rule(rule: &Table, parent: &str) -> Vec<(String, BackendUrl)> {
+    // serde also reads a table from the list of its values, where `to` comes first.
+    let nested = |key| rule.get(key).and_then(|table| table.get("to").or(table.get(0)));
+    let values = [("to", rule.get("to")), ("mirror.to", nested("mirror")), ("forward_auth.to", nested("forward_auth"))];
+
+    let mut found = Vec::new();
+    for (key, value) in values {
+        let targets = match value {
+            Some(Value::String(target)) => vec![target],
+            Some(Value::Object(weights)) => weights.keys().collect(),
+            _ => continue,
+        };
+        let urls = targets.into_iter().filter_map(|target| target.parse().ok());
+        found.extend(urls.map(|url| (format!("{parent}{key}"), url)));
     }
     found
 }

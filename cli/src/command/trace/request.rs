@@ -19,7 +19,7 @@ use overlay_wire::gossip::sites::Subject;
 
 use super::entrance::{self, Connection};
 use super::way::{Asked, Way, begin, choose_rule, packet, serve};
-use super::{gateway, mesh};
+use super::{gateway, mesh, url};
 use crate::args::Trace as Words;
 use crate::command::Context;
 use crate::output::Failure;
@@ -292,8 +292,18 @@ fn follow(
     }
     confine(way, rule, &detail.refused_devices)?;
     let to = serve(way, (asked, &checked), (&site, rule))?;
-    let show = format!("see `overlayctl service show {}`", to.service);
+    let show = if let Some(url) = to.url() {
+        way.pass("url", url::describe(&url, &site, rule));
+        format!("see `overlayctl status` on {}", proxy.name)
+    } else {
+        format!("see `overlayctl service show {}`", to.service)
+    };
     let instance = way.instance(detail.pools.get(&to.to_string()), &detail.info.notes.join("; "), show)?;
+    if to.is_url() && instance.ip().is_loopback() {
+        way.pass("loopback", format!("overlayd connects the proxy to {instance} on {}", proxy.name));
+        return None;
+    }
+
     let from = proxy.addresses.iter().find(|address| address.is_ipv4() == instance.is_ipv4());
     Some((
         *from.or_else(|| {
@@ -310,7 +320,8 @@ fn confine(way: &mut Way, rule: &Rule, refusals: &[RefusedDevice]) -> Option<()>
         let Some(RefusedDevice { name, instance, why, .. }) = refusal else { continue };
 
         let cause = format!("device:{name} may not call {target} at {instance}: {why}");
-        let rule = format!("allow tcp/{} from device:{name} to service:{}", instance.port(), target.service);
+        let selector = if target.is_url() { instance.ip().to_string() } else { format!("service:{}", target.service) };
+        let rule = format!("allow tcp/{} from device:{name} to {selector}", instance.port());
         let permit = format!("the rule `{rule}`, in front of any that refuses it (`overlayctl policy apply FILE`)");
         return way.refuse("device", Reason::SourceDenied, &cause, Some(permit));
     }

@@ -19,6 +19,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
+use overlay_director::sites::url_passes;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
@@ -154,6 +155,10 @@ async fn answer<S: Source>(State(source): State<Arc<S>>) -> Response {
 /// Admits only `GET` requests that are addressed to this host.
 async fn guard(local: IpAddr, request: Request, next: Next) -> Response {
     let mut response = match requested_host(request.uri(), request.headers(), local) {
+        // A proxy's host does not know all addresses and ports of the other members.
+        _ if url_passes(request.headers()) > 0 => {
+            (StatusCode::FORBIDDEN, "no site may lead to overlayd\n").into_response()
+        }
         RequestedHost::Unclear => StatusCode::BAD_REQUEST.into_response(),
         RequestedHost::SomebodyElse => StatusCode::MISDIRECTED_REQUEST.into_response(),
         RequestedHost::ThisHost if request.method() != Method::GET => {

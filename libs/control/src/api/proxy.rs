@@ -48,6 +48,11 @@ requests! {
             /// The trusted hosts; those with the right `policy` if empty.
             trusted: Vec<String>,
         } => changes: true; answer: Vec<SocketAddr>,
+        /// Begins a connection to the host's loopback. One byte follows the answer, and carries the socket.
+        Connect {
+            /// An address and port that the URL of a site leads to.
+            address: SocketAddr,
+        } => changes: true; answer: Done,
     }
 }
 

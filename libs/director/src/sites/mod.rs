@@ -30,6 +30,7 @@ use std::net::IpAddr;
 
 use overlay_config::Config;
 use overlay_control::api::ProxyState;
+pub use overlay_routes::backend_url::url_passes;
 use overlay_services::Catalogue;
 use overlay_services::book::Book;
 use overlay_wire::HostId;

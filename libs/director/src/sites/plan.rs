@@ -19,8 +19,9 @@ use overlay_wire::gossip::sites::{Parts, Subject};
 use super::Surroundings;
 use super::claims::Claims;
 use super::definitions::{Definitions, MeshDefinitions, Outline, carry};
-use super::pools::{Pool, Scope};
+use super::pools::{self, Pool, Scope};
 use super::proxies::Proxy;
+use super::urls::{UrlNeeds, UrlPools};
 use super::ways::{self, MAX_RULES, Ways};
 use crate::{ProxyFacts, PublicProxy, host_addresses};
 
@@ -52,6 +53,7 @@ pub struct Plan {
     pub list: SiteList,
     /// The host names in definitions, each with the definitions that have it.
     pub named_hosts: BTreeMap<String, BTreeSet<String>>,
+    pub(crate) urls: UrlNeeds,
     details: Names<Detail>,
     pools: BTreeMap<String, Pool>,
     /// The failures that running proxies report, by site and host.
@@ -75,6 +77,7 @@ type Held<'a> = BTreeMap<(&'a str, &'a str, &'a str), &'a CertificateState>;
 impl Plan {
     pub(super) fn new(
         (definitions, ways): (&mut Definitions, &mut Ways),
+        urls: &mut UrlPools<'_>,
         proxies: &[Proxy],
         claims: Claims,
         here: &Surroundings<'_>,
@@ -119,11 +122,19 @@ impl Plan {
             // The instances that supply keys claim no name.
             let targets = if claim.is_some() { outline.targets.clone() } else { outline.services(here) };
             for target in &targets {
+                if let Some(url) = target.url() {
+                    urls.add(&url, scope, &serving, &mut plan.pools, ways);
+                    continue;
+                }
+
                 let key = pool_key(target, &scope.words());
                 let pool =
                     plan.pools.entry(key.clone()).or_insert_with(|| Pool::new(here.catalogue, target, scope, host));
                 for proxy in serving.iter().filter(|proxy| opened.insert((key.clone(), &proxy.name))) {
                     pool.destinations.iter().for_each(|to| ways.open(&proxy.name, to, here));
+                    for to in pool.destinations.iter().filter(|to| urls.is_own_server(to)) {
+                        ways.open_locally(&proxy.name, to);
+                    }
                 }
             }
             if claims.starting.contains_key(name) {
@@ -259,14 +270,14 @@ impl Plan {
             if is_served_here && pool.exceeds_locality {
                 info.notes.push(format!("{target} has no instance within its strict locality, so distant ones serve"));
             }
+            info.notes.extend_from_slice(&pool.notes);
             let (fault, ignored) = (pool.fault.clone(), pool.ignored.clone());
             let wider_hosts = Vec::from_iter(pool.wider_hosts.iter().cloned()).join(",");
             // A container that has been stopped for good is no fault, and its name goes soon.
             if let Some(why) =
                 fault.clone().filter(|_| is_served_here && (info.claimed_under.is_none() || pool.has_trusted))
             {
-                let next =
-                    format!("see `overlayctl site show {name}` and `overlayctl service show {}`", target.service);
+                let next = pools::advice(&name, target);
                 self.report(ProblemCode::SiteUnserved, format!("requests for {name} cannot reach {target}"), why, next);
             }
             info.notes.extend(fault);
@@ -378,6 +389,12 @@ impl Plan {
             failures: self.failures.get(&info.name).cloned().unwrap_or_default(),
             refused_devices: Vec::new(),
         })
+    }
+
+    /// Whether a URL leads this host's proxy to this address and port on loopback.
+    #[must_use]
+    pub fn leads_to_loopback(&self, address: SocketAddr) -> bool {
+        self.urls.loopback.contains(&address)
     }
 
     /// Whether a site has this very name.

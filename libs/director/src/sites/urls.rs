@@ -13,14 +13,13 @@ use overlay_control::api::{PoolInstance, ProxyRun, pool_key};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::trace::policy_words;
 use overlay_dataplane::{End, Tables};
+use overlay_routes::Invalid;
 use overlay_routes::backend_url::{self, BackendUrl, SERVER_ID};
+use overlay_routes::site::{self, Table};
 use overlay_routes::site_urls::urls_of;
-use overlay_routes::values::Target;
-use overlay_routes::{Invalid, Site, site};
 use overlay_routing::definitions::Definitions;
 use overlay_routing::ownership::Owner;
-use overlay_wire::definition::Key;
-use overlay_wire::gossip::sites::Subject;
+use serde_json::Value;
 
 use self::guard::{Guard, Refusal};
 use super::Surroundings;
@@ -120,15 +119,16 @@ impl<'a> UrlPools<'a> {
     /// Refuses the new URLs of a proposal that are forbidden whatever a lookup says.
     pub(super) fn review(&self, proposal: &Proposal, review: &mut Review) {
         for (key, text) in &proposal.changes {
-            let Some(site) = text.as_deref().and_then(|text| site_with_urls(key, text)) else { continue };
-            let before = proposal.current.text(key, proposal.now_ms).and_then(|text| site_with_urls(key, text));
-            let known = before.map(|site| site.targets()).unwrap_or_default();
-            let serving: Vec<&Proxy> = self.proxies.iter().filter(|proxy| proxy.serves(&site.settings)).collect();
+            let Some(Ok(table)) = key.kind.subject().and(text.as_deref()).map(site::table) else { continue };
+            let before = proposal.current.text(key, proposal.now_ms).and_then(|text| site::table(text).ok());
+            let known = before.as_ref().map(urls_of).unwrap_or_default();
+
+            let serving: Vec<&Proxy> = self.proxies.iter().filter(|proxy| is_for(&table, proxy)).collect();
             let caller = self.caller(&serving).map_or(&self.here.config.node.name, |(_, host)| &host.name);
 
-            for (field, target) in urls_of(&site) {
-                if !known.contains(target)
-                    && let Some(why) = self.fixed_refusal(target, caller)
+            for (field, url) in urls_of(&table) {
+                if known.iter().all(|(_, known)| *known != url)
+                    && let Some(why) = self.fixed_refusal(&url, caller)
                 {
                     let what = format!("{key} was refused, and nothing was changed");
                     let why = Invalid::new(&field, why).to_string();
@@ -149,9 +149,8 @@ impl<'a> UrlPools<'a> {
         hosts.min_by_key(|(_, host)| (host.id != Some(self.here.own), host.run != ProxyRun::Running))
     }
 
-    fn fixed_refusal(&self, target: &Target, caller: &str) -> Option<String> {
-        let url = target.url()?;
-        let Some(addresses) = url.host.fixed_addresses() else { return self.name_refusal(&url) };
+    fn fixed_refusal(&self, url: &BackendUrl, caller: &str) -> Option<String> {
+        let Some(addresses) = url.host.fixed_addresses() else { return self.name_refusal(url) };
 
         let to = SocketAddr::new(*addresses.first()?, url.port);
         self.guard().check(to, caller).err().map(|refusal| format!("the address {to} {refusal}"))
@@ -279,11 +278,11 @@ fn prefer_ipv4(pool: &mut Pool) {
     }
 }
 
-/// Parses a site or a delegation, if it may have a URL.
-fn site_with_urls(key: &Key, text: &str) -> Option<Site> {
-    match key.kind.subject().filter(|_| text.contains("://"))? {
-        Subject::Site => Site::parse(&key.name, text).ok(),
-        Subject::Delegation => Site::parse("claimed", &site::claimed(text, "claimant", None).ok()?).ok(),
-        _ => None,
+/// Whether a definition names a proxy, or none.
+fn is_for(definition: &Table, proxy: &Proxy) -> bool {
+    match definition.get("proxies") {
+        Some(Value::Array(names)) => names.iter().any(|name| *name == proxy.name),
+        Some(Value::String(name)) => *name == proxy.name,
+        _ => true,
     }
 }

@@ -79,6 +79,7 @@ fn mesh_refuses_urls() {
     for (rules, key) in [
         (json!({ "to": "http://a" }), "to"),
         (json!({ "mirror": { "to": "http://a" } }), "mirror.to"),
+        (json!({ "mirror": ["http://a", 5] }), "mirror.to"),
         (json!({ "rule": [{ "forward_auth": { "to": "http://a", "path": "/" } }] }), "rule 1.forward_auth.to"),
     ] {
         assert_eq!(ServiceRules::parse("api", &rules.to_string()).unwrap_err().key, key);

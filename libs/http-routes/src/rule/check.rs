@@ -70,6 +70,8 @@ pub enum Violation {
     CredentialsForAnyOrigin,
     #[error("clients share a connection of HTTP/2, so it cannot name one")]
     ProxyProtocolOverHttp2,
+    #[error("give the `name` in the instances' certificates, or skip the check with `verify = false`")]
+    NoTlsName,
     #[error("give `delay`, `status` or both")]
     EmptyFault,
     #[error("write 400 to 599")]
@@ -93,6 +95,7 @@ impl Violation {
             Self::RedirectStatus => "redirect.status",
             Self::CredentialsForAnyOrigin => "cors.credentials",
             Self::ProxyProtocolOverHttp2 => "proxy_protocol",
+            Self::NoTlsName => "tls",
             Self::EmptyFault => "fault",
             Self::TooManyRetries { .. } => "retry.attempts",
             Self::UnclearJwtKeys | Self::JwtWithBasicAuth => "jwt",
@@ -199,6 +202,14 @@ impl Check<'_> {
         }
         if self.rule.proxy_protocol && self.rule.protocol != Protocol::Http1 {
             return Err(Violation::ProxyProtocolOverHttp2);
+        }
+
+        // A URL brings its own name.
+        let mirror = self.rule.mirror.iter().map(|mirror| &mirror.to);
+        let mut called = self.rule.to.0.iter().map(|(target, _)| target).chain(mirror);
+        let lacks_name = self.rule.tls.as_ref().is_some_and(|tls| tls.verify && tls.server_name().is_none());
+        if lacks_name && called.any(|target| !target.is_url()) {
+            return Err(Violation::NoTlsName);
         }
         Ok(())
     }

@@ -5,9 +5,10 @@ mod http2;
 
 use std::error::Error;
 
-use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
+use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode, Version};
 use overlay_routes::Reason;
+use overlay_routes::backend_url::{mark_url_pass, url_passes};
 use overlay_routes::headers::remove_connection_headers;
 use overlay_routes::normalise::tokens;
 use overlay_routes::rule::Protocol;
@@ -19,16 +20,13 @@ use crate::stream::Stream;
 use crate::upstream::lease::Lease;
 use crate::upstream::logins;
 
-/// The header that counts a request's passes to URLs (RFC 8586). A router may lead a URL back here, which no plan shows.
-const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
-const LOOP_MARK: &str = "overlay-proxy";
-/// The most such passes, which leaves room for a chain of clusters.
+/// The most passes of one request to URLs. A router may lead a URL back here, which no plan shows.
 const MAX_PASSES: usize = 4;
 
 /// Sends the request once.
 pub(super) async fn send(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptResult {
     let call = attempt.call;
-    if call.transport.is_to_url && passes(&call.head.headers) >= MAX_PASSES {
+    if call.transport.is_to_url && url_passes(&call.head.headers) >= MAX_PASSES {
         return Err(attempt.fail(Failure::Client(Reason::ConnectFailed), "the URL leads back to the proxy"));
     }
 
@@ -59,14 +57,9 @@ fn copy_request<B>(call: &Call<'_>, body: B) -> Request<B> {
     *request.uri_mut() = call.head.uri.clone();
     *request.headers_mut() = call.head.headers.clone();
     if call.transport.is_to_url {
-        request.headers_mut().append(CDN_LOOP, HeaderValue::from_static(LOOP_MARK));
+        mark_url_pass(request.headers_mut());
     }
     request
-}
-
-fn passes(headers: &HeaderMap) -> usize {
-    let marks = headers.get_all(CDN_LOOP).into_iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
-    marks.filter(|mark| mark.trim_ascii() == LOOP_MARK.as_bytes()).count()
 }
 
 /// The innermost cause of an error, which is the most specific.

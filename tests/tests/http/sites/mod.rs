@@ -12,6 +12,7 @@ mod protection;
 mod protocols;
 mod resilience;
 mod routing;
+mod urls;
 
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::timing::MAX_WAIT;

@@ -70,7 +70,7 @@ fn servers_on_hosts_open_to_the_proxy_alone_and_own_ports_stay_closed() -> Resul
 
     for (host, cause) in [
         ("localhost:8500", "port of overlayd"),
-        ("192.0.2.67:9821", "port of overlayd"),
+        (&format!("{}:9821", h3.underlay_v4()), "port of overlayd"),
         ("192.0.2.66:443", "belongs to a proxy"),
         ("169.254.7.7", "link-local"),
         ("lan.svc.overlay.internal", "any member"),
@@ -85,6 +85,9 @@ fn servers_on_hosts_open_to_the_proxy_alone_and_own_ports_stay_closed() -> Resul
         }
     }
     assert_eq!(edge.ask("GET url.test", &[])?.header("x-instance"), server.id);
+
+    let mark = format!("CDN-Loop: {}", server.last().header("cdn-loop"));
+    assert_eq!(connect(h3.view(), "127.0.0.1", 9821)?.ask("GET localhost/metrics", &[&mark])?.status(), 403);
     edge.ctl("site rm url.test").map(drop)
 }
 
@@ -159,7 +162,7 @@ fn name_is_followed_but_not_to_a_link_local_address() -> Result<()> {
     await_server(&edge, &local)?;
 
     let rules = edge.write("rules", "deny tcp from proxy=edge to 127.0.0.1")?;
-    edge.ctl(&format!("policy apply {rules}"))?;
+    edge.ctl(&format!("policy apply {rules} --local"))?;
     edge.await_verdict("GET url.test", UNSERVED)?;
     await_output(&edge, "h1", "status", "allow tcp/81 from proxy=edge to 127.0.0.1")?;
 
