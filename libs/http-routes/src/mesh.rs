@@ -4,6 +4,7 @@ use serde_json::Value;
 
 use crate::proxy::ProxyDefinition;
 use crate::site::{self, DESTINATIONS, Site, make_lists};
+use crate::site_urls::urls_of;
 use crate::values::{Invalid, read};
 
 /// The name of the mesh's one definition.
@@ -38,6 +39,9 @@ impl ServiceRules {
         let at_edge = |key: &str| Invalid::new(key, "only a site has this key");
         if let Some(key) = EDGE_KEYS.into_iter().find(|key| table.contains_key(*key)) {
             return Err(at_edge(key));
+        }
+        if let Some((key, _)) = urls_of(&table).first() {
+            return Err(Invalid::new(key, "only a site can lead to a URL; name a service"));
         }
         make_lists(&mut table, &["ports"])?;
         let ports = table.remove("ports").map_or(Ok(Vec::new()), read).map_err(|fault| fault.below("ports"))?;

@@ -118,7 +118,7 @@ fn closed_table(written: &Table) -> Table {
 
 fn services(written: &Table) -> BTreeSet<&str> {
     let targets = known_keys::rules(written).chain([written]).flat_map(known_keys::targets);
-    targets.filter(|target| !known_keys::is_url(target) && read::<Target>(json!(target)).is_ok()).collect()
+    targets.filter(|target| read::<Target>(json!(target)).is_ok_and(|target| !target.is_url())).collect()
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ mod holders;
 mod inputs;
 mod kinds;
 mod listeners;
+mod lookups;
 mod older_proxies;
 mod older_releases;
 mod paths;
@@ -26,6 +27,7 @@ mod recovery;
 mod servers;
 #[cfg(test)]
 pub(crate) mod tests;
+mod urls;
 mod ways;
 mod weak_hashes;
 
@@ -34,6 +36,7 @@ use std::net::IpAddr;
 
 use overlay_config::Config;
 use overlay_control::api::ProxyState;
+pub use overlay_routes::backend_url::url_passes;
 use overlay_services::Catalogue;
 use overlay_services::book::Book;
 use overlay_wire::HostId;
@@ -47,11 +50,14 @@ pub use self::holders::Holders;
 pub use self::inputs::{SiteInputs, SiteNews};
 pub(crate) use self::kinds::has_same_sites;
 pub use self::kinds::{KINDS, in_force};
+pub(crate) use self::lookups::LookupSchedule;
+pub use self::lookups::Resolved;
 pub use self::older_releases::add_stand_ins;
 pub use self::plan::Plan;
 pub use self::planner::{Checkpoint, PlannedSites, Planner, SavedSites};
 pub(crate) use self::pools::pool_of;
 pub use self::servers::trusted_servers;
+pub use self::urls::loopback_refusal;
 use crate::View;
 pub use crate::definitions::Verdict;
 

@@ -19,8 +19,9 @@ use overlay_wire::gossip::sites::{Parts, Subject};
 use super::claims::Claims;
 use super::definitions::{Definitions, MeshDefinitions, Outline};
 use super::findings::{self, Finding};
-use super::pools::{Pool, Scope};
+use super::pools::{self, Pool, Scope};
 use super::proxies::Proxy;
+use super::urls::{UrlNeeds, UrlPools};
 use super::ways::{self, MAX_RULES, Ways};
 use super::{Surroundings, composition};
 use crate::{ProxyFacts, PublicProxy, host_addresses};
@@ -55,6 +56,7 @@ pub struct Plan {
     pub list: SiteList,
     /// The host names in definitions, each with the definitions that have it.
     pub named_hosts: BTreeMap<String, BTreeSet<String>>,
+    pub(crate) urls: UrlNeeds,
     details: Names<Detail>,
     pools: BTreeMap<String, Pool>,
     /// The failures that running proxies report, by site and host.
@@ -78,6 +80,7 @@ type Held<'a> = BTreeMap<(&'a str, &'a str, &'a str), &'a CertificateState>;
 impl Plan {
     pub(super) fn new(
         (definitions, ways): (&mut Definitions, &mut Ways),
+        urls: &mut UrlPools<'_>,
         proxies: &[Proxy],
         claims: Claims,
         here: &Surroundings<'_>,
@@ -109,6 +112,11 @@ impl Plan {
             found.extend(claim.and_then(|claim| findings::older_proxies(name, claim, &serving, here)));
             let targets = outline.services(here);
             for target in &targets {
+                if let Some(url) = target.url() {
+                    urls.add(&url, scope, &serving, &mut plan.pools, ways);
+                    continue;
+                }
+
                 let key = pool_key(target, &scope.words());
                 let pool = plan
                     .pools
@@ -117,6 +125,9 @@ impl Plan {
                 found.extend(findings::unguarded(name, outline, target, pool, here));
                 for proxy in serving.iter().filter(|proxy| opened.insert((key.clone(), &proxy.name))) {
                     pool.destinations.iter().for_each(|to| ways.open(&proxy.name, to, here));
+                    for to in pool.destinations.iter().filter(|to| urls.is_own_server(to)) {
+                        ways.open_locally(&proxy.name, to);
+                    }
                 }
             }
             if claims.starting.contains_key(name) {
@@ -260,6 +271,7 @@ impl Plan {
             if is_served_here && pool.exceeds_locality {
                 info.notes.push(format!("{target} has no instance within its strict locality, so distant ones serve"));
             }
+            info.notes.extend_from_slice(&pool.notes);
             let (fault, ignored) = (pool.fault.clone(), pool.ignored.clone());
             let wider_hosts = Vec::from_iter(pool.wider_hosts.iter().cloned()).join(",");
             let set = detail.outline.sets_naming(target).next().map(|(set, _)| set);
@@ -268,8 +280,7 @@ impl Plan {
                 || detail.outline.login_services.contains(&target.service);
             // A container that has been stopped for good is no fault, and its name goes soon.
             if let Some(why) = fault.clone().filter(|_| is_served_here && (is_defined || pool.has_trusted)) {
-                let next =
-                    format!("see `overlayctl site show {name}` and `overlayctl service show {}`", target.service);
+                let next = pools::advice(&name, target);
                 self.report(ProblemCode::SiteUnserved, format!("requests for {name} cannot reach {target}"), why, next);
             }
             info.notes.extend(fault);
@@ -392,6 +403,12 @@ impl Plan {
             refused_devices: Vec::new(),
             origins: detail.outline.origins.clone(),
         })
+    }
+
+    /// Whether a URL leads this host's proxy to this address and port on loopback.
+    #[must_use]
+    pub fn leads_to_loopback(&self, address: SocketAddr) -> bool {
+        self.urls.loopback.contains(&address)
     }
 
     /// Whether a site has this very name.

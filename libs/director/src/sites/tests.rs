@@ -4,6 +4,7 @@ mod changes;
 mod labels;
 mod older_releases;
 mod restarts;
+mod urls;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,6 +36,7 @@ struct Cluster {
     /// Whether the host has only just started.
     is_listening: bool,
     planner: Planner,
+    lookups: LookupSchedule,
     /// Host, service and claimed name.
     instances: Vec<(&'static str, &'static str, Option<&'static str>)>,
     /// Further metadata of all instances.
@@ -115,6 +117,8 @@ impl Cluster {
             own_addresses: Vec::new(),
             has_heard_members: !self.is_listening,
             device_filter: None,
+            lookups: Arc::clone(&self.lookups.results),
+            daemon_ports: Vec::new(),
         }
     }
 

@@ -10,10 +10,9 @@ use super::merge;
 use crate::keys::{Keyed as _, Scope};
 use crate::matching::{describe, fits_path, loose, rank};
 use crate::rule::Rule;
-use crate::site::{self, Site, Table};
+use crate::site::{self, DESTINATIONS, Site, Table};
 use crate::values::{Invalid, Target};
 
-pub(super) const DESTINATIONS: [&str; 3] = ["to", "redirect", "respond"];
 /// The target of the rules that leave the destination to another layer.
 const PLACEHOLDER: &str = "placeholder:of-another-layer";
 

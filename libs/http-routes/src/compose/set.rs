@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::closure::Closure;
-use super::layer::{DESTINATIONS, Layer};
+use super::layer::Layer;
 use super::merge;
-use crate::site::{self, Site, Table};
+use crate::site::{self, DESTINATIONS, Site, Table};
 use crate::values::{Invalid, Target};
 
 /// The keys of a whole site that a set may have.

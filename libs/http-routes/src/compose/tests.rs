@@ -178,6 +178,22 @@ fn set_refuses_the_keys_that_could_loosen_a_site() {
     }
 }
 
+#[test]
+fn set_raises_the_version_of_tls_but_never_lowers_it() {
+    let sets = json!({ "old": { "min_tls": 1.2 }, "new": { "min_tls": "1.3" } });
+    let version = |words| compose(&recipe(&json!({}), &sets, &[words])).site.settings.min_tls;
+    assert_eq!([version("settings=old"), version("settings=old,new")], [None, Some(site::TlsVersion::Tls13)]);
+}
+
+#[test]
+fn set_answers_itself_or_leads_to_a_url_whatever_path_a_label_claims() {
+    let rules = json!([{ "path": "/a", "respond": 404 }, { "path": "/b", "to": "https://nas.lan:5001" }]);
+    let claims = ["path=/a/x", "path=/b/x scheme=https"];
+    let site = compose(&recipe(&json!({ "settings": "s" }), &json!({ "s": { "rule": rules } }), &claims));
+    assert!(site.rule("/a/x").respond.is_some());
+    assert!(site.rule("/b/x").to.0[0].0.is_url() && site.rule("/b/x").tls.is_none());
+}
+
 fn any_guards() -> impl Strategy<Value = Table> {
     let guards = vec![
         ("sources", json!("10.0.0.0/8")),

@@ -4,6 +4,7 @@
 use overlay_wire::gossip::sites::Subject;
 use serde_json::Value;
 
+use crate::backend_url::is_url;
 use crate::site::Table;
 
 const SITE_KEYS: [&str; 8] = ["hosts", "proxies", "http", "certificate", "client_ca", "passthrough", "ports", "rule"];
@@ -101,10 +102,6 @@ pub(super) fn rules(site: &Table) -> impl Iterator<Item = &Table> {
 /// The services and URLs that a rule names.
 pub(super) fn targets(rule: &Table) -> impl Iterator<Item = &str> {
     rule.iter().flat_map(|(key, value)| targets_under(key, value))
-}
-
-pub(super) fn is_url(target: &str) -> bool {
-    target.contains("://")
 }
 
 fn newer_in_rule(key: &str, value: &Value) -> Option<String> {

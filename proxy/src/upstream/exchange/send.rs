@@ -8,6 +8,7 @@ use std::error::Error;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode, Version};
 use overlay_routes::Reason;
+use overlay_routes::backend_url::{mark_url_pass, url_passes};
 use overlay_routes::headers::remove_connection_headers;
 use overlay_routes::normalise::tokens;
 use overlay_routes::rule::Protocol;
@@ -19,9 +20,16 @@ use crate::stream::Stream;
 use crate::upstream::lease::Lease;
 use crate::upstream::logins;
 
+/// The most passes of one request to URLs. A router may lead a URL back here, which no plan shows.
+const MAX_PASSES: usize = 4;
+
 /// Sends the request once.
 pub(super) async fn send(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptResult {
     let call = attempt.call;
+    if call.transport.is_to_url && url_passes(&call.head.headers) >= MAX_PASSES {
+        return Err(attempt.fail(Failure::Client(Reason::ConnectFailed), "the URL leads back to the proxy"));
+    }
+
     let mut response = if call.speaks_http2() {
         Box::pin(http2::send(attempt, lease)).await?
     } else if call.head.method == Method::CONNECT && call.head.version == Version::HTTP_2 {
@@ -48,6 +56,9 @@ fn copy_request<B>(call: &Call<'_>, body: B) -> Request<B> {
     *request.method_mut() = call.head.method.clone();
     *request.uri_mut() = call.head.uri.clone();
     *request.headers_mut() = call.head.headers.clone();
+    if call.transport.is_to_url {
+        mark_url_pass(request.headers_mut());
+    }
     request
 }
 

@@ -10,14 +10,15 @@ mod guards;
 mod hostile;
 mod hosts;
 mod identities;
-mod newer_keys;
 mod imports;
 mod labels;
+mod newer_keys;
 mod protection;
 mod protocols;
 mod resilience;
 mod retirement;
 mod routing;
+mod urls;
 
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::timing::MAX_WAIT;

@@ -115,7 +115,9 @@ impl Home {
     /// Runs curl against h1 until its output has a text, and returns the output.
     pub(super) fn await_curl(&self, arguments: &[&str], expected: &str) -> Result<String> {
         let to_proxy = format!(":443:{}:", HOSTS[0]);
-        let argv = [&["curl", "-sS", "--stderr", "-", "-m", "30", "--noproxy", "*", "--connect-to", &to_proxy], arguments].concat();
+        let argv =
+            [&["curl", "-sS", "--stderr", "-", "-m", "30", "--noproxy", "*", "--connect-to", &to_proxy], arguments]
+                .concat();
 
         let mut output = String::new();
         let waited = wait_for(&format!("{expected} from {arguments:?}"), MAX_WAIT, || {
@@ -123,7 +125,9 @@ impl Home {
             output = String::from_utf8_lossy(&bytes).into_owned();
             output.contains(expected).then_some(())
         });
-        waited.with_context(|| format!("curl printed {output}\n{:#?}", self.lab().status("h1").map(|status| status.problems)))?;
+        waited.with_context(|| {
+            format!("curl printed {output}\n{:#?}", self.lab().status("h1").map(|status| status.problems))
+        })?;
         Ok(output)
     }
 

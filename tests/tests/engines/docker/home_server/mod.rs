@@ -112,7 +112,9 @@ fn old_proxy_keeps_its_names_and_sees_the_real_client() -> Result<()> {
         let argv = ["env", "-i", &own_home, &program.to_string_lossy(), argument];
         let old_proxy = Helper::spawn(lab.host("h1")?.view(), &argv, home.path("old.log"))?;
 
-        let seen = home.await_curl(&["--insecure", "https://nas.lan"], "APP").map_err(|error| error.context(old_proxy.logged()))?;
+        let seen = home
+            .await_curl(&["--insecure", "https://nas.lan"], "APP")
+            .map_err(|error| error.context(old_proxy.logged()))?;
         assert_eq!(serde_json::from_str::<Value>(&seen)?["HTTP_X_FORWARDED_FOR"], OUTSIDE);
     }
     Ok(())
@@ -129,7 +131,9 @@ impl Browser<'_> {
             assert_eq!(self.visit(name, "/a", name)?[EMAIL], Value::Null, "{name}");
         }
 
-        for (name, path, application) in [("wiki", "/a", "wiki"), ("wifi", "/a", "wifi"), ("photos", "/uploads/a", "uploads")] {
+        for (name, path, application) in
+            [("wiki", "/a", "wiki"), ("wifi", "/a", "wifi"), ("photos", "/uploads/a", "uploads")]
+        {
             self.await_status(name, path, 302)?;
 
             let seen = self.visit(name, path, application)?;
