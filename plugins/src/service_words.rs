@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
+use overlay_wire::service::claim::FOREIGN_GUARDS_META;
 use overlay_wire::service::claim::SiteClaim;
 use overlay_wire::service::{CheckSpec, HTTP2_META, MESH_META, Probe, Registration, Span, UDP_META};
 
@@ -61,10 +62,11 @@ pub(crate) fn select(labels: &BTreeMap<String, String>) -> BTreeMap<String, Stri
         return selected;
     }
 
-    let misspelt = labels.keys().find(|key| is_misspelt_guard(key));
-    let doubt = misspelt.map(|key| format!("the label {} does not begin with {PREFIX}", shown(key)));
-    selected.extend(doubt.or_else(|| labels.get(DOUBT_KEY).cloned()).map(|why| (DOUBT_KEY.to_owned(), why)));
+    selected.extend(labels.get(DOUBT_KEY).map(|why| (DOUBT_KEY.to_owned(), why.clone())));
     selected.extend(foreign_guards::summary(labels));
+    if let Some(misspelt) = labels.keys().find(|key| is_misspelt_guard(key)) {
+        selected.insert(FOREIGN_GUARDS_META.to_owned(), format!("{}, which lacks {PREFIX}", shown(misspelt)));
+    }
     selected
 }
 

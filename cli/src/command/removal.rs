@@ -24,11 +24,16 @@ pub(super) fn revoke(context: &mut Context<'_>, member: &str, request: impl Call
 }
 
 pub(super) fn leave(context: &mut Context<'_>, words: &Leave) -> Outcome {
-    let own = Holder::find(context, None);
     if words.retire {
+        // Keys are deleted next, so a failure must not pass for "no proxies".
+        let own = match Holder::ask_daemon(context, None) {
+            Err(Failure::Api(error)) if error.code == Code::NotMember.name() => Holder::default(),
+            found => found?,
+        };
         return retire(context, &own, &words.proxy_state);
     }
 
+    let own = Holder::find(context, None);
     let mut warnings = Vec::new();
     for proxy in own.proxies.iter().filter(|_| !words.keep_identity) {
         let remedy = if proxy.sole_key_holders.contains(&own.name) {

@@ -325,7 +325,7 @@ problem_codes! {
         "Yes, but some instances get no requests, because the site does not name their hosts."
         "If they are yours, add their hosts with `overlayctl site set NAME --hosts`.";
     SiteInvalid "SITE_INVALID" Host Flows
-        "Yes, but the previous version of a definition stays in force here."
+        "Yes, but a site that a later release has written refuses requests here. Otherwise the previous version stays."
         "Upgrade this host, or define it again.";
     SiteUnserved "SITE_UNSERVED" Host Flows
         "Yes, but requests for the site get an error."

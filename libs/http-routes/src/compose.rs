@@ -24,6 +24,7 @@ pub use self::rules::Origin;
 pub use self::set::SettingSet;
 use crate::keys::Keyed as _;
 use crate::site::{self, Settings, Site, Table};
+use crate::stand_in::refusing_keys;
 
 /// The keys that a closed site keeps, because they say where it is served.
 const PLACEMENT_KEYS: [&str; 3] = ["hosts", "proxies", "certificate"];
@@ -84,11 +85,11 @@ fn closed(recipe: &Recipe, closure: Closure) -> Composed {
         table.insert("certificate".to_owned(), "none".into());
     }
     table.retain(|key, _| PLACEMENT_KEYS.contains(&key.as_str()));
-    table.extend(closure::refusing_keys());
+    table.extend(refusing_keys());
 
     let parse = |text: String| Site::parse(&recipe.name, &text).map(|site| (text, site));
     let (text, site) = parse(site::text(table))
-        .or_else(|_| parse(site::text(closure::refusing_keys())))
+        .or_else(|_| parse(site::text(refusing_keys())))
         .expect("the refusing keys make a valid site");
     Composed { text, site, origins: vec![Origin { settings: Vec::new(), closure: Some(closure) }] }
 }

@@ -85,6 +85,12 @@ pub fn is_closed(text: &str) -> bool {
         && site::table(text).is_ok_and(|table| table.get("rule").is_some_and(|rules| rules[0] == closing_rule()))
 }
 
+/// Keys that close a rule in every release. No client gets as far as the redirect, but a rule needs a destination.
+pub(crate) fn refusing_keys() -> Table {
+    let keys = [("deny_sources", json!(["0.0.0.0/0", "::/0"])), ("redirect", json!({ "path": "/" }))];
+    keys.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
+}
+
 /// A key whose real value is never a table.
 fn carrier_key(subject: Subject) -> Option<&'static str> {
     match subject {
@@ -94,9 +100,11 @@ fn carrier_key(subject: Subject) -> Option<&'static str> {
     }
 }
 
-/// A rule that takes every request. No client gets as far as its redirect, but a rule needs a destination.
+/// A rule that takes every request.
 fn closing_rule() -> Value {
-    json!({ "name": CLOSING_RULE, "deny_sources": ["0.0.0.0/0", "::/0"], "redirect": { "path": "/" } })
+    let mut rule = refusing_keys();
+    rule.insert("name".to_owned(), CLOSING_RULE.into());
+    rule.into()
 }
 
 fn closed_table(written: &Table) -> Table {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use overlay_wire::service::Registration;
 use overlay_wire::service::claim::{FOREIGN_GUARDS_META, FOREIGN_LIMITS_META, SiteClaim, is_within};
 
-use super::{DOUBT_KEY, DeclaredServices, KNOWN_WORDS, bad, key_of};
+use super::{DOUBT_KEY, DeclaredServices, bad, key_of};
 
 /// A service whose labels are valid.
 pub(super) struct Service {
@@ -61,7 +61,10 @@ pub(super) fn declare(
 
         // The other proxy's guard may be that of another service of the container.
         let has_settings = |service: &Service| !service.site.claim.options.settings.is_empty();
-        if !service.site.is_unguarded && (has_settings(service) || !services.iter().any(has_settings)) {
+        let shares_name = |other: &&Service| other.site.claim.names.iter().any(|name| claim.names.contains(name));
+        if !service.site.is_unguarded
+            && (has_settings(service) || !services.iter().filter(shares_name).any(has_settings))
+        {
             for key in [FOREIGN_GUARDS_META, FOREIGN_LIMITS_META] {
                 instance.meta.extend(notes.get(key).map(|names| (key.to_owned(), (*names).to_owned())));
             }
@@ -96,12 +99,12 @@ fn with_siblings(service: &Service, all: &[Service]) -> SiteClaim {
 
 /// Whether the words of a refused service could be about the sites of a claim.
 fn may_guard(words: &BTreeMap<&str, &str>, claim: &SiteClaim) -> bool {
-    if words.keys().all(|word| KNOWN_WORDS.contains(word)) {
+    if !words.keys().any(|word| SiteClaim::OPTIONS.contains(word)) {
         return false;
     }
 
     let Some(hosts) = words.get("host") else {
-        return !words.contains_key("name") || words.keys().any(|word| SiteClaim::OPTIONS.contains(word));
+        return true;
     };
     let mut refused = SiteClaim::default();
     refused.set("host", hosts).is_err() || refused.names.iter().any(|name| claim.names.contains(name))
@@ -164,18 +167,27 @@ mod tests {
             "@timeout=0s",
             "@strip=yes",
             "@1.settings=login",
-            "@1.setings=login",
             "@2.name=admin;@2.host=A.test;@2.path=/admin;@2.setings=login",
             "@2.host=a.test;@2.path=/no-port",
+        ] {
+            assert_eq!(declared(mistake), (Vec::new(), true), "{mistake}");
+        }
+        assert_eq!(declared("@2.name=other;@2.host=b.test;@2.path=bad").0, ["overlay-hosts: a.test"]);
+        assert_eq!(declared("overlay.label.settings=a;com.example.service.path=/a").0, ["overlay-hosts: a.test"]);
+    }
+
+    #[test]
+    fn wrong_prefix_draws_a_warning_and_keeps_the_site_as_in_earlier_releases() {
+        for mistake in [
             "overlay.settings=login",
             "overlayd.service.settings=login",
             "overlay.services.path=/a",
             "ovrelay.service.settings=login",
         ] {
-            assert_eq!(declared(mistake), (Vec::new(), true), "{mistake}");
+            let (meta, _) = declared(mistake);
+            assert!(meta[0].starts_with(FOREIGN_GUARDS_META), "{mistake}");
+            assert_eq!(meta[1], "overlay-hosts: a.test");
         }
-        assert_eq!(declared("@2.name=other;@2.host=b.test;@2.path=bad").0, ["overlay-hosts: a.test"]);
-        assert!(!declared("overlay.label.settings=a;com.example.service.path=/a").1);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use std::time::Duration;
 use instant_acme::{Account, AuthorizationStatus, ChallengeType, Identifier, NewOrder, Order, OrderStatus};
 use overlay_routes::proxy::{Acme, Challenge};
 use parking_lot::Mutex;
-use rcgen::{CertificateParams, DistinguishedName, KeyPair};
+use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256};
 use tokio::time::{Instant, sleep};
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
@@ -35,6 +35,8 @@ const POLL_INTERVALS: Range<Duration> = Duration::from_millis(250)..Duration::fr
 const POLL_TIMEOUT: Duration = Duration::from_secs(90);
 /// An authority's replicas can lag, so a finalized order is given up only when it is missing after this time.
 const MISSING_GRACE_MS: u64 = 600_000;
+/// An order that the authority has been processing for this long is given up.
+const MAX_PROCESSING_MS: u64 = 24 * 3_600_000;
 
 /// The steps of an order that involve more than the authority.
 pub(super) trait OrderHooks: Sync {
@@ -125,7 +127,10 @@ impl<R: Remote> AcmeClient<R> {
             matches!(saved.stage, Stage::Finalizing { since_ms } if unix_ms() < since_ms + MISSING_GRACE_MS);
         match account.order(saved.url.clone()).await.map_err(OrderError::from) {
             Ok(mut order) => {
-                if order.state().status != OrderStatus::Invalid {
+                let status = order.state().status;
+                let is_stuck = status == OrderStatus::Processing
+                    && matches!(saved.stage, Stage::Finalizing { since_ms } if unix_ms() > since_ms + MAX_PROCESSING_MS);
+                if status != OrderStatus::Invalid && !is_stuck {
                     return Ok(Some((order, saved)));
                 }
             }
@@ -144,7 +149,8 @@ impl<R: Remote> AcmeClient<R> {
         current: Option<&Certificate>,
     ) -> Result<(Order, SavedOrder), OrderError> {
         tracing::info!(name, "a certificate is ordered");
-        let key = KeyPair::generate().map_err(|error| OrderError::new(ErrorKind::Other, error))?;
+        let key =
+            KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|error| OrderError::new(ErrorKind::Other, error))?;
         let order = self.create_order(account, name, current).await?;
 
         let saved = SavedOrder {

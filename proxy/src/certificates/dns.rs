@@ -45,6 +45,8 @@ const TICK: Duration = Duration::from_secs(1);
 const SWEEP_DELAY: Duration = Duration::from_secs(15);
 /// The default of lego for Cloudflare.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
+/// We see only the nearest of Cloudflare's servers, and the authority asks from several continents.
+const ANYCAST_DELAY: Duration = Duration::from_secs(5);
 
 pub(super) struct DnsSolver {
     directory: PathBuf,
@@ -115,6 +117,9 @@ impl DnsSolver {
         } else {
             let timeout = settings.dns_timeout.map(Span::duration).or(provider.propagation_timeout);
             propagation::wait(&location, &record.value(), timeout.unwrap_or(DEFAULT_TIMEOUT)).await?;
+            if matches!(provider.api, Api::Cloudflare(_)) {
+                sleep(ANYCAST_DELAY).await;
+            }
         }
         Ok(guard)
     }
@@ -129,19 +134,21 @@ impl DnsSolver {
         let mut locator = Locator::new(settings);
         let own = locator.locate(message::parse_name(&record.name)?).await?;
 
-        if own.cname.is_some() && provider.follows_cnames {
-            let at_target = async {
-                let target = locator.follow(own.clone()).await?;
-                self.create(record, target).await
-            };
-            let result = at_target.await;
+        if own.cname.is_none() || !provider.follows_cnames {
+            return self.create(record, own).await;
+        }
 
-            // `*.example.com` often leads to a dynamic DNS service. A record at the name itself overrides that.
-            if result.is_ok() || !locator.is_from_wildcard(&own).await {
-                return result;
+        // `*.example.com` often leads to a dynamic DNS service. A record at the name itself overrides that.
+        let mut first_error = None;
+        if locator.is_from_wildcard(&own).await {
+            match self.create(record, own.clone()).await {
+                Ok(created) => return Ok(created),
+                Err(error) => first_error = Some(error),
             }
         }
-        self.create(record, own).await
+
+        let at_target = async { self.create(record, locator.follow(own).await?).await };
+        at_target.await.map_err(|error| first_error.unwrap_or(error))
     }
 
     async fn create(&self, record: &mut Record, location: Location) -> Result<(TxtRecord, Location), DnsError> {

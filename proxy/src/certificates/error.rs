@@ -81,6 +81,10 @@ impl From<&Problem> for OrderError {
             "caa" => ErrorKind::Caa,
             "rejectedIdentifier" | "unsupportedIdentifier" => ErrorKind::RejectedName,
             "accountDoesNotExist" => ErrorKind::UnknownAccount,
+            // Let's Encrypt has no type for a deactivated account.
+            "unauthorized" if detail.is_some_and(|detail| detail.contains("Account is not valid")) => {
+                ErrorKind::UnknownAccount
+            }
             _ => ErrorKind::Other,
         };
         Self::new(kind, detail.or(urn).unwrap_or("the authority gives no reason"))

@@ -10,6 +10,8 @@ use super::reading::{FilePair, read_pem};
 
 /// The directories in which Caddy, lego and certbot collect their certificates.
 const COLLECTIONS: [&str; 2] = ["certificates", "live"];
+/// The words in the names of the directories that contain such a collection.
+const TOOLS: [&str; 4] = ["caddy", "lego", "letsencrypt", "certbot"];
 /// The levels of directories in a collection. Caddy has one for the authority, and one for the name.
 const COLLECTION_DEPTH: usize = 2;
 /// The endings of a certificate's file, each with that of its key. `NAME.key` comes before these.
@@ -111,6 +113,9 @@ impl Search<'_> {
             return self.collection(path, COLLECTION_DEPTH);
         }
 
+        if !TOOLS.iter().any(|tool| name.contains(tool)) {
+            return;
+        }
         for inner in COLLECTIONS.map(|collection| path.join(collection)) {
             (self.watch)(&inner);
             if inner.is_dir() {

@@ -129,7 +129,9 @@ impl<R: Remote> AcmeOrder<'_, R> {
 
             short_waits += 1;
             let is_worth_waiting = error.wait.is_some() || !self.records.lock().is_empty();
-            if !error.kind.is_transient() || !is_worth_waiting || short_waits > MAX_SHORT_WAITS {
+            // An authority's replica may not know a new order yet.
+            let may_pass = error.kind.is_transient() || error.kind == ErrorKind::NotFound;
+            if !may_pass || !is_worth_waiting || short_waits > MAX_SHORT_WAITS {
                 return Err(error);
             }
             if !self.sit_out_limits().await {

@@ -64,12 +64,11 @@ impl Store {
 
     /// Whether a site that spoke plain HTTP before ACME goes on doing so, because it has no certificate yet.
     pub(super) fn stays_plain(&self, site: &CompiledSite, host: &str, tables: &Tables) -> bool {
-        let has_login = site.authenticates || site.client_auth.is_some();
-        let awaits_acme =
-            tables.settings.acme.is_some() && matches!(site.site.settings.certificate, None | Some(Source::Acme));
+        let needs_tls = site.authenticates || site.site.settings.needs_tls();
+        let awaits_acme = site.site.settings.certificate.is_none() && self.source(site, host, tables) == Source::Acme;
 
         awaits_acme
-            && !has_login
+            && !needs_tls
             && !site.is_inner
             && self.plain.load().contains(&site.name)
             && self.expected.load().reason(site, host, tables).is_none()

@@ -10,6 +10,7 @@ use overlay_control::api::{FormerInstance, PoolInstance, PoolShares, Problem, Pr
 use overlay_routes::backend_url::is_url;
 use overlay_routes::names::Names;
 use overlay_routes::{Invalid, ProxyDefinition, stand_in};
+use overlay_wire::gossip::sites::Subject;
 
 use super::Tables;
 use super::devices::Devices;
@@ -90,7 +91,7 @@ impl Compiler {
     /// The pools are filled before the tables are returned, so a new site never lacks its instances.
     pub(crate) fn compile(&mut self, snapshot: ProxyTables, before: &Tables, now_ms: u64) -> Tables {
         let (name, text) = snapshot.proxy.unwrap_or_default();
-        let settings = ProxyDefinition::parse(&text);
+        let settings = ProxyDefinition::parse(stand_in::original(Subject::Proxy, &text).unwrap_or(&text));
         let what = "the proxy's newest settings are not in force here";
         self.refused_settings =
             settings.as_ref().err().map(|why| problem(ProblemCode::SiteInvalid, what, why, UPGRADE));

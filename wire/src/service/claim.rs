@@ -94,13 +94,10 @@ impl SiteClaim {
             return None;
         }
 
-        let is_misplaced = |key: &&String| match key.strip_prefix("overlay-") {
-            Some("hosts") => meta.contains_key(SITE_META),
-            Some(word) => Self::OPTIONS.contains(&word),
-            None => false,
-        };
-        if let Some(key) = meta.keys().find(is_misplaced) {
-            claim.options.fault = Some(format!("write the whole claim in the metadata {SITE_META}, without {key}"));
+        // An older host would serve the plain claim without the rest.
+        if meta.contains_key(HOSTS_META) && meta.contains_key(SITE_META) {
+            claim.options.fault =
+                Some(format!("write the whole claim in the metadata {SITE_META}, without {HOSTS_META}"));
         }
         Some(claim)
     }

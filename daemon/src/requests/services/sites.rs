@@ -220,9 +220,7 @@ impl SiteRequests {
         if tables.sites_revision == sites_revision {
             tables.sites = None;
         }
-        if let Some(sites) = &mut tables.sites {
-            overlay_director::sites::add_stand_ins(sites);
-        }
+        overlay_director::sites::add_stand_ins(&mut tables);
         Some(tables)
     }
 

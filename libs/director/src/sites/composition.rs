@@ -96,9 +96,7 @@ pub(super) fn pool(
     };
 
     if let Some(claimed) = claimed {
-        let serves =
-            |member: &Member| claimed.instances.get(&member.node).is_some_and(|ids| ids.contains(&member.instance.id));
-        return among(&Target { port: None, ..target.clone() }, any_name, &serves);
+        return among(&Target { port: None, ..target.clone() }, any_name, &|member| claimed.is_served_by(member));
     }
     if !of_sets.is_empty() {
         return among(target, any_name, &|member| !outline.own_targets.contains(target) || scope.trusts(&member.node));
@@ -109,8 +107,8 @@ pub(super) fn pool(
     }
 
     // A rule of the delegation must not lead to an instance whose own settings were refused with its claim.
-    let has_path = paths.iter().any(|claimed| claimed.service == target.service);
-    let claiming = among(target, scope, &|member| has_path || !member.instance.meta.contains_key(SITE_META));
+    let has_path = |member: &Member| paths.iter().any(|claimed| claimed.is_served_by(member));
+    let claiming = among(target, scope, &|member| has_path(member) || !member.instance.meta.contains_key(SITE_META));
     if !claiming.has_trusted && outline.login_services.contains(&target.service) {
         return among(target, any_name, &|_| true);
     }

@@ -1,4 +1,5 @@
-//! The definitions in force, each parsed once. If this release cannot read one, its previous version stays.
+//! The definitions in force, each parsed once. If this release cannot read one, it may have a guard that the previous
+//! version lacks, so its site is closed. Only the settings of proxies stay as they were.
 //! A set of settings is the exception: the sites that name it are closed.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +12,7 @@ use overlay_routes::mesh::{self, ServiceRules};
 use overlay_routes::names::Names;
 use overlay_routes::site::{self, Settings};
 use overlay_routes::values::Target;
-use overlay_routes::{Invalid, ProxyDefinition, Site, file};
+use overlay_routes::{Invalid, ProxyDefinition, Site, file, stand_in};
 use overlay_routing::definitions::Definitions as Store;
 use overlay_wire::gossip::sites::{EntryKey, Subject};
 
@@ -57,9 +58,8 @@ impl Protection {
 
         let mut found = BTreeMap::new();
         for rule in rules {
-            let checks_sources = !rule.sources.is_empty() || !rule.deny_sources.is_empty();
             let has_rate = !rule.rate_limit.is_empty() || !site.settings.rate_limit.is_empty();
-            let protection = if rule.authenticates() || checks_sources || site.settings.client_ca.is_some() {
+            let protection = if rule.authenticates() || !rule.sources.is_empty() || site.settings.client_ca.is_some() {
                 Self::Guarded
             } else if has_rate || rule.max_body.is_some() || rule.max_requests.is_some() {
                 Self::Limited
@@ -225,7 +225,25 @@ impl Definitions {
                     carry((&mut before.proxies, &mut self.proxies), name, |known| known.0 == text, parse)
                 }
             };
-            self.faults.extend(read.err().map(|fault| ((subject, name.clone()), fault)));
+            if let Err(fault) = read {
+                self.close(subject, name, text);
+                self.faults.push(((subject, name.clone()), fault));
+            }
+        }
+    }
+
+    /// Puts a closed stand-in in the place of a definition.
+    fn close(&mut self, subject: Subject, name: &str, text: &str) {
+        if file::name(subject, name).is_err() {
+            return;
+        }
+
+        let closed = stand_in::closed(text);
+        match subject {
+            Subject::Site => replace(&mut self.sites, name, Outline::parse(name, &closed)),
+            Subject::Delegation => replace(&mut self.delegations, name, Outline::parse_delegation(&closed)),
+            Subject::Service => replace(&mut self.mesh.services, name, ServiceOutline::parse(name, &closed)),
+            Subject::Settings | Subject::Mesh | Subject::Proxy | Subject::Presence => {}
         }
     }
 
@@ -275,6 +293,13 @@ fn carry<T>(
         next.insert(name.to_owned(), Arc::new(parse()?));
     }
     Ok(())
+}
+
+fn replace<T>(all: &mut Parsed<T>, name: &str, parsed: Result<T, Invalid>) {
+    match parsed {
+        Ok(parsed) => all.insert(name.to_owned(), Arc::new(parsed)),
+        Err(_) => all.remove(name),
+    };
 }
 
 /// The service that has a name or a virtual address.

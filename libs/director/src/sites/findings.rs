@@ -7,7 +7,6 @@ use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
 use overlay_routes::compose::Closure;
 use overlay_routes::values::Target;
-use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
 use overlay_wire::service::claim::{ClaimOptions, FOREIGN_GUARDS_META, FOREIGN_LIMITS_META};
 
 use super::Surroundings;
@@ -51,8 +50,8 @@ pub(super) fn older_proxies(name: &str, claim: &Claim, serving: &[&Proxy], here:
         return None;
     }
 
-    let members = serving.iter().flat_map(|proxy| &proxy.hosts).filter_map(|host| here.view.member(host.id?));
-    let older = first_names(members.filter(|member| member.lacks(FEATURE_DEFINITIONS)).map(|member| &member.name));
+    let hosts = serving.iter().flat_map(|proxy| &proxy.hosts);
+    let older = first_names(hosts.filter(|host| host.is_older(here)).map(|host| &host.name));
     if older.is_empty() {
         return None;
     }
@@ -92,7 +91,7 @@ pub(super) fn unguarded(
 
     let problem = Problem {
         code: ProblemCode::SiteUnguarded.into(),
-        why: format!("its labels for Traefik or Caddy have no effect here: {:.200}", guards?),
+        why: format!("labels that are meant to guard it have no effect here: {:.200}", guards?),
         what: format!("{} is open to everybody at {name}", target.service),
         next: "guard it with shared settings, as in the label overlay.service.settings=login; \
                if it may be open, add the label overlay.service.unguarded=true"

@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_control::api::SiteText;
+use overlay_control::api::{ProxyTables, SiteText};
 use overlay_routes::stand_in;
 use overlay_routing::definitions::{Definitions, Entry, Import};
 use overlay_routing::gossip::Mirror;
@@ -114,8 +114,16 @@ pub(super) fn copies(store: &Definitions, own: HostId, now_ms: u64) -> Vec<Older
     copies.collect()
 }
 
-/// Appends the stand-ins to a proxy's sites. Of two with one name, a proxy of 0.3.0 takes the last, and others the first.
-pub fn add_stand_ins(sites: &mut Vec<SiteText>) {
+/// Makes a proxy's tables fit both releases. Of two sites with one name, 0.3.0 takes the last, and others the first.
+pub fn add_stand_ins(tables: &mut ProxyTables) {
+    if let Some((name, text)) = &mut tables.proxy
+        && let Some(stand_in) = stand_in::for_older(Subject::Proxy, name, text)
+        && stand_in::original(Subject::Proxy, &stand_in).is_some()
+    {
+        *text = stand_in;
+    }
+
+    let Some(sites) = &mut tables.sites else { return };
     let mut stand_ins = Vec::new();
     for SiteText { name, text, scope } in &*sites {
         if let Some(text) = stand_in::for_older(Subject::Site, name, text) {

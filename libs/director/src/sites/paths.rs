@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use overlay_services::catalogue::Member;
 use overlay_wire::service::claim::ClaimOptions;
 
 use super::Surroundings;
@@ -43,7 +44,7 @@ impl<'a> Division<'a> {
         let mut paths = std::mem::take(&mut owner.paths);
         paths.0.retain(|_, holder| self.admits(&owner.service, &guests, &holder.service));
 
-        let contests = self.contests(owner, &guests, |key| paths.0.contains_key(key));
+        let contests = self.contests(owner, &guests, &paths.0);
         paths.follow(&contests, proxies, here);
         for (key, holder) in &mut paths.0 {
             if let Some(claimants) = contests.get(key).and_then(|services| services.get(holder.service.as_str())) {
@@ -56,7 +57,7 @@ impl<'a> Division<'a> {
     /// Returns the paths of the name. One whose service is starting or has just gone is among them, without instances that serve.
     pub(super) fn paths(&self, owner: &Holder) -> Vec<ClaimedPath> {
         let held = &owner.paths.0;
-        let contests = self.contests(owner, &self.invited_by(owner), |key| held.contains_key(key));
+        let contests = self.contests(owner, &self.invited_by(owner), held);
 
         let mut paths = Vec::new();
         for key in held.keys().chain(contests.keys()).collect::<BTreeSet<_>>() {
@@ -121,7 +122,7 @@ impl<'a> Division<'a> {
     }
 
     /// The admitted claims to each path, under keys such as `shop.example.com/api/`.
-    fn contests(&self, owner: &Holder, guests: &BTreeSet<String>, is_held: impl Fn(&str) -> bool) -> Contests<'a> {
+    fn contests(&self, owner: &Holder, guests: &BTreeSet<String>, held: &BTreeMap<String, Holder>) -> Contests<'a> {
         let mut contests = Contests::new();
         for (service, claimants) in
             self.services.iter().filter(|(service, _)| self.admits(&owner.service, guests, service))
@@ -132,14 +133,19 @@ impl<'a> Division<'a> {
             }
         }
 
-        let room = MAX_PATHS.saturating_sub(contests.keys().filter(|key| is_held(key)).count());
-        let beyond: BTreeSet<String> = contests.keys().filter(|key| !is_held(key)).skip(room).cloned().collect();
+        let room = MAX_PATHS.saturating_sub(held.len());
+        let beyond: BTreeSet<String> =
+            contests.keys().filter(|key| !held.contains_key(*key)).skip(room).cloned().collect();
         contests.retain(|key, _| !beyond.contains(key));
         contests
     }
 }
 
 impl ClaimedPath {
+    pub(super) fn is_served_by(&self, member: &Member) -> bool {
+        self.instances.get(&member.node).is_some_and(|ids| ids.contains(&member.instance.id))
+    }
+
     fn add_instances(&mut self, claimants: &[&Claimant<'_>]) {
         self.options = joint_options(claimants);
         self.speaks_http2 = speak_http2(claimants);
@@ -167,6 +173,10 @@ fn joint_options(claimants: &[&Claimant<'_>]) -> ClaimOptions {
         joint.except.extend(options.except.iter().cloned());
         joint.timeout = joint.timeout.max(options.timeout);
         joint.fault = joint.fault.or_else(|| options.fault.clone());
+    }
+    if joint.except.len() > MAX_PATHS {
+        joint.except.clear();
+        joint.fault = Some(format!("its instances have more than {MAX_PATHS} paths in `except`"));
     }
 
     let transports = claimants.iter().map(|claimant| (claimant.member.is_usable(), transport(&claimant.claim.options)));

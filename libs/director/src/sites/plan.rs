@@ -112,12 +112,16 @@ impl Plan {
             found.extend(claim.and_then(|claim| findings::older_proxies(name, claim, &serving, here)));
             let targets = outline.services(here);
             for target in &targets {
+                let key = pool_key(target, &scope.words());
                 if let Some(url) = target.url() {
-                    urls.add(&url, scope, &serving, &mut plan.pools, ways);
+                    let trusted = outline
+                        .sets_naming(target)
+                        .next()
+                        .map_or(scope, |(_, set)| Scope { hosts: set.hosts(), ..scope });
+                    urls.add(&url, key, trusted, &serving, &mut plan.pools, ways);
                     continue;
                 }
 
-                let key = pool_key(target, &scope.words());
                 let pool = plan
                     .pools
                     .entry(key.clone())

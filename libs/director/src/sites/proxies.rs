@@ -8,6 +8,7 @@ use overlay_control::api::{CertificateState, ProxyHost, ProxyInfo, ProxyPeer, Pr
 use overlay_routes::ProxyDefinition;
 use overlay_routes::site::{Settings, Source};
 use overlay_wire::HostId;
+use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
 
 use super::Surroundings;
 use super::definitions::Definitions;
@@ -122,6 +123,11 @@ impl Proxy {
 }
 
 impl Host {
+    /// Whether it runs a release before 0.4.0.
+    pub(super) fn is_older(&self, here: &Surroundings<'_>) -> bool {
+        self.id.and_then(|id| here.view.member(id)).is_some_and(|member| member.lacks(FEATURE_DEFINITIONS))
+    }
+
     fn info(&self) -> ProxyHost {
         ProxyHost { name: self.name.clone(), state: self.run, addresses: self.presence.addresses.clone() }
     }

@@ -247,12 +247,12 @@ fn trial_goes_back_to_before_both_changes_and_a_late_confirmation_changes_nothin
 }
 
 #[test]
-fn member_without_the_right_defines_nothing_and_an_unreadable_site_leaves_the_old_one() {
+fn member_without_the_right_defines_nothing_and_an_unreadable_site_is_closed() {
     let mut cluster = Cluster::new();
     cluster.write(Subject::Site, "s.test", r#"{"to":"a"}"#, None).unwrap();
     assert_eq!(cluster.served("s.test"), "a");
     for (host, text, expected) in
-        [(3, r#"{"to":"evil"}"#, "a"), (2, r#"{"to":"b","of_a_later_release":1}"#, "a"), (2, r#"{"to":"c"}"#, "c")]
+        [(3, r#"{"to":"evil"}"#, "a"), (2, r#"{"to":"b","of_a_later_release":1}"#, "b"), (2, r#"{"to":"c"}"#, "c")]
     {
         let mut theirs = SiteBook::default();
         cluster.now_ms += 10;
@@ -267,6 +267,8 @@ fn member_without_the_right_defines_nothing_and_an_unreadable_site_leaves_the_ol
 
         assert_eq!(cluster.served("s.test"), expected);
         assert_eq!(cluster.codes().contains(&"SITE_INVALID".to_owned()), text.contains("later"));
+        let in_force = cluster.plan().site("s.test").unwrap().text;
+        assert_eq!(overlay_routes::stand_in::is_closed(&in_force), text.contains("later"));
     }
 }
 

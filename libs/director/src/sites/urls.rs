@@ -78,6 +78,7 @@ impl<'a> UrlPools<'a> {
     pub(super) fn add(
         &mut self,
         url: &BackendUrl,
+        key: String,
         scope: Scope<'_>,
         serving: &[&Proxy],
         pools: &mut BTreeMap<String, Pool>,
@@ -103,7 +104,6 @@ impl<'a> UrlPools<'a> {
         }
 
         // Sites of several proxies may share the key, and this host's proxy must get its own addresses.
-        let key = pool_key(url, &scope.words());
         if is_called_here || !pools.contains_key(&key) {
             pools.insert(key, pool);
         }

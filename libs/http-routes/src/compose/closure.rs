@@ -1,8 +1,5 @@
 //! The reasons why a composed rule refuses all requests.
 
-use serde_json::json;
-
-use crate::site::Table;
 use crate::values::Invalid;
 
 /// Why a site or one of its paths is closed.
@@ -40,10 +37,4 @@ impl Closure {
     pub fn is_fault(&self) -> bool {
         !matches!(self, Self::Unclaimed | Self::Hidden(_))
     }
-}
-
-/// Keys that every release reads. No client gets as far as the redirect, but a rule needs a destination.
-pub(super) fn refusing_keys() -> Table {
-    let keys = [("deny_sources", json!(["0.0.0.0/0", "::/0"])), ("redirect", json!({ "path": "/" }))];
-    keys.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
 }

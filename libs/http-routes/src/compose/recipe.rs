@@ -127,6 +127,9 @@ impl Recipe {
 
     /// The prefixes at which a part begins or ends.
     pub(super) fn boundaries(&self) -> impl Iterator<Item = &String> {
-        self.parts.iter().flat_map(|part| part.options.except.iter().chain([&part.path]))
+        self.parts.iter().flat_map(|part| {
+            let ends = part.options.except.iter().filter(|path| is_within(path, &part.path));
+            ends.chain([&part.path])
+        })
     }
 }

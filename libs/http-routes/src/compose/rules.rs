@@ -7,7 +7,7 @@ use overlay_wire::gossip::sites::MAX_TEXT_BYTES;
 use overlay_wire::service::claim::is_within;
 use serde_json::{Value, json};
 
-use super::closure::{Closure, refusing_keys};
+use super::closure::Closure;
 use super::layer::{Entry, Layer, Region};
 use super::merge::{self, Role};
 use super::recipe::{Part, Recipe};
@@ -15,6 +15,7 @@ use crate::forwarded::{USER, is_alike};
 use crate::matching::describe;
 use crate::rule::Rule;
 use crate::site::{self, Table};
+use crate::stand_in::refusing_keys;
 use crate::values::read;
 
 /// The history of a composed rule.
@@ -141,13 +142,17 @@ impl<'a> Composer<'a> {
 
         let choices = self.choices(cell, part)?;
         let leader = leader(&choices)?;
+        if leader.is_some_and(|leader| ptr::eq(leader, cell.entry)) && self.skips_settings(cell.entry, part) {
+            return Err(cell.entry.entangled());
+        }
+
         let is_excepted = |part: &Part| part.options.except.iter().any(|path| is_within(cell.region.path(), path));
         let claimant = match leader {
             Some(_) => None,
             None => Some(part.filter(|part| !is_excepted(part)).ok_or(Closure::Unclaimed)?),
         };
 
-        let mut keys = self.limits(part)?;
+        let mut keys = self.limits(&choices)?;
         for choice in &choices {
             let describes_backend = leader.is_none_or(|leader| {
                 let is_for_base = ptr::eq(leader, cell.entry) && !choice.is_by_label;
@@ -158,9 +163,13 @@ impl<'a> Composer<'a> {
             merge::insert_all(&mut keys, &own)?;
         }
 
+        // Another spelling of a partner's path leads to the part around it, so that one's stripping counts too.
+        let is_around = |part: &&Part| claimant.is_some() && is_within(cell.region.path(), &part.path);
+        let stripping: Vec<&Part> = self.recipe.parts.iter().filter(is_around).filter(|part| strips(part)).collect();
+
         let mut all = choices.clone();
         for choice in choices.iter().filter(|_| leader.is_none_or(Entry::forwards)) {
-            for entry in rivals(cell, choice, leader, claimant)? {
+            for entry in rivals(cell, choice, leader, &stripping)? {
                 let mut guards = entry.keys.iter().filter(|(key, _)| merge::role(key) == Role::Guard);
                 guards.try_for_each(|(key, value)| merge::insert(&mut keys, key, value))?;
                 all.push(Choice { entry, ..*choice });
@@ -175,6 +184,15 @@ impl<'a> Composer<'a> {
         keys.extend(cell.conditions());
         read::<Rule>(keys.clone().into())?.check()?;
         Ok(keys)
+    }
+
+    /// Whether a rule within one part leads to the service of another, and so around the sets of that one.
+    fn skips_settings(&self, entry: &Entry, part: Option<&Part>) -> bool {
+        let applied = self.recipe.settings_of(part);
+        let is_reached = |other: &&Part| entry.rule.to.0.iter().any(|(to, _)| to.service == other.to.service);
+
+        let mut reached = self.recipe.parts.iter().filter(is_reached);
+        reached.any(|other| other.options.fault.is_some() || !self.recipe.settings_of(Some(other)).is_subset(&applied))
     }
 
     /// The rule of each layer that has a say in a cell.
@@ -197,10 +215,14 @@ impl<'a> Composer<'a> {
     }
 
     /// The limits of those sets that hold for only a part of the site.
-    fn limits(&self, part: Option<&Part>) -> Result<Table, Closure> {
+    fn limits(&self, choices: &[Choice<'_>]) -> Result<Table, Closure> {
         let mut keys = Table::new();
-        for name in self.recipe.settings_of(part).into_iter().filter(|name| !self.recipe.applies_everywhere(name)) {
-            let mut limits = self.recipe.set(name)?.limits.clone();
+        for (name, set) in self.recipe.usable_sets() {
+            if self.recipe.applies_everywhere(name) || !choices.iter().any(|choice| ptr::eq(choice.layer, &set.layer)) {
+                continue;
+            }
+
+            let mut limits = set.limits.clone();
             merge::group_limits(&mut limits, name);
             merge::insert_all(&mut keys, &limits)?;
         }
@@ -239,7 +261,7 @@ fn rivals<'a>(
     cell: &Cell<'a>,
     choice: &Choice<'a>,
     leader: Option<&Entry>,
-    claimant: Option<&Part>,
+    stripping: &[&Part],
 ) -> Result<Vec<&'a Entry>, Closure> {
     let layer = choice.layer;
     let destination = leader.and_then(Entry::destination);
@@ -266,7 +288,7 @@ fn rivals<'a>(
     if leads_elsewhere(choice.entry) {
         rivals.push(layer.default());
     }
-    if let Some(part) = claimant.filter(|part| strips(part)) {
+    for part in stripping {
         rivals.extend(after_stripping(layer, &cell.region, part)?);
     }
     Ok(rivals)

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::closure::Closure;
 use super::layer::Layer;
 use super::merge;
-use crate::site::{self, DESTINATIONS, Site, Table};
+use crate::site::{self, DESTINATIONS, Site, Table, TlsVersion};
 use crate::values::{Invalid, Target};
 
 /// The keys of a whole site that a set may have.
@@ -53,6 +53,15 @@ impl SettingSet {
             return Err(Invalid::new("", "it has no keys, so the sites that name it would be open"));
         }
 
+        // Over plain HTTP, any host of the site that names the set could supply the keys.
+        let mut key_urls = layer.site.rules.iter().filter_map(|rule| rule.jwt.as_ref()?.keys_url.as_ref());
+        if key_urls.any(|url| url.0.scheme_str() != Some("https")) {
+            return Err(Invalid::new(
+                "jwt.keys_url",
+                "a set needs an https:// URL, or the keys themselves in `jwt.keys`",
+            ));
+        }
+
         let mut limits = Table::new();
         if !layer.site.settings.rate_limit.is_empty() {
             let rule = crate::Rule { rate_limit: layer.site.settings.rate_limit.clone(), ..Default::default() };
@@ -85,11 +94,9 @@ impl SettingSet {
             merge::insert(site, "client_ca", authorities)?;
         }
 
-        // The only other version is the lowest, which could undercut the site's or the proxy's.
-        if let Some(version) = self.written.get("min_tls")
-            && [json!("1.3"), json!(1.3)].contains(version)
-        {
-            site.insert("min_tls".to_owned(), version.clone());
+        // The only other version is the lowest, which could undercut the site's.
+        if let Some(version @ TlsVersion::Tls13) = self.layer.site.settings.min_tls {
+            site.insert("min_tls".to_owned(), json!(version.number()));
         }
         Ok(())
     }

@@ -194,6 +194,41 @@ fn set_answers_itself_or_leads_to_a_url_whatever_path_a_label_claims() {
     assert!(site.rule("/b/x").to.0[0].0.is_url() && site.rule("/b/x").tls.is_none());
 }
 
+#[test]
+fn rule_of_the_delegation_does_not_lead_around_a_labels_login() {
+    let base = json!({ "rule": [{ "path": "/v1", "to": "s1" }] });
+    composed(base.clone(), &["", "path=/api"]).assert_outcomes(&[("/v1", "s1 /v1")]);
+    composed(base, &["", "path=/api settings=login"]).assert_outcomes(&[("/v1", "Entangled"), ("/", "s0 /")]);
+}
+
+#[test]
+fn limit_of_a_set_covers_its_pages_outside_the_labels_path() {
+    let sets = json!({ "s": { "rate_limit": { "rate": "1/s" }, "rule": [{ "path": "/oauth2", "to": "auth" }] } });
+    let site = compose(&recipe(&json!({}), &sets, &["", "path=/admin settings=s"]));
+    assert_eq!(["/", "/admin", "/oauth2"].map(|path| site.rule(path).rate_limit.len()), [0, 1, 1]);
+}
+
+#[test]
+fn set_takes_no_keys_for_tokens_over_plain_http() {
+    let set = json!({ "jwt": { "issuer": "i", "audience": "a", "keys_url": "http://idp.svc.overlay.internal/" } });
+    assert_eq!(SettingSet::parse("s", &set.to_string()).unwrap_err().key, "jwt.keys_url");
+}
+
+#[test]
+fn no_label_opens_a_delegation_that_a_later_release_has_written() {
+    let closed = serde_json::from_str(&crate::stand_in::closed("{}")).unwrap();
+    let site = composed(closed, &["", "path=/api strip=true settings=login"]);
+    for path in ["/", "/api", "/oauth2"] {
+        assert!(!site.rule(path).admits([10, 0, 0, 1].into()), "{path}");
+    }
+}
+
+#[test]
+fn partners_path_does_not_hide_a_guard_from_the_stripping_service_around_it() {
+    let base = json!({ "rule": [{ "path": "/admin", "sources": "10.0.0.0/8" }] });
+    composed(base, &["path=/app strip=true", "path=/app/admin"]).assert_outcomes(&[("/app/ADMIN", "bad_path")]);
+}
+
 fn any_guards() -> impl Strategy<Value = Table> {
     let guards = vec![
         ("sources", json!("10.0.0.0/8")),

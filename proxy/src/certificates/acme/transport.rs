@@ -73,11 +73,18 @@ async fn send(remote: &impl Remote, settings: &Acme, request: Request<Bytes>) ->
         return Ok(response);
     }
 
-    let body = remote.redact(&String::from_utf8_lossy(response.body()));
-    let problem = serde_json::from_str::<Problem>(&body).ok().filter(|problem| problem.r#type.is_some());
+    let body = String::from_utf8_lossy(response.body());
+    let mut problem = serde_json::from_str::<Problem>(&body).ok().filter(|problem| problem.r#type.is_some());
     if problem.as_ref().is_some_and(|problem| problem.r#type.as_deref() == Some(BAD_NONCE)) {
         // The library repeats the request.
         return Ok(response);
+    }
+
+    // Only the prose is redacted, because a short password may also occur in a type.
+    if let Some(Problem { detail, subproblems, .. }) = &mut problem {
+        for text in detail.iter_mut().chain(subproblems.iter_mut().flat_map(|subproblem| &mut subproblem.detail)) {
+            *text = remote.redact(text);
+        }
     }
 
     let wait = until_ms.map(|until_ms| Wait { until_ms, extent: extent(&method, status, &body) });

@@ -130,14 +130,17 @@ impl<'a> Planner<'a> {
         }
 
         let wildcard = wildcard.filter(|_| self.has_wildcards && !self.is_apex(&site.name));
+        let definitions = DefinitionsHash(site.id ^ self.acme_hash);
         if let Some(wildcard) = &wildcard {
             require(requirements, wildcard, self.wildcard_requirement(share.clone()))?;
+            if self.expires_before(&site.name, wildcard) {
+                return require(requirements, &site.name, Requirement { definitions, share, instead_of: None });
+            }
             if !self.is_out_of_reach(wildcard) {
                 return Ok(());
             }
         }
 
-        let definitions = DefinitionsHash(site.id ^ self.acme_hash);
         require(requirements, &site.name, Requirement { definitions, share, instead_of: wildcard })
     }
 
@@ -146,6 +149,12 @@ impl<'a> Planner<'a> {
         let is_defined =
             |pattern: &str| self.tables.delegations.contains_key(pattern) || self.tables.sites.get(pattern).is_some();
         is_defined(&format!("*.{name}")) && !wildcard_for(name).is_some_and(|parent| is_defined(&parent))
+    }
+
+    /// Whether a site's own certificate runs out while its wildcard still waits, perhaps for a limit that spares renewals.
+    fn expires_before(&self, name: &str, wildcard: &str) -> bool {
+        self.store.shared_certificate(wildcard).is_none()
+            && self.store.shared_certificate(name).is_some_and(|own| own.expiry_warning(unix_ms()).is_some())
     }
 
     /// Whether a wildcard keeps failing, and its sites cannot wait for it.

@@ -137,6 +137,7 @@ fn defined_site_names_a_set_and_commands_warn_when_it_is_lost() {
 fn guard_of_another_proxy_draws_a_warning_until_the_whole_site_has_one() {
     for (keys, warns) in [
         (r#""rate_limit":{"rate":"1/s"}"#, true),
+        (r#""deny_sources":"192.0.2.1""#, true),
         (r#""rule":[{"path":"/admin","sources":"10.0.0.0/8"}]"#, true),
         (r#""sources":"10.0.0.0/8""#, false),
     ] {
