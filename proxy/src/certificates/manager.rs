@@ -200,7 +200,7 @@ impl<R: Remote> Manager<R> {
 
         let is_needed = |name: &str| requirements.shared.contains_key(name) || requirements.in_use.contains(name);
         self.shelf.remove_expired(is_needed, now_ms);
-        self.exposure.update(requirements.shared.keys(), self.store, tables, self.board, now_ms);
+        self.exposure.update(self.wanted.iter(), self.store, tables, self.board, now_ms);
         requirements
     }
 

@@ -453,7 +453,7 @@ fn acme_delegations(proxy: &Proxy, definitions: &Definitions, list: &SiteList) -
     }
     for site in &list.sites {
         if let Some(pattern) = &site.claimed_under
-            && definitions.claimed.get(&site.name).is_some_and(|outline| may_order(outline))
+            && definitions.composed.get(&site.name).is_some_and(|outline| may_order(outline))
         {
             delegations.entry(pattern.clone()).or_default().insert(site.name.clone());
         }

@@ -9,7 +9,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_control::api::{PoolInstance, ProxyRun, pool_key};
+use overlay_control::api::{PoolInstance, ProxyRun};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::trace::policy_words;
 use overlay_dataplane::{End, Tables};
