@@ -76,7 +76,8 @@ fn order_with_faults(edge: &Edge, name: &str, faults: impl IntoIterator<Item = S
         faults.into_iter().map(|fault| edge.write(&format!("fault-{fault}"), "")).collect::<Result<_>>()?;
     edge.site(name, "to = 'web'")?;
 
-    wait_for("the faults", ORDERED, || files.iter().all(|file| !Path::new(file).exists()).then_some(())).map(drop)
+    wait_for("the faults", ORDERED, || files.iter().all(|file| !Path::new(file).exists()).then_some(()))?;
+    Ok(())
 }
 
 fn plain_site_outlasts_a_long_wait(edge: &Edge) -> Result<()> {
@@ -87,5 +88,6 @@ fn plain_site_outlasts_a_long_wait(edge: &Edge) -> Result<()> {
     assert_eq!(edge.ask("GET plain.test", &[])?.status(), 200);
 
     let trace = || edge.ctl(&format!("trace {OUTSIDE} http://plain.test/")).ok();
-    wait_for("the trace", MAX_WAIT, || trace().filter(|steps| steps.contains("until the site has its first"))).map(drop)
+    wait_for("the trace", MAX_WAIT, || trace().filter(|steps| steps.contains("until the site has its first")))?;
+    Ok(())
 }
