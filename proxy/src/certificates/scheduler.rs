@@ -50,7 +50,7 @@ pub(super) struct Scheduler<R: Remote> {
 }
 
 enum Running {
-    Order { subject: Subject, requirement: Requirement, circumstances: Circumstances },
+    Order { subject: Subject, requirement: Requirement, circumstances: Box<Circumstances> },
     Deactivation,
 }
 
@@ -198,7 +198,7 @@ impl<R: Remote> Scheduler<R> {
 
         self.renewals.entry(name.clone()).or_default().start();
         self.store.ordering.lock().insert(name.clone());
-        let running = Running::Order { subject: subject.clone(), requirement, circumstances };
+        let running = Running::Order { subject: subject.clone(), requirement, circumstances: Box::new(circumstances) };
         self.running.insert(without_wildcard(&name).to_owned(), running);
 
         let order = Order { subject, issuer, store: self.store, remote: Arc::clone(&self.remote), tables };
@@ -315,7 +315,7 @@ impl<R: Remote> Scheduler<R> {
         }
 
         if let Err(error) = result {
-            self.backoff.record(name, circumstances, error, unix_ms());
+            self.backoff.record(name, *circumstances, error, unix_ms());
         }
     }
 
