@@ -1,4 +1,4 @@
-//! BIND with two zones that take signed updates, and Pebble, which asks it for the records of DNS challenges.
+//! BIND with zones that take signed updates, and Pebble, which asks it for the records of DNS challenges.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
@@ -12,7 +12,8 @@ use tempfile::TempDir;
 use super::acme::pebble_script;
 use super::edge::{Edge, Helper, OUTSIDE};
 
-const ZONES: [&str; 2] = ["example.test", "other.test"];
+/// Pebble needs recursion to follow a CNAME between zones. With a root zone of its own, BIND still asks nobody else.
+const ZONES: [&str; 3] = ["example.test", "other.test", "."];
 
 /// The two servers. They end when this is dropped.
 #[derive(Debug)]
@@ -58,7 +59,7 @@ impl DnsAuthority {
             // Nothing answers at the IPv6 address.
             let records =
                 format!("$TTL 60\n@ SOA ns admin 1 60 60 600 600\n@ NS ns\nns A {address}\nns AAAA 2001:db8:53::1\n");
-            fs::write(path(zone), records)?;
+            fs::write(path(&format!("db.{zone}")), records)?;
         }
         let bind =
             Helper::spawn(view, &["/usr/sbin/named", "-g", "-4", "-n", "1", "-c", "named.conf"], path("bind.log"))?;
@@ -159,13 +160,14 @@ impl DnsAuthority {
 fn bind_configuration(address: &str) -> String {
     let zones = ZONES.map(|zone| {
         format!(
-            r#"zone "{zone}" {{ type primary; file "{zone}"; update-policy {{ grant acme zonesub TXT CNAME; }}; }};"#
+            r#"zone "{zone}" {{ type primary; file "db.{zone}"; update-policy {{ grant acme zonesub TXT CNAME; }}; }};"#
         )
     });
 
     format!(
         r#"options {{
-            listen-on {{ {address}; }}; recursion no; dnssec-validation no; notify no; pid-file none; session-keyfile none;
+            listen-on {{ {address}; }}; allow-recursion {{ any; }};
+            dnssec-validation no; notify no; pid-file none; session-keyfile none;
         }};
         controls {{ }};
         key acme {{ algorithm hmac-sha256; secret "{}"; }};
