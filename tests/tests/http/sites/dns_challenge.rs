@@ -116,7 +116,7 @@ fn await_records(authority: &DnsAuthority, name: &str, count: usize) -> Result<(
 
 /// Searches the reports, the logs and the state of daemons and proxies.
 fn assert_no_secret(edge: &Edge) -> Result<()> {
-    const PRINT: &str = "tar -xzOf /run/report.tgz; rm /run/report.tgz
+    const PRINT: &str = "tar -xzOf /run/report.tgz || exit; rm /run/report.tgz
         find /var/lib/overlay* /var/log/overlay /run/*.log -type f -exec cat {} +";
 
     for host in ["h1", "h2"] {
@@ -124,7 +124,7 @@ fn assert_no_secret(edge: &Edge) -> Result<()> {
         let output = edge.lab().exec(host, &["sh", "-c", PRINT])?;
         let text = String::from_utf8_lossy(&output.stdout);
 
-        ensure!(text.contains("SITE_CERTIFICATE") && text.contains("PRIVATE KEY"), "the search misses files");
+        ensure!(text.contains("proxy serves") && text.contains("PRIVATE KEY"), "the search misses files");
         for secret in [DnsAuthority::TSIG_SECRET, DnsAuthority::EAB_KEY, WRONG_SECRET, PASTED_TOKEN] {
             ensure!(!text.contains(secret), "{host} has {secret}");
         }
