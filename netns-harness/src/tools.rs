@@ -65,8 +65,13 @@ pub const DOWNLOADS: [Download; 18] = [
     Download { name: "Consul", users: &["discovery"], fetch: || consul().map(drop) },
     Download {
         name: "Pebble",
-        users: &["sites", "fresh_hosts", "guides::walks::sites_work"],
+        users: &["sites", "docker", "fresh_hosts", "guides::walks::sites_work"],
         fetch: || pebble().map(drop),
+    },
+    Download {
+        name: "other proxies",
+        users: &["docker"],
+        fetch: || traefik().and(caddy()).and(oauth2_proxy()).map(drop),
     },
     Download { name: "h2spec", users: &["sites"], fetch: || h2spec().map(drop) },
     Download { name: "cnitool", users: &["cni"], fetch: || cnitool().map(drop) },

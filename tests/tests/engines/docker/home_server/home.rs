@@ -103,7 +103,7 @@ impl Home {
             let Step::Run { host, command, prints, .. } = step else { continue };
             let command = in_lab(&command)
                 .replace("sudo ", "")
-                .replace("overlayctl", &self.lab().binary("overlayctl")?)
+                .replace("overlayctl", &self.lab().binary("overlayctl").context("the lab has no overlayctl")?)
                 .replace("-f home.yml", "-f home.yml -f programs.json");
 
             let output = run(self.lab().command(&host, &["sh", "-ec", &command])?.current_dir(self.path(&host)))?;
