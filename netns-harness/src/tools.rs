@@ -28,7 +28,7 @@ pub struct Download {
 }
 
 /// Every download of the system tests. Those that may install Debian packages come first.
-pub const DOWNLOADS: [Download; 18] = [
+pub const DOWNLOADS: [Download; 19] = [
     Download {
         name: "a kernel for qemu",
         users: &["interop_kernel", "interop_wireguard"],
