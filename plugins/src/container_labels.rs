@@ -16,8 +16,9 @@ const RESERVED: [&str; 4] = ["com.docker.", "io.docker.", "org.dockerproject.", 
 /// Removes the labels inherited from the image. Otherwise the image's author, rather than the person who runs it, could
 /// decide how the policy treats its containers.
 pub(crate) fn leave_out_image(labels: &mut BTreeMap<String, String>, image: &BTreeMap<String, String>) {
-    let mut inherited = std::mem::take(labels);
-    labels.extend(inherited.extract_if(.., |key, value| image.get(key) != Some(value)));
+    let (inherited, own): (BTreeMap<_, _>, _) =
+        std::mem::take(labels).into_iter().partition(|(key, value)| image.get(key) == Some(value));
+    *labels = own;
 
     // The person may have written the same, and an image must not cancel a guard.
     if let Some(key) = inherited.keys().find(|key| split(key).is_some_and(|(_, word)| GUARD_WORDS.contains(&word))) {

@@ -10,6 +10,7 @@ use overlay_control::api::{
     Status, Trace, TraceOutcome, call,
 };
 use overlay_control::codes::Code;
+use overlay_routes::compose::Base;
 use overlay_routes::normalise::{self, Checked, Paths};
 use overlay_routes::rewrite::Scheme;
 use overlay_routes::site::{Plain, Source};
@@ -182,6 +183,9 @@ fn through_site(
     asked.paths = settings.normalise_paths;
     if let Some(detail) = &mut detail {
         dns_challenge::show(&mut way, &settings, detail);
+        if let Some(pattern) = detail.info.claimed_under.as_ref().filter(|pattern| is_shared(context, pattern)) {
+            way.pass("share", format!("the delegation {pattern} lets any of its containers take a free path"));
+        }
         detail.refused_devices.retain(|device| device.addresses.contains(&asked.client));
     }
     if let Some(client) = receive_claims(&settings, &mut asked) {
@@ -195,8 +199,16 @@ fn through_site(
 }
 
 fn read_settings(context: &mut Context<'_>, proxy: &ProxyInfo) -> Option<ProxyDefinition> {
-    let definition = context.call(call::site::Read { only: Some((Subject::Proxy, proxy.name.clone())) }).ok()?.pop()?;
-    ProxyDefinition::parse(&definition.text?).ok()
+    ProxyDefinition::parse(&read_text(context, Subject::Proxy, &proxy.name)?).ok()
+}
+
+fn is_shared(context: &mut Context<'_>, delegation: &str) -> bool {
+    let text = read_text(context, Subject::Delegation, delegation);
+    text.is_some_and(|text| Base::of_delegation(&text).is_ok_and(|base| base.is_shared))
+}
+
+fn read_text(context: &mut Context<'_>, subject: Subject, name: &str) -> Option<String> {
+    context.call(call::site::Read { only: Some((subject, name.to_owned())) }).ok()?.pop()?.text
 }
 
 /// Removes the headers that the sender may not set, and returns the client that a trusted load balancer names.

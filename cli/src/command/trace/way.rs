@@ -323,6 +323,7 @@ fn filters(way: &mut Way, site: &Site, rule: &Rule) {
     ];
     let others = [
         (!site.settings.rate_limit.is_empty() || !rule.rate_limit.is_empty(), "rate_limit"),
+        (rule.rate_limit.iter().any(|limit| limit.group.is_some()), "rate_limit.group"),
         (rule.request_headers.is_some(), "request_headers"),
         (rule.response_headers.is_some(), "response_headers"),
         (rule.cors.is_some(), "cors"),

@@ -82,6 +82,7 @@ pub(super) struct AuthorityState {
     pub(super) latency_s: u64,
     /// The time that it takes to issue, which `Retry-After` announces.
     pub(super) processing_s: u64,
+    pub(super) hides_processing_time: bool,
     pub(super) clock_behind_s: u64,
     pub(super) renewal_info: Option<RenewalInfo>,
     pub(super) faults: Vec<Fault>,
@@ -284,7 +285,7 @@ impl AuthorityState {
             "certificate": (order.status() == "valid").then(|| format!("{base}/certificate/{number}")),
         }));
 
-        if order.status() == "processing" {
+        if order.status() == "processing" && !self.hides_processing_time {
             response.headers_mut().insert(RETRY_AFTER, (order.issued_at_s - unix_s()).into());
         }
         located(response, &format!("{base}/order/{number}"))
@@ -353,7 +354,7 @@ impl PublicKeyData for PublicKey {
     }
 
     fn algorithm(&self) -> &'static SignatureAlgorithm {
-        &rcgen::PKCS_ECDSA_P384_SHA384
+        &rcgen::PKCS_ECDSA_P256_SHA256
     }
 }
 

@@ -139,6 +139,7 @@ async fn only_a_plain_site_without_a_login_stays_plain_until_its_first_certifica
     let acme = std::mem::replace(&mut cluster.acme, json!(false));
     let user = format!("ann:{}", bcrypt::hash("secret", 4).unwrap());
     cluster.set_site("login.test", json!({ "to": "shop", "basic_auth": user }));
+    cluster.set_site("*.any.test", json!({ "to": "shop" }));
     cluster.run(2).await;
 
     cluster.acme = acme;
@@ -146,6 +147,7 @@ async fn only_a_plain_site_without_a_login_stays_plain_until_its_first_certifica
     cluster.run_into(Fault::refusal(Step::Directory, 503, HOUR)).await;
     cluster.restart(0);
     assert_eq!([SITE, "login.test", "new.test"].map(|name| cluster.hosts[0].expects_tls(name)), [false, true, true]);
+    assert!(cluster.hosts[0].expects_tls("*.any.test"), "no order will ever end its wait");
 
     cluster.skip(2 * HOUR).await;
     assert!(cluster.hosts[0].expects_tls(SITE));

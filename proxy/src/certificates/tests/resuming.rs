@@ -186,3 +186,19 @@ async fn missing_account_binding_is_explained_and_used_as_soon_as_it_is_there() 
     cluster.run(3).await;
     assert_nothing_wasted(&cluster);
 }
+
+#[tokio::test(start_paused = true)]
+async fn order_that_is_still_processing_after_a_day_is_replaced() {
+    let mut cluster = Cluster::start(1);
+    cluster.authority.lock().processing_s = 5 * DAY;
+    cluster.authority.lock().hides_processing_time = true;
+    cluster.run(6).await;
+    cluster.authority.lock().processing_s = 0;
+
+    cluster.skip(23 * HOUR).await;
+    assert_eq!(cluster.authority.lock().orders.len(), 1);
+    for _ in 0..3 {
+        cluster.skip(4 * HOUR).await;
+    }
+    assert!(cluster.hosts[0].certificate(SITE).is_some());
+}

@@ -1,5 +1,6 @@
 //! The names that are ordered with the DNS challenge.
 
+use super::authority::{Fault, Step};
 use super::cluster::Cluster;
 use super::{DAY, HOUR, SITE};
 
@@ -134,4 +135,19 @@ async fn switch_to_dns_retires_the_single_certificates() {
     cluster.skip(80 * DAY).await;
     assert_eq!(cluster.issued(), [SITE, WILDCARD, WILDCARD]);
     assert_eq!(cluster.hosts[0].problems, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn single_certificate_is_renewed_while_its_wildcard_waits_for_a_limit() {
+    let mut cluster = Cluster::start(1);
+    cluster.first_certificate().await;
+    cluster.run(2).await;
+    cluster.use_dns();
+
+    // Each refusal holds the wildcard for a week, until the certificate is in its last sixth.
+    for _ in 0..11 {
+        cluster.run_into(Fault::refusal(Step::NewOrder, 429, 7 * DAY)).await;
+        cluster.skip(7 * DAY - 3).await;
+    }
+    assert_eq!(cluster.issued(), [SITE, SITE]);
 }

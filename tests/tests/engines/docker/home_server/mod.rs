@@ -55,6 +55,11 @@ fn home_server_runs_on_labels_one_login_and_one_certificate() -> Result<()> {
     browser.visit_all()?;
     home.follow("sudo overlayctl trace")?;
 
+    let trace = lab.ctl_ok("h1", &["trace", OUTSIDE, "https://photos.home.example.test/uploads/a"])?;
+    for fact in ["*.home.example.test", "a free path", "TLS 1.3", "the set login", "timeout 10m", "which gets /a"] {
+        assert!(trace.contains(fact), "{fact} is missing in {trace}");
+    }
+
     let names: Vec<String> = (0..200).map(|number| format!("n{number}.home.example.test")).collect();
     let mut options = "--network home_default -l traefik.http.routers.many.middlewares=auth@file".to_owned();
     for (names, number) in names.chunks(NAMES_PER_LABEL).zip(1..) {
@@ -70,6 +75,7 @@ fn home_server_runs_on_labels_one_login_and_one_certificate() -> Result<()> {
 
     proxy.replace_or_end(libc::SIGKILL)?;
     home.restart_h1()?;
+    wait_for("the first plan", LIMIT, || lab.status("h1").ok()?.sites)?;
     let _proxy = lab.start_proxy("h1", &[])?;
     browser.visit_all()?;
 
