@@ -57,6 +57,12 @@ fn counterparts<'a>(site: &'a Site, other: &'a Site) -> impl Iterator<Item = (&'
 
 fn lost_keys(old: &Rule, new: &Rule) -> impl Iterator<Item = &'static str> {
     let admits_more = !old.sources.is_empty() && (new.sources.is_empty() || !cover(&old.sources, &new.sources));
+
+    // A new rule for another service, such as the pages of a login, takes nothing from the old one's.
+    let is_comparable = old.to.0 == new.to.0 || describe(old) == describe(new);
+    let was = Encryption::of(old).filter(|_| is_comparable).unwrap_or(Encryption::None);
+    let is = Encryption::of(new).unwrap_or(was);
+
     let keys = [
         ("sources", admits_more),
         ("deny_sources", !cover(&new.deny_sources, &old.deny_sources)),
@@ -64,14 +70,28 @@ fn lost_keys(old: &Rule, new: &Rule) -> impl Iterator<Item = &'static str> {
         ("jwt", old.jwt.is_some() && new.jwt.is_none()),
         ("forward_auth", old.forward_auth.is_some() && new.forward_auth.is_none()),
         ("rate_limit", !old.rate_limit.is_empty() && new.rate_limit.is_empty()),
-        ("tls", old.tls.is_some() && new.tls.is_none() && !new.to.0.is_empty()),
+        ("tls", was > Encryption::None && is == Encryption::None),
+        ("tls.verify", was == Encryption::Verified && is == Encryption::Unverified),
         ("respond", old.responds_with_error() && !new.to.0.is_empty()),
-        (
-            "tls.verify",
-            old.tls.as_ref().is_some_and(|tls| tls.verify) && new.tls.as_ref().is_some_and(|tls| !tls.verify),
-        ),
     ];
     keys.into_iter().filter(|(_, is_lost)| *is_lost).map(|(key, _)| key)
+}
+
+/// The protection of requests on their way from the proxy.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Encryption {
+    None,
+    Unverified,
+    Verified,
+}
+
+impl Encryption {
+    /// The weakest among a rule's targets, if it has any.
+    fn of(rule: &Rule) -> Option<Self> {
+        let with_tls = if rule.tls.as_ref().is_none_or(|tls| tls.verify) { Self::Verified } else { Self::Unverified };
+        let have_tls = rule.to.0.iter().map(|(to, _)| to.url().map_or(rule.tls.is_some(), |url| url.is_secure));
+        have_tls.map(|has_tls| if has_tls { with_tls } else { Self::None }).min()
+    }
 }
 
 fn cover(wide: &[Range], narrow: &[Range]) -> bool {
@@ -95,6 +115,9 @@ mod tests {
             (&exception, &exception, ""),
             (admin, "", "`deny_sources` (path /admin)"),
             ("", admin, ""),
+            (r#","to":"https://nas""#, r#","to":"http://nas""#, "`tls` (any path)"),
+            (r#","to":"https://nas""#, r#","to":"https://nas","tls":{"verify":false}"#, "`tls.verify` (any path)"),
+            (r#","to":"https://nas""#, r#","to":"https://nas","rule":[{"path":"/oauth2","to":"b"}]"#, ""),
             (r#","min_tls":1.3"#, r#","min_tls":"1.2""#, "`min_tls`"),
             (r#","rule":[{"path":"/admin","respond":404}]"#, "", "`respond` (path /admin)"),
             (r#","tls":{"name":"a"}"#, r#","tls":{"verify":false}"#, "`tls.verify` (any path)"),

@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::proxy::{Acme, Challenge};
 use crate::values::{Invalid, quoted};
 
 /// The longest name (RFC 1035, section 2.3.4).
@@ -49,13 +48,6 @@ pub fn certificate_names(host: &str) -> impl Iterator<Item = String> {
 #[must_use]
 pub fn covers(name: &str, host: &str) -> bool {
     name == host || name.strip_prefix("*.").is_some_and(|parent| host.split_once('.').is_some_and(|it| it.1 == parent))
-}
-
-/// The name that an authority would validate for a site. Only the DNS challenge lets a domain stand for its wildcard.
-#[must_use]
-pub fn validated_name<'a>(site: &'a str, acme: Option<&Acme>) -> &'a str {
-    let has_dns_challenge = acme.is_some_and(|acme| acme.challenge == Challenge::Dns);
-    site.strip_prefix("*.").filter(|_| has_dns_challenge).unwrap_or(site)
 }
 
 /// Whether a name lies below a domain.

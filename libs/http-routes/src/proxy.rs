@@ -213,6 +213,13 @@ pub fn refuse_credentials(table: &Table) -> Result<(), Invalid> {
     Ok(())
 }
 
+/// The name that an authority would validate for a site. Only the DNS challenge lets a domain stand for its wildcard.
+#[must_use]
+pub fn validated_name<'a>(site: &'a str, acme: Option<&Acme>) -> &'a str {
+    let has_dns_challenge = acme.is_some_and(|acme| acme.challenge == Challenge::Dns);
+    site.strip_prefix("*.").filter(|_| has_dns_challenge).unwrap_or(site)
+}
+
 impl ProxyDefinition {
     /// Parses and checks a definition.
     ///

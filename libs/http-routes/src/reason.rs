@@ -56,6 +56,7 @@ reasons! {
     BadPath "bad_path" 400 "http_request_error" "The path is invalid, or servers could read the request in ways that lead to different rules.";
     Unauthenticated "unauthenticated" 401 "http_request_denied" "The password or token is missing, wrong or expired.";
     AuthRefused "auth_refused" 403 "http_request_denied" "The authentication service has refused the request. The client gets its answer.";
+    Closed "closed" 403 "http_request_denied" "The path is closed by its labels or shared settings, or needs a newer proxy. `overlayctl trace` says why.";
     SourceDenied "source_denied" 403 "http_request_denied" "The site does not allow the client's address.";
     RequestDenied "request_denied" 403 "http_request_denied" "The policy does not allow this client to make this request.";
     NoSite "no_site" 404 "destination_not_found" "No site has this name.";

@@ -12,8 +12,9 @@ use overlay_wire::gossip::sites::{MAX_TEXT_BYTES, Subject};
 use serde::de::IgnoredAny;
 use serde_json::{Deserializer, Value, json};
 
+use crate::rule::Rule;
 use crate::site::{self, Table};
-use crate::values::{Target, read};
+use crate::values::{Range, Target, read};
 
 /// The name of the rule that closes a site. It shows in `trace` and in the access log.
 pub const CLOSING_RULE: &str = "needs-a-newer-release";
@@ -83,6 +84,13 @@ pub fn closed(text: &str) -> String {
 pub fn is_closed(text: &str) -> bool {
     text.contains(CLOSING_RULE)
         && site::table(text).is_ok_and(|table| table.get("rule").is_some_and(|rules| rules[0] == closing_rule()))
+}
+
+/// Whether a rule has the keys with which stand-ins and composed sites close a path.
+#[must_use]
+pub fn is_refusing(rule: &Rule) -> bool {
+    let denies_everybody = |range: &Range| range.0.len() == 0;
+    rule.redirect.is_some() && rule.deny_sources.len() == 2 && rule.deny_sources.iter().all(denies_everybody)
 }
 
 /// Keys that close a rule in every release. No client gets as far as the redirect, but a rule needs a destination.

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use overlay_routes::names::{certificate_names, validated_name};
+use overlay_routes::names::certificate_names;
+use overlay_routes::proxy::validated_name;
 use overlay_routes::site::{Source, Supply};
 use parking_lot::{Mutex, RwLock};
 

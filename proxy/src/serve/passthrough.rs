@@ -127,7 +127,7 @@ async fn connect(backend: &Backend, ends: Ends, record: &mut Record) -> Result<(
 
         let reason = match result.map_err(|error| error.reason) {
             Ok(stream) => return Ok((stream, instance)),
-            Err(reason) if tried.len() >= backend.transport.max_connects(&backend.pool, MAX_ATTEMPTS) => {
+            Err(reason) if tried.len() >= backend.pool.max_connects(&backend.transport, MAX_ATTEMPTS) => {
                 return Err(reason);
             }
             Err(reason) => reason,

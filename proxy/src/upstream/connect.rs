@@ -18,7 +18,6 @@ use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::loopback;
-use super::pool::Pool;
 use crate::socket::Socket;
 use crate::stream::Stream;
 use crate::tls::{Failure, Peer};
@@ -145,11 +144,6 @@ impl Transport {
 
         let id = digest::short(&[name.unwrap_or_default(), &serde_json::to_string(&wanted)?]);
         Ok(Self { id, tls: Some(Arc::new(settings)), ..self })
-    }
-
-    /// Raises a limit on attempts to connect, so that every address of a URL gets one.
-    pub(crate) fn max_connects(&self, pool: &Pool, usual: usize) -> usize {
-        if self.is_to_url { usual.max(pool.members.load().len()) } else { usual }
     }
 
     pub(super) fn is_secure(&self) -> bool {

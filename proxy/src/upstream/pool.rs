@@ -10,6 +10,7 @@ use overlay_routes::Reason;
 use overlay_routes::backend_url::SERVER_ID;
 use overlay_routes::balance::{self, Budget, Candidate, Health};
 
+use super::connect::Transport;
 use super::connections::Connections;
 use super::failures::Failures;
 use crate::digest;
@@ -83,6 +84,11 @@ pub(crate) struct Pool {
 }
 
 impl Pool {
+    /// Raises a limit on attempts to connect, so that every address of a URL gets one.
+    pub(crate) fn max_connects(&self, transport: &Transport, usual: usize) -> usize {
+        if transport.is_to_url { usual.max(self.members.load().len()) } else { usual }
+    }
+
     /// Chooses an instance, if possible one that has not been tried.
     pub(crate) fn choose(&self, tried: &[SocketAddr], now_ms: u64) -> Result<Arc<Instance>, Reason> {
         let members = self.members.load();

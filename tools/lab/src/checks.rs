@@ -55,6 +55,7 @@ const PURE: &[(&str, &[&str])] = &[
             "parking_lot",
             "serde",
             "serde_json",
+            "thiserror",
         ],
     ),
     (

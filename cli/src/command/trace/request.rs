@@ -296,6 +296,12 @@ fn follow(
     way.pass("site", format!("{}, {origin}", detail.info.name));
     // The client's requests may have gone to another host of the proxy, which has the same rules and instances.
     way.note_failures(detail.failures.values().flatten().cloned());
+    // A site that is closed as a whole may have lost its certificate with its other keys.
+    if let ([origin], [rule]) = (&detail.origins[..], &site.rules[..])
+        && origin.closed.is_some()
+    {
+        shared_settings(way, rule, origin)?;
+    }
     certificate(way, asked.scheme, &site, detail)?;
     if let Some(lowest) = site.settings.min_tls.filter(|_| asked.scheme == Scheme::Https) {
         way.pass("min_tls", format!("the client needs TLS {} or later", lowest.number()));

@@ -53,7 +53,7 @@ impl Way {
     /// Ends the way with an answer of the proxy's own.
     pub(super) fn refuse<T>(&mut self, step: &str, reason: Reason, more: &str, permit: Option<String>) -> Option<T> {
         let outcome = match reason {
-            Reason::SourceDenied | Reason::RequestDenied => TraceOutcome::Denied,
+            Reason::Closed | Reason::SourceDenied | Reason::RequestDenied => TraceOutcome::Denied,
             Reason::NoSite | Reason::NoRule => TraceOutcome::NoRoute,
             Reason::NoInstance => TraceOutcome::PathDown,
             _ if reason.status().as_u16() < 400 => TraceOutcome::Pass,
@@ -222,7 +222,7 @@ pub(super) fn serve<'a>(
     if !rule.admits(asked.client) {
         if rule.name.as_deref() == Some(CLOSING_RULE) {
             let cause = "A later release has written the site, so it is closed here.";
-            return way.refuse("source", Reason::SourceDenied, cause, Some("an upgrade of this host".to_owned()));
+            return way.refuse("source", Reason::Closed, cause, Some("an upgrade of this host".to_owned()));
         }
         return way.deny(asked.client);
     }

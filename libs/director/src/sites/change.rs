@@ -61,6 +61,9 @@ pub fn review(proposal: &Proposal, here: &Surroundings<'_>) -> Review {
     reviewer.check_shared_hosts();
 
     let mut review = reviewer.review;
+    if review.faults.is_empty() {
+        exposure::check_closures(proposal, &mut review);
+    }
     older_proxies::check(proposal, here, &mut review);
     if review.edits.is_empty() {
         review.notes.clear();

@@ -4,15 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_control::api::{Problem, ProxyRun};
-use overlay_control::{ProblemCode, first_names};
-use overlay_routes::compose::{Base, Closure, Recipe, Sets, SettingSet, compose};
+use overlay_control::api::{ChangeSource, Problem, ProxyRun};
+use overlay_control::{ApiError, Code, ProblemCode, first_names};
+use overlay_routes::compose::{Base, Closure, Recipe, SETTINGS_KEY, Sets, SettingSet, compose};
 use overlay_routes::mesh::ServiceRules;
 use overlay_routes::proxy::Challenge;
 use overlay_routes::site::{self, ALL_HOSTS};
 use overlay_routes::values::Range;
 use overlay_routes::{ProxyDefinition, Site, guards};
 use overlay_routing::definitions::{Definitions as Store, Edit};
+use overlay_wire::definition::{Key, Kind};
 use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
 use overlay_wire::gossip::sites::{EntryKey, Subject};
 
@@ -20,6 +21,7 @@ use super::definitions::Definitions;
 use super::listeners::takes_containers;
 use super::proxies::Proxy;
 use super::{Surroundings, kinds};
+use crate::definitions::{Proposal, Review};
 
 const NAME_BALANCERS: &str = "list only the addresses of your load balancers";
 
@@ -153,7 +155,11 @@ pub(super) fn notes(store: &Store, edits: &[Edit], here: &Surroundings<'_>) -> V
             notes.extend(variable_warning(name, &new));
         }
 
-        let Some((old_key, Ok(old))) = in_charge(key, before) else { continue };
+        let Some((old_key, old)) = in_charge(key, before) else { continue };
+        let Ok(old) = old else {
+            notes.push(format!("warning: {name} was closed, and now serves requests; check its guards"));
+            continue;
+        };
         let cause = if old_key == new_key {
             String::new()
         } else {
@@ -176,6 +182,36 @@ pub(super) fn notes(store: &Store, edits: &[Edit], here: &Surroundings<'_>) -> V
         }
     }
     notes
+}
+
+/// Refuses the changes after which a defined site or a delegation would not go with its sets.
+pub(super) fn check_closures(proposal: &Proposal, review: &mut Review) {
+    let before = |key: &EntryKey| proposal.current.text(&kinds::store_key(key)?, proposal.now_ms);
+    let after = |key: &EntryKey| match proposal.changes.get(&kinds::store_key(key)?) {
+        Some(text) => text.as_deref(),
+        None => before(key),
+    };
+
+    for (subject, kind) in [(Subject::Site, Kind::SITE), (Subject::Delegation, Kind::DELEGATION)] {
+        for (name, text) in proposal.outcome(kind).into_iter().filter(|(_, text)| text.contains(SETTINGS_KEY)) {
+            let sets =
+                Base::of_site(text).unwrap_or_default().settings.into_iter().map(|set| Key::new(Kind::SETTINGS, set));
+            let mut ingredients = [Key::new(kind, name)].into_iter().chain(sets);
+            let Some(changed) = ingredients.find(|key| proposal.changes.contains_key(key)) else { continue };
+
+            let key = (subject, name.to_owned());
+            let Some((_, Err(closure))) = in_charge(&key, after) else { continue };
+            // An export has to restore, and removing a set is a way to close its sites.
+            let is_restored = proposal.source == ChangeSource::File && before(&key).is_none();
+            let was_closed = matches!(in_charge(&key, before), Some((_, Err(_))));
+            if !is_restored && !was_closed && !matches!(closure, Closure::MissingSet(_)) {
+                let what = format!("{changed} was refused, and nothing was changed");
+                let why = format!("{SETTINGS_KEY}: {name} would refuse its requests, because {closure}");
+                let next = "docs/reference/sites.md says how the keys of sets combine";
+                review.refuse(&changed, None, ApiError::new(Code::Invalid, what, why, next));
+            }
+        }
+    }
 }
 
 fn sharing_warning(key: &EntryKey, before: Option<&str>, after: Option<&str>) -> Option<String> {

@@ -36,6 +36,10 @@ pub(super) fn closures(name: &str, outline: &Outline, claim: Option<&Claim>) -> 
                 format!("define it with `overlayctl site settings add {set} --set KEY=VALUE`, or correct its name")
             }
             Closure::UnreadableSet(..) => "upgrade this host, or define the set again".to_owned(),
+            Closure::Conflict(key) if outline.recipe.usable_sets().next().is_some() => {
+                let sets = first_names(outline.recipe.usable_sets().map(|(name, _)| name));
+                format!("compare `{key}` in its definition and the sets {sets}; `overlayctl site export` shows them")
+            }
             _ => "correct the labels or the definitions; `overlayctl site export` shows the latter".to_owned(),
         };
         let what = format!("requests for {name}{path} are refused");

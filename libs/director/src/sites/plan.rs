@@ -9,7 +9,8 @@ use overlay_control::api::{
 };
 use overlay_control::{ProblemCode, Timestamp, first_names};
 use overlay_routes::Invalid;
-use overlay_routes::names::{Names, certificate_names, is_below, validated_name};
+use overlay_routes::names::{Names, certificate_names, is_below};
+use overlay_routes::proxy::validated_name;
 use overlay_routes::site::{Source, Supply};
 use overlay_routes::values::Target;
 use overlay_wire::HostId;

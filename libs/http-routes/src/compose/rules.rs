@@ -206,7 +206,8 @@ impl<'a> Composer<'a> {
         for (name, set) in self.recipe.usable_sets() {
             let entry = set.layer.winner(&cell.region);
             // The pages of a login lie outside the path that it guards.
-            if named.contains(name) || entry.forwards() && !entry.region.path().is_empty() {
+            let has_page = entry.forwards() || entry.blocks() && part.is_none();
+            if named.contains(name) || has_page && !entry.region.path().is_empty() {
                 let is_by_label = !self.recipe.base.settings.contains(name);
                 choices.push(Choice { layer: &set.layer, entry, is_by_label });
             }

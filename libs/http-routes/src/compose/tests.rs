@@ -229,6 +229,12 @@ fn partners_path_does_not_hide_a_guard_from_the_stripping_service_around_it() {
     composed(base, &["path=/app strip=true", "path=/app/admin"]).assert_outcomes(&[("/app/ADMIN", "bad_path")]);
 }
 
+#[test]
+fn set_responds_at_a_path_that_no_service_has() {
+    let sets = json!({ "s": { "rule": [{ "exact": "/robots.txt", "respond": "no" }] } });
+    assert!(compose(&recipe(&json!({}), &sets, &["path=/app settings=s"])).rule("/robots.txt").respond.is_some());
+}
+
 fn any_guards() -> impl Strategy<Value = Table> {
     let guards = vec![
         ("sources", json!("10.0.0.0/8")),

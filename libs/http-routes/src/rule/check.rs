@@ -56,7 +56,7 @@ pub enum Violation {
     AmbiguousPath,
     #[error("a path already matches everything below it, so leave the * out")]
     WildcardInPath,
-    #[error("give one of `to`, `redirect` and `respond`")]
+    #[error("give one of `to`, `redirect` and `respond`, and unset the others")]
     UnclearDestination,
     #[error("it replaces the rule's `path`, and does not go with a new `path`, `exact` or `regex`")]
     MisplacedPrefix { key: &'static str },

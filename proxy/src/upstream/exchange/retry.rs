@@ -71,7 +71,7 @@ impl Retries {
             rule_allows_retry(call, result, attempts - self.unsent)
         } else {
             self.unsent += 1;
-            usize::from(self.unsent) < call.transport.max_connects(call.pool, MAX_UNSENT)
+            usize::from(self.unsent) < call.pool.max_connects(call.transport, MAX_UNSENT)
         };
         if !is_allowed || call.content.progress().is_some_and(|progress| !progress.can_replay) {
             return None;

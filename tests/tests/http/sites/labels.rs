@@ -33,7 +33,7 @@ fn path_is_closed_until_its_login_is_defined_and_shares_the_limit_of_its_delegat
     let trace = format!("trace {OUTSIDE} http://two.test/api/x");
 
     edge.await_verdict("GET two.test", (200, ""))?;
-    edge.await_verdict("GET two.test/api/x", (403, "source_denied"))?;
+    edge.await_verdict("GET two.test/api/x", (403, "closed"))?;
     assert!(edge.await_problem("h3", "SITE_CLOSED")?.contains("login is not defined"));
     let refusal = edge.lab().ctl("h1", &Vec::from_iter(trace.split(' ')))?;
     assert!(format!("{refusal:?}").contains("login is not defined"), "{refusal:?}");

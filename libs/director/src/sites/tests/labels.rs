@@ -147,3 +147,18 @@ fn guard_of_another_proxy_draws_a_warning_until_the_whole_site_has_one() {
         assert_eq!(cluster.codes() == ["SITE_UNGUARDED"], warns, "{keys}");
     }
 }
+
+#[test]
+fn change_that_would_close_a_defined_site_is_refused() {
+    let mut cluster = Cluster::new();
+    let site = |range| format!(r#"{{"to":"nas","settings":"lan","sources":"{range}"}}"#);
+    cluster.write(Subject::Settings, "lan", r#"{"sources":"10.0.0.0/8"}"#, None).unwrap();
+    cluster.write(Subject::Site, "a.test", &site("10.1.0.0/16"), None).unwrap();
+
+    let of_site = cluster.write(Subject::Site, "a.test", &site("192.0.2.0/24"), None);
+    let of_set = cluster.write(Subject::Settings, "lan", r#"{"sources":"192.0.2.0/24"}"#, None);
+    for result in [of_site, of_set] {
+        assert!(result.unwrap_err().why.starts_with("settings: a.test would refuse"));
+    }
+    assert_eq!(cluster.served("a.test"), "nas");
+}
