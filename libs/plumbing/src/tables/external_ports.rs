@@ -92,8 +92,9 @@ pub fn script(config: &PlumbingConfig, ports: &ExternalPorts, outward: &BTreeSet
     prefix_set(&mut text, "node", ports.node_port_ranges.iter().copied());
     dns_bridge_sets(&mut text, outward);
     for family in Family::ALL {
-        maps(&mut text, family, ports);
+        node_port_map(&mut text, family, ports);
         for protocol in ServiceProtocol::ALL {
+            address_map(&mut text, family, protocol, ports);
             source_sets(&mut text, family, protocol, ports);
         }
     }
@@ -112,22 +113,37 @@ fn words(family: Family) -> (&'static str, &'static str, u8) {
     }
 }
 
-fn maps(text: &mut String, family: Family, ports: &ExternalPorts) {
-    let (mut node_ports, mut addresses) = (Vec::new(), Vec::new());
-    for ((protocol, entrance), Destination { address, .. }) in &ports.entrances {
-        let (protocol, target) = (protocol.number(), format!("{} . {}", address.ip(), address.port()));
-        match *entrance {
-            Entrance::NodePort(of, port) if of == family => node_ports.push(format!("{protocol} . {port} : {target}")),
-            Entrance::Address(at) if Family::of(at.ip()) == family => {
-                addresses.push(format!("{} . {protocol} . {} : {target}", at.ip(), at.port()));
-            }
-            Entrance::NodePort(..) | Entrance::Address(_) => {}
+fn node_port_map(text: &mut String, family: Family, ports: &ExternalPorts) {
+    let mut elements = Vec::new();
+    for ((protocol, entrance), Destination { address: to, .. }) in &ports.entrances {
+        if let Entrance::NodePort(of, port) = *entrance
+            && of == family
+        {
+            elements.push(format!("{} . {port} : {} . {}", protocol.number(), to.ip(), to.port()));
         }
     }
+
     let (_, address, n) = words(family);
     let kind = format!("inet_proto . inet_service : {address} . inet_service");
-    line(text, 1, format_args!("map node_ports{n} {{ type {kind};{} }}", list_of(&node_ports)));
-    line(text, 1, format_args!("map addresses{n} {{ type {address} . {kind};{} }}", list_of(&addresses)));
+    line(text, 1, format_args!("map node_ports{n} {{ type {kind};{} }}", list_of(&elements)));
+}
+
+/// The targets of external addresses. Each protocol has its own map, because `nft` 0.9.8 refuses a key with more parts than the value.
+fn address_map(text: &mut String, family: Family, protocol: ServiceProtocol, ports: &ExternalPorts) {
+    let mut elements = Vec::new();
+    for ((of, entrance), Destination { address: to, .. }) in &ports.entrances {
+        if let Entrance::Address(at) = entrance
+            && *of == protocol
+            && Family::of(at.ip()) == family
+        {
+            elements.push(format!("{} . {} : {} . {}", at.ip(), at.port(), to.ip(), to.port()));
+        }
+    }
+
+    let (_, address, n) = words(family);
+    let name = protocol.name();
+    let kind = format!("{address} . inet_service");
+    line(text, 1, format_args!("map addresses_{name}{n} {{ type {kind} : {kind};{} }}", list_of(&elements)));
 }
 
 /// The addresses that only some clients may use, and those clients. Each protocol has its own sets, because the kernel refuses what
@@ -168,19 +184,15 @@ fn destinations(config: &PlumbingConfig) -> Vec<String> {
     ];
     for family in Family::ALL {
         let (ip, _, n) = words(family);
-        lines.extend(ServiceProtocol::ALL.map(ServiceProtocol::name).map(|name| {
-            let (key, drop) =
-                (format!("{ip} daddr . {name} dport"), "counter drop comment \"outside loadBalancerSourceRanges\"");
-            format!("  {key} @restricted_{name}{n} {key} . {ip} saddr != @allowed_{name}{n} {drop}")
-        }));
-        let port = "meta l4proto . th dport";
-        let key = format!("{ip} daddr . {port}");
-        lines.extend([
-            format!("  meta l4proto {{ 6, 17, 132 }} dnat {ip} addr . port to {key} map @addresses{n}"),
-            format!(
-                "  meta l4proto {{ 6, 17, 132 }} {ip} daddr @node{n} fib daddr type local dnat {ip} addr . port to {port} map @node_ports{n}"
-            ),
-        ]);
+        for name in ServiceProtocol::ALL.map(ServiceProtocol::name) {
+            let key = format!("{ip} daddr . {name} dport");
+            let drop = "counter drop comment \"outside loadBalancerSourceRanges\"";
+            lines.push(format!("  {key} @restricted_{name}{n} {key} . {ip} saddr != @allowed_{name}{n} {drop}"));
+            lines.push(format!("  dnat {ip} addr . port to {key} map @addresses_{name}{n}"));
+        }
+
+        let at_node = format!("meta l4proto {{ 6, 17, 132 }} {ip} daddr @node{n} fib daddr type local");
+        lines.push(format!("  {at_node} dnat {ip} addr . port to meta l4proto . th dport map @node_ports{n}"));
     }
     lines.extend([
         "}".to_owned(),
@@ -281,6 +293,19 @@ mod tests {
             elements::difference(&text(2000), &text(2001)).as_deref(),
             Some("add element inet overlay-services node_ports4 { 17 . 32000 : 10.96.0.7 . 80 }\n")
         );
+    }
+
+    #[test]
+    fn maps_have_as_many_parts_in_the_key_as_in_the_value_for_old_nft() {
+        let text = text(1);
+        let maps: Vec<&str> = text.lines().filter(|line| line.trim_start().starts_with("map ")).collect();
+        assert!(maps.iter().any(|map| map.contains("203.0.113.1 . 443 : 10.96.0.8 . 443")), "{text}");
+
+        for map in maps {
+            let (declaration, _) = map.split_once(';').unwrap();
+            let (key, value) = declaration.split_once(" : ").unwrap();
+            assert_eq!(key.matches(" . ").count(), value.matches(" . ").count(), "{map}");
+        }
     }
 
     #[test]
