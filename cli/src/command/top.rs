@@ -89,7 +89,7 @@ fn rows(now: &Figures, before: Option<&Figures>, seconds: f64) -> Vec<Rates> {
 
 fn table(first_columns: &[&'static str], rows: Vec<Rates>) -> Table {
     let mut table = Table::new(
-        &[first_columns, &["REQUESTS/S", "4XX", "5XX", "P50", "P99", "SENT/S", "OWN ANSWERS", "AUDITED"]].concat(),
+        &[first_columns, &["REQUESTS/S", "4XX", "5XX", "P50", "P99", "SENT/S", "BY PROXY", "AUDITED"]].concat(),
     )
     .with_optional(&["SENT/S", "P50", "4XX"]);
     let has_audits = rows.iter().any(|row| row.audited.is_some());

@@ -157,7 +157,7 @@ codes! {
     AlreadyRunning "ALREADY_RUNNING" CONFLICT "Another daemon uses the state or runtime directory."
         "Stop it, or set `[paths]`.";
     TakeOver "TAKE_OVER" FAILED "A new daemon could not take over, and the old one carries on."
-        "Correct what the message names, and [upgrade](../guide/operations.md#upgrade) again.";
+        "Correct what the message names, and [upgrade](../guide/upgrade.md) again.";
     Identity "IDENTITY" FAILED "The identity key is missing, unreadable or not the configured one."
         "Check its [mode and owner](configuration.md#syntax), or restore it from a backup.";
     IdentityInUse "IDENTITY_IN_USE" FAILED "Another machine is running with this host's identity."

@@ -453,7 +453,7 @@ problem_codes! {
         "Name a set with the label `overlay.service.settings`, or add `overlay.service.unguarded=true`.";
     TakeOverFailed "TAKE_OVER_FAILED" Fallback Flows
         "Yes, with the old release and the old settings."
-        "Correct what the message names, and [upgrade](../guide/operations.md#upgrade) again.";
+        "Correct what the message names, and [upgrade](../guide/upgrade.md) again.";
     UdpJoiningOff "UDP_JOINING_OFF" Fallback Flows
         "Yes, UDP more slowly."
         "Update the kernel.";

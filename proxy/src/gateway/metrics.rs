@@ -44,12 +44,12 @@ fn add_requests(page: &mut Page, routes: &[RouteTotals]) {
     }
 
     let bounds = WAIT_BOUNDS_MS.map(|ms| ms as f64 / 1e3);
-    let mut latencies = page.histogram("overlay_gateway_wait_seconds", "The time until an answer began.");
+    let mut latencies = page.histogram("overlay_gateway_wait_seconds", "The time to the first byte of a response.");
     for route in routes {
         latencies.buckets(&labels(route, &[]), &bounds, &route.counts.waits, route.counts.wait_us as f64 / 1e6);
     }
 
-    let mut bytes = page.counter("overlay_gateway_sent_bytes_total", "The bodies of answers.");
+    let mut bytes = page.counter("overlay_gateway_sent_bytes_total", "The bodies of responses.");
     for route in routes {
         bytes.sample(&labels(route, &[]), route.counts.sent_bytes);
     }

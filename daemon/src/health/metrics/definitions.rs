@@ -339,14 +339,14 @@ metrics! {
             "Requests, by the class of their status."
             manual: "Only on hosts with a proxy, from a site's first request on. `1xx` to `5xx`.";
         ProxyWait = Histogram "overlay_proxy_wait" "seconds" ["site" "service"]
-            "The time until an answer began."
-            manual: "Only on hosts with a proxy. The time until an answer began.";
+            "The time to the first byte of a response."
+            manual: "Only on hosts with a proxy. The time to the first byte of a response.";
         ProxySent = Counter "overlay_proxy_sent" "bytes" ["site" "service"]
-            "The bodies of answers."
-            manual: "Only on hosts with a proxy. The bodies of answers.";
+            "The bodies of responses."
+            manual: "Only on hosts with a proxy. The bodies of responses.";
         ProxyAnswers = Counter "overlay_proxy_answers" "" ["site" "reason"]
-            "Requests that the proxy has answered itself."
-            manual: "Only on hosts with a proxy. Its [own answers](proxy.md#answers).";
+            "Responses that the proxy has generated itself."
+            manual: "Only on hosts with a proxy. Its [own responses](proxy.md#the-proxys-own-responses).";
         ProxyEvents = Counter "overlay_proxy_events" "" ["site" "service" "event"]
             "Retries, ejections, cache hits and the like."
             manual: "Only on hosts with a proxy. Retries, ejections and [other events](proxy.md#events).";
@@ -370,11 +370,11 @@ metrics! {
                      for calls to a service in the mesh, and `server` for requests that rules check. One request can count \
                      on both.";
         MeshWait = Histogram "overlay_mesh_wait" "seconds" ["side" "client" "service"]
-            "The time until an answer began."
-            manual: "Only on such hosts. The time until an answer began.";
+            "The time to the first byte of a response."
+            manual: "Only on such hosts. The time to the first byte of a response.";
         MeshAnswers = Counter "overlay_mesh_answers" "" ["side" "client" "service" "reason"]
-            "Requests that the mesh proxy has answered itself."
-            manual: "Only on such hosts. The proxy's [own answers](proxy.md#answers), such as `request_denied`.";
+            "Responses that the mesh proxy has generated itself."
+            manual: "Only on such hosts. The proxy's [own responses](proxy.md#the-proxys-own-responses), such as `request_denied`.";
         MeshEvents = Counter "overlay_mesh_events" "" ["side" "client" "service" "event"]
             "Retries, ejections, faults, audited requests and the like."
             manual: "Only on such hosts. Retries, `fault`, `audited` and [other events](proxy.md#events).";
