@@ -5,9 +5,10 @@ use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 use std::{env, fs};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use overlay_netns_harness::machine::Machine;
 use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, run};
+use overlay_packaging::platform::Architecture;
 use overlay_tests::{can_make_namespaces, lab_name};
 use serde_json::Value;
 
@@ -68,6 +69,15 @@ impl Hosts {
         Ok(Some(hosts))
     }
 
+    /// The host that a page names.
+    pub(super) fn machine(&self, name: &str) -> Result<&Machine> {
+        match name {
+            "h1" => Ok(&self.h1),
+            "h2" => Ok(&self.h2),
+            _ => bail!("the page names the host {name}"),
+        }
+    }
+
     /// Types `sudo overlayctl node add` on h1.
     pub(super) fn add(&self, words: &str) -> Result<Terminal> {
         Terminal::start(&self.h1, &format!("sudo overlayctl node add {words}"))
@@ -104,7 +114,7 @@ pub(super) fn boot_machine(lab: &Lab, name: &str) -> Result<Machine> {
 }
 
 /// Puts the Debian package into the user's home. It is built once for all tests, and kept in memory.
-fn download_package(machine: &Machine) -> Result<()> {
+pub(super) fn download_package(machine: &Machine) -> Result<()> {
     static PACKAGES: Mutex<Vec<(PathBuf, Vec<u8>)>> = Mutex::new(Vec::new());
     let mut packages = PACKAGES.lock().unwrap_or_else(PoisonError::into_inner);
 
@@ -116,15 +126,16 @@ fn download_package(machine: &Machine) -> Result<()> {
             let mut dist = Command::new(binaries.path("overlay-lab"));
             run(dist.args(["dist", "--dev", "--format", "deb", "--out"]).arg(built.path()))?;
         }
+        let ending = format!("_{}.deb", Architecture::OWN.debian_name());
         for file in fs::read_dir(release.as_deref().unwrap_or(built.path()))? {
             let file = file?;
-            if file.path().extension().is_some_and(|ending| ending == "deb") {
+            if file.file_name().to_string_lossy().ends_with(&ending) {
                 packages.push((file.file_name().into(), fs::read(file.path())?));
             }
         }
     }
 
-    ensure!(packages.len() == 1, "{RELEASE} must have exactly one Debian package");
+    ensure!(packages.len() == 1, "{RELEASE} must have exactly one Debian package for this architecture");
     let (name, bytes) = &packages[0];
     Ok(fs::write(machine.path("/home/admin").join(name), bytes)?)
 }

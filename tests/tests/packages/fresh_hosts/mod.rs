@@ -4,6 +4,7 @@ mod dns_challenge;
 mod failures;
 mod hosts;
 mod logins;
+mod plain_hosts;
 mod readme;
 mod releases;
 mod repeats;

@@ -3,8 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context as _, Result, bail};
-use overlay_netns_harness::machine::Machine;
+use anyhow::{Context as _, Result};
 use overlay_netns_harness::{run_in, wait_for};
 use overlay_tests::page::{Page, Step};
 use overlay_tests::sites::{Helper, PUBLIC, pebble_script};
@@ -94,9 +93,9 @@ fn start_authority(hosts: &Hosts, directory: &Path) -> Result<Helper> {
 
 fn follow(hosts: &Hosts, step: &Step) -> Result<()> {
     match step {
-        Step::Append { host, file, text } => Ok(fs::write(machine(hosts, host)?.path("/home/admin").join(file), text)?),
+        Step::Append { host, file, text } => Ok(fs::write(hosts.machine(host)?.path("/home/admin").join(file), text)?),
         Step::Run { host, command, exit_code, prints } => {
-            let mut terminal = Terminal::start(machine(hosts, host)?, command)?;
+            let mut terminal = Terminal::start(hosts.machine(host)?, command)?;
             if command.contains("apt install") {
                 terminal.answer("[Y/n]", "y")?;
             } else if command.contains("overlayctl setup") || command.contains("node add") {
@@ -104,14 +103,6 @@ fn follow(hosts: &Hosts, step: &Step) -> Result<()> {
             }
             terminal.expect(*exit_code, prints).map(drop)
         }
-    }
-}
-
-fn machine<'a>(hosts: &'a Hosts, name: &str) -> Result<&'a Machine> {
-    match name {
-        "h1" => Ok(&hosts.h1),
-        "h2" => Ok(&hosts.h2),
-        _ => bail!("README names the host {name}"),
     }
 }
 

@@ -13,6 +13,7 @@ use tempfile::NamedTempFile;
 /// The time for one command, which may pack, send and install unoptimised programs.
 pub(super) const LIMIT: Duration = Duration::from_secs(240);
 pub(super) const QUESTION: &str = "[y/N]";
+const TOKEN_START: &str = "OVL1-";
 
 pub(super) struct Terminal {
     command: String,
@@ -52,14 +53,25 @@ impl Terminal {
     }
 
     /// Waits for the end, checks the exit code and a part of the output, and returns all of it.
-    pub(super) fn expect(mut self, code: i32, text: &str) -> Result<String> {
+    pub(super) fn expect(self, code: i32, text: &str) -> Result<String> {
+        let shown = self.finish(code, text)?;
+        ensure!(!shown.contains(TOKEN_START), "a token is on the screen");
+        Ok(shown)
+    }
+
+    /// Waits for the end of `invite`, and returns the token.
+    pub(super) fn expect_token(self) -> Result<String> {
+        let shown = self.finish(0, TOKEN_START)?;
+        shown.split_whitespace().find(|word| word.starts_with(TOKEN_START)).map(str::to_owned).context("no token")
+    }
+
+    fn finish(mut self, code: i32, text: &str) -> Result<String> {
         wait_for("the command to end", LIMIT, || self.has_ended().then_some(())).with_context(|| self.text())?;
         let status = self.child.wait()?;
         let shown = self.text();
 
         println!("$ {}\n{shown}", self.command);
         ensure!(status.code() == Some(code) && shown.contains(text), "expected {code} and `{text}`, got {status}");
-        ensure!(!shown.contains("OVL1-"), "a token is on the screen");
         Ok(shown)
     }
 

@@ -1,4 +1,4 @@
-//! The README's quick starts repeat commands of the guides, which other tests run. This keeps the copies alike, and needs no root.
+//! The README's quick start for Kubernetes repeats commands of the guides, which other tests run. This keeps the copies alike, and needs no root.
 
 use anyhow::Result;
 use overlay_tests::page::{Block, Step};
@@ -31,14 +31,5 @@ fn kubernetes_has_the_guides_commands_with_the_files_of_a_release() -> Result<()
     expected.extend(selftest);
 
     assert_eq!(commands("README.md", &["sudo ctr", "overlayctl kubernetes check"])?, expected);
-    Ok(())
-}
-
-#[test]
-fn plain_hosts_have_the_guides_commands_with_the_pool_of_its_examples() -> Result<()> {
-    let mut expected = commands("docs/guide/install.md", &["sudo overlayctl setup"])?;
-    expected[0].push_str(" --pool 10.42.0.0/16");
-
-    assert_eq!(commands("README.md", &["sudo overlayctl setup"])?, expected);
     Ok(())
 }
