@@ -1,7 +1,7 @@
-//! The bill of materials of a release, in CycloneDX 1.5: the crates in the programs, and the Debian packages in the image.
+//! The bill of materials of a release, in CycloneDX 1.5: the crates in the programs, and the Debian packages in the images.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
@@ -10,13 +10,22 @@ use overlay_packaging::image::{CRATES, linked_crates};
 use overlay_packaging::platform::Architecture;
 use serde_json::{Value, json};
 
-/// Describes the programs of a commit, and their image. It has no time and no serial number, so it is the same in every build.
-pub(super) fn of(commit: &str, image: &Path) -> Result<Value> {
+/// Describes the programs of a commit, and their images. It has no time and no serial number, so it is the same in every build.
+pub(super) fn of(commit: &str, images: &[(Architecture, PathBuf)]) -> Result<Value> {
     let version = env!("CARGO_PKG_VERSION");
     let compiler = run(Command::new("rustc").arg("--version").current_dir(workspace()))?;
     let compiler = compiler.split(' ').nth(1).unwrap_or_default();
     let standard = json!({ "type": "library", "name": "Rust standard library", "version": compiler, "licenses": licences("MIT OR Apache-2.0") });
-    let components = [vec![standard], crates()?, debian_packages(image)?].concat();
+
+    let mut components = vec![standard];
+    for (architecture, image) in images {
+        for component in [crates(*architecture)?, debian_packages(*architecture, image)?].concat() {
+            if !components.contains(&component) {
+                components.push(component);
+            }
+        }
+    }
+
     let product = json!({
         "type": "application",
         "name": "overlayd",
@@ -39,7 +48,7 @@ fn escaped(version: &str) -> String {
     version.replace('+', "%2B").replace(':', "%3A")
 }
 
-fn crates() -> Result<Vec<Value>> {
+fn crates(architecture: Architecture) -> Result<Vec<Value>> {
     let lock = std::fs::read_to_string(workspace().join("Cargo.lock"))?;
     let field = |entry: &str, key: &str| {
         entry.lines().find_map(|line| Some(line.strip_prefix(key)?.strip_prefix(" = ")?.trim_matches('"').to_owned()))
@@ -58,16 +67,16 @@ fn crates() -> Result<Vec<Value>> {
             "hashes": Vec::from_iter(sums.get(&key).map(|sum| json!({ "alg": "SHA-256", "content": sum }))),
         })
     };
-    Ok(linked_crates(&CRATES, Architecture::OWN)?.into_iter().map(component).collect())
+    Ok(linked_crates(&CRATES, architecture)?.into_iter().map(component).collect())
 }
 
 /// Reads the image's own lists. They include the C library, which the static programs contain too.
-fn debian_packages(image: &Path) -> Result<Vec<Value>> {
+fn debian_packages(architecture: Architecture, image: &Path) -> Result<Vec<Value>> {
     let script = "tar -xOf \"$1\" layer.tar | tar -xO --wildcards '*/doc/PACKAGES'";
     let lists = run(Command::new("sh").args(["-c", script, "sh"]).arg(image))?;
     let entries = lists.lines().filter_map(|line| line.split_once(" (source: ")?.0.split_once(' '));
     let component = |(name, version): (&str, &str)| {
-        let purl = format!("pkg:deb/debian/{name}@{}?arch={}", escaped(version), Architecture::OWN.debian_name());
+        let purl = format!("pkg:deb/debian/{name}@{}?arch={}", escaped(version), architecture.debian_name());
         (purl.clone(), json!({ "type": "library", "name": name, "version": version, "purl": purl }))
     };
     let packages: BTreeMap<_, _> = entries.map(component).collect();

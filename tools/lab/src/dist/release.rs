@@ -1,4 +1,4 @@
-//! `cargo lab release`: everything that a user downloads, from one build of static programs.
+//! `cargo lab release`: everything that a user downloads, from one build of static programs for each architecture.
 
 use overlay_lab::{packages, record};
 use std::collections::BTreeSet;
@@ -9,7 +9,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use overlay_netns_harness::{Binaries, Profile, run as printed, target_directory, workspace};
-use overlay_packaging::image::{OVERLAYD_IMAGE, overlayd_image, program_names};
+use overlay_packaging::image::{OVERLAYD_IMAGE, foreign_image, overlayd_image, program_names};
 use overlay_packaging::platform::Architecture;
 
 use super::files::{copy, find, output, write};
@@ -34,6 +34,16 @@ pub(crate) struct Options {
     /// The tag that is being released. It must be `v` and the version, and the change log must have a section for it.
     #[arg(long)]
     tag: Option<String>,
+    /// The architectures to build for.
+    #[arg(long, value_delimiter = ',', default_value = "x86_64,aarch64")]
+    arch: Vec<Architecture>,
+}
+
+/// The programs for one architecture.
+pub(super) struct Build {
+    pub(super) architecture: Architecture,
+    pub(super) profile: Profile,
+    pub(super) binaries: Binaries,
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
@@ -43,7 +53,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     if let Some(tag) = &options.tag {
         check_tag(tag, &fs::read_to_string(workspace().join("CHANGELOG.md"))?)?;
     }
-    let out = options.out.clone().map_or_else(|| anyhow::Ok(target_directory()?.join("dist").join(VERSION)), Ok)?;
+    let out = options.out.clone().map_or_else(default_directory, Ok)?;
     if options.out.is_none() && out.exists() {
         fs::remove_dir_all(&out)?;
     }
@@ -55,12 +65,29 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     // Before the long build.
     packages::provide(image::NEEDS)?;
     provide_tools(&FORMATS)?;
+    options.arch.iter().try_for_each(|architecture| packages::provide_for(*architecture))?;
+
     let programs = Vec::from_iter(PROGRAMS.into_iter().chain(program_names()).collect::<BTreeSet<_>>());
-    let binaries = build_static(Architecture::OWN, Profile::Release, &programs)?;
+    let mut builds = Vec::new();
+    for &architecture in &options.arch {
+        let binaries = build_static(architecture, Profile::Release, &programs)?;
+        builds.push(Build { architecture, profile: Profile::Release, binaries });
+    }
+
     let commit = git(&["rev-parse", "HEAD"])?;
-    assemble((&binaries, Profile::Release), commit.trim(), &options.repository, &out)?;
+    assemble(&builds, commit.trim(), &options.repository, &out)?;
     find(&out, ".")?.iter().for_each(|file| println!("{}", out.join(file.trim_start_matches("./")).display()));
     Ok(())
+}
+
+/// The directory that gets the files unless another is named.
+pub(super) fn default_directory() -> Result<PathBuf> {
+    Ok(target_directory()?.join("dist").join(VERSION))
+}
+
+/// The name of the image's archive.
+pub(super) fn image_file(architecture: Architecture) -> String {
+    format!("overlayd-{VERSION}-{}-image.tar", architecture.name())
 }
 
 fn check_tag(tag: &str, change_log: &str) -> Result<()> {
@@ -74,20 +101,27 @@ fn check_tag(tag: &str, change_log: &str) -> Result<()> {
 }
 
 /// Writes all files of a release into a directory.
-pub(super) fn assemble(
-    (binaries, profile): (&Binaries, Profile),
-    commit: &str,
-    repository: &str,
-    out: &Path,
-) -> Result<()> {
+pub(super) fn assemble(builds: &[Build], commit: &str, repository: &str, out: &Path) -> Result<()> {
     fs::create_dir_all(out).with_context(|| format!("cannot create {}", out.display()))?;
-    let (out, name) = (out.canonicalize()?, format!("{repository}:{VERSION}"));
+    let out = out.canonicalize()?;
+    let name = format!("{repository}:{VERSION}");
     let work = tempfile::tempdir_in(&out)?;
-    let archive = work.path().join("image.tar");
-    overlayd_image(binaries, &name, &archive)?;
-    record::write(&out.join(format!("overlayd-{VERSION}.cdx.json")), &bill::of(commit, &archive)?)?;
-    fs::rename(&archive, out.join(format!("overlayd-{VERSION}-{}-image.tar", Architecture::OWN.name())))?;
-    build(binaries, profile, Architecture::OWN, &FORMATS, &out)?;
+
+    let mut images = Vec::new();
+    for Build { architecture, profile, binaries } in builds {
+        build(binaries, *profile, *architecture, &FORMATS, &out)?;
+
+        let archive = work.path().join("image.tar");
+        if architecture.is_foreign() {
+            foreign_image(binaries, *architecture, &name, &archive)?;
+        } else {
+            overlayd_image(binaries, &name, &archive)?;
+        }
+        let image = out.join(image_file(*architecture));
+        fs::rename(&archive, &image)?;
+        images.push((*architecture, image));
+    }
+    record::write(&out.join(format!("overlayd-{VERSION}.cdx.json")), &bill::of(commit, &images)?)?;
 
     let source = workspace().join("dist/kubernetes");
     let manifest = fs::read_to_string(source.join("overlayd.yaml"))?.replace(OVERLAYD_IMAGE, &name);

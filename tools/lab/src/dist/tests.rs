@@ -18,12 +18,9 @@ fn pack(endings: &[&str], out: &Path) -> Result<Vec<PathBuf>> {
     let mut packages = PACKAGES.lock().unwrap_or_else(PoisonError::into_inner);
     if packages.is_empty() {
         let work = tempfile::tempdir()?;
-        release::assemble(
-            (&Binaries::for_tests()?, Profile::Dev),
-            "0123abc",
-            "registry.example/net/overlayd",
-            work.path(),
-        )?;
+        let build =
+            release::Build { architecture: Architecture::OWN, profile: Profile::Dev, binaries: Binaries::for_tests()? };
+        release::assemble(&[build], "0123abc", "registry.example/net/overlayd", work.path())?;
         sh(
             work.path(),
             "sha256sum --check SHA256SUMS && tar -xOf *-image.tar manifest.json >image.json && rm *-image.tar",
