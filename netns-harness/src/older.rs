@@ -5,7 +5,7 @@ use overlay_packaging::binaries::{Binaries, cargo, target_directory, workspace};
 use overlay_packaging::image::older_program_names;
 use overlay_packaging::process::run;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// The commit of each release. Every `revision` below is one of these numbers, or anything that Git knows.
@@ -14,6 +14,8 @@ const RELEASES: [(&str, &str); 3] = [("0.1.0", "772f268d"), ("0.2.0", "3690faeb"
 pub const LAST_RELEASE: &str = RELEASES[RELEASES.len() - 1].1;
 
 const HOST_PACKAGES: [&str; 6] = ["-p", "overlay-daemon", "-p", "overlay-cli", "-p", "overlay-plugins"];
+/// The further targets for a package. The other crates stay selected, so that their dependencies are not compiled again.
+const PACKING: [&str; 6] = ["-p", "overlay-proxy", "-p", "overlay-lab", "--bin", "overlay-lab"];
 
 /// Builds `overlayd`, `overlayctl`, the plugins and any proxy of a revision, unless that was done before.
 pub fn build(revision: &str) -> Result<Binaries> {
@@ -37,6 +39,18 @@ pub fn build_image_programs(revision: &str) -> Result<Binaries> {
     let proxy = file(revision, "proxy/Cargo.toml").is_ok().then_some("overlay-proxy");
     let programs = older_program_names().chain(proxy).flat_map(|program| ["--bin", program]);
     build_targets(revision, &programs.chain(["--workspace"]).collect::<Vec<_>>(), "debug/overlay-kubernetes")
+}
+
+/// The Debian package of a revision from 0.3.0 on. Its own lab packs it, from the programs of [`build`].
+pub fn build_package(revision: &str) -> Result<PathBuf> {
+    let programs = PathBuf::from(build(revision)?.path(""));
+    let lab = build_targets(revision, &[&HOST_PACKAGES[..], &PACKING].concat(), "debug/overlay-lab")?;
+
+    let out = programs.join("package");
+    let mut dist = Command::new(lab.path("overlay-lab"));
+    dist.args(["dist", "--dev", "--format", "deb", "--out"]).arg(&out).env("OVERLAY_BIN_DIR", &programs);
+    let written = run(&mut dist)?;
+    written.lines().find(|file| file.ends_with(".deb")).map(PathBuf::from).context("no package was written")
 }
 
 /// A file of the source tree as it was in a revision.

@@ -1,9 +1,12 @@
 //! A Debian kernel in a virtual machine on a tap: the kernel's own tunnels as a peer, without modules on this machine.
 //!
 //! Plain emulation boots in a few seconds and is for function only. The image (kernel and initramfs of busybox, `ip`, `wg`
-//! and `ping`) is made once from Debian packages and kept in the cache.
+//! and `ping`) is made once from Debian packages and kept in the cache. A guest can also boot a whole system, [`DebianImage`].
+
+mod debian;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use overlay_packaging::platform::Architecture;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -13,14 +16,18 @@ use std::sync::OnceLock;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
+pub use self::debian::DebianImage;
 use crate::command::{ip_batch, run};
-use crate::lab::Lab;
+use crate::lab::{Lab, tail};
 use crate::{cache, netns, packages};
 
 /// The underlay address of the guest.
 pub const GUEST_V4: &str = "192.0.2.50";
 /// How long a boot or a command may take; emulation is slow on a busy machine.
 const LIMIT: Duration = Duration::from_secs(240);
+/// qemu's options for the card. It has no offload, because a checksum left to the card would never be finished between virtual ones.
+const NETWORK_CARD: &str =
+    "-netdev tap,id=n,ifname=tap0,script=no,downscript=no -device virtio-net-pci,netdev=n,csum=off,romfile=";
 /// Precedes the exit status behind the output of each command.
 const MARK: &str = "@@@ ";
 /// The modules the guest loads, with those they need.
@@ -90,7 +97,7 @@ impl Image {
     }
 
     fn make() -> Result<Image> {
-        install_emulator()?;
+        install_emulator(Architecture::X86_64, &["iputils-ping", "wireguard-tools", "nftables"])?;
         let given = std::env::var_os("OVERLAY_KERNEL_DEB").map(PathBuf::from);
         let package = match &given {
             Some(deb) => run(Command::new("dpkg-deb").arg("--field").arg(deb).arg("Package"))?.trim().to_owned(),
@@ -136,18 +143,23 @@ fn download(package: &str, directory: &Path) -> Result<PathBuf> {
     deb.ok_or_else(|| anyhow!("apt-get download fetched no file for {package}"))
 }
 
-fn install_emulator() -> Result<()> {
-    let mut missing = vec!["qemu-system-x86", "busybox-static", "kmod", "iputils-ping", "wireguard-tools", "nftables"];
+/// Installs qemu for an architecture, the tools that pack a guest's files, and `more`.
+fn install_emulator(architecture: Architecture, more: &[&str]) -> Result<()> {
+    let emulator = match architecture {
+        Architecture::X86_64 => "qemu-system-x86",
+        Architecture::Aarch64 => "qemu-system-arm",
+    };
+    let mut missing = [&[emulator, "busybox-static", "kmod"], more].concat();
     missing.retain(|package| !packages::installed(package));
     if missing.is_empty() {
         return Ok(());
     }
     // A newer qemu-utils (from backports) would keep the emulator out.
     let older;
-    if missing.contains(&"qemu-system-x86") && packages::installed("qemu-utils") {
-        let policy = run(Command::new("apt-cache").args(["policy", "qemu-system-x86"]))?;
+    if missing.contains(&emulator) && packages::installed("qemu-utils") {
+        let policy = run(Command::new("apt-cache").args(["policy", emulator]))?;
         let candidate = policy.lines().find_map(|line| line.trim().strip_prefix("Candidate: "));
-        older = format!("qemu-utils={}", candidate.ok_or_else(|| anyhow!("no candidate for qemu-system-x86"))?);
+        older = format!("qemu-utils={}", candidate.ok_or_else(|| anyhow!("no candidate for {emulator}"))?);
         missing.extend(["--allow-downgrades", &older]);
     }
     packages::install(&missing)
@@ -217,6 +229,43 @@ pub struct Guest {
 impl Guest {
     /// Boots the image behind a host; the host and the switch route to it.
     pub fn boot(lab: &Lab, host: &str, image: &Image) -> Result<Guest> {
+        let (kernel, initramfs) = (image.kernel.to_string_lossy(), image.initramfs.to_string_lossy());
+        let words = format!(
+            "qemu-system-x86_64 -accel tcg,thread=multi -cpu qemu64 -m 512 -display none -no-reboot -monitor none \
+             -kernel {kernel} -initrd {initramfs} -serial null -serial stdio {NETWORK_CARD}"
+        );
+        let mut argv: Vec<&str> = words.split_whitespace().collect();
+        argv.extend(["-append", "console=ttyS0 panic=-1 quiet"]);
+        let mut guest = Guest::start(lab, host, &argv)?;
+
+        guest.run(&format!("ip addr add {GUEST_V4}/32 dev eth0"))?;
+        guest.run(&format!("ip route add default via {} dev eth0 onlink", lab.host(host)?.underlay_v4()))?;
+        Ok(guest)
+    }
+
+    /// Boots a whole Debian system behind a host, with copies of these files in `/root`. Each line runs in a shell of its own.
+    pub fn boot_debian(lab: &Lab, host: &str, image: &DebianImage, files: &[PathBuf]) -> Result<Guest> {
+        let directory = tempfile::tempdir()?;
+        let archive = directory.path().join("files.tar");
+        run(Command::new("tar").arg("-chf").arg(&archive).arg("--transform=s|.*/||").args(files))?;
+
+        let console = directory.path().join("console");
+        let words = image.command_line(&lab.host(host)?.underlay_v4().to_string(), &archive, &console);
+        let argv: Vec<&str> = words.iter().map(String::as_str).collect();
+        let mut guest = Guest::start(lab, host, &argv).with_context(|| tail(&console, 30))?;
+
+        guest.run("tar -xf /dev/vdb")?;
+        Ok(guest)
+    }
+
+    /// Restarts a whole Debian system, and waits until it is up again.
+    pub fn reboot(&mut self) -> Result<()> {
+        self.run("systemd-run --quiet --on-active=1 systemctl reboot")?;
+        self.answer().map(drop).context("the guest did not boot again")
+    }
+
+    /// Connects a tap to a host, starts qemu there, and waits for the guest's shell.
+    fn start(lab: &Lab, host: &str, argv: &[&str]) -> Result<Guest> {
         let address = lab.host(host)?.underlay_v4();
         let namespace = lab.host(host)?.view().namespace().to_owned();
         netns::within(&namespace, || netns::sysctl("net/ipv4/ip_forward", "1"))?;
@@ -230,18 +279,10 @@ impl Guest {
         )?;
         let hop = format!("route replace {GUEST_V4}/32 via {address} dev {host} onlink");
         ip_batch(lab.switch().namespace(), &[hop])?;
-        let (kernel, initramfs) = (image.kernel.to_string_lossy(), image.initramfs.to_string_lossy());
-        // Without offload, as over a wire: a checksum left to the card would never be finished between virtual ones.
-        let words = format!(
-            "qemu-system-x86_64 -accel tcg,thread=multi -cpu qemu64 -m 512 -display none -no-reboot -monitor none \
-             -kernel {kernel} -initrd {initramfs} -serial null -serial stdio \
-             -netdev tap,id=n,ifname=tap0,script=no,downscript=no -device virtio-net-pci,netdev=n,csum=off,romfile="
-        );
-        let mut argv: Vec<&str> = words.split_whitespace().collect();
-        argv.extend(["-append", "console=ttyS0 panic=-1 quiet"]);
-        let mut command = lab.command(host, &argv)?;
+
+        let mut command = lab.command(host, argv)?;
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut child = command.spawn().context("qemu-system-x86_64 could not be started")?;
+        let mut child = command.spawn().context("qemu could not be started")?;
         let input = child.stdin.take().ok_or_else(|| anyhow!("qemu has no input"))?;
         let output = child.stdout.take().ok_or_else(|| anyhow!("qemu has no output"))?;
         let (sender, lines) = channel();
@@ -254,8 +295,6 @@ impl Guest {
         });
         let mut guest = Guest { child, input, lines };
         guest.answer().context("the guest did not boot")?;
-        guest.run(&format!("ip addr add {GUEST_V4}/32 dev eth0"))?;
-        guest.run(&format!("ip route add default via {address} dev eth0 onlink"))?;
         Ok(guest)
     }
 

@@ -4,6 +4,7 @@
 //! `overlayctl`, documentation, examples and licences. The same sources give the same bytes: names sorted, owners and
 //! times fixed.
 
+pub(crate) mod acceptance;
 mod bill;
 mod deb;
 mod files;

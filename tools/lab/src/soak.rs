@@ -35,6 +35,8 @@ enum Name {
     Upgrade,
     /// Packages on booted hosts: the release by the guides, static RPM, host names, and the examples for Ansible and cloud-init.
     Packages,
+    /// The files of `cargo lab release`: an upgrade from the last release under traffic, and a virtual machine of each architecture.
+    Release,
     /// The tests with other host software, against the nft, firewalld, ufw and systemd of Debian's testing suite.
     Newest,
     /// The unit tests of the programs, built for arm64 and run by qemu-user.
@@ -99,7 +101,7 @@ pub(crate) struct Options {
     #[arg(long)]
     record: Option<PathBuf>,
     /// Only this row of `restart`, `reach`, `membership`, `containers`, `services`, `sites`, `mesh`, `transport` or `kubernetes`;
-    /// or of `packages` or `arm64`, which then write no result.
+    /// or of `packages`, `release` or `arm64`, which then write no result.
     #[arg(long, alias = "only")]
     row: Option<String>,
 }
@@ -163,12 +165,17 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
             signals::clean_on_interrupt();
             dist::soak::run(options.row.as_deref())?
         }
+        (None, Name::Release) => {
+            rights::demand_root(&[packages::DEMO, packages::SITES].concat())?;
+            signals::clean_on_interrupt();
+            dist::acceptance::run(options.row.as_deref())?
+        }
         (None, Name::Newest) => vec![newest::run()?],
         (None, Name::Arm64) => emulated::run(options.row.as_deref())?,
         (None, Name::Saving) => saving::run(&with_daemons()?, options.size)?,
         (None, _) => bail!("no part of the simulation is called {name}"),
     };
-    let is_part = options.row.is_some() && matches!(options.name, Name::Packages | Name::Arm64);
+    let is_part = options.row.is_some() && matches!(options.name, Name::Packages | Name::Release | Name::Arm64);
     let held = if is_part {
         measurements.iter().all(Figure::holds)
     } else {

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::workspace;
+use overlay_packaging::platform::Architecture;
 
 use super::files::{PACKED_AT, copy, find, output, write};
 use super::layout::Layout;
@@ -13,6 +14,11 @@ use super::stage::{PROGRAMS, Stage};
 /// The maintainer scripts in `dist/debian`.
 pub(super) const SCRIPTS: [&str; 4] = ["preinst", "postinst", "prerm", "postrm"];
 const LAYOUT: Layout = Layout { units: "lib/systemd/system", zsh: "usr/share/zsh/vendor-completions" };
+
+/// The name of the package's file.
+pub(super) fn file_name(architecture: Architecture) -> String {
+    format!("overlayd_{}_{}.deb", env!("CARGO_PKG_VERSION"), architecture.debian_name())
+}
 
 /// Writes the package into `out`.
 pub(super) fn build(stage: &Stage, out: &Path) -> Result<PathBuf> {
@@ -38,7 +44,7 @@ pub(super) fn build(stage: &Stage, out: &Path) -> Result<PathBuf> {
     for script in SCRIPTS {
         copy(&workspace().join("dist/debian").join(script), &tree.join("DEBIAN").join(script), 0o755)?;
     }
-    let package = out.join(format!("overlayd_{version}_{architecture}.deb"));
+    let package = out.join(file_name(stage.architecture));
     let mut command = Command::new("dpkg-deb");
     command
         .args(["--root-owner-group", "-Zgzip", &format!("-z{}", stage.compression), "--build"])

@@ -1,0 +1,209 @@
+//! Two booted hosts go from the last release's package to this one's, while clients use a site and the mesh.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::{Child, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_netns_harness::figure::{Bound, Figure};
+use overlay_netns_harness::machine::Machine;
+use overlay_netns_harness::netns::{self, View};
+use overlay_netns_harness::older::{self, LAST_RELEASE};
+use overlay_netns_harness::{Lab, Pings, run_in, wait_for};
+use overlay_packaging::platform::Architecture;
+
+use super::Figures;
+use super::hosts::{self, INSTALL_CERTIFICATE, SITE};
+use super::traffic::{Client, Style, Tally};
+use crate::dist::deb;
+
+const LIMIT: Duration = Duration::from_secs(120);
+const SERVICE_ADDRESS: &str = "10.96.4.7";
+/// The header that only the mesh's proxy adds.
+const MESH_HEADER: &str = "x-mesh";
+/// The services whose processes an upgrade must replace.
+const UNITS: &str = "overlayd overlay-proxy overlay-mesh overlay-docker";
+
+/// The server of each `web` container. `/slow` takes ten seconds.
+const NGINX: &str = "daemon off; master_process off; pid nginx.pid; error_log stderr; events {}
+http { access_log off; server { listen 80; root .; location = / { return 200 hello; } location = /slow { limit_rate 20k; } } }";
+const SLOW_FILE_BYTES: usize = 200 * 1024;
+
+/// A host with the containers `web` and `client`.
+struct Host {
+    name: &'static str,
+    nginx: Child,
+    machine: Machine,
+}
+
+pub(super) fn run(files: &Path, figures: &mut Figures) -> Result<()> {
+    let old_package = older::build_package(LAST_RELEASE)?;
+    let new_package = files.join(deb::file_name(Architecture::OWN));
+    let directory = tempfile::tempdir()?;
+    hosts::make_certificate(directory.path())?;
+    fs::write(directory.path().join("nginx.conf"), NGINX)?;
+    fs::write(directory.path().join("slow"), vec![b'x'; SLOW_FILE_BYTES])?;
+    fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755))?;
+
+    let lab = hosts::create_lab()?;
+    // The plugin of 0.3.0 has changed Docker's settings, and the upgrade steps say how to undo that.
+    lab.expect_problems(&["DOCKER_SEARCH"]);
+    let hosts = found_cluster(&lab, &old_package, directory.path())?;
+    let clients = clients(&lab, &hosts, directory.path())?;
+    for client in &clients {
+        wait_for(&client.name, LIMIT, || client.is_served().then_some(()))?;
+    }
+    hosts.iter().try_for_each(Host::await_mesh)?;
+
+    let [h1, h2] = &hosts;
+    let pings = Pings::start(&h1.container("client")?, "-i 0.01 -W 5", &h2.address_of("web")?)?;
+    let stop = AtomicBool::new(false);
+    let (upgraded, tallies) = thread::scope(|scope| {
+        let threads: Vec<_> = clients.iter().map(|client| scope.spawn(|| client.run_until(&stop))).collect();
+        let upgraded = hosts.iter().try_for_each(|host| host.upgrade(&new_package, figures));
+        stop.store(true, Relaxed);
+
+        let join = |thread: thread::ScopedJoinHandle<'_, _>| thread.join().expect("a client does not panic");
+        (upgraded, threads.into_iter().map(join).collect::<Result<Vec<Tally>>>())
+    });
+
+    let pings = pings.stop()?;
+    figures.push(Figure::new("pings between containers: sent", pings.sent.into(), "", Bound::AtLeast(1000.0)));
+    figures.push(Figure::new("pings between containers: lost", pings.lost.len() as f64, "", Bound::AtMost(0.0)));
+    for (client, tally) in clients.iter().zip(tallies?) {
+        report(client, &tally, figures);
+    }
+
+    upgraded?;
+    hosts.iter().try_for_each(Host::await_mesh)
+}
+
+/// Makes the cluster with the last release's commands.
+fn found_cluster(lab: &Lab, package: &Path, directory: &Path) -> Result<[Host; 2]> {
+    let h1 = hosts::boot(lab, "h1", package)?;
+    let h2 = hosts::boot(lab, "h2", package)?;
+    h1.sh("overlayctl init prod --name h1 --pool 10.42.0.0/16")?;
+    h2.sh(&format!("overlayctl join {} --name h2", h1.sh("overlayctl invite")?.trim()))?;
+    h1.sh(&format!(
+        "overlayctl service add shop -p 80 --vip {SERVICE_ADDRESS} --http --http-set response_headers.set.{MESH_HEADER}=yes"
+    ))?;
+
+    let hosts = [Host::start("h1", h1, directory)?, Host::start("h2", h2, directory)?];
+    hosts[0].machine.sh(&format!("overlayctl proxy add edge --hosts h1,h2; overlayctl site add {SITE} --to shop"))?;
+    Ok(hosts)
+}
+
+/// Visitors of the site at each host, and callers of the service from each host.
+fn clients(lab: &Lab, hosts: &[Host], directory: &Path) -> Result<Vec<Client>> {
+    let mut clients = Vec::new();
+    for host in hosts {
+        let address = lab.host(host.name)?.underlay_v4().to_string();
+        for style in [Style::KeptConnection, Style::NewConnections, Style::Http2, Style::Downloads] {
+            clients.push(Client {
+                name: format!("the site at {}, {}", host.name, style.name()),
+                view: lab.view("h3")?,
+                origin: format!("https://{SITE}"),
+                options: hosts::visit_options(directory, &address),
+                style,
+            });
+        }
+        for style in [Style::KeptConnection, Style::NewConnections, Style::Downloads] {
+            clients.push(Client {
+                name: format!("the mesh of {}, {}", host.name, style.name()),
+                view: host.container("client")?,
+                origin: format!("http://{SERVICE_ADDRESS}"),
+                options: Vec::new(),
+                style,
+            });
+        }
+    }
+    Ok(clients)
+}
+
+fn report(client: &Client, tally: &Tally, figures: &mut Figures) {
+    let name = &client.name;
+    for failure in tally.failures.iter().take(5) {
+        eprintln!("{name}: {failure}");
+    }
+
+    figures.push(Figure::new(format!("{name}: succeeded"), tally.succeeded.into(), "requests", Bound::AtLeast(2.0)));
+    figures.push(Figure::new(format!("{name}: failed"), tally.failures.len() as f64, "requests", Bound::AtMost(0.0)));
+    figures.push(Figure::new(format!("{name}: slowest first byte"), tally.slowest_ms as f64, "ms", Bound::None));
+}
+
+impl Host {
+    /// Connects Docker, and starts the containers. nginx is this machine's, in the network of `web`.
+    fn start(name: &'static str, machine: Machine, directory: &Path) -> Result<Host> {
+        for file in ["site.crt", "site.key"] {
+            fs::copy(directory.join(file), machine.path("/root").join(file))?;
+        }
+        machine.sh(INSTALL_CERTIFICATE)?;
+
+        machine.sh("overlayctl plugin docker install; systemctl restart docker; overlayctl doctor --fix || true")?;
+        machine.sh("docker network create -d overlayd --ipam-driver overlayd front")?;
+        let start = "docker run -d --network front";
+        let labels = "-l overlay.service.name=shop -l overlay.service.port=80";
+        machine.sh(&format!("{start} --name web {labels} busybox sleep 1d; {start} --name client busybox sleep 1d"))?;
+
+        let mut nginx = netns::command(&network_of(&machine, "web")?, &["nginx", "-c", "nginx.conf", "-p"])?;
+        let nginx = nginx.arg(directory).stdin(Stdio::null()).spawn().context("nginx could not be started")?;
+        Ok(Host { name, nginx, machine })
+    }
+
+    fn container(&self, name: &str) -> Result<View> {
+        network_of(&self.machine, name)
+    }
+
+    fn address_of(&self, container: &str) -> Result<String> {
+        let format = "{{.NetworkSettings.Networks.front.IPAddress}}";
+        Ok(self.machine.sh(&format!("docker inspect -f '{format}' {container}"))?.trim().to_owned())
+    }
+
+    /// Waits until this host's proxy carries the calls of the service.
+    fn await_mesh(&self) -> Result<()> {
+        let client = self.container("client")?;
+        let call = || run_in(&client, &["curl", "-sSi", "-m", "5", "--noproxy", "*", SERVICE_ADDRESS]).ok();
+        wait_for("the mesh", LIMIT, || call().filter(|response| response.contains(MESH_HEADER)))?;
+        Ok(())
+    }
+
+    /// Installs the package as the guide does, and waits until no process of the old release is left.
+    fn upgrade(&self, package: &Path, figures: &mut Figures) -> Result<()> {
+        let machine = &self.machine;
+        let old_processes = machine.sh(&format!("systemctl show --property=MainPID --value {UNITS}"))?;
+        let old_processes: Vec<&str> = old_processes.split_whitespace().collect();
+        ensure!(!old_processes.contains(&"0"), "not all of {UNITS} run on {}", self.name);
+
+        fs::copy(package, machine.path("/srv/overlayd.deb"))?;
+        let printed = machine.sh("dpkg -i /srv/overlayd.deb 2>&1")?;
+        let line = printed.lines().find(|line| line.contains("has taken over from")).context(printed.clone())?;
+        let pause = line.split_whitespace().rev().nth(1).and_then(|number| number.parse().ok());
+        let (releases, _) = line.split_once(';').context(printed.clone())?;
+        let what = format!("on {}, {releases}: packets waited", self.name);
+        figures.push(Figure::new(what, pause.context(printed.clone())?, "ms", Bound::None));
+
+        for process in old_processes {
+            machine.until(&format!("! test -e /proc/{process}"), LIMIT)?;
+        }
+        machine.sh("overlayctl wait ready")?;
+        machine.until("overlayctl status --check", LIMIT)?;
+        machine.sh("docker run --rm --network front busybox wget -qO- http://shop.svc.overlay.internal/").map(drop)
+    }
+}
+
+impl Drop for Host {
+    fn drop(&mut self) {
+        let _ = self.nginx.kill();
+        let _ = self.nginx.wait();
+    }
+}
+
+/// The network namespace of a Docker container.
+fn network_of(machine: &Machine, container: &str) -> Result<View> {
+    let process = machine.sh(&format!("docker inspect -f '{{{{.State.Pid}}}}' {container}"))?;
+    Ok(View::of(&machine.path(&format!("/proc/{}/ns/net", process.trim())).to_string_lossy()))
+}
