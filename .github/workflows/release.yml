@@ -1,6 +1,6 @@
 # Publishes the files of `cargo lab release` for a tag.
 #
-# With the variable IMAGE_REPOSITORY it also pushes the image. The registry must accept the workflow's token.
+# With the variable IMAGE_REPOSITORY it also pushes the images, under one name for both architectures. The registry must accept the workflow's token.
 name: Release
 
 on:
@@ -23,6 +23,7 @@ jobs:
           REPOSITORY: ${{ vars.IMAGE_REPOSITORY || 'localhost/overlayd' }}
         run: |
           git config --global --add safe.directory "$PWD"
+          rustup target add aarch64-unknown-linux-gnu
           cargo lab release --tag "$GITHUB_REF_NAME" --repository "$REPOSITORY" --out target/files
       - uses: actions/upload-artifact@v6
         with:
@@ -46,6 +47,11 @@ jobs:
       - if: vars.IMAGE_REPOSITORY != ''
         run: |
           docker login "${REPOSITORY%%/*}" --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
-          docker load --input ./*-image.tar
-          docker push "$REPOSITORY:${GITHUB_REF_NAME#v}"
+          image=$REPOSITORY:${GITHUB_REF_NAME#v}
+          for arch in x86_64 aarch64; do
+            docker load --input ./*-"$arch"-image.tar
+            docker tag "$image" "$image-$arch"
+            docker push "$image-$arch"
+          done
+          docker buildx imagetools create --tag "$image" "$image-x86_64" "$image-aarch64"
       - run: gh release create "$GITHUB_REF_NAME" ./* --verify-tag --notes "CHANGELOG.md lists the upgrade steps and the changes."
