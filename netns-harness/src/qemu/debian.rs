@@ -1,7 +1,7 @@
 //! A whole Debian 13 system for a guest of either architecture: its kernel, systemd, udev, cgroup v2, AppArmor and Docker.
 //!
 //! The packages are only unpacked, because their scripts would have to be emulated. [`CONFIGURE`] does the little that these
-//! packages need, and systemd enables their units at the first boot. A guest's changes to the disk last until qemu ends.
+//! packages need. A guest's changes to the disk last until qemu ends.
 
 use anyhow::Result;
 use overlay_packaging::debian::{Origin, unpack};
@@ -37,10 +37,12 @@ for program in iptables ip6tables; do
 done
 sed -i 's/^Status: install ok unpacked/Status: install ok installed/' var/lib/dpkg/status
 mkdir -p var/lib/dpkg/updates
-# Debian leaves these disabled, and the last would wait for an answer.
-for unit in nftables systemd-networkd systemd-networkd-wait-online systemd-firstboot; do
-    ln -s /dev/null etc/systemd/system/$unit.service
-done
+echo 0123456789abcdef0123456789abcdef >etc/machine-id
+systemctl --quiet --root "$PWD" enable apparmor.service containerd.service docker.service docker.socket
+# These take long on an emulated processor, and nothing here needs them.
+systemctl --quiet --root "$PWD" mask ldconfig systemd-hwdb-update systemd-journal-catalog-update serial-getty@.service getty.target
+mkdir -p etc/systemd/system.conf.d
+printf '[Manager]\nDefaultTimeoutStartSec=5min\nDefaultDeviceTimeoutSec=5min\n' >etc/systemd/system.conf.d/slow.conf
 "#;
 
 /// Moves the kernel out of the root, and packs the drivers for the disk into an initramfs.
@@ -93,8 +95,6 @@ RemainAfterExit=yes
 # The kernel passes this word of its command line on to systemd.
 PassEnvironment=gateway
 ExecStart=/bin/sh -e /etc/lab-network
-[Install]
-WantedBy=multi-user.target
 END
 cat >lab-shell.service <<END
 [Unit]
@@ -103,9 +103,8 @@ After=multi-user.target
 User=root
 WorkingDirectory=/root
 ExecStart=/bin/sh /etc/lab-shell
-[Install]
-WantedBy=multi-user.target
 END
+ln -s ../lab-network.service ../lab-shell.service multi-user.target.wants
 "#;
 
 /// The kernel, the initramfs and the disk of such a system.
@@ -118,7 +117,7 @@ pub struct DebianImage {
 impl DebianImage {
     /// The system for an architecture, which is made once.
     pub fn prepare(architecture: Architecture) -> Result<DebianImage> {
-        install_emulator(architecture, &["e2fsprogs", "xz-utils"])?;
+        install_emulator(architecture, &["e2fsprogs", "systemd", "xz-utils"])?;
 
         let name = format!("guest-{}", architecture.name());
         let directory = cache::once(&name, (SUITE, PACKAGES, CONFIGURE, PACK_KERNEL, ADD_UNITS), |directory| {
