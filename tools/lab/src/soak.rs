@@ -100,8 +100,8 @@ pub(crate) struct Options {
     /// With `upgrade`: write what the hosts of the older release leave on disk into this new directory, and stop there.
     #[arg(long)]
     record: Option<PathBuf>,
-    /// Only this row of `restart`, `reach`, `membership`, `containers`, `services`, `sites`, `mesh`, `transport` or `kubernetes`;
-    /// or of `packages`, `release` or `arm64`, which then write no result.
+    /// Only this row of `restart`, `reach`, `membership`, `containers`, `services`, `sites`, `mesh`, `transport`, `kubernetes` or `release`;
+    /// or of `packages` or `arm64`, which then write no result.
     #[arg(long, alias = "only")]
     row: Option<String>,
 }
@@ -132,6 +132,9 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     };
     if let Some(set) = set {
         return rows::run(set, options.row.as_deref(), options.seed, options.size, options.json.as_deref());
+    }
+    if options.name == Name::Release {
+        return release(options);
     }
     let name = options.name.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();
     if options.name == Name::Sim {
@@ -165,22 +168,37 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
             signals::clean_on_interrupt();
             dist::soak::run(options.row.as_deref())?
         }
-        (None, Name::Release) => {
-            rights::demand_root(&[packages::DEMO, packages::SITES].concat())?;
-            signals::clean_on_interrupt();
-            dist::acceptance::run(options.row.as_deref())?
-        }
         (None, Name::Newest) => vec![newest::run()?],
         (None, Name::Arm64) => emulated::run(options.row.as_deref())?,
         (None, Name::Saving) => saving::run(&with_daemons()?, options.size)?,
         (None, _) => bail!("no part of the simulation is called {name}"),
     };
-    let is_part = options.row.is_some() && matches!(options.name, Name::Packages | Name::Release | Name::Arm64);
+    let is_part = options.row.is_some() && matches!(options.name, Name::Packages | Name::Arm64);
     let held = if is_part {
         measurements.iter().all(Figure::holds)
     } else {
         record(&name, &options.json.clone().unwrap_or_else(|| result_path(&name)), options, measurements)?
     };
+    Ok(if held { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Each row has a result of its own, because it may need another build of the release.
+fn release(options: &Options) -> Result<ExitCode> {
+    let rows = dist::acceptance::rows(options.row.as_deref())?;
+    ensure!(
+        options.json.is_none() || rows.len() == 1,
+        "`soak release` writes one file for each row; give --json with --row"
+    );
+    rights::demand_root(&[packages::DEMO, packages::SITES].concat())?;
+    signals::clean_on_interrupt();
+
+    let mut held = true;
+    for row in rows {
+        println!("-- {row}");
+        let name = format!("release-{row}");
+        let path = options.json.clone().unwrap_or_else(|| result_path(&name));
+        held &= record(&name, &path, options, dist::acceptance::run(row)?)?;
+    }
     Ok(if held { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 

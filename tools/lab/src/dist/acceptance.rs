@@ -20,24 +20,26 @@ use crate::measurement;
 const DIRECTORY: &str = "OVERLAY_RELEASE_DIR";
 const ROWS: [&str; 3] = ["upgrade", "x86_64", "aarch64"];
 
-/// Runs all rows, or one.
-pub(crate) fn run(only: Option<&str>) -> Result<Vec<Figure>> {
-    ensure!(only.is_none_or(|only| ROWS.contains(&only)), "there is no such row; the rows are {}", ROWS.join(", "));
+/// All rows, or the one that is named.
+pub(crate) fn rows(only: Option<&str>) -> Result<Vec<&'static str>> {
+    let rows: Vec<_> = ROWS.into_iter().filter(|row| only.is_none_or(|only| only == *row)).collect();
+    ensure!(!rows.is_empty(), "there is no such row; the rows are {}", ROWS.join(", "));
+    Ok(rows)
+}
 
+/// Runs one row.
+pub(crate) fn run(row: &str) -> Result<Vec<Figure>> {
     let files = std::env::var_os(DIRECTORY).map(PathBuf::from).map_or_else(release::default_directory, Ok)?;
     output(Command::new("sha256sum").args(["--quiet", "--check", "SHA256SUMS"]).current_dir(&files))
         .with_context(|| format!("{} has no whole release\nnext: run `cargo lab release`", files.display()))?;
 
     let mut figures = Figures::default();
-    for row in ROWS.into_iter().filter(|row| only.is_none_or(|only| only == *row)) {
-        figures.row = row;
-        let outcome = match row.parse::<Architecture>() {
-            Ok(architecture) => guest::run(&files, architecture, &mut figures),
-            Err(_) => upgrade::run(&files, &mut figures),
-        };
-        if let Err(error) = outcome {
-            figures.push(Figure::failed("the row ran to its end", "", &error));
-        }
+    let outcome = match row.parse::<Architecture>() {
+        Ok(architecture) => guest::run(&files, architecture, &mut figures),
+        Err(_) => upgrade::run(&files, &mut figures),
+    };
+    if let Err(error) = outcome {
+        figures.push(Figure::failed("the row ran to its end", "", &error));
     }
     Ok(figures.all)
 }
@@ -45,13 +47,11 @@ pub(crate) fn run(only: Option<&str>) -> Result<Vec<Figure>> {
 /// The figures so far. Each is printed at once, because a row takes minutes.
 #[derive(Default)]
 struct Figures {
-    row: &'static str,
     all: Vec<Figure>,
 }
 
 impl Figures {
-    fn push(&mut self, mut figure: Figure) {
-        figure.what = format!("{}: {}", self.row, figure.what);
+    fn push(&mut self, figure: Figure) {
         measurement::print(&figure);
         self.all.push(figure);
     }

@@ -34,10 +34,13 @@ struct Pair<'a> {
 }
 
 pub(super) fn run(files: &Path, architecture: Architecture, figures: &mut Figures) -> Result<()> {
+    let package = files.join(deb::file_name(architecture));
+    ensure!(package.exists(), "{} is missing; build the release for this architecture too", package.display());
+
     let image = DebianImage::prepare(architecture)?;
     let directory = tempfile::tempdir()?;
     hosts::make_certificate(directory.path())?;
-    let mut copies = vec![files.join(deb::file_name(architecture)), files.join(release::image_file(architecture))];
+    let mut copies = vec![package, files.join(release::image_file(architecture))];
     copies.extend(["site.crt", "site.key"].map(|file| directory.path().join(file)));
     copies.push(std::env::current_exe()?);
 
