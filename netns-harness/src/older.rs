@@ -98,6 +98,8 @@ fn build_targets(revision: &str, targets: &[&str], mark: &str) -> Result<Binarie
     command.current_dir(&source).env_remove("CARGO_TARGET_DIR").arg("build").arg("--config").arg(&profile);
     command.arg("--target-dir").arg(home.join("target"));
     command.args(targets);
+    // The gate's wrapper would hold an old release to today's lints.
+    command.env_remove("RUSTC_WORKSPACE_WRAPPER");
     let status = command.stdin(Stdio::null()).status().context("cargo could not be started")?;
     ensure!(status.success(), "{revision} does not compile; the compiler's messages are above");
     Ok(Binaries::at(programs))
