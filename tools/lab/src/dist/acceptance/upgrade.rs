@@ -182,8 +182,8 @@ impl Host {
         let printed = machine.sh("dpkg -i /srv/overlayd.deb 2>&1")?;
         let line = printed.lines().find(|line| line.contains("has taken over from")).context(printed.clone())?;
         let pause = line.split_whitespace().rev().nth(1).and_then(|number| number.parse().ok());
-        let (releases, _) = line.split_once(';').context(printed.clone())?;
-        let what = format!("on {}, {releases}: packets waited", self.name);
+        println!("{line}");
+        let what = format!("the pause at the take-over of {}", self.name);
         figures.push(Figure::new(what, pause.context(printed.clone())?, "ms", Bound::None));
 
         for process in old_processes {
