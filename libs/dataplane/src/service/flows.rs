@@ -16,6 +16,7 @@ use parking_lot::{Mutex, MutexGuard};
 use siphasher::sip::SipHasher13;
 
 use self::copy::Changes;
+use super::closed_ports::ClosedPorts;
 use super::log::{EndedFlow, Outcome};
 use super::recent::Entry;
 use super::saved::SavedFlow;
@@ -663,6 +664,8 @@ impl Shard {
 pub(crate) struct Flows {
     shards: Box<[Mutex<Shard>]>,
     pub(crate) tickets: Tickets,
+    /// The SNAT ports of a predecessor's closed connections.
+    closed_ports: Mutex<ClosedPorts>,
     secret: Keyed,
     all: Arc<AtomicUsize>,
 }
@@ -674,7 +677,7 @@ impl Flows {
         let each = capacity.div_ceil(SHARDS);
         let all = Arc::default();
         let shards = (0..SHARDS).map(|_| Mutex::new(Shard::new(each, &secret, &all))).collect();
-        Self { shards, tickets: Tickets::default(), secret, all }
+        Self { shards, tickets: Tickets::default(), closed_ports: Mutex::default(), secret, all }
     }
 
     /// Locks the shard for a client's address, or for its mask.

@@ -6,6 +6,7 @@
 //! runs before a packet from the TUN is decided, and [`Translator::backward`] before a packet is written to the TUN.
 
 mod balance;
+mod closed_ports;
 mod echoes;
 mod flows;
 mod fragmented;

@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use super::{Flow, Flows, MAX_AFFINITIES, NatKey, Phase, Shard};
 use crate::journal::Journal;
+use crate::service::closed_ports::ClosedPorts;
 use crate::service::recent::{Entry, RecentFlows};
 use crate::service::saved::SavedFlow;
 
@@ -192,6 +193,7 @@ impl Flows {
     ) -> (usize, u64) {
         let (changes, rest) = bytes.as_chunks();
         let (mut refused, mut detours) = (usize::from(!rest.is_empty()), 0);
+        let mut closed_ports = *self.closed_ports.lock();
         for change in changes.iter().map(Change::parse) {
             let SavedFlow { protocol, client, vip, backend, idle_ms, .. } = change.flow;
             if change.kind == AFFINITY {
@@ -203,6 +205,9 @@ impl Flows {
             if change.kind != REMOVAL {
                 let flow = change.to_flow(recent, now).filter(|_| change.kind == FLOW).and_then(|it| self.with_leg(it));
                 let is_added = flow.is_some_and(|flow| {
+                    if let Some(mask) = flow.mask.filter(|_| flow.phase == Phase::Closing) {
+                        closed_ports.insert(mask.port());
+                    }
                     detours += u64::from(flow.is_detour());
                     shard.replace(&flow.backward());
                     shard.add(flow, now_ms.saturating_sub(idle_ms)).is_ok()
@@ -210,7 +215,19 @@ impl Flows {
                 refused += usize::from(!is_added);
             }
         }
+
+        self.continue_rotation(closed_ports);
         (refused, detours)
+    }
+
+    /// Moves every shard's search for SNAT ports past those that the predecessor has just used.
+    fn continue_rotation(&self, closed_ports: ClosedPorts) {
+        let before = std::mem::replace(&mut *self.closed_ports.lock(), closed_ports);
+        if closed_ports != before
+            && let Some(next_port) = closed_ports.next_port()
+        {
+            self.shards.iter().for_each(|shard| shard.lock().next_port = next_port);
+        }
     }
 }
 

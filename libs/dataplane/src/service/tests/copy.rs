@@ -50,6 +50,29 @@ fn client_keeps_its_backend() {
     assert_eq!([1001, 1002, 1003].map(|port| new.connect(port)), [backend; 3]);
 }
 
+#[test]
+fn successor_does_not_reuse_the_ports_of_connections_that_have_just_closed() {
+    let connect_and_close = |host: &mut Host, port: u16| {
+        let mut syn = segment(CLIENT, port, VIP, 80, SYN, 1000, 0, 0);
+        assert_eq!(host.forward(&mut syn), Way::Translated);
+        let (mask, _) = ends(&syn);
+        let mut reset = segment(CLIENT, 8080, MASK, mask.port(), RST | ACK, 0, 1001, 0);
+        assert_eq!(host.backward(&mut reset), Back::Translated);
+        mask
+    };
+    // The client is its own backend, so its connections are masked.
+    let [mut old, mut new] = [(); 2].map(|()| Host::new(&["10.42.1.5:8080"], &FrontendOptions::default()));
+    let closed: Vec<_> = (1000..1200).map(|port| connect_and_close(&mut old, port)).collect();
+
+    old.translator.begin_copy();
+    copy(&old, &new);
+
+    for port in 2000..2200 {
+        let mask = connect_and_close(&mut new, port);
+        assert!(!closed.contains(&mask), "the backend has {mask} in TIME-WAIT");
+    }
+}
+
 proptest! {
     #[test]
     fn no_bytes_make_it_panic(bytes in prop::collection::vec(prop_oneof![0..3u8, any::<u8>()], 0..500)) {
