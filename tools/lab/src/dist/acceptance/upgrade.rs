@@ -22,6 +22,8 @@ use super::traffic::{Client, Style, Tally};
 use crate::dist::deb;
 
 const LIMIT: Duration = Duration::from_secs(120);
+/// A request that takes this long has lost a packet: a SYN is sent again after a second.
+const SLOW_MS: f64 = 900.0;
 const SERVICE_ADDRESS: &str = "10.96.4.7";
 /// The header that only the mesh's proxy adds.
 const MESH_HEADER: &str = "x-mesh";
@@ -132,7 +134,12 @@ fn report(client: &Client, tally: &Tally, figures: &mut Figures) {
 
     figures.push(Figure::new(format!("{name}: succeeded"), tally.succeeded.into(), "requests", Bound::AtLeast(2.0)));
     figures.push(Figure::new(format!("{name}: failed"), tally.failures.len() as f64, "requests", Bound::AtMost(0.0)));
-    figures.push(Figure::new(format!("{name}: slowest first byte"), tally.slowest_ms as f64, "ms", Bound::None));
+    figures.push(Figure::time(
+        format!("{name}: slowest first byte"),
+        tally.slowest_ms as f64,
+        "ms",
+        Bound::AtMost(SLOW_MS),
+    ));
 }
 
 impl Host {
