@@ -19,11 +19,16 @@ const SUITE: &str = "trixie";
 const PACKAGES: &str = "?essential systemd systemd-sysv dbus udev kmod apparmor busybox-static mawk procps netbase \
                         ca-certificates nftables iptables iproute2 iputils-ping curl docker.io docker-cli";
 
+/// Kernel options that make emulation several times faster. Page table isolation flushes qemu's TLB at each system call, and
+/// random addresses make it translate each program again whenever that starts.
+const FOR_EMULATION: &str = "mitigations=off norandmaps";
+
 /// Stands in for the packages' scripts. It runs in their root.
 const CONFIGURE: &str = r#"
 mkdir -p run proc sys dev tmp root
 chmod 1777 tmp
-ln -sfn /run var/run
+rm -rf var/run var/lock
+ln -s /run /run/lock var
 for file in passwd group; do cp usr/share/base-passwd/$file.master etc/$file; done
 echo docker:x:200: >>etc/group
 cp usr/share/libc-bin/nsswitch.conf etc
@@ -144,7 +149,7 @@ impl DebianImage {
         for (option, value) in [
             ("-kernel", file("vmlinuz")),
             ("-initrd", file("initramfs")),
-            ("-append", format!("console={serial_port} quiet net.ifnames=0 gateway={gateway}")),
+            ("-append", format!("console={serial_port} quiet net.ifnames=0 {FOR_EMULATION} gateway={gateway}")),
             ("-drive", format!("if=virtio,format=raw,snapshot=on,file={}", file("disk"))),
             ("-drive", format!("if=virtio,format=raw,readonly=on,file={}", archive.display())),
             ("-serial", format!("file:{}", console.display())),
