@@ -81,6 +81,9 @@ fn keys_and_spans_concern_only_trusted_hosts_and_tokens_keep_to_their_kind() -> 
     assert_eq!(ask("forged", usual())?.verdict(), (503, "auth_unavailable"));
     await_words(&edge, "the instances of idp on h3")?;
     edge.ctl("proxy set edge --set otlp_hosts=h1")?;
+    // The first request's span may have left before that change. Applying nothing waits until the proxies have it.
+    edge.apply("")?;
+    assert_eq!(ask("forged", usual())?.status(), 503);
     await_words(&edge, "spans are lost")?;
     edge.ctl("proxy set edge --unset otlp --unset otlp_hosts --unset sample_percent")?;
 
