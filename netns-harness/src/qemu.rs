@@ -24,7 +24,7 @@ use crate::{cache, netns, packages};
 /// The underlay address of the guest.
 pub const GUEST_V4: &str = "192.0.2.50";
 /// How long a boot or a command may take; emulation is slow on a busy machine.
-const LIMIT: Duration = Duration::from_secs(240);
+const LIMIT: Duration = Duration::from_secs(600);
 /// qemu's options for the card. It has no offload, because a checksum left to the card would never be finished between virtual ones.
 const NETWORK_CARD: &str =
     "-netdev tap,id=n,ifname=tap0,script=no,downscript=no -device virtio-net-pci,netdev=n,csum=off,romfile=";
