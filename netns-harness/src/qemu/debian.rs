@@ -25,7 +25,7 @@ const FOR_EMULATION: &str = "mitigations=off norandmaps";
 
 /// Stands in for the packages' scripts. It runs in their root.
 const CONFIGURE: &str = r#"
-mkdir -p run proc sys dev tmp root
+mkdir -p run proc sys dev tmp root mnt
 chmod 1777 tmp
 rm -rf var/run var/lock
 ln -s /run /run/lock var
