@@ -229,7 +229,8 @@ pub struct Guest {
 impl Guest {
     /// Boots the image behind a host; the host and the switch route to it.
     pub fn boot(lab: &Lab, host: &str, image: &Image) -> Result<Guest> {
-        let (kernel, initramfs) = (image.kernel.to_string_lossy(), image.initramfs.to_string_lossy());
+        let kernel = image.kernel.display();
+        let initramfs = image.initramfs.display();
         let words = format!(
             "qemu-system-x86_64 -accel tcg,thread=multi -cpu qemu64 -m 512 -display none -no-reboot -monitor none \
              -kernel {kernel} -initrd {initramfs} -serial null -serial stdio {NETWORK_CARD}"

@@ -43,6 +43,8 @@ done
 sed -i 's/^Status: install ok unpacked/Status: install ok installed/' var/lib/dpkg/status
 mkdir -p var/lib/dpkg/updates
 echo 0123456789abcdef0123456789abcdef >etc/machine-id
+# Otherwise systemctl runs the guest's update-rc.d, which may be for another processor.
+export SYSTEMCTL_SKIP_SYSV=1
 systemctl --quiet --root "$PWD" enable apparmor.service containerd.service docker.service docker.socket
 # These take long on an emulated processor, and nothing here needs them.
 systemctl --quiet --root "$PWD" mask ldconfig systemd-hwdb-update systemd-journal-catalog-update serial-getty@.service getty.target
