@@ -19,6 +19,8 @@ use super::hosts::{self, IMPORT_IMAGE, INSTALL_CERTIFICATE, SITE};
 use crate::dist::{deb, release};
 
 const LIMIT: Duration = Duration::from_secs(180);
+/// How often a command is repeated after the daemon's answer came too late.
+const MAX_REPEATS: usize = 3;
 /// The size of the file that crosses the overlay.
 const FILE_MIB: u32 = 8;
 const CONFIG: &str = "/etc/overlay/overlayd.toml";
@@ -88,7 +90,7 @@ impl Pair<'_> {
 
         self.h1.sh("overlayctl setup --yes --pool 10.42.0.0/16")?;
         let token = self.h1.sh("overlayctl invite")?;
-        self.guest.run(&format!("overlayctl setup --yes --join {}", token.trim())).map(drop)
+        self.run_patiently(&format!("overlayctl setup --yes --join {}", token.trim()))
     }
 
     fn install(&mut self) -> Result<String> {
@@ -101,9 +103,10 @@ impl Pair<'_> {
         self.on_both("docker network create -d overlayd --ipam-driver overlayd front")?;
         self.on_both(&format!(
             "mkdir /srv/www; hostname >/srv/www/index.html; head -c {FILE_MIB}M /dev/urandom >/srv/www/file; \
-             docker run -d --init --restart always --name web --hostname web-$(hostname) --network front -v /srv/www:/www \
+             docker create --init --restart always --name web --hostname web-$(hostname) --network front -v /srv/www:/www \
              -l overlay.service.name=shop-$(hostname) -l overlay.service.port=80 busybox httpd -f -h /www"
         ))?;
+        self.on_both("docker start web")?;
 
         let profile = self.guest.run("cat /proc/$(docker inspect -f '{{.State.Pid}}' web)/attr/apparmor/current")?;
         ensure!(profile.trim() == "docker-default (enforce)", "the container runs under {profile}");
@@ -132,7 +135,8 @@ impl Pair<'_> {
     }
 
     fn fast_path_packets(&mut self) -> Result<u64> {
-        let status: Value = serde_json::from_str(&self.guest.run("overlayctl --json status || true")?)?;
+        self.until("overlayctl --json status >status.json || grep -q fast_path status.json")?;
+        let status: Value = serde_json::from_str(&self.guest.run("cat status.json")?)?;
         status["fast_path"]["packets"].as_u64().context("`status` says nothing of the fast path")
     }
 
@@ -216,6 +220,17 @@ impl Pair<'_> {
 
     fn on_both(&mut self, script: &str) -> Result<()> {
         self.h1.sh(script)?;
+        self.run_patiently(script)
+    }
+
+    /// Runs a script in the guest, and again after a timeout. An emulated `nft` alone can take longer than a request may.
+    fn run_patiently(&mut self, script: &str) -> Result<()> {
+        for _ in 0..MAX_REPEATS {
+            match self.guest.run(script) {
+                Err(error) if format!("{error:#}").contains("no answer within") => println!("repeating: {error:#}"),
+                outcome => return outcome.map(drop),
+            }
+        }
         self.guest.run(script).map(drop)
     }
 
