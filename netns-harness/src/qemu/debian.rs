@@ -20,8 +20,8 @@ const PACKAGES: &str = "?essential systemd systemd-sysv dbus udev kmod apparmor 
                         ca-certificates nftables iptables iproute2 iputils-ping curl docker.io docker-cli";
 
 /// Kernel options that make emulation several times faster. Page table isolation flushes qemu's TLB at each system call, and
-/// random addresses make it translate each program again whenever that starts.
-const FOR_EMULATION: &str = "mitigations=off norandmaps";
+/// random addresses make it translate each program again whenever that starts. On arm64, KASLR would keep the isolation on.
+const FOR_EMULATION: &str = "mitigations=off nokaslr norandmaps";
 
 /// Stands in for the packages' scripts. It runs in their root.
 const CONFIGURE: &str = r#"
@@ -137,11 +137,12 @@ impl DebianImage {
     /// The command line of qemu. The guest finds `archive` as `/dev/vdb`, and writes its console to `console`.
     pub(super) fn command_line(&self, gateway: &str, archive: &Path, console: &Path) -> Vec<String> {
         let (machine, serial_port) = match self.architecture {
-            Architecture::X86_64 => ("-machine q35 -cpu Westmere", "ttyS0"),
-            Architecture::Aarch64 => ("-machine virt -cpu cortex-a72", "ttyAMA0"),
+            Architecture::X86_64 => ("-machine q35 -cpu Westmere -smp 2", "ttyS0"),
+            // With two processors, each invalidation of a TLB entry would stop both.
+            Architecture::Aarch64 => ("-machine virt -cpu cortex-a72 -smp 1", "ttyAMA0"),
         };
         let fixed = format!(
-            "qemu-system-{} {machine} -accel tcg,thread=multi -smp 2 -m 2048 -display none -monitor none {NETWORK_CARD} \
+            "qemu-system-{} {machine} -accel tcg,thread=multi -m 2048 -display none -monitor none {NETWORK_CARD} \
              -device virtio-rng-pci -device virtio-serial-pci -chardev stdio,id=lab -device virtserialport,chardev=lab,name=lab",
             self.architecture.name()
         );
