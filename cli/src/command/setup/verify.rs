@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use overlay_control::ProblemCode;
 use overlay_control::api::{Finding, FindingStatus, Problem, ProxyHost, ProxyRun, Status, call};
-use overlay_control::codes::exit;
+use overlay_control::codes::{Code, exit};
 
 use super::report::{self, Report, State};
 use super::request::Request;
@@ -19,7 +19,7 @@ const SILENT_WAIT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(200);
 
 pub(super) fn run(context: &mut Context<'_>, request: &Request, report: &mut Report) -> Outcome {
-    settle(context, request, report)?;
+    settle(context, |status| unfinished(status, request, report))?;
     report.findings = selftest::findings(context)?;
 
     let status = context.call(call::Status)?;
@@ -63,13 +63,22 @@ fn blame_this_host(findings: &[Finding]) -> bool {
     bad.any(|finding| !(reaches_a_peer && is_about_peers(finding)))
 }
 
-fn settle(context: &mut Context<'_>, request: &Request, report: &Report) -> Result<(), Failure> {
+/// Waits until the daemon is ready and nothing is `unfinished`, or the time is up.
+fn settle(context: &mut Context<'_>, unfinished: impl Fn(&Status) -> Vec<Finding>) -> Result<(), Failure> {
     let started = Instant::now();
     let mut has_told_user = false;
 
     while started.elapsed() < SETTLE_TIMEOUT {
-        let status = context.call(call::Status)?;
-        match unfinished(&status, request, report).first() {
+        let status = match context.call(call::Status) {
+            // The answer waits for the daemon's work on the firewall, which takes seconds on a slow machine.
+            Err(Failure::Api(error)) if Code::from_name(&error.code) == Some(Code::Timeout) => {
+                context.disconnect();
+                continue;
+            }
+            answer => answer?,
+        };
+
+        match unfinished(&status).first() {
             None if status.ready => break,
             Some(finding) if started.elapsed() > SILENT_WAIT && !has_told_user => {
                 context.output.remark(&format!("still waiting, because {}", finding.why));
@@ -144,4 +153,35 @@ fn print_success(output: &mut Output, request: &Request, status: &Status) -> Res
 pub(crate) fn print_advice(output: &mut Output, advice: &[String]) -> Result<(), Failure> {
     let label = "next: ";
     advice.iter().try_for_each(|line| output.paragraph((Style::Plain, label), line, label.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixListener;
+
+    use overlay_control::api::ApiError;
+    use overlay_control::frame::{self, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame};
+
+    use super::*;
+    use crate::args::Global;
+
+    #[test]
+    fn wait_outlasts_a_timeout_but_no_other_error() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("overlayd.sock");
+        let listener = UnixListener::bind(&socket).unwrap();
+        std::thread::spawn(move || {
+            for code in [Code::Timeout, Code::Timeout, Code::NotMember] {
+                let (mut stream, _) = listener.accept().unwrap();
+                frame::read(&mut stream, MAX_REQUEST_BYTES).unwrap();
+                let reply = Reply::Error(ApiError::new(code, "", "", ""));
+                frame::write(&mut stream, &ReplyFrame { version: PROTOCOL_VERSION, reply }, MAX_REPLY_BYTES).unwrap();
+            }
+        });
+        let mut output = Output::new(&Global { json: false, socket: socket.clone(), quiet: true });
+        let mut context = Context { socket, client: None, output: &mut output };
+
+        let Err(Failure::Api(error)) = settle(&mut context, |_| Vec::new()) else { panic!("no error of the daemon") };
+        assert_eq!(error.code, Code::NotMember.name());
+    }
 }
