@@ -250,3 +250,16 @@ fn setting_a_claimed_site_names_the_command_for_its_delegation() {
         assert!(error.contains(words), "{error}");
     }
 }
+
+#[test]
+fn change_may_take_longer_than_a_question() {
+    let daemon = Daemon::current(|request| {
+        if request.is_change() {
+            std::thread::sleep(overlay_control::client::DEFAULT_TIMEOUT + std::time::Duration::from_secs(1));
+        }
+        Ok(vec![Response::Done { changed: true, notes: Vec::new() }])
+    });
+
+    let output = daemon.ctl(&["route", "add", "10.9.0.0/24"]);
+    assert_eq!(code(&output), 0, "{}", stderr(&output));
+}

@@ -11,8 +11,8 @@ use rand_core::{OsRng, RngCore as _};
 use super::Context;
 use crate::output::Failure;
 
-/// The timeout of a request about definitions. The daemon lets one wait for 20 s, and then run for 60 s.
-const DEFINITION_TIMEOUT: Duration = Duration::from_secs(90);
+/// The timeout of a change, and of any request about definitions. The daemon lets one wait for 20 s, and then run for 60 s.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The time for which a change is tried again. Hundreds of others may be ahead of it.
 pub(super) const CHANGE_PATIENCE: Duration = Duration::from_secs(15 * 60);
 /// The time after which the user is told about the wait.
@@ -58,7 +58,8 @@ impl Backoff {
 /// Sends a request, and sends it again for as long as the daemon turns it away unhandled.
 pub(super) fn send(context: &mut Context<'_>, request: &Request) -> Result<Response, Failure> {
     let is_about_definitions = request.writes_definitions() || matches!(request, Request::Definition(_));
-    let timeout = if is_about_definitions { DEFINITION_TIMEOUT } else { context.client()?.timeout() };
+    let timeout =
+        if is_about_definitions || request.is_change() { CHANGE_TIMEOUT } else { context.client()?.timeout() };
     let mut backoff = Backoff::new(if is_about_definitions { CHANGE_PATIENCE } else { DEFAULT_TIMEOUT });
 
     loop {
