@@ -260,6 +260,6 @@ fn change_may_take_longer_than_a_question() {
         Ok(vec![Response::Done { changed: true, notes: Vec::new() }])
     });
 
-    let output = daemon.ctl(&["route", "add", "10.9.0.0/24"]);
+    let output = daemon.ctl(&["route", "rm", "10.9.0.0/24"]);
     assert_eq!(code(&output), 0, "{}", stderr(&output));
 }
