@@ -79,20 +79,23 @@ pub(super) struct Round {
 
 /// Puts one round of the predecessor's flows in force.
 pub(super) fn receive(link: &Link, path: &PacketPath) -> Result<Round, LinkError> {
-    let mut round = Round::default();
+    let (mut round, mut service_flows) = (Round::default(), Vec::new());
     loop {
         match link.receive(STEP_WITHIN)? {
             Frame::Flows(table, flows) => {
                 round.bytes += flows.len();
-                round.refused += match table {
-                    Table::Filter => path.conntrack.apply_changes(&flows, Instant::now()),
-                    Table::Services => path.shared.translator.apply_changes(&flows, Instant::now()),
-                };
+                match table {
+                    Table::Filter => round.refused += path.conntrack.apply_changes(&flows, Instant::now()),
+                    Table::Services => service_flows.extend_from_slice(&flows),
+                }
             }
             Frame::Message(Message::Names(pods)) => {
                 path.shared.learned.merge(pods.into_iter().map(SavedPod::into_entries).collect());
             }
-            Frame::Message(Message::FlowsEnd(sequences)) => return Ok(Round { sequences, ..round }),
+            Frame::Message(Message::FlowsEnd(sequences)) => {
+                round.refused += path.shared.translator.apply_changes(&service_flows, Instant::now());
+                return Ok(Round { sequences, ..round });
+            }
             Frame::Message(_) | Frame::Descriptors(_) => return Err(LinkError::out_of_turn()),
         }
     }

@@ -4,6 +4,7 @@
 //! it. Both are in the shard that the client's side hashes to.
 
 mod copy;
+mod legs;
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hasher};
@@ -16,6 +17,7 @@ use parking_lot::{Mutex, MutexGuard};
 use siphasher::sip::SipHasher13;
 
 use self::copy::Changes;
+pub(crate) use self::legs::Step;
 use super::closed_ports::ClosedPorts;
 use super::log::{EndedFlow, Outcome};
 use super::recent::Entry;
@@ -23,7 +25,7 @@ use super::saved::SavedFlow;
 use super::table::{Backend, BackendState, Frontend, FrontendState};
 use super::tickets::{Leg, Tickets};
 use crate::slots::Slots;
-use overlay_wire::mesh::{Side, is_ticket};
+use overlay_wire::mesh::Side;
 use overlay_wire::packet::protocol;
 
 pub(crate) const SHARDS: usize = 16;
@@ -705,18 +707,6 @@ impl Flows {
     /// The same for any value.
     pub(crate) fn secret_hash_of(&self, value: impl std::hash::Hash) -> u64 {
         self.secret.hash_one(value)
-    }
-
-    /// Gives a restored flow its part in the mesh, which its addresses tell. `None` if its ticket stands for something else.
-    pub(crate) fn with_leg(&self, flow: Flow) -> Option<Flow> {
-        let leg = match flow.mask.map(|mask| mask.ip()) {
-            Some(mask) if is_ticket(mask) => Leg::ToProxy(self.tickets.claim(mask, (flow.client.ip(), flow.vip))?),
-            Some(mask) if is_ticket(flow.vip.ip()) => {
-                Leg::FromProxy(self.tickets.get(flow.vip.ip()).map_or(mask, |ticket| ticket.client))
-            }
-            _ => return Some(flow),
-        };
-        Some(Flow { leg, ..flow })
     }
 
     /// The shard with this number; `None` past the last.

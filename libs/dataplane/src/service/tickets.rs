@@ -69,7 +69,7 @@ impl Tickets {
 
     /// Finds or makes the ticket of a client and what it has called. `hash` is a keyed hash of the two.
     pub(super) fn issue(&self, side: Side, (client, called): (IpAddr, SocketAddr), hash: u64) -> Option<Arc<Ticket>> {
-        (0..PROBES).find_map(|step| self.claim(side.ticket(client, hash.wrapping_add(step)), (client, called)))
+        addresses(side, client, hash).find_map(|address| self.claim(address, (client, called)))
     }
 
     /// The same at one address; `None` if that stands for something else.
@@ -99,4 +99,14 @@ impl Tickets {
             self.has_servers.store(known.keys().any(|it| Side::of(*it) == Some(Side::Server)), Relaxed);
         }
     }
+}
+
+/// Whether [`Tickets::issue`] may have chosen this address for a client, given the same hash.
+pub(super) fn may_stand_for(address: IpAddr, client: IpAddr, hash: u64) -> bool {
+    Side::of(address).is_some_and(|side| addresses(side, client, hash).any(|tried| tried == address))
+}
+
+/// The addresses that a ticket may get, in the order in which they are tried.
+fn addresses(side: Side, client: IpAddr, hash: u64) -> impl Iterator<Item = IpAddr> {
+    (0..PROBES).map(move |step| side.ticket(client, hash.wrapping_add(step)))
 }

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use super::Scene;
 use super::echoes::Echoes;
-use super::flows::{Flow, Flows, NatKey, Phase, is_connection};
+use super::flows::{Flow, Flows, NatKey, Phase, Step, is_connection};
 use super::fragmented::Fragmented;
 use super::opening::{self, Now};
 use super::progress::{Side, note_backend, note_client, passes};
@@ -683,9 +683,9 @@ impl Translator {
             saved.mask.is_none_or(|mask| self.flows.shard_of(mask) == self.flows.shard_of(saved.client))
         };
         let add = |saved: &SavedFlow| {
-            let Some(flow) = self.flows.with_leg(Flow::restored(saved, now.at)) else { return false };
-            let is_detour = flow.is_detour();
             let mut shard = self.flows.shard(saved.client);
+            let Some(flow) = self.flows.with_leg(&shard, Flow::restored(saved, now.at)) else { return false };
+            let is_detour = flow.is_detour();
             let is_added = shard.add(flow, now_ms.saturating_sub(saved.idle_ms)).is_ok();
             let key = NatKey { protocol: saved.protocol, src: saved.client, dst: saved.vip };
             if is_added && let Some((_, flow)) = shard.find(&key, now_ms) {
@@ -695,7 +695,9 @@ impl Translator {
             self.detours.fetch_add(u64::from(is_added && is_detour), Ordering::Relaxed);
             is_added
         };
-        saved.iter().filter(fits).filter(|saved| add(saved)).count()
+        let mut fitting: Vec<&SavedFlow> = saved.iter().filter(fits).collect();
+        fitting.sort_by_key(|saved| Step::of(saved));
+        fitting.into_iter().filter(|saved| add(saved)).count()
     }
 
     /// Begins to copy the table to a successor while packets pass. At first, all flows count as changed.
@@ -714,6 +716,7 @@ impl Translator {
     }
 
     /// Puts the changes of a predecessor with the same seed in force, and returns how many flows were invalid or had no room.
+    /// Flows of the mesh depend on each other, so pass all that one call of [`Self::take_changes`] has written at once.
     pub fn apply_changes(&self, changes: &[u8], now: Instant) -> usize {
         let (refused, detours) = self.flows.apply_changes(changes, self.recent.as_ref(), (self.now_ms(now), now));
         self.detours.fetch_add(detours, Ordering::Relaxed);

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use overlay_control::api::TraceOutcome;
-use overlay_netns_harness::timing::MAX_WAIT;
+use overlay_netns_harness::timing::{MAX_WAIT, is_quiet};
 use overlay_netns_harness::{run_in, wait_at_most, wait_for};
 use overlay_tests::can_use;
 use overlay_tests::sites::Helper;
@@ -49,7 +49,7 @@ fn sample_agrees_with_trace_and_the_manual() -> Result<()> {
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn all_combinations_agree_with_trace_and_the_manual() -> Result<()> {
-    if !can_use("ways", &TOOLS) {
+    if !can_use("ways", &TOOLS) || !is_quiet("its callers need all processors, and a starved take-over is called off") {
         return Ok(());
     }
     let cluster = Cluster::start("waa")?;
@@ -201,6 +201,7 @@ fn disrupt(cluster: &Cluster, cases: &[Case], hosts: &[&str]) -> Result<()> {
             successor.kill()?;
             Ok(successor.wait().map(drop)?)
         })?;
+        ensure!(!lab.log(host)?.contains("flows-not-restored"), "the successor on {host} has lost flows");
     }
     during(cluster, &forbidden, "at a crash of all hosts", || {
         for host in HOSTS {

@@ -4,11 +4,11 @@
 //! for none); milliseconds (8); the expected sequence numbers (4 each); the unacknowledged one (4); bytes in each direction (8 each); and
 //! the place among the recent connections (4 and 8).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::time::Instant;
 
-use super::{Flow, Flows, MAX_AFFINITIES, NatKey, Phase, Shard};
+use super::{Flow, Flows, MAX_AFFINITIES, NatKey, Phase, Shard, Step};
 use crate::journal::Journal;
 use crate::service::closed_ports::ClosedPorts;
 use crate::service::recent::{Entry, RecentFlows};
@@ -79,6 +79,10 @@ impl Change {
             bytes: flow.bytes,
             recent: flow.recent.as_ref().map_or((0, 0), Entry::place),
         }
+    }
+
+    fn key(&self) -> NatKey {
+        NatKey { protocol: self.flow.protocol, src: self.flow.client, dst: self.flow.vip }
     }
 
     fn to_flow(&self, recent: Option<&RecentFlows>, now: Instant) -> Option<Flow> {
@@ -194,27 +198,47 @@ impl Flows {
         let (changes, rest) = bytes.as_chunks();
         let (mut refused, mut detours) = (usize::from(!rest.is_empty()), 0);
         let mut closed_ports = *self.closed_ports.lock();
+        let mut apply = |change: &Change| {
+            let mut shard = self.shard(change.flow.client);
+            shard.replace(&change.key());
+            if change.kind == REMOVAL {
+                return;
+            }
+            let Some(flow) = change.to_flow(recent, now).filter(|_| change.kind == FLOW) else {
+                refused += 1;
+                return;
+            };
+
+            let is_closed = flow.phase == Phase::Closing;
+            if let Some(mask) = flow.mask.filter(|_| is_closed) {
+                closed_ports.insert(mask.port());
+            }
+            let Some(flow) = self.with_leg(&shard, flow) else {
+                // A closed flow may outlast the one that knew its client.
+                refused += usize::from(!is_closed);
+                return;
+            };
+            detours += u64::from(flow.is_detour());
+            shard.replace(&flow.backward());
+            refused += usize::from(shard.add(flow, now_ms.saturating_sub(change.flow.idle_ms)).is_err());
+        };
+
+        // Flows that need others come last. A later change with the same key overrides them.
+        let mut postponed = HashMap::new();
         for change in changes.iter().map(Change::parse) {
-            let SavedFlow { protocol, client, vip, backend, idle_ms, .. } = change.flow;
+            let SavedFlow { client, vip, backend, idle_ms, .. } = change.flow;
             if change.kind == AFFINITY {
                 self.memory(client.ip()).remember(client.ip(), vip, backend, now_ms.saturating_add(idle_ms), now_ms);
-                continue;
-            }
-            let mut shard = self.shard(client);
-            shard.replace(&NatKey { protocol, src: client, dst: vip });
-            if change.kind != REMOVAL {
-                let flow = change.to_flow(recent, now).filter(|_| change.kind == FLOW).and_then(|it| self.with_leg(it));
-                let is_added = flow.is_some_and(|flow| {
-                    if let Some(mask) = flow.mask.filter(|_| flow.phase == Phase::Closing) {
-                        closed_ports.insert(mask.port());
-                    }
-                    detours += u64::from(flow.is_detour());
-                    shard.replace(&flow.backward());
-                    shard.add(flow, now_ms.saturating_sub(idle_ms)).is_ok()
-                });
-                refused += usize::from(!is_added);
+            } else if change.kind == FLOW && Step::of(&change.flow) > Step::FromClient {
+                postponed.insert(change.key(), change);
+            } else {
+                postponed.remove(&change.key());
+                apply(&change);
             }
         }
+        let mut postponed: Vec<Change> = postponed.into_values().collect();
+        postponed.sort_by_key(|change| Step::of(&change.flow));
+        postponed.iter().for_each(apply);
 
         self.continue_rotation(closed_ports);
         (refused, detours)

@@ -266,6 +266,40 @@ fn client_that_the_service_address_hides_is_checked_as_itself() {
 }
 
 #[test]
+fn hidden_client_keeps_its_ticket_across_a_restart_and_a_take_over() {
+    let mut host = Host::meshed("allow tcp/8080 from 10.42.1.5 to any http GET", mesh());
+    host.bridged = Some(prefix("10.42.1.0/28"));
+    host.serve(&[HERE], &FrontendOptions::default(), &[], 2);
+    host.services = host.services.with_mesh(Some(Arc::new(MeshTable { entrances: [].into(), ..mesh() })));
+    let calls: Vec<Pair> = (40_000..40_040)
+        .map(|port| (SocketAddr::new(ip(CLIENT), port), at(if port % 4 == 0 { HERE } else { "10.96.0.1:80" })))
+        .collect();
+    let seen: Vec<Pair> = calls.iter().map(|call| host.open(*call)).collect();
+    let ticket = seen[0].0.ip();
+    assert!(seen.iter().all(|(from, _)| from.ip() == ticket), "direct and hidden calls share the ticket");
+
+    let (now, start) = (host.world.now, host.world.now - Duration::from_secs(1000));
+    let [restarted, successor] = [(); 2].map(|()| Translator::new(16_000, [3; 16], start));
+    // The slots of a busy table are in no order, so a flow may come before the one that hides its client.
+    let mut saved = host.translator.save(now);
+    saved.reverse();
+    assert_eq!(restarted.restore(&saved, now), saved.len());
+    let mut round = Vec::new();
+    host.translator.begin_copy();
+    host.translator.take_changes(now, &mut |changes| round.extend_from_slice(changes));
+    let round: Vec<u8> = round.rchunks(round.len() / saved.len()).flatten().copied().collect();
+    assert_eq!(successor.apply_changes(&round, now), 0);
+
+    for translator in [restarted, successor] {
+        host.translator = translator;
+        assert_eq!(host.translator.ticket(ticket).map(|it| it.client), Some(ip(CLIENT)));
+        for (call, seen) in calls.iter().zip(&seen) {
+            assert_eq!(host.send(*call, ACK, false), Fate::ToDevice(*seen));
+        }
+    }
+}
+
+#[test]
 fn older_connection_finishes_its_response_and_is_then_closed() {
     let client = at("10.42.2.5:40000");
     let forth = (client, at(HERE));
