@@ -146,7 +146,7 @@ fn write_is_repeated_only_if_it_was_not_handled() {
         (Err(no_room()), 2, 0, ""),
         (Err(refusal(Code::Busy)), 1, 1, "it is refused"),
         (Ok(vec![faulty]), 1, 5, "it is refused"),
-        (Ok(Vec::new()), 1, 3, "the change may have been made"),
+        (Ok(Vec::new()), 1, 3, "the request may have been carried out"),
     ] {
         let (daemon, writes) = daemon(vec![answer]);
         let output = run(&daemon, "site set a.test --set compress=true");

@@ -263,3 +263,14 @@ fn change_may_take_longer_than_a_question() {
     let output = daemon.ctl(&["route", "rm", "10.9.0.0/24"]);
     assert_eq!(code(&output), 0, "{}", stderr(&output));
 }
+
+#[test]
+fn change_without_an_answer_may_have_been_made() {
+    let daemon = Daemon::current(|_| Ok(Vec::new()));
+
+    for (command, is_change) in [(&["route", "rm", "10.9.0.0/24"][..], true), (&["status"], false)] {
+        let output = daemon.ctl(command);
+        assert_eq!(code(&output), 3, "{}", stderr(&output));
+        assert_eq!(stderr(&output).contains("the request may have been carried out"), is_change, "{}", stderr(&output));
+    }
+}

@@ -69,9 +69,9 @@ pub(super) fn send(context: &mut Context<'_>, request: &Request) -> Result<Respo
         match client.call(request.clone()) {
             Err(ControlError::Api(refusal)) if was_turned_away(client, &refusal) => backoff.pause(context, refusal)?,
             Err(error @ (ControlError::Timeout(_) | ControlError::Closed | ControlError::Frame(_)))
-                if request.writes_definitions() =>
+                if request.is_change() =>
             {
-                return Err(unknown_outcome(&error).into());
+                return Err(unknown_outcome(request, &error).into());
             }
             answer => return Ok(answer?),
         }
@@ -83,11 +83,12 @@ fn was_turned_away(client: &mut Client, refusal: &ApiError) -> bool {
     refusal.code == Code::Busy.name() && matches!(client.call(call::Version), Err(ControlError::Closed))
 }
 
-fn unknown_outcome(error: &ControlError) -> ApiError {
+fn unknown_outcome(request: &Request, error: &ControlError) -> ApiError {
     let error = error.to_api();
+    let check = if request.writes_definitions() { "see what is in force with `overlayctl export`; " } else { "" };
     ApiError {
-        what: format!("{}; the change may have been made", error.what),
-        next: format!("see what is in force with `overlayctl export`; {}", error.next),
+        what: format!("{}; the request may have been carried out", error.what),
+        next: format!("{check}{}", error.next),
         ..error
     }
 }

@@ -302,7 +302,7 @@ async fn connect_proxy(
 
 async fn answer_in_time(backend: &impl Backend, caller: Caller, request: Request) -> Reply {
     let deadline = deadline_of(&request);
-    let caveat = if request.writes_definitions() { "; the change may have been made" } else { "" };
+    let caveat = if request.is_change() { "; the request may have been carried out" } else { "" };
 
     match timeout(deadline, backend.handle(caller, request)).await {
         Ok(Ok(response)) => Reply::Ok(Box::new(response)),
