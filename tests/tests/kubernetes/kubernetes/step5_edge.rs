@@ -435,7 +435,9 @@ fn example_of_an_egress_address_holds_from_the_first_packet_and_through_a_gatewa
         const GREETING_PORT: u16 = 7070;
         let (api, server, fixed) = (shared.cluster.api(), segment.addresses_of(CLIENT)?, addresses(50));
         shared.cluster.apply(&example("egress.yaml")?.replace("worker-", "n"))?;
-        let gateway = wait_spread(shared, segment, fixed, 1)?;
+        // Egress addresses never move to even the load, so one gateway may keep both.
+        wait_announced(shared, segment, fixed[1], 1)?;
+        let gateway = wait_announced(shared, segment, fixed[0], 1)?;
         let greetings =
             netns::within(segment.client(), || Ok(UdpSocket::bind((Ipv6Addr::UNSPECIFIED, GREETING_PORT))?))?;
         greetings.set_read_timeout(Some(MAX_WAIT * 6))?;
