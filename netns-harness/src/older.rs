@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// The commit of each release. Every `revision` below is one of these numbers, or anything that Git knows.
-const RELEASES: [(&str, &str); 3] = [("0.1.0", "772f268d"), ("0.2.0", "3690faeb"), ("0.3.0", "31fcc442")];
+const RELEASES: [(&str, &str); 4] =
+    [("0.1.0", "772f268d"), ("0.2.0", "3690faeb"), ("0.3.0", "31fcc442"), ("0.4.0", "9ffc583d")];
 /// The commit of the last release.
 pub const LAST_RELEASE: &str = RELEASES[RELEASES.len() - 1].1;
 
