@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-use overlay_control::first_names;
 use overlay_director::elections::{Orders, Outcomes};
 use overlay_director::{Chore, Event, Input, Outputs, PolicyTrial, Step, coordinator};
 use overlay_plumbing::{Desired, PlumbingHandle};
@@ -171,13 +170,6 @@ impl Driver {
             state.catalogue.store(catalogue);
         }
         if let Some(zone) = out.zone.take() {
-            for (name, addresses) in zone.moved_since(&parts.name_state.zone.load()) {
-                let others = first_names(addresses.iter().map(ToString::to_string));
-                let cause = format!(
-                    "its last container on this host has ended, so the name now leads to {others}; if that is another installation, give the two projects different names"
-                );
-                parts.events.warn("name-moved", Some(&name), cause);
-            }
             parts.name_state.zone.store(Arc::new(zone));
         }
         if let Some(gateway) = out.dns_gateway.take() {

@@ -14,7 +14,7 @@ use tokio::task;
 
 use super::Process;
 use super::threads::{STOP_WITHIN, Threads};
-use crate::discovery::names::{self, InternalClients, NameParts};
+use crate::discovery::names::{self, InternalClients, MoveReporter, NameParts};
 use crate::discovery::services::checks::CheckParts;
 use crate::discovery::services::{self, ServiceFlowFile};
 use crate::driver::Driver;
@@ -162,7 +162,14 @@ impl Running {
             file: LearnedFile::new(directory, parts.host_facts.id),
             events: events.clone(),
         };
+        let moves = MoveReporter {
+            events: events.clone(),
+            name_state: parts.name_state.clone(),
+            packet_path: parts.packet_path.clone(),
+            settings: parts.settings.clone(),
+        };
         let mut others = vec![
+            tokio::spawn(moves.run(stopped.clone())),
             tokio::spawn(keeper),
             tokio::spawn(Arc::clone(&backend.grant_reconciler).run(stopped.clone())),
             tokio::spawn(Arc::clone(&backend.network_requests.defined_networks).run(stopped.clone())),

@@ -58,7 +58,7 @@ impl ZoneBuilder {
         turn.inputs.linked.iter().for_each(|addresses| zone.add_linked(addresses));
         devices.served_here().for_each(|(_, device)| zone.add_device(&device.addresses, &device.networks));
         zone.add_host(&config.node.name, &turn.facts.addresses);
-        let published = turn.gossip.names();
+        let mut published = turn.gossip.names();
         let (members, now) = (turn.gossip.members(), turn.now);
         let own = &turn.inputs.names;
         // Unreachable containers are left out, so that another container of the name is found.
@@ -78,6 +78,10 @@ impl ZoneBuilder {
             }
         }
         own.iter().for_each(|(name, addresses)| zone.add_local_container(name, addresses));
+        zone.add_names_of_host(&config.node.name, own.clone());
+        for member in &members {
+            zone.add_names_of_host(&member.name, published.remove(&member.host).unwrap_or_default());
+        }
         zone.add_outsiders(&turn.inputs.proxies.addresses);
         turn.inputs.proxies.names.iter().for_each(|(name, addresses)| zone.add_site(name, addresses));
         let datacenter = config.services.consul_dns.map(|_| config.services.datacenter.clone());

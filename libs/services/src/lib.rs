@@ -38,4 +38,4 @@ pub use forward::{
 };
 pub use service_names::{Record, Target};
 pub use watch::{Part, Watched};
-pub use zone::{Found, Zone, ZoneError};
+pub use zone::{Found, MoveKind, NameMove, NameWatch, NamedContainer, Zone, ZoneError};

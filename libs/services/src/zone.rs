@@ -3,6 +3,7 @@
 //! | name | what |
 //! | --- | --- |
 //! | `NODE.node.DOMAIN` | a host |
+//! | `CONTAINER.NODE.node.DOMAIN` | a container on that host, in the asker's own networks if there is one of the name |
 //! | `CONTAINER.ctr.DOMAIN` | a container, in the asker's own networks if there is one of the name |
 //! | `CONTAINER.NETWORK.net.DOMAIN` | a container of that network |
 //! | `CONTAINER`, `CONTAINER.NETWORK`, and both below `near.DOMAIN` | a container in the asker's own networks, and no other |
@@ -12,6 +13,8 @@
 //! | `ns.dns.DOMAIN` | this host |
 //! | reverse names inside the overlay | a container or a host |
 
+mod by_host;
+mod moves;
 mod short_names;
 
 use std::borrow::Cow;
@@ -22,8 +25,10 @@ use std::sync::Arc;
 
 use domain::base::Name;
 use overlay_wire::Prefix;
-use overlay_wire::gossip::names::{is_domain_name, is_label};
+use overlay_wire::gossip::names::{ContainerNames, is_domain_name, is_label};
 
+pub use self::by_host::NamedContainer;
+pub use self::moves::{MoveKind, NameMove, NameWatch};
 use crate::addresses::Addresses;
 use crate::catalogue::Catalogue;
 use crate::networks::Networks;
@@ -60,6 +65,8 @@ pub struct Zone {
     containers: BTreeMap<Label, Addresses>,
     /// Those of the containers that run on this host.
     local: BTreeMap<Label, Addresses>,
+    /// The names that each host has published, by its name in lower case.
+    by_host: BTreeMap<String, ContainerNames>,
     /// Addresses inside the overlay whose short names are those of the host.
     outsiders: Vec<IpAddr>,
     sites: BTreeMap<Label, Addresses>,
@@ -91,7 +98,7 @@ impl Holder {
     /// Gossip does not say which name is a container's own. An id is the last choice. Otherwise the longest name wins, because
     /// Compose builds a container's name from the alias that its replicas share.
     fn offer(&mut self, label: &Label) {
-        let rank = |name: &[u8]| (name.len() < SHORT_ID_DIGITS || !name.iter().all(u8::is_ascii_hexdigit), name.len());
+        let rank = |name: &[u8]| (!is_id(name), name.len());
         if rank(label) > rank(&self.shown) {
             self.shown = Arc::clone(label);
         }
@@ -146,6 +153,7 @@ impl Zone {
             hosts: BTreeMap::new(),
             containers: BTreeMap::new(),
             local: BTreeMap::new(),
+            by_host: BTreeMap::new(),
             outsiders: Vec::new(),
             sites: BTreeMap::new(),
             networks: Networks::default(),
@@ -331,6 +339,7 @@ impl Zone {
             (None, _) => return Found::Nothing,
             (Some(_), []) => return Found::Empty,
             (Some(kind), [label]) => (kind, label.to_ascii_lowercase()),
+            (Some(Kind::Node), [name @ .., host]) => return self.find_on_host(name, host, asker),
             (Some(_), _) => return Found::Nothing,
         };
         let found = match kind {
@@ -348,9 +357,8 @@ impl Zone {
     /// Selects the containers of one name that a client means. The host, and any other client outside all networks,
     /// means all of them.
     fn find_container<'a>(&self, all: &'a Addresses, asker: IpAddr) -> Found<'a> {
-        let is_container = self.is_inside(asker) && !self.own.contains(asker);
         match self.networks.near(asker, all) {
-            _ if !is_container => whole(all),
+            _ if !self.is_container(asker) => whole(all),
             Some(near) => Found::Addresses(Cow::Owned(near)),
             None => Found::Far(all),
         }
@@ -400,6 +408,10 @@ impl Zone {
         Wire::from_str(&text).ok()
     }
 
+    fn is_container(&self, asker: IpAddr) -> bool {
+        self.is_inside(asker) && !self.own.contains(asker)
+    }
+
     fn is_inside(&self, ip: IpAddr) -> bool {
         self.prefixes.iter().any(|(prefix, _)| prefix.contains(ip))
     }
@@ -441,6 +453,11 @@ impl Kind {
         (b"near", Self::Near),
         (b"site", Self::Site),
     ];
+}
+
+/// Whether a name looks like the id that an engine gives a container.
+fn is_id(name: &[u8]) -> bool {
+    name.len() >= SHORT_ID_DIGITS && name.iter().all(u8::is_ascii_hexdigit)
 }
 
 fn listed(addresses: &Addresses) -> Vec<IpAddr> {

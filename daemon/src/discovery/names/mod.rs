@@ -8,6 +8,7 @@ mod flight;
 mod forward;
 mod internal_clients;
 mod limit;
+mod moves;
 mod server;
 mod sockets;
 mod state;
@@ -30,6 +31,7 @@ use crate::process::halt::Halt;
 use overlay_plumbing::ports::table::OwnServer;
 
 pub(crate) use internal_clients::InternalClients;
+pub(crate) use moves::MoveReporter;
 pub use state::NameState;
 pub(crate) use upstream::{ClusterDns, Upstreams};
 pub(crate) use warm_up::is_warmed_up;
