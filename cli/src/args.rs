@@ -4,6 +4,7 @@ mod capture;
 mod changes;
 mod cluster_access;
 mod cluster_file;
+mod container;
 mod device;
 mod dns;
 mod edge;
@@ -35,6 +36,7 @@ use clap::{Parser, Subcommand, ValueEnum};
 use overlay_config::PublicKey;
 use overlay_wire::{Encapsulation, Prefix};
 
+pub(crate) use container::Container;
 pub(crate) use device::{Device, DeviceAdd, DeviceSet};
 pub(crate) use dns::Dns;
 pub(crate) use edge::{Edge, Egress, EgressWords, PublicWords};
@@ -148,6 +150,9 @@ pub(crate) enum Command {
     /// Watch, list and cut connections.
     #[command(subcommand)]
     Flow(Flow),
+    /// The containers of all hosts.
+    #[command(subcommand)]
+    Container(Container),
     /// Containers attached to the overlay on this host.
     #[command(subcommand)]
     Endpoint(Endpoint),

@@ -6,6 +6,7 @@ mod changes;
 mod cluster_file;
 mod cluster_policy;
 mod config;
+mod container;
 mod deferred;
 mod definition;
 mod device;
@@ -162,6 +163,7 @@ pub(crate) fn run(args: Args, output: &mut Output) -> Outcome {
         Some(Command::Route(verb)) => route::run(context, verb),
         Some(Command::Policy(verb)) => policy::run(context, verb),
         Some(Command::Flow(verb)) => flow::run(context, verb),
+        Some(Command::Container(verb)) => container::run(context, verb),
         Some(Command::Endpoint(verb)) => endpoint::run(context, verb),
         Some(Command::Dns(verb)) => dns::run(context, verb),
         Some(Command::Service(verb)) => service::service(context, verb),

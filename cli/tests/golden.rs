@@ -87,7 +87,23 @@ const CASES_WITH_ANSWER: &[(&str, &[&str], i32, &str)] = &[
     ("flow-kill", &["flow", "kill", "--peer", "h2"], 0, r#"{"killed":{"count":3}}"#),
     ("device-list", &["device", "list"], 0, DEVICES),
     ("device-show", &["device", "show", "phone"], 0, DEVICES),
+    ("container-list", &["container", "list"], 10, CONTAINERS),
+    ("container-list-some", &["container", "list", "--hosts", "h1", "--network", "back"], 0, CONTAINERS),
+    ("container-show", &["container", "show", "DB"], 10, CONTAINERS),
+    ("container-list-unknown", &["container", "list", "--hosts", "h3"], 10, CONTAINERS),
 ];
+
+const CONTAINERS: &str = r#"{"containers": {
+    "hosts": [{"name": "h1"}, {"name": "h2", "incomplete": "it is down"}, {"name": "h3", "incomplete": "it is down"}],
+    "containers": [
+        {"host": "h1", "name": "blog", "names": ["blog"], "addresses": ["10.42.1.5"], "networks": ["front"],
+         "services": ["blog"], "sites": [], "unserved_sites": ["blog.example.com"], "health": "critical"},
+        {"host": "h1", "name": "shop-web-1", "names": ["0123456789ab", "shop-web-1", "web"],
+         "addresses": ["10.42.1.4", "10.42.1.70"], "networks": ["back", "front"], "services": ["shop"],
+         "sites": ["shop.example.com"], "unserved_sites": [], "health": "passing"},
+        {"host": "h2", "name": "shop-db-1", "names": ["db", "shop-db-1"], "addresses": ["10.42.2.70"],
+         "networks": ["back"], "services": [], "sites": [], "unserved_sites": [], "health": "unknown"}
+]}}"#;
 
 const DEVICES: &str = r#"{"devices": {"unreadable": [], "devices": [
     {"name": "laptop", "host": "h1", "public_key": "AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=",

@@ -16,7 +16,19 @@ pub(crate) const GROUPS: [Group; 6] = [
     },
     Group {
         heading: "Containers and networks",
-        commands: &["network", "endpoint", "policy", "device", "nat", "egress", "route", "dns", "limit", "ipam"],
+        commands: &[
+            "container",
+            "network",
+            "endpoint",
+            "policy",
+            "device",
+            "nat",
+            "egress",
+            "route",
+            "dns",
+            "limit",
+            "ipam",
+        ],
     },
     Group {
         heading: "Cluster",

@@ -324,6 +324,7 @@ fn deadline_of(request: &Request) -> Duration {
         Request::EndpointPrepare(_) => CHANGE_DEADLINE + MAX_POD_WAIT,
         _ if request.is_change() => CHANGE_DEADLINE,
         Request::EndpointList
+        | Request::ContainerList
         | Request::AddressList
         | Request::Engine(_)
         | Request::Dns(_)

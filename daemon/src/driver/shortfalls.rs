@@ -1,5 +1,6 @@
 //! Reports what this host cannot tell all members, and what it has not received from them.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_control::api::Problem;
@@ -49,6 +50,9 @@ pub(super) fn report(parts: &DriverParts, gossip: &Gossip) {
     for problem in problems.iter().filter(|problem| known.iter().all(|it| it.code != problem.code)) {
         parts.events.warn("records-short", None, format!("{}: {}", problem.what, problem.why));
     }
+    let of_containers = [RecordKind::NAMES, RecordKind::DOTTED_NAMES, RecordKind::SERVICES];
+    let owners = found.missing.iter().filter(|missing| of_containers.contains(&missing.kind));
+    parts.gossip_view.lacks_containers_of.store(Arc::new(owners.map(|missing| missing.owner).collect()));
     parts.problem_board.set_unpublished(found.left_out);
 }
 

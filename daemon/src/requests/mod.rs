@@ -1,6 +1,7 @@
 //! Dispatches requests from the control socket to their handlers.
 
 mod change;
+mod container_list;
 mod definitions;
 mod devices;
 mod endpoints;
@@ -34,6 +35,7 @@ use crate::coordinator::CoordinatorTask;
 use crate::health::events::EventLog;
 use crate::process::upgrades::Upgrades;
 use crate::requests::change::ConfigRequests;
+use crate::requests::container_list::ContainerLister;
 use crate::requests::definitions::DefinitionRequests;
 use crate::requests::devices::DeviceRequests;
 use crate::requests::endpoints::EndpointRequests;
@@ -76,6 +78,7 @@ pub(crate) struct Api {
     pub(crate) captures: Arc<CaptureRequests>,
     pub(crate) cluster_requests: Arc<ClusterPolicyRequests>,
     pub(crate) configuration: Arc<ConfigRequests>,
+    container_lister: Arc<ContainerLister>,
     definition_requests: Arc<DefinitionRequests>,
     pub(crate) definition_saver: Arc<DefinitionSaver>,
     pub(crate) device_requests: Arc<DeviceRequests>,
@@ -172,6 +175,7 @@ impl Backend for Api {
             Request::EndpointRemove { name } => self.endpoint_requests.endpoint_remove(&name).await,
             Request::EndpointLabel(change) => self.endpoint_requests.endpoint_label(change).await,
             Request::EndpointList => self.endpoint_requests.endpoint_list().await,
+            Request::ContainerList => self.container_lister.list().await.map(Response::Containers),
             Request::Engine(report) => self.engine_requests.report(report).await,
             Request::AddressHold(wanted) => self.endpoint_requests.address_hold(wanted).await,
             Request::AddressRelease { owner, address } => self.endpoint_requests.address_release(owner, address).await,

@@ -23,6 +23,7 @@ use crate::mesh::MeshState;
 use crate::process::upgrades::Upgrades;
 use crate::requests::Api;
 use crate::requests::change::ConfigRequests;
+use crate::requests::container_list::ContainerLister;
 use crate::requests::definitions::DefinitionRequests;
 use crate::requests::devices::{Contacts, DeviceArea, DeviceKeeper, DeviceRequests, Reservations};
 use crate::requests::endpoints::EndpointRequests;
@@ -251,6 +252,9 @@ impl Api {
             captures,
             cluster_requests,
             configuration,
+            container_lister: handler! { ContainerLister:
+                gossip_view, name_state, packet_path, plumbing, service_state, settings, sites
+            },
             definition_requests: handler! { DefinitionRequests: areas, director, writer },
             grant_reconciler: handler! { GrantReconciler: events, member_requests, problem_board },
             definition_saver: handler! { DefinitionSaver: definitions, director, problem_board },

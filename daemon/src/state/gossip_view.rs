@@ -1,6 +1,6 @@
 //! The gossip state that the director publishes for the other tasks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -22,6 +22,8 @@ pub struct GossipView {
     pub(crate) own_endpoints: ArcSwap<Vec<SocketAddr>>,
     /// The DNS names in the members' `node.endpoints`.
     pub(crate) endpoint_names: ArcSwap<BTreeMap<HostId, Vec<HostName>>>,
+    /// The members whose documents of names or instances have not arrived in full.
+    pub(crate) lacks_containers_of: ArcSwap<BTreeSet<HostId>>,
     pub(crate) streams: Arc<StreamBoard>,
 }
 

@@ -5,6 +5,7 @@ mod answer;
 pub mod call;
 mod capture;
 mod container;
+mod container_list;
 mod custody;
 mod definition;
 mod device;
@@ -41,6 +42,7 @@ pub use address::{AddressBook, AddressHold, HeldAddress};
 pub use answer::{Done, Flows, Killed, PingStarted, Ready};
 pub use capture::{CaptureRequest, CaptureVerdict, Captured, CapturedPacket, MAX_SNAPLEN};
 pub use container::{ContainerEnds, ContainerMatch, display_name, short_id};
+pub use container_list::{ContainerHealth, ContainerHost, ContainerInfo, ContainerList};
 pub use custody::{
     Contact, CustodyRequest, CustodyResponse, Ledger, LedgerNode, Lending, NodeFacts, NodeMembership, NodeStanding,
 };

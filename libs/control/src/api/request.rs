@@ -183,6 +183,8 @@ requests! {
         EndpointLabel(request: LabelChange) => changes: true; answer: Done,
         /// Every container on this host.
         EndpointList => changes: false; answer: Vec<EndpointInfo> as Endpoints,
+        /// The containers of all hosts.
+        ContainerList => changes: false; answer: crate::api::ContainerList as Containers,
         /// Reports what a container did not get.
         Engine(report: EngineReport) => changes: true; answer: Done,
         /// Holds an address for a plugin.

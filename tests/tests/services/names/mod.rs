@@ -1,5 +1,6 @@
 //! Names of hosts and containers, asked for with `dig` from everywhere; other names passed on; clients told by their engine.
 
+mod all_hosts;
 mod restarts;
 mod short_names;
 
