@@ -17,7 +17,7 @@ use serde_json::Value;
 
 pub(super) use self::current::{Current, to_json};
 pub(super) use self::files::read_text;
-pub(super) use self::update::{Updated, update};
+pub(super) use self::update::{Updated, read_current, update};
 use super::{Context, not_listed};
 use crate::args::TrialWords;
 use crate::output::{Failure, Outcome};

@@ -15,7 +15,7 @@ use overlay_control::codes::exit;
 use overlay_wire::{HostId, Prefix};
 use serde::Serialize;
 
-use super::{Context, not_listed, removal, status};
+use super::{Context, not_listed, removal, setup, status};
 use crate::args::Node;
 use crate::output::{Failure, Outcome};
 use crate::table::Table;
@@ -54,6 +54,9 @@ pub(super) fn run(context: &mut Context<'_>, verb: Node) -> Outcome {
         Node::Promote { member, policy_only } => {
             let promotion = if policy_only { Promotion::PolicyOnly } else { Promotion::Issuer };
             let done = format!("{member} can change the cluster");
+            if let Some(note) = setup::share_earlier_record(context) {
+                context.output.warn(&note);
+            }
             context.change_membership(call::membership::NodePromote { member, promotion }, &done)
         }
         Node::Demote { member } => {

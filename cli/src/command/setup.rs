@@ -25,7 +25,7 @@ use self::plan::Step;
 use self::report::{Report, State};
 pub(super) use self::report::{print, say};
 use self::request::Request;
-pub(super) use self::sites::{SiteRole, extend_sites, recorded_role, runs_proxy};
+pub(super) use self::sites::{SiteRole, extend_sites, recorded_role, runs_proxy, share_earlier_record};
 use self::survey::Survey;
 pub(super) use self::verify::print_advice;
 use super::Context;

@@ -15,6 +15,7 @@ mod proxy_exits;
 mod proxy_link;
 mod routes;
 mod services;
+mod setup_record;
 mod trace;
 mod traffic;
 mod wiring;

@@ -52,6 +52,7 @@ use crate::requests::services::definitions::ServiceDefinitions;
 use crate::requests::services::edge::EdgeRequests;
 use crate::requests::services::mesh::MeshRequests;
 use crate::requests::services::sites::SiteRequests;
+use crate::requests::setup_record::SetupRecordArea;
 use crate::requests::trace::Tracer;
 use crate::requests::traffic::capture::CaptureRequests;
 use crate::requests::traffic::flows::FlowRequests;
@@ -226,6 +227,7 @@ impl Api {
             service_definitions,
             edge_requests.clone(),
             device_area,
+            Arc::new(SetupRecordArea),
         ];
         let tracer = handler! { Tracer:
             containers, edge, director, gossip_view, host_facts, kubernetes, packet_path, peer_table, plumbing,

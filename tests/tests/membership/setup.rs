@@ -102,3 +102,36 @@ fn killed_runs_are_finished_and_a_dead_member_fails_no_other_host() {
     assert!(joined["findings"].to_string().contains("1 of 2 members answer"), "{joined}");
     cluster.lab.start_daemon("h2").unwrap();
 }
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn promoted_host_carries_on_with_the_sites_of_the_first() {
+    let Some(cluster) = start("carry", 2) else { return };
+    let lab = &cluster.lab;
+    // No name is claimed, so nothing calls this authority.
+    let domain = |name, email| {
+        ["--yes", "--domain", name, "--acme-email", email, "--acme-directory", "https://127.0.0.1:14000/dir"]
+    };
+    lab.expect_problems(&["PROXY_DOWN"]);
+    cluster.init("h1").unwrap();
+    cluster.join("h2", "h1").unwrap();
+
+    // The lab has no units, so the proxy is started while `setup` waits for it.
+    let _proxy = std::thread::scope(|scope| {
+        let proxy = scope.spawn(|| lab.start_proxy("h1", &[]).unwrap());
+        setup(&cluster, "h1", &domain("a.test", "first@a.test"));
+        proxy.join().unwrap()
+    });
+    lab.ctl_ok("h1", &["node", "promote", "h2"]).unwrap();
+
+    // Only a proxy that `setup` has written takes new ACME settings. The new domain includes the first host.
+    setup(&cluster, "h2", &domain("b.test", "second@a.test"));
+    let hosts = lab.ctl_json("h2", &["site", "list"]).unwrap()["delegations"]["b.test"].clone();
+    assert_eq!(hosts, json!(["h2", "h1"]));
+    setup(&cluster, "h1", &domain("a.test", "third@a.test"));
+
+    let file = lab.ctl_ok("h2", &["export"]).unwrap();
+    assert!(file.contains("third@a.test") && !file.contains("written"), "{file}");
+    lab.ctl_ok("h1", &["proxy", "set", "edge", "--set", "acme.email=own@a.test"]).unwrap();
+    assert_refused(&cluster, "h2", &domain("a.test", "fourth@a.test"), 5, "does not fit");
+}

@@ -69,6 +69,11 @@ pub(crate) fn update(
     }
 }
 
+/// Reads the definitions with these keys.
+pub(crate) fn read_current(context: &mut Context<'_>, keys: &[Key]) -> Result<Current, Failure> {
+    read(context, keys).map(|(_, current)| current)
+}
+
 /// The release of the daemon, as far as it matters here.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Daemon {

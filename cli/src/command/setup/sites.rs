@@ -1,6 +1,6 @@
 //! The proxy and the delegations that `setup --domain` makes, and their extension to the hosts that `node add` adds.
 //!
-//! Only a definition that is still as this host wrote it is ever changed. Any other belongs to the administrator.
+//! Only a definition that is still as those commands wrote it, on any host, is ever changed. Any other belongs to the administrator.
 
 mod changes;
 mod record;
@@ -16,8 +16,8 @@ use overlay_wire::definition::{Key, Kind};
 
 use self::changes::Changes;
 pub(super) use self::changes::{Domain, Sites, WEB_PORTS};
-use self::record::Record;
 pub(crate) use self::record::SiteRole;
+use self::record::{Record, SharedRecord};
 use crate::command::{Context, definition};
 use crate::output::Failure;
 
@@ -42,6 +42,11 @@ pub(crate) fn runs_proxy(context: &mut Context<'_>, host: &str) -> Result<bool, 
     Ok(current(context)?.proxy_of(host).is_some())
 }
 
+/// Hands the cluster a record that only this host has, because a release before 0.5.0 wrote it. Returns a note if that fails.
+pub(crate) fn share_earlier_record(context: &mut Context<'_>) -> Option<String> {
+    record::exists().then(|| share(context))?
+}
+
 /// Makes the definitions that a domain still lacks, and returns the daemon's notes.
 pub(super) fn serve(context: &mut Context<'_>, domain: &Domain) -> Result<Vec<String>, Failure> {
     let _lock = record::lock()?;
@@ -54,11 +59,18 @@ pub(super) fn serve(context: &mut Context<'_>, domain: &Domain) -> Result<Vec<St
 impl Sites {
     pub(super) fn read(context: &mut Context<'_>, status: &Status) -> Result<Self, Failure> {
         let members = status.peers.iter().filter_map(|peer| Some((peer.name.clone(), peer.id?.to_string())));
+        let mut record = Record::load(&status.host.id.to_string())?;
+
+        // Definitions that an unreadable record covers count as the administrator's, and get advice.
+        let key = SharedRecord::key();
+        let shared = definition::read_current(context, std::slice::from_ref(&key))?.parse(&key);
+        record.merge(shared.ok().flatten().unwrap_or_default());
+
         Ok(Self {
             host: Some(status.host.name.clone()),
             members: members.collect(),
             definitions: read_definitions(context)?,
-            record: Record::load(&status.host.id.to_string())?,
+            record,
         })
     }
 }
@@ -102,5 +114,26 @@ fn write(context: &mut Context<'_>, sites: Sites, changes: &Changes) -> Result<V
         None => definitions.get(key) == Some(table),
     });
     record.save()?;
-    Ok(updated.notes)
+    Ok(updated.notes.into_iter().chain(share(context)).collect())
+}
+
+/// Adds this host's record to the cluster's. A failure leaves the definitions as they are, so it is only a note.
+fn share(context: &mut Context<'_>) -> Option<String> {
+    let key = SharedRecord::key();
+    let outcome = definition::update(context, std::slice::from_ref(&key), None, |context, stored| {
+        let before: SharedRecord = stored.parse(&key)?.unwrap_or_default();
+        let next = current(context)?.shared_record();
+        Ok(Vec::from_iter((next != before).then(|| stored.change(&key, Some(definition::to_json(&next))))))
+    });
+
+    let why = match outcome {
+        Ok(_) => return None,
+        Err(Failure::Api(error)) => error.why,
+        Err(_) => "the command was cut short".to_owned(),
+    };
+    context.disconnect();
+    Some(format!(
+        "`node add` on other hosts will leave the proxy and the domains alone until you repeat `node add` or `node promote` here, \
+         because the cluster did not take the record of them: {why}"
+    ))
 }

@@ -12,9 +12,10 @@
 //! | Grant | `PREFIX to HOST` | `{}` |
 //! | Device | The device | [`DeviceDefinition`](super::DeviceDefinition) as JSON |
 //! | The kinds of sites and the mesh | As in their file | Their table as JSON |
+//! | [`SETUP_RECORD`] | `setup` | A JSON object that only `overlayctl` reads |
 
 use overlay_wire::Prefix;
-use overlay_wire::definition::{Key, VersionId};
+use overlay_wire::definition::{Key, Kind, VersionId};
 use overlay_wire::gossip::NetworkMode;
 use serde::{Deserialize, Serialize};
 
@@ -22,6 +23,11 @@ use super::answer::Done;
 use super::error::ApiError;
 use super::request_table::requests;
 use crate::time::Timestamp;
+
+/// The kind under which `setup` and `node add` record the definitions that they have written.
+///
+/// It lies far above the kinds that administrators define, and is not among [`Kind::ALL`].
+pub const SETUP_RECORD: Kind = Kind(128);
 
 requests! {
     /// Requests about definitions.

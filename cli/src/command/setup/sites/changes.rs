@@ -9,7 +9,7 @@ use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::MAX_HOSTS;
 use serde_json::Value;
 
-use super::record::{Record, SiteRole};
+use super::record::{Record, SharedRecord, SiteRole};
 
 /// The default ports of a proxy.
 pub(crate) const WEB_PORTS: [u16; 2] = [80, 443];
@@ -117,6 +117,21 @@ impl Sites {
             }
         }
         changes
+    }
+
+    /// Returns the record for the cluster: the written definitions that are still in force, and the roles with this host's own.
+    pub(super) fn shared_record(&self) -> SharedRecord {
+        let written = self.definitions.iter().filter(|(key, table)| self.record.has_written(key, table));
+        let written: Vec<(Key, Table)> = written.map(|(key, table)| (key.clone(), table.clone())).collect();
+
+        let role_in = |key: &Key| if key.kind == Kind::PROXY { SiteRole::Proxy } else { SiteRole::InstancesOnly };
+        let own_roles =
+            written.iter().filter(|(_, table)| includes(table, self.own_name())).map(|(key, _)| role_in(key));
+        let mut added = self.record.added.clone();
+        if let Some(role) = own_roles.max() {
+            added.entry(self.record.owner().to_owned()).or_insert(role);
+        }
+        SharedRecord { added, written }
     }
 
     fn add_proxy(&self, acme: &Table, changes: &mut Changes) {
@@ -244,5 +259,5 @@ fn ordering(acme: &Table) -> String {
 fn advice_to_add(key: &Key, table: &Table, host: &str) -> String {
     let verb = if key.kind == Kind::PROXY { "proxy set" } else { "site allow" };
     let command = format!("overlayctl {verb} '{}' --hosts {},{host}", key.name, hosts_of(table).join(","));
-    format!("{key} was written by hand or on another host, and is left alone; `{command}` adds {host}")
+    format!("{key} is not on record as the work of `setup`, so it is left alone; `{command}` adds {host}")
 }

@@ -1,6 +1,8 @@
-//! The record of the definitions that `setup` and `node add` have written on this host.
+//! The record of the definitions that `setup` and `node add` have written.
 //!
 //! A definition cannot carry such a mark itself, because older hosts refuse keys that they do not know.
+//! Each host writes its file first, so that an interrupted command can be repeated. The copy in the cluster's store follows, and
+//! lets any other administrator host carry on.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -9,7 +11,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
 use overlay_config::durable;
-use overlay_control::api::ApiError;
+use overlay_control::api::{ApiError, SETUP_RECORD};
 use overlay_control::codes::Code;
 use overlay_routes::site::Table;
 use overlay_wire::definition::Key;
@@ -43,15 +45,28 @@ pub(super) struct Record {
     pub(super) written: Vec<(Key, Table)>,
 }
 
+/// The part of the record that all hosts have.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct SharedRecord {
+    pub(super) added: BTreeMap<String, SiteRole>,
+    pub(super) written: Vec<(Key, Table)>,
+}
+
+impl SharedRecord {
+    pub(super) fn key() -> Key {
+        Key::new(SETUP_RECORD, "setup")
+    }
+}
+
 impl Record {
     pub(super) fn load(owner: &str) -> Result<Self, ApiError> {
         let empty = Self { version: VERSION, owner: owner.to_owned(), ..Self::default() };
-        if !Path::new(FILE).exists() {
+        if !exists() {
             return Ok(empty);
         }
 
         let unreadable = |why: String| {
-            let next = "remove the file; proxies and delegations then stay as they are when you add a host";
+            let next = "remove the file; proxies and delegations that only it has on record then stay as they are";
             ApiError::new(Code::Io, format!("cannot read {FILE}"), why, next)
         };
         let text = definition::read_text(Path::new(FILE)).map_err(|error| unreadable(error.why))?;
@@ -67,9 +82,29 @@ impl Record {
         durable::replace(Path::new(FILE), "new", 0o600, |file| file.write_all(text.as_bytes())).map_err(unwritable)
     }
 
+    pub(super) fn owner(&self) -> &str {
+        &self.owner
+    }
+
+    /// Adds the cluster's record. A host keeps the smaller of two roles.
+    pub(super) fn merge(&mut self, shared: SharedRecord) {
+        for (id, role) in shared.added {
+            self.added.entry(id).and_modify(|known| *known = role.min(*known)).or_insert(role);
+        }
+        for (key, table) in shared.written {
+            if !self.has_written(&key, &table) {
+                self.written.push((key, table));
+            }
+        }
+    }
+
     pub(super) fn has_written(&self, key: &Key, table: &Table) -> bool {
         self.written.iter().any(|(known_key, known_table)| known_key == key && known_table == table)
     }
+}
+
+pub(super) fn exists() -> bool {
+    Path::new(FILE).exists()
 }
 
 /// Keeps other commands from changing the record until the result is dropped.

@@ -114,3 +114,37 @@ fn role_shrinks_but_never_grows() {
     assert!(sites.extend("h2", SiteRole::Excluded).edits.is_empty());
     assert_eq!(sites.serve(&domain("b.test", "me@a.test")).unwrap().edits[0].table["hosts"], json!(["h1"]));
 }
+
+/// The view of h2, which has no record of its own. The id of h1 is empty.
+fn promoted(first: &Sites) -> Sites {
+    let members = [("h1", ""), ("h3", "id-h3")].map(|(name, id)| (name.to_owned(), id.to_owned())).into();
+    let definitions = first.definitions.clone();
+    let mut sites = Sites { host: Some("h2".to_owned()), members, definitions, ..Sites::default() };
+    sites.record.merge(serde_json::from_str(&definition::to_json(&first.shared_record())).unwrap());
+    sites
+}
+
+#[test]
+fn promoted_host_extends_what_the_first_wrote_and_the_first_carries_on() {
+    let mut first = serving();
+    let mut second = promoted(&first);
+    assert_eq!(apply(&mut second, |sites| sites.extend("h3", SiteRole::Proxy)), "*.a.test a.test edge");
+
+    first.definitions = second.definitions.clone();
+    assert!(first.extend("h4", SiteRole::Proxy).edits.is_empty(), "the control: its own record is out of date");
+    first.record.merge(second.shared_record());
+    assert_eq!(apply(&mut first, |sites| sites.extend("h4", SiteRole::Proxy)), "*.a.test a.test edge");
+    assert_eq!(first.shared_record().written.len(), 3);
+}
+
+#[test]
+fn promoted_host_respects_edits_and_earlier_roles() {
+    let mut first = serving();
+    first.definitions.insert(Key::new(Kind::DELEGATION, "*.a.test"), table(json!({ "hosts": ["h7"] })));
+    first.record.added.insert("id-h3".to_owned(), SiteRole::Excluded);
+
+    let mut second = promoted(&first);
+    assert_eq!(second.assign("h3", SiteRole::Proxy), SiteRole::Excluded);
+    assert_eq!(apply(&mut second, |sites| sites.extend("h4", SiteRole::Proxy)), "a.test edge");
+    assert_eq!(second.serve(&domain("b.test", "me@a.test")).unwrap().edits[0].table["hosts"], json!(["h2", "h1"]));
+}

@@ -1,0 +1,43 @@
+//! The record that `overlayctl setup` and `node add` keep in the store of definitions. It has no effect on a daemon.
+
+use std::collections::BTreeMap;
+
+use overlay_control::api::SETUP_RECORD;
+use overlay_control::{ApiError, Code};
+use overlay_director::definitions::{Proposal, Review};
+use overlay_routing::definitions::{Definitions, Entry};
+use overlay_wire::definition::{Key, Kind};
+use serde_json::Value;
+
+use crate::requests::writing::{Area, AreaFuture};
+
+#[derive(Debug)]
+pub(crate) struct SetupRecordArea;
+
+impl Area for SetupRecordArea {
+    fn kinds(&self) -> &'static [Kind] {
+        &[SETUP_RECORD]
+    }
+
+    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, Review> {
+        let mut review = Review::default();
+        for (key, text) in proposal.of_kind(SETUP_RECORD) {
+            if text.is_none_or(|text| serde_json::from_str(text).is_ok_and(|value: Value| value.is_object())) {
+                review.edits.extend(proposal.edit(key, text.map(str::to_owned)));
+            } else {
+                let (why, next) = ("the record of `setup` must be a JSON object", "let `overlayctl` write it");
+                review.refuse(key, None, ApiError::new(Code::Invalid, "nothing was changed", why, next));
+            }
+        }
+        Box::pin(async { Ok(review) })
+    }
+
+    // No administrator has written it, so it is no part of the cluster's file.
+    fn export(&self, _current: &Definitions, _now_ms: u64) -> BTreeMap<Key, String> {
+        BTreeMap::new()
+    }
+
+    fn is_exported(&self, _entry: &Entry, _now_ms: u64) -> bool {
+        false
+    }
+}
