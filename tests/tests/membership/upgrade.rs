@@ -1,14 +1,14 @@
 //! What the release before wrote is opened whole, and what its programs say is understood.
 
 use overlay_control::frame::{self, ReplyFrame, RequestFrame};
-use overlay_netns_harness::{Binaries, Lab, run, wait_for};
-use overlay_tests::sites::await_problem;
-use overlay_tests::{Certified, can_use, lab_name};
+use overlay_netns_harness::{Binaries, Lab, run, run_in, wait_for};
+use overlay_tests::sites::{Helper, await_problem};
+use overlay_tests::{Certified, Laptop, can_use, lab_name};
 use overlay_wire::gossip::Message;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -98,6 +98,82 @@ fn state_of_0_3_is_opened_with_its_sites_mesh_and_proxy() {
     assert_eq!(authority, fs::read_to_string(fixture.join("inner-authority.crt")).unwrap());
     assert_eq!(run(Command::new("find").arg(state).args(["-name", "*.unread"])).unwrap(), "");
     assert!(await_problem(lab, "h1", "SITE_CERTIFICATE").unwrap().contains("the file that covered the name is gone"));
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn state_of_0_4_is_opened_with_its_store_device_leases_and_docker_plugin() {
+    if !Laptop::can_use("state") || !can_use("state", &[("command -v curl", "curl")]) {
+        return;
+    }
+    let Some(Certified { lab, .. }) = &restore("9ffc583d", "2027-01-02 04:00:00") else { return };
+    lab.expect_problems(&["INSTANCE_WITHOUT_CONTAINER", "SITE_UNSERVED", "SITE_CERTIFICATE"]);
+    let fixture = Path::new(FIXTURES).join("9ffc583d");
+
+    // The cluster's file of that release describes exactly what each host has in its store.
+    let file = fixture.join("cluster.toml").display().to_string();
+    for host in HOSTS {
+        lab.ctl_ok(host, &["diff", &file]).unwrap();
+        assert_says(lab, host, &["site", "settings", "list"], "office");
+        lab.start_mesh_proxy(host).unwrap();
+    }
+
+    let state = lab.host("h1").unwrap().path("/var/lib/overlay-proxy");
+    copy_state(&fixture.join("h1-proxy"), &state);
+    lab.start_proxy("h1", &[]).unwrap();
+    let (authority, _) = wait_for("the inner authority", LIMIT, || lab.ctl_ok("h1", &["proxy", "ca"]).ok()).unwrap();
+    assert_eq!(authority, fs::read_to_string(fixture.join("inner-authority.crt")).unwrap());
+
+    // The device connects with the file that it was given then.
+    let device_file = fs::read_to_string(fixture.join("laptop.conf")).unwrap();
+    let laptop = Laptop::up(lab.switch().namespace(), &device_file).unwrap();
+    let (address, _) = wait_for("the device", LIMIT, || laptop.resolve("h2.node.overlay.internal").ok()).unwrap();
+    assert_eq!(address.to_string(), "10.42.1.1");
+
+    // The containers went with their lab, so each daemon ends the leases that it has read.
+    for host in HOSTS {
+        let leases = json_files(&fixture.join(host).join("leases"));
+        assert!(!leases.is_empty());
+        for name in leases.iter().map(|lease| lease.1["name"].as_str().unwrap()) {
+            wait_for(&format!("the end of {name}"), LIMIT, || lab.log(host).ok()?.contains(name).then_some(()))
+                .unwrap();
+        }
+    }
+    assert_plugin_knows_its_pool(lab, &fixture.join("h3-docker"));
+}
+
+/// Starts Docker's plugin on h3, and asks it for an address of the recorded network, as dockerd would.
+fn assert_plugin_knows_its_pool(lab: &Lab, recorded: &Path) {
+    // The plugin misses the recorded container.
+    lab.expect_problems(&["DOCKER_DETACHED", "DOCKER_DNS"]);
+    let host = lab.host("h3").unwrap();
+    copy_state(recorded, &host.path("/var/lib/overlay-docker"));
+    let program = Binaries::for_tests().unwrap().path("overlay-docker");
+    let words = [program.as_str(), "--listen", "/run/plugin.sock"];
+    let plugin = Helper::spawn(host.view(), &words, host.path("/run/plugin.log")).unwrap();
+
+    let pools = json_files(&recorded.join("pools"));
+    let (pool, _) = pools.iter().find(|(_, pool)| pool["network"].is_string()).unwrap();
+    let body = json!({ "PoolID": pool, "Address": "" }).to_string();
+    let url = "http://localhost/IpamDriver.RequestAddress";
+    let curl = ["curl", "-sS", "--noproxy", "*", "--unix-socket", "/run/plugin.sock", "-d", &body, url];
+    let answer = wait_for("the plugin", LIMIT, || run_in(host.view(), &curl).ok());
+    let answer: Value = serde_json::from_str(&answer.unwrap_or_else(|_| panic!("{}", plugin.logged())).0).unwrap();
+
+    let address = answer["Address"].as_str().and_then(|prefix| prefix.split('/').next());
+    let address = address.unwrap_or_else(|| panic!("{answer}"));
+    let listed = lab.ctl_ok("h3", &["ipam", "list"]).unwrap();
+    assert!(listed.lines().any(|line| line.contains(address) && line.contains("shop")), "{address}: {listed}");
+}
+
+/// The JSON files of a directory, each with its name.
+fn json_files(directory: &Path) -> Vec<(String, Value)> {
+    let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    let read = |path: PathBuf| {
+        let name = path.file_stem().unwrap().to_string_lossy().into_owned();
+        (name, serde_json::from_slice(&fs::read(path).unwrap()).unwrap())
+    };
+    paths.filter(|path| path.extension().is_some_and(|end| end == "json")).map(read).collect()
 }
 
 fn copy_state(from: &Path, to: &Path) {

@@ -4,6 +4,7 @@
 //! each other, is all that was set still there, does a change made on either release arrive on the other, and do programs
 //! written against the older release find every field of JSON that they knew.
 
+mod docker;
 mod plain;
 mod recorded;
 

@@ -1,12 +1,13 @@
 //! The state files of a release, kept as a fixture that later releases have to open.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use overlay_netns_harness::{Lab, run, wait_for};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
+use super::docker::Docker;
 use super::{HOSTS, LIMIT};
 
 /// Opens the backup among the fixtures.
@@ -24,6 +25,16 @@ const HTTP_SETTINGS: [(&str, &str); 8] = [
     ("h3", "route add 192.168.7.0/24"),
 ];
 
+/// Definitions for a release that has the store of definitions.
+const STORE_SETTINGS: [&str; 3] = [
+    "site settings add office --set sources=192.0.2.0/24",
+    "site set wiki.site.overlay.internal --set settings=office",
+    "network add back --internal",
+];
+
+/// The files that describe the lab's kernel and machine, which no later test has.
+const LEFT_OUT: [&str; 5] = ["plumbing.json", "sysctl-undo.json", "overlayd.lock", "machine.json", "last-start.json"];
+
 /// Writes the state directory of each host after a clean stop, and a backup of the authority.
 pub(super) fn write(lab: &Lab, directory: &Path) -> Result<()> {
     ensure!(!directory.exists(), "{} is there already", directory.display());
@@ -37,16 +48,15 @@ pub(super) fn write(lab: &Lab, directory: &Path) -> Result<()> {
     if Path::new(&lab.program(issuer, "overlay-proxy")).exists() {
         write_proxy(lab, directory)?;
     }
+    let has_store = lab.ctl("h1", &["export"])?.status.success();
+    let _docker = has_store.then(|| write_store(lab, directory)).transpose()?;
+
     for host in HOSTS {
         lab.stop_daemon(host)?;
         let to = directory.join(host);
-        fs::create_dir(&to)?;
-        for entry in fs::read_dir(lab.host(host)?.path("/var/lib/overlay"))? {
-            let path = entry?.path();
-            let name = path.file_name().context("an entry of a directory has a name")?;
-            if path.is_file() {
-                fs::copy(&path, to.join(name)).with_context(|| path.display().to_string())?;
-            }
+        copy(&lab.host(host)?.path("/var/lib/overlay"), &to)?;
+        for file in LEFT_OUT.map(|name| to.join(name)).iter().filter(|file| file.exists()) {
+            fs::remove_file(file)?;
         }
     }
     println!("written to {}", directory.display());
@@ -70,5 +80,22 @@ fn write_proxy(lab: &Lab, directory: &Path) -> Result<()> {
     proxy.replace_or_end(libc::SIGTERM)?;
 
     fs::write(directory.join("inner-authority.crt"), authority)?;
-    run(Command::new("cp").arg("-r").arg(state).arg(directory.join("h1-proxy"))).map(drop)
+    copy(&state, &directory.join("h1-proxy"))
+}
+
+/// Adds a device and a Docker container, and writes the device's file, the cluster's file and the plugin's state.
+fn write_store(lab: &Lab, directory: &Path) -> Result<Docker> {
+    for line in STORE_SETTINGS {
+        lab.ctl_ok("h1", &line.split(' ').collect::<Vec<_>>())?;
+    }
+    fs::write(directory.join("laptop.conf"), lab.ctl_ok("h1", &["device", "add", "laptop", "--network", "front"])?)?;
+
+    let docker = Docker::start(lab, "h3")?;
+    copy(&lab.host("h3")?.path("/var/lib/overlay-docker"), &directory.join("h3-docker"))?;
+    fs::write(directory.join("cluster.toml"), lab.ctl_ok("h1", &["export"])?)?;
+    Ok(docker)
+}
+
+fn copy(from: &Path, to: &Path) -> Result<()> {
+    run(Command::new("cp").arg("-r").args([from, to])).map(drop)
 }
