@@ -1,6 +1,7 @@
 //! `overlayctl setup` on plain hosts. They share the files of this machine's engines, so those are left alone.
 
-use overlay_netns_harness::{Binaries, run_in};
+use overlay_netns_harness::timing::MAX_WAIT;
+use overlay_netns_harness::{Binaries, Proxy, older, run_in, wait_for};
 use overlay_tests::{Certified, can_make_namespaces, lab_name};
 use serde_json::{Value, json};
 
@@ -103,25 +104,30 @@ fn killed_runs_are_finished_and_a_dead_member_fails_no_other_host() {
     cluster.lab.start_daemon("h2").unwrap();
 }
 
+/// The options for a domain. No name is claimed, so nothing calls this authority.
+fn domain<'a>(name: &'a str, email: &'a str) -> [&'a str; 7] {
+    ["--yes", "--domain", name, "--acme-email", email, "--acme-directory", "https://127.0.0.1:14000/dir"]
+}
+
+/// Sets a domain up on h1. The lab has no units, so the proxy is started while `setup` waits for it.
+fn first_domain(cluster: &Certified) -> Proxy {
+    std::thread::scope(|scope| {
+        let proxy = scope.spawn(|| cluster.lab.start_proxy("h1", &[]).unwrap());
+        setup(cluster, "h1", &domain("a.test", "first@a.test"));
+        proxy.join().unwrap()
+    })
+}
+
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn promoted_host_carries_on_with_the_sites_of_the_first() {
     let Some(cluster) = start("carry", 2) else { return };
     let lab = &cluster.lab;
-    // No name is claimed, so nothing calls this authority.
-    let domain = |name, email| {
-        ["--yes", "--domain", name, "--acme-email", email, "--acme-directory", "https://127.0.0.1:14000/dir"]
-    };
     lab.expect_problems(&["PROXY_DOWN"]);
     cluster.init("h1").unwrap();
     cluster.join("h2", "h1").unwrap();
 
-    // The lab has no units, so the proxy is started while `setup` waits for it.
-    let _proxy = std::thread::scope(|scope| {
-        let proxy = scope.spawn(|| lab.start_proxy("h1", &[]).unwrap());
-        setup(&cluster, "h1", &domain("a.test", "first@a.test"));
-        proxy.join().unwrap()
-    });
+    let _proxy = first_domain(&cluster);
     lab.ctl_ok("h1", &["node", "promote", "h2"]).unwrap();
 
     // Only a proxy that `setup` has written takes new ACME settings. The new domain includes the first host.
@@ -134,4 +140,34 @@ fn promoted_host_carries_on_with_the_sites_of_the_first() {
     assert!(file.contains("third@a.test") && !file.contains("written"), "{file}");
     lab.ctl_ok("h1", &["proxy", "set", "edge", "--set", "acme.email=own@a.test"]).unwrap();
     assert_refused(&cluster, "h2", &domain("a.test", "fourth@a.test"), 5, "does not fit");
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn promotion_passes_on_what_0_4_set_up_and_its_hosts_are_listed() {
+    if !can_make_namespaces("earlier") {
+        return;
+    }
+    let cluster = Certified::cluster(&lab_name("earlier"), older::build("0.4.0").unwrap(), 3).unwrap();
+    let lab = &cluster.lab;
+    lab.expect_problems(&["PROXY_DOWN"]);
+    let _proxy = first_domain(&cluster);
+    lab.ctl_ok("h1", &["node", "promote", "h2"]).unwrap();
+
+    for host in ["h1", "h2"] {
+        lab.stop_daemon(host).unwrap();
+        lab.install(host, Binaries::for_tests().unwrap()).unwrap();
+        lab.start_daemon(host).unwrap();
+    }
+    lab.wait_ready(MAX_WAIT).unwrap();
+    let (list, _) = wait_for("a complete list", MAX_WAIT, || lab.ctl_ok("h2", &["container", "list"]).ok()).unwrap();
+    assert!(list.contains(&cluster.address("h3c1").unwrap().to_string()), "{list}");
+
+    let corrected = domain("a.test", "second@a.test");
+    assert_refused(&cluster, "h2", &corrected, 5, "does not fit");
+    lab.ctl_ok("h1", &["node", "promote", "h2"]).unwrap();
+    setup(&cluster, "h2", &corrected);
+
+    // The host that was not upgraded keeps the record without knowing its kind.
+    assert!(lab.ctl_ok("h3", &["export"]).unwrap().contains("second@a.test"));
 }

@@ -235,6 +235,22 @@ mod tests {
     }
 
     #[test]
+    fn one_move_is_found_among_hundreds_of_hosts() {
+        let line = |host: u32, number: u32| {
+            let address = std::net::Ipv4Addr::from(0x0a2a_0000 + (host << 7) + number);
+            format!("h{host} {address} {:012x} app-{host}-{number} agent", (host << 7) + number)
+        };
+        let lines: Vec<String> = (10..310).flat_map(|host| (0..100).map(move |number| line(host, number))).collect();
+        let mut zone = zone(&lines.iter().map(String::as_str).collect::<Vec<_>>());
+        assert_eq!((10..310).map(|host| zone.containers_on(&format!("h{host}")).len()).sum::<usize>(), lines.len());
+
+        let mut watch = NameWatch::new(&zone);
+        zone.add_names_of_host("h2", [("app-77-7".to_owned(), vec![[10, 42, 2, 4].into()])].into());
+        let moves = watch.handle_zone(&zone, "h1", Instant::now());
+        assert_eq!(moves.iter().map(|moved| moved.name.as_str()).collect::<Vec<_>>(), ["app-77-7"]);
+    }
+
+    #[test]
     fn other_network_or_second_family_is_no_move() {
         let later: &[&str] = &[HERE, "h1 fd42::4 db", "h2 10.42.2.70 db"];
         assert_eq!(moves(&[HERE], &[(1, later), (60, later)]), []);
