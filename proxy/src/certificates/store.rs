@@ -79,7 +79,9 @@ impl Store {
     /// The certificate for a server name, which is empty if the client has sent none.
     pub(crate) fn pick(&self, site: Option<&CompiledSite>, name: &str, tables: &Tables) -> Option<Arc<Certificate>> {
         let file_or_default = || self.file_certificate(name).or_else(|| self.file_certificate(DEFAULT));
-        let Some(site) = site else { return file_or_default() };
+        let Some(site) = site else {
+            return self.file_certificate(name).or_else(|| self.acme_wildcard(name)).or_else(file_or_default);
+        };
 
         match self.source(site, name, tables) {
             Source::Files | Source::None => file_or_default(),
@@ -107,6 +109,12 @@ impl Store {
     pub(super) fn acme_certificate(&self, site: &str, tables: &Tables) -> Option<Arc<Certificate>> {
         let covering = certificate_names(site).filter_map(|name| self.shared_certificate(&name));
         covering.max_by(|left, right| ranking::compare_for_serving(left, right, tables))
+    }
+
+    /// The valid wildcard that covers a name without a site. A certificate for that very name would show that it has had one.
+    fn acme_wildcard(&self, name: &str) -> Option<Arc<Certificate>> {
+        let wildcard = certificate_names(name).find(|covering| covering.starts_with("*."))?;
+        self.shared_certificate(&wildcard).filter(|certificate| certificate.valid_ms.contains(&unix_ms()))
     }
 
     /// All shared certificates of a name, beginning with the one in force.

@@ -53,6 +53,22 @@ async fn delegation_has_its_wildcard_before_two_hundred_claims() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn name_without_a_site_gets_the_wildcard_that_covers_it() {
+    let mut cluster = with_dns(2);
+    cluster.sites.clear();
+    cluster.delegations.insert(WILDCARD.to_owned(), [].into());
+    cluster.run(8).await;
+
+    for host in &cluster.hosts {
+        assert_eq!(host.certificate("stopped.example.test").expect("a certificate").bundle.name, WILDCARD);
+        for uncovered in ["deep.stopped.example.test", "example.test", "other.test", ""] {
+            assert!(host.certificate(uncovered).is_none(), "{uncovered}");
+        }
+    }
+    assert_eq!(cluster.orders(), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn apex_deep_names_and_wildcard_sites_get_what_covers_them() {
     let mut cluster = with_dns(1);
     cluster.sites.clear();
