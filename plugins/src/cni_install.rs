@@ -18,6 +18,9 @@ pub const CONF_DIR: &str = "/etc/cni/net.d";
 /// containerd's configuration, which may name another plugin directory, as Debian's package does.
 pub const CONTAINERD_CONFIG: &str = "/etc/containerd/config.toml";
 
+/// Further directories in which some engines look for plugins.
+const OTHER_BIN_DIRS: [&str; 4] = ["/usr/local/libexec/cni", "/usr/libexec/cni", "/usr/local/lib/cni", "/usr/lib/cni"];
+
 /// Where engines of this host look for plugins: [`BIN_DIR`], and what containerd's configuration names.
 #[must_use]
 pub fn bin_dirs(containerd: &Path) -> Vec<PathBuf> {
@@ -146,6 +149,21 @@ impl CniInstall {
     #[must_use]
     pub fn is_installed(&self) -> bool {
         self.network_files().iter().any(|file| is_our_file(file))
+    }
+
+    /// The names of the networks that use the plugin, if no engine can find its program.
+    #[must_use]
+    pub fn networks_without_plugin(&self) -> Vec<String> {
+        let others = OTHER_BIN_DIRS.iter().map(|directory| Path::new(directory).join(PLUGIN));
+        if self.links().chain(others).any(|link| link.exists()) {
+            return Vec::new();
+        }
+
+        let name = |file: &PathBuf| {
+            let text = read_if_there(file).ok()?.filter(|text| is_ours(text))?;
+            Some(serde_json::from_str::<Value>(&text).ok()?["name"].as_str()?.to_owned())
+        };
+        self.network_files().iter().filter_map(name).collect()
     }
 
     /// Whether [`Self::install`] would take the place of the network that containerd and CRI-O use now.

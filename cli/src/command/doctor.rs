@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use overlay_control::api::{DoctorMode, Finding, FindingStatus, call};
+use overlay_control::api::{DoctorMode, Finding, FindingStatus, Problem, call};
 use overlay_control::codes::exit;
 
-use super::Context;
+use super::{Context, status};
 use crate::output::{Failure, Outcome, Output};
 
 /// Longer than for other requests, because the daemon queries a peer while the command waits.
@@ -26,7 +26,22 @@ pub(super) fn run(context: &mut Context<'_>, mode: DoctorMode, peer: Option<Stri
     if context.serves_engines() {
         findings.extend(overlay_plugins::podman::check_labels());
     }
+    if mode != DoctorMode::Undo {
+        findings.extend(engine_findings(context));
+    }
     print(context.output, "doctor", &findings, "`overlayctl doctor --fix` puts right what it can")
+}
+
+/// The engines that have overlay networks and cannot use them.
+pub(super) fn engine_findings(context: &Context<'_>) -> Vec<Finding> {
+    let finding = |problem: Problem| Finding {
+        check: "engines".to_owned(),
+        status: FindingStatus::Bad,
+        why: format!("{}: {}", problem.what, problem.why),
+        fix: Some(problem.next),
+        undo: None,
+    };
+    status::engines::problems(context).into_iter().map(finding).collect()
 }
 
 /// Prints findings under a JSON schema, or as text that ends with the advice if any is bad.

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use overlay_control::api::{ApiError, ProxyRun, SiteDetail, SiteList, call};
 use overlay_control::codes::{Code, exit};
+use overlay_control::first_names;
 use overlay_routes::file::{self, Definitions};
 use overlay_routes::site::{self, Source, Table as Keys};
 use overlay_wire::gossip::sites::Subject;
@@ -255,9 +256,11 @@ fn print_site(output: &mut Output, site: &SiteDetail) -> Result<(), Failure> {
 pub(super) fn summary(list: &SiteList) -> String {
     let faulty = list.sites.iter().filter(|site| !site.notes.is_empty()).count();
     let faulty = if faulty > 0 { format!(", {faulty} with a note") } else { String::new() };
+    let waiting = first_names(list.sites.iter().filter(|site| site.is_waiting).map(|site| site.name.as_str()));
+    let waiting = if waiting.is_empty() { waiting } else { format!("; waiting: {waiting}") };
     let proxies = list.proxies.iter().map(|proxy| {
         let running = proxy.hosts.iter().filter(|host| host.state == ProxyRun::Running).count();
         format!("; proxy {} runs on {running} of {} hosts", proxy.name, proxy.hosts.len())
     });
-    format!("{}{faulty}{}", list.sites.len() + list.more, proxies.collect::<String>())
+    format!("{}{faulty}{waiting}{}", list.sites.len() + list.more, proxies.collect::<String>())
 }

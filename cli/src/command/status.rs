@@ -1,5 +1,8 @@
 //! `overlayctl status`.
 
+pub(super) mod engines;
+mod systemd;
+
 use overlay_control::api::{
     ControlState, DataState, FastPathStatus, Handler, Health, KubeProxy, PeerStatus, Problem, ServiceTraffic, Status,
     call,
@@ -35,7 +38,9 @@ pub(crate) enum View {
 }
 
 pub(crate) fn run(context: &mut Context<'_>, check: Check, view: View) -> Outcome {
-    let status = *context.call(call::Status)?;
+    let mut status = *context.call(call::Status)?;
+    add_local_findings(context, &mut status);
+
     let output = &mut *context.output;
     if output.json {
         output.object("status", &status)?;
@@ -48,11 +53,10 @@ pub(crate) fn run(context: &mut Context<'_>, check: Check, view: View) -> Outcom
             output.line("")?;
             explain(output, (Style::Warning, &format!("fallback[{}]: ", fallback.code)), fallback)?;
         }
-        if view == View::Full {
-            for warning in &status.warnings {
-                output.line("")?;
-                self::warning(output, warning)?;
-            }
+        let mild_problems = status.problems.iter().filter(|problem| problem.is_warning());
+        for warning in mild_problems.chain(status.warnings.iter().filter(|_| view == View::Full)) {
+            output.line("")?;
+            self::warning(output, warning)?;
         }
     }
     Ok(match (check, status.health) {
@@ -60,6 +64,19 @@ pub(crate) fn run(context: &mut Context<'_>, check: Check, view: View) -> Outcom
         (Check::On, Health::Degraded) => exit::DEGRADED,
         (Check::On, Health::Unhealthy) => exit::UNHEALTHY,
     })
+}
+
+/// Adds what the confined daemon cannot see of its machine.
+fn add_local_findings(context: &Context<'_>, status: &mut Status) {
+    if context.serves_engines() {
+        status.problems.iter_mut().for_each(systemd::explain);
+    }
+
+    let found = engines::problems(context);
+    if !found.is_empty() && status.health == Health::Healthy {
+        status.health = Health::Degraded;
+    }
+    status.problems.splice(..0, found);
 }
 
 fn overview(output: &mut Output, status: &Status) -> Result<(), Failure> {
@@ -226,7 +243,7 @@ pub(super) fn data(state: DataState) -> &'static str {
 }
 
 fn problems(output: &mut Output, status: &Status, view: View) -> Result<(), Failure> {
-    let own = status.problems.iter().map(|problem| (None, problem));
+    let own = status.problems.iter().filter(|problem| !problem.is_warning()).map(|problem| (None, problem));
     let theirs = status
         .peers
         .iter()

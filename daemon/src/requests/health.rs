@@ -2,6 +2,7 @@
 
 pub(super) mod doctor;
 pub(super) mod fallbacks;
+pub(super) mod firewalls;
 pub(super) mod metrics;
 pub(super) mod next_start;
 pub(super) mod proxy_metrics;

@@ -6,6 +6,7 @@ mod edge;
 mod gates;
 mod kernel;
 mod mesh;
+mod obstacles;
 mod own_server;
 mod receiver;
 mod resolve;
@@ -39,6 +40,8 @@ use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::edge::EdgeState;
 use crate::kubernetes::KubernetesState;
 use crate::requests::ServiceRequests;
+use crate::requests::endpoints::engines::EngineRequests;
+use crate::requests::health::firewalls::FirewallReader;
 use crate::requests::lookup::containers::ContainerLookup;
 use crate::requests::lookup::label_lookup;
 use crate::requests::lookup::pod_names::{Directory, Named};
@@ -75,6 +78,8 @@ pub(crate) struct Tracer {
     pub(super) containers: Arc<ContainerLookup>,
     pub(super) edge: Arc<EdgeState>,
     pub(super) director: Arc<DirectorHandle>,
+    pub(super) engine_requests: Arc<EngineRequests>,
+    pub(super) firewalls: Arc<FirewallReader>,
     pub(super) gossip_view: Arc<GossipView>,
     pub(super) host_facts: Arc<HostFacts>,
     pub(super) kubernetes: Arc<KubernetesState>,
@@ -126,6 +131,7 @@ impl Tracer {
         tokio::join!(
             label_lookup::fetch(&self.director, &self.gossip_view, addresses.clone()),
             label_lookup::fetch_pods(&self.director, &self.packet_path, &addresses),
+            self.firewalls.refresh(),
         );
         let filter = backend.and_then(|backend| self.service_filter(&packet, backend));
         let mut last = packet;
@@ -168,6 +174,9 @@ impl Tracer {
             }
         };
         steps.splice(..0, entrance);
+        if let Some(step) = self.lookup_step(&request.to, &packet) {
+            steps = vec![step];
+        }
         let checks = self.checks(&last, &steps).await.unwrap_or_else(|why| {
             missing = Some(why);
             Vec::new()
@@ -430,7 +439,8 @@ impl Tracer {
             }
         }
         if path.last().is_some_and(|step| step.outcome == TraceOutcome::Pass) {
-            path.extend(self.requests_step(&tuple, tables));
+            let firewall = self.firewall_step(&tuple, tables).filter(|_| !is_direct);
+            path.extend(firewall.or_else(|| self.requests_step(&tuple, tables)));
         }
         if path.last().is_some_and(|step| step.outcome == TraceOutcome::Pass) {
             path.push(match (goes_to, tables.spoke(dst)) {
@@ -707,8 +717,8 @@ impl Tracer {
         let leases = self.plumbing.read(|plumber| plumber.endpoints()).await.unwrap_or_default();
         let ends = [packet.src, packet.dst];
         // An answer that says "unknown" is better than none.
-        let _ =
-            tokio::time::timeout(ANSWER / 2, label_lookup::fetch_pods(&self.director, &self.packet_path, &ends)).await;
+        let pods = label_lookup::fetch_pods(&self.director, &self.packet_path, &ends);
+        let _ = tokio::join!(tokio::time::timeout(ANSWER / 2, pods), self.firewalls.refresh());
         let mut path = self.part(packet, part, &leases);
         self.stop_stranger(packet, &mut path).await;
         answer::emit(&path)

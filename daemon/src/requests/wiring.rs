@@ -33,6 +33,7 @@ use crate::requests::endpoints::networks::defined::DefinedNetworks;
 use crate::requests::endpoints::pod_admission::PodAdmission;
 use crate::requests::endpoints::ports::PortRequests;
 use crate::requests::health::doctor::Examiner;
+use crate::requests::health::firewalls::FirewallReader;
 use crate::requests::health::status::StatusReport;
 use crate::requests::kubernetes::KubernetesRequests;
 use crate::requests::lookup::containers::ContainerLookup;
@@ -229,14 +230,17 @@ impl Api {
             device_area,
             Arc::new(SetupRecordArea),
         ];
+        let firewalls = handler! { FirewallReader:
+            plumbing, settings, sites; read_at: Arc::default(), latest: Default::default()
+        };
         let tracer = handler! { Tracer:
             containers, edge, director, gossip_view, host_facts, kubernetes, packet_path, peer_table, plumbing,
-            settings, sites, peer_report, service_requests
+            settings, sites, peer_report, service_requests, engine_requests, firewalls
         };
         let status_report = handler! { StatusReport:
             edge, gossip_view, host_facts, kubernetes, member_state, name_state, packet_path, peer_table, plumbing,
-            problem_board, settings, sites, mesh, coordinator, cluster_requests, member_requests, peer_report, upgrades;
-            engines: Arc::clone(&engine_requests), was_ready: Default::default()
+            problem_board, settings, sites, mesh, coordinator, cluster_requests, member_requests, peer_report, upgrades,
+            firewalls; engines: Arc::clone(&engine_requests), was_ready: Default::default()
         };
         let examiner = handler! { Examiner:
             problem_board, gossip_view, host_facts, packet_path, peer_table, settings, peer_report, prober,

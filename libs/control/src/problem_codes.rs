@@ -130,6 +130,9 @@ problem_codes! {
     DockerDns "DOCKER_DNS" Host Flows
         "Yes, but Docker's containers do not resolve some names."
         "Run the command shown.";
+    DockerDown "DOCKER_DOWN" Host Flows
+        "Yes, but Docker has overlay networks, and dockerd does not run."
+        "Start Docker.";
     DockerNetworkStale "DOCKER_NETWORK_STALE" Host Flows
         "Yes, but the named Docker networks have the addresses of an earlier membership."
         "Remove them and create them again.";
@@ -256,7 +259,7 @@ problem_codes! {
         "Yes, but the next start would fail."
         "Correct the named file, and reload.";
     NoBackup "NO_BACKUP" Host Flows
-        "Yes, and `status --check` exits with 0."
+        "Yes. `status` prints it as a warning, and `status --check` exits with 0."
         "Run `overlayctl ca export FILE`.";
     NoOffload "NO_OFFLOAD" Host Flows
         "Yes, several times slower."
@@ -264,6 +267,9 @@ problem_codes! {
     OneAdministrator "ONE_ADMINISTRATOR" Host Flows
         "Yes. It is listed under `warnings`, and `status --check` exits with 0."
         "Run `overlayctl node promote NAME` on the issuer.";
+    PluginMissing "PLUGIN_MISSING" Host Flows
+        "Yes, but an engine has overlay networks and no plugin, so no container starts in them."
+        "Run the command shown.";
     Plumbing "PLUMBING" Host MayStop
         "Perhaps not: a route, rule or link is missing."
         "Run `overlayctl doctor`.";
@@ -276,9 +282,12 @@ problem_codes! {
     PolicyRule "POLICY_RULE" Host Flows
         "Yes, but a rule is misleading."
         "Correct it.";
+    ProxyBlocked "PROXY_BLOCKED" Host Flows
+        "Yes, but a [firewall](../guide/firewalls.md) keeps visitors from this host's proxy."
+        "Run the command shown.";
     ProxyDown "PROXY_DOWN" Host Flows
         "Yes, but this host serves no sites."
-        "Read `journalctl -u overlay-proxy -u overlay-proxy.socket`. Another program may have port 80 or 443.";
+        "Run the command shown, or read `journalctl -u 'overlay-proxy*'`. Another program may have port 80 or 443.";
     ProxyFault "PROXY_FAULT" Host Flows
         "Yes, but the proxy cannot do the named part of its work."
         "Follow the problem's next step.";
@@ -312,6 +321,9 @@ problem_codes! {
     ServiceTooLarge "SERVICE_TOO_LARGE" Host Flows
         "Yes, but not to every instance."
         "Split the service.";
+    ServicesLeftOut "SERVICES_LEFT_OUT" Host Flows
+        "Yes, but not through the services and sites that the named containers could not register."
+        "Correct their labels.";
     SiteCertificate "SITE_CERTIFICATE" Host Flows
         "Yes, but the site's certificate is missing, bad or about to expire."
         "Correct the file, or the cause for which the authority has refused the order.";
@@ -330,8 +342,12 @@ problem_codes! {
     SiteUnserved "SITE_UNSERVED" Host Flows
         "Yes, but requests for the site get an error."
         "Run `overlayctl trace` with the site's URL.";
+    SiteWaiting "SITE_WAITING" Host Flows
+        "Yes, but a claimed name is not served, because none of its instances has been healthy yet."
+        "Correct the port, the address that the server listens on, or its health check.";
     SourcesUnsure "SOURCES_UNSURE" Host Flows
-        "Yes, and `status --check` exits with 0. Containers can get around a site's `sources` and `deny_sources`."
+        "Yes. `status` prints it as a warning, and `status --check` exits with 0. Containers can get around a site's \
+         `sources` and `deny_sources`."
         "List only load balancers in the proxy's `trusted`, and let it listen on all addresses at its `ports`.";
     StartRefused "START_REFUSED" Host Flows
         "Yes, but Docker has given up on starting the named containers."
@@ -439,15 +455,15 @@ problem_codes! {
     SegmentationOff "SEGMENTATION_OFF" Fallback Flows
         "Yes, more slowly."
         "Update the kernel or the card's driver.";
-    ServicesLeftOut "SERVICES_LEFT_OUT" Fallback Flows
-        "Yes, but not through the services that the named containers could not register."
-        "Correct their labels.";
     ShortcutRefused "SHORTCUT_REFUSED" Fallback Flows
         "Yes, but the daemon carries what containers send, which is slower."
         "See the message from `nft`.";
     SiteFaultInjected "SITE_FAULT_INJECTED" Fallback Flows
         "Yes, but a site's `fault` delays or fails requests on purpose."
         "Remove the key when the test is over.";
+    SiteInstanceFailing "SITE_INSTANCE_FAILING" Fallback Flows
+        "Yes, but an instance on this host is unhealthy, and the site's other instances take its requests."
+        "Correct the port, the address that the server listens on, or its health check.";
     SiteUnguarded "SITE_UNGUARDED" Fallback Flows
         "Yes, but a container has labels that guard it behind Traefik or Caddy, and its site has no guard here."
         "Name a set with the label `overlay.service.settings`, or add `overlay.service.unguarded=true`.";
@@ -474,11 +490,25 @@ impl ProblemCode {
     pub fn may_stop_traffic(self) -> bool {
         self.traffic() == Traffic::MayStop
     }
+
+    /// Whether it leaves the host healthy. A status lists such a code under `problems`, where programs look for it.
+    #[must_use]
+    pub fn is_warning(self) -> bool {
+        matches!(self, Self::NoBackup | Self::SourcesUnsure)
+    }
 }
 
 impl From<ProblemCode> for String {
     fn from(code: ProblemCode) -> Self {
         code.name().to_owned()
+    }
+}
+
+impl crate::api::Problem {
+    /// Whether its code [leaves the host healthy](ProblemCode::is_warning).
+    #[must_use]
+    pub fn is_warning(&self) -> bool {
+        ProblemCode::from_name(&self.code).is_some_and(ProblemCode::is_warning)
     }
 }
 

@@ -68,6 +68,9 @@ pub struct Node {
     pub place: HostZone,
 }
 
+/// The start of the id of a synthetic check, whose name says why an instance is unhealthy.
+pub const CAUSE_CHECK: &str = "_service_cause:";
+
 /// An instance and its host.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member {
@@ -90,6 +93,13 @@ impl Member {
     #[must_use]
     pub fn is_usable(&self) -> bool {
         self.health() != Health::Critical && self.is_offered()
+    }
+
+    /// The reason why it is unhealthy, if its host has published one.
+    #[must_use]
+    pub fn cause(&self) -> Option<&str> {
+        let check = self.instance.checks.iter().find(|check| check.id.starts_with(CAUSE_CHECK))?;
+        (self.presence != Presence::Gone).then_some(check.name.as_str())
     }
 
     /// Whether it has not been taken out of service, regardless of its health.

@@ -88,6 +88,18 @@ impl CheckState {
         &self.output
     }
 
+    /// Whether the last run has failed, and the check counts as critical.
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        self.has_result && self.health == Health::Critical && self.row == 0
+    }
+
+    /// Whether it is held critical, because it changes too often.
+    #[must_use]
+    pub fn is_flapping(&self) -> bool {
+        self.damped_until.is_some()
+    }
+
     /// The time left until the TTL expires.
     #[must_use]
     pub fn left(&self, now: Instant) -> Duration {

@@ -120,6 +120,15 @@ impl PodmanInstall {
         names.into_iter().map(describe).collect()
     }
 
+    /// The names of podman's overlay networks, if podman cannot find the plugin.
+    #[must_use]
+    pub fn networks_without_plugin() -> Vec<String> {
+        if settings::plugin_path().iter().any(|directory| directory.join(DRIVER).exists()) {
+            return Vec::new();
+        }
+        Memberships::default().of_podman().into_iter().map(|network| network.name).collect()
+    }
+
     fn drop_ins(&self) -> [PathBuf; 4] {
         KINDS.map(|kind| self.quadlet.join(format!("{kind}.d/50-overlayd.conf")))
     }

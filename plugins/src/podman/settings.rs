@@ -14,6 +14,15 @@ pub(super) fn plugins() -> PathBuf {
     last(&containers_conf(), "network", "netavark_plugin_dirs").and_then(first).unwrap_or_else(|| PLUGINS.into())
 }
 
+/// All directories in which podman looks for plugins.
+pub(super) fn plugin_path() -> Vec<PathBuf> {
+    let usual = [PLUGINS, "/usr/libexec/netavark", "/usr/local/lib/netavark", "/usr/lib/netavark"];
+    match last(&containers_conf(), "network", "netavark_plugin_dirs") {
+        Some(Value::Array(list)) => list.iter().filter_map(Value::as_str).map(PathBuf::from).collect(),
+        _ => usual.map(PathBuf::from).into(),
+    }
+}
+
 /// The directory of root's networks.
 pub(super) fn networks() -> PathBuf {
     path(last(&containers_conf(), "network", "network_config_dir"), "/etc/containers/networks")

@@ -96,7 +96,8 @@ impl Subscriber for SitesSubscriber {
             FailureReport::default().publish(board);
         } else {
             board.set_problems("tables", self.compiler.problems());
-            FailureReport::of_sites(&self.shared.tables.load(), now_ms()).publish(board);
+            let tables = self.shared.tables.load();
+            FailureReport::of_sites(&tables, now_ms()).with_missing_keys(&tables, &self.shared.issuers).publish(board);
         }
         board.set_problems("issuers", self.shared.issuers.problems());
         board.set_problems("warnings", self.shared.fallbacks());

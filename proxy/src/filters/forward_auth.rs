@@ -76,6 +76,15 @@ pub(crate) async fn ask(
     })?;
 
     let status = response.status();
+    if let Some(instance) = &attempts.instance {
+        let id = backend.transport.login_id();
+        if status.is_server_error() {
+            instance.failures.note(id, Reason::AuthUnavailable, &format!("the login has answered {status}"));
+        } else {
+            instance.failures.note_response(id);
+        }
+    }
+
     if status.is_success() {
         let identity = custom.map(|custom| custom.identity(response.headers())).transpose()?;
         let mut permission = read_permission(auth, response).await;

@@ -109,6 +109,17 @@ impl Issuers {
         })
     }
 
+    /// The URLs that have never supplied keys and have failed recently, each with the cause.
+    pub(crate) fn without_keys(&self) -> BTreeMap<String, String> {
+        let all = self.0.lock();
+        let failed = all.iter().filter_map(|((url, _), issuer)| {
+            let known = issuer.known.lock();
+            let is_current = known.keys.is_none() && now_ms() < known.tried_ms + FAILURE_SHOWN_MS;
+            Some((url.clone(), known.failure.clone().filter(|_| is_current)?))
+        });
+        failed.collect()
+    }
+
     /// The recent failures to fetch keys.
     pub(crate) fn problems(&self) -> Vec<Problem> {
         let mut all = self.0.lock();

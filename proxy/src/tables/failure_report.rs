@@ -3,18 +3,19 @@
 //! It goes by the rules in force, so a failure disappears with the settings that have caused it.
 
 use std::collections::{BTreeMap, HashMap};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use overlay_control::ProblemCode;
 use overlay_control::api::{PROXY_NAME, Problem, UpstreamFailure};
-use overlay_routes::Reason;
+use overlay_routes::{Reason, Rule};
 
 use super::Tables;
 use super::mesh::Mesh;
 use super::site::{Backend, CompiledSite};
 use crate::board::{Board, problem};
-use crate::upstream::{Instance, Pool};
+use crate::filters::Issuers;
+use crate::upstream::{Instance, Pool, printable};
 
 /// The failures of one proxy, in a stable order.
 #[derive(Debug, Default)]
@@ -91,6 +92,35 @@ impl FailureReport {
         report
     }
 
+    /// Adds the rules whose tokens cannot be verified, because their keys are missing. The issuers report the problem.
+    pub(crate) fn with_missing_keys(mut self, tables: &Tables, issuers: &Issuers) -> Self {
+        for (url, cause) in issuers.without_keys() {
+            let needs_keys = |rule: &Rule| {
+                rule.jwt.as_ref().and_then(|jwt| jwt.keys_url.as_ref()).is_some_and(|own| own.0 == url.as_str())
+            };
+            for site in tables.sites.values() {
+                let rules = site.site.rules.iter().enumerate().filter(|(_, rule)| needs_keys(rule));
+                let rules: Vec<usize> = rules.map(|(at, _)| at).take(UpstreamFailure::MAX_RULES).collect();
+                if rules.is_empty() || self.failures.len() >= UpstreamFailure::MAX_REPORTED {
+                    continue;
+                }
+
+                self.failures.push(UpstreamFailure {
+                    site: site.name.clone(),
+                    rules,
+                    service: "the server of its keys".to_owned(),
+                    instance: "`jwt.keys_url`".to_owned(),
+                    address: (Ipv4Addr::UNSPECIFIED, 0).into(),
+                    more: 0,
+                    reason: Reason::AuthUnavailable.name().to_owned(),
+                    cause: printable(&cause),
+                    is_bypassed: false,
+                });
+            }
+        }
+        self
+    }
+
     /// Leaves it for the next report to the daemon.
     pub(crate) fn publish(self, board: &Board) {
         board.change_state(|state| state.failures = self.failures);
@@ -141,13 +171,15 @@ impl<'a> Collector<'a> {
         for (rule, plan) in site.plans.iter().enumerate() {
             // Mirrors are left out, because no client waits for them.
             for backend in plan.backends.iter().chain(plan.forward_auth.as_deref()) {
-                self.check_backend(site, rule, backend);
+                self.check_backend(site, rule, backend, backend.transport.settings_id());
+            }
+            if let Some(login) = plan.forward_auth.as_deref() {
+                self.check_backend(site, rule, login, login.transport.login_id());
             }
         }
     }
 
-    fn check_backend(&mut self, site: &'a CompiledSite, rule: usize, backend: &'a Backend) {
-        let transport_id = backend.transport.settings_id();
+    fn check_backend(&mut self, site: &'a CompiledSite, rule: usize, backend: &'a Backend, transport_id: u64) {
         let checked = self.checked.entry((Arc::as_ptr(&backend.pool), transport_id));
         let Some(failing) =
             checked.or_insert_with(|| find_failing(&backend.pool, transport_id, self.role, self.now_ms))
@@ -239,6 +271,7 @@ fn next_step(role: Role, failing: &Failing) -> String {
             let trace = format!("overlayctl trace {proxy} {} --port {}", address.ip(), address.port());
             return format!("check that the instance listens there; `{trace}` says whether a rule refuses it");
         }
+        (Reason::AuthUnavailable, _) => "read the log of the login's service; the site stays closed until that works",
         (Reason::Timeout, _) => "read the instance's log, or raise the rule's timeout",
         (Reason::BackendTls, Role::Gateway) => "compare its certificate with the BackendTLSPolicy or the annotations",
         (Reason::BackendTls, _) => "compare the instance's certificate with the rule's `tls.name` and `tls.ca`",

@@ -48,6 +48,11 @@ impl Transport {
     pub(crate) fn settings_id(&self) -> u64 {
         self.id ^ ((self.protocol as u64) << 1) ^ u64::from(self.sends_proxy_header)
     }
+
+    /// The id under which the server errors of a login are noted. Unlike other failures, they do not end with any response.
+    pub(crate) fn login_id(&self) -> u64 {
+        !self.settings_id()
+    }
 }
 
 impl Failures {

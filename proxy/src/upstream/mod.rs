@@ -21,6 +21,7 @@ pub(crate) use client_pool::ClientPool;
 pub(crate) use connect::{Ends, Transport, Transports, dial, secure};
 pub(crate) use download::{Download, ENDED_GRACE};
 pub(crate) use exchange::{Attempts, Call, Downstream};
+pub(crate) use failures::printable;
 pub(crate) use fetch::{Fetcher, Trust};
 pub(crate) use local_pools::LocalPools;
 pub(crate) use logins::{Logins, Session};

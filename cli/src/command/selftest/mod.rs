@@ -33,6 +33,7 @@ pub(super) fn run(context: &mut Context<'_>) -> Outcome {
     let problems = context.call(call::Status)?.problems;
     let mut findings = findings(context)?;
     findings.extend(problems.into_iter().filter_map(docker_finding));
+    findings.extend(doctor::engine_findings(context));
     doctor::print(context.output, "selftest", &findings, "`overlayctl doctor` checks the host around the daemon")
 }
 

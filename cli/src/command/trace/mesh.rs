@@ -132,6 +132,9 @@ fn route(
             let identity: Vec<_> = site.rules.iter().flat_map(Rule::identity_fields).cloned().collect();
             forwarded::remove_alike(&mut asked.head.headers, &identity);
             let rule = &site.rules[choose_rule(way, &site, asked, &checked)?];
+            if let Some(auth) = &rule.forward_auth {
+                way.note_login(&auth.to.to_string(), tables.pools.get(&pool_key(&auth.to, &rules.scope)), "", &[]);
+            }
             let to = serve(way, (asked, &checked), (&site, rule))?;
             (pool_key(to, &rules.scope), format!("see `overlayctl service show {}`", to.service))
         }

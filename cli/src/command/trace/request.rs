@@ -10,6 +10,7 @@ use overlay_control::api::{
     Status, Trace, TraceOutcome, call,
 };
 use overlay_control::codes::Code;
+use overlay_control::{ProblemCode, first_names};
 use overlay_routes::compose::Base;
 use overlay_routes::normalise::{self, Checked, Paths};
 use overlay_routes::rewrite::Scheme;
@@ -108,12 +109,36 @@ impl<'a> Cluster<'a> {
         running
     }
 
+    /// Ends the way of a visitor whom this host's firewall keeps from its proxy.
+    fn admit_visitor(self, way: &mut Way, scheme: Scheme) -> Option<()> {
+        let port = scheme.port();
+        let is_blocked = self.status.sites.iter().any(|sites| sites.blocked_ports.contains(&port));
+        if !is_blocked || way.host != self.status.host.name {
+            return Some(());
+        }
+
+        let problem = self.status.problems.iter().find(|problem| problem.code == ProblemCode::ProxyBlocked.name());
+        let next = problem.map_or("a rule there that opens the port".to_owned(), |problem| problem.next.clone());
+        let text = format!("a firewall of this host drops connections to the proxy's port for {}", scheme.name());
+        way.add("firewall", TraceOutcome::Dropped, text, Some(next));
+        None
+    }
+
+    /// Whether this host should run a proxy and does not, and no public address leads its visitors to another host.
+    fn lacks_own_proxy(self, proxy: &ProxyInfo) -> bool {
+        let is_down = |host: &ProxyHost| host.name == self.status.host.name && host.state != ProxyRun::Running;
+        proxy.public.is_empty() && proxy.hosts.iter().any(is_down)
+    }
+
     fn describe(self, proxy: &ProxyInfo) -> String {
         let public = self.status.edge.iter().filter(|edge| proxy.public.contains(&edge.address));
         let public: String = public
             .map(|edge| format!("; {} announces {}", edge.announcer.as_deref().unwrap_or("no host"), edge.address))
             .collect();
-        format!("{} runs here{public}", proxy.name)
+        let down =
+            first_names(proxy.hosts.iter().filter(|host| host.state != ProxyRun::Running).map(|host| &host.name));
+        let down = if down.is_empty() { down } else { format!(", and not on {down}") };
+        format!("{} runs here{down}{public}", proxy.name)
     }
 }
 
@@ -178,7 +203,16 @@ fn through_site(
         way.add("proxy", TraceOutcome::PathDown, format!("no proxy for this name runs {place}"), Some(next.to_owned()));
         return Ok(way.end(trace));
     };
+    if way.steps.is_empty() && !asked.is_inside && cluster.lacks_own_proxy(proxy) {
+        let text =
+            format!("{} does not run here, so only visitors who call another of its hosts are served", proxy.name);
+        way.add("proxy", TraceOutcome::PathDown, text, Some("`overlayctl status` says why".to_owned()));
+        return Ok(way.end(trace));
+    }
     way.host.clone_from(&host.name);
+    if !asked.is_inside && cluster.admit_visitor(&mut way, scheme).is_none() {
+        return Ok(way.end(trace));
+    }
     way.pass("proxy", cluster.describe(proxy));
     let settings = read_settings(context, proxy).unwrap_or_default();
     asked.paths = settings.normalise_paths;
@@ -193,7 +227,8 @@ fn through_site(
         way.pass("client", format!("{} is trusted, and speaks for {client}", asked.client));
         asked.client = client;
     }
-    match follow(&mut way, &mut asked, (checked, detail.as_deref()), host) {
+    let ends = follow(&mut way, &mut asked, (checked, detail.as_deref()), host);
+    match ends.filter(|_| way.reach_login(context, words).is_some()) {
         Some(ends) => way.reach(context, (words, &mut asked), ends, trace),
         None => Ok(way.end(trace)),
     }
@@ -291,8 +326,18 @@ fn follow(
     proxy: &ProxyHost,
 ) -> Option<(IpAddr, SocketAddr)> {
     let checked = checked.map_or_else(|reason| way.refuse("request", reason, "", None), Some)?;
-    let add = format!("overlayctl site add {} --to SERVICE", checked.host());
+    let add = format!(
+        "overlayctl site add {} --to SERVICE; if a container's label claims the name, `overlayctl status` on its host says \
+         what is wrong",
+        checked.host()
+    );
     let detail = detail.or_else(|| way.refuse("site", Reason::NoSite, "", Some(add)))?;
+    if detail.info.is_waiting {
+        let text = format!("labels claim {}, and it is {}", detail.info.name, detail.info.notes.join("; "));
+        let next = "a healthy instance; `overlayctl status` on its host says what to correct".to_owned();
+        way.add("site", TraceOutcome::PathDown, text, Some(next));
+        return None;
+    }
     let unread =
         |fault| way.add("site", TraceOutcome::Dropped, format!("this overlayctl cannot read it: {fault}"), None);
     let site = Site::parse(&detail.info.name, &detail.text).map_err(unread).ok()?;
@@ -325,6 +370,10 @@ fn follow(
         return way.deny(asked.client);
     }
     confine(way, rule, &detail.refused_devices)?;
+    if let Some(login) = rule.forward_auth.as_ref().map(|auth| auth.to.to_string()) {
+        let fault = detail.faults.get(&login).map_or("", String::as_str);
+        way.note_login(&login, detail.pools.get(&login), fault, &proxy.addresses);
+    }
     let to = serve(way, (asked, &checked), (&site, rule))?;
     let show = if let Some(url) = to.url() {
         way.pass("url", url::describe(&url, &site, rule));

@@ -30,16 +30,76 @@ pub(super) struct Way {
     failures: Vec<UpstreamFailure>,
     /// The step at which requests have failed lately. It ends the trace, unless another step explains that.
     failed_step: Option<TraceStep>,
+    login: Option<Login>,
+}
+
+/// The service that decides about the requests of the chosen rule.
+struct Login {
+    service: String,
+    /// One of its instances that get requests, or the reason why there is none.
+    instance: Result<SocketAddr, String>,
+    /// The addresses from which the proxy calls it.
+    sources: Vec<IpAddr>,
+    /// The position of the step that follows it, once the request has got that far.
+    next_step: Option<usize>,
 }
 
 impl Way {
     pub(super) fn new(host: String) -> Self {
-        Self { host, steps: Vec::new(), failures: Vec::new(), failed_step: None }
+        Self { host, steps: Vec::new(), failures: Vec::new(), failed_step: None, login: None }
     }
 
     /// Takes the failures that a proxy reports for the site.
     pub(super) fn note_failures(&mut self, failures: impl IntoIterator<Item = UpstreamFailure>) {
         self.failures.extend(failures);
+    }
+
+    /// Takes the service of the rule's `forward_auth`. `fault` explains a pool without instances.
+    pub(super) fn note_login(
+        &mut self,
+        service: &str,
+        pool: Option<&Vec<PoolInstance>>,
+        fault: &str,
+        sources: &[IpAddr],
+    ) {
+        let instance = pool.into_iter().flatten().find(|instance| instance.weight > 0);
+        let fault = if fault.is_empty() { format!("{service} has no healthy instance") } else { fault.to_owned() };
+        self.login = Some(Login {
+            service: service.to_owned(),
+            instance: instance.map(|instance| instance.address).ok_or(fault),
+            sources: sources.to_vec(),
+            next_step: None,
+        });
+    }
+
+    /// Ends the way if the login has no instance.
+    fn ask_login(&mut self) -> Option<()> {
+        let Some(login) = &mut self.login else { return Some(()) };
+        let Err(fault) = &login.instance else {
+            login.next_step = Some(self.steps.len());
+            return Some(());
+        };
+
+        let cause = format!("The login cannot be asked: {fault}");
+        let next = format!("a working {}, or a correct `forward_auth.to`; see `overlayctl status`", login.service);
+        self.refuse("authentication", Reason::AuthUnavailable, &cause, Some(next))
+    }
+
+    /// Follows the packets from the proxy to the login. If they are stopped, the way ends there instead.
+    pub(super) fn reach_login(&mut self, context: &mut Context<'_>, words: &Words) -> Option<()> {
+        let Some(Login { service, instance: Ok(to), sources, next_step: Some(next_step) }) = self.login.take() else {
+            return Some(());
+        };
+        let from = sources.iter().find(|from| from.is_ipv4() == to.is_ipv4() && !to.ip().is_loopback());
+        let question = from.map(|from| packet(words, &from.to_string(), (&to.ip().to_string(), to.port())));
+        // Only the hosts at the two ends can trace the packets.
+        let last = question.and_then(|question| context.call(question).ok()?.steps.pop());
+        let Some(step) = last.filter(|step| step.outcome != TraceOutcome::Pass) else { return Some(()) };
+
+        self.steps.truncate(next_step);
+        self.steps
+            .push(TraceStep { text: format!("on the way to the login {service} at {to}: {}", step.text), ..step });
+        None
     }
 
     pub(super) fn add(&mut self, step: &str, outcome: TraceOutcome, text: String, permit: Option<String>) {
@@ -232,6 +292,11 @@ pub(super) fn serve<'a>(
         return way.refuse("cors", Reason::Preflight, "", None);
     }
     filters(way, site, rule);
+    way.ask_login()?;
+    // Without an instance of its own, the rule can only have failed at its login.
+    if rule.respond.is_some() || rule.redirect.is_some() {
+        way.show_failure();
+    }
     if let Some(fixed) = &rule.respond {
         let outcome = if fixed.is_refusal() { TraceOutcome::Denied } else { TraceOutcome::Pass };
         let text = format!("the proxy answers {} itself, with {} bytes", fixed.status.as_u16(), fixed.body.len());

@@ -135,6 +135,7 @@ fn denied_checks(parts: &CheckParts) -> Option<Problem> {
 /// Saves the registry and the flows, writes the flow log, and updates the problems.
 fn save_all(parts: &CheckParts, flows: &ServiceFlowFile, saving: &mut Saving) {
     parts.service_state.registry.find_listeners();
+    parts.service_state.registry.explain_failures(Instant::now());
     parts.service_state.registry.flush();
     flows.save(&parts.packet_path.shared.translator, saving);
     parts.problem_board.set(Reporter::Checks, denied_checks(parts));

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use overlay_plumbing::resident::Resident;
+use overlay_services::catalogue::CAUSE_CHECK;
 use overlay_services::consul::NODE_MAINTENANCE;
 use overlay_services::health::CheckState;
 use overlay_wire::service::{CheckSpec, CheckStatus, Health, Instance, Registration};
@@ -131,6 +132,10 @@ pub(super) struct Entry {
     /// The reason, if it is in maintenance.
     pub(super) maintenance: Option<String>,
     pub(super) checks: BTreeMap<String, Check>,
+    /// The reason for its bad health that other hosts are told.
+    pub(super) cause: Option<String>,
+    /// The time of its registration, until it has been healthy.
+    pub(super) starting_since: Option<Instant>,
 }
 
 impl Entry {
@@ -169,6 +174,8 @@ impl Entry {
             ending,
             maintenance,
             checks,
+            cause: None,
+            starting_since: Some(now),
         }
     }
 
@@ -280,6 +287,11 @@ impl Entry {
         let mut instance = self.instance(of_host);
         instance.address = self.published_address(overlay);
         instance.external &= instance.address == self.registration.address;
+        if let Some(cause) = self.cause.clone().filter(|_| instance.health == Health::Critical) {
+            // It comes last, so it is the first to go if there is no room.
+            let id = format!("{CAUSE_CHECK}{}", self.registration.id);
+            instance.checks.push(CheckStatus { id, name: cause, health: Health::Critical });
+        }
         // Added checks can make it too large, and so can a longer address in its checks' names.
         while instance.check().is_err() {
             instance.checks.pop()?;

@@ -11,6 +11,10 @@ use overlay_services::health::MAX_OUTPUT_BYTES;
 use overlay_wire::service::{Health, Probe};
 use tokio::net::{TcpSocket, TcpStream};
 
+/// The words around the URL and the status in the output of an HTTP check.
+const BEFORE_URL: &str = "HTTP GET ";
+const BEFORE_BODY: &str = " Output: ";
+
 /// Runs a probe, and returns the health and the output to show. With the daemon's mark, it reaches a container of this host directly,
 /// also at a port under rules about requests.
 pub(super) async fn run(probe: &Probe, timeout: Duration, mark: Option<u32>) -> (Health, String) {
@@ -24,6 +28,13 @@ pub(super) async fn run(probe: &Probe, timeout: Duration, mark: Option<u32>) -> 
         Ok(Err(why)) => (Health::Critical, why),
         Err(_) => (Health::Critical, format!("no answer within {} ms", timeout.as_millis())),
     }
+}
+
+/// The output of a run without the URL and the body, which may hold secrets.
+pub(super) fn summary(output: &str) -> &str {
+    let Some((_, rest)) = output.split_once(BEFORE_URL) else { return output };
+    let head = rest.split(BEFORE_BODY).next().unwrap_or_default();
+    head.split_once(": ").map_or("", |(_, status)| status)
 }
 
 /// The address that a probe connects to; `None` for host names and TTL checks.
@@ -85,7 +96,7 @@ async fn get(url: &str, mark: Option<u32>) -> Result<(Health, String), String> {
             StatusCode::TOO_MANY_REQUESTS => Health::Warning,
             _ => Health::Critical,
         };
-        Ok((health, format!("HTTP GET {url}: {status} Output: {}", String::from_utf8_lossy(&body))))
+        Ok((health, format!("{BEFORE_URL}{url}: {status}{BEFORE_BODY}{}", String::from_utf8_lossy(&body))))
     };
     let mut ask = std::pin::pin!(ask);
     tokio::select! {

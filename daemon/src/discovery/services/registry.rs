@@ -4,6 +4,7 @@
 //! Its file also dates the services of the configuration, and has a copy of the cluster's services for releases up to 0.3.0.
 
 mod attached;
+mod causes;
 mod guests;
 mod home;
 mod host;

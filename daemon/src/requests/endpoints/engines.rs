@@ -1,6 +1,7 @@
 //! Keeps the reports of container engines' plugins, and turns them into problems and fallbacks.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -23,8 +24,8 @@ const MAX_STOPPED: usize = 1024;
 
 /// The most problems kept of Docker's side.
 const MAX_DOCKER_PROBLEMS: usize = 16;
-/// How long Docker's plugin may be silent. It reports every three seconds, unless dockerd keeps it waiting.
-const DOCKER_SILENCE: Duration = Duration::from_secs(45);
+/// How long Docker's plugin may be silent. It reports every three seconds, and waits at most five for dockerd.
+const DOCKER_SILENCE: Duration = Duration::from_secs(12);
 
 /// The reasons for omissions, by the number of the endpoint's lease.
 type Omissions = BTreeMap<u64, BTreeMap<Omission, String>>;
@@ -125,13 +126,27 @@ impl EngineRequests {
         if report.at.elapsed() < DOCKER_SILENCE {
             return report.problems.clone();
         }
-        let is_of_docker = |endpoint: &String| endpoint.strip_prefix("docker-").and_then(short_id).is_some();
-        Vec::from_iter(residents.keys().any(is_of_docker).then(|| Problem {
-            code: ProblemCode::DockerDns.into(),
-            what: "Docker's containers may find no names of other hosts".to_owned(),
-            why: "the Docker plugin, which takes their queries, is not running or is of an older release".to_owned(),
-            next: "run `systemctl restart overlay-docker`".to_owned(),
-        }))
+        Vec::from_iter(residents.keys().any(|endpoint| is_of_docker(endpoint)).then(silent_plugin))
+    }
+
+    /// The problem of the container at an address, if its queries go to a plugin that does not run.
+    pub(crate) fn name_problem(&self, address: IpAddr) -> Option<Problem> {
+        let residents = self.plumbing.residents().borrow().clone();
+        let (endpoint, _) = residents.iter().find(|(_, resident)| resident.addresses.contains(&address))?;
+        (is_of_docker(endpoint) && self.docker.lock().at.elapsed() >= DOCKER_SILENCE).then(silent_plugin)
+    }
+}
+
+fn is_of_docker(endpoint: &str) -> bool {
+    endpoint.strip_prefix("docker-").and_then(short_id).is_some()
+}
+
+fn silent_plugin() -> Problem {
+    Problem {
+        code: ProblemCode::DockerDns.into(),
+        what: "Docker's containers may find no names of other hosts".to_owned(),
+        why: "the Docker plugin, which takes their queries, is not running or is of an older release".to_owned(),
+        next: "run `systemctl restart overlay-docker`".to_owned(),
     }
 }
 
@@ -161,7 +176,7 @@ fn omitted(omission: Omission, containers: &[(&str, &str)]) -> Option<Problem> {
         ),
         Omission::Services => (
             ProblemCode::ServicesLeftOut,
-            format!("some services of {names} are not registered"),
+            format!("some services of {names} are not registered, and get no site"),
             "correct the label, and create the container again",
         ),
         Omission::Routes => (

@@ -107,6 +107,7 @@ impl Examiner {
         let mut findings = doctor::run(mode, &plumbing, inputs).await;
         if mode != DoctorMode::Undo {
             findings.extend(fallbacks::findings(&self.packet_path));
+            self.status_report.firewalls.refresh().await;
             findings.extend(self.known_problems());
         }
         Ok(Response::Findings(findings))

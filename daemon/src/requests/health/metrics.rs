@@ -78,6 +78,7 @@ impl Source for MetricsPage {
         page.count(Metric::FastPathFlows, &[], fast_path.flows);
         page.count(Metric::FastPathLimit, &[], fast_path.limit);
         page.count(Metric::FastPathPackets, &[], fast_path.packets);
+        self.status_report.firewalls.refresh().await;
         self.put_daemon(&mut page);
         self.put_kubernetes(&mut page);
         self.put_peers(&mut page);

@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 use overlay_config::{PublicKey, Role};
 use overlay_control::ProblemCode;
 use overlay_control::Timestamp;
-use overlay_control::api::{DataState, FlowUse, Health, HostInfo, Problem, Response, Status, Validity, VersionInfo};
+use overlay_control::api::{
+    DataState, FlowUse, Health, HostInfo, Problem, Response, SiteList, Status, Validity, VersionInfo,
+};
 use overlay_control::frame::PROTOCOL_VERSION;
 use overlay_control::problem_codes::Scope;
 use overlay_dataplane::Counters;
@@ -29,6 +31,7 @@ use crate::membership::MembershipState;
 use crate::mesh::MeshState;
 use crate::requests::endpoints::networks;
 use crate::requests::health::fallbacks;
+use crate::requests::health::firewalls::{Closure, FirewallReader};
 use crate::requests::peers::{bypasses, cipher, no_path};
 
 use crate::process::clock::{EARLIEST_UNIX, unix_ms};
@@ -46,14 +49,12 @@ use crate::state::settings::Settings;
 /// How long the daemon waits for members that do not answer before it calls itself ready.
 const READY_WITHOUT_MEMBERS: Duration = Duration::from_secs(3);
 
-/// The problem of an authority key that exists on one disk only. It is worth reporting but does not affect traffic.
-const NO_BACKUP: &str = ProblemCode::NoBackup.name();
-
 /// Reports the status of this host.
 #[derive(Debug)]
 pub(crate) struct StatusReport {
     pub(crate) engines: Arc<crate::requests::endpoints::engines::EngineRequests>,
     pub(crate) edge: Arc<EdgeState>,
+    pub(crate) firewalls: Arc<FirewallReader>,
     pub(crate) sites: Arc<SiteState>,
     pub(crate) mesh: Arc<MeshState>,
     pub(crate) coordinator: Arc<SharedCoordinator>,
@@ -76,9 +77,12 @@ pub(crate) struct StatusReport {
 }
 
 impl StatusReport {
-    /// The plumbing's problems. A closed UDP port counts only while a member does not answer.
+    /// The problems of the plumbing and of other firewalls. A closed UDP port counts only while a member does not answer.
     pub(crate) fn plumbing_problems(&self) -> Vec<Problem> {
         let mut problems = self.plumbing.problems();
+        let blocked = self.firewalls.latest.load();
+        problems.extend(blocked.underlay.iter().chain(&blocked.names).filter_map(Closure::unreported));
+        problems.extend_from_slice(&blocked.web);
         if self.gossip_view.view.load().members.iter().all(|member| member.state.is_reachable()) {
             problems.retain(|problem| problem.code != INPUT_DROPPED);
         }
@@ -92,7 +96,7 @@ impl StatusReport {
             && !self.member_requests.other_issuer()
         {
             problems.push(Problem {
-                code: NO_BACKUP.to_owned(),
+                code: ProblemCode::NoBackup.into(),
                 what: "the authority's key is on this host alone".to_owned(),
                 why: "without it no host can be admitted, renewed or revoked".to_owned(),
                 next:
@@ -207,7 +211,7 @@ impl StatusReport {
 
     pub(crate) async fn status(&self) -> Status {
         let config = self.settings.config.load();
-        let report = self.packet_path.workers.report().await;
+        let (report, ()) = tokio::join!(self.packet_path.workers.report(), self.firewalls.refresh());
         let in_kernel = self.packet_path.offloader.refresh();
         let peers = self.peer_report.peers();
         let (problems, mut fallbacks) = self.problems_and_fallbacks();
@@ -217,7 +221,7 @@ impl StatusReport {
         let health = if !peers.is_empty() && down == peers.len() {
             Health::Unhealthy
         } else if down > 0
-            || problems.iter().any(|problem| ![NO_BACKUP, ProblemCode::SourcesUnsure.name()].contains(&&*problem.code))
+            || problems.iter().any(|problem| !problem.is_warning())
             || peers.iter().any(|peer| !peer.problems.is_empty())
         {
             Health::Degraded
@@ -230,10 +234,11 @@ impl StatusReport {
             let obstacle = self.plumbing.read(|plumber| plumber.shortcut_obstacle()).await.ok().flatten();
             fast_path.reason = obstacle.map(|why| format!("the daemon carries what containers send: {why}"));
         }
+        let blocked_ports = self.firewalls.latest.load().web_ports.clone();
         Status {
             health,
             edge: self.edge.report.load().addresses.clone(),
-            sites: self.sites.plan.load().summary(),
+            sites: self.sites.plan.load().summary().map(|list| SiteList { blocked_ports, ..list }),
             mesh: self.mesh.summary(&self.coordinator),
             ready: self.missing().is_empty(),
             daemon: self.version(),

@@ -235,7 +235,7 @@ pub struct UpstreamFailure {
     pub service: String,
     /// One of the instances that fail, as `ID on HOST`.
     pub instance: String,
-    /// Its address.
+    /// Its address, which is unspecified for a server of keys.
     pub address: SocketAddr,
     /// The number of further instances that fail.
     pub more: usize,
@@ -269,7 +269,10 @@ impl UpstreamFailure {
 
 impl std::fmt::Display for UpstreamFailure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} at {} ({})", self.reason, self.instance, self.address)?;
+        write!(f, "{} at {}", self.reason, self.instance)?;
+        if !self.address.ip().is_unspecified() {
+            write!(f, " ({})", self.address)?;
+        }
         if self.more > 0 {
             write!(f, " and {} more", self.more)?;
         }

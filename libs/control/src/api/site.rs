@@ -98,6 +98,9 @@ pub struct SiteInfo {
     /// The hosts whose running proxy has no certificate for it: the first three, and how many more there are.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uncertified_on: Option<String>,
+    /// Whether it is a claim that no proxy serves yet, because none of its instances has been healthy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_waiting: bool,
 }
 
 impl SiteInfo {
@@ -131,6 +134,9 @@ pub struct SiteDetail {
     /// One for each rule, if shared settings or labels have shaped the site.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub origins: Vec<RuleOrigin>,
+    /// The reason why no instance serves, for each service that has none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub faults: BTreeMap<String, String>,
 }
 
 /// The shared settings behind one rule of a site.
@@ -191,6 +197,9 @@ pub struct SiteList {
     pub proxies: Vec<ProxyInfo>,
     /// The hosts whose labels may claim each pattern of names.
     pub delegations: BTreeMap<String, Vec<String>>,
+    /// In `status`, those of the ports 80 and 443 at which a firewall keeps visitors from this host's proxy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub blocked_ports: Vec<u16>,
 }
 
 /// Requests that a proxy has finished.

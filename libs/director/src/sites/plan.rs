@@ -59,6 +59,8 @@ pub struct Plan {
     pub named_hosts: BTreeMap<String, BTreeSet<String>>,
     pub(crate) urls: UrlNeeds,
     details: Names<Detail>,
+    /// The claims that wait for their first healthy instance. No proxy knows them.
+    waiting_claims: BTreeMap<String, Detail>,
     pools: BTreeMap<String, Pool>,
     /// The failures that running proxies report, by site and host.
     failures: BTreeMap<String, BTreeMap<String, Vec<UpstreamFailure>>>,
@@ -135,9 +137,6 @@ impl Plan {
                     }
                 }
             }
-            if claims.starting.contains_key(name) {
-                continue;
-            }
             let is_inner = is_below(name, &plan.tables.domain);
             let mut detail = Detail {
                 at: plan.list.sites.len(),
@@ -155,13 +154,17 @@ impl Plan {
                 trial_until: definitions.trials.get(name).copied().map(Timestamp::from_unix_ms),
                 ..SiteInfo::default()
             };
+            let is_served_here = own.is_some_and(|own| own.serves(&outline.settings));
+            if claims.starting.contains_key(name) {
+                plan.add_waiting_claim(info, detail, is_served_here);
+                continue;
+            }
             describe_certificate(&mut info, &mut detail, &serving, &held, here.now_ms);
             let mut others = own.iter().flat_map(|own| &own.hosts).filter(|other| other.name != *host);
             let has_file = |state: &CertificateState| state.source == Source::Files.name() && state.expires.is_some();
             if others.any(|other| detail.certificates.get(&other.name).is_some_and(has_file)) {
                 plan.tables.certified_elsewhere.insert(name.clone());
             }
-            let is_served_here = own.is_some_and(|own| own.serves(&outline.settings));
             for Finding { problem, hosts } in found.into_iter().take(MAX_SHOWN) {
                 info.notes.push(format!("{}: {}", problem.what, problem.why));
                 if is_served_here || hosts.contains(host.as_str()) {
@@ -258,6 +261,27 @@ impl Plan {
         }
     }
 
+    /// Lists a claim that is not served yet. It becomes a problem once a host says why its instance is unhealthy.
+    fn add_waiting_claim(&mut self, mut info: SiteInfo, detail: Detail, is_served_here: bool) {
+        info.is_waiting = true;
+        for target in &detail.outline.targets {
+            let Some(pool) = self.pools.get(&pool_key(target, &detail.scope)) else { continue };
+            let Some(why) = pool.fault.clone() else { continue };
+            info.notes.push(format!("waiting: {why}"));
+
+            if is_served_here && !pool.causes.is_empty() || pool.causes.contains_key(self.tables.host.as_str()) {
+                let what = format!("{} is not served, and is waiting for a healthy instance of {target}", info.name);
+                self.report(ProblemCode::SiteWaiting, what, why, pools::MEND_INSTANCE.to_owned());
+            }
+        }
+        if info.notes.is_empty() {
+            info.notes.push("waiting: this host has not heard from all members yet".to_owned());
+        }
+
+        self.waiting_claims.insert(info.name.clone(), detail);
+        self.list.sites.push(info);
+    }
+
     fn add_site(&mut self, mut info: SiteInfo, detail: Detail, serving: &[&Proxy], is_served_here: bool) {
         let name = info.name.clone();
         if serving.is_empty() {
@@ -284,9 +308,18 @@ impl Plan {
                 || set.is_some()
                 || detail.outline.login_services.contains(&target.service);
             // A container that has been stopped for good is no fault, and its name goes soon.
-            if let Some(why) = fault.clone().filter(|_| is_served_here && (is_defined || pool.has_trusted)) {
-                let next = pools::advice(&name, target);
-                self.report(ProblemCode::SiteUnserved, format!("requests for {name} cannot reach {target}"), why, next);
+            let concerns_proxy = is_served_here && (is_defined || pool.has_trusted);
+            match (fault.clone(), pool.causes.get(self.tables.host.as_str()).cloned()) {
+                (Some(why), own_cause) if concerns_proxy || own_cause.is_some() => {
+                    let what = format!("requests for {name} cannot reach {target}");
+                    let next = pools::advice(&name, target, pool);
+                    self.report(ProblemCode::SiteUnserved, what, why, next);
+                }
+                (None, Some(why)) => {
+                    let what = format!("an instance of {target} on this host gets no requests for {name}");
+                    self.report(ProblemCode::SiteInstanceFailing, what, why, pools::MEND_INSTANCE.to_owned());
+                }
+                _ => {}
             }
             info.notes.extend(fault);
             if !ignored.is_empty() && (info.claimed_under.is_none() || set.is_some()) {
@@ -390,10 +423,14 @@ impl Plan {
         }
     }
 
-    /// The site that has a name, or serves it.
+    /// The site that has a name or serves it, or else the claim that waits for it.
     #[must_use]
     pub fn site(&self, name: &str) -> Option<SiteDetail> {
-        let detail = self.details.get(name).or_else(|| self.details.find(name))?;
+        let served = self.details.get(name).or_else(|| self.details.find(name));
+        let detail = served.or_else(|| self.waiting_claims.get(name))?;
+        let fault = |target| {
+            Some((ToString::to_string(target), self.pools.get(&pool_key(target, &detail.scope))?.fault.clone()?))
+        };
         let pool = |target| {
             Some((ToString::to_string(target), self.pools.get(&pool_key(target, &detail.scope))?.instances.clone()))
         };
@@ -407,6 +444,7 @@ impl Plan {
             failures: self.failures.get(&info.name).cloned().unwrap_or_default(),
             refused_devices: Vec::new(),
             origins: detail.outline.origins.clone(),
+            faults: detail.outline.targets.iter().filter_map(fault).collect(),
         })
     }
 
@@ -435,6 +473,7 @@ impl Plan {
             more: sites.len().saturating_sub(MAX_IN_STATUS),
             proxies,
             delegations: delegations.clone(),
+            blocked_ports: Vec::new(),
         })
     }
 }
@@ -452,7 +491,7 @@ fn acme_delegations(proxy: &Proxy, definitions: &Definitions, list: &SiteList) -
     for (pattern, _) in definitions.delegations.iter().filter(|(_, outline)| may_order(outline)) {
         delegations.insert(pattern.clone(), BTreeSet::new());
     }
-    for site in &list.sites {
+    for site in list.sites.iter().filter(|site| !site.is_waiting) {
         if let Some(pattern) = &site.claimed_under
             && definitions.composed.get(&site.name).is_some_and(|outline| may_order(outline))
         {

@@ -19,6 +19,12 @@ use overlay_wire::service::{Health, LocalityMode, PortProtocol, ServicePort, UDP
 use super::claims::{is_listed, names_of};
 use super::ways::Destination;
 
+/// The longest cause that is taken from another host.
+const MAX_CAUSE_CHARS: usize = 200;
+/// The next step for an instance that its host reports as unhealthy.
+pub(super) const MEND_INSTANCE: &str = "have its server listen on 0.0.0.0 at that port, or correct the label \
+    overlay.service.port or the health check; `overlayctl check list` on its host shows the checks";
+
 /// The instances that a site trusts.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Scope<'a> {
@@ -60,6 +66,8 @@ pub(crate) struct Pool {
     pub(crate) fault: Option<String>,
     /// The faults that leave it with instances.
     pub(super) notes: Vec<String>,
+    /// The cause for one unhealthy instance on each host that has published one.
+    pub(super) causes: BTreeMap<Arc<str>, String>,
 }
 
 /// A trusted instance that has the wanted port.
@@ -111,6 +119,10 @@ impl Pool {
                 is_local: false,
             });
             candidates.push(Candidate { member, phase, address });
+            if let Some(cause) = member.cause() {
+                let cause = cause.chars().filter(|letter| !letter.is_control()).take(MAX_CAUSE_CHARS).collect();
+                pool.causes.entry(Arc::clone(&member.node)).or_insert(cause);
+            }
         }
 
         let is_served = candidates.iter().any(|candidate| candidate.phase == Phase::Serving);
@@ -129,6 +141,11 @@ impl Pool {
                 .chain(pool.ignored.iter().map(ToString::to_string))
                 .collect();
         }
+        let cause = pool.cause(own);
+        if is_served {
+            pool.notes
+                .extend(cause.iter().map(|cause| format!("an instance of {} is unhealthy {cause}", target.service)));
+        }
         pool.fault = (!is_served).then(|| match (!pool.has_trusted, !pool.destinations.is_empty()) {
             (true, _) if pool.ignored.is_empty() => format!("{} has no instance", target.service),
             (true, _) => format!("{} has no instance on a host that the site names", target.service),
@@ -137,9 +154,18 @@ impl Pool {
                 target.service,
                 target.port.as_ref().map_or("a TCP port".to_owned(), |it| format!("the port {it}"))
             ),
-            (false, true) => format!("{} has no healthy instance", target.service),
+            (false, true) => match cause {
+                Some(cause) => format!("{} has no healthy instance; {cause}", target.service),
+                None => format!("{} has no healthy instance", target.service),
+            },
         });
         pool
+    }
+
+    /// One cause with its host. That of the host `own` is preferred.
+    fn cause(&self, own: &str) -> Option<String> {
+        let (host, cause) = self.causes.get_key_value(own).or_else(|| self.causes.first_key_value())?;
+        Some(format!("on {host}: {cause}"))
     }
 
     /// Adds the candidates that have not ended. Only those in the `chosen` phase get new requests.
@@ -179,7 +205,10 @@ impl Pool {
 }
 
 /// Returns the next step for a site whose target has no instance.
-pub(super) fn advice(site: &str, target: &Target) -> String {
+pub(super) fn advice(site: &str, target: &Target, pool: &Pool) -> String {
+    if !pool.causes.is_empty() {
+        return MEND_INSTANCE.to_owned();
+    }
     if target.is_url() {
         return format!("mend that on this host, or change the URL, which `overlayctl site show '{site}'` shows");
     }

@@ -13,12 +13,12 @@ use overlay_control::ApiError;
 use overlay_control::api::{ChangeSet, SiteDefinition};
 use overlay_routing::definitions::{Definitions, Edit, Import};
 use overlay_routing::gossip::Mirror;
-use overlay_services::catalogue::{HostReport, Presence};
+use overlay_services::catalogue::{CAUSE_CHECK, HostReport, Presence};
 use overlay_wire::definition::Author;
 use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::gossip::sites::{self, Subject};
 use overlay_wire::service::claim::SITE_META;
-use overlay_wire::service::{Definition, HOSTS_META, Health, Instance, Locality, LocalityMode};
+use overlay_wire::service::{CheckStatus, Definition, HOSTS_META, Health, Instance, Locality, LocalityMode};
 
 use super::*;
 use crate::definitions::{Proposal, Review};
@@ -41,6 +41,8 @@ struct Cluster {
     instances: Vec<(&'static str, &'static str, Option<&'static str>)>,
     /// Further metadata of all instances.
     meta: BTreeMap<String, String>,
+    /// The hosts whose instances are unhealthy, each with the cause that it publishes.
+    unhealthy: BTreeMap<&'static str, Option<&'static str>>,
     /// The hosts that do not answer.
     gone: Vec<&'static str>,
     /// The definitions of services.
@@ -79,8 +81,12 @@ impl Cluster {
             let key = |claim: &str| if claim.contains('=') { SITE_META } else { HOSTS_META };
             let meta =
                 name.iter().map(|name| (key(name).to_owned(), name.to_string())).chain(self.meta.clone()).collect();
-            let (service, address, health) = (service.to_string(), [10, 42, 1, last].into(), Health::Passing);
-            let (id, tags, checks) = (last.to_string(), Vec::new(), Vec::new());
+            let health = if self.unhealthy.contains_key(host) { Health::Critical } else { Health::Passing };
+            let cause = self.unhealthy.get(host).copied().flatten();
+            let checks =
+                Vec::from_iter(cause.map(|it| CheckStatus { id: CAUSE_CHECK.into(), name: it.into(), health }));
+            let (service, address) = (service.to_string(), [10, 42, 1, last].into());
+            let (id, tags) = (last.to_string(), Vec::new());
             let instance = Instance {
                 service,
                 id,

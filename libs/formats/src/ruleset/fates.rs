@@ -1,4 +1,4 @@
-//! The possible verdicts of a table's rules on the first packet of a UDP flow.
+//! The possible verdicts of a table's rules on the first packet of a UDP or TCP flow.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,6 +21,8 @@ pub enum Link<'a> {
     StartingWith(&'a [&'a str]),
     /// No rule names it.
     Other,
+    /// Its name begins with none of these.
+    NotStartingWith(&'a [&'a str]),
 }
 
 /// Where a packet goes.
@@ -41,9 +43,21 @@ pub enum Tracking {
     Untracked,
     /// It is new, and its destination was translated.
     Translated,
+    /// It is new, and keeps its destination.
+    New,
 }
 
-/// A UDP packet, as far as it is known.
+/// The protocol of a packet, by the name and the number that rules give it.
+#[derive(Debug, Clone, Copy)]
+struct Protocol {
+    name: &'static str,
+    number: &'static str,
+}
+
+const UDP: Protocol = Protocol { name: "udp", number: "17" };
+const TCP: Protocol = Protocol { name: "tcp", number: "6" };
+
+/// A packet, as far as it is known.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Packet<'a> {
     /// The interface it arrived on.
@@ -72,13 +86,23 @@ pub struct Outcomes {
 }
 
 impl Table<'_> {
-    /// Follows a packet through a base chain and the chains it leads to. A table of another family accepts it.
+    /// Follows a UDP packet through a base chain and the chains it leads to. A table of another family accepts it.
     #[must_use]
     pub fn fates(&self, chain: &str, packet: &Packet<'_>) -> Outcomes {
+        self.fates_of(chain, packet, UDP)
+    }
+
+    /// The same for a TCP packet.
+    #[must_use]
+    pub fn tcp_fates(&self, chain: &str, packet: &Packet<'_>) -> Outcomes {
+        self.fates_of(chain, packet, TCP)
+    }
+
+    fn fates_of(&self, chain: &str, packet: &Packet<'_>, protocol: Protocol) -> Outcomes {
         if !self.sees(packet.is_ipv4()) {
             return Outcomes { accepted: true, ..Outcomes::default() };
         }
-        let Outcomes { accepted, dropped, passed } = self.follow(chain, packet, 0, &mut BTreeMap::new());
+        let Outcomes { accepted, dropped, passed } = self.follow(chain, packet, protocol, 0, &mut BTreeMap::new());
         let drops = self.chains.get(chain).is_some_and(|chain| chain.policy_drops);
         Outcomes { accepted: accepted || passed && !drops, dropped: dropped || passed && drops, passed: false }
     }
@@ -87,20 +111,21 @@ impl Table<'_> {
         &'s self,
         chain: &str,
         packet: &Packet<'_>,
+        protocol: Protocol,
         depth: usize,
         known: &mut BTreeMap<&'s str, Outcomes>,
     ) -> Outcomes {
         const ANY: Outcomes = Outcomes { accepted: true, dropped: true, passed: true };
         let mut outcomes = Outcomes::default();
         for rule in self.chains.get(chain).into_iter().flat_map(|chain| &chain.rules) {
-            let Some((is_sure, verdict)) = packet.decide(rule) else { continue };
+            let Some((is_sure, verdict)) = packet.decide(protocol, rule) else { continue };
             let next = match verdict {
                 ["vmap", ..] | ["jump" | "goto", "{", ..] => ANY,
                 ["jump" | "goto", to, ..] => match known.get(to) {
                     Some(next) => *next,
                     None if depth >= MAX_JUMP_DEPTH => ANY,
                     None => {
-                        let next = self.follow(to, packet, depth + 1, known);
+                        let next = self.follow(to, packet, protocol, depth + 1, known);
                         known.insert(to, next);
                         next
                     }
@@ -132,6 +157,7 @@ impl Link<'_> {
                 let may = |start: &&str| name.starts_with(start) || stem.is_some_and(|stem| start.starts_with(stem));
                 (!starts.iter().any(may)).then_some(false)
             }
+            (Self::NotStartingWith(starts), _) => starts.iter().any(|start| name.starts_with(start)).then_some(false),
         }
     }
 }
@@ -146,14 +172,15 @@ impl Packet<'_> {
 
     /// A rule's verdict with the words after it, and whether its conditions certainly match. `None` if they cannot
     /// match or the rule has no verdict.
-    fn decide<'r, 'w>(&self, rule: &'r [&'w str]) -> Option<(bool, &'r [&'w str])> {
+    fn decide<'r, 'w>(&self, protocol: Protocol, rule: &'r [&'w str]) -> Option<(bool, &'r [&'w str])> {
         let is_translated = self.tracking == Tracking::Translated;
-        let state = if is_translated { "new" } else { "untracked" };
+        let state = if self.tracking == Tracking::Untracked { "untracked" } else { "new" };
         let local = if let Destination::Local(address) = self.destination { Some(address) } else { None };
         let (mut words, mut is_sure) = (rule, true);
         loop {
             let (holds, rest) = match words {
-                [] | ["tcp" | "icmp" | "icmpv6", ..] => return None,
+                [] | ["icmp" | "icmpv6", ..] => return None,
+                [header @ ("tcp" | "udp"), ..] if *header != protocol.name => return None,
                 ["accept" | "return" | "jump" | "goto", ..] => return Some((is_sure, words)),
                 _ if is_drop(words) => return Some((is_sure, words)),
                 ["ct", "state", "vmap", "{", map @ ..] if !map.contains(&state) => return None,
@@ -178,10 +205,10 @@ impl Packet<'_> {
                     compare(rest, |status| (status == "dnat" || !is_translated).then_some(is_translated))
                 }
                 ["meta", "l4proto", rest @ ..] | ["ip", "protocol", rest @ ..] | ["ip6", "nexthdr", rest @ ..] => {
-                    compare(rest, |protocol| Some(matches!(protocol, "udp" | "17")))
+                    compare(rest, |word| Some(word == protocol.name || word == protocol.number))
                 }
-                ["udp" | "th", "dport", rest @ ..] => compare(rest, |text| has(&ports(text)?, &self.ports)),
-                ["udp" | "th", "sport", rest @ ..] => compare(rest, |text| has(&ports(text)?, &CLIENT_PORTS)),
+                ["udp" | "tcp" | "th", "dport", rest @ ..] => compare(rest, |text| has(&ports(text)?, &self.ports)),
+                ["udp" | "tcp" | "th", "sport", rest @ ..] => compare(rest, |text| has(&ports(text)?, &CLIENT_PORTS)),
                 [_, rest @ ..] => (None, rest),
             };
             match holds {

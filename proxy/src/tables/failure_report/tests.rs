@@ -100,3 +100,24 @@ async fn failure_on_the_servers_side_outlasts_its_ticket() {
         assert_eq!(failures(&proxy).len(), expected);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn login_that_answers_with_server_errors_shows_from_the_third_until_it_decides_again() {
+    for kind in [Kind::Site, Kind::Mesh] {
+        let (mut proxy, _backend) = serve(kind, "forward_auth = { to = 'auth', path = '/' }");
+        let auth = proxy.add_backend("auth");
+
+        auth.behave("500");
+        for _ in 0..3 {
+            assert_eq!(failures(&proxy), []);
+            proxy.request("GET web", &[]).await;
+            sleep_secs(1).await;
+        }
+        let failure = failures(&proxy).pop().unwrap();
+        assert_eq!((&*failure.service, &*failure.reason), ("auth", "auth_unavailable"));
+
+        auth.behave("403");
+        proxy.request("GET web", &[]).await;
+        assert_eq!(failures(&proxy), []);
+    }
+}

@@ -9,6 +9,9 @@ use overlay_wire::service::Registration;
 use super::{Actor, Attachment, Entry, Origin, Registry, RegistryError, home, insert};
 use overlay_plumbing::resident::Resident;
 
+/// The start of the reason for maintenance that an engine has asked for. It is stored, so it cannot change.
+pub(super) const ENGINE_REASON: &str = "its engine says that the container is ";
+
 impl Registry {
     /// Replaces the instances of a container; unchanged ones keep their state. Returns a message for each refused instance, and
     /// registers the others.
@@ -80,10 +83,9 @@ impl Registry {
     /// # Errors
     /// When saving fails.
     pub fn set_fitness(&self, endpoint: &str, fault: Option<&str>) -> Result<bool, RegistryError> {
-        const REASON: &str = "its engine says that the container is ";
-        let reason = fault.map(|fault| format!("{REASON}{fault}"));
+        let reason = fault.map(|fault| format!("{ENGINE_REASON}{fault}"));
         let is_stale = |entry: &Entry| {
-            let is_ours = entry.maintenance.as_ref().is_none_or(|it| it.starts_with(REASON));
+            let is_ours = entry.maintenance.as_ref().is_none_or(|it| it.starts_with(ENGINE_REASON));
             is_of(entry, endpoint) && is_ours && entry.maintenance != reason
         };
         if !self.state.lock().entries.values().any(is_stale) {

@@ -10,7 +10,7 @@ import { heading, hint, marked, prose } from '../ui/widgets.js';
 /** @typedef {Problem & { level: Level, others?: string[] }} RankedProblem */
 
 /** Problems that harm no traffic yet. */
-const ADVICE = new Set(['NO_BACKUP']);
+const ADVICE = new Set(['NO_BACKUP', 'SOURCES_UNSURE']);
 
 /**
  * A problem that many peers have is listed once, with their names.

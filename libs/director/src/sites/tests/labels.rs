@@ -162,3 +162,38 @@ fn change_that_would_close_a_defined_site_is_refused() {
     }
     assert_eq!(cluster.served("a.test"), "nas");
 }
+
+#[test]
+fn claim_without_a_healthy_instance_is_listed_as_waiting_and_stays_from_the_proxy() {
+    let mut cluster = delegated(r#"{"hosts":"all"}"#);
+    cluster.instances = vec![("h2", "web", Some("a.test"))];
+    cluster.unhealthy.insert("h2", None);
+    let plan = cluster.plan();
+    assert!(plan.list.sites[0].is_waiting && plan.site("a.test").unwrap().info.is_waiting);
+    assert_eq!(plan.tables.sites, Some(Vec::new()));
+    assert_eq!(plan.problems, [], "a start is no fault");
+
+    cluster.unhealthy.insert("h2", Some("refused"));
+    let plan = cluster.plan();
+    assert_eq!(plan.list.sites[0].notes, ["waiting: web has no healthy instance; on h2: refused"]);
+    assert_eq!(cluster.codes(), ["SITE_WAITING"]);
+
+    cluster.unhealthy.clear();
+    assert!(!cluster.plan().list.sites[0].is_waiting);
+    assert_eq!(cluster.plan().problems, []);
+}
+
+#[test]
+fn unhealthy_instance_is_reported_on_its_host_also_without_a_proxy() {
+    let mut cluster = delegated(r#"{"hosts":"all"}"#);
+    cluster.write(Subject::Proxy, "edge", r#"{"hosts":["h3"]}"#, None).unwrap();
+    cluster.instances = vec![("h1", "web", Some("a.test"))];
+    cluster.unhealthy.insert("h1", Some("refused"));
+    assert_eq!(cluster.codes(), ["SITE_WAITING"]);
+
+    cluster.instances.push(("h2", "web", Some("a.test")));
+    assert_eq!(cluster.codes(), ["SITE_INSTANCE_FAILING"]);
+
+    cluster.instances.pop();
+    assert_eq!(cluster.codes(), ["SITE_UNSERVED"]);
+}

@@ -1,0 +1,122 @@
+//! The problems of container engines that no plugin can report, because it is off or is never called.
+//!
+//! The daemon may not read the engines' files and sockets, so the command looks. Most of them are open only to root.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::Path;
+
+use overlay_control::api::Problem;
+use overlay_control::{ProblemCode, first_names};
+use overlay_plugins::cni_install::CONF_DIR;
+use overlay_plugins::docker::{DOCKER_SOCKET, PLUGIN_SOCKET, STATE_DIR, ask_dockerd};
+use overlay_plugins::docker_install::{SERVICE_UNIT, SOCKET_UNIT};
+use overlay_plugins::podman::PodmanInstall;
+use serde_json::Value;
+
+use super::systemd::{self, UnitState};
+use crate::args::CniOptions;
+use crate::command::setup::KUBERNETES_PATHS;
+use crate::command::{Context, plugin};
+
+/// The name of the driver in Docker.
+const DRIVER: &str = "overlayd";
+
+/// The problems of all engines on this machine. There are none for a daemon at another socket.
+pub(in crate::command) fn problems(context: &Context<'_>) -> Vec<Problem> {
+    if !context.serves_engines() {
+        return Vec::new();
+    }
+    [docker(), podman(), cni(context)].into_iter().flatten().collect()
+}
+
+fn docker() -> Option<Problem> {
+    match fs::metadata(PLUGIN_SOCKET) {
+        Ok(_) => stopped_dockerd(),
+        Err(error) if error.kind() == ErrorKind::NotFound => docker_without_plugin(),
+        Err(_) => None,
+    }
+}
+
+fn docker_without_plugin() -> Option<Problem> {
+    // podman's stand-in for the socket is a link.
+    fs::symlink_metadata(DOCKER_SOCKET).ok().filter(|socket| !socket.is_symlink())?;
+    // While dockerd waits for the plugin at its start, it does not answer.
+    let networks = listed_networks().unwrap_or_else(saved_networks);
+    if networks.is_empty() {
+        return None;
+    }
+
+    let install = "overlayctl plugin docker install";
+    let masked = [SOCKET_UNIT, SERVICE_UNIT].into_iter().find(|unit| systemd::state(unit) == Some(UnitState::Masked));
+    let (why, next) = match masked {
+        Some(unit) => (format!("{unit} is masked"), format!("run `systemctl unmask {unit} && {install}`")),
+        None => (format!("{SOCKET_UNIT} is off"), format!("run `{install}`, or `overlayctl setup`")),
+    };
+    missing("Docker", networks, why, next)
+}
+
+fn stopped_dockerd() -> Option<Problem> {
+    let networks = first_names(saved_networks());
+    if networks.is_empty() {
+        return None;
+    }
+
+    let state = systemd::state("docker.service").filter(|state| *state != UnitState::Running)?;
+    // Somebody may have started it by hand.
+    if ask_dockerd("/version").is_some() {
+        return None;
+    }
+
+    let unmask = if state == UnitState::Masked { "systemctl unmask docker && " } else { "" };
+    Some(Problem {
+        code: ProblemCode::DockerDown.into(),
+        what: format!("Docker does not run, so no container starts in its overlay networks: {networks}"),
+        why: format!("docker.service {state}"),
+        next: format!("run `{unmask}systemctl start docker`"),
+    })
+}
+
+/// Docker's overlay networks, if dockerd answers.
+fn listed_networks() -> Option<Vec<String>> {
+    let list = ask_dockerd("/networks")?;
+    let ours = list.as_array()?.iter().filter(|network| network["Driver"] == DRIVER);
+    Some(ours.filter_map(|network| network["Name"].as_str().map(str::to_owned)).collect())
+}
+
+/// The same, as the plugin last knew them.
+fn saved_networks() -> Vec<String> {
+    let name = |file: fs::DirEntry| {
+        let network: Value = serde_json::from_slice(&fs::read(file.path()).ok()?).ok()?;
+        network["name"].as_str().filter(|_| network["deleted"] != true).map(str::to_owned)
+    };
+    fs::read_dir(Path::new(STATE_DIR).join("networks")).into_iter().flatten().flatten().filter_map(name).collect()
+}
+
+fn podman() -> Option<Problem> {
+    let why = "none of podman's directories for plugins has the program".to_owned();
+    let next = "run `overlayctl plugin podman install`, or `overlayctl setup`".to_owned();
+    missing("podman", PodmanInstall::networks_without_plugin(), why, next)
+}
+
+fn cni(context: &Context<'_>) -> Option<Problem> {
+    // On a node, the agent installs the plugin and reports on it.
+    if KUBERNETES_PATHS.iter().any(|path| Path::new(path).exists()) {
+        return None;
+    }
+
+    let options = CniOptions { name: String::new(), bin_dir: None, conf_dir: CONF_DIR.into() };
+    let networks = plugin::plan(context, options).ok()?.networks_without_plugin();
+    let why = format!("{CONF_DIR} names the program overlay-cni, and no directory for plugins has it");
+    let next = format!("run `overlayctl plugin cni install --name {}`", networks.first()?);
+    missing("CNI", networks, why, next)
+}
+
+fn missing(engine: &str, networks: Vec<String>, why: String, next: String) -> Option<Problem> {
+    (!networks.is_empty()).then(|| Problem {
+        code: ProblemCode::PluginMissing.into(),
+        what: format!("{engine} has no plugin for its overlay networks: {}", first_names(networks)),
+        why,
+        next,
+    })
+}

@@ -1,0 +1,347 @@
+//! The ports and paths that the host's other firewalls close, for `status` and `trace`.
+//!
+//! The plumbing reports the chains that drop by default. This also finds a rule that closes one port, and knows the proxy's ports.
+//! The rules are read only when somebody asks.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwap;
+use overlay_control::ProblemCode;
+use overlay_control::api::{PortProtocol, Problem};
+use overlay_formats::ruleset::{self, Destination, Link, Packet, Table, Tracking};
+use overlay_plumbing::firewall::{self, COMMENT, forward, legacy};
+use overlay_plumbing::{PlumbingError, PlumbingHandle};
+
+use crate::sites::SiteState;
+use crate::state::settings::Settings;
+
+/// How long a reading stays in use. Any local user can ask for a status.
+const MAX_AGE: Duration = Duration::from_secs(1);
+/// How long a request waits for a reading before it goes on with the last one. A member waits 700 ms for its trace.
+const READ_TIMEOUT: Duration = Duration::from_millis(300);
+/// The ports that visitors call, in the order of a proxy's `ports`.
+const WEB_PORTS: [u16; 2] = [80, 443];
+/// The source of the certificate of a site that speaks plain HTTP.
+const NO_CERTIFICATE: &str = "none";
+/// Stands for the link of any container.
+const CONTAINER: Link<'static> = Link::Named("ov0000000000");
+
+/// Reads the other firewalls on request.
+#[derive(Debug)]
+pub(crate) struct FirewallReader {
+    pub(crate) plumbing: PlumbingHandle,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) sites: Arc<SiteState>,
+    /// The end of the last reading. It is locked during a reading.
+    pub(crate) read_at: Arc<tokio::sync::Mutex<Option<Instant>>>,
+    pub(crate) latest: ArcSwap<Blocked>,
+}
+
+/// The traffic that other firewalls drop.
+#[derive(Debug, Default)]
+pub(crate) struct Blocked {
+    /// The proxy's ports, as visitors call them.
+    pub(crate) web_ports: Vec<u16>,
+    /// The problems for those among them that a site needs.
+    pub(crate) web: Vec<Problem>,
+    /// The underlay's UDP port.
+    pub(crate) underlay: Option<Closure>,
+    /// The queries of containers to this host's DNS server.
+    pub(crate) names: Option<Closure>,
+    /// The packets between containers and the TUN.
+    pub(crate) forwarded_v4: Option<Problem>,
+    pub(crate) forwarded_v6: Option<Problem>,
+}
+
+/// A closed port of the daemon.
+#[derive(Debug)]
+pub(crate) struct Closure {
+    pub(crate) problem: Problem,
+    /// Whether the chain drops by default, so that the plumbing reports it.
+    is_by_default: bool,
+}
+
+/// The ports that must be open.
+#[derive(Debug, Default)]
+struct Needs {
+    /// The name of the daemon's own tables.
+    table: String,
+    tun: String,
+    /// The host's addresses outside the overlay, of one family.
+    addresses: Vec<IpAddr>,
+    underlay_port: u16,
+    dns_server: Option<SocketAddr>,
+    web_ports: Vec<WebPort>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct WebPort {
+    /// The port that visitors call, and the one at which the proxy listens.
+    called: u16,
+    own: u16,
+    /// Whether a site is served at no other.
+    is_needed: bool,
+}
+
+/// An input chain of another firewall.
+struct InputChain<'a> {
+    table: &'a Table<'a>,
+    name: &'a str,
+    drops_by_default: bool,
+}
+
+impl FirewallReader {
+    /// Reads the rules again, unless that has just been done.
+    pub(crate) async fn refresh(self: &Arc<Self>) {
+        // A node has very many rules, and its proxies are pods.
+        if self.settings.config.load().node.is_kubernetes_node {
+            return;
+        }
+
+        let reader = Arc::clone(self);
+        let reading = async move {
+            let mut read_at = Arc::clone(&reader.read_at).lock_owned().await;
+            if read_at.is_some_and(|at| at.elapsed() < MAX_AGE) {
+                return;
+            }
+
+            let needs = reader.needs().await;
+            let work = move || {
+                // The plumbing reports an `nft` that fails.
+                let listing = reader.listing(&needs.table).unwrap_or_default();
+                reader.latest.store(Arc::new(Blocked::find(&ruleset::tables(&listing), &needs)));
+                *read_at = Some(Instant::now());
+            };
+            let _ = tokio::task::spawn_blocking(work).await;
+        };
+        let _ = tokio::time::timeout(READ_TIMEOUT, reading).await;
+    }
+
+    /// All rules, or none if no other firewall can be in the way.
+    fn listing(&self, ours: &str) -> Result<String, PlumbingError> {
+        let stops_forwarding = self.plumbing.problems().iter().any(|it| it.code == ProblemCode::ForwardDropped.name());
+        let has_input_chain = input_chains(&ruleset::tables(&firewall::chains()?), ours).next().is_some();
+        if stops_forwarding || has_input_chain || legacy::may_have_filter() {
+            firewall::ruleset()
+        } else {
+            Ok(String::new())
+        }
+    }
+
+    async fn needs(&self) -> Needs {
+        let servers = self.plumbing.read(|plumber| plumber.servers().to_vec()).await.unwrap_or_default();
+        let has_containers = !self.plumbing.residents().borrow().is_empty();
+        let dns_server = servers.iter().find(|server| has_containers && server.protocol == PortProtocol::Udp);
+
+        let mut addresses = self.plumbing.openings().borrow().addresses.clone();
+        addresses.retain(|address| !address.is_loopback());
+        if addresses.iter().any(IpAddr::is_ipv4) {
+            addresses.retain(IpAddr::is_ipv4);
+        }
+
+        let config = self.settings.config.load();
+        Needs {
+            table: config.plumbing.nft_table.clone(),
+            tun: config.overlay.interface.clone(),
+            addresses,
+            underlay_port: config.overlay.listen_port,
+            dns_server: dns_server.map(|server| server.address),
+            web_ports: self.web_ports(&config.node.name),
+        }
+    }
+
+    /// The ports of this host's proxy, if it listens on all addresses. Port 80 may be closed on purpose if it only redirects.
+    fn web_ports(&self, host: &str) -> Vec<WebPort> {
+        let plan = self.sites.plan.load();
+        let Some(listener) = plan.facts.listeners.iter().find(|it| it.host == host && it.is_running) else {
+            return Vec::new();
+        };
+
+        let inner_domain = format!(".{}", self.sites.tables.borrow().domain);
+        let served = plan.list.sites.iter().filter(|site| !site.is_waiting && site.proxies.contains(&listener.proxy));
+        let mut needed = [false; 2];
+        for site in served.filter(|site| !site.name.ends_with(&inner_domain)) {
+            let has_tls = site.certificate != NO_CERTIFICATE;
+            needed[usize::from(has_tls)] = true;
+        }
+        (0..2).map(|at| WebPort { called: WEB_PORTS[at], own: listener.ports[at], is_needed: needed[at] }).collect()
+    }
+}
+
+impl Blocked {
+    fn find(tables: &[Table<'_>], needs: &Needs) -> Self {
+        let chains: Vec<InputChain<'_>> = input_chains(tables, &needs.table).collect();
+        let inner_links = ["lo", "docker", "ov*", needs.tun.as_str()];
+        let from_outside = |address: &IpAddr, port: u16| Packet {
+            input: Link::NotStartingWith(&inner_links),
+            output: Link::Other,
+            sources: &[],
+            destination: Destination::Local(*address),
+            ports: port..=port,
+            tracking: Tracking::New,
+        };
+        let closing = |protocol: PortProtocol, port: u16| {
+            let closes = |chain: &&InputChain<'_>| {
+                needs.addresses.iter().all(|address| chain.drops(protocol, &from_outside(address, port)))
+            };
+            chains.iter().find(closes).filter(|_| !needs.addresses.is_empty())
+        };
+
+        let mut blocked = Self {
+            underlay: closing(PortProtocol::Udp, needs.underlay_port).map(|it| it.underlay(needs.underlay_port)),
+            names: needs.dns_server.and_then(|server| chains.iter().find_map(|chain| chain.names(server))),
+            forwarded_v4: forwarding(tables, needs, |table| table.sees(true)),
+            forwarded_v6: forwarding(tables, needs, |table| table.sees(false)),
+            ..Self::default()
+        };
+        for port in &needs.web_ports {
+            let Some(chain) = closing(PortProtocol::Tcp, port.own) else { continue };
+            blocked.web_ports.push(port.called);
+            blocked.web.extend(port.is_needed.then(|| chain.web(port.own)));
+        }
+        blocked
+    }
+}
+
+impl Closure {
+    /// Its problem, unless the plumbing reports that.
+    pub(crate) fn unreported(&self) -> Option<Problem> {
+        (!self.is_by_default).then(|| self.problem.clone())
+    }
+}
+
+impl InputChain<'_> {
+    fn drops(&self, protocol: PortProtocol, packet: &Packet<'_>) -> bool {
+        let fates = match protocol {
+            PortProtocol::Tcp => self.table.tcp_fates(self.name, packet),
+            PortProtocol::Udp => self.table.fates(self.name, packet),
+        };
+        !fates.accepted
+    }
+
+    fn web(&self, port: u16) -> Problem {
+        Problem {
+            code: ProblemCode::ProxyBlocked.into(),
+            what: "visitors cannot reach the proxy on this host".to_owned(),
+            why: format!("{self} drops connections to TCP port {port}"),
+            next: self.opening("tcp", port),
+        }
+    }
+
+    fn underlay(&self, port: u16) -> Closure {
+        let problem = Problem {
+            code: ProblemCode::InputDropped.into(),
+            what: format!("{self} on this host drops packets to UDP port {port}"),
+            why: "other hosts and devices send to that port".to_owned(),
+            next: self.opening("udp", port),
+        };
+        Closure { problem, is_by_default: self.drops_by_default }
+    }
+
+    /// The closure of the DNS server, whose port the chain sees in place of port 53.
+    fn names(&self, server: SocketAddr) -> Option<Closure> {
+        let query = Packet {
+            input: CONTAINER,
+            output: Link::Other,
+            sources: &[],
+            destination: Destination::Local(server.ip()),
+            ports: server.port()..=server.port(),
+            tracking: Tracking::Translated,
+        };
+        let problem = Problem {
+            code: ProblemCode::Firewall.into(),
+            what: format!("{self} drops what containers ask {}", server.ip()),
+            why: "they get no answers from this host about names".to_owned(),
+            next: self.opening("udp", server.port()),
+        };
+        self.drops(PortProtocol::Udp, &query).then_some(Closure { problem, is_by_default: self.drops_by_default })
+    }
+
+    /// The command that opens a port.
+    fn opening(&self, protocol: &str, port: u16) -> String {
+        let Table { family, name: table, chains } = self.table;
+        if *table == "firewalld" {
+            format!("firewall-cmd --permanent --add-port={port}/{protocol} && firewall-cmd --reload")
+        } else if chains.keys().any(|chain| chain.starts_with("ufw")) {
+            format!("ufw prepend allow {port}/{protocol}")
+        } else if self.name == "INPUT" && *family != "inet" {
+            let variant = if table.starts_with("legacy-") { "-legacy" } else { "" };
+            format!("{family}tables{variant} -I INPUT -p {protocol} --dport {port} -j ACCEPT")
+        } else {
+            format!("nft insert rule {family} {table} {} {protocol} dport {port} accept comment {COMMENT}", self.name)
+        }
+    }
+}
+
+impl std::fmt::Display for InputChain<'_> {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(out, "chain {} of table {} {}", self.name, self.table.family, self.table.name)
+    }
+}
+
+/// The input chains outside the tables that are named after `ours`.
+fn input_chains<'a>(tables: &'a [Table<'a>], ours: &'a str) -> impl Iterator<Item = InputChain<'a>> {
+    let is_ours = move |table: &Table<'_>| {
+        table.name.strip_prefix(ours).is_some_and(|ending| ending.is_empty() || ending.starts_with('-'))
+    };
+    tables.iter().filter(move |table| !is_ours(table)).flat_map(|table| {
+        let chains = table.chains_at("input");
+        chains.map(move |(name, chain)| InputChain { table, name, drops_by_default: chain.drops_by_default() })
+    })
+}
+
+/// The first forward chain among some tables that drops the overlay's packets.
+fn forwarding(tables: &[Table<'_>], needs: &Needs, is_wanted: impl Fn(&&Table<'_>) -> bool) -> Option<Problem> {
+    let mut wanted = tables.iter().filter(is_wanted);
+    wanted.find_map(|table| forward::problems(std::slice::from_ref(table), &needs.table, &needs.tun).pop())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn blocked(policy: &str, rules: &[&str]) -> Blocked {
+        let rules = rules.join("\n");
+        let listing = format!(
+            "table ip filter {{\nchain INPUT {{\ntype filter hook input priority 0; policy {policy};\n{rules}\n}}\n}}\n"
+        );
+        let needs = Needs {
+            table: "overlay".to_owned(),
+            tun: "overlay0".to_owned(),
+            addresses: vec![[192, 0, 2, 1].into()],
+            underlay_port: 51821,
+            dns_server: None,
+            web_ports: WEB_PORTS.map(|port| WebPort { called: port, own: port, is_needed: port == 443 }).into(),
+        };
+        Blocked::find(&ruleset::tables(&listing), &needs)
+    }
+
+    #[test]
+    fn web_port_is_blocked_only_if_no_visitor_can_get_in() {
+        let usual = ["iifname \"lo\" accept", "ct state established,related accept", "tcp dport 22 accept"];
+        for (policy, rules, ports) in [
+            ("accept", &[][..], &[][..]),
+            ("accept", &["tcp dport 443 drop"], &[443]),
+            ("accept", &["udp dport 443 drop", "ip saddr 198.51.100.7 drop"], &[]),
+            ("accept", &["tcp dport 443 ct state new limit rate over 9/second drop"], &[]),
+            ("drop", &usual, &[80, 443]),
+            ("drop", &["udp dport 443 accept", "tcp dport 80 accept"], &[443]),
+            ("drop", &["iifname \"eth0\" tcp dport { 80, 443 } ct state new accept"], &[]),
+            ("drop", &["ip saddr 198.51.100.0/24 tcp dport 443 accept"], &[80]),
+        ] {
+            let found = blocked(policy, rules);
+            assert_eq!(found.web_ports, ports, "{rules:?}");
+            assert_eq!(found.web.len(), usize::from(ports.contains(&443)), "{rules:?}");
+        }
+    }
+
+    #[test]
+    fn rule_against_the_udp_port_is_reported_and_a_default_is_left_to_the_plumbing() {
+        let problem = |policy, rules| blocked(policy, rules).underlay.expect("it is closed").unreported();
+        let by_rule = problem("accept", &["udp dport 51821 drop"][..]).expect("a problem");
+        assert_eq!(by_rule.next, "iptables -I INPUT -p udp --dport 51821 -j ACCEPT");
+        assert_eq!(problem("drop", &[][..]), None);
+    }
+}
