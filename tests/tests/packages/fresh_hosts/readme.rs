@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use overlay_netns_harness::machine::Machine;
 use overlay_netns_harness::{run_in, wait_for};
 use overlay_tests::page::{Page, Step};
 use overlay_tests::sites::{Helper, PUBLIC, pebble_script};
@@ -15,38 +16,33 @@ use super::terminal::{LIMIT, QUESTION, Terminal};
 const SECTION: &str = "Quick start: Docker hosts";
 /// The most commands up to the site. One that runs on both hosts counts twice.
 const MAX_COMMANDS: usize = 6;
-const SITE: &str = "hello.example.com";
-const SERVICE_URL: &str = "http://hello-web.svc.overlay.internal";
-const LAPTOP_URL: &str = "http://hello-web";
-const ADDRESSES: [&str; 2] = ["192.0.2.1", "192.0.2.2"];
+pub(super) const SITE: &str = "hello.example.com";
+pub(super) const SERVICE_URL: &str = "http://hello-web.svc.overlay.internal";
+pub(super) const LAPTOP_URL: &str = "http://hello-web";
+pub(super) const ADDRESSES: [&str; 2] = ["192.0.2.1", "192.0.2.2"];
 /// The address of h3, which stands for the internet: it has the ACME authority, the visitor and the laptop.
-const OUTSIDE: &str = "192.0.2.3";
+pub(super) const OUTSIDE: &str = "192.0.2.3";
 
 /// Stands in for the registry.
-const IMPORT_IMAGE: &str = "mkdir -p /srv/image/bin /srv/image/tmp; cd /srv/image; cp /usr/bin/busybox bin
+pub(super) const IMPORT_IMAGE: &str = "mkdir -p /srv/image/bin /srv/image/tmp; cd /srv/image; cp /usr/bin/busybox bin
     for program in sh httpd; do ln -s busybox bin/$program; done
     tar -c . | docker import - busybox; docker tag busybox busybox:stable";
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn six_commands_give_https_on_two_hosts_and_one_more_admits_a_laptop() -> Result<()> {
-    let mut steps = Vec::new();
-    for block in Page::load("README.md")?.blocks.iter().filter(|block| block.section == SECTION) {
-        steps.extend(block.steps()?);
-    }
-    let adds_device = |step: &Step| matches!(step, Step::Run { command, .. } if command.contains("device add"));
-    let (site_steps, laptop_steps) = steps.split_at(steps.iter().position(adds_device).context("no device is added")?);
+    let (site_steps, laptop_steps) = read_steps()?;
     let commands = site_steps.iter().filter(|step| matches!(step, Step::Run { .. })).count();
     assert!(commands <= MAX_COMMANDS, "{site_steps:#?}");
 
     let Some(hosts) = Hosts::boot("readme")? else { return Ok(()) };
     let directory = tempfile::tempdir()?;
-    let pebble = start_authority(&hosts, directory.path())?;
+    let pebble = start_authority(&hosts, directory.path(), SITE)?;
     for machine in [&hosts.h1, &hosts.h2] {
         machine.sh(IMPORT_IMAGE)?;
     }
 
-    for step in site_steps {
+    for step in &site_steps {
         follow(&hosts, step)?;
         assert_members_healthy(&hosts)?;
     }
@@ -69,13 +65,25 @@ fn six_commands_give_https_on_two_hosts_and_one_more_admits_a_laptop() -> Result
         .until(&format!("docker run --rm --network hello_default busybox busybox wget -qO- {SERVICE_URL}"), LIMIT)?;
 
     assert_eq!(laptop_steps.len(), 1, "{laptop_steps:#?}");
-    admit_laptop(&hosts, &laptop_steps[0])
+    let _laptop = admit_laptop(&hosts, &laptop_steps[0])?;
+    assert_members_healthy(&hosts)
 }
 
-/// Starts Pebble, and has `setup` use it in the place of Let's Encrypt.
-fn start_authority(hosts: &Hosts, directory: &Path) -> Result<Helper> {
+/// The steps up to the site, and those for the laptop.
+pub(super) fn read_steps() -> Result<(Vec<Step>, Vec<Step>)> {
+    let mut steps = Vec::new();
+    for block in Page::load("README.md")?.blocks.iter().filter(|block| block.section == SECTION) {
+        steps.extend(block.steps()?);
+    }
+    let adds_device = |step: &Step| matches!(step, Step::Run { command, .. } if command.contains("device add"));
+    let laptop_steps = steps.split_off(steps.iter().position(adds_device).context("no device is added")?);
+    Ok((steps, laptop_steps))
+}
+
+/// Starts Pebble, and has `setup` use it in the place of Let's Encrypt. It finds the `names` at h2.
+pub(super) fn start_authority(hosts: &Hosts, directory: &Path, names: &str) -> Result<Helper> {
     let outside = hosts.lab.view("h3")?;
-    let script = pebble_script(OUTSIDE, SITE, &[("long", 90 * 86_400)])?.replace(PUBLIC, ADDRESSES[1]);
+    let script = pebble_script(OUTSIDE, names, &[("long", 90 * 86_400)])?.replace(PUBLIC, ADDRESSES[1]);
     let pebble = Helper::spawn(&outside, &["unshare", "--mount", "sh", "-ec", &script], directory.join("log"))?;
 
     let fetch = || run_in(&outside, &["curl", "-sSfk", "--noproxy", "*", "https://127.0.0.1:15000/roots/0"]).ok();
@@ -91,7 +99,7 @@ fn start_authority(hosts: &Hosts, directory: &Path) -> Result<Helper> {
     Ok(pebble)
 }
 
-fn follow(hosts: &Hosts, step: &Step) -> Result<()> {
+pub(super) fn follow(hosts: &Hosts, step: &Step) -> Result<()> {
     match step {
         Step::Append { host, file, text } => Ok(fs::write(hosts.machine(host)?.path("/home/admin").join(file), text)?),
         Step::Run { host, command, exit_code, prints } => {
@@ -125,7 +133,7 @@ fn visit(hosts: &Hosts, directory: &Path, address: &str) -> Result<String> {
     wait_for("the site", LIMIT, || fetch().ok()).map_or_else(|_| fetch(), |(page, _)| Ok(page))
 }
 
-fn admit_laptop(hosts: &Hosts, add_device: &Step) -> Result<()> {
+pub(super) fn admit_laptop(hosts: &Hosts, add_device: &Step) -> Result<Machine> {
     let call = format!("curl -sSf -m 10 {LAPTOP_URL}");
     let laptop = boot_machine(&hosts.lab, "h3")?;
     laptop.sh("apt-get -y install wireguard-tools wireguard-go openresolv; resolvconf -u")?;
@@ -136,5 +144,5 @@ fn admit_laptop(hosts: &Hosts, add_device: &Step) -> Result<()> {
     // wireguard-go stays in the background, and must not hold the pipes.
     laptop.sh("wg-quick up /root/laptop.conf >/root/log 2>&1 || { cat /root/log; exit 1; }")?;
     assert_eq!(laptop.until(&call, LIMIT)?, "hello");
-    assert_members_healthy(hosts)
+    Ok(laptop)
 }
