@@ -49,20 +49,25 @@ pub(super) fn explain(problem: &mut Problem) {
     };
     let starter = units[0];
 
-    for unit in units {
-        let Some(state) = state(unit) else { continue };
-        let is_starter = *unit == starter;
-        match state {
-            UnitState::Masked => problem.next = format!("run `systemctl unmask {unit} && systemctl start {starter}`"),
-            UnitState::Stopped | UnitState::Failed if is_starter => {
-                problem.next = format!("run `systemctl start {starter}`");
-            }
-            UnitState::Failed => {}
-            UnitState::Running | UnitState::Stopped => continue,
-        }
-        problem.why = format!("{}: {unit} {state}", problem.why);
-        return;
-    }
+    // A unit that is masked or fails can make the starter fail too, so it is the better explanation.
+    let rank = |unit: &str, state| match state {
+        UnitState::Masked => Some(0),
+        UnitState::Failed if unit != starter => Some(1),
+        UnitState::Failed | UnitState::Stopped if unit == starter => Some(2),
+        _ => None,
+    };
+    let states = units.iter().filter_map(|unit| Some((*unit, state(unit)?)));
+    let faulty = states.filter(|(unit, state)| rank(unit, *state).is_some());
+    let Some((unit, state)) = faulty.min_by_key(|(unit, state)| rank(unit, *state)) else { return };
+
+    problem.why = format!("{}; {unit} {state}", problem.why);
+    let start = format!("systemctl reset-failed {starter} && systemctl start {starter}");
+    problem.next = match state {
+        UnitState::Masked => format!("run `systemctl unmask {unit} && {start}`"),
+        UnitState::Stopped => format!("run `systemctl start {starter}`"),
+        _ if unit == starter => format!("run `{start}`"),
+        _ => return,
+    };
 }
 
 impl fmt::Display for UnitState {

@@ -1,7 +1,6 @@
 //! Keeps the reports of container engines' plugins, and turns them into problems and fallbacks.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -129,15 +128,14 @@ impl EngineRequests {
         Vec::from_iter(residents.keys().any(|endpoint| is_of_docker(endpoint)).then(silent_plugin))
     }
 
-    /// The problem of the container at an address, if its queries go to a plugin that does not run.
-    pub(crate) fn name_problem(&self, address: IpAddr) -> Option<Problem> {
-        let residents = self.plumbing.residents().borrow().clone();
-        let (endpoint, _) = residents.iter().find(|(_, resident)| resident.addresses.contains(&address))?;
-        (is_of_docker(endpoint) && self.docker.lock().at.elapsed() >= DOCKER_SILENCE).then(silent_plugin)
+    /// The problem of Docker's containers while the plugin, which takes their queries, does not run.
+    pub(crate) fn name_problem(&self) -> Option<Problem> {
+        (self.docker.lock().at.elapsed() >= DOCKER_SILENCE).then(silent_plugin)
     }
 }
 
-fn is_of_docker(endpoint: &str) -> bool {
+/// Whether an endpoint is that of a Docker container.
+pub(crate) fn is_of_docker(endpoint: &str) -> bool {
     endpoint.strip_prefix("docker-").and_then(short_id).is_some()
 }
 

@@ -9,11 +9,12 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use overlay_control::ProblemCode;
-use overlay_control::api::{PortProtocol, Problem};
+use overlay_control::api::{PROXY_NAME, PortProtocol, Problem};
 use overlay_formats::ruleset::{self, Destination, Link, Packet, Table, Tracking};
 use overlay_plumbing::firewall::{self, COMMENT, forward, legacy};
 use overlay_plumbing::{PlumbingError, PlumbingHandle};
 
+use crate::requests::endpoints::engines::is_of_docker;
 use crate::sites::SiteState;
 use crate::state::settings::Settings;
 
@@ -132,7 +133,8 @@ impl FirewallReader {
 
     async fn needs(&self) -> Needs {
         let servers = self.plumbing.read(|plumber| plumber.servers().to_vec()).await.unwrap_or_default();
-        let has_containers = !self.plumbing.residents().borrow().is_empty();
+        let asks_directly = |endpoint: &String| endpoint != PROXY_NAME && !is_of_docker(endpoint);
+        let has_containers = self.plumbing.residents().borrow().keys().any(asks_directly);
         let dns_server = servers.iter().find(|server| has_containers && server.protocol == PortProtocol::Udp);
 
         let mut addresses = self.plumbing.openings().borrow().addresses.clone();
@@ -312,7 +314,7 @@ mod tests {
             tun: "overlay0".to_owned(),
             addresses: vec![[192, 0, 2, 1].into()],
             underlay_port: 51821,
-            dns_server: None,
+            dns_server: Some(([10, 42, 1, 1], 5353).into()),
             web_ports: WEB_PORTS.map(|port| WebPort { called: port, own: port, is_needed: port == 443 }).into(),
         };
         Blocked::find(&ruleset::tables(&listing), &needs)
@@ -335,6 +337,13 @@ mod tests {
             assert_eq!(found.web_ports, ports, "{rules:?}");
             assert_eq!(found.web.len(), usize::from(ports.contains(&443)), "{rules:?}");
         }
+    }
+
+    #[test]
+    fn rule_against_the_queries_of_containers_closes_only_dns() {
+        let found = blocked("accept", &["iifname \"ov*\" meta l4proto udp reject"]);
+        assert!(found.names.is_some() && found.underlay.is_none());
+        assert!(blocked("accept", &["iifname \"eth0\" meta l4proto udp reject"]).names.is_none());
     }
 
     #[test]

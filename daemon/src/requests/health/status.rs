@@ -77,7 +77,8 @@ pub(crate) struct StatusReport {
 }
 
 impl StatusReport {
-    /// The problems of the plumbing and of other firewalls. A closed UDP port counts only while a member does not answer.
+    /// The problems of the plumbing and of other firewalls. A closed UDP port counts only while a member does not answer, or
+    /// the host has devices.
     pub(crate) fn plumbing_problems(&self) -> Vec<Problem> {
         let mut problems = self.plumbing.problems();
         let blocked = self.firewalls.latest.load();
@@ -85,6 +86,8 @@ impl StatusReport {
         problems.extend_from_slice(&blocked.web);
         if self.gossip_view.view.load().members.iter().all(|member| member.state.is_reachable()) {
             problems.retain(|problem| problem.code != INPUT_DROPPED);
+            let has_devices = !self.plumbing.openings().borrow().devices.is_empty();
+            problems.extend(blocked.underlay.iter().filter(|_| has_devices).map(|closure| closure.problem.clone()));
         }
         problems
     }

@@ -7,6 +7,7 @@ use overlay_dataplane::{Tables, Tuple};
 use overlay_wire::gossip::TracedPacket;
 
 use super::Tracer;
+use crate::requests::endpoints::engines::is_of_docker;
 
 impl Tracer {
     /// The step of a container that calls a name and gets no answer from DNS. Its engine knows the containers beside it.
@@ -17,15 +18,26 @@ impl Tracer {
             return None;
         }
 
-        let blocked = self.firewalls.latest.load();
-        let closed = blocked.names.as_ref().map(|closure| closure.problem.clone());
-        let problem = closed.or_else(|| self.engine_requests.name_problem(packet.src))?;
+        // Docker's plugin passes queries on from the host, so they do not meet the firewall's rules for containers.
+        let residents = self.plumbing.residents().borrow().clone();
+        let (endpoint, _) = residents.iter().find(|(_, resident)| resident.addresses.contains(&packet.src))?;
+        let problem = if is_of_docker(endpoint) {
+            self.engine_requests.name_problem()?
+        } else {
+            self.firewalls.latest.load().names.as_ref()?.problem.clone()
+        };
         Some(self.stop("name", format!("{}: {}", problem.what, problem.why), problem))
     }
 
-    /// The step of a packet between a container and the TUN that a forward chain drops.
+    /// The step of a packet that another firewall drops: in a device's tunnel, or between a container and the TUN.
     pub(super) fn firewall_step(&self, tuple: &Tuple, tables: &Tables) -> Option<TraceStep> {
         let blocked = self.firewalls.latest.load();
+        if let Some(closure) = blocked.underlay.as_ref().filter(|_| tables.policy.device_name(tuple.src).is_some())
+            && tables.spoke(tuple.src).is_some()
+        {
+            return Some(self.stop("firewall", closure.problem.what.clone(), closure.problem.clone()));
+        }
+
         let problem = if tuple.dst.is_ipv4() { &blocked.forwarded_v4 } else { &blocked.forwarded_v6 }.clone()?;
 
         let has_container = tables.is_own_container(tuple.src) || tables.is_own_container(tuple.dst);

@@ -56,7 +56,7 @@ fn missing_plugin_is_reported_and_a_reinstallation_brings_back_those_that_were_o
     h1.sh("for engine in docker podman cni; do overlayctl plugin $engine remove; done")?;
     h1.sh(reinstall)?;
     h1.sh("test ! -e /run/docker/plugins/overlayd.sock; test ! -e /usr/local/libexec/netavark/overlayd; test ! -e /opt/cni/bin/overlay-cni")?;
-    h1.until("overlayctl doctor --fix; overlayctl status --check", LIMIT).map(drop)
+    h1.until("overlayctl doctor --fix || true; overlayctl status --check", LIMIT).map(drop)
 }
 
 /// The output of a command that must fail and say these words.

@@ -238,7 +238,7 @@ pub(super) static BREAKS: &[Break] = &[
     },
     Break {
         name: "certificate expired",
-        damage: "certify expired",
+        damage: "issue brief -not_after $(date -u -d '+5 seconds' +%Y%m%d%H%M%SZ); certify brief",
         cause: &["problem[SITE_CERTIFICATE]", "guarded.example.com", "expired"],
         ..CERTIFICATE
     },
@@ -287,13 +287,6 @@ pub(super) static BREAKS: &[Break] = &[
         damage: "firewall input accept 'udp dport 51821 drop;'",
         victims: |_| vec![Caller::Device, Caller::Member(1)],
         cause: &["problem[INPUT_DROPPED]", "table inet admin", "51821"],
-        ..FIREWALL
-    },
-    Break {
-        name: "firewall against DNS",
-        damage: "firewall input accept 'iifname \"ov*\" meta l4proto udp reject;'",
-        victims: |host| vec![Caller::Container(host)],
-        cause: &["problem[FIREWALL]", "table inet admin", "names"],
         ..FIREWALL
     },
 ];

@@ -3,7 +3,7 @@
 use std::fs;
 use std::thread;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use overlay_netns_harness::machine::Machine;
 use overlay_netns_harness::run_in;
 use overlay_tests::sites::Helper;
@@ -19,6 +19,7 @@ const NEW_NAMES: u64 = 16;
 /// The seconds that a caller waits for its answer.
 const ANSWER_S: u32 = 2;
 
+const FUNCTIONS_FILE: &str = "/srv/functions.sh";
 /// The functions that the scripts of breaks can use. `new` starts a container that claims the step's name.
 const FUNCTIONS: &str = r#"
 cd /home/admin
@@ -32,8 +33,13 @@ web() {
     printf 'services:\n  web:\n    restart: always\n    stop_grace_period: 0s\n    %s\n' "${1-}" >compose.override.yaml
     docker compose --progress quiet up -d
 }
+issue() {
+    file=/srv/$1.crt; shift
+    openssl req -x509 -key /srv/guarded.key -subj /CN=guarded -addext subjectAltName=DNS:guarded.example.com \
+        -addext basicConstraints=CA:FALSE -out "$file" "$@"
+}
 certify() {
-    cp /srv/guarded.key "/etc/overlay-proxy/guarded.key"
+    cp /srv/guarded.key /etc/overlay-proxy/guarded.key
     cp "/srv/$1.crt" /etc/overlay-proxy/guarded.crt
     chmod 0640 /etc/overlay-proxy/guarded.*
 }
@@ -42,11 +48,8 @@ firewall() {
 }
 "#;
 
-const MAKE_CERTIFICATES: &str = "cd /srv
-    openssl genpkey -algorithm ec -pkeyopt ec_paramgen_curve:P-256 -out guarded.key
-    issue='openssl req -x509 -key guarded.key -subj /CN=guarded -addext subjectAltName=DNS:guarded.example.com'
-    $issue -addext basicConstraints=CA:FALSE -days 90 -out valid.crt
-    $issue -addext basicConstraints=CA:FALSE -not_before 20200101000000Z -not_after 20200201000000Z -out expired.crt";
+const MAKE_CERTIFICATE: &str = "openssl genpkey -algorithm ec -pkeyopt ec_paramgen_curve:P-256 -out /srv/guarded.key
+    issue valid -days 90";
 
 const ADD_CLIENT: &str = "web
     docker run -d --name client --network hello_default --restart always --stop-timeout 0 busybox busybox sleep 86400";
@@ -112,19 +115,22 @@ pub(super) struct Cluster {
 impl Cluster {
     pub(super) fn start() -> Result<Option<Self>> {
         let Some(hosts) = Hosts::boot("break")? else { return Ok(None) };
+        // The login goes with h1, which is switched off first.
+        hosts.lab.expect_problems(&["SITE_UNSERVED"]);
         let directory = tempfile::tempdir()?;
         let names = Vec::from_iter((0..NEW_NAMES).map(new_name).chain([SITE.to_owned()])).join(" ");
         let authority = readme::start_authority(&hosts, directory.path(), &names)?;
         for machine in [&hosts.h1, &hosts.h2] {
             machine.sh(IMPORT_IMAGE)?;
+            fs::write(machine.path(FUNCTIONS_FILE), FUNCTIONS)?;
         }
 
         let (site_steps, laptop_steps) = readme::read_steps()?;
         site_steps.iter().try_for_each(|step| readme::follow(&hosts, step))?;
         let laptop = readme::admit_laptop(&hosts, laptop_steps.first().context("no device is added")?)?;
 
-        hosts.h1.sh(MAKE_CERTIFICATES)?;
-        for file in ["/srv/guarded.key", "/srv/valid.crt", "/srv/expired.crt"] {
+        hosts.h1.sh(&format!(". {FUNCTIONS_FILE}; {MAKE_CERTIFICATE}"))?;
+        for file in ["/srv/guarded.key", "/srv/valid.crt"] {
             fs::copy(hosts.h1.path(file), hosts.h2.path(file))?;
         }
         let roots = [directory.path().join("root.crt"), hosts.h1.path("/srv/valid.crt")].map(fs::read_to_string);
@@ -142,7 +148,7 @@ impl Cluster {
 
     /// Runs a script on the scene's host, or on both at once.
     pub(super) fn run(&self, place: Place, scene: Scene, script: &str) -> Result<()> {
-        let script = format!("NAME={}\n{FUNCTIONS}\n{script}", new_name(scene.step));
+        let script = format!("NAME={}; . {FUNCTIONS_FILE}; {script}", new_name(scene.step));
         let positions = if place == Place::Both { vec![0, 1] } else { vec![scene.host] };
         side_by_side(&positions, |position| self.host(position).sh(&script).map(drop)).into_iter().collect()
     }
@@ -176,7 +182,8 @@ impl Cluster {
         }
     }
 
-    pub(super) fn expect_trace_to_stop(&self, caller: Caller, scene: Scene) -> Result<()> {
+    /// Whether `trace` says that a caller's request passes, and its output.
+    pub(super) fn trace(&self, caller: Caller, scene: Scene) -> Result<(bool, String)> {
         let (host, words) = match caller {
             Caller::Visitor(host) | Caller::Member(host) | Caller::Newcomer(host) => {
                 (host, format!("{OUTSIDE} https://{}/", caller.site(scene)))
@@ -188,9 +195,7 @@ impl Cluster {
         let said = String::from_utf8_lossy(&output.stdout);
 
         let passes = output.status.success() || said.lines().any(|line| line.starts_with("passes"));
-        ensure!(!passes, "{caller:?} gets no answer, and `trace {words}` says:\n{said}");
-        ensure!(output.status.code() != Some(2), "`trace {words}` is no command:\n{said}");
-        Ok(())
+        Ok((passes, said.into_owned()))
     }
 }
 
