@@ -185,8 +185,8 @@ fn claim_without_a_healthy_instance_is_listed_as_waiting_and_stays_from_the_prox
 
 #[test]
 fn unhealthy_instance_is_reported_on_its_host_also_without_a_proxy() {
-    let mut cluster = delegated(r#"{"hosts":"all"}"#);
-    cluster.write(Subject::Proxy, "edge", r#"{"hosts":["h3"]}"#, None).unwrap();
+    let mut cluster = Cluster::default();
+    cluster.write(Subject::Delegation, "*.test", r#"{"hosts":"all"}"#, None).unwrap();
     cluster.instances = vec![("h1", "web", Some("a.test"))];
     cluster.unhealthy.insert("h1", Some("refused"));
     assert_eq!(cluster.codes(), ["SITE_WAITING"]);
