@@ -20,6 +20,16 @@ const RESTART_AFTER_REMOVAL: &str =
     "next: `systemctl restart docker`; until then, all of Docker's containers still ask the overlay's DNS server";
 const NETWORKS_FIRST: &str = "remove Docker's overlay networks before dockerd restarts, or it waits minutes for the \
                               plugin: `docker network ls --filter driver=overlayd` lists them";
+/// Paths that show a node of kubeadm, a cloud's Kubernetes, k3s, RKE2, k0s or MicroK8s.
+pub(crate) const KUBERNETES_PATHS: [&str; 7] = [
+    "/etc/kubernetes/kubelet.conf",
+    "/var/lib/kubelet/kubeconfig",
+    "/var/lib/kubelet/pods",
+    "/var/lib/rancher/k3s/agent",
+    "/var/lib/rancher/rke2/agent",
+    "/var/lib/k0s/kubelet",
+    "/var/snap/microk8s/current",
+];
 
 pub(super) fn run(context: &mut Context<'_>, verb: Plugin) -> Outcome {
     // These are printed every time, whether or not anything changed.

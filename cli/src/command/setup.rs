@@ -20,7 +20,6 @@ use std::io::{self, BufRead as _, IsTerminal as _, Read as _, Write as _};
 use overlay_control::api::ApiError;
 use overlay_control::codes::{Code, exit};
 
-pub(super) use self::engines::KUBERNETES_PATHS;
 use self::plan::Step;
 use self::report::{Report, State};
 pub(super) use self::report::{print, say};
@@ -29,6 +28,7 @@ pub(super) use self::sites::{SiteRole, extend_sites, recorded_role, runs_proxy, 
 use self::survey::Survey;
 pub(super) use self::verify::print_advice;
 use super::Context;
+pub(super) use super::plugin::KUBERNETES_PATHS;
 use crate::args::{Setup, SetupSteps};
 use crate::output::{Failure, Outcome, Output};
 

@@ -97,7 +97,9 @@ impl Subscriber for SitesSubscriber {
         } else {
             board.set_problems("tables", self.compiler.problems());
             let tables = self.shared.tables.load();
-            FailureReport::of_sites(&tables, now_ms()).with_missing_keys(&tables, &self.shared.issuers).publish(board);
+            FailureReport::of_sites(&tables, now_ms())
+                .with_missing_keys(&tables, self.shared.issuers.without_keys())
+                .publish(board);
         }
         board.set_problems("issuers", self.shared.issuers.problems());
         board.set_problems("warnings", self.shared.fallbacks());

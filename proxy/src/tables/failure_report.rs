@@ -14,7 +14,6 @@ use super::Tables;
 use super::mesh::Mesh;
 use super::site::{Backend, CompiledSite};
 use crate::board::{Board, problem};
-use crate::filters::Issuers;
 use crate::upstream::{Instance, Pool, printable};
 
 /// The failures of one proxy, in a stable order.
@@ -92,9 +91,10 @@ impl FailureReport {
         report
     }
 
-    /// Adds the rules whose tokens cannot be verified, because their keys are missing. The issuers report the problem.
-    pub(crate) fn with_missing_keys(mut self, tables: &Tables, issuers: &Issuers) -> Self {
-        for (url, cause) in issuers.without_keys() {
+    /// Adds the rules whose tokens cannot be verified, because their keys are missing. `causes` is by URL.
+    /// The problem itself is reported with the issuers.
+    pub(crate) fn with_missing_keys(mut self, tables: &Tables, causes: BTreeMap<String, String>) -> Self {
+        for (url, cause) in causes {
             let needs_keys = |rule: &Rule| {
                 rule.jwt.as_ref().and_then(|jwt| jwt.keys_url.as_ref()).is_some_and(|own| own.0 == url.as_str())
             };

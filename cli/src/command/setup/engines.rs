@@ -23,16 +23,6 @@ const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
 pub(super) const SNAP_DAEMON_JSON: &str = "/var/snap/docker/current/config/daemon.json";
 /// The keys of daemon.json that hold ranges for Docker's own networks.
 const DOCKER_RANGE_KEYS: [&str; 3] = ["default-address-pools", "bip", "fixed-cidr"];
-/// Paths that show a node of kubeadm, a cloud's Kubernetes, k3s, RKE2, k0s or MicroK8s.
-pub(crate) const KUBERNETES_PATHS: [&str; 7] = [
-    "/etc/kubernetes/kubelet.conf",
-    "/var/lib/kubelet/kubeconfig",
-    "/var/lib/kubelet/pods",
-    "/var/lib/rancher/k3s/agent",
-    "/var/lib/rancher/rke2/agent",
-    "/var/lib/k0s/kubelet",
-    "/var/snap/microk8s/current",
-];
 
 #[derive(Debug, Default)]
 pub(super) struct Engines {
@@ -92,7 +82,7 @@ pub(super) fn cni_install(context: &Context<'_>) -> Result<CniInstall, ApiError>
 
 /// Returns a path that shows this host to be a Kubernetes node.
 pub(super) fn sign_of_kubernetes() -> Option<&'static str> {
-    KUBERNETES_PATHS.into_iter().find(|path| Path::new(path).exists())
+    plugin::KUBERNETES_PATHS.into_iter().find(|path| Path::new(path).exists())
 }
 
 /// The ranges that engines have or will take. A network without running containers may have no route.

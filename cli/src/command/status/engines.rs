@@ -16,7 +16,6 @@ use serde_json::Value;
 
 use super::systemd::{self, UnitState};
 use crate::args::CniOptions;
-use crate::command::setup::KUBERNETES_PATHS;
 use crate::command::{Context, plugin};
 
 /// The name of the driver in Docker.
@@ -101,7 +100,7 @@ fn podman() -> Option<Problem> {
 
 fn cni(context: &Context<'_>) -> Option<Problem> {
     // On a node, the agent installs the plugin and reports on it.
-    if KUBERNETES_PATHS.iter().any(|path| Path::new(path).exists()) {
+    if plugin::KUBERNETES_PATHS.iter().any(|path| Path::new(path).exists()) {
         return None;
     }
 
