@@ -62,7 +62,7 @@ impl From<Mode> for NetworkMode {
 pub(crate) enum Ipam {
     /// How full this host's prefix and the blocks of networks are.
     Show,
-    /// Every address that is held, by whom.
+    /// Every address that is held or remembered, and for whom.
     List,
     /// Compare leases with links and with each other; exits with 10 when something is wrong and was not put right.
     Check {
@@ -70,7 +70,7 @@ pub(crate) enum Ipam {
         #[arg(long)]
         fix: bool,
     },
-    /// Free an address that rests after use or is reserved.
+    /// Free an address that rests after use, is remembered for a container, or is reserved.
     Release {
         /// The address.
         address: IpAddr,

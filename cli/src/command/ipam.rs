@@ -1,7 +1,7 @@
 //! `overlayctl ipam`: the addresses of this host.
 
-use overlay_control::api::{AddressState, IpamAddress, IpamUsage, call};
-use overlay_control::codes::exit;
+use overlay_control::api::{AddressState, IpamAddress, IpamUsage, RememberedAddress, call};
+use overlay_control::codes::{Code, exit};
 
 use super::Context;
 use super::endpoint::containers::{COLUMN, Containers, WithContainer};
@@ -24,14 +24,11 @@ pub(super) fn run(context: &mut Context<'_>, verb: Ipam) -> Outcome {
             let containers = Containers::known(context);
             let named: Vec<_> =
                 list.iter().map(|item| WithContainer { item, container: containers.at(item.address) }).collect();
-            let object = serde_json::json!({ "addresses": named });
-            print(
-                context,
-                "ipam-list",
-                &object,
-                &containers.trim(addresses(&list, &containers)),
-                "no address is held",
-            )?;
+            let mut remembered = remembered(context)?;
+            remembered.retain(|known| list.iter().all(|held| held.address != known.address));
+            let object = serde_json::json!({ "addresses": named, "remembered": remembered });
+            let table = containers.trim(addresses(&list, &remembered, &containers));
+            print(context, "ipam-list", &object, &table, "no address is held")?;
             Ok(exit::OK)
         }
         Ipam::Check { fix } => {
@@ -49,6 +46,14 @@ pub(super) fn run(context: &mut Context<'_>, verb: Ipam) -> Outcome {
             print(context, "ipam-check", &object, &table, "leases, links and addresses agree")?;
             Ok(if findings.iter().all(|finding| finding.fixed) { exit::OK } else { exit::DEGRADED })
         }
+    }
+}
+
+/// The addresses that wait for a container. A daemon before 0.5.0 remembers none, and closes the connection when asked.
+fn remembered(context: &mut Context<'_>) -> Result<Vec<RememberedAddress>, Failure> {
+    match context.call(call::ipam::Remembered) {
+        Err(Failure::Api(error)) if error.code == Code::BadFrame.name() => Ok(Vec::new()),
+        other => other,
     }
 }
 
@@ -82,7 +87,7 @@ fn usage(blocks: &[IpamUsage]) -> Table {
     table
 }
 
-fn addresses(list: &[IpamAddress], containers: &Containers) -> Table {
+fn addresses(list: &[IpamAddress], remembered: &[RememberedAddress], containers: &Containers) -> Table {
     let mut table = Table::new(&["ADDRESS", "NETWORK", "STATE", COLUMN, "ENDPOINT", "OWNER"]);
     for address in list {
         let state = match (address.state, address.seconds) {
@@ -99,6 +104,10 @@ fn addresses(list: &[IpamAddress], containers: &Containers) -> Table {
             address.endpoint.clone().unwrap_or_default(),
             address.owner.clone().unwrap_or_default(),
         ]);
+    }
+    for RememberedAddress { address, network, identity, .. } in remembered {
+        let state = "remembered".to_owned();
+        table.row(vec![address.to_string(), network.clone(), state, String::new(), identity.clone(), String::new()]);
     }
     table
 }

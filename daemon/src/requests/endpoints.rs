@@ -65,12 +65,16 @@ pub(crate) struct EndpointRequests {
 }
 
 impl EndpointRequests {
-    pub(super) async fn endpoint_prepare(&self, request: EndpointRequest) -> Result<Response, ApiError> {
+    pub(super) async fn endpoint_prepare(
+        &self,
+        request: EndpointRequest,
+        identity: Option<String>,
+    ) -> Result<Response, ApiError> {
         if self.gossip_view.view.load().kind == HostKind::Node {
             self.admission.wait(&request).await?;
         }
         let before = self.plumbing.own_networks();
-        let prepared = self.plumbing.prepare(request).await;
+        let prepared = self.plumbing.prepare_for(request, identity).await;
         self.announce_blocks(&before).await?;
         let lease = prepared.map_err(|error| refused(&self.with_owner(error)))?;
         // This must finish before the caller lets the container send.

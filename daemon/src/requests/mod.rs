@@ -24,7 +24,7 @@ mod writing;
 use std::sync::Arc;
 
 use overlay_control::api::{
-    CaptureRequest, DnsRequest, Event, MembershipRequest, MeshRequest, Request, Response, SiteRequest,
+    CaptureRequest, DnsRequest, Event, IpamRequest, MembershipRequest, MeshRequest, Request, Response, SiteRequest,
 };
 use overlay_control::{ApiError, Code};
 use overlay_wire::PeerIndex;
@@ -170,7 +170,7 @@ impl Backend for Api {
                 traffic::watch::round(&self.member_queries, &own, *request).await.map(Response::Watched)
             }
             Request::FlowKill { selector } => self.flows.flow_kill(&selector),
-            Request::EndpointPrepare(request) => self.endpoint_requests.endpoint_prepare(request).await,
+            Request::EndpointPrepare(request) => self.endpoint_requests.endpoint_prepare(request, None).await,
             Request::EndpointCommit { lease } => self.endpoint_requests.endpoint_commit(lease).await,
             Request::EndpointAbort { lease } => self.endpoint_requests.endpoint_abort(lease).await,
             Request::EndpointRemove { name } => self.endpoint_requests.endpoint_remove(&name).await,
@@ -178,8 +178,10 @@ impl Backend for Api {
             Request::EndpointList => self.endpoint_requests.endpoint_list().await,
             Request::ContainerList => self.container_lister.list().await.map(Response::Containers),
             Request::Engine(report) => self.engine_requests.report(report).await,
-            Request::AddressHold(wanted) => self.endpoint_requests.address_hold(wanted).await,
-            Request::AddressRelease { owner, address } => self.endpoint_requests.address_release(owner, address).await,
+            Request::AddressHold(wanted) => self.endpoint_requests.address_hold(wanted, None).await,
+            Request::AddressRelease { owner, address } => {
+                self.endpoint_requests.address_release(owner, address, None).await
+            }
             Request::AddressList => self.endpoint_requests.address_list().await,
             Request::Nat(request) => self.ports.nat(request).await,
             Request::Dns(request) => self.name_requests.dns(request).await,
@@ -240,6 +242,9 @@ fn log_change(caller: Caller, request: &Request) {
         Request::EndpointPrepare(endpoint) => endpoint.owner.is_some(),
         Request::AddressHold(_)
         | Request::AddressRelease { .. }
+        | Request::Ipam(
+            IpamRequest::PrepareFor { .. } | IpamRequest::HoldFor { .. } | IpamRequest::ReleaseFor { .. },
+        )
         | Request::Dns(DnsRequest::SetNames { .. })
         | Request::EndpointCommit { .. }
         | Request::Engine(_) => true,

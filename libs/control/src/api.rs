@@ -87,7 +87,7 @@ pub use network::{
 };
 pub use networks::{
     AddressState, IpamAddress, IpamFinding, IpamRequest, IpamResponse, IpamUsage, NetworkCreate, NetworkHost,
-    NetworkInfo, NetworkRequest,
+    NetworkInfo, NetworkRequest, RememberedAddress,
 };
 pub use policy::{
     ClusterPolicyStatus, PolicyHost, PolicyHostState, PolicyRequest, PolicyRevision, PolicyStage, PolicyTexts,

@@ -10,7 +10,7 @@ use overlay_control::api::EndpointRequest;
 use overlay_wire::gossip::identities::check_labels;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
-use crate::PlumbingError;
+use crate::{PlumbingConfig, PlumbingError};
 
 /// The IPv6 gateway of every container: an address of the host end of its own veth.
 pub const GATEWAY_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));
@@ -35,6 +35,16 @@ pub(super) fn gateways(addresses: &[IpAddr], host_addresses: &[IpAddr]) -> Vec<I
         IpAddr::V6(_) => Some(GATEWAY_V6),
     };
     addresses.iter().filter_map(gateway).collect()
+}
+
+/// The identity of a container whose plugin has named none. A Kubernetes node has none for its pods, which rarely come back.
+pub(super) fn identity(config: &PlumbingConfig, name: &str, interface: &str, pod_uid: Option<&str>) -> Option<String> {
+    match pod_uid {
+        Some(_) if config.is_node => None,
+        // A pod outlives its sandboxes, after which its endpoints are named.
+        Some(uid) => Some(format!("pod/{uid:.NAME_MAX$}/{interface}")),
+        None => Some(name.to_owned()),
+    }
 }
 
 /// Host and peer interface names of an endpoint; the same for the same arguments, also after a restart.

@@ -15,6 +15,8 @@ pub enum Holder {
     Reserved,
     /// A plugin has reserved it.
     Plugin(String),
+    /// It is kept for this host's proxy, which is not attached now.
+    Proxy,
 }
 
 impl fmt::Display for Holder {
@@ -28,6 +30,7 @@ impl fmt::Display for Holder {
                 )
             }
             Self::Plugin(owner) => write!(f, "{owner} has it"),
+            Self::Proxy => f.write_str("it is kept for this host's proxy, which applications trust by its address"),
             Self::Reserved => f.write_str("it is reserved (`overlayctl ipam release` frees it)"),
         }
     }
@@ -72,7 +75,7 @@ impl Counts {
         match holder {
             Holder::Endpoint(_) | Holder::Plugin(_) => self.used += 1,
             Holder::Cooling(..) => self.resting += 1,
-            Holder::Reserved => self.reserved += 1,
+            Holder::Reserved | Holder::Proxy => self.reserved += 1,
         }
     }
 }

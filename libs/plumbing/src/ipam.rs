@@ -290,6 +290,13 @@ impl Space {
         block.map_or(DEFAULT_NETWORK, |(network, _)| network)
     }
 
+    /// Whether the block of the usual size around an address has a taken address, or one of `others`.
+    pub(crate) fn shares_block(&self, address: IpAddr, others: &[IpAddr]) -> bool {
+        let own = self.own.iter().find(|own| own.contains(address));
+        let Some(block) = own.and_then(|own| Prefix::truncating(address, block_len(own)).ok()) else { return false };
+        self.taken_in(&block).next().is_some() || others.iter().any(|other| block.contains(*other))
+    }
+
     /// The usage of each block, and of each own prefix without its blocks.
     #[must_use]
     pub fn usage(&self) -> Vec<IpamUsage> {

@@ -2,7 +2,8 @@
 //!
 //! A lease is `prepared` before anything is created, and `committed` once the container side is done. After a crash,
 //! the leases therefore name everything that may exist. A removed lease stays as `cooling` until its addresses may be
-//! reused. It gets a separate file, because the name may be attached again meanwhile.
+//! reused. It gets a separate file, because the name may be attached again meanwhile. One with a tenant stays longer:
+//! see [`crate::remembered`]. The proxy's last lease stays for good.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use overlay_control::api::{CNI_OWNER, EndpointInfo, EndpointLease, EndpointState};
+use overlay_control::api::{CNI_OWNER, EndpointInfo, EndpointLease, EndpointState, PROXY_NAME};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
@@ -22,6 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::PlumbingError;
 use crate::ipam::Holder;
+use crate::remembered::{Remembered, Tenant};
 
 /// Version of the lease files.
 pub const VERSION: u32 = 1;
@@ -86,6 +88,12 @@ pub struct Lease {
     /// The UID of its Kubernetes pod. Leases from older releases have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod_uid: Option<String>,
+    /// The container that gets its addresses back. Leases from older releases have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<Tenant>,
+    /// Whether the tenant had these addresses before, and so keeps them even if this attempt to attach it fails.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_return: bool,
     /// The bridge its host end is a port of, in a network of that mode.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bridge: Option<String>,
@@ -335,7 +343,26 @@ impl LeaseStore {
     #[must_use]
     pub fn taken(&self, now: SystemTime) -> BTreeMap<IpAddr, Holder> {
         let leases = self.cooling.values().chain(self.live.values());
-        leases.flat_map(|lease| lease.addresses.iter().map(move |address| (*address, lease.holder(now)))).collect()
+        let mut taken: BTreeMap<IpAddr, Holder> =
+            leases.flat_map(|lease| lease.addresses.iter().map(move |address| (*address, lease.holder(now)))).collect();
+        let kept = self.of_absent_proxy().into_iter().flat_map(|lease| &lease.addresses);
+        taken.extend(kept.map(|address| (*address, Holder::Proxy)));
+        taken
+    }
+
+    /// The last lease of this host's proxy, unless the proxy is attached.
+    pub(crate) fn of_absent_proxy(&self) -> Option<&Lease> {
+        let last = self.cooling.values().rfind(|lease| lease.name == PROXY_NAME && lease.owner.is_none());
+        last.filter(|_| !self.live.contains_key(PROXY_NAME))
+    }
+
+    /// Lists the addresses of ended leases that have a tenant.
+    pub(crate) fn remembered(&self) -> impl Iterator<Item = Remembered> {
+        let ended = self.cooling.values().filter_map(|lease| Some((lease, lease.tenant.as_ref()?)));
+        ended.flat_map(|(lease, tenant)| {
+            let of = |&address| Remembered { address, tenant: tenant.clone(), released_unix: lease.changed_unix };
+            lease.addresses.iter().map(of)
+        })
     }
 
     /// Says whether an address is cooling down after this caller had it. An engine is recognised by the owner alone, because a recreated
@@ -467,6 +494,8 @@ mod tests {
             gateways: vec!["10.42.1.1".parse().unwrap()],
             link_gateways: vec![],
             internal: false,
+            tenant: None,
+            is_return: false,
             network: None,
             labels: Labels::new(),
             labels_awaited: false,

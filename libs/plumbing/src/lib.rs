@@ -29,6 +29,7 @@ mod other_bridges;
 mod plumber;
 pub mod ports;
 pub mod protected;
+pub mod remembered;
 pub mod reservations;
 pub mod resident;
 mod service;

@@ -3,6 +3,7 @@
 //! A reconcile installs the nft tables first, so that nothing is reachable before it is filtered. Settings, links, addresses and
 //! routes follow, and the rules that make the routes effective come last. [`footprint`] removes all of it.
 
+mod address_requests;
 mod addresses;
 mod audit;
 mod edge;
@@ -25,18 +26,13 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use overlay_control::api::{
-    AddressBook, AddressHold, EndpointRequest, HeldAddress, IpamAddress, IpamFinding, IpamUsage, LabelChange,
-    PortSelector, Problem, PublishRequest, PublishedPort,
-};
+use overlay_control::api::{EndpointRequest, LabelChange, PortSelector, Problem, PublishRequest, PublishedPort};
 use overlay_dataplane::{HostPolicy, Published};
 use overlay_wire::Prefix;
-use overlay_wire::gossip::NetworkOptions;
 use overlay_wire::gossip::names::ContainerNames;
 
 use self::addresses::Addresses;
 pub(super) use self::addresses::OwnNetworks;
-use self::audit::Repair;
 use self::edge::Edge;
 use self::endpoints::Endpoints;
 use self::external::External;
@@ -53,7 +49,6 @@ use self::settings::Settings;
 use self::shortcut::Shortcut;
 use crate::desired::Attachment;
 use crate::interfaces::{Interface, tunnels_in_the_way};
-use crate::ipam::Holder;
 use crate::lease::{Lease, OwnLabels};
 use crate::netlink::{Kernel, Link};
 use crate::ports::table::OwnServer;
@@ -475,9 +470,18 @@ impl Plumber {
         &mut self,
         requests: &[EndpointRequest],
     ) -> (Vec<Result<Lease, PlumbingError>>, Option<Vec<Problem>>) {
+        let requests: Vec<_> = requests.iter().map(|request| (request.clone(), None)).collect();
+        self.prepare_identified(&requests).await
+    }
+
+    /// Like [`Self::prepare_all`]. Each request comes with its container's identity, if the plugin has named one.
+    pub(crate) async fn prepare_identified(
+        &mut self,
+        requests: &[(EndpointRequest, Option<String>)],
+    ) -> (Vec<Result<Lease, PlumbingError>>, Option<Vec<Problem>>) {
         let mut leased = Vec::with_capacity(requests.len());
-        for request in requests {
-            leased.push(self.lease(request).await);
+        for (request, identity) in requests {
+            leased.push(self.lease(request, identity.as_deref()).await);
         }
         let is_new = |leased: &Result<Leased, PlumbingError>| matches!(leased, Ok(Leased::New(_)));
         let any_new = leased.iter().any(is_new);
@@ -505,12 +509,12 @@ impl Plumber {
         (leases, (any_new && !is_undone).then_some(outcome.problems))
     }
 
-    async fn lease(&mut self, request: &EndpointRequest) -> Result<Leased, PlumbingError> {
+    async fn lease(&mut self, request: &EndpointRequest, identity: Option<&str>) -> Result<Leased, PlumbingError> {
         endpoint::check_names(request)?;
         if let Some(lease) = self.endpoints.resume(request)? {
             return Ok(Leased::Existing(lease));
         }
-        let placement = self.addresses.place(request, &mut self.endpoints, &self.settings)?;
+        let placement = self.addresses.place(request, identity, &mut self.endpoints, &self.settings)?;
         // Only a reconcile that lists links creates a bridge, or notices that a veth of the same name was replaced.
         let (name, _) = endpoint::interface_names(&self.config.interface, &request.name);
         self.seen.take_if(|seen| placement.bridge.is_some() || seen.links.iter().any(|link| link.name == name));
@@ -606,120 +610,6 @@ impl Plumber {
     /// When there is no such endpoint, or the change cannot be saved.
     pub fn set_dns_servers(&mut self, endpoint: &str, servers: &[IpAddr]) -> Result<bool, PlumbingError> {
         self.endpoints.set_dns_servers(endpoint, servers)
-    }
-}
-
-// Networks and addresses.
-impl Plumber {
-    /// Returns a view of the networks this host takes part in. It follows later changes.
-    #[must_use]
-    pub fn own_networks(&self) -> OwnNetworks {
-        self.addresses.own_networks()
-    }
-
-    /// Takes part in a network. Returns whether that is new.
-    ///
-    /// # Errors
-    /// When there are too many networks, or the change cannot be saved.
-    pub fn join_network(&mut self, name: &str, options: NetworkOptions) -> Result<bool, PlumbingError> {
-        self.addresses.join_network(name, options)
-    }
-
-    /// Gives a network other options.
-    ///
-    /// # Errors
-    /// When this host takes no part in it, or the change cannot be saved.
-    pub fn set_network_options(&mut self, name: &str, options: NetworkOptions) -> Result<(), PlumbingError> {
-        self.addresses.set_network_options(name, options, self.endpoints.leases())
-    }
-
-    /// Whether an endpoint or an engine on this host has addresses in a network.
-    #[must_use]
-    pub fn uses_network(&self, name: &str) -> bool {
-        self.addresses.uses_network(name, self.endpoints.leases())
-    }
-
-    /// Leaves a network. Returns whether this host was in it.
-    ///
-    /// # Errors
-    /// When endpoints on this host use it, or the change cannot be saved.
-    pub fn leave_network(&mut self, name: &str) -> Result<bool, PlumbingError> {
-        self.addresses.leave_network(name, self.endpoints.leases())
-    }
-
-    /// Reserves an address for a plugin that has no endpoint yet.
-    ///
-    /// # Errors
-    /// When the address or range is not this host's, is taken, or is used up.
-    pub fn reserve_for_plugin(&mut self, wanted: &AddressHold) -> Result<HeldAddress, PlumbingError> {
-        self.addresses.reserve_for_plugin(wanted, &mut self.endpoints)
-    }
-
-    /// Releases a plugin's address. Returns whether that owner had it.
-    ///
-    /// # Errors
-    /// When the change cannot be saved.
-    pub fn release_for_plugin(&mut self, address: IpAddr, owner: &str) -> Result<bool, PlumbingError> {
-        self.addresses.release_for_plugin(address, owner)
-    }
-
-    /// Reserves an address by hand. Returns whether that is new.
-    ///
-    /// # Errors
-    /// When the address is not this host's or is taken, or the change cannot be saved.
-    pub fn reserve(&mut self, address: IpAddr) -> Result<bool, PlumbingError> {
-        self.addresses.reserve(address, self.endpoints.leases())
-    }
-
-    /// Releases an address that is cooling down or was reserved by hand. Returns why it was taken.
-    ///
-    /// # Errors
-    /// When an endpoint or a plugin has it, or it is free already.
-    pub fn release(&mut self, address: IpAddr) -> Result<Holder, PlumbingError> {
-        self.addresses.release(address, &mut self.endpoints)
-    }
-
-    /// Returns where addresses come from, and which ones plugins have reserved.
-    #[must_use]
-    pub fn address_book(&self) -> AddressBook {
-        self.addresses.address_book()
-    }
-
-    /// Returns how full each prefix and block is.
-    #[must_use]
-    pub fn usage(&self) -> Vec<IpamUsage> {
-        self.addresses.usage(self.endpoints.leases())
-    }
-
-    /// Lists every address that is not free.
-    #[must_use]
-    pub fn addresses(&self) -> Vec<IpamAddress> {
-        self.addresses.list(self.endpoints.leases())
-    }
-
-    /// Compares leases with links and with each other. With `fix`, it also repairs what it finds.
-    ///
-    /// # Errors
-    /// When links cannot be listed.
-    pub async fn audit(&mut self, fix: bool) -> Result<Vec<IpamFinding>, PlumbingError> {
-        let links = self.kernel.links().await?;
-        let mut findings = Vec::new();
-        for (what, repair) in
-            audit::disagreements(&self.config, self.endpoints.leases(), self.addresses.reserved(), &links)
-        {
-            let outcome = match repair {
-                _ if !fix => None,
-                Repair::Detach(lease) => Some(self.endpoints.end(&lease, self.addresses.plugin_reservations()).await),
-                Repair::RemoveLink(name) => Some(self.kernel.delete_link(&name).await),
-                Repair::Manual => None,
-            };
-            let why = outcome.as_ref().and_then(|outcome| outcome.as_ref().err()).map(ToString::to_string);
-            findings.push(IpamFinding { what, fixed: outcome.is_some_and(|outcome| outcome.is_ok()), why });
-        }
-        if findings.iter().any(|finding| finding.fixed) {
-            self.reconcile(Scope::Routing).await;
-        }
-        Ok(findings)
     }
 }
 

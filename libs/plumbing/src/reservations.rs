@@ -1,6 +1,7 @@
 //! Addresses that plugins reserve before there is an endpoint: one fsynced file per address, in the directory `held`.
 //!
 //! A released address stays as `cooling` until its cooldown is over. Until then, only its owner may ask for it.
+//! One with a tenant stays longer: see [`crate::remembered`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::PlumbingError;
 use crate::ipam::Holder;
 use crate::lease::{COOLDOWN, unix, write_durably};
+use crate::remembered::{Remembered, Tenant};
 
 const VERSION: u32 = 1;
 /// The kind of owner under which the addresses of devices are reserved, as in `device/laptop`.
@@ -46,6 +48,9 @@ pub struct Reservation {
     /// The network for which its owner was assigned a part of a prefix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     network: Option<String>,
+    /// The container that gets it back.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    tenant: Option<Tenant>,
 }
 
 /// Returns the kind of an owner: the word before the slash.
@@ -151,6 +156,17 @@ impl PluginReservations {
     /// # Errors
     /// When the file cannot be written; then nothing has changed.
     pub fn reserve(&mut self, address: IpAddr, owner: &str, now: SystemTime) -> Result<HeldAddress, PlumbingError> {
+        self.reserve_for(address, owner, None, now)
+    }
+
+    /// Like [`Self::reserve`], for a container that is known.
+    pub(crate) fn reserve_for(
+        &mut self,
+        address: IpAddr,
+        owner: &str,
+        tenant: Option<Tenant>,
+        now: SystemTime,
+    ) -> Result<HeldAddress, PlumbingError> {
         self.save(Reservation {
             version: VERSION,
             address,
@@ -158,6 +174,7 @@ impl PluginReservations {
             state: ReservationState::Reserved,
             changed_unix: unix(now),
             network: None,
+            tenant,
         })?;
         Ok(HeldAddress { address, owner: owner.to_owned(), age_s: 0 })
     }
@@ -190,14 +207,28 @@ impl PluginReservations {
     /// # Errors
     /// When the file cannot be written; then it is still reserved.
     pub fn release(&mut self, address: IpAddr, owner: &str, now: SystemTime) -> Result<bool, PlumbingError> {
+        self.release_for(address, owner, None, now)
+    }
+
+    /// Like [`Self::release`]. `user` replaces the tenant that the address was reserved for, if it is another container.
+    pub(crate) fn release_for(
+        &mut self,
+        address: IpAddr,
+        owner: &str,
+        user: Option<Tenant>,
+        now: SystemTime,
+    ) -> Result<bool, PlumbingError> {
         let entry =
             self.known.get(&address).filter(|entry| entry.state == ReservationState::Reserved && entry.owner == owner);
-        let Some(entry) = entry.cloned() else { return Ok(false) };
+        let Some(mut entry) = entry.cloned() else { return Ok(false) };
+        if let Some(user) = user.filter(|user| !entry.tenant.as_ref().is_some_and(|tenant| tenant.is(user))) {
+            entry.tenant = Some(Tenant { since_unix: entry.changed_unix, ..user });
+        }
         self.save(Reservation { state: ReservationState::Cooling, changed_unix: unix(now), ..entry })?;
         Ok(true)
     }
 
-    /// Removes and returns the addresses whose cooldown is over. Timestamps in the future, as after the clock was set back, become `now`.
+    /// Removes and returns the addresses whose cooldown is over and that have no tenant. Timestamps in the future, as after the clock was set back, become `now`.
     ///
     /// # Errors
     /// When a file cannot be removed or written.
@@ -208,13 +239,25 @@ impl PluginReservations {
             self.save(Reservation { changed_unix: unix(now), ..entry })?;
         }
         let age = |entry: &Reservation| unix(now).saturating_sub(entry.changed_unix);
-        let is_over =
-            |entry: &&Reservation| entry.state == ReservationState::Cooling && age(entry) >= COOLDOWN.as_secs();
+        let is_over = |entry: &&Reservation| {
+            entry.state == ReservationState::Cooling && entry.tenant.is_none() && age(entry) >= COOLDOWN.as_secs()
+        };
         let over: Vec<IpAddr> = self.known.values().filter(is_over).map(|entry| entry.address).collect();
         for address in &over {
             self.remove(*address)?;
         }
         Ok(over)
+    }
+
+    /// Lists the released addresses that have a tenant.
+    pub(crate) fn remembered(&self) -> impl Iterator<Item = Remembered> {
+        self.known.values().filter(|entry| entry.state == ReservationState::Cooling).filter_map(|entry| {
+            Some(Remembered {
+                address: entry.address,
+                tenant: entry.tenant.clone()?,
+                released_unix: entry.changed_unix,
+            })
+        })
     }
 
     /// Returns the name of the device for each address that is reserved for one.

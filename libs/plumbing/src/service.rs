@@ -54,13 +54,16 @@ const MAX_BATCH: usize = 16;
 
 type Reply<T> = oneshot::Sender<T>;
 
+/// A request with its container's identity, if the plugin has named one.
+type Identified = (EndpointRequest, Option<String>);
+
 /// Work for the thread, which answers its caller itself.
 type Job = Box<dyn for<'a> FnOnce(&'a mut Plumber, &'a Outputs) -> Pin<Box<dyn Future<Output = ()> + 'a>> + Send>;
 
 enum Command {
     Apply(Desired),
     /// Separate from other jobs, so that queued requests can be batched.
-    Prepare(EndpointRequest, Reply<Result<Lease, PlumbingError>>),
+    Prepare(Identified, Reply<Result<Lease, PlumbingError>>),
     Run(Job),
     /// A job that changes nothing, and so does not put idle work off.
     Read(Job),
@@ -302,7 +305,19 @@ impl PlumbingHandle {
     /// # Errors
     /// As there, or when the thread has ended.
     pub async fn prepare(&self, request: EndpointRequest) -> Result<Lease, PlumbingError> {
-        self.send(|reply| Command::Prepare(request, reply)).await?
+        self.prepare_for(request, None).await
+    }
+
+    /// The same for a container with an identity, which gets back the addresses that it had.
+    ///
+    /// # Errors
+    /// As [`Self::prepare`].
+    pub async fn prepare_for(
+        &self,
+        request: EndpointRequest,
+        identity: Option<String>,
+    ) -> Result<Lease, PlumbingError> {
+        self.send(|reply| Command::Prepare((request, identity), reply)).await?
     }
 
     /// Watches the published ports and the host's own networks.
@@ -539,7 +554,7 @@ async fn hold(
 /// Returns the command that ended the batch.
 async fn prepare_batch(
     plumber: &mut Plumber,
-    first: (EndpointRequest, Reply<Result<Lease, PlumbingError>>),
+    first: (Identified, Reply<Result<Lease, PlumbingError>>),
     inbox: &mut mpsc::Receiver<Command>,
     outputs: &Outputs,
 ) -> Option<Command> {
@@ -571,11 +586,11 @@ fn set_desired(plumber: &mut Plumber, desired: Desired, applied: &mut Option<Des
 /// Prepares a batch of endpoints, and answers each caller.
 async fn prepare(
     plumber: &mut Plumber,
-    waiting: Vec<(EndpointRequest, Reply<Result<Lease, PlumbingError>>)>,
+    waiting: Vec<(Identified, Reply<Result<Lease, PlumbingError>>)>,
     outputs: &Outputs,
 ) {
     let (requests, replies): (Vec<_>, Vec<_>) = waiting.into_iter().unzip();
-    let (outcomes, problems) = plumber.prepare_all(&requests).await;
+    let (outcomes, problems) = plumber.prepare_identified(&requests).await;
     if let Some(problems) = problems {
         outputs.set_problems(&problems);
     }

@@ -19,6 +19,14 @@ impl EndpointRequests {
             IpamRequest::List => Ok(Response::Ipam(IpamResponse::Addresses(
                 plumbing.read(|plumber| plumber.addresses()).await.map_err(refused)?,
             ))),
+            IpamRequest::Remembered => Ok(Response::Ipam(IpamResponse::Remembered(
+                plumbing.read(|plumber| plumber.remembered_addresses()).await.map_err(refused)?,
+            ))),
+            IpamRequest::PrepareFor { endpoint, identity } => self.endpoint_prepare(*endpoint, Some(identity)).await,
+            IpamRequest::HoldFor { hold, identity } => self.address_hold(hold, Some(identity)).await,
+            IpamRequest::ReleaseFor { owner, address, identity } => {
+                self.address_release(owner, address, Some(identity)).await
+            }
             IpamRequest::Check { fix } => {
                 let findings = plumbing.change(async move |plumber| plumber.audit(fix).await).await.map_err(refused)?;
                 for finding in findings.iter().filter(|finding| finding.fixed) {
@@ -30,6 +38,8 @@ impl EndpointRequests {
                 let what =
                     match plumbing.change(async move |plumber| plumber.release(address)).await.map_err(refused)? {
                         Holder::Reserved => format!("{address} is no longer reserved"),
+                        Holder::Proxy => format!("{address} is no longer kept for the proxy"),
+                        Holder::Cooling(identity, 0) => format!("{address} no longer waits for {identity}"),
                         _ => format!("{address} rests no longer"),
                     };
                 Ok(done(true, vec![what]))

@@ -10,17 +10,29 @@ use crate::requests::endpoints::EndpointRequests;
 use crate::requests::endpoints::refused;
 
 impl EndpointRequests {
-    pub(crate) async fn address_hold(&self, wanted: AddressHold) -> Result<Response, ApiError> {
+    pub(crate) async fn address_hold(
+        &self,
+        wanted: AddressHold,
+        identity: Option<String>,
+    ) -> Result<Response, ApiError> {
         let before = self.plumbing.own_networks();
-        let held = self.plumbing.change(async move |plumber| plumber.reserve_for_plugin(&wanted)).await;
+        let held = self
+            .plumbing
+            .change(async move |plumber| plumber.reserve_for_container(&wanted, identity.as_deref()))
+            .await;
         self.announce_blocks(&before).await?;
         Ok(Response::Held(held.map_err(|error| refused(&self.with_owner(error)))?))
     }
 
-    pub(crate) async fn address_release(&self, owner: String, address: IpAddr) -> Result<Response, ApiError> {
+    pub(crate) async fn address_release(
+        &self,
+        owner: String,
+        address: IpAddr,
+        identity: Option<String>,
+    ) -> Result<Response, ApiError> {
         let had = self
             .plumbing
-            .change(async move |plumber| plumber.release_for_plugin(address, &owner))
+            .change(async move |plumber| plumber.release_for_container(address, &owner, identity.as_deref()))
             .await
             .map_err(|error| refused(&error))?;
         Ok(done(had, Vec::new()))

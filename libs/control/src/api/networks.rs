@@ -6,7 +6,9 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::NetworkMode;
 use serde::{Deserialize, Serialize};
 
+use super::address::{AddressHold, HeldAddress};
 use super::answer::Done;
+use super::endpoint::{EndpointLease, EndpointRequest};
 use super::request_table::requests;
 
 requests! {
@@ -100,7 +102,32 @@ requests! {
             /// Whether to repair what is found.
             fix: bool,
         } => changes: *fix; answer: Vec<IpamFinding>,
-        /// Frees an address that is in cooldown or reserved.
+        /// The free addresses that wait for a container.
+        Remembered => changes: false; answer: Vec<RememberedAddress>,
+        /// Begins to attach a container that gets back the addresses it had.
+        PrepareFor {
+            /// The endpoint.
+            endpoint: Box<EndpointRequest>,
+            /// A text that stays the same when the container is started or created again.
+            identity: String,
+        } => changes: true; answer: EndpointLease,
+        /// Holds an address for a plugin: the one that a container had, if that is still free.
+        HoldFor {
+            /// The address or range.
+            hold: AddressHold,
+            /// The container, as in `PrepareFor`.
+            identity: String,
+        } => changes: true; answer: HeldAddress,
+        /// Releases a held address, and remembers it for the container that used it.
+        ReleaseFor {
+            /// The owner that it was held for.
+            owner: String,
+            /// The address.
+            address: IpAddr,
+            /// The container, as in `PrepareFor`.
+            identity: String,
+        } => changes: true; answer: Done,
+        /// Frees an address that is in cooldown, remembered or reserved.
         Release {
             /// The address.
             address: IpAddr,
@@ -123,6 +150,21 @@ pub enum IpamResponse {
     Addresses(Vec<IpamAddress>),
     /// The inconsistencies found.
     Findings(Vec<IpamFinding>),
+    /// The free addresses that wait for a container.
+    Remembered(Vec<RememberedAddress>),
+}
+
+/// A free address that waits for the container that had it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RememberedAddress {
+    /// The address.
+    pub address: IpAddr,
+    /// The container's network.
+    pub network: String,
+    /// The container, by a text that stays the same when it is started or created again.
+    pub identity: String,
+    /// The time since the container released it, in seconds.
+    pub age_s: u64,
 }
 
 /// How full one prefix or block is.

@@ -376,6 +376,7 @@ requests!(@answer Export, MembershipResponse::Export(answer) => answer);
 requests!(@answer CustodyResponse, MembershipResponse::Custody(answer) => answer);
 requests!(@answer Vec<IpamUsage>, IpamResponse::Usage(answer) => answer);
 requests!(@answer Vec<IpamAddress>, IpamResponse::Addresses(answer) => answer);
+requests!(@answer Vec<super::networks::RememberedAddress>, IpamResponse::Remembered(answer) => answer);
 requests!(@answer Vec<IpamFinding>, IpamResponse::Findings(answer) => answer);
 requests!(@answer Vec<ServiceInfo>, ServiceResponse::Services(answer) => answer);
 requests!(@answer Vec<CheckInfo>, ServiceResponse::Checks(answer) => answer);

@@ -9,7 +9,8 @@ use std::time::SystemTime;
 
 use arc_swap::ArcSwap;
 use overlay_control::api::{
-    AddressBook, AddressHold, AddressState, EndpointRequest, HeldAddress, IpamAddress, IpamUsage,
+    AddressBook, AddressHold, AddressState, EndpointRequest, HeldAddress, IpamAddress, IpamUsage, PROXY_NAME,
+    RememberedAddress,
 };
 use overlay_wire::Prefix;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
@@ -19,8 +20,9 @@ use super::endpoints::{Endpoints, Placement};
 use super::outcome::Reconciled;
 use super::settings::Settings;
 use crate::ipam::{Grant, Holder, Space, Supply};
-use crate::lease::LeaseStore;
+use crate::lease::{LeaseStore, unix};
 use crate::ledger::Ledger;
+use crate::remembered::{Remembered, Tenant, addresses_of, former_addresses, recall, spare, surplus};
 use crate::reservations::{DEVICE_OWNER, PluginReservations};
 use crate::{PlumbingConfig, PlumbingError, endpoint};
 
@@ -112,10 +114,12 @@ impl Addresses {
         left
     }
 
-    /// Chooses the addresses of a new endpoint and, in a network of mode `bridge`, its bridge.
+    /// Chooses the addresses of a new endpoint and, in a network of mode `bridge`, its bridge. `identity` names the container, if its
+    /// plugin knows more than the request says.
     pub(super) fn place(
         &mut self,
         request: &EndpointRequest,
+        identity: Option<&str>,
         endpoints: &mut Endpoints,
         settings: &Settings,
     ) -> Result<Placement, PlumbingError> {
@@ -124,30 +128,50 @@ impl Addresses {
         self.check_gateways(request)?;
         let mut space = self.space_for(request, endpoints.leases());
         let mut grant = space.claim(network, &options.pool, &request.addresses)?;
+
+        let implied = endpoint::identity(&self.config, &request.name, &request.interface, request.pod_uid.as_deref());
+        let tenant_of = |identity: &str| Tenant::new(network, identity, unix(SystemTime::now()));
+        let tenants: Vec<Tenant> =
+            identity.into_iter().chain(implied.as_deref()).map(tenant_of).collect::<Result<_, _>>()?;
+        let remembered = self.remembered(endpoints.leases());
+        let mut former = former_addresses(&remembered, &tenants);
+        if let Some(lease) = endpoints.leases().of_absent_proxy().filter(|_| request.name == PROXY_NAME) {
+            former.splice(0..0, lease.addresses.iter().map(|address| (*address, lease.changed_unix)));
+        }
+
         if request.addresses.is_empty() || request.every_family {
             if !settings.gives_ipv6() && space.own.iter().any(Prefix::is_ipv4) {
                 space.own.retain(Prefix::is_ipv4);
             }
-            grant = space.fill(grant, network, &options.pool, &self.plugin_reservations.assigned_networks())?;
+            grant = recall(&space, grant, network, &options.pool, &former);
+            let keep = self.plugin_reservations.assigned_networks();
+            let fill = |space: &Space| space.clone().fill(grant.clone(), network, &options.pool, &keep);
+            grant = spare(&space, &addresses_of(&remembered), fill)?;
         }
+        let since = former.iter().find(|(address, _)| grant.addresses.contains(address)).map(|(_, since)| *since);
+        let tenant = tenants.into_iter().next().map(|it| Tenant { since_unix: since.unwrap_or(it.since_unix), ..it });
+        let is_return = since.is_some();
+
         let is_bridged = options.mode == NetworkMode::Bridge;
         self.save_blocks(network, options, &grant)?;
         let addresses = grant.addresses;
-        self.end_cooldown(&addresses, endpoints)?;
+        self.end_cooldown(&[&addresses[..], &surplus(&remembered)].concat(), endpoints)?;
         if !is_bridged {
-            return Ok(Placement { addresses, bridge: None, on_link: Vec::new() });
+            return Ok(Placement { addresses, tenant, is_return, bridge: None, on_link: Vec::new() });
         }
         // Neighbours in another block of the network are reached through the gateway, in both directions.
         let around = |block: &Prefix| addresses.iter().any(|address| block.contains(*address));
         let on_link = self.ledger.blocks().filter(|(name, block)| *name == network && around(block));
         let on_link = on_link.map(|(_, block)| block).collect();
-        Ok(Placement { addresses, bridge: Some(endpoint::bridge_name(&self.config.interface, network)), on_link })
+        let bridge = Some(endpoint::bridge_name(&self.config.interface, network));
+        Ok(Placement { addresses, tenant, is_return, bridge, on_link })
     }
 
-    /// Reserves an address for a plugin that has no endpoint yet.
+    /// Reserves an address for a plugin that has no endpoint yet. `identity` names the container, if the plugin knows it.
     pub(super) fn reserve_for_plugin(
         &mut self,
         wanted: &AddressHold,
+        identity: Option<&str>,
         endpoints: &mut Endpoints,
     ) -> Result<HeldAddress, PlumbingError> {
         endpoint::check_owner(&wanted.owner)?;
@@ -167,13 +191,38 @@ impl Addresses {
         if let (Some(network), Some(_)) = (&wanted.network, wanted.part) {
             self.plugin_reservations.assign_network(&wanted.owner, network)?;
         }
-        let address = self.allocate_for_plugin(wanted, space, endpoints)?;
-        self.plugin_reservations.reserve(address, &wanted.owner, SystemTime::now())
+
+        let now = SystemTime::now();
+        let network = wanted.network.as_deref().unwrap_or(DEFAULT_NETWORK);
+        let tenant = identity.map(|identity| Tenant::new(network, identity, unix(now))).transpose()?;
+        let remembered = self.remembered(endpoints.leases());
+        let mut former = former_addresses(&remembered, tenant.as_slice());
+        former.retain(|(address, _)| wanted.within.contains(*address));
+
+        let grant = self.allocate_for_plugin(wanted, space, &remembered, &former)?;
+        let address = grant.addresses.first().copied().ok_or(PlumbingError::NotOwnPrefix(wanted.within))?;
+        self.save_blocks(network, self.network_options(network)?, &grant)?;
+        // The new reservation replaces the file of an earlier one, so a crash in between forgets nothing.
+        endpoints.end_cooldown(&[address])?;
+        let since = former.iter().find(|(known, _)| *known == address).map(|(_, since)| *since);
+        let tenant = tenant.map(|it| Tenant { since_unix: since.unwrap_or(it.since_unix), ..it });
+        let held = self.plugin_reservations.reserve_for(address, &wanted.owner, tenant, now)?;
+        self.end_cooldown(&surplus(&remembered), endpoints)?;
+        Ok(held)
     }
 
-    /// Releases a plugin's address. Returns whether that owner had it.
-    pub(super) fn release_for_plugin(&mut self, address: IpAddr, owner: &str) -> Result<bool, PlumbingError> {
-        self.plugin_reservations.release(address, owner, SystemTime::now())
+    /// Releases a plugin's address. Returns whether that owner had it. `identity` names the container that used it.
+    pub(super) fn release_for_plugin(
+        &mut self,
+        address: IpAddr,
+        owner: &str,
+        identity: Option<&str>,
+    ) -> Result<bool, PlumbingError> {
+        let now = SystemTime::now();
+        let network =
+            self.ledger.blocks().find(|(_, block)| block.contains(address)).map_or(DEFAULT_NETWORK, |it| it.0);
+        let user = identity.map(|identity| Tenant::new(network, identity, unix(now))).transpose()?;
+        self.plugin_reservations.release_for(address, owner, user, now)
     }
 
     /// Reserves an address by hand. Returns whether that is new.
@@ -189,10 +238,14 @@ impl Addresses {
         self.ledger.reserve(address)
     }
 
-    /// Releases an address that is cooling down or was reserved by hand. Returns why it was taken.
+    /// Releases an address that is cooling down, remembered or reserved by hand. Returns why it was taken.
     pub(super) fn release(&mut self, address: IpAddr, endpoints: &mut Endpoints) -> Result<Holder, PlumbingError> {
-        let holder =
-            self.space(endpoints.leases()).taken.remove(&address).ok_or(PlumbingError::AddressFree(address))?;
+        let remembered = || {
+            let known = self.remembered(endpoints.leases()).into_iter().find(|known| known.address == address)?;
+            Some(Holder::Cooling(known.tenant.identity, 0))
+        };
+        let holder = self.space(endpoints.leases()).taken.remove(&address).or_else(remembered);
+        let holder = holder.ok_or(PlumbingError::AddressFree(address))?;
         match &holder {
             Holder::Endpoint(name) => {
                 let why = format!("endpoint {name} has it, and gives it back with `overlayctl endpoint rm {name}`");
@@ -208,7 +261,7 @@ impl Addresses {
             Holder::Reserved => {
                 self.ledger.release(address)?;
             }
-            Holder::Cooling(..) => self.end_cooldown(&[address], endpoints)?,
+            Holder::Cooling(..) | Holder::Proxy => self.end_cooldown(&[address], endpoints)?,
         }
         Ok(holder)
     }
@@ -250,6 +303,7 @@ impl Addresses {
                 Holder::Endpoint(name) => (AddressState::Used, Some(name.clone()), None),
                 Holder::Cooling(name, seconds) => (AddressState::Resting, Some(name.clone()), Some(*seconds)),
                 Holder::Reserved => (AddressState::Reserved, None, None),
+                Holder::Proxy => (AddressState::Reserved, Some(PROXY_NAME.to_owned()), None),
                 Holder::Plugin(_) => (AddressState::Used, None, None),
             };
             IpamAddress {
@@ -267,6 +321,34 @@ impl Addresses {
         shown.collect()
     }
 
+    /// Lists the addresses that wait for a container, including those that are still cooling down.
+    pub(super) fn list_remembered(&self, leases: &LeaseStore) -> Vec<RememberedAddress> {
+        let taken = self.space(leases).taken;
+        let mut remembered = self.remembered(leases);
+        remembered.retain(|known| matches!(taken.get(&known.address), None | Some(Holder::Cooling(..))));
+        remembered.sort_by_key(|known| known.address);
+
+        let now = unix(SystemTime::now());
+        let shown = |Remembered { address, tenant, released_unix }| RememberedAddress {
+            address,
+            network: tenant.network,
+            identity: tenant.identity,
+            age_s: now.saturating_sub(released_unix),
+        };
+        remembered.into_iter().map(shown).collect()
+    }
+
+    /// Returns the released addresses that have a tenant, in the order in which they give way.
+    fn remembered(&self, leases: &LeaseStore) -> Vec<Remembered> {
+        let mut remembered: Vec<Remembered> =
+            leases.remembered().chain(self.plugin_reservations.remembered()).collect();
+        if let Some(proxy) = leases.of_absent_proxy() {
+            remembered.retain(|known| !proxy.addresses.contains(&known.address));
+        }
+        remembered.sort_by_key(Remembered::rank);
+        remembered
+    }
+
     /// Returns the prefixes of local containers that are confined to the overlay, by their network or by their engine.
     pub(super) fn internal_prefixes(&self, endpoints: &Endpoints) -> Vec<Prefix> {
         let is_internal = |name: &str| self.network_options(name).is_ok_and(|options| options.internal);
@@ -279,11 +361,12 @@ impl Addresses {
     }
 
     fn allocate_for_plugin(
-        &mut self,
+        &self,
         wanted: &AddressHold,
         mut space: Space,
-        endpoints: &mut Endpoints,
-    ) -> Result<IpAddr, PlumbingError> {
+        remembered: &[Remembered],
+        former: &[(IpAddr, u64)],
+    ) -> Result<Grant, PlumbingError> {
         let network = wanted.network.as_deref().unwrap_or(DEFAULT_NETWORK);
         let mut options = self.network_options(network)?;
         if network != DEFAULT_NETWORK {
@@ -292,21 +375,24 @@ impl Addresses {
             let is_aside = |holder: &Holder| match holder {
                 Holder::Plugin(owner) => *owner == wanted.owner,
                 Holder::Cooling(..) => true,
-                Holder::Endpoint(_) | Holder::Reserved => false,
+                Holder::Endpoint(_) | Holder::Reserved | Holder::Proxy => false,
             };
             space.aside = space.taken.iter().filter(|(_, holder)| is_aside(holder)).map(|(one, _)| *one).collect();
         }
-        let grant = match wanted.address {
-            Some(address) => space.claim(network, &options.pool, &[address])?,
-            None => space.give(&self.plugin_reservations.assigned_networks(), |space| match network {
-                DEFAULT_NETWORK => space.allocate_within(&wanted.within),
-                _ => space.allocate_part(network, &options.pool, &wanted.within),
-            })?,
+        if let Some(address) = wanted.address {
+            return space.claim(network, &options.pool, &[address]);
+        }
+        let recalled = recall(&space, Grant::default(), network, &options.pool, former);
+        if !recalled.addresses.is_empty() {
+            return Ok(recalled);
+        }
+
+        let keep = self.plugin_reservations.assigned_networks();
+        let find = |space: &Space| match network {
+            DEFAULT_NETWORK => space.allocate_within(&wanted.within),
+            _ => space.allocate_part(network, &options.pool, &wanted.within),
         };
-        let options = self.network_options(network)?;
-        self.save_blocks(network, options, &grant)?;
-        self.end_cooldown(&grant.addresses, endpoints)?;
-        grant.addresses.first().copied().ok_or(PlumbingError::NotOwnPrefix(wanted.within))
+        spare(&space, &addresses_of(remembered), |space| space.give(&keep, find))
     }
 
     /// Refuses gateways that are not reserved for the owner of the request.

@@ -21,6 +21,7 @@ use crate::lease::{COOLDOWN, Lease, LeaseState, LeaseStore, PREPARE_TIMEOUT, VER
 use crate::map_changes::MapChanges;
 use crate::names::GivenNames;
 use crate::netlink::{Kernel, Link};
+use crate::remembered::Tenant;
 use crate::reservations::PluginReservations;
 use crate::resident::{Resident, Residents, shared_namespaces};
 use crate::{PlumbingConfig, PlumbingError, endpoint};
@@ -41,6 +42,9 @@ pub(super) struct Endpoints {
 #[derive(Debug)]
 pub(super) struct Placement {
     pub(super) addresses: Vec<IpAddr>,
+    pub(super) tenant: Option<Tenant>,
+    /// Whether the tenant had the addresses before.
+    pub(super) is_return: bool,
     /// Its bridge, in a network of that mode.
     pub(super) bridge: Option<String>,
     /// The prefixes that it reaches on that bridge without the gateway.
@@ -94,7 +98,7 @@ impl Endpoints {
         request: &EndpointRequest,
         placement: Placement,
     ) -> Result<Lease, PlumbingError> {
-        let Placement { addresses, bridge, on_link } = placement;
+        let Placement { addresses, tenant, is_return, bridge, on_link } = placement;
         let engine = request.engine.clone().unwrap_or_default();
         let gateways = if engine.gateways.is_empty() {
             endpoint::gateways(&addresses, &self.config.host_addresses)
@@ -118,6 +122,8 @@ impl Endpoints {
             labels: request.labels.clone(),
             labels_awaited: request.labels_awaited,
             pod_uid: request.pod_uid.clone(),
+            tenant,
+            is_return,
             bridge,
             on_link,
             addresses,
@@ -151,10 +157,10 @@ impl Endpoints {
         self.undo_prepared(&lease).await
     }
 
-    /// Removes a veth and its lease. The addresses were never used, so they get no cooldown.
+    /// Removes a veth and its lease. The addresses were never used, so they get no cooldown, unless their tenant had them before.
     pub(super) async fn undo_prepared(&mut self, lease: &Lease) -> Result<(), PlumbingError> {
         self.kernel.delete_link(&lease.host_ifname).await?;
-        self.leases.remove(lease)
+        if lease.is_return { self.start_cooldown(lease) } else { self.leases.remove(lease) }
     }
 
     /// Removes a veth and starts the cooldown of its addresses.
@@ -168,8 +174,17 @@ impl Endpoints {
         if lease.addresses.iter().all(|address| plugin_reservations.contains(*address)) {
             return self.leases.remove(lease);
         }
-        let ended = Lease { state: LeaseState::Cooling, changed_unix: unix(SystemTime::now()), ..lease.clone() };
-        self.leases.save(ended)
+        self.start_cooldown(lease)
+    }
+
+    fn start_cooldown(&mut self, lease: &Lease) -> Result<(), PlumbingError> {
+        let of_older_release = || {
+            let identity = endpoint::identity(&self.config, &lease.name, &lease.interface, lease.pod_uid.as_deref())?;
+            Tenant::new(lease.network_name(), &identity, lease.changed_unix).ok()
+        };
+        let tenant = lease.tenant.clone().or_else(of_older_release);
+        let changed_unix = unix(SystemTime::now());
+        self.leases.save(Lease { state: LeaseState::Cooling, tenant, changed_unix, ..lease.clone() })
     }
 
     /// Ends leases whose veth is gone or whose caller never came back, and removes those whose cooldown is over.
@@ -183,7 +198,12 @@ impl Endpoints {
         if let Err(error) = self.leases.clamp_timestamps(now) {
             outcome.report(&error);
         }
-        let leases: Vec<Lease> = self.leases.iter().cloned().collect();
+        let of_proxy = self.leases.of_absent_proxy().map(|lease| lease.id);
+        let is_kept = |lease: &Lease| {
+            let is_awaited = lease.tenant.is_some() || Some(lease.id) == of_proxy;
+            lease.state == LeaseState::Cooling && is_awaited && lease.older_than(COOLDOWN, now)
+        };
+        let leases: Vec<Lease> = self.leases.iter().filter(|lease| !is_kept(lease)).cloned().collect();
         for lease in leases {
             let exists = links.iter().any(|link| link.name == lease.host_ifname);
             let over = match lease.state {

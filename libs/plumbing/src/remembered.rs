@@ -1,0 +1,222 @@
+//! Addresses that wait for the containers that had them ([ADR 43](../../../docs/adr/0043-containers-keep-their-addresses.md)).
+//!
+//! A lease or reservation that names its container stays on disk after its cooldown. The container gets the address back at any
+//! time. For everybody else it counts as free, but is given out only when the alternative is a new block.
+
+use std::net::IpAddr;
+
+use overlay_wire::Prefix;
+use overlay_wire::gossip::networks::DEFAULT_NETWORK;
+use serde::{Deserialize, Serialize};
+
+use crate::PlumbingError;
+use crate::ipam::{Grant, Holder, Space};
+
+/// The most addresses that a host remembers. IPv6 blocks never fill up, so nothing else would limit them.
+pub const MAX_REMEMBERED: usize = 2048;
+/// The longest name of a container's identity, in bytes.
+const MAX_IDENTITY_BYTES: usize = 1024;
+
+/// The container that an address belongs to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tenant {
+    /// Its network.
+    pub network: String,
+    /// A text that stays the same when it is started or created again.
+    pub identity: String,
+    /// When it first got the address, in seconds since 1970.
+    pub since_unix: u64,
+}
+
+impl Tenant {
+    /// Checks an identity that a plugin has sent.
+    pub(crate) fn new(network: &str, identity: &str, since_unix: u64) -> Result<Self, PlumbingError> {
+        if identity.is_empty() || identity.len() > MAX_IDENTITY_BYTES {
+            let name = identity.chars().take(64).collect();
+            return Err(PlumbingError::BadName { name, why: "a container's identity has 1 to 1,024 bytes" });
+        }
+        Ok(Self { network: network.to_owned(), identity: identity.to_owned(), since_unix })
+    }
+
+    /// Whether both are the same container in the same network.
+    pub(crate) fn is(&self, other: &Self) -> bool {
+        self.network == other.network && self.identity == other.identity
+    }
+}
+
+/// A released address with its tenant.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Remembered {
+    pub(crate) address: IpAddr,
+    pub(crate) tenant: Tenant,
+    pub(crate) released_unix: u64,
+}
+
+impl Remembered {
+    /// The order in which addresses give way. Each counts as in use for as long again as its container had it, so a stream of
+    /// short jobs displaces its own addresses and not that of a stopped database.
+    pub(crate) fn rank(&self) -> u64 {
+        self.released_unix.saturating_add(self.released_unix.saturating_sub(self.tenant.since_unix))
+    }
+}
+
+pub(crate) fn addresses_of(remembered: &[Remembered]) -> Vec<IpAddr> {
+    remembered.iter().map(|known| known.address).collect()
+}
+
+/// The addresses that are forgotten because there are too many, from a list in the order of [`Remembered::rank`].
+pub(crate) fn surplus(remembered: &[Remembered]) -> Vec<IpAddr> {
+    addresses_of(&remembered[..remembered.len().saturating_sub(MAX_REMEMBERED)])
+}
+
+/// The addresses that any of `tenants` had, the latest first, each with the time since when.
+pub(crate) fn former_addresses(remembered: &[Remembered], tenants: &[Tenant]) -> Vec<(IpAddr, u64)> {
+    let mut own: Vec<&Remembered> =
+        remembered.iter().filter(|known| tenants.iter().any(|tenant| tenant.is(&known.tenant))).collect();
+    own.sort_by_key(|known| std::cmp::Reverse((known.released_unix, known.tenant.since_unix)));
+    own.into_iter().map(|known| (known.address, known.tenant.since_unix)).collect()
+}
+
+/// Adds a `former` address of each family that a grant lacks. One that has since become another network's is passed over.
+pub(crate) fn recall(
+    space: &Space,
+    mut grant: Grant,
+    network: &str,
+    pool: &[Prefix],
+    former: &[(IpAddr, u64)],
+) -> Grant {
+    let is_released = |holder: &Holder| matches!(holder, Holder::Cooling(..) | Holder::Proxy);
+    for (address, _) in former {
+        let has_family = grant.addresses.iter().any(|given| given.is_ipv4() == address.is_ipv4());
+        if has_family || space.taken.get(address).is_some_and(|holder| !is_released(holder)) {
+            continue;
+        }
+
+        let mut view = space.clone();
+        view.taken.remove(address);
+        // The network may have lost its block, in which its other containers' addresses are still cooling down.
+        let cooling = view.taken.iter().filter(|(_, holder)| matches!(holder, Holder::Cooling(..)));
+        view.aside.extend(cooling.map(|(cooling, _)| *cooling));
+        if let Ok(claimed) = view.claim(network, pool, &[*address]) {
+            grant.addresses.push(*address);
+            grant.carved.extend(claimed.carved);
+        }
+    }
+    grant
+}
+
+/// Allocates with `allocate`, and takes as few of the `remembered` addresses as it can, the first ones first.
+///
+/// # Errors
+/// Those of `allocate` on a host that remembers nothing.
+pub(crate) fn spare(
+    space: &Space,
+    remembered: &[IpAddr],
+    allocate: impl Fn(&Space) -> Result<Grant, PlumbingError>,
+) -> Result<Grant, PlumbingError> {
+    let plain = allocate(space)?;
+    let is_touched = |address: &IpAddr| {
+        plain.addresses.contains(address) || plain.carved.iter().any(|block| block.contains(*address))
+    };
+    if !remembered.iter().any(is_touched) {
+        return Ok(plain);
+    }
+
+    let without = |count: usize| {
+        let mut narrowed = space.clone();
+        for address in &remembered[count..] {
+            narrowed.taken.entry(*address).or_insert(Holder::Reserved);
+        }
+        allocate(&narrowed).ok().filter(|grant| costs_no_more(space, grant, &plain))
+    };
+    if let Some(grant) = without(0) {
+        return Ok(grant);
+    }
+    // Binary search: giving up none fails, and giving up all of them is the plain grant.
+    let (mut few, mut enough, mut best) = (0, remembered.len(), None);
+    while enough - few > 1 {
+        let middle = few + (enough - few) / 2;
+        match without(middle) {
+            Some(grant) => (enough, best) = (middle, Some(grant)),
+            None => few = middle,
+        }
+    }
+    Ok(best.unwrap_or(plain))
+}
+
+/// Whether a grant needs no more blocks than the plain one, and ends no other cooldown.
+fn costs_no_more(space: &Space, grant: &Grant, plain: &Grant) -> bool {
+    let is_fine = |address: &IpAddr| {
+        // The default network has no blocks, but an address in an unused part of the prefix keeps a network from getting that part.
+        let is_outside_blocks = grant.carved.is_empty() && space.network_of(*address) == DEFAULT_NETWORK;
+        let spoils_block = is_outside_blocks && !space.shares_block(*address, &plain.addresses);
+        plain.addresses.contains(address) || !(space.taken.contains_key(address) || spoils_block)
+    };
+    let lengths = |grant: &Grant| grant.carved.iter().map(|block| block.len()).collect::<Vec<_>>();
+    lengths(grant) == lengths(plain) && grant.freed.len() <= plain.freed.len() && grant.addresses.iter().all(is_fine)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn ip(last: u8) -> IpAddr {
+        IpAddr::from([10, 42, 1, last])
+    }
+
+    fn host() -> Space {
+        Space { own: vec!["10.42.1.0/24".parse().unwrap()], ..Space::default() }
+    }
+
+    fn give(space: &Space, network: &str, remembered: impl IntoIterator<Item = u8>) -> Grant {
+        let remembered: Vec<IpAddr> = remembered.into_iter().map(ip).collect();
+        spare(space, &remembered, |space| space.give(&BTreeSet::new(), |space| space.allocate(network, &[]))).unwrap()
+    }
+
+    #[test]
+    fn free_address_comes_before_a_remembered_one() {
+        assert_eq!(give(&host(), DEFAULT_NETWORK, []).addresses, [ip(4)], "the control");
+        assert_eq!(give(&host(), DEFAULT_NETWORK, [5, 4]).addresses, [ip(6)]);
+    }
+
+    #[test]
+    fn full_block_gives_up_its_first_address_and_does_not_grow() {
+        let space = Space { blocks: vec![("web".into(), "10.42.1.224/27".parse().unwrap())], ..host() };
+        let elsewhere_first = [7, 240].into_iter().chain((224..255).filter(|last| *last != 240));
+        assert_eq!(give(&space, "web", elsewhere_first), Grant { addresses: vec![ip(240)], ..Grant::default() });
+    }
+
+    #[test]
+    fn default_network_does_not_spread_over_unused_blocks() {
+        assert_eq!(give(&host(), DEFAULT_NETWORK, (4..32).rev()).addresses, [ip(31)]);
+
+        let mut space = host();
+        space.taken.insert(ip(40), Holder::Endpoint("db".into()));
+        assert_eq!(give(&space, DEFAULT_NETWORK, 4..32).addresses, [ip(32)], "that block is in use anyway");
+    }
+
+    #[test]
+    fn remembered_address_gives_way_before_a_cooldown_ends() {
+        let mut space = host();
+        space.taken.extend((4..255).filter(|last| *last != 9).map(|last| (ip(last), Holder::Cooling("a".into(), 30))));
+        assert_eq!(give(&space, DEFAULT_NETWORK, [9]).addresses, [ip(9)]);
+    }
+
+    #[test]
+    fn new_network_avoids_the_block_of_a_project_that_is_down() {
+        assert_eq!(give(&host(), "web", []).addresses, [ip(224)], "the control");
+        assert_eq!(give(&host(), "web", [230]).addresses, [ip(192)]);
+    }
+
+    #[test]
+    fn long_tenant_outlasts_later_short_ones() {
+        let rank = |since_unix, released_unix| {
+            let tenant = Tenant::new("web", "a", since_unix).unwrap();
+            Remembered { address: ip(4), tenant, released_unix }.rank()
+        };
+        assert!(rank(0, 86_400) > rank(90_000, 90_010));
+        assert!(rank(100, 110) < rank(200, 210));
+    }
+}
