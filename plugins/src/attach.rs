@@ -19,7 +19,7 @@ use overlay_control::codes::Code;
 use overlay_wire::gossip::Labels;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::netlink::{Change, Kernel, Route, everything};
+use crate::netlink::{Change, Kernel, Route, Selector, everything};
 pub(crate) use sharing::OtherDefaultRoutes;
 pub use sharing::{RouteQuery, Sharing};
 pub use turn::NamespaceLock;
@@ -220,7 +220,7 @@ fn changes(lease: &EndpointLease, mac: Option<&str>, sharing: &Sharing) -> Vec<C
     // Packets from each link's addresses use that link's own table. An earlier link of the same endpoint may have left rules.
     for &(from, table) in &sharing.sources {
         changes.push(Change::RemoveRules { family_of: from, table });
-        changes.push(Change::AddRule { from, table, priority: RULE_PRIORITY });
+        changes.push(Change::AddRule { selector: Selector::From(from), table, priority: RULE_PRIORITY });
     }
     changes
 }

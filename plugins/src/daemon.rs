@@ -9,7 +9,7 @@ use std::time::Duration;
 use overlay_control::api::{
     AddressBook, AddressHold, CheckInfo, DnsStatus, Done, EndpointInfo, EndpointLease, EndpointRequest,
     EndpointServices, EngineReport, HeldAddress, LabelChange, LimitRate, NetworkCreate, NetworkInfo, Omission,
-    PortSelector, PublishRequest, PublishedPort, ServiceInfo, call,
+    PortSelector, PublishRequest, PublishedPort, RememberedAddress, ServiceInfo, call,
 };
 use overlay_control::{Call, Client, Code, ControlError};
 use overlay_wire::gossip::Labels;
@@ -91,8 +91,34 @@ impl Daemon {
         self.offer(call::service::EndpointFitness { endpoint, fault })
     }
 
-    pub(crate) fn prepare(&mut self, request: EndpointRequest) -> Result<EndpointLease, ControlError> {
-        self.call(call::EndpointPrepare(request))
+    /// Sends a request that names a container's identity, or the plain one if there is none or the daemon is older.
+    fn call_for<C: Call>(
+        &mut self,
+        identified: Option<impl Call<Answer = C::Answer>>,
+        plain: C,
+    ) -> Result<C::Answer, ControlError> {
+        match identified.map(|request| self.call(request)) {
+            None => {}
+            // It has closed the connection.
+            Some(Err(ControlError::Api(error))) if error.code.as_str() == Code::BadFrame.name() => {
+                self.client = Self::connect_with(&self.socket, self.timeouts.clone())?.client;
+            }
+            Some(answer) => return answer,
+        }
+        self.call(plain)
+    }
+
+    /// Begins to attach a container. `identity` is needed if the request does not tell it from others: see [`crate::identity`].
+    pub(crate) fn prepare(
+        &mut self,
+        request: EndpointRequest,
+        identity: Option<&str>,
+    ) -> Result<EndpointLease, ControlError> {
+        let identified = identity.map(|identity| call::ipam::PrepareFor {
+            endpoint: Box::new(request.clone()),
+            identity: identity.to_owned(),
+        });
+        self.call_for(identified, call::EndpointPrepare(request))
     }
 
     /// Plans how a new link shares routes with the container's existing links.
@@ -245,12 +271,24 @@ impl Daemon {
         self.call(call::EndpointList)
     }
 
-    pub(crate) fn hold(&mut self, wanted: AddressHold) -> Result<HeldAddress, ControlError> {
-        self.call(call::AddressHold(wanted))
+    pub(crate) fn hold(&mut self, wanted: AddressHold, identity: Option<&str>) -> Result<HeldAddress, ControlError> {
+        let identified =
+            identity.map(|identity| call::ipam::HoldFor { hold: wanted.clone(), identity: identity.to_owned() });
+        self.call_for(identified, call::AddressHold(wanted))
     }
 
-    pub(crate) fn release(&mut self, owner: &str, address: IpAddr) -> Result<(), ControlError> {
-        self.call(call::AddressRelease { owner: owner.to_owned(), address }).map(drop)
+    pub(crate) fn release(&mut self, owner: &str, address: IpAddr, identity: Option<&str>) -> Result<(), ControlError> {
+        let identified = identity.map(|identity| call::ipam::ReleaseFor {
+            owner: owner.to_owned(),
+            address,
+            identity: identity.to_owned(),
+        });
+        self.call_for(identified, call::AddressRelease { owner: owner.to_owned(), address }).map(drop)
+    }
+
+    /// The addresses that wait for a container. A daemon before 0.5.0 closes the connection.
+    pub(crate) fn remembered(&mut self) -> Result<Vec<RememberedAddress>, ControlError> {
+        self.call(call::ipam::Remembered)
     }
 
     pub(crate) fn addresses(&mut self) -> Result<AddressBook, ControlError> {

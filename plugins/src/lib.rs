@@ -22,6 +22,7 @@ mod double;
 mod foreign_guards;
 pub mod host_firewall;
 pub mod host_links;
+mod identity;
 mod implied_service;
 mod lead;
 mod link;

@@ -35,6 +35,8 @@ const REMOVAL_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 pub(crate) struct Wanted {
     pub(crate) request: EndpointRequest,
+    /// The container's [identity](crate::identity), if it outlives the container's id.
+    pub(crate) identity: Option<String>,
     /// Its ports and services.
     pub(crate) claims: Claims,
     /// The hardware address of the container's end.
@@ -83,13 +85,13 @@ impl<'a> Control<'a> {
 
 /// Creates a link with its ports, services and names. On failure, nothing is left behind.
 pub(crate) fn make(control: Control<'_>, wanted: &Wanted) -> Result<AttachedLink, LinkError> {
-    let Wanted { request, claims, mac, names, labels_left_out, limits } = wanted;
+    let Wanted { request, identity, claims, mac, names, labels_left_out, limits } = wanted;
     let namespace = Namespace::named(&request.netns);
     let _turn = NamespaceLock::take(&namespace).map_err(|error| LinkError::from_api(Cause::Temporary, &error))?;
     let mut daemon = control.connect()?;
     let known = daemon.endpoints()?;
     ClaimFiles::default().prune(&known);
-    let lease = prepare(&mut daemon, request, &known)?;
+    let lease = prepare(&mut daemon, request, identity.as_deref(), &known)?;
     // Read the routes only now, because removing a leftover link removes its routes.
     let route_query = RouteQuery::run(&namespace).beside(OtherDefaultRoutes::of(request.owner.as_deref()));
     let link =
@@ -193,7 +195,12 @@ fn clean(link: &EndpointInfo, known: &[EndpointInfo]) {
 
 /// Prepares an endpoint. Anything left by an earlier call for the same attachment is replaced, unless a container is
 /// using it.
-fn prepare(daemon: &mut Daemon, request: &EndpointRequest, known: &[EndpointInfo]) -> Result<EndpointLease, LinkError> {
+fn prepare(
+    daemon: &mut Daemon,
+    request: &EndpointRequest,
+    identity: Option<&str>,
+    known: &[EndpointInfo],
+) -> Result<EndpointLease, LinkError> {
     if let Some(known) = known.iter().find(|one| one.name == request.name) {
         let there = Namespace::named(&known.netns);
         let used = known.state == EndpointState::Attached
@@ -205,7 +212,7 @@ fn prepare(daemon: &mut Daemon, request: &EndpointRequest, known: &[EndpointInfo
         }
         daemon.remove(&request.name)?;
     }
-    Ok(daemon.prepare(request.clone())?)
+    Ok(daemon.prepare(request.clone(), identity)?)
 }
 
 /// Configures the container's end and reads back both ends.

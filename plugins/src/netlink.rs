@@ -12,15 +12,17 @@ use std::os::fd::{AsRawFd as _, BorrowedFd};
 use overlay_netlink::{Client, Request, attribute, number, text};
 use overlay_wire::Prefix;
 
-pub(crate) use change::{Change, DEFAULT_METRIC, MAIN_TABLE, Route, everything};
+pub(crate) use change::{Change, DEFAULT_METRIC, MAIN_TABLE, Route, Selector, everything};
 
 /// The lengths of `ifinfomsg`, `ifaddrmsg` and `rtmsg`. A rule's header has the shape of a route's.
 const LINK_HEADER: usize = 16;
 const ADDRESS_HEADER: usize = 8;
 const ROUTE_HEADER: usize = 12;
 /// Attributes and the action of a rule, from `linux/fib_rules.h`.
+const FRA_DST: u16 = 1;
 const FRA_SRC: u16 = 2;
 const FRA_PRIORITY: u16 = 6;
+const FRA_SUPPRESS_PREFIXLEN: u16 = 14;
 const FRA_TABLE: u16 = 15;
 const FR_ACT_TO_TBL: u8 = 1;
 /// A route's flag that declares its gateway a neighbour, from `linux/rtnetlink.h`.
@@ -138,10 +140,18 @@ impl Kernel {
                 let header = route_header(route.to, [0, libc::RT_SCOPE_NOWHERE, 0], 0);
                 self.route_request(Request::new(libc::RTM_DELROUTE, 0, &header), route)?
             }
-            Change::AddRule { from, table, priority } => {
-                let header = [family(*from), 0, Prefix::host(*from).len(), 0, 0, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0];
-                let request = Request::new(libc::RTM_NEWRULE, libc::NLM_F_CREATE | libc::NLM_F_EXCL, &header);
-                request.address(FRA_SRC, *from).number(FRA_TABLE, *table).number(FRA_PRIORITY, *priority)
+            Change::AddRule { selector, table, priority } => {
+                let rule = |to_len, from_len| {
+                    let header =
+                        [family(selector.family_of()), to_len, from_len, 0, 0, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0];
+                    Request::new(libc::RTM_NEWRULE, libc::NLM_F_CREATE | libc::NLM_F_EXCL, &header)
+                };
+                let request = match *selector {
+                    Selector::From(from) => rule(0, Prefix::host(from).len()).address(FRA_SRC, from),
+                    Selector::To(to) => rule(to.len(), 0).address(FRA_DST, to.addr()),
+                    Selector::Specific(_) => rule(0, 0).number(FRA_SUPPRESS_PREFIXLEN, 0),
+                };
+                request.number(FRA_TABLE, *table).number(FRA_PRIORITY, *priority)
             }
             Change::RemoveRules { family_of, table } => {
                 let mut header = [0; ROUTE_HEADER];

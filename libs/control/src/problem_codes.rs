@@ -398,6 +398,9 @@ problem_codes! {
     UnauthenticatedUnderlay "UNAUTHENTICATED_UNDERLAY" Peer Flows
         "Yes, but anyone on the underlay can read them."
         "Nothing, if intended.";
+    AddressChanged "ADDRESS_CHANGED" Fallback Flows
+        "Yes, except from clients that still call a Docker container's former address."
+        "Restart those clients. [The guide](../guide/containers.md#a-container-keeps-its-address) says when this happens.";
     AesUnused "AES_UNUSED" Fallback Flows
         "Yes, with WireGuard's own cipher."
         "[Set `cipher` on both hosts](../guide/encryption.md#when-a-pair-stays-with-wireguard), or remove it.";

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use overlay_control::ControlError;
 use overlay_control::api::{CNI_OWNER, EndpointInfo, EndpointRequest, EndpointState};
+use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL};
 use serde_json::{Value, json};
 
 use super::config::{NetworkConfig, SUPPORTED};
@@ -14,6 +15,7 @@ use super::error::{self, CniError};
 use super::{labels, names, result, services};
 use crate::attach::{Namespace, NamespaceLock};
 use crate::daemon::Daemon;
+use crate::identity;
 use crate::link::claims::{Claims, Mapping};
 use crate::link::handover::others;
 use crate::link::inspect::{self, Interface};
@@ -84,7 +86,12 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
         recovered: Vec::new(),
         refused: Vec::new(),
     };
-    let wanted = Wanted { request, claims, mac, names: names::of(config, environment), labels_left_out, limits };
+    // podman 4 passes no labels. It gives a container's name as both the name and the namespace of a pod that has no UID.
+    let is_podman = |name: &&str| request.pod_uid.is_none() && environment.argument(POD_NAMESPACE_LABEL) == Some(name);
+    let name = environment.argument(POD_NAME_LABEL).filter(is_podman);
+    let identity = name.and_then(|name| identity::of_name(&config.name, name, interface));
+    let wanted =
+        Wanted { request, identity, claims, mac, names: names::of(config, environment), labels_left_out, limits };
     let AttachedLink { lease, host, inside, dns } = link::make(control, &wanted)?;
     Ok(result::added(config, &lease, netns, &host, &inside, names::dns(config, &dns)))
 }

@@ -118,18 +118,19 @@ impl Driver {
         &self,
         network: &str,
         mut hold: AddressHold,
+        identity: Option<&str>,
         deadline: &Deadline,
     ) -> Result<IpAddr, Refusal> {
         let name = self.bind(network, deadline)?;
         hold.network = Some(name.clone().unwrap_or_else(|| DEFAULT_NETWORK.to_owned()));
         let mut daemon = self.daemon(deadline)?;
-        match (daemon.hold(hold.clone()), name) {
+        match (daemon.hold(hold.clone(), identity), name) {
             (Err(ControlError::Api(api)), Some(name)) if api.code.as_str() == Code::NotFound.name() => {
                 // Someone has taken this host out of the network in the meantime.
                 let internal = self.state.lock().network(network).is_some_and(|network| network.internal);
                 let joined = join(&mut daemon, &name, internal)?;
                 self.state.lock().networks.change(network, |network| network.joined |= joined)?;
-                Ok(daemon.hold(hold)?.address)
+                Ok(daemon.hold(hold, identity)?.address)
             }
             (held, _) => Ok(held?.address),
         }

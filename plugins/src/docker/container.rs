@@ -11,6 +11,7 @@ use serde_json::Value;
 use super::dockerd::{DockerContainer, MAX_LABELS_READ, bad, pairs, read};
 use super::driver::Driver;
 use super::images::read_image;
+use super::roster::identity_of;
 use super::state::Network;
 use super::store::is_id;
 use crate::container_labels::{counts, for_rules, leave_out_image};
@@ -41,8 +42,7 @@ impl Driver {
 impl DockerContainer {
     /// Its `gw-priority` in a network; `None` where it is not in that one.
     pub(super) fn priority_in(&self, id: &str, network: &Network) -> Option<i64> {
-        let is_it = |key: &str| network.name.as_deref() == Some(key) || (key.len() >= SHORT_ID && id.starts_with(key));
-        self.networks.iter().find(|(key, _)| is_it(key)).map(|(_, priority)| *priority)
+        self.networks.iter().find(|(key, _)| refers_to(key, id, network)).map(|(_, priority)| *priority)
     }
 
     /// Removes the labels inherited from the image. Without the image's, the container's own are unknown.
@@ -52,6 +52,11 @@ impl DockerContainer {
             _ => self.labels = None,
         }
     }
+}
+
+/// Whether a key among a container's networks means this network. It is the name or the id that the user gave.
+pub(super) fn refers_to(key: &str, id: &str, network: &Network) -> bool {
+    network.name.as_deref() == Some(key) || (key.len() >= SHORT_ID && id.starts_with(key))
 }
 
 /// Finds the named container and its image in a list that may include other containers.
@@ -68,7 +73,8 @@ fn read_list(answer: &[u8], name: &str) -> io::Result<Option<(DockerContainer, S
     let networks = one["NetworkSettings"]["Networks"].as_object().into_iter().flatten().take(MAX_LABELS_READ);
     let networks =
         networks.map(|(key, place)| (key.clone(), place["GwPriority"].as_i64().unwrap_or_default())).collect();
-    Ok(Some((DockerContainer { id: id.to_owned(), labels: Some(pairs(&one["Labels"])), networks }, image)))
+    let identity = identity_of(id, &name.into(), &one["Labels"]);
+    Ok(Some((DockerContainer { id: id.to_owned(), identity, labels: Some(pairs(&one["Labels"])), networks }, image)))
 }
 
 /// Parses an answer both as a container list and as an image, and processes the labels as it would a container's.

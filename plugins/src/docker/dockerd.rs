@@ -40,6 +40,31 @@ pub struct Dockerd {
     socket: PathBuf,
     /// Whether a connection would start dockerd, and when that was checked.
     asleep: Mutex<Option<(bool, Instant)>>,
+    layout: Mutex<Option<Layout>>,
+}
+
+/// The facts that decide where dockerd keeps a container's files.
+#[derive(Debug, Clone)]
+pub(super) struct Layout {
+    pub(super) root: PathBuf,
+    pub(super) storage_driver: String,
+    /// Its major version.
+    pub(super) release: u32,
+}
+
+/// A question about a container, which dockerd answers as soon as nothing has the container locked.
+#[derive(Debug)]
+pub(super) struct Probe(UnixStream);
+
+impl Probe {
+    /// Whether an answer arrives in this time. The end of the connection counts as one.
+    pub(super) fn is_answered_within(&self, timeout: Duration) -> bool {
+        let limited = match timeout {
+            Duration::ZERO => self.0.set_nonblocking(true),
+            _ => self.0.set_read_timeout(Some(timeout)),
+        };
+        limited.and_then(|()| (&self.0).read(&mut [0])).is_ok()
+    }
 }
 
 /// A network as dockerd reports it.
@@ -63,6 +88,8 @@ pub(super) struct DockerEndpoint {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct DockerContainer {
     pub(super) id: String,
+    /// See [`crate::identity`].
+    pub(super) identity: String,
     /// The labels it was run with; `None` if they cannot be distinguished from its image's.
     pub(super) labels: Option<BTreeMap<String, String>>,
     /// All its networks, joined yet or not, by the name or id that the user gave, each with its `gw-priority`.
@@ -88,7 +115,7 @@ impl Dockerd {
     /// Creates a client for the API at this socket.
     #[must_use]
     pub fn at(socket: &Path) -> Self {
-        Self { socket: socket.to_owned(), asleep: Mutex::new(None) }
+        Self { socket: socket.to_owned(), asleep: Mutex::new(None), layout: Mutex::new(None) }
     }
 
     /// A network; `None` when dockerd has none of that id.
@@ -104,6 +131,28 @@ impl Dockerd {
             return Err(bad("an id that no container has"));
         }
         read_running(&self.get(&format!("/containers/{container}/json"), timeout)?, endpoint)
+    }
+
+    /// Asks for a container's processes. Unlike an inspection, that opens none of its files.
+    pub(super) fn probe(&self, container: &str) -> io::Result<Probe> {
+        self.ask(&format!("/containers/{container}/top")).map(Probe)
+    }
+
+    /// Asking is slow, so the answer is kept until [`Self::forget_layout`].
+    pub(super) fn layout(&self) -> io::Result<Layout> {
+        let mut known = self.layout.lock();
+        if let Some(layout) = &*known {
+            return Ok(layout.clone());
+        }
+        let info = read(&self.get("/info", BACKGROUND_TIMEOUT)?)?.unwrap_or_default();
+        let text = |key: &str| info[key].as_str().unwrap_or_default();
+        let release = text("ServerVersion").split('.').next().and_then(|major| major.parse().ok()).unwrap_or_default();
+        let layout = Layout { root: text("DockerRootDir").into(), storage_driver: text("Driver").to_owned(), release };
+        Ok(known.insert(layout).clone())
+    }
+
+    pub(super) fn forget_layout(&self) {
+        *self.layout.lock() = None;
     }
 
     /// Sends a request and returns the stream to read the answer from. Never starts a stopped dockerd.

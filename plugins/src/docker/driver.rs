@@ -14,8 +14,10 @@ use serde_json::{Value, json};
 use super::call::Call;
 use super::dockerd::Dockerd;
 use super::refusal::Refusal;
+use super::roster::Stale;
 use super::sandboxes::Sandboxes;
 use super::state::State;
+use super::turnstile::Turnstile;
 use crate::daemon::timeouts::Timeouts;
 use crate::daemon::{BUDGET, Daemon};
 
@@ -58,6 +60,8 @@ pub struct Driver {
     pub(super) flushing: Mutex<()>,
     pub(super) dockerd: Arc<Dockerd>,
     pub(super) sandboxes: Sandboxes,
+    /// It may be used while `state` is locked.
+    pub(super) turnstile: Turnstile,
     /// Whether a container has started or ended since their labels were last inspected.
     pub(super) has_other_containers: AtomicBool,
     /// The time at which calls of a starting dockerd began to wait for a silent daemon.
@@ -69,6 +73,9 @@ pub struct Driver {
     /// Whether a lookup of names has been requested; `name_soon` signals the request.
     pub(super) unnamed: Mutex<bool>,
     pub(super) name_soon: Condvar,
+    /// The containers to read again; `refresh_soon` signals a new one.
+    pub(super) stale_roster: Mutex<BTreeSet<Stale>>,
+    pub(super) refresh_soon: Condvar,
     /// The time until which dockerd is not queried while it is itself waiting for an answer.
     pub(super) silent_until: Mutex<Option<Instant>>,
 }
@@ -85,12 +92,15 @@ impl Driver {
             flushing: Mutex::new(()),
             dockerd: Arc::new(dockerd),
             sandboxes: Sandboxes::default(),
+            turnstile: Turnstile::default(),
             has_other_containers: AtomicBool::new(true),
             boot_wait_began: Arc::default(),
             stale_fitness: Mutex::default(),
             has_refused: AtomicBool::new(true),
             unnamed: Mutex::new(false),
             name_soon: Condvar::new(),
+            stale_roster: Mutex::default(),
+            refresh_soon: Condvar::new(),
             silent_until: Mutex::new(None),
         })
     }
@@ -137,7 +147,10 @@ impl Driver {
 
     fn dispatch(&self, call: Call, deadline: &Deadline) -> Result<Value, Refusal> {
         match call {
-            Call::Activate => Ok(json!({ "Implements": ["NetworkDriver", "IpamDriver"] })),
+            Call::Activate => {
+                self.turnstile.note_greeting();
+                Ok(json!({ "Implements": ["NetworkDriver", "IpamDriver"] }))
+            }
             // Swarm does not take plugins of this kind, so the scope is the host's; containers reach other hosts all the same.
             Call::NetworkCapabilities => Ok(json!({ "Scope": "local", "ConnectivityScope": "global" })),
             Call::AddressCapabilities => Ok(json!({ "RequiresMACAddress": false, "RequiresRequestReplay": false })),

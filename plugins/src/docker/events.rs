@@ -1,4 +1,4 @@
-//! Follows dockerd's events: containers that are created, renamed, told to stop, paused or found unhealthy. Everything else follows
+//! Follows dockerd's events: containers that are created, removed, renamed, connected, told to stop, paused or found unhealthy. Everything else follows
 //! from the endpoint, which dockerd creates and removes through the driver. After each gap the state is read again.
 
 use std::io::{self, BufRead as _, BufReader, Read as _};
@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::dockerd::{Dockerd, bad};
 use super::driver::{Deadline, Driver, endpoint_name};
+use super::roster::Stale;
 use super::store::is_id;
 
 /// `SIGTERM`, the stop signal of a container that has no custom one.
@@ -21,16 +22,19 @@ const TERMINATING_SIGNALS: [&str; 2] = ["9", DEFAULT_STOP_SIGNAL];
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// The longest event read, in bytes.
 const MAX_EVENT_BYTES: u64 = 1 << 20;
-/// {"type":["container"],"event":["create","start","die","rename","kill","pause","unpause","health_status"]}
-const EVENTS_PATH: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%2C%22event%22%3A%5B%22create%22%2C\
-    %22start%22%2C%22die%22%2C%22rename%22%2C%22kill%22%2C\
-                           %22pause%22%2C%22unpause%22%2C%22health_status%22%5D%7D";
+/// {"type":["container","network"],"event":["create","destroy","connect","disconnect","start","die","rename","kill","pause",
+/// "unpause","health_status"]}
+const EVENTS_PATH: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%2C%22event%22%3A%5B\
+    %22create%22%2C%22destroy%22%2C%22connect%22%2C%22disconnect%22%2C%22start%22%2C%22die%22%2C%22rename%22%2C%22kill%22%2C\
+    %22pause%22%2C%22unpause%22%2C%22health_status%22%5D%7D";
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Event {
     /// The stream has begun, and earlier events are lost.
     Connected,
     Created(String),
+    /// A container was removed, or connected to or disconnected from a network. The last two are part of each start and stop.
+    Changed(String),
     StartedOrEnded,
     Renamed(String),
     /// A container got the signal of this number.
@@ -68,9 +72,12 @@ impl Dockerd {
 /// Reads one event.
 pub(super) fn parse(event: &[u8]) -> Option<Event> {
     let event: Value = serde_json::from_slice(event).ok()?;
-    let container = event["Actor"]["ID"].as_str().filter(|id| is_id(id))?.to_owned();
+    let actor = &event["Actor"];
+    let container = if event["Type"] == "network" { &actor["Attributes"]["container"] } else { &actor["ID"] };
+    let container = container.as_str().filter(|id| is_id(id))?.to_owned();
     match event["Action"].as_str()?.split(':').next()? {
         "create" => Some(Event::Created(container)),
+        "destroy" | "connect" | "disconnect" => Some(Event::Changed(container)),
         "start" | "die" => Some(Event::StartedOrEnded),
         "rename" => Some(Event::Renamed(container)),
         "kill" => Some(Event::Signalled(container, event["Actor"]["Attributes"]["signal"].as_str()?.to_owned())),
@@ -94,6 +101,7 @@ impl Driver {
                     eprintln!("an event of dockerd had no effect: {error}");
                 }
             });
+            self.turnstile.note_silence();
             std::thread::sleep(RECONNECT_DELAY);
         }
     }
@@ -110,13 +118,19 @@ impl Driver {
                 }
                 drop(state);
                 self.request_name_lookup();
+                self.request_roster_refresh(Stale::One(container));
             }
+            Event::Changed(container) => self.request_roster_refresh(Stale::One(container)),
             Event::Connected => {
+                *self.silent_until.lock() = None;
+                self.turnstile.note_running();
+                self.dockerd.forget_layout();
+                self.request_roster_refresh(Stale::All);
                 self.has_other_containers.store(true, Relaxed);
                 self.refresh_fitness(|_| true);
                 self.remember_images()?;
             }
-            Event::Created(container) => self.remember_image_of(&container)?,
+            Event::Created(container) => self.expect(container)?,
             Event::Signalled(container, signal) => self.drain(&container, &signal),
             Event::Fitness(container) => self.refresh_fitness(|id| id == container),
         }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use overlay_control::api::{AddressBook, DnsStatus, EndpointInfo, EngineReport, Problem};
 use overlay_control::{ControlError, ProblemCode, first_names};
+use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use serde_json::Value;
 
 use super::dns::Server;
@@ -15,6 +16,7 @@ use super::dockerd::{BACKGROUND_TIMEOUT, bad, pairs, read};
 use super::driver::{Deadline, Driver, endpoint_name};
 use super::firewall;
 use super::refusal::Refusal;
+use super::roster::Member;
 use super::state::Network;
 use crate::container_labels::leave_out_image;
 use crate::docker_dns::{DAEMON_JSON, DockerDns};
@@ -88,6 +90,7 @@ impl Driver {
         let running = self.running_endpoints();
         let attached = if running.is_empty() { Vec::new() } else { daemon.endpoints()? };
         problems.extend(self.stale_networks(&book).or_else(|| self.detached(&running, &attached)));
+        problems.extend(self.changed_addresses());
         problems.extend(self.without_names().filter(|_| dns.enabled && !settings.is_installed()));
         problems.extend((!ignored.is_empty()).then(|| Problem {
             code: ProblemCode::LabelsIgnored.into(),
@@ -136,6 +139,38 @@ impl Driver {
             ),
             why: "it was removed while they ran, as happens when the host leaves its cluster".to_owned(),
             next: format!("run `docker restart {}`", lost.first()?.1),
+        })
+    }
+
+    /// The running containers that were not recognised when they started, and whose former address still waits for them.
+    fn changed_addresses(&self) -> Option<Problem> {
+        let strangers: Vec<(Member, String)> = {
+            let state = self.state.lock();
+            let running =
+                state.endpoints.iter().filter(|(_, one)| one.named && !one.deleted && one.requester.is_none());
+            let described = running.filter_map(|(_, one)| {
+                let network = state.network(&one.network)?.cluster.name().unwrap_or(DEFAULT_NETWORK);
+                Some((state.roster.get(one.container.as_ref()?)?.clone(), network.to_owned()))
+            });
+            described.collect()
+        };
+        if strangers.is_empty() {
+            return None;
+        }
+
+        let remembered = self.daemon(&Deadline::for_attempt()).and_then(|mut daemon| daemon.remembered()).ok()?;
+        let changed = strangers.iter().filter_map(|(member, network)| {
+            let former =
+                remembered.iter().find(|known| known.identity == member.identity && known.network == *network)?;
+            Some(format!("{} (was {})", member.name, former.address))
+        });
+        let changed: Vec<String> = changed.collect();
+        (!changed.is_empty()).then(|| Problem {
+            code: ProblemCode::AddressChanged.into(),
+            what: format!("these containers have a new address: {}", first_names(changed.iter().map(String::as_str))),
+            why: "Docker before 29 does not say which container is starting, and several were starting at once"
+                .to_owned(),
+            next: "restart any client that still calls a former address".to_owned(),
         })
     }
 

@@ -44,7 +44,10 @@ impl Driver {
         let own: Vec<Prefix> = book.own.into_iter().filter(|prefix| prefix.is_ipv4() != request.v6).collect();
         let family = if request.v6 { "IPv6" } else { "IPv4" };
         let first = own.first().ok_or_else(|| {
-            Refusal::new(format!("overlayd: this host has no {family} prefix; give it one, or leave out the family"))
+            let option = if request.v6 { "leave out `--ipv6` or `enable_ipv6`" } else { "add `--ipv4=false`" };
+            Refusal::new(format!(
+                "overlayd: this host has no {family} prefix, and the cluster's pool cannot be changed after its founding; {option}"
+            ))
         })?;
         let named = parse(&request.pool, "subnet")?;
         let (prefix, shown) = match named {
@@ -86,6 +89,7 @@ impl Driver {
                 network: None,
                 addresses: Default::default(),
                 releasing: Default::default(),
+                users: Default::default(),
                 released: false,
             },
         )?;
@@ -99,16 +103,13 @@ impl Driver {
                 Some(text.parse::<IpAddr>().map_err(|_| Refusal::unreadable(format_args!("{text:?} is no address")))?)
             }
         };
-        let (hold, network, waits) = {
+        let (hold, network) = {
             let mut state = self.state.lock();
             let unknown =
                 || Refusal::new("overlayd: this pool is not known; remove the Docker network and make it again");
             let pool = state.pools.get(&request.pool).filter(|pool| !pool.released).ok_or_else(unknown)?;
             let within = if wanted.is_some() { pool.prefix } else { pool.range.unwrap_or(pool.prefix) };
-            let (given, waits) = match wanted {
-                Some(wanted) => (pool.addresses.get(&wanted).cloned(), pool.releasing.contains(&wanted)),
-                None => (None, false),
-            };
+            let given = wanted.and_then(|wanted| pool.addresses.get(&wanted).cloned());
             if let (Some(wanted), Some(given)) = (wanted, given) {
                 // dockerd is repeating a call that got no answer, and the address is unused.
                 if !given.fixed && state.endpoint_of(wanted).is_none() {
@@ -121,27 +122,31 @@ impl Driver {
             }
             let part = pool.named.then_some(pool.prefix);
             let hold = AddressHold { owner: owner(&request.pool), within, address: wanted, network: None, part };
-            (hold, pool.network.clone(), waits)
+            (hold, pool.network.clone())
         };
-        if waits {
-            // dockerd released it while the daemon was down, and now wants it again.
-            self.flush_pool(&request.pool, deadline)?;
+        if self.state.lock().is_pending() {
+            // dockerd may have released the container's address while the daemon was down.
+            self.flush_pending(deadline)?;
         }
+        let user = network.as_ref().and_then(|network| self.requester(network, request));
+        let identity = user.as_ref().map(|user| user.identity.as_str());
         // An address requested before the network exists belongs to the network itself, and to this host.
         let held = match network {
-            None => self.daemon(deadline)?.hold(hold)?.address,
+            None => self.daemon(deadline)?.hold(hold, None)?.address,
             Some(network) => self
-                .reserve_for_container(&network, hold, deadline)
+                .reserve_for_container(&network, hold, identity, deadline)
                 .map_err(|refusal| self.refusal_as_stale(&network, deadline).unwrap_or(refusal))?,
         };
         let given = Given { since: now_unix(), fixed: false };
         let written = self.state.lock().pools.change(&request.pool, |pool| {
             pool.addresses.insert(held, given);
+            pool.users.remove(&held);
+            pool.users.extend(user.map(|user| (held, user)));
         });
         if let Err(error) = written {
             // The daemon has a reservation that nothing records. Release it now, or leave it to the next full
             // comparison.
-            let _ = self.daemon(deadline).and_then(|mut daemon| daemon.release(&owner(&request.pool), held));
+            let _ = self.daemon(deadline).and_then(|mut daemon| daemon.release(&owner(&request.pool), held, None));
             return Err(error.into());
         }
         Ok(json!({ "Address": as_host_prefix(held), "Data": {} }))

@@ -4,6 +4,7 @@
 //! unless dockerd is starting. A call that releases something succeeds even when the daemon is down, and is passed on
 //! later. Whatever dockerd sends is saved to disk before the call is answered.
 
+mod beside;
 mod call;
 mod cluster;
 mod container;
@@ -23,11 +24,14 @@ mod network;
 mod ports;
 mod reconcile;
 mod refusal;
+mod requester;
+mod roster;
 mod sandboxes;
 mod server;
 mod state;
 mod stopped;
 mod store;
+mod turnstile;
 
 use std::io;
 use std::os::unix::net::UnixListener;
@@ -79,6 +83,11 @@ pub fn serve(paths: &Paths) -> io::Result<std::convert::Infallible> {
     driver.sandboxes.start(relays.handle().clone(), &driver.state, dns::Listeners::stored(&mut passed));
     std::thread::Builder::new().name("dns".into()).spawn(move || relays.block_on(std::future::pending::<()>()))?;
 
+    match driver.turnstile.open() {
+        Ok(()) => driver.turnstile.watch(driver.state.lock().to_watch()),
+        Err(error) => eprintln!("containers that start together may get new addresses; fanotify is refused: {error}"),
+    }
+
     let spawn = |name: &str, work: fn(&Driver)| {
         let driver = Arc::clone(&driver);
         std::thread::Builder::new().name(name.into()).spawn(move || work(&driver))
@@ -86,6 +95,9 @@ pub fn serve(paths: &Paths) -> io::Result<std::convert::Infallible> {
     spawn("reconcile", Driver::run_reconciler)?;
     spawn("names", Driver::run_name_lookups)?;
     spawn("events", Driver::follow_events)?;
+    spawn("roster", Driver::run_roster)?;
+    spawn("turnstile", |driver| driver.turnstile.run())?;
+    spawn("probes", |driver| driver.turnstile.run_probes(&driver.dockerd))?;
     spawn("inspection", Driver::run_inspections)?;
     spawn("sandboxes", |driver| driver.sandboxes.run(&driver.state))?;
     std::thread::Builder::new().name("firewall".into()).spawn(firewall::start_rule_checks)?;

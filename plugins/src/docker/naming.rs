@@ -122,25 +122,41 @@ impl Driver {
 
     /// The container of an endpoint that is being joined, if dockerd answers in time.
     pub(super) fn container_of(&self, network: &str, endpoint: &str) -> Option<DockerContainer> {
+        let found = self.ask_briefly(|timeout| {
+            let end = Instant::now() + timeout;
+            let Some(mut known) = self.dockerd.network(network, timeout)? else { return Ok(None) };
+            self.state.lock().set_name(network, &known.name)?;
+            let Some(one) = known.endpoints.remove(endpoint) else { return Ok(None) };
+            self.container(&one.name, end.saturating_duration_since(Instant::now()))
+        });
+        found.flatten()
+    }
+
+    /// Asks dockerd while it is itself waiting for the plugin. `ask` is given the timeout.
+    pub(super) fn ask_briefly<T>(&self, ask: impl FnOnce(Duration) -> io::Result<T>) -> Option<T> {
         let mut silent = self.silent_until.lock();
         if silent.is_some_and(|until| Instant::now() < until) {
             return None;
         }
         *silent = None;
         drop(silent);
-        let end = Instant::now() + JOIN_QUERY_TIMEOUT;
-        let known = self.dockerd.network(network, JOIN_QUERY_TIMEOUT).and_then(|known| {
-            let Some(mut known) = known else { return Ok(None) };
-            self.state.lock().set_name(network, &known.name)?;
-            let Some(one) = known.endpoints.remove(endpoint) else { return Ok(None) };
-            self.container(&one.name, end.saturating_duration_since(Instant::now()))
-        });
-        known.unwrap_or_else(|error| {
-            eprintln!("the labels of endpoint {endpoint} are told later: {error}");
+        let answer = ask(JOIN_QUERY_TIMEOUT).inspect_err(|error| {
+            eprintln!("the labels of starting containers are told later: {error}");
             // While dockerd is starting it answers nothing until its containers run, so each of them would wait.
             *self.silent_until.lock() = Some(Instant::now() + JOIN_QUERY_BACKOFF);
-            None
-        })
+        });
+        answer.ok()
+    }
+
+    /// Records the container that dockerd has reported for an endpoint. It is past its gate, whoever was taken to be asking.
+    pub(super) fn adopt(&self, endpoint: &str, container: DockerContainer) -> io::Result<()> {
+        let mut state = self.state.lock();
+        if let Some(known) = state.endpoints.get(endpoint) {
+            self.turnstile.served(&container.id, &known.network);
+        }
+        state.set_container(endpoint, container)?;
+        self.turnstile.watch(state.to_watch());
+        Ok(())
     }
 
     /// Sends the labels of an endpoint's container to the daemon. Returns the updated endpoint, unless dockerd has no
@@ -156,9 +172,8 @@ impl Driver {
             daemon.label(&endpoint_name(id), labels.labels.clone())?;
         }
         labels.report(&mut daemon, id)?;
-        let mut state = self.state.lock();
-        state.set_container(id, container)?;
-        Ok(state.endpoints.get(id).cloned())
+        self.adopt(id, container)?;
+        Ok(self.state.lock().endpoints.get(id).cloned())
     }
 
     /// Registers the services that a container's labels ask for, if this endpoint leads. Their ids are the same at every endpoint of

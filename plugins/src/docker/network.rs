@@ -200,8 +200,10 @@ impl Driver {
                 return Err(Refusal::new(format!("overlayd: {one} is taken: endpoint {short} has it")));
             }
         }
+        let requester = addresses.iter().find_map(|one| state.user_of(*one)).map(|user| user.container.clone());
         let endpoint = Endpoint {
             network: call.network.clone(),
+            requester: requester.clone(),
             addresses,
             sandbox: None,
             ports: ports(&call.options)?.unwrap_or_default(),
@@ -222,6 +224,10 @@ impl Driver {
             named: false,
         };
         state.endpoints.put(&call.endpoint, endpoint)?;
+        self.turnstile.watch(state.to_watch());
+        if let Some(container) = &requester {
+            self.turnstile.served(container, &call.network);
+        }
         // The answer must not repeat values that dockerd supplied.
         let answer = match call.interface.mac_address.as_str() {
             "" => json!({ "Interface": { "MacAddress": hardware_address(&call.endpoint) } }),
@@ -237,6 +243,13 @@ impl Driver {
         let cluster = self.bind(&call.network, deadline)?;
         // Set the labels before the first packet if dockerd answers. Otherwise they are unknown until they arrive.
         let reported = self.container_of(&call.network, &call.endpoint);
+        if let (Some(container), Some(requester)) = (&reported, &endpoint.requester)
+            && container.id != *requester
+        {
+            return Err(Refusal::new(
+                "overlayd: this container was given the address of another one that was starting at the same time; try again",
+            ));
+        }
         let splits = {
             let mut state = self.state.lock();
             if let Some(name) = &cluster {
@@ -272,6 +285,7 @@ impl Driver {
         let mut daemon = self.daemon(deadline)?;
         let book = daemon.addresses()?;
         firewall::set_device(&book.interface);
+        self.sandboxes.set_ranges(&book);
         let lease = prepare(&mut daemon, &request)?;
         let answer = routes_of(&mut daemon, &request, &book, splits)
             .inspect(|routes| {
@@ -287,7 +301,7 @@ impl Driver {
             let _ = daemon.abort(lease.lease);
         })?;
         if let Some(container) = reported {
-            self.state.lock().set_container(&call.endpoint, container)?;
+            self.adopt(&call.endpoint, container)?;
         }
         self.ensure_dns_server(&book);
         self.sandboxes.sync(&self.state);
@@ -310,9 +324,17 @@ impl Driver {
 
     pub(super) fn delete_endpoint(&self, call: &EndpointCall) -> Result<Value, Refusal> {
         check_ids(&[&call.network, &call.endpoint])?;
-        self.state.lock().endpoints.change(&call.endpoint, |endpoint| endpoint.deleted = true)?;
+        self.forget_endpoint(&mut self.state.lock(), &call.endpoint)?;
         self.try_flush_pending();
         Ok(json!({}))
+    }
+
+    /// Marks an endpoint as deleted, and begins to wait for its container's return.
+    pub(super) fn forget_endpoint(&self, state: &mut State, id: &str) -> std::io::Result<()> {
+        state.note_user(id)?;
+        state.endpoints.change(id, |endpoint| endpoint.deleted = true)?;
+        self.turnstile.watch(state.to_watch());
+        Ok(())
     }
 
     pub(super) fn known(&self, call: &EndpointCall) -> Result<(Endpoint, Network), Refusal> {
@@ -327,13 +349,13 @@ impl Driver {
 
 /// Prepares an endpoint, replacing anything left by an earlier call for it.
 fn prepare(daemon: &mut Daemon, request: &EndpointRequest) -> Result<EndpointLease, ControlError> {
-    match daemon.prepare(request.clone()) {
+    match daemon.prepare(request.clone(), None) {
         Err(ControlError::Api(conflict)) if conflict.code == Code::Conflict.name() => {
             let was_left_over = daemon.remove(&request.name)?;
             if !was_left_over {
                 return Err(ControlError::Api(conflict));
             }
-            daemon.prepare(request.clone())
+            daemon.prepare(request.clone(), None)
         }
         other => other,
     }

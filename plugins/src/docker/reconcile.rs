@@ -82,7 +82,7 @@ impl Driver {
         }
     }
 
-    fn flush_pending(&self, deadline: &Deadline) -> Result<(), Refusal> {
+    pub(super) fn flush_pending(&self, deadline: &Deadline) -> Result<(), Refusal> {
         let Some(_guard) = self.lock_pending(deadline) else { return Ok(()) };
         let (unpublishing, deleted, pools, networks): (Vec<String>, Vec<String>, Vec<String>, Vec<String>) = {
             let state = self.state.lock();
@@ -122,11 +122,13 @@ impl Driver {
     }
 
     fn release_of_pool(&self, daemon: &mut Daemon, pool: &str) -> Result<(), Refusal> {
-        let releasing = self.state.lock().pools.get(pool).map(|pool| pool.releasing.clone()).unwrap_or_default();
-        for address in releasing {
-            daemon.release(&owner(pool), address)?;
+        let known = self.state.lock().pools.get(pool).cloned();
+        for address in known.iter().flat_map(|known| &known.releasing).copied() {
+            let user = known.as_ref().and_then(|known| known.users.get(&address));
+            daemon.release(&owner(pool), address, user.map(|user| user.identity.as_str()))?;
             self.state.lock().pools.change(pool, |pool| {
                 pool.releasing.remove(&address);
+                pool.users.remove(&address);
             })?;
         }
         let mut state = self.state.lock();
@@ -155,7 +157,9 @@ impl Driver {
                 daemon.remove(&stale.name)?;
             }
         }
-        let AddressBook { held, interface, .. } = daemon.addresses()?;
+        let book = daemon.addresses()?;
+        self.sandboxes.set_ranges(&book);
+        let AddressBook { held, interface, .. } = book;
         firewall::set_device(&interface);
         for one in held.iter().filter(|one| one.owner.starts_with(OWNER) && one.age_s >= GRACE_PERIOD_S) {
             let pool = one.owner.strip_prefix(OWNER).unwrap_or_default();
@@ -167,7 +171,7 @@ impl Driver {
             drop(state);
             if !is_known {
                 eprintln!("{} is held for nothing that dockerd has; released", one.address);
-                daemon.release(&one.owner, one.address)?;
+                daemon.release(&one.owner, one.address, None)?;
             }
         }
         self.restore_reservations(&mut daemon, |pool, address| {
@@ -192,7 +196,7 @@ impl Driver {
                 .collect()
         };
         for (pool, hold) in missing {
-            if let Err(error) = daemon.hold(hold.clone()) {
+            if let Err(error) = daemon.hold(hold.clone(), None) {
                 eprintln!("address {:?} of pool {pool} cannot be held again: {error}", hold.address);
             }
         }
@@ -266,7 +270,7 @@ impl Driver {
                     let mut gone = endpoints.iter().filter(|id| !known.endpoints.contains_key(*id));
                     gone.try_for_each(|id| {
                         eprintln!("endpoint {id} is not dockerd's any more; forgotten");
-                        state.endpoints.change(id, |endpoint| endpoint.deleted = true)
+                        self.forget_endpoint(&mut state, id)
                     })
                     .and_then(|()| state.name_renamed(&known))
                     .map_err(Refusal::from)

@@ -8,12 +8,14 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use overlay_control::api::AddressBook;
 use overlay_wire::Prefix;
 use overlay_wire::dns_relay::RelayedLink;
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
+use super::beside::{Installed, Way};
 use super::dns::{self, Asker, Listeners, Overlay, StoredListeners};
 use super::state::State;
 use crate::attach::Namespace;
@@ -53,6 +55,9 @@ struct Sandbox {
 #[derive(Debug)]
 struct Entered {
     asker: Arc<Asker>,
+    routes: Installed,
+    /// Whether `routes` fits the links, and dockerd had set all of them up.
+    is_routed: bool,
     _relay: JoinSet<()>,
     _listeners: Listeners,
 }
@@ -62,6 +67,8 @@ pub(super) struct Sandboxes {
     pub(super) overlay: Arc<Overlay>,
     /// The runtime of the relays, once the plugin serves.
     runtime: OnceLock<Handle>,
+    /// The pool and the ranges of services.
+    ranges: Mutex<Vec<Prefix>>,
     by_path: Mutex<BTreeMap<String, Sandbox>>,
     changed: Condvar,
 }
@@ -77,8 +84,9 @@ impl Sandboxes {
     pub(super) fn run(&self, state: &Mutex<State>) {
         loop {
             let mut all = self.by_path.lock();
-            let is_awaited =
-                |sandbox: &Sandbox| sandbox.entered.is_err() && sandbox.since.elapsed() < APPEARANCE_TIMEOUT;
+            let is_awaited = |sandbox: &Sandbox| {
+                !sandbox.entered.as_ref().is_ok_and(|it| it.is_routed) && sandbox.since.elapsed() < APPEARANCE_TIMEOUT
+            };
             if all.values().any(is_awaited) {
                 self.changed.wait_for(&mut all, APPEARANCE_POLL);
                 if !all.iter().any(|(path, sandbox)| is_awaited(sandbox) && Namespace::named(path).path().exists()) {
@@ -108,10 +116,11 @@ impl Sandboxes {
 
         let mut before = std::mem::take(&mut *all);
         for (path, links) in wanted {
-            let sandbox = match before.remove(&path) {
-                Some(Sandbox { entered: Ok(entered), links: known, since }) => {
+            let mut sandbox = match before.remove(&path) {
+                Some(Sandbox { entered: Ok(mut entered), links: known, mut since }) => {
                     if known != links {
                         describe(&entered.asker, &links);
+                        (entered.is_routed, since) = (false, Instant::now());
                     }
                     Sandbox { links, since, entered: Ok(entered) }
                 }
@@ -120,6 +129,7 @@ impl Sandboxes {
                     Sandbox { entered: self.enter(runtime, &path, &links, stored.remove(&path)), links, since }
                 }
             };
+            sandbox.route(&self.ranges.lock());
             all.insert(path, sandbox);
         }
         if !before.is_empty() {
@@ -143,9 +153,28 @@ impl Sandboxes {
             describe(&asker, links);
             let relay = dns::start(&listeners, Arc::clone(&asker), Arc::clone(&self.overlay))?;
             listeners.store();
-            Ok(Entered { asker, _relay: relay, _listeners: listeners })
+            Ok(Entered { asker, routes: Installed::default(), is_routed: false, _relay: relay, _listeners: listeners })
         });
         entered.flatten()
+    }
+
+    /// Notes the addresses of the overlay.
+    pub(super) fn set_ranges(&self, book: &AddressBook) {
+        let ranges = [&book.pool[..], &book.services].concat();
+        let before = std::mem::replace(&mut *self.ranges.lock(), ranges.clone());
+        if before != ranges {
+            self.refresh_routes(|_| true);
+        }
+    }
+
+    /// Looks again at the default routes of the containers whose namespaces `is_meant` chooses.
+    pub(super) fn refresh_routes(&self, is_meant: impl Fn(&str) -> bool) {
+        for (_, sandbox) in self.by_path.lock().iter_mut().filter(|(path, _)| is_meant(path)) {
+            if let Ok(entered) = &mut sandbox.entered {
+                entered.is_routed = false;
+            }
+            sandbox.route(&self.ranges.lock());
+        }
     }
 
     /// The running containers that get no names from the plugin: the path of each namespace, with the cause.
@@ -169,6 +198,29 @@ impl Sandboxes {
                 eprintln!("{:?} lacks routes to new containers of this host: {error}", link.addresses);
             }
         }
+    }
+}
+
+impl Sandbox {
+    /// Gives the container [its rules](super::beside), unless they are up to date.
+    fn route(&mut self, ranges: &[Prefix]) {
+        let Ok(entered @ Entered { is_routed: false, .. }) = &mut self.entered else { return };
+        let mut ways = Vec::new();
+        for link in &self.links {
+            let way = |&address: &IpAddr| {
+                let (_, gateway) = link.gateways.iter().find(|(pool, _)| pool.contains(address))?;
+                Some(Way { address, gateway: *gateway })
+            };
+            ways.extend(link.addresses.iter().filter_map(way));
+        }
+        let routed = entered.routes.update(&entered.asker.kernel.lock(), &ways, ranges);
+        if let Err(error) = &routed
+            && self.links.iter().all(|link| link.is_named)
+        {
+            eprintln!("{:?} may answer its own host by another network: {error}", ways.first().map(|way| way.address));
+        }
+        // The next change to its links tries again.
+        entered.is_routed = routed.unwrap_or(true);
     }
 }
 

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::dockerd::{DockerContainer, ImageLabels};
 use super::message::PortBinding;
+use super::roster::Member;
 use super::store::Store;
 use crate::service_words;
 
@@ -27,6 +28,15 @@ pub(super) struct Given {
     pub(super) since: u64,
     /// Whether it belongs to the network itself: a gateway or an auxiliary address.
     pub(super) fixed: bool,
+}
+
+/// The container that has an address.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct User {
+    /// Its id.
+    pub(super) container: String,
+    /// See [`crate::identity`].
+    pub(super) identity: String,
 }
 
 /// A pool allocated by `RequestPool`.
@@ -55,6 +65,9 @@ pub(super) struct Pool {
     /// Addresses that dockerd released but the daemon has not released yet.
     #[serde(default)]
     pub(super) releasing: BTreeSet<IpAddr>,
+    /// The containers of both kinds of address, as far as they are known.
+    #[serde(default)]
+    pub(super) users: BTreeMap<IpAddr, User>,
     /// Whether dockerd released the pool.
     #[serde(default)]
     pub(super) released: bool,
@@ -156,6 +169,9 @@ pub(super) struct Endpoint {
     /// Its container, once dockerd has reported it and the daemon has its labels.
     #[serde(default)]
     pub(super) container: Option<String>,
+    /// The container that was taken to have asked for its addresses.
+    #[serde(default)]
+    pub(super) requester: Option<String>,
     /// The labels of its container that ask for services.
     #[serde(default)]
     pub(super) services: BTreeMap<String, String>,
@@ -188,6 +204,7 @@ pub(super) struct State {
     pub(super) networks: Store<Network>,
     pub(super) endpoints: Store<Endpoint>,
     pub(super) images: Store<ImageLabels>,
+    pub(super) roster: Store<Member>,
 }
 
 impl State {
@@ -197,6 +214,7 @@ impl State {
             networks: Store::open(directory.join("networks"))?,
             endpoints: Store::open(directory.join("endpoints"))?,
             images: Store::open(directory.join("images"))?,
+            roster: Store::open(directory.join("containers"))?,
         })
     }
 
@@ -215,6 +233,26 @@ impl State {
             endpoint.container = Some(container.id);
             endpoint.services = service_words::select(&container.labels.unwrap_or_default());
         })
+    }
+
+    /// Records the container of an endpoint's addresses, if that was not known when dockerd asked for them.
+    pub(super) fn note_user(&mut self, id: &str) -> io::Result<()> {
+        let Some(Endpoint { container: Some(container), addresses, .. }) = self.endpoints.get(id).cloned() else {
+            return Ok(());
+        };
+        let Some(identity) = self.roster.get(&container).map(|member| member.identity.clone()) else { return Ok(()) };
+        let user = User { container, identity };
+        for address in addresses {
+            if let Some(pool) = self.pool_of(address).cloned().filter(|_| self.user_of(address) != Some(&user)) {
+                self.pools.change(&pool, |pool| _ = pool.users.insert(address, user.clone()))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The container that has an address, if it is known.
+    pub(super) fn user_of(&self, address: IpAddr) -> Option<&User> {
+        self.pools.get(self.pool_of(address)?)?.users.get(&address)
     }
 
     /// Remembers what Docker calls a network.

@@ -46,6 +46,25 @@ impl Route {
     }
 }
 
+/// The packets that a rule applies to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Selector {
+    From(IpAddr),
+    To(Prefix),
+    /// Those in the family of an address for which the table has a better route than its default one.
+    Specific(IpAddr),
+}
+
+impl Selector {
+    /// An address of its family.
+    pub(crate) fn family_of(self) -> IpAddr {
+        match self {
+            Self::From(address) | Self::Specific(address) => address,
+            Self::To(prefix) => prefix.addr(),
+        }
+    }
+}
+
 /// One change to a namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Change {
@@ -59,8 +78,8 @@ pub(crate) enum Change {
     ReplaceRoute(Route),
     /// Removes a route, whatever its gateway.
     RemoveRoute(Route),
-    /// Routes packets from an address by a table.
-    AddRule { from: IpAddr, table: u32, priority: u32 },
+    /// Routes some packets by a table.
+    AddRule { selector: Selector, table: u32, priority: u32 },
     /// Removes all rules that lead to a table, in the family of an address.
     RemoveRules { family_of: IpAddr, table: u32 },
 }
@@ -96,8 +115,14 @@ impl fmt::Display for Change {
                     table(route.table)
                 )
             }
-            Self::AddRule { from, table, priority } => {
-                write!(f, "{} rule add from {from} table {table} priority {priority}", family(from))
+            Self::AddRule { selector, table, priority } => {
+                write!(f, "{} rule add ", family(&selector.family_of()))?;
+                match selector {
+                    Selector::From(address) => write!(f, "from {address}")?,
+                    Selector::To(prefix) => write!(f, "to {prefix}")?,
+                    Selector::Specific(_) => f.write_str("suppress_prefixlength 0")?,
+                }
+                write!(f, " table {table} priority {priority}")
             }
             Self::RemoveRules { family_of, table } => write!(f, "{} rule flush table {table}", family(family_of)),
         }

@@ -14,13 +14,12 @@ use serde::{Deserialize, Serialize};
 use super::caller::Caller;
 use super::message::or_default;
 use crate::container_labels::leave_out_image;
+use crate::identity::{self, PODMAN_UNIT};
 use crate::implied_service::{Origin, ServiceDefaults, has_tcp, tcp_ports};
 use crate::link::{Cause, LinkError};
 
 /// Labels with this prefix belong to podman or podman-compose.
 const RESERVED: &str = "io.podman.";
-/// The label that podman puts on everything it creates for a systemd unit.
-const UNIT: &str = "PODMAN_SYSTEMD_UNIT";
 /// The number of digits in a podman id.
 const ID_DIGITS: usize = 64;
 /// The timeout for a podman query that needs no lock. It usually takes about 40 ms, but much longer while the host is
@@ -72,6 +71,9 @@ pub(super) struct Container {
     config: InspectedConfig,
     #[serde(skip)]
     pub(super) defaults: ServiceDefaults,
+    /// Its identity, if compose or a unit may create it again.
+    #[serde(skip)]
+    pub(super) identity: Option<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -120,7 +122,7 @@ impl PodMembers {
 impl Container {
     /// Asks podman during the start. If podman does not know the container, it must not start: a rule that denies by label would
     /// miss it.
-    pub(super) fn of(caller: &Caller, id: &str) -> Result<Self, LinkError> {
+    pub(super) fn of(caller: &Caller, id: &str, name: &str) -> Result<Self, LinkError> {
         // The steps of `podman build` run in containers that podman keeps no record of.
         if !is_id(id) {
             return Ok(Self::default());
@@ -139,9 +141,10 @@ impl Container {
                 Err(error) => return Err(unanswered(&error)),
             };
         container.defaults = container.service_defaults();
+        container.identity = identity::of_recreated(name, &container.labels);
         container.keep_own_labels(caller)?;
         // `podman pod create` copies all of a pod's labels to this container. Other ways of creating a pod copy none.
-        if !container.pod.is_empty() && container.labels.keys().all(|key| key == UNIT) {
+        if !container.pod.is_empty() && container.labels.keys().all(|key| key == PODMAN_UNIT) {
             container.late = Some(LateSource::Pod(container.pod.clone()));
         }
         Ok(container)

@@ -44,7 +44,7 @@ pub(super) fn setup(netns: &str, input: &[u8]) -> Result<String, LinkError> {
     })?;
     let known = options.look_up()?;
     let caller = Caller::find();
-    let container = Container::of(&caller, &call.container_id)?;
+    let container = Container::of(&caller, &call.container_id, &call.container_name)?;
     let mut wanted = wanted(netns, call, &options, &container)?;
     if options.cluster != DEFAULT_NETWORK && !known.as_ref().is_some_and(|known| known.here) {
         // Someone has taken the host out of the network, or the host has rejoined the cluster.
@@ -171,7 +171,7 @@ fn wanted(netns: &str, call: &Call, options: &Options, container: &Container) ->
         refused,
     };
     let mac = Some(call.link.static_mac.as_str()).filter(|text| !text.is_empty()).map(naming::mac).transpose()?;
-    Ok(Wanted { request, claims, mac, names, labels_left_out, limits: None })
+    Ok(Wanted { request, identity: container.identity.clone(), claims, mac, names, labels_left_out, limits: None })
 }
 
 fn sockets(caller: &Caller, call: &Call) -> Vec<u64> {

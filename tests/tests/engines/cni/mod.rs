@@ -1,5 +1,6 @@
 //! The CNI plugin against real daemons, called as engines call it, alone and in a chain with the reference plugins.
 
+mod addresses;
 mod bare_node;
 mod chain;
 mod engine;

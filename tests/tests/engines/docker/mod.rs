@@ -1,5 +1,6 @@
 //! The Docker plugin with the real dockerd on two hosts, and called as dockerd calls it.
 
+mod addresses;
 mod calls;
 mod chaos;
 mod compose;

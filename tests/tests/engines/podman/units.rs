@@ -22,11 +22,13 @@ fn quadlet_unit_has_its_address_and_port_after_every_restart_reboot_and_crash() 
            printf '[Service]\nExecStartPre=/bin/sleep 2\n' >slow.conf
            systemctl daemon-reload; systemctl enable podman-restart.service; systemctl start web.service");
     h1.run("always", "--network front --restart always -p 8081:80");
+    let always = h1.addresses("always", "front");
     let mut ids = std::collections::BTreeSet::new();
     let mut is_back = |h1: &Host, step: &str| {
         h1.until("systemctl is-active web.service && podman exec web true && podman exec always true");
         assert!(ids.insert(h1.sh("podman inspect -f '{{.Id}}' web")), "{step}: it is made anew");
         assert_eq!(h1.addresses("web", "front")[0], "10.42.0.250", "{step}");
+        assert_eq!(h1.addresses("always", "front"), always, "{step}");
         for (to, name) in [("10.42.0.250", "web"), ("web", "web"), ("shop.svc.overlay.internal", "web")] {
             assert_eq!(h2.answers("client", to), name, "{step}: {to}");
         }
@@ -46,4 +48,23 @@ fn quadlet_unit_has_its_address_and_port_after_every_restart_reboot_and_crash() 
     is_back(h1, "reboot");
     h1.0.crash().unwrap();
     is_back(h1, "crash");
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn container_replica_and_unit_get_their_addresses_back_and_a_stranger_does_not() {
+    let Some(hosts) = start("pmback", 1) else { return };
+    let h1 = &hosts.machines[0];
+    let replica = ["project=shop", "service=api", "container-number=1"].map(|it| format!("-l com.docker.compose.{it}"));
+    for options in [replica.join(" "), "-l PODMAN_SYSTEMD_UNIT=api.service".to_owned(), String::new()] {
+        h1.run("api", &format!("--network front {options}"));
+        let first = h1.addresses("api", "front");
+        h1.sh("podman restart -t 0 api");
+        assert_eq!(h1.addresses("api", "front"), first, "{options}");
+
+        h1.sh("podman rm -f -t 0 api");
+        h1.run("api", &format!("--network front {options}"));
+        assert_eq!(h1.addresses("api", "front") == first, !options.is_empty(), "{options}");
+        h1.sh("podman rm -f -t 0 api");
+    }
 }

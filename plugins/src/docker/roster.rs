@@ -1,0 +1,244 @@
+//! The containers that belong to overlay networks, running or not.
+//!
+//! A starting dockerd answers no questions until its containers run, so the plugin keeps on disk what it needs to recognise them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{
+    self,
+    ErrorKind::{ConnectionRefused, NotConnected, NotFound, TimedOut, WouldBlock},
+};
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::container::refers_to;
+use super::dockerd::{BACKGROUND_TIMEOUT, Layout, bad, pairs, read};
+use super::driver::Driver;
+use super::state::State;
+use super::store::is_id;
+use super::turnstile::{Gate, Watched};
+use crate::identity;
+
+/// The release of Docker that asks for a container's addresses only after it has created its task.
+const RELEASE_WITH_LATE_NETWORKING: u32 = 28;
+/// The first release whose requests for addresses name the container.
+const RELEASE_WITH_NAMES: u32 = 29;
+
+/// One container.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Member {
+    pub(super) name: String,
+    /// See [`crate::identity`].
+    pub(super) identity: String,
+    /// The ids of the overlay networks that it joins when it starts.
+    pub(super) networks: BTreeSet<String>,
+    /// Those that it was disconnected from.
+    #[serde(default)]
+    pub(super) former_networks: BTreeSet<String>,
+    #[serde(default)]
+    pub(super) gate: Option<Gate>,
+}
+
+/// The part of the roster that has to be read again, the most urgent first.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Stale {
+    /// After a gap in dockerd's events.
+    All,
+    /// A container that was just created.
+    New(String),
+    One(String),
+}
+
+impl Driver {
+    pub(super) fn request_roster_refresh(&self, stale: Stale) {
+        self.stale_roster.lock().insert(stale);
+        self.refresh_soon.notify_one();
+    }
+
+    /// Keeps the roster up to date. It has a thread of its own, because dockerd is slow to answer about a container that is starting.
+    pub(super) fn run_roster(&self) {
+        let mut overdue = Vec::new();
+        loop {
+            let mut pending = self.stale_roster.lock();
+            // A container that hangs is asked about again only when all others are done.
+            if pending.is_empty() {
+                pending.extend(overdue.drain(..));
+            }
+            self.refresh_soon.wait_while(&mut pending, |pending| pending.is_empty());
+            let Some(stale) = pending.pop_first() else { continue };
+            drop(pending);
+
+            let refreshed = match &stale {
+                Stale::All => self.enrol_all(),
+                Stale::New(id) => self.enrol_new(id),
+                Stale::One(id) => self.refresh_member(id),
+            };
+            match refreshed {
+                Err(error) if matches!(error.kind(), TimedOut | WouldBlock) => {
+                    overdue.push(stale);
+                }
+                // dockerd is gone, and everything is read again when it returns.
+                Err(error) if matches!(error.kind(), NotConnected | NotFound | ConnectionRefused) => {}
+                Err(error) => eprintln!("a container was not read from dockerd: {error}"),
+                Ok(()) => {}
+            }
+        }
+    }
+
+    /// Watches a container that was just created. It may be started at any moment, so there is no time to ask for its networks.
+    pub(super) fn expect(&self, id: String) -> io::Result<()> {
+        let layout = self.dockerd.layout();
+        if let Some(gate) = layout.as_ref().ok().and_then(|layout| gate_of(&id, layout)) {
+            self.turnstile.expect(&id, gate);
+        }
+        self.request_roster_refresh(Stale::New(id));
+        layout.map(drop)
+    }
+
+    /// Enrols a new container from a list, which dockerd gives even while the container waits at its gate.
+    fn enrol_new(&self, id: &str) -> io::Result<()> {
+        // It names its networks, which may be just as new.
+        self.bind_all();
+        // {"id":["ID"]}
+        let listed = self.enrol_listed(&format!("/containers/json?all=1&filters=%7B%22id%22%3A%5B%22{id}%22%5D%7D"));
+
+        let state = self.state.lock();
+        self.turnstile.settle(id, state.roster.get(id).map(|member| member.networks.clone()).unwrap_or_default());
+        self.turnstile.watch(state.to_watch());
+        drop(state);
+        listed.and_then(|_| self.remember_image_of(id))
+    }
+
+    /// Enrols all containers, and removes those that are gone.
+    fn enrol_all(&self) -> io::Result<()> {
+        let known: BTreeSet<String> = self.state.lock().roster.iter().map(|(id, _)| id.clone()).collect();
+        let listed = self.enrol_listed("/containers/json?all=1")?;
+        self.stale_roster.lock().extend(known.difference(&listed).cloned().map(Stale::One));
+        Ok(())
+    }
+
+    /// Returns the ids in the list.
+    fn enrol_listed(&self, path: &str) -> io::Result<BTreeSet<String>> {
+        let list = read(&self.dockerd.get(path, BACKGROUND_TIMEOUT)?)?;
+        let list = list.as_ref().and_then(Value::as_array).ok_or_else(|| bad("no list"))?;
+        let reported: Vec<Reported<'_>> = list.iter().filter_map(Reported::in_list).collect();
+        self.enrol(&reported)?;
+        Ok(reported.iter().map(|one| one.id.to_owned()).collect())
+    }
+
+    /// Reads one container again. A list would not do: it shows a change of networks only some time after the event.
+    fn refresh_member(&self, id: &str) -> io::Result<()> {
+        let Some(container) = read(&self.dockerd.get(&format!("/containers/{id}/json"), BACKGROUND_TIMEOUT)?)? else {
+            let mut state = self.state.lock();
+            state.roster.remove(id)?;
+            self.turnstile.watch(state.to_watch());
+            self.turnstile.forget(id);
+            return Ok(());
+        };
+        let settings = &container["NetworkSettings"];
+        // Drivers do not hear of a container's other networks, which may take the default route.
+        self.sandboxes.refresh_routes(|path| settings["SandboxKey"] == path);
+
+        let name = &container["Name"];
+        self.enrol(&[Reported { id, name, labels: &container["Config"]["Labels"], networks: &settings["Networks"] }])
+    }
+
+    fn enrol(&self, reported: &[Reported<'_>]) -> io::Result<()> {
+        let layout = self.dockerd.layout()?;
+        let mut state = self.state.lock();
+        let members = reported.iter().map(|one| (one.id, state.member(one, &layout)));
+        let changed: Vec<_> = members.filter(|(id, member)| member.as_ref() != state.roster.get(id)).collect();
+
+        // Watching comes before the wait for the disk.
+        let mut watched = state.to_watch();
+        let attached = state.attached(None);
+        for (id, member) in changed.iter().filter(|(id, _)| !attached.contains(id)) {
+            watched.remove(*id);
+            watched.extend(member.as_ref().and_then(Member::watched).map(|one| ((*id).to_owned(), one)));
+        }
+        self.turnstile.watch(watched);
+
+        changed.into_iter().try_for_each(|(id, member)| match member {
+            Some(member) => state.roster.put(id, member),
+            None => state.roster.remove(id),
+        })
+    }
+}
+
+/// The parts of dockerd's description of a container that the roster needs.
+struct Reported<'a> {
+    id: &'a str,
+    name: &'a Value,
+    labels: &'a Value,
+    networks: &'a Value,
+}
+
+impl<'a> Reported<'a> {
+    fn in_list(one: &'a Value) -> Option<Self> {
+        let id = one["Id"].as_str().filter(|id| is_id(id))?;
+        // Legacy links add names such as `/other/alias`.
+        let is_own = |name: &&Value| name.as_str().is_some_and(|name| name.rfind('/') == Some(0));
+        let name = one["Names"].as_array()?.iter().find(is_own)?;
+        Some(Self { id, name, labels: &one["Labels"], networks: &one["NetworkSettings"]["Networks"] })
+    }
+}
+
+impl State {
+    /// A container's entry; `None` if it has never been in an overlay network.
+    fn member(&self, reported: &Reported<'_>, layout: &Layout) -> Option<Member> {
+        let keys = || reported.networks.as_object().into_iter().flat_map(|all| all.keys());
+        let own = self.networks.iter().filter(|(id, one)| !one.deleted && keys().any(|key| refers_to(key, id, one)));
+        let networks: BTreeSet<String> = own.map(|(id, _)| id.clone()).collect();
+
+        let known = self.roster.get(reported.id);
+        let earlier = known.iter().flat_map(|known| known.networks.union(&known.former_networks));
+        let is_former = |network: &&String| !networks.contains(*network) && self.network(network).is_some();
+        let former_networks: BTreeSet<String> = earlier.filter(is_former).cloned().collect();
+        (!networks.is_empty() || !former_networks.is_empty()).then(|| Member {
+            name: reported.name.as_str().unwrap_or_default().trim_start_matches('/').to_owned(),
+            identity: identity_of(reported.id, reported.name, reported.labels),
+            gate: gate_of(reported.id, layout),
+            networks,
+            former_networks,
+        })
+    }
+
+    /// The containers that would ask for addresses if they were started.
+    pub(super) fn to_watch(&self) -> BTreeMap<String, Watched> {
+        let attached = self.attached(None);
+        let stopped = self.roster.iter().filter(|(id, _)| !attached.contains(id.as_str()));
+        stopped.filter_map(|(id, member)| member.watched().map(|watched| (id.clone(), watched))).collect()
+    }
+
+    /// The ids of the containers that have an endpoint, in one network or in any.
+    pub(super) fn attached(&self, network: Option<&str>) -> BTreeSet<&str> {
+        let live = self.endpoints.iter().filter(|(_, one)| !one.deleted && network.is_none_or(|it| it == one.network));
+        live.filter_map(|(_, one)| one.container.as_deref().or(one.requester.as_deref())).collect()
+    }
+}
+
+impl Member {
+    fn watched(&self) -> Option<Watched> {
+        let gate = self.gate.clone().filter(|_| !self.networks.is_empty())?;
+        Some(Watched { gate, networks: self.networks.clone() })
+    }
+}
+
+/// The identity of a container, from its name and labels as dockerd reports them.
+pub(super) fn identity_of(id: &str, name: &Value, labels: &Value) -> String {
+    let name = name.as_str().unwrap_or_default().trim_start_matches('/');
+    identity::of_recreated(name, &pairs(labels)).unwrap_or_else(|| format!("docker/{id}"))
+}
+
+/// The gate of a container, if it needs one and its storage driver has one.
+fn gate_of(id: &str, Layout { root, storage_driver, release }: &Layout) -> Option<Gate> {
+    match *release {
+        RELEASE_WITH_NAMES.. => None,
+        RELEASE_WITH_LATE_NETWORKING => Some(Gate::Hosts(root.join("containers").join(id))),
+        _ if storage_driver == "overlay2" => {
+            let layer = std::fs::read_to_string(root.join("image/overlay2/layerdb/mounts").join(id).join("mount-id"));
+            layer.ok().filter(|layer| is_id(layer)).map(|layer| Gate::Layer(root.join("overlay2").join(layer)))
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,282 @@
+//! Lets the containers of a network ask for their addresses one at a time, so that the plugin knows who is asking
+//! ([ADR 43](../../../docs/adr/0043-containers-keep-their-addresses.md)).
+//!
+//! Shortly before dockerd asks for a container's address, it opens a file of that container: its *gate*. fanotify(7) delays that
+//! `open` while another container of the network has passed its gate and is not served yet. Only stopped containers are watched.
+//!
+//! dockerd also opens gates when it inspects or unmounts a container. Such a pass ends once dockerd has unlocked the container.
+//! Nothing is ever denied, no pass holds others up for longer than [`PASS_TIMEOUT`], and if the plugin dies, the kernel lets everybody go.
+
+mod queue;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
+use nix::fcntl::AT_FDCWD;
+use nix::sys::fanotify::{
+    EventFFlags, Fanotify, FanotifyEvent, FanotifyResponse, InitFlags, MarkFlags, MaskFlags, Response,
+};
+use parking_lot::{Condvar, Mutex};
+use serde::{Deserialize, Serialize};
+
+use super::dockerd::Dockerd;
+use queue::{ANY_NETWORK, Queue, includes};
+
+/// The longest wait for a container that has passed its gate.
+const PASS_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to wait for dockerd to unlock a container before the queue is looked at again.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// The last file of a container that dockerd opens before it asks for an address.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Gate {
+    /// `lower` in the folder of its overlay2 layer, before Docker 28.
+    Layer(PathBuf),
+    /// `hosts` in the container's own folder, in Docker 28.
+    Hosts(PathBuf),
+}
+
+/// A stopped container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Watched {
+    pub(super) gate: Gate,
+    pub(super) networks: BTreeSet<String>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Turnstile {
+    /// Absent until the plugin serves, and if the kernel refuses it.
+    group: OnceLock<Fanotify>,
+    inner: Mutex<Inner>,
+    has_waiting: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct Inner {
+    /// The containers whose gate has a mark, by id.
+    watched: BTreeMap<String, Watched>,
+    queue: Queue<FanotifyEvent>,
+    phase: Phase,
+}
+
+/// The state of dockerd.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// It starts no containers, but may be cleaning up after an earlier run.
+    #[default]
+    Away,
+    /// It has greeted the plugin, and starts its containers without answering questions.
+    Starting,
+    /// Its stream of events is open.
+    Running,
+}
+
+impl Watched {
+    fn is_newcomer(&self) -> bool {
+        self.networks.contains(ANY_NETWORK)
+    }
+}
+
+impl Gate {
+    fn folder(&self) -> &Path {
+        let (Self::Layer(folder) | Self::Hosts(folder)) = self;
+        folder
+    }
+
+    fn mark(&self, group: &Fanotify, change: MarkFlags) -> nix::Result<()> {
+        let (path, mask) = match self {
+            Self::Layer(folder) => (folder.join("lower"), MaskFlags::FAN_OPEN_PERM),
+            // A new container has no files yet.
+            Self::Hosts(folder) => (folder.clone(), MaskFlags::FAN_OPEN_PERM | MaskFlags::FAN_EVENT_ON_CHILD),
+        };
+        group.mark(change, mask, AT_FDCWD, Some(&path))
+    }
+}
+
+impl Turnstile {
+    /// Asks the kernel for the right to delay `open`. Without it, nothing is watched.
+    pub(super) fn open(&self) -> io::Result<()> {
+        let flags = InitFlags::FAN_CLASS_CONTENT | InitFlags::FAN_CLOEXEC;
+        let group = Fanotify::init(flags, EventFFlags::O_RDONLY | EventFFlags::O_CLOEXEC)?;
+        self.group.get_or_init(|| group);
+        Ok(())
+    }
+
+    /// Replaces the watched containers, except the newcomers. One whose gate cannot be marked is left out.
+    pub(super) fn watch(&self, mut wanted: BTreeMap<String, Watched>) {
+        let Some(group) = self.group.get() else { return };
+        let watched = &mut self.inner.lock().watched;
+        wanted.extend(watched.iter().filter(|(_, one)| one.is_newcomer()).map(|(id, one)| (id.clone(), one.clone())));
+
+        let has_same_gate = |all: &BTreeMap<String, Watched>, id: &str, one: &Watched| {
+            all.get(id).is_some_and(|other| other.gate == one.gate)
+        };
+        for (_, ended) in watched.iter().filter(|(id, one)| !has_same_gate(&wanted, id, one)) {
+            // The mark of a removed container is gone already.
+            let _ = ended.gate.mark(group, MarkFlags::FAN_MARK_REMOVE);
+        }
+        wanted
+            .retain(|id, one| has_same_gate(watched, id, one) || one.gate.mark(group, MarkFlags::FAN_MARK_ADD).is_ok());
+        *watched = wanted;
+    }
+
+    /// Watches a newcomer, which counts as being in every network until [`Self::settle`].
+    pub(super) fn expect(&self, container: &str, gate: Gate) {
+        let mut inner = self.inner.lock();
+        if self.group.get().is_some_and(|group| gate.mark(group, MarkFlags::FAN_MARK_ADD).is_ok()) {
+            let networks = BTreeSet::from([ANY_NETWORK.to_owned()]);
+            inner.watched.insert(container.to_owned(), Watched { gate, networks });
+        }
+    }
+
+    /// Tells the networks of a newcomer.
+    pub(super) fn settle(&self, container: &str, networks: BTreeSet<String>) {
+        let mut inner = self.inner.lock();
+        inner.queue.narrow(container, &networks);
+        if let Some(watched) = inner.watched.get_mut(container) {
+            watched.networks = networks;
+        }
+        self.admit(&mut inner);
+    }
+
+    /// Whether a container cannot be asking for an address in a network, because it has not passed its gate.
+    pub(super) fn holds_back(&self, container: &str, network: &str) -> bool {
+        let inner = self.inner.lock();
+        let is_watched = inner.watched.get(container).is_some_and(|watched| includes(&watched.networks, network));
+        is_watched && inner.phase != Phase::Away && !inner.queue.has_passed(container, network)
+    }
+
+    /// Notes that a container has its endpoint in a network, and lets the next one through.
+    pub(super) fn served(&self, container: &str, network: &str) {
+        let mut inner = self.inner.lock();
+        inner.queue.served(container, network);
+        self.admit(&mut inner);
+    }
+
+    /// Ends the pass of a container that dockerd has removed.
+    pub(super) fn forget(&self, container: &str) {
+        let mut inner = self.inner.lock();
+        inner.queue.end_where(|id| id == container);
+        self.admit(&mut inner);
+    }
+
+    pub(super) fn phase(&self) -> Phase {
+        self.inner.lock().phase
+    }
+
+    /// Notes dockerd's first call. It comes before any container starts, or else whenever the plugin is first needed.
+    pub(super) fn note_greeting(&self) {
+        let mut inner = self.inner.lock();
+        if inner.phase != Phase::Running {
+            inner.phase = Phase::Starting;
+            inner.queue.end_where(|_| true);
+        }
+    }
+
+    pub(super) fn note_running(&self) {
+        self.inner.lock().phase = Phase::Running;
+    }
+
+    /// Notes that the stream of events has ended, and lets everybody go. A starting dockerd has no such stream yet.
+    pub(super) fn note_silence(&self) {
+        let mut inner = self.inner.lock();
+        if inner.phase == Phase::Running {
+            inner.phase = Phase::Away;
+            inner.queue.clear().iter().for_each(|event| self.allow(event));
+        }
+    }
+
+    /// Answers the kernel. Runs forever, and never waits for dockerd.
+    pub(super) fn run(&self) {
+        let Some(group) = self.group.get() else { return };
+        loop {
+            match group.read_events() {
+                Ok(events) => events.into_iter().for_each(|event| self.handle(event)),
+                Err(error) => {
+                    eprintln!("a starting container was not noticed: {error}");
+                    std::thread::sleep(PROBE_TIMEOUT);
+                }
+            }
+        }
+    }
+
+    fn handle(&self, event: FanotifyEvent) {
+        let path = event.fd().and_then(|file| std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok());
+        let mut inner = self.inner.lock();
+        match path.filter(|_| inner.phase != Phase::Away).and_then(|path| inner.at_gate(&path)) {
+            Some((container, networks)) => {
+                inner.queue.arrive(container, networks, event, Instant::now());
+                self.admit(&mut inner);
+            }
+            None => self.allow(&event),
+        }
+    }
+
+    /// Ends the passes of containers that were not starting after all, while others wait for them. Runs forever.
+    pub(super) fn run_probes(&self, dockerd: &Dockerd) {
+        loop {
+            let mut inner = self.inner.lock();
+            self.admit(&mut inner);
+            let obstacles = inner.queue.obstacles(Instant::now());
+            if obstacles.is_empty() {
+                self.has_waiting.wait(&mut inner);
+                continue;
+            }
+            drop(inner);
+
+            let began = Instant::now();
+            let probes: Vec<_> = obstacles.iter().map(|(container, _)| dockerd.probe(container)).collect();
+            let mut has_ended = false;
+            for (probe, (container, pass)) in probes.into_iter().zip(&obstacles) {
+                let is_free =
+                    probe.map(|probe| probe.is_answered_within(PROBE_TIMEOUT.saturating_sub(began.elapsed())));
+                let mut inner = self.inner.lock();
+                // A dockerd that cannot be asked is starting or stopping. If it is stopping, it starts no containers.
+                if is_free.unwrap_or(inner.phase != Phase::Starting) {
+                    inner.queue.end(container, *pass);
+                    self.admit(&mut inner);
+                    has_ended = true;
+                }
+            }
+            if !has_ended {
+                std::thread::sleep(PROBE_TIMEOUT.saturating_sub(began.elapsed()));
+            }
+        }
+    }
+
+    fn admit(&self, inner: &mut Inner) {
+        inner.queue.admit(Instant::now()).iter().for_each(|event| self.allow(event));
+        if inner.queue.has_waiting() {
+            self.has_waiting.notify_one();
+        }
+    }
+
+    fn allow(&self, event: &FanotifyEvent) {
+        if let (Some(group), Some(file)) = (self.group.get(), event.fd()) {
+            // It fails if the process was killed while it waited.
+            let _ = group.write_response(FanotifyResponse::new(file, Response::FAN_ALLOW));
+        }
+    }
+}
+
+impl Inner {
+    /// The container whose gate a file is, with its networks. Only the end of the path counts, because dockerd has its own mounts.
+    fn at_gate(&self, path: &Path) -> Option<(String, BTreeSet<String>)> {
+        let folder = path.parent()?.file_name();
+        let (id, watched) = self.watched.iter().find(|(_, watched)| watched.gate.folder().file_name() == folder)?;
+        let is_gate = match &watched.gate {
+            Gate::Layer(_) => true,
+            Gate::Hosts(folder) => {
+                // dockerd writes `hosts`, then `hostname`, and comes back to `hosts` once the task exists.
+                let written = |name| folder.join(name).metadata().and_then(|file| file.modified()).ok();
+                path.ends_with("hosts") && written("hostname") >= written("hosts") && written("hostname").is_some()
+            }
+        };
+        is_gate.then(|| (id.clone(), watched.networks.clone()))
+    }
+}

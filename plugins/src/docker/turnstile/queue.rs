@@ -1,0 +1,201 @@
+//! The order in which containers pass their gates: one at a time in each network, and otherwise as they came.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use super::PASS_TIMEOUT;
+
+/// Stands for all networks, among those of a container that is not known yet. No id looks like it.
+pub(super) const ANY_NETWORK: &str = "*";
+
+/// Whether a container with these networks may join one.
+pub(super) fn includes(networks: &BTreeSet<String>, network: &str) -> bool {
+    networks.contains(network) || networks.contains(ANY_NETWORK)
+}
+
+/// The containers that wait at their gates, each with its delayed call `T`, and those that have passed.
+#[derive(Debug)]
+pub(super) struct Queue<T> {
+    waiting: Vec<Waiting<T>>,
+    passes: BTreeMap<String, Pass>,
+    last_number: u64,
+}
+
+#[derive(Debug)]
+struct Waiting<T> {
+    container: String,
+    networks: BTreeSet<String>,
+    call: T,
+    since: Instant,
+}
+
+#[derive(Debug)]
+struct Pass {
+    /// Tells this pass from a later one of the same container.
+    number: u64,
+    /// The networks in which the container has yet to be served.
+    networks: BTreeSet<String>,
+    since: Instant,
+}
+
+impl<T> Default for Queue<T> {
+    fn default() -> Self {
+        Self { waiting: Vec::new(), passes: BTreeMap::new(), last_number: 0 }
+    }
+}
+
+impl<T> Queue<T> {
+    /// Adds a container that has come to its gate. dockerd does one thing at a time with it, so an earlier pass is over.
+    pub(super) fn arrive(&mut self, container: String, networks: BTreeSet<String>, call: T, now: Instant) {
+        self.passes.remove(&container);
+        self.waiting.push(Waiting { container, networks, call, since: now });
+    }
+
+    /// Gives a pass to each container that may go on, and returns their calls.
+    pub(super) fn admit(&mut self, now: Instant) -> Vec<T> {
+        let mut calls = Vec::new();
+        for waiting in std::mem::take(&mut self.waiting) {
+            let is_in_the_way = |pass: &Pass| pass.holds_up(&waiting.networks, now);
+            if self.passes.values().any(is_in_the_way) {
+                self.waiting.push(waiting);
+                continue;
+            }
+            self.last_number += 1;
+            // Whoever has waited in vain is overdue at once, or a row of such waits would add up.
+            let awaited = self.passes.values().find(|pass| pass.holds_up(&waiting.networks, waiting.since));
+            let since = awaited.map_or(now, |overdue| overdue.since);
+            let pass = Pass { number: self.last_number, networks: waiting.networks, since };
+            self.passes.insert(waiting.container, pass);
+            calls.push(waiting.call);
+        }
+        calls
+    }
+
+    pub(super) fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// The containers that others wait for, each with the number of its pass.
+    pub(super) fn obstacles(&self, now: Instant) -> Vec<(String, u64)> {
+        let is_awaited = |pass: &Pass| self.waiting.iter().any(|waiting| pass.holds_up(&waiting.networks, now));
+        self.passes.iter().filter(|(_, pass)| is_awaited(pass)).map(|(id, pass)| (id.clone(), pass.number)).collect()
+    }
+
+    /// Whether a container may be asking for an address in a network. An overdue one still counts, because it may just be slow.
+    pub(super) fn has_passed(&self, container: &str, network: &str) -> bool {
+        self.passes.get(container).is_some_and(|pass| includes(&pass.networks, network))
+    }
+
+    pub(super) fn served(&mut self, container: &str, network: &str) {
+        if let Some(pass) = self.passes.get_mut(container) {
+            pass.networks.remove(network);
+        }
+        self.passes.retain(|_, pass| !pass.networks.is_empty());
+    }
+
+    /// Gives a container its networks, if they were not known when it arrived.
+    pub(super) fn narrow(&mut self, container: &str, networks: &BTreeSet<String>) {
+        let waiting = self.waiting.iter_mut().filter(|waiting| waiting.container == container);
+        let passed = self.passes.get_mut(container).map(|pass| &mut pass.networks);
+        for known in waiting.map(|waiting| &mut waiting.networks).chain(passed) {
+            if known.contains(ANY_NETWORK) {
+                known.clone_from(networks);
+            }
+        }
+    }
+
+    /// Ends a pass, unless the container has a newer one.
+    pub(super) fn end(&mut self, container: &str, number: u64) {
+        self.passes.retain(|id, pass| id != container || pass.number != number);
+    }
+
+    /// Ends all passes, and returns the calls of all who wait.
+    pub(super) fn clear(&mut self) -> Vec<T> {
+        self.passes.clear();
+        self.waiting.drain(..).map(|waiting| waiting.call).collect()
+    }
+
+    /// Ends the passes of the containers that `is_over` chooses.
+    pub(super) fn end_where(&mut self, is_over: impl Fn(&str) -> bool) {
+        self.passes.retain(|id, _| !is_over(id));
+    }
+}
+
+impl Pass {
+    fn holds_up(&self, networks: &BTreeSet<String>, now: Instant) -> bool {
+        let is_rival = networks.iter().any(|network| network == ANY_NETWORK || includes(&self.networks, network));
+        is_rival && !self.networks.is_empty() && now < self.since + PASS_TIMEOUT
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn queue(now: Instant, arrivals: &[(&'static str, &[&str])]) -> Queue<&'static str> {
+        let mut queue = Queue::default();
+        for (container, networks) in arrivals {
+            queue.arrive(
+                (*container).to_owned(),
+                networks.iter().map(|it| (*it).to_owned()).collect(),
+                *container,
+                now,
+            );
+        }
+        queue
+    }
+
+    #[test]
+    fn one_container_passes_in_each_network() {
+        let now = Instant::now();
+        let mut queue =
+            queue(now, &[("app", &["front", "back"]), ("db", &["back"]), ("web", &["front"]), ("x", &["other"])]);
+        assert_eq!(queue.admit(now), ["app", "x"]);
+        assert!(queue.has_passed("app", "back") && !queue.has_passed("db", "back"));
+
+        queue.served("app", "front");
+        assert_eq!(queue.admit(now), ["web"]);
+        queue.served("app", "back");
+        assert_eq!((queue.admit(now), queue.has_waiting()), (vec!["db"], false));
+    }
+
+    #[test]
+    fn newcomer_is_everybodys_rival_until_its_networks_are_known() {
+        let now = Instant::now();
+        let mut queue = queue(now, &[("new", &[ANY_NETWORK]), ("db", &["back"]), ("bridged", &[ANY_NETWORK])]);
+        assert_eq!(queue.admit(now), ["new"]);
+        assert!(queue.has_passed("new", "back"));
+
+        queue.narrow("new", &BTreeSet::from(["front".to_owned()]));
+        assert_eq!(queue.admit(now), ["db"]);
+        queue.narrow("bridged", &BTreeSet::new());
+        assert_eq!(queue.admit(now), ["bridged"]);
+    }
+
+    #[test]
+    fn late_word_about_an_earlier_pass_does_not_end_the_next() {
+        let now = Instant::now();
+        let mut queue = queue(now, &[("a", &["net"])]);
+        queue.admit(now);
+        let earlier = queue.last_number;
+        for container in ["a", "b"] {
+            queue.arrive(container.to_owned(), BTreeSet::from(["net".to_owned()]), container, now);
+        }
+        assert_eq!(queue.admit(now), ["a"]);
+
+        queue.end("a", earlier);
+        assert!(queue.admit(now).is_empty());
+        let (container, number) = queue.obstacles(now).remove(0);
+        queue.end(&container, number);
+        assert_eq!(queue.admit(now), ["b"]);
+    }
+
+    #[test]
+    fn overdue_container_holds_nobody_up_and_stays_a_candidate() {
+        let now = Instant::now();
+        let mut queue = queue(now, &[("slow", &["net"]), ("next", &["net"]), ("last", &["net"])]);
+        assert_eq!(queue.admit(now), ["slow"]);
+        assert_eq!(queue.admit(now + PASS_TIMEOUT), ["next", "last"]);
+        assert!(queue.has_passed("slow", "net"));
+    }
+}
