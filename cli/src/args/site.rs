@@ -147,6 +147,13 @@ pub(crate) enum Proxy {
         /// Its name.
         name: String,
     },
+    /// Print the addresses that applications should trust as their proxies, one on each line.
+    ///
+    /// Each host's proxy keeps its address, and no container ever gets it. Exits with 10 if that of a host is not known.
+    Addresses {
+        /// Only those of this proxy.
+        name: Option<String>,
+    },
     /// Print the certificate that clients must trust for inner names.
     Ca,
     /// Prepare the network namespace of this host's proxy. systemd runs this.

@@ -1,5 +1,7 @@
 //! `overlayctl proxy`, and the network namespace of a proxy.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::process::Command;
 
 use overlay_control::api::{ApiError, EndpointRequest, EndpointState, PROXY_NAME, ProxyInfo, call};
@@ -56,6 +58,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Proxy) -> Outcome {
                 context.output.text(&format!("\n{}", draft.to_toml()))?;
             }
         }
+        Proxy::Addresses { name } => return print_addresses(context, name.as_deref()),
         Proxy::Ca => {
             let all: String =
                 context.call(call::site::List)?.proxies.into_iter().flat_map(|proxy| proxy.authorities).collect();
@@ -112,6 +115,35 @@ fn define(context: &mut Context<'_>, start: Start, words: &ProxyWords) -> Outcom
         checked.map_err(|fault| definition::usage(Subject::Proxy, fault))?;
         Ok(Some(text))
     })
+}
+
+fn print_addresses(context: &mut Context<'_>, name: Option<&str>) -> Outcome {
+    let mut proxies = context.call(call::site::List)?.proxies;
+    proxies.retain(|proxy| name.is_none_or(|name| name == proxy.name));
+    if let Some(name) = name.filter(|_| proxies.is_empty()) {
+        return Err(not_listed("proxy", name));
+    }
+    if proxies.is_empty() {
+        let next = "add one with `overlayctl proxy add`";
+        return Err(ApiError::new(Code::NotFound, "there is no proxy", "none is defined in this cluster", next).into());
+    }
+
+    let hosts = || proxies.iter().flat_map(|proxy| &proxy.hosts);
+    let addresses: BTreeSet<IpAddr> = hosts().flat_map(|host| &host.addresses).copied().collect();
+    let missing: Vec<&String> = hosts().filter(|host| host.addresses.is_empty()).map(|host| &host.name).collect();
+    if context.output.json {
+        context.output.object("proxy-addresses", &json!({ "addresses": addresses, "missing_hosts": missing }))?;
+    } else {
+        context.output.lines(&addresses.iter().map(ToString::to_string).collect::<Vec<_>>())?;
+    }
+    if missing.is_empty() {
+        return Ok(exit::OK);
+    }
+    context.output.warn(&format!(
+        "the list lacks {}, whose proxy is not running; `overlayctl proxy list` shows its state",
+        units::list(&missing)
+    ));
+    Ok(exit::DEGRADED)
 }
 
 fn table(proxies: &[ProxyInfo]) -> Table {
