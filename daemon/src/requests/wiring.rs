@@ -180,7 +180,7 @@ impl Api {
         };
         let grant_area = handler! { GrantArea: member_requests };
         let pings = handler! { PingRequests: gossip_view, host_facts, packet_path, settings, peer_report };
-        let ports = handler! { PortRequests: director, events, plumbing };
+        let ports = handler! { PortRequests: director, events, plumbing, sites };
         let route_requests = handler! { RouteRequests: gossip_view, settings, layer_editor, member_requests };
         let edge_requests = handler! { EdgeRequests:
             director, gossip_view, service_state, settings, writer; state: edge.clone()

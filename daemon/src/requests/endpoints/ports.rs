@@ -2,19 +2,21 @@
 
 use std::sync::Arc;
 
-use overlay_control::ApiError;
-use overlay_control::api::{NatRequest, PublishRequest, Response};
-use overlay_plumbing::PlumbingHandle;
+use overlay_control::api::{NatRequest, PortProtocol, PublishRequest, Response};
+use overlay_control::{ApiError, Code};
+use overlay_plumbing::{PlumbingError, PlumbingHandle};
 
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::health::events::EventLog;
 use crate::requests::done;
+use crate::sites::SiteState;
 
 #[derive(Debug)]
 pub(crate) struct PortRequests {
     pub(crate) director: Arc<DirectorHandle>,
     pub(crate) events: EventLog,
     pub(crate) plumbing: PlumbingHandle,
+    pub(crate) sites: Arc<SiteState>,
 }
 
 impl PortRequests {
@@ -51,7 +53,7 @@ impl PortRequests {
             .plumbing
             .change(async move |plumber| plumber.publish(&requests, &beside).await)
             .await
-            .map_err(ApiError::from)?;
+            .map_err(|error| self.explain(error))?;
         // Wait even if no port is new: a caller that retries may not have waited for the first answer.
         self.in_force().await?;
         for (port, _) in ports.iter().filter(|(_, is_new)| *is_new) {
@@ -60,6 +62,24 @@ impl PortRequests {
             tokio::task::yield_now().await;
         }
         Ok(Response::PublishedPorts(ports.into_iter().map(|(port, _)| port).collect()))
+    }
+
+    /// Names the proxy as the holder of its ports. The kernel shows only that systemd has opened them.
+    fn explain(&self, error: PlumbingError) -> ApiError {
+        let proxy_ports = self.sites.plan.load().proxy_ports;
+        match error {
+            PlumbingError::PortHeld { port, protocol: PortProtocol::Tcp, .. }
+                if proxy_ports.is_some_and(|ports| ports.contains(&port)) =>
+            {
+                ApiError::new(
+                    Code::Conflict,
+                    format!("port {port}/tcp is in use: the overlay's proxy listens on it"),
+                    "the proxy serves all sites of this host there",
+                    "leave the port out, and give the container the label `overlay.service.host=NAME` to make it a site",
+                )
+            }
+            other => other.into(),
+        }
     }
 
     /// Waits until the packet path has the plumbing's published ports.

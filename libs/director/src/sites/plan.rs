@@ -57,6 +57,8 @@ pub struct Plan {
     pub list: SiteList,
     /// The host names in definitions, each with the definitions that have it.
     pub named_hosts: BTreeMap<String, BTreeSet<String>>,
+    /// The host's ports for HTTP and HTTPS, while its proxy listens at them.
+    pub proxy_ports: Option<[u16; 2]>,
     pub(crate) urls: UrlNeeds,
     details: Names<Detail>,
     /// The claims that wait for their first healthy instance. No proxy knows them.
@@ -205,6 +207,7 @@ impl Plan {
         self.tables.sites = Some(Vec::new());
         let Some(own) = own else { return };
         self.tables.proxy = Some((own.name.clone(), own.text.clone()));
+        self.proxy_ports = here.proxy.is_serving.then_some(here.proxy.ports);
         let (name, [http, https]) = (&own.name, here.proxy.ports);
         if here.proxy.is_serving && here.endpoint.is_empty() {
             let (why, next) = ("its endpoint was removed", "`systemctl restart overlay-proxy-network`");
