@@ -195,6 +195,11 @@ impl Machine {
         Self::boot_from(docker_tree()?, &[PREPARE, ADD_OVERLAYD], lab, host)
     }
 
+    /// Boots a host with the same Docker, on which overlayd is not installed.
+    pub fn boot_with_only_docker(lab: &Lab, host: &str) -> Result<Machine> {
+        Self::boot_from(docker_tree()?, &[PREPARE], lab, host)
+    }
+
     /// Boots a host on which overlayd is not installed. It runs Debian 13's own Docker and OpenSSH server.
     pub fn boot_fresh(lab: &Lab, host: &str) -> Result<Machine> {
         Self::boot_from(fresh_tree()?, &[PREPARE], lab, host)

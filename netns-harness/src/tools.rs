@@ -45,10 +45,14 @@ pub const DOWNLOADS: [Download; 19] = [
     Download { name: "a Debian host with podman", users: &["podman"], fetch: || machine::tree().map(drop) },
     Download {
         name: "a Debian host with Docker",
-        users: &["server", "projects"],
+        users: &["server", "projects", "projects::life_cycle::sample"],
         fetch: || machine::docker_tree().map(drop),
     },
-    Download { name: "a Debian host with OpenSSH", users: &["fresh_hosts"], fetch: || machine::fresh_tree().map(drop) },
+    Download {
+        name: "a Debian host with OpenSSH",
+        users: &["fresh_hosts", "projects::life_cycle::sample"],
+        fetch: || machine::fresh_tree().map(drop),
+    },
     Download {
         name: "Debian's firewall managers",
         users: &["coexistence", "kubernetes"],

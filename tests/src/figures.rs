@@ -94,6 +94,14 @@ pub fn run(rows: &[Row], name: &str, run: &Run) -> Result<Vec<Figure>> {
 /// The seed of the short forms, unless `OVERLAY_SEED` has another.
 const SEED: u64 = 1;
 
+/// The seed of a randomised test, which is also printed.
+#[must_use]
+pub fn seed() -> u64 {
+    let seed = std::env::var("OVERLAY_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(SEED);
+    println!("OVERLAY_SEED={seed}");
+    seed
+}
+
 /// Runs a row in its short form and asserts that it holds.
 ///
 /// # Panics
@@ -102,8 +110,7 @@ pub fn test(rows: &[Row], name: &str) {
     if !crate::can_make_namespaces(name) {
         return;
     }
-    let seed = std::env::var("OVERLAY_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(SEED);
-    println!("OVERLAY_SEED={seed}");
+    let seed = seed();
     let short = Run { binaries: Binaries::for_tests().expect("the daemons"), seed, size: Size::Short };
     match run(rows, name, &short) {
         Ok(figures) => judge(&figures).into_iter().for_each(timing::late),

@@ -18,6 +18,7 @@ pub mod membership;
 pub mod mesh;
 mod outer;
 mod overlay;
+pub mod package;
 pub mod page;
 mod processors;
 pub mod reach;

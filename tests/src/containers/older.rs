@@ -12,7 +12,7 @@ use super::pod::Pod;
 use super::{Bound, Figure, LIMIT, Run, pair, percentile};
 use crate::Overlay;
 
-const RELEASE: &str = "0.3.0";
+const RELEASE: &str = "0.4.0";
 /// The length of one turn of queries.
 const TURN: Duration = Duration::from_millis(300);
 

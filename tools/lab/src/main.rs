@@ -13,6 +13,7 @@ mod measurement;
 mod newest;
 mod rows;
 mod saving;
+mod sequences;
 mod sim;
 mod soak;
 mod stages;

@@ -15,7 +15,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use crate::measurement::measured;
-use crate::{dist, emulated, newest, rows, saving, sim, upgrade};
+use crate::{dist, emulated, newest, rows, saving, sequences, sim, upgrade};
 
 const ENCAPSULATIONS: [&str; 3] = ["wireguard", "gre", "ipip"];
 
@@ -39,6 +39,10 @@ enum Name {
     Release,
     /// The tests with other host software, against the nft, firewalld, ufw and systemd of Debian's testing suite.
     Newest,
+    /// A split project through restarts, crashes, reboots and power cuts: 200 steps with each of five seeds.
+    LifeCycle,
+    /// One part of README's cluster after another is broken, and `status` must name it: 200 steps with each of five seeds.
+    Breaks,
     /// The unit tests of the programs, built for arm64 and run by qemu-user.
     Arm64,
     /// Every `sim-...` that has no result of this source yet: after an interruption it goes on where it was.
@@ -169,6 +173,8 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
             dist::soak::run(options.row.as_deref())?
         }
         (None, Name::Newest) => vec![newest::run()?],
+        (None, Name::LifeCycle) => sequences::run_test(sequences::LIFE_CYCLE, options.seed, options.size)?,
+        (None, Name::Breaks) => sequences::run_test(sequences::BREAKS, options.seed, options.size)?,
         (None, Name::Arm64) => emulated::run(options.row.as_deref())?,
         (None, Name::Saving) => saving::run(&with_daemons()?, options.size)?,
         (None, _) => bail!("no part of the simulation is called {name}"),

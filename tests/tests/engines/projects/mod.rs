@@ -1,6 +1,7 @@
 //! Compose projects on two booted hosts with the newest Docker, whose `daemon.json` is left alone.
 
 mod comparison;
+mod life_cycle;
 mod upkeep;
 
 use std::path::Path;

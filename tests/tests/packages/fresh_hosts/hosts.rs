@@ -1,21 +1,14 @@
 //! Two fresh hosts with a user who can log in from the first to the second, and the release's files on the first.
 
-use std::path::PathBuf;
-use std::process::Command;
-use std::sync::{Mutex, PoisonError};
-use std::{env, fs};
+use std::fs;
 
 use anyhow::{Result, bail, ensure};
 use overlay_netns_harness::machine::Machine;
-use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, run};
-use overlay_packaging::platform::Architecture;
-use overlay_tests::{can_make_namespaces, lab_name};
+use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology};
+use overlay_tests::{can_make_namespaces, lab_name, package};
 use serde_json::Value;
 
 use super::terminal::{LIMIT, Terminal};
-
-/// The variable that names a directory with a release's files, to use instead of the development build.
-const RELEASE: &str = "OVERLAY_RELEASE_DIR";
 
 /// Makes the user. Each login over SSH leaves the number of its server process in `/tmp/session`.
 const ADD_USER: &str = r#"
@@ -113,29 +106,7 @@ pub(super) fn boot_machine(lab: &Lab, name: &str) -> Result<Machine> {
     Ok(machine)
 }
 
-/// Puts the Debian package into the user's home. It is built once for all tests, and kept in memory.
+/// Puts the Debian package into the user's home.
 pub(super) fn download_package(machine: &Machine) -> Result<()> {
-    static PACKAGES: Mutex<Vec<(PathBuf, Vec<u8>)>> = Mutex::new(Vec::new());
-    let mut packages = PACKAGES.lock().unwrap_or_else(PoisonError::into_inner);
-
-    if packages.is_empty() {
-        let built = tempfile::tempdir()?;
-        let release = env::var_os(RELEASE).map(PathBuf::from);
-        if release.is_none() {
-            let binaries = Binaries::for_tests()?;
-            let mut dist = Command::new(binaries.path("overlay-lab"));
-            run(dist.args(["dist", "--dev", "--format", "deb", "--out"]).arg(built.path()))?;
-        }
-        let ending = format!("_{}.deb", Architecture::OWN.debian_name());
-        for file in fs::read_dir(release.as_deref().unwrap_or(built.path()))? {
-            let file = file?;
-            if file.file_name().to_string_lossy().ends_with(&ending) {
-                packages.push((file.file_name().into(), fs::read(file.path())?));
-            }
-        }
-    }
-
-    ensure!(packages.len() == 1, "{RELEASE} must have exactly one Debian package for this architecture");
-    let (name, bytes) = &packages[0];
-    Ok(fs::write(machine.path("/home/admin").join(name), bytes)?)
+    package::download(&machine.path("/home/admin"))
 }
