@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 
 use super::call::Call;
 use super::dockerd::Dockerd;
+use super::member::Stale;
 use super::refusal::Refusal;
-use super::roster::Stale;
 use super::sandboxes::Sandboxes;
 use super::state::State;
 use super::turnstile::Turnstile;

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::dockerd::{Dockerd, bad};
 use super::driver::{Deadline, Driver, endpoint_name};
-use super::roster::Stale;
+use super::member::Stale;
 use super::store::is_id;
 
 /// `SIGTERM`, the stop signal of a container that has no custom one.

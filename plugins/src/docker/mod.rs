@@ -18,6 +18,7 @@ mod images;
 mod inspection;
 mod ipam;
 mod lead;
+mod member;
 mod message;
 mod naming;
 mod network;

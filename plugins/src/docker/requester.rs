@@ -12,8 +12,8 @@ use serde_json::Value;
 
 use super::dockerd::{BACKGROUND_TIMEOUT, Probe, bad, read};
 use super::driver::Driver;
+use super::member::identity_of;
 use super::message::AddressRequest;
-use super::roster::identity_of;
 use super::state::{State, User};
 use super::store::is_id;
 use super::turnstile::Phase;
@@ -162,7 +162,7 @@ fn escape(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::super::dockerd::Dockerd;
-    use super::super::roster::Member;
+    use super::super::member::Member;
     use super::*;
 
     #[test]

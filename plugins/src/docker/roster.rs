@@ -8,46 +8,20 @@ use std::io::{
     ErrorKind::{ConnectionRefused, NotConnected, NotFound, TimedOut, WouldBlock},
 };
 
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::container::refers_to;
-use super::dockerd::{BACKGROUND_TIMEOUT, Layout, bad, pairs, read};
+use super::dockerd::{BACKGROUND_TIMEOUT, Layout, bad, read};
 use super::driver::Driver;
+use super::member::{Member, Stale, identity_of};
 use super::state::State;
 use super::store::is_id;
 use super::turnstile::{Gate, Watched};
-use crate::identity;
 
 /// The release of Docker that asks for a container's addresses only after it has created its task.
 const RELEASE_WITH_LATE_NETWORKING: u32 = 28;
 /// The first release whose requests for addresses name the container.
 const RELEASE_WITH_NAMES: u32 = 29;
-
-/// One container.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Member {
-    pub(super) name: String,
-    /// See [`crate::identity`].
-    pub(super) identity: String,
-    /// The ids of the overlay networks that it joins when it starts.
-    pub(super) networks: BTreeSet<String>,
-    /// Those that it was disconnected from.
-    #[serde(default)]
-    pub(super) former_networks: BTreeSet<String>,
-    #[serde(default)]
-    pub(super) gate: Option<Gate>,
-}
-
-/// The part of the roster that has to be read again, the most urgent first.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Stale {
-    /// After a gap in dockerd's events.
-    All,
-    /// A container that was just created.
-    New(String),
-    One(String),
-}
 
 impl Driver {
     pub(super) fn request_roster_refresh(&self, stale: Stale) {
@@ -215,19 +189,6 @@ impl State {
         let live = self.endpoints.iter().filter(|(_, one)| !one.deleted && network.is_none_or(|it| it == one.network));
         live.filter_map(|(_, one)| one.container.as_deref().or(one.requester.as_deref())).collect()
     }
-}
-
-impl Member {
-    fn watched(&self) -> Option<Watched> {
-        let gate = self.gate.clone().filter(|_| !self.networks.is_empty())?;
-        Some(Watched { gate, networks: self.networks.clone() })
-    }
-}
-
-/// The identity of a container, from its name and labels as dockerd reports them.
-pub(super) fn identity_of(id: &str, name: &Value, labels: &Value) -> String {
-    let name = name.as_str().unwrap_or_default().trim_start_matches('/');
-    identity::of_recreated(name, &pairs(labels)).unwrap_or_else(|| format!("docker/{id}"))
 }
 
 /// The gate of a container, if it needs one and its storage driver has one.

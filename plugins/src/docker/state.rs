@@ -11,8 +11,8 @@ use overlay_wire::gossip::Labels;
 use serde::{Deserialize, Serialize};
 
 use super::dockerd::{DockerContainer, ImageLabels};
+use super::member::Member;
 use super::message::PortBinding;
-use super::roster::Member;
 use super::store::Store;
 use crate::service_words;
 

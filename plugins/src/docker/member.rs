@@ -1,0 +1,48 @@
+//! A container's entry on the roster.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::dockerd::pairs;
+use super::turnstile::{Gate, Watched};
+use crate::identity;
+
+/// One container.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Member {
+    pub(super) name: String,
+    /// See [`crate::identity`].
+    pub(super) identity: String,
+    /// The ids of the overlay networks that it joins when it starts.
+    pub(super) networks: BTreeSet<String>,
+    /// Those that it was disconnected from.
+    #[serde(default)]
+    pub(super) former_networks: BTreeSet<String>,
+    #[serde(default)]
+    pub(super) gate: Option<Gate>,
+}
+
+/// The part of the roster that has to be read again, the most urgent first.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Stale {
+    /// After a gap in dockerd's events.
+    All,
+    /// A container that was just created.
+    New(String),
+    One(String),
+}
+
+impl Member {
+    pub(super) fn watched(&self) -> Option<Watched> {
+        let gate = self.gate.clone().filter(|_| !self.networks.is_empty())?;
+        Some(Watched { gate, networks: self.networks.clone() })
+    }
+}
+
+/// The identity of a container, from its name and labels as dockerd reports them.
+pub(super) fn identity_of(id: &str, name: &Value, labels: &Value) -> String {
+    let name = name.as_str().unwrap_or_default().trim_start_matches('/');
+    identity::of_recreated(name, &pairs(labels)).unwrap_or_else(|| format!("docker/{id}"))
+}
