@@ -464,10 +464,10 @@ fn addresses_have_holders_rest_after_use_and_are_put_right() {
     assert!(code == 5 && said.contains("endpoint held has it"), "{code} {said}");
     let (code, said) = claim(&overlay.container("h2c1").v4.to_string());
     assert!(code == 5 && said.contains("h2 owns it"), "{code} {said}");
-    // The same name again gets another address, and the one before rests.
+    // Another endpoint gets another address, and the one before rests.
     lab.ctl_ok("h1", &["endpoint", "rm", "held"]).unwrap();
-    lab.ctl_ok("h1", &["endpoint", "add", "held", "--netns", first.view.namespace()]).unwrap();
-    let second = lab.container("held").unwrap();
+    lab.ctl_ok("h1", &["endpoint", "add", "next", "--netns", first.view.namespace()]).unwrap();
+    let second = lab.container("next").unwrap();
     assert_ne!(second.v4, first.v4);
     assert_eq!(held(lab, "h1", first.v4.into()).as_deref(), Some("resting held"));
     let (_, said) = claim(&first.v4.to_string());
@@ -475,7 +475,7 @@ fn addresses_have_holders_rest_after_use_and_are_put_right() {
     lab.ctl_ok("h1", &["ipam", "release", &first.v4.to_string()]).unwrap();
     assert_eq!(held(lab, "h1", first.v4.into()), None);
     let (code, said) = refused(lab, "h1", &["ipam", "release", &second.v4.to_string()]);
-    assert!(code == 5 && said.contains("endpoint rm held"), "{code} {said}");
+    assert!(code == 5 && said.contains("endpoint rm next"), "{code} {said}");
     lab.ctl_ok("h1", &["ipam", "reserve", &first.v4.to_string()]).unwrap();
     let (_, said) = claim(&first.v4.to_string());
     assert!(said.contains("it is reserved"), "{said}");
@@ -496,5 +496,5 @@ fn addresses_have_holders_rest_after_use_and_are_put_right() {
     assert_eq!(check(&[]).status.code(), Some(0));
     assert!(!ip(&format!("-n {namespace} link show")).unwrap().contains("ov00000000ff"));
     assert!(reaches(&second, overlay.container("h2c1")), "what is right is left alone");
-    lab.ctl_ok("h1", &["endpoint", "rm", "held"]).unwrap();
+    lab.ctl_ok("h1", &["endpoint", "rm", "next"]).unwrap();
 }

@@ -304,7 +304,7 @@ fn stale_attachment_is_replaced_and_one_in_use_is_not() {
     netns::remove(view.namespace()).unwrap();
     let view = overlay.lab.add_namespace("stale").unwrap();
     let second = cni.call("ADD", &[]).ok();
-    assert_ne!(address(&first, 0), address(&second, 0), "an address rests before it is given again");
+    assert_eq!(address(&first, 0), address(&second, 0));
     assert!(ping(&view, "-c 1 -W 30", &overlay.container("h2c1").v4.to_string()).unwrap().is_lossless());
     cni.call("DEL", &[]).ok();
 }

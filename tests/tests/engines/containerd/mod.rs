@@ -252,7 +252,7 @@ fn containers_of_ctr_reach_the_other_host_and_are_cleared_without_del() {
     nothing_left(&overlay, "h1");
     // The name again meets what was left of it, if anything.
     let second = start("webserver-with-a-name");
-    assert_ne!(first, second, "an address rests before it is given again");
+    assert_eq!(first, second, "the name is the container's id, so its address waits for it");
     assert!(overlay.passes("h2c1", second.parse().unwrap()));
     one.run("task kill -s 9 webserver-with-a-name");
     nothing_left(&overlay, "h1");

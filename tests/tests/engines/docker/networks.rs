@@ -108,9 +108,9 @@ fn docker_network_of_one_name_on_two_hosts_is_one_network_apart_from_others() {
     let ended = || look_up(&two, "client", "shop.ctr.overlay.internal 10.42.2.1").is_none().then_some(());
     wait_for("the name to end", LIMIT, ended).unwrap();
 
-    // Restarted, it has an address that nobody had a moment ago.
+    // Restarted, it has the same address.
     two.run("restart -t 0 client");
-    assert_ne!(two.address("client", "front"), client);
+    assert_eq!(two.address("client", "front"), client);
     assert!(two.pings("client", &two.address("neighbour", "front")));
     // The network stays while others on the host use it, and then goes with Docker's.
     one.run("rm -f db common");

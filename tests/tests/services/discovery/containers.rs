@@ -114,7 +114,7 @@ fn containers_find_services_and_register_themselves_where_they_may() {
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
-fn instance_ends_with_its_container_and_comes_back_at_another_address() {
+fn instance_ends_with_its_container_and_comes_back_with_it() {
     let Some(overlay) = overlay() else { return };
     let (lab, _logs) = (&overlay.lab, overlay.lab.logs_on_failure());
     let (view, h2) = (lab.add_namespace("again").unwrap(), gateway(&overlay, "h2"));
@@ -133,7 +133,7 @@ fn instance_ends_with_its_container_and_comes_back_at_another_address() {
     };
     let first = start();
     end();
-    assert_ne!(start(), first, "an address that was just used rests");
+    assert_eq!(start(), first);
     end();
 }
 
