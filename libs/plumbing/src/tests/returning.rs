@@ -65,7 +65,8 @@ fn address_waits_for_its_container_until_somebody_asks_for_it() {
 #[ignore = "needs the lab: cargo lab test"]
 fn proxy_of_an_older_release_keeps_its_address_even_on_a_full_host() {
     on_host(|config| async move {
-        let config = PlumbingConfig { own_prefixes: vec!["10.42.1.0/29".parse().unwrap()], ..config };
+        let mut config = PlumbingConfig { own_prefixes: vec!["10.42.1.0/29".parse().unwrap()], ..config };
+        config.host_addresses.retain(IpAddr::is_ipv4);
         let mut plumber = start(&config).await;
         visit(&mut plumber, "web").await;
         let own = visit(&mut plumber, PROXY_NAME).await;
