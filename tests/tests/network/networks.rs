@@ -466,8 +466,7 @@ fn addresses_have_holders_rest_after_use_and_are_put_right() {
     assert!(code == 5 && said.contains("h2 owns it"), "{code} {said}");
     // Another endpoint gets another address, and the one before rests.
     lab.ctl_ok("h1", &["endpoint", "rm", "held"]).unwrap();
-    lab.ctl_ok("h1", &["endpoint", "add", "next", "--netns", first.view.namespace()]).unwrap();
-    let second = lab.container("next").unwrap();
+    let second = attach(lab, "h1", "next", &[]);
     assert_ne!(second.v4, first.v4);
     assert_eq!(held(lab, "h1", first.v4.into()).as_deref(), Some("resting held"));
     let (_, said) = claim(&first.v4.to_string());
