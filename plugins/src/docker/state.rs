@@ -214,7 +214,7 @@ impl State {
             networks: Store::open(directory.join("networks"))?,
             endpoints: Store::open(directory.join("endpoints"))?,
             images: Store::open(directory.join("images"))?,
-            roster: Store::open(directory.join("containers"))?,
+            roster: Store::open_cache(directory.join("containers"))?,
         })
     }
 

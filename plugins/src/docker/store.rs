@@ -33,18 +33,30 @@ pub(super) struct Store<T> {
 impl<T: Serialize + DeserializeOwned + Clone> Store<T> {
     /// Loads the stored objects. Files from unfinished writes are removed, and an unreadable file is an error.
     pub(super) fn open(directory: PathBuf) -> io::Result<Self> {
+        Self::load(directory, |path, error| {
+            Err(io::Error::new(ErrorKind::InvalidData, format!("{}: {error}", path.display())))
+        })
+    }
+
+    /// Loads objects that can be read from dockerd again. A damaged file is logged and removed.
+    pub(super) fn open_cache(directory: PathBuf) -> io::Result<Self> {
+        Self::load(directory, |path, error| {
+            eprintln!("{} is damaged, and will be read from dockerd again: {error}", path.display());
+            fs::remove_file(path)
+        })
+    }
+
+    fn load(directory: PathBuf, on_damage: impl Fn(&Path, serde_json::Error) -> io::Result<()>) -> io::Result<Self> {
         fs::create_dir_all(&directory)?;
         let mut objects = BTreeMap::new();
         for entry in fs::read_dir(&directory)? {
             let path = entry?.path();
             let id = path.file_stem().and_then(|stem| stem.to_str()).filter(|stem| is_id(stem));
             match (path.extension().and_then(|extension| extension.to_str()), id) {
-                (Some("json"), Some(id)) => {
-                    let object = serde_json::from_slice(&fs::read(&path)?).map_err(|error| {
-                        io::Error::new(ErrorKind::InvalidData, format!("{}: {error}", path.display()))
-                    })?;
-                    objects.insert(id.to_owned(), object);
-                }
+                (Some("json"), Some(id)) => match serde_json::from_slice(&fs::read(&path)?) {
+                    Ok(object) => drop(objects.insert(id.to_owned(), object)),
+                    Err(error) => on_damage(&path, error)?,
+                },
                 (Some("new"), _) => fs::remove_file(&path)?,
                 _ => {}
             }
@@ -120,6 +132,10 @@ mod tests {
         assert!(!directory.path().join("kind/torn.new").exists());
         fs::write(directory.path().join("kind/bad.json"), "{").unwrap();
         assert_eq!(open().unwrap_err().kind(), ErrorKind::InvalidData);
+
+        let cache = Store::<u32>::open_cache(directory.path().join("kind")).unwrap();
+        assert_eq!(cache.iter().map(|(id, _)| id.as_str()).collect::<Vec<_>>(), ["abc"]);
+        assert!(!directory.path().join("kind/bad.json").exists());
     }
 
     #[test]
