@@ -19,7 +19,7 @@ use overlay_tests::{can_make_namespaces, figures, lab_name, package};
 use super::{Driver, FILES, LIMIT};
 use steps::{Action, HALVES, SCALED, SCALED_HOST, Step};
 
-/// What `run look` prints when everything works.
+/// The output of `run look` when everything works.
 const EVERYTHING: &str = "nginx\npostgresql\nreplication\nsentinel";
 const SITE: &str = "shop.example.test";
 /// A little more than the daemon's cooldown.
