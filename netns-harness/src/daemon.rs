@@ -5,7 +5,9 @@ use overlay_control::api::{Request, Response, Status, TakeOver, UpgradeStatus, c
 use overlay_control::codes::Code;
 use overlay_control::{Client, ControlError, ProblemCode};
 use std::fs;
+use std::os::fd::AsRawFd as _;
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::process::{Child, ExitStatus, Output, Stdio};
 use std::sync::PoisonError;
 use std::time::Duration;
@@ -95,12 +97,16 @@ impl Lab {
 
     /// Starts the daemon of a host through a wrapper that execs it, and waits until it answers.
     pub fn start_daemon_under(&self, host: &str, program: &[&str]) -> Result<Duration> {
+        let socket = self.host(host)?.path(SOCKET_PATH);
+        // A child of a killed daemon holds the old socket until it execs, and that socket accepts connections.
+        let predecessor = listening_process(&socket);
         self.spawn_daemon_under(host, program)?;
+
         let host = self.host(host)?;
-        let socket = host.path(SOCKET_PATH);
         let (ended, took) = wait_for(&format!("the control socket of {}", host.name()), MAX_WAIT, || {
             let ended = self.daemon_ended(host);
-            (ended.is_some() || UnixStream::connect(&socket).is_ok()).then_some(ended)
+            let listens = listening_process(&socket).is_some_and(|pid| Some(pid) != predecessor);
+            (ended.is_some() || listens).then_some(ended)
         })
         .with_context(|| self.log_tail(host))?;
         match ended {
@@ -277,4 +283,22 @@ impl Lab {
             eprintln!("{}", self.log_tail(host));
         }
     }
+}
+
+/// The id of the process that made a unix socket listen, if the socket accepts connections.
+fn listening_process(socket: &Path) -> Option<libc::pid_t> {
+    let stream = UnixStream::connect(socket).ok()?;
+    let mut peer = libc::ucred { pid: 0, uid: 0, gid: 0 };
+    let mut length = size_of::<libc::ucred>() as libc::socklen_t;
+    // SAFETY: the pointers lead to a `ucred` and its length, and both outlive the call.
+    let result = unsafe {
+        libc::getsockopt(
+            stream.as_raw_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_PEERCRED,
+            (&raw mut peer).cast(),
+            &raw mut length,
+        )
+    };
+    (result == 0).then_some(peer.pid)
 }
