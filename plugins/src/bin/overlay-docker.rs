@@ -52,8 +52,12 @@ fn main() -> ExitCode {
         *place = PathBuf::from(value);
     }
     let Err(error) = docker::serve(&paths);
-    eprintln!(
-        "error[IO]: the Docker plugin cannot go on\nwhy:   {error}\nnext:  check the paths in `overlay-docker --help`"
-    );
+    let next = match docker::damaged_file(&paths.state) {
+        Some(_) => {
+            "restore that file from a backup, or move it away and recreate the network or container that it describes"
+        }
+        None => "check the paths in `overlay-docker --help`",
+    };
+    eprintln!("error[IO]: the Docker plugin cannot go on\nwhy:   {error}\nnext:  {next}");
     ExitCode::FAILURE
 }

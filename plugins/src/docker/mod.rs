@@ -45,6 +45,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 pub use dockerd::Dockerd;
 pub use driver::Driver;
 pub use hostile::{check_answer, check_call};
+pub use state::damaged_file;
 
 /// Where dockerd looks for the plugin.
 pub const PLUGIN_SOCKET: &str = "/run/docker/plugins/overlayd.sock";

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use overlay_wire::Prefix;
@@ -205,6 +205,15 @@ pub(super) struct State {
     pub(super) endpoints: Store<Endpoint>,
     pub(super) images: Store<ImageLabels>,
     pub(super) roster: Store<Member>,
+}
+
+/// A file in a state directory that keeps the plugin from starting.
+#[must_use]
+pub fn damaged_file(directory: &Path) -> Option<PathBuf> {
+    Store::<Pool>::damaged_file(&directory.join("pools"))
+        .or_else(|| Store::<Network>::damaged_file(&directory.join("networks")))
+        .or_else(|| Store::<Endpoint>::damaged_file(&directory.join("endpoints")))
+        .or_else(|| Store::<ImageLabels>::damaged_file(&directory.join("images")))
 }
 
 impl State {

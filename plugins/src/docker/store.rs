@@ -51,17 +51,23 @@ impl<T: Serialize + DeserializeOwned + Clone> Store<T> {
         let mut objects = BTreeMap::new();
         for entry in fs::read_dir(&directory)? {
             let path = entry?.path();
-            let id = path.file_stem().and_then(|stem| stem.to_str()).filter(|stem| is_id(stem));
-            match (path.extension().and_then(|extension| extension.to_str()), id) {
-                (Some("json"), Some(id)) => match serde_json::from_slice(&fs::read(&path)?) {
+            if let Some(id) = id_of(&path) {
+                match serde_json::from_slice(&fs::read(&path)?) {
                     Ok(object) => drop(objects.insert(id.to_owned(), object)),
                     Err(error) => on_damage(&path, error)?,
-                },
-                (Some("new"), _) => fs::remove_file(&path)?,
-                _ => {}
+                }
+            } else if path.extension().is_some_and(|extension| extension == "new") {
+                fs::remove_file(&path)?;
             }
         }
         Ok(Self { directory, objects })
+    }
+
+    /// A file that [`Store::open`] would refuse. It changes nothing, so another process may call it.
+    pub(super) fn damaged_file(directory: &Path) -> Option<PathBuf> {
+        let is_damaged = |path: &Path| fs::read(path).is_ok_and(|bytes| serde_json::from_slice::<T>(&bytes).is_err());
+        let mut paths = fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path());
+        paths.find(|path| id_of(path).is_some() && is_damaged(path))
     }
 
     pub(super) fn get(&self, id: &str) -> Option<&T> {
@@ -107,6 +113,11 @@ impl<T: Serialize + DeserializeOwned + Clone> Store<T> {
     }
 }
 
+/// The id of the object in a file, if the file is one of a store.
+fn id_of(path: &Path) -> Option<&str> {
+    path.file_name()?.to_str()?.strip_suffix(".json").filter(|stem| is_id(stem))
+}
+
 fn sync(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
@@ -130,8 +141,11 @@ mod tests {
         let again = open().unwrap();
         assert_eq!(again.iter().map(|(id, value)| (id.as_str(), *value)).collect::<Vec<_>>(), [("abc", 7)]);
         assert!(!directory.path().join("kind/torn.new").exists());
+        let damaged = || Store::<u32>::damaged_file(&directory.path().join("kind"));
+        assert_eq!(damaged(), None);
         fs::write(directory.path().join("kind/bad.json"), "{").unwrap();
         assert_eq!(open().unwrap_err().kind(), ErrorKind::InvalidData);
+        assert_eq!(damaged(), Some(directory.path().join("kind/bad.json")));
 
         let cache = Store::<u32>::open_cache(directory.path().join("kind")).unwrap();
         assert_eq!(cache.iter().map(|(id, _)| id.as_str()).collect::<Vec<_>>(), ["abc"]);

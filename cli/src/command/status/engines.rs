@@ -9,9 +9,11 @@ use std::path::Path;
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
 use overlay_plugins::cni_install::CONF_DIR;
-use overlay_plugins::docker::{DOCKER_SOCKET, PLUGIN_SOCKET, STATE_DIR, ask_dockerd};
+use overlay_plugins::docker::{DOCKER_SOCKET, PLUGIN_SOCKET, STATE_DIR, ask_dockerd, damaged_file};
 use overlay_plugins::docker_install::{SERVICE_UNIT, SOCKET_UNIT};
 use overlay_plugins::podman::PodmanInstall;
+use rustix::io::Errno;
+use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use serde_json::Value;
 
 use super::systemd::{self, UnitState};
@@ -31,13 +33,30 @@ pub(in crate::command) fn problems(context: &Context<'_>) -> Vec<Problem> {
 
 fn docker() -> Option<Problem> {
     match fs::metadata(PLUGIN_SOCKET) {
+        Ok(_) if is_plugin_dead() => docker_without_plugin("the plugin has ended, and nothing listens at its socket"),
         Ok(_) => stopped_dockerd(),
-        Err(error) if error.kind() == ErrorKind::NotFound => docker_without_plugin(),
+        Err(error) if error.kind() == ErrorKind::NotFound => docker_without_plugin(&format!("{SOCKET_UNIT} is off")),
         Err(_) => None,
     }
 }
 
-fn docker_without_plugin() -> Option<Problem> {
+/// Whether dockerd's calls fail although the plugin's socket exists.
+fn is_plugin_dead() -> bool {
+    if systemd::state(SOCKET_UNIT) == Some(UnitState::Running) {
+        // A connection would start the service, and `status` changes nothing.
+        return systemd::state(SERVICE_UNIT) == Some(UnitState::Failed);
+    }
+
+    // A blocking call would wait for a hung plugin whose queue is full.
+    let connect = || {
+        let socket = net::socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::NONBLOCK, None)?;
+        net::connect(socket, &SocketAddrUnix::new(PLUGIN_SOCKET)?)
+    };
+    connect() == Err(Errno::CONNREFUSED)
+}
+
+/// `symptom` is given as the reason if nothing else explains it.
+fn docker_without_plugin(symptom: &str) -> Option<Problem> {
     // podman's stand-in for the socket is a link.
     fs::symlink_metadata(DOCKER_SOCKET).ok().filter(|socket| !socket.is_symlink())?;
     // While dockerd waits for the plugin at its start, it does not answer.
@@ -47,11 +66,33 @@ fn docker_without_plugin() -> Option<Problem> {
     }
 
     let install = "overlayctl plugin docker install";
+    let restart = "systemctl reset-failed 'overlay-docker.*' && systemctl start overlay-docker";
     let masked = [SOCKET_UNIT, SERVICE_UNIT].into_iter().find(|unit| systemd::state(unit) == Some(UnitState::Masked));
-    let (why, next) = match masked {
-        Some(unit) => (format!("{unit} is masked"), format!("run `systemctl unmask {unit} && {install}`")),
-        None => (format!("{SOCKET_UNIT} is off"), format!("run `{install}`, or `overlayctl setup`")),
-    };
+    let service = systemd::state(SERVICE_UNIT);
+
+    let why;
+    let next;
+    if let Some(unit) = masked {
+        why = format!("{unit} is masked");
+        next = format!("run `systemctl unmask {unit} && {install}`");
+    } else if let Some(file) = damaged_file(Path::new(STATE_DIR)) {
+        let file = file.display();
+        let start = if service.is_some() { format!(" && {restart}") } else { String::new() };
+        why = format!("the plugin cannot start, because {file} is damaged");
+        next = format!(
+            "restore the file from a backup; or run `mv {file} {file}.damaged{start}`, and recreate the network or \
+             container that it describes"
+        );
+    } else if service == Some(UnitState::Failed) {
+        why = format!("{SERVICE_UNIT} has failed");
+        next = format!("run `{restart}`; if it fails again, `journalctl -u {SERVICE_UNIT}` says why");
+    } else if service.is_some() {
+        why = symptom.to_owned();
+        next = format!("run `{install}`, or `overlayctl setup`");
+    } else {
+        why = "overlay-docker does not run".to_owned();
+        next = "start `overlay-docker` as root".to_owned();
+    }
     missing("Docker", networks, why, next)
 }
 

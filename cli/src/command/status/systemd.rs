@@ -28,13 +28,15 @@ pub(super) fn state(unit: &str) -> Option<UnitState> {
     }
 
     let mut command = Command::new("timeout");
-    command.args(["2", "systemctl", "show", "--property=LoadState,ActiveState", unit]).stdin(Stdio::null());
+    command.args(["2", "systemctl", "show", "--property=LoadState,ActiveState,SubState", unit]).stdin(Stdio::null());
     let output = String::from_utf8(command.output().ok()?.stdout).ok()?;
     let property = |name: &str| output.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
     match (property("LoadState")?, property("ActiveState")?) {
         ("masked", "inactive" | "failed") => Some(UnitState::Masked),
         ("loaded", "inactive") => Some(UnitState::Stopped),
         ("loaded", "failed") => Some(UnitState::Failed),
+        // A program that fails at every start can stay below the unit's start limit for ever.
+        ("loaded", _) if property("SubState") == Some("auto-restart") => Some(UnitState::Failed),
         ("loaded" | "masked", _) => Some(UnitState::Running),
         _ => None,
     }

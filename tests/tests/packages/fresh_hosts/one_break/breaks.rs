@@ -127,6 +127,19 @@ pub(super) static BREAKS: &[Break] = &[
         cause: &["problem[PLUGIN_MISSING]", "overlay-docker.socket is masked"],
         ..PLUGIN
     },
+    Break {
+        name: "plugin's file damaged",
+        damage: "echo '{' >/var/lib/overlay-docker/endpoints/torn.json; systemctl restart overlay-docker || true",
+        cause: &["problem[PLUGIN_MISSING]", "endpoints/torn.json is damaged"],
+        undo: "rm -f /var/lib/overlay-docker/endpoints/torn.*; systemctl reset-failed; systemctl start overlay-docker",
+        ..PLUGIN
+    },
+    Break {
+        name: "plugin started by hand and killed",
+        damage: "systemctl stop overlay-docker.socket overlay-docker; timeout -s KILL 3 overlay-docker || true",
+        cause: &["problem[PLUGIN_MISSING]", "nothing listens at its socket"],
+        ..PLUGIN
+    },
     Break { name: "proxy's service stopped", damage: "systemctl stop overlay-proxy.path overlay-proxy", ..PROXY },
     Break { name: "proxy's socket stopped", damage: "systemctl stop overlay-proxy.path overlay-proxy.socket", ..PROXY },
     Break {
