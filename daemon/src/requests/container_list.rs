@@ -47,8 +47,10 @@ impl ContainerLister {
     }
 
     fn assemble(&self, local: &[EndpointInfo]) -> ContainerList {
-        let (zone, view) = (self.name_state.zone.load_full(), self.gossip_view.view.load_full());
-        let (watched, plan) = (self.service_state.catalogue.load(), self.sites.plan.load_full());
+        let zone = self.name_state.zone.load_full();
+        let view = self.gossip_view.view.load_full();
+        let watched = self.service_state.catalogue.load();
+        let plan = self.sites.plan.load_full();
         let sites: Vec<SiteDetail> = plan.list.sites.iter().filter_map(|site| plan.site(&site.name)).collect();
         let roles = Roles::new(&watched.catalogue, &sites);
 

@@ -25,7 +25,8 @@ impl Area for SetupRecordArea {
             if text.is_none_or(|text| serde_json::from_str(text).is_ok_and(|value: Value| value.is_object())) {
                 review.edits.extend(proposal.edit(key, text.map(str::to_owned)));
             } else {
-                let (why, next) = ("the record of `setup` must be a JSON object", "let `overlayctl` write it");
+                let why = "the record of `setup` must be a JSON object";
+                let next = "let `overlayctl` write it";
                 review.refuse(key, None, ApiError::new(Code::Invalid, "nothing was changed", why, next));
             }
         }

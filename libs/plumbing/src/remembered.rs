@@ -133,7 +133,9 @@ pub(crate) fn spare(
         return Ok(grant);
     }
     // Binary search: giving up none fails, and giving up all of them is the plain grant.
-    let (mut few, mut enough, mut best) = (0, remembered.len(), None);
+    let mut few = 0;
+    let mut enough = remembered.len();
+    let mut best = None;
     while enough - few > 1 {
         let middle = few + (enough - few) / 2;
         match without(middle) {

@@ -15,7 +15,8 @@ const STEPS: u64 = 200;
 
 /// Runs a test with each seed from `first_seed` on. `size` is a percentage of the steps.
 pub(crate) fn run_test(test: &str, first_seed: u64, size: u64) -> Result<Vec<Figure>> {
-    let (program, steps) = (std::env::current_exe()?, (STEPS * size).div_ceil(100));
+    let program = std::env::current_exe()?;
+    let steps = (STEPS * size).div_ceil(100);
     let one = |seed: u64| {
         let mut command = Command::new(&program);
         // With `CI`, a failed download cannot pass as a skipped test.

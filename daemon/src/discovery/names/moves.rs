@@ -50,7 +50,8 @@ impl MoveReporter {
         let mut due = None;
         loop {
             tokio::time::sleep(INTERVAL).await;
-            let (zone, began) = (self.name_state.zone.load_full(), Instant::now());
+            let zone = self.name_state.zone.load_full();
+            let began = Instant::now();
             if zone.serial() == serial && due.is_none_or(|due| began < due) {
                 continue;
             }
@@ -85,7 +86,8 @@ fn report(events: &EventLog, mut moves: Vec<NameMove>) {
 }
 
 fn cause(moved: &NameMove) -> String {
-    let (before, now) = (first_names(&moved.before), first_names(&moved.now));
+    let before = first_names(&moved.before);
+    let now = first_names(&moved.now);
     let what = match moved.kind {
         MoveKind::ArrivedHere => {
             format!(

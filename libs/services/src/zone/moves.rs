@@ -73,7 +73,8 @@ impl NameWatch {
 
     /// Returns the moves as the host `own` sees them. Call it when the zone changes, and at [`Self::poll_timeout`].
     pub fn handle_zone(&mut self, zone: &Zone, own: &str, now: Instant) -> Vec<NameMove> {
-        let (placements, own) = (placements(zone), own.to_ascii_lowercase());
+        let placements = placements(zone);
+        let own = own.to_ascii_lowercase();
 
         let mut remembered = 0;
         self.names.retain(|key, watched| {
@@ -183,7 +184,8 @@ mod tests {
 
     /// The moves that h1 reports, when each zone comes at its second.
     fn moves(first: &[&str], later: &[(u64, &[&str])]) -> Vec<(u64, MoveKind)> {
-        let (start, mut watch) = (Instant::now(), NameWatch::new(&zone(first)));
+        let start = Instant::now();
+        let mut watch = NameWatch::new(&zone(first));
         let mut found = Vec::new();
         for (second, lines) in later {
             let moves = watch.handle_zone(&zone(lines), "h1", start + Duration::from_secs(*second));
@@ -222,7 +224,8 @@ mod tests {
         assert_eq!(moves(&[HERE], &[(1, &[HERE, RECREATED]), (16, &[HERE, RECREATED])]), [(16, SecondContainer)]);
         assert_eq!(moves(&[HERE, SECOND], &[(1, &[HERE]), (16, &[HERE])]), []);
 
-        let (now, mut watch) = (Instant::now(), NameWatch::new(&zone(&[HERE, SECOND])));
+        let now = Instant::now();
+        let mut watch = NameWatch::new(&zone(&[HERE, SECOND]));
         assert_eq!(watch.poll_timeout(), None);
         watch.handle_zone(&zone(&[SECOND]), "h1", now);
         assert_eq!(watch.poll_timeout(), Some(now + RESTART_TIME));

@@ -131,7 +131,9 @@ impl Stage {
     }
 
     fn take_with(&self, driver: Driver, machine: &Machine, Step { action, services, .. }: &Step) -> Result<()> {
-        let (compose, project, all) = (driver.manage(), driver.project(), services.join(" "));
+        let compose = driver.manage();
+        let project = driver.project();
+        let all = services.join(" ");
         let names: Vec<String> = services.iter().map(|service| format!("{project}-{service}-1")).collect();
         let names = names.join(" ");
         let scale =

@@ -59,7 +59,8 @@ pub(super) fn sequence(seed: u64) -> impl Iterator<Item = Step> {
     let bag: Vec<Action> = SHARES.iter().flat_map(|(action, share)| (0..*share).map(|_| *action)).collect();
     std::iter::repeat_with(move || {
         let mut below = |count: usize| random.next_u32() as usize % count;
-        let (action, host) = (bag[below(bag.len())], below(HALVES.len()));
+        let action = bag[below(bag.len())];
+        let host = below(HALVES.len());
         let one = vec![HALVES[host][below(HALVES[host].len())]];
         match action {
             Action::Scale(_) => {

@@ -30,7 +30,8 @@ const POLL: Duration = Duration::from_millis(600);
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn status_names_each_break_trace_stops_and_the_advice_mends_it() -> Result<()> {
-    let (seed, steps) = (number("OVERLAY_SEED", 1)?, number("OVERLAY_STEPS", SAMPLE_STEPS)?);
+    let seed = number("OVERLAY_SEED", 1)?;
+    let steps = number("OVERLAY_STEPS", SAMPLE_STEPS)?;
     println!("OVERLAY_SEED={seed} OVERLAY_STEPS={steps}");
     let began = Instant::now();
     let Some(cluster) = Cluster::start()? else { return Ok(()) };
