@@ -42,6 +42,9 @@ const MIN_GAP: Duration = Duration::from_secs(1);
 /// Least time between two reconciles caused by rules of a firewall that is in the way. Some programs change theirs all the time.
 const FOREIGN_GAP: Duration = Duration::from_secs(3);
 
+/// The same while no firewall is in the way. A reload may have removed the rules that admit the overlay.
+const FOREIGN_GAP_WITHOUT_PROBLEMS: Duration = Duration::from_secs(10);
+
 /// Commands that may wait for the thread.
 const QUEUE: usize = 64;
 
@@ -439,7 +442,7 @@ async fn serve(
     // The retry delay while links wait for their tables, since `nft` may fail only at the start. It doubles until the
     // full check comes first.
     let mut retry_after = MIN_GAP;
-    // The time to check whether another firewall's new rules have ended a problem.
+    // The time to check whether another firewall's new rules have caused or ended a problem.
     let mut recheck: Option<Instant> = None;
     loop {
         let due = pending.map_or_else(|| Instant::now() + FULL_CHECK, |(at, _)| at);
@@ -471,7 +474,9 @@ async fn serve(
                     continue;
                 }
                 if change == Change::ForeignRules {
-                    recheck = recheck.or(plumber.has_firewall_problems().then(|| Instant::now() + FOREIGN_GAP));
+                    let gap = if plumber.has_firewall_problems() { FOREIGN_GAP } else { FOREIGN_GAP_WITHOUT_PROBLEMS };
+                    let at = Instant::now() + gap;
+                    recheck = Some(recheck.map_or(at, |planned| planned.min(at)));
                     continue;
                 }
                 let scope = if change == Change::Nft { Scope::Everything } else { Scope::Routing };
