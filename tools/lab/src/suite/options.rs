@@ -13,7 +13,7 @@ use crate::checks;
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("some").args(["names", "changed", "area"]).multiple(true))]
 pub(crate) struct Options {
-    /// Run only these: a system test (`policy`), a crate (`daemon`) or one program (`cli/golden`). Add `::WORD` for the tests whose
+    /// Run only these: a system test (`policy`), a crate (`daemon`) or one program (`cli/commands`). Add `::WORD` for the tests whose
     /// name contains it.
     #[arg(value_name = "NAME")]
     names: Vec<String>,

@@ -61,10 +61,10 @@ const CLOSEST: &[(&str, &str)] = &[
     ("dist/kubernetes/", "tests/chart tests/kubernetes tests/metrics"),
     (
         "docs/",
-        "tests/guides config/manual control/lib::manual daemon/lib::manual forwarder/lib::manual http-routes/lib::manual",
+        "tests/guides config/files::manual control/lib::manual daemon/lib::manual forwarder/lib::manual http-routes/lib::manual",
     ),
     ("docs/results/", "bench::on_record"),
-    ("examples/", "config/examples tests/guides"),
+    ("examples/", "config/files::examples tests/guides"),
     ("examples/kubernetes/", "tests/guides tests/kubernetes"),
     ("libs/formats/", "tests/coexistence tests/policy_model"),
     ("libs/forwarder/", "tests/connectivity tests/encapsulator tests/workers"),
@@ -233,7 +233,7 @@ mod tests {
     fn name_stands_for_a_system_test_a_crate_or_some_tests_of_them() {
         assert_eq!(chosen("policy").unwrap(), ["tests/policy"]);
         assert_eq!(chosen("daemon/").unwrap(), ["daemon/lib", "daemon/overlayd"]);
-        assert_eq!(chosen("cli/golden docker::a::b docker::c").unwrap(), ["cli/golden", "tests/docker a::b c"]);
+        assert_eq!(chosen("cli/commands docker::a::b docker::c").unwrap(), ["cli/commands", "tests/docker a::b c"]);
         assert_eq!(chosen("join::a join join::b").unwrap(), ["tests/join"]);
         assert_eq!(chosen("services/ services").unwrap(), ["services/lib", "tests/services"]);
         assert!(chosen("::manual").unwrap().contains(&"control/lib manual".to_owned()));

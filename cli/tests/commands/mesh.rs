@@ -1,9 +1,5 @@
 //! The mesh's commands: which changes they send, and what they show.
 
-#[path = "support/answers.rs"]
-mod answers;
-mod support;
-
 use std::cell::Cell;
 use std::sync::mpsc;
 
@@ -15,7 +11,9 @@ use overlay_control::codes::Code;
 use overlay_wire::gossip::sites::Subject;
 use overlay_wire::service::{MESH_META, Span};
 use serde_json::{Value, json};
-use support::{Answer, Daemon, code, stderr, stdout};
+
+use crate::answers;
+use crate::support::{Answer, Daemon, code, stderr, stdout};
 
 /// The definitions that the daemon has.
 const KNOWN: [(Subject, &str, &str); 3] = [

@@ -1,14 +1,13 @@
 //! `overlayctl trace` in the pod of the gateway's controller, where no daemon answers.
 
-mod support;
-
 use overlay_control::api::{ApiError, GatewayWay, Request, Response, SiteRequest};
 use overlay_control::codes::{Code, exit};
 use overlay_routes::gateway::{Backend, RouteRule, SiteRules};
 use overlay_routes::matching::RegexOrder;
 use overlay_routes::nginx::{Extras, NewQuery};
 use serde_json::json;
-use support::{Daemon, code, stderr, stdout};
+
+use crate::support::{Daemon, code, stderr, stdout};
 
 fn to_web() -> RouteRule {
     let backend = Backend { pool: Some("shop/web:80".to_owned()), weight: 1, ..Backend::default() };

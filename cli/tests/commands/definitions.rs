@@ -1,9 +1,5 @@
 //! Commands that change definitions: their bases, their retries, and the choice of lost versions.
 
-#[path = "support/answers.rs"]
-mod answers;
-mod support;
-
 use std::cell::Cell;
 use std::io::Write as _;
 use std::process::{Command, Output, Stdio};
@@ -15,7 +11,9 @@ use overlay_control::api::{
 };
 use overlay_control::codes::Code;
 use overlay_wire::definition::{Key, Kind, VersionId};
-use support::{Answer, Daemon, code, no_room, stderr, stdout};
+
+use crate::answers;
+use crate::support::{Answer, Daemon, code, no_room, stderr, stdout};
 
 const UNREACHED: &str = "could not reach h3";
 

@@ -1,13 +1,10 @@
 //! Compares tables and JSON with the files in `tests/golden`. `UPDATE_GOLDEN=1 cargo lab test cli` regenerates
 //! them.
 
-#[path = "support/answers.rs"]
-mod answers;
-mod support;
-
 use std::path::Path;
 
-use support::{Answer, Daemon, code, stderr, stdout};
+use crate::answers;
+use crate::support::{Answer, Daemon, code, stderr, stdout};
 
 /// Name, arguments, exit code.
 const CASES: &[(&str, &[&str], i32)] = &[

@@ -1,14 +1,12 @@
 //! Upgrades from releases that cannot hand over: `overlayctl upgrade` restarts them, and `dist/install` knows which to kill.
 
-#[path = "support/answers.rs"]
-mod answers;
-mod support;
-
 use std::process::Command;
 
 use overlay_control::api::{ApiError, Request, Response};
 use overlay_control::codes::Code;
-use support::{Daemon, code, stderr, stdout};
+
+use crate::answers;
+use crate::support::{Daemon, code, stderr, stdout};
 
 #[test]
 fn daemon_that_cannot_hand_over_is_restarted_only_if_it_is_the_service() {

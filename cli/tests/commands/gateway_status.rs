@@ -1,13 +1,12 @@
 //! `overlayctl kubernetes` on a cluster with the gateway, against a script that stands in for kubectl.
 
-mod support;
-
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Output};
 use std::sync::{Mutex, PoisonError};
 
 use serde_json::{Value, json};
-use support::{code, stderr, stdout};
+
+use crate::support::{code, stderr, stdout};
 
 /// Prints the file that is named after the verb and its object, or fails with the one that ends in `.error`.
 const KUBECTL: &str = r#"#!/bin/sh

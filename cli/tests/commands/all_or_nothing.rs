@@ -1,15 +1,13 @@
 //! Commands that make two changes apply both or neither.
 
-#[path = "support/answers.rs"]
-mod answers;
-mod support;
-
 use std::sync::mpsc;
 
 use overlay_config::{Origin, OriginLayer, Setting};
 use overlay_control::api::{ApiError, EdgeRequest, Request, Response, SaidBy, ServiceRequest, ServiceResponse};
 use overlay_control::codes::Code;
-use support::{Answer, Daemon, stderr};
+
+use crate::answers;
+use crate::support::{Answer, Daemon, stderr};
 
 /// What the daemon knows of the service beforehand.
 #[derive(Clone, Copy, PartialEq, Eq)]

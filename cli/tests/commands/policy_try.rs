@@ -1,15 +1,14 @@
 //! `overlayctl kubernetes policy try` against a script that stands in for kubectl. `UPDATE_GOLDEN=1` regenerates the files in
 //! `tests/golden`.
 
-mod support;
-
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::{Mutex, PoisonError};
 
 use serde_json::{Value, json};
-use support::{code, stderr, stdout};
+
+use crate::support::{code, stderr, stdout};
 
 /// Prints the file that is named after the verb and its object, or fails with the one that ends in `.error`. It keeps what it was
 /// asked and given.

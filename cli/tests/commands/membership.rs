@@ -1,9 +1,5 @@
 //! Tokens, passphrases and exports: what is read from where, and what is never overwritten.
 
-#[path = "support/answers.rs"]
-mod answers;
-mod support;
-
 use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -13,7 +9,9 @@ use overlay_control::api::{
     ApiError, Finding, FindingStatus, MembershipRequest, MembershipResponse, Request, Response, RouteEntry, Status,
 };
 use overlay_control::codes::Code;
-use support::{Answer, Daemon, code, stderr, stdout};
+
+use crate::answers;
+use crate::support::{Answer, Daemon, code, stderr, stdout};
 
 fn not_member() -> ApiError {
     ApiError::new(Code::NotMember, "not a member: run overlayctl init or join", "why", "next")

@@ -1,14 +1,12 @@
 //! How commands fail: code, what, why, next, and the exit code.
 
-#[path = "support/answers.rs"]
-mod answers;
-mod support;
-
 use std::process::{Command, Stdio};
 
 use overlay_control::api::{ApiError, Request, Response, SiteInfo, SiteList, SiteRequest};
 use overlay_control::codes::Code;
-use support::{Daemon, code, ctl, stderr, stdout};
+
+use crate::answers;
+use crate::support::{Daemon, code, ctl, stderr, stdout};
 
 #[test]
 fn daemon_that_does_not_run_is_said_with_exit_3() {

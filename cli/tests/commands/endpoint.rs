@@ -1,12 +1,11 @@
 //! `endpoint add` in real network namespaces, with a daemon made of canned answers. Needs root.
 
-mod support;
-
 use std::process::{Command, Output};
 use std::sync::{Arc, Mutex};
 
 use overlay_control::api::{EndpointLease, Request, Response};
-use support::{Daemon, code, stderr, stdout};
+
+use crate::support::{Daemon, code, stderr, stdout};
 
 const HOST_LINK: &str = "ov-test";
 const PEER_LINK: &str = "op-test";

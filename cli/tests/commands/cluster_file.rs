@@ -2,8 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
-mod support;
-
 use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::process::{Command, Output, Stdio};
@@ -17,9 +15,10 @@ use overlay_control::{ApiError, Code};
 use overlay_wire::definition::{Key, Kind, VersionId};
 use overlay_wire::gossip::sites::Subject;
 use serde_json::{Value, json};
-use support::{Daemon, code, stderr, stdout};
 
-const EXAMPLE: &str = include_str!("../../examples/cluster.toml");
+use crate::support::{Daemon, code, stderr, stdout};
+
+const EXAMPLE: &str = include_str!("../../../examples/cluster.toml");
 /// The daemon refuses every definition with this address.
 const TAKEN: &str = "192.0.2.66";
 

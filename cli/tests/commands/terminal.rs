@@ -1,13 +1,11 @@
 //! What `status` and tables look like on a terminal and in a pipe. `script`, of util-linux, provides the terminal.
 
-#[path = "support/answers.rs"]
-mod answers;
-mod support;
-
 use std::process::{Command, Stdio};
 
 use overlay_control::api::Response;
-use support::{Answer, Daemon, stdout};
+
+use crate::answers;
+use crate::support::{Answer, Daemon, stdout};
 
 const ESCAPE: char = '\u{1b}';
 
@@ -81,5 +79,5 @@ fn every_list_fits_100_columns() {
 fn hidden_column_is_named_and_a_pipe_gets_it() {
     let daemon = wordy_daemon();
     assert!(on_terminal(&daemon, "peer list", "1").contains("note: no room for HANDSHAKE"));
-    assert_eq!(on_terminal(&daemon, "peer list | cat", "1"), include_str!("golden/peer-list.txt"));
+    assert_eq!(on_terminal(&daemon, "peer list | cat", "1"), include_str!("../golden/peer-list.txt"));
 }

@@ -1,14 +1,12 @@
 //! Commands that take a name in place of an address.
 
-#[path = "support/answers.rs"]
-mod answers;
-mod support;
-
 use std::sync::mpsc;
 
 use overlay_control::api::{ApiError, Request, ResolvedAddress, ResolvedName, Response};
 use overlay_control::codes::Code;
-use support::{Answer, Daemon, code, stderr};
+
+use crate::answers;
+use crate::support::{Answer, Daemon, code, stderr};
 
 /// `app` is in two networks, and shares the second with `db`.
 fn resolve(name: &str) -> Answer {
