@@ -158,7 +158,7 @@ impl Lab {
     pub fn open(name: &str, binaries: Binaries) -> Result<Lab> {
         let directory = Directory::of(name);
         if !directory.exists() {
-            bail!("there is no lab {name}; `cargo lab up` makes one");
+            bail!("there is no lab {name}; `{} up` makes one", crate::lab_command());
         }
         let state = directory.load()?;
         Ok(Lab::assemble(name, directory, state, binaries, false))

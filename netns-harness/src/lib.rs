@@ -56,7 +56,9 @@ pub use errors::only_print_logged_errors;
 pub use http::http_get;
 pub use lab::{Container, Host, Lab, LogsOnFailure};
 pub use nat::Nat;
-pub use overlay_packaging::binaries::{Binaries, Profile, cargo, target_directory, workspace};
+pub use overlay_packaging::binaries::{
+    Binaries, Profile, cargo, is_from_release, lab_command, target_directory, workspace,
+};
 pub use ping::{PingReport, Pings, ping};
 pub use proxy::Proxy;
 pub use spec::{HostSpec, Impairment, Topology};

@@ -66,7 +66,7 @@ pub fn copy_directory(revision: &str, path: &str, to: &Path) -> Result<()> {
 }
 
 /// Translates a release number into its commit.
-fn for_git(revision: &str) -> &str {
+pub fn for_git(revision: &str) -> &str {
     RELEASES.iter().find(|(number, _)| *number == revision).map_or(revision, |(_, commit)| commit)
 }
 

@@ -97,6 +97,12 @@ impl InstallLock {
 
 /// The file that is locked while packages are installed.
 fn lock_file() -> Result<(File, PathBuf)> {
+    // A release has no build directory, and its folder may be read-only.
+    if crate::is_from_release() {
+        let path = std::env::current_exe()?;
+        return Ok((File::open(&path)?, path));
+    }
+
     let path = target_directory()?.join("installing");
     let file = File::create(&path).with_context(|| format!("making {}", path.display()))?;
     Ok((file, path))

@@ -44,8 +44,9 @@ impl Directory {
         }
         let directory = Directory::of(lab);
         fs::create_dir_all(ROOT).with_context(|| format!("making {ROOT} (are you root?)"))?;
-        fs::create_dir(&directory.0)
-            .with_context(|| format!("the lab {lab} is there already; `cargo lab clean {lab}` removes it"))?;
+        fs::create_dir(&directory.0).with_context(|| {
+            format!("the lab {lab} is there already; `{} clean {lab}` removes it", crate::lab_command())
+        })?;
         if let Some(owner) = ProcessId::current() {
             fs::write(directory.0.join("owner"), owner.to_string())?;
         }
@@ -83,8 +84,9 @@ impl Directory {
 
     pub(crate) fn load(&self) -> Result<LabState> {
         let path = self.0.join("lab.json");
-        let text = fs::read_to_string(&path)
-            .with_context(|| format!("there is no lab at {}; `cargo lab up` makes one", self.0.display()))?;
+        let text = fs::read_to_string(&path).with_context(|| {
+            format!("there is no lab at {}; `{} up` makes one", self.0.display(), crate::lab_command())
+        })?;
         serde_json::from_str(&text).with_context(|| format!("reading {}", path.display()))
     }
 

@@ -17,30 +17,34 @@ mod tally;
 #[cfg(test)]
 mod tests;
 mod times;
-mod usage;
+pub(crate) mod usage;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_lab::machine::in_ci;
 use overlay_lab::rights::Rights;
 use overlay_lab::{packages, signals};
 use overlay_netns_harness::{ProcessorShare, clean, interrupt, target_directory, workspace};
+use overlay_packaging::progress::minutes;
 use std::collections::VecDeque;
 use std::fs::{File, TryLockError};
 use std::io::{ErrorKind, Write as _};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use self::crowd::Crowd;
 use self::job::{Job, Priority, Setting};
 pub(crate) use self::options::Options;
 use self::plan::{Case, Plan, Reach};
-use self::programs::{Built, Kind};
+use self::programs::{Built, Gossip, Kind};
 pub(crate) use self::report::result_line;
 use self::selection::Choice;
 use self::sizes::{Size, Sizes};
 use self::tally::{Postponed, Skips, Tally, TimeLimits};
 use self::times::{Cost, RECORD, Times};
+
+/// The shortest time between two lines that say how many programs are left.
+const PROGRESS_EVERY: Duration = Duration::from_secs(30);
 
 /// Runs the suite, or a part of it.
 pub(crate) fn run(options: &Options) -> Result<ExitCode> {
@@ -101,9 +105,12 @@ impl Request<'_> {
         if self.options.has_lints() {
             Built::everything()
         } else if self.options.is_whole() {
-            Built::all_tests()
+            Built::tour()
         } else {
-            Built::only(&self.chosen.iter().map(|choice| &choice.program).collect::<Vec<_>>())
+            // `.ci/run` keeps to the gate's build, whatever it is asked to run.
+            let is_large = self.options.has_areas() || lints::are_in_the_build();
+            let gossip = if is_large { Gossip::Optimised } else { Gossip::Plain };
+            Built::only(&self.chosen.iter().map(|choice| &choice.program).collect::<Vec<_>>(), gossip)
         }
     }
 
@@ -256,10 +263,21 @@ impl Suite {
     /// Runs jobs side by side, and returns the tests that they leave for the quiet phase.
     fn crowd(&mut self, jobs: Vec<Job>) -> Result<Vec<Postponed>> {
         println!("-- running; the output is in {}", self.crowd.logs().display());
+        let began = Instant::now();
+        let mut last_told = began;
+        let all = jobs.len();
+        let mut left = all;
+
         let mut postponed = Vec::new();
         self.crowd.run(jobs, |finished| {
             self.times.jobs.insert(finished.job.name.clone(), finished.cost);
             postponed.extend(self.tally.add(&finished, &[]));
+
+            left -= 1;
+            if left > 0 && last_told.elapsed() >= PROGRESS_EVERY {
+                println!("-- {left} of {all} programs left after {}", minutes(began.elapsed()));
+                last_told = Instant::now();
+            }
         })?;
         Ok(postponed)
     }

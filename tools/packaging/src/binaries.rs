@@ -1,12 +1,14 @@
 //! Finding and building the programs a lab runs.
 
-use anyhow::{Context as _, Result, ensure};
-use std::io::IsTerminal as _;
+use anyhow::{Result, ensure};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::OnceLock;
 
-const LAB_PROGRAMS: [&str; 8] = [
+use crate::progress;
+
+/// The programs that labs and the tour of the tests run.
+pub const LAB_PROGRAMS: [&str; 8] = [
     "overlayd",
     "overlayctl",
     "overlay-cni",
@@ -41,22 +43,19 @@ pub struct Binaries {
 }
 
 impl Binaries {
-    /// Builds the programs of a lab. `OVERLAY_BIN_DIR` names ready ones instead.
+    /// Builds the programs of a lab, unless there are [ready](Binaries::ready) ones.
     pub fn build(profile: Profile) -> Result<Binaries> {
         Binaries::build_only(profile, &LAB_PROGRAMS)
     }
 
     /// Like [`Binaries::build`], for the named programs.
     pub fn build_only(profile: Profile, programs: &[&str]) -> Result<Binaries> {
-        if let Some(directory) = std::env::var_os("OVERLAY_BIN_DIR") {
-            return Ok(Binaries { directory: PathBuf::from(directory) });
+        if let Some(ready) = Binaries::ready() {
+            return Ok(ready);
         }
         let target = target_directory()?;
         let mut command = cargo();
         command.arg("build");
-        if profile == Profile::Dev && !std::io::stderr().is_terminal() {
-            command.arg("--quiet");
-        }
         if std::env::var_os("CARGO_TARGET_DIR").is_none() {
             command.arg("--target-dir").arg(&target);
         }
@@ -69,14 +68,16 @@ impl Binaries {
     /// compiled. Cargo still compiles only what the named programs need.
     pub fn compile(build: Command, profile: Profile, programs: &[&str], target: &Path) -> Result<Binaries> {
         for arguments in build_arguments(profile, programs) {
-            let mut command = copy_command(&build);
-            command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null());
-
-            let status = command.status().context("cargo could not be started")?;
+            let status = progress::run(copy_command(&build).args(arguments), |_| {})?;
             ensure!(status.success(), "building the programs failed ({status}); the compiler's messages are above");
         }
 
         Ok(Binaries { directory: target.join(if profile == Profile::Release { "release" } else { "debug" }) })
+    }
+
+    /// The programs that need no build: those in `OVERLAY_BIN_DIR`, or else those of the release that this lab came with.
+    pub fn ready() -> Option<Binaries> {
+        std::env::var_os("OVERLAY_BIN_DIR").map(PathBuf::from).or_else(release_directory).map(Binaries::at)
     }
 
     /// Ready programs in a directory.
@@ -96,14 +97,35 @@ impl Binaries {
         let target = target_directory().unwrap_or_else(|_| workspace().join("target"));
         let age = |name: &str| target.join(name).join("overlayctl").metadata().and_then(|data| data.modified()).ok();
         let name = if age("release") > age("debug") { "release" } else { "debug" };
-        let named = std::env::var_os("OVERLAY_BIN_DIR").map(PathBuf::from);
-        Binaries { directory: named.unwrap_or_else(|| target.join(name)) }
+        Binaries::ready().unwrap_or_else(|| Binaries::at(target.join(name)))
     }
 
     /// The path of one program.
     pub fn path(&self, program: &str) -> String {
         self.directory.join(program).to_string_lossy().into_owned()
     }
+}
+
+/// Whether this program runs from a release's tarball. There is no source tree then.
+pub fn is_from_release() -> bool {
+    release_directory().is_some()
+}
+
+/// The words with which the user starts the lab, for advice.
+pub fn lab_command() -> String {
+    let typed = std::env::args_os().next().filter(|_| is_from_release());
+    let Some(typed) = typed else { return "cargo lab".to_owned() };
+
+    let typed = typed.to_string_lossy();
+    let is_plain = typed.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c));
+    if is_plain { typed.into_owned() } else { format!("'{}'", typed.replace('\'', r"'\''")) }
+}
+
+/// The `bin` of the unpacked tarball that this program lies in.
+fn release_directory() -> Option<PathBuf> {
+    let program = std::env::current_exe().ok()?;
+    let directory = program.parent().filter(|directory| directory.ends_with("bin"))?;
+    directory.with_file_name("overlayd.service").is_file().then(|| directory.to_owned())
 }
 
 /// Cargo, in the workspace.

@@ -7,3 +7,4 @@ pub mod debian;
 pub mod image;
 pub mod platform;
 pub mod process;
+pub mod progress;

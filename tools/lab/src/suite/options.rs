@@ -72,6 +72,10 @@ impl Options {
         if self.size() == Size::All { TimeLimits::Judged } else { TimeLimits::Shown }
     }
 
+    pub(super) fn has_areas(&self) -> bool {
+        !self.area.is_empty()
+    }
+
     pub(super) fn has_lints(&self) -> bool {
         self.is_whole() && self.size() > Size::Tour
     }
@@ -84,7 +88,7 @@ impl Options {
     pub(super) fn packages(&self, size: Size) -> Vec<Need> {
         match size {
             Size::Gate => [packages::TOUR, packages::GATE].concat(),
-            Size::All if self.is_whole() || !self.area.is_empty() => {
+            Size::All if self.is_whole() || self.has_areas() => {
                 [packages::TOUR, packages::GATE, packages::AREAS].concat()
             }
             Size::Tour | Size::All => packages::TOUR.to_vec(),

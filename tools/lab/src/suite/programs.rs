@@ -4,12 +4,12 @@
 //! a few programs reuses everything that a build of all has compiled. `cargo test -p` would compile most dependencies again.
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_netns_harness::cargo;
+use overlay_netns_harness::{cargo, workspace};
+use overlay_packaging::binaries::LAB_PROGRAMS;
+use overlay_packaging::progress;
 use serde::Deserialize;
 use std::collections::BTreeMap;
-use std::io::{BufRead as _, BufReader, IsTerminal as _};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 
 use crate::checks::{Crate, Target};
 
@@ -18,6 +18,13 @@ pub(super) const SYSTEM: &str = "tests";
 /// The crate whose own tests install packages and boot whole hosts, and the area that they belong to.
 const LAB: [&str; 2] = ["lab", "bench"];
 const AREA_OF_LAB: &str = "packages";
+/// The wrapper that keeps the compiler from optimising tests.
+const COMPILER_WRAPPER: &str = ".cargo/rustc-for-tests";
+/// Cargo's options for runs with large clusters and simulations. The demo and the tour are over sooner without it.
+const OPTIMISED_GOSSIP: [&str; 2] = [
+    "--config=profile.dev.package.overlay-routing.opt-level=1",
+    "--config=profile.dev.package.overlay-routing.codegen-units=1",
+];
 /// Crates and programs whose tests only compute, and never wait for anything.
 const COMPUTING: [&str; 7] = ["dataplane", "fuzz", "routing", "services", "wire", "tests/sim", "tests/policy_model"];
 
@@ -135,6 +142,15 @@ fn modules_of_area(root: &Path) -> Result<Vec<String>> {
     })
 }
 
+/// How `routing` is compiled. Every crate above it is compiled once for each choice.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Gossip {
+    /// As for the demonstration.
+    #[default]
+    Plain,
+    Optimised,
+}
+
 /// The files that a build has made.
 #[derive(Debug, Default)]
 pub(super) struct Built {
@@ -142,6 +158,7 @@ pub(super) struct Built {
     pub(super) files: BTreeMap<PathBuf, PathBuf>,
     /// The directory of `overlayd` and the other programs, if they were built.
     pub(super) directory: Option<PathBuf>,
+    gossip: Gossip,
 }
 
 /// The part of one of cargo's messages that names a built program.
@@ -160,21 +177,24 @@ struct Profile {
 impl Built {
     /// Builds every program, test, example and benchmark.
     pub(super) fn everything() -> Result<Built> {
-        let mut built = Built::default();
+        let mut built = Built { gossip: Gossip::Optimised, ..Built::default() };
         built.add(&["build", "--all-targets"])?;
         Ok(built)
     }
 
-    /// Builds every program and test.
-    pub(super) fn all_tests() -> Result<Built> {
+    /// Builds every test, and the programs that the tour runs.
+    pub(super) fn tour() -> Result<Built> {
+        let mut words = vec!["build", "--tests"];
+        words.extend(LAB_PROGRAMS.into_iter().flat_map(|program| ["--bin", program]));
+
         let mut built = Built::default();
-        built.add(&["build", "--bins", "--tests"])?;
+        built.add(&words)?;
         Ok(built)
     }
 
     /// Builds these test programs, and the product if one of them makes clusters.
-    pub(super) fn only(programs: &[&Program]) -> Result<Built> {
-        let mut built = Built::default();
+    pub(super) fn only(programs: &[&Program], gossip: Gossip) -> Result<Built> {
+        let mut built = Built { gossip, ..Built::default() };
         let (integration, unit): (Vec<&Program>, Vec<&Program>) = programs.iter().partition(|one| one.is_a("test"));
         let mut words = vec!["build"];
         words.extend(integration.iter().flat_map(|one| one.selector()));
@@ -203,20 +223,21 @@ impl Built {
     fn add(&mut self, words: &[&str]) -> Result<()> {
         let mut command = cargo();
         command.args(words).args(["--workspace", "--message-format=json-render-diagnostics"]);
-        if !std::io::stderr().is_terminal() {
-            command.arg("--quiet");
+        if self.gossip == Gossip::Optimised {
+            command.args(OPTIMISED_GOSSIP);
         }
-        let mut child =
-            command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().context("cargo could not be started")?;
-        for line in BufReader::new(child.stdout.take().context("cargo has no output")?).lines() {
-            let Ok(artifact) = serde_json::from_str::<Artifact>(&line?) else { continue };
+        if std::env::var_os("RUSTC_WRAPPER").is_none() {
+            command.env("RUSTC_WRAPPER", workspace().join(COMPILER_WRAPPER));
+        }
+
+        let status = progress::run(&mut command, |line| {
+            let Ok(artifact) = serde_json::from_str::<Artifact>(line) else { return };
             if artifact.profile.test {
                 self.files.insert(artifact.target.src_path, artifact.executable);
             } else if artifact.target.name == "overlayd" {
                 self.directory = artifact.executable.parent().map(Path::to_owned);
             }
-        }
-        let status = child.wait()?;
+        })?;
         ensure!(status.success(), "the tests do not compile ({status}); the compiler's messages are above");
         Ok(())
     }

@@ -37,7 +37,7 @@ impl Processes {
 }
 
 /// The time of the children that this process has waited for.
-pub(super) fn of_children() -> Duration {
+pub(crate) fn of_children() -> Duration {
     Stat::parse(&fs::read_to_string("/proc/self/stat").unwrap_or_default()).map_or(Duration::ZERO, |stat| stat.children)
 }
 
