@@ -1,5 +1,5 @@
 //! The demonstration: three hosts with two containers each, once per encapsulation, and two containers of a real engine
-//! where one is installed. It ends with a request through a site. When everything works, its output fits a terminal of 80 by 24 characters.
+//! where one is installed. It can end with a request through a site. When everything works, its output fits a terminal of 80 by 24 characters.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
@@ -8,7 +8,9 @@ use overlay_lab::signals;
 use overlay_lab::statistics::median;
 use overlay_netns_harness::load::{self, Amount, Content, Server};
 use overlay_netns_harness::timing::MAX_WAIT;
-use overlay_netns_harness::{Binaries, Cluster, Container, HostSpec, Lab, Profile, Topology, ping, wait_for};
+use overlay_netns_harness::{
+    Binaries, Cluster, Container, HostSpec, Lab, Profile, Topology, is_from_release, lab_command, ping, wait_for,
+};
 use std::net::{IpAddr, SocketAddr};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -17,6 +19,8 @@ mod engine;
 mod simulation;
 mod site;
 
+/// The programs that every demonstration runs.
+const PROGRAMS: [&str; 5] = ["overlayd", "overlayctl", "overlay-cni", "overlay-docker", "overlay-lab"];
 const ENCAPSULATIONS: [&str; 3] = ["wireguard", "gre", "ipip"];
 /// A port every container may reach.
 const OPEN_PORT: u16 = 5001;
@@ -34,6 +38,7 @@ announces a new route, containers talk across hosts over IPv4 and IPv6, and
 a rule closes one port.
 ";
 const ROOTLESS: &str = "This ran in a user namespace. Docker, podman and the fast path need real root.";
+const WITHOUT_SITE: &str = "`cargo lab demo --site` also builds the HTTP proxy, and calls a site.";
 const UNOPTIMISED: &str = "\
 These rates come from an unoptimised build. The installed programs are several
 times faster; `cargo lab demo --release` builds and measures those.";
@@ -49,6 +54,9 @@ pub(crate) struct Options {
     /// Run the optimised programs, which take several minutes longer to build.
     #[arg(long)]
     release: bool,
+    /// Also build the HTTP proxy, and send a request through a site. The lab of a release always does.
+    #[arg(long)]
+    site: bool,
 }
 
 fn parse_seconds(text: &str) -> Result<Duration> {
@@ -59,10 +67,13 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     let profile = if options.release { Profile::Release } else { Profile::Dev };
     let rights = match signals::interruptibly(Rights::find)? {
         Ok(rights) => rights,
+        // A release has no simulator.
+        Err(obstacle) if is_from_release() => return Err(obstacle.into()),
         Err(obstacle) => return signals::interruptibly(|| simulation::show(&obstacle, profile)),
     };
-    println!("Building the programs. The first build takes a few minutes.");
-    let binaries = signals::interruptibly(|| Binaries::build(profile))?;
+    let has_site = options.site || Binaries::ready().is_some();
+    let programs: Vec<&str> = PROGRAMS.into_iter().chain(has_site.then_some("overlay-proxy")).collect();
+    let binaries = crate::manage::build(profile, &programs)?;
     rights.take()?;
     signals::clean_on_interrupt();
 
@@ -80,7 +91,8 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         )?;
         let shown = show(&lab, over, options.seconds).and_then(|()| {
             let engine = || if rights.are_full() { engine::show(&lab) } else { Ok(vec![ROOTLESS.to_owned()]) };
-            let once = || anyhow::Ok([engine()?, vec![site::show(&lab)?]].concat());
+            let site = || if has_site { site::show(&lab) } else { Ok(WITHOUT_SITE.to_owned()) };
+            let once = || anyhow::Ok([engine()?, vec![site()?]].concat());
             closing = Some(closing.take().map_or_else(once, Ok)?);
             Ok(())
         });
@@ -91,11 +103,11 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     }
     println!();
     closing.into_iter().flatten().for_each(|line| println!("{line}"));
-    if !options.release {
+    if !options.release && !is_from_release() {
         println!("{UNOPTIMISED}");
     }
     println!("\nEverything worked, in {:.0} s, and the clusters are removed.", start.elapsed().as_secs_f64());
-    println!("Next, start one that stays:\n\n    cargo lab up --page");
+    println!("Next, start one that stays:\n\n    {} up --page", lab_command());
     Ok(ExitCode::SUCCESS)
 }
 

@@ -2,6 +2,7 @@
 
 mod bench;
 mod checks;
+mod cold_build;
 mod demo;
 mod dist;
 mod emulated;
@@ -22,11 +23,11 @@ mod suite;
 mod upgrade;
 mod web;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};
 use overlay_lab::rights;
 use overlay_netns_harness::load::{self, Amount, Content};
-use overlay_netns_harness::{Binaries, Lab, interrupt, rootless, way_in, wire};
+use overlay_netns_harness::{Binaries, Lab, interrupt, is_from_release, rootless, way_in, wire};
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -153,7 +154,30 @@ fn main() -> ExitCode {
     }
 }
 
+impl Action {
+    fn needs_sources(&self) -> bool {
+        matches!(
+            self,
+            Action::Kubernetes(_)
+                | Action::Test(_)
+                | Action::Check
+                | Action::Stages(_)
+                | Action::Programs(_)
+                | Action::Bench(_)
+                | Action::Dist(_)
+                | Action::Image(_)
+                | Action::Release(_)
+                | Action::Sim(_)
+                | Action::Soak(_)
+        )
+    }
+}
+
 fn run(action: Action) -> Result<ExitCode> {
+    ensure!(
+        !(action.needs_sources() && is_from_release()),
+        "this command builds from the sources, and a release has none\nnext: run it with `cargo lab` in a clone of the project"
+    );
     if let Action::Status(_)
     | Action::Exec(_)
     | Action::Serve(_)

@@ -7,8 +7,10 @@ use overlay_lab::table::Table;
 use overlay_lab::{packages, signals};
 use overlay_netns_harness::wire::WireSpec;
 use overlay_netns_harness::{
-    Binaries, CONFIG_PATH, Cluster, Host, HostSpec, Impairment, Lab, Nat, Profile, Topology, clean, wait_for,
+    Binaries, CONFIG_PATH, Cluster, Host, HostSpec, Impairment, Lab, Nat, Profile, Topology, clean, lab_command,
+    wait_for,
 };
+use overlay_packaging::binaries::LAB_PROGRAMS;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -135,9 +137,8 @@ pub(crate) fn up(options: &UpOptions) -> Result<()> {
             .with_context(|| format!("port {port} of 127.0.0.1 cannot be had"))
     });
     let page = page.transpose()?;
-    println!("building overlayd and overlayctl");
     let profile = if options.release { Profile::Release } else { Profile::Dev };
-    let binaries = signals::interruptibly(|| Binaries::build(profile))?;
+    let binaries = build(profile, &LAB_PROGRAMS)?;
     rights.take()?;
     signals::clean_on_interrupt();
 
@@ -148,6 +149,14 @@ pub(crate) fn up(options: &UpOptions) -> Result<()> {
     println!("ready; try:");
     suggestions(&lab).iter().for_each(|command| println!("  {command}"));
     lab.keep()
+}
+
+/// Builds programs for a lab, unless there are ready ones.
+pub(crate) fn build(profile: Profile, programs: &[&str]) -> Result<Binaries> {
+    if Binaries::ready().is_none() {
+        println!("Building the programs. In a first build, the last 20 steps take longest.");
+    }
+    signals::interruptibly(|| Binaries::build_only(profile, programs))
 }
 
 /// Makes the cluster, and waits until it is ready and knows its containers by name.
@@ -224,9 +233,10 @@ fn pair_to_ping(lab: &Lab) -> Option<(String, String)> {
 /// Commands that work in this lab.
 fn suggestions(lab: &Lab) -> Vec<String> {
     let name = if lab.name() == DEFAULT { String::new() } else { format!(" --name {}", lab.name()) };
-    let mut commands = vec![format!("cargo lab exec{name} h1 -- overlayctl status")];
+    let exec = format!("{} exec{name}", lab_command());
+    let mut commands = vec![format!("{exec} h1 -- overlayctl status")];
     if let Some((from, to)) = pair_to_ping(lab) {
-        commands.push(format!("cargo lab exec{name} {from} -- ping -c 3 {to}"));
+        commands.push(format!("{exec} {from} -- ping -c 3 {to}"));
     }
     commands
 }
@@ -263,7 +273,7 @@ pub(crate) fn status(options: &Named) -> Result<()> {
     let labs = clean::labs();
     if !labs.iter().any(|(name, _)| *name == options.name()) {
         if labs.is_empty() {
-            println!("no lab; `cargo lab up` makes one");
+            println!("no lab; `{} up` makes one", lab_command());
         }
         for (name, owned) in labs {
             println!("{name}: {}", if owned { "in use by the process that made it" } else { "left by an earlier run" });
@@ -307,7 +317,7 @@ pub(crate) fn serve(options: &ServeOptions) -> Result<()> {
     let ServeOptions { name, container, port } = options;
     let lab = Lab::open(name, Binaries::built())?;
     if !lab.containers().iter().any(|(_, known)| known == container) {
-        bail!("there is no container {container}; `cargo lab status {name}` lists them");
+        bail!("there is no container {container}; `{} status {name}` lists them", lab_command());
     }
     web::start(&lab, container, *port)?;
     println!("{container} serves http://{}:{port}/ until the lab is removed", lab.container(container)?.v4);
@@ -333,7 +343,8 @@ pub(crate) fn down(options: &Named) -> Result<()> {
 /// Removes a lab, unless the process that made it is still running.
 pub(crate) fn remove_unless_owned(name: &str) -> Result<()> {
     if clean::labs().contains(&(name.to_owned(), true)) {
-        bail!("the lab {name} is in use by the process that made it; `cargo lab clean {name}` removes it all the same");
+        let lab = lab_command();
+        bail!("the lab {name} is in use by the process that made it; `{lab} clean {name}` removes it all the same");
     }
     clean::lab(name)
 }

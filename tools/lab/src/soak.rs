@@ -15,7 +15,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use crate::measurement::measured;
-use crate::{dist, emulated, newest, rows, saving, sequences, sim, upgrade};
+use crate::{cold_build, dist, emulated, newest, rows, saving, sequences, sim, upgrade};
 
 const ENCAPSULATIONS: [&str; 3] = ["wireguard", "gre", "ipip"];
 
@@ -43,6 +43,8 @@ enum Name {
     LifeCycle,
     /// One part of README's cluster after another is broken, and `status` must name it: 200 steps with each of five seeds.
     Breaks,
+    /// README's two commands in a fresh clone of the last commit: their processor time, beside that of 0.4.0.
+    Build,
     /// The unit tests of the programs, built for arm64 and run by qemu-user.
     Arm64,
     /// Every `sim-...` that has no result of this source yet: after an interruption it goes on where it was.
@@ -175,6 +177,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         (None, Name::Newest) => vec![newest::run()?],
         (None, Name::LifeCycle) => sequences::run_test(sequences::LIFE_CYCLE, options.seed, options.size)?,
         (None, Name::Breaks) => sequences::run_test(sequences::BREAKS, options.seed, options.size)?,
+        (None, Name::Build) => cold_build::run()?,
         (None, Name::Arm64) => emulated::run(options.row.as_deref())?,
         (None, Name::Saving) => saving::run(&with_daemons()?, options.size)?,
         (None, _) => bail!("no part of the simulation is called {name}"),

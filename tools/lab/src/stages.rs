@@ -174,7 +174,8 @@ pub(crate) fn is_on_record() -> Result<bool> {
         && record.sources == hash_of_sources(workspace())?)
 }
 
-fn compiler() -> Result<String> {
+/// The version of the compiler in use.
+pub(crate) fn compiler() -> Result<String> {
     run_program(Command::new(std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into())).arg("--version"))
 }
 

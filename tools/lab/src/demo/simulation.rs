@@ -19,7 +19,7 @@ runs, and no packet is sent.";
 
 pub(super) fn show(obstacle: &Obstacle, profile: Profile) -> Result<ExitCode> {
     println!("No real cluster can start: {obstacle}\n");
-    println!("Building the simulator instead. The first build takes a few minutes.");
+    println!("Building the simulator instead.");
     let simulator = Binaries::build_only(profile, &[SIMULATOR])?.path(SIMULATOR);
 
     println!("{INTRODUCTION}");

@@ -10,6 +10,8 @@ use overlay_packaging::image::{CRATES, linked_crates};
 use overlay_packaging::platform::Architecture;
 use serde_json::{Value, json};
 
+use super::stage::LAB;
+
 /// Describes the programs of a commit, and their images. It has no time and no serial number, so it is the same in every build.
 pub(super) fn of(commit: &str, images: &[(Architecture, PathBuf)]) -> Result<Value> {
     let version = env!("CARGO_PKG_VERSION");
@@ -67,7 +69,7 @@ fn crates(architecture: Architecture) -> Result<Vec<Value>> {
             "hashes": Vec::from_iter(sums.get(&key).map(|sum| json!({ "alg": "SHA-256", "content": sum }))),
         })
     };
-    Ok(linked_crates(&CRATES, architecture)?.into_iter().map(component).collect())
+    Ok(linked_crates(&[&CRATES[..], &[LAB]].concat(), architecture)?.into_iter().map(component).collect())
 }
 
 /// Reads the image's own lists. They include the C library, which the static programs contain too.

@@ -13,8 +13,8 @@ use overlay_packaging::image::{OVERLAYD_IMAGE, foreign_image, overlayd_image, pr
 use overlay_packaging::platform::Architecture;
 
 use super::files::{copy, find, output, write};
-use super::stage::{PROGRAMS, USUAL_COMPRESSION};
-use super::{Format, bill, build, provide_tools, tarball};
+use super::stage::USUAL_COMPRESSION;
+use super::{Format, bill, build, programs_for, provide_tools, tarball};
 use crate::image;
 use crate::static_build::build_static;
 
@@ -67,13 +67,19 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     provide_tools(&FORMATS)?;
     options.arch.iter().try_for_each(|architecture| packages::provide_for(*architecture))?;
 
-    let programs = Vec::from_iter(PROGRAMS.into_iter().chain(program_names()).collect::<BTreeSet<_>>());
+    let programs = Vec::from_iter(programs_for(&FORMATS).into_iter().chain(program_names()).collect::<BTreeSet<_>>());
     let mut builds = Vec::new();
-    for &architecture in &options.arch {
+    let stages = options.arch.len() + 1;
+    for (stage, &architecture) in (1..).zip(&options.arch) {
+        eprintln!(
+            "-- {stage} of {stages}: building for {}, first most programs and then the proxy",
+            architecture.name()
+        );
         let binaries = build_static(architecture, Profile::Release, &programs)?;
         builds.push(Build { architecture, profile: Profile::Release, binaries });
     }
 
+    eprintln!("-- {stages} of {stages}: packing");
     let commit = git(&["rev-parse", "HEAD"])?;
     assemble(&builds, commit.trim(), &options.repository, &out)?;
     find(&out, ".")?.iter().for_each(|file| println!("{}", out.join(file.trim_start_matches("./")).display()));

@@ -12,7 +12,6 @@ use overlay_packaging::platform::Architecture;
 
 use super::files::output;
 use super::machine::{boot, boot_hosts};
-use super::stage::PROGRAMS;
 use super::{Format, build};
 use crate::measurement::measured;
 use crate::static_build::build_static;
@@ -77,9 +76,10 @@ const ROWS: [Row; 5] = [
 pub(crate) fn run(only: Option<&str>) -> Result<Vec<Figure>> {
     let rows: Vec<&Row> = ROWS.iter().filter(|row| only.is_none_or(|only| only == row.name)).collect();
     ensure!(!rows.is_empty(), "there is no such row; the rows are {}", ROWS.map(|row| row.name).join(", "));
-    let binaries = build_static(Architecture::OWN, Profile::Dev, &PROGRAMS)?;
+    let formats = [Format::Tar, Format::Rpm];
+    let binaries = build_static(Architecture::OWN, Profile::Dev, &super::programs_for(&formats))?;
     let out = tempfile::tempdir()?;
-    let built = build(&binaries, Profile::Dev, Architecture::OWN, &[Format::Tar, Format::Rpm], out.path())?;
+    let built = build(&binaries, Profile::Dev, Architecture::OWN, &formats, out.path())?;
     let measure = |row: &Row| {
         let start = Instant::now();
         row.run(&binaries, |package| {

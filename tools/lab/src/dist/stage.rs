@@ -12,9 +12,12 @@ use overlay_packaging::platform::{Architecture, needed_libraries};
 use super::files::{copy, find, make_directory, output, write};
 
 /// The crates whose programs are packed.
-const CRATES: [&str; 4] = ["overlay-daemon", "overlay-cli", "overlay-plugins", "overlay-proxy"];
+const CRATES: [&str; 5] = ["overlay-daemon", "overlay-cli", "overlay-plugins", "overlay-proxy", "overlay-lab"];
+/// The programs that are installed.
 pub(super) const PROGRAMS: [&str; 6] =
     ["overlayd", "overlayctl", "overlay-cni", "overlay-docker", "overlay-podman", "overlay-proxy"];
+/// The program for the demonstration. Only the tarball has it, and it is not installed.
+pub(super) const LAB: &str = "overlay-lab";
 pub(super) const UNITS: [&str; 10] = [
     "overlayd.service",
     "overlay-docker.socket",
@@ -56,10 +59,15 @@ pub(super) struct Stage {
 }
 
 impl Stage {
-    pub(super) fn fill(binaries: &Binaries, architecture: Architecture, directory: &Path) -> Result<Self> {
+    pub(super) fn fill(
+        binaries: &Binaries,
+        programs: &[&str],
+        architecture: Architecture,
+        directory: &Path,
+    ) -> Result<Self> {
         make_directory(directory)?;
         let mut is_static = true;
-        for program in PROGRAMS {
+        for program in programs {
             let target = directory.join("bin").join(program);
             copy(Path::new(&binaries.path(program)), &target, 0o755)?;
             output(Command::new(architecture.tool("strip")).arg(&target))?;

@@ -6,6 +6,7 @@ use overlay_netns_harness::workspace;
 
 use super::*;
 
+mod demo;
 mod systemd;
 
 fn sh(directory: &Path, command: &str) -> Result<String> {
@@ -100,6 +101,7 @@ fn installation_is_idempotent_and_removal_leaves_nothing() -> Result<()> {
         assert!(content.contains(file), "{file} is missing: {content}");
     }
     assert!(content.lines().all(|line| line.contains("root/root")), "{content}");
+    assert!(!content.contains("bin/overlay-lab"), "{content}");
     let unpacked = tempfile::tempdir()?;
     fill(unpacked.path())?;
     let newest = "objdump -T bin/* | grep -o 'GLIBC_[0-9.]*' | sort -V | tail -n 1 | cut -d_ -f2";

@@ -1,0 +1,123 @@
+//! `overlay-lab soak build`: the processor time of README's two commands in a fresh clone, beside that of an earlier release.
+
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Instant;
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_netns_harness::figure::{Bound, Figure};
+use overlay_netns_harness::older::for_git;
+use overlay_netns_harness::{cargo, run as printed, target_directory, workspace};
+use serde::{Deserialize, Serialize};
+
+use crate::measurement;
+use crate::stages::compiler;
+use crate::suite::usage;
+
+/// The release against which the limits are set.
+const BASELINE: &str = "0.4.0";
+const DEMO_LIMIT: Bound = Bound::AtMost(0.6);
+const BOTH_LIMIT: Bound = Bound::AtMost(0.65);
+/// Variables that would make the build differ from a newcomer's. Some are set by this tree's own configuration.
+const FOREIGN_VARIABLES: [&str; 8] = [
+    "CARGO_INCREMENTAL",
+    "CARGO_TARGET_DIR",
+    "CI",
+    "MALLOC_CONF",
+    "OVERLAY_BIN_DIR",
+    "RUSTC_WORKSPACE_WRAPPER",
+    "RUSTC_WRAPPER",
+    "RUSTFLAGS",
+];
+
+/// The cost of one command, in seconds.
+#[derive(Debug, Serialize, Deserialize)]
+struct Cost {
+    wall_s: f64,
+    processor_s: f64,
+}
+
+/// The costs of the demo and of the tests that follow it.
+#[derive(Debug, Serialize, Deserialize)]
+struct FirstRun {
+    compiler: String,
+    demo: Cost,
+    test: Cost,
+}
+
+impl FirstRun {
+    fn processor_s(&self) -> f64 {
+        self.demo.processor_s + self.test.processor_s
+    }
+}
+
+/// Measures the last commit, and the baseline unless that was done in this build directory with this compiler.
+pub(crate) fn run() -> Result<Vec<Figure>> {
+    let kept = target_directory()?.join(format!("first-run-{BASELINE}.json"));
+    let compiler = compiler()?;
+    let known = fs::read(&kept).ok().and_then(|bytes| serde_json::from_slice::<FirstRun>(&bytes).ok());
+    let before = match known.filter(|known| known.compiler == compiler) {
+        Some(known) => known,
+        None => {
+            let measured = measure(BASELINE)?;
+            fs::write(&kept, serde_json::to_vec(&measured)?)?;
+            measured
+        }
+    };
+    let now = measure("HEAD")?;
+
+    let seconds = |what: &str, value: f64| Figure::new(what, value, "s", Bound::None);
+    let ratio =
+        |what: &str, value: f64, bound| Figure::rate(format!("{what}, relative to {BASELINE}"), value, "times", bound);
+    let figures = vec![
+        seconds("demo, wall time", now.demo.wall_s),
+        seconds("demo, processor time", now.demo.processor_s),
+        seconds("tests after the demo, wall time", now.test.wall_s),
+        seconds("tests after the demo, processor time", now.test.processor_s),
+        ratio("demo, processor time", now.demo.processor_s / before.demo.processor_s, DEMO_LIMIT),
+        ratio("demo and tests, processor time", now.processor_s() / before.processor_s(), BOTH_LIMIT),
+    ];
+    figures.iter().for_each(measurement::print);
+    Ok(figures)
+}
+
+fn measure(revision: &str) -> Result<FirstRun> {
+    let git = |directory: &Path, words: &[&str]| printed(Command::new("git").current_dir(directory).args(words));
+    let commit = git(workspace(), &["rev-parse", "--verify", &format!("{}^{{commit}}", for_git(revision))])?;
+
+    // Outside this tree, or cargo would apply this tree's configuration too.
+    let clone = tempfile::tempdir_in("/var/tmp")?;
+    let clone = clone.path();
+    git(clone, &["clone", "--quiet", "--no-checkout", &workspace().to_string_lossy(), "."])?;
+    git(clone, &["checkout", "--quiet", "--detach", commit.trim()])?;
+    printed(cargo().current_dir(clone).args(["fetch", "--locked"]))?;
+
+    let demo = cost(clone, revision, "demo", |line| line.starts_with("Everything worked"))?;
+    // A test that fails has taken its time all the same.
+    let test = cost(clone, revision, "test", |line| line.contains(" passed, ") && !line.starts_with("0 "))?;
+    Ok(FirstRun { compiler: compiler()?, demo, test })
+}
+
+/// Runs `cargo lab VERB`, which must print its closing line.
+fn cost(clone: &Path, revision: &str, verb: &str, is_closing: fn(&str) -> bool) -> Result<Cost> {
+    let log = target_directory()?.join(format!("first-run-{revision}-{verb}.log"));
+    println!("`cargo lab {verb}` in a clone of {revision}; its output is in {}", log.display());
+
+    let file = fs::File::create(&log)?;
+    let mut command = cargo();
+    command.current_dir(clone).args(["lab", verb]).stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
+    for variable in FOREIGN_VARIABLES {
+        command.env_remove(variable);
+    }
+
+    let began = Instant::now();
+    let processor_before = usage::of_children();
+    command.status().context("cargo could not be started")?;
+    let processor = usage::of_children() - processor_before;
+    let cost = Cost { wall_s: began.elapsed().as_secs_f64(), processor_s: processor.as_secs_f64() };
+
+    let has_ended = String::from_utf8_lossy(&fs::read(&log)?).lines().any(is_closing);
+    ensure!(has_ended, "`cargo lab {verb}` of {revision} did not run to its end\nnext: read {}", log.display());
+    Ok(cost)
+}
