@@ -72,10 +72,6 @@ impl Options {
         if self.size() == Size::All { TimeLimits::Judged } else { TimeLimits::Shown }
     }
 
-    pub(super) fn has_areas(&self) -> bool {
-        !self.area.is_empty()
-    }
-
     pub(super) fn has_lints(&self) -> bool {
         self.is_whole() && self.size() > Size::Tour
     }
@@ -88,7 +84,7 @@ impl Options {
     pub(super) fn packages(&self, size: Size) -> Vec<Need> {
         match size {
             Size::Gate => [packages::TOUR, packages::GATE].concat(),
-            Size::All if self.is_whole() || self.has_areas() => {
+            Size::All if self.is_whole() || !self.area.is_empty() => {
                 [packages::TOUR, packages::GATE, packages::AREAS].concat()
             }
             Size::Tour | Size::All => packages::TOUR.to_vec(),
