@@ -17,6 +17,7 @@ use crate::suite::usage;
 
 /// The release against which the limits are set.
 const BASELINE: &str = "0.4.0";
+const OWN_ROW: &str = "own";
 const DEMO_LIMIT: Bound = Bound::AtMost(0.6);
 const BOTH_LIMIT: Bound = Bound::AtMost(0.65);
 /// Variables that would make the build differ from a newcomer's. Some are set by this tree's own configuration.
@@ -52,45 +53,52 @@ impl FirstRun {
     }
 }
 
-/// Measures the last commit, and the baseline unless that was done in this build directory with this compiler.
-pub(crate) fn run() -> Result<Vec<Figure>> {
-    let kept = target_directory()?.join(format!("first-run-{BASELINE}.json"));
-    let compiler = compiler()?;
-    let known = fs::read(&kept).ok().and_then(|bytes| serde_json::from_slice::<FirstRun>(&bytes).ok());
-    let before = match known.filter(|known| known.compiler == compiler) {
-        Some(known) => known,
-        None => {
-            let measured = measure(BASELINE)?;
-            fs::write(&kept, serde_json::to_vec(&measured)?)?;
-            measured
-        }
-    };
-    let now = measure("HEAD")?;
+/// Measures the last commit, and then the baseline, unless `row` leaves that out.
+pub(crate) fn run(row: Option<&str>) -> Result<Vec<Figure>> {
+    ensure!(row.is_none_or(|row| row == OWN_ROW), "the only row is `{OWN_ROW}`, which leaves out {BASELINE}");
+    let now = measure_once(git(workspace(), &["rev-parse", "--short", "HEAD"])?.trim())?;
 
     let seconds = |what: &str, value: f64| Figure::new(what, value, "s", Bound::None);
-    let ratio =
-        |what: &str, value: f64, bound| Figure::rate(format!("{what}, relative to {BASELINE}"), value, "times", bound);
-    let figures = vec![
+    let mut figures = vec![
         seconds("demo, wall time", now.demo.wall_s),
         seconds("demo, processor time", now.demo.processor_s),
         seconds("tests after the demo, wall time", now.test.wall_s),
         seconds("tests after the demo, processor time", now.test.processor_s),
-        ratio("demo, processor time", now.demo.processor_s / before.demo.processor_s, DEMO_LIMIT),
-        ratio("demo and tests, processor time", now.processor_s() / before.processor_s(), BOTH_LIMIT),
     ];
+    if row.is_none() {
+        let before = measure_once(BASELINE)?;
+        let ratio = |what: &str, value: f64, bound| {
+            Figure::rate(format!("{what}, processor time relative to {BASELINE}"), value, "times", bound)
+        };
+        figures.push(ratio("demo", now.demo.processor_s / before.demo.processor_s, DEMO_LIMIT));
+        figures.push(ratio("demo and tests", now.processor_s() / before.processor_s(), BOTH_LIMIT));
+    }
+
     figures.iter().for_each(measurement::print);
     Ok(figures)
 }
 
-fn measure(revision: &str) -> Result<FirstRun> {
-    let git = |directory: &Path, words: &[&str]| printed(Command::new("git").current_dir(directory).args(words));
-    let commit = git(workspace(), &["rev-parse", "--verify", &format!("{}^{{commit}}", for_git(revision))])?;
+/// A measurement takes half an hour, so it is kept in the build directory for as long as the compiler stays the same.
+fn measure_once(revision: &str) -> Result<FirstRun> {
+    let file = target_directory()?.join(format!("first-run-{revision}.json"));
+    let compiler = compiler()?;
+    let kept = fs::read(&file).ok().and_then(|bytes| serde_json::from_slice::<FirstRun>(&bytes).ok());
+    if let Some(kept) = kept.filter(|kept| kept.compiler == compiler) {
+        println!("{revision} has been measured; remove {} to measure it again", file.display());
+        return Ok(kept);
+    }
 
+    let measured = measure(revision)?;
+    fs::write(&file, serde_json::to_vec(&measured)?)?;
+    Ok(measured)
+}
+
+fn measure(revision: &str) -> Result<FirstRun> {
     // Outside this tree, or cargo would apply this tree's configuration too.
     let clone = tempfile::tempdir_in("/var/tmp")?;
     let clone = clone.path();
     git(clone, &["clone", "--quiet", "--no-checkout", &workspace().to_string_lossy(), "."])?;
-    git(clone, &["checkout", "--quiet", "--detach", commit.trim()])?;
+    git(clone, &["checkout", "--quiet", "--detach", for_git(revision)])?;
     printed(cargo().current_dir(clone).args(["fetch", "--locked"]))?;
 
     let demo = cost(clone, revision, "demo", |line| line.starts_with("Everything worked"))?;
@@ -120,4 +128,8 @@ fn cost(clone: &Path, revision: &str, verb: &str, is_closing: fn(&str) -> bool) 
     let has_ended = String::from_utf8_lossy(&fs::read(&log)?).lines().any(is_closing);
     ensure!(has_ended, "`cargo lab {verb}` of {revision} did not run to its end\nnext: read {}", log.display());
     Ok(cost)
+}
+
+fn git(directory: &Path, words: &[&str]) -> Result<String> {
+    printed(Command::new("git").current_dir(directory).args(words))
 }

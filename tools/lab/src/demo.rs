@@ -40,7 +40,7 @@ a rule closes one port.
 const ROOTLESS: &str = "This ran in a user namespace. Docker, podman and the fast path need real root.";
 const WITHOUT_SITE: &str = "`cargo lab demo --site` also builds the HTTP proxy, and calls a site.";
 const UNOPTIMISED: &str = "\
-These rates come from an unoptimised build. The installed programs are several
+These rates come from an unoptimised build. The installed programs are many
 times faster; `cargo lab demo --release` builds and measures those.";
 
 #[derive(Debug, Args)]

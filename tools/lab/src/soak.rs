@@ -43,7 +43,7 @@ enum Name {
     LifeCycle,
     /// One part of README's cluster after another is broken, and `status` must name it: 200 steps with each of five seeds.
     Breaks,
-    /// README's two commands in a fresh clone of the last commit: their processor time, beside that of 0.4.0.
+    /// README's two commands in a fresh clone of the last commit: their processor time, beside that of 0.4.0 unless with `--row own`.
     Build,
     /// The unit tests of the programs, built for arm64 and run by qemu-user.
     Arm64,
@@ -177,7 +177,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         (None, Name::Newest) => vec![newest::run()?],
         (None, Name::LifeCycle) => sequences::run_test(sequences::LIFE_CYCLE, options.seed, options.size)?,
         (None, Name::Breaks) => sequences::run_test(sequences::BREAKS, options.seed, options.size)?,
-        (None, Name::Build) => cold_build::run()?,
+        (None, Name::Build) => cold_build::run(options.row.as_deref())?,
         (None, Name::Arm64) => emulated::run(options.row.as_deref())?,
         (None, Name::Saving) => saving::run(&with_daemons()?, options.size)?,
         (None, _) => bail!("no part of the simulation is called {name}"),

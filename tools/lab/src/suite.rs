@@ -36,7 +36,7 @@ use self::crowd::Crowd;
 use self::job::{Job, Priority, Setting};
 pub(crate) use self::options::Options;
 use self::plan::{Case, Plan, Reach};
-use self::programs::{Built, Gossip, Kind};
+use self::programs::{Built, Kind};
 pub(crate) use self::report::result_line;
 use self::selection::Choice;
 use self::sizes::{Size, Sizes};
@@ -107,10 +107,7 @@ impl Request<'_> {
         } else if self.options.is_whole() {
             Built::tour()
         } else {
-            // `.ci/run` keeps to the gate's build, whatever it is asked to run.
-            let is_large = self.options.has_areas() || lints::are_in_the_build();
-            let gossip = if is_large { Gossip::Optimised } else { Gossip::Plain };
-            Built::only(&self.chosen.iter().map(|choice| &choice.program).collect::<Vec<_>>(), gossip)
+            Built::only(&self.chosen.iter().map(|choice| &choice.program).collect::<Vec<_>>())
         }
     }
 

@@ -20,11 +20,8 @@ const LAB: [&str; 2] = ["lab", "bench"];
 const AREA_OF_LAB: &str = "packages";
 /// The wrapper that keeps the compiler from optimising tests.
 const COMPILER_WRAPPER: &str = ".cargo/rustc-for-tests";
-/// Cargo's options for runs with large clusters and simulations. The demo and the tour are over sooner without it.
-const OPTIMISED_GOSSIP: [&str; 2] = [
-    "--config=profile.dev.package.overlay-routing.opt-level=1",
-    "--config=profile.dev.package.overlay-routing.codegen-units=1",
-];
+/// Cargo's option for all runs but the tour, which shares the demonstration's build.
+const OPTIMISED: &str = "--profile=test";
 /// Crates and programs whose tests only compute, and never wait for anything.
 const COMPUTING: [&str; 7] = ["dataplane", "fuzz", "routing", "services", "wire", "tests/sim", "tests/policy_model"];
 
@@ -142,15 +139,6 @@ fn modules_of_area(root: &Path) -> Result<Vec<String>> {
     })
 }
 
-/// How `routing` is compiled. Every crate above it is compiled once for each choice.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Gossip {
-    /// As for the demonstration.
-    #[default]
-    Plain,
-    Optimised,
-}
-
 /// The files that a build has made.
 #[derive(Debug, Default)]
 pub(super) struct Built {
@@ -158,7 +146,6 @@ pub(super) struct Built {
     pub(super) files: BTreeMap<PathBuf, PathBuf>,
     /// The directory of `overlayd` and the other programs, if they were built.
     pub(super) directory: Option<PathBuf>,
-    gossip: Gossip,
 }
 
 /// The part of one of cargo's messages that names a built program.
@@ -177,8 +164,8 @@ struct Profile {
 impl Built {
     /// Builds every program, test, example and benchmark.
     pub(super) fn everything() -> Result<Built> {
-        let mut built = Built { gossip: Gossip::Optimised, ..Built::default() };
-        built.add(&["build", "--all-targets"])?;
+        let mut built = Built::default();
+        built.add(&["build", OPTIMISED, "--all-targets"])?;
         Ok(built)
     }
 
@@ -193,16 +180,16 @@ impl Built {
     }
 
     /// Builds these test programs, and the product if one of them makes clusters.
-    pub(super) fn only(programs: &[&Program], gossip: Gossip) -> Result<Built> {
-        let mut built = Built { gossip, ..Built::default() };
+    pub(super) fn only(programs: &[&Program]) -> Result<Built> {
+        let mut built = Built::default();
         let (integration, unit): (Vec<&Program>, Vec<&Program>) = programs.iter().partition(|one| one.is_a("test"));
-        let mut words = vec!["build"];
+        let mut words = vec!["build", OPTIMISED];
         words.extend(integration.iter().flat_map(|one| one.selector()));
         if programs.iter().any(|one| one.kind() == Kind::Cluster) {
             // Without a test target, cargo would leave out the features that tests ask for.
             words.extend(if integration.is_empty() { &["--bins", "--test", AREA_OF_LAB][..] } else { &["--bins"] });
         }
-        if words.len() > 1 {
+        if words.len() > 2 {
             built.add(&words)?;
         }
         if !unit.is_empty() {
@@ -223,9 +210,6 @@ impl Built {
     fn add(&mut self, words: &[&str]) -> Result<()> {
         let mut command = cargo();
         command.args(words).args(["--workspace", "--message-format=json-render-diagnostics"]);
-        if self.gossip == Gossip::Optimised {
-            command.args(OPTIMISED_GOSSIP);
-        }
         if std::env::var_os("RUSTC_WRAPPER").is_none() {
             command.env("RUSTC_WRAPPER", workspace().join(COMPILER_WRAPPER));
         }
