@@ -5,6 +5,7 @@ mod flush;
 pub(crate) mod gates;
 pub(crate) mod host;
 mod namespaces;
+mod other_firewall;
 mod restart;
 mod returning;
 mod shortcut;

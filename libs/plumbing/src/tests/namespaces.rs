@@ -24,7 +24,7 @@ use crate::ports::table::OwnServer;
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
 /// How long to wait for a repair. It is less than the 30 s between two checks without a cause, so a repair in this time had one.
-const REPAIR: Duration = Duration::from_secs(25);
+pub(super) const REPAIR: Duration = Duration::from_secs(25);
 
 thread_local! {
     /// The status file of the thread of this test's [`Bounce`].
@@ -382,29 +382,6 @@ fn flushed_nft_table_is_back_within_seconds() {
         handle.stop().await.unwrap();
         thread.join().unwrap();
         assert_eq!(run("nft list ruleset").1, "");
-    });
-}
-
-#[test]
-#[ignore = "needs the lab: cargo lab test"]
-fn firewall_that_loses_our_rules_is_reported_before_the_periodic_check() {
-    on_host(|config| async move {
-        sh("nft add table inet theirs");
-        sh("nft add chain inet theirs forward '{ type filter hook forward priority 0; policy drop; }'");
-        sh("nft add rule inet theirs forward iifname overlay0 accept");
-        sh("nft add rule inet theirs forward oifname overlay0 accept");
-        let deadline = Instant::now() + REPAIR;
-        let (handle, first, thread) = start(config, crate::Beginning::Reconcile(Box::default())).await.unwrap();
-        assert_eq!(first.problems, []);
-
-        sh("nft flush chain inet theirs forward");
-        while !handle.problems().iter().any(|problem| problem.code == "FORWARD_DROPPED") {
-            assert!(Instant::now() < deadline, "the closed chain was not reported");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-
-        handle.stop().await.unwrap();
-        thread.join().unwrap();
     });
 }
 
