@@ -25,10 +25,10 @@ fn readme_commands() -> Result<String> {
     Ok(block.context("README.md unpacks no tarball")?.replace("x86_64", Architecture::OWN.name()))
 }
 
-fn get(url: &str) -> Result<String> {
+fn get_page(url: &str) -> Result<String> {
     let address = url.trim_start_matches("http://").trim_end_matches('/');
     let mut stream = TcpStream::connect(address)?;
-    write!(stream, "GET / HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
+    write!(stream, "GET /ui/ HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
 
     let mut response = String::new();
     stream.read_to_string(&mut response)?;
@@ -52,7 +52,7 @@ fn tarball_shows_the_demo_and_the_page_without_rust_sources_or_root() -> Result<
     let tried = as_visitor(home, up).and_then(|said| {
         let url = said.lines().find_map(|line| line.strip_prefix("status page of h1: ")).context(said.clone())?;
         let advice = said.split_once("ready; try:\n").context(said.clone())?.1;
-        Ok([get(url)?, as_visitor(home, advice)?])
+        Ok([get_page(url)?, as_visitor(home, advice)?])
     });
     as_visitor(home, &format!("{lab} down"))?;
 
