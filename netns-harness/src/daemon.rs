@@ -5,7 +5,6 @@ use overlay_control::api::{Request, Response, Status, TakeOver, UpgradeStatus, c
 use overlay_control::codes::Code;
 use overlay_control::{Client, ControlError, ProblemCode};
 use std::fs;
-use std::os::fd::AsRawFd as _;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Child, ExitStatus, Output, Stdio};
@@ -13,6 +12,7 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use crate::lab::{Host, Lab, tail};
+use crate::rootless::peer_credentials;
 use crate::switches::with_switches;
 use crate::timing::MAX_WAIT;
 use crate::{netns, wait_for};
@@ -287,18 +287,5 @@ impl Lab {
 
 /// The id of the process that made a unix socket listen, if the socket accepts connections.
 fn listening_process(socket: &Path) -> Option<libc::pid_t> {
-    let stream = UnixStream::connect(socket).ok()?;
-    let mut peer = libc::ucred { pid: 0, uid: 0, gid: 0 };
-    let mut length = size_of::<libc::ucred>() as libc::socklen_t;
-    // SAFETY: the pointers lead to a `ucred` and its length, and both outlive the call.
-    let result = unsafe {
-        libc::getsockopt(
-            stream.as_raw_fd(),
-            libc::SOL_SOCKET,
-            libc::SO_PEERCRED,
-            (&raw mut peer).cast(),
-            &raw mut length,
-        )
-    };
-    (result == 0).then_some(peer.pid)
+    Some(peer_credentials(&UnixStream::connect(socket).ok()?)?.pid)
 }

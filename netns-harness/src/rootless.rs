@@ -149,6 +149,11 @@ fn address() -> io::Result<SocketAddr> {
 
 /// Whether the other end belongs to this user. Anybody can bind or call an abstract socket.
 fn is_own(connection: &UnixStream) -> bool {
+    peer_credentials(connection).is_some_and(|peer| peer.uid == own_user())
+}
+
+/// The process, user and group at the other end of a connection.
+pub(crate) fn peer_credentials(connection: &UnixStream) -> Option<libc::ucred> {
     let mut peer = libc::ucred { pid: 0, uid: 0, gid: 0 };
     let mut length = size_of::<libc::ucred>() as libc::socklen_t;
     // SAFETY: both pointers are to live values, and the length is that of the first.
@@ -161,5 +166,5 @@ fn is_own(connection: &UnixStream) -> bool {
             &mut length,
         )
     };
-    result == 0 && peer.uid == own_user()
+    (result == 0).then_some(peer)
 }
