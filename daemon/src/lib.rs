@@ -5,6 +5,7 @@
 pub mod changes;
 mod control_socket;
 mod coordinator;
+mod devices;
 pub mod discovery;
 mod driver;
 mod edge;
@@ -30,6 +31,7 @@ mod take_over;
 #[path = "../../libs/plumbing/src/tests/host.rs"]
 mod test_host;
 mod uapi;
+mod upkeep;
 
 /// The former name of [`http_api`].
 #[deprecated(since = "0.4.0", note = "use `http_api`")]

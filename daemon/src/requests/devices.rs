@@ -1,10 +1,7 @@
 //! Requests about devices.
 
 mod area;
-mod contacts;
 mod endpoint;
-mod keeper;
-mod reservations;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +18,8 @@ use overlay_director::{HostKind, StoredText as _};
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::device::Device;
 
-pub(crate) use self::{area::DeviceArea, contacts::Contacts, keeper::DeviceKeeper, reservations::Reservations};
+pub(crate) use self::area::DeviceArea;
+use crate::devices::{Contacts, DeviceKeeper, Reservations, possible_texts};
 use crate::health::events::EventLog;
 use crate::process::clock::unix_ms;
 use crate::requests::endpoints::dns::DnsRequests;
@@ -115,7 +113,7 @@ impl DeviceRequests {
 
         // A device whose removal is on trial would come back, so it can be removed for good.
         let entry = transaction.current.current(&key);
-        let exists = entry.is_some_and(|entry| reservations::possible_texts(entry, unix_ms()).next().is_some());
+        let exists = entry.is_some_and(|entry| possible_texts(entry, unix_ms()).next().is_some());
         let its_key = Device::in_force(&transaction.current, &key, unix_ms()).map(|it| PublicKey(it.public_key));
         if !exists || public_key.is_some() && public_key != its_key {
             return Err(unknown(name));

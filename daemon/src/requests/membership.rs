@@ -37,15 +37,15 @@ const POLL: Duration = Duration::from_millis(50);
 /// Answers requests about membership and grants.
 #[derive(Debug)]
 pub(crate) struct MembershipRequests {
-    pub(super) director: Arc<DirectorHandle>,
-    pub(super) gossip_view: Arc<GossipView>,
-    pub(super) host_facts: Arc<HostFacts>,
-    pub(super) member_state: Arc<MembershipState>,
+    pub(crate) director: Arc<DirectorHandle>,
+    pub(crate) gossip_view: Arc<GossipView>,
+    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) member_state: Arc<MembershipState>,
     pub(super) named_hosts: Arc<NamedHosts>,
     pub(super) peer_table: Arc<PeerTable>,
     pub(super) settings: Arc<Settings>,
     pub(super) member_queries: Arc<MemberQueries>,
-    pub(super) writer: Arc<DefinitionWriter>,
+    pub(crate) writer: Arc<DefinitionWriter>,
 }
 
 impl MembershipRequests {
@@ -102,7 +102,7 @@ impl MembershipRequests {
         }
     }
 
-    pub(super) async fn ask_issuer(&self, request: IssuerRequest) -> Result<Response, ApiError> {
+    pub(crate) async fn ask_issuer(&self, request: IssuerRequest) -> Result<Response, ApiError> {
         self.need_certificate()?;
         let (answer, answered) = oneshot::channel();
         self.member_state.work.send(Work::Ask(request, answer)).await.map_err(|_| ended("issuer"))?;

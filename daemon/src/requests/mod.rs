@@ -47,7 +47,6 @@ use crate::requests::endpoints::ports::PortRequests;
 use crate::requests::health::doctor::Examiner;
 use crate::requests::health::status::StatusReport;
 use crate::requests::kubernetes::KubernetesRequests;
-use crate::requests::membership::MembershipRequests;
 use crate::requests::peers::PeerReport;
 use crate::requests::peers::pings::PingRequests;
 use crate::requests::policy::PolicyRequests;
@@ -55,7 +54,6 @@ use crate::requests::policy::cluster_policy::ClusterPolicyRequests;
 use crate::requests::policy::limits::LimitRequests;
 use crate::requests::proxy_exits::ProxyExits;
 use crate::requests::routes::RouteRequests;
-use crate::requests::routes::grants::GrantReconciler;
 use crate::requests::services::edge::EdgeRequests;
 use crate::requests::services::mesh::MeshRequests;
 use crate::requests::services::sites::SiteRequests;
@@ -63,12 +61,14 @@ use crate::requests::trace::Tracer;
 use crate::requests::traffic::capture::CaptureRequests;
 use crate::requests::traffic::flows::FlowRequests;
 use crate::requests::traffic::queries::MemberQueries;
-use crate::requests::writing::DefinitionSaver;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 use traffic::capture::Reading;
 
-pub(crate) use {health::metrics::MetricsPage, services::ServiceRequests, wiring::Parts};
+pub(crate) use endpoints::networks::defined::DefinedNetworks;
+pub(crate) use {
+    health::metrics::MetricsPage, membership::MembershipRequests, services::ServiceRequests, wiring::Parts,
+};
 
 /// Hands each request to the handler of its area.
 #[derive(Debug)]
@@ -81,14 +81,12 @@ pub(crate) struct Api {
     pub(crate) configuration: Arc<ConfigRequests>,
     container_lister: Arc<ContainerLister>,
     definition_requests: Arc<DefinitionRequests>,
-    pub(crate) definition_saver: Arc<DefinitionSaver>,
     pub(crate) device_requests: Arc<DeviceRequests>,
     pub(crate) edge_requests: Arc<EdgeRequests>,
     pub(crate) endpoint_requests: Arc<EndpointRequests>,
     pub(crate) engine_requests: Arc<EngineRequests>,
     pub(crate) examiner: Arc<Examiner>,
     pub(crate) flows: Arc<FlowRequests>,
-    pub(crate) grant_reconciler: Arc<GrantReconciler>,
     pub(crate) kubernetes: KubernetesRequests,
     pub(crate) layer_editor: Arc<LayerEditor>,
     pub(crate) member_queries: Arc<MemberQueries>,

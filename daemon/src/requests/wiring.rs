@@ -9,6 +9,7 @@ use overlay_plumbing::PlumbingHandle;
 use crate::changes::director_handle::DirectorHandle;
 use crate::changes::layer_editor::LayerEditor;
 use crate::coordinator::{CoordinatorTask, HostReader, JobRunner};
+use crate::devices::{Contacts, DeviceKeeper, Reservations};
 use crate::discovery::names::NameState;
 use crate::discovery::services::ServiceState;
 use crate::edge::EdgeState;
@@ -25,7 +26,7 @@ use crate::requests::Api;
 use crate::requests::change::ConfigRequests;
 use crate::requests::container_list::ContainerLister;
 use crate::requests::definitions::DefinitionRequests;
-use crate::requests::devices::{Contacts, DeviceArea, DeviceKeeper, DeviceRequests, Reservations};
+use crate::requests::devices::{DeviceArea, DeviceRequests};
 use crate::requests::endpoints::EndpointRequests;
 use crate::requests::endpoints::dns::DnsRequests;
 use crate::requests::endpoints::networks::NetworkRequests;
@@ -48,7 +49,7 @@ use crate::requests::policy::limits::LimitRequests;
 use crate::requests::proxy_exits::ProxyExits;
 use crate::requests::proxy_link::ProxyLink;
 use crate::requests::routes::RouteRequests;
-use crate::requests::routes::grants::{GrantArea, GrantReconciler};
+use crate::requests::routes::grants::GrantArea;
 use crate::requests::services::definitions::ServiceDefinitions;
 use crate::requests::services::edge::EdgeRequests;
 use crate::requests::services::mesh::MeshRequests;
@@ -58,7 +59,7 @@ use crate::requests::trace::Tracer;
 use crate::requests::traffic::capture::CaptureRequests;
 use crate::requests::traffic::flows::FlowRequests;
 use crate::requests::traffic::queries::MemberQueries;
-use crate::requests::writing::{Area, DefinitionSaver, DefinitionWriter};
+use crate::requests::writing::{Area, DefinitionWriter};
 use crate::requests::{MetricsPage, ServiceRequests};
 use crate::sites::SiteState;
 use crate::state::cluster_policy::ClusterPolicy;
@@ -211,7 +212,7 @@ impl Api {
             directory: member_state.store.directory().clone(), book: Default::default()
         };
         let device_keeper = handler! { DeviceKeeper:
-            contacts, gossip_view, problem_board, reservations, writer; wake: Default::default()
+            contacts, gossip_view, problem_board, reservations, service_state; wake: Default::default()
         };
         let device_area = handler! { DeviceArea:
             device_keeper, gossip_view, host_facts, member_state, plumbing, settings
@@ -262,8 +263,6 @@ impl Api {
                 gossip_view, name_state, packet_path, plumbing, service_state, settings, sites
             },
             definition_requests: handler! { DefinitionRequests: areas, director, writer },
-            grant_reconciler: handler! { GrantReconciler: events, member_requests, problem_board },
-            definition_saver: handler! { DefinitionSaver: definitions, director, problem_board },
             device_requests,
             edge_requests,
             endpoint_requests,

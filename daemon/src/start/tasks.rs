@@ -29,6 +29,7 @@ use crate::process::halt::Halt;
 use crate::requests::{Api, Parts};
 use crate::take_over::{Outcome, SharedSettings};
 use crate::uapi::WgDevice;
+use crate::upkeep::{DefinitionSaver, GrantReconciler, follow_networks};
 use crate::{http_api, storage, streams};
 
 /// The state that the writers use, and keep while they are stopped.
@@ -168,12 +169,22 @@ impl Running {
             packet_path: parts.packet_path.clone(),
             settings: parts.settings.clone(),
         };
+        let grants = GrantReconciler {
+            events: events.clone(),
+            member_requests: backend.member_requests.clone(),
+            problem_board: board.clone(),
+        };
+        let saver = DefinitionSaver {
+            definitions: parts.definitions.clone(),
+            director: parts.director.clone(),
+            problem_board: board.clone(),
+        };
         let mut others = vec![
             tokio::spawn(moves.run(stopped.clone())),
             tokio::spawn(keeper),
-            tokio::spawn(Arc::clone(&backend.grant_reconciler).run(stopped.clone())),
-            tokio::spawn(Arc::clone(&backend.network_requests.defined_networks).run(stopped.clone())),
-            tokio::spawn(Arc::clone(&backend.definition_saver).run(stopped.clone())),
+            tokio::spawn(Arc::new(grants).run(stopped.clone())),
+            tokio::spawn(follow_networks(backend.network_requests.defined_networks.clone(), stopped.clone())),
+            tokio::spawn(Arc::new(saver).run(stopped.clone())),
             tokio::spawn(Arc::clone(&backend.device_requests.device_keeper).run(stopped.clone())),
             tokio::spawn(kubernetes.run(stopped.clone())),
             tokio::spawn(learned.run(stopped.clone())),

@@ -17,8 +17,7 @@ use overlay_wire::definition::{Key, Kind};
 use overlay_wire::device::Device;
 
 use super::UNCHANGED;
-use super::keeper::DeviceKeeper;
-use super::reservations::device_of;
+use crate::devices::{DeviceKeeper, device_of};
 use crate::membership::MembershipState;
 use crate::requests::writing::{Area, AreaFuture};
 use crate::state::gossip_view::GossipView;

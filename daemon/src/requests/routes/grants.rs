@@ -4,7 +4,6 @@
 //! the write lock, so an issuer's refusal leaves nothing behind.
 
 mod area;
-mod reconciler;
 
 use std::time::Duration;
 
@@ -24,7 +23,6 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 pub(crate) use self::area::GrantArea;
-pub(crate) use self::reconciler::GrantReconciler;
 use crate::changes::director_handle::{Change, MembershipChange};
 use crate::membership::IssuerRequest;
 use crate::process::clock::unix_ms;
@@ -55,7 +53,7 @@ impl MembershipRequests {
     }
 
     /// Stores a change that was made to the `earlier` certificate. If that fails, the change is taken back.
-    async fn store_grant(
+    pub(crate) async fn store_grant(
         &self,
         transaction: Transaction,
         member: HostId,
@@ -84,7 +82,7 @@ impl MembershipRequests {
         Ok(())
     }
 
-    fn grant_table(&self, definitions: &Definitions, now_ms: u64) -> GrantTable {
+    pub(crate) fn grant_table(&self, definitions: &Definitions, now_ms: u64) -> GrantTable {
         GrantTable::new(definitions, self.certificates_in_force(), &self.settings.config.load().overlay.pool, now_ms)
     }
 
@@ -98,20 +96,25 @@ impl MembershipRequests {
         members.chain(own).collect()
     }
 
-    fn held_by(&self, member: HostId) -> Result<Certificate, ApiError> {
+    pub(crate) fn held_by(&self, member: HostId) -> Result<Certificate, ApiError> {
         let held = self.member_state.certificate_of(member, &self.gossip_view).map(|signed| signed.certificate);
         held.ok_or_else(|| not_found("member", &member.to_string(), "overlayctl cert list"))
     }
 
     /// Whether this host is an issuer or reaches one.
-    fn reaches_issuer(&self) -> bool {
+    pub(crate) fn reaches_issuer(&self) -> bool {
         let is_running_issuer =
             |member: &MemberView| member.authority.has(Rights::ISSUER) && member.state.is_reachable();
         self.member_state.issuer.load().is_some() || self.gossip_view.view.load().members.iter().any(is_running_issuer)
     }
 
     /// Has an issuer change a certificate, and waits until it is in force here. Returns whether it had to be changed.
-    async fn change_certificate(&self, member: HostId, prefix: Prefix, action: GrantAction) -> Result<bool, ApiError> {
+    pub(crate) async fn change_certificate(
+        &self,
+        member: HostId,
+        prefix: Prefix,
+        action: GrantAction,
+    ) -> Result<bool, ApiError> {
         let name = self.held_by(member)?.name;
         for attempt in 0..=ATTEMPTS.0 {
             let held = self.held_by(member)?;

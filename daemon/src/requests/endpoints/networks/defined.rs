@@ -1,7 +1,6 @@
 //! Writes the definitions of networks, and keeps this host's part in them in line with the store.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use overlay_control::api::Done;
 use overlay_control::{ApiError, Code, first_names};
@@ -16,7 +15,7 @@ use overlay_wire::Prefix;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::gossip::NetworkOptions;
 use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::Mutex;
 
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::health::events::EventLog;
@@ -24,9 +23,6 @@ use crate::process::clock::unix_ms;
 use crate::requests::writing::{Area, AreaFuture, DefinitionWriter};
 use crate::state::gossip_view::GossipView;
 use crate::state::settings::Settings;
-
-/// The interval at which this host notices that a trial has lapsed, or that a removed network has lost its last container.
-const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(crate) struct DefinedNetworks {
@@ -41,29 +37,6 @@ pub(crate) struct DefinedNetworks {
 }
 
 impl DefinedNetworks {
-    /// Follows the store until `stop` is set.
-    pub(crate) async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
-        let mut changes = self.writer.definitions.latest.subscribe();
-        let mut reported = Vec::new();
-
-        loop {
-            let failures = tokio::select! {
-                failures = self.follow_store() => failures,
-                _ = stop.changed() => return,
-            };
-            for failure in failures.iter().filter(|failure| !reported.contains(*failure)) {
-                self.events.warn("network-behind", None, failure.clone());
-            }
-            reported = failures;
-
-            tokio::select! {
-                _ = stop.changed() => return,
-                _ = changes.changed() => {}
-                () = tokio::time::sleep(CHECK_INTERVAL) => {}
-            }
-        }
-    }
-
     pub(super) fn stored(&self, name: &str) -> StoredNetwork {
         StoredNetwork::read(&self.writer.current(), name, unix_ms())
     }
@@ -142,7 +115,7 @@ impl DefinedNetworks {
     }
 
     /// Corrects this host's networks, and describes the failures.
-    async fn follow_store(&self) -> Vec<String> {
+    pub(crate) async fn follow_store(&self) -> Vec<String> {
         let _correcting = self.correcting.lock().await;
         let mut failures = Vec::new();
         for (name, own) in self.plumbing.own_networks().iter() {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use overlay_control::api::Problem;
@@ -12,9 +13,9 @@ use tokio::sync::{Notify, watch};
 
 use super::contacts::{Contacts, SAVE_INTERVAL};
 use super::reservations::{Reservations, possible_texts};
+use crate::discovery::services::ServiceState;
 use crate::health::problem_board::{ProblemBoard, Reporter};
 use crate::process::clock::unix_ms;
-use crate::requests::writing::DefinitionWriter;
 use crate::state::gossip_view::GossipView;
 
 /// The interval at which this host notices that a trial has lapsed, an address has become free, or a device has moved.
@@ -26,21 +27,21 @@ pub(crate) struct DeviceKeeper {
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) problem_board: Arc<ProblemBoard>,
     pub(crate) reservations: Arc<Reservations>,
-    pub(crate) writer: Arc<DefinitionWriter>,
+    pub(crate) service_state: Arc<ServiceState>,
     /// Notified when there may be reservations without a definition.
     pub(crate) wake: Notify,
 }
 
 /// The reason why a device cannot connect.
-pub(super) struct Fault {
-    pub(super) why: String,
+pub(crate) struct Fault {
+    pub(crate) why: String,
     next: &'static str,
 }
 
 impl DeviceKeeper {
     /// Runs until `stop` is set. In a cluster without devices it sleeps.
     pub(crate) async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
-        let mut changes = self.writer.definitions.latest.subscribe();
+        let mut changes = self.reservations.definitions.latest.subscribe();
         self.contacts.load();
 
         loop {
@@ -64,7 +65,7 @@ impl DeviceKeeper {
     }
 
     /// Corrects the reservations, reports the devices that cannot connect, and returns their faults by name.
-    pub(super) async fn follow_store(&self) -> BTreeMap<String, Fault> {
+    pub(crate) async fn follow_store(&self) -> BTreeMap<String, Fault> {
         let _changing = self.reservations.changing.lock().await;
         // This fails only while the daemon stops.
         let failures = self.reservations.correct().await.unwrap_or_default();
@@ -89,7 +90,7 @@ impl DeviceKeeper {
     }
 
     fn has_devices(&self) -> bool {
-        let current = self.writer.current();
+        let current = self.reservations.definitions.current();
         !self.gossip_view.view.load().devices.by_name.is_empty()
             || current.of_kind(Kind::DEVICE).any(|entry| possible_texts(entry, unix_ms()).next().is_some())
     }
@@ -98,7 +99,7 @@ impl DeviceKeeper {
     fn fault_of(&self, known: &KnownDevice, failure: Option<&ApiError>) -> Option<Fault> {
         // Even an expired device keeps a container that has its address from connecting.
         let is_harmless = known.device.is_expired(unix_ms()) && known.state != DeviceState::Unreserved;
-        if is_harmless || !known.is_here && !self.writer.has_right() {
+        if is_harmless || !known.is_here && !self.service_state.may_define.load(Relaxed) {
             return None;
         }
 

@@ -37,7 +37,7 @@ pub(crate) struct Reservations {
 
 impl Reservations {
     /// Reserves a free address of each family. The caller holds `changing`.
-    pub(super) async fn allocate(&self, name: &str) -> Result<Vec<IpAddr>, ApiError> {
+    pub(crate) async fn allocate(&self, name: &str) -> Result<Vec<IpAddr>, ApiError> {
         let name = name.to_owned();
         self.change(move |plumber| {
             let (ipv4, ipv6): (Vec<_>, Vec<_>) = plumber.address_book().own.into_iter().partition(Prefix::is_ipv4);
@@ -48,7 +48,7 @@ impl Reservations {
     }
 
     /// Corrects the reservations, and returns the failures by device. The caller holds `changing`.
-    pub(super) async fn correct(&self) -> Result<BTreeMap<String, ApiError>, ApiError> {
+    pub(crate) async fn correct(&self) -> Result<BTreeMap<String, ApiError>, ApiError> {
         let held = self.plumbing.read(|plumber| plumber.address_book().held).await?;
         let mut failures = BTreeMap::new();
 
@@ -156,12 +156,12 @@ fn hold(name: &str, within: Prefix) -> AddressHold {
 }
 
 /// Returns the name of the device, if one is the owner of a reservation.
-pub(super) fn device_of(owner: &str) -> Option<&str> {
+pub(crate) fn device_of(owner: &str) -> Option<&str> {
     owner.strip_prefix(DEVICE_OWNER)?.strip_prefix('/')
 }
 
 /// Returns a definition's text in force, and the one to which its trial may go back.
-pub(super) fn possible_texts(entry: &Entry, now_ms: u64) -> impl Iterator<Item = &str> {
+pub(crate) fn possible_texts(entry: &Entry, now_ms: u64) -> impl Iterator<Item = &str> {
     let before = entry.version().content.trial_at(now_ms).and_then(|trial| trial.before.as_deref());
     entry.text_at(now_ms).into_iter().chain(before)
 }

@@ -23,7 +23,7 @@ use crate::health::events::EventLog;
 use crate::health::problem_board::{ProblemBoard, Reporter};
 use crate::membership::IssuerRequest;
 use crate::process::clock::{unix_ms, unix_now};
-use crate::requests::membership::MembershipRequests;
+use crate::requests::MembershipRequests;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after a failure, unless the differences change.

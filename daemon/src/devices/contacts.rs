@@ -25,7 +25,7 @@ use crate::state::packet_path::PacketPath;
 use crate::storage::{DEVICE_CONTACTS, StateDir, StateError};
 
 /// The most that a saved time may lag. A new endpoint is saved at once.
-pub(super) const SAVE_INTERVAL: Duration = Duration::from_secs(10 * 60);
+pub(crate) const SAVE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 const VERSION: u32 = 1;
 /// Several times the size that the most devices need.
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -50,11 +50,11 @@ pub(crate) struct ContactBook {
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(super) struct Contact {
-    pub(super) endpoint: SocketAddr,
+pub(crate) struct Contact {
+    pub(crate) endpoint: SocketAddr,
     /// The address of this host that the device used. Its NAT admits no other.
     source: Option<IpAddr>,
-    pub(super) seen: Timestamp,
+    pub(crate) seen: Timestamp,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -77,21 +77,21 @@ enum FileError {
 
 impl Contacts {
     /// Returns the peer of one of this host's devices.
-    pub(super) fn peer(&self, known: &KnownDevice) -> Option<Arc<Peer>> {
+    pub(crate) fn peer(&self, known: &KnownDevice) -> Option<Arc<Peer>> {
         self.peer_table.find_peer(&PeerKind::Device(known.device.public_key)).filter(|_| known.is_here)
     }
 
-    pub(super) fn is_connected(&self, known: &KnownDevice) -> bool {
+    pub(crate) fn is_connected(&self, known: &KnownDevice) -> bool {
         self.observe(known).is_some_and(|contact| contact.age_at(unix_ms()) < SESSION_LIFETIME)
     }
 
     /// Returns the last contact, which may be one of an earlier run.
-    pub(super) fn last(&self, known: &KnownDevice) -> Option<Contact> {
+    pub(crate) fn last(&self, known: &KnownDevice) -> Option<Contact> {
         let earlier = || self.book.lock().latest.get(&PublicKey(known.device.public_key)).copied();
         self.observe(known).or_else(earlier).filter(|_| known.is_here)
     }
 
-    pub(super) fn load(&self) {
+    pub(crate) fn load(&self) {
         match self.read_file() {
             Ok(saved) => *self.book.lock() = ContactBook { latest: saved.clone(), saved, has_failed_to_save: false },
             Err(error) => {
@@ -102,7 +102,7 @@ impl Contacts {
     }
 
     /// Starts a handshake with each device that may still use a session which this host has lost.
-    pub(super) fn call_back(&self) {
+    pub(crate) fn call_back(&self) {
         for known in self.gossip_view.view.load().devices.by_name.values() {
             let Some((peer, contact)) = self.peer(known).zip(self.last(known)) else { continue };
             if contact.age_at(unix_ms()) > SAVE_INTERVAL + SESSION_LIFETIME {
@@ -119,7 +119,7 @@ impl Contacts {
     }
 
     /// Writes the file if a device has come, gone or moved, or a saved time lags by more than `tolerance`.
-    pub(super) async fn save(&self, tolerance: Duration) {
+    pub(crate) async fn save(&self, tolerance: Duration) {
         let view = self.gossip_view.view.load_full();
         let entry = |known: &KnownDevice| Some((PublicKey(known.device.public_key), self.last(known)?));
         let devices: BTreeMap<_, _> = view.devices.by_name.values().filter_map(entry).collect();
