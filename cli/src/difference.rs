@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_routes::file;
+use overlay_definitions::file;
 use overlay_wire::definition::Key;
 use serde::Serialize;
 

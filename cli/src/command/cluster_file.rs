@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 
 use overlay_control::codes::exit;
+use overlay_definitions::file::{self, ClusterFile, Secrets};
 use overlay_routes::Invalid;
-use overlay_routes::file::{self, ClusterFile, Secrets};
 use overlay_wire::definition::{Key, Kind};
 use serde_json::{Value, json};
 

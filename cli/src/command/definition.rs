@@ -9,8 +9,9 @@ use std::path::Path;
 
 use overlay_control::api::{ApiError, Done, ServiceInfo, call};
 use overlay_control::codes::Code;
+use overlay_definitions::file;
+use overlay_routes::Invalid;
 use overlay_routes::site::{self, Table};
-use overlay_routes::{Invalid, file};
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::gossip::sites::Subject;
 use serde_json::Value;

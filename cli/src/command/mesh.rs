@@ -9,9 +9,10 @@ use overlay_control::api::{
     ApiError, DefinitionChange, MESH_NAME, MeshRun, MeshServiceInfo, MeshStatus, ServiceInfo, call,
 };
 use overlay_control::codes::{Code, exit};
+use overlay_definitions::file;
+use overlay_routes::Invalid;
 use overlay_routes::mesh::{self, ServiceRules};
 use overlay_routes::site::Table as Keys;
-use overlay_routes::{Invalid, file};
 use overlay_wire::definition::Key;
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::sites::Subject;

@@ -9,7 +9,7 @@ use std::path::Path;
 use overlay_control::api::{ApiError, ProxyRun, SiteDetail, SiteList, call};
 use overlay_control::codes::{Code, exit};
 use overlay_control::first_names;
-use overlay_routes::file::{self, Definitions};
+use overlay_definitions::file::{self, Definitions};
 use overlay_routes::site::{self, Source, Table as Keys};
 use overlay_wire::gossip::sites::Subject;
 use serde_json::{Value, json};

@@ -1,8 +1,7 @@
 //! The decisions that all kinds of definition share: from a request to edits of the [store](overlay_routing::definitions), and from
 //! the store to notes and problems.
 
-mod proposal;
 mod report;
 
-pub use self::proposal::{Proposal, Review, Verdict, base_of, end_trials, no_right, refusal};
 pub use self::report::{DefinitionMonitor, delivery_notes};
+pub use overlay_definitions::proposal::{Proposal, Review, Verdict, base_of, end_trials, no_right, refusal};

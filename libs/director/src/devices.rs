@@ -4,7 +4,6 @@
 
 mod plain;
 mod review;
-mod text;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

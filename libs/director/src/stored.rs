@@ -1,7 +1,6 @@
 //! Services, public addresses and egress rules in the cluster's store: their texts, and the parsed versions in force.
 
 mod older_releases;
-mod text;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,10 +14,10 @@ use overlay_wire::gossip::services::Timed;
 use overlay_wire::service::SpecError;
 
 pub(crate) use self::older_releases::{import_of, is_news, plain_versions};
-pub use self::text::{StoredText, edge_key, is_configured};
-pub(crate) use self::text::{configured_text, invalid, malformed};
 use crate::Step;
 use crate::turn::Turn;
+pub use overlay_definitions::stored::{StoredText, edge_key, is_configured};
+pub(crate) use overlay_definitions::stored::{configured_text, invalid, malformed};
 
 /// The longest sleep during a trial. The wall clock may be set meanwhile.
 const MAX_SLEEP: Duration = Duration::from_secs(10);

@@ -1,80 +1,10 @@
-//! The TOML file of a cluster's definitions, and the check that those of sites and the mesh have to pass.
-//!
-//! A *cluster file* can have every kind of definition. A *site file* is one that has only the kinds of sites and the mesh.
-//! `docs/reference/cluster-file.md` describes the format.
+//! Files as editors and shells save them.
 
-mod document;
-mod emitter;
-mod encoding;
-mod forms;
-mod policy;
-mod reader;
-mod search;
-mod secrets;
-mod section;
-#[cfg(test)]
-mod tests;
-
-use std::collections::BTreeMap;
-
-use overlay_wire::definition::{Key, Kind};
-use overlay_wire::gossip::sites::{EntryKey, Subject};
-use overlay_wire::service::is_service_name;
-
-pub use self::document::Mistake;
-pub use self::emitter::{Export, export, is_exportable, is_same, show};
-pub use self::encoding::decode;
-pub use self::reader::ClusterFile;
-pub use self::secrets::{SECRET_PREFIX, Secrets, changed_secrets};
-use crate::compose::{Base, SettingSet};
-use crate::mesh::{self, ServiceRules};
-use crate::names::site_name;
-use crate::proxy::ProxyDefinition;
-use crate::site::{self, Site, Table};
-use crate::values::{Invalid, quoted};
+use crate::site::Table;
+use crate::values::Invalid;
 
 /// The most bytes of a file. The 4 MiB of sites can take six times as much when they are escaped.
 pub const MAX_FILE_BYTES: usize = 32 << 20;
-
-/// The texts of the definitions in a site file.
-pub type Definitions = BTreeMap<EntryKey, String>;
-
-/// The texts of definitions of any kind, in the plain form that the control protocol uses.
-pub type PlainTexts = BTreeMap<Key, String>;
-
-/// The name of a definition in the form in which it is stored.
-///
-/// # Errors
-/// When it is no such name.
-pub fn name(subject: Subject, text: &str) -> Result<String, Invalid> {
-    match subject {
-        Subject::Site | Subject::Delegation => site_name(text),
-        Subject::Proxy | Subject::Service | Subject::Settings if is_service_name(text) => Ok(text.to_owned()),
-        Subject::Mesh => Ok(mesh::NAME.to_owned()),
-        _ => Err(Invalid::new(
-            "",
-            format!("{} is not the name of a {}: use lower-case letters, digits and -", quoted(text), subject.noun()),
-        )),
-    }
-}
-
-/// Checks a definition.
-///
-/// # Errors
-/// The first fault, with its key.
-pub fn check(subject: Subject, name: &str, text: &str) -> Result<(), Invalid> {
-    match subject {
-        Subject::Site => Site::parse(name, &Base::of_site(text)?.text).map(drop),
-        // A claimed name is never a wildcard.
-        Subject::Delegation => {
-            Site::parse("claimed", &site::claimed(&Base::of_delegation(text)?.text, "claimant", None)?).map(drop)
-        }
-        Subject::Proxy | Subject::Presence => ProxyDefinition::parse(text).map(drop),
-        Subject::Service => ServiceRules::parse(name, text).map(drop),
-        Subject::Mesh => mesh::settings(text).map(drop),
-        Subject::Settings => SettingSet::parse(name, text).map(drop),
-    }
-}
 
 /// Parses TOML into the keys of a definition.
 ///
@@ -88,27 +18,32 @@ pub fn parse_table(text: &str) -> Result<Table, Invalid> {
     })
 }
 
-/// Parses and checks a site file.
+/// Decodes UTF-8, or UTF-16 with a byte order mark, which `>` writes in Windows PowerShell.
 ///
 /// # Errors
-/// Every fault, with its line.
-pub fn parse(text: &str) -> Result<Definitions, Vec<Invalid>> {
-    let file = ClusterFile::parse_site_file(text);
-    if !file.mistakes.is_empty() {
-        return Err(file.mistakes.into_iter().map(Invalid::from).collect());
+/// With the first line that is in neither encoding.
+pub fn decode(bytes: Vec<u8>) -> Result<String, Invalid> {
+    match bytes.as_slice() {
+        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
+        _ => {
+            String::from_utf8(bytes).map_err(|error| fault_after(&error.as_bytes()[..error.utf8_error().valid_up_to()]))
+        }
     }
-
-    let definitions = file.definitions.into_iter();
-    Ok(definitions.filter_map(|(key, text)| Some(((key.kind.subject()?, key.name), text))).collect())
 }
 
-/// Writes definitions as a site file that [`parse`] reads. Unlike [`export`], it hides no values.
-#[must_use]
-pub fn emit(definitions: &Definitions) -> String {
-    let mut tables = Vec::new();
-    for ((subject, name), text) in definitions {
-        let Some(kind) = Kind::of_subject(*subject) else { continue };
-        tables.push(emitter::definition(&Key::new(kind, name), site::table(text).unwrap_or_default()));
+fn decode_utf16(bytes: &[u8], to_unit: fn([u8; 2]) -> u16) -> Result<String, Invalid> {
+    let (pairs, rest) = bytes.as_chunks();
+    let mut text = String::with_capacity(pairs.len());
+
+    for decoded in char::decode_utf16(pairs.iter().copied().map(to_unit)) {
+        let character = decoded.map_err(|_| fault_after(text.as_bytes()))?;
+        text.push(character);
     }
-    tables.join("\n")
+    if rest.is_empty() { Ok(text) } else { Err(fault_after(text.as_bytes())) }
+}
+
+fn fault_after(valid: &[u8]) -> Invalid {
+    let line = valid.split(|byte| *byte == b'\n').count();
+    Invalid::new(format!("line {line}"), "this is neither UTF-8 nor UTF-16")
 }

@@ -18,7 +18,7 @@ use self::definition::Definition;
 use self::form::Dependence;
 pub use self::tls_version::TlsVersion;
 use crate::entry::Entry;
-use crate::keys::keyed;
+use crate::keys::{Keyed as _, keyed};
 use crate::limit::RateLimit;
 use crate::matching::{Index, RegexOrder};
 use crate::normalise::Paths;
@@ -161,6 +161,12 @@ pub fn text(table: Table) -> String {
     let mut value = Value::Object(table);
     value.sort_all_objects();
     value.to_string()
+}
+
+/// Whether a site can have a key of this name.
+#[must_use]
+pub fn is_key(name: &str) -> bool {
+    name == "rule" || Rule::key(name).is_some() || Settings::key(name).is_some()
 }
 
 /// Turns single values into lists, under these keys.

@@ -49,7 +49,10 @@ impl Invalid {
 }
 
 /// Reads a value, and names the key of a fault.
-pub(crate) fn read<T: DeserializeOwned>(value: Value) -> Result<T, Invalid> {
+///
+/// # Errors
+/// When the value is no `T`.
+pub fn read<T: DeserializeOwned>(value: Value) -> Result<T, Invalid> {
     serde_path_to_error::deserialize(value).map_err(|error| {
         let key = error.path().to_string();
         Invalid::new(if key == "." { String::new() } else { key }, in_words_of_toml(error.into_inner().to_string()))
@@ -72,7 +75,8 @@ fn in_words_of_toml(message: String) -> String {
 }
 
 /// A text as messages quote it.
-pub(crate) fn quoted(text: &str) -> String {
+#[must_use]
+pub fn quoted(text: &str) -> String {
     format!("`{}`", text.chars().take(64).collect::<String>())
 }
 

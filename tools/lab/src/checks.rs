@@ -40,8 +40,24 @@ const PURE: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "definitions",
+        &[
+            "overlay-wire",
+            "overlay-routing",
+            "overlay-services",
+            "overlay-routes",
+            "overlay-config",
+            "overlay-control",
+            "base64",
+            "serde",
+            "serde_json",
+            "toml",
+        ],
+    ),
+    (
         "director",
         &[
+            "overlay-definitions",
             "overlay-wire",
             "overlay-routing",
             "overlay-dataplane",

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use overlay_control::{ApiError, Code};
-use overlay_routes::file::Mistake;
+use overlay_definitions::file::Mistake;
 use serde_json::{Value, json};
 
 use crate::output::{self, Output};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use overlay_control::api::{Base, ChangeSet, ChangeSource, DefinitionChange, DefinitionFault, call};
 use overlay_control::{ApiError, Code};
-use overlay_routes::file::{self, ClusterFile, Mistake, PlainTexts, SECRET_PREFIX, Secrets};
+use overlay_definitions::file::{self, ClusterFile, Mistake, PlainTexts, SECRET_PREFIX, Secrets};
 use overlay_wire::definition::Key;
 
 use crate::command::retry::{Backoff, CHANGE_PATIENCE};

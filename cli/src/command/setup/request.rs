@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use overlay_control::api::{ApiError, SecretText};
 use overlay_control::codes::Code;
-use overlay_routes::file;
+use overlay_definitions::file;
 use overlay_routes::site::Table;
 use overlay_routing::membership::{Token, TokenError};
 use overlay_wire::gossip::sites::Subject;

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_control::api::{Base, ChangeSet, ChangeSource, DefinitionChange, SiteDefinition};
 use overlay_control::{ApiError, Code, Timestamp, first_names};
+use overlay_definitions::file;
 use overlay_routes::compose::{Base as SiteBase, SETTINGS_KEY, SettingSet};
 use overlay_routes::site::{self, ALL_HOSTS, Table};
-use overlay_routes::{Invalid, ProxyDefinition, file};
+use overlay_routes::{Invalid, ProxyDefinition};
 use overlay_routing::definitions::{Definitions, Edit};
 use overlay_wire::definition::{Content, Key, Kind};
 use overlay_wire::edge::Public;

@@ -7,12 +7,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_control::api::RuleOrigin;
+use overlay_definitions::file;
 use overlay_routes::compose::{Base, Closure, Composed, Recipe, Sets, SettingSet, compose};
 use overlay_routes::mesh::{self, ServiceRules};
 use overlay_routes::names::Names;
 use overlay_routes::site::{self, Settings};
 use overlay_routes::values::Target;
-use overlay_routes::{Invalid, ProxyDefinition, Site, file, stand_in};
+use overlay_routes::{Invalid, ProxyDefinition, Site, stand_in};
 use overlay_routing::definitions::Definitions as Store;
 use overlay_wire::gossip::sites::{EntryKey, Subject};
 

@@ -7,8 +7,7 @@ use overlay_wire::definition::{Author, Content, Key};
 use overlay_wire::gossip::services::Timed;
 use overlay_wire::service::is_service_name;
 
-use super::text::StoredText;
-use super::{ParsedDefinitions, ParsedVersion};
+use super::{ParsedDefinitions, ParsedVersion, StoredText};
 
 /// The most removals in the older formats, whose room is limited. Older releases keep as many.
 const MAX_REMOVALS: usize = 1024;

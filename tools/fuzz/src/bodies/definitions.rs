@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_routes::file::{self, ClusterFile, PlainTexts, Secrets};
+use overlay_definitions::file::{self, ClusterFile, PlainTexts, Secrets};
 use overlay_routes::printable::steers_terminal;
 use overlay_wire::definition::Version;
 

@@ -1,6 +1,7 @@
 //! Bodies over requests and the definitions of sites.
 
-use overlay_routes::{Site, file, forwarded, normalise, proxy_protocol};
+use overlay_definitions::file;
+use overlay_routes::{Site, forwarded, normalise, proxy_protocol};
 
 const SITE: &str =
     r#"{"to":"a","rule":[{"path":"/admin"},{"regex":"/f(.*)","rewrite":{"path":"/files/$1"}},{"query":{"a":"b"}}]}"#;

@@ -24,6 +24,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("http-routes", &[&["wire"]]),
     ("config", &[&["wire"]]),
     ("control", &[&["wire", "config"]]),
+    ("definitions", &[BASE]),
     ("resolver", &[]),
     ("netlink", &[]),
     ("monitoring", &[]),
@@ -31,12 +32,12 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("packaging", &[]),
     ("forwarder", &[BASE, &["netlink"]]),
     ("plumbing", &[BASE, &["netlink"]]),
-    ("director", &[BASE, &["forwarder", "plumbing"]]),
-    ("daemon", &[BASE, STANDALONE, &["forwarder", "plumbing", "director"]]),
+    ("director", &[BASE, &["definitions", "forwarder", "plumbing"]]),
+    ("daemon", &[BASE, STANDALONE, &["definitions", "forwarder", "plumbing", "director"]]),
     ("plugins", &[BASE, &["netlink"]]),
     ("proxy", &[BASE, STANDALONE, &["monitoring"]]),
     ("kubernetes", &[BASE, &["plugins", "monitoring"]]),
-    ("cli", &[BASE, STANDALONE, &["plugins"]]),
+    ("cli", &[BASE, STANDALONE, &["definitions", "plugins"]]),
 ];
 
 /// A crate of the workspace, as `cargo metadata` describes it.

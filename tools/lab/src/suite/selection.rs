@@ -47,6 +47,7 @@ const CLOSEST: &[(&str, &str)] = &[
     ("daemon/src/uapi/", "tests/uapi"),
     ("libs/dataplane/", "tests/policy tests/hostile tests/connectivity tests/policy_model"),
     ("libs/dataplane/src/service/", "tests/services tests/mesh"),
+    ("libs/definitions/", "tests/sim tests/cluster_file tests/definitions"),
     ("libs/director/", "tests/sim tests/connectivity tests/labels tests/networks"),
     ("libs/director/src/coordinator", "tests/sim tests/sites tests/mesh"),
     ("libs/director/src/edge/", "tests/sim tests/edge"),

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::document::{Content, Location, Mistake, Node, Step};
 use super::forms;
-use crate::values::Invalid;
+use overlay_routes::values::Invalid;
 
 /// The bytes that a search may check, as a multiple of the definition's size.
 const EFFORT: usize = 128;

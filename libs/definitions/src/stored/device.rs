@@ -10,7 +10,7 @@ use overlay_wire::device::Device;
 use overlay_wire::service::SpecError;
 use serde::{Deserialize, Serialize};
 
-use crate::stored::{StoredText, malformed};
+use super::{StoredText, malformed};
 
 #[derive(Serialize, Deserialize)]
 struct StoredDevice {

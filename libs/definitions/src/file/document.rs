@@ -9,7 +9,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::MAX_FILE_BYTES;
-use crate::values::Invalid;
+use overlay_routes::values::Invalid;
 
 /// The deepest nesting of tables and lists. No valid value lies deeper than 9.
 const MAX_DEPTH: usize = 16;

@@ -1,4 +1,6 @@
-//! The canonical JSON of services, public addresses and egress rules.
+//! The canonical JSON of services, public addresses, egress rules and devices.
+
+mod device;
 
 use overlay_control::{ApiError, Code, first_names};
 use overlay_routing::definitions::Definitions;
@@ -95,7 +97,8 @@ pub fn edge_key(purpose: Purpose, name: &str) -> Key {
 }
 
 /// Returns the text of a service from this host's configuration file.
-pub(crate) fn configured_text(definition: &Definition) -> String {
+#[must_use]
+pub fn configured_text(definition: &Definition) -> String {
     definition.to_text().replacen('{', CONFIGURED, 1)
 }
 
@@ -105,13 +108,16 @@ pub fn is_configured(text: &str) -> bool {
     text.starts_with(CONFIGURED)
 }
 
-pub(crate) fn malformed(error: &serde_json::Error) -> SpecError {
+/// Describes a text that is no JSON of its kind.
+#[must_use]
+pub fn malformed(error: &serde_json::Error) -> SpecError {
     let why = error.to_string().chars().filter(|character| !character.is_control()).take(MAX_MESSAGE_CHARS).collect();
     SpecError { field: "definition", why }
 }
 
 /// Returns the refusal of an invalid value.
-pub(crate) fn invalid(error: &SpecError) -> ApiError {
+#[must_use]
+pub fn invalid(error: &SpecError) -> ApiError {
     ApiError::new(Code::Invalid, "nothing was changed", error.to_string(), "correct the value and try again")
 }
 

@@ -9,11 +9,9 @@ use overlay_wire::service::{SpecError, is_service_name};
 use super::document::{self, Content, Mistake, Node};
 use super::secrets::{self, Secrets};
 use super::section::{FIRST_LINE, FORMAT, FORMAT_KEY, LAST_LINE, SECTIONS, Section, Shape};
-use super::{PlainTexts, encoding, forms, policy, search};
-use crate::keys::Keyed as _;
-use crate::rule::Rule;
-use crate::site::Settings;
-use crate::values::{Invalid, quoted};
+use super::{PlainTexts, forms, policy, search};
+use overlay_routes::site;
+use overlay_routes::values::{Invalid, quoted};
 
 /// The most definitions of one kind, as in the daemon. The kinds of sites and the mesh count together.
 const MAX_DEFINITIONS: usize = 16_384;
@@ -73,7 +71,7 @@ impl ClusterFile {
     }
 
     fn parse_within(text: &str, scope: Scope<'_>) -> Self {
-        let text = encoding::normalise(text);
+        let text = normalise(text);
         let mut file = Self::default();
 
         if let Err(mistake) = file.read(&text, scope) {
@@ -188,12 +186,11 @@ impl Entry {
     /// Whether TOML has read the dots in a site's name as nested tables.
     fn has_split_name(&self) -> bool {
         let Some(table) = self.table.as_table() else { return false };
-        let is_known = |key: &str| key == "rule" || Rule::key(key).is_some() || Settings::key(key).is_some();
 
         matches!(self.section.kind, Kind::SITE | Kind::DELEGATION)
             && !self.name.contains('.')
             && !table.is_empty()
-            && table.iter().all(|(key, value)| value.as_table().is_some() && !is_known(key))
+            && table.iter().all(|(key, value)| value.as_table().is_some() && !site::is_key(key))
     }
 
     fn plain_text(&self, key: &Key) -> Result<String, Vec<Mistake>> {
@@ -217,6 +214,11 @@ impl Entry {
         }
         mistakes
     }
+}
+
+/// Removes a byte order mark, and ends all lines with `\n`, also inside strings of several lines.
+fn normalise(text: &str) -> String {
+    text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n")
 }
 
 /// Refuses an export that was cut off. It could be valid TOML, and lack definitions or the guards of its last site.

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::printable::steers_terminal;
+use overlay_routes::printable::steers_terminal;
 
 const EXAMPLE: &str = include_str!("../../../../examples/cluster.toml");
 

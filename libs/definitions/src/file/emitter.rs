@@ -5,9 +5,9 @@ use serde_json::Value;
 
 use super::section::{FIRST_LINE, FORMAT, FORMAT_KEY, LAST_LINE, Section};
 use super::{PlainTexts, forms, secrets};
-use crate::printable::steers_terminal;
-use crate::site::Table;
-use crate::values::Invalid;
+use overlay_routes::printable::steers_terminal;
+use overlay_routes::site::Table;
+use overlay_routes::values::Invalid;
 
 /// The most bytes of headers for each byte of a site's rules. Beyond that, rules are written inline to bound the file's size.
 const MAX_HEADER_RATIO: usize = 5;

@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 
 use super::PlainTexts;
 use super::document::{Mistake, Node, Step};
-use crate::site::{self, Table};
-use crate::values::quoted;
+use overlay_routes::site::{self, Table};
+use overlay_routes::values::quoted;
 
 /// The beginning of every variable's name. It keeps a file from reading the rest of the environment.
 pub const SECRET_PREFIX: &str = "OVERLAY_SECRET_";

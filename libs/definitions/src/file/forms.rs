@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::policy::RULES;
-use crate::site::{self, ALL_HOSTS, Table};
-use crate::values::{Invalid, read};
+use overlay_routes::site::{self, ALL_HOSTS, Table};
+use overlay_routes::values::{Invalid, read};
 
 /// The word between the prefix and the member in the name of a grant.
 const GRANTED_TO: &str = " to ";
