@@ -190,8 +190,10 @@ pub(crate) enum Command {
     /// It shows each site, and each pair of client and service in the mesh.
     Top(Top),
     /// Changes that are on trial or were overwritten.
-    #[command(subcommand)]
-    Changes(Changes),
+    Changes {
+        #[command(subcommand)]
+        verb: Option<Changes>,
+    },
     /// Bandwidth and packet rate limits.
     #[command(subcommand)]
     Limit(Limit),

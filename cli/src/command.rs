@@ -177,7 +177,7 @@ pub(crate) fn run(args: Args, output: &mut Output) -> Outcome {
         Some(Command::Mesh(verb)) => mesh::run(context, verb),
         Some(Command::Tap(words)) => tap::run(context, &words),
         Some(Command::Top(words)) => top::run(context, &words),
-        Some(Command::Changes(verb)) => changes::run(context, verb),
+        Some(Command::Changes { verb }) => changes::run(context, verb.unwrap_or_default()),
         Some(Command::Limit(verb)) => limit::run(context, verb),
         Some(Command::Nat(verb)) => nat::run(context, verb),
         Some(Command::Network(verb)) => network::run(context, verb),

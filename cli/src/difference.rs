@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_definitions::file;
+use overlay_definitions::{Definition, file};
 use overlay_wire::definition::Key;
 use serde::Serialize;
 
@@ -45,9 +45,9 @@ impl std::fmt::Display for Line {
     }
 }
 
-/// Compares two plain texts of a definition as TOML, without their secrets.
-pub(crate) fn of_definition(key: &Key, old: Option<&str>, new: Option<&str>) -> Vec<Line> {
-    let show = |text: Option<&str>| text.map(|text| file::show(key, text)).unwrap_or_default();
+/// Compares two versions of a definition as TOML, without their secrets.
+pub(crate) fn of_definition(key: &Key, old: Option<&Definition>, new: Option<&Definition>) -> Vec<Line> {
+    let show = |version: Option<&Definition>| version.map(|definition| file::show(key, definition)).unwrap_or_default();
     let mut lines = of_texts(&show(old), &show(new));
 
     if let Some((old, new)) = old.zip(new) {

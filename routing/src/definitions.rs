@@ -22,7 +22,8 @@ use overlay_wire::definition::{Key, Kind};
 
 pub(crate) use self::edit::Editor;
 pub use self::edit::{Edit, EditError, Import};
-pub use self::entry::Entry;
+pub use self::entry::{Entry, has_trial};
+pub(crate) use self::entry::{LAPSED, TrialTimes};
 pub use self::file::FileError;
 pub(crate) use self::index::Index;
 pub use self::register::Register;
@@ -79,10 +80,52 @@ impl Definitions {
     /// Returns the end of the first trial of a kind that is still running.
     #[must_use]
     pub fn next_trial_end(&self, kind: Kind, now_ms: u64) -> Option<u64> {
-        self.of_kind(kind)
-            .filter_map(|entry| entry.version().content.trial_at(now_ms))
-            .map(|trial| trial.until_ms)
-            .min()
+        self.of_kind(kind).filter_map(|entry| entry.trial_end_ms(now_ms)).min()
+    }
+
+    /// Returns the versions in force of all kinds, including removals.
+    pub fn all(&self) -> impl Iterator<Item = &Arc<Entry>> {
+        self.registers().map(Register::current)
+    }
+
+    /// Ends the trials whose time is over, for good. Gossip does this by itself for its own copy.
+    pub fn lapse_trials(&mut self, now_ms: u64) {
+        let lapsed = self.trials().into_values().filter(|trial| trial.end_ms <= now_ms);
+        self.set_trial_ends(&lapsed.map(|trial| (trial.id, LAPSED)).collect());
+    }
+
+    /// Returns the trials of all versions by id. A version that has just arrived cannot put its trial's end off.
+    pub(crate) fn trials(&self) -> BTreeMap<u64, TrialTimes> {
+        let mut trials = BTreeMap::new();
+        for times in self.entries().filter_map(|entry| entry.trial_times()) {
+            let known = trials.entry(times.id).or_insert(times);
+            known.end_ms = known.end_ms.min(times.end_ms);
+        }
+        trials
+    }
+
+    /// Returns the versions of each key that changes if the trials get these ends, which are by id.
+    fn retimed(&self, ends: &BTreeMap<u64, u64>) -> Vec<(Key, Vec<Arc<Entry>>)> {
+        let new_end = |entry: &Entry| {
+            let trial = entry.trial_times()?;
+            ends.get(&trial.id).copied().filter(|end_ms| *end_ms != trial.end_ms)
+        };
+
+        let mut changed = Vec::new();
+        for register in self.registers().filter(|register| register.entries().iter().any(|it| new_end(it).is_some())) {
+            let entries = register.entries().iter().map(|entry| match new_end(entry) {
+                Some(end_ms) => Arc::new(entry.with_trial_end(end_ms)),
+                None => Arc::clone(entry),
+            });
+            changed.push((register.current().key().clone(), entries.collect()));
+        }
+        changed
+    }
+
+    fn set_trial_ends(&mut self, ends: &BTreeMap<u64, u64>) {
+        for (key, entries) in self.retimed(ends) {
+            self.set(&key, Register::merge(entries, |entry| entry.signature().is_some()));
+        }
     }
 
     /// Returns the versions that were overwritten unknowingly, and that nobody has accepted or restored.

@@ -4,11 +4,8 @@
 //! force for three reasons: it cannot be parsed or applied here (the last good rules stay), its trial ended without
 //! confirmation (the previous rules return), or it is still being applied.
 //!
-//! Each host ends a trial on its own, so nothing depends on the host that started it. The trial is timed on a monotonic
-//! clock from when this host received the document. The wall clock can only shorten it: a host that was away when the
-//! trial began receives the document late, and must not try rules that all the others have already rolled back. A
-//! document older than its trial period plus [`CLOCK_TOLERANCE`] is therefore not tried. A wrong clock can end a trial
-//! early on that host, which is safe, but can never extend it.
+//! The store also decides when a trial ends. This module keeps a copy of that deadline, because the rules of a trial can stay in force
+//! after the store has replaced their version.
 
 pub mod stored;
 
@@ -19,7 +16,9 @@ use overlay_wire::membership::{PolicyDocument, PolicyMade, PolicyOutcome, Policy
 use overlay_wire::policy::PolicySet;
 use serde::{Deserialize, Serialize};
 
-/// How far two hosts' clocks may differ before one of them abandons a trial that it received late or not at all.
+use crate::definitions::Entry;
+
+/// How far a host's clock may be ahead of the author's before it no longer takes part in a trial.
 pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(300);
 /// How many revisions are available for rollback.
 pub const HISTORY: usize = 16;
@@ -30,6 +29,8 @@ pub(crate) const NOTICE: &str = "overlay policy 2\ndocument ";
 /// How long to wait before retrying rules that the kernel refused.
 const RETRY: Duration = Duration::from_secs(30);
 
+/// The margin on the saved end of a trial.
+const ROUNDING_SECS: u64 = 2;
 /// How many revisions are allowed per second of wall-clock time.
 const REVISIONS_A_SECOND: u64 = 1000;
 
@@ -163,10 +164,7 @@ impl Revision {
     fn restore(policy: ClusterPolicy, ends: Option<u64>, has_lapsed: bool, unix_now: u64, now: Instant) -> Self {
         let document = read(&policy);
         let trial = document.as_ref().ok().and_then(|document| document.trial.as_ref());
-        let deadline = trial.map(|trial| {
-            let left = Duration::from_secs(ends.unwrap_or(0).saturating_sub(unix_now));
-            now + left.min(time_left(trial, unix_now))
-        });
+        let deadline = trial.map(|trial| now + time_left(trial, ends.unwrap_or(0), unix_now));
         Self { policy, document, deadline, ends, has_lapsed, is_reported: has_lapsed }
     }
 
@@ -182,9 +180,13 @@ impl Revision {
 
     /// Ends its trial if the time is over.
     fn lapse(&mut self, unix_now: u64, now: Instant) {
-        let Some(trial) = self.trial() else { return };
+        if self.trial().is_none() {
+            return;
+        }
+
         // The second test covers a host that was suspended while its monotonic clock stood still.
-        let is_over = self.deadline.is_none_or(|deadline| deadline <= now) || time_left(trial, unix_now).is_zero();
+        let is_over =
+            self.deadline.is_none_or(|deadline| deadline <= now) || self.ends.is_none_or(|end| end <= unix_now);
         self.has_lapsed |= is_over;
     }
 
@@ -242,11 +244,9 @@ fn read(policy: &ClusterPolicy) -> Result<PolicyDocument, PolicyRefusal> {
     Ok(document)
 }
 
-/// The time left in a trial: its full duration, or less if the wall clock shows that the document is old.
-fn time_left(trial: &PolicyTrial, unix_now: u64) -> Duration {
-    let whole = Duration::from_secs(trial.seconds.into());
-    let over = trial.written.saturating_add(trial.seconds.into()).saturating_add(CLOCK_TOLERANCE.as_secs());
-    whole.min(Duration::from_secs(over.saturating_sub(unix_now)))
+/// The time until a trial's end by the wall clock, and at most its whole length.
+fn time_left(trial: &PolicyTrial, end: u64, unix_now: u64) -> Duration {
+    Duration::from_secs(end.saturating_sub(unix_now).min(trial.seconds.into()))
 }
 
 impl PolicyTracker {
@@ -287,22 +287,37 @@ impl PolicyTracker {
         let newest = self.newest.as_ref();
         let is_newer = newest.is_none_or(|newest| rank(&newest.policy, unix_now) < rank(&policy, unix_now));
         if is_newer {
-            self.replace_newest(policy, unix_now, now);
+            self.replace_newest(policy, None, unix_now, now);
         }
     }
 
     /// Takes the store's current version as the newest document, whatever its revision. Returns whether that is a change.
     pub fn follow(&mut self, policy: &ClusterPolicy, unix_now: u64, now: Instant) -> bool {
-        if self.newest().is_some_and(|newest| newest.revision == policy.revision && newest.hash == policy.hash) {
+        self.follow_with(policy, None, unix_now, now)
+    }
+
+    /// The same, with the end that the store has for its trial. `entry` is the version of `policy`.
+    pub fn follow_entry(&mut self, policy: &ClusterPolicy, entry: &Entry, now_ms: u64, now: Instant) -> bool {
+        let left = Duration::from_millis(entry.trial_end_ms(now_ms).map_or(0, |end_ms| end_ms - now_ms));
+        self.follow_with(policy, Some(left), now_ms / 1000, now)
+    }
+
+    fn follow_with(&mut self, policy: &ClusterPolicy, left: Option<Duration>, unix_now: u64, now: Instant) -> bool {
+        if let Some(newest) = &mut self.newest
+            && newest.policy.revision == policy.revision
+            && newest.policy.hash == policy.hash
+        {
+            newest.deadline = newest.deadline.map(|deadline| left.map_or(deadline, |left| deadline.min(now + left)));
             return false;
         }
 
         self.history.retain(|past| past.revision < policy.revision);
-        self.replace_newest(policy.clone(), unix_now, now);
+        self.replace_newest(policy.clone(), left, unix_now, now);
         true
     }
 
-    fn replace_newest(&mut self, policy: ClusterPolicy, unix_now: u64, now: Instant) {
+    /// Without the time that is `left`, a trial ends as its document says.
+    fn replace_newest(&mut self, policy: ClusterPolicy, left: Option<Duration>, unix_now: u64, now: Instant) {
         let document = read(&policy);
         let in_force = self.in_force.as_ref();
         let is_in_force = |trial: &Revision| in_force.is_some_and(|rules| trial.has(rules));
@@ -337,10 +352,14 @@ impl PolicyTracker {
             self.history.drain(..surplus);
         }
         let trial = document.as_ref().ok().and_then(|document| document.trial.as_ref());
-        let left = trial.map(|trial| time_left(trial, unix_now));
+        let as_stated =
+            |trial: &PolicyTrial| time_left(trial, trial.written.saturating_add(trial.seconds.into()), unix_now);
+        let left = trial.map(|trial| left.unwrap_or_else(|| as_stated(trial)));
         (self.refusal, self.retry, self.cannot_return) = (document.as_ref().err().cloned(), None, false);
         self.counters.refused += u64::from(document.is_err());
-        let (deadline, ends) = (left.map(|left| now + left), left.map(|left| unix_now.saturating_add(left.as_secs())));
+        let deadline = left.map(|left| now + left);
+        // Both times have lost their fractions of a second, and the store ends the trial on time anyway.
+        let ends = left.map(|left| unix_now.saturating_add(left.as_secs() + ROUNDING_SECS));
         self.newest = Some(Revision { policy, document, deadline, ends, has_lapsed: false, is_reported: false });
         self.handle_timeout(unix_now, now);
     }

@@ -2,8 +2,11 @@
 
 use clap::Subcommand;
 
-#[derive(Debug, Subcommand)]
+#[derive(Debug, Default, Subcommand)]
 pub(crate) enum Changes {
+    /// The changes that are on trial, and when they are taken back. This is the default.
+    #[default]
+    List,
     /// The versions that were overwritten, as after a partition, and how they differ from those in force.
     Lost,
     /// Give lost versions up, so that `status` no longer reports them.

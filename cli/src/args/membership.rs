@@ -56,6 +56,9 @@ pub(crate) struct Init {
         conflicts_with = "cluster"
     )]
     pub(crate) subnets: Vec<Prefix>,
+    /// With --restore and --name: the cluster's file, from which this host takes its subnets and labels.
+    #[arg(long, value_name = "FILE", requires_all = ["restore", "name"], conflicts_with_all = ["cluster", "subnets"])]
+    pub(crate) file: Option<PathBuf>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -69,7 +72,7 @@ pub(crate) struct Invite {
     /// A label that the hosts get, as KEY=VALUE.
     #[arg(long = "label", value_name = "KEY=VALUE")]
     pub(crate) labels: Vec<String>,
-    /// The host's subnet, one per family; default: the next free ones.
+    /// The host's subnet, one per family; default: those that the cluster's file has for --name, or the next free ones.
     #[arg(long = "subnet", value_name = "PREFIX", value_delimiter = ',')]
     pub(crate) subnets: Vec<Prefix>,
     /// The host's name; default: what the host asks for.

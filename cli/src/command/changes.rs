@@ -1,10 +1,11 @@
-//! `overlayctl changes`: ends trials, and shows, accepts or restores the versions that the cluster has lost.
+//! `overlayctl changes`: shows and ends trials, and shows, accepts or restores the versions that the cluster has lost.
 
 mod choice;
 
 use overlay_control::api::{Done, LostVersion, VersionSummary, call};
 use overlay_control::codes::exit;
-use overlay_control::first_names;
+use overlay_control::{Call, first_names};
+use overlay_definitions::Definition;
 use serde_json::{Value, json};
 
 use self::choice::{check_restorable, choose, short_id};
@@ -12,15 +13,46 @@ use super::{Context, definition};
 use crate::args::{Changes, LostChoice};
 use crate::difference::{self, Line};
 use crate::output::{Failure, Outcome, Output};
+use crate::table::Table;
 
 pub(super) fn run(context: &mut Context<'_>, verb: Changes) -> Outcome {
     match verb {
+        Changes::List => list_trials(context),
         Changes::Lost => list(context),
         Changes::Accept(choice) => accept(context, &choice),
         Changes::Restore(choice) => restore(context, &choice),
-        Changes::Confirm => context.change(call::definition::Confirm, "confirmed"),
-        Changes::Rollback => context.change(call::definition::Rollback, "taken back"),
+        Changes::Confirm => end_trials(context, call::definition::Confirm, "confirmed"),
+        Changes::Rollback => end_trials(context, call::definition::Rollback, "taken back"),
     }
+}
+
+/// Sends a verdict on trials. If there was nothing to do, the daemon says why.
+pub(super) fn end_trials(context: &mut Context<'_>, verdict: impl Call<Answer = Done>, done: &str) -> Outcome {
+    let answer = context.call(verdict)?;
+    if !answer.changed && !context.output.json {
+        answer.notes.iter().for_each(|note| context.output.remark(note));
+    }
+    context.print_change(answer, done)
+}
+
+fn list_trials(context: &mut Context<'_>) -> Outcome {
+    let mut table = Table::new(&["ON TRIAL", "FROM", "UNTIL"]);
+    let mut trials = Vec::new();
+    for trial in context.call(call::definition::Trials)? {
+        for key in &trial.keys {
+            table.row(vec![key.to_string(), trial.author.clone(), trial.until.to_short_string()]);
+            trials.push(
+                json!({ "kind": key.kind.name(), "name": key.name, "author": trial.author, "until": trial.until }),
+            );
+        }
+    }
+
+    if context.output.json {
+        context.output.object("changes-list", &json!({ "trials": trials }))?;
+    } else {
+        context.output.table(&table, "no change is on trial")?;
+    }
+    Ok(exit::OK)
 }
 
 fn list(context: &mut Context<'_>) -> Outcome {
@@ -108,8 +140,15 @@ fn print_advice(output: &mut Output, version: &LostVersion) -> Result<(), Failur
 }
 
 fn difference_of(version: &LostVersion) -> Vec<Line> {
-    let in_force = version.overwritten_by.as_ref().and_then(|in_force| in_force.text.as_deref());
-    difference::of_definition(&version.key, in_force, version.lost.text.as_deref())
+    let LostVersion { key, lost, overwritten_by } = version;
+    let parse = |summary: Option<&VersionSummary>| {
+        summary.and_then(|summary| summary.text.as_deref()).map(|text| Definition::parse(key, text)).transpose()
+    };
+
+    match (parse(overwritten_by.as_ref()), parse(Some(lost))) {
+        (Ok(in_force), Ok(lost)) => difference::of_definition(key, in_force.as_ref(), lost.as_ref()),
+        _ => difference::of_texts("", &format!("# This release cannot read {key}.")),
+    }
 }
 
 fn origin(version: &VersionSummary) -> String {

@@ -1,19 +1,23 @@
 //! `overlayctl export`, `diff` and `apply`: all definitions of the cluster as one file.
 
 mod mistakes;
-mod submission;
+pub(super) mod submission;
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
+use std::path::Path;
 
-use overlay_control::codes::exit;
+use overlay_control::api::{ApiError, ChangeSource};
+use overlay_control::codes::{Code, exit};
+use overlay_control::first_names;
+use overlay_definitions::definition::{Definition, Host, is_covered_grant};
 use overlay_definitions::file::{self, ClusterFile, Secrets};
 use overlay_routes::Invalid;
 use overlay_wire::definition::{Key, Kind};
 use serde_json::{Value, json};
 
-use self::submission::{Accepted, Action, Effect, Extras, InForce, Submission, Verdict};
-use super::{Context, mesh};
+use self::submission::{Accepted, Action, Effect, InForce, Pruned, Submission, Verdict};
+use super::{Context, definition, mesh};
 use crate::args::{Apply, Diff};
 use crate::difference;
 use crate::output::{Failure, Outcome, Output};
@@ -23,18 +27,15 @@ use crate::terminal::Style;
 const DIFFERENT: u8 = 1;
 
 pub(super) fn export(context: &mut Context<'_>) -> Outcome {
-    let InForce { texts, mut notes, .. } = InForce::read(context)?;
-    let export = file::export(&texts);
+    let InForce { definitions, on_trial, mut notes, .. } = InForce::read(context)?;
+    let export = file::export(&definitions, &on_trial);
 
-    for (key, fault) in &export.unreadable {
-        notes.push(format!("{key} is left out: {fault}; use the newest overlayctl of the cluster"));
-    }
     for (key, variables) in &export.secrets {
         notes.push(format!("the secrets of {key} are left out; another cluster needs {}", variables.join(", ")));
     }
 
     // A later release may have written keys that this one refuses.
-    let secrets = Secrets { environment: &BTreeMap::new(), in_force: Some(&texts) };
+    let secrets = Secrets { environment: &BTreeMap::new(), in_force: Some(&definitions) };
     for mistake in ClusterFile::parse(&export.text, secrets).mistakes {
         notes.push(format!("this release cannot apply the file: {}", Invalid::from(mistake)));
     }
@@ -60,9 +61,9 @@ pub(super) fn diff(context: &mut Context<'_>, words: &Diff) -> Outcome {
 }
 
 pub(super) fn apply(context: &mut Context<'_>, words: &Apply) -> Outcome {
-    let extras = if words.prune { Extras::Remove } else { Extras::Keep };
-    let submission = Submission { path: &words.file, action: Action::Write, extras, trial: words.confirm };
-    let accepted = match submission.run(context)? {
+    let pruned = if words.prune { Pruned::All } else { Pruned::Kinds(Vec::new()) };
+    let submission = Submission { action: Action::Write, pruned, trial: words.confirm, source: ChangeSource::File };
+    let accepted = match submission.run(context, &words.file)? {
         Verdict::Accepted(accepted) => accepted,
         Verdict::Refused(mistakes) => return Ok(mistakes::report(context.output, &words.file, &mistakes)),
     };
@@ -82,19 +83,50 @@ pub(super) fn apply(context: &mut Context<'_>, words: &Apply) -> Outcome {
     Ok(exit::OK)
 }
 
+/// Reads a host's subnets and labels from a cluster file.
+pub(super) fn read_host(path: &Path, name: &str) -> Result<Host, ApiError> {
+    let text = definition::read_text(path)?;
+    let mut file = ClusterFile::parse(&text, Secrets { environment: &BTreeMap::new(), in_force: None });
+    let refused = |why: String, next: &str| {
+        ApiError::new(Code::Invalid, format!("{} was refused, and nothing was changed", path.display()), why, next)
+    };
+
+    if let Some(mistake) = file.mistakes.into_iter().next() {
+        return Err(refused(
+            Invalid::from(mistake).to_string(),
+            "correct it; `overlayctl diff` lists all its mistakes",
+        ));
+    }
+    if let Some(Definition::Host(host)) = file.definitions.remove(&Key::new(Kind::HOST, name)) {
+        return Ok(host);
+    }
+
+    let hosts = first_names(file.definitions.keys().filter(|key| key.kind == Kind::HOST).map(|key| &key.name));
+    if hosts.is_empty() {
+        return Err(refused("it records no host".to_owned(), "leave --file out, and give this host's --subnet"));
+    }
+    Err(refused(format!("it has no table [host.{name}]"), &format!("give --name one of {hosts}")))
+}
+
 fn compare(context: &mut Context<'_>, words: &Diff) -> Outcome {
-    let extras = if words.prune { Extras::Remove } else { Extras::Keep };
-    let submission = Submission { path: &words.file, action: Action::Check, extras, trial: None };
-    let mut accepted = match submission.run(context)? {
+    let pruned = if words.prune { Pruned::All } else { Pruned::Kinds(Vec::new()) };
+    let submission = Submission { action: Action::Check, pruned, trial: None, source: ChangeSource::File };
+    let mut accepted = match submission.run(context, &words.file)? {
         Verdict::Accepted(accepted) => accepted,
         Verdict::Refused(mistakes) => return Ok(mistakes::report(context.output, &words.file, &mistakes)),
     };
 
+    let ended = first_names(
+        accepted.before.on_trial.iter().filter(|key| accepted.effects.contains_key(key)).map(Key::to_string),
+    );
+    accepted
+        .notes
+        .extend((!ended.is_empty()).then(|| format!("`apply` without --confirm would end the trial of {ended}")));
+
     accepted.effects.retain(|_, effect| *effect != Effect::Confirmed);
     accepted.effects.extend(accepted.kept.drain(..).map(|key| (key, Effect::Removed)));
-    // The daemon only notes a definition that it cannot add yet, such as a grant to a host that is missing.
-    let absent = accepted.wanted.keys().filter(|key| !accepted.before.contains_key(key));
-    accepted.effects.extend(absent.map(|key| (key.clone(), Effect::Added)));
+    let lasting = lasting_differences(&accepted);
+    accepted.effects.extend(lasting);
 
     let code = if accepted.effects.is_empty() { exit::OK } else { DIFFERENT };
 
@@ -106,12 +138,23 @@ fn compare(context: &mut Context<'_>, words: &Diff) -> Outcome {
     Ok(code)
 }
 
-fn print_differences(output: &mut Output, accepted: &Accepted) -> Result<(), Failure> {
-    let lines = |key: &Key| {
-        let old = accepted.before.get(key).map(String::as_str);
-        let new = accepted.wanted.get(key).map(String::as_str);
-        difference::of_definition(key, old, new)
+/// Returns the differences that `apply` would leave as they are, and only mention.
+fn lasting_differences(Accepted { before, wanted, .. }: &Accepted) -> Vec<(Key, Effect)> {
+    let effect = |key: &Key, definition: &Definition| match (before.definitions.get(key), definition) {
+        (Some(Definition::Host(member)), Definition::Host(host)) => {
+            (!member.satisfies(host)).then_some(Effect::Changed)
+        }
+        // An export may have left a member out.
+        (Some(_), _) | (None, Definition::Host(_)) => None,
+        // This cannot be added yet, like a grant to a host that is missing.
+        (None, _) => (!is_covered_grant(key, wanted)).then_some(Effect::Added),
     };
+    wanted.iter().filter_map(|(key, definition)| Some((key.clone(), effect(key, definition)?))).collect()
+}
+
+fn print_differences(output: &mut Output, accepted: &Accepted) -> Result<(), Failure> {
+    let lines =
+        |key: &Key| difference::of_definition(key, accepted.before.definitions.get(key), accepted.wanted.get(key));
 
     if output.json {
         let mut changes = Vec::new();
@@ -165,7 +208,7 @@ fn print_applied(output: &mut Output, accepted: &Accepted, notes: &[String]) -> 
 
     output.flush()?;
     if !accepted.kept.is_empty() {
-        let kept = overlay_control::first_names(accepted.kept.iter().map(Key::to_string));
+        let kept = first_names(accepted.kept.iter().map(Key::to_string));
         output.remark(&format!("the file lacks {kept}, which --prune would remove"));
     }
     Ok(())
@@ -174,8 +217,8 @@ fn print_applied(output: &mut Output, accepted: &Accepted, notes: &[String]) -> 
 /// Returns the warnings about services whose rules for requests have changed.
 fn mesh_warnings(context: &mut Context<'_>, accepted: &Accepted) -> Vec<String> {
     let changed = accepted.effects.keys().filter(|key| key.kind == Kind::SERVICE_RULES);
-    let rules =
-        changed.filter_map(|key| Some(((key.kind.subject()?, key.name.clone()), accepted.wanted.get(key)?.clone())));
+    let rules = changed.filter_map(|key| Some((key.clone(), accepted.wanted.get(key)?.clone())));
+
     // The change is in force, so a failed lookup must not fail the command.
     mesh::warnings_for_file(context, &rules.collect()).unwrap_or_default()
 }

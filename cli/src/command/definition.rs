@@ -9,51 +9,50 @@ use std::path::Path;
 
 use overlay_control::api::{ApiError, Done, ServiceInfo, call};
 use overlay_control::codes::Code;
-use overlay_definitions::file;
+use overlay_definitions::definition::key_named;
+use overlay_definitions::{Definition, file};
 use overlay_routes::Invalid;
 use overlay_routes::site::{self, Table};
 use overlay_wire::definition::{Key, Kind};
-use overlay_wire::gossip::sites::Subject;
 use serde_json::Value;
 
-pub(super) use self::current::{Current, to_json};
+pub(super) use self::current::{Current, Daemon, to_json};
 pub(super) use self::files::read_text;
-pub(super) use self::update::{Updated, read_current, update};
+pub(super) use self::older_releases::{call_if_known, read_http};
+pub(super) use self::update::{Updated, read_current, send, update};
 use super::{Context, not_listed};
 use crate::args::TrialWords;
 use crate::output::{Failure, Outcome};
 
 /// A definition with its keys.
 pub(super) struct Draft {
-    subject: Subject,
-    name: String,
+    key: Key,
     pub(super) table: Table,
 }
 
 /// The error for a fault in a definition.
-pub(super) fn usage(subject: Subject, fault: Invalid) -> ApiError {
-    let page = if matches!(subject, Subject::Service | Subject::Mesh) { "mesh" } else { "sites" };
+pub(super) fn usage(kind: Kind, fault: Invalid) -> ApiError {
+    let page = if matches!(kind, Kind::SERVICE_RULES | Kind::MESH) { "mesh" } else { "sites" };
     let next = format!("correct it; docs/reference/{page}.md describes every key");
     ApiError::new(Code::Invalid, "nothing was changed", fault.to_string(), next)
 }
 
 impl Draft {
     /// The definition in force.
-    pub(super) fn read(context: &mut Context<'_>, subject: Subject, name: &str) -> Result<Self, Failure> {
-        Self::find(context, subject, name)?.ok_or_else(|| not_listed(subject.noun(), name))
+    pub(super) fn read(context: &mut Context<'_>, kind: Kind, name: &str) -> Result<Self, Failure> {
+        Self::find(context, kind, name)?.ok_or_else(|| not_listed(kind.noun(), name))
     }
 
     /// The definition in force, if there is one.
-    pub(super) fn find(context: &mut Context<'_>, subject: Subject, name: &str) -> Result<Option<Self>, Failure> {
-        let name = key(subject, name)?.name;
-        let found = context.call(call::site::Read { only: Some((subject, name.clone())) })?;
-        let Some(text) = found.into_iter().find_map(|it| it.text) else { return Ok(None) };
-        Ok(Some(Self { subject, name, table: site::table(&text).map_err(|fault| usage(subject, fault))? }))
+    pub(super) fn find(context: &mut Context<'_>, kind: Kind, name: &str) -> Result<Option<Self>, Failure> {
+        let key = key(kind, name)?;
+        let found = read_http(context, Some(&key))?.remove(&key);
+        Ok(found.and_then(|definition| definition.keys().cloned()).map(|table| Self { key, table }))
     }
 
     /// The definition as TOML.
     pub(super) fn to_toml(&self) -> String {
-        file::emit(&[((self.subject, self.name.clone()), site::text(self.table.clone()))].into())
+        to_toml(&self.key, &site::text(self.table.clone()))
     }
 }
 
@@ -64,13 +63,13 @@ pub(super) struct Settings<'a> {
 }
 
 impl<'a> Settings<'a> {
-    pub(super) fn parse(subject: Subject, set: &[String], unset: &'a [String]) -> Result<Self, ApiError> {
-        if unset.iter().any(|key| key == "hosts") && !matches!(subject, Subject::Service | Subject::Mesh) {
+    pub(super) fn parse(kind: Kind, set: &[String], unset: &'a [String]) -> Result<Self, ApiError> {
+        if unset.iter().any(|key| key == "hosts") && !matches!(kind, Kind::SERVICE_RULES | Kind::MESH) {
             let why = "it cannot be taken away; name other hosts with --hosts";
-            return Err(usage(subject, Invalid::new("hosts", why)));
+            return Err(usage(kind, Invalid::new("hosts", why)));
         }
 
-        let set = set.iter().map(|setting| parse_setting(subject, setting)).collect::<Result<_, _>>()?;
+        let set = set.iter().map(|setting| parse_setting(kind, setting)).collect::<Result<_, _>>()?;
         Ok(Self { set, unset })
     }
 
@@ -101,9 +100,13 @@ pub(super) enum Start {
 }
 
 /// Returns the key for a name as the user has written it.
-pub(super) fn key(subject: Subject, name: &str) -> Result<Key, ApiError> {
-    let name = file::name(subject, name).map_err(|fault| usage(subject, fault))?;
-    Ok(Key::new(Kind::of_subject(subject).expect("only definitions have a valid name"), name))
+pub(super) fn key(kind: Kind, name: &str) -> Result<Key, ApiError> {
+    key_named(kind, name).map_err(|fault| usage(kind, fault))
+}
+
+/// Writes the text of a definition of sites or the mesh as TOML, with its secrets.
+pub(super) fn to_toml(key: &Key, text: &str) -> String {
+    file::emit(&Definition::parse(key, text).map(|definition| (key.clone(), definition)).into_iter().collect())
 }
 
 /// Sets a list, unless it is empty.
@@ -127,9 +130,9 @@ pub(super) fn write(
     context.print_change(updated.into_done(done), done)
 }
 
-pub(super) fn remove(context: &mut Context<'_>, subject: Subject, name: &str, trial: &TrialWords) -> Outcome {
-    let key = key(subject, name)?;
-    let done = format!("the {} {} is removed", subject.noun(), key.name);
+pub(super) fn remove(context: &mut Context<'_>, kind: Kind, name: &str, trial: &TrialWords) -> Outcome {
+    let key = key(kind, name)?;
+    let done = format!("the {} {} is removed", kind.noun(), key.name);
     write(context, &key, trial, &done, |_, _| Ok(None))
 }
 
@@ -151,9 +154,8 @@ pub(super) fn find_service(context: &mut Context<'_>, name: &str) -> Result<Opti
 }
 
 /// Parses `KEY=VALUE`. A value that is no TOML is a text.
-fn parse_setting(subject: Subject, setting: &str) -> Result<Table, ApiError> {
-    let (key, value) =
-        setting.split_once('=').ok_or_else(|| usage(subject, Invalid::new("--set", "write KEY=VALUE")))?;
+fn parse_setting(kind: Kind, setting: &str) -> Result<Table, ApiError> {
+    let (key, value) = setting.split_once('=').ok_or_else(|| usage(kind, Invalid::new("--set", "write KEY=VALUE")))?;
     let quoted = |text: &str| file::parse_table(&format!("{key} = {}", Value::from(text)));
     match value.trim().strip_prefix('@') {
         Some(path) => file::parse_table(&format!("{key} = {}", files::read_value(key, Path::new(path))?)),
@@ -162,7 +164,7 @@ fn parse_setting(subject: Subject, setting: &str) -> Result<Table, ApiError> {
             file::parse_table(setting).ok().filter(|_| !value.contains('#')).map_or_else(|| quoted(value.trim()), Ok)
         }
     }
-    .map_err(|fault| usage(subject, Invalid::new(format!("--set {}", key.trim()), fault.why)))
+    .map_err(|fault| usage(kind, Invalid::new(format!("--set {}", key.trim()), fault.why)))
 }
 
 fn merge(table: &mut Table, more: Table) {
@@ -180,7 +182,7 @@ mod tests {
 
     #[test]
     fn settings_are_toml_or_text_and_join_their_tables() {
-        let (mut table, parse_setting) = (Table::new(), |setting| parse_setting(Subject::Site, setting));
+        let (mut table, parse_setting) = (Table::new(), |setting| parse_setting(Kind::SITE, setting));
         for setting in
             ["compress=true", "rate_limit.rate=10/s", "rate_limit.burst = 5", "sources=['10.0.0.0/8']", "a=1#2"]
         {

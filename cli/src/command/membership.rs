@@ -15,6 +15,7 @@ use overlay_control::api::{
     ApiError, DataState, Done, InitRequest, InviteRequest, Joined, RestoreRequest, SecretText, Status, TokenInfo, call,
 };
 use overlay_control::codes::{Code, exit};
+use overlay_definitions::definition::Host;
 
 pub(super) use self::engines::pool_warnings;
 use super::authority::read_export;
@@ -75,20 +76,32 @@ pub(super) fn init(context: &mut Context<'_>, words: Init) -> Outcome {
 }
 
 fn restore(context: &mut Context<'_>, backup: &Path, words: Init) -> Outcome {
-    let Init { member: NewMember { name, force }, subnets, underlay, passphrase_file, .. } = words;
+    let Init { member: NewMember { name, force }, mut subnets, underlay, passphrase_file, file, .. } = words;
+    let recorded = file.zip(name.as_deref()).map(|(path, name)| super::cluster_file::read_host(&path, name));
+    let Host { subnets: recorded_subnets, labels } = recorded.transpose()?.unwrap_or_default();
+    subnets.extend(recorded_subnets);
+
     let trusted_underlay = underlay.trusted;
     let export = read_export(backup)?;
     let passphrase = passphrase::read(passphrase_file.as_deref(), Use::Known)?;
 
     let is_named = name.is_some();
     let request = RestoreRequest { export, passphrase, name, subnets, trusted_underlay, force };
-    let joined = joined(context, call::membership::Restore(request), is_named)?;
+    let joined = if labels.is_empty() {
+        joined(context, call::membership::Restore(request), is_named)?
+    } else {
+        joined(context, call::membership::RestoreLabelled { request, labels }, is_named)?
+    };
     await_member(context, INIT_LIMIT, Wait::Ready)?;
 
     let pool = context.call(call::AddressList).map(|book| book.pool).unwrap_or_default();
     engines::pool_warnings(&pool).iter().for_each(|warning| context.output.remark(warning));
     context.output.remark("the lost hosts' certificates still count; `overlayctl ca rotate` and `--finish` end them");
-    report(context, &joined, "`overlayctl invite --name NAME` for each host, then `overlayctl apply FILE`")
+    report(
+        context,
+        &joined,
+        "`overlayctl apply FILE`, then `overlayctl invite --name NAME` for each host, and `overlayctl apply FILE` again",
+    )
 }
 
 pub(super) fn join(context: &mut Context<'_>, words: Join) -> Outcome {

@@ -4,25 +4,26 @@ mod warnings;
 
 use std::path::Path;
 
+use clap::Args as _;
 use overlay_control::ProblemCode;
 use overlay_control::api::{
     ApiError, DefinitionChange, MESH_NAME, MeshRun, MeshServiceInfo, MeshStatus, ServiceInfo, call,
 };
 use overlay_control::codes::{Code, exit};
-use overlay_definitions::file;
+use overlay_definitions::definition::misplaced_key;
+use overlay_definitions::{DefinitionSet, file};
 use overlay_routes::Invalid;
 use overlay_routes::mesh::{self, ServiceRules};
 use overlay_routes::site::Table as Keys;
-use overlay_wire::definition::Key;
+use overlay_wire::definition::{Key, Kind};
 use overlay_wire::gossip::Labels;
-use overlay_wire::gossip::sites::Subject;
 use overlay_wire::service::{Definition, MESH_META};
 use serde_json::json;
 
 use super::Context;
 use super::definition::{self, Current, Draft, Settings, Updated};
 use super::proxy::{self, Home, REUSE_PORTS};
-use crate::args::{HttpWords, Mesh, SettingWords};
+use crate::args::{HttpWords, Mesh, ServiceWords, SettingWords};
 use crate::output::{Failure, Outcome};
 use crate::table::Table;
 use crate::units;
@@ -31,8 +32,8 @@ pub(super) fn run(context: &mut Context<'_>, verb: Mesh) -> Outcome {
     match verb {
         Mesh::Status => status(context)?,
         Mesh::Set(SettingWords { set, unset, trial }) => {
-            let key = definition::key(Subject::Mesh, mesh::NAME)?;
-            let settings = Settings::parse(Subject::Mesh, &set, &unset)?;
+            let key = definition::key(Kind::MESH, mesh::NAME)?;
+            let settings = Settings::parse(Kind::MESH, &set, &unset)?;
             return definition::write(context, &key, &trial, "the mesh's settings are in force", |_, current| {
                 Ok(Some(settings.apply(current.parse(&key)?.unwrap_or_default())))
             });
@@ -50,7 +51,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Mesh) -> Outcome {
 
 fn status(context: &mut Context<'_>) -> Result<(), Failure> {
     let status = context.call(call::mesh::Status)?;
-    let settings = Draft::find(context, Subject::Mesh, mesh::NAME)?.filter(|draft| !draft.table.is_empty());
+    let settings = Draft::find(context, Kind::MESH, mesh::NAME)?.filter(|draft| !draft.table.is_empty());
     let mut faults = context.call(call::Status)?.fallbacks;
     faults.retain(|fallback| fallback.code == ProblemCode::MeshFaultInjected.name());
 
@@ -108,7 +109,7 @@ pub(super) fn ports(context: &mut Context<'_>) -> Vec<MeshServiceInfo> {
 
 /// A service's rules for requests, if it has any.
 pub(super) fn rules(context: &mut Context<'_>, service: &str) -> Option<Draft> {
-    let answer = Draft::find(context, Subject::Service, service);
+    let answer = Draft::find(context, Kind::SERVICE_RULES, service);
     or_nothing(context, answer)
 }
 
@@ -134,15 +135,15 @@ pub(super) fn warnings(
 }
 
 /// The warnings for all services that a file puts into the mesh.
-pub(super) fn warnings_for_file(context: &mut Context<'_>, file: &file::Definitions) -> Result<Vec<String>, Failure> {
+pub(super) fn warnings_for_file(context: &mut Context<'_>, file: &DefinitionSet) -> Result<Vec<String>, Failure> {
     let mut all = Vec::new();
-    if file.keys().all(|(subject, _)| *subject != Subject::Service) {
+    if file.keys().all(|key| key.kind != Kind::SERVICE_RULES) {
         return Ok(all);
     }
 
     for service in context.call(call::service::List)? {
-        if let Some(rules) = file.get(&(Subject::Service, service.name.clone())) {
-            all.extend(warnings(&service.name, Some(rules), Some(&service), None));
+        if let Some(rules) = file.get(&Key::new(Kind::SERVICE_RULES, &service.name)) {
+            all.extend(warnings(&service.name, Some(&rules.to_text()), Some(&service), None));
         }
     }
     Ok(all)
@@ -159,10 +160,10 @@ pub(super) struct RulesEdit<'a> {
 impl<'a> RulesEdit<'a> {
     pub(super) fn parse(name: &str, words: &'a HttpWords) -> Result<Self, ApiError> {
         Ok(Self {
-            key: definition::key(Subject::Service, name)?,
+            key: definition::key(Kind::SERVICE_RULES, name)?,
             words,
             replacement: words.rules.as_deref().map(read_rules).transpose()?,
-            settings: Settings::parse(Subject::Service, &words.http_set, &words.http_unset)?,
+            settings: Settings::parse(Kind::SERVICE_RULES, &words.http_set, &words.http_unset)?,
         })
     }
 
@@ -180,7 +181,10 @@ impl<'a> RulesEdit<'a> {
             None => current.parse(&self.key)?.unwrap_or_default(),
         };
         let text = self.settings.apply(table);
-        ServiceRules::parse(&self.key.name, &text).map_err(|fault| definition::usage(Subject::Service, fault))?;
+        if let Some(key) = overlay_routes::site::table(&text).ok().as_ref().and_then(misplaced_key) {
+            return Err(misplaced(&self.key.name, key));
+        }
+        ServiceRules::parse(&self.key.name, &text).map_err(|fault| definition::usage(Kind::SERVICE_RULES, fault))?;
         Ok(Some(current.change(&self.key, Some(text))))
     }
 
@@ -217,6 +221,23 @@ impl<'a> RulesEdit<'a> {
     }
 }
 
+/// The error for a key of a service's definition among its rules for requests.
+fn misplaced(service: &str, key: &str) -> ApiError {
+    let why =
+        format!("{key}: --set changes the rules for requests in the mesh, and this is a setting of the service itself");
+    let option = key.replace('_', "-");
+
+    let options = ServiceWords::augment_args(clap::Command::new("set"));
+    let next = if options.get_arguments().any(|argument| argument.get_long() == Some(&option)) {
+        format!("use `overlayctl service set {service} --{option} VALUE`")
+    } else {
+        format!(
+            "see `overlayctl service set --help`, or write it under [service_definition.{service}] in the cluster's file"
+        )
+    };
+    ApiError::new(Code::Invalid, "nothing was changed", why, next)
+}
+
 fn is_labelled(service: &ServiceInfo) -> bool {
     let mut declared = service.instances.iter().map(|it| it.instance.meta.get(MESH_META.0));
     !service.instances.is_empty() && declared.all(|it| it.is_some_and(|it| it == MESH_META.1))
@@ -225,10 +246,10 @@ fn is_labelled(service: &ServiceInfo) -> bool {
 fn read_rules(path: &Path) -> Result<Keys, ApiError> {
     let refused = |fault: Invalid| ApiError {
         what: format!("{} was refused", path.display()),
-        ..definition::usage(Subject::Service, fault)
+        ..definition::usage(Kind::SERVICE_RULES, fault)
     };
     let table = file::parse_table(&definition::read_text(path)?).map_err(refused)?;
-    if table.get("service").is_some_and(serde_json::Value::is_object) {
+    if ["service", "mesh_service"].iter().any(|name| table.get(*name).is_some_and(serde_json::Value::is_object)) {
         let (why, next) = (
             "it has a table [service.NAME]",
             "use `overlayctl site apply` for such a file, or write bare keys and [[rule]]",

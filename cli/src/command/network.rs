@@ -3,9 +3,11 @@
 use overlay_control::api::{Done, NetworkCreate, NetworkInfo, call};
 use overlay_control::codes::exit;
 use overlay_control::{Call, Code};
+use overlay_wire::definition::{Key, Kind};
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
 use super::Context;
+use super::definition::call_if_known;
 use super::endpoint::containers::Containers;
 use crate::args::Network;
 use crate::output::{Failure, Outcome};
@@ -115,6 +117,11 @@ fn show(context: &mut Context<'_>, network: &NetworkInfo) -> Result<(), Failure>
     let names: Vec<String> =
         network.endpoints.iter().map(|name| containers.of(name).unwrap_or_else(|| name.clone())).collect();
     text.push_str(&format!("  endpoints  {}\n", units::list(&names)));
+    let key = Key::new(Kind::NETWORK, &network.name);
+    let trials = call_if_known(context, call::definition::Trials)?.unwrap_or_default();
+    if let Some(trial) = trials.iter().find(|trial| trial.keys.contains(&key)) {
+        text.push_str(&format!("  on trial   until {}\n", trial.until.to_short_string()));
+    }
     network.notes.iter().for_each(|note| text.push_str(&format!("  note       {note}\n")));
     context.output.text(&text)?;
     if !network.hosts.is_empty() {

@@ -9,8 +9,8 @@ use overlay_control::codes::{Code, exit};
 use overlay_plugins::attach::Namespace;
 use overlay_routes::proxy::refuse_credentials;
 use overlay_routes::site::{self, Table as Keys};
+use overlay_wire::definition::Kind;
 use overlay_wire::gossip::Labels;
-use overlay_wire::gossip::sites::Subject;
 use serde_json::json;
 
 use super::definition::{self, Draft, Settings, Start};
@@ -38,7 +38,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Proxy) -> Outcome {
     match verb {
         Proxy::Add(words) => return define(context, Start::Empty, &words),
         Proxy::Set(words) => return define(context, Start::InForce, &words),
-        Proxy::Rm(RemovalWords { name, trial }) => return definition::remove(context, Subject::Proxy, &name, &trial),
+        Proxy::Rm(RemovalWords { name, trial }) => return definition::remove(context, Kind::PROXY, &name, &trial),
         Proxy::List => {
             let proxies = context.call(call::site::List)?.proxies;
             if context.output.json {
@@ -48,7 +48,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Proxy) -> Outcome {
             }
         }
         Proxy::Show { name } => {
-            let draft = Draft::read(context, Subject::Proxy, &name)?;
+            let draft = Draft::read(context, Kind::PROXY, &name)?;
             let found = context.call(call::site::List)?.proxies.into_iter().find(|proxy| proxy.name == name);
             let proxy = found.ok_or_else(|| not_listed("proxy", &name))?;
             if context.output.json {
@@ -91,8 +91,8 @@ pub(super) fn run(context: &mut Context<'_>, verb: Proxy) -> Outcome {
 }
 
 fn define(context: &mut Context<'_>, start: Start, words: &ProxyWords) -> Outcome {
-    let key = definition::key(Subject::Proxy, &words.name)?;
-    let settings = Settings::parse(Subject::Proxy, &words.settings.set, &words.settings.unset)?;
+    let key = definition::key(Kind::PROXY, &words.name)?;
+    let settings = Settings::parse(Kind::PROXY, &words.settings.set, &words.settings.unset)?;
     let done = format!("the proxy {} is defined; `overlayctl proxy list` shows where it runs", key.name);
 
     definition::write(context, &key, &words.settings.trial, &done, |_, current| {
@@ -112,7 +112,7 @@ fn define(context: &mut Context<'_>, start: Start, words: &ProxyWords) -> Outcom
         // A pasted token must not even reach the daemon.
         let text = settings.apply(table);
         let checked = site::table(&text).and_then(|table| refuse_credentials(&table));
-        checked.map_err(|fault| definition::usage(Subject::Proxy, fault))?;
+        checked.map_err(|fault| definition::usage(Kind::PROXY, fault))?;
         Ok(Some(text))
     })
 }

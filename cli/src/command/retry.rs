@@ -14,7 +14,7 @@ use crate::output::Failure;
 /// The timeout of a change, and of any request about definitions. The daemon lets one wait for 20 s, and then run for 60 s.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The time for which a change is tried again. Hundreds of others may be ahead of it.
-pub(super) const CHANGE_PATIENCE: Duration = Duration::from_secs(15 * 60);
+const CHANGE_PATIENCE: Duration = Duration::from_secs(15 * 60);
 /// The time after which the user is told about the wait.
 const SILENT_WAIT: Duration = Duration::from_secs(30);
 /// The upper bound of the first pause, which is about the duration of one change.
@@ -52,6 +52,20 @@ impl Backoff {
         std::thread::sleep(self.window.mul_f64(share));
         self.window = (self.window * 2).min(MAX_WINDOW);
         Ok(())
+    }
+}
+
+/// Starts again for as long as another change comes first.
+pub(super) fn retry_if_stale<T>(
+    context: &mut Context<'_>,
+    attempt: impl Fn(&mut Context<'_>) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let mut backoff = Backoff::new(CHANGE_PATIENCE);
+    loop {
+        match attempt(context) {
+            Err(Failure::Api(error)) if error.code == Code::Stale.name() => backoff.pause(context, error)?,
+            outcome => return outcome,
+        }
     }
 }
 

@@ -3,19 +3,23 @@
 mod claimed;
 mod settings;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
 
-use overlay_control::api::{ApiError, ProxyRun, SiteDetail, SiteList, call};
+use overlay_control::api::{ApiError, ChangeSource, Done, ProxyRun, SiteDetail, SiteList, call};
 use overlay_control::codes::{Code, exit};
 use overlay_control::first_names;
-use overlay_definitions::file::{self, Definitions};
+use overlay_definitions::DefinitionSet;
+use overlay_definitions::file::{self, ClusterFile};
+use overlay_routes::Invalid;
 use overlay_routes::site::{self, Source, Table as Keys};
-use overlay_wire::gossip::sites::Subject;
+use overlay_wire::definition::{Key, Kind};
 use serde_json::{Value, json};
 
+use super::cluster_file::submission::{Action, InForce, Pruned, Submission};
 use super::definition::{self, Settings, Start};
-use super::{Context, mesh, not_listed};
+use super::retry::retry_if_stale;
+use super::{Context, changes, mesh, not_listed};
 use crate::args::{RemovalWords, SettingWords, Site, SiteWords, TrialWords};
 use crate::output::{Failure, Outcome, Output};
 use crate::table::Table;
@@ -25,27 +29,22 @@ pub(super) fn run(context: &mut Context<'_>, verb: Site) -> Outcome {
     match verb {
         Site::Add(words) => define(context, Start::Empty, &words),
         Site::Set(words) => define(context, Start::InForce, &words),
-        Site::Rm(RemovalWords { name, trial }) => definition::remove(context, Subject::Site, &name, &trial),
+        Site::Rm(RemovalWords { name, trial }) => definition::remove(context, Kind::SITE, &name, &trial),
         Site::Allow { name, hosts, settings } => allow(context, &name, &hosts, &settings),
-        Site::Disallow(RemovalWords { name, trial }) => definition::remove(context, Subject::Delegation, &name, &trial),
+        Site::Disallow(RemovalWords { name, trial }) => definition::remove(context, Kind::DELEGATION, &name, &trial),
         Site::Settings(verb) => settings::run(context, verb),
-        Site::Apply { file, prune, trial } => {
-            let wanted = read_file(&file)?;
-            let pruned = if prune { kinds_to_prune(&wanted) } else { Vec::new() };
-            apply(context, &wanted, &pruned, &trial)
-        }
+        Site::Apply { file, prune, trial } => apply(context, &read_file(&file)?, prune, &trial),
         Site::Check { file } => {
-            let count = read_file(&file)?.len();
+            let count = read_file(&file)?.definitions.len();
             if context.output.json {
                 context.output.object("site-check", &json!({ "definitions": count }))?;
             }
             context.output.note(&format!("{} is valid: {count} definitions", file.display())).map(|()| exit::OK)
         }
-        Site::Confirm => context.change(call::site::Confirm, "confirmed"),
-        Site::Rollback => context.change(call::site::Rollback, "taken back"),
+        Site::Confirm => changes::end_trials(context, call::site::Confirm, "confirmed"),
+        Site::Rollback => changes::end_trials(context, call::site::Rollback, "taken back"),
         Site::Export => {
-            let all = context.call(call::site::Read { only: None })?.into_iter();
-            let text = file::emit(&all.filter_map(|it| Some(((it.subject, it.name), it.text?))).collect());
+            let text = file::emit(&definition::read_http(context, None)?);
             if context.output.json {
                 context.output.object("site-export", &json!({ "text": text }))
             } else {
@@ -65,8 +64,8 @@ pub(super) fn run(context: &mut Context<'_>, verb: Site) -> Outcome {
 }
 
 fn allow(context: &mut Context<'_>, name: &str, hosts: &[String], words: &SettingWords) -> Outcome {
-    let key = definition::key(Subject::Delegation, name)?;
-    let settings = Settings::parse(Subject::Delegation, &words.set, &words.unset)?;
+    let key = definition::key(Kind::DELEGATION, name)?;
+    let settings = Settings::parse(Kind::DELEGATION, &words.set, &words.unset)?;
     let done = format!("labels on {} may claim {}", units::list(hosts), key.name);
 
     definition::write(context, &key, &words.trial, &done, |_, current| {
@@ -77,8 +76,8 @@ fn allow(context: &mut Context<'_>, name: &str, hosts: &[String], words: &Settin
 }
 
 fn define(context: &mut Context<'_>, start: Start, words: &SiteWords) -> Outcome {
-    let key = definition::key(Subject::Site, &words.name)?;
-    let settings = Settings::parse(Subject::Site, &words.settings.set, &words.settings.unset)?;
+    let key = definition::key(Kind::SITE, &words.name)?;
+    let settings = Settings::parse(Kind::SITE, &words.settings.set, &words.settings.unset)?;
     let name = &key.name;
     let done = format!("the site {name} is in force");
 
@@ -131,61 +130,47 @@ fn targets(words: &[String]) -> Option<Value> {
     }
 }
 
-fn read_file(path: &Path) -> Result<Definitions, ApiError> {
-    let read = file::parse(&definition::read_text(path)?).map_err(|faults| {
-        let more = if faults.len() > 5 { format!("; and {} more", faults.len() - 5) } else { String::new() };
-        let why = faults.iter().take(5).map(ToString::to_string).collect::<Vec<_>>().join("; ") + &more;
-        ApiError::new(
-            Code::Invalid,
-            format!("{} was refused", path.display()),
-            why,
-            "correct it; docs/reference/sites.md describes every key",
-        )
-    })?;
-    if read.is_empty() {
-        let (what, why) = (
-            format!("{} was refused", path.display()),
-            "it has no definition, and a failed export would look the same",
-        );
-        return Err(ApiError::new(Code::Invalid, what, why, "remove single sites with `overlayctl site rm`"));
+fn read_file(path: &Path) -> Result<ClusterFile, ApiError> {
+    let file = ClusterFile::parse_site_file(&definition::read_text(path)?);
+    let refused = |why: &str, next| ApiError::new(Code::Invalid, format!("{} was refused", path.display()), why, next);
+
+    if !file.mistakes.is_empty() {
+        let mut faults: Vec<_> = file.mistakes.iter().take(5).map(|it| Invalid::from(it.clone()).to_string()).collect();
+        faults.extend((file.mistakes.len() > 5).then(|| format!("and {} more", file.mistakes.len() - 5)));
+        return Err(refused(&faults.join("; "), "correct it; docs/reference/sites.md describes every key"));
     }
-    Ok(read)
+    if file.definitions.is_empty() {
+        let why = "it has no definition, and a failed export would look the same";
+        return Err(refused(why, "remove single sites with `overlayctl site rm`"));
+    }
+    Ok(file)
 }
 
 /// Sites and the rules of services may be kept in separate files, and one must not remove the contents of the other.
-fn kinds_to_prune(wanted: &Definitions) -> Vec<Subject> {
-    let has_edge =
-        wanted.keys().any(|(subject, _)| !matches!(subject, Subject::Service | Subject::Mesh | Subject::Settings));
-    let has_services = wanted.keys().any(|(subject, _)| *subject == Subject::Service);
-    has_edge.then_some(Subject::Site).into_iter().chain(has_services.then_some(Subject::Service)).collect()
+fn kinds_to_prune(wanted: &DefinitionSet) -> Vec<Kind> {
+    let has = |kinds: &[Kind]| wanted.keys().any(|key| kinds.contains(&key.kind));
+    let sites = has(&[Kind::PROXY, Kind::SITE, Kind::DELEGATION]).then_some(Kind::SITE);
+    sites.into_iter().chain(has(&[Kind::SERVICE_RULES]).then_some(Kind::SERVICE_RULES)).collect()
 }
 
-/// Applies a file, and removes the definitions of the `pruned` kinds that it lacks.
-fn apply(context: &mut Context<'_>, wanted: &Definitions, pruned: &[Subject], trial: &TrialWords) -> Outcome {
-    let mut texts = BTreeMap::new();
-    if !pruned.is_empty() {
-        for known in context.call(call::site::Read { only: None })? {
-            if pruned.contains(&known.subject) {
-                texts.insert(definition::key(known.subject, &known.name)?, None);
-            }
-        }
-    }
-    for ((subject, name), text) in wanted {
-        texts.insert(definition::key(*subject, name)?, Some(text));
-    }
-    let warnings = mesh::warnings_for_file(context, wanted)?;
+/// Applies a site file as `apply` would, but reports as the commands for single sites do.
+fn apply(context: &mut Context<'_>, file: &ClusterFile, prune: bool, trial: &TrialWords) -> Outcome {
+    let pruned = Pruned::Kinds(if prune { kinds_to_prune(&file.definitions) } else { Vec::new() });
+    let submission = Submission { action: Action::Write, pruned, trial: trial.confirm, source: ChangeSource::Command };
+    let warnings = mesh::warnings_for_file(context, &file.definitions)?;
 
-    let keys: Vec<_> = texts.keys().cloned().collect();
-    let updated = definition::update(context, &keys, trial.confirm, |_, current| {
-        // Another command may have removed a definition meanwhile.
-        let needed = texts.iter().filter(|(key, text)| text.is_some() || current.text(key).is_some());
-        Ok(needed.map(|(key, text)| current.change(key, text.cloned())).collect())
+    let report = retry_if_stale(context, |context| {
+        let in_force = InForce::read_sites(context)?;
+        submission.send(context, &in_force, file)
     })?;
+    if let Some(fault) = report.faults.into_iter().next() {
+        return Err(fault.error.into());
+    }
 
     let done = "the file is in force";
-    let mut answer = updated.into_done(done);
-    answer.notes.extend(warnings);
-    context.print_change(answer, done)
+    let changed = !report.changed.is_empty();
+    let notes = changed.then(|| done.to_owned()).into_iter().chain(report.notes).chain(warnings).collect();
+    context.print_change(Done { changed, notes }, done)
 }
 
 fn print_list(output: &mut Output, list: &SiteList) -> Result<(), Failure> {
@@ -249,7 +234,7 @@ fn print_site(output: &mut Output, site: &SiteDetail) -> Result<(), Failure> {
     }
     fields.extend(info.notes.iter().map(|note| ("note", note.clone())));
     output.fields(&format!("site {}", info.name), &fields)?;
-    output.text(&format!("\n{}", file::emit(&[((Subject::Site, info.name.clone()), text.clone())].into())))
+    output.text(&format!("\n{}", definition::to_toml(&Key::new(Kind::SITE, &info.name), text)))
 }
 
 /// The sites and proxies in one line, for `status`.

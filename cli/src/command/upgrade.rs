@@ -7,8 +7,11 @@ use std::time::{Duration, Instant};
 use overlay_control::Call;
 use overlay_control::api::{ApiError, TakeOver, UpgradeStatus, VersionInfo, call};
 use overlay_control::codes::{Code, exit};
+use overlay_definitions::older::upgrade::{self, UpgradedHost};
+use overlay_plugins::docker_install::DockerInstall;
 
 use super::Context;
+use super::cluster_file::submission::InForce;
 use crate::output::{Failure, Outcome};
 
 const UNIT: &str = "overlayd.service";
@@ -30,12 +33,16 @@ pub(super) fn run(context: &mut Context<'_>) -> Outcome {
         },
         Err(other) => return Err(other),
     };
+    // The upgrade has succeeded, so a failed lookup must not fail the command.
+    let warnings = if upgrade::has_warnings(&old.version) { warnings(context).unwrap_or_default() } else { Vec::new() };
+
     let TakeOver { from, pause_us, flows, restarted_because } = new.took_over.unwrap_or_default();
     if context.output.json {
         let handed = |value| restarted_because.is_none().then_some(value);
         let value = serde_json::json!({
             "from": from, "to": new.software, "pid": new.pid,
             "restarted_because": restarted_because, "pause_us": handed(pause_us), "flows": handed(flows),
+            "warnings": warnings,
         });
         context.output.object("upgrade", &value)?;
         return Ok(exit::OK);
@@ -50,7 +57,22 @@ pub(super) fn run(context: &mut Context<'_>) -> Outcome {
             )
         }
     })?;
+    context.output.flush()?;
+    warnings.iter().for_each(|warning| context.output.warn(warning));
     Ok(exit::OK)
+}
+
+/// Returns the changes of behaviour that concern this host or its cluster.
+fn warnings(context: &mut Context<'_>) -> Result<Vec<String>, Failure> {
+    let status = context.call(call::Status)?;
+    let foreign = status.peers.into_iter().filter(|peer| peer.id.is_none());
+
+    Ok(upgrade::warnings(&UpgradedHost {
+        definitions: InForce::read(context)?.into_definitions(),
+        announced: status.host.announce,
+        foreign_peers: foreign.map(|peer| (peer.name, peer.subnets)).collect(),
+        has_docker: DockerInstall::is_installed(),
+    }))
 }
 
 /// Waits until another process has the host for good, or the old one reports a failure.

@@ -37,7 +37,8 @@ impl Store {
             Request::Definition(DefinitionRequest::Read { .. }) => {
                 let info = |(key, text): (Key, String)| DefinitionInfo { base: self.base(&key), key, text };
                 let definitions = self.texts.clone().into_iter().map(info).collect();
-                Ok(Response::Definitions(DefinitionList { definitions, notes: vec!["a remark".to_owned()] }))
+                let on_trial = self.texts.keys().filter(|_| self.trial_ms.is_some()).cloned().collect();
+                Ok(Response::Definitions(DefinitionList { definitions, notes: vec!["a remark".to_owned()], on_trial }))
             }
             Request::Definition(DefinitionRequest::Check(changes)) => {
                 self.check(changes).map(Response::DefinitionChanges)
@@ -45,6 +46,8 @@ impl Store {
             Request::Definition(DefinitionRequest::Write(changes)) => {
                 self.write(changes).map(Response::DefinitionChanges)
             }
+            // Release 0.4.0 does not know `Prune`.
+            Request::Definition(_) => Err(error(Code::BadFrame)),
             _ => Err(error(Code::Unsupported)),
         }
     }
@@ -179,8 +182,25 @@ fn file_on_trial_is_no_difference_and_is_confirmed_by_applying_it() {
     assert!(cluster.expect(0, "apply - --confirm 2m", "[network.a]").contains("`overlayctl changes confirm`"));
     assert_eq!(cluster.store.lock().unwrap().trial_ms, Some(120_000));
 
-    cluster.expect(0, "diff -", "[network.a]");
+    assert!(cluster.export().contains("# On trial, and not confirmed: the network a"));
+    assert!(cluster.expect(0, "diff -", "[network.a]").contains("would end the trial of the network a"));
     assert!(cluster.expect(0, "apply -", "[network.a]").starts_with("confirmed the network a\n"));
+}
+
+#[test]
+fn table_that_puts_a_service_into_the_mesh_unawares_gets_a_warning() {
+    let cluster = Cluster::with("format = 1");
+    let file = "[service.cache]\nports = [6379]";
+
+    assert!(cluster.expect(1, "diff -", file).contains("puts cache into the mesh"));
+    assert!(cluster.expect(0, "apply -", file).contains("[service_definition.cache]"));
+    assert!(!cluster.expect(0, "apply -", file).contains("mesh"));
+}
+
+#[test]
+fn setting_of_a_service_among_its_rules_names_its_option() {
+    let cluster = Cluster::with("format = 1");
+    assert!(cluster.expect(2, "service add shop --set lb=rr", "").contains("service set shop --lb VALUE"));
 }
 
 #[test]

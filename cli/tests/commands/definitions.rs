@@ -45,7 +45,7 @@ fn daemon(first_answers: Vec<Answer>) -> (Daemon, Receiver<ChangeSet>) {
         Request::Definition(DefinitionRequest::Read { only }) => {
             let known = only.iter().flatten().filter(|key| key.name != "new");
             let definitions = known.map(|key| definition(key, version.get())).collect();
-            Ok(vec![Response::Definitions(DefinitionList { definitions, notes: Vec::new() })])
+            Ok(vec![Response::Definitions(DefinitionList { definitions, ..DefinitionList::default() })])
         }
         Request::Definition(DefinitionRequest::Write(request)) => {
             sender.send(request.clone()).expect("the test listens");

@@ -207,17 +207,18 @@ async fn serve<B: Backend>(
                 Ok(have) => have?,
             },
         };
-        let (request, _large_slot) = match receive(&mut stream, &header[..have], &server.limits, caller, right).await {
-            Ok(Received::Request(request, slot)) => (*request, slot),
-            Ok(Received::NoRoom(refusal)) => return send(&mut stream, Reply::Error(refusal)).await,
-            Err(error) => {
-                // The stream cannot be trusted to be at a frame boundary any more: say why, then close.
-                if let Some(answer) = explain(&error) {
-                    send(&mut stream, Reply::Error(answer)).await?;
+        let (request, release, _large_slot) =
+            match receive(&mut stream, &header[..have], &server.limits, caller, right).await {
+                Ok(Received::Request { request, release, slot }) => (*request, release, slot),
+                Ok(Received::NoRoom(refusal)) => return send(&mut stream, Reply::Error(refusal)).await,
+                Err(error) => {
+                    // The stream cannot be trusted to be at a frame boundary any more: say why, then close.
+                    if let Some(answer) = explain(&error) {
+                        send(&mut stream, Reply::Error(answer)).await?;
+                    }
+                    return Err(error);
                 }
-                return Err(error);
-            }
-        };
+            };
         if let Some(why) = right.refusal(&request) {
             send(&mut stream, Reply::Error(forbidden(why))).await?;
             continue;
@@ -234,7 +235,8 @@ async fn serve<B: Backend>(
                 _ = halted(halt) => return Ok(()),
                 answer = backend.handle(caller, request) => answer,
             };
-            send(&mut stream, answer.map_or_else(Reply::Error, |response| Reply::Ok(Box::new(response)))).await?;
+            let reply = answer.map_or_else(Reply::Error, |response| Reply::Ok(Box::new(response)));
+            send(&mut stream, readable_by(release.as_deref(), reply)).await?;
             continue;
         }
         if let Request::Proxy(ProxyRequest::Connect { address }) = request {
@@ -280,8 +282,15 @@ async fn serve<B: Backend>(
         let reply = answer_in_time(backend, caller, request).await;
         drop(running);
         drop(permit);
-        send(&mut stream, reply).await?;
+        send(&mut stream, readable_by(release.as_deref(), reply)).await?;
     }
+}
+
+fn readable_by(release: Option<&str>, mut reply: Reply) -> Reply {
+    if let Reply::Ok(response) = &mut reply {
+        overlay_definitions::older::answers::adapt(response, release);
+    }
+    reply
 }
 
 /// Gives the proxy a connection to loopback, if the backend has permitted that.
@@ -380,8 +389,8 @@ async fn capture(stream: &mut UnixStream, mut batches: impl Batches) -> Result<(
 
 /// The result of reading a frame.
 enum Received {
-    /// A request. A large one keeps its slot until it has been answered.
-    Request(Box<Request>, Option<Slot<u32>>),
+    /// A request, with its sender's release. A large one keeps its slot until it has been answered.
+    Request { request: Box<Request>, release: Option<String>, slot: Option<Slot<u32>> },
     /// The refusal of a large request whose body was not read.
     NoRoom(ApiError),
 }
@@ -414,7 +423,8 @@ async fn receive(
         if body.len() < length {
             return Err(FrameError::Truncated);
         }
-        Ok(Received::Request(Box::new(frame::decode_request(&body)?), slot))
+        let request = Box::new(frame::decode_request(&body)?);
+        Ok(Received::Request { request, release: frame::sender_release(&body), slot })
     };
     timeout(REQUEST_DEADLINE, rest).await.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
 }

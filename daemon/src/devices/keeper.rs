@@ -18,7 +18,7 @@ use crate::health::problem_board::{ProblemBoard, Reporter};
 use crate::process::clock::unix_ms;
 use crate::state::gossip_view::GossipView;
 
-/// The interval at which this host notices that a trial has lapsed, an address has become free, or a device has moved.
+/// The interval at which this host notices that an address has become free, or that a device has moved.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]

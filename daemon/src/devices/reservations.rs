@@ -162,7 +162,7 @@ pub(crate) fn device_of(owner: &str) -> Option<&str> {
 
 /// Returns a definition's text in force, and the one to which its trial may go back.
 pub(crate) fn possible_texts(entry: &Entry, now_ms: u64) -> impl Iterator<Item = &str> {
-    let before = entry.version().content.trial_at(now_ms).and_then(|trial| trial.before.as_deref());
+    let before = entry.trial_at(now_ms).and_then(|trial| trial.before.as_deref());
     entry.text_at(now_ms).into_iter().chain(before)
 }
 

@@ -10,7 +10,7 @@ use overlay_wire::gossip::RouteAnnouncement;
 use overlay_wire::gossip::body::{
     FEATURE_AES, FEATURE_BYPASS, FEATURE_CLOCK, FEATURE_COPIES, FEATURE_DEFINITIONS, FEATURE_DOCUMENTS, FEATURE_EDGE,
     FEATURE_LABEL_REQUESTS, FEATURE_MESH, FEATURE_ON_FAIL, FEATURE_PATHS, FEATURE_PODS, FEATURE_QUERIES,
-    FEATURE_RELAYS, FEATURE_SHARING, FEATURE_TRACE, FEATURE_UNFINISHED_UDP, FEATURE_USES_RELAYS,
+    FEATURE_RELAYS, FEATURE_SHARING, FEATURE_TRACE, FEATURE_TRIALS, FEATURE_UNFINISHED_UDP, FEATURE_USES_RELAYS,
 };
 
 use crate::state::host_facts::{HostFacts, offers_aes};
@@ -73,6 +73,7 @@ pub(crate) fn own_host(host_facts: &HostFacts, config: &Config, endpoints: &[Soc
             | FEATURE_MESH
             | FEATURE_QUERIES
             | FEATURE_DEFINITIONS
+            | FEATURE_TRIALS
             | FEATURE_BYPASS
             | if offers_aes(config) { FEATURE_AES } else { 0 }
             | if config.relay.uses { FEATURE_USES_RELAYS } else { 0 }

@@ -60,8 +60,8 @@ pub(crate) fn found(
     let config =
         IssuerConfig { settings, subnet_v4: SUBNET_V4, subnet_v6: SUBNET_V6, validity_secs: DEFAULT_VALIDITY_SECS };
     let mut issuer = Issuer::found(CaKey::generate(&mut OsRng), config).map_err(|error| invalid(error.to_string()))?;
-    let mut saved =
-        admit_founder(&mut issuer, identity, name, Vec::new()).map_err(|error| invalid(error.to_string()))?;
+    let mut saved = admit_founder(&mut issuer, identity, name, Vec::new(), Labels::new())
+        .map_err(|error| invalid(error.to_string()))?;
     saved.trusted_underlay.clone_from(&request.trusted_underlay);
     Ok((saved, issuer))
 }
@@ -72,6 +72,7 @@ pub(crate) fn found(
 /// When the backup cannot be opened, or its authority refuses this host.
 pub(crate) async fn restore(
     request: RestoreRequest,
+    labels: Labels,
     identity: &IdentityKey,
     name: &str,
 ) -> Result<(SavedMembership, Issuer), ApiError> {
@@ -80,8 +81,13 @@ pub(crate) async fn restore(
     subnets.retain(|spare| request.subnets.iter().all(|wanted| Family::of(wanted) != Family::of(spare)));
     subnets.extend(request.subnets);
 
+    if labels.contains_key(overlay_wire::kubernetes::NODE_LABEL) {
+        let why = "the host has the label of a Kubernetes node";
+        return Err(ApiError::new(Code::Invalid, "the cluster cannot be rebuilt", why, "take it out of the file"));
+    }
+
     let mut issuer = backup.rebuilt(unix_now());
-    let mut saved = admit_founder(&mut issuer, identity, name, subnets).map_err(|error| {
+    let mut saved = admit_founder(&mut issuer, identity, name, subnets, labels).map_err(|error| {
         let next = match error {
             IssuerError::Revoked => "remove this host's identity.key, and run the command again",
             _ => "correct --subnet or --name; nothing was changed",
@@ -97,11 +103,12 @@ fn admit_founder(
     identity: &IdentityKey,
     name: &str,
     subnets: Vec<Prefix>,
+    labels: Labels,
 ) -> Result<SavedMembership, IssuerError> {
     let own = TokenRequest {
         uses: 1,
         ttl_secs: 1,
-        labels: Labels::new(),
+        labels,
         rights: Rights(Rights::ISSUER.0 | Rights::POLICY.0),
         name: None,
         subnets,

@@ -7,20 +7,23 @@ use overlay_control::api::{
     Base, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionInfo, DefinitionList, DefinitionRequest,
     Done, LostVersion, Response, VersionSummary,
 };
-use overlay_control::{ApiError, Timestamp};
-use overlay_director::definitions::{Review, Verdict, base_of, refusal};
+use overlay_control::{ApiError, Timestamp, first_names};
+use overlay_definitions::proposal::{Review, base_of, refusal};
+use overlay_definitions::trial::{self, Verdict};
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
-use overlay_wire::definition::{Key, VersionId};
+use overlay_wire::definition::{Key, Kind, VersionId};
 
 use crate::changes::director_handle::{Change, DirectorHandle, StoreRequest};
 use crate::process::clock::unix_ms;
 use crate::requests::writing::{Area, DefinitionWriter};
 use crate::requests::{done, not_found};
+use crate::state::gossip_view::GossipView;
 
 #[derive(Debug)]
 pub(crate) struct DefinitionRequests {
     pub(crate) areas: Vec<Arc<dyn Area>>,
     pub(crate) director: Arc<DirectorHandle>,
+    pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) writer: Arc<DefinitionWriter>,
 }
 
@@ -32,14 +35,20 @@ impl DefinitionRequests {
         match request {
             DefinitionRequest::Read { only } => Ok(Response::Definitions(self.read(only))),
             DefinitionRequest::Check(changes) => {
-                let Review { edits, faults, notes } =
-                    DefinitionWriter::review(&areas, &self.writer.current(), changes).await?;
+                let current = self.writer.current();
+                let Review { edits, faults, mut notes } = DefinitionWriter::review(&areas, &current, changes).await?;
+                notes.extend(self.reservations(&current));
+
                 let changed = edits.iter().map(|edit| edit.key().clone()).collect();
                 Ok(Response::DefinitionChanges(ChangeReport { changed, faults, notes }))
             }
             DefinitionRequest::Write(changes) => {
                 self.writer.write(&areas, changes).await.map(Response::DefinitionChanges)
             }
+            DefinitionRequest::Prune(request) => {
+                self.writer.prune(&areas, request).await.map(Response::DefinitionChanges)
+            }
+            DefinitionRequest::Trials => Ok(Response::Trials(trial::running(&self.writer.current(), unix_ms()))),
             DefinitionRequest::Confirm => self.writer.end_trials(&areas, Verdict::Confirm).await.map(reply),
             DefinitionRequest::Rollback => self.writer.end_trials(&areas, Verdict::Rollback).await.map(reply),
             DefinitionRequest::Lost => self.lost().await.map(Response::LostVersions),
@@ -55,6 +64,7 @@ impl DefinitionRequests {
         let now_ms = unix_ms();
         let mut texts = BTreeMap::new();
         let mut notes = Vec::new();
+        let mut on_trial = Vec::new();
 
         if let Some(keys) = only {
             let keys: BTreeSet<Key> = keys.into_iter().collect();
@@ -66,13 +76,32 @@ impl DefinitionRequests {
                 texts.extend(area.export(&current, now_ms));
                 notes.extend(area.export_notes(&current, now_ms));
             }
+            notes.extend(self.reservations(&current));
+            on_trial.extend(trial::running(&current, now_ms).into_iter().flat_map(|trial| trial.keys));
+            on_trial.sort();
         }
 
         let definitions = texts.into_iter().map(|(key, text)| {
-            let base = current.current(&key).map_or(Base::Absent, |entry| base_of(entry, now_ms));
+            // A member's subnets and labels come from its certificate, whatever the store has.
+            let entry =
+                current.current(&key).filter(|entry| key.kind != Kind::HOST || self.plain_text(entry).is_some());
+            let base = entry.map_or(Base::Absent, |entry| base_of(entry, now_ms));
             DefinitionInfo { key, text, base }
         });
-        DefinitionList { definitions: definitions.collect(), notes }
+        DefinitionList { definitions: definitions.collect(), notes, on_trial }
+    }
+
+    /// Returns the reasons why this host's definitions may not be those that the cluster ends up with.
+    fn reservations(&self, current: &Definitions) -> Vec<String> {
+        let mut notes: Vec<String> = trial::running(current, unix_ms()).iter().map(trial::describe).collect();
+
+        let view = self.gossip_view.view.load();
+        let unreachable = view.members.iter().filter(|member| !member.state.is_reachable());
+        let hosts = first_names(unreachable.map(|member| &member.name));
+        notes.extend(
+            (!hosts.is_empty()).then(|| format!("could not reach {hosts}, so this host may lack newer changes")),
+        );
+        notes
     }
 
     async fn lost(&self) -> Result<Vec<LostVersion>, ApiError> {

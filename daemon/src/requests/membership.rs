@@ -1,5 +1,6 @@
 //! Membership on a host that is a member: tokens, certificates, revocation, the authority's key, leaving.
 
+pub(super) mod hosts;
 mod promotion;
 
 use std::collections::BTreeMap;
@@ -51,11 +52,12 @@ pub(crate) struct MembershipRequests {
 impl MembershipRequests {
     pub(super) async fn membership(&self, request: MembershipRequest) -> Result<Response, ApiError> {
         match request {
-            MembershipRequest::Init(_) | MembershipRequest::Restore(_) | MembershipRequest::Join { .. } => {
-                Err(self.already_member())
-            }
+            MembershipRequest::Init(_)
+            | MembershipRequest::Restore(_)
+            | MembershipRequest::RestoreLabelled { .. }
+            | MembershipRequest::Join { .. } => Err(self.already_member()),
             MembershipRequest::Leave { keep_identity } => self.leave(keep_identity),
-            MembershipRequest::Invite(request) => self.ask_issuer(IssuerRequest::Invite(request)).await,
+            MembershipRequest::Invite(request) => self.invite(request).await,
             MembershipRequest::TokenList => self.ask_issuer(IssuerRequest::Tokens).await,
             MembershipRequest::TokenRevoke { id } => {
                 let id: TokenId = id.parse().map_err(|_| not_found("token", &id, "overlayctl token list"))?;

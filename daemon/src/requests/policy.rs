@@ -3,8 +3,10 @@
 pub(super) mod cluster_policy;
 pub(super) mod in_force;
 pub(super) mod limits;
+pub(super) mod names_after;
 pub(super) mod policy_notes;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use overlay_config::OriginLayer;
@@ -14,6 +16,7 @@ use overlay_director::rules::{Known, Names};
 use overlay_forwarder::underlay::route::route_to;
 use overlay_wire::policy::PolicySet;
 
+use self::names_after::NamesAfter;
 use crate::changes::director_handle::DirectorHandle;
 use crate::discovery::services::ServiceState;
 use crate::requests::done;
@@ -23,6 +26,7 @@ use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
+use overlay_wire::definition::Key;
 
 /// Answers requests about the policy in force.
 #[derive(Debug)]
@@ -65,13 +69,18 @@ impl PolicyRequests {
 
     /// Warnings about rules that do not do what they seem to.
     pub(super) fn policy_warnings(&self, policy: &PolicySet) -> Vec<String> {
+        self.warnings_after(policy, &BTreeMap::new())
+    }
+
+    /// The same, as it will be after some changes of definitions.
+    pub(super) fn warnings_after(&self, policy: &PolicySet, changes: &BTreeMap<Key, Option<String>>) -> Vec<String> {
         let view = self.gossip_view.view.load();
         let config = self.settings.config.load();
         let services = &self.service_state.catalogue.load().catalogue;
         let known =
             Known { rib: &view.rib, networks: &view.networks, identities: &view.identities, services, kind: view.kind };
         let names = Names::new(&config, known).with_devices(Arc::clone(&view.devices));
-        let compiled = CompiledPolicy::compile(policy, &names);
+        let compiled = CompiledPolicy::compile(policy, &NamesAfter { names, changes, view: &view, services });
         let doubts = policy.doubts();
         let warnings = compiled.warnings().iter().map(ToString::to_string);
         warnings.chain(doubts.iter().map(ToString::to_string)).chain(older_hosts(policy, &view.members)).collect()

@@ -39,6 +39,7 @@ use crate::requests::health::status::StatusReport;
 use crate::requests::kubernetes::KubernetesRequests;
 use crate::requests::lookup::containers::ContainerLookup;
 use crate::requests::membership::MembershipRequests;
+use crate::requests::membership::hosts::HostArea;
 use crate::requests::peers::PeerReport;
 use crate::requests::peers::ask::Prober;
 use crate::requests::peers::pings::PingRequests;
@@ -143,7 +144,7 @@ impl Api {
             director, gossip_view, host_facts, packet_path, peer_table, settings, peer_report
         };
         let writer = handler! { DefinitionWriter:
-            definitions, director, prober, service_state; queue: Arc::default()
+            definitions, director, prober, service_state; queue: Arc::default(), unchanged_at_ms: Default::default()
         };
         let configuration = handler! { ConfigRequests:
             director, gossip_view, host_facts, packet_path, plumbing, policy_state, settings, layer_editor
@@ -222,6 +223,7 @@ impl Api {
             settings, writer
         };
         let areas: Vec<Arc<dyn Area>> = vec![
+            handler! { HostArea: member_requests },
             grant_area,
             site_requests.clone(),
             cluster_requests.clone(),
@@ -262,7 +264,7 @@ impl Api {
             container_lister: handler! { ContainerLister:
                 gossip_view, name_state, packet_path, plumbing, service_state, settings, sites
             },
-            definition_requests: handler! { DefinitionRequests: areas, director, writer },
+            definition_requests: handler! { DefinitionRequests: areas, director, gossip_view, writer },
             device_requests,
             edge_requests,
             endpoint_requests,

@@ -540,6 +540,7 @@ fn gossip(
         enter(&mut gossip, membership, is_issuer, now)?;
         publish(&parts.member_state, &gossip);
     }
+    gossip.set_wall_clock(crate::process::clock::unix_ms(), Instant::now());
     gossip.load_definitions(&parts.definitions.current(), now);
     gossip.announce(announcements(&config), now).map_err(refused)?;
     if let Err(error) = gossip.publish_networks(&parts.plumbing.own_networks(), now) {

@@ -20,6 +20,7 @@ use overlay_plumbing::host_networks::HostNetworks;
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::{Token, ca_id};
 use overlay_wire::Prefix;
+use overlay_wire::membership::Labels;
 use tokio::sync::{Mutex, broadcast, mpsc, watch};
 
 use crate::control_socket::{Backend, Caller, NoBatches};
@@ -280,13 +281,13 @@ impl Standby {
         self.become_member(saved, &identity).await
     }
 
-    async fn restore(&self, request: RestoreRequest) -> Result<Response, ApiError> {
+    async fn restore(&self, request: RestoreRequest, labels: Labels) -> Result<Response, ApiError> {
         let mut text = self.text.lock().await;
         let config = self.read_for_founder(&mut text)?;
         let name = host_name(request.name.as_deref())?;
         let identity = identity_or_new(&config.node.identity_file)?;
         let is_forced = request.force;
-        let (saved, issuer) = restore(request, &identity, &name).await?;
+        let (saved, issuer) = restore(request, labels, &identity, &name).await?;
 
         let next = format!("write the cluster's `cidr` under [services] in {}", self.config_path.display());
         leaves_services(&config, &saved.pool, &next)?;
@@ -468,7 +469,10 @@ impl Backend for Standby {
             Request::EventsFollow => Ok(Response::Done { changed: false, notes: Vec::new() }),
             Request::EventList => Ok(Response::Events(self.events.history())),
             Request::Membership(MembershipRequest::Init(request)) => self.init(request).await,
-            Request::Membership(MembershipRequest::Restore(request)) => self.restore(request).await,
+            Request::Membership(MembershipRequest::Restore(request)) => self.restore(request, Labels::new()).await,
+            Request::Membership(MembershipRequest::RestoreLabelled { request, labels }) => {
+                self.restore(request, labels).await
+            }
             Request::Membership(MembershipRequest::CaImport { .. }) if self.store.saved_membership().is_none() => {
                 let next = "join the cluster first; if it has lost all its hosts, run `overlayctl init --restore FILE`";
                 Err(ApiError { next: next.to_owned(), ..self.refusal() })

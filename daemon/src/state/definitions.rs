@@ -1,4 +1,4 @@
-//! The cluster's definitions as other tasks see them, and their state file.
+//! The cluster's definitions as other tasks see them, and their state files.
 
 use std::sync::Arc;
 
@@ -11,6 +11,7 @@ use crate::process::errors::ended;
 use crate::storage::{Slots, StateDir, StateError};
 
 const FILE: &str = "definitions";
+const TRIALS_FILE: &str = "trials";
 const VERSION: u16 = 1;
 
 #[derive(Debug)]
@@ -31,6 +32,9 @@ pub(crate) struct Snapshot {
 struct File {
     /// `None` once the host has left its cluster.
     slots: Option<Slots>,
+    /// The ends of the trials on this host. They have a file of their own, so that an older release still reads the other.
+    trial_slots: Slots,
+    saved_trials: Vec<u8>,
     cluster: [u8; 32],
     /// The definitions on disk; `None` after a failed write.
     contents: Option<Definitions>,
@@ -46,7 +50,7 @@ impl DefinitionState {
     /// When it is newer, damaged beyond repair, foreign or unreadable.
     pub(crate) fn open(directory: &Arc<StateDir>, cluster: [u8; 32]) -> Result<Self, StateError> {
         let (slots, loaded) = Slots::open(directory, FILE, VERSION)?;
-        let definitions = match loaded.map(|loaded| Definitions::decode(&loaded.payload, &cluster)) {
+        let mut definitions = match loaded.map(|loaded| Definitions::decode(&loaded.payload, &cluster)) {
             Some(Ok(definitions)) => definitions,
             Some(Err(FileError::Malformed(error))) => {
                 return Err(StateError::Damaged { path: directory.file(FILE), why: error.to_string() });
@@ -58,7 +62,11 @@ impl DefinitionState {
             None => Definitions::without_file(),
         };
 
-        let file = File { slots: Some(slots), cluster, contents: Some(definitions.clone()) };
+        let (trial_slots, loaded) = Slots::open(directory, TRIALS_FILE, VERSION)?;
+        let saved_trials = loaded.map(|loaded| loaded.payload.to_vec()).unwrap_or_default();
+        definitions.decode_trials(&saved_trials);
+
+        let file = File { slots: Some(slots), trial_slots, saved_trials, cluster, contents: Some(definitions.clone()) };
         Ok(Self {
             latest: watch::Sender::new(Snapshot { definitions, generation: 0 }),
             file: Arc::new(Mutex::new(file)),
@@ -80,7 +88,8 @@ impl DefinitionState {
 
     /// Removes the file, so that the definitions do not reach another cluster.
     pub(crate) async fn erase(&self) {
-        if let Some(Err(error)) = self.file.lock().await.slots.take().map(|mut slots| slots.erase()) {
+        let mut file = self.file.lock().await;
+        if let Some(Err(error)) = file.slots.take().map(|mut slots| slots.erase().and(file.trial_slots.erase())) {
             tracing::error!(cause = %error, "the saved definitions remain; remove them before this host joins again");
         }
     }
@@ -102,6 +111,12 @@ impl File {
             .is_some_and(|saved| saved == definitions || saved.is_empty() && definitions.is_empty());
         if !is_saved && let Some(slots) = &mut self.slots {
             slots.store(&definitions.encode(&self.cluster))?;
+
+            let trials = definitions.encode_trials();
+            if trials != self.saved_trials {
+                self.trial_slots.store(&trials)?;
+                self.saved_trials = trials;
+            }
         }
 
         self.contents = Some(definitions);

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use overlay_control::api::Problem;
 use overlay_control::{ApiError, ProblemCode};
+use overlay_definitions::older;
 use overlay_director::definitions::Review;
 use overlay_routing::membership::{CertificateSigner, ClusterState, GrantDifference, GrantName, Remedy};
 use overlay_wire::HostId;
 use overlay_wire::definition::{Key, Kind, VersionId};
-use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
 use overlay_wire::membership::Regrant;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -174,7 +174,7 @@ impl GrantReconciler {
         let view = self.member_requests.gossip_view.view.load();
         let issuer = heard.issuers.iter().find(|(_, issuer)| u16::from(issuer.slot) == slot);
         match issuer.and_then(|(host, _)| view.member(*host)) {
-            Some(member) if member.lacks(FEATURE_DEFINITIONS) => CertificateSigner::OlderRelease,
+            Some(member) if older::lacks_store(member) => CertificateSigner::OlderRelease,
             Some(member) if !member.state.is_reachable() => CertificateSigner::Unreachable,
             _ => CertificateSigner::Consulted,
         }

@@ -48,7 +48,7 @@ pub use custody::{
 };
 pub use definition::{
     Base, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionFault, DefinitionInfo, DefinitionList,
-    DefinitionRequest, LostVersion, NetworkDefinition, SETUP_RECORD, VersionSummary,
+    DefinitionRequest, LostVersion, NetworkDefinition, Pruning, RunningTrial, SETUP_RECORD, VersionSummary,
 };
 pub use device::{
     DeviceAdded, DeviceDefinition, DeviceExpiry, DeviceInfo, DeviceList, DeviceRequest, DeviceStatus, DeviceTunnel,

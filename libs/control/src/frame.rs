@@ -5,8 +5,9 @@
 
 use std::io::{self, Read, Write};
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::ser::SerializeStruct as _;
+use serde::{Serialize, Serializer};
 
 use crate::api::{ApiError, DefinitionRequest, Request, Response};
 
@@ -21,13 +22,23 @@ pub const MAX_REPLY_BYTES: usize = 32 << 20;
 /// The size of the length in front of a body, in bytes.
 pub const HEADER_BYTES: usize = 4;
 
-/// A request as it is sent.
-#[derive(Debug, Clone, PartialEq, Serialize, serde::Deserialize)]
+/// A request as it is sent. The sender's release goes with it, so that a later daemon can answer in a form that it reads.
+#[derive(Debug, Clone, PartialEq, serde::Deserialize)]
 pub struct RequestFrame {
     /// The sender's [`PROTOCOL_VERSION`].
     pub version: u32,
     /// The request.
     pub request: Request,
+}
+
+impl Serialize for RequestFrame {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut frame = serializer.serialize_struct("RequestFrame", 3)?;
+        frame.serialize_field("version", &self.version)?;
+        frame.serialize_field("release", env!("CARGO_PKG_VERSION"))?;
+        frame.serialize_field("request", &self.request)?;
+        frame.end()
+    }
 }
 
 /// An answer as it is sent.
@@ -137,6 +148,16 @@ pub fn decode_request(body: &[u8]) -> Result<Request, FrameError> {
         Err(FrameError::Json(_)) => Err(FrameError::TooLarge(body.len())),
         Err(error) => Err(error),
     }
+}
+
+/// Returns the release that has sent the body of a request. Those before 0.5.0 do not say.
+#[must_use]
+pub fn sender_release(body: &[u8]) -> Option<String> {
+    #[derive(serde::Deserialize)]
+    struct Sender {
+        release: String,
+    }
+    serde_json::from_slice(body).ok().map(|sender: Sender| sender.release)
 }
 
 /// A body and the bytes behind its frame.

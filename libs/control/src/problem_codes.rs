@@ -264,6 +264,12 @@ problem_codes! {
     NoOffload "NO_OFFLOAD" Host Flows
         "Yes, several times slower."
         "Use a newer kernel.";
+    OldDefault "OLD_DEFAULT" Host Flows
+        "Yes, but a site from 0.3.0 may treat requests differently than it did. It is listed under `warnings`, and `status --check` exits with 0."
+        "[Choose](../guide/upgrade.md#definitions-keep-their-meaning) by setting the key that it names.";
+    OnTrial "ON_TRIAL" Host Flows
+        "Yes. A change is taken back unless somebody confirms it. It is listed under `warnings`, and `status --check` exits with 0."
+        "Run `overlayctl changes confirm` or `overlayctl changes rollback`.";
     OneAdministrator "ONE_ADMINISTRATOR" Host Flows
         "Yes. It is listed under `warnings`, and `status --check` exits with 0."
         "Run `overlayctl node promote NAME` on the issuer.";

@@ -1,10 +1,25 @@
-//! Everything that administrators define for the whole cluster: its file, its stored form, and proposed changes.
+//! Everything that administrators define for the whole cluster: its type, its file, its changes and their trials.
 //!
-//! The crate is pure. The [store](overlay_routing::definitions) saves and exchanges definitions without reading them.
+//! A [`Definition`] is text only on the control socket and in the [store](overlay_routing::definitions), which saves and exchanges
+//! it without reading it. [`older`] has all that concerns earlier releases. The crate is pure, and internal to the project.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
+pub mod definition;
 pub mod file;
+pub mod hosts;
+pub mod older;
 pub mod proposal;
 pub mod stored;
+pub mod trial;
+
+use overlay_routing::definitions::{Definitions, Entry};
+pub use overlay_wire::definition::{Key, Kind};
+
+pub use self::definition::{Definition, DefinitionSet};
+
+/// Returns the current versions of sites and the mesh, including removals.
+pub fn http_entries(store: &Definitions) -> impl Iterator<Item = &Entry> {
+    Kind::HTTP.into_iter().flat_map(|kind| store.of_kind(kind)).map(|entry| &**entry)
+}

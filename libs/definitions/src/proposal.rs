@@ -1,12 +1,15 @@
 //! Proposed changes, and their review by the code of each kind.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use overlay_control::api::{Base, ChangeSet, ChangeSource, DefinitionFault};
+use overlay_control::api::{Base, ChangeSet, ChangeSource, DefinitionFault, Pruning};
 use overlay_control::{ApiError, Code};
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_wire::definition::{Content, Key, Kind, Trial};
+
+use crate::older::meaning;
 
 /// The length of a trial, in milliseconds.
 const TRIAL_MS: RangeInclusive<u64> = 1000..=24 * 3600 * 1000;
@@ -62,21 +65,38 @@ impl Proposal {
         all.filter_map(|(key, text)| Some((key.name.as_str(), text?))).collect()
     }
 
+    /// Returns the text in force of a definition, with all that it means.
+    #[must_use]
+    pub fn current_text(&self, key: &Key) -> Option<Cow<'_, str>> {
+        meaning::text_at(&self.current, self.current.current(key)?, self.now_ms)
+    }
+
+    /// Returns the end of its trial, which all its changes share. The policy can state only whole seconds.
+    #[must_use]
+    pub fn trial_end_ms(&self) -> Option<u64> {
+        let unit_ms = if self.of_kind(Kind::POLICY).next().is_some() { 1000 } else { 1 };
+        Some(self.now_ms.next_multiple_of(unit_ms) + self.trial_ms?.next_multiple_of(unit_ms))
+    }
+
     /// Returns the edit that stores a text with this proposal's trial, unless that is no change.
     ///
     /// Writing the text on trial again without a trial confirms it. A second trial goes back to the text before both.
     #[must_use]
     pub fn edit(&self, key: &Key, text: Option<String>) -> Option<Edit> {
         let current = self.current.current(key);
-        let current_text = self.current.text(key, self.now_ms);
-        let running = current.and_then(|entry| entry.version().content.trial_at(self.now_ms));
-        if text.as_deref() == current_text && (running.is_none() || self.trial_ms.is_some()) {
+        let current_text = self.current_text(key);
+        let running = current.and_then(|entry| Some((entry, entry.trial_at(self.now_ms)?)));
+        if text.as_deref() == current_text.as_deref() && (running.is_none() || self.trial_ms.is_some()) {
             return None;
         }
 
-        let before = running.map_or(current_text, |trial| trial.before.as_deref());
-        let trial =
-            self.trial_ms.map(|trial_ms| Trial { until_ms: self.now_ms + trial_ms, before: before.map(str::to_owned) });
+        let before = match running {
+            Some((entry, trial)) => {
+                trial.before.as_deref().map(|before| meaning::explicit(&self.current, entry, before, self.now_ms))
+            }
+            None => current_text,
+        };
+        let trial = self.trial_end_ms().map(|until_ms| Trial { until_ms, before: before.map(Cow::into_owned) });
         Some(Edit::Write { key: key.clone(), base: current.map(|entry| entry.id()), content: Content { text, trial } })
     }
 }
@@ -106,44 +126,23 @@ impl Review {
     }
 }
 
-/// The end of all trials.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
-    /// The changes stay.
-    Confirm,
-    /// They are taken back.
-    Rollback,
-}
-
-/// Returns the edits that end the running trials of these kinds.
-#[must_use]
-pub fn end_trials(definitions: &Definitions, kinds: &[Kind], verdict: Verdict, now_ms: u64) -> Vec<Edit> {
-    let mut edits = Vec::new();
-    for entry in kinds.iter().flat_map(|kind| definitions.of_kind(*kind)) {
-        let content = &entry.version().content;
-        let Some(trial) = content.trial_at(now_ms) else { continue };
-
-        let text = match verdict {
-            Verdict::Confirm => content.text.clone(),
-            Verdict::Rollback => trial.before.clone(),
-        };
-        edits.push(Edit::Write {
-            key: entry.key().clone(),
-            base: Some(entry.id()),
-            content: Content { text, trial: None },
-        });
-    }
-    edits
-}
-
 /// Returns the base for a change of a version. The end of a trial changes the text, so it changes the base too.
 #[must_use]
 pub fn base_of(entry: &Entry, now_ms: u64) -> Base {
-    let trial = entry.version().content.trial.as_ref();
-    if trial.is_some_and(|trial| trial.until_ms <= now_ms) {
-        Base::Lapsed(entry.id())
-    } else {
-        Base::Version(entry.id())
+    if entry.has_lapsed(now_ms) { Base::Lapsed(entry.id()) } else { Base::Version(entry.id()) }
+}
+
+/// Refuses a pruning request if one of the `existing` definitions has come after its sender read them.
+///
+/// # Errors
+/// With the first such definition.
+pub fn check_pruning<'a>(request: &Pruning, existing: impl IntoIterator<Item = &'a Key>) -> Result<(), EditError> {
+    let seen: BTreeSet<&Key> = request.changes.changes.iter().map(|change| &change.key).chain(&request.kept).collect();
+    let is_pruned = |key: &Key| request.kinds.as_ref().is_none_or(|kinds| kinds.contains(&key.kind));
+
+    match existing.into_iter().find(|key| is_pruned(key) && !seen.contains(key)) {
+        Some(unseen) => Err(EditError::Stale(unseen.clone())),
+        None => Ok(()),
     }
 }
 

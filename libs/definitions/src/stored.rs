@@ -1,14 +1,17 @@
 //! The canonical JSON of services, public addresses, egress rules and devices.
 
 mod device;
+mod parsed;
 
 use overlay_control::{ApiError, Code, first_names};
 use overlay_routing::definitions::Definitions;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{EdgeDefinition, Purpose};
-use overlay_wire::service::{Definition, OnFail, PortProtocol, ServicePort, SpecError, is_service_name};
+use overlay_wire::service::{Definition, PortProtocol, ServicePort, SpecError, is_service_name};
 use serde::Serialize;
 use serde_json::Value;
+
+pub use self::parsed::{ParsedDefinitions, ParsedVersion};
 
 /// The start of the text of a service from a host's configuration file.
 ///
@@ -128,17 +131,21 @@ fn to_json(value: &impl Serialize) -> String {
 /// Parses a service without its unknown fields. The type itself refuses them, because it also reads the configuration.
 fn parse_known_fields(text: &str) -> serde_json::Result<Definition> {
     let port = ServicePort { name: String::new(), port: 0, target: 0, protocol: PortProtocol::Tcp };
-    let with_all_fields = Definition { ports: vec![port], on_fail: OnFail::Keep, ..Definition::default() };
+    let mut template = serde_json::to_value(Definition { ports: vec![port], ..Definition::default() })?;
+    // Some fields are not written while they have their default.
+    for key in Definition::KEYS {
+        template[key] = template[key].take();
+    }
 
     let mut value = serde_json::from_str(text)?;
-    retain_fields(&mut value, &serde_json::to_value(with_all_fields)?);
+    retain_fields(&mut value, &template);
     serde_json::from_value(value)
 }
 
 /// Removes the fields that a template lacks, at every depth.
 fn retain_fields(value: &mut Value, template: &Value) {
     match value {
-        Value::Object(fields) => {
+        Value::Object(fields) if template.is_object() => {
             fields.retain(|name, _| template.get(name).is_some());
             for (name, field) in fields {
                 retain_fields(field, &template[name]);
@@ -155,7 +162,15 @@ fn retain_fields(value: &mut Value, template: &Value) {
 
 #[cfg(test)]
 mod tests {
+    use overlay_wire::service::OnFail;
+
     use super::*;
+
+    #[test]
+    fn keys_of_a_service_are_those_that_its_text_may_have() {
+        let error = serde_json::from_str::<Definition>(r#"{"unknown":1}"#).unwrap_err().to_string();
+        assert!(error.contains(&format!("one of `{}` at", Definition::KEYS.join("`, `"))), "{error}");
+    }
 
     fn parse(text: &str) -> Result<Definition, SpecError> {
         Definition::parse(&Key::new(Kind::SERVICE, "web"), text)

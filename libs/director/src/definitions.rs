@@ -4,4 +4,5 @@
 mod report;
 
 pub use self::report::{DefinitionMonitor, delivery_notes};
-pub use overlay_definitions::proposal::{Proposal, Review, Verdict, base_of, end_trials, no_right, refusal};
+pub use overlay_definitions::proposal::{Proposal, Review, base_of, no_right, refusal};
+pub use overlay_definitions::trial::{Verdict, end_trials};

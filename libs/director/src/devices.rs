@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_dataplane::policy::{DeviceAccess, DeviceTable, HostResolver};
+use overlay_definitions::older;
 use overlay_plumbing::ipam::RESERVED;
 use overlay_routing::fib::Fib;
 use overlay_routing::gossip::MemberView;
@@ -18,15 +19,14 @@ use overlay_routing::ownership::Owner;
 use overlay_routing::rib::{ClaimSource, Rib};
 use overlay_wire::Prefix;
 use overlay_wire::device::Device;
-use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
 use overlay_wire::policy::PolicySet;
 
 pub use self::plain::DeviceHosts;
 pub use self::review::{Surroundings, check_name, review};
 use crate::Step;
 pub use crate::known_devices::{DeviceState, Devices, KnownDevice};
-use crate::stored::ParsedDefinitions;
 use crate::turn::Turn;
+use overlay_definitions::stored::ParsedDefinitions;
 
 /// The longest sleep before an expiry. The wall clock may be set meanwhile.
 const MAX_SLEEP: Duration = Duration::from_secs(30);
@@ -65,7 +65,7 @@ pub(crate) fn filter_table(
     let addresses = unreserved.flat_map(|known| &known.device.addresses).copied();
     table.unreserved = addresses.filter(|address| !table.by_address.contains_key(address)).collect();
 
-    let older = members.iter().filter(|member| member.lacks(FEATURE_DEFINITIONS));
+    let older = members.iter().filter(|member| older::lacks_store(member));
     let older: BTreeSet<Owner> = older.map(|member| Owner::Member(member.host)).collect();
     let rib = turn.gossip.rib();
     table.on_older_hosts = index(rib.best().filter(|claim| older.contains(&claim.owner)).map(|claim| claim.prefix));
@@ -88,12 +88,12 @@ pub(crate) struct DeviceFeed {
 
 impl DeviceFeed {
     pub(crate) fn is_outdated(&self, turn: &Turn<'_>) -> bool {
-        self.definitions.is_outdated(turn.gossip.definitions(), turn.unix_ms)
+        self.definitions.is_outdated(turn.gossip.definitions())
     }
 
     /// Returns the devices as they are now, and has the routes built again when one expires.
     pub(crate) fn refresh(&mut self, turn: &mut Turn<'_>, members: &[MemberView]) -> Devices {
-        self.definitions.refresh(turn, Step::Routes);
+        self.definitions.refresh(turn.gossip.definitions(), turn.unix_ms);
         let rib = turn.gossip.rib();
         let mut by_name = BTreeMap::new();
         // The two sides of a partition may have defined devices that collide.

@@ -228,6 +228,7 @@ impl Director {
     /// Takes gossip's events, and runs every step that is stale or due. Call [`Self::end_turn`] once the result is applied.
     pub fn recompute(&mut self, gossip: &mut Gossip, host: &dyn Host, now: Now) -> Outputs {
         let Self { facts, inputs, agenda, out, parts } = self;
+        gossip.set_wall_clock(now.unix_ms, now.instant);
         parts.policy.handle_timeout(agenda, out, now);
         let mut turn = Turn { facts, inputs, host, now: now.instant, unix_ms: now.unix_ms, gossip, agenda, out };
         for _ in 0..MAX_STEPS {

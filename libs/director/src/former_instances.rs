@@ -3,12 +3,13 @@
 //! An instance leaves when it ends, but also when a site or a rule changes. Its streams go on in that case, so it is followed until
 //! it does end.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
 
 use overlay_control::api::{FormerInstance, PoolInstance};
 use overlay_routes::backend_url::is_url;
 use overlay_services::Catalogue;
+use overlay_services::catalogue::Presence;
 use overlay_services::lifecycle::{Phase, phases};
 use overlay_wire::service::Instance;
 
@@ -44,6 +45,7 @@ impl FormerInstances {
         }
 
         let mut live = None;
+        let mut gone = None;
         let mut former = Vec::new();
         for ((address, host, id), state) in self.0.iter_mut().filter(|(_, state)| **state != State::Listed) {
             let live = live.get_or_insert_with(|| live_instances(catalogue));
@@ -54,7 +56,8 @@ impl FormerInstances {
             }
 
             let instance = PoolInstance { address: *address, host: host.clone(), id: id.clone(), weight: 0 };
-            former.push(FormerInstance { instance, has_ended });
+            let may_be_running = !gone.get_or_insert_with(|| gone_hosts(catalogue)).contains(host.as_str());
+            former.push(FormerInstance { instance, has_ended, may_be_running });
         }
         former
     }
@@ -65,6 +68,12 @@ fn live_instances(catalogue: &Catalogue) -> HashMap<(&str, &str), &Instance> {
     let all = catalogue.services.values().flat_map(|service| phases(service, catalogue));
     let live = all.filter(|(_, phase)| *phase != Phase::Ended);
     live.map(|(member, _)| ((&*member.node, member.instance.id.as_str()), &member.instance)).collect()
+}
+
+/// The hosts that have stopped answering. Their instances send nothing more, and close no connection either.
+fn gone_hosts(catalogue: &Catalogue) -> HashSet<&str> {
+    let members = catalogue.services.values().flat_map(|service| &service.members);
+    members.filter(|member| member.presence == Presence::Gone).map(|member| &*member.node).collect()
 }
 
 /// An instance without a port of its own has all those of its service.

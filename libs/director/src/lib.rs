@@ -37,20 +37,21 @@ mod routes;
 pub mod rules;
 mod services;
 pub mod sites;
-mod stored;
 mod turn;
 mod view;
 mod zone;
 
 pub use agenda::{Chore, Step};
 pub use director::{Director, SavedDirector};
-pub use edge::{EdgeReviewer, common_hosts, edge_imports};
+pub use edge::{EdgeReviewer, common_hosts};
 pub use gates::with_first_gates;
 pub use inputs::{Host, Input, Now, Start, host_addresses};
 pub use memory::privileged_hosts;
 pub use name_memory::NameMemory;
 pub use node_policies::NodePolicies;
 pub use outputs::{Census, Event, Outputs, PolicyState, PolicyStatuses, PolicyTrial};
+pub use overlay_definitions::older::edge::edge_imports;
+pub use overlay_definitions::stored::{StoredText, edge_key, is_configured};
 pub use peer_table::PeerTable;
 pub use policy::{
     PolicyChange, PolicyEdit, Revision, describe_origin, end_policy_trial, no_policy_right, plain_policy, policy_edit,
@@ -59,5 +60,4 @@ pub use policy::{
 pub use proxy_facts::{ProxyFacts, ProxyListener, PublicProxy, address_user, policy_warnings};
 pub use routes::{foreign_address, move_path};
 pub use services::{configured_services, exported_services, review_services};
-pub use stored::{StoredText, edge_key, is_configured};
 pub use view::{Gateways, HostKind, View};

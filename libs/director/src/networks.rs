@@ -5,8 +5,6 @@ mod stored;
 #[cfg(test)]
 mod tests;
 
-use std::time::Duration;
-
 use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::{GossipEvent, Mirror};
 use overlay_wire::definition::Kind;
@@ -15,9 +13,6 @@ pub use self::review::{Surroundings, check_name, check_pool, review};
 pub use self::stored::{Correction, MAX_DEFINED_NETWORKS, StoredNetwork, defined_networks, plain_text};
 use crate::Step;
 use crate::turn::Turn;
-
-/// The longest pause during a trial, because the wall clock can jump.
-const TRIAL_CHECK: Duration = Duration::from_secs(1);
 
 /// Gives gossip the defined networks whenever they change.
 #[derive(Debug, Default)]
@@ -41,11 +36,6 @@ impl NetworkFeed {
 
     pub(crate) fn publish(turn: &mut Turn<'_>) {
         let current = turn.gossip.definitions();
-        if let Some(end_ms) = current.next_trial_end(Kind::NETWORK, turn.unix_ms) {
-            let left = Duration::from_millis(end_ms - turn.unix_ms);
-            turn.agenda.mark_at(Step::Networks, turn.now + left.min(TRIAL_CHECK));
-        }
-
         for name in current.of_kind(Kind::NETWORK).map(|entry| &entry.key().name) {
             if StoredNetwork::read(current, name, turn.unix_ms) == StoredNetwork::Unreadable {
                 turn.out.warn(

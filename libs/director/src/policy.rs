@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use overlay_control::ApiError;
 use overlay_dataplane::Served;
 use overlay_routing::gossip::{Gossip, GossipEvent};
-use overlay_routing::policy::{PolicyRefusal, PolicyTracker, read_rules};
+use overlay_routing::policy::{PolicyRefusal, PolicyTracker, read_rules, stored};
 use overlay_wire::gossip::RecordKind;
 use overlay_wire::membership::PolicyMade;
 use overlay_wire::policy::PolicySet;
@@ -54,6 +54,8 @@ impl Policy {
     pub(crate) fn handle_event(&mut self, event: &GossipEvent, turn: &mut Turn<'_>, view: &View) {
         match event {
             GossipEvent::PolicyChanged(_) => self.follow_store(turn, view),
+            // The store may have ended the trial.
+            GossipEvent::DefinitionsChanged if self.tracker.deadline().is_some() => self.follow_store(turn, view),
             GossipEvent::RecordChanged { key } if key.kind == RecordKind::POLICY_STATUS => {
                 return self.read_statuses(turn);
             }
@@ -66,7 +68,8 @@ impl Policy {
     /// Takes the current version. That of the event may be outdated, as when the saved store was loaded after it.
     fn follow_store(&mut self, turn: &mut Turn<'_>, view: &View) {
         let Some(policy) = turn.gossip.policy() else { return };
-        if !self.tracker.follow(policy, turn.unix_ms / 1000, turn.now) {
+        let Some(entry) = turn.gossip.definitions().current(&stored::key()) else { return };
+        if !self.tracker.follow_entry(policy, entry, turn.unix_ms, turn.now) {
             return;
         }
 

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use overlay_definitions::older::Exchange;
 use overlay_routing::gossip::Gossip;
 
 use crate::agenda::Agenda;
@@ -21,6 +22,18 @@ pub(crate) struct Turn<'a> {
 }
 
 impl Turn<'_> {
+    /// Lends out what the exchange of records with older members needs.
+    pub(crate) fn exchange(&mut self) -> Exchange<'_> {
+        let has_heard_members = self.has_heard_members();
+        Exchange {
+            gossip: self.gossip,
+            config: &self.facts.config,
+            now: self.now,
+            unix_ms: self.unix_ms,
+            has_heard_members,
+        }
+    }
+
     /// Whether this host has run long enough to have heard from the members.
     pub(crate) fn has_heard_members(&self) -> bool {
         self.now >= self.facts.listening_until

@@ -22,9 +22,9 @@ pub use self::recipe::{Base, Part, Recipe, SETTINGS_KEY, Sets};
 use self::rules::Composer;
 pub use self::rules::Origin;
 pub use self::set::SettingSet;
+use crate::closed::refusing_keys;
 use crate::keys::Keyed as _;
 use crate::site::{self, Settings, Site, Table};
-use crate::stand_in::refusing_keys;
 
 /// The keys that a closed site keeps, because they say where it is served.
 const PLACEMENT_KEYS: [&str; 3] = ["hosts", "proxies", "certificate"];

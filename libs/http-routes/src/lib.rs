@@ -11,6 +11,7 @@ pub mod backend_url;
 pub mod balance;
 pub mod cache;
 pub mod claims;
+pub mod closed;
 pub mod compose;
 pub mod cors;
 mod entry;

@@ -75,6 +75,8 @@ keyed! {
         pub timeout: Option<Span> => Request Single,
         /// The longest silence after that.
         pub idle_timeout: Option<Span> => Connection Single,
+        /// The time for which requests and streams may go on after their instance has ended.
+        pub drain_timeout: Option<Span> => Connection Single,
         /// The retries beyond those that are always safe.
         pub retry: Option<Box<Retry>> => Request Single,
         /// The delays and errors that it injects.
@@ -285,6 +287,9 @@ pub struct ForwardAuth {
     pub copy: Vec<Field>,
     /// The place to which a client is sent if the response is 401.
     pub sign_in: Option<SignIn>,
+    /// Whether a `sign_in` that is a path gets the client's whole URL.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub return_url: bool,
 }
 
 impl Rule {

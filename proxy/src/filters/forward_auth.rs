@@ -97,7 +97,10 @@ pub(crate) async fn ask(
         return Err(Refusal::new(Reason::AuthUnavailable, cause));
     }
 
-    let rule_sign_in = || Some(sign_in_location(auth.sign_in.as_ref()?, &request.uri.to_string(), &url));
+    let rule_sign_in = || {
+        let target = if auth.return_url { url.clone() } else { request.uri.to_string() };
+        Some(sign_in_location(auth.sign_in.as_ref()?, &target, &url))
+    };
     if status == StatusCode::UNAUTHORIZED
         && let Some(location) = custom.and_then(|custom| custom.sign_in(response.headers())).or_else(rule_sign_in)
     {

@@ -11,7 +11,7 @@ use overlay_routes::gateway::CLIENT_HEADERS;
 use overlay_routes::limit::{By, client_key};
 use overlay_routes::respond::FixedResponse;
 use overlay_routes::rewrite::{Redirect, Scheme};
-use overlay_routes::{Reason, cors, forwarded, stand_in};
+use overlay_routes::{Reason, closed, cors, forwarded};
 
 use super::context::{RequestContext, Route};
 use super::mode::{Mode, Network};
@@ -75,7 +75,7 @@ fn check_source(context: &RequestContext<'_>, route: &Route) -> Result<(), Reaso
     let rule = route.rule();
     let is_hidden = matches!(route.mode, Mode::Site(Network::Host)) && !route.compiled.is_public(rule);
     if is_hidden || !rule.admits(context.client.address) {
-        return Err(if stand_in::is_refusing(rule) { Reason::Closed } else { Reason::SourceDenied });
+        return Err(if closed::is_refusing(rule) { Reason::Closed } else { Reason::SourceDenied });
     }
 
     context.shared.tables.load().devices.check(context.caller.ends.client.ip(), route.plan())

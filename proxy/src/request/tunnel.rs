@@ -12,18 +12,18 @@ use hyper::upgrade::{self, OnUpgrade};
 use hyper::{Method, Request, Response, StatusCode, Version};
 use hyper_util::rt::TokioIo;
 use overlay_routes::rule::Protocol;
+use overlay_wire::service::Span;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::context::{RequestContext, Route};
 use crate::clients::ConnectionPermit;
 use crate::clock::now_ms;
 use crate::protocol::http1::Io;
 use crate::response::{ProxyResponse, ResponseBody, Source};
-use crate::signal::Signal;
 use crate::stream::Stream;
 use crate::tables::Backend;
-use crate::upstream::{ENDED_GRACE, Instance};
+use crate::upstream::{Ending, Instance};
 
 /// The buffer of each direction: one record of TLS.
 const BUFFER_BYTES: usize = 16 * 1024;
@@ -72,6 +72,7 @@ pub(super) fn open(
     let tunnel = Tunnel {
         permit: Arc::clone(&caller.permit),
         instance: if let Source::Backend(download) = &source { Some(Arc::clone(download.instance())) } else { None },
+        drain_timeout: route.rule().drain_timeout.map(Span::duration),
         idle_timeout,
         half_closed_timeout: if is_public_websocket { HALF_CLOSED_TIMEOUT } else { idle_timeout },
     };
@@ -92,6 +93,7 @@ pub(super) fn open(
 pub(crate) struct Tunnel {
     pub(crate) permit: Arc<ConnectionPermit>,
     pub(crate) instance: Option<Arc<Instance>>,
+    pub(crate) drain_timeout: Option<Duration>,
     pub(crate) idle_timeout: Duration,
     /// The longest silence after one side has closed.
     pub(crate) half_closed_timeout: Duration,
@@ -149,13 +151,12 @@ impl Tunnel {
         let (from_backend, to_backend) = tokio::io::split(&mut backend.stream);
         let active_ms = &self.permit.active_ms;
         let mut received_bytes = 0;
-        let never = Signal::default();
-        let ended = self.instance.as_ref().map_or(&never, |instance| &instance.ended);
 
-        let mut upload =
-            pin!(copy(client.early.chain(from_client), to_backend, &never, active_ms, &mut received_bytes));
-        let mut download = pin!(copy(backend.early.chain(from_backend), to_client, ended, active_ms, sent_bytes));
+        let mut upload = pin!(copy(client.early.chain(from_client), to_backend, active_ms, &mut received_bytes));
+        let mut download = pin!(copy(backend.early.chain(from_backend), to_client, active_ms, sent_bytes));
+        let mut cut = pin!(self.cut());
         let other_direction = tokio::select! {
+            error = &mut cut => return Err(error),
             result = &mut upload => result.map(|()| download)?,
             result = &mut download => result.map(|()| upload)?,
             () = silence(active_ms, self.idle_timeout) => return Ok(()),
@@ -163,7 +164,25 @@ impl Tunnel {
 
         tokio::select! {
             result = other_direction => result,
+            error = cut => Err(error),
             () = silence(active_ms, self.idle_timeout.min(self.half_closed_timeout)) => Ok(()),
+        }
+    }
+
+    /// Returns once the instance has ended, and the tunnel has to end with it.
+    async fn cut(&self) -> io::Error {
+        let Some(instance) = &self.instance else { return std::future::pending().await };
+        instance.ended.raised().await;
+
+        let ending = Ending::new(instance, self.drain_timeout);
+        loop {
+            let now = Instant::now();
+            let silent_for = Duration::from_millis(now_ms().saturating_sub(self.permit.active_ms.load(Relaxed)));
+            let deadline = ending.deadline(now.checked_sub(silent_for).unwrap_or(now));
+            if deadline <= now {
+                return io::ErrorKind::TimedOut.into();
+            }
+            tokio::time::sleep_until(deadline).await;
         }
     }
 }
@@ -172,25 +191,14 @@ impl Tunnel {
 async fn copy(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
-    source_ended: &Signal,
     active_ms: &AtomicU64,
     copied_bytes: &mut u64,
 ) -> io::Result<()> {
     // Its pages are touched only as far as bytes arrive.
     let mut buffer = Vec::with_capacity(BUFFER_BYTES);
-    let mut grace = ENDED_GRACE;
 
     loop {
-        let result = match source_ended.unless_raised(from.read_buf(&mut buffer)).await {
-            Some(result) => result,
-            None => {
-                let began = Instant::now();
-                let result = timeout(grace, from.read_buf(&mut buffer)).await?;
-                grace = grace.checked_sub(began.elapsed()).ok_or(io::ErrorKind::TimedOut)?;
-                result
-            }
-        };
-        match result {
+        match from.read_buf(&mut buffer).await {
             Ok(0) => break,
             Ok(_) => {}
             // Many programs close TLS without its final alert.

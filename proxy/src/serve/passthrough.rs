@@ -49,6 +49,7 @@ pub(super) async fn to_daemon(connection: RawConnection, daemon: SocketAddr) {
     let tunnel = Tunnel {
         permit: connection.permit,
         instance: None,
+        drain_timeout: None,
         idle_timeout: STREAM_IDLE_TIMEOUT,
         half_closed_timeout: HALF_CLOSED_TIMEOUT,
     };
@@ -95,6 +96,7 @@ pub(super) async fn to_site(connection: RawConnection, compiled: Arc<CompiledSit
     let tunnel = Tunnel {
         permit,
         instance: Some(Arc::clone(&instance)),
+        drain_timeout: rule.drain_timeout.map(|timeout| timeout.duration()),
         idle_timeout: rule.idle_timeout(),
         half_closed_timeout: HALF_CLOSED_TIMEOUT,
     };

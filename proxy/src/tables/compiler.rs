@@ -144,7 +144,7 @@ impl Compiler {
 
                         // The daemon has read it, so it is of a later release, and may have a guard that the old version lacks.
                         if why.is::<Invalid>() {
-                            let closed = SiteText { text: stand_in::closed(&text.text), ..text.clone() };
+                            let closed = SiteText { text: overlay_routes::closed::closed(&text.text), ..text.clone() };
                             compiled =
                                 CompiledSite::new(&closed, domain, |key| self.service_pool(key)).ok().map(Arc::new);
                         }
@@ -218,9 +218,12 @@ impl Compiler {
         }
 
         // An older daemon names no former instances, and a restarted one has forgotten them.
-        for FormerInstance { instance, has_ended } in former {
+        for FormerInstance { instance, has_ended, may_be_running } in former {
             if *has_ended {
                 departed.insert(InstanceKey::of(instance));
+                if let Some(known) = self.instances.get(&InstanceKey::of(instance)) {
+                    known.may_be_running.store(*may_be_running, Relaxed);
+                }
             } else {
                 departed.remove(&InstanceKey::of(instance));
             }

@@ -1,4 +1,4 @@
-//! The body of an instance's response. It fails after too long a silence or when its instance ends, and frees its
+//! The body of an instance's response. It fails after too long a silence, which is shorter once its instance has ended. It frees its
 //! connection once both bodies have ended.
 
 use std::pin::Pin;
@@ -8,9 +8,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
+use overlay_routes::Rule;
+use overlay_wire::service::Span;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
+use super::ending::Ending;
 use super::lease::Lease;
 use super::pool::Instance;
 use super::task::Task;
@@ -18,8 +21,6 @@ use super::upload::Upload;
 use crate::clients::Direction;
 use crate::protocol::{BodyError, Inbound, InstanceEnded, Requester};
 
-/// How long a body may wait in all after its instance has ended. A slow client still gets the bytes that have arrived.
-pub(crate) const ENDED_GRACE: Duration = Duration::from_millis(250);
 /// The longest pause of an upload whose response has ended, outside the mesh.
 const UPLOAD_PAUSE: Duration = Duration::from_secs(60);
 
@@ -29,6 +30,9 @@ pub(crate) struct Download {
     upload: Option<Upload>,
     requester: Option<Arc<Requester>>,
     idle_timeout: Duration,
+    drain_timeout: Option<Duration>,
+    /// Set once the instance has ended.
+    ending: Option<Ending>,
     /// Made only if the body has to wait, which a short one does not.
     watch: Option<Box<Watch>>,
 }
@@ -37,8 +41,6 @@ struct Watch {
     timer: Pin<Box<Sleep>>,
     /// The wait for the instance's end; `None` after it.
     instance_end: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
-    /// The rest of [`ENDED_GRACE`].
-    grace: Duration,
     silent_since: Option<Instant>,
 }
 
@@ -49,12 +51,21 @@ impl Download {
         lease: Lease,
         upload: Option<Upload>,
         requester: Option<&Arc<Requester>>,
-        idle_timeout: Duration,
+        rule: &Rule,
     ) -> Box<Self> {
         if let Some(requester) = requester {
             source.charge_to(&requester.permit, Direction::Download);
         }
-        Box::new(Self { source, lease, upload, requester: requester.cloned(), idle_timeout, watch: None })
+        Box::new(Self {
+            source,
+            lease,
+            upload,
+            requester: requester.cloned(),
+            idle_timeout: rule.idle_timeout(),
+            drain_timeout: rule.drain_timeout.map(Span::duration),
+            ending: None,
+            watch: None,
+        })
     }
 
     pub(crate) fn instance(&self) -> &Arc<Instance> {
@@ -68,18 +79,27 @@ impl Download {
         }
 
         let watch = self.watch.get_or_insert_with(|| Watch::new(&self.lease.instance, self.idle_timeout));
-        if watch.instance_end.take_if(|end| end.as_mut().poll(context).is_ready()).is_some() {
-            watch.silent_since = None;
-        }
-        let since = *watch.silent_since.get_or_insert_with(Instant::now);
+        // This only has the task woken at the end.
+        watch.instance_end.take_if(|end| end.as_mut().poll(context).is_ready());
 
-        if watch.instance_end.is_none() {
-            ready!(watch.poll_deadline(since + watch.grace, context));
-            return Poll::Ready(InstanceEnded.into());
-        }
+        let since = *watch.silent_since.get_or_insert_with(Instant::now);
         let active = self.upload.as_ref().map_or(since, |upload| since.max(upload.progress().last_read));
-        ready!(watch.poll_deadline(active + self.idle_timeout, context));
-        Poll::Ready("the instance has been silent for too long".into())
+        let idle = active + self.idle_timeout;
+        let cut = self.cut_time(active).filter(|cut| *cut < idle);
+
+        let watch = self.watch.as_mut().expect("it was made above");
+        ready!(watch.poll_deadline(cut.unwrap_or(idle), context));
+        Poll::Ready(if cut.is_some() {
+            InstanceEnded.into()
+        } else {
+            "the instance has been silent for too long".into()
+        })
+    }
+
+    /// Returns the time at which it is cut, if its instance has ended.
+    fn cut_time(&mut self, active: Instant) -> Option<Instant> {
+        let instance = Some(&self.lease.instance).filter(|instance| instance.ended.is_raised())?;
+        Some(self.ending.get_or_insert_with(|| Ending::new(instance, self.drain_timeout)).deadline(active))
     }
 }
 
@@ -89,7 +109,6 @@ impl Watch {
         Box::new(Self {
             timer: Box::pin(sleep(idle_timeout)),
             instance_end: Some(Box::pin(async move { instance.ended.raised().await })),
-            grace: ENDED_GRACE,
             silent_since: None,
         })
     }
@@ -99,14 +118,6 @@ impl Watch {
             self.timer.as_mut().reset(deadline);
         }
         self.timer.as_mut().poll(context)
-    }
-
-    fn end_silence(&mut self) {
-        if let Some(since) = self.silent_since.take()
-            && self.instance_end.is_none()
-        {
-            self.grace = self.grace.saturating_sub(since.elapsed());
-        }
     }
 }
 
@@ -121,8 +132,11 @@ impl Body for Download {
         };
 
         if let Some(watch) = &mut this.watch {
-            watch.end_silence();
-            if watch.grace.is_zero() && !this.source.is_end_stream() {
+            watch.silent_since = None;
+        }
+        if this.drain_timeout.is_some() && !this.source.is_end_stream() {
+            let now = Instant::now();
+            if this.cut_time(now).is_some_and(|cut| cut <= Instant::now()) {
                 return Poll::Ready(Some(Err(InstanceEnded.into())));
             }
         }

@@ -140,8 +140,7 @@ impl Call<'_> {
                 let Some(retry) = retries.next(self, lease.instance.address, &result, attempts.count) else {
                     let response = result.map_err(Failure::reason)?;
                     let upload = self.content.upload().cloned();
-                    let idle_timeout = self.rule.idle_timeout();
-                    return Ok(response.map(|body| Download::new(body, lease, upload, requester, idle_timeout)));
+                    return Ok(response.map(|body| Download::new(body, lease, upload, requester, self.rule)));
                 };
                 retry
             };

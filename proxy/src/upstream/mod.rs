@@ -4,6 +4,7 @@ mod client_pool;
 mod connect;
 mod connections;
 mod download;
+mod ending;
 mod exchange;
 mod failures;
 mod fetch;
@@ -19,7 +20,8 @@ mod upload;
 
 pub(crate) use client_pool::ClientPool;
 pub(crate) use connect::{Ends, Transport, Transports, dial, secure};
-pub(crate) use download::{Download, ENDED_GRACE};
+pub(crate) use download::Download;
+pub(crate) use ending::Ending;
 pub(crate) use exchange::{Attempts, Call, Downstream};
 pub(crate) use failures::printable;
 pub(crate) use fetch::{Fetcher, Trust};

@@ -24,8 +24,10 @@ pub(crate) struct Instance {
     /// The value of the cookie that leads to it, on every proxy.
     pub(crate) token: String,
     pub(crate) health: Health,
-    /// Raised when its connections are to be reset, which ends its requests and streams.
+    /// Raised when it has been drained or removed, has failed its check, or has lost its host.
     pub(crate) ended: Signal,
+    /// Whether it may still be sending after that.
+    pub(crate) may_be_running: AtomicBool,
     /// Whether a pool of the tables in force lists it.
     pub(crate) is_listed: AtomicBool,
     pub(crate) failures: Failures,
@@ -48,6 +50,7 @@ impl Instance {
             token: format!("{:016x}", digest::short(&[&spec.host, &id])),
             health: Health::default(),
             ended: Signal::default(),
+            may_be_running: AtomicBool::new(false),
             is_listed: AtomicBool::new(true),
             failures: Failures::default(),
             binds_logins: AtomicBool::new(false),

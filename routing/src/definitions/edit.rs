@@ -90,7 +90,7 @@ impl Import {
 
         let is_news = match known.current(&key).map(|entry| entry.version()) {
             // Older hosts repeat what they were told, and some of their formats cannot express a trial.
-            Some(current) if current.content.trial.is_some() && key.kind.subject().is_none() => {
+            Some(current) if current.content.trial.is_some() && !key.kind.is_http() => {
                 rank > current.rank.saturating_add(1)
             }
             Some(current) => (rank, &content) > (current.rank, &current.content),

@@ -1,8 +1,14 @@
 //! A stored version with its id and signature, and the order of versions.
+//!
+//! A version on trial states the trial's end by its author's clock. That time also names the trial, since all versions of one command
+//! share it. The entry has the end by this host's clock beside it, which gossip keeps up to date.
+
+use std::time::Duration;
 
 use blake2::{Blake2s256, Digest as _};
 use overlay_wire::codec::DecodeError;
-use overlay_wire::definition::{Key, Signature, Version, VersionId};
+use overlay_wire::definition::{Content, Key, Kind, Signature, Trial, Version, VersionId};
+use overlay_wire::membership::PolicyDocument;
 
 /// The memory that an entry takes beside its name, texts and history, with its place in the tables.
 const OVERHEAD_BYTES: usize = 512;
@@ -13,6 +19,39 @@ pub struct Entry {
     id: VersionId,
     version: Version,
     signature: Option<Signature>,
+    trial: Option<TrialTimes>,
+}
+
+/// The times of a version's trial, in Unix milliseconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TrialTimes {
+    /// The end by the author's clock.
+    pub(crate) id: u64,
+    /// The end by this host's clock, or [`LAPSED`].
+    pub(crate) end_ms: u64,
+    /// The time from the writing to the end.
+    pub(crate) length: Duration,
+}
+
+/// The end of a trial that has lapsed. No clock can go back before it.
+pub(crate) const LAPSED: u64 = 0;
+
+/// Returns the start that a content states for its trial, if it does, and the end. The policy has its trial inside its document.
+fn stated_trial(key: &Key, content: &Content) -> Option<(Option<u64>, u64)> {
+    if key.kind != Kind::POLICY {
+        return content.trial.as_ref().map(|trial| (None, trial.until_ms));
+    }
+
+    let (_hash, document) = content.text.as_deref()?.split_once('\n')?;
+    let trial = PolicyDocument::parse(document).ok()?.trial?;
+    let start_ms = trial.written.saturating_mul(1000);
+    Some((Some(start_ms), start_ms.saturating_add(u64::from(trial.seconds) * 1000)))
+}
+
+/// Whether a content puts its definition on trial.
+#[must_use]
+pub fn has_trial(key: &Key, content: &Content) -> bool {
+    stated_trial(key, content).is_some()
 }
 
 impl Entry {
@@ -26,7 +65,14 @@ impl Entry {
         let mut id = [0; 16];
         id[..2].copy_from_slice(&key_hash[..2]);
         id[2..].copy_from_slice(&hash.finalize()[..14]);
-        Self { id: VersionId(id), version, signature }
+
+        let trial = stated_trial(&version.key, &version.content).map(|(start_ms, end_ms)| {
+            // A version's own time may lie ahead, because it has to follow that of the version before.
+            let signed_ms = signature.map_or(u64::MAX, |signature| signature.at_ms);
+            let start_ms = start_ms.unwrap_or(version.at_ms.min(signed_ms));
+            TrialTimes { id: end_ms, end_ms, length: Duration::from_millis(end_ms.saturating_sub(start_ms)) }
+        });
+        Self { id: VersionId(id), version, signature, trial }
     }
 
     /// Returns the version's id.
@@ -56,15 +102,48 @@ impl Entry {
     /// Returns its text at a time, or `None` for a removal.
     #[must_use]
     pub fn text_at(&self, now_ms: u64) -> Option<&str> {
-        self.version.content.text_at(now_ms)
+        match &self.version.content.trial {
+            Some(trial) if self.has_lapsed(now_ms) => trial.before.as_deref(),
+            _ => self.version.content.text.as_deref(),
+        }
+    }
+
+    /// Returns the end that the author has stated for its trial. All versions of a trial have the same.
+    #[must_use]
+    pub fn trial_id(&self) -> Option<u64> {
+        self.trial.map(|trial| trial.id)
+    }
+
+    /// Returns the end of its trial by this host's clock, while that is running.
+    #[must_use]
+    pub fn trial_end_ms(&self, now_ms: u64) -> Option<u64> {
+        self.trial.map(|trial| trial.end_ms).filter(|end_ms| now_ms < *end_ms)
+    }
+
+    /// Returns its content's trial, while that is running.
+    #[must_use]
+    pub fn trial_at(&self, now_ms: u64) -> Option<&Trial> {
+        self.trial_end_ms(now_ms).and(self.version.content.trial.as_ref())
+    }
+
+    /// Whether it was on trial, and nobody has confirmed it in time.
+    #[must_use]
+    pub fn has_lapsed(&self, now_ms: u64) -> bool {
+        self.trial.is_some_and(|trial| trial.end_ms <= now_ms)
+    }
+
+    pub(crate) fn trial_times(&self) -> Option<TrialTimes> {
+        self.trial
+    }
+
+    pub(super) fn with_trial_end(&self, end_ms: u64) -> Self {
+        Self { trial: self.trial.map(|trial| TrialTimes { end_ms, ..trial }), ..self.clone() }
     }
 
     /// Returns its timestamp in the older formats that have no trials. To those, the end of a trial must look like a new version.
     #[must_use]
     pub fn plain_timestamp(&self, now_ms: u64) -> u64 {
-        let content = &self.version.content;
-        let has_lapsed = content.trial.is_some() && content.trial_at(now_ms).is_none();
-        self.version.at_ms.saturating_add(has_lapsed.into())
+        self.version.at_ms.saturating_add(self.has_lapsed(now_ms).into())
     }
 
     /// Whether this version was made with knowledge of another, and so replaces it without a loss.

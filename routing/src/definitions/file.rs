@@ -1,7 +1,8 @@
-//! The contents of the state file.
+//! The contents of the state files: that of the versions, and that of the ends which their trials have on this host.
 //!
 //! ```text
 //! cluster id (32) | flags u8 | { length u32 | version with signature }*
+//! { stated end u64 | end on this host u64, or 0 }*
 //! ```
 //!
 //! Signatures were verified on arrival, and are not verified again.
@@ -59,6 +60,18 @@ impl Definitions {
             definitions.extend([Arc::new(entry)]);
         }
         Ok(definitions)
+    }
+
+    /// Returns the contents of the file of trials.
+    #[must_use]
+    pub fn encode_trials(&self) -> Vec<u8> {
+        self.trials().values().flat_map(|trial| [trial.id, trial.end_ms]).flat_map(u64::to_be_bytes).collect()
+    }
+
+    /// Reads the contents of the file of trials. A trial that it lacks ends at its stated time.
+    pub fn decode_trials(&mut self, bytes: &[u8]) {
+        let numbers: Vec<u64> = bytes.as_chunks().0.iter().copied().map(u64::from_be_bytes).collect();
+        self.set_trial_ends(&numbers.as_chunks().0.iter().map(|[id, end_ms]| (*id, *end_ms)).collect());
     }
 
     /// Returns the definitions of a host without the file. It may just have been upgraded, so it expects older members.

@@ -6,7 +6,7 @@
 //! Removals are kept, so that nobody can replay what they removed. When there are too many, a *horizon* voids all signatures before
 //! some time. The removals before it are then forgotten, and everything else is signed again.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use overlay_wire::definition::{Content, Key, Kind, Version};
@@ -122,6 +122,13 @@ impl Replica {
         if self.horizon_ms != self.definitions.horizon_ms() {
             self.horizon_ms = self.definitions.horizon_ms();
             self.review_signatures();
+        }
+    }
+
+    /// Gives trials their ends by this host's clock, by id.
+    pub(crate) fn set_trial_ends(&mut self, ends: &BTreeMap<u64, u64>) {
+        for (key, entries) in self.definitions.retimed(ends) {
+            self.replace(&key, entries);
         }
     }
 

@@ -30,6 +30,7 @@ mod issuers;
 mod join_origin;
 mod joins;
 mod labels;
+mod lapsed_grants;
 mod limiter;
 mod local;
 mod membership;

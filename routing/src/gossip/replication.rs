@@ -10,20 +10,22 @@ mod pull;
 mod puller;
 mod server;
 mod staging;
+mod trials;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::definition::message::{DefinitionMessage, Reply, Subtree};
+use overlay_wire::definition::message::{DefinitionMessage, MAX_REQUESTS, Reply, Request, Response, Subtree};
 use overlay_wire::gossip::Message;
-use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
+use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_TRIALS};
 
 pub use self::delivery::Delivery;
 use self::delivery::{Deliveries, Receipts};
 use self::lock::WriteLock;
 use self::puller::Puller;
-use self::server::Server;
+use self::server::{Holdings, Server};
+use self::trials::TrialClock;
 use super::limiter::{Bucket, Rate};
 use super::local::LocalHost;
 use super::peer::Peer;
@@ -68,6 +70,7 @@ pub(super) struct Replication {
     pub(super) receipts: Receipts,
     pub(super) lock: WriteLock,
     pub(super) puller: Puller,
+    pub(super) trials: TrialClock,
     server: Server,
     greetings: Bucket,
     started: Instant,
@@ -87,6 +90,7 @@ impl Replication {
             receipts: Receipts::default(),
             lock: WriteLock::default(),
             puller: Puller::new(local),
+            trials: TrialClock::default(),
             server: Server::new(now),
             greetings: Bucket::full(GREETING_RATE, now),
             started: now,
@@ -114,9 +118,11 @@ impl Replication {
             }
             DefinitionMessage::Receipt(number, receipt) => self.deliveries.handle_receipt(host, number, receipt),
             DefinitionMessage::Requests(nonce, requests) => {
-                return self.server.respond(transport, self.replica.index(), host, nonce, &requests, now);
+                let holdings = Holdings { index: self.replica.index(), trials: &self.trials };
+                return self.server.respond(transport, holdings, host, nonce, &requests, now);
             }
             DefinitionMessage::Responses(nonce, responses) => {
+                self.handle_times_left(&responses, now);
                 return self.puller.handle_responses(&self.replica, trust, host, nonce, responses, now);
             }
             DefinitionMessage::Lock(nonce) if self.replica.signers().contains(host) => {
@@ -141,6 +147,10 @@ impl Replication {
         }
 
         self.puller.advance(transport, &mut self.replica, now);
+        self.trials.advance(&mut self.replica, now);
+        if !self.puller.is_receiving() {
+            self.trials.forget_announcements();
+        }
         while let Some(merged) = self.puller.poll_merged() {
             self.receipts.owe(merged, self.replica.generation());
         }
@@ -156,21 +166,52 @@ impl Replication {
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        [self.puller.poll_timeout(), self.deliveries.poll_timeout(), self.lock.poll_timeout()]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            self.puller.poll_timeout(),
+            self.deliveries.poll_timeout(),
+            self.lock.poll_timeout(),
+            self.trials.poll_timeout(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Compares with one member. A cluster without definitions sends nothing.
     pub(super) fn tick(&mut self, transport: &mut Transport) {
         self.offer_to_some(transport, 1, Reply::Offer);
+
+        if self.trials.estimates().next().is_some() {
+            for host in random_members(transport, FAN_OUT) {
+                self.ask_about_estimates(transport, host);
+            }
+        }
     }
 
     /// Compares with a member that has come up.
     pub(super) fn greet(&mut self, transport: &mut Transport, host: HostId, now: Instant) {
         if transport.peers.get(&host).is_some_and(takes_part) && self.greetings.take(GREETING_RATE, 1, now) {
             offer(transport, &self.replica, host, Reply::Offer);
+            self.ask_about_estimates(transport, host);
+        }
+    }
+
+    fn ask_about_estimates(&self, transport: &mut Transport, host: HostId) {
+        let requests: Vec<Request> = self.trials.estimates().take(MAX_REQUESTS).map(Request::Trial).collect();
+        if !requests.is_empty() && transport.peers.get(&host).is_some_and(times_trials) {
+            send(transport, host, DefinitionMessage::Requests(0, requests));
+        }
+    }
+
+    fn handle_times_left(&mut self, responses: &[(Request, Response)], now: Instant) {
+        for response in responses {
+            let &(Request::Trial(id), Response::TimeLeft(Some(left_ms))) = response else { continue };
+            let left = Duration::from_millis(left_ms.into());
+
+            self.trials.correct(id, left, now);
+            if self.puller.note_timed(id) {
+                self.trials.handle_announcement(id, left, now);
+            }
         }
     }
 
@@ -218,6 +259,11 @@ pub(super) fn is_older(peer: &Peer) -> bool {
 /// Whether a member has the store and is reachable.
 fn takes_part(peer: &Peer) -> bool {
     peer.features & FEATURE_DEFINITIONS != 0 && peer.state.is_reachable()
+}
+
+/// Whether a member understands [`Request::Trial`].
+fn times_trials(peer: &Peer) -> bool {
+    peer.features & FEATURE_TRIALS != 0
 }
 
 fn random_members(transport: &mut Transport, count: usize) -> Vec<HostId> {

@@ -16,8 +16,10 @@ use super::outbox::Outbox;
 use super::peers::Peers;
 use super::sources::Sources;
 use super::view::{DownReason, GossipEvent, MemberState};
+use crate::definitions::Definitions;
+use crate::gossip::lapsed_grants::LapsedGrants;
 use crate::ownership::Owner;
-use crate::rib::{ClaimSource, ForeignPrefixes, LocalClaims, MemberClaims, Rib, RibInput};
+use crate::rib::{ClaimAuthority, ClaimSource, ForeignPrefixes, LocalClaims, MemberClaims, Rib, RibInput};
 
 /// In clusters smaller than this, every change takes effect at once, up to a rate limit.
 const SMALL_CLUSTER: u32 = 64;
@@ -31,6 +33,7 @@ const RESTART_TIME: Duration = Duration::from_secs(5);
 /// The derived tables, and when they are rebuilt next.
 pub(super) struct Tables {
     foreign: Vec<ForeignPrefixes>,
+    lapsed_grants: LapsedGrants,
     rib: Arc<Rib>,
     /// The members that announce networks and do not answer.
     silent: BTreeSet<HostId>,
@@ -47,6 +50,7 @@ impl Tables {
     pub(super) fn new(foreign: Vec<ForeignPrefixes>, now: Instant) -> Self {
         Self {
             foreign,
+            lapsed_grants: LapsedGrants::default(),
             rib: Arc::default(),
             silent: BTreeSet::new(),
             networks: NetworkTable::default(),
@@ -73,6 +77,13 @@ impl Tables {
     pub(super) fn set_foreign(&mut self, foreign: Vec<ForeignPrefixes>) {
         self.foreign = foreign;
         self.is_stale = true;
+    }
+
+    /// Marks the tables as stale if the trial of a grant has lapsed.
+    pub(super) fn follow_grants(&mut self, definitions: &Definitions) {
+        let lapsed = LapsedGrants::new(definitions);
+        self.is_stale |= lapsed != self.lapsed_grants;
+        self.lapsed_grants = lapsed;
     }
 
     pub(super) fn invalidate(&mut self) {
@@ -122,7 +133,12 @@ impl Tables {
         if !std::mem::take(&mut self.is_stale) {
             return false;
         }
-        let rib = Rib::build(&self.rib_input(sources));
+        let mut input = self.rib_input(sources);
+        if !self.lapsed_grants.is_empty() {
+            self.take_back_grants(&mut input, sources.host);
+        }
+
+        let rib = Rib::build(&input);
         self.networks.rebuild(sources, &rib, outbox);
         let has_moved = rib.claims() != self.rib.claims();
         self.labels.rebuild(sources, &rib, has_moved, outbox);
@@ -134,6 +150,19 @@ impl Tables {
             outbox.emit(GossipEvent::RoutesChanged);
         }
         true
+    }
+
+    fn take_back_grants(&self, input: &mut RibInput, own: HostId) {
+        let claims = input.members.iter().flat_map(|member| &member.claims);
+        let of_hosts = claims.filter(|(_, source)| matches!(source, ClaimSource::HostRecord { .. }));
+        let subnets: Vec<_> = of_hosts.map(|(route, _)| route.prefix).chain(input.local.prefixes.clone()).collect();
+
+        for member in input.members.iter_mut().filter(|member| member.authority != ClaimAuthority::Static) {
+            self.lapsed_grants.correct(member.host, &mut member.allow, &subnets);
+        }
+        if let Some(grants) = &mut input.own_grants {
+            self.lapsed_grants.correct(own, grants, &subnets);
+        }
     }
 
     /// The inputs that determine ownership: local configuration, grants, and the newest valid record of every key.

@@ -185,7 +185,7 @@ impl MemberGrants {
             };
 
             let in_force_since_ms = match &version.version().content.trial {
-                Some(trial) if trial.until_ms <= now_ms => trial.until_ms,
+                Some(trial) if version.has_lapsed(now_ms) => trial.until_ms,
                 _ => version.version().at_ms,
             };
             differences.push(GrantDifference {
@@ -199,7 +199,7 @@ impl MemberGrants {
     }
 
     fn trial(&self, prefix: Prefix, now_ms: u64) -> Option<&Trial> {
-        self.versions.get(&prefix)?.version().content.trial_at(now_ms)
+        self.versions.get(&prefix)?.trial_at(now_ms)
     }
 
     fn key(&self, prefix: Prefix) -> Key {

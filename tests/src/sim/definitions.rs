@@ -8,6 +8,8 @@
 //! - S24: a host starts with the definitions that it has saved.
 //! - S25: one change costs few bytes.
 //! - S26: the director has in force what the store says, also right after a start.
+//! - S27: a trial ends at its time on every host and for every kind, whatever the clocks say, and never runs again.
+//! - S28: two files that are applied with `--prune` at once leave the contents of one.
 
 mod checks;
 mod cluster;
@@ -18,12 +20,14 @@ mod model;
 #[cfg(test)]
 mod tests;
 mod texts;
+mod trials;
 
 pub(crate) use self::checks::{
-    AGREEMENT_TIMEOUT, MAX_CHANGE_BYTES, require_agreement, require_all_count, require_cheap_change,
+    AGREEMENT_TIMEOUT, MAX_CHANGE_BYTES, require_agreement, require_all_count, require_cheap_change, require_one_prune,
 };
 pub(crate) use self::cluster::{DefinitionCluster, MIN_HOSTS, Snapshot};
 pub(crate) use self::command::Intent;
 pub(crate) use self::forger::{attack, reinstall_forger};
 pub(crate) use self::model::Case;
 pub(crate) use self::texts::key_of;
+pub(crate) use self::trials::require_trial_ends;

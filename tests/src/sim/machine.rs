@@ -28,7 +28,7 @@ use overlay_services::edge::{Announcer, Book, Candidacy};
 use overlay_services::kubernetes::{Receiver, Tables};
 use overlay_services::{Catalogue, Watched};
 use overlay_wire::definition::{Content, Key};
-use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_EDGE};
+use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_EDGE, FEATURE_TRIALS};
 use overlay_wire::gossip::networks::NetworkEntry;
 use overlay_wire::gossip::services::TimedDefinition;
 use overlay_wire::service::Instance;
@@ -71,10 +71,16 @@ pub(crate) struct HostConfig {
     pub(crate) policies: NodePolicies,
     /// The Kubernetes Services that it finds at a start.
     pub(crate) services: Tables,
-    /// The state file of the cluster's definitions, once there is one.
-    pub(crate) definitions_file: Option<Vec<u8>>,
-    /// Whether writes of that file fail.
+    /// The state files of the cluster's definitions, once there are any.
+    pub(crate) definition_files: Option<DefinitionFiles>,
+    /// Whether writes of those files fail.
     pub(crate) is_disk_full: bool,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct DefinitionFiles {
+    versions: Vec<u8>,
+    trials: Vec<u8>,
 }
 
 impl HostConfig {
@@ -93,7 +99,7 @@ impl HostConfig {
             encapsulation: Encapsulation::Wireguard,
             trusted_underlay: Vec::new(),
             wireguard_key: cast::own_host(index).wireguard_key,
-            features: FEATURE_EDGE | FEATURE_DEFINITIONS,
+            features: FEATURE_EDGE | FEATURE_DEFINITIONS | FEATURE_TRIALS,
             pool: Vec::new(),
             networks: BTreeMap::new(),
             instances: BTreeMap::new(),
@@ -103,7 +109,7 @@ impl HostConfig {
             containers: OwnLabels::default(),
             policies: NodePolicies::default(),
             services: Tables::default(),
-            definitions_file: None,
+            definition_files: None,
             is_disk_full: false,
         }
     }
@@ -128,14 +134,17 @@ impl HostConfig {
 
     /// Returns the definitions on its disk.
     pub(crate) fn saved_definitions(&self) -> Definitions {
-        let Some(bytes) = &self.definitions_file else { return Definitions::without_file() };
-        Definitions::decode(bytes, &CLUSTER).expect("the file is never damaged")
+        let Some(files) = &self.definition_files else { return Definitions::without_file() };
+        let mut definitions = Definitions::decode(&files.versions, &CLUSTER).expect("the file is never damaged");
+        definitions.decode_trials(&files.trials);
+        definitions
     }
 
     /// Writes definitions to its disk, and returns whether there was room.
     pub(crate) fn save_definitions(&mut self, definitions: &Definitions) -> bool {
         if !self.is_disk_full {
-            self.definitions_file = Some(definitions.encode(&CLUSTER));
+            self.definition_files =
+                Some(DefinitionFiles { versions: definitions.encode(&CLUSTER), trials: definitions.encode_trials() });
         }
         !self.is_disk_full
     }

@@ -44,6 +44,8 @@ pub(crate) struct Node {
     pub(crate) http: Option<HttpHost>,
     /// How far its clock is ahead of virtual time.
     pub(crate) ahead: Duration,
+    /// The error of its wall clock alone.
+    pub(crate) wall_error_ms: i64,
     /// Its process stands still until then.
     pub(crate) stalled_until: Option<Duration>,
     /// The datagrams that arrive meanwhile.
@@ -67,6 +69,7 @@ impl Node {
             machine: None,
             http: None,
             ahead: Duration::ZERO,
+            wall_error_ms: 0,
             stalled_until: None,
             inbox: VecDeque::new(),
             inbox_bytes: 0,

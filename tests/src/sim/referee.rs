@@ -4,7 +4,7 @@
 //! records give equal tables; S4 a quiet network becomes quiet; S5 no honest host that lives and can be reached stays
 //! dead for long; S6 caps; S7 no host logs an error that is not expected. S3 and S4 are asked once the faults have ended.
 //! S8 to S13 concern the director and are in `world::decisions`. S14 to S18 concern sites and the mesh and are in `http`.
-//! S19 to S26 are the contract for definitions, and are in `definitions`.
+//! S19 to S28 are the contract for definitions, and are in `definitions`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use overlay_routing::gossip::{Gossip, GossipConfig, Introduction, Membership, cluster_id};
-use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
+use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_TRIALS};
 use rand_core::RngCore as _;
 
 use super::cast;
@@ -78,7 +78,7 @@ impl World {
 
         let mut own = if is_node { cast::own_node(index) } else { cast::own_host(index) };
         if self.settings.members == Members::WithAuthors {
-            own.features |= FEATURE_DEFINITIONS;
+            own.features |= FEATURE_DEFINITIONS | FEATURE_TRIALS;
         }
         if let Some(config) = self.nodes.get(index).and_then(|node| node.config.as_ref()) {
             (own.wireguard_key, own.encapsulation) = (config.wireguard_key, config.encapsulation);

@@ -490,6 +490,9 @@ impl World {
         if self.nats.kind(index).is_some() {
             engine.set_local_addresses([cast::address(index).ip()].into(), ReflexiveUse::Publish, clock);
         }
+        if self.nodes[index].config.is_some() {
+            engine.set_wall_clock(self.unix_ms(index), clock);
+        }
         if let Node { config: Some(config), is_store_only: true, .. } = &self.nodes[index] {
             engine.load_definitions(&config.saved_definitions(), clock);
         }

@@ -48,7 +48,6 @@ const PURE: &[(&str, &[&str])] = &[
             "overlay-routes",
             "overlay-config",
             "overlay-control",
-            "base64",
             "serde",
             "serde_json",
             "toml",

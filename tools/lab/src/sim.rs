@@ -101,7 +101,7 @@ pub(crate) const PARTS: [Part; 11] = [
     },
     Part {
         name: "sim-definitions",
-        is_demanded: false,
+        is_demanded: true,
         cases: &[Case { scenario: "definitions", nodes: 6, loss: 10.0, size: Size::Runs(1000) }],
     },
     Part {

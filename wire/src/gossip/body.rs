@@ -62,6 +62,8 @@ pub const FEATURE_AES: u64 = 131_072;
 pub const FEATURE_QUERIES: u64 = 262_144;
 /// Feature bit: the host stores and exchanges signed definitions.
 pub const FEATURE_DEFINITIONS: u64 = 524_288;
+/// Feature bit: the host tells others how much time a trial has left.
+pub const FEATURE_TRIALS: u64 = 1_048_576;
 
 /// The body of a HOST record, in which a host describes itself.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -311,25 +311,11 @@ pub enum OnFail {
     Keep,
 }
 
-impl OnFail {
-    /// The default is left out of text forms.
-    fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
-
-    /// Writes nothing in a record: the DEFINITIONS body lists the services with `Keep` after all definitions instead.
-    fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if serializer.is_human_readable() { self.serialize(serializer) } else { serializer.serialize_unit() }
-    }
-
-    fn read<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        if deserializer.is_human_readable() { Self::deserialize(deserializer) } else { Ok(Self::default()) }
-    }
-}
-
 /// The cluster-wide definition of a service.
+///
+/// A new field must be left out of the text while it has its default, because older releases refuse unknown fields in files and requests.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(remote = "Self", default, deny_unknown_fields)]
 pub struct Definition {
     /// Its ports, without duplicates. If empty, the instances' ports are used.
     pub ports: Vec<ServicePort>,
@@ -357,11 +343,7 @@ pub struct Definition {
     /// If the percentage of healthy instances falls below this, all instances are used; 0 means never.
     pub panic_threshold: u8,
     /// The treatment of the connections of an instance that fails its checks.
-    #[serde(
-        skip_serializing_if = "OnFail::is_default",
-        serialize_with = "OnFail::write",
-        deserialize_with = "OnFail::read"
-    )]
+    #[serde(skip_serializing_if = "is_default")]
     pub on_fail: OnFail,
 }
 
@@ -386,6 +368,23 @@ impl Default for Definition {
 }
 
 impl Definition {
+    /// The keys of its fields.
+    pub const KEYS: &[&str] = &[
+        "ports",
+        "mode",
+        "vip",
+        "lb",
+        "affinity",
+        "locality",
+        "drain",
+        "slow_start",
+        "connect_retries",
+        "limits",
+        "outlier",
+        "panic_threshold",
+        "on_fail",
+    ];
+
     /// Validates the definition.
     ///
     /// # Errors
@@ -427,6 +426,10 @@ impl Definition {
         }
         Ok(())
     }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 mod check;
 pub mod claim;
 mod definition;
+mod frozen;
 mod instance;
 mod span;
 

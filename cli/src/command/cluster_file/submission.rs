@@ -1,48 +1,50 @@
 //! Sends a cluster file to the daemon as one set of changes, made from the definitions in force.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
-use overlay_control::api::{Base, ChangeSet, ChangeSource, DefinitionChange, DefinitionFault, call};
-use overlay_control::{ApiError, Code};
-use overlay_definitions::file::{self, ClusterFile, Mistake, PlainTexts, SECRET_PREFIX, Secrets};
-use overlay_wire::definition::Key;
+use overlay_control::api::{
+    Base, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionFault, Pruning, call,
+};
+use overlay_control::{ApiError, Code, first_names};
+use overlay_definitions::file::{ClusterFile, Mistake, SECRET_PREFIX, Secrets};
+use overlay_definitions::{Definition, DefinitionSet, Key, Kind, older};
 
-use crate::command::retry::{Backoff, CHANGE_PATIENCE};
-use crate::command::{Context, definition};
+use crate::command::Context;
+use crate::command::definition::{self, Current, Daemon, call_if_known};
+use crate::command::retry::retry_if_stale;
 use crate::output::Failure;
 
-/// A file, and the way to treat it.
-pub(super) struct Submission<'a> {
-    pub(super) path: &'a Path,
-    pub(super) action: Action,
-    pub(super) extras: Extras,
-    pub(super) trial: Option<Duration>,
+/// The way to treat a file.
+pub(crate) struct Submission {
+    pub(crate) action: Action,
+    pub(crate) pruned: Pruned,
+    pub(crate) trial: Option<Duration>,
+    pub(crate) source: ChangeSource,
 }
 
-#[derive(Clone, Copy)]
-pub(super) enum Action {
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Action {
     Check,
     Write,
 }
 
-/// The treatment of definitions that only the cluster has.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Extras {
-    Keep,
-    Remove,
+/// The kinds of which the cluster keeps only the definitions in the file.
+pub(crate) enum Pruned {
+    All,
+    Kinds(Vec<Kind>),
 }
 
 pub(super) enum Verdict {
-    Accepted(Accepted),
+    Accepted(Box<Accepted>),
     Refused(Vec<Mistake>),
 }
 
 /// The outcome for a file without mistakes.
 pub(super) struct Accepted {
-    pub(super) before: PlainTexts,
-    pub(super) wanted: PlainTexts,
+    pub(super) before: InForce,
+    pub(super) wanted: DefinitionSet,
     pub(super) effects: BTreeMap<Key, Effect>,
     /// The definitions that stay although the file lacks them.
     pub(super) kept: Vec<Key>,
@@ -68,70 +70,127 @@ impl Effect {
         }
     }
 
-    fn on(key: &Key, before: &PlainTexts, wanted: &PlainTexts) -> Self {
+    fn on(key: &Key, before: &DefinitionSet, wanted: &DefinitionSet) -> Self {
         match (before.get(key), wanted.get(key)) {
             (_, None) => Self::Removed,
             (None, Some(_)) => Self::Added,
-            (Some(old), Some(new)) if file::is_same(key, old, new) => Self::Confirmed,
+            (Some(old), Some(new)) if old.is_same(new, key) => Self::Confirmed,
             (Some(_), Some(_)) => Self::Changed,
         }
     }
 }
 
-/// All definitions of the cluster that belong in its file.
-#[derive(Default)]
-pub(super) struct InForce {
-    pub(super) texts: PlainTexts,
-    /// Remarks about anything that is left out.
+/// The definitions of the cluster that belong in its file.
+pub(crate) struct InForce {
+    /// Those that this release can read.
+    pub(super) definitions: DefinitionSet,
+    pub(super) on_trial: Vec<Key>,
+    /// Remarks about anything that is left out, or that may not last.
     pub(super) notes: Vec<String>,
-    bases: BTreeMap<Key, Base>,
+    current: Current,
 }
 
 impl InForce {
-    pub(super) fn read(context: &mut Context<'_>) -> Result<Self, Failure> {
-        let list = match context.call(call::definition::Read { only: None }) {
-            Err(Failure::Api(error)) if error.code == Code::BadFrame.name() => return Err(older_daemon().into()),
-            list => list?,
-        };
+    pub(crate) fn read(context: &mut Context<'_>) -> Result<Self, Failure> {
+        let list = call_if_known(context, call::definition::Read { only: None })?.ok_or_else(older_daemon)?;
+        Ok(Self::new(Current::new(Daemon::WithVersions, list.definitions), list.on_trial, list.notes))
+    }
 
-        let mut in_force = Self { notes: list.notes, ..Self::default() };
-        for definition in list.definitions {
-            in_force.bases.insert(definition.key.clone(), definition.base);
-            in_force.texts.insert(definition.key, definition.text);
+    /// Reads at least those of sites and the mesh, from a daemon of any release.
+    pub(crate) fn read_sites(context: &mut Context<'_>) -> Result<Self, Failure> {
+        match Self::read(context) {
+            Err(Failure::Api(error)) if error.code == Code::VersionSkew.name() => {
+                Ok(Self::new(definition::read_current(context, &[Key::new(Kind::SITE, "")])?, Vec::new(), Vec::new()))
+            }
+            in_force => in_force,
         }
-        Ok(in_force)
     }
 
-    fn change(&self, key: &Key, text: Option<&String>) -> DefinitionChange {
-        let base = self.bases.get(key).copied().unwrap_or(Base::Absent);
+    fn new(current: Current, on_trial: Vec<Key>, mut notes: Vec<String>) -> Self {
+        let mut definitions = DefinitionSet::new();
+        for found in current.all() {
+            match Definition::parse(&found.key, &found.text) {
+                Ok(definition) => _ = definitions.insert(found.key.clone(), definition),
+                Err(fault) => {
+                    notes.push(format!("{} is left out: {fault}; use the newest overlayctl of the cluster", found.key));
+                }
+            }
+        }
+        Self { definitions, on_trial, notes, current }
+    }
 
+    pub(crate) fn into_definitions(self) -> DefinitionSet {
+        self.definitions
+    }
+
+    /// Whether a key names a member, whose subnets and labels no file can change or remove.
+    pub(super) fn is_member(&self, key: &Key) -> bool {
+        key.kind == Kind::HOST && self.definitions.contains_key(key) && self.current.base(key) == Base::Absent
+    }
+
+    fn change(&self, key: &Key, wanted: &Definition) -> DefinitionChange {
         // The daemon compares the kinds of sites by their texts, in which an export may have rounded a number.
-        let text = match (self.texts.get(key), text) {
-            (Some(old), Some(new)) if key.kind.subject().is_some() && file::is_same(key, old, new) => Some(old),
-            _ => text,
-        };
-        DefinitionChange { key: key.clone(), base, text: text.cloned() }
+        let is_same = key.kind.is_http() && self.definitions.get(key).is_some_and(|old| old.is_same(wanted, key));
+        let text = self.current.text(key).filter(|_| is_same).map_or_else(|| wanted.to_text(), str::to_owned);
+        self.current.change(key, Some(text))
     }
 
-    /// Returns the definitions that a file lacks, apart from those that `export` leaves out too.
-    fn missing_from(&self, file: &ClusterFile) -> Vec<Key> {
-        let missing = self.texts.iter().filter(|(key, text)| !file.has(key) && file::is_exportable(key, text));
-        missing.map(|(key, _)| key.clone()).collect()
+    fn missing_from<'a>(&'a self, file: &'a ClusterFile) -> impl Iterator<Item = &'a Key> {
+        self.definitions.keys().filter(|key| !file.has(key) && !self.is_member(key))
     }
 }
 
-impl Submission<'_> {
-    /// Checks or applies the file, and starts again if another change comes first.
-    pub(super) fn run(&self, context: &mut Context<'_>) -> Result<Verdict, Failure> {
-        let text = definition::read_text(self.path)?;
-        let mut backoff = Backoff::new(CHANGE_PATIENCE);
-
-        loop {
-            match self.attempt(context, &text) {
-                Err(Failure::Api(error)) if error.code == Code::Stale.name() => backoff.pause(context, error)?,
-                verdict => return verdict,
-            }
+impl Pruned {
+    fn includes(&self, key: &Key) -> bool {
+        match self {
+            Self::All => true,
+            Self::Kinds(kinds) => kinds.contains(&key.kind),
         }
+    }
+}
+
+impl Submission {
+    /// Checks or applies a cluster file.
+    pub(super) fn run(&self, context: &mut Context<'_>, path: &Path) -> Result<Verdict, Failure> {
+        let text = definition::read_text(path)?;
+        retry_if_stale(context, |context| self.attempt(context, &text))
+    }
+
+    /// Sends a file's valid definitions.
+    pub(crate) fn send(
+        &self,
+        context: &mut Context<'_>,
+        in_force: &InForce,
+        file: &ClusterFile,
+    ) -> Result<ChangeReport, Failure> {
+        let changes = self.changes(in_force, file);
+        let mut report = match self.action {
+            Action::Check => context.call(call::definition::Check(changes))?,
+            Action::Write => self.write(context, &in_force.current, changes)?,
+        };
+
+        let added = report.changed.iter().filter(|key| !in_force.definitions.contains_key(key));
+        report.notes.extend(added.filter_map(|key| file.doubt(key)));
+        Ok(report)
+    }
+
+    fn write(&self, context: &mut Context<'_>, current: &Current, changes: ChangeSet) -> Result<ChangeReport, Failure> {
+        let kinds = match &self.pruned {
+            Pruned::All => None,
+            Pruned::Kinds(kinds) if kinds.is_empty() => return definition::send(context, current, &changes),
+            Pruned::Kinds(kinds) => Some(kinds.clone()),
+        };
+
+        let named: BTreeSet<&Key> = changes.changes.iter().map(|change| &change.key).collect();
+        let seen = current.all().map(|found| &found.key).filter(|key| self.pruned.includes(key));
+        let kept = seen.filter(|key| !named.contains(key)).cloned().collect();
+        if current.daemon == Daemon::WithVersions
+            && let Some(report) =
+                call_if_known(context, call::definition::Prune(Pruning { changes: changes.clone(), kinds, kept }))?
+        {
+            return Ok(report);
+        }
+        definition::send(context, current, &changes)
     }
 
     fn attempt(&self, context: &mut Context<'_>, text: &str) -> Result<Verdict, Failure> {
@@ -139,31 +198,28 @@ impl Submission<'_> {
         // The daemon would close a connection that is idle while a large file is checked.
         context.disconnect();
 
-        let texts = in_force.as_ref().ok().map(|in_force| &in_force.texts);
-        let file = ClusterFile::parse(text, Secrets { environment: &secret_variables(), in_force: texts });
+        let known = in_force.as_ref().ok().map(|in_force| &in_force.definitions);
+        let file = ClusterFile::parse(text, Secrets { environment: &secret_variables(), in_force: known });
         if !file.mistakes.is_empty() {
             let faults = in_force.map(|in_force| self.further_faults(context, &in_force, &file)).unwrap_or_default();
             return Ok(refusal(&file, faults));
         }
 
         let in_force = in_force?;
-        let changes = self.changes(&in_force, &file);
-        let report = match self.action {
-            Action::Check => context.call(call::definition::Check(changes))?,
-            Action::Write => context.call(call::definition::Write(changes))?,
-        };
+        let mut report = self.send(context, &in_force, &file)?;
         if !report.faults.is_empty() {
             return Ok(refusal(&file, report.faults));
         }
+        report.notes.extend(unrecorded_members(&in_force, &file));
 
-        let effect = |key: &Key| (key.clone(), Effect::on(key, &in_force.texts, &file.definitions));
-        Ok(Verdict::Accepted(Accepted {
+        let effect = |key: &Key| (key.clone(), Effect::on(key, &in_force.definitions, &file.definitions));
+        Ok(Verdict::Accepted(Box::new(Accepted {
             effects: report.changed.iter().map(effect).collect(),
-            kept: if self.extras == Extras::Keep { in_force.missing_from(&file) } else { Vec::new() },
-            before: in_force.texts,
+            kept: in_force.missing_from(&file).filter(|key| !self.pruned.includes(key)).cloned().collect(),
+            before: in_force,
             wanted: file.definitions,
             notes: report.notes,
-        }))
+        })))
     }
 
     /// Asks the daemon about the valid part of a file that is refused anyway.
@@ -181,14 +237,22 @@ impl Submission<'_> {
     }
 
     fn changes(&self, in_force: &InForce, file: &ClusterFile) -> ChangeSet {
-        let mut changes: Vec<_> = file.definitions.iter().map(|(key, text)| in_force.change(key, Some(text))).collect();
-        if self.extras == Extras::Remove {
-            changes.extend(in_force.missing_from(file).iter().map(|key| in_force.change(key, None)));
-        }
+        let mut changes: Vec<_> = file.definitions.iter().map(|(key, wanted)| in_force.change(key, wanted)).collect();
+        let pruned = in_force.missing_from(file).filter(|key| self.pruned.includes(key));
+        changes.extend(pruned.map(|key| in_force.current.change(key, None)));
 
-        let trial_ms = self.trial.map(|trial| trial.as_millis() as u64);
-        ChangeSet { changes, trial_ms, source: ChangeSource::File }
+        ChangeSet { changes, trial_ms: self.trial.map(|trial| trial.as_millis() as u64), source: self.source }
     }
+}
+
+/// Returns the note for a file that records some hosts, but not all members.
+fn unrecorded_members(in_force: &InForce, file: &ClusterFile) -> Option<String> {
+    file.definitions.keys().find(|key| key.kind == Kind::HOST)?;
+    let members = in_force.definitions.keys().filter(|key| in_force.is_member(key) && !file.has(key));
+
+    let names = first_names(members.map(|key| &key.name));
+    (!names.is_empty())
+        .then(|| format!("the file lacks the subnets of {names}, which a rebuild needs; `overlayctl export` has them"))
 }
 
 /// Joins the daemon's faults to the file's own mistakes.
@@ -214,7 +278,7 @@ fn older_daemon() -> ApiError {
     ApiError::new(
         Code::VersionSkew,
         "the daemon does not know cluster files",
-        "`export`, `diff` and `apply` need a daemon of release 0.4.0 or later",
+        format!("`export`, `diff` and `apply` need a daemon of release {} or later", older::FIRST_WITH_STORE),
         "run `overlayctl upgrade`, or use a host that has been upgraded",
     )
 }

@@ -9,15 +9,33 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// Some of the definitions in force.
-pub(crate) struct Current(BTreeMap<Key, DefinitionInfo>);
+pub(crate) struct Current {
+    pub(crate) daemon: Daemon,
+    definitions: BTreeMap<Key, DefinitionInfo>,
+}
+
+/// The release of the daemon, as far as it matters here.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Daemon {
+    WithVersions,
+    Older,
+}
 
 impl Current {
-    pub(super) fn new(definitions: Vec<DefinitionInfo>) -> Self {
-        Self(definitions.into_iter().map(|definition| (definition.key.clone(), definition)).collect())
+    pub(crate) fn new(daemon: Daemon, definitions: Vec<DefinitionInfo>) -> Self {
+        Self { daemon, definitions: definitions.into_iter().map(|found| (found.key.clone(), found)).collect() }
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = &DefinitionInfo> {
+        self.definitions.values()
+    }
+
+    pub(crate) fn base(&self, key: &Key) -> Base {
+        self.definitions.get(key).map_or(Base::Absent, |definition| definition.base)
     }
 
     pub(crate) fn text(&self, key: &Key) -> Option<&str> {
-        self.0.get(key).map(|definition| definition.text.as_str())
+        self.definitions.get(key).map(|definition| definition.text.as_str())
     }
 
     pub(crate) fn parse<T: DeserializeOwned>(&self, key: &Key) -> Result<Option<T>, ApiError> {
@@ -26,12 +44,11 @@ impl Current {
 
     /// Returns the change to a new text, or the removal for `None`. It names the version that was read.
     pub(crate) fn change(&self, key: &Key, text: Option<String>) -> DefinitionChange {
-        let base = self.0.get(key).map_or(Base::Absent, |definition| definition.base);
-        DefinitionChange { key: key.clone(), base, text }
+        DefinitionChange { key: key.clone(), base: self.base(key), text }
     }
 }
 
-pub(super) fn from_json<T: DeserializeOwned>(key: &Key, text: &str) -> Result<T, ApiError> {
+fn from_json<T: DeserializeOwned>(key: &Key, text: &str) -> Result<T, ApiError> {
     serde_json::from_str(text).map_err(|error| {
         let next = "use the newest overlayctl of the cluster, or replace the definition with `add`";
         ApiError::new(Code::Invalid, format!("cannot read {key}"), error.to_string(), next)

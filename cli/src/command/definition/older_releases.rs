@@ -5,17 +5,15 @@
 use std::collections::BTreeSet;
 
 use overlay_control::Call;
-use overlay_control::api::{
-    ApiError, Base, ChangeReport, ChangeSet, DefinitionChange, DefinitionInfo, Done, EdgeRequest, Request,
-    ServiceRequest, SiteDefinition, SiteRequest, call,
-};
+use overlay_control::api::{ApiError, Base, ChangeReport, ChangeSet, DefinitionInfo, Done, Request, call};
 use overlay_control::client::answer;
 use overlay_control::codes::Code;
 use overlay_control::frame::MAX_REQUEST_BYTES;
+use overlay_definitions::older::requests;
+use overlay_definitions::{Definition, DefinitionSet};
 use overlay_wire::definition::{Key, Kind};
-use overlay_wire::edge::{EdgeDefinition, Purpose};
 
-use super::current::{Current, from_json, to_json};
+use super::current::{Current, Daemon, to_json};
 use crate::command::Context;
 use crate::output::Failure;
 
@@ -23,7 +21,7 @@ use crate::output::Failure;
 const ENVELOPE_BYTES: usize = 1024;
 
 /// Sends a request, and returns `None` if the daemon does not know it.
-pub(super) fn call_if_known<C: Call>(context: &mut Context<'_>, request: C) -> Result<Option<C::Answer>, Failure> {
+pub(crate) fn call_if_known<C: Call>(context: &mut Context<'_>, request: C) -> Result<Option<C::Answer>, Failure> {
     match context.call(request) {
         Err(Failure::Api(error)) if error.code == Code::BadFrame.name() => {
             context.disconnect();
@@ -33,19 +31,26 @@ pub(super) fn call_if_known<C: Call>(context: &mut Context<'_>, request: C) -> R
     }
 }
 
+/// Reads the definitions of sites and the mesh, or only one. Every daemon that has them knows this request.
+pub(crate) fn read_http(context: &mut Context<'_>, only: Option<&Key>) -> Result<DefinitionSet, Failure> {
+    let mut definitions = DefinitionSet::new();
+    for (key, text) in requests::texts(context.call(call::site::Read { only: only.and_then(requests::entry_key) })?) {
+        let definition = Definition::parse(&key, &text).map_err(|fault| super::usage(key.kind, fault))?;
+        definitions.insert(key, definition);
+    }
+    Ok(definitions)
+}
+
 /// Reads at least these definitions. Egress rules are left out, because no command edits one.
 pub(super) fn read(context: &mut Context<'_>, keys: &[Key]) -> Result<Current, Failure> {
     let mut definitions = Vec::new();
     let mut found =
         |kind, name: &str, text| definitions.push(DefinitionInfo { key: Key::new(kind, name), text, base: Base::Any });
 
-    if keys.iter().any(|key| key.kind.subject().is_some()) {
-        for site in call_if_known(context, call::site::Read { only: None })?.unwrap_or_default() {
-            if let Some(kind) = Kind::of_subject(site.subject)
-                && let Some(text) = site.text
-            {
-                found(kind, &site.name, text);
-            }
+    if keys.iter().any(|key| key.kind.is_http()) {
+        for (key, text) in requests::texts(call_if_known(context, call::site::Read { only: None })?.unwrap_or_default())
+        {
+            found(key.kind, &key.name, text);
         }
     }
 
@@ -58,7 +63,7 @@ pub(super) fn read(context: &mut Context<'_>, keys: &[Key]) -> Result<Current, F
             found(Kind::PUBLIC_ADDRESS, &key.name, to_json(public));
         }
     }
-    Ok(Current::new(definitions))
+    Ok(Current::new(Daemon::Older, definitions))
 }
 
 /// Makes changes in their order. If one is refused, those before it are taken back.
@@ -70,8 +75,8 @@ pub(super) fn write(context: &mut Context<'_>, before: &Current, request: &Chang
     }
 
     let mut report = ChangeReport::default();
-    for batch in changes.chunk_by(|one, next| one.key.kind.subject().is_some() && next.key.kind.subject().is_some()) {
-        let done: Done = match context.call(translate(batch, request.trial_ms)?) {
+    for batch in changes.chunk_by(|one, next| one.key.kind.is_http() && next.key.kind.is_http()) {
+        let done: Done = match context.call(requests::request_for(batch, request.trial_ms)?) {
             Ok(response) => answer(response)?,
             Err(failure) => {
                 // Only the commands of a service need several requests.
@@ -98,30 +103,7 @@ fn requests_to_restore(before: &Current, changed: &[Key]) -> Result<Vec<Request>
         }
     }
 
-    keys.iter().map(|key| translate(&[before.change(key, before.text(key).map(str::to_owned))], None)).collect()
-}
-
-/// Returns the request for one change, or for several of sites and the mesh.
-fn translate(batch: &[DefinitionChange], trial_ms: Option<u64>) -> Result<Request, ApiError> {
-    let DefinitionChange { key, text, .. } = &batch[0];
-    let name = key.name.clone();
-    let define_edge = |definition| EdgeRequest::Define { name: key.name.clone(), definition: Box::new(definition) };
-
-    Ok(match (key.kind, text) {
-        (Kind::SERVICE, Some(text)) => ServiceRequest::Define { name, definition: from_json(key, text)? }.into(),
-        (Kind::SERVICE, None) => ServiceRequest::Remove { name }.into(),
-        (Kind::PUBLIC_ADDRESS, Some(text)) => define_edge(EdgeDefinition::Public(from_json(key, text)?)).into(),
-        (Kind::PUBLIC_ADDRESS, None) => EdgeRequest::Remove { purpose: Purpose::Public, name }.into(),
-        (Kind::EGRESS, Some(text)) => define_edge(EdgeDefinition::Egress(from_json(key, text)?)).into(),
-        (Kind::EGRESS, None) => EdgeRequest::Remove { purpose: Purpose::Egress, name }.into(),
-        _ => SiteRequest::Write { changes: batch.iter().filter_map(site_definition).collect(), trial_ms }.into(),
-    })
-}
-
-fn site_definition(change: &DefinitionChange) -> Option<SiteDefinition> {
-    Some(SiteDefinition {
-        subject: change.key.kind.subject()?,
-        name: change.key.name.clone(),
-        text: change.text.clone(),
-    })
+    keys.iter()
+        .map(|key| requests::request_for(&[before.change(key, before.text(key).map(str::to_owned))], None))
+        .collect()
 }

@@ -6,10 +6,10 @@ use overlay_control::api::{ChangeReport, ChangeSet, ChangeSource, DefinitionChan
 use overlay_control::codes::Code;
 use overlay_wire::definition::Key;
 
-use super::current::Current;
+use super::current::{Current, Daemon};
 use super::older_releases;
 use crate::command::Context;
-use crate::command::retry::{Backoff, CHANGE_PATIENCE};
+use crate::command::retry::retry_if_stale;
 use crate::output::Failure;
 
 /// The result of the attempt that succeeded.
@@ -50,61 +50,41 @@ pub(crate) fn update(
     edit: impl Fn(&mut Context<'_>, &Current) -> Result<Vec<DefinitionChange>, Failure>,
 ) -> Result<Updated, Failure> {
     let trial_ms = trial.map(|time| time.as_millis() as u64);
-    let mut backoff = Backoff::new(CHANGE_PATIENCE);
-
-    loop {
-        let (daemon, before) = read(context, keys)?;
+    retry_if_stale(context, |context| {
+        let before = read_current(context, keys)?;
         let request = ChangeSet { changes: edit(context, &before)?, trial_ms, source: ChangeSource::Command };
 
-        match write(context, daemon, &before, &request) {
-            Ok(ChangeReport { changed, faults, notes }) => {
-                if let Some(fault) = faults.into_iter().next() {
-                    return Err(fault.error.into());
-                }
-                return Ok(Updated { before, requested: request.changes, changed, notes });
-            }
-            Err(Failure::Api(error)) if error.code == Code::Stale.name() => backoff.pause(context, error)?,
-            Err(failure) => return Err(failure),
+        let ChangeReport { changed, faults, notes } = send(context, &before, &request)?;
+        match faults.into_iter().next() {
+            Some(fault) => Err(fault.error.into()),
+            None => Ok(Updated { before, requested: request.changes, changed, notes }),
         }
-    }
+    })
 }
 
 /// Reads the definitions with these keys.
 pub(crate) fn read_current(context: &mut Context<'_>, keys: &[Key]) -> Result<Current, Failure> {
-    read(context, keys).map(|(_, current)| current)
-}
-
-/// The release of the daemon, as far as it matters here.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Daemon {
-    WithVersions,
-    Older,
-}
-
-fn read(context: &mut Context<'_>, keys: &[Key]) -> Result<(Daemon, Current), Failure> {
     match older_releases::call_if_known(context, call::definition::Read { only: Some(keys.to_vec()) })? {
-        Some(list) => Ok((Daemon::WithVersions, Current::new(list.definitions))),
-        None => Ok((Daemon::Older, older_releases::read(context, keys)?)),
+        Some(list) => Ok(Current::new(Daemon::WithVersions, list.definitions)),
+        None => older_releases::read(context, keys),
     }
 }
 
-fn write(
-    context: &mut Context<'_>,
-    daemon: Daemon,
-    before: &Current,
-    request: &ChangeSet,
-) -> Result<ChangeReport, Failure> {
+/// Sends changes that were made from `before`, in the form that the daemon knows.
+pub(crate) fn send(context: &mut Context<'_>, before: &Current, request: &ChangeSet) -> Result<ChangeReport, Failure> {
     if request.changes.is_empty() {
         return Ok(ChangeReport::default());
     }
-    if daemon == Daemon::Older {
+    if before.daemon == Daemon::Older {
         return older_releases::write(context, before, request);
     }
 
     let changes_nothing = request.changes.iter().all(|change| before.text(&change.key) == change.text.as_deref());
     match context.call(call::definition::Write(request.clone())) {
         // Any host may repeat an edge address that is in force. Only the requests for a single kind allow that.
-        Err(Failure::Api(error)) if error.code == Code::Permission.name() && changes_nothing => {
+        Err(Failure::Api(error))
+            if error.code == Code::Permission.name() && changes_nothing && request.source == ChangeSource::Command =>
+        {
             older_releases::write(context, before, request)
         }
         report => report,

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 
 use overlay_control::api::{ApiError, SecretText};
 use overlay_control::codes::Code;
-use overlay_definitions::file;
+use overlay_definitions::definition::{Definition, key_named};
 use overlay_routes::site::Table;
 use overlay_routing::membership::{Token, TokenError};
-use overlay_wire::gossip::sites::Subject;
+use overlay_wire::definition::{Key, Kind};
 use serde_json::json;
 
 use super::sites::Domain;
@@ -59,7 +59,7 @@ fn domain_name(text: &str) -> Result<String, ApiError> {
         ApiError::new(Code::Invalid, format!("`{text}` is not a domain"), why, next)
     };
 
-    let name = file::name(Subject::Delegation, text).map_err(|fault| refusal(&fault.why))?;
+    let name = key_named(Kind::DELEGATION, text).map_err(|fault| refusal(&fault.why))?.name;
     if name.contains('*') || name.parse::<IpAddr>().is_ok() {
         return Err(refusal("it is a wildcard or an address"));
     }
@@ -78,8 +78,10 @@ fn acme_settings(words: &Setup) -> Result<Table, ApiError> {
     let given = [("email", words.acme_email.clone()), ("directory", directory), ("ca", ca), ("challenge", challenge)];
     let settings: Table = given.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?.into()))).collect();
 
-    let sample = json!({ "hosts": ["sample"], "acme": settings }).to_string();
-    file::check(Subject::Proxy, "sample", &sample).map_err(|fault| definition::usage(Subject::Proxy, fault))?;
+    let sample = Table::from_iter([("hosts".to_owned(), json!(["sample"])), ("acme".to_owned(), json!(settings))]);
+    Definition::Proxy(sample)
+        .check(&Key::new(Kind::PROXY, "sample"))
+        .map_err(|fault| definition::usage(Kind::PROXY, fault))?;
     Ok(settings)
 }
 

@@ -11,8 +11,9 @@ use std::collections::BTreeMap;
 
 use overlay_control::api::{ApiError, Done, Status, call};
 use overlay_control::codes::Code;
+use overlay_definitions::Definition;
 use overlay_routes::site::{self, Table};
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::Key;
 
 use self::changes::Changes;
 pub(super) use self::changes::{Domain, Sites, WEB_PORTS};
@@ -81,15 +82,12 @@ fn current(context: &mut Context<'_>) -> Result<Sites, Failure> {
 }
 
 fn read_definitions(context: &mut Context<'_>) -> Result<BTreeMap<Key, Table>, Failure> {
-    let mut definitions = BTreeMap::new();
-    for found in context.call(call::site::Read { only: None })? {
-        let Some(kind @ (Kind::PROXY | Kind::DELEGATION)) = Kind::of_subject(found.subject) else { continue };
-        let Some(text) = found.text else { continue };
-
-        let table = site::table(&text).map_err(|fault| definition::usage(found.subject, fault))?;
-        definitions.insert(Key::new(kind, found.name), table);
-    }
-    Ok(definitions)
+    let all = definition::read_http(context, None)?.into_iter();
+    let own_kinds = all.filter_map(|(key, definition)| match definition {
+        Definition::Proxy(table) | Definition::Delegation(table) => Some((key, table)),
+        _ => None,
+    });
+    Ok(own_kinds.collect())
 }
 
 /// Makes all changes or none. Meanwhile the record has both versions, so an interruption leaves either one recognisable.

@@ -1,9 +1,10 @@
 //! `overlayctl site settings`.
 
-use overlay_control::api::{ApiError, call};
+use overlay_control::api::ApiError;
 use overlay_control::codes::{Code, exit};
-use overlay_routes::site::{self, Table as Keys};
-use overlay_wire::gossip::sites::Subject;
+use overlay_definitions::Definition;
+use overlay_routes::site::Table as Keys;
+use overlay_wire::definition::Kind;
 use serde_json::json;
 
 use crate::args::{RemovalWords, SharedSettings, SharedWords};
@@ -16,17 +17,15 @@ pub(super) fn run(context: &mut Context<'_>, verb: SharedSettings) -> Outcome {
     match verb {
         SharedSettings::Add(words) => define(context, Start::Empty, &words),
         SharedSettings::Set(words) => define(context, Start::InForce, &words),
-        SharedSettings::Rm(RemovalWords { name, trial }) => {
-            definition::remove(context, Subject::Settings, &name, &trial)
-        }
+        SharedSettings::Rm(RemovalWords { name, trial }) => definition::remove(context, Kind::SETTINGS, &name, &trial),
         SharedSettings::List => list(context).map(|()| exit::OK),
         SharedSettings::Show { name } => show(context, &name).map(|()| exit::OK),
     }
 }
 
 fn define(context: &mut Context<'_>, start: Start, words: &SharedWords) -> Outcome {
-    let key = definition::key(Subject::Settings, &words.name)?;
-    let settings = Settings::parse(Subject::Settings, &words.settings.set, &words.settings.unset)?;
+    let key = definition::key(Kind::SETTINGS, &words.name)?;
+    let settings = Settings::parse(Kind::SETTINGS, &words.settings.set, &words.settings.unset)?;
 
     definition::write(context, &key, &words.settings.trial, &format!("{key} is in force"), |_, current| {
         let mut table = match start {
@@ -41,11 +40,10 @@ fn define(context: &mut Context<'_>, start: Start, words: &SharedWords) -> Outco
 fn list(context: &mut Context<'_>) -> Result<(), Failure> {
     let mut sets = Keys::new();
     let mut table = Table::new(&["SET", "KEYS"]);
-    for found in context.call(call::site::Read { only: None })? {
-        let Some(text) = found.text.filter(|_| found.subject == Subject::Settings) else { continue };
-        let keys = site::table(&text).unwrap_or_default();
-        table.row(vec![found.name.clone(), Vec::from_iter(keys.keys().cloned()).join(", ")]);
-        sets.insert(found.name, keys.into());
+    for (key, found) in definition::read_http(context, None)? {
+        let Definition::Settings(keys) = found else { continue };
+        table.row(vec![key.name.clone(), Vec::from_iter(keys.keys().cloned()).join(", ")]);
+        sets.insert(key.name, keys.into());
     }
 
     if context.output.json {
@@ -55,7 +53,7 @@ fn list(context: &mut Context<'_>) -> Result<(), Failure> {
 }
 
 fn show(context: &mut Context<'_>, name: &str) -> Result<(), Failure> {
-    let draft = Draft::find(context, Subject::Settings, name)?.ok_or_else(|| undefined(name))?;
+    let draft = Draft::find(context, Kind::SETTINGS, name)?.ok_or_else(|| undefined(name))?;
     if context.output.json {
         return context.output.object("site-settings", &json!({ "name": name, "definition": draft.table }));
     }

@@ -17,7 +17,7 @@ use overlay_routes::rewrite::Scheme;
 use overlay_routes::site::{Plain, Source};
 use overlay_routes::values::is_in;
 use overlay_routes::{ProxyDefinition, Reason, Rule, Site, forwarded};
-use overlay_wire::gossip::sites::Subject;
+use overlay_wire::definition::Kind;
 
 use super::entrance::{self, Connection};
 use super::way::{Asked, Way, begin, choose_rule, packet, serve};
@@ -235,16 +235,17 @@ fn through_site(
 }
 
 fn read_settings(context: &mut Context<'_>, proxy: &ProxyInfo) -> Option<ProxyDefinition> {
-    ProxyDefinition::parse(&read_text(context, Subject::Proxy, &proxy.name)?).ok()
+    ProxyDefinition::parse(&read_text(context, Kind::PROXY, &proxy.name)?).ok()
 }
 
 fn is_shared(context: &mut Context<'_>, delegation: &str) -> bool {
-    let text = read_text(context, Subject::Delegation, delegation);
+    let text = read_text(context, Kind::DELEGATION, delegation);
     text.is_some_and(|text| Base::of_delegation(&text).is_ok_and(|base| base.is_shared))
 }
 
-fn read_text(context: &mut Context<'_>, subject: Subject, name: &str) -> Option<String> {
-    context.call(call::site::Read { only: Some((subject, name.to_owned())) }).ok()?.pop()?.text
+fn read_text(context: &mut Context<'_>, kind: Kind, name: &str) -> Option<String> {
+    let definition = crate::command::definition::Draft::find(context, kind, name).ok()??;
+    Some(overlay_routes::site::text(definition.table))
 }
 
 /// Removes the headers that the sender may not set, and returns the client that a trusted load balancer names.

@@ -10,6 +10,7 @@ const PUBLIC_KEYS: &[&str] = &[
     "certificate",
     "cors",
     "deny_sources",
+    "drain_timeout",
     "fault",
     "forward_auth.copy",
     "forward_auth.to",

@@ -15,6 +15,7 @@ use overlay_control::api::{
 use overlay_control::frame::PROTOCOL_VERSION;
 use overlay_control::problem_codes::Scope;
 use overlay_dataplane::Counters;
+use overlay_definitions::{older, trial};
 use overlay_director::PeerTable;
 use overlay_forwarder::device::Offload;
 use overlay_forwarder::peers::PeerKind;
@@ -180,6 +181,17 @@ impl StatusReport {
         }
     }
 
+    fn warnings(&self) -> Vec<Problem> {
+        let store = self.member_requests.writer.current();
+        let now_ms = crate::process::clock::unix_ms();
+        let of_definitions = [trial::warning(&store, now_ms), older::meaning::warning(&store, now_ms)];
+        self.member_requests
+            .sole_administrator_warning()
+            .into_iter()
+            .chain(of_definitions.into_iter().flatten())
+            .collect()
+    }
+
     pub(crate) fn ready(&self) -> Response {
         let missing = self.missing();
         Response::Ready { ready: missing.is_empty(), missing }
@@ -268,7 +280,7 @@ impl StatusReport {
             peers,
             problems,
             fallbacks,
-            warnings: self.member_requests.sole_administrator_warning().into_iter().collect(),
+            warnings: self.warnings(),
             service_traffic: *self.kubernetes.traffic.lock(),
         }
     }

@@ -28,7 +28,7 @@ use overlay_wire::policy::{DefaultPolicy, PolicyFile, PolicyFileError, PolicySet
 use crate::membership::MembershipState;
 use crate::process::clock::unix_ms;
 use crate::requests::policy::PolicyRequests;
-use crate::requests::policy::policy_notes::{lost_protection, older_hosts};
+use crate::requests::policy::policy_notes::lost_protection;
 use crate::requests::writing::{Area, AreaFuture, DefinitionWriter};
 use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::gossip_view::GossipView;
@@ -155,15 +155,15 @@ impl ClusterPolicyRequests {
         Ok(Response::PolicyWritten(PolicyWritten { revision, hash: hex(&hash), notes: report.notes }))
     }
 
-    /// Returns the warnings about new rules in the cluster's file. Names are not looked up, because the same file may define them.
-    fn file_notes(&self, text: Option<&str>) -> Vec<String> {
+    /// Returns the warnings about the rules in the cluster's file.
+    fn file_notes(&self, proposal: &Proposal) -> Vec<String> {
         let before = self.policy_state.in_force(&self.settings);
+        let text = proposal.changes.get(&stored::key()).and_then(Option::as_deref);
         let Some(Ok(file)) = text.map(str::parse::<PolicyFile>) else {
             return Vec::from_iter(lost_protection(&before, &self.settings.config.load().policy));
         };
 
-        let mut notes: Vec<String> = file.policy.doubts().iter().map(ToString::to_string).collect();
-        notes.extend(older_hosts(&file.policy, &self.gossip_view.view.load().members));
+        let mut notes = self.policy_requests.warnings_after(&file.policy, &proposal.changes);
         notes.extend(lost_protection(&before, &file.policy));
         notes
     }
@@ -337,13 +337,15 @@ impl Area for ClusterPolicyRequests {
     fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, Review> {
         Box::pin(async move {
             let mut review = review_policy(proposal, &self.policy_state.state.load().tracker, Instant::now());
-            if review.edits.is_empty() {
+            // Rules that stay may name something that goes.
+            let removes = proposal.changes.iter().any(|(key, text)| text.is_none() && key.kind != Kind::POLICY);
+            if review.edits.is_empty() && !removes {
                 return Ok(review);
             }
 
             let key = stored::key();
             match self.check_role() {
-                Ok(()) => review.notes.extend(self.file_notes(proposal.changes.get(&key).and_then(Option::as_deref))),
+                Ok(()) => review.notes.extend(self.file_notes(proposal)),
                 Err(error) => review.refuse(&key, None, error),
             }
             Ok(review)

@@ -86,7 +86,7 @@ impl MembershipRequests {
         GrantTable::new(definitions, self.certificates_in_force(), &self.settings.config.load().overlay.pool, now_ms)
     }
 
-    fn certificates_in_force(&self) -> Vec<(HostId, Certificate)> {
+    pub(crate) fn certificates_in_force(&self) -> Vec<(HostId, Certificate)> {
         let view = self.gossip_view.view.load();
         let members = view
             .members

@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use overlay_control::api::{PROXY_NAME, ProxyRequest, ProxyTables, Response, SiteDefinition, SiteRequest};
 use overlay_control::{ApiError, Code};
+use overlay_definitions::older::meaning;
 use overlay_director::address_user;
 use overlay_director::coordinator::Coordinator;
 use overlay_director::definitions::{Proposal, Review, Verdict, no_right};
 use overlay_director::sites::{self, Planner, SiteInputs, SiteNews, Surroundings, trusted_servers};
-use overlay_routing::definitions::Definitions;
+use overlay_routing::definitions::{Definitions, Entry};
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{EdgeDefinition, Public};
 use tokio::time::timeout;
@@ -71,6 +72,10 @@ impl Area for SiteRequests {
     fn end_trials<'a>(&'a self, current: &'a Definitions, verdict: Verdict, now_ms: u64) -> AreaFuture<'a, Review> {
         let current = current.clone();
         Box::pin(self.consult(now_ms, move |here| sites::review_verdict(&current, verdict, here)))
+    }
+
+    fn plain_text(&self, entry: &Entry, now_ms: u64) -> Option<String> {
+        meaning::text_at(&self.writer.current(), entry, now_ms).map(String::from)
     }
 }
 

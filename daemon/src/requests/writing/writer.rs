@@ -8,9 +8,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use overlay_control::api::{Base, ChangeReport, ChangeSet, ChangeSource, Done};
+use overlay_control::api::{Base, ChangeReport, ChangeSet, ChangeSource, Done, Pruning};
 use overlay_control::{ApiError, Code, first_names};
-use overlay_director::definitions::{Proposal, Review, Verdict, base_of, no_right, refusal};
+use overlay_definitions::proposal::{Proposal, Review, base_of, check_pruning, no_right, refusal};
+use overlay_definitions::trial::{self, Verdict};
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_wire::definition::{Key, Kind};
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -34,6 +35,8 @@ pub(crate) struct DefinitionWriter {
     pub(crate) service_state: Arc<ServiceState>,
     /// This host makes one change at a time.
     pub(crate) queue: Arc<Mutex<()>>,
+    /// The last time at which a request for a trial had nothing to change, unless a trial has begun here since.
+    pub(crate) unchanged_at_ms: parking_lot::Mutex<Option<u64>>,
 }
 
 /// This host's turn to change definitions.
@@ -41,6 +44,8 @@ pub(crate) struct Transaction {
     /// The newest definitions.
     pub(crate) current: Definitions,
     lock: WriteLock,
+    /// Whether it is meant to end trials, so that this needs no note.
+    is_verdict: bool,
 }
 
 /// The cluster's write lock, which is released when this is dropped.
@@ -73,15 +78,28 @@ impl DefinitionWriter {
 
     /// Makes all changes of a request, or none.
     pub(crate) async fn write(&self, areas: &[&dyn Area], request: ChangeSet) -> Result<ChangeReport, ApiError> {
+        self.prune(areas, Pruning { changes: request, kinds: Some(Vec::new()), kept: Vec::new() }).await
+    }
+
+    /// The same, unless the pruned kinds have definitions that the request's sender has not seen.
+    pub(crate) async fn prune(&self, areas: &[&dyn Area], request: Pruning) -> Result<ChangeReport, ApiError> {
         let place = self.enter_queue().await?;
         // Most requests that have waited behind a change of the same definition end here, without asking the cluster.
-        check_bases(areas, &self.current(), &request)?;
+        check_bases(areas, &self.current(), &request.changes)?;
 
         let transaction = self.lock(place).await?;
-        let source = request.source;
-        let mut review = Self::review(areas, &transaction.current, request).await?;
+        if request.kinds.as_ref().is_none_or(|kinds| !kinds.is_empty()) {
+            let existing = areas.iter().flat_map(|area| area.export(&transaction.current, unix_ms()).into_keys());
+            check_pruning(&request, &existing.collect::<Vec<_>>()).map_err(|error| refusal(&error))?;
+        }
+
+        let ChangeSet { source, trial_ms, .. } = request.changes;
+        let mut review = Self::review(areas, &transaction.current, request.changes).await?;
+        if trial_ms.is_some() {
+            *self.unchanged_at_ms.lock() = (review.edits.is_empty() && review.faults.is_empty()).then(unix_ms);
+        }
         if source == ChangeSource::File {
-            review.notes.extend(note_on_earlier_trials(areas, &transaction.current, &review.edits).await?);
+            review.notes.extend(note_on_earlier_trials(&transaction.current, &review.edits));
         }
 
         self.commit(transaction, areas, review).await
@@ -89,7 +107,7 @@ impl DefinitionWriter {
 
     /// Ends all trials of these areas.
     pub(crate) async fn end_trials(&self, areas: &[&dyn Area], verdict: Verdict) -> Result<Done, ApiError> {
-        let transaction = self.begin().await?;
+        let transaction = Transaction { is_verdict: true, ..self.begin().await? };
         let now_ms = unix_ms();
         let mut review = Review::default();
         for area in areas {
@@ -97,13 +115,22 @@ impl DefinitionWriter {
         }
 
         if review.edits.is_empty() && review.faults.is_empty() {
-            let why = "no change is on trial; one whose time has run out was taken back";
-            return Err(ApiError::new(Code::Conflict, UNCHANGED, why, "see what is in force with `overlayctl export`"));
+            let kinds: Vec<Kind> = areas.iter().flat_map(|area| area.kinds()).copied().collect();
+            trial::check_idle(&transaction.current, &kinds, *self.unchanged_at_ms.lock(), now_ms)?;
+            let note = "nothing is on trial, because the last change was in force already".to_owned();
+            return Ok(Done { changed: false, notes: vec![note] });
         }
 
         let done = if verdict == Verdict::Confirm { "confirmed" } else { "taken back" };
-        let name = |key: &Key| if key.kind.subject().is_some() { key.name.clone() } else { key.to_string() };
+        let name = |key: &Key| if key.kind.is_http() { key.name.clone() } else { key.to_string() };
         review.notes.insert(0, format!("{done}: {}", first_names(review.edits.iter().map(Edit::key).map(name))));
+
+        let own = self.prober.host_facts.id;
+        let ended = review.edits.iter().filter_map(|edit| transaction.current.current(edit.key()));
+        let authors = ended.map(|entry| &entry.version().author).filter(|author| author.host != own);
+        let others = first_names(authors.map(|author| &author.name).collect::<BTreeSet<_>>());
+        review.notes.extend((!others.is_empty()).then(|| format!("that includes changes made on {others}")));
+
         self.commit(transaction, areas, review).await?.into_done()
     }
 
@@ -115,7 +142,7 @@ impl DefinitionWriter {
     /// Begins a change without waiting for other hosts. A confirmation does that, because its trial could end meanwhile.
     pub(crate) async fn begin_urgently(&self) -> Result<Transaction, ApiError> {
         let lock = WriteLock { director: Arc::clone(&self.director), place: Some(self.enter_queue().await?) };
-        Ok(Transaction { current: self.current(), lock })
+        Ok(Transaction { current: self.current(), lock, is_verdict: true })
     }
 
     /// Has each area check its part of a request. This changes nothing.
@@ -148,9 +175,16 @@ impl DefinitionWriter {
             return Ok(ChangeReport { changed: Vec::new(), faults, notes });
         }
 
+        if !transaction.is_verdict {
+            notes.extend(trial::permanence_note(&transaction.current, &edits, unix_ms()));
+        }
+
         let changed: Vec<Key> = edits.iter().map(|edit| edit.key().clone()).collect();
         // Older releases go by the time of writing alone, except for these kinds.
-        if changed.iter().any(|key| !matches!(key.kind, Kind::POLICY | Kind::NETWORK | Kind::GRANT | Kind::DEVICE)) {
+        if changed
+            .iter()
+            .any(|key| !matches!(key.kind, Kind::POLICY | Kind::NETWORK | Kind::GRANT | Kind::DEVICE | Kind::HOST))
+        {
             check_clocks(&self.prober.ask_clocks().await)
                 .map_err(|error| ApiError { what: UNCHANGED.into(), ..error })?;
         }
@@ -179,7 +213,7 @@ impl DefinitionWriter {
     async fn lock(&self, place: OwnedMutexGuard<()>) -> Result<Transaction, ApiError> {
         let lock = WriteLock { director: Arc::clone(&self.director), place: Some(place) };
         let current = self.director.call(|done| Change::Definitions(StoreRequest::Lock(done))).await?;
-        Ok(Transaction { current, lock })
+        Ok(Transaction { current, lock, is_verdict: false })
     }
 }
 
@@ -219,25 +253,14 @@ fn may_stop_an_attack(entry: &Entry) -> bool {
 }
 
 /// Names the definitions whose trial goes on, because these edits do not touch them.
-async fn note_on_earlier_trials(
-    areas: &[&dyn Area],
-    current: &Definitions,
-    edits: &[Edit],
-) -> Result<Option<String>, ApiError> {
+fn note_on_earlier_trials(current: &Definitions, edits: &[Edit]) -> Option<String> {
     let edited: BTreeSet<&Key> = edits.iter().map(Edit::key).collect();
-    let mut names = Vec::new();
-    for area in areas {
-        let trials = area.end_trials(current, Verdict::Confirm, unix_ms()).await?.edits;
-        names.extend(trials.iter().map(Edit::key).filter(|key| !edited.contains(key)).map(Key::to_string));
-    }
+    let on_trial = trial::running(current, unix_ms()).into_iter().flat_map(|trial| trial.keys);
 
-    if names.is_empty() {
-        return Ok(None);
-    }
-    let names = first_names(names);
-    Ok(Some(format!(
-        "an earlier trial of {names} still ends at its own time, unless you run `overlayctl changes confirm`"
-    )))
+    let names = first_names(on_trial.filter(|key| !edited.contains(key)).map(|key| key.to_string()));
+    (!names.is_empty()).then(|| {
+        format!("an earlier trial of {names} still ends at its own time, unless you run `overlayctl changes confirm`")
+    })
 }
 
 /// Refuses a request that was made from other versions than those in force, or that has a kind which no area knows.

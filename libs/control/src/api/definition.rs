@@ -11,6 +11,7 @@
 //! | Egress | The rule | The content of [`overlay_wire::edge::EdgeDefinition::Egress`] as JSON |
 //! | Grant | `PREFIX to HOST` | `{}` |
 //! | Device | The device | [`DeviceDefinition`](super::DeviceDefinition) as JSON |
+//! | Host | The host | Its `subnets` and `labels` as JSON |
 //! | The kinds of sites and the mesh | As in their file | Their table as JSON |
 //! | [`SETUP_RECORD`] | `setup` | A JSON object that only `overlayctl` reads |
 
@@ -43,6 +44,10 @@ requests! {
         Check(request: ChangeSet) => changes: false; answer: ChangeReport,
         /// Makes all of these changes, or none.
         Write(request: ChangeSet) => changes: true; answer: ChangeReport,
+        /// The same for changes that remove all that a file lacks. It fails with `STALE` if there is more to remove by now.
+        Prune(request: Pruning) => changes: true; answer: ChangeReport,
+        /// The trials that are running.
+        Trials => changes: false; answer: Vec<RunningTrial>,
         /// Keeps all changes on trial.
         Confirm => changes: true; answer: Done,
         /// Takes them back now.
@@ -69,8 +74,11 @@ requests! {
 pub struct DefinitionList {
     /// The definitions, by key.
     pub definitions: Vec<DefinitionInfo>,
-    /// Remarks about anything that a full list leaves out.
+    /// Remarks about anything that a full list leaves out, or that may not last.
     pub notes: Vec<String>,
+    /// For a full list, the definitions whose last change is on trial.
+    #[serde(default)]
+    pub on_trial: Vec<Key>,
 }
 
 /// A definition in force.
@@ -107,6 +115,28 @@ pub struct ChangeSet {
     pub trial_ms: Option<u64>,
     /// The source of the texts.
     pub source: ChangeSource,
+}
+
+/// Changes after which some kinds have only the definitions that the sender knows of.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pruning {
+    /// The changes, including the removals.
+    pub changes: ChangeSet,
+    /// The kinds; `None` for all.
+    pub kinds: Option<Vec<Kind>>,
+    /// The definitions of these kinds that the sender has seen, and leaves alone.
+    pub kept: Vec<Key>,
+}
+
+/// Changes that are taken back together unless somebody confirms them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunningTrial {
+    /// The host on which they were made.
+    pub author: String,
+    /// The end, by this host's clock.
+    pub until: Timestamp,
+    /// The definitions.
+    pub keys: Vec<Key>,
 }
 
 /// The source of changed texts.

@@ -88,6 +88,13 @@ requests! {
         Init(request: InitRequest) => changes: true; answer: Joined,
         /// Founds a lost cluster again, with this host as its first issuer.
         Restore(request: RestoreRequest) => changes: true; answer: Joined,
+        /// The same for a host that has labels.
+        RestoreLabelled {
+            /// The host and the backup.
+            request: RestoreRequest,
+            /// The host's labels.
+            labels: BTreeMap<String, String>,
+        } => changes: true; answer: Joined,
         /// Becomes a member with a token.
         Join {
             /// The token.

@@ -96,8 +96,11 @@ pub type PoolShares = BTreeMap<SocketAddr, u16>;
 pub struct FormerInstance {
     /// The instance, as it was last listed.
     pub instance: PoolInstance,
-    /// Whether its connections are to be reset.
+    /// Whether the packet path resets its connections.
     pub has_ended: bool,
+    /// Whether it may still be sending, because its host is up. It has only been drained or removed, or has failed a check.
+    #[serde(default)]
+    pub may_be_running: bool,
 }
 
 /// A host of the same proxy.

@@ -11,7 +11,7 @@ use super::address::{AddressBook, HeldAddress};
 use super::answer::{Done, Flows, Killed, PingStarted, Ready};
 use super::capture::{CaptureRequest, Captured};
 use super::custody::CustodyResponse;
-use super::definition::{ChangeReport, DefinitionList, DefinitionRequest, LostVersion};
+use super::definition::{ChangeReport, DefinitionList, DefinitionRequest, LostVersion, RunningTrial};
 use super::device::{DeviceAdded, DeviceList, DeviceRequest, DeviceTunnel};
 use super::dns::{DnsRequest, DnsStatus};
 use super::edge::{EdgeReport, EdgeRequest};
@@ -305,6 +305,8 @@ requests! {
         DefinitionChanges(ChangeReport),
         /// Their lost versions.
         LostVersions(Vec<LostVersion>),
+        /// The trials that are running.
+        Trials(Vec<RunningTrial>),
         /// Devices.
         Devices(DeviceList),
         /// A new device.

@@ -1,45 +1,46 @@
 //! Writes definitions as TOML. The output depends on nothing but the definitions, and is safe to print on a terminal.
 
-use overlay_wire::definition::Key;
+use overlay_wire::definition::{Key, Kind};
 use serde_json::Value;
 
+use super::secrets;
 use super::section::{FIRST_LINE, FORMAT, FORMAT_KEY, LAST_LINE, Section};
-use super::{PlainTexts, forms, secrets};
+use crate::{Definition, DefinitionSet};
 use overlay_routes::printable::steers_terminal;
 use overlay_routes::site::Table;
-use overlay_routes::values::Invalid;
 
 /// The most bytes of headers for each byte of a site's rules. Beyond that, rules are written inline to bound the file's size.
 const MAX_HEADER_RATIO: usize = 5;
 
-/// A cluster file, and everything that it leaves out.
+/// A cluster file, and the secrets that it leaves out.
 #[derive(Debug, Default)]
 pub struct Export {
     /// The file.
     pub text: String,
     /// The variables that stand for secrets, for each definition that has any.
     pub secrets: Vec<(Key, Vec<String>)>,
-    /// The definitions that this release cannot read.
-    pub unreadable: Vec<(Key, Invalid)>,
 }
 
-/// Writes a cluster file.
+/// Writes a cluster file. Its comments name the definitions that are `on_trial`, since they may be gone before the file is used.
 #[must_use]
-pub fn export(definitions: &PlainTexts) -> Export {
+pub fn export(definitions: &DefinitionSet, on_trial: &[Key]) -> Export {
     let mut export = Export::default();
     let mut paragraphs = vec![format!("{FIRST_LINE}\n{FORMAT_KEY} = {FORMAT}\n")];
 
-    for (key, text) in definitions {
-        match forms::to_table(key, text) {
-            Ok(mut table) => {
-                let variables = secrets::hide(key, &mut table);
-                if !variables.is_empty() {
-                    export.secrets.push((key.clone(), variables));
-                }
-                paragraphs.push(definition(key, table));
-            }
-            Err(fault) => export.unreadable.push((key.clone(), fault)),
+    if !on_trial.is_empty() {
+        let lines =
+            on_trial.iter().map(|key| format!("# On trial, and not confirmed: {}\n", escaped(&key.to_string())));
+        paragraphs.push(lines.collect());
+    }
+
+    let (hosts, others): (Vec<_>, Vec<_>) = definitions.iter().partition(|(key, _)| key.kind == Kind::HOST);
+    for (key, written) in hosts.into_iter().chain(others) {
+        let mut table = written.to_table(key);
+        let variables = secrets::hide(key, &mut table);
+        if !variables.is_empty() {
+            export.secrets.push((key.clone(), variables));
         }
+        paragraphs.push(definition(key, table));
     }
 
     paragraphs.push(format!("{LAST_LINE}\n"));
@@ -47,31 +48,26 @@ pub fn export(definitions: &PlainTexts) -> Export {
     export
 }
 
-/// Writes one plain text as [`export`] does. An unreadable one becomes a comment.
+/// Writes one definition as [`export`] does.
 #[must_use]
-pub fn show(key: &Key, text: &str) -> String {
-    let Ok(mut table) = forms::to_table(key, text) else { return format!("# This release cannot read {key}.\n") };
+pub fn show(key: &Key, written: &Definition) -> String {
+    let mut table = written.to_table(key);
     secrets::hide(key, &mut table);
     definition(key, table)
 }
 
-/// Whether [`export`] can write a plain text.
+/// Writes the definitions of sites and the mesh as a site file. Unlike [`export`], it hides and rounds nothing.
 #[must_use]
-pub fn is_exportable(key: &Key, text: &str) -> bool {
-    forms::to_table(key, text).is_ok()
-}
-
-/// Whether two plain texts give the same table, secrets included.
-#[must_use]
-pub fn is_same(key: &Key, one: &str, other: &str) -> bool {
-    one == other || forms::to_table(key, one).is_ok_and(|table| forms::to_table(key, other) == Ok(table))
+pub fn emit(definitions: &DefinitionSet) -> String {
+    let tables = definitions.iter().filter_map(|(key, written)| Some(definition(key, written.keys()?.clone())));
+    tables.collect::<Vec<_>>().join("\n")
 }
 
 /// Writes a definition's table, followed by those of its rules.
-pub(super) fn definition(key: &Key, mut table: Table) -> String {
+fn definition(key: &Key, mut table: Table) -> String {
     let section = Section::of(key.kind).expect("only known kinds have tables");
     // Site files quote all names.
-    let name = if key.kind.subject().is_some() { one_line_string(&key.name) } else { key_text(&key.name) };
+    let name = if key.kind.is_http() { one_line_string(&key.name) } else { key_text(&key.name) };
     let rule_header = format!("\n[[{}.rule]]\n", section.path(&name));
 
     let has_rule_tables = table.get("rule").is_some_and(|rules| suits_headers(rules, &rule_header));

@@ -4,8 +4,7 @@ use overlay_wire::membership::document::MAX_RULES_BYTES;
 use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySetError};
 
 use super::document::{Content, Mistake, Node};
-
-pub(super) const RULES: &str = "rules";
+use crate::definition::POLICY_RULES as RULES;
 
 /// Returns the policy's text, or every mistake in its table.
 pub(super) fn read(table: &Node) -> Result<String, Vec<Mistake>> {

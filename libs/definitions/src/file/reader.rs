@@ -3,15 +3,16 @@
 use std::collections::BTreeMap;
 
 use overlay_wire::definition::{Key, Kind, MAX_KEY_BYTES};
-use overlay_wire::gossip::networks::is_network_name;
-use overlay_wire::service::{SpecError, is_service_name};
+use overlay_wire::service;
 
 use super::document::{self, Content, Mistake, Node};
 use super::secrets::{self, Secrets};
-use super::section::{FIRST_LINE, FORMAT, FORMAT_KEY, LAST_LINE, SECTIONS, Section, Shape};
-use super::{PlainTexts, forms, policy, search};
+use super::section::{AMBIGUOUS, FIRST_LINE, FORMAT, FORMAT_KEY, LAST_LINE, SECTIONS, Section, Shape};
+use super::{policy, search};
+use crate::definition::{grant_name, key_named, key_of_field};
+use crate::{Definition, DefinitionSet};
 use overlay_routes::site;
-use overlay_routes::values::{Invalid, quoted};
+use overlay_routes::values::Invalid;
 
 /// The most definitions of one kind, as in the daemon. The kinds of sites and the mesh count together.
 const MAX_DEFINITIONS: usize = 16_384;
@@ -22,7 +23,7 @@ const MAX_SITE_BYTES: usize = 4 << 20;
 #[derive(Debug, Default)]
 pub struct ClusterFile {
     /// Its valid definitions.
-    pub definitions: PlainTexts,
+    pub definitions: DefinitionSet,
     /// Its mistakes, by line. A file that has any must not be applied.
     pub mistakes: Vec<Mistake>,
     /// The tables of all definitions with a valid name.
@@ -62,11 +63,28 @@ impl ClusterFile {
         let Some(entry) = self.entries.get(key) else {
             return Mistake::of_file(format!("{key}, which is not in the file: {why}"));
         };
-        let field = forms::key_of_field(key.kind, field.unwrap_or_default());
+        let field = key_of_field(key.kind, field.unwrap_or_default());
         Mistake::new(entry.table.locate(field).line, field, why).below(&entry.path())
     }
 
-    pub(super) fn parse_site_file(text: &str) -> Self {
+    /// Returns a warning if a definition's table puts a service into the mesh, and looks as if it were meant to define it.
+    #[must_use]
+    pub fn doubt(&self, key: &Key) -> Option<String> {
+        let entry = self.entries.get(key).filter(|entry| entry.section.name == AMBIGUOUS)?;
+        let has_no_rule = entry.table.as_table()?.keys().all(|name| service::Definition::KEYS.contains(&name.as_str()));
+
+        let name = &key.name;
+        has_no_rule.then(|| {
+            format!(
+                "warning: [service.{name}] puts {name} into the mesh, so its clients must speak HTTP; \
+                 write [mesh_service.{name}] if you mean that, or [service_definition.{name}] to define the service"
+            )
+        })
+    }
+
+    /// Parses and checks a site file.
+    #[must_use]
+    pub fn parse_site_file(text: &str) -> Self {
         Self::parse_within(text, Scope::Sites)
     }
 
@@ -147,8 +165,8 @@ impl ClusterFile {
             Scope::Sites => Vec::new(),
             Scope::Cluster(secrets) => secrets.fill(&key, &mut entry.table),
         };
-        match entry.plain_text(&key) {
-            Ok(text) if mistakes.is_empty() => _ = self.definitions.insert(key.clone(), text),
+        match entry.definition(&key) {
+            Ok(definition) if mistakes.is_empty() => _ = self.definitions.insert(key.clone(), definition),
             Ok(_) => {}
             Err(more) => mistakes.extend(more),
         }
@@ -165,21 +183,9 @@ impl Entry {
     }
 
     fn key(&self) -> Result<Key, Invalid> {
-        let kind = self.section.kind;
-        if let Some(subject) = kind.subject() {
-            return Ok(Key::new(kind, super::name(subject, &self.name)?));
-        }
-
-        match kind {
-            Kind::GRANT => Ok(Key::new(kind, forms::grant_name(self.table.to_json())?)),
-            Kind::NETWORK if !is_network_name(&self.name) => {
-                let advice = "use letters, digits and `._-`, and not `default`";
-                Err(Invalid::new("", format!("{} cannot name a network: {advice}", quoted(&self.name))))
-            }
-            Kind::SERVICE | Kind::PUBLIC_ADDRESS | Kind::EGRESS | Kind::DEVICE if !is_service_name(&self.name) => {
-                Err(Invalid::new("", SpecError::name(&self.name)))
-            }
-            _ => Ok(Key::new(kind, &self.name)),
+        match self.section.kind {
+            Kind::GRANT => Ok(Key::new(Kind::GRANT, grant_name(self.table.to_json())?)),
+            kind => key_named(kind, &self.name),
         }
     }
 
@@ -193,12 +199,12 @@ impl Entry {
             && table.iter().all(|(key, value)| value.as_table().is_some() && !site::is_key(key))
     }
 
-    fn plain_text(&self, key: &Key) -> Result<String, Vec<Mistake>> {
+    fn definition(&self, key: &Key) -> Result<Definition, Vec<Mistake>> {
         if key.kind == Kind::POLICY {
-            return policy::read(&self.table);
+            return policy::read(&self.table).map(Definition::Policy);
         }
 
-        forms::to_plain(key, self.table.to_json()).map_err(|first| {
+        Definition::from_table(key, self.table.to_json()).map_err(|first| {
             let mut mistakes = search::all_mistakes(key, &self.table, first);
             secrets::redact(key, &self.table, &mut mistakes);
             mistakes
@@ -207,7 +213,7 @@ impl Entry {
 
     /// Returns the fault of its name, and the mistakes that it would have under a valid one.
     fn mistakes_beside(&self, in_name: Invalid) -> Vec<Mistake> {
-        let mut mistakes = self.plain_text(&Key::new(self.section.kind, "any")).err().unwrap_or_default();
+        let mut mistakes = self.definition(&Key::new(self.section.kind, "any")).err().unwrap_or_default();
         // The name of a grant is made of its keys, whose mistakes are listed already.
         if self.section.shape == Shape::Named {
             mistakes.push(Mistake { line: Some(self.table.line), fault: in_name });
@@ -234,7 +240,7 @@ fn refuse_cluster_file(root: &BTreeMap<String, Node>) -> Result<(), Mistake> {
     const WHY: &str = "only a cluster file has this; use `overlayctl diff` and `overlayctl apply`";
 
     for (name, node) in root {
-        if name == FORMAT_KEY || Section::named(name).is_some_and(|section| section.kind.subject().is_none()) {
+        if name == FORMAT_KEY || Section::named(name).is_some_and(|section| !section.kind.is_http()) {
             return Err(Mistake::new(node.line, name, WHY));
         }
     }
@@ -244,7 +250,7 @@ fn refuse_cluster_file(root: &BTreeMap<String, Node>) -> Result<(), Mistake> {
 fn split_section(name: &str, node: Node, scope: Scope<'_>) -> Result<Vec<Entry>, Mistake> {
     let line = node.line;
     let Some(section) = Section::named(name) else {
-        let is_allowed = |section: &Section| matches!(scope, Scope::Cluster(_)) || section.kind.subject().is_some();
+        let is_allowed = |section: &Section| matches!(scope, Scope::Cluster(_)) || section.kind.is_http();
         let patterns: Vec<String> = SECTIONS.into_iter().filter(is_allowed).map(Section::pattern).collect();
         return Err(Mistake::new(line, name, format!("the tables of this file are {}", patterns.join(", "))));
     };
@@ -270,7 +276,7 @@ fn check_limits(entries: &[Entry]) -> Result<(), Mistake> {
         Ok(())
     };
 
-    let sites = || entries.iter().filter(|entry| entry.section.kind.subject().is_some());
+    let sites = || entries.iter().filter(|entry| entry.section.kind.is_http());
     check(sites().count(), MAX_DEFINITIONS, SITES)?;
     for section in SECTIONS {
         let count = entries.iter().filter(|entry| entry.section.kind == section.kind).count();

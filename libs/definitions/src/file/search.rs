@@ -7,7 +7,7 @@ use overlay_wire::definition::{Key, Kind};
 use serde_json::{Value, json};
 
 use super::document::{Content, Location, Mistake, Node, Step};
-use super::forms;
+use crate::Definition;
 use overlay_routes::values::Invalid;
 
 /// The bytes that a search may check, as a multiple of the definition's size.
@@ -89,7 +89,7 @@ impl Search<'_> {
         while self.budget_bytes > 0 {
             let value = self.table.to_json();
             self.budget_bytes = self.budget_bytes.saturating_sub(value.to_string().len());
-            let Err(fault) = forms::to_plain(self.key, value) else { return true };
+            let Err(fault) = Definition::from_table(self.key, value) else { return true };
 
             let (path, location) = self.locate(&fault.key);
             if !self.is_caused_by_repair(&location) {

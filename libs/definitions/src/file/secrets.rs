@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use overlay_wire::definition::Key;
 use serde_json::{Value, json};
 
-use super::PlainTexts;
 use super::document::{Mistake, Node, Step};
-use overlay_routes::site::{self, Table};
+use crate::{Definition, DefinitionSet};
+use overlay_routes::site::Table;
 use overlay_routes::values::quoted;
 
 /// The beginning of every variable's name. It keeps a file from reading the rest of the environment.
@@ -65,7 +65,7 @@ pub struct Secrets<'a> {
     /// The environment's variables, which take precedence.
     pub environment: &'a BTreeMap<String, String>,
     /// The definitions in force. Without them a missing value is no mistake, and the file can only be checked, not applied.
-    pub in_force: Option<&'a PlainTexts>,
+    pub in_force: Option<&'a DefinitionSet>,
 }
 
 impl Secrets<'_> {
@@ -76,7 +76,7 @@ impl Secrets<'_> {
             return Vec::new();
         }
 
-        let in_force = self.in_force.and_then(|texts| texts.get(key)).map(|text| values(key, text)).unwrap_or_default();
+        let in_force = self.in_force.and_then(|all| all.get(key)).map(|known| values(key, known)).unwrap_or_default();
         let mut mistakes = Vec::new();
 
         for (exported_as, slot) in slots {
@@ -110,9 +110,9 @@ impl Secrets<'_> {
     }
 }
 
-/// Returns the variables of the secrets that two plain texts both have, but with different values.
+/// Returns the variables of the secrets that two definitions both have, but with different values.
 #[must_use]
-pub fn changed_secrets(key: &Key, old: &str, new: &str) -> Vec<String> {
+pub fn changed_secrets(key: &Key, old: &Definition, new: &Definition) -> Vec<String> {
     let old = values(key, old);
     let mut new = values(key, new);
     new.retain(|variable, value| old.get(variable).is_some_and(|before| before != value));
@@ -194,9 +194,9 @@ impl Slot {
     }
 }
 
-/// Returns the secrets of a plain text by their variables.
-fn values(key: &Key, text: &str) -> BTreeMap<String, String> {
-    let table = Node::new(0, site::table(text).unwrap_or_default().into());
+/// Returns the secrets of a definition by their variables.
+fn values(key: &Key, definition: &Definition) -> BTreeMap<String, String> {
+    let table = Node::new(0, definition.keys().cloned().unwrap_or_default().into());
     let slots = secret_slots(key, &table).into_iter();
     slots.filter_map(|(variable, slot)| Some((variable, slot.value.as_str()?.to_owned()))).collect()
 }

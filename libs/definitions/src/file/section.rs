@@ -28,7 +28,12 @@ pub(super) enum Shape {
     List,
 }
 
-pub(super) const SECTIONS: [Section; 13] = [
+/// The table that puts a service into the mesh here, and defines one in `overlayd.toml`.
+pub(super) const AMBIGUOUS: &str = "service";
+
+/// The sections. Of two for one kind, an export writes the first.
+pub(super) const SECTIONS: [Section; 15] = [
+    Section { name: "host", kind: Kind::HOST, shape: Shape::Named },
     Section { name: "policy", kind: Kind::POLICY, shape: Shape::Single },
     Section { name: "network", kind: Kind::NETWORK, shape: Shape::Named },
     Section { name: "service_definition", kind: Kind::SERVICE, shape: Shape::Named },
@@ -40,7 +45,8 @@ pub(super) const SECTIONS: [Section; 13] = [
     Section { name: "settings", kind: Kind::SETTINGS, shape: Shape::Named },
     Section { name: "site", kind: Kind::SITE, shape: Shape::Named },
     Section { name: "allow", kind: Kind::DELEGATION, shape: Shape::Named },
-    Section { name: "service", kind: Kind::SERVICE_RULES, shape: Shape::Named },
+    Section { name: AMBIGUOUS, kind: Kind::SERVICE_RULES, shape: Shape::Named },
+    Section { name: "mesh_service", kind: Kind::SERVICE_RULES, shape: Shape::Named },
     Section { name: "mesh", kind: Kind::MESH, shape: Shape::Single },
 ];
 

@@ -4,21 +4,40 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
+use crate::{Definition, DefinitionSet, Key, Kind};
+use overlay_routes::Invalid;
 use overlay_routes::printable::steers_terminal;
 
 const EXAMPLE: &str = include_str!("../../../../examples/cluster.toml");
 
-fn read_with(text: &str, in_force: &PlainTexts, environment: &[(&str, &str)]) -> ClusterFile {
+fn read_with(text: &str, in_force: &DefinitionSet, environment: &[(&str, &str)]) -> ClusterFile {
     let environment = environment.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
     ClusterFile::parse(text, Secrets { environment: &environment, in_force: Some(in_force) })
 }
 
+fn parse(text: &str) -> Result<DefinitionSet, Vec<Invalid>> {
+    let file = ClusterFile::parse_site_file(text);
+    if file.mistakes.is_empty() {
+        Ok(file.definitions)
+    } else {
+        Err(file.mistakes.into_iter().map(Invalid::from).collect())
+    }
+}
+
+fn export(definitions: &DefinitionSet) -> Export {
+    super::export(definitions, &[])
+}
+
+fn typed<const N: usize>(texts: [(Key, String); N]) -> DefinitionSet {
+    texts.into_iter().map(|(key, text)| (key.clone(), Definition::parse(&key, &text).unwrap())).collect()
+}
+
 fn read(text: &str) -> ClusterFile {
-    read_with(text, &PlainTexts::new(), &[])
+    read_with(text, &DefinitionSet::new(), &[])
 }
 
 #[track_caller]
-fn valid(file: ClusterFile) -> PlainTexts {
+fn valid(file: ClusterFile) -> DefinitionSet {
     assert_eq!(file.mistakes, []);
     file.definitions
 }
@@ -69,7 +88,7 @@ fn every_faulty_definition_is_named() {
 #[test]
 fn cluster_example_has_every_kind_and_survives_an_export() {
     let definitions = valid(read(EXAMPLE));
-    for kind in Kind::ALL {
+    for kind in Kind::ALL.into_iter().chain([Kind::HOST]) {
         assert!(definitions.keys().any(|key| key.kind == kind), "{kind:?}");
     }
 
@@ -79,6 +98,37 @@ fn cluster_example_has_every_kind_and_survives_an_export() {
         "{text}"
     );
     assert_eq!(valid(read(&text)), definitions);
+}
+
+#[test]
+fn table_that_only_seems_to_define_a_service_gets_a_warning() {
+    let key = Key::new(Kind::SERVICE_RULES, "cache");
+    for (text, is_doubtful) in [
+        ("[service.cache]\nports = [6379]", true),
+        ("[service.cache]", true),
+        ("[service.cache]\nports = [80]\ntimeout = '5s'", false),
+        ("[mesh_service.cache]\nports = [6379]", false),
+    ] {
+        let file = read(text);
+        assert_eq!(file.doubt(&key).is_some(), is_doubtful, "{text}");
+        assert!(valid(file).contains_key(&key));
+    }
+    assert!(only_mistake(read("[service.cache]\n[mesh_service.cache]")).contains("twice"));
+}
+
+#[test]
+fn export_names_what_is_on_trial_and_means_the_same() {
+    let definitions = valid(read(EXAMPLE));
+    let text = super::export(&definitions, &[Key::new(Kind::NETWORK, "front")]).text;
+
+    assert!(text.contains("# On trial, and not confirmed: the network front\n"), "{text}");
+    assert_eq!(valid(read(&text)), definitions);
+}
+
+#[test]
+fn crowd_of_ports_is_refused_by_its_number() {
+    let text = format!("[service_definition.a]\nports = [{}]", "1,".repeat(20_000));
+    assert!(only_mistake(read(&text)).contains("20000 ports"));
 }
 
 #[test]
@@ -93,7 +143,7 @@ fn site_file_means_the_same_as_a_cluster_file() {
 
 #[test]
 fn export_that_is_cut_off_anywhere_is_refused() {
-    for definitions in [PlainTexts::new(), valid(read(EXAMPLE))] {
+    for definitions in [DefinitionSet::new(), valid(read(EXAMPLE))] {
         let text = export(&definitions).text;
         assert_eq!(valid(read(&text)), definitions);
 
@@ -171,6 +221,8 @@ fn every_mistake_of_the_other_kinds_is_named_once_with_its_line() {
         deny tcp/99999 from any to any #!
         default open #!
         """
+        [host.h1]
+        subnets = ["10.42.0.0/24", "10.42.1.0/24"] #!
         [network.default] #!
         [network.front]
         mode = "switch" #!
@@ -223,7 +275,7 @@ fn input_beyond_the_limits_is_refused_before_its_tables_are_checked() {
 fn long_name_with_many_rules_makes_no_huge_file() {
     let name = vec!["a".repeat(60); 4].join(".");
     let text = json!({ "to": "a", "rule": vec![json!({}); 1000] }).to_string();
-    let definitions = PlainTexts::from([(Key::new(Kind::SITE, name), text)]);
+    let definitions = typed([(Key::new(Kind::SITE, name), text)]);
 
     let text = export(&definitions).text;
     assert!(text.len() < 5000);
@@ -272,10 +324,12 @@ fn removing_one_of_several_alike_rules_keeps_the_secrets_of_the_others() {
 fn variable_gives_a_secret_only_where_it_stays_hidden() {
     let apply = |header: &str, variable: &str, value: &str| {
         let text = format!("[site.a]\nto = 'a'\nrequest_headers.set.{header}.secret = '{variable}'");
-        read_with(&text, &PlainTexts::new(), &[(variable, value)])
+        read_with(&text, &DefinitionSet::new(), &[(variable, value)])
     };
 
-    assert!(valid(apply("x-key", "OVERLAY_SECRET_A", "hunter2")).values().all(|text| text.contains("hunter2")));
+    assert!(
+        valid(apply("x-key", "OVERLAY_SECRET_A", "hunter2")).values().all(|site| site.to_text().contains("hunter2"))
+    );
     assert!(only_mistake(apply("x-key", "HOME", "hunter2")).contains(SECRET_PREFIX));
     assert!(only_mistake(apply("x-key", "OVERLAY_SECRET_A", "")).contains("empty"));
     assert!(only_mistake(apply("x-tier", "OVERLAY_SECRET_A", "hunter2")).contains("would not hide"));
@@ -308,7 +362,7 @@ proptest! {
         let site = json!({ "to": "a", "mirror": mirror, "rule": [{ "query": query }] }).to_string();
         let port = json!({ "name": "", "port": port, "target": target, "proto": "udp" });
         let service = json!({ "limits": { "bytes_per_sec": bytes_per_sec }, "ports": [port] }).to_string();
-        let definitions = PlainTexts::from([
+        let definitions = typed([
             (Key::new(Kind::POLICY, ""), format!("default deny\n# {comment}")),
             (Key::new(Kind::SERVICE, "web"), service),
             (Key::new(Kind::SITE, "*.test"), site.clone()),
@@ -318,7 +372,7 @@ proptest! {
         prop_assert!(!text.replace('\n', "").contains(steers_terminal));
         prop_assert_eq!(valid(read_with(&text, &definitions, &[])), definitions);
 
-        let sites = Definitions::from([((Subject::Site, "a".to_owned()), site)]);
+        let sites = typed([(Key::new(Kind::SITE, "a"), site)]);
         prop_assert_eq!(parse(&emit(&sites)), Ok(sites));
     }
 }

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use overlay_control::api::DeviceDefinition;
+use overlay_control::api::{ChangeSource, DeviceDefinition};
 use overlay_control::{ApiError, Code, first_names};
+use overlay_definitions::older::{self, FIRST_WITH_STORE};
 use overlay_forwarder::wireguard::{PublicKeyBytes, is_low_order};
 use overlay_routing::networks::Networks;
 use overlay_routing::ownership::Owner;
@@ -12,14 +13,13 @@ use overlay_routing::rib::Rib;
 use overlay_wire::HostId;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::device::Device;
-use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use overlay_wire::service::{SpecError, is_service_name};
 
 use super::may_assign;
 use super::plain::{DeviceHosts, parse_expiry};
 use crate::definitions::{Proposal, Review};
-use crate::stored::{StoredText as _, malformed};
+use overlay_definitions::stored::{StoredText as _, malformed};
 
 /// The most devices of a cluster. Each is a peer of its host, and a host is built for as many members.
 const MAX_DEVICES: usize = 1024;
@@ -113,7 +113,18 @@ impl<'a> Reviewer<'a> {
         let has_moved = before.is_some_and(|old| old.host != device.host || old.addresses != device.addresses);
         if has_moved || before.is_none_or(|old| old.public_key != device.public_key) {
             self.check_key(&device.public_key)?;
-            self.check_place(&device)?;
+            self.check_host(&device)?;
+            if let Err(error) = self.check_addresses(&device) {
+                // After a rebuild or a replacement, the host may have other subnets than the file assumes.
+                let is_on_new_host = before.is_none_or(|old| old.host != device.host);
+                if !is_on_new_host || self.proposal.source != ChangeSource::File {
+                    return Err(error);
+                }
+
+                let next = format!("run `overlayctl device add {}` there, and export again", key.name);
+                self.review.notes.push(format!("{key} is skipped, because {}; {next}", error.why));
+                return Ok(());
+            }
             self.changed.push(key);
         }
 
@@ -166,17 +177,25 @@ impl<'a> Reviewer<'a> {
         Err(SpecError { field: "public_key", why: why.to_owned() })
     }
 
-    fn check_place(&self, device: &Device) -> Result<(), SpecError> {
-        let Surroundings { hosts, nodes, rib, used_addresses, .. } = self.surroundings;
+    fn check_host(&self, device: &Device) -> Result<(), SpecError> {
+        let Surroundings { hosts, nodes, .. } = self.surroundings;
         let host = hosts.name_or_id(device.host);
 
         if nodes.contains(&device.host) {
             return Err(SpecError { field: "host", why: format!("{host} is a Kubernetes node, and takes no devices") });
         }
-        if hosts.members.iter().any(|member| member.host == device.host && member.lacks(FEATURE_DEFINITIONS)) {
-            return Err(SpecError { field: "host", why: format!("{host} needs release 0.4.0 or later for devices") });
+        if hosts.members.iter().any(|member| member.host == device.host && older::lacks_store(member)) {
+            return Err(SpecError {
+                field: "host",
+                why: format!("{host} needs release {FIRST_WITH_STORE} or later for devices"),
+            });
         }
+        Ok(())
+    }
 
+    fn check_addresses(&self, device: &Device) -> Result<(), SpecError> {
+        let Surroundings { hosts, rib, used_addresses, .. } = self.surroundings;
+        let host = hosts.name_or_id(device.host);
         let owner = if device.host == hosts.own { Owner::Local } else { Owner::Member(device.host) };
         for address in &device.addresses {
             let why = if !may_assign(rib, owner, *address) {
@@ -224,7 +243,7 @@ impl<'a> Reviewer<'a> {
     }
 
     fn note_older_hosts(&mut self) {
-        let older = self.surroundings.hosts.members.iter().filter(|member| member.lacks(FEATURE_DEFINITIONS));
+        let older = self.surroundings.hosts.members.iter().filter(|member| older::lacks_store(member));
         let older = first_names(older.map(|member| &member.name));
         if !older.is_empty() && !self.changed.is_empty() {
             let note = format!("these hosts do not know devices, and may refuse them until they are upgraded: {older}");

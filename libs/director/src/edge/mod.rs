@@ -2,7 +2,6 @@
 //! the elections, the packet path, the kernel and the members what follows from them.
 
 mod egress;
-mod older_releases;
 mod public;
 mod report;
 mod review;
@@ -28,7 +27,6 @@ use overlay_wire::{HostId, Prefix};
 use serde::{Deserialize, Serialize};
 
 use self::egress::{Choice, Rule, Sources};
-pub use self::older_releases::edge_imports;
 use self::public::PublicPorts;
 use self::report::Reporting;
 pub use self::review::EdgeReviewer;
@@ -37,11 +35,14 @@ use self::wanted::{Surroundings, WantedAddresses};
 use crate::elections::{Order, Orders, Outcome, Outcomes};
 use crate::gates::OwnPods;
 use crate::services::Services;
-use crate::stored::ParsedDefinitions;
 use crate::turn::Turn;
 use crate::view::announced_in_use;
 use crate::{Step, View};
+use overlay_definitions::older;
+use overlay_definitions::stored::ParsedDefinitions;
 
+/// The interval at which a version from a fast clock is tried again.
+const EARLY_RETRY: Duration = Duration::from_secs(1);
 /// Records that arrive within this time are taken together.
 const GATHER: Duration = Duration::from_millis(20);
 /// How often members' lists of containers are read at most, because each change costs a gateway a run of `nft`.
@@ -110,7 +111,7 @@ pub(crate) struct Edge {
 impl Edge {
     pub(crate) fn handle_event(&mut self, event: &GossipEvent, turn: &mut Turn<'_>) {
         if matches!(event, GossipEvent::DefinitionsChanged) {
-            let has_changed = self.definitions.is_outdated(turn.gossip.definitions(), turn.unix_ms);
+            let has_changed = self.definitions.is_outdated(turn.gossip.definitions());
             turn.agenda.mark_if(has_changed || self.mirror != Some(turn.gossip.mirror()), Step::Edge);
         }
         if let GossipEvent::RecordChanged { key } = event
@@ -176,7 +177,7 @@ impl Edge {
     /// Brings everything about edge addresses up to date. It costs next to nothing in a cluster without any.
     pub(crate) fn refresh(&mut self, turn: &mut Turn<'_>, view: &View, services: &Services, pods: Option<&OwnPods>) {
         // A public address must not come into force before its service's definition, which may close ports.
-        if services.definitions.is_outdated(turn.gossip.definitions(), turn.unix_ms) {
+        if services.definitions.is_outdated(turn.gossip.definitions()) {
             return turn.agenda.mark(&[Step::Catalogue, Step::Edge]);
         }
 
@@ -259,17 +260,22 @@ impl Edge {
 
     /// Follows the store, and exchanges definitions with older releases.
     fn refresh_definitions(&mut self, turn: &mut Turn<'_>, members: &[MemberView]) {
-        let mut has_changed = self.definitions.refresh(turn, Step::Edge);
+        let mut has_changed = self.definitions.refresh(turn.gossip.definitions(), turn.unix_ms);
         for member in members {
-            if let Some(records) = self.members.get(&member.host) {
-                older_releases::import(turn, &self.definitions, member, &records.definitions);
+            if let Some(records) = self.members.get(&member.host)
+                && older::edge::import(&mut turn.exchange(), &self.definitions, member, &records.definitions)
+            {
+                turn.agenda.mark_at(Step::Edge, turn.now + EARLY_RETRY);
             }
         }
-        has_changed |= self.definitions.refresh(turn, Step::Edge);
+        has_changed |= self.definitions.refresh(turn.gossip.definitions(), turn.unix_ms);
 
         let mirror = Some(turn.gossip.mirror());
         if has_changed || mirror != self.mirror {
-            older_releases::export(turn, &self.definitions);
+            let book = older::edge::export(&mut turn.exchange(), &self.definitions);
+            let mut saved = turn.host.edge_book().lock();
+            turn.out.has_new_edge_definitions |= saved.all() != book.all();
+            *saved = book;
             self.mirror = mirror;
         }
     }

@@ -18,7 +18,7 @@ use serde_json::Value;
 use super::wanted::common_hosts;
 use crate::address_user;
 use crate::definitions::{Proposal, Review};
-use crate::stored::{StoredText as _, edge_key, invalid};
+use overlay_definitions::stored::{StoredText as _, edge_key, invalid};
 
 const UNCHANGED: &str = "nothing was changed";
 

@@ -59,7 +59,7 @@ fn port_that_has_left_the_mesh_loses_an_instance_that_ends() {
     let first = planner.plan(switched("api", &["10.42.1.5:80"]), 0);
 
     for has_ended in [false, true] {
-        let former = vec![FormerInstance { instance: first.pools["api"][0].clone(), has_ended }];
+        let former = vec![FormerInstance { instance: first.pools["api"][0].clone(), has_ended, may_be_running: true }];
         let plan = planner.plan(Switched { former, ..Switched::default() }, 1);
         assert_eq!(plan.pools["api"].is_empty(), has_ended);
     }

@@ -50,15 +50,14 @@ impl StoredNetwork {
             return match (entry.text_at(now_ms), &version.content.trial) {
                 (Some(RELEASED), _) => Self::Undefined,
                 (Some(_), _) => Self::Unreadable,
-                (None, Some(trial)) if now_ms >= trial.until_ms => Self::Removed { at_unix: trial.until_ms / 1000 },
+                (None, Some(trial)) if entry.has_lapsed(now_ms) => Self::Removed { at_unix: trial.until_ms / 1000 },
                 (None, _) => Self::Removed { at_unix: version.at_ms / 1000 },
             };
         };
 
         // An overwritten version keeps the network closed until somebody accepts the loss.
         options.internal |= register.lost(now_ms).filter_map(|lost| options_of(lost, now_ms)).any(|lost| lost.internal);
-        let has_lapsed = version.content.trial.as_ref().is_some_and(|trial| trial.until_ms <= now_ms);
-        let is_revised = has_lapsed || !matches!(version.history[..], [only] if only.length == 1);
+        let is_revised = entry.has_lapsed(now_ms) || !matches!(version.history[..], [only] if only.length == 1);
         Self::Defined(DefinedNetwork { options, is_revised, author: version.author.host })
     }
 

@@ -42,7 +42,7 @@ pub fn policy_edit(
     now: Now,
 ) -> Result<PolicyEdit, ApiError> {
     let tracker = caught_up(tracker, current, now);
-    let draft = |made, rules, trial_secs| tracker.draft(made, rules, trial_secs, now.unix_ms / 1000);
+    let draft = |made, rules, trial_secs| tracker.draft(made, rules, trial_secs, now.unix_ms.div_ceil(1000));
 
     let document = match change {
         PolicyChange::Apply(text, secs) => draft(PolicyMade::Applied, Some(text), secs),
@@ -77,8 +77,8 @@ pub fn no_policy_right(members: &[MemberView]) -> ApiError {
 /// Returns a copy of the tracker that has seen the store's current version and the present time.
 pub(super) fn caught_up(tracker: &PolicyTracker, current: &Definitions, now: Now) -> PolicyTracker {
     let mut tracker = tracker.clone();
-    if let Some(policy) = stored::current(current) {
-        tracker.follow(&policy, now.unix_ms / 1000, now.instant);
+    if let Some(entry) = current.current(&stored::key()) {
+        tracker.follow_entry(&stored::read(entry), entry, now.unix_ms, now.instant);
     }
     tracker.handle_timeout(now.unix_ms / 1000, now.instant);
     tracker

@@ -19,19 +19,10 @@ const MAX_MISTAKES: usize = 100;
 
 /// Returns a version's rules as they were written. After a trial that has lapsed, these are the rules before it.
 #[must_use]
-pub fn plain_policy(entry: &Entry, tracker: &PolicyTracker, now_ms: u64) -> Option<String> {
-    let policy = stored::read(entry);
-    let PolicyDocument { mut rules, trial, .. } = PolicyDocument::parse(&policy.text).ok()?;
-
-    if let Some(trial) = trial {
-        let has_lapsed = if tracker.newest().is_some_and(|newest| newest.hash == policy.hash) {
-            tracker.has_lapsed()
-        } else {
-            now_ms / 1000 >= trial.written.saturating_add(trial.seconds.into())
-        };
-        if has_lapsed {
-            rules = trial.previous.map(|previous| previous.rules);
-        }
+pub fn plain_policy(entry: &Entry, _: &PolicyTracker, now_ms: u64) -> Option<String> {
+    let PolicyDocument { mut rules, trial, .. } = PolicyDocument::parse(&stored::read(entry).text).ok()?;
+    if let Some(trial) = trial.filter(|_| entry.has_lapsed(now_ms)) {
+        rules = trial.previous.map(|previous| previous.rules);
     }
     rules.as_deref().map(canonical)
 }

@@ -10,7 +10,7 @@ use overlay_wire::Prefix;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::service::Definition;
 
-use crate::stored::{StoredText as _, is_configured};
+use overlay_definitions::stored::{StoredText as _, is_configured};
 
 struct Service<'a> {
     key: &'a Key,

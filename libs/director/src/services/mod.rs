@@ -1,7 +1,6 @@
 //! Services: publishes those of this host, merges them with the members' into the catalogue, and builds their frontends.
 
 mod export;
-mod older_releases;
 mod problems;
 mod review;
 mod table;
@@ -29,13 +28,13 @@ use overlay_wire::{HostId, Prefix};
 use serde::{Deserialize, Serialize};
 
 pub use self::export::{configured_services, exported_services};
-use self::older_releases::{OlderReleases, PlainServices, own_versions};
 pub use self::review::review_services;
 use self::table::{SavedBackend, TableBuilder, TableInput};
 use crate::kubernetes::Kubernetes;
-use crate::stored::ParsedDefinitions;
 use crate::turn::Turn;
 use crate::{Host, Step, host_addresses};
+use overlay_definitions::older::services::{PlainServices, ServiceMirror, own_versions};
+use overlay_definitions::stored::ParsedDefinitions;
 
 /// Changes within this time are taken together.
 pub(crate) const GATHER: Duration = Duration::from_millis(20);
@@ -46,7 +45,7 @@ const RESTART_TIME: Duration = Duration::from_secs(15);
 pub(crate) struct Services {
     assembler: Assembler,
     pub(crate) definitions: ParsedDefinitions<Definition>,
-    older_releases: OlderReleases,
+    mirror: ServiceMirror,
     pub(crate) watched: Watched,
     /// The ports at which programs of the host itself serve instances.
     pub(crate) served: BTreeSet<SocketAddr>,
@@ -76,8 +75,8 @@ impl Services {
 
     pub(crate) fn handle_event(&self, event: &GossipEvent, turn: &mut Turn<'_>) {
         if matches!(event, GossipEvent::DefinitionsChanged) {
-            let has_changed = self.definitions.is_outdated(turn.gossip.definitions(), turn.unix_ms);
-            turn.agenda.mark_if(has_changed || self.older_releases.is_outdated(turn.gossip), Step::Catalogue);
+            let has_changed = self.definitions.is_outdated(turn.gossip.definitions());
+            turn.agenda.mark_if(has_changed || self.mirror.is_outdated(turn.gossip), Step::Catalogue);
         }
         if concerns(event) || matches!(event, GossipEvent::PathChanged { .. }) {
             turn.agenda.mark_at(Step::Catalogue, turn.now + GATHER);
@@ -154,13 +153,20 @@ impl Services {
 
     /// Follows the store, and exchanges definitions with older releases. Returns the versions that this host has beside the store.
     fn refresh_definitions(&mut self, turn: &mut Turn<'_>, members: &[MemberView]) -> PlainServices {
-        let saved = PlainServices::saved(turn);
-        self.definitions.refresh(turn, Step::Catalogue);
-        self.older_releases.import(turn, &self.definitions, &saved, members);
+        // The state file counts only while this host has the right.
+        let may_define = turn.gossip.may_define_services(turn.gossip.host_id());
+        let (definitions, copies) = if may_define { turn.host.definitions() } else { Default::default() };
+        let saved = PlainServices { definitions, copies };
 
-        self.definitions.refresh(turn, Step::Catalogue);
-        self.older_releases.export(turn, &self.definitions, &saved, own_zone(&turn.facts.config));
-        own_versions(turn, &saved)
+        self.definitions.refresh(turn.gossip.definitions(), turn.unix_ms);
+        self.mirror.import(&mut turn.exchange(), &self.definitions, &saved, members);
+
+        self.definitions.refresh(turn.gossip.definitions(), turn.unix_ms);
+
+        let place = own_zone(&turn.facts.config);
+        let file = self.mirror.export(&mut turn.exchange(), &self.definitions, &saved, place);
+        turn.out.service_definitions = file.map(|file| (file.definitions, file.copies));
+        own_versions(&turn.exchange(), &saved)
     }
 
     fn stored_services(&self, turn: &Turn<'_>) -> BTreeMap<String, StoredService> {

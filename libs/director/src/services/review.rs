@@ -13,7 +13,7 @@ use overlay_wire::service::{Definition, ServiceMode, SpecError};
 
 use super::export::exported_services;
 use crate::definitions::{Proposal, Review};
-use crate::stored::{StoredText as _, invalid, malformed};
+use overlay_definitions::stored::{StoredText as _, invalid, malformed};
 
 const UNCHANGED: &str = "the service was not changed";
 

@@ -2,25 +2,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_control::api::{Base, ChangeSet, ChangeSource, DefinitionChange, SiteDefinition};
+use overlay_control::api::ChangeSource;
 use overlay_control::{ApiError, Code, Timestamp, first_names};
-use overlay_definitions::file;
+use overlay_definitions::Definition;
+use overlay_definitions::definition::{key_named, refusal};
+use overlay_definitions::older::{self, meaning};
 use overlay_routes::compose::{Base as SiteBase, SETTINGS_KEY, SettingSet};
 use overlay_routes::site::{self, ALL_HOSTS, Table};
 use overlay_routes::{Invalid, ProxyDefinition};
 use overlay_routing::definitions::{Definitions, Edit};
 use overlay_wire::definition::{Content, Key, Kind};
 use overlay_wire::edge::Public;
-use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_DOCUMENTS};
-use overlay_wire::gossip::sites::Subject;
+use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
 use serde_json::Value;
 
 use super::definitions::Outline;
-use super::kinds::{self, KINDS};
-use super::{Surroundings, exposure, older_proxies, older_releases, weak_hashes};
+use super::{KINDS, Surroundings, exposure, weak_hashes};
 use crate::definitions::{Proposal, Review, Verdict, end_trials};
 
-/// The most definitions. Hosts of 0.3.0 have room for no more.
+/// The most definitions. Older hosts have room for no more.
 const MAX_DEFINITIONS: usize = 16_384;
 /// The most bytes of all definitions together, which must fit one document for those hosts.
 const MAX_BYTES: usize = 4 << 20;
@@ -29,33 +29,15 @@ const ENTRY_BYTES: usize = 64;
 const UNCHANGED: &str = "nothing was changed";
 const SHRINK: &str = "remove some sites, or use wildcards";
 
-/// Converts a request that names no versions. Of two changes to one definition, the later counts.
-///
-/// # Errors
-/// When a name is invalid.
-pub fn change_set(definitions: Vec<SiteDefinition>, trial_ms: Option<u64>) -> Result<ChangeSet, ApiError> {
-    let mut texts = BTreeMap::new();
-    for SiteDefinition { subject, name, text } in definitions {
-        let name = file::name(subject, &name).map_err(|fault| invalid(subject, &name, &fault))?;
-        if let Some(kind) = Kind::of_subject(subject) {
-            texts.insert(Key::new(kind, name), text);
-        }
-    }
-
-    let changes = texts.into_iter().map(|(key, text)| DefinitionChange { key, base: Base::Any, text });
-    Ok(ChangeSet { changes: changes.collect(), trial_ms, source: ChangeSource::Command })
-}
-
 /// Checks a proposal's changes of these kinds, except for the proxies' [`public_addresses`].
 #[must_use]
 pub fn review(proposal: &Proposal, here: &Surroundings<'_>) -> Review {
     let mut reviewer =
         Reviewer { proposal, here, definers: here.definer_names(), noted: BTreeSet::new(), review: Review::default() };
-    for (key, text) in &proposal.changes {
-        let Some(subject) = key.kind.subject() else { continue };
+    for (key, text) in proposal.changes.iter().filter(|(key, _)| key.kind.is_http()) {
         match text {
-            Some(text) => reviewer.write(subject, key, text),
-            None => reviewer.remove(subject, key),
+            Some(text) => reviewer.write(key, text),
+            None => reviewer.remove(key),
         }
     }
     reviewer.check_limits();
@@ -65,7 +47,7 @@ pub fn review(proposal: &Proposal, here: &Surroundings<'_>) -> Review {
     if review.faults.is_empty() {
         exposure::check_closures(proposal, &mut review);
     }
-    older_proxies::check(proposal, here, &mut review);
+    older::proxies::check(proposal, &here.view.members, &mut review);
     if review.edits.is_empty() {
         review.notes.clear();
         return review;
@@ -73,10 +55,10 @@ pub fn review(proposal: &Proposal, here: &Surroundings<'_>) -> Review {
 
     review.notes.extend(exposure::notes(&proposal.current, &review.edits, here));
     review.notes.extend(weak_hashes::note(&proposal.current, &review.edits, proposal.now_ms));
-    if let Some(trial_ms) = proposal.trial_ms
+    if let Some(end_ms) = proposal.trial_end_ms()
         && proposal.source == ChangeSource::Command
     {
-        let until = Timestamp::from_unix_ms(proposal.now_ms + trial_ms).to_short_string();
+        let until = Timestamp::from_unix_ms(end_ms).to_short_string();
         review.notes.push(format!("this is taken back at {until} unless you run `overlayctl site confirm`"));
     }
     review
@@ -115,46 +97,54 @@ struct Reviewer<'a> {
 }
 
 impl<'a> Reviewer<'a> {
-    fn write(&mut self, subject: Subject, key: &Key, text: &str) {
-        match self.text_to_store(subject, key, text) {
+    fn write(&mut self, key: &Key, text: &str) {
+        match self.text_to_store(key, text) {
             Ok(text) => self.review.edits.extend(self.proposal.edit(key, Some(text))),
-            Err(fault) => self.refuse(subject, key, &fault),
+            Err(fault) => self.refuse(key, &fault),
         }
     }
 
-    fn remove(&mut self, subject: Subject, key: &Key) {
+    fn remove(&mut self, key: &Key) {
         if self.current_text(key).is_some() || self.proposal.source == ChangeSource::File {
             self.review.edits.extend(self.proposal.edit(key, None));
             return;
         }
 
-        let what = format!("there is no {} `{}`", subject.noun(), key.name);
+        let what = format!("there is no {} `{}`", key.kind.noun(), key.name);
         let why = "nothing of this name is defined; a claimed name goes with its label";
         let next = "`overlayctl site export` shows all definitions";
         self.review.refuse(key, None, ApiError::new(Code::NotFound, what, why, next));
     }
 
-    fn text_to_store(&mut self, subject: Subject, key: &Key, text: &str) -> Result<String, Invalid> {
+    fn text_to_store(&mut self, key: &Key, text: &str) -> Result<String, Invalid> {
         // An exported text passes even if a later release wrote it.
-        if self.proposal.source == ChangeSource::File && self.current_text(key) == Some(text) {
+        if self.proposal.source == ChangeSource::File && self.proposal.current_text(key).as_deref() == Some(text) {
             return Ok(text.to_owned());
         }
 
-        let name = file::name(subject, &key.name)?;
+        let Key { kind, name } = key_named(key.kind, &key.name)?;
         if name != key.name {
             return Err(Invalid::new("", format!("write its name as {name}")));
         }
-        file::check(subject, &name, text)?;
+        let definition = Definition::parse(key, text)?;
+        definition.check(key)?;
         self.check_sets(key, text)?;
 
-        let mut table = site::table(text)?;
+        let mut table = definition.keys().cloned().unwrap_or_default();
+        let Proposal { current, now_ms, .. } = self.proposal;
+        let inherited = meaning::inherit(current, key, &mut table, *now_ms);
         let before = self.current_text(key).and_then(|text| site::table(text).ok());
-        if !matches!(subject, Subject::Site | Subject::Settings) || table.contains_key("hosts") {
-            self.check_hosts(subject, key, &table, before.as_ref());
-        } else if let Some(hosts) = self.implied_hosts(subject, &name, text, before)? {
+        if !matches!(kind, Kind::SITE | Kind::SETTINGS) || table.contains_key("hosts") {
+            self.check_hosts(key, &table, before.as_ref());
+        } else if let Some(hosts) = self.implied_hosts(kind, &name, text, before)? {
             table.insert("hosts".to_owned(), hosts);
         }
-        Ok(site::text(table))
+
+        let text = site::text(table);
+        if self.proposal.current_text(key).as_deref() != Some(&text) {
+            self.review.notes.extend(inherited);
+        }
+        Ok(text)
     }
 
     /// Refuses a command that would close a site by naming a set that does not exist. A cluster file only gets a warning.
@@ -179,7 +169,7 @@ impl<'a> Reviewer<'a> {
     /// instances. A file counts as it is.
     fn implied_hosts(
         &mut self,
-        subject: Subject,
+        kind: Kind,
         name: &str,
         text: &str,
         before: Option<Table>,
@@ -190,8 +180,8 @@ impl<'a> Reviewer<'a> {
             return Ok(before.remove("hosts"));
         }
 
-        let targets = match subject {
-            Subject::Settings => SettingSet::parse(name, text)?.targets(),
+        let targets = match kind {
+            Kind::SETTINGS => SettingSet::parse(name, text)?.targets(),
             _ => Outline::parse(name, text)?.services(self.here),
         };
         let services = targets.iter().filter_map(|target| self.here.catalogue.services.get(target.service.as_str()));
@@ -213,8 +203,8 @@ impl<'a> Reviewer<'a> {
         Ok(Some(hosts.into()))
     }
 
-    fn check_hosts(&mut self, subject: Subject, key: &Key, table: &Table, before: Option<&Table>) {
-        let name = &key.name;
+    fn check_hosts(&mut self, key: &Key, table: &Table, before: Option<&Table>) {
+        let Key { kind, name } = key;
         let known: BTreeSet<&str> = before.into_iter().flat_map(listed_hosts).collect();
 
         for host in listed_hosts(table) {
@@ -224,10 +214,10 @@ impl<'a> Reviewer<'a> {
 
             // A host that has left the cluster must not block other changes.
             if !known.contains(host)
-                && let Some(why) = self.why_unfit(subject, host)
+                && let Some(why) = self.why_unfit(*kind, host)
             {
                 match self.proposal.source {
-                    ChangeSource::Command => self.refuse(subject, key, &Invalid::new("hosts", why)),
+                    ChangeSource::Command => self.refuse(key, &Invalid::new("hosts", why)),
                     ChangeSource::File => self.note_unfit_host(key, why),
                 }
             }
@@ -242,11 +232,11 @@ impl<'a> Reviewer<'a> {
         }
     }
 
-    fn why_unfit(&self, subject: Subject, host: &str) -> Option<String> {
+    fn why_unfit(&self, kind: Kind, host: &str) -> Option<String> {
         match self.here.view.members.iter().find(|member| member.name == host) {
-            None if host == self.here.config.node.name || host == ALL_HOSTS && subject != Subject::Proxy => None,
+            None if host == self.here.config.node.name || host == ALL_HOSTS && kind != Kind::PROXY => None,
             None => Some(format!("no member is called {host}; `overlayctl peer list` shows them")),
-            Some(member) if subject == Subject::Proxy && member.lacks(FEATURE_DOCUMENTS) => {
+            Some(member) if kind == Kind::PROXY && member.lacks(FEATURE_DOCUMENTS) => {
                 Some(format!("{host} runs a release without the proxy; upgrade it first"))
             }
             Some(_) => None,
@@ -255,21 +245,22 @@ impl<'a> Reviewer<'a> {
 
     /// Checks the number and size of all definitions, as they would be. Removals always pass.
     fn check_limits(&mut self) {
-        let takes_room = |content: &Content| !kinds::is_void(content, self.proposal.now_ms);
+        let now_ms = self.proposal.now_ms;
+        let takes_room = |content: &Content| content.text_at(now_ms).is_some() || content.trial_at(now_ms).is_some();
         let written = written(&self.review.edits);
         let Some((last, _)) = written.iter().rfind(|(_, content)| takes_room(content)) else { return };
         let last = Key::clone(last);
 
-        let current = kinds::entries(&self.proposal.current).map(|(_, entry)| (entry.key(), &entry.version().content));
+        let current = overlay_definitions::http_entries(&self.proposal.current)
+            .map(|entry| (entry.key(), &entry.version().content));
         let mut all: BTreeMap<&Key, &Content> = current.filter(|(_, content)| takes_room(content)).collect();
         let count_before = all.len();
         all.extend(written);
         all.retain(|_, content| takes_room(content));
 
-        let has_older = self.here.view.members.iter().any(|member| member.lacks(FEATURE_DEFINITIONS));
-        let text_bytes = |key: &Key, content: &Content| match key.kind.subject() {
-            Some(subject) if has_older => older_releases::for_older(subject, &key.name, content).bytes(),
-            _ => content.bytes(),
+        let has_older = self.here.view.members.iter().any(older::lacks_store);
+        let text_bytes = |key: &Key, content: &Content| {
+            if has_older { older::sites::published_bytes(key, content) } else { content.bytes() }
         };
         let bytes: usize =
             all.iter().map(|(key, content)| ENTRY_BYTES + key.name.len() + text_bytes(key, content)).sum();
@@ -316,9 +307,9 @@ impl<'a> Reviewer<'a> {
         self.proposal.current.text(key, self.proposal.now_ms)
     }
 
-    fn refuse(&mut self, subject: Subject, key: &Key, fault: &Invalid) {
+    fn refuse(&mut self, key: &Key, fault: &Invalid) {
         let field = Some(fault.key.as_str()).filter(|field| !field.is_empty());
-        self.review.refuse(key, field, invalid(subject, &key.name, fault));
+        self.review.refuse(key, field, refusal(key, fault));
     }
 }
 
@@ -335,9 +326,4 @@ fn listed_hosts(table: &Table) -> Vec<&str> {
         Some(Value::Array(hosts)) => hosts.iter().filter_map(Value::as_str).collect(),
         single => single.and_then(Value::as_str).into_iter().collect(),
     }
-}
-
-fn invalid(subject: Subject, name: &str, fault: &Invalid) -> ApiError {
-    let what = format!("the {} {name} was refused, and nothing was changed", subject.noun());
-    ApiError::new(Code::Invalid, what, fault.to_string(), "correct it; docs/reference/sites.md describes every key")
 }

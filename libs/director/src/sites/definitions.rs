@@ -7,17 +7,19 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_control::api::RuleOrigin;
-use overlay_definitions::file;
+use overlay_definitions::definition::key_named;
+use overlay_definitions::http_entries;
+use overlay_definitions::older::meaning;
 use overlay_routes::compose::{Base, Closure, Composed, Recipe, Sets, SettingSet, compose};
 use overlay_routes::mesh::{self, ServiceRules};
 use overlay_routes::names::Names;
 use overlay_routes::site::{self, Settings};
 use overlay_routes::values::Target;
-use overlay_routes::{Invalid, ProxyDefinition, Site, stand_in};
+use overlay_routes::{Invalid, ProxyDefinition, Site, closed};
 use overlay_routing::definitions::Definitions as Store;
-use overlay_wire::gossip::sites::{EntryKey, Subject};
+use overlay_wire::definition::{Key, Kind};
 
-use super::{Surroundings, kinds};
+use super::{Surroundings, has_same_sites};
 
 /// The parts of a site that concern the daemon.
 #[derive(Debug, Default)]
@@ -170,18 +172,16 @@ pub(super) struct Definitions {
     /// The sites that labels have claimed or that name sets, from the last plan.
     pub(super) composed: BTreeMap<String, Arc<Outline>>,
     /// The definitions that cannot be read.
-    pub(super) faults: Vec<(EntryKey, Invalid)>,
-    /// The ends of the sites' trials, and the first end of any.
+    pub(super) faults: Vec<(Key, Invalid)>,
+    /// The ends of the sites' trials.
     pub(super) trials: BTreeMap<String, u64>,
-    pub(super) due_ms: Option<u64>,
     /// The snapshot that they were read from.
     pub(super) source: Store,
 }
 
 impl Definitions {
     pub(super) fn read(&mut self, store: &Store, now_ms: u64) {
-        let has_trial_ended = self.due_ms.is_some_and(|due_ms| due_ms <= now_ms);
-        if kinds::has_same_sites(store, &self.source) && !has_trial_ended {
+        if has_same_sites(store, &self.source) {
             return;
         }
 
@@ -189,62 +189,60 @@ impl Definitions {
         self.composed = std::mem::take(&mut before.composed);
         self.source = store.clone();
 
-        for (subject, entry) in kinds::entries(store) {
-            let name = &entry.key().name;
-            let version = &entry.version().content;
-            if let Some(trial) = version.trial_at(now_ms) {
-                self.due_ms = self.due_ms.into_iter().chain([trial.until_ms]).min();
-                self.trials.extend((subject == Subject::Site).then(|| (name.clone(), trial.until_ms)));
+        for entry in http_entries(store) {
+            let Key { kind, name } = entry.key();
+            if let Some(end_ms) = entry.trial_end_ms(now_ms).filter(|_| *kind == Kind::SITE) {
+                self.trials.insert(name.clone(), end_ms);
             }
-            let Some(text) = version.text_at(now_ms) else { continue };
+
+            let Some(text) = meaning::text_at(store, entry, now_ms) else { continue };
+            let text = &*text;
             let is_same = |known: &Outline| known.text == text;
-            let read = match (subject, file::name(subject, name)) {
+            let read = match (*kind, key_named(*kind, name)) {
                 (_, Err(fault)) => Err(fault),
-                (Subject::Site, _) => {
+                (Kind::SITE, _) => {
                     carry((&mut before.sites, &mut self.sites), name, is_same, || Outline::parse(name, text))
                 }
-                (Subject::Delegation, _) => {
-                    carry((&mut before.delegations, &mut self.delegations), name, is_same, || {
-                        Outline::parse_delegation(text)
-                    })
-                }
-                (Subject::Service, _) => {
+                (Kind::DELEGATION, _) => carry((&mut before.delegations, &mut self.delegations), name, is_same, || {
+                    Outline::parse_delegation(text)
+                }),
+                (Kind::SERVICE_RULES, _) => {
                     let (maps, parse) =
                         ((&mut before.mesh.services, &mut self.mesh.services), || ServiceOutline::parse(name, text));
                     carry(maps, name, |known| known.text == text, parse)
                 }
-                (Subject::Settings, _) => {
+                (Kind::SETTINGS, _) => {
                     self.sets.insert(name.clone(), SettingSet::parse(name, text).map(Arc::new));
                     Ok(())
                 }
-                (Subject::Mesh, _) => {
+                (Kind::MESH, _) => {
                     self.mesh.settings = before.mesh.settings.take();
                     mesh::settings(text).map(|_| self.mesh.settings = Some(text.to_owned()))
                 }
-                (Subject::Proxy | Subject::Presence, _) => {
+                _ => {
                     let parse = || Ok((text.to_owned(), ProxyDefinition::parse(text)?));
                     carry((&mut before.proxies, &mut self.proxies), name, |known| known.0 == text, parse)
                 }
             };
             if let Err(fault) = read {
-                self.close(subject, name, text);
-                self.faults.push(((subject, name.clone()), fault));
+                self.close(*kind, name, text);
+                self.faults.push((entry.key().clone(), fault));
             }
         }
     }
 
-    /// Puts a closed stand-in in the place of a definition.
-    fn close(&mut self, subject: Subject, name: &str, text: &str) {
-        if file::name(subject, name).is_err() {
+    /// Puts a closed site in the place of a definition.
+    fn close(&mut self, kind: Kind, name: &str, text: &str) {
+        if key_named(kind, name).is_err() {
             return;
         }
 
-        let closed = stand_in::closed(text);
-        match subject {
-            Subject::Site => replace(&mut self.sites, name, Outline::parse(name, &closed)),
-            Subject::Delegation => replace(&mut self.delegations, name, Outline::parse_delegation(&closed)),
-            Subject::Service => replace(&mut self.mesh.services, name, ServiceOutline::parse(name, &closed)),
-            Subject::Settings | Subject::Mesh | Subject::Proxy | Subject::Presence => {}
+        let closed = closed::closed(text);
+        match kind {
+            Kind::SITE => replace(&mut self.sites, name, Outline::parse(name, &closed)),
+            Kind::DELEGATION => replace(&mut self.delegations, name, Outline::parse_delegation(&closed)),
+            Kind::SERVICE_RULES => replace(&mut self.mesh.services, name, ServiceOutline::parse(name, &closed)),
+            _ => {}
         }
     }
 
@@ -253,20 +251,20 @@ impl Definitions {
         let proxies = self
             .proxies
             .iter()
-            .flat_map(|(name, proxy)| [&proxy.1.hosts, &proxy.1.otlp_hosts].map(|hosts| (Subject::Proxy, name, hosts)));
+            .flat_map(|(name, proxy)| [&proxy.1.hosts, &proxy.1.otlp_hosts].map(|hosts| (Kind::PROXY, name, hosts)));
         let delegations =
-            self.delegations.iter().map(|(name, outline)| (Subject::Delegation, name, &outline.settings.hosts));
-        let sites = self.sites.iter().map(|(name, outline)| (Subject::Site, name, &outline.settings.hosts));
+            self.delegations.iter().map(|(name, outline)| (Kind::DELEGATION, name, &outline.settings.hosts));
+        let sites = self.sites.iter().map(|(name, outline)| (Kind::SITE, name, &outline.settings.hosts));
 
         let mut named: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-        for (subject, name, hosts) in proxies.chain(delegations).chain(sites) {
+        for (kind, name, hosts) in proxies.chain(delegations).chain(sites) {
             for host in hosts {
-                named.entry(host.clone()).or_default().insert(format!("the {} {name}", subject.noun()));
+                named.entry(host.clone()).or_default().insert(format!("the {} {name}", kind.noun()));
             }
         }
         for (name, set) in &self.sets {
             for host in set.iter().flat_map(|set| set.hosts()) {
-                named.entry(host.clone()).or_default().insert(format!("the {} {name}", Subject::Settings.noun()));
+                named.entry(host.clone()).or_default().insert(format!("the {} {name}", Kind::SETTINGS.noun()));
             }
         }
         named

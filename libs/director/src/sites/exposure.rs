@@ -14,13 +14,11 @@ use overlay_routes::values::Range;
 use overlay_routes::{ProxyDefinition, Site, guards};
 use overlay_routing::definitions::{Definitions as Store, Edit};
 use overlay_wire::definition::{Key, Kind};
-use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
-use overlay_wire::gossip::sites::{EntryKey, Subject};
 
+use super::Surroundings;
 use super::definitions::Definitions;
 use super::listeners::takes_containers;
 use super::proxies::Proxy;
-use super::{Surroundings, kinds};
 use crate::definitions::{Proposal, Review};
 
 const NAME_BALANCERS: &str = "list only the addresses of your load balancers";
@@ -99,7 +97,7 @@ fn dns_challenge_notes(old: Option<&ProxyDefinition>, new: &ProxyDefinition, her
         notes.push(format!("the DNS provider's credentials belong in /etc/overlay-proxy/acme.env on {added}"));
     }
 
-    let older = here.view.members.iter().filter(|member| member.lacks(FEATURE_DEFINITIONS));
+    let older = here.view.members.iter().filter(|member| overlay_definitions::older::lacks_store(member));
     let older: Vec<&String> = older.map(|member| &member.name).filter(|name| hosts.contains(*name)).collect();
     if !older.is_empty() {
         notes.push(format!(
@@ -116,18 +114,19 @@ pub(super) fn notes(store: &Store, edits: &[Edit], here: &Surroundings<'_>) -> V
     let mut written = BTreeMap::new();
     for edit in edits {
         if let Edit::Write { key, content, .. } = edit
-            && let Some(subject) = key.kind.subject()
+            && key.kind.is_http()
         {
-            written.insert((subject, key.name.clone()), content.text.as_deref());
+            written.insert(key.clone(), content.text.as_deref());
         }
     }
 
-    let before = |key: &EntryKey| store.text(&kinds::store_key(key)?, here.now_ms);
-    let after = |key: &EntryKey| written.get(key).copied().unwrap_or_else(|| before(key));
+    let before = |key: &Key| store.text(key, here.now_ms);
+    let after = |key: &Key| written.get(key).copied().unwrap_or_else(|| before(key));
 
     let mut notes = Vec::new();
-    for key @ (subject, name) in written.keys() {
-        if *subject == Subject::Proxy {
+    for key in written.keys() {
+        let name = &key.name;
+        if key.kind == Kind::PROXY {
             let [old, new] = [before(key), after(key)].map(|text| ProxyDefinition::parse(text?).ok());
             let Some(new) = new else { continue };
             notes.extend(wide_trust(&new, here).into_iter().map(|why| format!("warning: {why}; {NAME_BALANCERS}")));
@@ -165,10 +164,10 @@ pub(super) fn notes(store: &Store, edits: &[Edit], here: &Surroundings<'_>) -> V
         } else {
             format!(
                 ", because the {} {} takes the place of the {} {}",
-                new_key.0.noun(),
-                new_key.1,
-                old_key.0.noun(),
-                old_key.1
+                new_key.kind.noun(),
+                new_key.name,
+                old_key.kind.noun(),
+                old_key.name
             )
         };
         let lost = guards::lost(&old, &new);
@@ -177,7 +176,7 @@ pub(super) fn notes(store: &Store, edits: &[Edit], here: &Surroundings<'_>) -> V
         }
         let is_kept = |host: &String| new.settings.hosts.iter().any(|kept| kept == host || kept == ALL_HOSTS);
         let dropped = first_names(old.settings.hosts.iter().filter(|host| !is_kept(host)));
-        if !dropped.is_empty() && old_key.0 == Subject::Delegation && new_key.0 == Subject::Delegation {
+        if !dropped.is_empty() && old_key.kind == Kind::DELEGATION && new_key.kind == Kind::DELEGATION {
             notes.push(format!("warning: {dropped} may no longer serve {name}{cause}"));
         }
     }
@@ -186,20 +185,20 @@ pub(super) fn notes(store: &Store, edits: &[Edit], here: &Surroundings<'_>) -> V
 
 /// Refuses the changes after which a defined site or a delegation would not go with its sets.
 pub(super) fn check_closures(proposal: &Proposal, review: &mut Review) {
-    let before = |key: &EntryKey| proposal.current.text(&kinds::store_key(key)?, proposal.now_ms);
-    let after = |key: &EntryKey| match proposal.changes.get(&kinds::store_key(key)?) {
+    let before = |key: &Key| proposal.current.text(key, proposal.now_ms);
+    let after = |key: &Key| match proposal.changes.get(key) {
         Some(text) => text.as_deref(),
         None => before(key),
     };
 
-    for (subject, kind) in [(Subject::Site, Kind::SITE), (Subject::Delegation, Kind::DELEGATION)] {
+    for kind in [Kind::SITE, Kind::DELEGATION] {
         for (name, text) in proposal.outcome(kind).into_iter().filter(|(_, text)| text.contains(SETTINGS_KEY)) {
             let sets =
                 Base::of_site(text).unwrap_or_default().settings.into_iter().map(|set| Key::new(Kind::SETTINGS, set));
             let mut ingredients = [Key::new(kind, name)].into_iter().chain(sets);
             let Some(changed) = ingredients.find(|key| proposal.changes.contains_key(key)) else { continue };
 
-            let key = (subject, name.to_owned());
+            let key = Key::new(kind, name);
             let Some((_, Err(closure))) = in_charge(&key, after) else { continue };
             // An export has to restore, and removing a set is a way to close its sites.
             let is_restored = proposal.source == ChangeSource::File && before(&key).is_none();
@@ -214,13 +213,12 @@ pub(super) fn check_closures(proposal: &Proposal, review: &mut Review) {
     }
 }
 
-fn sharing_warning(key: &EntryKey, before: Option<&str>, after: Option<&str>) -> Option<String> {
+fn sharing_warning(key: &Key, before: Option<&str>, after: Option<&str>) -> Option<String> {
     let is_shared = |text: &str| Base::of_delegation(text).is_ok_and(|base| base.is_shared);
-    match (key, before?, after) {
-        ((Subject::Settings, name), _, None) => {
-            Some(format!("warning: sites that name the set {name} now refuse all requests"))
-        }
-        ((Subject::Delegation, name), before, Some(after)) if is_shared(after) && !is_shared(before) => {
+    let name = &key.name;
+    match (key.kind, before?, after) {
+        (Kind::SETTINGS, _, None) => Some(format!("warning: sites that name the set {name} now refuse all requests")),
+        (Kind::DELEGATION, before, Some(after)) if is_shared(after) && !is_shared(before) => {
             Some(format!("warning: with `share`, any container on its hosts can take a free path of {name}"))
         }
         _ => None,
@@ -243,28 +241,25 @@ fn variable_warning(name: &str, site: &Site) -> Option<String> {
 }
 
 /// The definition that has the requests for a name: its own, or else the narrowest that covers it.
-fn in_charge<'a>(
-    key: &EntryKey,
-    text_of: impl Fn(&EntryKey) -> Option<&'a str>,
-) -> Option<(EntryKey, Result<Site, Closure>)> {
-    let (subject, name) = key;
-    match subject {
-        Subject::Service => {
+fn in_charge<'a>(key: &Key, text_of: impl Fn(&Key) -> Option<&'a str>) -> Option<(Key, Result<Site, Closure>)> {
+    let Key { kind, name } = key;
+    match *kind {
+        Kind::SERVICE_RULES => {
             return Some((key.clone(), Ok(ServiceRules::parse(name, text_of(key).unwrap_or("{}")).ok()?.site)));
         }
-        Subject::Settings => return Some((key.clone(), Ok(SettingSet::parse(name, text_of(key)?).ok()?.into_site()))),
-        Subject::Site | Subject::Delegation => {}
+        Kind::SETTINGS => return Some((key.clone(), Ok(SettingSet::parse(name, text_of(key)?).ok()?.into_site()))),
+        Kind::SITE | Kind::DELEGATION => {}
         _ => return None,
     }
 
     let wider = name.match_indices('.').map(|(at, _)| format!("*{}", &name[at..]));
     let patterns = [name.clone()].into_iter().chain(wider).chain(["*".to_owned()]);
-    let other = if *subject == Subject::Site { Subject::Delegation } else { Subject::Site };
-    let mut keys = patterns.flat_map(|pattern| [(*subject, pattern.clone()), (other, pattern)]);
+    let other = if *kind == Kind::SITE { Kind::DELEGATION } else { Kind::SITE };
+    let mut keys = patterns.flat_map(|pattern| [Key::new(*kind, &pattern), Key::new(other, pattern)]);
     let (text, key) = keys.find_map(|key| Some((text_of(&key)?, key)))?;
-    let (name, base) = match key.0 {
-        Subject::Delegation => ("claimed", Base::of_delegation(&site::claimed(text, "claimant", None).ok()?).ok()?),
-        _ => (key.1.as_str(), Base::of_site(text).ok()?),
+    let (name, base) = match key.kind {
+        Kind::DELEGATION => ("claimed", Base::of_delegation(&site::claimed(text, "claimant", None).ok()?).ok()?),
+        _ => (key.name.as_str(), Base::of_site(text).ok()?),
     };
     if base.settings.is_empty() {
         return Some((key.clone(), Ok(Site::parse(name, &base.text).ok()?)));
@@ -272,7 +267,7 @@ fn in_charge<'a>(
 
     let mut sets = Sets::new();
     for set in &base.settings {
-        let text = text_of(&(Subject::Settings, set.clone()));
+        let text = text_of(&Key::new(Kind::SETTINGS, set));
         sets.extend(text.map(|text| (set.clone(), SettingSet::parse(set, text).map(Arc::new))));
     }
     let composed = compose(&Recipe::new(name, base, Vec::new(), &sets));

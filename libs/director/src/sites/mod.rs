@@ -12,11 +12,8 @@ mod exposure;
 mod findings;
 mod holders;
 mod inputs;
-mod kinds;
 mod listeners;
 mod lookups;
-mod older_proxies;
-mod older_releases;
 mod paths;
 mod plan;
 mod planner;
@@ -36,23 +33,22 @@ use std::net::IpAddr;
 
 use overlay_config::Config;
 use overlay_control::api::ProxyState;
+pub use overlay_definitions::older::requests::{change_set, in_force};
+pub use overlay_definitions::older::sites::{SiteBook, add_stand_ins};
 pub use overlay_routes::backend_url::url_passes;
+use overlay_routing::definitions::Definitions;
 use overlay_services::Catalogue;
-use overlay_services::book::Book;
 use overlay_wire::HostId;
-use overlay_wire::gossip::sites::{EntryKey, Version};
+use overlay_wire::definition::Kind;
 
-pub use self::change::{change_set, public_addresses, review, review_verdict};
+pub use self::change::{public_addresses, review, review_verdict};
 pub use self::claims::has_claims;
 pub use self::definitions::{MeshDefinitions, ServiceOutline};
 pub use self::devices::refused_devices;
 pub use self::holders::Holders;
 pub use self::inputs::{SiteInputs, SiteNews};
-pub(crate) use self::kinds::has_same_sites;
-pub use self::kinds::{KINDS, in_force};
 pub(crate) use self::lookups::LookupSchedule;
 pub use self::lookups::Resolved;
-pub use self::older_releases::add_stand_ins;
 pub use self::plan::Plan;
 pub use self::planner::{Checkpoint, PlannedSites, Planner, SavedSites};
 pub(crate) use self::pools::pool_of;
@@ -61,8 +57,13 @@ pub use self::urls::loopback_refusal;
 use crate::View;
 pub use crate::definitions::Verdict;
 
-/// The definitions of sites, proxies and delegations, as 0.3.0 keeps them.
-pub type SiteBook = Book<EntryKey, Version>;
+/// The kinds of definition that belong to sites and the mesh.
+pub const KINDS: [Kind; 6] = Kind::HTTP;
+
+/// Whether two snapshots agree on these kinds. This is quick unless they differ.
+pub(crate) fn has_same_sites(store: &Definitions, other: &Definitions) -> bool {
+    KINDS.into_iter().all(|kind| store.has_same(other, kind))
+}
 
 /// The state of the cluster and of this host.
 #[derive(Debug, Clone, Copy)]

@@ -14,8 +14,9 @@ use overlay_routes::proxy::validated_name;
 use overlay_routes::site::{Source, Supply};
 use overlay_routes::values::Target;
 use overlay_wire::HostId;
+use overlay_wire::definition::Key;
 use overlay_wire::edge::Public;
-use overlay_wire::gossip::sites::{Parts, Subject};
+use overlay_wire::gossip::sites::Parts;
 
 use super::claims::Claims;
 use super::definitions::{Definitions, MeshDefinitions, Outline};
@@ -380,8 +381,8 @@ impl Plan {
 
     fn add_faults(&mut self, definitions: &Definitions, claims: Claims) {
         let runs_proxy = self.tables.proxy.is_some();
-        for ((subject, name), fault) in &definitions.faults {
-            self.report_invalid(*subject, name, fault);
+        for (key, fault) in &definitions.faults {
+            self.report_invalid(key, fault);
         }
         for refusal in claims.refused {
             let what = format!(
@@ -408,8 +409,8 @@ impl Plan {
         self.report(ProblemCode::SiteCertificate, what, why, next);
     }
 
-    fn report_invalid(&mut self, subject: Subject, name: &str, fault: &Invalid) {
-        let what = format!("the newest definition of the {} {name} is not in force here", subject.noun());
+    fn report_invalid(&mut self, key: &Key, fault: &Invalid) {
+        let what = format!("the newest definition of the {} {} is not in force here", key.kind.noun(), key.name);
         let next = "upgrade this host if a later release wrote it, or define it again".to_owned();
         self.report(ProblemCode::SiteInvalid, what, fault.to_string(), next);
     }

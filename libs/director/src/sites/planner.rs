@@ -16,17 +16,17 @@ use super::definitions::Definitions;
 use super::holders::Holders;
 use super::inputs::{SiteInputs, SiteNews};
 use super::lookups::Lookups;
-use super::older_releases::{self, Importer, OlderEntry};
 use super::plan::Plan;
 use super::presence::{Presence, Presences};
 use super::proxies::{self, Proxy};
 use super::recovery::{Dependencies, Recovery};
 use super::urls::UrlPools;
 use super::ways::{SavedWay, Ways};
-use super::{Surroundings, claims, devices, exposure, kinds, listeners};
+use super::{Surroundings, claims, devices, exposure, listeners};
 use crate::ProxyFacts;
 use crate::definitions::{Proposal, Review};
 use crate::former_instances::FormerInstances;
+use overlay_definitions::older::sites::{self as older, Importer, OlderEntry};
 
 /// How often a host looks whether the download that delays its first tables has ended.
 const DOWNLOAD_POLL_MS: u64 = 1000;
@@ -115,7 +115,8 @@ impl Planner {
         here.has_heard_members &= is_complete;
 
         self.read(news, &here);
-        let imports = self.importer.poll_imports(&news.definitions, &news.older_authors, &here);
+        let name_of = |host| here.view.member(host).map_or_else(|| host.to_string(), |member| member.name.clone());
+        let imports = self.importer.poll_imports(&news.definitions, &news.older_authors, here.revoked, name_of, now_ms);
 
         let proxies = proxies::assemble(&self.definitions, &self.presences, &inputs.own_addresses, &here);
         let claims = claims::assign(&mut self.holders, &self.definitions, &proxies, &here);
@@ -161,7 +162,7 @@ impl Planner {
         now_ms: u64,
         persist: impl FnOnce(&SavedSites) -> Result<(), ApiError>,
     ) -> Result<(), ApiError> {
-        let definitions = older_releases::copies(&self.definitions.source, own, now_ms);
+        let definitions = older::copies(&self.definitions.source, own, now_ms);
         persist(&SavedSites { definitions, checkpoint: self.checkpoint.clone() })?;
 
         self.is_unsaved = false;
@@ -174,12 +175,12 @@ impl Planner {
         }
         self.presences.forget_revoked(here);
 
-        self.is_unsaved |= !kinds::has_same_sites(&news.definitions, &self.definitions.source);
+        self.is_unsaved |= !super::has_same_sites(&news.definitions, &self.definitions.source);
         self.definitions.read(&news.definitions, here.now_ms);
     }
 
     fn document(&self, proxies: &[Proxy], lookups: &Lookups, news: &SiteNews, here: &Surroundings<'_>) -> Parts {
-        let mut document = older_releases::mirrored(&news.definitions, news.mirror, here.own, here.now_ms);
+        let mut document = older::mirrored(&news.definitions, news.mirror, here.own, here.now_ms);
 
         let mut hosts = proxies.iter().flat_map(|proxy| &proxy.hosts);
         if let Some(own) = hosts.find(|host| host.id == Some(here.own)) {
@@ -190,7 +191,7 @@ impl Planner {
     }
 
     fn due_ms(&self, inputs: &SiteInputs, now_ms: u64) -> Option<u64> {
-        let mut due = vec![self.definitions.due_ms, self.ways.due_ms(), self.importer.due_ms(now_ms)];
+        let mut due = vec![self.ways.due_ms(), self.importer.due_ms(now_ms)];
 
         // Names expire only once the members have been heard.
         if inputs.has_heard_members {

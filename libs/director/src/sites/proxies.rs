@@ -8,7 +8,6 @@ use overlay_control::api::{CertificateState, ProxyHost, ProxyInfo, ProxyPeer, Pr
 use overlay_routes::ProxyDefinition;
 use overlay_routes::site::{Settings, Source};
 use overlay_wire::HostId;
-use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
 
 use super::Surroundings;
 use super::definitions::Definitions;
@@ -123,9 +122,9 @@ impl Proxy {
 }
 
 impl Host {
-    /// Whether it runs a release before 0.4.0.
+    /// Whether it runs a release without the store of definitions.
     pub(super) fn is_older(&self, here: &Surroundings<'_>) -> bool {
-        self.id.and_then(|id| here.view.member(id)).is_some_and(|member| member.lacks(FEATURE_DEFINITIONS))
+        self.id.and_then(|id| here.view.member(id)).is_some_and(overlay_definitions::older::lacks_store)
     }
 
     fn info(&self) -> ProxyHost {

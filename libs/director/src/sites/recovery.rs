@@ -10,9 +10,9 @@ use overlay_routes::backend_url::is_url;
 use overlay_wire::HostId;
 use serde::{Deserialize, Serialize};
 
+use super::Surroundings;
 use super::inputs::SiteNews;
 use super::proxies::Proxy;
-use super::{Surroundings, kinds};
 
 /// The longest wait for a member's large list of instances. It arrives at 48 KiB/s.
 const MAX_DOWNLOAD_MS: u64 = 30_000;
@@ -96,7 +96,7 @@ impl Recovery {
 }
 
 fn knows_enough(saved: Option<&Dependencies>, news: &SiteNews, here: &Surroundings<'_>, waited_ms: u64) -> bool {
-    if kinds::entries(&news.definitions).next().is_none() {
+    if overlay_definitions::http_entries(&news.definitions).next().is_none() {
         return here.has_heard_members && !news.is_receiving_definitions;
     }
     let Some(saved) = saved else { return here.has_heard_members };

@@ -264,7 +264,7 @@ fn member_without_the_right_defines_nothing_and_an_unreadable_site_is_closed() {
         cluster.now_ms += 10;
         theirs.write(
             (Subject::Site, "s.test".into()),
-            Some(Version { text: Some(text.into()), trial: None }),
+            Some(overlay_wire::definition::Content { text: Some(text.into()), trial: None }),
             cluster.now_ms,
         );
         cluster.planner.handle_parts(HostId([host; 16]), &sites::emit(&theirs.all()));

@@ -119,7 +119,7 @@ impl<'a> UrlPools<'a> {
     /// Refuses the new URLs of a proposal that are forbidden whatever a lookup says.
     pub(super) fn review(&self, proposal: &Proposal, review: &mut Review) {
         for (key, text) in &proposal.changes {
-            let Some(Ok(table)) = key.kind.subject().and(text.as_deref()).map(site::table) else { continue };
+            let Some(Ok(table)) = text.as_deref().filter(|_| key.kind.is_http()).map(site::table) else { continue };
             let before = proposal.current.text(key, proposal.now_ms).and_then(|text| site::table(text).ok());
             let known = before.as_ref().map(urls_of).unwrap_or_default();
 

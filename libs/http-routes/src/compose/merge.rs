@@ -31,7 +31,7 @@ fn treatment(key: &str) -> Option<(Role, Combine)> {
         "max_body" | "max_requests" => (Role::Guard, smaller),
         "request_headers" | "response_headers" => (Role::Guard, headers),
         "basic_auth" | "jwt" | "forward_auth" | "cors" | "fault" => (Role::Guard, conflict),
-        "timeout" | "idle_timeout" => (Role::Tuning, longer),
+        "timeout" | "idle_timeout" | "drain_timeout" => (Role::Tuning, longer),
         "compress" | "retry" => (Role::Tuning, conflict),
         "to" | "redirect" | "respond" | "rewrite" | "mirror" => (Role::Backend, conflict),
         "protocol" | "tls" | "proxy_protocol" | "affinity" | "cache" => (Role::Backend, conflict),

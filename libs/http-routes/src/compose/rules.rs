@@ -11,11 +11,11 @@ use super::closure::Closure;
 use super::layer::{Entry, Layer, Region};
 use super::merge::{self, Role};
 use super::recipe::{Part, Recipe};
+use crate::closed::refusing_keys;
 use crate::forwarded::{USER, is_alike};
 use crate::matching::describe;
 use crate::rule::Rule;
 use crate::site::{self, Table};
-use crate::stand_in::refusing_keys;
 use crate::values::read;
 
 /// The history of a composed rule.

@@ -216,7 +216,7 @@ fn set_takes_no_keys_for_tokens_over_plain_http() {
 
 #[test]
 fn no_label_opens_a_delegation_that_a_later_release_has_written() {
-    let closed = serde_json::from_str(&crate::stand_in::closed("{}")).unwrap();
+    let closed = serde_json::from_str(&crate::closed::closed("{}")).unwrap();
     let site = composed(closed, &["", "path=/api strip=true settings=login"]);
     for path in ["/", "/api", "/oauth2"] {
         assert!(!site.rule(path).admits([10, 0, 0, 1].into()), "{path}");

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use crate::upstream::Ending;
 use overlay_routes::Reason;
+use overlay_wire::service::Span;
 use tokio::time::{Instant, sleep_until};
 
 use super::failure::{AttemptResult, Failure};
@@ -21,6 +23,7 @@ pub(super) async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptResu
     let Attempt { call, began, .. } = *attempt;
     let instance = Arc::clone(&lease.instance);
     let mut client_closed_at = None;
+    let mut ending = None;
     let first_check = Deadlines::new(call, began, call.started).attempt.min(began + CHECK_INTERVAL);
     let mut sending = pin!(send(attempt, lease));
     let mut timer = pin!(sleep_until(first_check));
@@ -36,8 +39,16 @@ pub(super) async fn run(attempt: &Attempt<'_>, lease: &mut Lease) -> AttemptResu
         }
 
         if instance.ended.is_raised() {
-            let failure = if attempt.is_sent.load(Relaxed) { Failure::Stale } else { Failure::Unsent };
-            break attempt.fail(failure, "the instance has ended");
+            if !attempt.is_sent.load(Relaxed) {
+                break attempt.fail(Failure::Unsent, "the instance has ended");
+            }
+
+            let ending =
+                ending.get_or_insert_with(|| Ending::new(&instance, call.rule.drain_timeout.map(Span::duration)));
+            let active = call.content.progress().map_or(began, |progress| progress.last_read);
+            if !instance.may_be_running.load(Relaxed) || ending.deadline(active) <= Instant::now() {
+                break attempt.fail(Failure::Stale, "the instance has ended");
+            }
         }
         if attempt.has_client_closed() {
             let timeout = if call.speaks_http2() { CLOSED_CLIENT_TIMEOUT_HTTP2 } else { CLOSED_CLIENT_TIMEOUT };

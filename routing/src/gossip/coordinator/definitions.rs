@@ -37,7 +37,15 @@ impl Gossip {
         self.replication.replica.generation()
     }
 
-    /// Adds the definitions of an earlier run. Set the membership first.
+    /// Sets the wall clock by which trials are shown, in Unix milliseconds. Call it at the start, and whenever it may have jumped.
+    pub fn set_wall_clock(&mut self, now_ms: u64, now: Instant) {
+        self.replication.trials.set_wall_clock(now_ms, now);
+        if self.replication.trials.is_due(&self.replication.replica, now) {
+            self.advance_replication(now);
+        }
+    }
+
+    /// Adds the definitions of an earlier run. Set the membership and the wall clock first.
     pub fn load_definitions(&mut self, saved: &Definitions, now: Instant) {
         self.refresh_signers();
         self.replication.replica.load(saved);
@@ -102,6 +110,9 @@ impl Gossip {
 
     /// Puts the result of [`Self::sign_edits`] in force, and offers it to all members.
     pub fn commit_definitions(&mut self, entries: Vec<Arc<Entry>>, now: Instant) {
+        for entry in &entries {
+            self.replication.trials.handle_written(entry, now);
+        }
         self.replication.replica.merge(entries);
         self.replication.deliveries.begin(&mut self.transport, now);
         self.advance_replication(now);
@@ -204,6 +215,8 @@ impl Gossip {
         if self.replication.advance(&mut self.transport, now) {
             self.refresh_mirror();
             self.follow_stored_policy(now);
+            self.tables.follow_grants(self.replication.replica.definitions());
+            self.rebuild_tables_if_due(now);
             self.transport.outbox.emit(GossipEvent::DefinitionsChanged);
         }
     }

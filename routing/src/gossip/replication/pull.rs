@@ -30,6 +30,8 @@ pub(super) struct Pull {
     in_flight: BTreeSet<Request>,
     /// The chunks of incomplete versions, by number.
     chunks: BTreeMap<VersionId, BTreeMap<u16, Vec<u8>>>,
+    /// The trials that it has asked about.
+    trials: BTreeSet<u64>,
     retry_at: Instant,
     silent_rounds: u32,
     progress_at: Instant,
@@ -51,6 +53,7 @@ impl Pull {
             queue: vec![Request::List(Subtree::ROOT)],
             in_flight: BTreeSet::new(),
             chunks: BTreeMap::new(),
+            trials: BTreeSet::new(),
             retry_at: now,
             silent_rounds: 0,
             progress_at: now,
@@ -86,9 +89,15 @@ impl Pull {
             (Request::Fetch(id, number), Response::Chunk { count, bytes }) => {
                 return self.handle_chunk(id, number, count, bytes);
             }
+            (Request::Trial(_), _) => {}
             _ => self.is_outdated = true,
         }
         None
+    }
+
+    /// Asks how much time these trials have left, before it ends.
+    pub(super) fn ask_about(&mut self, trials: &BTreeSet<u64>) {
+        self.queue.extend(trials.iter().filter(|id| self.trials.insert(**id)).map(|id| Request::Trial(*id)));
     }
 
     /// Notes that the member has supplied a genuine version.

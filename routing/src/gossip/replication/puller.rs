@@ -11,7 +11,7 @@ use rand_core::RngCore as _;
 use super::lag::Lags;
 use super::pull::{Pull, Step};
 use super::staging::Staging;
-use super::{Budget, send};
+use super::{Budget, send, times_trials};
 use crate::definitions::{Entry, MAX_STORED_BYTES, Replica};
 use crate::gossip::local::LocalHost;
 use crate::gossip::transport::Transport;
@@ -196,6 +196,11 @@ impl Puller {
         }
     }
 
+    /// Notes that a member has told a trial's time left. Returns whether staged versions were waiting for that.
+    pub(super) fn note_timed(&mut self, trial_id: u64) -> bool {
+        self.staging.untimed.remove(&trial_id)
+    }
+
     pub(super) fn poll_merged(&mut self) -> Option<Merged> {
         self.merged.pop()
     }
@@ -254,6 +259,10 @@ impl Puller {
 
     fn run_sessions(&mut self, transport: &mut Transport, replica: &mut Replica, now: Instant) {
         for (host, mut session) in std::mem::take(&mut self.sessions) {
+            if transport.peers.get(&host).is_some_and(times_trials) {
+                session.pull.ask_about(&self.staging.untimed);
+            }
+
             let round_trip = transport.peers.get(&host).and_then(|peer| peer.rtt).unwrap_or_default();
             let has = |id| replica.index().get(id).is_some() || self.staging.note_listed(host, id);
 

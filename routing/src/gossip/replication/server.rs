@@ -6,6 +6,7 @@ use std::time::Instant;
 use overlay_wire::HostId;
 use overlay_wire::definition::message::{CHUNK_BYTES, DefinitionMessage, Request, Response};
 
+use super::trials::TrialClock;
 use super::{Budget, send};
 use crate::definitions::Index;
 use crate::gossip::limiter::{Bucket, Rate};
@@ -21,6 +22,13 @@ const ENVELOPE_BYTES: usize = 128;
 /// Encoding a version costs as much as sending this fraction of it.
 const ENCODING_COST_DIVISOR: usize = 64;
 
+/// The state that members ask about.
+#[derive(Clone, Copy)]
+pub(super) struct Holdings<'a> {
+    pub(super) index: &'a Index,
+    pub(super) trials: &'a TrialClock,
+}
+
 pub(super) struct Server {
     members: BTreeMap<HostId, Bucket>,
     total: Bucket,
@@ -35,7 +43,7 @@ impl Server {
     pub(super) fn respond(
         &mut self,
         transport: &mut Transport,
-        index: &Index,
+        Holdings { index, trials }: Holdings<'_>,
         host: HostId,
         nonce: u32,
         requests: &[Request],
@@ -50,6 +58,7 @@ impl Server {
         for request in requests {
             let response = match *request {
                 Request::List(subtree) => index.list(subtree),
+                Request::Trial(id) => Response::TimeLeft(trials.time_left(id, now).map(|left| left.as_millis() as u32)),
                 Request::Fetch(id, number) => match index.get(id) {
                     Some(entry) => {
                         let cost = if encoded.contains_key(&id) { 0 } else { entry.bytes() / ENCODING_COST_DIVISOR };

@@ -14,6 +14,8 @@ pub(super) struct Staging {
     bytes: usize,
     /// The members whose running pull has met a staged version.
     suppliers: BTreeSet<HostId>,
+    /// The trials of staged versions whose time left no member has told yet.
+    pub(super) untimed: BTreeSet<u64>,
 }
 
 impl Staging {
@@ -27,6 +29,7 @@ impl Staging {
 
     pub(super) fn insert(&mut self, supplier: HostId, entry: Entry) {
         self.suppliers.insert(supplier);
+        self.untimed.extend(entry.trial_id());
         self.bytes += entry.bytes();
         if let Some(duplicate) = self.entries.insert(entry.id(), Arc::new(entry)) {
             self.bytes -= duplicate.bytes();

@@ -10,7 +10,7 @@ use overlay_wire::definition::{Key, Kind};
 use super::cluster::DefinitionCluster;
 use super::command::Intent;
 use super::model::{Case, all_versions, current_versions};
-use super::texts::{MODULUS, key_of, number_in, text_of};
+use super::texts::{MODULUS, key_of, number_at, text_of};
 use crate::sim::cast::AUTHORS;
 use crate::sim::link::chance;
 use crate::sim::violation::Violation;
@@ -26,7 +26,7 @@ const COMMANDS_PER_AUTHOR: usize = 2;
 /// Has all authors increase one definition at once, and checks the sum (S20).
 pub(crate) fn require_all_count(cluster: &mut DefinitionCluster, key: &Key) -> Result<(), Box<Violation>> {
     wait_until_idle(cluster)?;
-    let mut sum = reference(cluster).text(key, u64::MAX).map_or(0, |text| number_in(key.kind, text));
+    let mut sum = number_at(reference(cluster), key, u64::MAX).unwrap_or(0);
 
     for command in 0..AUTHORS * COMMANDS_PER_AUTHOR {
         let amount = 1 + command as u8;
@@ -45,11 +45,27 @@ pub(crate) fn require_all_count(cluster: &mut DefinitionCluster, key: &Key) -> R
     Ok(())
 }
 
+/// Has two authors apply different files with `--prune` at once (S28).
+pub(crate) fn require_one_prune(cluster: &mut DefinitionCluster) -> Result<(), Box<Violation>> {
+    for author in 0..2 {
+        cluster.submit(author, Intent::Prune(Key::new(Kind::SETTINGS, format!("file-{author}"))));
+    }
+    wait_until_idle(cluster)?;
+    wait_until_same(cluster)?;
+
+    let left: Vec<_> =
+        texts(reference(cluster), u64::MAX).into_keys().filter(|key| key.kind == Kind::SETTINGS).collect();
+    if left.len() != 1 {
+        return Err(cluster.world.violation(("S28", format!("two files have left {left:?}"))));
+    }
+    Ok(())
+}
+
 /// Waits until all hosts have the same versions, and returns how long that took (S21, S23). It then restores or accepts all losses.
 pub(crate) fn require_agreement(cluster: &mut DefinitionCluster) -> Result<Duration, Box<Violation>> {
     let began = cluster.world.now();
     wait_until_idle(cluster)?;
-    wait_for(cluster, "has other versions than h1", find_differing)?;
+    wait_until_same(cluster)?;
     let took = cluster.world.now() - began;
 
     wait_for(cluster, "has a trial that does not end", find_trial)?;
@@ -102,6 +118,10 @@ pub(super) fn wait_until_idle(cluster: &mut DefinitionCluster) -> Result<(), Box
     wait_for(cluster, "has a command that does not end", DefinitionCluster::find_busy)
 }
 
+pub(super) fn wait_until_same(cluster: &mut DefinitionCluster) -> Result<(), Box<Violation>> {
+    wait_for(cluster, "has other versions than h1", find_differing)
+}
+
 /// Runs until `find` finds no host. Otherwise the `complaint` is about that host (S23).
 fn wait_for(
     cluster: &mut DefinitionCluster,
@@ -119,7 +139,7 @@ fn wait_for(
 }
 
 /// Returns the definitions of the first author.
-fn reference(cluster: &DefinitionCluster) -> &Definitions {
+pub(super) fn reference(cluster: &DefinitionCluster) -> &Definitions {
     cluster.world.nodes[0].engine().expect("the faults are over").definitions()
 }
 
@@ -146,7 +166,7 @@ fn find_differing(cluster: &DefinitionCluster) -> Option<usize> {
 fn find_trial(cluster: &DefinitionCluster) -> Option<usize> {
     for (host, gossip) in cluster.honest() {
         let now_ms = cluster.world.unix_ms(host);
-        if all_versions(gossip.definitions()).any(|entry| entry.version().content.trial_at(now_ms).is_some()) {
+        if all_versions(gossip.definitions()).any(|entry| entry.trial_end_ms(now_ms).is_some()) {
             return Some(host);
         }
     }

@@ -23,7 +23,7 @@ use crate::sim::disk::Damage;
 use crate::sim::errors::{IDENTITY_CLONED, REVOKED};
 use crate::sim::fault::Fault;
 use crate::sim::link::{chance, fraction};
-use crate::sim::machine::HostConfig;
+use crate::sim::machine::{DefinitionFiles, HostConfig};
 use crate::sim::node::{Node, Role};
 use crate::sim::trace::Line;
 use crate::sim::violation::{Broken, Violation};
@@ -33,7 +33,7 @@ pub(super) const FORGER: usize = OBSERVER + 1;
 pub(crate) const MIN_HOSTS: usize = FORGER + 2;
 
 /// The time between two steps of a command.
-const STEP: Duration = Duration::from_millis(25);
+pub(super) const STEP: Duration = Duration::from_millis(25);
 /// The probability that a host writes changed definitions to its disk in one step.
 const SAVE_CHANCE: f64 = 0.4;
 /// The most by which the hosts' clocks differ.
@@ -70,7 +70,7 @@ pub(super) struct Daemon {
 /// A copy of a host's disk.
 #[derive(Clone, Default)]
 pub(crate) struct Snapshot {
-    definitions_file: Option<Vec<u8>>,
+    definition_files: Option<DefinitionFiles>,
     records: Vec<Record>,
 }
 
@@ -149,6 +149,17 @@ impl DefinitionCluster {
         self.check_start(host, saved)
     }
 
+    /// Puts a host's wall clock wrong. Its monotonic clock goes on as before.
+    pub(super) fn set_clock_error(&mut self, host: usize, error_ms: i64) -> Result<(), Box<Violation>> {
+        self.log(host, &format!("has a wall clock that is off by {error_ms} ms"));
+        self.world.nodes[host].wall_error_ms = error_ms;
+
+        let now = self.now(host);
+        let Some(gossip) = self.world.nodes[host].engine_mut() else { return Ok(()) };
+        gossip.set_wall_clock(now.unix_ms, now.instant);
+        self.world.drain(host)
+    }
+
     pub(crate) fn disk(&mut self, host: usize) -> &mut HostConfig {
         self.world.nodes[host].config.as_mut().expect("every host has a disk")
     }
@@ -156,22 +167,26 @@ impl DefinitionCluster {
     pub(crate) fn snapshot(&mut self, host: usize) -> Snapshot {
         let node = &self.world.nodes[host];
         let records = node.engine().map_or_else(|| node.disk.records.clone(), Gossip::records_to_save);
-        Snapshot { records, definitions_file: self.disk(host).definitions_file.clone() }
+        Snapshot { records, definition_files: self.disk(host).definition_files.clone() }
     }
 
     /// Restarts a host from an earlier copy of its disk.
     pub(crate) fn go_back(&mut self, host: usize, snapshot: Snapshot) -> Result<(), Box<Violation>> {
         self.crash(host)?;
+        self.replace_disk(host, snapshot);
+        self.boot(host)
+    }
+
+    pub(super) fn replace_disk(&mut self, host: usize, snapshot: Snapshot) {
         self.log(host, "goes back to a snapshot");
 
         let destroyed = self.disk(host).saved_definitions();
         self.hosts[host].destroyed.push(destroyed);
-        self.disk(host).definitions_file = snapshot.definitions_file;
+        self.disk(host).definition_files = snapshot.definition_files;
         // The simulated authority never forgets a revocation.
         if host != 0 {
             self.world.nodes[host].disk.records = snapshot.records;
         }
-        self.boot(host)
     }
 
     /// Finds a host with a command that is not over.
@@ -208,7 +223,10 @@ impl DefinitionCluster {
     /// Checks a host that has just started, before any datagram has reached it (S24).
     pub(super) fn check_start(&mut self, host: usize, saved: Definitions) -> Result<(), Box<Violation>> {
         let gossip = self.world.nodes[host].engine().expect("it has just started");
-        if !current_versions(gossip.definitions()).eq(current_versions(&saved)) {
+        if !current_versions(gossip.definitions())
+            .map(|entry| entry.id())
+            .eq(current_versions(&saved).map(|entry| entry.id()))
+        {
             return Err(self.blame(host, ("S24", "starts with other definitions than it has saved".to_owned())));
         }
 

@@ -4,20 +4,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_control::api::ChangeSource;
+use overlay_control::api::{ChangeSet, ChangeSource, Pruning};
+use overlay_definitions::proposal::{Proposal, check_pruning};
+use overlay_definitions::trial::{Verdict, end_trials};
 use overlay_director::Now;
-use overlay_director::definitions::{Proposal, Verdict, end_trials};
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_routing::gossip::{Delivery, Gossip};
 use overlay_wire::HostId;
 use overlay_wire::definition::{Key, Kind};
 
 use super::model::{Case, Model};
-use super::texts::{MODULUS, number_in, text_of};
+use super::texts::{MODULUS, number_at, policy_on_trial, text_of};
 use crate::sim::machine::HostConfig;
 
 /// The length of a trial.
-const TRIAL: Duration = Duration::from_secs(4);
+pub(super) const TRIAL: Duration = Duration::from_secs(4);
 
 /// The purpose of a command.
 #[derive(Debug, Clone)]
@@ -27,6 +28,8 @@ pub(crate) enum Intent {
     /// The same on trial.
     Try(Vec<Key>, u8),
     Remove(Vec<Key>),
+    /// Writes one definition, and removes all others of its kind.
+    Prune(Key),
     EndTrials(Verdict),
     /// Accepts all losses.
     Accept,
@@ -83,6 +86,11 @@ impl Command {
                 Step::AwaitLock(gossip.definitions().clone())
             }
             Step::AwaitLock(_) if !gossip.may_write(now.instant) => return Progress::Running,
+            Step::AwaitLock(read) if self.intent.has_missed_one(read, gossip.definitions()) => {
+                model.cases.push(Case::Retried);
+                gossip.release_write_lock();
+                Step::Read
+            }
             Step::AwaitLock(read) => Step::Sign(self.intent.edits(read, gossip.definitions(), now.unix_ms)),
             Step::Sign(edits) if edits.is_empty() => return Progress::Unchanged,
             Step::Sign(edits) => match gossip.sign_edits(edits.clone(), now.unix_ms) {
@@ -125,6 +133,16 @@ impl Command {
 }
 
 impl Intent {
+    /// Whether the daemon refuses it, because a definition that it would have to remove has come after it `read` them.
+    fn has_missed_one(&self, read: &Definitions, newest: &Definitions) -> bool {
+        let Self::Prune(key) = self else { return false };
+        let changes = ChangeSet { changes: Vec::new(), trial_ms: None, source: ChangeSource::File };
+        let kept = keys_in_force(read, key.kind).cloned().collect();
+
+        let request = Pruning { changes, kinds: Some(vec![key.kind]), kept };
+        check_pruning(&request, keys_in_force(newest, key.kind)).is_err()
+    }
+
     /// Returns its edits. `overlayctl` makes them from what it has `read`, and the daemon from the `newest` definitions.
     fn edits(&self, read: &Definitions, newest: &Definitions, now_ms: u64) -> Vec<Edit> {
         let proposal = |base: &Definitions| Proposal {
@@ -139,9 +157,15 @@ impl Intent {
             Self::Increase(keys, amount) => increase(&proposal(read), keys, *amount),
             Self::Try(keys, amount) => {
                 let trial_ms = Some(TRIAL.as_millis() as u64);
-                increase(&Proposal { trial_ms, ..proposal(read) }, keys, *amount)
+                let changes = keys.iter().map(|key| (key.clone(), None)).collect();
+                increase(&Proposal { trial_ms, changes, ..proposal(read) }, keys, *amount)
             }
             Self::Remove(keys) => keys.iter().filter_map(|key| proposal(newest).edit(key, None)).collect(),
+            Self::Prune(key) => {
+                let others = keys_in_force(read, key.kind).filter(|other| *other != key);
+                let removals = others.filter_map(|other| proposal(read).edit(other, None));
+                removals.chain(increase(&proposal(read), std::slice::from_ref(key), 1)).collect()
+            }
             Self::EndTrials(verdict) => end_trials(newest, &Kind::ALL, *verdict, now_ms),
             Self::Accept => newest.lost(now_ms).map(|lost| dismissal(lost)).collect(),
             Self::Restore => {
@@ -156,10 +180,22 @@ impl Intent {
 fn increase(proposal: &Proposal, keys: &[Key], amount: u8) -> Vec<Edit> {
     let mut edits = Vec::new();
     for key in keys {
-        let number = proposal.current.text(key, proposal.now_ms).map_or(0, |text| number_in(key.kind, text));
-        edits.extend(proposal.edit(key, Some(text_of(key.kind, (number + amount) % MODULUS))));
+        let number = (number_at(&proposal.current, key, proposal.now_ms).unwrap_or(0) + amount) % MODULUS;
+        edits.extend(match proposal.trial_end_ms() {
+            Some(end_ms) if key.kind == Kind::POLICY => {
+                let text = policy_on_trial(number, &proposal.current, proposal.now_ms, end_ms);
+                Proposal { trial_ms: None, ..proposal.clone() }.edit(key, Some(text))
+            }
+            // A grant has no number, so its trial ends it or gives it.
+            Some(_) if key.kind == Kind::GRANT && proposal.current_text(key).is_some() => proposal.edit(key, None),
+            _ => proposal.edit(key, Some(text_of(key.kind, number))),
+        });
     }
     edits
+}
+
+fn keys_in_force(definitions: &Definitions, kind: Kind) -> impl Iterator<Item = &Key> {
+    definitions.of_kind(kind).filter(|entry| entry.text_at(u64::MAX).is_some()).map(|entry| entry.key())
 }
 
 fn dismissal(lost: &Entry) -> Edit {

@@ -8,7 +8,7 @@ use overlay_routing::gossip::Gossip;
 use overlay_wire::definition::{Kind, VersionId};
 use overlay_wire::packet::protocol;
 
-use super::texts::{MODULUS, denied_port, edge_address, key_of, network_pool, text_of};
+use super::texts::{MODULUS, denied_port, edge_address, key_of, network_pool, number_at};
 use crate::sim::cast::{self, AUTHORS};
 use crate::sim::machine::Machine;
 use crate::sim::violation::Broken;
@@ -30,7 +30,7 @@ pub(super) struct DirectorCheck {
 #[derive(Clone, PartialEq)]
 struct Stored {
     version: Option<VersionId>,
-    text: Option<String>,
+    number: Option<u8>,
 }
 
 impl DirectorCheck {
@@ -45,15 +45,15 @@ impl DirectorCheck {
             let current = gossip.definitions().current(&key_of(kind));
             let stored = Stored {
                 version: current.map(|entry| entry.id()),
-                text: current.and_then(|entry| entry.text_at(now_ms)).map(str::to_owned),
+                number: number_at(gossip.definitions(), &key_of(kind), now_ms),
             };
             if self.previous.insert(kind, stored.clone()).is_some_and(|previous| previous != stored) {
                 continue;
             }
 
-            let found = number_in_force(kind, gossip, machine).map(|number| text_of(kind, number));
-            if found != stored.text {
-                return Err(("S26", format!("has {found:?} in force as {}, not {:?}", key_of(kind), stored.text)));
+            let found = number_in_force(kind, gossip, machine);
+            if found != stored.number {
+                return Err(("S26", format!("has {found:?} in force as {}, not {:?}", key_of(kind), stored.number)));
             }
         }
         Ok(())

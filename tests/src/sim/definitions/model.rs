@@ -22,10 +22,12 @@ pub(crate) enum Case {
     Restored,
     Destroyed,
     Stranded,
+    LateArrival,
+    RestartOnTrial,
 }
 
 impl Case {
-    pub(crate) const ALL: [Self; 9] = [
+    pub(crate) const ALL: [Self; 11] = [
         Self::Acknowledged,
         Self::Retried,
         Self::DiskFull,
@@ -35,6 +37,8 @@ impl Case {
         Self::Restored,
         Self::Destroyed,
         Self::Stranded,
+        Self::LateArrival,
+        Self::RestartOnTrial,
     ];
 
     pub(crate) fn label(self) -> &'static str {
@@ -48,6 +52,8 @@ impl Case {
             Self::Restored => "commands that restored a loss",
             Self::Destroyed => "changes gone with every disk that confirmed them",
             Self::Stranded => "versions of a revoked author named as local",
+            Self::LateArrival => "hosts that first heard of a trial after its end",
+            Self::RestartOnTrial => "restarts during a trial, with a clock that went back",
         }
     }
 }
@@ -99,7 +105,7 @@ impl Model {
         versions_of(definitions, entry.key()).iter().any(|held| held.id() == entry.id() || self.replaces(held, entry))
     }
 
-    /// Checks a step of a host's definitions (S19, S21).
+    /// Checks a step of a host's definitions (S19, S21, S27).
     pub(super) fn check_step(&self, before: &Definitions, after: &Definitions, now_ms: u64) -> Result<(), Broken> {
         let named: BTreeSet<VersionId> = after.lost(now_ms).map(|entry| entry.id()).collect();
         for entry in all_versions(after) {
@@ -116,6 +122,14 @@ impl Model {
                 (false, true) => return Err(("S21", format!("names the false loss of {version:?}"))),
                 _ => {}
             }
+        }
+
+        // No clock reads zero, so these trials have been ended for good.
+        let lapsed: BTreeSet<u64> =
+            all_versions(before).filter(|entry| entry.has_lapsed(0)).filter_map(|entry| entry.trial_id()).collect();
+        let mut running = all_versions(after).filter(|entry| entry.trial_end_ms(0).is_some());
+        if let Some(entry) = running.find(|entry| entry.trial_id().is_some_and(|id| lapsed.contains(&id))) {
+            return Err(("S27", format!("tries {:?} again", entry.version())));
         }
 
         if let Some(dropped) = all_versions(before).find(|entry| !self.includes(after, entry)) {

@@ -184,3 +184,43 @@ fn catalogue_without_a_stored_service_breaks_s26() {
     cluster.world.nodes[OBSERVER].machine.as_mut().unwrap().catalogue = Arc::default();
     assert_breaks(cluster.run_for(2 * SECOND), "S26", "the service shop");
 }
+
+#[test]
+fn trial_that_runs_again_breaks_s27() {
+    let mut cluster = cluster();
+    run(&mut cluster, 0, Intent::Try(vec![site()], 1));
+    let running = gossip(&mut cluster, 0).definitions().clone();
+    cluster.run_for(5 * SECOND).unwrap();
+    let lapsed = gossip(&mut cluster, 0).definitions().clone();
+
+    assert_eq!(cluster.model.check_step(&running, &lapsed, 1), Ok(()));
+    assert_eq!(cluster.model.check_step(&lapsed, &running, 1).unwrap_err().0, "S27");
+}
+
+#[test]
+fn hosts_that_go_by_their_wall_clocks_break_s27() {
+    require_trial_ends(&mut cluster()).unwrap();
+
+    // Nobody asks a member of an older release how much time is left.
+    let mut cluster = cluster();
+    for host in 0..MIN_HOSTS - 1 {
+        let mut own = crate::sim::cast::own_host(host);
+        own.features |= overlay_wire::gossip::body::FEATURE_DEFINITIONS;
+        let now = cluster.now(host).instant;
+        gossip(&mut cluster, host).set_own_host(own, now).unwrap();
+        cluster.world.drain(host).unwrap();
+    }
+    cluster.run_for(5 * SECOND).unwrap();
+    assert_breaks(require_trial_ends(&mut cluster), "S27", "a trial");
+}
+
+#[test]
+fn files_on_both_sides_of_a_partition_break_s28() {
+    let mut cluster = cluster();
+    require_one_prune(&mut cluster).unwrap();
+    run(&mut cluster, 0, Intent::Prune(key_of(Kind::SETTINGS)));
+
+    isolate_second_author(&mut cluster);
+    cluster.world.plan(cluster.world.now() + 20 * SECOND, Fault::Heal);
+    assert_breaks(require_one_prune(&mut cluster), "S28", "file-1");
+}

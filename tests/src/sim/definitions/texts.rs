@@ -3,12 +3,14 @@
 use std::net::IpAddr;
 
 use overlay_director::StoredText;
+use overlay_routing::definitions::Definitions;
 use overlay_routing::policy::stored;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::device::Device;
 use overlay_wire::edge::{Egress, Exit, Public};
 use overlay_wire::gossip::NetworkOptions;
-use overlay_wire::membership::{PolicyDocument, PolicyMade};
+use overlay_wire::membership::document::PreviousPolicy;
+use overlay_wire::membership::{PolicyDocument, PolicyMade, PolicyTrial};
 use overlay_wire::service::Definition;
 use overlay_wire::{HostId, Prefix};
 use serde::Serialize;
@@ -34,7 +36,7 @@ pub(crate) fn key_of(kind: Kind) -> Key {
 pub(super) fn text_of(kind: Kind, number: u8) -> String {
     let hosts = vec![cast::own_host(0).name];
     match kind {
-        Kind::POLICY => policy_text(number),
+        Kind::POLICY => policy_text(number, None),
         Kind::NETWORK => to_json(&NetworkOptions { pool: vec![network_pool(number)], ..NetworkOptions::default() }),
         Kind::SERVICE => to_json(&Definition { panic_threshold: number, ..Definition::default() }),
         Kind::PUBLIC_ADDRESS => {
@@ -60,9 +62,34 @@ pub(super) fn text_of(kind: Kind, number: u8) -> String {
     }
 }
 
-/// Returns the number that a text holds.
-pub(super) fn number_in(kind: Kind, text: &str) -> u8 {
-    (0..MODULUS).find(|number| text_of(kind, *number) == text).expect("hosts hold only texts that commands wrote")
+/// Returns the number in force of a definition.
+pub(super) fn number_at(definitions: &Definitions, key: &Key, now_ms: u64) -> Option<u8> {
+    let entry = definitions.current(key)?;
+    let text = entry.text_at(now_ms)?;
+    if key.kind != Kind::POLICY {
+        return Some(number_that(|number| text_of(key.kind, number) == text));
+    }
+
+    let document = PolicyDocument::parse(&stored::read(entry).text).expect("a command wrote it");
+    let rules = match document.trial {
+        Some(trial) if entry.has_lapsed(now_ms) => trial.previous?.rules,
+        _ => document.rules?,
+    };
+    Some(number_that(|number| policy_rules(number) == rules))
+}
+
+/// Returns the text of a policy on trial. It has the rules to which it goes back inside it.
+pub(super) fn policy_on_trial(number: u8, current: &Definitions, now_ms: u64, end_ms: u64) -> String {
+    let revision = current.current(&stored::key()).map_or(0, |entry| entry.version().rank);
+    let before = number_at(current, &stored::key(), u64::MAX);
+    let previous = before.map(|number| PreviousPolicy { revision, rules: policy_rules(number) });
+
+    let written = now_ms.div_ceil(1000);
+    policy_text(number, Some(PolicyTrial { seconds: (end_ms / 1000 - written) as u32, written, previous }))
+}
+
+fn number_that(fits: impl Fn(u8) -> bool) -> u8 {
+    (0..MODULUS).find(|number| fits(*number)).expect("hosts hold only texts that commands wrote")
 }
 
 pub(super) fn network_pool(number: u8) -> Prefix {
@@ -77,9 +104,12 @@ pub(super) fn denied_port(number: u8) -> u16 {
     1000 + u16::from(number)
 }
 
-fn policy_text(number: u8) -> String {
-    let rules = format!("default members\ndeny tcp/{} from any to any\n", denied_port(number));
-    let document = PolicyDocument { made: PolicyMade::Applied, rules: Some(rules), trial: None };
+fn policy_rules(number: u8) -> String {
+    format!("default members\ndeny tcp/{} from any to any\n", denied_port(number))
+}
+
+fn policy_text(number: u8, trial: Option<PolicyTrial>) -> String {
+    let document = PolicyDocument { made: PolicyMade::Applied, rules: Some(policy_rules(number)), trial };
     stored::content(&document.emit().expect("the rules are short")).text.expect("a document is no removal")
 }
 

@@ -1,18 +1,19 @@
 //! The contract for definitions of all kinds, over many seeds.
 //!
 //! Each seed begins with concurrent commands in a healthy cluster. Random commands and faults follow. Then the faults end, the hosts
-//! have to agree, and the cost of one change is measured.
+//! have to agree, and the cost of one change is measured. Two files are then applied at once, and a trial meets wrong clocks.
 
 use std::time::Duration;
 
-use overlay_director::definitions::Verdict;
+use overlay_definitions::trial::Verdict;
 use overlay_wire::definition::{Key, Kind};
 
 use super::Request;
 use crate::sim::cast::AUTHORS;
 use crate::sim::definitions::{
     AGREEMENT_TIMEOUT, Case, DefinitionCluster, Intent, MAX_CHANGE_BYTES, MIN_HOSTS, Snapshot, attack, key_of,
-    reinstall_forger, require_agreement, require_all_count, require_cheap_change,
+    reinstall_forger, require_agreement, require_all_count, require_cheap_change, require_one_prune,
+    require_trial_ends,
 };
 use crate::sim::fault::Fault;
 use crate::sim::link::{below, fraction};
@@ -48,6 +49,8 @@ pub(super) fn run(request: &Request) -> Result<Outcome, Box<Violation>> {
         slowest = slowest.max(require_agreement(&mut cluster)?);
         cluster.run_for(PUSH_TIME)?;
         most_bytes = most_bytes.max(require_cheap_change(&mut cluster)?);
+        require_one_prune(&mut cluster)?;
+        require_trial_ends(&mut cluster)?;
         cases.append(&mut cluster.model.cases);
         virtual_seconds += cluster.world.now().as_secs_f64();
         fingerprint ^= cluster.world.fingerprint();
@@ -143,8 +146,7 @@ impl Scenario {
         let amount = 1 + self.below(3) as u8;
         match self.below(14) {
             0 | 1 => Intent::Remove(keys),
-            // The policy has its trials inside its text, where the store does not see them.
-            2..=4 if !keys.contains(&key_of(Kind::POLICY)) => Intent::Try(keys, amount),
+            2..=4 => Intent::Try(keys, amount),
             5 => Intent::EndTrials(Verdict::Confirm),
             6 => Intent::EndTrials(Verdict::Rollback),
             7 => Intent::Accept,

@@ -70,7 +70,8 @@ impl World {
 
     /// A host's wall clock, in milliseconds since 1970.
     pub(crate) fn unix_ms(&self, index: usize) -> u64 {
-        WALL_CLOCK_START + (self.now + self.nodes[index].ahead).as_millis() as u64
+        let node = &self.nodes[index];
+        (WALL_CLOCK_START + (self.now + node.ahead).as_millis() as u64).saturating_add_signed(node.wall_error_ms)
     }
 
     /// Lets a host's director decide, and checks what must always hold.

@@ -157,7 +157,7 @@ fn restart_of_either_daemon_fails_no_request() -> Result<()> {
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
-fn streams_outlast_their_rules_and_end_with_their_host_or_instance() -> Result<()> {
+fn streams_outlast_their_rules_and_their_instance_and_end_with_their_host() -> Result<()> {
     let Some(mesh) = own_mesh("mw", "wireguard") else { return Ok(()) };
     let served = Served::start(mesh)?;
     let mesh = &served.mesh;
@@ -181,7 +181,11 @@ fn streams_outlast_their_rules_and_end_with_their_host_or_instance() -> Result<(
     assert!(streams.iter_mut().all(Wire::echoes));
 
     mesh.ctl("h2", &format!("instance rm {}", served.backend.id))?;
-    assert!(streams.iter_mut().all(Wire::ends));
+    let is_gone = || mesh.ctl("h1", "instance list").ok().filter(|list| !list.contains(&served.backend.id));
+    wait_for("the removal to be known", MAX_WAIT, is_gone)?;
+    // The packet path resets other connections of a removed instance within this time.
+    std::thread::sleep(std::time::Duration::from_secs(2));
+    assert!(streams.iter_mut().all(Wire::echoes));
     Ok(())
 }
 

@@ -5,6 +5,7 @@ mod gateways;
 mod grants;
 mod promotion;
 mod rebuilt;
+mod recipes;
 mod restored;
 mod services;
 mod stored_grants;

@@ -66,3 +66,36 @@ fn wider_grant_from_a_file_ends_with_its_trial() {
     assert_eq!(apply(&lab, "192.168.0.0/16 to h3", Some(3000)).changed.len(), 2);
     wait_networks(&lab, &["192.168.1.0/24"]);
 }
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn grants_on_trial_go_back_while_the_issuer_is_cut_off() {
+    const FILE: &str = "/run/overlay/cluster.toml";
+    let Some(lab) = cluster("grcut", 3) else { return };
+    let _logs = lab.lab.logs_on_failure();
+    lab.lab.expect_problems(&["CLAIM_REFUSED"]);
+    let wait_routed = |expected: &str| {
+        let routes =
+            || lab.status("h2").ok()?.peers.into_iter().find(|peer| peer.name == "h3").map(|peer| peer.subnets);
+        let networks =
+            || Some(routes()?.iter().map(ToString::to_string).filter(|it| it.starts_with("192.")).collect::<Vec<_>>());
+        wait_for(&format!("{expected} alone"), LIMIT, || networks().filter(|networks| *networks == [expected]))
+            .unwrap();
+    };
+
+    lab.lab.ctl_ok("h1", &["route", "grant", "192.168.7.0/24", "h3"]).unwrap();
+    for network in ["192.168.7.0/24", "192.168.8.0/24"] {
+        lab.lab.ctl_ok("h3", &["route", "add", network]).unwrap();
+    }
+    wait_routed("192.168.7.0/24");
+
+    std::fs::write(lab.lab.host("h1").unwrap().path(FILE), "[[grant]]\nprefix = '192.168.8.0/24'\nmember = 'h3'")
+        .unwrap();
+    lab.lab.ctl_ok("h1", &["apply", FILE, "--prune", "--confirm", "10s"]).unwrap();
+    wait_routed("192.168.8.0/24");
+    lab.lab.cut("h1").unwrap();
+    wait_routed("192.168.7.0/24");
+
+    lab.lab.heal("h1").unwrap();
+    wait_networks(&lab, &["192.168.7.0/24"]);
+}

@@ -1,6 +1,6 @@
 //! Bodies over requests and the definitions of sites.
 
-use overlay_definitions::file;
+use overlay_definitions::file::{self, ClusterFile};
 use overlay_routes::{Site, forwarded, normalise, proxy_protocol};
 
 const SITE: &str =
@@ -49,8 +49,9 @@ fn route_as_sent(site: &Site, mut head: http::request::Parts) {
 /// The file of sites: whatever is accepted is written out as a file that means the same.
 pub fn sites(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
-    match file::parse(text) {
-        Ok(definitions) => assert_eq!(file::parse(&file::emit(&definitions)), Ok(definitions)),
-        Err(faults) => assert!(faults.iter().all(|fault| !fault.why.is_empty()) && !faults.is_empty()),
-    }
+    let first = ClusterFile::parse_site_file(text);
+    assert!(first.mistakes.iter().all(|mistake| !mistake.fault.why.is_empty()));
+
+    let second = ClusterFile::parse_site_file(&file::emit(&first.definitions));
+    assert_eq!((second.mistakes, second.definitions), (Vec::new(), first.definitions));
 }

@@ -39,8 +39,14 @@ impl Kind {
     pub const DEVICE: Self = Self(12);
     /// A named set of keys that sites share.
     pub const SETTINGS: Self = Self(13);
+    /// The subnets and labels that a host gets when it is invited under a name.
+    pub const HOST: Self = Self(14);
 
-    /// The kinds that administrators define.
+    /// The kinds of sites and the mesh.
+    pub const HTTP: [Self; 6] =
+        [Self::PROXY, Self::SITE, Self::DELEGATION, Self::SERVICE_RULES, Self::MESH, Self::SETTINGS];
+
+    /// The kinds that take effect in a running cluster.
     pub const ALL: [Self; 13] = [
         Self::POLICY,
         Self::NETWORK,
@@ -74,11 +80,28 @@ impl Kind {
             Self::MESH => "mesh",
             Self::DEVICE => "device",
             Self::SETTINGS => "settings",
+            Self::HOST => "host",
             _ => "definition",
         }
     }
 
-    /// Returns the subject under which sites and the mesh know this kind.
+    /// Returns the word that stands before a name in messages about sites and the mesh.
+    #[must_use]
+    pub fn noun(self) -> &'static str {
+        match self {
+            Self::SERVICE_RULES => "service",
+            Self::SETTINGS => "set of settings",
+            kind => kind.name(),
+        }
+    }
+
+    /// Whether it is one of [`Self::HTTP`].
+    #[must_use]
+    pub fn is_http(self) -> bool {
+        Self::HTTP.contains(&self)
+    }
+
+    /// Returns the subject under which the SITES document and the requests about sites know this kind.
     #[must_use]
     pub fn subject(self) -> Option<Subject> {
         match self {

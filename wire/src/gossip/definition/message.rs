@@ -63,6 +63,8 @@ pub enum Request {
     List(Subtree),
     /// One chunk of an encoded version, by its number.
     Fetch(VersionId, u16),
+    /// The time that a trial has left. The trial is named by the end that its versions state.
+    Trial(u64),
 }
 
 /// The response to a [`Request`].
@@ -81,6 +83,8 @@ pub enum Response {
     },
     /// The member no longer has the version.
     Gone,
+    /// The milliseconds until a trial ends, or zero after that; `None` if the member does not know.
+    TimeLeft(Option<u32>),
 }
 
 /// The reply that an offer asks for.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use overlay_control::api::Done;
 use overlay_control::{ApiError, Code, first_names};
+use overlay_definitions::older;
 use overlay_director::definitions::{Proposal, Review};
 use overlay_director::networks::{
     self, Correction, MAX_DEFINED_NETWORKS, StoredNetwork, Surroundings, defined_networks,
@@ -14,7 +15,6 @@ use overlay_routing::networks::NetworkClaim;
 use overlay_wire::Prefix;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::gossip::NetworkOptions;
-use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
 use tokio::sync::Mutex;
 
 use crate::changes::director_handle::{Change, DirectorHandle};
@@ -102,7 +102,7 @@ impl DefinedNetworks {
         let claims = &view.networks.get(name)?.said;
         let can_end_it = |claim: &NetworkClaim| {
             let member = claim.host.and_then(|host| view.member(host));
-            claim.decides && member.is_none_or(|member| !member.lacks(FEATURE_DEFINITIONS))
+            claim.decides && member.is_none_or(|member| !older::lacks_store(member))
         };
 
         if claims.is_empty() {

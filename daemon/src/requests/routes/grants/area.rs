@@ -98,7 +98,8 @@ impl GrantArea {
 
         let config = requests.settings.config.load();
         let overlay: Vec<_> = config.overlay.pool.iter().chain(&config.services.cidr).copied().collect();
-        let plan = requests.grant_table(&proposal.current, proposal.now_ms).plan(&changes, &overlay, proposal.trial_ms);
+        let trial_ms = proposal.trial_end_ms().map(|end_ms| end_ms - proposal.now_ms);
+        let plan = requests.grant_table(&proposal.current, proposal.now_ms).plan(&changes, &overlay, trial_ms);
         review.edits = plan.edits;
 
         for (name, gateways) in plan.gateways {

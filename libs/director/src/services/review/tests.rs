@@ -7,7 +7,7 @@ use overlay_wire::definition::{Author, Content};
 use overlay_wire::gossip::services::{HostZone, TimedDefinition};
 
 use super::*;
-use crate::stored::configured_text;
+use overlay_definitions::stored::configured_text;
 
 type Texts = BTreeMap<Key, Option<String>>;
 

@@ -78,8 +78,7 @@ impl<'a> Guard<'a> {
             add(&host.name, host.presence.host_addresses.as_deref().unwrap_or_default());
         }
 
-        let texts =
-            store.of_kind(Kind::PUBLIC_ADDRESS).filter_map(|entry| entry.version().content.text_at(here.now_ms));
+        let texts = store.of_kind(Kind::PUBLIC_ADDRESS).filter_map(|entry| entry.text_at(here.now_ms));
         let parsed = texts.filter_map(|text| serde_json::from_str::<Public>(text).ok());
         let public = parsed.flat_map(|public| public.addresses).collect();
         Self { here, proxies, hosts, own_ports: &inputs.daemon_ports, public }

@@ -1,7 +1,6 @@
 //! Public addresses and egress rules in the records and the state file of releases up to 0.3.0.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use overlay_routing::definitions::Import;
 use overlay_routing::gossip::{MemberView, Mirror};
@@ -10,12 +9,9 @@ use overlay_wire::definition::{Author, Kind};
 use overlay_wire::edge::{EdgeDefinition, Purpose};
 use overlay_wire::gossip::edge::{EdgeDefinitions, TimedEdgeDefinition};
 
-use crate::Step;
-use crate::stored::{ParsedDefinitions, edge_key, import_of, is_news, plain_versions};
-use crate::turn::Turn;
-
-/// The interval at which a version from a fast clock is tried again.
-const EARLY_RETRY: Duration = Duration::from_secs(1);
+use super::Exchange;
+use super::timed::{import_of, is_news, plain_versions};
+use crate::stored::{ParsedDefinitions, edge_key};
 
 /// Returns the imports for the state file of the host `holder`.
 #[must_use]
@@ -24,15 +20,16 @@ pub fn edge_imports(book: &Book, holder: &Author) -> Vec<Import> {
     versions.map(|((purpose, name), version)| import_of(edge_key(purpose, &name), &version, holder.clone())).collect()
 }
 
-/// Imports the news in a member's records, if it is an older author.
-pub(super) fn import(
-    turn: &mut Turn<'_>,
+/// Imports the news in a member's records, if it is an older author. Returns whether some are from a fast clock, and have to be
+/// tried again.
+pub fn import(
+    here: &mut Exchange<'_>,
     known: &ParsedDefinitions<EdgeDefinition>,
     member: &MemberView,
     versions: &BTreeMap<DefinitionKey, TimedEdgeDefinition>,
-) {
-    if !turn.gossip.is_older_author(member.host) {
-        return;
+) -> bool {
+    if !here.gossip.is_older_author(member.host) {
+        return false;
     }
 
     let mut imports = Vec::new();
@@ -43,34 +40,31 @@ pub(super) fn import(
         }
     }
 
-    if imports.iter().any(|import| import.is_early(turn.unix_ms)) {
-        turn.agenda.mark_at(Step::Edge, turn.now + EARLY_RETRY);
-    }
+    let has_early = imports.iter().any(|import| import.is_early(here.unix_ms));
     if !imports.is_empty() {
-        turn.gossip.import_definitions(imports, turn.unix_ms, turn.now);
+        here.gossip.import_definitions(imports, here.unix_ms, here.now);
     }
+    has_early
 }
 
-/// Publishes and saves the definitions in force in the older formats.
-pub(super) fn export(turn: &mut Turn<'_>, known: &ParsedDefinitions<EdgeDefinition>) {
+/// Publishes the definitions in force in the older formats, and returns the contents of the state file.
+pub fn export(here: &mut Exchange<'_>, known: &ParsedDefinitions<EdgeDefinition>) -> Book {
     let mut versions = BTreeMap::new();
-    for version in plain_versions(known, turn.unix_ms) {
+    for version in plain_versions(known, here.unix_ms) {
         let key = version.entry.key();
         let purpose = if key.kind == Kind::EGRESS { Purpose::Egress } else { Purpose::Public };
         versions.insert((purpose, key.name.clone()), version.timed.clone());
     }
     let book = Book::from_versions(versions, |(purpose, name)| {
-        known.versions[&edge_key(*purpose, name)].entry.version().author.host == turn.gossip.host_id()
+        known.versions[&edge_key(*purpose, name)].entry.version().author.host == here.gossip.host_id()
     });
 
-    let published = match turn.gossip.mirror() {
+    let published = match here.gossip.mirror() {
         Mirror::Nothing => BTreeMap::new(),
         Mirror::Own => book.own(),
         Mirror::All => book.all(),
     };
-    turn.gossip.publish_table::<EdgeDefinitions>(&published, &[], turn.now);
+    here.gossip.publish_table::<EdgeDefinitions>(&published, &[], here.now);
 
-    let mut saved = turn.host.edge_book().lock();
-    turn.out.has_new_edge_definitions |= saved.all() != book.all();
-    *saved = book;
+    book
 }

@@ -1,21 +1,62 @@
-//! Finds the changes after which a host of 0.3.0 would have to close a site, because it does not know one of its keys.
+//! Keeps changes from closing a site on a host that does not know one of its keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_control::{ApiError, Code, first_names};
-use overlay_routes::{ProxyDefinition, site, stand_in};
+use overlay_routes::{ProxyDefinition, site};
 use overlay_routing::definitions::Edit;
+use overlay_routing::gossip::MemberView;
 use overlay_wire::definition::{Key, Kind};
-use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_MESH};
+use overlay_wire::gossip::body::FEATURE_MESH;
 use overlay_wire::gossip::sites::Subject;
 use serde_json::Value;
 
-use super::Surroundings;
-use crate::definitions::{Proposal, Review};
+use super::meaning::without_keys_of_0_5;
+use super::sites::texts;
+use super::{is_before_0_5, lacks_store, stand_in};
+use crate::proposal::{Proposal, Review};
 
-/// Refuses the first newer key of a definition that an older host serves, and warns of those that are closed there anyway.
-pub(super) fn check(proposal: &Proposal, here: &Surroundings<'_>, review: &mut Review) {
-    let older = OlderHosts::new(proposal, here);
+/// Fits a review's edits of sites and the mesh to the members' releases.
+pub fn check(proposal: &Proposal, members: &[MemberView], review: &mut Review) {
+    spare_0_4(proposal, members, review);
+    check_0_3(proposal, members, review);
+}
+
+/// Leaves out the keys that 0.4.0 lacks, while a member runs it. That release reads the store itself, so it can get no stand-in.
+fn spare_0_4(proposal: &Proposal, members: &[MemberView], review: &mut Review) {
+    let older = members.iter().filter(|member| is_before_0_5(member) && !lacks_store(member));
+    let hosts = first_names(older.map(|member| &member.name));
+    if hosts.is_empty() {
+        return;
+    }
+
+    let mut names = BTreeSet::new();
+    for edit in &mut review.edits {
+        let Edit::Write { key, content, .. } = edit else { continue };
+        if proposal.current.text(key, proposal.now_ms).and_then(without_keys_of_0_5).is_some() {
+            continue;
+        }
+
+        for text in texts(content) {
+            if let Some(reduced) = without_keys_of_0_5(text) {
+                *text = reduced;
+                names.insert(key.name.clone());
+            }
+        }
+    }
+
+    if !names.is_empty() {
+        review.notes.push(format!(
+            "warning: `return_url` and `drain_timeout` are left out of {}, because {hosts} would refuse all its requests; \
+             upgrade there, and set them again",
+            first_names(names)
+        ));
+    }
+}
+
+/// Refuses the first newer key of a definition that a host of 0.3.0 serves, and warns of those that are closed there anyway.
+fn check_0_3(proposal: &Proposal, members: &[MemberView], review: &mut Review) {
+    let older = OlderHosts::new(proposal, members);
     if older.all.is_empty() {
         return;
     }
@@ -65,9 +106,8 @@ struct OlderHosts<'a> {
 }
 
 impl<'a> OlderHosts<'a> {
-    fn new(proposal: &'a Proposal, here: &Surroundings<'a>) -> Self {
-        let older =
-            here.view.members.iter().filter(|member| member.lacks(FEATURE_DEFINITIONS) && !member.lacks(FEATURE_MESH));
+    fn new(proposal: &'a Proposal, members: &'a [MemberView]) -> Self {
+        let older = members.iter().filter(|member| lacks_store(member) && !member.lacks(FEATURE_MESH));
         let all: BTreeSet<&str> = older.map(|member| member.name.as_str()).collect();
 
         let mut proxies = BTreeMap::new();

@@ -7,26 +7,26 @@ use overlay_wire::definition::{Author, Content, Key};
 use overlay_wire::gossip::services::Timed;
 use overlay_wire::service::is_service_name;
 
-use super::{ParsedDefinitions, ParsedVersion, StoredText};
+use crate::stored::{ParsedDefinitions, ParsedVersion, StoredText};
 
 /// The most removals in the older formats, whose room is limited. Older releases keep as many.
 const MAX_REMOVALS: usize = 1024;
 
 /// Whether an older release's version may be news, rather than outdated or an echo of the version in force.
-pub(crate) fn is_news<T: StoredText>(known: &ParsedDefinitions<T>, key: &Key, version: &Timed<T>) -> bool {
+pub(super) fn is_news<T: StoredText>(known: &ParsedDefinitions<T>, key: &Key, version: &Timed<T>) -> bool {
     match known.versions.get(key) {
         Some(current) => version.at_ms >= current.entry.version().rank && *version != current.timed,
         None => known.source.current(key).is_none_or(|unreadable| version.at_ms > unreadable.version().rank),
     }
 }
 
-pub(crate) fn import_of<T: StoredText>(key: Key, version: &Timed<T>, author: Author) -> Import {
+pub(super) fn import_of<T: StoredText>(key: Key, version: &Timed<T>, author: Author) -> Import {
     let content = Content { text: version.definition.as_ref().map(T::to_text), trial: None };
     Import { key, rank: version.at_ms, content, author }
 }
 
 /// Returns the versions for the older formats: all definitions, and the newest removals.
-pub(crate) fn plain_versions<T>(known: &ParsedDefinitions<T>, now_ms: u64) -> Vec<&ParsedVersion<T>> {
+pub(super) fn plain_versions<T>(known: &ParsedDefinitions<T>, now_ms: u64) -> Vec<&ParsedVersion<T>> {
     let (mut versions, mut removals): (Vec<_>, Vec<_>) =
         known.versions.values().partition(|version| version.timed.definition.is_some());
 

@@ -1,32 +1,36 @@
 //! Definitions in the formats of 0.3.0: the members' SITES documents, the list in the state file, and a proxy's sites.
 //!
-//! Each has a [stand-in](stand_in) for a definition that 0.3.0 cannot read.
+//! Each has a stand-in for a definition that 0.3.0 cannot read.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_control::api::{ProxyTables, SiteText};
-use overlay_routes::stand_in;
+use overlay_routes::closed::is_closed;
 use overlay_routing::definitions::{Definitions, Entry, Import};
 use overlay_routing::gossip::Mirror;
-use overlay_services::book::Definable;
+use overlay_services::book::{Book, Definable};
 use overlay_wire::HostId;
-use overlay_wire::definition::{Author, Content};
+use overlay_wire::definition::{Author, Content, Key};
 use overlay_wire::gossip::services::Timed;
 use overlay_wire::gossip::sites::{Entries, EntryKey, Subject};
 use serde::{Deserialize, Serialize};
 
-use super::{Surroundings, kinds};
+use super::requests::key_of;
+use super::stand_in;
 
 /// How often versions that cannot be imported yet are looked at.
 const RETRY_MS: u64 = 5000;
+/// The definitions of sites, proxies and delegations, as 0.3.0 keeps them.
+pub type SiteBook = Book<EntryKey, Content>;
+
 /// The file does not say which other host wrote a version.
 const UNKNOWN_HOST: HostId = HostId([0; 16]);
 const REMOVAL: Content = Content { text: None, trial: None };
 
 /// A version as an older release keeps it.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct OlderEntry {
+pub struct OlderEntry {
     key: EntryKey,
     timed: Timed<Content>,
     /// Whether it was written on this host.
@@ -34,7 +38,9 @@ pub(super) struct OlderEntry {
 }
 
 impl OlderEntry {
-    pub(super) fn into_import(self, own: &Author) -> Option<Import> {
+    /// Converts it on the host `own`, unless it is invalid.
+    #[must_use]
+    pub fn into_import(self, own: &Author) -> Option<Import> {
         let host = if self.is_own { own.host } else { UNKNOWN_HOST };
         import(&self.key, self.timed, Author { host, name: own.name.clone() })
     }
@@ -43,21 +49,24 @@ impl OlderEntry {
 /// The versions in members' documents that the store lacks. They wait while they are dated in the future, or while their
 /// publisher is not known as an older author.
 #[derive(Debug, Default)]
-pub(super) struct Importer(BTreeMap<HostId, Vec<Import>>);
+pub struct Importer(BTreeMap<HostId, Vec<Import>>);
 
 impl Importer {
-    pub(super) fn handle_entries(&mut self, host: HostId, entries: Entries) {
+    /// Takes the entries of a member's document.
+    pub fn handle_entries(&mut self, host: HostId, entries: Entries) {
         let author = Author { host, name: String::new() };
         let imports = entries.into_iter().filter_map(|(key, timed)| import(&key, timed, author.clone()));
         self.0.insert(host, imports.take(Content::MAX_ENTRIES).collect());
     }
 
     /// Takes the versions that can be imported now.
-    pub(super) fn poll_imports(
+    pub fn poll_imports(
         &mut self,
         store: &Definitions,
         older_authors: &BTreeSet<HostId>,
-        here: &Surroundings<'_>,
+        revoked: &BTreeSet<HostId>,
+        name_of: impl Fn(HostId) -> String,
+        now_ms: u64,
     ) -> Vec<Import> {
         let mut ready = Vec::new();
         for (host, pending) in &mut self.0 {
@@ -66,24 +75,27 @@ impl Importer {
                 continue;
             }
 
-            let name = here.view.member(*host).map_or_else(|| host.to_string(), |member| member.name.clone());
-            for mut import in pending.extract_if(.., |import| !import.is_early(here.now_ms)) {
+            let name = name_of(*host);
+            for mut import in pending.extract_if(.., |import| !import.is_early(now_ms)) {
                 import.author.name.clone_from(&name);
                 ready.push(import);
             }
         }
 
-        self.0.retain(|host, pending| !pending.is_empty() && !here.revoked.contains(host));
+        self.0.retain(|host, pending| !pending.is_empty() && !revoked.contains(host));
         ready
     }
 
-    pub(super) fn due_ms(&self, now_ms: u64) -> Option<u64> {
+    /// Returns the time at which to look again.
+    #[must_use]
+    pub fn due_ms(&self, now_ms: u64) -> Option<u64> {
         (!self.0.is_empty()).then_some(now_ms + RETRY_MS)
     }
 }
 
 /// Returns the definitions for this host's document.
-pub(super) fn mirrored(store: &Definitions, mirror: Mirror, own: HostId, now_ms: u64) -> Entries {
+#[must_use]
+pub fn mirrored(store: &Definitions, mirror: Mirror, own: HostId, now_ms: u64) -> Entries {
     if mirror == Mirror::Nothing {
         return Entries::new();
     }
@@ -93,8 +105,10 @@ pub(super) fn mirrored(store: &Definitions, mirror: Mirror, own: HostId, now_ms:
 }
 
 /// Returns the definitions, and as many of the latest removals as an older release has room for.
-pub(super) fn copies(store: &Definitions, own: HostId, now_ms: u64) -> Vec<OlderEntry> {
-    let mut entries: Vec<_> = kinds::entries(store).filter(|(_, entry)| !is_forgotten(entry, now_ms)).collect();
+#[must_use]
+pub fn copies(store: &Definitions, own: HostId, now_ms: u64) -> Vec<OlderEntry> {
+    let entries = crate::http_entries(store).filter(|entry| !is_forgotten(entry, now_ms));
+    let mut entries: Vec<_> = entries.filter_map(|entry| Some((entry.key().kind.subject()?, entry))).collect();
     // An older release could not open a file with a subject that it lacks.
     entries.retain(|(subject, _)| *subject != Subject::Settings);
     if entries.len() > Content::MAX_ENTRIES {
@@ -133,8 +147,14 @@ pub fn add_stand_ins(tables: &mut ProxyTables) {
     sites.extend(stand_ins);
 }
 
+/// Returns the bytes that a version takes in the document, which may exceed its own.
+#[must_use]
+pub fn published_bytes(key: &Key, content: &Content) -> usize {
+    key.kind.subject().map_or(0, |subject| for_older(subject, &key.name, content).bytes())
+}
+
 /// Returns a version as older hosts get it.
-pub(super) fn for_older(subject: Subject, name: &str, content: &Content) -> Content {
+fn for_older(subject: Subject, name: &str, content: &Content) -> Content {
     let mut content = content.clone();
     for text in texts(&mut content) {
         if let Some(stand_in) = stand_in::for_older(subject, name, text) {
@@ -144,7 +164,7 @@ pub(super) fn for_older(subject: Subject, name: &str, content: &Content) -> Cont
     content
 }
 
-fn texts(content: &mut Content) -> impl Iterator<Item = &mut String> {
+pub(super) fn texts(content: &mut Content) -> impl Iterator<Item = &mut String> {
     let before_trial = content.trial.as_mut().and_then(|trial| trial.before.as_mut());
     content.text.iter_mut().chain(before_trial)
 }
@@ -159,11 +179,11 @@ fn import(key: &EntryKey, timed: Timed<Content>, author: Author) -> Option<Impor
         match stand_in::original(key.0, text) {
             Some(original) => *text = original.to_owned(),
             // An older host has edited the stand-in. That must not replace the definition.
-            None if stand_in::is_closed(text) => return None,
+            None if is_closed(text) => return None,
             None => {}
         }
     }
-    Some(Import { key: kinds::store_key(key)?, rank: timed.at_ms, content, author })
+    Some(Import { key: key_of(key.0, &key.1)?, rank: timed.at_ms, content, author })
 }
 
 fn is_newer(import: &Import, store: &Definitions) -> bool {
@@ -172,7 +192,7 @@ fn is_newer(import: &Import, store: &Definitions) -> bool {
 }
 
 fn is_removed(entry: &Entry, now_ms: u64) -> bool {
-    kinds::is_void(&entry.version().content, now_ms)
+    entry.text_at(now_ms).is_none() && entry.trial_at(now_ms).is_none()
 }
 
 fn is_forgotten(entry: &Entry, now_ms: u64) -> bool {

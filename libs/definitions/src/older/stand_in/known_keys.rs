@@ -1,11 +1,13 @@
 //! The keys and values that release 0.3.0 reads. A key that is not listed counts as newer, so a new key needs no
 //! change here. A new kind of *value* for a listed key does.
 
+use overlay_routes::backend_url::is_url;
+use overlay_routes::closed::{items, rules, targets_under};
+use overlay_routes::site::Table;
 use overlay_wire::gossip::sites::Subject;
 use serde_json::Value;
 
-use crate::backend_url::is_url;
-use crate::site::Table;
+use crate::older::meaning::{NORMALISE_PATHS, remove_keys_of_0_5};
 
 const SITE_KEYS: [&str; 8] = ["hosts", "proxies", "http", "certificate", "client_ca", "passthrough", "ports", "rule"];
 /// The keys of a rule that have no fixed keys below them.
@@ -63,9 +65,10 @@ const PROXY_KEYS: [&str; 13] = [
 ];
 const ACME_KEYS: [&str; 5] = ["directory", "email", "ca", "challenge", "profile"];
 
-/// Removes the newer key that a site can do without: 0.3.0 normalises every path.
+/// Removes the newer keys that a site can do without. None of them guards it, since 0.3.0 normalises every path.
 pub(super) fn reduce_site(table: &mut Table) {
-    table.remove("normalise_paths");
+    table.remove(NORMALISE_PATHS);
+    remove_keys_of_0_5(table);
 }
 
 /// Removes the newer keys of a proxy. None of them guards a site.
@@ -95,15 +98,6 @@ pub(super) fn first_newer(subject: Subject, name: &str, site: &Table) -> Option<
     inherited.chain(rules(site).flatten()).find_map(|(key, value)| newer_in_rule(key, value))
 }
 
-pub(super) fn rules(site: &Table) -> impl Iterator<Item = &Table> {
-    site.get("rule").into_iter().flat_map(items).filter_map(Value::as_object)
-}
-
-/// The services and URLs that a rule names.
-pub(super) fn targets(rule: &Table) -> impl Iterator<Item = &str> {
-    rule.iter().flat_map(|(key, value)| targets_under(key, value))
-}
-
 fn newer_in_rule(key: &str, value: &Value) -> Option<String> {
     if has_newer_value(key, value) {
         return Some(key.to_owned());
@@ -129,21 +123,4 @@ fn has_newer_value(key: &str, value: &Value) -> bool {
 fn is_one_bcrypt_user(line: &str) -> bool {
     let Some((name, hash)) = line.trim().split_once(':') else { return false };
     !name.contains(char::is_control) && hash.starts_with("$2") && !hash.contains([':', '\n'])
-}
-
-fn targets_under<'a>(key: &str, value: &'a Value) -> Vec<&'a str> {
-    match (key, value) {
-        ("to", Value::Object(weights)) => weights.keys().map(String::as_str).collect(),
-        ("to", _) => items(value).iter().filter_map(Value::as_str).collect(),
-        ("mirror" | "forward_auth", _) => Vec::from_iter(value["to"].as_str()),
-        _ => Vec::new(),
-    }
-}
-
-/// The items of a list, which may be written as a single value.
-fn items(value: &Value) -> &[Value] {
-    match value {
-        Value::Array(items) => items,
-        single => std::slice::from_ref(single),
-    }
 }

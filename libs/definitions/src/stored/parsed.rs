@@ -1,10 +1,7 @@
-//! Services, public addresses and egress rules in the cluster's store: their texts, and the parsed versions in force.
-
-mod older_releases;
+//! The parsed versions in force of one type.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
@@ -13,67 +10,53 @@ use overlay_wire::definition::Key;
 use overlay_wire::gossip::services::Timed;
 use overlay_wire::service::SpecError;
 
-pub(crate) use self::older_releases::{import_of, is_news, plain_versions};
-use crate::Step;
-use crate::turn::Turn;
-pub use overlay_definitions::stored::{StoredText, edge_key, is_configured};
-pub(crate) use overlay_definitions::stored::{configured_text, invalid, malformed};
-
-/// The longest sleep during a trial. The wall clock may be set meanwhile.
-const MAX_SLEEP: Duration = Duration::from_secs(10);
+use super::StoredText;
 
 /// A version in force, with its parsed text.
 #[derive(Debug)]
-pub(crate) struct ParsedVersion<T> {
-    pub(crate) entry: Arc<Entry>,
+pub struct ParsedVersion<T> {
+    /// The version.
+    pub entry: Arc<Entry>,
     /// Its time is the one that older releases see, so that all hosts settle conflicts over addresses alike.
-    pub(crate) timed: Timed<T>,
+    pub timed: Timed<T>,
 }
 
 /// The versions in force of one type. A text is parsed only when it changes.
 #[derive(Debug)]
-pub(crate) struct ParsedDefinitions<T> {
-    pub(crate) versions: BTreeMap<Key, ParsedVersion<T>>,
-    pub(crate) unreadable: BTreeMap<Key, SpecError>,
-    source: Definitions,
-    next_trial_end_ms: Option<u64>,
+pub struct ParsedDefinitions<T> {
+    /// Those that this release can read, including removals.
+    pub versions: BTreeMap<Key, ParsedVersion<T>>,
+    /// The others.
+    pub unreadable: BTreeMap<Key, SpecError>,
+    pub(crate) source: Definitions,
 }
 
 impl<T> Default for ParsedDefinitions<T> {
     fn default() -> Self {
-        Self {
-            versions: BTreeMap::new(),
-            unreadable: BTreeMap::new(),
-            source: Definitions::default(),
-            next_trial_end_ms: None,
-        }
+        Self { versions: BTreeMap::new(), unreadable: BTreeMap::new(), source: Definitions::default() }
     }
 }
 
 impl<T: StoredText> ParsedDefinitions<T> {
-    /// Whether the store has other versions, or a trial has ended.
-    pub(crate) fn is_outdated(&self, store: &Definitions, now_ms: u64) -> bool {
-        self.next_trial_end_ms.is_some_and(|end_ms| end_ms <= now_ms)
-            || T::KINDS.iter().any(|kind| !store.has_same(&self.source, *kind))
+    /// Whether the store has other versions, or has ended a trial.
+    #[must_use]
+    pub fn is_outdated(&self, store: &Definitions) -> bool {
+        T::KINDS.iter().any(|kind| !store.has_same(&self.source, *kind))
     }
 
-    /// Follows the store, and has `step` run again when a trial ends. Returns whether anything has changed.
-    pub(crate) fn refresh(&mut self, turn: &mut Turn<'_>, step: Step) -> bool {
-        let is_outdated = self.is_outdated(turn.gossip.definitions(), turn.unix_ms);
-        self.source = turn.gossip.definitions().clone();
+    /// Follows the store. Returns whether anything has changed.
+    pub fn refresh(&mut self, store: &Definitions, now_ms: u64) -> bool {
+        let is_outdated = self.is_outdated(store);
+        self.source = store.clone();
         if is_outdated {
-            self.parse(turn.unix_ms);
-        }
-
-        if let Some(end_ms) = self.next_trial_end_ms {
-            let remaining = Duration::from_millis(end_ms.saturating_sub(turn.unix_ms));
-            turn.agenda.mark_at(step, turn.now + remaining.min(MAX_SLEEP));
+            self.parse(now_ms);
         }
         is_outdated
     }
 
     /// Returns the problem that names the unreadable definitions.
-    pub(crate) fn problem(&self, code: ProblemCode) -> Option<Problem> {
+    #[must_use]
+    pub fn problem(&self, code: ProblemCode) -> Option<Problem> {
         let error = self.unreadable.values().next()?;
         let names = first_names(self.unreadable.keys().map(|key| key.to_string().escape_debug().to_string()));
         Some(Problem {
@@ -87,7 +70,6 @@ impl<T: StoredText> ParsedDefinitions<T> {
     fn parse(&mut self, now_ms: u64) {
         let mut before = std::mem::take(&mut self.versions);
         self.unreadable.clear();
-        self.next_trial_end_ms = T::KINDS.iter().filter_map(|kind| self.source.next_trial_end(*kind, now_ms)).min();
 
         for entry in T::KINDS.iter().flat_map(|kind| self.source.of_kind(*kind)) {
             let key = entry.key().clone();

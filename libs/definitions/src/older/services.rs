@@ -11,29 +11,20 @@ use overlay_wire::definition::{Author, Key, Kind};
 use overlay_wire::gossip::services::{HostZone, TimedDefinition};
 use overlay_wire::service::Definition;
 
-use crate::stored::{
-    ParsedDefinitions, ParsedVersion, configured_text, import_of, is_configured, is_news, plain_versions,
-};
-use crate::turn::Turn;
+use super::Exchange;
+use super::timed::{import_of, is_news, plain_versions};
+use crate::stored::{ParsedDefinitions, ParsedVersion, configured_text, is_configured};
 
 /// Service definitions in the older formats.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct PlainServices {
-    pub(super) definitions: BTreeMap<String, TimedDefinition>,
+pub struct PlainServices {
+    /// The versions by name.
+    pub definitions: BTreeMap<String, TimedDefinition>,
     /// The names of those that were written on other hosts.
-    pub(super) copies: BTreeSet<String>,
+    pub copies: BTreeSet<String>,
 }
 
 impl PlainServices {
-    /// Returns those of this host's state file. They count only while the host has the right.
-    pub(super) fn saved(turn: &Turn<'_>) -> Self {
-        if !turn.gossip.may_define_services(turn.gossip.host_id()) {
-            return Self::default();
-        }
-        let (definitions, copies) = turn.host.definitions();
-        Self { definitions, copies }
-    }
-
     /// Takes over the selected versions of another set.
     fn adopt(&mut self, other: &Self, is_selected: impl Fn(&str, &TimedDefinition) -> bool) {
         for (name, version) in other.definitions.iter().filter(|(name, version)| is_selected(name, version)) {
@@ -44,36 +35,38 @@ impl PlainServices {
     }
 }
 
+/// The services that this host has published for older members.
 #[derive(Debug, Default)]
-pub(super) struct OlderReleases {
+pub struct ServiceMirror {
     /// `None` before the first publication.
     mirror: Option<Mirror>,
     place: HostZone,
     published: PlainServices,
 }
 
-impl OlderReleases {
+impl ServiceMirror {
     /// Whether this host has to publish more or less than before.
-    pub(super) fn is_outdated(&self, gossip: &Gossip) -> bool {
+    #[must_use]
+    pub fn is_outdated(&self, gossip: &Gossip) -> bool {
         self.mirror != Some(gossip.mirror())
     }
 
     /// Imports the news from older members and from this host's state file.
-    pub(super) fn import(
+    pub fn import(
         &self,
-        turn: &mut Turn<'_>,
+        here: &mut Exchange<'_>,
         known: &ParsedDefinitions<Definition>,
         saved: &PlainServices,
         members: &[MemberView],
     ) {
-        let own = Author { host: turn.gossip.host_id(), name: turn.facts.config.node.name.clone() };
-        let mut originals = configured_imports(turn, known, saved, &own);
+        let own = Author { host: here.gossip.host_id(), name: here.config.node.name.clone() };
+        let mut originals = configured_imports(here, known, saved, &own);
         let mut copies = Vec::new();
 
-        let records = turn.gossip.services();
+        let records = here.gossip.services();
         for member in members {
             let Some(records) = records.get(&member.host) else { continue };
-            let is_older = turn.gossip.is_older_author(member.host);
+            let is_older = here.gossip.is_older_author(member.host);
             // After a take-over from an older release, the records of newer members are all that this host has of their services.
             if !is_older && self.mirror.is_some() {
                 continue;
@@ -81,7 +74,7 @@ impl OlderReleases {
 
             let author = Author { host: member.host, name: member.name.clone() };
             for import in news(known, &records.definitions, &author) {
-                if is_older || turn.gossip.definitions().current(&import.key).is_none() {
+                if is_older || here.gossip.definitions().current(&import.key).is_none() {
                     let list = if records.copies.contains(&import.key.name) { &mut copies } else { &mut originals };
                     list.push(import);
                 }
@@ -92,7 +85,7 @@ impl OlderReleases {
             if !saved.copies.contains(&import.key.name) {
                 originals.push(import);
             } else if import.content.text.is_none()
-                || turn.has_heard_members()
+                || here.has_heard_members
                 || known.versions.contains_key(&import.key)
             {
                 copies.push(import);
@@ -101,41 +94,43 @@ impl OlderReleases {
 
         // A copy does not name its author, so the original gets the first chance.
         if !originals.is_empty() || !copies.is_empty() {
-            turn.gossip.import_definitions(originals.into_iter().chain(copies), turn.unix_ms, turn.now);
+            here.gossip.import_definitions(originals.into_iter().chain(copies), here.unix_ms, here.now);
         }
     }
 
-    /// Publishes and saves the definitions in force in the older formats.
-    pub(super) fn export(
+    /// Publishes the definitions in force in the older formats. Returns the contents of the state file, if those have changed.
+    pub fn export(
         &mut self,
-        turn: &mut Turn<'_>,
+        here: &mut Exchange<'_>,
         known: &ParsedDefinitions<Definition>,
         saved: &PlainServices,
         place: HostZone,
-    ) {
-        let own = turn.gossip.host_id();
+    ) -> Option<PlainServices> {
+        let own = here.gossip.host_id();
         let mut all = PlainServices::default();
+        let mut changed_file = None;
 
-        if turn.gossip.may_define_services(own) {
-            for version in plain_versions(known, turn.unix_ms).into_iter().chain(contested_versions(turn, known)) {
+        if here.gossip.may_define_services(own) {
+            for version in plain_versions(known, here.unix_ms).into_iter().chain(contested_versions(here, known)) {
                 let name = &version.entry.key().name;
                 all.definitions.insert(name.clone(), version.timed.clone());
                 if version.entry.version().author.host != own {
                     all.copies.insert(name.clone());
                 }
             }
-            all.adopt(saved, |name, version| awaits_import(turn, name, version));
+            all.adopt(saved, |name, version| awaits_import(here, name, version));
 
             let mut file = all.clone();
-            file.adopt(saved, |name, _| turn.facts.config.services.definitions.contains_key(name));
-            turn.out.service_definitions = (file != *saved).then_some((file.definitions, file.copies));
+            file.adopt(saved, |name, _| here.config.services.definitions.contains_key(name));
+            changed_file = (file != *saved).then_some(file);
         }
 
-        self.publish(turn, &all, place);
+        self.publish(here, &all, place);
+        changed_file
     }
 
-    fn publish(&mut self, turn: &mut Turn<'_>, all: &PlainServices, place: HostZone) {
-        let mirror = turn.gossip.mirror();
+    fn publish(&mut self, here: &mut Exchange<'_>, all: &PlainServices, place: HostZone) {
+        let mirror = here.gossip.mirror();
         let mut published = PlainServices::default();
         published.adopt(all, |name, _| match mirror {
             // A member that goes back to an older release has no services in its file, and needs these records at once.
@@ -144,28 +139,29 @@ impl OlderReleases {
         });
 
         if self.mirror.is_none() || published != self.published || place != self.place {
-            turn.gossip.publish_definitions(&place, &published.definitions, &published.copies, turn.now);
+            here.gossip.publish_definitions(&place, &published.definitions, &published.copies, here.now);
         }
         *self = Self { mirror: Some(mirror), place, published };
     }
 }
 
 /// Returns the saved versions that do not merely repeat the store: those of the configuration, and those not imported yet.
-pub(super) fn own_versions(turn: &Turn<'_>, saved: &PlainServices) -> PlainServices {
-    let configured = &turn.facts.config.services.definitions;
+#[must_use]
+pub fn own_versions(here: &Exchange<'_>, saved: &PlainServices) -> PlainServices {
+    let configured = &here.config.services.definitions;
     let mut own = PlainServices::default();
-    own.adopt(saved, |name, version| configured.contains_key(name) || awaits_import(turn, name, version));
+    own.adopt(saved, |name, version| configured.contains_key(name) || awaits_import(here, name, version));
     own
 }
 
 /// Returns the versions of the services that older authors still define. Their removals must not expire until those hosts go.
 fn contested_versions<'a>(
-    turn: &mut Turn<'_>,
+    here: &mut Exchange<'_>,
     known: &'a ParsedDefinitions<Definition>,
 ) -> Vec<&'a ParsedVersion<Definition>> {
     let mut versions = Vec::new();
-    for (host, records) in turn.gossip.services() {
-        if turn.gossip.is_older_author(host) {
+    for (host, records) in here.gossip.services() {
+        if here.gossip.is_older_author(host) {
             let defined = records.definitions.iter().filter(|(_, version)| version.definition.is_some());
             versions.extend(defined.filter_map(|(name, _)| known.versions.get(&Key::new(Kind::SERVICE, name))));
         }
@@ -173,10 +169,10 @@ fn contested_versions<'a>(
     versions
 }
 
-fn awaits_import(turn: &Turn<'_>, name: &str, version: &TimedDefinition) -> bool {
-    match turn.gossip.definitions().current(&Key::new(Kind::SERVICE, name)) {
+fn awaits_import(here: &Exchange<'_>, name: &str, version: &TimedDefinition) -> bool {
+    match here.gossip.definitions().current(&Key::new(Kind::SERVICE, name)) {
         Some(entry) => version.at_ms > entry.version().rank.max(entry.plain_timestamp(u64::MAX)),
-        None => !version.is_expired(turn.unix_ms),
+        None => !version.is_expired(here.unix_ms),
     }
 }
 
@@ -192,16 +188,16 @@ fn news(
 
 /// Returns the services of the configuration that the store lacks, or has not marked as such.
 fn configured_imports(
-    turn: &Turn<'_>,
+    here: &Exchange<'_>,
     known: &ParsedDefinitions<Definition>,
     saved: &PlainServices,
     own: &Author,
 ) -> Vec<Import> {
     let mut imports = Vec::new();
-    for name in turn.facts.config.services.definitions.keys() {
+    for name in here.config.services.definitions.keys() {
         let Some(version) = saved.definitions.get(name) else { continue };
         let key = Key::new(Kind::SERVICE, name);
-        let is_marked = turn.gossip.definitions().text(&key, turn.unix_ms).is_some_and(is_configured);
+        let is_marked = here.gossip.definitions().text(&key, here.unix_ms).is_some_and(is_configured);
 
         if !is_marked || is_news(known, &key, version) {
             let mut import = import_of(key, version, own.clone());

@@ -1,9 +1,9 @@
 //! The definitions that need a stand-in, and what a stand-in lets through.
 
 use super::*;
-use crate::Site;
-use crate::mesh::ServiceRules;
-use crate::normalise::tests::head;
+use overlay_routes::Site;
+use overlay_routes::closed::{closed, is_closed};
+use overlay_routes::mesh::ServiceRules;
 
 #[test]
 fn only_keys_and_values_that_came_later_are_newer() {
@@ -41,7 +41,7 @@ fn closed_stand_in_admits_nobody_and_keeps_its_services() {
     let claimed = Site::parse("a.test", &site::claimed(&stand_in, "blog", None).unwrap()).unwrap();
     let in_mesh = ServiceRules::parse("web", &closed(r#"{"respond":404}"#)).unwrap().site;
     for site in [defined, claimed, in_mesh] {
-        let rule = &site.rules[site.find(&head("GET /api", &[])).unwrap()];
+        let rule = &site.rules[site.find(&http::Request::get("/api").body(()).unwrap().into_parts().0).unwrap()];
         for client in ["192.0.2.1", "2001:db8::1"] {
             assert!(!rule.admits(client.parse().unwrap()));
         }

@@ -1,0 +1,113 @@
+//! The hosts in the cluster's file, and the invitations that give a host what the file has for its name.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use overlay_control::api::{InviteRequest, MembershipResponse, Response};
+use overlay_control::{ApiError, Code, first_names};
+use overlay_definitions::hosts::{self, Hosts};
+use overlay_definitions::proposal::{Proposal, Review};
+use overlay_definitions::{Definition, Key, Kind, older};
+use overlay_routing::definitions::{Definitions, Entry};
+
+use super::MembershipRequests;
+use crate::membership::IssuerRequest;
+use crate::process::clock::unix_ms;
+use crate::requests::writing::{Area, AreaFuture};
+
+#[derive(Debug)]
+pub(crate) struct HostArea {
+    pub(crate) member_requests: Arc<MembershipRequests>,
+}
+
+impl HostArea {
+    /// Names the members that could not apply a file with hosts.
+    fn older_members(&self) -> String {
+        let view = self.member_requests.gossip_view.view.load();
+        first_names(view.members.iter().filter(|member| older::is_before_0_5(member)).map(|member| &member.name))
+    }
+}
+
+impl Area for HostArea {
+    fn kinds(&self) -> &'static [Kind] {
+        &[Kind::HOST]
+    }
+
+    fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, Review> {
+        Box::pin(async { Ok(hosts::review(proposal, &self.member_requests.hosts())) })
+    }
+
+    fn plain_text(&self, entry: &Entry, now_ms: u64) -> Option<String> {
+        let name = &entry.key().name;
+        let is_member = self.member_requests.settings.config.load().node.name == *name
+            || self.member_requests.gossip_view.view.load().members.iter().any(|member| {
+                member.name == *name
+                    && member.authority.certificate().is_some_and(|it| !it.certificate.is_name_withheld())
+            });
+        entry.text_at(now_ms).filter(|_| !is_member).map(str::to_owned)
+    }
+
+    fn export(&self, current: &Definitions, now_ms: u64) -> BTreeMap<Key, String> {
+        let members = self.member_requests.hosts();
+        let mut all = hosts::awaited(current, &members, now_ms);
+        if self.older_members().is_empty() {
+            all.extend(members);
+        }
+        all.into_iter().map(|(name, host)| (Key::new(Kind::HOST, name), Definition::Host(host).to_text())).collect()
+    }
+
+    fn export_notes(&self, _current: &Definitions, _now_ms: u64) -> Vec<String> {
+        let older = self.older_members();
+        let note = format!("the members' subnets and labels are left out, because {older} could not read them");
+        Vec::from_iter((!older.is_empty()).then_some(note))
+    }
+}
+
+impl MembershipRequests {
+    /// Makes a token. A host that the cluster awaits gets its subnets and labels, unless the request has others.
+    pub(super) async fn invite(&self, mut request: InviteRequest) -> Result<Response, ApiError> {
+        let mut awaited = hosts::awaited(&self.writer.current(), &self.hosts(), unix_ms());
+        let recorded = request.name.as_ref().and_then(|name| awaited.remove(name)).unwrap_or_default();
+        if request.labels.is_empty() {
+            request.labels = recorded.labels;
+        }
+
+        let mut note = None;
+        if request.subnets.is_empty() && !recorded.subnets.is_empty() {
+            let subnets = first_names(recorded.subnets.iter().map(ToString::to_string));
+            let as_recorded = InviteRequest { subnets: recorded.subnets.into_iter().collect(), ..request.clone() };
+            match self.ask_issuer(IssuerRequest::Invite(as_recorded)).await {
+                Err(error) if error.code == Code::Conflict.name() => {}
+                answer => {
+                    return answer.map(|it| with_note(it, format!("it gets {subnets}, as in the cluster's file")));
+                }
+            }
+            note = Some(format!(
+                "this issuer cannot give out {subnets}, so the host gets other subnets than in the cluster's file"
+            ));
+        } else if request.subnets.is_empty() && !awaited.is_empty() {
+            let names = first_names(awaited.keys());
+            note = Some(format!(
+                "this host may get a subnet that the cluster's file has for {names}; invite those first, with --name"
+            ));
+        }
+
+        let answer = self.ask_issuer(IssuerRequest::Invite(request)).await?;
+        Ok(note.into_iter().fold(answer, with_note))
+    }
+
+    fn hosts(&self) -> Hosts {
+        let certificates = self.certificates_in_force();
+        hosts::members(
+            certificates.iter().map(|(_, certificate)| certificate),
+            &self.settings.config.load().overlay.pool,
+        )
+    }
+}
+
+fn with_note(mut answer: Response, note: String) -> Response {
+    if let Response::Membership(MembershipResponse::Invitation(invitation)) = &mut answer {
+        invitation.notes.push(note);
+    }
+    answer
+}

@@ -1,0 +1,214 @@
+//! One definition of any kind, as an administrator has written it.
+
+mod tables;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use overlay_control::api::{DeviceDefinition, NetworkDefinition};
+use overlay_control::{ApiError, Code};
+use overlay_routes::compose::{Base, SettingSet};
+use overlay_routes::mesh::{self, ServiceRules};
+use overlay_routes::names::site_name;
+use overlay_routes::site::{self, Site, Table};
+use overlay_routes::values::{quoted, read};
+use overlay_routes::{Invalid, ProxyDefinition};
+use overlay_wire::definition::{Key, Kind};
+use overlay_wire::edge::{Egress, Public};
+use overlay_wire::gossip::networks::is_network_name;
+use overlay_wire::service::{self, SpecError, is_service_name};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+pub(crate) use self::tables::{POLICY_RULES, grant_name, key_of_field};
+
+/// Definitions by their keys.
+pub type DefinitionSet = BTreeMap<Key, Definition>;
+
+/// A definition. The kinds of sites and the mesh keep their keys as they were written, because an absent key is inherited from elsewhere.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Definition {
+    /// The policy's rules, with their comments.
+    Policy(String),
+    /// A host's subnets and labels.
+    Host(Host),
+    /// A network's options.
+    Network(NetworkDefinition),
+    /// A service's ports and settings.
+    Service(service::Definition),
+    /// The public addresses of a service.
+    PublicAddress(Public),
+    /// An egress rule.
+    Egress(Egress),
+    /// A route grant, which has nothing but its name.
+    Grant,
+    /// A laptop or phone.
+    Device(DeviceDefinition),
+    /// A proxy.
+    Proxy(Table),
+    /// A site.
+    Site(Table),
+    /// The permission for labels to claim names.
+    Delegation(Table),
+    /// The rules for requests to a service.
+    ServiceRules(Table),
+    /// The settings of the mesh's proxies.
+    Mesh(Table),
+    /// A set of keys that sites share.
+    Settings(Table),
+}
+
+/// The parts of a host's certificate that other definitions depend on.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Host {
+    /// Its subnets, at most one of each family.
+    pub subnets: BTreeSet<overlay_wire::Prefix>,
+    /// Its labels.
+    pub labels: BTreeMap<String, String>,
+}
+
+impl Host {
+    /// Whether it has the labels of another, and those subnets that the other names.
+    #[must_use]
+    pub fn satisfies(&self, wanted: &Self) -> bool {
+        wanted.subnets.is_subset(&self.subnets) && wanted.labels == self.labels
+    }
+}
+
+impl Definition {
+    /// Parses the plain text of the control protocol. The values are not [checked](Self::check).
+    ///
+    /// # Errors
+    /// When the text is no definition of its kind, as one from a later release may be.
+    pub fn parse(key: &Key, text: &str) -> Result<Self, Invalid> {
+        if key.kind == Kind::POLICY {
+            return Ok(Self::Policy(text.to_owned()));
+        }
+
+        let table = site::table(text)?;
+        Ok(match key.kind {
+            Kind::HOST => Self::Host(read(table.into())?),
+            Kind::NETWORK => Self::Network(tables::read_network(table)?),
+            Kind::SERVICE => Self::Service(read(table.into())?),
+            Kind::PUBLIC_ADDRESS => Self::PublicAddress(read(table.into())?),
+            Kind::EGRESS => Self::Egress(read(table.into())?),
+            Kind::GRANT => Self::Grant,
+            Kind::DEVICE => Self::Device(tables::read_device(table)?),
+            kind => Self::with_keys(kind, table)?,
+        })
+    }
+
+    /// Creates a definition of sites or the mesh.
+    fn with_keys(kind: Kind, table: Table) -> Result<Self, Invalid> {
+        Ok(match kind {
+            Kind::PROXY => Self::Proxy(table),
+            Kind::SITE => Self::Site(table),
+            Kind::DELEGATION => Self::Delegation(table),
+            Kind::SERVICE_RULES => Self::ServiceRules(table),
+            Kind::MESH => Self::Mesh(table),
+            Kind::SETTINGS => Self::Settings(table),
+            _ => return Err(Invalid::new("", "this release does not know its kind")),
+        })
+    }
+
+    /// Returns its plain text.
+    #[must_use]
+    pub fn to_text(&self) -> String {
+        match self {
+            Self::Policy(rules) => rules.clone(),
+            Self::Host(host) => json!(host).to_string(),
+            Self::Network(network) => json!(network).to_string(),
+            // The default values of the most services would not fit into one request.
+            Self::Service(service) => site::text(tables::without_defaults(service)),
+            Self::PublicAddress(public) => json!(public).to_string(),
+            Self::Egress(egress) => json!(egress).to_string(),
+            Self::Device(device) => json!(device).to_string(),
+            _ => site::text(self.keys().cloned().unwrap_or_default()),
+        }
+    }
+
+    /// Returns its keys, if it is of sites or the mesh.
+    #[must_use]
+    pub fn keys(&self) -> Option<&Table> {
+        match self {
+            Self::Proxy(table)
+            | Self::Site(table)
+            | Self::Delegation(table)
+            | Self::ServiceRules(table)
+            | Self::Mesh(table)
+            | Self::Settings(table) => Some(table),
+            _ => None,
+        }
+    }
+
+    /// Checks the values that do not depend on the cluster.
+    ///
+    /// # Errors
+    /// The first fault, with its key.
+    pub fn check(&self, key: &Key) -> Result<(), Invalid> {
+        let name = &key.name;
+        match self {
+            Self::Site(_) => Site::parse(name, &Base::of_site(&self.to_text())?.text).map(drop),
+            Self::Delegation(_) => {
+                // A claimed name is never a wildcard.
+                let claimed = site::claimed(&Base::of_delegation(&self.to_text())?.text, "claimant", None)?;
+                Site::parse("claimed", &claimed).map(drop)
+            }
+            Self::Proxy(_) => ProxyDefinition::parse(&self.to_text()).map(drop),
+            Self::ServiceRules(_) => ServiceRules::parse(name, &self.to_text()).map(drop),
+            Self::Mesh(_) => mesh::settings(&self.to_text()).map(drop),
+            Self::Settings(_) => SettingSet::parse(name, &self.to_text()).map(drop),
+            _ => tables::check(key, self),
+        }
+    }
+
+    /// Whether two definitions give the same table in a file, where numbers are rounded.
+    #[must_use]
+    pub fn is_same(&self, other: &Self, key: &Key) -> bool {
+        self == other || self.to_table(key) == other.to_table(key)
+    }
+}
+
+/// Returns the key for a name as a user has written it.
+///
+/// # Errors
+/// When no definition of that kind can have the name.
+pub fn key_named(kind: Kind, name: &str) -> Result<Key, Invalid> {
+    let why = match kind {
+        Kind::SITE | Kind::DELEGATION => return Ok(Key::new(kind, site_name(name)?)),
+        Kind::MESH => return Ok(Key::new(kind, mesh::NAME)),
+        Kind::POLICY | Kind::GRANT => return Ok(Key::new(kind, name)),
+        Kind::NETWORK if is_network_name(name) => return Ok(Key::new(kind, name)),
+        Kind::NETWORK => {
+            format!("{} cannot name a network: use letters, digits and `._-`, and not `default`", quoted(name))
+        }
+        _ if is_service_name(name) => return Ok(Key::new(kind, name)),
+        _ if kind.is_http() => {
+            format!("{} is not the name of a {}: use lower-case letters, digits and -", quoted(name), kind.noun())
+        }
+        _ => SpecError::name(name),
+    };
+    Err(Invalid::new("", why))
+}
+
+/// Whether a definition is a grant that a wider one to the same member makes needless. The cluster does not keep such a grant.
+#[must_use]
+pub fn is_covered_grant(key: &Key, all: &DefinitionSet) -> bool {
+    let Some((prefix, member)) = tables::split_grant(key) else { return false };
+    let mut others = all.keys().filter(|other| *other != key).filter_map(tables::split_grant);
+    others.any(|(wider, holder)| holder == member && wider.covers(&prefix))
+}
+
+/// Returns a key among a service's rules for requests that belongs to its definition instead.
+#[must_use]
+pub fn misplaced_key(rules: &Table) -> Option<&'static str> {
+    let own = service::Definition::KEYS.iter().filter(|key| **key != "ports" && !site::is_key(key));
+    own.copied().find(|key| rules.contains_key(*key))
+}
+
+/// Returns the refusal of a definition of sites or the mesh.
+#[must_use]
+pub fn refusal(key: &Key, fault: &Invalid) -> ApiError {
+    let what = format!("the {} {} was refused, and nothing was changed", key.kind.noun(), key.name);
+    ApiError::new(Code::Invalid, what, fault.to_string(), "correct it; docs/reference/sites.md describes every key")
+}

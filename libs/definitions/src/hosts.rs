@@ -1,0 +1,95 @@
+//! The hosts in the cluster's file. Devices and rules have addresses, so a host must get its subnets and labels back after a rebuild.
+//!
+//! A member has them in its certificate, which no definition changes. The store holds those of the hosts that have yet to join, and an
+//! invitation under such a name takes them from there.
+
+use std::collections::BTreeMap;
+
+use overlay_control::{ApiError, Code};
+use overlay_routing::definitions::Definitions;
+use overlay_wire::Prefix;
+use overlay_wire::definition::{Key, Kind};
+use overlay_wire::kubernetes::NODE_LABEL;
+use overlay_wire::membership::Certificate;
+
+use crate::Definition;
+use crate::definition::{Host, key_named};
+use crate::proposal::{Proposal, Review};
+
+/// Hosts by their names.
+pub type Hosts = BTreeMap<String, Host>;
+
+/// Returns the members with these certificates. Kubernetes decides about its nodes, so they are left out.
+#[must_use]
+pub fn members<'a>(certificates: impl IntoIterator<Item = &'a Certificate>, pool: &[Prefix]) -> Hosts {
+    let mut hosts = Hosts::new();
+    for certificate in certificates {
+        // A host that has picked a former member's name does not get that one's place in the file either.
+        let has_name = key_named(Kind::HOST, &certificate.name).is_ok() && !certificate.is_name_withheld();
+        if !has_name || certificate.labels.contains_key(NODE_LABEL) {
+            continue;
+        }
+
+        let granted = certificate.grants.iter().map(|grant| grant.prefix());
+        let subnets = granted.filter(|prefix| pool.iter().any(|range| range.covers(prefix))).collect();
+        hosts.insert(certificate.name.clone(), Host { subnets, labels: certificate.labels.clone() });
+    }
+    hosts
+}
+
+/// Returns the hosts in the store that are no members.
+#[must_use]
+pub fn awaited(store: &Definitions, members: &Hosts, now_ms: u64) -> Hosts {
+    let mut hosts = Hosts::new();
+    for entry in store.of_kind(Kind::HOST).filter(|entry| !members.contains_key(&entry.key().name)) {
+        if let Some(Ok(Definition::Host(host))) = entry.text_at(now_ms).map(|text| Definition::parse(entry.key(), text))
+        {
+            hosts.insert(entry.key().name.clone(), host);
+        }
+    }
+    hosts
+}
+
+/// Reviews a proposal's hosts.
+#[must_use]
+pub fn review(proposal: &Proposal, members: &Hosts) -> Review {
+    let mut review = Review::default();
+    for (key, text) in proposal.of_kind(Kind::HOST) {
+        let Some(text) = text else {
+            review.edits.extend(proposal.edit(key, None));
+            continue;
+        };
+
+        let definition = key_named(key.kind, &key.name).and_then(|_| Definition::parse(key, text));
+        let definition = match definition.and_then(|definition| definition.check(key).map(|()| definition)) {
+            Ok(definition) => definition,
+            Err(fault) => {
+                let error = ApiError::new(Code::Invalid, "nothing was changed", fault.to_string(), "correct it");
+                review.refuse(key, Some(&fault.key), error);
+                continue;
+            }
+        };
+
+        let member = members.get(&key.name);
+        if let (Some(member), Definition::Host(wanted)) = (member, &definition)
+            && !member.satisfies(wanted)
+        {
+            review.notes.push(difference(key, member, wanted));
+        }
+        // A member's certificate has all there is to know, but an outdated copy must not come to light when it leaves.
+        if member.is_none() || proposal.current_text(key).is_some() {
+            review.edits.extend(proposal.edit(key, Some(definition.to_text())));
+        }
+    }
+    review
+}
+
+fn difference(key: &Key, member: &Host, wanted: &Host) -> String {
+    let list = |host: &Host| host.subnets.iter().map(Prefix::to_string).collect::<Vec<_>>().join(" and ");
+    let what = if wanted.subnets.is_subset(&member.subnets) {
+        "has other labels than the file says".to_owned()
+    } else {
+        format!("has {}, not {}, so rules and devices with those addresses no longer fit", list(member), list(wanted))
+    };
+    format!("warning: {key} {what}; a member keeps what it has joined with, so correct the file, or replace the host")
+}

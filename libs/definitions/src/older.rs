@@ -1,0 +1,59 @@
+//! The wall behind which older releases stand. It converts between today's definitions and the forms that they read and write.
+//!
+//! No other code that handles definitions knows a release number. Ending the support for a release means deleting its parts here.
+//!
+//! | Part | Serves |
+//! | --- | --- |
+//! | [`services`], [`edge`], [`sites`] | The records and state files of releases up to 0.3.0 |
+//! | [`proxies`] | Proxies of 0.3.0 and 0.4.0, which do not know later keys |
+//! | [`meaning`] | Definitions that were written under other defaults |
+//! | [`requests`], [`answers`] | Older programs on the control socket |
+//! | [`upgrade`] | The warnings for a host that leaves a release behind |
+
+pub mod answers;
+pub mod edge;
+pub mod meaning;
+pub mod proxies;
+pub mod requests;
+pub mod services;
+pub mod sites;
+mod stand_in;
+#[cfg(test)]
+mod tests;
+mod timed;
+pub mod upgrade;
+
+use std::time::Instant;
+
+use overlay_config::Config;
+use overlay_routing::gossip::{Gossip, MemberView};
+use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_TRIALS};
+
+/// The first release with the store of definitions, with devices, and with the DNS challenge.
+pub const FIRST_WITH_STORE: &str = "0.4.0";
+
+/// Whether a member runs a release before [`FIRST_WITH_STORE`].
+#[must_use]
+pub fn lacks_store(member: &MemberView) -> bool {
+    member.lacks(FEATURE_DEFINITIONS)
+}
+
+/// Whether a member runs a release before 0.5.0. That refuses the hosts in a cluster's file, and ends trials by its own clock alone.
+#[must_use]
+pub fn is_before_0_5(member: &MemberView) -> bool {
+    member.lacks(FEATURE_TRIALS)
+}
+
+/// This host at the moment at which it exchanges records with older members.
+pub struct Exchange<'a> {
+    /// Its gossip.
+    pub gossip: &'a mut Gossip,
+    /// Its configuration.
+    pub config: &'a Config,
+    /// The present.
+    pub now: Instant,
+    /// The same in Unix milliseconds.
+    pub unix_ms: u64,
+    /// Whether it has run long enough to have heard from the members.
+    pub has_heard_members: bool,
+}

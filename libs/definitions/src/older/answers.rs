@@ -1,0 +1,48 @@
+//! Puts answers into a form that the client's release can read.
+//!
+//! A client skips the fields that it does not know, but fails on an unknown variant, or on a text in a grammar that has grown. So
+//! whatever adds one of those to an answer converts it here.
+
+use overlay_control::api::{MeshRules, Response};
+use overlay_wire::policy::{PolicySet, Selector};
+
+use super::meaning::without_keys_of_0_5;
+
+/// Converts an answer for a client of a release. Those before 0.5.0 name none, so they all get the same.
+pub fn adapt(response: &mut Response, release: Option<&str>) {
+    if release.is_some() {
+        return;
+    }
+
+    match response {
+        Response::Policy(view) => disguise_devices(&mut view.policy),
+        Response::PolicyTexts(texts) => disguise_devices(&mut texts.local),
+        Response::Site(site) => reduce(&mut site.text),
+        Response::ProxyTables(Some(tables)) => {
+            tables.sites.iter_mut().flatten().for_each(|site| reduce(&mut site.text));
+        }
+        Response::MeshTables(tables) => {
+            for service in &mut tables.services {
+                if let MeshRules::Site(site) = &mut service.rules {
+                    reduce(&mut site.text);
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Writes `device:NAME` as `host:device.NAME`, which 0.3.0 can parse. The rule keeps its number, and matches nothing if it is applied.
+fn disguise_devices(policy: &mut PolicySet) {
+    for selector in policy.rules.iter_mut().flat_map(|rule| [&mut rule.from, &mut rule.to]) {
+        if let Selector::Device(name) = selector {
+            *selector = Selector::Host(format!("device.{name:.56}"));
+        }
+    }
+}
+
+fn reduce(text: &mut String) {
+    if let Some(reduced) = without_keys_of_0_5(text) {
+        *text = reduced;
+    }
+}

@@ -1,0 +1,64 @@
+//! A service's definition as gossip's DEFINITIONS record has it. That format goes by position, so this copy never changes.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::{Affinity, Algorithm, Definition, Locality, Outlier, ServiceLimits, ServiceMode, ServicePort, Span};
+
+/// Declares the record with these fields of [`Definition`], and its conversions. Later fields get their defaults.
+macro_rules! record {
+    ($($field:ident: $type:ty,)+) => {
+        #[derive(Serialize, Deserialize)]
+        struct Record {
+            $($field: $type,)+
+        }
+
+        impl From<Definition> for Record {
+            fn from(definition: Definition) -> Self {
+                Self { $($field: definition.$field,)+ }
+            }
+        }
+
+        impl From<Record> for Definition {
+            fn from(record: Record) -> Self {
+                Self { $($field: record.$field,)+ ..Self::default() }
+            }
+        }
+    };
+}
+
+record! {
+    ports: Vec<ServicePort>,
+    mode: ServiceMode,
+    vip: Vec<IpAddr>,
+    lb: Algorithm,
+    affinity: Affinity,
+    locality: Locality,
+    drain: Span,
+    slow_start: Span,
+    connect_retries: u8,
+    limits: ServiceLimits,
+    outlier: Outlier,
+    panic_threshold: u8,
+}
+
+// In both, `Self::` is the inherent function that serde has derived, which has all fields by name.
+
+impl Serialize for Definition {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if serializer.is_human_readable() {
+            return Self::serialize(self, serializer);
+        }
+        Record::from(self.clone()).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Definition {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        if deserializer.is_human_readable() {
+            return Self::deserialize(deserializer);
+        }
+        Record::deserialize(deserializer).map(Self::from)
+    }
+}
