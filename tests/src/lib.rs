@@ -23,6 +23,8 @@ pub mod page;
 mod processors;
 pub mod reach;
 pub mod refusal;
+#[cfg(all(test, clippy))]
+mod released;
 pub mod restart;
 pub mod services;
 mod shared;

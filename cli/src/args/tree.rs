@@ -64,7 +64,7 @@ mod tests {
     /// Commands with subcommands that lack `list` or `show`, each with the reason.
     const EXEMPT: [(&str, &[&str], &str); 11] = [
         ("ca", &["list"], "a cluster has one authority"),
-        ("changes", &["list", "show"], "no history is kept, and `lost` shows each loss in full"),
+        ("changes", &["show"], "`list` and `lost` show each change in full"),
         ("dns", &["list"], "a host has one server"),
         ("flow", &["show"], "a flow has no name, and `list` selects by its fields"),
         ("key", &["list"], "keys are files anywhere"),

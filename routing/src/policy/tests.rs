@@ -97,7 +97,7 @@ fn host_that_was_away_goes_back_to_rules_it_never_saw_and_tries_nothing_old() {
     let now = Instant::now();
     let draft = with_first(now).draft(PolicyMade::Applied, rules("default deny"), Some(60), NOW);
     // (how late, what is tried, what is in force in the end)
-    for (late, tried) in [(100, true), (60 + 299, true), (60 + 300, false), (100_000, false)] {
+    for (late, tried) in [(0, true), (59, true), (60, false), (100_000, false)] {
         let mut tracker = PolicyTracker::default();
         tracker.handle_policy(policy(2, &draft), NOW + late, now);
         assert_eq!(!tracker.has_lapsed(), tried, "{late} seconds late");
@@ -189,11 +189,11 @@ fn trial_ends_in_time_where_the_revision_after_it_cannot_be_taken() {
     let mut tracker = on_trial();
     tracker.handle_policy(raw(3, "overlay policy 2\nzone dmz\n\n"), NOW + 10, now + seconds(10));
     let restarted = PolicyTracker::restore(tracker.save(), NOW + 10, now + seconds(10));
-    for mut tracker in [tracker, restarted] {
-        assert_eq!((tracker.poll_rules(), tracker.poll_timeout()), (None, Some(now + seconds(60))));
+    for (mut tracker, end) in [(tracker, 60), (restarted, 60 + ROUNDING_SECS)] {
+        assert_eq!((tracker.poll_rules(), tracker.poll_timeout()), (None, Some(now + seconds(end))));
         assert!(!tracker.handle_timeout(NOW + 59, now + seconds(59)));
-        assert!(tracker.handle_timeout(NOW + 60, now + seconds(60)));
-        take(&mut tracker, now + seconds(60));
+        assert!(tracker.handle_timeout(NOW + end, now + seconds(end)));
+        take(&mut tracker, now + seconds(end));
         assert_eq!(in_force(&tracker), (1, Some("default open\n")));
         assert_eq!((outcome(&tracker), tracker.poll_rules()), (Some(PolicyOutcome::Refused), None));
     }
@@ -262,7 +262,7 @@ fn restart_keeps_rules_history_and_what_is_left_of_a_trial() {
     let saved = tracker.save();
     let later = now + seconds(1000);
     // (how long it was down, what is left)
-    for (down, left) in [(0, 60), (20, 40), (60, 0), (5000, 0)] {
+    for (down, left) in [(0, 60), (20, 40 + ROUNDING_SECS), (60 + ROUNDING_SECS, 0), (5000, 0)] {
         let mut again = PolicyTracker::restore(saved.clone(), NOW + down, later);
         assert_eq!(again.save().history, saved.history);
         assert_eq!(in_force(&again).0, 2, "before its clock is asked");

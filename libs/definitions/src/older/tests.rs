@@ -4,7 +4,7 @@ use overlay_control::api::ChangeSource;
 use overlay_routes::site;
 use overlay_routing::definitions::{Definitions, Edit, Entry, Import};
 use overlay_wire::HostId;
-use overlay_wire::definition::{Author, Content, Key, Kind, Version};
+use overlay_wire::definition::{Author, Branch, Content, Key, Kind, Version};
 use serde_json::{Value, json};
 
 use super::meaning;
@@ -33,7 +33,7 @@ fn imported(definitions: &[(Key, Value)]) -> Definitions {
 /// Returns a store in which a later release has written the site over one from 0.3.0, or for the first time.
 fn written(table: &Value, imported_rank: u64) -> Definitions {
     let old = imported(&[(key(), table.clone())]).current(&key()).unwrap().version().clone();
-    let version = Version { rank: 9, at_ms: 9, imported_rank, ..old };
+    let version = Version { rank: 9, at_ms: 9, imported_rank, history: vec![Branch { id: 1, length: 1 }], ..old };
 
     let mut store = Definitions::default();
     store.extend([Entry::new(version, None).into()]);
@@ -46,7 +46,7 @@ fn meaning_of(store: &Definitions) -> Value {
 
 #[test]
 fn site_from_0_3_keeps_its_defaults_as_explicit_keys() {
-    let login = |sign_in: &str| json!({ "to": "auth", "sign_in": sign_in });
+    let login = |sign_in: &str| json!({ "to": "auth", "path": "/auth", "sign_in": sign_in });
     let rules = json!([{ "forward_auth": login("/start?rd=") }, { "forward_auth": login("https://b.test/?rd=") }]);
     let site = meaning_of(&imported(&[(key(), json!({ "to": "a", "rule": rules }))]));
 

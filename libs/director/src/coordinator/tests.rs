@@ -361,7 +361,11 @@ fn unconfirmed_site_goes_at_the_end_of_its_trial() {
     driver.run_for(Duration::from_millis(2499));
     assert_eq!(driver.site_count(), 1);
 
-    driver.run_for(Duration::from_millis(1));
+    // Gossip ends the trial, and passes the changed store on.
+    driver.store.lapse_trials(driver.now.unix_ms + 1);
+    driver.coordinator.handle_definitions(&driver.store, Mirror::Nothing);
+    driver.coordinator.handle_input(Input::Document(OWN));
+    driver.run_for(SECOND);
     assert_eq!(driver.site_count(), 0);
 }
 

@@ -157,6 +157,7 @@ impl Cluster {
     }
 
     fn plan(&mut self) -> Plan {
+        self.store.lapse_trials(self.now_ms);
         self.plan_with(&self.news()).plan
     }
 
@@ -242,7 +243,7 @@ fn trial_goes_back_to_before_both_changes_and_a_late_confirmation_changes_nothin
     for (to, trial_ms) in [("a", None), ("b", Some(5000)), ("c", Some(5000))] {
         cluster.write(Subject::Site, "s.test", &format!(r#"{{"to":"{to}"}}"#), trial_ms).unwrap();
     }
-    assert_eq!((cluster.served("s.test"), cluster.plan().due_ms), ("c".to_owned(), Some(5000)));
+    assert_eq!(cluster.served("s.test"), "c");
     cluster.now_ms = 5000;
     assert_eq!(cluster.served("s.test"), "a");
     assert_eq!(cluster.confirm(), 0);

@@ -113,7 +113,7 @@ async fn websocket_that_flows_outlasts_its_instance_unless_there_is_a_limit() {
             assert_eq!(wire.read_bytes(1).await.unwrap(), b"a");
         }
         let last = tokio::time::Instant::now();
-        assert!(wire.is_closed().await);
+        assert_eq!(wire.read_bytes(1).await, None);
         assert_eq!(last.elapsed().as_secs_f32().round(), if keys.is_empty() { 35.0 } else { 5.0 });
     }
 }

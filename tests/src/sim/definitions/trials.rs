@@ -110,7 +110,9 @@ fn begin(cluster: &mut DefinitionCluster) -> Result<Watched, Box<Violation>> {
         let now_ms = cluster.world.unix_ms(0);
         let policy = reference(cluster).current(&key_of(Kind::POLICY));
         if let Some(id) = policy.filter(|entry| !entry.has_lapsed(now_ms)).and_then(|entry| entry.trial_id()) {
-            return Ok(Watched { id, end: cluster.world.now() + Duration::from_millis(id - now_ms), guessing: None });
+            // The policy counts in whole seconds, so the stated end can lie later.
+            let left = Duration::from_millis(id - now_ms).min(TRIAL);
+            return Ok(Watched { id, end: cluster.world.now() + left, guessing: None });
         }
     }
     Err(cluster.blame(0, ("S27", "has not begun the trial".to_owned())))

@@ -2,6 +2,8 @@
 
 use serde_json::{Value, json};
 
+use overlay_wire::definition::Kind;
+
 use super::*;
 
 fn table(value: Value) -> Table {

@@ -18,7 +18,7 @@ fn file_is_stored_as_it_is_with_notes_and_changes_nothing_the_second_time() {
     let definitions = vec![
         definition(Subject::Proxy, "a", r#"{"hosts":["h1","h9"]}"#),
         definition(Subject::Proxy, "b", r#"{"hosts":["h1"]}"#),
-        definition(Subject::Site, "shop.test", r#"{"to":"shop"}"#),
+        definition(Subject::Site, "shop.test", r#"{"normalise_paths":false,"to":"shop"}"#),
     ];
 
     let review = cluster.review(file_of(definitions.clone()));
