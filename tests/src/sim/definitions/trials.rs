@@ -153,8 +153,8 @@ impl Watched {
             let running = parts.iter().filter(|entry| !entry.has_lapsed(now_ms)).count();
             let is_guessing = self.guessing.is_some_and(|(guesser, until)| guesser == host && now < until);
 
-            let complaint = if !parts.is_empty() && parts.len() != Kind::ALL.len() {
-                "has only some parts of a trial"
+            let complaint = if running != 0 && running != parts.len() {
+                "has ended only some parts of a trial"
             } else if running > 0 && now > self.end + SLACK && !is_guessing {
                 "runs a trial after its end"
             } else if running < parts.len() && now + SLACK < self.end {
