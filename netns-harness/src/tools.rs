@@ -122,9 +122,9 @@ pub fn pebble() -> Result<PathBuf> {
     go_program("github.com/letsencrypt/pebble/v2/cmd/pebble", "v2.10.3")
 }
 
-/// Installs BIND and its clients.
+/// Installs BIND, its clients, and the resolver Unbound.
 pub fn install_bind() -> Result<()> {
-    let packages = ["bind9", "bind9-dnsutils"];
+    let packages = ["bind9", "bind9-dnsutils", "unbound"];
     if packages.into_iter().all(installed) { Ok(()) } else { install(&packages) }
 }
 

@@ -19,7 +19,7 @@ use crate::foreign_guards;
 
 /// The prefix of the keys.
 pub(crate) const PREFIX: &str = "overlay.service.";
-/// The recognised words, beside the [options of a claim](SiteClaim::OPTIONS).
+/// The recognised words, beside the [options of a claim](SiteClaim::WORDS).
 const KNOWN_WORDS: [&str; 13] = [
     "name",
     "port",
@@ -36,7 +36,7 @@ const KNOWN_WORDS: [&str; 13] = [
     "unguarded",
 ];
 /// The words without which a site would be more open.
-pub(crate) const GUARD_WORDS: [&str; 3] = ["settings", "path", "except"];
+pub(crate) const GUARD_WORDS: [&str; 4] = ["settings", "path", "except", "private"];
 /// The key of a note among the labels, which says why one of those words may have been lost.
 pub(crate) const DOUBT_KEY: &str = "overlay.doubt";
 /// The maximum number of services per container. Any beyond that are rejected together.
@@ -77,7 +77,7 @@ fn is_misspelt_guard(key: &str) -> bool {
         _ if key.starts_with(PREFIX) => false,
         ["overlay", "label", ..] => false,
         ["overlay" | "overlayd", .., word] => GUARD_WORDS.contains(&word),
-        [first, "service", .., "settings"] => first.starts_with('o') && first.contains('y'),
+        [first, "service", .., "settings" | "private"] => first.starts_with('o') && first.contains('y'),
         _ => false,
     }
 }
@@ -142,7 +142,7 @@ fn refusal(number: Option<u16>, why: &str) -> String {
 }
 
 fn service(words: &BTreeMap<&str, &str>, address: IpAddr) -> Result<Registration, String> {
-    let known = [&KNOWN_WORDS[..], &SiteClaim::OPTIONS].concat();
+    let known = [&KNOWN_WORDS[..], SiteClaim::WORDS].concat();
     if let Some(word) = words.keys().find(|word| !known.contains(*word)) {
         return Err(format!("{}: there is no such word; there are {}", shown(word), known.join(", ")));
     }

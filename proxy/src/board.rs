@@ -57,7 +57,9 @@ impl Board {
         let mut contents = self.contents.lock();
         let known = contents.problems.entry(part).or_default();
         if *known != problems {
-            for new in problems.iter().filter(|problem| !known.contains(problem)) {
+            // The advice changes with the time, as when the next attempt begins.
+            let is_known = |new: &Problem| known.iter().any(|old| old.what == new.what && old.why == new.why);
+            for new in problems.iter().filter(|problem| !is_known(problem)) {
                 tracing::warn!(why = ?new.why, "{}", new.what);
             }
             *known = problems;

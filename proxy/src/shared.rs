@@ -4,6 +4,7 @@ use std::hash::RandomState;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use overlay_control::api::Problem;
@@ -11,7 +12,6 @@ use overlay_routes::limit::Limiter;
 use overlay_routes::site::TlsVersion;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio_rustls::rustls::ServerConfig;
 
 use crate::board::Board;
 use crate::certificates::Store;
@@ -21,7 +21,7 @@ use crate::filters::{Issuers, Passwords, SharedCache, injected_faults};
 use crate::observe::Observers;
 use crate::tables::Tables;
 use crate::tickets::Tickets;
-use crate::tls::RefusedClients;
+use crate::tls::{RefusedClients, ServerSettings};
 use crate::upstream::Fetcher;
 
 /// The stages of the process.
@@ -47,9 +47,9 @@ pub(crate) struct Shared {
     pub(crate) is_daemon_away: AtomicBool,
     pub(crate) certificates: Store,
     /// The TLS settings of the sites that ask for no client's certificate.
-    pub(crate) tls: ServerConfig,
+    pub(crate) tls: ServerSettings,
     /// The same for those that demand TLS 1.3.
-    pub(crate) tls13_only: ServerConfig,
+    pub(crate) tls13_only: ServerSettings,
     pub(crate) refused_clients: RefusedClients,
     pub(crate) clients: Clients,
     pub(crate) tickets: Tickets,
@@ -104,6 +104,11 @@ impl Shared {
 
         self.tables.store(tables);
         self.updated_ms.store(now_ms(), Relaxed);
+    }
+
+    /// The time for which a client may stop reading.
+    pub(crate) fn send_timeout(&self) -> Duration {
+        self.tables.load().settings.send_timeout.duration()
     }
 
     /// The conditions that `status` shows although the host is healthy.

@@ -3,6 +3,7 @@
 pub(crate) mod certificate;
 mod failure;
 mod host_clients;
+mod key_exchange;
 mod names;
 mod private_key;
 mod private_pki;
@@ -11,24 +12,28 @@ mod signatures;
 pub(crate) mod subject;
 mod verifiers;
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
 use overlay_routes::gateway::{BackendTls, Trust, authorities};
 use overlay_routes::site::TlsVersion;
 use overlay_routes::values::Certificates;
 use tokio_rustls::rustls::client::danger::ServerCertVerifier;
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::CertificateDer;
-use tokio_rustls::rustls::server::{NoServerSessionStorage, ResolvesServerCertUsingSni, WantsServerCert};
+use tokio_rustls::rustls::server::danger::ClientCertVerifier;
+use tokio_rustls::rustls::server::{NoClientAuth, NoServerSessionStorage, ResolvesServerCertUsingSni};
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::version::TLS13;
-use tokio_rustls::rustls::{CertificateError, ClientConfig, ConfigBuilder, RootCertStore, ServerConfig, WantsVerifier};
+use tokio_rustls::rustls::{
+    CertificateError, ClientConfig, ConfigBuilder, DEFAULT_VERSIONS, RootCertStore, ServerConfig, WantsVerifier,
+};
 use x509_parser::certificate::X509Certificate;
 
 use self::certificate::Certificate;
 pub(crate) use self::failure::{Failure, Peer};
 pub(crate) use self::host_clients::{ClientChain, HostClients, Judgement};
+pub(crate) use self::key_exchange::{Group, PROVIDER};
 pub(crate) use self::private_key::KeyError;
 pub(crate) use self::refused::RefusedClients;
 use self::verifiers::{AnyServer, TrustStore, TrustedServer};
@@ -37,9 +42,6 @@ pub(crate) const HTTP2: &[u8] = b"h2";
 pub(crate) const HTTP1: &[u8] = b"http/1.1";
 /// The protocol of the challenge TLS-ALPN-01.
 pub(crate) const ACME: &[u8] = b"acme-tls/1";
-
-#[allow(deprecated, reason = "the other provider has post-quantum keys, but needs CMake and a second library in C")]
-pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(ring::default_provider()));
 
 pub(crate) fn server_builder() -> ConfigBuilder<ServerConfig, WantsVerifier> {
     let builder = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER));
@@ -73,42 +75,51 @@ pub(crate) fn is_current(der: &[u8], unix_seconds: u64) -> bool {
 }
 
 /// The settings for clients, still without a certificate. If clients must show one, no session is resumed, so that it is always verified.
-pub(crate) fn for_clients(client_ca: Option<&Certificates>, lowest: TlsVersion) -> Result<ServerConfig> {
-    let builder = match lowest {
-        TlsVersion::Tls12 => server_builder(),
-        TlsVersion::Tls13 => {
-            ServerConfig::builder_with_provider(Arc::clone(&PROVIDER)).with_protocol_versions(&[&TLS13])?
-        }
-    };
-    let builder = match client_ca {
-        None => builder.with_no_client_auth(),
-        Some(ca) => builder.with_client_cert_verifier(Arc::new(verifiers::TrustedClient::new(ca)?)),
-    };
-    let mut config = finish(builder);
-    if client_ca.is_none() {
-        config.ticketer = ring::Ticketer::new()?;
+pub(crate) fn for_clients(client_ca: Option<&Certificates>, lowest: TlsVersion) -> Result<ServerSettings> {
+    if let Some(ca) = client_ca {
+        return Ok(ServerSettings::new(Arc::new(verifiers::TrustedClient::new(ca)?), lowest));
     }
-    Ok(config)
+
+    let mut settings = ServerSettings::new(Arc::new(NoClientAuth), lowest);
+    let ticketer = ring::Ticketer::new()?;
+    for config in settings.0.iter_mut() {
+        config.ticketer = Arc::clone(&ticketer);
+    }
+    Ok(settings)
 }
 
 /// The settings for asking clients for a certificate, and serving them whatever they show.
-pub(crate) fn for_any_client(client_ca: &Certificates) -> Result<ServerConfig> {
+pub(crate) fn for_any_client(client_ca: &Certificates) -> Result<ServerSettings> {
     let verifier = Arc::new(verifiers::AnyClient(roots(client_ca)?.subjects()));
-    Ok(finish(server_builder().with_client_cert_verifier(verifier)))
+    Ok(ServerSettings::new(verifier, TlsVersion::Tls12))
 }
 
-fn finish(builder: ConfigBuilder<ServerConfig, WantsServerCert>) -> ServerConfig {
-    let mut config = builder.with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new()));
-    config.alpn_protocols = vec![HTTP2.to_vec(), HTTP1.to_vec(), b"http/1.0".to_vec()];
-    config.session_storage = Arc::new(NoServerSessionStorage {});
-    config
-}
+/// The settings towards clients, once for each group.
+#[derive(Debug)]
+pub(crate) struct ServerSettings(Box<[ServerConfig; Group::ALL.len()]>);
 
-/// Such settings, for one connection with this certificate.
-pub(crate) fn showing(base: &ServerConfig, key: Arc<CertifiedKey>) -> ServerConfig {
-    let mut config = base.clone();
-    config.cert_resolver = Arc::new(SingleCertAndKey::from(key));
-    config
+impl ServerSettings {
+    fn new(verifier: Arc<dyn ClientCertVerifier>, lowest: TlsVersion) -> Self {
+        let versions = if lowest == TlsVersion::Tls13 { &[&TLS13][..] } else { DEFAULT_VERSIONS };
+
+        Self(Box::new(Group::ALL.map(|group| {
+            let builder = ServerConfig::builder_with_provider(Arc::clone(group.provider()));
+            let builder = builder.with_protocol_versions(versions).expect("the provider has suites for both versions");
+            let builder = builder.with_client_cert_verifier(Arc::clone(&verifier));
+
+            let mut config = builder.with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new()));
+            config.alpn_protocols = vec![HTTP2.to_vec(), HTTP1.to_vec(), b"http/1.0".to_vec()];
+            config.session_storage = Arc::new(NoServerSessionStorage {});
+            config
+        })))
+    }
+
+    /// Those for one connection with this certificate.
+    pub(crate) fn showing(&self, key: Arc<CertifiedKey>, group: Group) -> ServerConfig {
+        let mut config = self.0[group as usize].clone();
+        config.cert_resolver = Arc::new(SingleCertAndKey::from(key));
+        config
+    }
 }
 
 /// The settings for calling a server whose certificate comes from these authorities, or from the system's.

@@ -154,8 +154,12 @@ pub(crate) enum Proxy {
         /// Only those of this proxy.
         name: Option<String>,
     },
-    /// Print the certificate that clients must trust for inner names.
-    Ca,
+    /// Print the certificates that clients must trust for inner names and for the proxy's `local_domains`.
+    Ca {
+        /// Only that for the local domains. A phone imports one certificate from a file.
+        #[arg(long)]
+        local: bool,
+    },
     /// Prepare the network namespace of this host's proxy. systemd runs this.
     Attach(ProxyNamespace),
     /// Remove that namespace. systemd runs this.

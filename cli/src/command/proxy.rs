@@ -59,25 +59,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Proxy) -> Outcome {
             }
         }
         Proxy::Addresses { name } => return print_addresses(context, name.as_deref()),
-        Proxy::Ca => {
-            let all: String =
-                context.call(call::site::List)?.proxies.into_iter().flat_map(|proxy| proxy.authorities).collect();
-            if all.is_empty() {
-                let why = "a proxy makes one a few seconds after it gets its first inner name";
-                return Err(ApiError::new(
-                    Code::NotFound,
-                    "there is no inner authority",
-                    why,
-                    "add a site such as wiki.site.overlay.internal",
-                )
-                .into());
-            }
-            if context.output.json {
-                context.output.object("proxy-ca", &json!({ "pem": all }))
-            } else {
-                context.output.text(&all)
-            }?;
-        }
+        Proxy::Ca { local } => print_authorities(context, local)?,
         Proxy::Attach(netns) => {
             let labels = Labels::from([("proxy".to_owned(), own_proxy(context)?)]);
             attach(
@@ -115,6 +97,29 @@ fn define(context: &mut Context<'_>, start: Start, words: &ProxyWords) -> Outcom
         checked.map_err(|fault| definition::usage(Kind::PROXY, fault))?;
         Ok(Some(text))
     })
+}
+
+fn print_authorities(context: &mut Context<'_>, only_local: bool) -> Result<(), Failure> {
+    let mut all = String::new();
+    for proxy in context.call(call::site::List)?.proxies {
+        all.extend(proxy.authorities.into_iter().filter(|_| !only_local).chain(proxy.local_authority));
+    }
+
+    if all.is_empty() {
+        let (kind, next) = if only_local {
+            ("local", "list your domains, as in `overlayctl proxy set NAME --set local_domains=home`")
+        } else {
+            ("inner", "add a site such as wiki.site.overlay.internal")
+        };
+        let why = format!("a proxy makes one a few seconds after it gets its first {kind} name");
+        return Err(ApiError::new(Code::NotFound, format!("there is no {kind} authority"), why, next).into());
+    }
+
+    if context.output.json {
+        context.output.object("proxy-ca", &json!({ "pem": all }))
+    } else {
+        context.output.text(&all)
+    }
 }
 
 fn print_addresses(context: &mut Context<'_>, name: Option<&str>) -> Outcome {

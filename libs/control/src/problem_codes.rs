@@ -267,6 +267,9 @@ problem_codes! {
     OldDefault "OLD_DEFAULT" Host Flows
         "Yes, but a site from 0.3.0 may treat requests differently than it did. It is listed under `warnings`, and `status --check` exits with 0."
         "[Choose](../guide/upgrade.md#definitions-keep-their-meaning) by setting the key that it names.";
+    SiteLacksGuard "SITE_LACKS_GUARD" Host Flows
+        "Yes, but a defined site is more open than the delegation around it. It is listed under `warnings`, and `status --check` exits with 0."
+        "Give the site the same guards, or give them to the whole proxy. If it may be open, set `inherit = false`.";
     OnTrial "ON_TRIAL" Host Flows
         "Yes. A change is taken back unless somebody confirms it. It is listed under `warnings`, and `status --check` exits with 0."
         "Run `overlayctl changes confirm` or `overlayctl changes rollback`.";

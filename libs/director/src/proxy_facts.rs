@@ -24,6 +24,9 @@ pub struct ProxyFacts {
     pub rules: Vec<Rule>,
     /// The addresses for each name below `site`.
     pub names: BTreeMap<String, Vec<IpAddr>>,
+    /// The addresses for each private site. A public site below a private wildcard has `None`.
+    #[serde(default)]
+    pub private_names: BTreeMap<String, Option<Vec<IpAddr>>>,
     /// The hosts whose proxies take the connections of containers through the overlay.
     pub listeners: Vec<ProxyListener>,
     /// The ports that serve sites, each with the fingerprints of the devices that its proxy confines.

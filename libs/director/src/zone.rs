@@ -84,6 +84,9 @@ impl ZoneBuilder {
         }
         zone.add_outsiders(&turn.inputs.proxies.addresses);
         turn.inputs.proxies.names.iter().for_each(|(name, addresses)| zone.add_site(name, addresses));
+        for (name, addresses) in &turn.inputs.proxies.private_names {
+            zone.add_private_site(name, addresses.as_deref());
+        }
         let datacenter = config.services.consul_dns.map(|_| config.services.datacenter.clone());
         zone.set_services(Arc::clone(&services.watched.catalogue), &config.node.name, datacenter);
         turn.out.zone = Some(zone);

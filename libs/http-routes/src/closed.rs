@@ -19,7 +19,14 @@ const PLACEMENT_KEYS: [&str; 3] = ["hosts", "proxies", "ports"];
 /// Returns a definition that refuses every request, in place of that of a site, a delegation or a service.
 #[must_use]
 pub fn closed(text: &str) -> String {
-    site::text(closed_table(&site::table(text).unwrap_or_default()))
+    let written = site::table(text).unwrap_or_default();
+    let mut closed = closed_table(&written);
+
+    // A refusal would show strangers that the name exists.
+    if written.get("private").is_some_and(|value| value != false) {
+        closed.insert("private".to_owned(), true.into());
+    }
+    site::text(closed)
 }
 
 /// Whether a text is a closed definition, or an edit of one.
@@ -49,7 +56,7 @@ fn closing_rule() -> Value {
     rule.into()
 }
 
-/// Returns the keys of [`closed`].
+/// Returns those keys of [`closed`] that every release reads.
 #[must_use]
 pub fn closed_table(written: &Table) -> Table {
     let mut closed = written.clone();

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 pub use self::closure::Closure;
 use self::layer::Layer;
-pub use self::recipe::{Base, Part, Recipe, SETTINGS_KEY, Sets};
+pub use self::recipe::{Base, INHERIT_KEY, Part, Recipe, SETTINGS_KEY, Sets};
 use self::rules::Composer;
 pub use self::rules::Origin;
 pub use self::set::SettingSet;
@@ -53,6 +53,7 @@ fn try_compose(recipe: &Recipe) -> Result<Composed, Closure> {
     let mut table = written;
     table.retain(|key, _| Settings::key(key).is_some());
     site::make_lists(&mut table, &["rate_limit"])?;
+    add_privacy(recipe, &mut table);
     for (name, set) in recipe.usable_sets() {
         set.add_site_keys(&mut table)?;
         if recipe.applies_everywhere(name) {
@@ -84,7 +85,8 @@ fn closed(recipe: &Recipe, closure: Closure) -> Composed {
     if is_passthrough(&table) {
         table.insert("certificate".to_owned(), "none".into());
     }
-    table.retain(|key, _| PLACEMENT_KEYS.contains(&key.as_str()));
+    table.retain(|key, value| PLACEMENT_KEYS.contains(&key.as_str()) || key == "private" && value == true);
+    add_privacy(recipe, &mut table);
     table.extend(refusing_keys());
 
     let parse = |text: String| Site::parse(&recipe.name, &text).map(|site| (text, site));
@@ -92,6 +94,14 @@ fn closed(recipe: &Recipe, closure: Closure) -> Composed {
         .or_else(|_| parse(site::text(refusing_keys())))
         .expect("the refusing keys make a valid site");
     Composed { text, site, origins: vec![Origin { settings: Vec::new(), closure: Some(closure) }] }
+}
+
+/// Makes the whole name private if any label or set asks for it.
+fn add_privacy(recipe: &Recipe, table: &mut Table) {
+    let by_label = recipe.parts.iter().any(|part| part.options.is_private);
+    if by_label || recipe.usable_sets().any(|(_, set)| set.layer.site.settings.private) {
+        table.insert("private".to_owned(), true.into());
+    }
 }
 
 fn is_passthrough(table: &Table) -> bool {

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use http::header::{HeaderMap, HeaderName, HeaderValue};
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 
 use crate::headers::{is_about_connection, is_proxy_login, remove_where, tokens};
 use crate::values::{Range, is_in};
@@ -68,6 +68,12 @@ fn begins_like(name: &str, start: &str) -> bool {
 /// Whether such a server takes two names for one.
 pub(crate) fn is_alike(name: &str, other: &str) -> bool {
     name.len() == other.len() && begins_like(name, other)
+}
+
+/// Whether clients log in with a header. A rule replaces it only after its login has seen it, and only on its own paths.
+#[must_use]
+pub fn is_credential(name: &HeaderName) -> bool {
+    name == header::AUTHORIZATION || name == header::COOKIE
 }
 
 /// Removes these headers and their look-alikes.

@@ -6,7 +6,7 @@ use http::Request;
 
 use crate::matching::describe;
 use crate::site::{Plain, Source};
-use crate::values::Range;
+use crate::values::{Range, Target};
 use crate::{Rule, Site};
 
 /// The protections that are removed or loosened when one site takes the place of another, in words.
@@ -15,6 +15,9 @@ pub fn lost(before: &Site, after: &Site) -> BTreeSet<String> {
     let mut lost = BTreeSet::new();
     let allows_plain =
         |site: &Site| site.settings.http == Plain::Serve || site.settings.certificate == Some(Source::None);
+    if before.settings.private && !after.settings.private {
+        lost.insert("`private`".to_owned());
+    }
     if before.settings.client_ca.is_some() && after.settings.client_ca.is_none() {
         lost.insert("`client_ca`".to_owned());
     }
@@ -40,6 +43,14 @@ pub fn lost(before: &Site, after: &Site) -> BTreeSet<String> {
     lost
 }
 
+/// Those of them that keep clients out. A private site needs no list of addresses.
+#[must_use]
+pub fn lost_against_clients(before: &Site, after: &Site) -> BTreeSet<String> {
+    let mut lost = lost(before, after);
+    lost.retain(|guard| !guard.starts_with("`tls") && !(after.settings.private && guard.contains("sources`")));
+    lost
+}
+
 /// Each rule of a site, with the rule of another site that takes its requests.
 fn counterparts<'a>(site: &'a Site, other: &'a Site) -> impl Iterator<Item = (&'a Rule, &'a Rule)> {
     let conditions = |rule: &Rule| format!("{} {:?} {:?}", describe(rule), rule.header, rule.query);
@@ -58,8 +69,8 @@ fn counterparts<'a>(site: &'a Site, other: &'a Site) -> impl Iterator<Item = (&'
 fn lost_keys(old: &Rule, new: &Rule) -> impl Iterator<Item = &'static str> {
     let admits_more = !old.sources.is_empty() && (new.sources.is_empty() || !cover(&old.sources, &new.sources));
 
-    // A new rule for another service, such as the pages of a login, takes nothing from the old one's.
-    let is_comparable = old.to.0 == new.to.0 || describe(old) == describe(new);
+    // The way to another server, such as the pages of a login, takes nothing from that to the old one.
+    let is_comparable = old.to.0.iter().any(|(one, _)| new.to.0.iter().any(|(other, _)| is_same_server(one, other)));
     let was = Encryption::of(old).filter(|_| is_comparable).unwrap_or(Encryption::None);
     let is = Encryption::of(new).unwrap_or(was);
 
@@ -69,12 +80,20 @@ fn lost_keys(old: &Rule, new: &Rule) -> impl Iterator<Item = &'static str> {
         ("basic_auth", !old.basic_auth.is_empty() && new.basic_auth.is_empty()),
         ("jwt", old.jwt.is_some() && new.jwt.is_none()),
         ("forward_auth", old.forward_auth.is_some() && new.forward_auth.is_none()),
+        ("skip_login", old.authenticates() && new.authenticates() && !cover(&old.skip_login, &new.skip_login)),
         ("rate_limit", !old.rate_limit.is_empty() && new.rate_limit.is_empty()),
         ("tls", was > Encryption::None && is == Encryption::None),
         ("tls.verify", was == Encryption::Verified && is == Encryption::Unverified),
         ("respond", old.responds_with_error() && !new.to.0.is_empty()),
     ];
     keys.into_iter().filter(|(_, is_lost)| *is_lost).map(|(key, _)| key)
+}
+
+fn is_same_server(one: &Target, other: &Target) -> bool {
+    match (one.url(), other.url()) {
+        (Some(one), Some(other)) => one.host == other.host,
+        _ => one.service == other.service,
+    }
 }
 
 /// The protection of requests on their way from the proxy.
@@ -106,6 +125,7 @@ mod tests {
     fn only_removed_and_loosened_protections_are_named() {
         let sources = r#","sources":"10.0.0.0/16""#;
         let admin = r#","rule":[{"path":"/admin","deny_sources":"10.0.0.1"}]"#;
+        let login = r#","forward_auth":{"to":"auth","path":"/"}"#;
         let exception = format!(r#"{sources},"rule":[{{"path":"/open","sources":false}}]"#);
         for (before, after, words) in [
             (sources, "", "`sources` (any path)"),
@@ -118,6 +138,9 @@ mod tests {
             (r#","to":"https://nas""#, r#","to":"http://nas""#, "`tls` (any path)"),
             (r#","to":"https://nas""#, r#","to":"https://nas","tls":{"verify":false}"#, "`tls.verify` (any path)"),
             (r#","to":"https://nas""#, r#","to":"https://nas","rule":[{"path":"/oauth2","to":"b"}]"#, ""),
+            (r#","to":"https://nas""#, "", ""),
+            (r#","private":true"#, "", "`private`"),
+            (login, &format!(r#"{login},"skip_login":"10.0.0.0/8""#), "`skip_login` (any path)"),
             (r#","min_tls":1.3"#, r#","min_tls":"1.2""#, "`min_tls`"),
             (r#","rule":[{"path":"/admin","respond":404}]"#, "", "`respond` (path /admin)"),
             (r#","tls":{"name":"a"}"#, r#","tls":{"verify":false}"#, "`tls.verify` (any path)"),

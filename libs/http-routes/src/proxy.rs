@@ -1,12 +1,15 @@
 //! The definition of a proxy: the hosts that run it, and the settings that all its sites share.
 
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 
-use overlay_wire::service::Span;
+use overlay_wire::service::{Span, is_service_name};
 use serde::Deserialize;
 use serde_json::Value;
 
+use crate::names::is_below;
 use crate::normalise::Paths;
+use crate::rewrite::HostName;
 use crate::site::{Table, make_lists, table};
 use crate::values::{Certificates, Invalid, Range, Size, Url, read};
 
@@ -19,6 +22,8 @@ const MAX_CONNECTIONS: u32 = 200_000;
 /// The longest wait for the record of a DNS challenge.
 const MAX_DNS_WAIT: Span = Span::from_secs(3600);
 const MAX_RESOLVERS: usize = 8;
+const MAX_LOCAL_DOMAINS: usize = 16;
+const SEND_TIMEOUTS: RangeInclusive<Span> = Span::from_secs(1)..=Span::from_secs(86_400);
 /// Parts of the names under which people may try to give credentials. No key has one.
 const CREDENTIAL_WORDS: [&str; 12] = [
     "token",
@@ -45,6 +50,10 @@ pub struct ProxyDefinition {
     pub public: Vec<IpAddr>,
     /// The authority from which it orders certificates.
     pub acme: Option<Acme>,
+    /// The domains whose names its own authority signs.
+    pub local_domains: Vec<HostName>,
+    /// The sets of settings that all its sites get.
+    pub settings: Vec<String>,
     /// The proxies in front of it whose `X-Forwarded-For` and `X-Forwarded-Proto` count.
     pub trusted: Vec<Range>,
     /// Whether instances get their other `X-Forwarded-` headers.
@@ -71,6 +80,8 @@ pub struct ProxyDefinition {
     pub max_connections: u32,
     /// The same for one client. By default a client may use all the room that others leave.
     pub max_client_connections: u32,
+    /// The time for which a client may stop reading a response.
+    pub send_timeout: Span,
 }
 
 impl Default for ProxyDefinition {
@@ -79,6 +90,8 @@ impl Default for ProxyDefinition {
             hosts: Vec::new(),
             public: Vec::new(),
             acme: None,
+            local_domains: Vec::new(),
+            settings: Vec::new(),
             trusted: Vec::new(),
             keep_forwarded: false,
             normalise_paths: Paths::AsSent,
@@ -92,6 +105,7 @@ impl Default for ProxyDefinition {
             cache_size: Size(64 << 20),
             max_connections: 8192,
             max_client_connections: MAX_CONNECTIONS,
+            send_timeout: Span::from_secs(60),
         }
     }
 }
@@ -116,6 +130,8 @@ pub struct Acme {
     pub dns_timeout: Option<Span>,
     /// A fixed wait that replaces asking those servers.
     pub dns_delay: Option<Span>,
+    /// Whether the names below a wildcard that keeps failing get certificates of their own.
+    pub single_names: bool,
 }
 
 impl Default for Acme {
@@ -130,6 +146,7 @@ impl Default for Acme {
             resolvers: Vec::new(),
             dns_timeout: None,
             dns_delay: None,
+            single_names: false,
         }
     }
 }
@@ -221,6 +238,12 @@ pub fn validated_name<'a>(site: &'a str, acme: Option<&Acme>) -> &'a str {
 }
 
 impl ProxyDefinition {
+    /// Whether a name is one of its local domains, or lies below one.
+    #[must_use]
+    pub fn is_local(&self, name: &str) -> bool {
+        self.local_domains.iter().any(|domain| name == domain.0 || is_below(name, &domain.0))
+    }
+
     /// Parses and checks a definition.
     ///
     /// # Errors
@@ -229,6 +252,7 @@ impl ProxyDefinition {
         let mut table = table(text)?;
         refuse_credentials(&table)?;
         make_lists(&mut table, &["hosts", "otlp_hosts", "public", "trusted", "proxy_protocol"])?;
+        make_lists(&mut table, &["local_domains", "settings"])?;
         if let Some(acme @ Value::Bool(_)) = table.get_mut("acme") {
             *acme = if *acme == true { serde_json::json!({}) } else { Value::Null };
         }
@@ -256,6 +280,13 @@ impl ProxyDefinition {
                 "this is no mail address",
             ),
             (!(0.0..=100.0).contains(&proxy.sample_percent), "sample_percent", "write 0 to 100"),
+            (proxy.local_domains.len() > MAX_LOCAL_DOMAINS, "local_domains", "name at most 16"),
+            (
+                !proxy.settings.iter().all(|name| is_service_name(name)),
+                "settings",
+                "write the names of sets, as in [\"login\"]",
+            ),
+            (!SEND_TIMEOUTS.contains(&proxy.send_timeout), "send_timeout", "write 1s to 24h"),
             (proxy.https_port == 0, "https_port", "write 1 to 65535"),
             (!(1..=MAX_CONNECTIONS).contains(&proxy.max_connections), "max_connections", "write 1 to 200,000"),
             (

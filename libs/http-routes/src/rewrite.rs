@@ -1,11 +1,15 @@
 //! The filters that change a message or answer with a redirect.
 
+mod location;
+
 use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use http::header::{HeaderMap, HeaderValue};
 use http::{StatusCode, Uri};
 use serde::{Deserialize, Deserializer, Serialize};
 
+pub use self::location::Relocation;
 use crate::headers::remove_where;
 use crate::names::is_host_name;
 use crate::normalise::{self, has_dot_segment};
@@ -50,6 +54,25 @@ parsed! {
     |text| is_host_name(text).then(|| text.to_owned())
 }
 
+/// Reads a host name or an address, with an optional port.
+fn authority<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<HostName>, D::Error> {
+    let Some(text) = Option::<String>::deserialize(deserializer)? else { return Ok(None) };
+    let (host, port) = split_port(&text);
+
+    let is_ipv6 = host.strip_prefix('[').and_then(|it| it.strip_suffix(']')?.parse::<Ipv6Addr>().ok()).is_some();
+    let is_host = is_host_name(&host.replace('_', "a")) || host.parse::<Ipv4Addr>().is_ok() || is_ipv6;
+    if !is_host || port == Some(0) {
+        let why = "is not a host in lower case, such as nas.lan, localhost:8080, 192.0.2.7 or [2001:db8::7]";
+        return Err(serde::de::Error::custom(format!("{} {why}", quoted(&text))));
+    }
+    Ok(Some(HostName(text)))
+}
+
+fn split_port(authority: &str) -> (&str, Option<u16>) {
+    let split = authority.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
+    split.and_then(|(host, port)| Some((host, Some(port.parse().ok()?)))).unwrap_or((authority, None))
+}
+
 /// The part of a rule that has matched the path.
 #[derive(Debug, Clone, Copy)]
 pub struct Matched<'a> {
@@ -81,8 +104,15 @@ impl Matched<'_> {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Rewrite {
-    /// The new host.
+    /// The new host, which may be an address and have a port.
+    #[serde(deserialize_with = "authority")]
     pub host: Option<HostName>,
+    /// Whether a server at a URL gets the host and port of that URL instead.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub host_from_url: bool,
+    /// Whether a `Location` that leads to the server itself is turned into one that leads through the proxy.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub location: bool,
     /// The whole new path.
     pub path: Option<Template>,
     /// The replacement for the prefix that has matched.
@@ -172,7 +202,8 @@ impl Scheme {
 pub struct Redirect {
     /// The new scheme. It brings its usual port.
     pub scheme: Option<Scheme>,
-    /// The new host.
+    /// The new host, which may be an address and have a port.
+    #[serde(deserialize_with = "authority")]
     pub host: Option<HostName>,
     /// The new port.
     pub port: Option<u16>,
@@ -208,8 +239,9 @@ impl Redirect {
 
         let target = self.target(matched, uri)?;
         let asked = checked.authority.to_str().ok().and_then(|it| it.get(checked.host().len() + 1..)?.parse().ok());
-        let port = self.port.or(asked.filter(|_| self.scheme.is_none()));
-        let (scheme, host) = (self.scheme.unwrap_or(scheme), self.host.as_ref().map_or(checked.host(), |it| &it.0));
+        let (host, given) = self.host.as_ref().map_or((checked.host(), None), |it| split_port(&it.0));
+        let port = given.or(self.port).or(asked.filter(|_| self.scheme.is_none()));
+        let scheme = self.scheme.unwrap_or(scheme);
         let port = port.filter(|port| *port != scheme.port()).map(|port| format!(":{port}")).unwrap_or_default();
         let location = format!("{}://{host}{port}{target}", scheme.name());
         HeaderValue::from_bytes(location.as_bytes()).map_err(|_| Reason::BadPath)
@@ -314,6 +346,23 @@ mod tests {
         assert_eq!(location(json!({ "host": "new" })), "http://new:8080/a?b");
         assert_eq!(location(json!({ "scheme": "https" })), "https://shop/a?b");
         assert_eq!(location(json!({ "scheme": "https", "port": 8443, "path": "/" })), "https://shop:8443/?b");
+    }
+
+    #[test]
+    fn host_may_be_an_address_and_have_a_port() {
+        let is_taken = |host: &str| read::<Rewrite>(json!({ "host": host })).is_ok();
+        for host in ["192.0.2.7", "localhost:11434", "[2001:db8::7]:80", "[::1]", "my_app"] {
+            assert!(is_taken(host), "{host}");
+        }
+        for host in ["", "a:", "a:0", "a:+1", "a:65536", "2001:db8::7", "u@a", "a/b", "A", "a\r\nb: c", "1.2.3"] {
+            assert!(!is_taken(host), "{host}");
+        }
+
+        let mut sent = head("GET /", &[("host", "shop:8080")]);
+        let checked = normalise::request(&mut sent).unwrap();
+        let redirect: Redirect = read(json!({ "host": "192.0.2.7:81" })).unwrap();
+        let location = redirect.location(Matched { prefix: "", regex: None }, (Scheme::Http, &checked), &sent.uri);
+        assert_eq!(location.unwrap(), "http://192.0.2.7:81/");
     }
 
     #[test]

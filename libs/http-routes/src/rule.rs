@@ -97,6 +97,8 @@ keyed! {
         pub jwt: Option<Box<Jwt>> => Request Single,
         /// The service that decides about each request.
         pub forward_auth: Option<Box<ForwardAuth>> => Request Single,
+        /// The clients that need no password, token or permission.
+        pub skip_login: Vec<Range> => Request List,
         /// Whether responses are compressed.
         pub compress: bool => Request Single,
         /// Whether responses are cached.
@@ -337,6 +339,12 @@ impl Rule {
     #[must_use]
     pub fn authenticates(&self) -> bool {
         !self.basic_auth.is_empty() || self.jwt.is_some() || self.forward_auth.is_some()
+    }
+
+    /// Whether this client has to.
+    #[must_use]
+    pub fn authenticates_client(&self, client: IpAddr) -> bool {
+        self.authenticates() && !is_in(&self.skip_login, client)
     }
 
     /// Every service that it sends anything to.

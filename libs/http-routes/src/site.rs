@@ -56,6 +56,8 @@ keyed! {
         pub hosts: Vec<String> => Connection List,
         /// The proxies that serve it; all if empty.
         pub proxies: Vec<String> => Connection List,
+        /// Whether only clients inside the overlay reach it.
+        pub private: bool => Connection Single,
         /// The treatment of plain HTTP.
         pub http: Plain => Request Single,
         /// The source of its certificate; chosen by [`Source::of`] if absent.
@@ -92,7 +94,7 @@ pub enum Source {
     Files,
     /// An ACME authority.
     Acme,
-    /// The proxies' own authority.
+    /// The proxies' own authority, which signs inner and local names.
     Inner,
     /// None: the site speaks plain HTTP.
     None,
@@ -103,7 +105,7 @@ pub enum Source {
 pub struct Supply {
     /// Whether a file covers the name.
     pub has_file: bool,
-    /// Whether the name lies in the overlay's domain.
+    /// Whether the name lies in the overlay's domain, or in a local one of the proxy.
     pub is_inner: bool,
     /// Whether the proxy has an ACME authority.
     pub has_acme: bool,

@@ -204,6 +204,13 @@ impl Draft<'_> {
         let (name, kind) = (question.qname(), question.qtype());
         let links = relayed_links(zone, self.message, asker).unwrap_or_default();
         let asker = links.first().map_or(asker, |link| link.address);
+        // The public records of the type HTTPS could lead a browser past the proxy. Mail and challenges stay outside.
+        if matches!(kind, Rtype::A | Rtype::AAAA | Rtype::HTTPS)
+            && let Some(proxies) = zone.find_private_site(labels, asker)
+        {
+            return self.write(|answers| !proxies.has(kind) || push(answers, name, kind, TTL, proxies, turn), |_| true);
+        }
+
         let found = zone.find(labels, asker);
         if kind == Rtype::ANY && !matches!(found, Found::Empty | Found::Nothing | Found::Elsewhere) {
             return self.write(|answers| push_any(answers, name), |_| true);

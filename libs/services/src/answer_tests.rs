@@ -294,3 +294,25 @@ fn only_the_host_asks_for_a_container_and_gets_its_local_neighbours_first() {
         assert_eq!(addresses(&relayed, "10.42.1.4"), None);
     }
 }
+
+#[test]
+fn private_site_hides_only_the_addresses_of_its_own_name() {
+    let mut zone = zone();
+    zone.add_private_site("*.example.com", Some(&["10.42.1.2".parse().unwrap()]));
+    zone.add_private_site("www.example.com", None);
+    let answers = |zone: &Zone, name: &str, kind| match answer(zone, &query(name, kind, None), UDP, 0) {
+        Answered::Reply(bytes) => Some(Message::from_octets(bytes).unwrap().header_counts().ancount()),
+        _ => None,
+    };
+
+    for (name, kind, count) in [
+        ("Wiki.a.example.com.", Rtype::A, Some(1)),
+        ("wiki.example.com.", Rtype::AAAA, Some(0)),
+        ("wiki.example.com.", Rtype::HTTPS, Some(0)),
+        ("_acme-challenge.example.com.", Rtype::TXT, None),
+        ("www.example.com.", Rtype::A, None),
+        ("example.com.", Rtype::A, None),
+    ] {
+        assert_eq!(answers(&zone, name, kind), count, "{name} {kind}");
+    }
+}

@@ -26,7 +26,7 @@ impl SiteWords {
     /// The daemon judges the names, and says in `status` why it refuses one. The instance still serves its service then.
     pub(super) fn parse(words: &BTreeMap<&str, &str>) -> Result<Self, String> {
         let mut claim = SiteClaim::default();
-        for word in ["host"].into_iter().chain(SiteClaim::OPTIONS) {
+        for &word in ["host"].iter().chain(SiteClaim::WORDS) {
             let Some(value) = words.get(word) else { continue };
             claim.set(word, value).map_err(|error| bad(words, word, &error.to_string()))?;
             if claim.names.is_empty() {
@@ -99,7 +99,7 @@ fn with_siblings(service: &Service, all: &[Service]) -> SiteClaim {
 
 /// Whether the words of a refused service could be about the sites of a claim.
 fn may_guard(words: &BTreeMap<&str, &str>, claim: &SiteClaim) -> bool {
-    if !words.keys().any(|word| SiteClaim::OPTIONS.contains(word)) {
+    if !words.keys().any(|word| SiteClaim::WORDS.contains(word)) {
         return false;
     }
 

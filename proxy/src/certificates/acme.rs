@@ -10,7 +10,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use instant_acme::{Account, AuthorizationStatus, ChallengeType, Identifier, NewOrder, Order, OrderStatus};
+use instant_acme::{
+    Account, AuthorizationStatus, ChallengeStatus, ChallengeType, Identifier, NewOrder, Order, OrderStatus,
+};
 use overlay_routes::proxy::{Acme, Challenge};
 use parking_lot::Mutex;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256};
@@ -21,7 +23,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use self::account::LazyAccount;
 use self::transport::NEXT_POLL_MS;
 use super::challenges::ChallengeResponse;
-use super::error::{ErrorKind, Extent, OrderError, Wait};
+use super::error::{ErrorKind, OrderError};
 use super::journal::{Journal, SavedOrder, Stage};
 use super::remote::Remote;
 use super::renewal::{self, RenewalInfo};
@@ -32,7 +34,11 @@ use crate::tls::certificate::{Bundle, Certificate, pem};
 /// The first and the longest pause between two polls of an order.
 const POLL_INTERVALS: Range<Duration> = Duration::from_millis(250)..Duration::from_secs(10);
 /// How long one attempt polls. A later attempt resumes the order.
-const POLL_TIMEOUT: Duration = Duration::from_secs(90);
+pub(super) const POLL_TIMEOUT: Duration = Duration::from_secs(90);
+/// The longest pause between two polls that an authority can ask for.
+const MAX_POLL_HINT: Duration = Duration::from_secs(120);
+/// An order of this age is given up if its challenge is still being validated.
+const MAX_VALIDATION_MS: u64 = 3_600_000;
 /// An authority's replicas can lag, so a finalized order is given up only when it is missing after this time.
 const MISSING_GRACE_MS: u64 = 600_000;
 /// An order that the authority has been processing for this long is given up.
@@ -204,7 +210,10 @@ impl<R: Remote> AcmeClient<R> {
         hooks: &impl OrderHooks,
     ) -> Result<Bundle, OrderError> {
         if order.state().status == OrderStatus::Pending {
-            self.start_challenges(&mut order, &saved.name, hooks).await?;
+            // A `Retry-After` is only about its own object.
+            let hint = NEXT_POLL_MS.with(Cell::take);
+            self.start_challenges(&mut order, &saved, hooks).await?;
+            NEXT_POLL_MS.with(|next| next.set(hint));
             poll_while(&mut order, &[OrderStatus::Pending]).await?;
         }
 
@@ -246,7 +255,12 @@ impl<R: Remote> AcmeClient<R> {
     }
 
     /// Presents the response to each pending challenge, and asks the authority to validate it.
-    async fn start_challenges(&self, order: &mut Order, name: &str, hooks: &impl OrderHooks) -> Result<(), OrderError> {
+    async fn start_challenges(
+        &self,
+        order: &mut Order,
+        saved: &SavedOrder,
+        hooks: &impl OrderHooks,
+    ) -> Result<(), OrderError> {
         let kind = match self.settings.challenge {
             Challenge::Http => ChallengeType::Http01,
             Challenge::TlsAlpn => ChallengeType::TlsAlpn01,
@@ -265,10 +279,18 @@ impl<R: Remote> AcmeClient<R> {
                     "the authority does not offer the proxy's kind of challenge",
                 ));
             };
-            let key_authorization = challenge.key_authorization().as_str().to_owned();
-            hooks.present(ChallengeResponse { name: name.to_owned(), key_authorization }).await?;
+            if challenge.status == ChallengeStatus::Processing && unix_ms() > saved.placed_ms + MAX_VALIDATION_MS {
+                self.journal.lock().close(saved.clone());
+                return Err(OrderError::new(
+                    ErrorKind::Validation,
+                    "the authority has not validated it within an hour",
+                ));
+            }
 
-            if challenge.status == instant_acme::ChallengeStatus::Pending {
+            let key_authorization = challenge.key_authorization().as_str().to_owned();
+            hooks.present(ChallengeResponse { name: saved.name.clone(), key_authorization }).await?;
+
+            if challenge.status == ChallengeStatus::Pending {
                 match challenge.set_ready().await {
                     Err(instant_acme::Error::Api(problem)) => return Err(validation_error(&problem)),
                     result => result?,
@@ -280,23 +302,18 @@ impl<R: Remote> AcmeClient<R> {
     }
 }
 
-/// Polls an order until it has another status, and never sooner than the authority asks.
+/// Polls an order until it has another status, as slowly as the authority asks within reason.
 async fn poll_while(order: &mut Order, statuses: &[OrderStatus]) -> Result<(), OrderError> {
     let deadline = Instant::now() + POLL_TIMEOUT;
     let mut interval = POLL_INTERVALS.start;
 
     while statuses.contains(&order.state().status) {
-        let asked_ms = NEXT_POLL_MS.with(Cell::take);
-        let pause = interval.max(Duration::from_millis(asked_ms.unwrap_or(0).saturating_sub(unix_ms())));
-        if Instant::now() + pause > deadline {
-            let wait = asked_ms.map(|until_ms| Wait { until_ms, extent: Extent::Name });
-            return Err(OrderError {
-                wait,
-                ..OrderError::new(ErrorKind::Busy, "the authority is still working on it")
-            });
+        if Instant::now() >= deadline {
+            return Err(OrderError::new(ErrorKind::Busy, "the authority is still working on it"));
         }
 
-        sleep(pause).await;
+        let asked_ms = NEXT_POLL_MS.with(Cell::take).unwrap_or(0).saturating_sub(unix_ms());
+        sleep(Duration::from_millis(asked_ms).clamp(interval, MAX_POLL_HINT)).await;
         interval = (interval * 3 / 2).min(POLL_INTERVALS.end);
         order.refresh().await?;
     }

@@ -19,7 +19,7 @@ use overlay_control::api::Problem;
 use overlay_routes::proxy::{Acme, Challenge};
 
 pub(super) use self::fault::Fault;
-pub(super) use self::providers::{Api, Cloudflare, Provider, Rfc2136, Webhook, WebhookMode};
+pub(super) use self::providers::{Api, Cloudflare, CloudflareLogin, Provider, Rfc2136, Webhook, WebhookMode};
 use self::variables::Variables;
 use crate::board::problem;
 

@@ -26,6 +26,7 @@ use arc_swap::ArcSwap;
 use instant_acme::ExternalAccountKey;
 use overlay_routes::proxy::{Acme, Challenge};
 use overlay_wire::service::Span;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 pub(super) use self::error::DnsError;
@@ -35,6 +36,7 @@ pub(super) use self::journal::TxtRecord;
 use self::record::{Change, Record};
 use self::zone::{Location, Locator};
 use super::credentials::{Api, Credentials, Provider};
+use super::remote::Published;
 use crate::board::Board;
 use crate::storage::Storage;
 use crate::tables::Tables;
@@ -52,6 +54,7 @@ pub(super) struct DnsSolver {
     directory: PathBuf,
     credentials: ArcSwap<Credentials>,
     journal: Journal,
+    cloudflare: Mutex<cloudflare::Memory>,
     fetcher: &'static Fetcher,
     /// Keeps other members from posing as a webhook that is a service without TLS.
     trust: ArcSwap<Trust>,
@@ -64,6 +67,7 @@ impl DnsSolver {
             directory: directory.to_owned(),
             credentials: ArcSwap::from_pointee(Credentials::read(directory)),
             journal: Journal::new(storage.subdirectory("dns-records")),
+            cloudflare: Mutex::default(),
             fetcher,
             trust: ArcSwap::from_pointee(Trust::new(None, Some(&[]))),
         }
@@ -107,7 +111,7 @@ impl DnsSolver {
         settings: &Acme,
         domain: &str,
         key_authorization: &str,
-    ) -> Result<TxtRecord, DnsError> {
+    ) -> Result<Published<TxtRecord>, DnsError> {
         let provider = self.credentials.load().provider()?;
         let mut record = Record::new(domain, key_authorization);
         let (guard, location) = self.place(&mut record, settings, &provider).await?;
@@ -121,7 +125,7 @@ impl DnsSolver {
                 sleep(ANYCAST_DELAY).await;
             }
         }
-        Ok(guard)
+        Ok(Published { _guard: guard, name: record.name, ttl_s: provider.ttl_s })
     }
 
     /// Creates a record at the end of its name's chain of CNAMEs.
@@ -175,7 +179,9 @@ impl DnsSolver {
         let client = HttpClient { fetcher: self.fetcher, trust: &trust, credentials: &credentials };
 
         match &provider.api {
-            Api::Cloudflare(api) => cloudflare::apply(api, &client, change, record, provider.ttl_s).await,
+            Api::Cloudflare(api) => {
+                cloudflare::apply(api, &client, &self.cloudflare, change, record, provider.ttl_s).await
+            }
             Api::Rfc2136(server) => rfc2136::apply(server, self.fetcher, change, record, provider.ttl_s).await,
             Api::Webhook(webhook) => webhook::apply(webhook, &client, change, record).await,
         }
@@ -185,6 +191,7 @@ impl DnsSolver {
         let credentials = Credentials::read(&self.directory);
         if credentials.revision() != self.credentials_revision() {
             self.journal.retry_now();
+            *self.cloudflare.lock() = cloudflare::Memory::default();
         }
 
         let problems = credentials.problems(tables.settings.acme.as_ref());

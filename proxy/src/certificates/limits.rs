@@ -83,6 +83,11 @@ impl Subject {
         self.limit(Scope::Reserved(self.name.clone()), unix_ms() + duration_ms)
     }
 
+    /// The note that the authority's resolvers may remember the values of a record.
+    pub(super) fn cached_record(&self, record: &str, duration_ms: u64) -> Limit {
+        self.limit(Scope::Name(record_scope(record)), unix_ms() + duration_ms)
+    }
+
     /// The entry that counts the certificate against its share.
     pub(super) fn expense(&self) -> Option<Limit> {
         let share = self.charged_share().filter(|share| share.per_week.is_some())?;
@@ -121,6 +126,11 @@ impl Limit {
         };
         scopes.into_iter().map(limit).collect()
     }
+}
+
+/// No site has such a name. A scope of its own would be unreadable to older peers.
+fn record_scope(record: &str) -> String {
+    format!("TXT {record}")
 }
 
 #[derive(Debug, Default)]
@@ -195,6 +205,11 @@ impl Limits {
         others.get(others.len().checked_sub(per_week)?).copied()
     }
 
+    /// The Unix time until which an authority may remember earlier values of a record.
+    pub(super) fn cached_until_ms(&self, directory: &str, record: &str) -> Option<u64> {
+        Some(self.get(directory, &Scope::Name(record_scope(record)))?.until_ms)
+    }
+
     /// Whether an authority wants no requests at all for now.
     pub(super) fn is_closed(&self, directory: &str) -> bool {
         self.get(directory, &Scope::All).is_some()
@@ -206,7 +221,7 @@ impl Limits {
         let applies = |limit: &&Limit| match &limit.scope {
             Scope::All | Scope::NewNames => true,
             Scope::NewNamesInDomain(domain) | Scope::Spent { domain, .. } => domain == own_domain,
-            Scope::Name(limited) => limited == name,
+            Scope::Name(limited) => limited == name || limited.starts_with(&record_scope("")),
             Scope::Reserved(_) => false,
         };
         self.all().filter(applies).filter(|limit| unix_ms() < limit.until_ms).cloned().collect()

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use super::exposure::Exposure;
 use super::files::Files;
+use super::inner::LocalAuthority;
 use super::peers::{self, PeerRequest, PeerResponse};
 use super::plain;
 use super::remote::Remote;
@@ -51,6 +52,7 @@ pub(super) struct Manager<R: Remote> {
     shelf: Shelf,
     scheduler: Scheduler<R>,
     exposure: Exposure,
+    local_authority: LocalAuthority,
     replication: Replication,
     /// The names whose certificates are fetched from peers.
     wanted: BTreeSet<String>,
@@ -107,6 +109,7 @@ impl<R: Remote> Manager<R> {
             shelf: Shelf::new(store, &storage),
             scheduler: Scheduler::new(remote, store, storage.clone()),
             exposure: Exposure::load(storage.clone()),
+            local_authority: LocalAuthority::load(&storage),
             replication: Replication::default(),
             wanted: BTreeSet::new(),
             fetches: JoinSet::new(),
@@ -195,6 +198,11 @@ impl<R: Remote> Manager<R> {
         self.scheduler.update(&requirements, tables);
         self.replication.forget_stopped_peers(tables);
 
+        if let Some(authority) = self.store.shared_certificate(INNER_AUTHORITY)
+            && let Err(error) = self.local_authority.update(&authority, &tables.settings.local_domains, &self.storage)
+        {
+            tracing::warn!(%error, "the certificate for the local domains is not saved");
+        }
         let still_plain = plain::update(self.store, &self.storage, tables);
         self.report(&requirements, &still_plain, tables);
 
@@ -215,7 +223,8 @@ impl<R: Remote> Manager<R> {
         for (name, fault) in faults {
             report.add_site_fault(name, fault, tables, self.files.directory());
         }
-        OrderReport { requirements, store: self.store, backoff: &self.scheduler.backoff, tables }.add_to(&mut report);
+        let (backoff, overdue) = (&self.scheduler.backoff, self.scheduler.overdue());
+        OrderReport { requirements, store: self.store, backoff, overdue, tables }.add_to(&mut report);
         for (name, fault) in surplus {
             report.add_site_fault(name, fault, tables, self.files.directory());
         }
@@ -226,7 +235,8 @@ impl<R: Remote> Manager<R> {
         report.add_files(&self.store.files.load());
         report.add_problems(self.replication.problems(&tables.name));
 
-        report.publish(self.board, self.store.shared_certificate(INNER_AUTHORITY).as_deref());
+        let inner = self.store.shared_certificate(INNER_AUTHORITY);
+        report.publish(self.board, inner.map(|inner| inner.bundle.chain.clone() + &self.local_authority.certificate));
 
         // Peers know this before the challenge is switched on, so they keep to their ranks from the first order.
         let by_dns = Acme { challenge: Challenge::Dns, ..tables.settings.acme.clone().unwrap_or_default() };

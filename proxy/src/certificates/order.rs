@@ -8,13 +8,14 @@ use overlay_routes::proxy::Challenge;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::acme::{AcmeClient, OrderHooks};
+use super::acme::{AcmeClient, OrderHooks, POLL_TIMEOUT};
 use super::challenges::ChallengeResponse;
 use super::error::{ErrorKind, OrderError};
 use super::inner;
+use super::journal::Stage;
 use super::limits::{Limit, Purpose, Subject};
 use super::peers::{self, PeerRequest};
-use super::remote::Remote;
+use super::remote::{Published, Remote};
 use super::store::Store;
 use crate::clock::unix_ms;
 use crate::tables::Tables;
@@ -26,6 +27,11 @@ const MIN_SHORT_WAIT: Duration = Duration::from_secs(1);
 const MAX_SHORT_WAIT: Duration = Duration::from_secs(30);
 /// How long peers wait for a host that has vanished after finalizing. It is enough for a reboot.
 const RESERVATION_MS: u64 = 600_000;
+/// The same once the authority has proved slow. It outlasts the back-off between the polls of the first hour.
+const SLOW_RESERVATION_MS: u64 = 4_000_000;
+/// The longest time for which the resolvers of Let's Encrypt keep an answer, whatever its TTL.
+const MAX_CACHE_S: u32 = 60;
+const CACHE_MARGIN: Duration = Duration::from_secs(2);
 
 pub(super) struct Order<R: Remote> {
     pub(super) subject: Subject,
@@ -104,7 +110,7 @@ struct AcmeOrder<'a, R: Remote> {
     client: &'a AcmeClient<R>,
     current: Option<Arc<Certificate>>,
     /// By key authorization. They outlast an attempt, because the authority may still be validating.
-    records: Mutex<BTreeMap<String, R::TxtRecord>>,
+    records: Mutex<BTreeMap<String, Published<R::TxtRecord>>>,
 }
 
 impl<R: Remote> AcmeOrder<'_, R> {
@@ -127,6 +133,10 @@ impl<R: Remote> AcmeOrder<'_, R> {
                 self.order.tell_peers(&PeerRequest { limits, ..PeerRequest::default() }).await;
             }
 
+            if error.kind == ErrorKind::Busy && error.wait.is_none() {
+                self.extend_reservation().await;
+            }
+
             short_waits += 1;
             let is_worth_waiting = error.wait.is_some() || !self.records.lock().is_empty();
             // An authority's replica may not know a new order yet.
@@ -141,6 +151,34 @@ impl<R: Remote> AcmeOrder<'_, R> {
                 return Err(error);
             }
         }
+    }
+
+    /// Waits until the authority cannot remember a record without the new value, if it has looked there lately.
+    ///
+    /// A domain shares its record with its wildcard, and so do a retry and all names whose CNAMEs lead to one place.
+    async fn outlast_cache(&self, record: &str, ttl_s: u32) {
+        let Order { subject, store, .. } = self.order;
+        let Some(until_ms) = store.limits.lock().cached_until_ms(&subject.directory, record) else { return };
+
+        let wait = cache_time(ttl_s).min(Duration::from_millis(until_ms.saturating_sub(unix_ms())));
+        tracing::info!(name = subject.name, seconds = wait.as_secs(), "an order waits for the authority's DNS cache");
+        sleep(wait).await;
+    }
+
+    /// Keeps the peers from ordering a duplicate while the authority is slow to issue.
+    async fn extend_reservation(&self) {
+        let Order { subject, store, .. } = self.order;
+        let order = store.journal.lock().unfinished(&subject.name, &subject.directory, self.current.as_deref());
+        if order.is_some_and(|order| order.stage != Stage::Placed) {
+            let limits = vec![self.reservation(SLOW_RESERVATION_MS)];
+            self.order.tell_peers(&PeerRequest { limits, ..PeerRequest::default() }).await;
+        }
+    }
+
+    /// A short-lived certificate must not expire while the peers wait.
+    fn reservation(&self, duration_ms: u64) -> Limit {
+        let sixth_ms = self.current.as_ref().map(|current| current.after_sixths(1) - current.valid_ms.start);
+        self.order.subject.reservation(sixth_ms.unwrap_or(u64::MAX).min(duration_ms))
     }
 
     /// Waits until no limit holds the order up. Returns false if that would take long.
@@ -166,10 +204,26 @@ impl<R: Remote> OrderHooks for AcmeOrder<'_, R> {
             // The authority may connect to any host of the proxy.
             self.order.store.challenges.insert(response.clone());
             self.order.tell_peers(&PeerRequest { challenge: Some(response), ..PeerRequest::default() }).await;
-        } else if !self.records.lock().contains_key(&response.key_authorization) {
-            let record = self.order.remote.publish_record(settings, &response).await?;
-            self.records.lock().insert(response.key_authorization, record);
+            return Ok(());
         }
+
+        let known = self.records.lock().get(&response.key_authorization).map(|it| (it.name.clone(), it.ttl_s));
+        let (name, ttl_s) = match known {
+            Some(known) => known,
+            None => {
+                let record = self.order.remote.publish_record(settings, &response).await?;
+                let (name, ttl_s) = (record.name.clone(), record.ttl_s);
+                self.records.lock().insert(response.key_authorization, record);
+                self.outlast_cache(&name, ttl_s).await;
+                (name, ttl_s)
+            }
+        };
+
+        // Every host hears of this before the authority looks. One that has not heard yet has published in time.
+        let duration_ms = (POLL_TIMEOUT + cache_time(ttl_s)).as_millis() as u64;
+        let limits = vec![self.order.subject.cached_record(&name, duration_ms)];
+        self.order.store.limits.lock().extend(limits.clone());
+        self.order.tell_peers(&PeerRequest { limits, ..PeerRequest::default() }).await;
         Ok(())
     }
 
@@ -184,11 +238,13 @@ impl<R: Remote> OrderHooks for AcmeOrder<'_, R> {
         let mut limits = Vec::from_iter(subject.expense());
         store.limits.lock().extend(limits.clone());
 
-        // A short-lived certificate must not expire while the peers wait.
-        let sixth_ms = self.current.as_ref().map(|current| current.after_sixths(1) - current.valid_ms.start);
-        limits.push(subject.reservation(sixth_ms.unwrap_or(u64::MAX).min(RESERVATION_MS)));
+        limits.push(self.reservation(RESERVATION_MS));
 
         self.order.tell_peers(&PeerRequest { limits, ..PeerRequest::default() }).await;
         Ok(())
     }
+}
+
+fn cache_time(ttl_s: u32) -> Duration {
+    Duration::from_secs(ttl_s.min(MAX_CACHE_S).into()) + CACHE_MARGIN
 }

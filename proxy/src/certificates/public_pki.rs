@@ -6,8 +6,9 @@ use hyper::Uri;
 pub(super) const WEEKLY_CERTIFICATES: usize = 50;
 
 const LETS_ENCRYPT: &str = "letsencrypt.org";
+const GOOGLE: &str = "pki.goog";
 /// The domains of the directories of well-known public authorities.
-const PUBLIC_AUTHORITIES: [&str; 5] = [LETS_ENCRYPT, "zerossl.com", "pki.goog", "ssl.com", "actalis.com"];
+const PUBLIC_AUTHORITIES: [&str; 5] = [LETS_ENCRYPT, "zerossl.com", GOOGLE, "ssl.com", "actalis.com"];
 
 /// How widely an authority's certificates are trusted, as far as the URL of its directory tells.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,6 +42,11 @@ pub(super) fn is_public_authority(directory: &str) -> bool {
 /// Whether [`WEEKLY_CERTIFICATES`] is known to apply.
 pub(super) fn has_weekly_limit(directory: &str) -> bool {
     operator(directory) == Some(LETS_ENCRYPT) && Grade::of(directory) == Grade::Public
+}
+
+/// Whether an account needs a mail address.
+pub(super) fn needs_contact(directory: &str) -> bool {
+    operator(directory) == Some(GOOGLE)
 }
 
 fn operator(directory: &str) -> Option<&'static str> {

@@ -47,12 +47,16 @@ pub(super) fn rank<'a>(name: &str, host: &'a str) -> (u64, &'a str) {
 ///
 /// An authority that fewer clients trust takes over only when the certificate is due anyway.
 pub(super) fn must_replace(certificate: &Certificate, tables: &Tables) -> bool {
+    is_compromised(certificate, tables) || !has_acceptable_origin(certificate, tables)
+}
+
+fn has_acceptable_origin(certificate: &Certificate, tables: &Tables) -> bool {
     let bundle = &certificate.bundle;
     let is_acceptable = |required: String| {
         required == bundle.origin || bundle.name != INNER_AUTHORITY && Grade::of(&required) < Grade::of(&bundle.origin)
     };
 
-    is_compromised(certificate, tables) || !required_origin(&bundle.name, tables).is_some_and(is_acceptable)
+    required_origin(&bundle.name, tables).is_some_and(is_acceptable)
 }
 
 /// Compares two certificates that cover a name. The greater one is served.
@@ -78,7 +82,9 @@ fn is_compromised(certificate: &Certificate, tables: &Tables) -> bool {
 pub(super) fn is_better(theirs: &Certificate, own: Option<&Certificate>, tables: &Tables) -> bool {
     let is_authority = theirs.bundle.name == INNER_AUTHORITY;
     let covers_its_site = is_authority || theirs.names.contains(&theirs.bundle.name);
-    if !covers_its_site || must_replace(theirs, tables) {
+    // Its peers serve it too until it is replaced, and without one this host would refuse its visitors.
+    let is_stopgap = own.is_none() && !is_authority && has_acceptable_origin(theirs, tables);
+    if !covers_its_site || must_replace(theirs, tables) && !is_stopgap {
         return false;
     }
 

@@ -11,6 +11,16 @@ use super::challenges::ChallengeResponse;
 use super::error::OrderError;
 use super::peers::{PeerRequest, PeerResponse};
 
+/// A record that the authority can see.
+#[derive(Debug)]
+pub(super) struct Published<Guard> {
+    /// Keeps it in the DNS.
+    pub(super) _guard: Guard,
+    /// Its name after any CNAMEs.
+    pub(super) name: String,
+    pub(super) ttl_s: u32,
+}
+
 /// Access to other machines, and the credentials for it.
 pub(super) trait Remote: Send + Sync + 'static {
     /// A record of the DNS challenge, which is removed when this is dropped.
@@ -32,7 +42,7 @@ pub(super) trait Remote: Send + Sync + 'static {
         &self,
         settings: &Acme,
         response: &ChallengeResponse,
-    ) -> impl Future<Output = Result<Self::TxtRecord, OrderError>> + Send;
+    ) -> impl Future<Output = Result<Published<Self::TxtRecord>, OrderError>> + Send;
 
     /// Whether this host has the credentials that the kind of challenge needs.
     fn can_order(&self, settings: &Acme) -> bool;

@@ -18,6 +18,7 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_secs(3600);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(86_400);
 /// The age from which an authority can have a certificate renewed, unless a third of its lifetime is less.
 const MIN_AGE_MS: u64 = 2 * 3_600_000;
+const OVERDUE_AFTER: Duration = Duration::from_secs(90);
 /// The pause after an order. It is random, so that two hosts that have yielded to each other do not meet again.
 const ORDER_PAUSE_MS: Range<u64> = 1000..4000;
 
@@ -66,6 +67,11 @@ struct Suggestion {
 impl Renewal {
     pub(super) fn is_in_flight(&self) -> bool {
         self.is_in_flight
+    }
+
+    /// Whether a certificate has been needed for longer than an order takes.
+    pub(super) fn is_overdue(&self) -> bool {
+        self.due_since.is_some_and(|since| since.elapsed() >= OVERDUE_AFTER)
     }
 
     /// Updates the timers from the certificate in force.

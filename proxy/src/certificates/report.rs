@@ -58,7 +58,7 @@ impl Report {
             SiteFault::OutsideInnerDomain => self.add_problem(
                 &missing,
                 &format!("the inner authority signs only names below {}", tables.domain),
-                "change the site's `certificate`",
+                &format!("add its domain with `overlayctl proxy set {} --set local_domains=DOMAIN`", tables.name),
             ),
             SiteFault::NoAcmeAuthority => self.add_problem(
                 &missing,
@@ -74,8 +74,14 @@ impl Report {
                 name,
                 "no public authority signs a name outside the internet's domains",
                 &format!(
-                    "put its certificate and key into {directory}, or set its `certificate` to `none` for plain HTTP"
+                    "add its domain to the proxy's `local_domains`, put its certificate and key into {directory}, \
+                     or set its `certificate` to `none` for plain HTTP"
                 ),
+            ),
+            SiteFault::PrivateNeedsDns => self.add_unordered(
+                name,
+                "an authority cannot reach a private site, so it needs the DNS challenge",
+                &format!("`overlayctl proxy set {} --acme-dns`", tables.name),
             ),
             SiteFault::WildcardNeedsDns => self.add_unordered(
                 name,
@@ -149,7 +155,7 @@ impl Report {
         }
     }
 
-    pub(super) fn publish(self, board: &Board, inner_authority: Option<&Certificate>) {
+    pub(super) fn publish(self, board: &Board, authorities: Option<String>) {
         board.set_problems("certificates", self.problems);
         board.set_problems("wildcards", self.fallbacks);
         board.change_state(|state| {
@@ -157,7 +163,7 @@ impl Report {
             state.certificates.extend(self.certificates);
             state.further_files = self.further_files;
             state.unlisted_certificates = self.unlisted;
-            state.authority = inner_authority.map(|authority| authority.bundle.chain.clone());
+            state.authority = authorities;
         });
     }
 

@@ -52,6 +52,7 @@ pub(super) enum SiteFault {
     NoAcmeAuthority,
     TooManyOrders,
     PrivateName,
+    PrivateNeedsDns,
     WildcardNeedsDns,
     WildcardTooWide,
     NoFile,
@@ -70,7 +71,7 @@ impl<'a> Requirements<'a> {
             }
 
             let outcome = match store.source(site, &site.name, tables) {
-                Source::Inner => requirements.require_inner_authority(site),
+                Source::Inner => requirements.require_inner_authority(site, tables),
                 Source::Acme if tables.settings.acme.is_none() => Err(SiteFault::NoAcmeAuthority),
                 Source::Acme => {
                     by_acme.push(site.as_ref());
@@ -82,6 +83,11 @@ impl<'a> Requirements<'a> {
             if let Err(fault) = outcome {
                 requirements.faults.push((&site.name, fault));
             }
+        }
+
+        // Clients can install it before the first site.
+        if !tables.settings.local_domains.is_empty() {
+            requirements.shared.insert(INNER_AUTHORITY.to_owned(), Requirement::default());
         }
 
         if let Some(acme) = &tables.settings.acme {
@@ -105,8 +111,8 @@ impl<'a> Requirements<'a> {
         Subject { directory: directory.to_owned(), name: name.to_owned(), purpose, share }
     }
 
-    fn require_inner_authority(&mut self, site: &CompiledSite) -> Result<(), SiteFault> {
-        if !site.is_inner {
+    fn require_inner_authority(&mut self, site: &CompiledSite, tables: &Tables) -> Result<(), SiteFault> {
+        if !tables.signs(site) {
             return Err(SiteFault::OutsideInnerDomain);
         }
 

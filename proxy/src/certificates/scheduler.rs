@@ -1,6 +1,6 @@
 //! Decides what to ask of an authority next, and runs it as a job: orders, deactivations and renewal information.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tokio::task::JoinSet;
@@ -138,6 +138,11 @@ impl<R: Remote> Scheduler<R> {
         for certificate in current.into_iter().filter(|held| held.bundle.origin == requirements.directory) {
             self.request_renewal_info(certificate);
         }
+    }
+
+    /// The names that have needed a certificate for long.
+    pub(super) fn overdue(&self) -> BTreeSet<&str> {
+        self.renewals.iter().filter(|(_, renewal)| renewal.is_overdue()).map(|(name, _)| name.as_str()).collect()
     }
 
     fn may_start(&self, subject: &Subject, requirement: &Requirement) -> bool {

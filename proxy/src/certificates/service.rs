@@ -17,7 +17,7 @@ use super::dns::{DnsError, DnsSolver, TxtRecord};
 use super::error::{ErrorKind, OrderError};
 use super::manager::Manager;
 use super::peers::{PeerChannel, PeerRequest, PeerResponse};
-use super::remote::Remote;
+use super::remote::{Published, Remote};
 use super::store::Store;
 use crate::board::Board;
 use crate::storage::Storage;
@@ -81,7 +81,11 @@ impl Remote for Network {
         self.fetcher.fetch(request, &Trust::new(settings.ca.as_ref(), None)).await
     }
 
-    async fn publish_record(&self, settings: &Acme, response: &ChallengeResponse) -> Result<TxtRecord, OrderError> {
+    async fn publish_record(
+        &self,
+        settings: &Acme,
+        response: &ChallengeResponse,
+    ) -> Result<Published<TxtRecord>, OrderError> {
         Ok(self.solver.present(settings, &response.name, &response.key_authorization).await?)
     }
 

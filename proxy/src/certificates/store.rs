@@ -48,7 +48,7 @@ impl Store {
     pub(crate) fn source(&self, site: &CompiledSite, host: &str, tables: &Tables) -> Source {
         let file = self.file_certificate(host).or_else(|| self.file_certificate(&site.name));
         let has_file = file.as_ref().is_some_and(|certificate| unix_ms() < certificate.valid_ms.end);
-        let supply = Supply { has_file, is_inner: site.is_inner, has_acme: tables.settings.acme.is_some() };
+        let supply = Supply { has_file, is_inner: tables.signs(site), has_acme: tables.settings.acme.is_some() };
         let name = validated_name(&site.name, tables.settings.acme.as_ref());
 
         if file.is_some() || self.expected.load().reason(site, host, tables).is_some() {
@@ -86,7 +86,7 @@ impl Store {
         match self.source(site, name, tables) {
             Source::Files | Source::None => file_or_default(),
             Source::Acme => self.acme_certificate(&site.name, tables).or_else(|| self.file_certificate(name)),
-            Source::Inner => self.inner_certificate(&site.name),
+            Source::Inner => self.inner_certificate(&site.name, !site.is_inner && tables.signs(site)),
         }
     }
 
@@ -143,24 +143,25 @@ impl Store {
         !is_useless && ranking::is_better(theirs, self.issued_by(name, &theirs.bundle.origin).as_deref(), tables)
     }
 
-    /// The certificate of an inner site. It is issued on first use, and again after half of its lifetime.
-    fn inner_certificate(&self, name: &str) -> Option<Arc<Certificate>> {
+    /// The certificate of an inner or a local site. It is issued on first use, and again after half of its lifetime.
+    fn inner_certificate(&self, name: &str, is_local: bool) -> Option<Arc<Certificate>> {
         let authority = self.shared_certificate(INNER_AUTHORITY)?;
         let is_current = |certificate: &Certificate| {
             certificate.bundle.origin == authority.fingerprint && unix_ms() < certificate.after_sixths(3)
         };
 
         let mut issued = self.inner.lock();
-        if let Some(certificate) = issued.get(name)
+        let key = if is_local { format!("local {name}") } else { name.to_owned() };
+        if let Some(certificate) = issued.get(&key)
             && is_current(certificate)
         {
             return Some(Arc::clone(certificate));
         }
         issued.retain(|_, certificate| is_current(certificate));
 
-        match inner::issue(&authority, name).map(Arc::new) {
+        match inner::issue(&authority, name, is_local).map(Arc::new) {
             Ok(certificate) => {
-                issued.insert(name.to_owned(), Arc::clone(&certificate));
+                issued.insert(key, Arc::clone(&certificate));
                 Some(certificate)
             }
             Err(error) => {

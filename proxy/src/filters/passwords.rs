@@ -4,7 +4,7 @@ mod hashes;
 
 use std::collections::HashSet;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -14,14 +14,14 @@ use overlay_routes::Reason;
 use overlay_routes::limit::client_key;
 use overlay_routes::rule::User;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OnceCell, Semaphore};
 
 use super::refusal::Refusal;
 use crate::digest;
 
 /// The most checks that wait.
 const MAX_WAITING: usize = 256;
-/// The same for one client. A browser sends a page's requests at once.
+/// The same for one client.
 const MAX_WAITING_PER_CLIENT: usize = 32;
 /// The most passwords that are remembered.
 const MAX_KNOWN: usize = 16_384;
@@ -30,7 +30,7 @@ const MAX_KNOWN: usize = 16_384;
 pub(crate) struct Passwords {
     /// Hashes of right passwords together with their stored hashes.
     known: Mutex<HashSet<String>>,
-    waiting: Mutex<Vec<IpAddr>>,
+    waiting: Mutex<Vec<Weak<Check>>>,
     worker: Arc<Semaphore>,
 }
 
@@ -40,19 +40,12 @@ impl Default for Passwords {
     }
 }
 
-/// A client's place in the queue.
-struct QueueEntry<'a> {
-    passwords: &'a Passwords,
+/// A place in the queue. The requests of one client that have the same credentials share it.
+#[derive(Debug)]
+struct Check {
     client: IpAddr,
-}
-
-impl Drop for QueueEntry<'_> {
-    fn drop(&mut self) {
-        let mut waiting = self.passwords.waiting.lock();
-        if let Some(index) = waiting.iter().position(|client| *client == self.client) {
-            waiting.swap_remove(index);
-        }
-    }
+    key: String,
+    is_right: OnceCell<bool>,
 }
 
 impl Passwords {
@@ -80,16 +73,10 @@ impl Passwords {
         let key = digest::fingerprint(&[hash.as_bytes(), &credentials].concat());
 
         if !self.is_known(&key) {
-            let _entry = self.enqueue(client_key(client))?;
-            let worker = Arc::clone(&self.worker).acquire_owned().await.map_err(|_| Reason::ProxyBusy)?;
-
-            // A request further up the queue may have had the same password.
-            if !self.is_known(&key) {
-                let verified = verify(password.to_vec(), hash.clone(), worker).await;
-                if user.is_some() {
-                    let _worker = verified.ok_or_else(|| Refusal::of_password(realm, "the password is wrong"))?;
-                    self.remember(key);
-                }
+            let check = self.enqueue(client_key(client), key)?;
+            let verifying = || self.verify(&check.key, password, hash, user.is_some());
+            if !*check.is_right.get_or_init(verifying).await && user.is_some() {
+                return Err(Refusal::of_password(realm, "the password is wrong"));
             }
         }
 
@@ -109,17 +96,39 @@ impl Passwords {
         known.insert(key);
     }
 
-    fn enqueue(&self, client: IpAddr) -> Result<QueueEntry<'_>, Reason> {
+    fn enqueue(&self, client: IpAddr, key: String) -> Result<Arc<Check>, Reason> {
         let mut waiting = self.waiting.lock();
-        if waiting.iter().filter(|other| **other == client).count() >= MAX_WAITING_PER_CLIENT {
+        waiting.retain(|check| check.strong_count() > 0);
+
+        let own: Vec<_> = waiting.iter().filter_map(Weak::upgrade).filter(|check| check.client == client).collect();
+        if let Some(same) = own.iter().find(|check| check.key == key) {
+            return Ok(Arc::clone(same));
+        }
+        if own.len() >= MAX_WAITING_PER_CLIENT {
             return Err(Reason::ClientBusy);
         }
         if waiting.len() >= MAX_WAITING {
             return Err(Reason::ProxyBusy);
         }
 
-        waiting.push(client);
-        Ok(QueueEntry { passwords: self, client })
+        let check = Arc::new(Check { client, key, is_right: OnceCell::new() });
+        waiting.push(Arc::downgrade(&check));
+        Ok(check)
+    }
+
+    /// Checks a password on another thread. That holds the worker meanwhile, so a client cannot free it by leaving.
+    async fn verify(&self, key: &str, password: &[u8], hash: &str, is_user: bool) -> bool {
+        let Ok(worker) = Arc::clone(&self.worker).acquire_owned().await else { return false };
+        // Another client further up the queue may have had the same password.
+        if self.is_known(key) {
+            return true;
+        }
+
+        let (password, hash) = (password.to_vec(), hash.to_owned());
+        let task = tokio::task::spawn_blocking(move || hashes::matches(&password, &hash).then_some(worker));
+        let Some(_worker) = task.await.ok().flatten().filter(|_| is_user) else { return false };
+        self.remember(key.to_owned());
+        true
     }
 }
 
@@ -127,11 +136,4 @@ impl Passwords {
 fn stand_in<'a>(users: &'a [User], name: &[u8]) -> Option<&'a User> {
     let choice = digest::short(&[&users.first()?.hash, &String::from_utf8_lossy(name)]);
     users.get(choice as usize % users.len())
-}
-
-/// Checks a password on another thread. That holds the permit meanwhile, so a client cannot free it by leaving.
-/// The permit comes back if the password is right.
-async fn verify(password: Vec<u8>, hash: String, worker: OwnedSemaphorePermit) -> Option<OwnedSemaphorePermit> {
-    let task = tokio::task::spawn_blocking(move || hashes::matches(&password, &hash).then_some(worker));
-    task.await.ok()?
 }

@@ -3,13 +3,12 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use hyper::header::{HeaderMap, HeaderName, HeaderValue};
+use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use overlay_routes::headers::remove_where;
 use overlay_routes::nginx::HeaderEdit;
 use overlay_routes::normalise::Checked;
 use overlay_routes::rewrite::Scheme;
-use overlay_routes::values::is_in;
 use overlay_routes::{Rule, access, forwarded};
 use tokio::time::Instant;
 
@@ -29,6 +28,8 @@ pub(super) struct RequestContext<'a> {
     pub(super) head: Box<Parts>,
     pub(super) client: Client,
     pub(super) record: Record,
+    /// The client's `Proxy-Authorization`. Only a login gets it.
+    pub(super) proxy_authorization: Option<Box<HeaderValue>>,
     /// An Ingress's changes to the response, whoever gives it.
     pub(super) response_edits: Vec<HeaderEdit<HeaderValue>>,
 }
@@ -75,7 +76,8 @@ impl<'a> RequestContext<'a> {
 
         let record = Record::new(&shared.observers, started, interest);
         let client = Client::of(caller, tables, &head.headers);
-        Self { shared, caller, head, client, record, response_edits: Vec::new() }
+        let proxy_authorization = head.headers.get(header::PROXY_AUTHORIZATION).cloned().map(Box::new);
+        Self { shared, caller, head, client, record, proxy_authorization, response_edits: Vec::new() }
     }
 
     pub(super) fn session(&self) -> Session<'a> {
@@ -104,7 +106,7 @@ impl Client {
         let peer = caller.ends.client.ip();
         let scheme = if caller.tls.is_some() { Scheme::Https } else { Scheme::Http };
         // A device cannot speak for another client, even from a trusted range.
-        if !is_in(&tables.settings.trusted, peer) || tables.devices.contains(peer) {
+        if !tables.is_intermediary(peer) {
             let forwarded_for = caller.address.clone();
             return Self {
                 address: peer,

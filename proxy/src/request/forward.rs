@@ -17,7 +17,7 @@ use overlay_routes::{Reason, Rule};
 use super::context::{RequestContext, Route};
 use super::destination::Destination;
 use super::mode::Mode;
-use super::{mirror, tunnel};
+use super::{mirror, transform, tunnel};
 use crate::filters::{CacheKey, CacheStatus, Lookup, must_ask_for_whole};
 use crate::observe::{Event, Record};
 use crate::protocol::{RequestBody, Requester};
@@ -70,6 +70,7 @@ pub(super) async fn fetch(
     let mut response = result.map_err(|reason| failure_response(reason, &attempts))?.map(Source::Backend);
     if let Some(instance) = &attempts.instance {
         cookies.extend(destination.affinity_cookie(route, instance, context.client.scheme));
+        transform::location(context, route, (destination.backend, instance.address), response.headers_mut());
     }
     cache_use.finish(context, &mut response);
     Ok(response)

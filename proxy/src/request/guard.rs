@@ -39,7 +39,7 @@ pub(super) async fn check(
     }
 
     let mut permission = None;
-    if rule.authenticates() {
+    if rule.authenticates_client(context.client.address) {
         let result = Box::pin(login::authenticate(context, route)).await;
         permission = Some(Box::new(result.map_err(|refusal| refuse(context, refusal))?));
     }

@@ -1,6 +1,9 @@
 //! Steps 5 and 7: the changes that a rule makes to a request and to its response.
 
+use std::net::SocketAddr;
+
 use hyper::header::{self, HeaderMap, HeaderValue};
+use overlay_routes::rewrite::Relocation;
 use overlay_routes::{Reason, cache, cors, forwarded};
 
 use super::context::{RequestContext, Route};
@@ -29,7 +32,8 @@ pub(super) fn request(
 
     if let Some(rewrite) = &rule.rewrite {
         head.uri = rewrite.apply(rule.matched(), &head.uri)?;
-        if let Some(host) = rewrite.host.as_ref().and_then(|host| host.0.parse().ok()) {
+        let of_url = backend.host.as_deref().filter(|_| rewrite.host_from_url).cloned();
+        if let Some(host) = of_url.or_else(|| rewrite.host.as_ref()?.0.parse().ok()) {
             head.headers.insert(header::HOST, host);
         }
     }
@@ -41,6 +45,29 @@ pub(super) fn request(
         changes.apply(context, route)?;
     }
     Ok(())
+}
+
+/// Leads an instance's redirect to itself through the proxy, if the rule says so.
+pub(super) fn location(
+    context: &RequestContext<'_>,
+    route: &Route,
+    (backend, instance): (&Backend, SocketAddr),
+    response: &mut HeaderMap,
+) {
+    let rule = route.rule();
+    if !rule.rewrite.as_ref().is_some_and(|rewrite| rewrite.location) {
+        return;
+    }
+
+    let address = instance.to_string();
+    let hosts = [backend.host.as_deref(), context.head.headers.get(header::HOST)];
+    let aliases: Vec<&str> = hosts.into_iter().flatten().flat_map(HeaderValue::to_str).chain([&*address]).collect();
+    let Ok(authority) = route.checked.authority.to_str() else { return };
+
+    let relocation = Relocation { rule, scheme: context.client.scheme, authority, aliases: &aliases };
+    if let Some(changed) = response.get(header::LOCATION).and_then(|location| relocation.apply(location)) {
+        response.insert(header::LOCATION, changed);
+    }
 }
 
 /// Applies the rule's filters to a response, also to a local one.

@@ -25,7 +25,7 @@ use crate::stream::Stream;
 use crate::tables::ClientAuth;
 use crate::tickets::Ticket;
 use crate::tls::certificate::Certificate;
-use crate::tls::{self, ClientChain, Failure, Peer};
+use crate::tls::{self, ClientChain, Failure, Group, Peer, ServerSettings};
 use crate::upstream::Ends;
 
 /// The largest hello, with the framing of its records.
@@ -36,6 +36,7 @@ pub(super) struct Handshake {
     pub(super) opening: Opening,
     accepted: Accepted,
     server_name: Option<String>,
+    pub(super) group: Group,
 }
 
 /// The proxy's side of one handshake.
@@ -45,13 +46,14 @@ pub(super) struct Offer {
     client_auth_id: Option<u64>,
     /// Whether the client's chain is kept for its requests to judge.
     keeps_chain: bool,
+    group: Group,
 }
 
 impl Offer {
     /// Asks for the client certificate of one host, unless the listener has a demand of its own.
-    pub(super) fn ask_for_host(&mut self, config: &ServerConfig) {
+    pub(super) fn ask_for_host(&mut self, settings: &ServerSettings) {
         if self.client_auth_id.is_none() {
-            self.config = tls::showing(config, Arc::clone(&self.certificate.key));
+            self.config = settings.showing(Arc::clone(&self.certificate.key), self.group);
             self.keeps_chain = true;
         }
     }
@@ -81,7 +83,8 @@ impl Handshake {
 
         let server_name =
             accepted.client_hello().server_name().map(|name| name.trim_end_matches('.').to_ascii_lowercase());
-        Ok(Self { opening, accepted, server_name })
+        let group = Group::choose(accepted.client_hello().named_groups().unwrap_or_default());
+        Ok(Self { opening, accepted, server_name, group })
     }
 
     /// The name that the client asks for; empty if it has sent none.
@@ -105,8 +108,14 @@ impl Handshake {
             (None, TlsVersion::Tls12) => &self.opening.shared.tls,
             (None, TlsVersion::Tls13) => &self.opening.shared.tls13_only,
         };
-        let config = tls::showing(base, Arc::clone(&certificate.key));
-        Offer { config, certificate, client_auth_id: client_auth.map(|auth| auth.id), keeps_chain: false }
+        let config = base.showing(Arc::clone(&certificate.key), self.group);
+        Offer {
+            config,
+            certificate,
+            client_auth_id: client_auth.map(|auth| auth.id),
+            keeps_chain: false,
+            group: self.group,
+        }
     }
 
     /// Finishes the handshake of a connection that carries no requests for this proxy.

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use anyhow::{Result, bail, ensure};
 use overlay_routes::proxy_protocol::{self, Header};
-use overlay_routes::values::is_in;
 use tokio::io::AsyncReadExt as _;
 
 use super::connection::{self, Protocol};
@@ -97,7 +96,7 @@ impl Opening {
 pub(super) fn admit_public(shared: &Shared, permit: &Arc<ConnectionPermit>, client: IpAddr) -> bool {
     let tables = shared.tables.load();
     let settings = &tables.settings;
-    if is_in(&settings.trusted, client) && !tables.devices.contains(client) {
+    if tables.is_intermediary(client) {
         shared.clients.admit_intermediary(permit, settings)
     } else {
         shared.clients.admit(permit, ClientId::public(client), settings)

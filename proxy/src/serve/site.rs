@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use overlay_control::api::STREAM_NAME;
+use overlay_routes::names::certificate_names;
 use overlay_routes::rewrite::Scheme;
 use tokio::io::AsyncWriteExt as _;
 
@@ -38,7 +39,7 @@ async fn open_tls(opening: Opening, network: Network) -> Result<()> {
     if handshake.is_acme_challenge()
         && let Some(certificate) = shared.certificates.challenges.tls_certificate(name)
     {
-        let mut config = tls::showing(&shared.tls, certificate);
+        let mut config = shared.tls.showing(certificate, handshake.group);
         config.alpn_protocols = vec![tls::ACME.to_vec()];
         handshake.terminate(config).await?.stream.shutdown().await?;
         return Ok(());
@@ -51,7 +52,9 @@ async fn open_tls(opening: Opening, network: Network) -> Result<()> {
         return Ok(());
     }
 
-    let compiled = tables.sites.find(name).filter(|compiled| network == Network::Overlay || compiled.has_public_rule());
+    let is_stranger = network == Network::Host || tables.is_intermediary(handshake.opening.ends.client.ip());
+    let compiled =
+        tables.site_for(name, is_stranger).filter(|compiled| network == Network::Overlay || compiled.has_public_rule());
     if let Some(compiled) = compiled
         && compiled.site.settings.passthrough
     {
@@ -60,7 +63,11 @@ async fn open_tls(opening: Opening, network: Network) -> Result<()> {
         return Ok(());
     }
 
-    let Some(certificate) = shared.certificates.pick(compiled.map(Arc::as_ref), name, &tables) else {
+    // A file with a private site's own name would show that it exists.
+    let is_hidden = is_stranger && tables.sites.get(name).is_some_and(|own| own.site.settings.private);
+    let wildcard = is_hidden.then(|| certificate_names(name).nth(1).unwrap_or_default());
+    let shown = wildcard.as_deref().unwrap_or(name);
+    let Some(certificate) = shared.certificates.pick(compiled.map(Arc::as_ref), shown, &tables) else {
         shared.observers.general.count(Event::NoCertificate);
         handshake.opening.socket.write_all(&UNRECOGNIZED_NAME).await?;
         return Ok(());

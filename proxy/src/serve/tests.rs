@@ -1,5 +1,9 @@
 //! The limits and timeouts of clients' connections, and load balancers in front.
 
+use overlay_routes::rewrite::Scheme;
+
+use super::ListenerKind;
+use crate::request::Network;
 use crate::shared::Stage;
 use crate::testing::http2::{self, PREFACE, SETTINGS};
 use crate::testing::{CLIENT, Kind, OK, OTHER_CLIENT, in_every_mode, serve, sleep_secs, until_idle};
@@ -146,4 +150,33 @@ async fn proxy_header_is_required_from_listed_balancers_and_refused_from_others(
         unannounced.write(request).await;
         assert!(unannounced.read().await.is_none());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn download_may_pause_for_the_send_timeout() {
+    let (mut proxy, backend) = serve(Kind::Site, "");
+    proxy.configure("send_timeout = '10m'");
+    backend.set_body("x".repeat(4 << 20));
+    let mut wire = proxy.connect();
+    wire.begin("GET web", &[]).await;
+
+    sleep_secs(599).await;
+    assert_eq!(wire.response().await.body.len(), 4 << 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn private_site_is_like_any_unknown_name_outside_the_overlay() {
+    let (mut proxy, backend) = serve(Kind::Site, "private = true");
+    proxy.configure(&format!("trusted = '{OTHER_CLIENT}'"));
+    let inside = ListenerKind::Site { scheme: Scheme::Http, network: Network::Overlay };
+
+    for wildcard in [(404, "no_site"), (200, "fixed_response")] {
+        for mut stranger in [proxy.connect(), proxy.connect_to(inside, OTHER_CLIENT)] {
+            assert_eq!(stranger.request("GET web", &[]).await.verdict(), wildcard);
+            assert_eq!(stranger.request("GET unknown", &[]).await.verdict(), wildcard);
+        }
+        proxy.define("*", "respond = 'any'");
+    }
+    assert_eq!(backend.requests(), 0);
+    assert_eq!(proxy.connect_to(inside, CLIENT).request("GET web", &[]).await.verdict(), OK);
 }

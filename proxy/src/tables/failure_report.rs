@@ -235,6 +235,7 @@ fn url_advice(site: &CompiledSite, rule: usize, backend: &Backend, failing: &Fai
 
     let address = failing.first.address;
     let is_auth = site.plans[rule].forward_auth.as_deref().is_some_and(|auth| std::ptr::eq(auth, backend));
+    let verifies = site.site.rules[rule].tls.as_ref().is_none_or(|tls| tls.verify);
     // Other rules would inherit a key of the site.
     let is_whole_site = site.site.is_default_rule(0);
 
@@ -243,6 +244,11 @@ fn url_advice(site: &CompiledSite, rule: usize, backend: &Backend, failing: &Fai
             format!("check that the server listens on this host: `ss -tlnp sport = :{}`", address.port())
         }
         Reason::BackendTls if is_auth => format!("check the server with `curl {}` on this host", backend.name),
+        Reason::BackendTls if !verifies || failing.cause.contains("cipher suite") => {
+            "turn on TLS 1.3, or 1.2 with ECDHE and AES-GCM, at the server, because the proxy has no CBC suites; \
+             or use its http:// URL on a network that you trust"
+                .to_owned()
+        }
         Reason::BackendTls if is_whole_site => {
             let set = format!("overlayctl site set '{}' --set", site.name);
             format!(

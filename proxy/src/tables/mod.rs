@@ -11,12 +11,13 @@ mod site;
 mod url_tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use overlay_control::api::ProxyPeer;
 use overlay_routes::ProxyDefinition;
 use overlay_routes::names::Names;
+use overlay_routes::values::is_in;
 
 use crate::observe::{Collector, Interest};
 use crate::upstream::Trust;
@@ -72,6 +73,21 @@ impl Tables {
     /// Whether the daemon can say which servers are on trusted hosts. That of 0.3.0 cannot, and the mesh and Gateways name no hosts.
     pub(crate) fn limits_servers(&self) -> bool {
         self.collector_hosts.is_some()
+    }
+
+    /// Whether a connection may speak for somebody outside the overlay. A tunnel's container in `trusted` does.
+    pub(crate) fn is_intermediary(&self, peer: IpAddr) -> bool {
+        is_in(&self.settings.trusted, peer) && !self.devices.contains(peer)
+    }
+
+    /// The site for a host. To a stranger, private sites do not exist.
+    pub(crate) fn site_for(&self, host: &str, is_stranger: bool) -> Option<&Arc<CompiledSite>> {
+        self.sites.covering(host).find(|compiled| !is_stranger || !compiled.site.settings.private)
+    }
+
+    /// Whether the proxy's own authority signs a site's certificate.
+    pub(crate) fn signs(&self, site: &CompiledSite) -> bool {
+        site.is_inner || self.settings.is_local(&site.name)
     }
 
     /// The other hosts of the proxy.

@@ -3,8 +3,9 @@
 use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, Result};
-use hyper::header::{self, HeaderName, HeaderValue};
+use hyper::header::{HeaderName, HeaderValue};
 use overlay_control::api::{SiteText, pool_key};
+use overlay_routes::forwarded::is_credential;
 use overlay_routes::gateway::{self, CLIENT_HEADERS, Entry, Login, SitePlan, Subrequest};
 use overlay_routes::matching::{self, RegexOrder};
 use overlay_routes::names::is_below;
@@ -12,10 +13,9 @@ use overlay_routes::nginx::Extras;
 use overlay_routes::rewrite::HeaderChanges;
 use overlay_routes::values::Target;
 use overlay_routes::{Reason, Rule, Site};
-use tokio_rustls::rustls::ServerConfig;
 
 use crate::observe::{Observers, Series};
-use crate::tls::{HostClients, Peer};
+use crate::tls::{HostClients, Peer, ServerSettings};
 use crate::upstream::{Pool, Transport, Transports};
 use crate::{digest, tls};
 
@@ -45,7 +45,7 @@ pub(crate) struct CompiledSite {
 /// A demand for clients' certificates.
 #[derive(Debug)]
 pub(crate) struct ClientAuth {
-    pub(crate) config: ServerConfig,
+    pub(crate) config: ServerSettings,
     /// A hash of the authorities. A connection serves only requests whose demand has the same.
     pub(crate) id: u64,
 }
@@ -88,7 +88,7 @@ pub(crate) struct Backend {
     pub(crate) transport: Transport,
     /// Whether a route's reference to it is valid.
     pub(crate) is_valid: bool,
-    /// The `Host` of subrequests to an authentication service.
+    /// The `Host` of its URL, or of subrequests to an authentication service.
     pub(crate) host: Option<Box<HeaderValue>>,
     /// Its own changes, which apply after the rule's.
     pub(crate) request_headers: Option<Box<HeaderChanges>>,
@@ -151,8 +151,7 @@ impl CompiledSite {
         let mut identity = Vec::new();
         for (rule, plan) in site.rules.iter().zip(&plans) {
             let login = plan.login.as_deref();
-            identity
-                .extend(identity_fields(rule, login).filter(|name| login.is_none() || !is_credential(name)).cloned());
+            identity.extend(identity_fields(rule, login).filter(|name| !is_credential(name)).cloned());
         }
         identity.sort_by(|a, b| a.as_str().cmp(b.as_str()));
         identity.dedup();
@@ -206,7 +205,8 @@ impl RulePlan {
                 Some(_) if site.settings.passthrough => Transport::plain_to_url(rule),
                 Some(url) => Transport::to_url(rule, &url, Peer::UrlServer).context("tls")?,
             };
-            Ok(Backend::new(&target.to_string(), pool(pool_key(target, &text.scope)), transport))
+            let host = target.url().map(|url| url.authority().try_into().map(Box::new)).transpose()?;
+            Ok(Backend { host, ..Backend::new(&target.to_string(), pool(pool_key(target, &text.scope)), transport) })
         };
 
         let backends = rule.to.0.iter().map(|(target, _)| backend(target)).collect::<Result<_>>()?;
@@ -227,7 +227,8 @@ impl RulePlan {
         });
         let limit_ids = site_limits.chain(rule_limits).map(|limit| digest::short(&[&text.name, &limit])).collect();
 
-        let protected = rule.changed_fields().cloned().collect();
+        let credentials = rule.identity_fields().filter(|name| is_credential(name));
+        let protected = rule.changed_fields().chain(credentials).cloned().collect();
         Ok(Self { backends, mirrors, forward_auth, login: None, refusal: None, protected, limit_ids, nginx: None })
     }
 
@@ -314,9 +315,4 @@ impl Backend {
 
 fn identity_fields<'a>(rule: &'a Rule, login: Option<&'a Login>) -> impl Iterator<Item = &'a HeaderName> {
     rule.identity_fields().chain(login.into_iter().flat_map(Login::identity_fields))
-}
-
-/// Whether clients log in with a header. An Ingress replaces it only after its service has seen it, and only on its own paths.
-fn is_credential(name: &HeaderName) -> bool {
-    name == header::AUTHORIZATION || name == header::COOKIE
 }

@@ -73,3 +73,13 @@ async fn request_that_keeps_coming_back_is_stopped() {
         marks = servers[0].last_request().headers("cdn-loop").join(", ");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn appliance_gets_its_own_host_and_its_redirects_lead_back_through_the_proxy() {
+    let (proxy, servers) = serve_at(1, "rewrite = { host_from_url = true, location = true }");
+    for own in [URL.to_owned(), format!("http://{}", servers[0].address)] {
+        let response = proxy.request("GET nas", &[&format!("X-Respond: Location: {own}/login")]).await;
+        assert_eq!(response.echoed().header("host"), "nas.lan:5000");
+        assert_eq!(response.header("location"), "http://nas/login");
+    }
+}

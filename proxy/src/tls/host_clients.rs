@@ -8,17 +8,18 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
 use overlay_routes::gateway::{ClientCertificates, VerifyClient, authorities, revocation_lists};
+use overlay_routes::site::TlsVersion;
 use overlay_routes::values::Certificates;
 use parking_lot::Mutex;
+use tokio_rustls::rustls::Error;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use tokio_rustls::rustls::server::danger::ClientCertVerifier as _;
-use tokio_rustls::rustls::{Error, ServerConfig};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::num_bigint::BigUint;
 
 use super::failure::Failure;
 use super::verifiers::{KeyHolder, TrustedClient};
-use super::{finish, parse, server_builder, signatures, subject};
+use super::{ServerSettings, parse, signatures, subject};
 use crate::digest;
 
 /// The most certificates of a chain that are considered. webpki allows six between the client's and the root.
@@ -29,7 +30,7 @@ const MAX_CHAIN: usize = 8;
 pub(crate) struct HostClients {
     pub(crate) demand: ClientCertificates,
     /// The settings that ask for a certificate, unless the demand is off. They resume no session.
-    pub(crate) config: Option<ServerConfig>,
+    pub(crate) config: Option<ServerSettings>,
     /// A hash of everything that a judgement depends on.
     id: u64,
     listed: Certificates,
@@ -77,7 +78,7 @@ impl HostClients {
 
         let config = (demand.verify != VerifyClient::Off).then(|| {
             let key_holder = Arc::new(KeyHolder(verifier.root_hint_subjects().to_vec()));
-            finish(server_builder().with_client_cert_verifier(key_holder))
+            ServerSettings::new(key_holder, TlsVersion::Tls12)
         });
         let depth = demand.max_intermediates.to_string();
         let id = digest::short(&[&demand.ca, demand.crl.as_deref().unwrap_or_default(), &depth]);

@@ -31,7 +31,7 @@ fn identity(chain: &str) -> Arc<CertifiedKey> {
 fn server(identity: Arc<CertifiedKey>, version: &'static SupportedProtocolVersion) -> TlsAcceptor {
     let builder =
         ServerConfig::builder_with_provider(Arc::clone(&PROVIDER)).with_protocol_versions(&[version]).unwrap();
-    Arc::new(showing(&finish(builder.with_no_client_auth()), identity)).into()
+    Arc::new(builder.with_no_client_auth().with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))).into()
 }
 
 fn client(identity: Arc<CertifiedKey>, version: &'static SupportedProtocolVersion) -> TlsConnector {
@@ -49,10 +49,8 @@ async fn server_failure(config: Arc<ClientConfig>, name: &'static str, server: T
 }
 
 async fn client_failure(listed: &Certificates, client: TlsConnector) -> Option<Failure> {
-    let server = TlsAcceptor::from(Arc::new(showing(
-        &for_clients(Some(listed), TlsVersion::Tls12).unwrap(),
-        identity("regular"),
-    )));
+    let settings = for_clients(Some(listed), TlsVersion::Tls12).unwrap();
+    let server = TlsAcceptor::from(Arc::new(settings.showing(identity("regular"), Group::X25519)));
     let (near, far) = memory::pipe();
     let (_, result) = tokio::join!(client.connect("box.test".try_into().unwrap(), near), server.accept(far));
     result.err().map(|error| Failure::of_client(&error).unwrap())

@@ -1,4 +1,4 @@
-//! BIND with zones that take signed updates, and Pebble, which asks it for the records of DNS challenges.
+//! BIND with zones that take signed updates, and Pebble, which asks it for the records of DNS challenges through a cache.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
@@ -13,14 +13,18 @@ use super::acme::pebble_script;
 use super::edge::{Edge, Helper, OUTSIDE};
 
 /// Pebble needs recursion to follow a CNAME between zones. With a root zone of its own, BIND still asks nobody else.
-const ZONES: [&str; 3] = ["example.test", "other.test", "."];
+const ZONES: [&str; 4] = ["example.test", "other.test", "example.com", "."];
+/// The port of Unbound on loopback. It keeps an answer for up to 60 seconds, as the resolvers of Let's Encrypt do.
+const CACHE_PORT: u16 = 5353;
+const NO_DELAY: &str = "PEBBLE_VA_NOSLEEP=1";
 
-/// The two servers. They end when this is dropped.
+/// The three servers. They end when this is dropped.
 #[derive(Debug)]
 pub struct DnsAuthority {
     /// The file with the root of the certificates that Pebble issues.
     pub root: String,
     bind: Helper,
+    unbound: Helper,
     pebble: Helper,
     view: View,
     address: String,
@@ -42,13 +46,17 @@ impl DnsAuthority {
     /// The key of the external account.
     pub const EAB_KEY: &str = "ZWFiLWtleS1vZi10aGUtbGFiLTAxMjM0NTY3ODlhYmM";
 
-    /// Starts them on the machine outside.
+    /// Starts them on the machine outside. Pebble takes up to five seconds to validate.
     pub fn start(edge: &Edge) -> Result<Self> {
-        Self::start_at(&edge.outside, OUTSIDE, Accounts::Any)
+        Self::start_with(&edge.outside, OUTSIDE, Accounts::Any, "PEBBLE_VA_SLEEPTIME=5")
     }
 
     /// Starts them in a namespace that has this address.
     pub fn start_at(view: &View, address: &str, accounts: Accounts) -> Result<Self> {
+        Self::start_with(view, address, accounts, NO_DELAY)
+    }
+
+    fn start_with(view: &View, address: &str, accounts: Accounts, delay: &str) -> Result<Self> {
         tools::install_bind()?;
         // Debian's AppArmor profile lets BIND write there.
         let directory = tempfile::tempdir_in("/var/cache/bind")?;
@@ -64,8 +72,13 @@ impl DnsAuthority {
         let bind =
             Helper::spawn(view, &["/usr/sbin/named", "-g", "-4", "-n", "1", "-c", "named.conf"], path("bind.log"))?;
 
-        let mut script = pebble_script(address, "unused.test", &[("long", 90 * 86_400)])?;
-        script += &format!(" -dnsserver {address}:53");
+        // A copy is free of the profile, which would keep it out of this directory.
+        fs::copy("/usr/sbin/unbound", path("unbound"))?;
+        fs::write(path("unbound.conf"), unbound_configuration(address))?;
+        let unbound = Helper::spawn(view, &["sh", "-c", "exec ./unbound -d -c unbound.conf"], path("unbound.log"))?;
+
+        let mut script = pebble_script(address, "unused.test", &[("long", 90 * 86_400)])?.replace(NO_DELAY, delay);
+        script += &format!(" -dnsserver 127.0.0.1:{CACHE_PORT}");
         if accounts == Accounts::Bound {
             let keys = format!(r#""externalAccountMACKeys":{{"customer":"{}"}}"#, Self::EAB_KEY);
             script =
@@ -74,7 +87,8 @@ impl DnsAuthority {
         let pebble = Helper::spawn(view, &["unshare", "--mount", "sh", "-ec", &script], path("pebble.log"))?;
 
         let root = path("root.crt").display().to_string();
-        let authority = Self { root, bind, pebble, view: view.clone(), address: address.to_owned(), directory };
+        let authority =
+            Self { root, bind, unbound, pebble, view: view.clone(), address: address.to_owned(), directory };
         authority.await_ready().with_context(|| authority.logged())?;
         Ok(authority)
     }
@@ -136,9 +150,14 @@ impl DnsAuthority {
         self.pebble.logged().matches("Added order").count()
     }
 
-    /// The logs of both servers.
+    /// The number of certificates that it has issued.
+    pub fn issued(&self) -> usize {
+        self.pebble.logged().matches("Issued certificate").count()
+    }
+
+    /// The logs of all three.
     pub fn logged(&self) -> String {
-        format!("{}\n{}", self.bind.logged(), self.pebble.logged())
+        [&self.bind, &self.unbound, &self.pebble].map(Helper::logged).join("\n")
     }
 
     fn dig(&self, name: &str, kind: &str) -> Result<Vec<String>> {
@@ -151,10 +170,34 @@ impl DnsAuthority {
             wait_for("BIND", MAX_WAIT, || self.dig(zone, "SOA").ok()?.pop())?;
         }
 
+        let ask_cache = ["dig", "+short", "-p", &CACHE_PORT.to_string(), "@127.0.0.1", ZONES[0], "SOA"];
+        wait_for("Unbound", MAX_WAIT, || run_in(&self.view, &ask_cache).ok().filter(|soa| soa.contains("admin")))?;
+
         let fetch_root = ["curl", "-sSfk", "--noproxy", "*", "-o", &self.root, "https://127.0.0.1:15000/roots/0"];
         wait_for("Pebble", MAX_WAIT, || run_in(&self.view, &fetch_root).ok())?;
         Ok(())
     }
+}
+
+fn unbound_configuration(address: &str) -> String {
+    format!(
+        r#"server:
+            interface: 127.0.0.1@{CACHE_PORT}
+            so-reuseport: no
+            do-ip6: no
+            username: ""
+            chroot: ""
+            directory: "."
+            pidfile: ""
+            use-syslog: no
+            module-config: "iterator"
+            local-zone: "test." nodefault
+            cache-max-ttl: 60
+        forward-zone:
+            name: "."
+            forward-addr: {address}
+        "#
+    )
 }
 
 fn bind_configuration(address: &str) -> String {

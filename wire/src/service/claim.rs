@@ -45,6 +45,9 @@ pub struct ClaimOptions {
     pub strips: bool,
     /// Whether the instance speaks TLS.
     pub is_https: bool,
+    /// Whether its names are served only through the overlay.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_private: bool,
     /// The wait for a response's head.
     pub timeout: Option<Span>,
     /// The reason why the claim cannot be read. It must then get no requests.
@@ -56,7 +59,7 @@ pub struct ClaimOptions {
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum ClaimError {
-    #[error("there is no such word; there are host, path, strip, except, settings, share, timeout and scheme")]
+    #[error("there is no such word; there are host, path, strip, except, settings, share, timeout, scheme and private")]
     UnknownWord,
     #[error("write a path such as /api, with letters, digits and `-._~`, and at most {MAX_PATH_BYTES} characters")]
     Path,
@@ -74,6 +77,8 @@ pub enum ClaimError {
 
 impl SiteClaim {
     /// The words beside `host`.
+    pub const WORDS: &[&str] = &["path", "strip", "except", "settings", "share", "timeout", "scheme", "private"];
+    /// Those of them that release 0.4.0 has.
     pub const OPTIONS: [&str; 7] = ["path", "strip", "except", "settings", "share", "timeout", "scheme"];
 
     /// Reads the claim in an instance's metadata. A faulty one keeps its names, so that they can be closed.
@@ -118,6 +123,7 @@ impl SiteClaim {
             "settings" => extend(&mut options.settings, value, name)?,
             "share" => extend(&mut options.share, value, name)?,
             "strip" => options.strips = value.parse().map_err(|_| ClaimError::Switch)?,
+            "private" => options.is_private = value.parse().map_err(|_| ClaimError::Switch)?,
             "scheme" if matches!(value, "http" | "https") => options.is_https = value == "https",
             "scheme" => return Err(ClaimError::Scheme),
             "timeout" => {
@@ -157,6 +163,7 @@ impl SiteClaim {
         }
         words.extend(options.strips.then(|| "strip=true".to_owned()));
         words.extend(options.is_https.then(|| "scheme=https".to_owned()));
+        words.extend(options.is_private.then(|| "private=true".to_owned()));
         words.extend(options.timeout.map(|timeout| format!("timeout={timeout}")));
         (SITE_META.to_owned(), words.join(" "))
     }

@@ -163,7 +163,7 @@ fn through_site(
     if let Some((proxy, host)) =
         serving.first().filter(|_| connection.is_none() && given.is_none_or(|client| cluster.has(client)))
     {
-        let is_inner = detail.as_ref().is_some_and(|site| site.is_inner);
+        let is_inner = detail.as_ref().is_some_and(|site| site.is_inner || site.info.is_private);
         let addresses =
             if is_inner { host.addresses.clone() } else { entrance::likely_addresses(proxy, host, cluster.status) };
         connection = Some(entrance::connect(context, words, &addresses, port)?);
@@ -222,6 +222,13 @@ fn through_site(
             way.pass("share", format!("the delegation {pattern} lets any of its containers take a free path"));
         }
         detail.refused_devices.retain(|device| device.addresses.contains(&asked.client));
+    }
+    let is_outside = !asked.is_inside || is_in(&settings.trusted, asked.client);
+    if let Some(site) = detail.as_ref().filter(|site| site.info.is_private && is_outside) {
+        let text = format!("{} is private, so this client is answered as if it did not exist", site.info.name);
+        let next = "a device or a container that asks the overlay's DNS for the name".to_owned();
+        way.add("site", TraceOutcome::Denied, text, Some(next));
+        return Ok(way.end(trace));
     }
     if let Some(client) = receive_claims(&settings, &mut asked) {
         way.pass("client", format!("{} is trusted, and speaks for {client}", asked.client));
@@ -360,7 +367,8 @@ fn follow(
     if let Some(lowest) = site.settings.min_tls.filter(|_| asked.scheme == Scheme::Https) {
         way.pass("min_tls", format!("the client needs TLS {} or later", lowest.number()));
     }
-    let identity: Vec<_> = site.rules.iter().flat_map(Rule::identity_fields).cloned().collect();
+    let identity = site.rules.iter().flat_map(Rule::identity_fields);
+    let identity: Vec<_> = identity.filter(|name| !forwarded::is_credential(name)).cloned().collect();
     forwarded::remove_alike(&mut asked.head.headers, &identity);
     let at = choose_rule(way, &site, asked, &checked)?;
     let rule = &site.rules[at];
@@ -371,7 +379,9 @@ fn follow(
         return way.deny(asked.client);
     }
     confine(way, rule, &detail.refused_devices)?;
-    if let Some(login) = rule.forward_auth.as_ref().map(|auth| auth.to.to_string()) {
+    if let Some(login) = rule.forward_auth.as_ref().map(|auth| auth.to.to_string())
+        && rule.authenticates_client(asked.client)
+    {
         let fault = detail.faults.get(&login).map_or("", String::as_str);
         way.note_login(&login, detail.pools.get(&login), fault, &proxy.addresses);
     }

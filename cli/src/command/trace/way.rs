@@ -291,7 +291,7 @@ pub(super) fn serve<'a>(
     if rule.cors.is_some() && cors::is_preflight(&asked.head) {
         return way.refuse("cors", Reason::Preflight, "", None);
     }
-    filters(way, site, rule);
+    filters(way, site, rule, asked.client);
     way.ask_login()?;
     // Without an instance of its own, the rule can only have failed at its login.
     if rule.respond.is_some() || rule.redirect.is_some() {
@@ -381,12 +381,17 @@ pub(super) fn choose_rule(way: &mut Way, site: &Site, asked: &mut Asked, checked
 }
 
 /// Names the filters whose outcome only a real request shows.
-fn filters(way: &mut Way, site: &Site, rule: &Rule) {
+fn filters(way: &mut Way, site: &Site, rule: &Rule, client: IpAddr) {
+    let logs_in = rule.authenticates_client(client);
+    if rule.authenticates() && !logs_in {
+        way.pass("skip_login", format!("{client} needs no login"));
+    }
+
     let demands = [
         (site.settings.client_ca.is_some(), "a client certificate"),
-        (!rule.basic_auth.is_empty(), "a password"),
-        (rule.jwt.is_some(), "a token"),
-        (rule.forward_auth.is_some(), "the permission of its authentication service"),
+        (logs_in && !rule.basic_auth.is_empty(), "a password"),
+        (logs_in && rule.jwt.is_some(), "a token"),
+        (logs_in && rule.forward_auth.is_some(), "the permission of its authentication service"),
     ];
     let others = [
         (!site.settings.rate_limit.is_empty() || !rule.rate_limit.is_empty(), "rate_limit"),

@@ -37,6 +37,7 @@ const PUBLIC_KEYS: &[&str] = &[
     "retry",
     "rewrite.host",
     "settings",
+    "skip_login",
     "sources",
     "timeout",
     "tls.name",

@@ -163,6 +163,7 @@ impl FirewallReader {
 
         let inner_domain = format!(".{}", self.sites.tables.borrow().domain);
         let served = plan.list.sites.iter().filter(|site| !site.is_waiting && site.proxies.contains(&listener.proxy));
+        let served = served.filter(|site| !site.is_private);
         let mut needed = [false; 2];
         for site in served.filter(|site| !site.name.ends_with(&inner_domain)) {
             let has_tls = site.certificate != NO_CERTIFICATE;

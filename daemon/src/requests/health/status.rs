@@ -189,6 +189,7 @@ impl StatusReport {
             .sole_administrator_warning()
             .into_iter()
             .chain(of_definitions.into_iter().flatten())
+            .chain(self.sites.plan.load().warnings.iter().cloned())
             .collect()
     }
 

@@ -305,7 +305,7 @@ pub struct ProxyState {
     /// Whether it can answer the DNS challenge.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_dns_provider: bool,
-    /// The certificate of the inner authority, in PEM.
+    /// The certificate of the inner authority, in PEM. That for the local domains follows it, if there are any.
     pub authority: Option<String>,
     /// Its lasting failures towards instances.
     #[serde(skip_serializing_if = "Vec::is_empty")]

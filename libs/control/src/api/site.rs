@@ -101,6 +101,9 @@ pub struct SiteInfo {
     /// Whether it is a claim that no proxy serves yet, because none of its instances has been healthy.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_waiting: bool,
+    /// Whether only clients inside the overlay reach it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_private: bool,
 }
 
 impl SiteInfo {
@@ -174,6 +177,9 @@ pub struct ProxyInfo {
     pub public: Vec<IpAddr>,
     /// The directory of its ACME authority.
     pub acme: Option<String>,
+    /// The certificate of its authority for its local domains, in PEM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub local_authority: Option<String>,
     /// The certificates of its authority for inner names, in PEM.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub authorities: Vec<String>,

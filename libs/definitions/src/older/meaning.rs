@@ -10,6 +10,7 @@ use std::borrow::Cow;
 
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
+use overlay_routes::names::is_host_name;
 use overlay_routes::site::{self, Table};
 use overlay_routing::definitions::{Definitions, Entry};
 use overlay_wire::definition::{Key, Kind};
@@ -98,6 +99,27 @@ pub(super) fn without_keys_of_0_5(text: &str) -> Option<String> {
 
     let mut table = site::table(text).ok()?;
     remove_keys_of_0_5(&mut table).then(|| site::text(table))
+}
+
+/// Returns the first key that releases before 0.5.0 refuse, and that cannot be left out for them.
+pub(super) fn needed_key_of_0_5(kind: Kind, text: &str) -> Option<&'static str> {
+    let keys: &[&str] = match kind {
+        Kind::PROXY => &["settings", "local_domains", "send_timeout", "acme.single_names"],
+        _ => &["private", "inherit", "skip_login", "rewrite.location", "rewrite.host_from_url"],
+    };
+
+    let mut found = None;
+    for_each_rule(&mut site::table(text).ok()?, |rule| {
+        let value = |key: &str| match key.split_once('.') {
+            Some((outer, inner)) => rule.get(outer)?.get(inner),
+            None => rule.get(key),
+        };
+        let is_address = |key: &&str| value(key).and_then(Value::as_str).is_some_and(|host| !is_host_name(host));
+
+        found = found.or(keys.iter().copied().find(|key| value(key).is_some()));
+        found = found.or(["rewrite.host", "redirect.host"].into_iter().find(is_address));
+    });
+    found
 }
 
 /// Values for the keys whose default has changed.

@@ -11,7 +11,7 @@ use overlay_wire::gossip::body::FEATURE_MESH;
 use overlay_wire::gossip::sites::Subject;
 use serde_json::Value;
 
-use super::meaning::without_keys_of_0_5;
+use super::meaning::{needed_key_of_0_5, without_keys_of_0_5};
 use super::sites::texts;
 use super::{is_before_0_5, lacks_store, stand_in};
 use crate::proposal::{Proposal, Review};
@@ -19,7 +19,56 @@ use crate::proposal::{Proposal, Review};
 /// Fits a review's edits of sites and the mesh to the members' releases.
 pub fn check(proposal: &Proposal, members: &[MemberView], review: &mut Review) {
     spare_0_4(proposal, members, review);
-    check_0_3(proposal, members, review);
+    if !refuse_keys_of_0_5(proposal, members, review) {
+        check_0_3(proposal, members, review);
+    }
+}
+
+/// Refuses the changes after which an older host would meet a key that it cannot do without. Returns whether there are any.
+fn refuse_keys_of_0_5(proposal: &Proposal, members: &[MemberView], review: &mut Review) -> bool {
+    let older = OlderHosts::among(proposal, members.iter().filter(|member| is_before_0_5(member)));
+    if older.all.is_empty() {
+        return false;
+    }
+
+    // These read the store themselves, and know nothing of a proxy that they cannot read.
+    let readers = members.iter().filter(|member| is_before_0_5(member) && !lacks_store(member));
+    let readers: BTreeSet<&str> = readers.map(|member| member.name.as_str()).collect();
+    let changes_proxy = review.edits.iter().any(|edit| edit.key().kind == Kind::PROXY);
+    let faults_before = review.faults.len();
+
+    for kind in [Kind::PROXY, Kind::SITE, Kind::DELEGATION, Kind::SETTINGS, Kind::SERVICE_RULES] {
+        for (name, text) in proposal.outcome(kind) {
+            let key = Key::new(kind, name);
+            if !changes_proxy && !proposal.changes.contains_key(&key) {
+                continue;
+            }
+            let Some(newer) = needed_key_of_0_5(kind, text) else { continue };
+
+            let mut hosts = match kind {
+                Kind::PROXY => older.proxies.iter().filter(|(_, proxy)| **proxy == name).map(|it| *it.0).collect(),
+                Kind::SERVICE_RULES => older.all.clone(),
+                _ => older.serving(Subject::Site, text),
+            };
+            hosts.extend(readers.iter().filter(|_| kind == Kind::PROXY));
+
+            // An older host that has joined since must not block every change.
+            let had_it = |text| needed_key_of_0_5(kind, text).is_some();
+            let is_new = !proposal.current.text(&key, proposal.now_ms).is_some_and(had_it);
+            if hosts.iter().any(|host| is_new || !ran_proxy(proposal, host) && older.proxies.contains_key(host)) {
+                let (what, hosts) = (format!("{key} was refused, and nothing was changed"), first_names(hosts));
+                let why = format!("{newer}: the release on {hosts} does not know this key or its value");
+                let error = ApiError::new(Code::Invalid, what, why, format!("upgrade {hosts} first"));
+                review.refuse(&key, Some(newer), error);
+            }
+        }
+    }
+    review.faults.len() > faults_before
+}
+
+fn ran_proxy(proposal: &Proposal, host: &str) -> bool {
+    let texts = proposal.current.of_kind(Kind::PROXY).filter_map(|entry| entry.text_at(proposal.now_ms));
+    texts.flat_map(ProxyDefinition::parse).any(|proxy| proxy.hosts.iter().any(|it| it == host))
 }
 
 /// Leaves out the keys that 0.4.0 lacks, while a member runs it. That release reads the store itself, so it can get no stand-in.
@@ -56,7 +105,7 @@ fn spare_0_4(proposal: &Proposal, members: &[MemberView], review: &mut Review) {
 
 /// Refuses the first newer key of a definition that a host of 0.3.0 serves, and warns of those that are closed there anyway.
 fn check_0_3(proposal: &Proposal, members: &[MemberView], review: &mut Review) {
-    let older = OlderHosts::new(proposal, members);
+    let older = OlderHosts::among(proposal, members.iter().filter(|member| lacks_store(member)));
     if older.all.is_empty() {
         return;
     }
@@ -98,7 +147,7 @@ fn check_0_3(proposal: &Proposal, members: &[MemberView], review: &mut Review) {
     }
 }
 
-/// The members that run 0.3.0. Releases before it have no proxy.
+/// Some older members. Releases before 0.3.0 have no proxy, and do not count.
 struct OlderHosts<'a> {
     all: BTreeSet<&'a str>,
     /// The proxy that each of them would run.
@@ -106,8 +155,8 @@ struct OlderHosts<'a> {
 }
 
 impl<'a> OlderHosts<'a> {
-    fn new(proposal: &'a Proposal, members: &'a [MemberView]) -> Self {
-        let older = members.iter().filter(|member| lacks_store(member) && !member.lacks(FEATURE_MESH));
+    fn among(proposal: &'a Proposal, members: impl Iterator<Item = &'a MemberView>) -> Self {
+        let older = members.filter(|member| !member.lacks(FEATURE_MESH));
         let all: BTreeSet<&str> = older.map(|member| member.name.as_str()).collect();
 
         let mut proxies = BTreeMap::new();

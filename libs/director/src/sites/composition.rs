@@ -19,7 +19,10 @@ use super::pools::{Pool, Scope};
 
 /// Brings [`Definitions::composed`] up to date. A site is composed again only if its recipe has changed.
 pub(super) fn update(definitions: &mut Definitions, claims: &Claims, domain: &str) {
-    let defined = definitions.sites.iter().filter(|(_, site)| !site.base.settings.is_empty());
+    let proxies = definitions.proxies.iter().map(|(name, parsed)| (name.as_str(), &parsed.1));
+    let has_proxy_sets = proxies.clone().any(|(_, proxy)| !proxy.settings.is_empty());
+
+    let defined = definitions.sites.iter().filter(|(_, site)| has_proxy_sets || !site.base.settings.is_empty());
     let defined = defined.map(|(name, site)| (name, site, Vec::new()));
     let claimed = claims.held.iter().chain(&claims.starting).filter_map(|(name, claim)| {
         let delegation = definitions.delegations.get(&claim.delegation)?;
@@ -28,8 +31,14 @@ pub(super) fn update(definitions: &mut Definitions, claims: &Claims, domain: &st
 
     let mut composed = BTreeMap::new();
     for (name, definition, parts) in claimed.chain(defined) {
-        let mut recipe = Recipe::new(name, definition.base.clone(), parts, &definitions.sets);
-        recipe.is_inner = is_below(name, domain);
+        let is_inner = is_below(name, domain);
+        let base = definition.base.clone().with_sets_of(proxies.clone(), is_inner, &definitions.sets);
+        if parts.is_empty() && base.settings.is_empty() && definitions.sites.contains_key(name) {
+            continue;
+        }
+
+        let mut recipe = Recipe::new(name, base, parts, &definitions.sets);
+        recipe.is_inner = is_inner;
 
         let known = definitions.composed.remove(name).filter(|known| known.recipe == recipe);
         let outline = known.unwrap_or_else(|| {

@@ -10,7 +10,7 @@ use overlay_control::api::RuleOrigin;
 use overlay_definitions::definition::key_named;
 use overlay_definitions::http_entries;
 use overlay_definitions::older::meaning;
-use overlay_routes::compose::{Base, Closure, Composed, Recipe, Sets, SettingSet, compose};
+use overlay_routes::compose::{Base, Closure, Composed, INHERIT_KEY, Recipe, Sets, SettingSet, compose};
 use overlay_routes::mesh::{self, ServiceRules};
 use overlay_routes::names::Names;
 use overlay_routes::site::{self, Settings};
@@ -19,6 +19,7 @@ use overlay_routes::{Invalid, ProxyDefinition, Site, closed};
 use overlay_routing::definitions::Definitions as Store;
 use overlay_wire::definition::{Key, Kind};
 
+use super::effective::{LackingGuards, Texts};
 use super::{Surroundings, has_same_sites};
 
 /// The parts of a site that concern the daemon.
@@ -62,7 +63,8 @@ impl Protection {
         let mut found = BTreeMap::new();
         for rule in rules {
             let has_rate = !rule.rate_limit.is_empty() || !site.settings.rate_limit.is_empty();
-            let protection = if rule.authenticates() || !rule.sources.is_empty() || site.settings.client_ca.is_some() {
+            let is_site_guarded = site.settings.private || site.settings.client_ca.is_some();
+            let protection = if rule.authenticates() || !rule.sources.is_empty() || is_site_guarded {
                 Self::Guarded
             } else if has_rate || rule.max_body.is_some() || rule.max_requests.is_some() {
                 Self::Limited
@@ -108,6 +110,11 @@ impl Outline {
         Self { closures, origins: origins.collect(), ..Self::of(&text, site) }
     }
 
+    /// The definition without the keys that only the daemon knows.
+    pub(super) fn text_for_proxies(&self) -> &str {
+        if self.text.contains(INHERIT_KEY) && !self.base.text.is_empty() { &self.base.text } else { &self.text }
+    }
+
     /// The sets that bring a target into the site.
     pub(super) fn sets_naming(&self, target: &Target) -> impl Iterator<Item = (&String, &SettingSet)> {
         self.recipe.usable_sets().filter(|(_, set)| set.targets().contains(target))
@@ -121,7 +128,10 @@ impl Outline {
             text: text.to_owned(),
             targets: site.targets(),
             key_servers: plain.filter_map(|url| Some((url.host()?.to_owned(), url.port_u16().unwrap_or(80)))).collect(),
-            checks_sources: site.rules.iter().any(|rule| !rule.sources.is_empty() || !rule.deny_sources.is_empty()),
+            checks_sources: site
+                .rules
+                .iter()
+                .any(|rule| !rule.sources.is_empty() || !rule.deny_sources.is_empty() || !rule.skip_login.is_empty()),
             login_services: logins.map(|login| login.to.service.clone()).collect(),
             protection: Protection::by_target(&site),
             settings: site.settings,
@@ -171,6 +181,7 @@ pub(super) struct Definitions {
     pub(super) sets: Sets,
     /// The sites that labels have claimed or that name sets, from the last plan.
     pub(super) composed: BTreeMap<String, Arc<Outline>>,
+    pub(super) lacking_guards: Vec<LackingGuards>,
     /// The definitions that cannot be read.
     pub(super) faults: Vec<(Key, Invalid)>,
     /// The ends of the sites' trials.
@@ -228,6 +239,12 @@ impl Definitions {
                 self.close(*kind, name, text);
                 self.faults.push((entry.key().clone(), fault));
             }
+        }
+
+        if !self.delegations.is_empty() {
+            let proxies = self.proxies.iter().map(|(name, parsed)| (name.as_str(), parsed.1.clone())).collect();
+            let texts = Texts { proxies, text_of: &|key| store.text(key, now_ms) };
+            self.lacking_guards = texts.lacking_guards(self.sites.keys().map(String::as_str));
         }
     }
 

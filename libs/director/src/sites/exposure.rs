@@ -2,14 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use overlay_control::api::{ChangeSource, Problem, ProxyRun};
 use overlay_control::{ApiError, Code, ProblemCode, first_names};
-use overlay_routes::compose::{Base, Closure, Recipe, SETTINGS_KEY, Sets, SettingSet, compose};
-use overlay_routes::mesh::ServiceRules;
+use overlay_routes::compose::{Base, Closure, SETTINGS_KEY};
 use overlay_routes::proxy::Challenge;
-use overlay_routes::site::{self, ALL_HOSTS};
+use overlay_routes::site::ALL_HOSTS;
 use overlay_routes::values::Range;
 use overlay_routes::{ProxyDefinition, Site, guards};
 use overlay_routing::definitions::{Definitions as Store, Edit};
@@ -17,6 +15,7 @@ use overlay_wire::definition::{Key, Kind};
 
 use super::Surroundings;
 use super::definitions::Definitions;
+use super::effective::Texts;
 use super::listeners::takes_containers;
 use super::proxies::Proxy;
 use crate::definitions::{Proposal, Review};
@@ -123,7 +122,19 @@ pub(super) fn notes(store: &Store, edits: &[Edit], here: &Surroundings<'_>) -> V
     let before = |key: &Key| store.text(key, here.now_ms);
     let after = |key: &Key| written.get(key).copied().unwrap_or_else(|| before(key));
 
+    let names = |kind: Kind| -> BTreeSet<&str> {
+        let keys = store.of_kind(kind).map(|entry| entry.key()).chain(written.keys());
+        keys.filter(|key| key.kind == kind).map(|key| key.name.as_str()).collect()
+    };
+    let (old_texts, new_texts) = (texts(names(Kind::PROXY), &before), texts(names(Kind::PROXY), &after));
+
     let mut notes = Vec::new();
+    let lacked = old_texts.lacking_guards(names(Kind::SITE).into_iter());
+    for lack in new_texts.lacking_guards(names(Kind::SITE).into_iter()).iter().filter(|lack| !lacked.contains(lack)) {
+        let Problem { what, next, .. } = lack.problem();
+        notes.push(format!("warning: {what}; {next}"));
+    }
+
     for key in written.keys() {
         let name = &key.name;
         if key.kind == Kind::PROXY {
@@ -131,6 +142,8 @@ pub(super) fn notes(store: &Store, edits: &[Edit], here: &Surroundings<'_>) -> V
             let Some(new) = new else { continue };
             notes.extend(wide_trust(&new, here).into_iter().map(|why| format!("warning: {why}; {NAME_BALANCERS}")));
             notes.extend(dns_challenge_notes(old.as_ref(), &new, here));
+            let dropped = old.iter().flat_map(|old| &old.settings).filter(|set| !new.settings.contains(set));
+            notes.extend(dropped.map(|set| format!("warning: the sites of {name} no longer get the set {set}")));
             if old.is_some_and(|old| old.acme.is_some()) && new.acme.is_none() {
                 notes.push(
                     "warning: this removes protection: without `acme`, sites that have no file speak plain HTTP"
@@ -142,7 +155,7 @@ pub(super) fn notes(store: &Store, edits: &[Edit], here: &Surroundings<'_>) -> V
 
         notes.extend(sharing_warning(key, before(key), after(key)));
 
-        let (new_key, new) = match in_charge(key, after) {
+        let (new_key, new) = match new_texts.in_charge(key) {
             Some((new_key, Ok(new))) => (new_key, new),
             Some((_, Err(closure))) => {
                 notes.push(format!("warning: requests for {name} are refused: {closure}"));
@@ -154,7 +167,7 @@ pub(super) fn notes(store: &Store, edits: &[Edit], here: &Surroundings<'_>) -> V
             notes.extend(variable_warning(name, &new));
         }
 
-        let Some((old_key, old)) = in_charge(key, before) else { continue };
+        let Some((old_key, old)) = old_texts.in_charge(key) else { continue };
         let Ok(old) = old else {
             notes.push(format!("warning: {name} was closed, and now serves requests; check its guards"));
             continue;
@@ -191,26 +204,41 @@ pub(super) fn check_closures(proposal: &Proposal, review: &mut Review) {
         None => before(key),
     };
 
+    let mut proxies: BTreeSet<&str> = proposal.outcome(Kind::PROXY).into_keys().collect();
+    proxies.extend(proposal.current.of_kind(Kind::PROXY).map(|entry| entry.key().name.as_str()));
+    let (old_texts, new_texts) = (texts(proxies.clone(), &before), texts(proxies, &after));
+    let with_sets = || new_texts.proxies.iter().filter(|(_, proxy)| !proxy.settings.is_empty());
+
     for kind in [Kind::SITE, Kind::DELEGATION] {
-        for (name, text) in proposal.outcome(kind).into_iter().filter(|(_, text)| text.contains(SETTINGS_KEY)) {
-            let sets =
-                Base::of_site(text).unwrap_or_default().settings.into_iter().map(|set| Key::new(Kind::SETTINGS, set));
-            let mut ingredients = [Key::new(kind, name)].into_iter().chain(sets);
-            let Some(changed) = ingredients.find(|key| proposal.changes.contains_key(key)) else { continue };
+        for (name, text) in proposal.outcome(kind) {
+            if !text.contains(SETTINGS_KEY) && with_sets().next().is_none() {
+                continue;
+            }
 
             let key = Key::new(kind, name);
-            let Some((_, Err(closure))) = in_charge(&key, after) else { continue };
+            let sets = new_texts.base(&key).unwrap_or_default().settings;
+            let sets = sets.into_iter().map(|set| Key::new(Kind::SETTINGS, set));
+            let proxies = with_sets().map(|(name, _)| Key::new(Kind::PROXY, *name));
+            let mut ingredients = [key.clone()].into_iter().chain(sets).chain(proxies);
+            let Some(changed) = ingredients.find(|key| proposal.changes.contains_key(key)) else { continue };
+            let Some((_, Err(closure))) = new_texts.in_charge(&key) else { continue };
+
             // An export has to restore, and removing a set is a way to close its sites.
             let is_restored = proposal.source == ChangeSource::File && before(&key).is_none();
-            let was_closed = matches!(in_charge(&key, before), Some((_, Err(_))));
+            let was_closed = matches!(old_texts.in_charge(&key), Some((_, Err(_))));
             if !is_restored && !was_closed && !matches!(closure, Closure::MissingSet(_)) {
                 let what = format!("{changed} was refused, and nothing was changed");
                 let why = format!("{SETTINGS_KEY}: {name} would refuse its requests, because {closure}");
-                let next = "docs/reference/sites.md says how the keys of sets combine";
+                let next = "docs/reference/sites.md says how sets combine; `inherit = false` leaves a proxy's out";
                 review.refuse(&changed, None, ApiError::new(Code::Invalid, what, why, next));
             }
         }
     }
+}
+
+fn texts<'a>(proxies: BTreeSet<&'a str>, text_of: &'a dyn Fn(&Key) -> Option<&'a str>) -> Texts<'a> {
+    let parse = |name| Some((name, ProxyDefinition::parse(text_of(&Key::new(Kind::PROXY, name))?).ok()?));
+    Texts { proxies: proxies.into_iter().filter_map(parse).collect(), text_of }
 }
 
 fn sharing_warning(key: &Key, before: Option<&str>, after: Option<&str>) -> Option<String> {
@@ -238,39 +266,4 @@ fn variable_warning(name: &str, site: &Site) -> Option<String> {
          a site's instances already get X-Real-IP and X-Forwarded-For, -Host, -Port and -Proto",
         first_names(headers)
     ))
-}
-
-/// The definition that has the requests for a name: its own, or else the narrowest that covers it.
-fn in_charge<'a>(key: &Key, text_of: impl Fn(&Key) -> Option<&'a str>) -> Option<(Key, Result<Site, Closure>)> {
-    let Key { kind, name } = key;
-    match *kind {
-        Kind::SERVICE_RULES => {
-            return Some((key.clone(), Ok(ServiceRules::parse(name, text_of(key).unwrap_or("{}")).ok()?.site)));
-        }
-        Kind::SETTINGS => return Some((key.clone(), Ok(SettingSet::parse(name, text_of(key)?).ok()?.into_site()))),
-        Kind::SITE | Kind::DELEGATION => {}
-        _ => return None,
-    }
-
-    let wider = name.match_indices('.').map(|(at, _)| format!("*{}", &name[at..]));
-    let patterns = [name.clone()].into_iter().chain(wider).chain(["*".to_owned()]);
-    let other = if *kind == Kind::SITE { Kind::DELEGATION } else { Kind::SITE };
-    let mut keys = patterns.flat_map(|pattern| [Key::new(*kind, &pattern), Key::new(other, pattern)]);
-    let (text, key) = keys.find_map(|key| Some((text_of(&key)?, key)))?;
-    let (name, base) = match key.kind {
-        Kind::DELEGATION => ("claimed", Base::of_delegation(&site::claimed(text, "claimant", None).ok()?).ok()?),
-        _ => (key.name.as_str(), Base::of_site(text).ok()?),
-    };
-    if base.settings.is_empty() {
-        return Some((key.clone(), Ok(Site::parse(name, &base.text).ok()?)));
-    }
-
-    let mut sets = Sets::new();
-    for set in &base.settings {
-        let text = text_of(&Key::new(Kind::SETTINGS, set));
-        sets.extend(text.map(|text| (set.clone(), SettingSet::parse(set, text).map(Arc::new))));
-    }
-    let composed = compose(&Recipe::new(name, base, Vec::new(), &sets));
-    let fault = composed.origins.into_iter().filter_map(|origin| origin.closure).find(Closure::is_fault);
-    Some((key, fault.map_or(Ok(composed.site), Err)))
 }

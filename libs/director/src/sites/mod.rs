@@ -8,6 +8,7 @@ mod claims;
 mod composition;
 mod definitions;
 mod devices;
+mod effective;
 mod exposure;
 mod findings;
 mod holders;

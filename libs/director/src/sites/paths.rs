@@ -171,6 +171,7 @@ fn joint_options(claimants: &[&Claimant<'_>]) -> ClaimOptions {
         joint.settings.extend(options.settings.iter().cloned());
         joint.share.extend(options.share.iter().cloned());
         joint.except.extend(options.except.iter().cloned());
+        joint.is_private |= options.is_private;
         joint.timeout = joint.timeout.max(options.timeout);
         joint.fault = joint.fault.or_else(|| options.fault.clone());
     }

@@ -20,6 +20,7 @@ use overlay_wire::gossip::sites::Parts;
 
 use super::claims::Claims;
 use super::definitions::{Definitions, MeshDefinitions, Outline};
+use super::effective::LackingGuards;
 use super::findings::{self, Finding};
 use super::pools::{self, Pool, Scope};
 use super::proxies::Proxy;
@@ -48,6 +49,8 @@ pub struct Plan {
     pub mesh: MeshDefinitions,
     /// The problems that concern this host.
     pub problems: Vec<Problem>,
+    /// The risks in the definitions, which every host shows.
+    pub warnings: Vec<Problem>,
     /// This host's document.
     pub published: Parts,
     /// The members with a proxy, which should get that document first.
@@ -155,6 +158,7 @@ impl Plan {
                 to: outline.targets.iter().map(ToString::to_string).collect(),
                 proxies: serving.iter().map(|proxy| proxy.name.clone()).collect(),
                 trial_until: definitions.trials.get(name).copied().map(Timestamp::from_unix_ms),
+                is_private: outline.settings.private,
                 ..SiteInfo::default()
             };
             let is_served_here = own.is_some_and(|own| own.serves(&outline.settings));
@@ -176,6 +180,8 @@ impl Plan {
             }
             plan.add_site(info, detail, &serving, is_served_here);
         }
+        plan.spare_public_names();
+        plan.warnings = definitions.lacking_guards.iter().map(LackingGuards::problem).collect();
         plan.add_rules(ways.rules(proxies, host));
         plan.tables.delegations = own.map(|own| acme_delegations(own, definitions, &plan.list)).unwrap_or_default();
         plan.add_faults(definitions, claims);
@@ -355,18 +361,36 @@ impl Plan {
         for (host, failures) in self.failures.get(&name).into_iter().flatten() {
             info.notes.extend(failures.first().map(|failure| format!("the proxy on {host} reports {failure}")));
         }
+        let running = serving.iter().flat_map(|proxy| proxy.running());
+        let addresses = running.flat_map(|host| &host.presence.addresses).copied();
         if let Some(label) = name.strip_suffix(&format!(".site.{}", self.tables.domain)) {
-            let running = serving.iter().flat_map(|proxy| proxy.running());
-            self.facts
-                .names
-                .insert(label.to_owned(), running.flat_map(|host| &host.presence.addresses).copied().collect());
+            self.facts.names.insert(label.to_owned(), addresses.collect());
+        } else if info.is_private && !detail.is_inner && name != "*" {
+            self.facts.private_names.insert(name.clone(), Some(addresses.collect()));
         }
         if is_served_here {
-            let site = SiteText { name: name.clone(), text: detail.outline.text.clone(), scope: detail.scope.clone() };
+            let site = SiteText {
+                name: name.clone(),
+                text: detail.outline.text_for_proxies().to_owned(),
+                scope: detail.scope.clone(),
+            };
             self.tables.sites.get_or_insert_default().push(site);
         }
         self.list.sites.push(info);
         self.details.insert(&name, detail);
+    }
+
+    /// Keeps a private wildcard from answering for the public sites below it, and for the overlay's own names.
+    fn spare_public_names(&mut self) {
+        let names = &mut self.facts.private_names;
+        let domains: Vec<String> = names.keys().filter_map(|name| Some(name.strip_prefix("*.")?.to_owned())).collect();
+
+        let public = self.list.sites.iter().filter(|site| !site.is_private).map(|site| &site.name);
+        for name in public.chain([&format!("*.{}", self.tables.domain)]) {
+            if domains.iter().any(|domain| is_below(name, domain)) {
+                names.insert(name.clone(), None);
+            }
+        }
     }
 
     fn add_rules(&mut self, rules: Vec<overlay_wire::policy::Rule>) {
@@ -441,7 +465,7 @@ impl Plan {
         let info = self.list.sites.get(detail.at)?;
         Some(SiteDetail {
             info: info.clone(),
-            text: detail.outline.text.clone(),
+            text: detail.outline.text_for_proxies().to_owned(),
             is_inner: detail.is_inner,
             pools: detail.outline.targets.iter().filter_map(pool).collect(),
             certificates: detail.certificates.clone(),
@@ -471,7 +495,9 @@ impl Plan {
         let (faulty, sound) =
             (sites.iter().filter(|it| !it.notes.is_empty()), sites.iter().filter(|it| it.notes.is_empty()));
         let mut proxies = proxies.clone();
-        proxies.iter_mut().for_each(|proxy| proxy.authorities.clear());
+        for proxy in &mut proxies {
+            (proxy.authorities, proxy.local_authority) = (Vec::new(), None);
+        }
         (!sites.is_empty() || !proxies.is_empty()).then(|| SiteList {
             sites: faulty.chain(sound).take(MAX_IN_STATUS).cloned().collect(),
             more: sites.len().saturating_sub(MAX_IN_STATUS),
@@ -521,7 +547,7 @@ fn describe_certificate(info: &mut SiteInfo, detail: &mut Detail, serving: &[&Pr
             .min_by_key(|state| !is_valid(state));
         let supply = Supply {
             has_file: file.as_ref().is_some_and(is_valid),
-            is_inner: detail.is_inner,
+            is_inner: detail.is_inner || proxy.definition.is_local(name),
             has_acme: proxy.definition.acme.is_some(),
         };
         let validated = validated_name(name, proxy.definition.acme.as_ref());

@@ -84,8 +84,11 @@ impl Proxy {
     }
 
     pub(super) fn info(&self) -> ProxyInfo {
-        let authorities: BTreeSet<&String> =
-            self.hosts.iter().flat_map(|host| &host.presence.state.authority).collect();
+        let reported = self.hosts.iter().flat_map(|host| &host.presence.state.authority);
+        let certificates = reported.map(|pem| pem.split_inclusive("-----END CERTIFICATE-----\n"));
+        let authorities: BTreeSet<&str> = certificates.clone().filter_map(|mut both| both.next()).collect();
+        // Each host signs its own, and any of them vouches for the sites of all.
+        let local_authority = certificates.clone().find_map(|mut both| both.nth(1)).map(str::to_owned);
         let sole_holders = self.hosts.iter().filter(|host| self.is_sole_holder(host));
 
         ProxyInfo {
@@ -93,7 +96,8 @@ impl Proxy {
             hosts: self.hosts.iter().map(Host::info).collect(),
             public: self.definition.public.clone(),
             acme: self.definition.acme.as_ref().map(|acme| acme.directory.0.to_string()),
-            authorities: authorities.into_iter().cloned().collect(),
+            authorities: authorities.into_iter().map(str::to_owned).collect(),
+            local_authority,
             key_holders: self.key_holders(),
             sole_key_holders: sole_holders.map(|host| host.name.clone()).collect(),
         }

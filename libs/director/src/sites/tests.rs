@@ -1,6 +1,7 @@
 //! Plans for a host h1 that may define sites, beside hosts that may not.
 
 mod changes;
+mod guards;
 mod labels;
 mod older_releases;
 mod restarts;

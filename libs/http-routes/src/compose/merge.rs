@@ -27,6 +27,8 @@ type Combine = fn(&Value, &Value) -> Option<Value>;
 fn treatment(key: &str) -> Option<(Role, Combine)> {
     Some(match key {
         "sources" => (Role::Guard, intersection),
+        // The composer works this one out from all logins together.
+        "skip_login" => (Role::Guard, |one, _| Some(one.clone())),
         "deny_sources" | "rate_limit" => (Role::Guard, union),
         "max_body" | "max_requests" => (Role::Guard, smaller),
         "request_headers" | "response_headers" => (Role::Guard, headers),
@@ -85,7 +87,7 @@ fn union(one: &Value, other: &Value) -> Option<Value> {
     Some(all.into())
 }
 
-fn intersection(one: &Value, other: &Value) -> Option<Value> {
+pub(super) fn intersection(one: &Value, other: &Value) -> Option<Value> {
     let one: Vec<Range> = read(one.clone()).ok()?;
     let other: Vec<Range> = read(other.clone()).ok()?;
 

@@ -8,11 +8,15 @@ use overlay_wire::service::is_service_name;
 
 use super::closure::Closure;
 use super::set::SettingSet;
+use crate::ProxyDefinition;
+use crate::closed::{items, rules};
 use crate::site::{self, Table};
 use crate::values::{Invalid, Target, quoted, read};
 
 /// The key by which a site or a delegation names sets.
 pub const SETTINGS_KEY: &str = "settings";
+/// The key by which a site or a delegation declines the guards around it.
+pub const INHERIT_KEY: &str = "inherit";
 /// The key by which a delegation lets any services share a name.
 const SHARE_KEY: &str = "share";
 
@@ -28,6 +32,8 @@ pub struct Base {
     pub settings: BTreeSet<String>,
     /// Whether services may share its names without naming each other.
     pub is_shared: bool,
+    /// Whether it declines the sets of its proxies, and differs from a delegation around it on purpose.
+    pub stands_alone: bool,
 }
 
 impl Base {
@@ -58,7 +64,38 @@ impl Base {
             let why = format!("{} is not the name of a set; write several as [\"a\", \"b\"]", quoted(name));
             return Err(Invalid::new(SETTINGS_KEY, why));
         }
-        Ok(Self { text: site::text(table), settings, is_shared: false })
+        let inherits = table.remove(INHERIT_KEY).map(read).transpose().map_err(|fault| fault.below(INHERIT_KEY))?;
+        Ok(Self { text: site::text(table), settings, is_shared: false, stands_alone: inherits == Some(false) })
+    }
+
+    /// Adds the sets of the proxies that serve it. `is_inner` says whether the name lies in the overlay's domain.
+    #[must_use]
+    pub fn with_sets_of<'a>(
+        mut self,
+        proxies: impl IntoIterator<Item = (&'a str, &'a ProxyDefinition)>,
+        is_inner: bool,
+        all: &Sets,
+    ) -> Self {
+        let mut proxies = proxies.into_iter().filter(|(_, proxy)| !proxy.settings.is_empty()).peekable();
+        if self.stands_alone || proxies.peek().is_none() {
+            return self;
+        }
+        let Ok(mut table) = site::table(&self.text) else { return self };
+
+        // `sources` open an inner name to outside clients, and a proxy's are meant to restrict.
+        let has_sources = |name: &String| matches!(all.get(name), Some(Ok(set)) if set.has_sources());
+        let is_open = rules(&table).chain([&table]).any(|rule| rule.contains_key("sources"))
+            || self.settings.iter().any(has_sources);
+
+        let named = table.get("proxies").map(items);
+        let serving = proxies.filter(|(name, _)| named.is_none_or(|named| named.iter().any(|it| it == name)));
+        self.settings.extend(serving.flat_map(|(_, proxy)| proxy.settings.iter().cloned()));
+
+        if is_inner && !is_open && self.settings.iter().any(has_sources) {
+            table.insert("private".to_owned(), true.into());
+            self.text = site::text(table);
+        }
+        self
     }
 }
 

@@ -175,6 +175,8 @@ impl<'a> Composer<'a> {
                 all.push(Choice { entry, ..*choice });
             }
         }
+        keys.remove("skip_login");
+        keys.extend(skipping_ranges(cell, self.base, &all).map(|ranges| ("skip_login".to_owned(), ranges)));
         check_identities(&all)?;
         self.check_inner_name(&all)?;
 
@@ -312,6 +314,18 @@ fn after_stripping<'a>(layer: &'a Layer, region: &Region, part: &Part) -> Result
         Some(entry) => Err(Closure::Hidden(describe(&entry.rule))),
         None => Ok(entries),
     }
+}
+
+/// The clients that every login of a cell lets skip. Those of the site's own rule may also skip a set's login that names none.
+fn skipping_ranges(cell: &Cell<'_>, base: &Layer, choices: &[Choice<'_>]) -> Option<Value> {
+    let logins = choices.iter().filter(|choice| choice.entry.rule.authenticates());
+    let mut ranges = logins.map(|login| {
+        let of_site = cell.entry.keys.get("skip_login").filter(|_| !ptr::eq(login.layer, base));
+        login.entry.keys.get("skip_login").or(of_site)
+    });
+
+    let first = ranges.next()??.clone();
+    ranges.try_fold(first, |common, next| merge::intersection(&common, next?))
 }
 
 /// Refuses a layer's change to a header in which another layer names the user.

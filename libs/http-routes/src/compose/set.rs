@@ -11,7 +11,7 @@ use crate::site::{self, DESTINATIONS, Site, Table, TlsVersion};
 use crate::values::{Invalid, Target};
 
 /// The keys of a whole site that a set may have.
-const SITE_KEYS: [&str; 4] = ["hosts", "client_ca", "min_tls", "rule"];
+const SITE_KEYS: [&str; 5] = ["hosts", "private", "client_ca", "min_tls", "rule"];
 /// The conditions that its rules may have.
 const CONDITIONS: [&str; 3] = ["name", "path", "exact"];
 
@@ -53,6 +53,11 @@ impl SettingSet {
             return Err(Invalid::new("", "it has no keys, so the sites that name it would be open"));
         }
 
+        let rules = &layer.site.rules;
+        if rules.iter().any(|rule| !rule.skip_login.is_empty()) && !rules.iter().any(crate::Rule::authenticates) {
+            return Err(Invalid::new("skip_login", "a set skips only its own login; put this key beside the login"));
+        }
+
         // Over plain HTTP, any host of the site that names the set could supply the keys.
         let mut key_urls = layer.site.rules.iter().filter_map(|rule| rule.jwt.as_ref()?.keys_url.as_ref());
         if key_urls.any(|url| url.0.scheme_str() != Some("https")) {
@@ -86,6 +91,11 @@ impl SettingSet {
     #[must_use]
     pub fn targets(&self) -> BTreeSet<Target> {
         self.layer.targets()
+    }
+
+    /// Whether any of its rules has `sources`.
+    pub(super) fn has_sources(&self) -> bool {
+        self.layer.site.rules.iter().any(|rule| !rule.sources.is_empty())
     }
 
     /// Adds its demands on the TLS handshake, which hold for a whole name.

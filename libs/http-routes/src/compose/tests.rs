@@ -338,3 +338,34 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn one_label_or_set_makes_the_whole_name_private_even_while_it_is_closed() {
+    let sets = json!({ "hidden": { "private": true } });
+    for claim in ["path=/a private=true", "path=/a settings=hidden", "private=true settings=missing"] {
+        assert!(compose(&recipe(&json!({}), &sets, &[claim])).site.settings.private, "{claim}");
+    }
+
+    let entangled = compose(&recipe(&json!({ "passthrough": true }), &sets, &["path=/a private=true", "path=/b"]));
+    assert!(entangled.site.settings.private && entangled.origins[0].closure.is_some());
+    assert!(Site::parse("a.test", &crate::closed::closed(r#"{"private":true,"later":1}"#)).unwrap().settings.private);
+}
+
+#[test]
+fn only_a_login_itself_or_the_site_lets_clients_skip_it() {
+    let login = json!({ "to": "auth", "path": "/" });
+    let sets =
+        json!({ "login": { "forward_auth": login }, "lax": { "forward_auth": login, "skip_login": "10.0.0.0/8" } });
+
+    for (base, claim, skips) in [
+        (json!({}), "settings=lax", true),
+        (json!({ "skip_login": "10.0.0.0/24" }), "settings=login", true),
+        (json!({ "forward_auth": login }), "settings=lax", false),
+        (json!({ "settings": "login" }), "settings=lax", false),
+    ] {
+        let composed = compose(&recipe(&base, &sets, &[claim]));
+        let rule = composed.rule("/");
+        assert_eq!(!rule.authenticates_client([10, 0, 0, 1].into()), skips, "{base} {claim}");
+        assert!(rule.authenticates_client([192, 0, 2, 1].into()));
+    }
+}

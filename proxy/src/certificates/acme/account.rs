@@ -8,6 +8,7 @@ use tokio::sync::Mutex;
 
 use super::transport::Transport;
 use crate::certificates::error::{ErrorKind, Extent, OrderError};
+use crate::certificates::public_pki;
 use crate::certificates::remote::Remote;
 use crate::clock::unix_ms;
 use crate::storage::Storage;
@@ -91,6 +92,12 @@ impl<R: Remote> LazyAccount<R> {
 
         let binding = self.remote.external_account(&self.settings)?;
         let directory = self.settings.directory.0.to_string();
+
+        // A refused attempt may use up the key for the binding, which works only once.
+        if contact.is_none() && public_pki::needs_contact(&directory) {
+            let error = OrderError::new(ErrorKind::Account, "this authority registers no account without a contact");
+            return Err(OrderError { advice: Some("set the proxy's `acme.email`"), ..error });
+        }
         let (account, credentials) = builder.create(&request, directory, binding.as_ref()).await?;
         Ok(State::Unsaved(account, Box::new(credentials)))
     }

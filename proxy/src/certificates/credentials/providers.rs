@@ -35,10 +35,14 @@ pub(crate) enum Api {
 
 pub(crate) struct Cloudflare {
     pub(crate) base_url: Uri,
-    /// The headers that authenticate a request about records.
-    pub(crate) record_login: HeaderMap,
-    /// The same for the list of zones.
-    pub(crate) zone_login: HeaderMap,
+    /// The token, and then the global key. A file may have both, of which lego uses only the key.
+    pub(crate) logins: Vec<CloudflareLogin>,
+}
+
+/// The headers that authenticate requests.
+pub(crate) struct CloudflareLogin {
+    pub(crate) records: HeaderMap,
+    pub(crate) zones: HeaderMap,
 }
 
 pub(crate) struct Rfc2136 {
@@ -86,20 +90,23 @@ impl Cloudflare {
     fn new(variables: &Variables) -> Result<Self, Fault> {
         let bearer = |token| header("Bearer ", token).map(|value| HeaderMap::from_iter([(AUTHORIZATION, value)]));
 
-        let record_login = if let Some(token) = variables.get("CF_DNS_API_TOKEN") {
-            bearer(token)?
-        } else {
+        let global_key = || -> Result<HeaderMap, Fault> {
             let mut headers = HeaderMap::new();
             headers.insert("x-auth-email", header("", variables.require("CF_API_EMAIL")?)?);
             headers.insert("x-auth-key", header("", variables.require("CF_API_KEY")?)?);
-            headers
+            Ok(headers)
         };
 
-        Ok(Self {
-            base_url: variables.get("CF_BASE_URL").map_or(Ok(Uri::from_static(CLOUDFLARE_API)), reachable_url)?,
-            zone_login: variables.get("CF_ZONE_API_TOKEN").map_or(Ok(record_login.clone()), bearer)?,
-            record_login,
-        })
+        let token = variables.get("CF_DNS_API_TOKEN");
+        let records = token.map_or_else(global_key, bearer)?;
+        let zones = variables.get("CF_ZONE_API_TOKEN").map_or(Ok(records.clone()), bearer)?;
+        let mut logins = vec![CloudflareLogin { records, zones }];
+
+        let spare = token.and_then(|_| global_key().ok());
+        logins.extend(spare.map(|key| CloudflareLogin { records: key.clone(), zones: key }));
+
+        let base_url = variables.get("CF_BASE_URL").map_or(Ok(Uri::from_static(CLOUDFLARE_API)), reachable_url)?;
+        Ok(Self { base_url, logins })
     }
 }
 

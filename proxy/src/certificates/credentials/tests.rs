@@ -27,7 +27,7 @@ fn by_dns() -> Acme {
 fn forms_of_shells_compose_and_windows_give_the_same_token() {
     let plain = read(format!("CF_DNS_API_TOKEN={TOKEN}"));
     let Api::Cloudflare(api) = plain.provider().unwrap().api else { panic!("another provider") };
-    assert_eq!(api.record_login["authorization"], format!("Bearer {TOKEN}"));
+    assert_eq!(api.logins[0].records["authorization"], format!("Bearer {TOKEN}"));
 
     for form in [
         "\u{feff}# a comment\r\n\r\nexport CF_DNS_API_TOKEN=\"@\" # mine\r\n",

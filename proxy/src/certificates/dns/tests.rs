@@ -78,7 +78,7 @@ impl Host {
         sleep(4 * TICK).await;
     }
 
-    async fn present(&self) -> Result<TxtRecord, DnsError> {
+    async fn present(&self) -> Result<Published<TxtRecord>, DnsError> {
         self.solver.present(&self.settings, "*.apps.example.test", "token.account").await
     }
 
@@ -322,4 +322,30 @@ async fn forged_datagram_is_ignored_and_a_truncated_one_leads_to_tcp() {
         let _ = stream.read_to_end(&mut Vec::new()).await;
     });
     assert!(exchange::exchange(address, &query).await.unwrap().0.header().aa());
+}
+
+#[tokio::test(start_paused = true)]
+async fn cloudflare_is_asked_for_a_zone_once_and_left_alone_after_429() {
+    let host = Host::new(CLOUDFLARE);
+    sleep(TICK).await;
+    host.present().await.unwrap();
+    host.assert_clean_after(2 * TICK).await;
+
+    host.world.lock().api_calls.clear();
+    host.world.lock().http_failure = Some(StatusCode::TOO_MANY_REQUESTS);
+    host.present().await.unwrap_err();
+    host.world.lock().http_failure = None;
+
+    sleep(4 * MINUTE).await;
+    host.present().await.unwrap_err();
+    assert_eq!(host.world.lock().api_calls, ["/client/v4/zones/example.test/dns_records"]);
+    sleep(MINUTE).await;
+    host.present().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn global_key_serves_if_the_token_beside_it_is_refused() {
+    let host = Host::new(&format!("{GLOBAL_KEY}\nCF_DNS_API_TOKEN=s3cret-wrong"));
+    host.present().await.unwrap();
+    host.assert_clean_after(2 * TICK).await;
 }

@@ -1,6 +1,6 @@
 //! Describes the shared certificates: why an order has failed or waits, until when, and what would help.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_control::api::{CertificateState, ProxyRun};
 use overlay_control::{ProblemCode, Timestamp};
@@ -25,6 +25,8 @@ pub(in crate::certificates) struct OrderReport<'a> {
     pub(in crate::certificates) requirements: &'a Requirements<'a>,
     pub(in crate::certificates) store: &'a Store,
     pub(in crate::certificates) backoff: &'a Backoff,
+    /// The names that have been due for long.
+    pub(in crate::certificates) overdue: BTreeSet<&'a str>,
     pub(in crate::certificates) tables: &'a Tables,
 }
 
@@ -91,7 +93,20 @@ impl OrderReport<'_> {
             }
             (None, Some(delay)) => {
                 let verb = if failures > 0 { "has failed" } else { "has to wait" };
-                report.add_problem(&format!("the order of a certificate for {name} {verb}"), &delay.why, &delay.next());
+                let mut next = delay.next();
+                if self.backoff.fallback(name) != Fallback::Off && self.requirements.awaited.contains(name) {
+                    next += "; with `acme.single_names = true`, each site gets its own, and its name becomes public";
+                }
+                report.add_problem(&format!("the order of a certificate for {name} {verb}"), &delay.why, &next);
+            }
+            (None, None)
+                if current.is_none() && self.overdue.contains(name) && self.requirements.awaited.contains(name) =>
+            {
+                report.add_problem(
+                    &format!("{name} has no certificate on this host"),
+                    "its order is still under way, or waits for its turn, here or on another host",
+                    "wait, and see `overlayctl status` on the proxy's other hosts",
+                )
             }
             (None, None) => {}
         }

@@ -11,7 +11,9 @@ use overlay_routes::site::Source;
 
 use super::{MAX_ORDERED, Requirement, Requirements, SiteFault};
 use crate::certificates::backoff::{Backoff, DefinitionsHash, Fallback};
+use crate::certificates::error::ErrorKind;
 use crate::certificates::limits::Share;
+use crate::certificates::peers;
 use crate::certificates::public_pki::{self, WEEKLY_CERTIFICATES, registered_domain, wildcard_for};
 use crate::certificates::store::Store;
 use crate::clock::unix_ms;
@@ -29,6 +31,7 @@ pub(super) struct Planner<'a> {
     has_wildcards: bool,
     is_public: bool,
     has_shares: bool,
+    allows_single_names: bool,
 }
 
 impl<'a> Planner<'a> {
@@ -36,11 +39,15 @@ impl<'a> Planner<'a> {
         let directory = acme.directory.0.to_string();
         let has_wildcards = acme.challenge == Challenge::Dns;
 
+        // The names may have led to a host that was missing.
+        let running: Vec<&String> = peers::running(tables).map(|peer| &peer.id).collect();
+
         Self {
             tables,
             store,
             backoff,
-            acme_hash: digest::short(&[&format!("{acme:?}")]),
+            acme_hash: digest::short(&[&format!("{acme:?} {running:?}")]),
+            allows_single_names: acme.single_names,
             has_wildcards,
             is_public: public_pki::is_public_authority(&directory),
             has_shares: has_wildcards || public_pki::has_weekly_limit(&directory),
@@ -66,6 +73,7 @@ impl<'a> Planner<'a> {
         self.has_wildcards
             && wildcard_for(pattern).is_some_and(|wildcard| wildcard == pattern)
             && !is_below(pattern, &self.tables.domain)
+            && !self.tables.settings.is_local(pattern)
             && (!self.is_public || public_pki::is_public_name(pattern))
             && self.store.file_certificate(pattern).is_none_or(|file| file.valid_ms.end <= unix_ms())
     }
@@ -120,6 +128,11 @@ impl<'a> Planner<'a> {
             return Err(SiteFault::PrivateName);
         }
 
+        let is_private = site.site.settings.private;
+        if is_private && !self.has_wildcards && !is_forced {
+            return Err(SiteFault::PrivateNeedsDns);
+        }
+
         let wildcard = wildcard_for(&site.name);
         if site.name.starts_with('*') {
             return match wildcard {
@@ -136,7 +149,7 @@ impl<'a> Planner<'a> {
             if self.expires_before(&site.name, wildcard) {
                 return require(requirements, &site.name, Requirement { definitions, share, instead_of: None });
             }
-            if !self.is_out_of_reach(wildcard) {
+            if !self.is_out_of_reach(wildcard, is_private) {
                 return Ok(());
             }
         }
@@ -157,9 +170,13 @@ impl<'a> Planner<'a> {
             && self.store.shared_certificate(name).is_some_and(|own| own.expiry_warning(unix_ms()).is_some())
     }
 
-    /// Whether a wildcard keeps failing, and its sites cannot wait for it.
-    fn is_out_of_reach(&self, wildcard: &str) -> bool {
-        self.backoff.fallback(wildcard) != Fallback::Off
+    /// Whether a wildcard keeps failing, and a site may take a certificate that publishes its name instead.
+    fn is_out_of_reach(&self, wildcard: &str, is_private: bool) -> bool {
+        let kind = self.backoff.failure(wildcard).map(|failure| failure.kind);
+        let is_refused = matches!(kind, Some(ErrorKind::RejectedName | ErrorKind::Caa));
+
+        (self.allows_single_names || is_refused && !is_private)
+            && self.backoff.fallback(wildcard) != Fallback::Off
             && self.store.shared_certificate(wildcard).is_none_or(|held| held.expiry_warning(unix_ms()).is_some())
     }
 

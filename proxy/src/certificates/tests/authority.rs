@@ -73,6 +73,9 @@ impl Fault {
     }
 }
 
+/// A name, and the token of its challenge.
+pub(super) type Proof = (String, String);
+
 #[derive(Default)]
 pub(super) struct AuthorityState {
     /// Whether every validation fails.
@@ -86,8 +89,14 @@ pub(super) struct AuthorityState {
     pub(super) clock_behind_s: u64,
     pub(super) renewal_info: Option<RenewalInfo>,
     pub(super) faults: Vec<Fault>,
-    /// The names for which the DNS challenge has a record.
-    pub(super) records: Vec<String>,
+    /// The records of the DNS challenge.
+    pub(super) records: Vec<Proof>,
+    /// Whether it refuses orders for wildcards.
+    pub(super) refuses_wildcards: bool,
+    /// The time for which a challenge is being processed. Its authorization asks for a day's pause meanwhile.
+    pub(super) validation_s: u64,
+    /// The records that its resolver has seen at each domain, and until when it remembers them.
+    cache: BTreeMap<String, (Vec<Proof>, u64)>,
     pub(super) orders: Vec<Order>,
     pub(super) requests: Vec<Step>,
     pub(super) info_requests: usize,
@@ -103,6 +112,7 @@ pub(super) struct Order {
     /// The type of the challenge that the client has chosen.
     challenge: Option<String>,
     chain: Option<String>,
+    validated_at_s: u64,
     issued_at_s: u64,
 }
 
@@ -217,6 +227,7 @@ impl AuthorityState {
             Step::Challenge if self.orders[call.order].challenge.is_some() => problem(400, "malformed", "it has begun"),
             Step::Challenge => {
                 self.orders[call.order].challenge = Some(call.kind.clone());
+                self.orders[call.order].validated_at_s = unix_s() + self.validation_s;
                 success(self.challenge(call, &call.kind))
             }
             Step::Poll | Step::PollIssued => {
@@ -236,6 +247,10 @@ impl AuthorityState {
 
     fn place(&mut self, call: &Call) -> Response<Bytes> {
         let name = call.payload["identifiers"][0]["value"].as_str().unwrap().to_owned();
+        if self.refuses_wildcards && name.starts_with('*') {
+            return problem(400, "rejectedIdentifier", "wildcards are not ours");
+        }
+
         let is_reusable = |order: &Order| {
             order.name == name && order.account == call.account && matches!(order.status(), "pending" | "ready")
         };
@@ -252,8 +267,14 @@ impl AuthorityState {
     fn validate(&mut self, number: usize) {
         let order = &mut self.orders[number];
         let is_proven = match order.challenge.as_deref().filter(|_| order.authorization == "pending") {
+            _ if unix_s() < order.validated_at_s => return,
             None => return,
-            Some("dns-01") => self.records.contains(&order.name),
+            Some("dns-01") => {
+                self.cache.retain(|_, (_, until_s)| unix_s() < *until_s);
+                let domain = order.name.trim_start_matches("*.").to_owned();
+                let (seen, _) = self.cache.entry(domain).or_insert_with(|| (self.records.clone(), unix_s() + 60));
+                seen.contains(&(order.name.clone(), format!("token{number}")))
+            }
             Some(_) => !order.name.starts_with('*'),
         };
         order.authorization = if is_proven && !self.refuses { "valid" } else { "invalid" };
@@ -293,11 +314,15 @@ impl AuthorityState {
 
     fn authorization(&self, call: &Call) -> Response<Bytes> {
         let order = &self.orders[call.order];
-        success(json!({
+        let mut response = success(json!({
             "identifier": { "type": "dns", "value": order.name.trim_start_matches("*.") },
             "status": order.authorization,
             "challenges": [self.challenge(call, "http-01"), self.challenge(call, "dns-01")],
-        }))
+        }));
+        if unix_s() < order.validated_at_s {
+            response.headers_mut().insert(RETRY_AFTER, DAY.into());
+        }
+        response
     }
 
     fn challenge(&self, call: &Call, kind: &str) -> Value {
@@ -305,7 +330,7 @@ impl AuthorityState {
         json!({
             "type": kind,
             "url": format!("{}/{kind}/{}", call.base, call.order),
-            "token": "token",
+            "token": if kind == "dns-01" { format!("token{}", call.order) } else { "token".to_owned() },
             "status": if order.challenge.is_some() { "processing" } else { "pending" },
             "error": (order.authorization == "invalid").then(|| problem_document("dns", REFUSAL)),
         })

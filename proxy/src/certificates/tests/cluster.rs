@@ -31,6 +31,7 @@ pub(super) struct Cluster {
     pub(super) network: Arc<Mutex<Network>>,
     /// The proxy's setting `acme`.
     pub(super) acme: Value,
+    pub(super) local_domains: Vec<&'static str>,
     pub(super) sites: BTreeMap<String, Value>,
     pub(super) delegations: BTreeMap<String, BTreeSet<String>>,
     pub(super) revoked: BTreeSet<String>,
@@ -48,6 +49,7 @@ impl Cluster {
             authority: Arc::default(),
             network: Arc::default(),
             acme: json!({ "directory": "https://authority.test/directory" }),
+            local_domains: Vec::new(),
             sites: BTreeMap::new(),
             delegations: BTreeMap::new(),
             revoked: BTreeSet::new(),
@@ -174,6 +176,11 @@ impl Cluster {
         }
 
         let names: Vec<&String> = self.hosts.iter().map(|host| &host.name).collect();
+        let mut proxy = json!({ "hosts": names, "acme": self.acme });
+        if !self.local_domains.is_empty() {
+            proxy["local_domains"] = json!(self.local_domains);
+        }
+
         let mut sites = Vec::new();
         for (name, definition) in &self.sites {
             sites.push(SiteText { name: name.clone(), text: definition.to_string(), scope: String::new() });
@@ -183,7 +190,7 @@ impl Cluster {
             let update = ProxyTables {
                 host: host.name.clone(),
                 domain: "overlay.internal".to_owned(),
-                proxy: Some(("edge".to_owned(), json!({ "hosts": names, "acme": self.acme }).to_string())),
+                proxy: Some(("edge".to_owned(), proxy.to_string())),
                 sites: Some(sites.clone()),
                 peers: self.hosts.iter().map(Host::as_peer).collect(),
                 delegations: self.delegations.clone(),

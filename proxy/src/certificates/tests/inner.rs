@@ -82,3 +82,30 @@ async fn name_outside_the_domain_is_reported_and_not_trusted() {
     assert!(is_trusted(host, INNER_SITE, authority));
     assert!(!is_trusted(host, SITE, authority));
 }
+
+#[tokio::test(start_paused = true)]
+async fn local_authority_of_one_host_vouches_for_the_listed_domains_on_all() {
+    let authorities = |cluster: &Cluster| -> Vec<String> {
+        let both = cluster.hosts[0].reported.authority.as_ref().unwrap();
+        both.split_inclusive("-----END CERTIFICATE-----\n").map(str::to_owned).collect()
+    };
+    let mut cluster = start(2);
+    cluster.local_domains = vec!["home"];
+    cluster.add_sites(["wiki.home", "wiki.lan"]);
+    cluster.run(10).await;
+
+    let [inner, local] = &authorities(&cluster)[..] else { panic!("there is no local authority") };
+    assert!(cluster.hosts.iter().all(|host| is_trusted(host, "wiki.home", local)));
+    assert!(!is_trusted(&cluster.hosts[1], "wiki.home", inner));
+
+    cluster.restart(0);
+    cluster.run(5).await;
+    assert_eq!(authorities(&cluster)[1], *local);
+
+    // A client that has the old certificate is open to no further names, and keeps those that it had.
+    cluster.local_domains.push("lan");
+    cluster.run(5).await;
+    let host = &cluster.hosts[1];
+    assert!(is_trusted(host, "wiki.home", local) && is_trusted(host, INNER_SITE, inner));
+    assert!(!is_trusted(host, "wiki.lan", local) && is_trusted(host, "wiki.lan", &authorities(&cluster)[1]));
+}

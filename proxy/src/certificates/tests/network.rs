@@ -11,12 +11,12 @@ use overlay_control::api::ProxyPeer;
 use overlay_routes::proxy::{Acme, Challenge};
 use parking_lot::Mutex;
 
-use super::authority::{self, AuthorityState};
+use super::authority::{self, AuthorityState, Proof};
 use crate::certificates::Store;
 use crate::certificates::challenges::ChallengeResponse;
 use crate::certificates::error::{ErrorKind, OrderError};
 use crate::certificates::peers::{self, PeerRequest, PeerResponse};
-use crate::certificates::remote::Remote;
+use crate::certificates::remote::{Published, Remote};
 
 #[derive(Default)]
 pub(super) struct Network {
@@ -37,13 +37,13 @@ pub(super) struct FakeRemote {
 }
 
 pub(super) struct FakeRecord {
-    name: String,
+    proof: Proof,
     authority: Arc<Mutex<AuthorityState>>,
 }
 
 impl Drop for FakeRecord {
     fn drop(&mut self) {
-        self.authority.lock().records.retain(|name| *name != self.name);
+        self.authority.lock().records.retain(|proof| *proof != self.proof);
     }
 }
 
@@ -67,13 +67,20 @@ impl Remote for FakeRemote {
         authority::respond(&self.authority, request).await
     }
 
-    async fn publish_record(&self, _: &Acme, response: &ChallengeResponse) -> Result<FakeRecord, OrderError> {
+    async fn publish_record(
+        &self,
+        _: &Acme,
+        response: &ChallengeResponse,
+    ) -> Result<Published<FakeRecord>, OrderError> {
         if self.network.lock().refused_prefix.is_some_and(|prefix| response.name.starts_with(prefix)) {
             return Err(OrderError::new(ErrorKind::DnsProvider, "the zone is not ours"));
         }
 
-        self.authority.lock().records.push(response.name.clone());
-        Ok(FakeRecord { name: response.name.clone(), authority: Arc::clone(&self.authority) })
+        let proof = (response.name.clone(), response.key_authorization.split('.').next().unwrap().to_owned());
+        self.authority.lock().records.push(proof.clone());
+
+        let name = format!("_acme-challenge.{}", response.name.trim_start_matches("*."));
+        Ok(Published { _guard: FakeRecord { proof, authority: Arc::clone(&self.authority) }, name, ttl_s: 120 })
     }
 
     fn can_order(&self, settings: &Acme) -> bool {

@@ -8,7 +8,7 @@ use super::authority::{Fault, Step};
 use super::cluster::Cluster;
 use super::{DAY, HOUR, SITE};
 
-const STEPS: [Step; 11] = [
+pub(super) const STEPS: [Step; 11] = [
     Step::Directory,
     Step::Nonce,
     Step::Account,
@@ -105,16 +105,56 @@ async fn host_that_crashes_after_finalizing_is_waited_for_ten_minutes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_issuance_is_polled_only_when_the_authority_says() {
+async fn slow_issuance_is_polled_rarely_and_not_repeated_by_a_peer() {
     let mut cluster = Cluster::start(2);
     cluster.authority.lock().processing_s = HOUR;
     cluster.run(6).await;
-    let requests = cluster.requests();
 
-    cluster.skip(HOUR - 10).await;
+    let requests = cluster.requests();
+    cluster.run(100).await;
     assert_eq!(cluster.requests(), requests);
-    cluster.run(15).await;
+
+    for _ in 0..24 {
+        cluster.skip(300).await;
+    }
     assert_nothing_wasted(&cluster);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pause_of_a_slow_authorization_holds_up_neither_its_order_nor_the_name() {
+    let mut cluster = Cluster::start(2);
+    cluster.use_dns();
+    cluster.authority.lock().validation_s = 120;
+
+    cluster.run(115).await;
+    for host in &cluster.hosts {
+        host.assert_problem("has no certificate on this host", "under way");
+    }
+    cluster.run(25).await;
+    assert_nothing_wasted(&cluster);
+}
+
+#[tokio::test(start_paused = true)]
+async fn validation_that_hangs_is_given_up() {
+    let mut cluster = Cluster::start(1);
+    cluster.authority.lock().validation_s = 5 * DAY;
+    cluster.run(6).await;
+
+    cluster.authority.lock().validation_s = 0;
+    for _ in 0..8 {
+        cluster.skip(HOUR / 2).await;
+    }
+    assert!(cluster.hosts[0].certificate(SITE).is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_for_one_account_is_not_spent_without_a_contact() {
+    let mut cluster = Cluster::start(1);
+    cluster.acme["directory"] = "https://dv.acme-v02.api.pki.goog/directory".into();
+    cluster.set_site(SITE, serde_json::json!({ "to": "shop", "certificate": "acme" }));
+    cluster.run(6).await;
+    cluster.hosts[0].assert_advice("acme.email");
+    assert_eq!(cluster.requests(), 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -149,3 +149,24 @@ async fn revoked_host_that_joined_after_the_order_causes_a_new_key() {
     assert_eq!(cluster.orders(), 2);
     assert_ne!(cluster.hosts[0].chain(SITE), first.bundle.chain);
 }
+
+#[tokio::test(start_paused = true)]
+async fn replacement_host_serves_the_old_certificate_and_ends_the_back_off() {
+    let mut cluster = Cluster::start(3);
+    cluster.stop(2, ProxyRun::Stopped);
+    let replacement = cluster.hosts.remove(2);
+    let first = cluster.first_certificate().await;
+
+    cluster.stop(1, ProxyRun::Unreachable);
+    let dead = cluster.hosts.remove(1);
+    cluster.revoked.insert(dead.name);
+    cluster.authority.lock().refuses = true;
+    cluster.run(20).await;
+    assert_eq!(cluster.orders(), 3);
+
+    cluster.hosts.push(replacement);
+    cluster.restart(1);
+    cluster.run(5).await;
+    assert_eq!(cluster.hosts[1].chain(SITE), first.bundle.chain);
+    assert_eq!(cluster.orders(), 4);
+}

@@ -1,7 +1,10 @@
 //! The names that are ordered with the DNS challenge.
 
+use serde_json::json;
+
 use super::authority::{Fault, Step};
 use super::cluster::Cluster;
+use super::resuming::STEPS;
 use super::{DAY, HOUR, SITE};
 
 const WILDCARD: &str = "*.example.test";
@@ -74,7 +77,7 @@ async fn apex_deep_names_and_wildcard_sites_get_what_covers_them() {
     cluster.sites.clear();
     cluster.claim("*.apps.a.test", names(3, "deep.apps.a.test"));
     cluster.add_sites(["apps.a.test", "*.wild.test", "example.co.uk", "*.co.uk"]);
-    cluster.run(10).await;
+    cluster.run(75).await;
 
     let mut issued = cluster.issued();
     issued.sort();
@@ -97,7 +100,7 @@ async fn deep_claims_leave_a_part_of_the_week() {
 #[tokio::test(start_paused = true)]
 async fn unobtainable_wildcard_gives_way_to_single_names_which_are_renewed() {
     let mut cluster = with_dns(2);
-    cluster.network.lock().refused_prefix = Some("*");
+    cluster.authority.lock().refuses_wildcards = true;
     cluster.add_sites(names(5, "example.test"));
     cluster.run(170).await;
 
@@ -114,6 +117,7 @@ async fn unobtainable_wildcard_gives_way_to_single_names_which_are_renewed() {
 #[tokio::test(start_paused = true)]
 async fn outage_of_the_provider_costs_few_orders_and_at_most_one_more_certificate() {
     let mut cluster = with_dns(1);
+    cluster.acme["single_names"] = json!(true);
     cluster.network.lock().refused_prefix = Some("");
     cluster.add_sites(names(20, "example.test"));
     cluster.run(30).await;
@@ -166,4 +170,55 @@ async fn single_certificate_is_renewed_while_its_wildcard_waits_for_a_limit() {
         cluster.skip(7 * DAY - 3).await;
     }
     assert_eq!(cluster.issued(), [SITE, SITE]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn domain_wildcard_and_sixty_names_take_two_certificates_whatever_fails_once() {
+    let faults = STEPS.map(|step| [Some(Fault::lost_response(step)), Some(Fault::refusal(step, 500, 0))]);
+    for (run, fault) in faults.into_iter().flatten().chain([None, None, None]).enumerate() {
+        let mut cluster = with_dns(1 + run % 2);
+        cluster.sites.clear();
+        cluster.authority.lock().faults.extend(fault.clone());
+
+        let mut additions =
+            [vec!["example.test".to_owned()], vec![WILDCARD.to_owned()], names(60, "example.test").collect()];
+        additions.rotate_left(run % 3);
+        for sites in additions {
+            cluster.add_sites(sites);
+            cluster.run(6).await;
+        }
+        for _ in 0..4 {
+            cluster.skip(65).await;
+        }
+
+        assert_all_certified(&cluster);
+        assert_eq!(cluster.issued().len(), 2, "{fault:?}");
+        assert!(cluster.authority.lock().orders.iter().all(|order| order.authorization != "invalid"), "{fault:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_wildcard_publishes_no_names_unless_that_is_allowed() {
+    let mut cluster = with_dns(1);
+    cluster.network.lock().refused_prefix = Some("*");
+    cluster.run(90).await;
+    assert_eq!(cluster.issued(), [""; 0]);
+    cluster.hosts[0].assert_advice("acme.single_names");
+
+    cluster.acme["single_names"] = json!(true);
+    cluster.run(10).await;
+    assert_eq!(cluster.issued(), [SITE]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn private_name_reaches_no_authority() {
+    let mut cluster = Cluster::start(1);
+    cluster.set_site(SITE, json!({ "to": "shop", "private": true }));
+    cluster.run(10).await;
+    cluster.hosts[0].assert_advice("--acme-dns");
+
+    cluster.use_dns();
+    cluster.authority.lock().refuses_wildcards = true;
+    cluster.run(90).await;
+    assert_eq!(cluster.orders(), 0);
 }

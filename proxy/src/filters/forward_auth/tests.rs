@@ -86,3 +86,20 @@ async fn sign_in_page_gets_the_whole_url_on_request() {
         assert_eq!(proxy.request("GET web/a", &[]).await.header("location"), format!("/start?rd={way_back}"));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn login_sees_the_credentials_that_it_replaces_and_an_open_path_keeps_them() {
+    let keys = "forward_auth = { to = 'auth', path = '/', copy = ['authorization'] }
+        [[rule]]\npath = '/api'\nforward_auth = false";
+    let (mut proxy, _backend) = serve(Kind::Site, keys);
+    let auth = proxy.add_backend("auth");
+    let sent = ["Authorization: Bearer a", "Proxy-Authorization: Basic b", "X-Respond: Authorization: Bearer c"];
+
+    let received = proxy.request("GET web", &sent).await.echoed();
+    assert_eq!((received.headers("authorization"), received.header("proxy-authorization")), (vec!["Bearer c"], ""));
+    let subrequest = auth.last_request();
+    assert_eq!((subrequest.header("authorization"), subrequest.header("proxy-authorization")), ("Bearer a", "Basic b"));
+
+    assert_eq!(proxy.request("GET web", &sent[..1]).await.echoed().header("authorization"), "");
+    assert_eq!(proxy.request("GET web/api", &sent[..1]).await.echoed().header("authorization"), "Bearer a");
+}

@@ -75,6 +75,7 @@ async fn ask_service(context: &RequestContext<'_>, route: &Route) -> Result<Perm
 
     let mut client_headers = context.caller.tls.as_ref().map(|tls| tls.identity.clone()).unwrap_or_default();
     context.client.add_forwarded_headers(route, &mut client_headers);
+    client_headers.extend(context.proxy_authorization.clone().map(|value| (header::PROXY_AUTHORIZATION, *value)));
     let custom = route.plan().subrequest().map(|settings| IngressExchange { settings, context, route });
     forward_auth::ask(auth, backend, &context.head, client_headers, context.downstream(route), custom).await
 }

@@ -214,3 +214,27 @@ async fn device_in_a_trusted_range_cannot_claim_another_address() {
     proxy.configure(&settings);
     assert_eq!(proxy.request("GET web", &[&claim]).await.verdict(), (403, "source_denied"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn listed_client_skips_the_login_and_cannot_name_a_user() {
+    let (proxy, _backend) = serve(Kind::Site, &format!("{BASIC_AUTH}\nskip_login = '{CLIENT}'"));
+    let response = proxy.request("GET web", &["X-Forwarded-User: ann"]).await;
+    assert_eq!((response.verdict(), response.echoed().header("x-forwarded-user")), (OK, ""));
+
+    let claim = format!("X-Forwarded-For: {CLIENT}");
+    assert_eq!(proxy.connect_from(OTHER_CLIENT).request("GET web", &[&claim]).await.status(), 401);
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_with_one_password_share_a_place_in_the_queue() {
+    let (proxy, _backend) = serve(Kind::Site, BASIC_AUTH);
+    for (password, status) in [("ann:wrong", 401), ("ann:open sesame", 200)] {
+        let mut wires: Vec<_> = (0..60).map(|_| proxy.connect()).collect();
+        for wire in &mut wires {
+            wire.begin("GET web", &[&authorization(password)]).await;
+        }
+        for wire in &mut wires {
+            assert_eq!(wire.response().await.status(), status);
+        }
+    }
+}

@@ -25,7 +25,7 @@ pub(super) fn route(
 ) -> Result<Route, EarlyResponse> {
     intercept_challenge(context, checked.host())?;
 
-    let compiled = choose_site(tables, network, checked.host())?;
+    let compiled = choose_site(context, tables, network, checked.host())?;
     let rule_index = check_connection(context, tables, network, compiled, &checked)
         .and_then(|()| choose_rule(context, tables, compiled, &mut checked));
     record_match(context, compiled, &rule_index);
@@ -45,8 +45,14 @@ fn intercept_challenge(context: &RequestContext<'_>, host: &str) -> Result<(), E
     Ok(())
 }
 
-fn choose_site<'a>(tables: &'a Tables, network: Network, host: &str) -> Result<&'a Arc<CompiledSite>, Reason> {
-    let compiled = tables.sites.find(host).ok_or(Reason::NoSite)?;
+fn choose_site<'a>(
+    context: &RequestContext<'_>,
+    tables: &'a Tables,
+    network: Network,
+    host: &str,
+) -> Result<&'a Arc<CompiledSite>, Reason> {
+    let is_stranger = network == Network::Host || context.client.is_behind_trusted_proxy();
+    let compiled = tables.site_for(host, is_stranger).ok_or(Reason::NoSite)?;
     if compiled.is_inner && network == Network::Host && !compiled.has_public_rule() {
         return Err(Reason::NoSite);
     }

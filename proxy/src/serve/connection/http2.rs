@@ -16,7 +16,7 @@ use hyper::header::{self, HeaderValue};
 
 use super::batch::Batched;
 use super::read_ahead::ReadAhead;
-use super::watchdog::{STALLED_MS, Verdict, Watchdog};
+use super::watchdog::{Verdict, Watchdog};
 use super::watched::Watched;
 use super::{MAX_HEAD_BYTES, pin_on_heap};
 use crate::clock::unix_ms;
@@ -134,13 +134,14 @@ async fn serve_stream(
     };
     let Some(response) = response else { return };
 
-    let sending = pin!(send_response(&caller, &upload, responder, response));
+    let sending = pin!(send_response(shared, &caller, &upload, responder, response));
     if let Some(Err(Interruption::Stalled)) = requester.permit.unless_evicted(sending).await {
         shared.observers.general.count(Event::SlowClient);
     }
 }
 
 async fn send_response(
+    shared: &Shared,
     caller: &Caller,
     upload: &BodyWatch,
     mut responder: SendResponse<Bytes>,
@@ -183,7 +184,7 @@ async fn send_response(
         Box::pin(body.fill()).await;
     }
 
-    let patience = if caller.is_in_mesh() { None } else { Some(Duration::from_millis(STALLED_MS)) };
+    let patience = if caller.is_in_mesh() { None } else { Some(shared.send_timeout()) };
     let mut sender = BodySender::new(responder.send_response(Response::from_parts(head, ()), false)?, patience);
     if caller.permit.is_blocked.load(Relaxed) {
         sender.expect_delay();

@@ -21,8 +21,6 @@ use crate::shared::{Shared, Stage};
 const FIRST_REQUEST_MS: u64 = 10_000;
 /// The time for the head of each further one. It is longer than the 60 s after which common load balancers close theirs.
 const IDLE_MS: u64 = 75_000;
-/// The time for a client to read on.
-pub(super) const STALLED_MS: u64 = 60_000;
 /// How often a connection looks at these times, and at the stage of the process.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an idle connection of HTTP/1.1 stays open after an upgrade. A request that crossed its closing would fail,
@@ -101,7 +99,9 @@ impl<'a> Watchdog<'a> {
         let is_long_idle = permit.is_idle() && silent_ms >= IDLE_MS;
 
         let sent_no_request = !permit.has_had_request.load(Relaxed) && silent_ms >= FIRST_REQUEST_MS;
-        let stopped_reading = blocked_since_ms.is_some_and(|since_ms| now_ms >= since_ms + STALLED_MS);
+        let stopped_reading = blocked_since_ms.is_some_and(|since_ms| {
+            Duration::from_millis(now_ms.saturating_sub(since_ms)) >= self.shared.send_timeout()
+        });
         let ignores_close =
             is_long_idle && self.closing_ms.is_some_and(|since_ms| now_ms >= since_ms + FIRST_REQUEST_MS);
         if ignores_close || !self.caller.is_in_mesh() && (sent_no_request || stopped_reading) {

@@ -1,7 +1,8 @@
 //! Certificates by the DNS challenge, from Pebble and with BIND.
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_netns_harness::older;
+use overlay_netns_harness::timing::MAX_WAIT;
+use overlay_netns_harness::{older, wait_slowly};
 use overlay_tests::sites::{Accounts, DnsAuthority, Edge, HOSTS, OUTSIDE};
 
 use super::{await_success, own_edge};
@@ -92,6 +93,27 @@ fn older_host_draws_a_warning_and_does_not_hold_the_order_up() -> Result<()> {
     })?;
     edge.site("*.apps.example.test", "redirect.path = '/'")?;
     await_https(&edge, &authority, HOSTS[0])
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn domain_and_sixty_names_take_two_certificates_behind_a_cache() -> Result<()> {
+    let Some(edge) = own_edge("sicache") else { return Ok(()) };
+    edge.lab().expect_problems(&["SITE_CERTIFICATE"]);
+    let authority = DnsAuthority::start(&edge)?;
+    for host in ["h1", "h2"] {
+        authority.give_credentials(&edge, host)?;
+    }
+    authority.enable(&edge)?;
+
+    let visit = |name: &str| edge.curl(HOSTS[1], &["--cacert", &authority.root, &format!("https://{name}/")]);
+    edge.site("example.test", "respond = 'apex'")?;
+    await_success("the domain's certificate", || visit("example.test").map(drop))?;
+
+    edge.apply(&String::from_iter((0..60).map(|number| format!("[site.'n{number}.example.test']\nrespond = 'a'\n"))))?;
+    wait_slowly("the wildcard", 4 * MAX_WAIT, || visit("n59.example.test").ok()).with_context(|| authority.logged())?;
+    assert_eq!((authority.orders(), authority.issued()), (2, 2), "{}", authority.logged());
+    Ok(())
 }
 
 fn await_https(edge: &Edge, authority: &DnsAuthority, host: &str) -> Result<()> {

@@ -1,6 +1,6 @@
 //! The lowest version of TLS and fixed responses, also beside a host whose release knows neither.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::older;
 use overlay_tests::sites::{Edge, HOSTS, OUTSIDE, connect};
 
@@ -67,6 +67,38 @@ fn older_proxy_and_older_host_close_a_site_whose_guard_they_do_not_know() -> Res
 
     edge.ctl("site set shop.test --unset rule")?;
     await_status(&edge, HOSTS[1], "shop.test/admin", 200)
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn proxy_of_0_4_never_serves_a_private_site() -> Result<()> {
+    let Some(edge) = own_edge("sipriv") else { return Ok(()) };
+    let lab = edge.lab();
+    lab.expect_problems(&["SITE_INVALID", "SITE_UNSERVED"]);
+    let _backend = edge.backend(0, "shop")?;
+    edge.site("public.test", "to = 'shop'")?;
+    edge.site("private.test", "to = 'shop'\nprivate = true")?;
+    await_status(&edge, HOSTS[1], "public.test", 200)?;
+    await_status(&edge, HOSTS[1], "private.test", 404)?;
+
+    edge.proxies[1].replace_or_end(libc::SIGTERM)?;
+    lab.stop_daemon("h2")?;
+    lab.install("h2", older::build("0.4.0")?)?;
+    lab.start_daemon("h2")?;
+    lab.start_proxy("h2", &[])?;
+    await_status(&edge, HOSTS[1], "public.test", 200)?;
+    await_status(&edge, HOSTS[1], "private.test", 403)?;
+
+    edge.ctl("site settings add lan --set sources=192.0.2.0/24")?;
+    await_success("the refusal", || {
+        edge.site("public.test", "to = 'shop'")?;
+        let refusal = edge.ctl("site set public.test --set private=true").err().context("it was taken")?;
+        ensure!(format!("{refusal:#}").contains("upgrade h2 first"), "{refusal:#}");
+        Ok(())
+    })?;
+    let refusal = edge.ctl("proxy set edge --set settings=lan").unwrap_err();
+    assert!(format!("{refusal:#}").contains("upgrade h2 first"), "{refusal:#}");
+    edge.ctl("site rm private.test").map(drop)
 }
 
 fn await_status(edge: &Edge, proxy: &str, target: &str, status: u16) -> Result<()> {

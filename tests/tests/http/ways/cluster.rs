@@ -208,6 +208,7 @@ impl Cluster {
         let sources = match guard {
             Guard::Sources => "--set sources=['192.0.2.0/24','2001:db8::/32']",
             Guard::DenySources => "--set deny_sources=['10.42.0.0/16','fd42::/48']",
+            Guard::Private => "--set private=true",
             _ => "",
         };
         self.ctl("h1", &format!("site add {name}.test --to {name} {sources}"))?;
@@ -240,7 +241,7 @@ impl Cluster {
             Guard::FromService => format!("reject tcp from service:guests to service:{name}-v4"),
             Guard::DeniedRequest => format!("deny tcp/{PORT} from any to service:{name}-v4 http any /admin"),
             Guard::AllowedRequest => format!("deny tcp/{PORT} from any to service:{name}-v4 http any /other"),
-            Guard::None | Guard::Network | Guard::Sources | Guard::DenySources => String::new(),
+            Guard::None | Guard::Network | Guard::Sources | Guard::DenySources | Guard::Private => String::new(),
         })
     }
 

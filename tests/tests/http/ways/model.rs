@@ -93,6 +93,8 @@ rows! {
         Sources,
         /// The site refuses the pool.
         DenySources,
+        /// The site is private.
+        Private,
     }
 }
 
@@ -189,7 +191,8 @@ impl Case {
     }
 
     fn is_meaningful(self) -> bool {
-        let has_guard = self.way.is_site() || !matches!(self.guard, Guard::Sources | Guard::DenySources);
+        let has_guard =
+            self.way.is_site() || !matches!(self.guard, Guard::Sources | Guard::DenySources | Guard::Private);
         let has_way = match self.caller {
             // Beside its tunnel, a foreign peer is an outside machine. Neither has the overlay's DNS.
             Caller::Foreign => self.way.is_in_overlay() && self.way != Way::Name,
@@ -249,6 +252,7 @@ impl Case {
             Guard::FromLabel | Guard::FromService => !(caller.is_guest() && is_seen),
             // No proxy could check the requests on this way.
             Guard::AllowedRequest => !(way == Way::PublishedInOverlay && comes_by_tunnel),
+            Guard::Private => way == Way::SiteAtProxy,
             Guard::Sources => !has_overlay_source,
             Guard::DenySources => !has_overlay_source || caller.is_foreign(),
         }

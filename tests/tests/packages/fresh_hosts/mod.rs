@@ -7,6 +7,7 @@ mod logins;
 mod one_break;
 mod plain_hosts;
 mod plugins;
+mod private_sites;
 mod promoted;
 mod readme;
 mod releases;

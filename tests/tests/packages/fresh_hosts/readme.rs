@@ -90,13 +90,18 @@ pub(super) fn start_authority(hosts: &Hosts, directory: &Path, names: &str) -> R
     let (root, _) = wait_for("Pebble", LIMIT, fetch).with_context(|| pebble.logged())?;
     fs::write(directory.join("root.crt"), root)?;
 
+    use_authority(hosts, &directory.join("pebble.crt"))?;
+    Ok(pebble)
+}
+
+/// Has `setup` use the Pebble whose directory has this certificate.
+pub(super) fn use_authority(hosts: &Hosts, certificate: &Path) -> Result<()> {
     for machine in [&hosts.h1, &hosts.h2] {
-        fs::copy(directory.join("pebble.crt"), machine.path("/etc/pebble.crt"))?;
+        fs::copy(certificate, machine.path("/etc/pebble.crt"))?;
     }
     let variables = format!("OVERLAY_ACME_DIRECTORY=https://{OUTSIDE}:14000/dir\nOVERLAY_ACME_CA=/etc/pebble.crt\n");
     fs::write(hosts.h1.path("/etc/pebble.env"), variables)?;
-    hosts.h1.sh("echo 'Defaults env_file=/etc/pebble.env' >/etc/sudoers.d/pebble")?;
-    Ok(pebble)
+    hosts.h1.sh("echo 'Defaults env_file=/etc/pebble.env' >/etc/sudoers.d/pebble").map(drop)
 }
 
 pub(super) fn follow(hosts: &Hosts, step: &Step) -> Result<()> {

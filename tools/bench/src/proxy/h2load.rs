@@ -50,7 +50,7 @@ impl Load {
         };
         let line = format!(
             "taskset -c {FAR} h2load -n{count} -c{connections} --connection-inactivity-timeout=30 \
-             --tls13-ciphers=TLS_AES_128_GCM_SHA256 --groups=X25519:P-256 {target}"
+             --tls13-ciphers=TLS_AES_128_GCM_SHA256 --groups=X25519:P-256:P-384 {target}"
         );
 
         let mut argv: Vec<String> = line.split_whitespace().map(str::to_owned).collect();

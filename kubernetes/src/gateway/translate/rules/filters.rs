@@ -68,6 +68,7 @@ fn rewrite(filter: &RewriteFilter) -> Result<Rewrite, Invalid> {
         host: parse_optional("rewrite.host", filter.hostname.as_deref())?,
         path: parse_optional("rewrite.path", filter.path.replace_full_path.as_deref().map(or_root))?,
         prefix: parse_optional("rewrite.prefix", filter.path.replace_prefix_match.as_deref().map(or_root))?,
+        ..Rewrite::default()
     })
 }
 

@@ -3,6 +3,7 @@
 
 use overlay_routes::backend_url::is_url;
 use overlay_routes::closed::{items, rules, targets_under};
+use overlay_routes::names::is_host_name;
 use overlay_routes::site::Table;
 use overlay_wire::gossip::sites::Subject;
 use serde_json::Value;
@@ -71,7 +72,7 @@ pub(super) fn reduce_site(table: &mut Table) {
     remove_keys_of_0_5(table);
 }
 
-/// Removes the newer keys of a proxy. None of them guards a site.
+/// Removes the newer keys of a proxy. Only `settings` guards sites, and that is refused while such a host runs the proxy.
 pub(super) fn reduce_proxy(table: &mut Table) {
     // Any member could otherwise collect the spans.
     if table.contains_key("otlp_hosts") {
@@ -114,6 +115,7 @@ fn newer_in_rule(key: &str, value: &Value) -> Option<String> {
 fn has_newer_value(key: &str, value: &Value) -> bool {
     match key {
         "basic_auth" => !items(value).iter().filter_map(Value::as_str).all(is_one_bcrypt_user),
+        "redirect" | "rewrite" if value["host"].as_str().is_some_and(|host| !is_host_name(host)) => true,
         "redirect" => value["path"].as_str().is_some_and(|path| path.contains(['?', '#'])),
         "tls" => value.is_object() && value["name"].is_null(),
         _ => targets_under(key, value).into_iter().any(is_url),

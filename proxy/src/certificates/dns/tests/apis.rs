@@ -39,6 +39,7 @@ async fn respond(world: Arc<Mutex<World>>, request: Request<Incoming>) -> Result
     assert_eq!(header(&head, "content-type"), "application/json");
     assert_eq!(head.method == Method::POST, head.headers.contains_key("content-length"));
 
+    world.lock().api_calls.push(head.uri.path().to_owned());
     let failure = world.lock().http_failure;
     let result = match (failure, head.uri.path().strip_prefix("/client/v4/")) {
         (Some(status), _) => Err(status),

@@ -37,6 +37,8 @@ pub(super) struct World {
     pub(super) is_split: bool,
     pub(super) omits_signatures: bool,
     /// The status of all HTTP responses.
+    /// The paths that Cloudflare was asked for.
+    pub(super) api_calls: Vec<String>,
     pub(super) http_failure: Option<StatusCode>,
     /// Whether HTTP requests take effect without a response.
     pub(super) loses_responses: bool,

@@ -1,0 +1,122 @@
+//! The guards that a name has once its sets are added, before or after a change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use overlay_control::api::Problem;
+use overlay_control::{ProblemCode, first_names};
+use overlay_routes::compose::{Base, Closure, Recipe, Sets, SettingSet, compose};
+use overlay_routes::mesh::ServiceRules;
+use overlay_routes::{ProxyDefinition, Site, guards, site};
+use overlay_wire::definition::{Key, Kind};
+
+/// The most sites whose lacking guards are worked out.
+const MAX_LACKING: usize = 10;
+
+/// One state of the definitions.
+pub(super) struct Texts<'a> {
+    pub(super) proxies: Vec<(&'a str, ProxyDefinition)>,
+    pub(super) text_of: &'a dyn Fn(&Key) -> Option<&'a str>,
+}
+
+/// A defined site that is more open than the delegation around it.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct LackingGuards {
+    site: String,
+    delegation: String,
+    guards: BTreeSet<String>,
+}
+
+impl LackingGuards {
+    pub(super) fn problem(&self) -> Problem {
+        let Self { site, delegation, guards } = self;
+        Problem {
+            code: ProblemCode::SiteLacksGuard.into(),
+            what: format!("{site} lacks guards of the delegation {delegation}: {}", first_names(guards)),
+            why: "a delegation's keys hold only for the names that labels claim".to_owned(),
+            next: format!(
+                "give them to the site, or to the proxy's `settings`; \
+                 if it may be open, run `overlayctl site set '{site}' --set inherit=false`"
+            ),
+        }
+    }
+}
+
+impl Texts<'_> {
+    /// The definition that has the requests for a name: its own, or else the narrowest that covers it.
+    pub(super) fn in_charge(&self, key: &Key) -> Option<(Key, Result<Site, Closure>)> {
+        let (name, text) = (&key.name, (self.text_of)(key));
+        let site = match key.kind {
+            Kind::SERVICE_RULES => ServiceRules::parse(name, text.unwrap_or("{}")).ok()?.site,
+            Kind::SETTINGS => SettingSet::parse(name, text?).ok()?.into_site(),
+            Kind::SITE | Kind::DELEGATION => {
+                let other = if key.kind == Kind::SITE { Kind::DELEGATION } else { Kind::SITE };
+                let keys = covering(name).flat_map(|name| [Key::new(key.kind, &name), Key::new(other, name)]);
+                let key = self.first_defined(keys)?;
+                return self.site(&key).map(|site| (key, site));
+            }
+            _ => return None,
+        };
+        Some((key.clone(), Ok(site)))
+    }
+
+    /// Splits a site or a delegation, and adds the sets of its proxies.
+    pub(super) fn base(&self, key: &Key) -> Option<Base> {
+        let text = (self.text_of)(key)?;
+        let base = match key.kind {
+            Kind::DELEGATION => Base::of_delegation(&site::claimed(text, "claimant", None).ok()?),
+            _ => Base::of_site(text),
+        };
+        let proxies = self.proxies.iter().map(|(name, proxy)| (*name, proxy));
+        Some(base.ok()?.with_sets_of(proxies, false, &Sets::new()))
+    }
+
+    /// Compares sites with the delegations around them.
+    pub(super) fn lacking_guards<'n>(&self, sites: impl Iterator<Item = &'n str>) -> Vec<LackingGuards> {
+        let open = Site::parse("open", r#"{"to":"claimant"}"#).ok();
+        let has_guards = |site: &Site| open.as_ref().is_some_and(|open| !guards::lost(site, open).is_empty());
+        let mut guarded: BTreeMap<Key, Option<Site>> = BTreeMap::new();
+
+        let compare = |name: &str| {
+            let around = self.first_defined(covering(name).map(|name| Key::new(Kind::DELEGATION, name)))?;
+            let delegation =
+                guarded.entry(around.clone()).or_insert_with(|| self.site(&around)?.ok().filter(has_guards));
+            let delegation = delegation.as_ref()?;
+
+            let key = Key::new(Kind::SITE, name);
+            self.base(&key).filter(|base| !base.stands_alone)?;
+            let site = self.site(&key)?.ok()?;
+            let guards = guards::lost_against_clients(delegation, &site);
+            (!guards.is_empty()).then(|| LackingGuards { site: key.name, delegation: around.name, guards })
+        };
+        sites.filter_map(compare).take(MAX_LACKING).collect()
+    }
+
+    fn first_defined(&self, mut keys: impl Iterator<Item = Key>) -> Option<Key> {
+        keys.find(|key| (self.text_of)(key).is_some())
+    }
+
+    fn site(&self, key: &Key) -> Option<Result<Site, Closure>> {
+        let name = if key.kind == Kind::DELEGATION { "claimed" } else { &key.name };
+        let base = self.base(key)?;
+        if base.settings.is_empty() {
+            return Site::parse(name, &base.text).ok().map(Ok);
+        }
+
+        let mut sets = Sets::new();
+        for set in &base.settings {
+            let text = (self.text_of)(&Key::new(Kind::SETTINGS, set));
+            sets.extend(text.map(|text| (set.clone(), SettingSet::parse(set, text).map(Arc::new))));
+        }
+
+        let composed = compose(&Recipe::new(name, base, Vec::new(), &sets));
+        let fault = composed.origins.into_iter().filter_map(|origin| origin.closure).find(Closure::is_fault);
+        Some(fault.map_or(Ok(composed.site), Err))
+    }
+}
+
+/// A name, and the wildcards that cover it, the narrowest first.
+fn covering(name: &str) -> impl Iterator<Item = String> {
+    let wider = name.match_indices('.').map(|(at, _)| format!("*{}", &name[at..]));
+    [name.to_owned()].into_iter().chain(wider).chain(["*".to_owned()])
+}

@@ -1,0 +1,88 @@
+//! Private sites, the settings of a whole proxy, and sites that are more open than their delegation.
+
+use overlay_routes::Site;
+
+use super::*;
+
+const LAN: &str = r#"{"sources":"192.0.2.0/24"}"#;
+const NAS: &str = r#"{"to":"http://192.0.2.7"}"#;
+
+impl Cluster {
+    /// The site as its proxy gets it.
+    fn compiled(&mut self, name: &str) -> Site {
+        self.now_ms += 20_000;
+        let sites = self.plan().tables.sites.unwrap();
+        Site::parse(name, &sites.iter().find(|site| site.name == name).unwrap().text).unwrap()
+    }
+
+    fn notes(&mut self, subject: Subject, name: &str, text: &str) -> String {
+        let change = SiteDefinition { subject, name: name.into(), text: Some(text.into()) };
+        let notes = self.review(change_set(vec![change], None).unwrap()).notes.concat();
+        self.write(subject, name, text, None).unwrap();
+        notes
+    }
+}
+
+#[test]
+fn settings_of_a_proxy_hold_for_labels_and_urls_unless_a_site_declines() {
+    let mut cluster = Cluster { instances: vec![("h1", "web", Some("a.test"))], ..Cluster::new() };
+    let guarded = r#"{"hosts":["h1"],"settings":"lan"}"#;
+    assert!(cluster.write(Subject::Proxy, "edge", guarded, None).unwrap_err().why.contains("there is no set lan"));
+
+    for (subject, name, text) in [
+        (Subject::Settings, "lan", LAN),
+        (Subject::Delegation, "*.test", r#"{"hosts":"all"}"#),
+        (Subject::Site, "nas.test", NAS),
+        (Subject::Site, "open.test", r#"{"to":"web","inherit":false}"#),
+        (Subject::Site, "in.site.overlay.internal", r#"{"to":"web"}"#),
+        (Subject::Proxy, "edge", guarded),
+    ] {
+        cluster.write(subject, name, text, None).unwrap();
+    }
+
+    for (name, admits) in [("a.test", false), ("nas.test", false), ("open.test", true)] {
+        assert_eq!(cluster.compiled(name).rules[0].admits([203, 0, 113, 1].into()), admits, "{name}");
+    }
+    assert!(cluster.compiled("in.site.overlay.internal").settings.private, "`sources` would open it");
+    assert_eq!(cluster.plan().warnings, []);
+
+    let rival = cluster.write(Subject::Site, "nas.test", r#"{"to":"web","sources":"10.0.0.0/8"}"#, None);
+    assert!(rival.unwrap_err().why.contains("cannot both hold"));
+    assert!(cluster.notes(Subject::Proxy, "edge", r#"{"hosts":["h1"]}"#).contains("no longer get the set lan"));
+}
+
+#[test]
+fn site_that_lacks_a_guard_of_its_delegation_is_named_in_either_order() {
+    let mut steps =
+        [(Subject::Site, "nas.test", NAS), (Subject::Delegation, "*.test", r#"{"hosts":"all","settings":"lan"}"#)];
+    for _ in 0..2 {
+        let mut cluster = Cluster::new();
+        cluster.write(Subject::Settings, "lan", LAN, None).unwrap();
+
+        let notes = steps.map(|(subject, name, text)| cluster.notes(subject, name, text));
+        assert!(notes[1].contains("nas.test lacks guards of the delegation *.test: `sources`"), "{notes:?}");
+        assert_eq!(cluster.plan().warnings[0].code, "SITE_LACKS_GUARD");
+
+        for keys in [r#""settings":"lan""#, r#""private":true"#, r#""inherit":false"#] {
+            cluster.write(Subject::Site, "nas.test", &format!(r#"{{"to":"web",{keys}}}"#), None).unwrap();
+            assert_eq!(cluster.plan().warnings, [], "{keys}");
+        }
+        steps.reverse();
+    }
+}
+
+#[test]
+fn private_names_get_into_the_dns_and_hide_no_public_site() {
+    let mut cluster = Cluster::new();
+    cluster.instances = vec![("h1", "web", Some("a.test")), ("h2", "web", Some("host=a.test private=true"))];
+    cluster.write(Subject::Delegation, "*.test", r#"{"hosts":"all"}"#, None).unwrap();
+    cluster.write(Subject::Site, "*.lab.test", r#"{"to":"web","private":true}"#, None).unwrap();
+    for name in ["www.lab.test", "www.test"] {
+        cluster.write(Subject::Site, name, NAS, None).unwrap();
+    }
+
+    assert!(cluster.compiled("a.test").settings.private);
+    let names = cluster.plan().facts.private_names;
+    let answered = Vec::from_iter(names.iter().map(|(name, proxies)| (name.as_str(), proxies.is_some())));
+    assert_eq!(answered, [("*.lab.test", true), ("a.test", true), ("www.lab.test", false)]);
+}
