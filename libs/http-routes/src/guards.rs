@@ -47,7 +47,7 @@ pub fn lost(before: &Site, after: &Site) -> BTreeSet<String> {
 #[must_use]
 pub fn lost_against_clients(before: &Site, after: &Site) -> BTreeSet<String> {
     let mut lost = lost(before, after);
-    lost.retain(|guard| !guard.starts_with("`tls") && !(after.settings.private && guard.contains("sources`")));
+    lost.retain(|guard| !(guard.starts_with("`tls") || after.settings.private && guard.contains("sources`")));
     lost
 }
 

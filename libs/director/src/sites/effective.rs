@@ -87,7 +87,7 @@ impl Texts<'_> {
             self.base(&key).filter(|base| !base.stands_alone)?;
             let site = self.site(&key)?.ok()?;
             let guards = guards::lost_against_clients(delegation, &site);
-            (!guards.is_empty()).then(|| LackingGuards { site: key.name, delegation: around.name, guards })
+            (!guards.is_empty()).then_some(LackingGuards { site: key.name, delegation: around.name, guards })
         };
         sites.filter_map(compare).take(MAX_LACKING).collect()
     }

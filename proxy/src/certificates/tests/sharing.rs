@@ -65,7 +65,7 @@ async fn slow_order_of_a_peer_is_taken_over_only_when_that_peer_dies() {
     cluster.authority.lock().latency_s = 1000;
     cluster.run(150).await;
     assert_eq!(cluster.orders(), 1);
-    assert_eq!(cluster.hosts[1].problems, []);
+    cluster.hosts[1].assert_problem("has no certificate on this host", "under way");
 
     cluster.authority.lock().latency_s = 0;
     cluster.stop(0, ProxyRun::Unreachable);
