@@ -52,6 +52,7 @@ pub const GATE: &[Need] = &[
 pub const AREAS: &[Need] = &[
     ("prometheus", "prometheus"),
     ("promtool", "prometheus"),
+    ("certutil", "libnss3-tools"),
     ("chromium", "chromium"),
     ("chromedriver", "chromium-driver"),
     ("podman", "podman"),

@@ -59,7 +59,7 @@ pub(super) fn trace(cluster: &Cluster, case: Case) -> Result<Trace> {
 
     let mut trace = ask(case.caller.host(), &cluster.word(case), &authority)?;
     if trace.outcome == TraceOutcome::Pass && trace.missing.is_some() {
-        let last = trace.steps.last().context("no step")?;
+        let last = trace.steps.iter().rfind(|step| step.step != "upstream").context("no step")?;
         if last.step == "instance" {
             trace = ask(&last.host, PROXY_NAME, &std::net::SocketAddr::new(trace.to, trace.port).to_string())?;
         } else if let Some(receiver) = trace.receiver.as_ref().filter(|_| !case.caller.is_foreign()) {

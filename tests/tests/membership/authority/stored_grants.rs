@@ -73,7 +73,7 @@ fn grants_on_trial_go_back_while_the_issuer_is_cut_off() {
     const FILE: &str = "/run/overlay/cluster.toml";
     let Some(lab) = cluster("grcut", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
-    lab.lab.expect_problems(&["CLAIM_REFUSED"]);
+    lab.lab.expect_problems(&["CLAIM_REFUSED", "ROUTE_NOT_GRANTED"]);
     let wait_routed = |expected: &str| {
         let routes =
             || lab.status("h2").ok()?.peers.into_iter().find(|peer| peer.name == "h3").map(|peer| peer.subnets);

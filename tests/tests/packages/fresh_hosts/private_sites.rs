@@ -5,6 +5,8 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::machine::Machine;
+use overlay_netns_harness::run_in;
+use overlay_tests::can_use;
 use overlay_tests::page::{Block, Page, Step};
 use overlay_tests::sites::{Accounts, DnsAuthority};
 
@@ -22,7 +24,12 @@ const HYBRID: &str = r#""key_exchange_group":4588"#;
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn laptop_opens_a_private_site_without_a_warning_and_a_stranger_learns_nothing() -> Result<()> {
+    if !can_use("private", &[("command -v chromium", "chromium"), ("command -v certutil", "libnss3-tools")]) {
+        return Ok(());
+    }
     let Some(hosts) = Hosts::boot("private")? else { return Ok(()) };
+    // h2 never gets the credentials.
+    hosts.lab.expect_problems(&["SITE_CERTIFICATE"]);
     let authority = DnsAuthority::start_at(&hosts.lab.view("h3")?, OUTSIDE, Accounts::Any)?;
     use_authority(&hosts, Path::new(&authority.directory_ca()))?;
     for machine in [&hosts.h1, &hosts.h2] {
@@ -33,9 +40,6 @@ fn laptop_opens_a_private_site_without_a_warning_and_a_stranger_learns_nothing()
     add_label(&mut steps)?;
     steps.iter().try_for_each(|step| follow(&hosts, step))?;
     let laptop = admit_laptop(&hosts, &laptop_steps[0])?;
-    // The tunnel has the laptop's DNS, and the hosts' resolver is about to know only the lab.
-    laptop.sh("wg-quick down /root/laptop.conf; apt-get -y install chromium libnss3-tools")?;
-    laptop.sh("wg-quick up /root/laptop.conf >/root/log 2>&1")?;
 
     for machine in [&hosts.h1, &hosts.h2] {
         machine.sh(&format!("echo 'nameserver {OUTSIDE}' >/etc/resolv.conf; {CLOSE_PORTS}"))?;
@@ -45,7 +49,7 @@ fn laptop_opens_a_private_site_without_a_warning_and_a_stranger_learns_nothing()
     run("sudo install")?;
 
     fs::copy(&authority.root, laptop.path("/root/public.crt"))?;
-    browse(&laptop, "public", SITE).with_context(|| hosts.h1.sh("overlayctl status").unwrap_or_default())?;
+    browse(&hosts, &laptop, "public", SITE).with_context(|| hosts.h1.sh("overlayctl status").unwrap_or_default())?;
     assert_eq!(authority.orders(), 1, "{}", authority.logged());
 
     for (machine, address) in [&hosts.h1, &hosts.h2].into_iter().zip(ADDRESSES) {
@@ -63,7 +67,7 @@ fn laptop_opens_a_private_site_without_a_warning_and_a_stranger_learns_nothing()
     hosts.h1.until("overlayctl proxy ca --local", LIMIT)?;
     run("sudo overlayctl proxy ca")?;
     fs::write(laptop.path("/root/local.crt"), hosts.h1.sh("cat home.crt")?)?;
-    browse(&laptop, "local", "hello.home")
+    browse(&hosts, &laptop, "local", "hello.home")
 }
 
 /// Puts the guide's label into README's compose file.
@@ -79,16 +83,23 @@ fn add_label(steps: &mut [Step]) -> Result<()> {
     Ok(())
 }
 
-/// Has Chromium trust an authority and load a site. A warning would take the place of the page.
-fn browse(laptop: &Machine, authority: &str, site: &str) -> Result<()> {
+/// Has Chromium trust an authority and load a site, with the laptop's network and resolver. A warning would take the place of the page.
+fn browse(hosts: &Hosts, laptop: &Machine, authority: &str, site: &str) -> Result<()> {
     laptop.until(&format!("curl -sSf -m 10 --cacert /root/{authority}.crt https://{site}/"), LIMIT)?;
 
-    let page = laptop.sh(&format!(
-        "export HOME=/root; mkdir -p /root/.pki/nssdb
-        certutil -d sql:/root/.pki/nssdb -A -t C,, -n {authority} -i /root/{authority}.crt </dev/null
-        chromium --headless --no-sandbox --no-proxy-server --log-net-log=/root/net.json --dump-dom https://{site}/ 2>/root/log"
-    ))?;
+    let home = tempfile::tempdir()?;
+    fs::write(home.path().join("resolv.conf"), laptop.sh("cat /etc/resolv.conf")?)?;
+    fs::copy(laptop.path(&format!("/root/{authority}.crt")), home.path().join("root.crt"))?;
+    let script = format!(
+        "export HOME={}; cd; mount --bind resolv.conf /etc/resolv.conf
+        mkdir -p .pki/nssdb; certutil -d sql:.pki/nssdb -N --empty-password
+        certutil -d sql:.pki/nssdb -A -t C,, -n lab -i root.crt
+        timeout 120 chromium --headless --no-sandbox --no-proxy-server --log-net-log=$HOME/net.json --dump-dom https://{site}/",
+        home.path().display()
+    );
+    let page = run_in(&hosts.lab.view("h3")?, &["unshare", "--mount", "sh", "-ec", &script])?;
+
     ensure!(page.contains("<body>hello"), "{page:.2000}");
-    ensure!(fs::read_to_string(laptop.path("/root/net.json"))?.contains(HYBRID), "the handshake used another group");
+    ensure!(fs::read_to_string(home.path().join("net.json"))?.contains(HYBRID), "the handshake used another group");
     Ok(())
 }
