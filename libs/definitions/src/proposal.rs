@@ -48,7 +48,7 @@ impl Proposal {
                 return Err(ApiError::new(Code::Invalid, UNCHANGED, why, "leave one out"));
             }
         }
-        Ok(Self { current, changes, trial_ms: request.trial_ms, source: request.source, now_ms })
+        Ok(Self { current, changes, trial_ms: request.trial_ms, source: request.source, now_ms }.with_unique_trial())
     }
 
     /// Returns the changes of one kind.
@@ -69,6 +69,16 @@ impl Proposal {
     #[must_use]
     pub fn current_text(&self, key: &Key) -> Option<Cow<'_, str>> {
         meaning::text_at(&self.current, self.current.current(key)?, self.now_ms)
+    }
+
+    /// Lengthens its trial until no stored one has the same end. That end names a trial, and an old one may have lapsed.
+    #[must_use]
+    pub fn with_unique_trial(mut self) -> Self {
+        let is_taken = |proposal: &Self, end_ms| proposal.current.all().any(|entry| entry.trial_id() == Some(end_ms));
+        while self.trial_end_ms().is_some_and(|end_ms| is_taken(&self, end_ms)) {
+            self.trial_ms = self.trial_ms.map(|trial_ms| trial_ms + 1000);
+        }
+        self
     }
 
     /// Returns the end of its trial, which all its changes share. The policy can state only whole seconds.

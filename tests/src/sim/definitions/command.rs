@@ -158,7 +158,7 @@ impl Intent {
             Self::Try(keys, amount) => {
                 let trial_ms = Some(TRIAL.as_millis() as u64);
                 let changes = keys.iter().map(|key| (key.clone(), None)).collect();
-                increase(&Proposal { trial_ms, changes, ..proposal(read) }, keys, *amount)
+                increase(&Proposal { trial_ms, changes, ..proposal(read) }.with_unique_trial(), keys, *amount)
             }
             Self::Remove(keys) => keys.iter().filter_map(|key| proposal(newest).edit(key, None)).collect(),
             Self::Prune(key) => {

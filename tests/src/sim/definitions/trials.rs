@@ -1,5 +1,6 @@
 //! S27: one trial of all kinds, while clocks are wrong and hosts restart, return and join.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use overlay_wire::definition::Kind;
@@ -40,6 +41,8 @@ struct Watched {
     end: Duration,
     /// The host that has only its own wall clock to go by, and until when.
     guessing: Option<(usize, Duration)>,
+    /// For each host that has the trial, whether it may have got it from that one. It then goes by its own clock too.
+    from_guesser: BTreeMap<usize, bool>,
 }
 
 /// Tries a change of every kind, and checks that all hosts take all of it back on time.
@@ -111,8 +114,9 @@ fn begin(cluster: &mut DefinitionCluster) -> Result<Watched, Box<Violation>> {
         let policy = reference(cluster).current(&key_of(Kind::POLICY));
         if let Some(id) = policy.filter(|entry| !entry.has_lapsed(now_ms)).and_then(|entry| entry.trial_id()) {
             // The policy counts in whole seconds, so the stated end can lie later.
-            let left = Duration::from_millis(id - now_ms).min(TRIAL);
-            return Ok(Watched { id, end: cluster.world.now() + left, guessing: None });
+            let length = policy.and_then(|entry| entry.trial_end_ms(now_ms)).unwrap_or(id) - now_ms;
+            let left = Duration::from_millis(length);
+            return Ok(Watched { id, end: cluster.world.now() + left, guessing: None, from_guesser: BTreeMap::new() });
         }
     }
     Err(cluster.blame(0, ("S27", "has not begun the trial".to_owned())))
@@ -145,19 +149,21 @@ impl Watched {
         }
     }
 
-    fn check(&self, cluster: &DefinitionCluster) -> Result<(), Box<Violation>> {
+    fn check(&mut self, cluster: &DefinitionCluster) -> Result<(), Box<Violation>> {
         let now = cluster.world.now();
         for (host, gossip) in cluster.honest() {
             let now_ms = cluster.world.unix_ms(host);
             let parts: Vec<_> = gossip.definitions().all().filter(|entry| entry.trial_id() == Some(self.id)).collect();
             let running = parts.iter().filter(|entry| !entry.has_lapsed(now_ms)).count();
             let is_guessing = self.guessing.is_some_and(|(guesser, until)| guesser == host && now < until);
+            let has_guesser = self.guessing.is_some_and(|(_, until)| now < until);
+            let may_be_early = !parts.is_empty() && *self.from_guesser.entry(host).or_insert(has_guesser);
 
             let complaint = if running != 0 && running != parts.len() {
                 "has ended only some parts of a trial"
             } else if running > 0 && now > self.end + SLACK && !is_guessing {
                 "runs a trial after its end"
-            } else if running < parts.len() && now + SLACK < self.end {
+            } else if running < parts.len() && now + SLACK < self.end && !may_be_early {
                 "has ended a trial early"
             } else {
                 continue;
