@@ -41,7 +41,7 @@ struct Watched {
     end: Duration,
     /// The host that has only its own wall clock to go by, and until when.
     guessing: Option<(usize, Duration)>,
-    /// For each host that has the trial, whether it may have got it from that one. It then goes by its own clock too.
+    /// For each host that has the trial, whether its end may stem from that guess, and so lie too early.
     from_guesser: BTreeMap<usize, bool>,
 }
 
@@ -143,6 +143,7 @@ impl Watched {
                 if cluster.disk(host).saved_definitions().all().any(|entry| entry.trial_end_ms(0).is_some()) {
                     cluster.model.cases.push(Case::RestartOnTrial);
                     self.guessing = Some((host, now + ASKING_TIME));
+                    self.from_guesser.remove(&host);
                 }
                 cluster.boot(host)
             }
@@ -156,7 +157,7 @@ impl Watched {
             let parts: Vec<_> = gossip.definitions().all().filter(|entry| entry.trial_id() == Some(self.id)).collect();
             let running = parts.iter().filter(|entry| !entry.has_lapsed(now_ms)).count();
             let is_guessing = self.guessing.is_some_and(|(guesser, until)| guesser == host && now < until);
-            let has_guesser = self.guessing.is_some_and(|(_, until)| now < until);
+            let has_guesser = self.guessing.is_some();
             let may_be_early = !parts.is_empty() && *self.from_guesser.entry(host).or_insert(has_guesser);
 
             let complaint = if running != 0 && running != parts.len() {
