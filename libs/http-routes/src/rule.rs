@@ -97,6 +97,8 @@ keyed! {
         pub jwt: Option<Box<Jwt>> => Request Single,
         /// The service that decides about each request.
         pub forward_auth: Option<Box<ForwardAuth>> => Request Single,
+        /// Whether a `forward_auth.sign_in` that is a path gets the client's whole URL.
+        pub return_url: bool => Request Single,
         /// The clients that need no password, token or permission.
         pub skip_login: Vec<Range> => Request List,
         /// Whether responses are compressed.
@@ -289,9 +291,6 @@ pub struct ForwardAuth {
     pub copy: Vec<Field>,
     /// The place to which a client is sent if the response is 401.
     pub sign_in: Option<SignIn>,
-    /// Whether a `sign_in` that is a path gets the client's whole URL.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub return_url: bool,
 }
 
 impl Rule {

@@ -46,6 +46,7 @@ pub(crate) trait Customisation {
 /// Asks about a request. `client_headers` has the `X-Forwarded-` headers and the client's certificate.
 pub(crate) async fn ask(
     auth: &ForwardAuth,
+    returns_url: bool,
     backend: &Backend,
     request: &Parts,
     client_headers: HeaderMap,
@@ -98,7 +99,7 @@ pub(crate) async fn ask(
     }
 
     let rule_sign_in = || {
-        let target = if auth.return_url { url.clone() } else { request.uri.to_string() };
+        let target = if returns_url { url.clone() } else { request.uri.to_string() };
         Some(sign_in_location(auth.sign_in.as_ref()?, &target, &url))
     };
     if status == StatusCode::UNAUTHORIZED

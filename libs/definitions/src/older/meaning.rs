@@ -86,7 +86,7 @@ pub(super) fn remove_keys_of_0_5(table: &mut Table) -> bool {
     let mut has_removed = false;
     for_each_rule(table, |rule| {
         has_removed |= rule.remove(DRAIN_TIMEOUT).is_some();
-        has_removed |= login(rule).and_then(|login| login.remove(RETURN_URL)).is_some();
+        has_removed |= rule.remove(RETURN_URL).is_some();
     });
     has_removed
 }
@@ -131,7 +131,7 @@ struct Defaults {
 impl Defaults {
     fn of(mut table: Table) -> Self {
         let mut returns_url = None;
-        for_each_rule(&mut table, |rule| returns_url = returns_url.or_else(|| login(rule)?.get(RETURN_URL)?.as_bool()));
+        for_each_rule(&mut table, |rule| returns_url = returns_url.or_else(|| rule.get(RETURN_URL)?.as_bool()));
         Self { normalises: table.get(NORMALISE_PATHS).and_then(Value::as_bool), returns_url }
     }
 
@@ -150,13 +150,12 @@ impl Defaults {
         }
 
         let Some(value) = self.returns_url else { return filled };
+        let is_inherited = table.contains_key(RETURN_URL);
         for_each_rule(table, |rule| {
-            if let Some(login) = login(rule)
-                && login.get("sign_in").and_then(Value::as_str).is_some_and(|page| page.starts_with('/'))
-                && !login.contains_key(RETURN_URL)
-            {
-                login.insert(RETURN_URL.to_owned(), value.into());
-                filled.push(("forward_auth.return_url", value));
+            let page = rule.get("forward_auth").and_then(|login| login["sign_in"].as_str());
+            if page.is_some_and(|page| page.starts_with('/')) && !is_inherited && !rule.contains_key(RETURN_URL) {
+                rule.insert(RETURN_URL.to_owned(), value.into());
+                filled.push((RETURN_URL, value));
             }
         });
         filled.dedup();
@@ -182,8 +181,4 @@ fn for_each_rule(table: &mut Table, mut visit: impl FnMut(&mut Table)) {
     visit(table);
     let rules = table.get_mut("rule").and_then(Value::as_array_mut).into_iter().flatten();
     rules.filter_map(Value::as_object_mut).for_each(visit);
-}
-
-fn login(rule: &mut Table) -> Option<&mut Table> {
-    rule.get_mut("forward_auth")?.as_object_mut()
 }

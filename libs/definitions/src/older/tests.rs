@@ -51,8 +51,8 @@ fn site_from_0_3_keeps_its_defaults_as_explicit_keys() {
     let site = meaning_of(&imported(&[(key(), json!({ "to": "a", "rule": rules }))]));
 
     assert_eq!(site["normalise_paths"], true);
-    assert_eq!(site["rule"][0]["forward_auth"]["return_url"], true);
-    assert_eq!(site["rule"][1]["forward_auth"]["return_url"], Value::Null);
+    assert_eq!(site["rule"][0]["return_url"], true);
+    assert_eq!(site["rule"][1]["return_url"], Value::Null);
     overlay_routes::Site::parse("a.test", &site.to_string()).unwrap();
 }
 
@@ -95,8 +95,8 @@ fn file_from_0_3_changes_nothing_and_its_trial_goes_back_to_the_old_meaning() {
 
 #[test]
 fn keys_of_0_5_are_taken_out_at_every_depth() {
-    let login = json!({ "to": "auth", "return_url": true });
-    let site = json!({ "drain_timeout": "1s", "rule": [{ "forward_auth": login }] });
+    let login = json!({ "to": "auth" });
+    let site = json!({ "drain_timeout": "1s", "rule": [{ "forward_auth": login, "return_url": true }] });
 
     let reduced = meaning::without_keys_of_0_5(&site.to_string());
     assert_eq!(reduced.as_deref(), Some(r#"{"rule":[{"forward_auth":{"to":"auth"}}]}"#));

@@ -32,7 +32,7 @@ fn treatment(key: &str) -> Option<(Role, Combine)> {
         "deny_sources" | "rate_limit" => (Role::Guard, union),
         "max_body" | "max_requests" => (Role::Guard, smaller),
         "request_headers" | "response_headers" => (Role::Guard, headers),
-        "basic_auth" | "jwt" | "forward_auth" | "cors" | "fault" => (Role::Guard, conflict),
+        "basic_auth" | "jwt" | "forward_auth" | "return_url" | "cors" | "fault" => (Role::Guard, conflict),
         "timeout" | "idle_timeout" | "drain_timeout" => (Role::Tuning, longer),
         "compress" | "retry" => (Role::Tuning, conflict),
         "to" | "redirect" | "respond" | "rewrite" | "mirror" => (Role::Backend, conflict),

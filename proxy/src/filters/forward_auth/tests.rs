@@ -80,8 +80,8 @@ fn way_back_is_a_path_only_if_it_cannot_lead_to_another_host() {
 
 #[tokio::test(start_paused = true)]
 async fn sign_in_page_gets_the_whole_url_on_request() {
-    for (key, way_back) in [("", "%2Fa"), (", return_url = true", "http%3A%2F%2Fweb%2Fa")] {
-        let (mut proxy, _backend) = serve(Kind::Site, &RULE.replace(" }", &format!("{key} }}")));
+    for (key, way_back) in [("", "%2Fa"), ("return_url = true", "http%3A%2F%2Fweb%2Fa")] {
+        let (mut proxy, _backend) = serve(Kind::Site, &format!("{RULE}\n{key}"));
         proxy.add_backend("auth").behave("401");
         assert_eq!(proxy.request("GET web/a", &[]).await.header("location"), format!("/start?rd={way_back}"));
     }

@@ -77,7 +77,8 @@ async fn ask_service(context: &RequestContext<'_>, route: &Route) -> Result<Perm
     context.client.add_forwarded_headers(route, &mut client_headers);
     client_headers.extend(context.proxy_authorization.clone().map(|value| (header::PROXY_AUTHORIZATION, *value)));
     let custom = route.plan().subrequest().map(|settings| IngressExchange { settings, context, route });
-    forward_auth::ask(auth, backend, &context.head, client_headers, context.downstream(route), custom).await
+    let downstream = context.downstream(route);
+    forward_auth::ask(auth, route.rule().return_url, backend, &context.head, client_headers, downstream, custom).await
 }
 
 /// An Ingress's settings for its service, with the request that gives their variables a value.

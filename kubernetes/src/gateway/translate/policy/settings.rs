@@ -184,7 +184,7 @@ fn auth_service(backends: &Backends<'_>, policy: &RoutePolicy) -> Result<Option<
     backends.apply_tls_policy(&mut resolved, None);
 
     let sign_in = spec.sign_in.check("forward_auth.sign_in")?;
-    let settings = ForwardAuth { to: auth_target(), path: spec.path, copy: spec.copy, sign_in, return_url: false };
+    let settings = ForwardAuth { to: auth_target(), path: spec.path, copy: spec.copy, sign_in };
     Ok(Some(AuthService { settings, backend: resolved.backend, pool: Arc::new(resolved.pool) }))
 }
 

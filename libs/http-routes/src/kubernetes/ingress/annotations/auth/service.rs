@@ -142,7 +142,6 @@ fn forward_auth(target: &str, copied_headers: &[&str], sign_in: Option<SignIn>) 
         copy: parse_list("auth-response-headers", copied_headers)?,
         path: parse("auth-url", target)?,
         sign_in,
-        return_url: false,
     })
 }
 
