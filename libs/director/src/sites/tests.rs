@@ -241,7 +241,7 @@ fn holder_keeps_its_name_through_a_restart_but_not_for_ever() {
 #[test]
 fn trial_goes_back_to_before_both_changes_and_a_late_confirmation_changes_nothing() {
     let mut cluster = Cluster::new();
-    for (to, trial_ms) in [("a", None), ("b", Some(5000)), ("c", Some(5000))] {
+    for (to, trial_ms) in [("a", None), ("b", Some(9000)), ("c", Some(5000))] {
         cluster.write(Subject::Site, "s.test", &format!(r#"{{"to":"{to}"}}"#), trial_ms).unwrap();
     }
     assert_eq!(cluster.served("s.test"), "c");
