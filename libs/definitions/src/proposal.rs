@@ -1,5 +1,7 @@
 //! Proposed changes, and their review by the code of each kind.
 
+pub mod older_hosts;
+
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;

@@ -26,6 +26,7 @@ pub mod jwt;
 mod keys;
 pub mod kubernetes;
 pub mod limit;
+pub mod location;
 #[cfg(test)]
 #[path = "../../../tests/support/manual.rs"]
 mod manual;

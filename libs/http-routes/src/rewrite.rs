@@ -1,7 +1,5 @@
 //! The filters that change a message or answer with a redirect.
 
-mod location;
-
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -9,7 +7,6 @@ use http::header::{HeaderMap, HeaderValue};
 use http::{StatusCode, Uri};
 use serde::{Deserialize, Deserializer, Serialize};
 
-pub use self::location::Relocation;
 use crate::headers::remove_where;
 use crate::names::is_host_name;
 use crate::normalise::{self, has_dot_segment};
@@ -68,7 +65,7 @@ fn authority<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<HostNa
     Ok(Some(HostName(text)))
 }
 
-fn split_port(authority: &str) -> (&str, Option<u16>) {
+pub(crate) fn split_port(authority: &str) -> (&str, Option<u16>) {
     let split = authority.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
     split.and_then(|(host, port)| Some((host, Some(port.parse().ok()?)))).unwrap_or((authority, None))
 }

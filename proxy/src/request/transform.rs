@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use hyper::header::{self, HeaderMap, HeaderValue};
-use overlay_routes::rewrite::Relocation;
+use overlay_routes::location::Relocation;
 use overlay_routes::{Reason, cache, cors, forwarded};
 
 use super::context::{RequestContext, Route};

@@ -6,7 +6,7 @@
 use overlay_control::api::{MeshRules, Response};
 use overlay_wire::policy::{PolicySet, Selector};
 
-use super::meaning::without_keys_of_0_5;
+use super::keys::without_keys_of_0_5;
 
 /// Converts an answer for a client of a release. Those before 0.5.0 name none, so they all get the same.
 pub fn adapt(response: &mut Response, release: Option<&str>) {

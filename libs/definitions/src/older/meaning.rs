@@ -10,18 +10,15 @@ use std::borrow::Cow;
 
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
-use overlay_routes::names::is_host_name;
 use overlay_routes::site::{self, Table};
 use overlay_routing::definitions::{Definitions, Entry};
 use overlay_wire::definition::{Key, Kind};
 use serde_json::Value;
 
+use super::keys::{NORMALISE_PATHS, RETURN_URL, for_each_rule};
 use super::stand_in;
 
-pub(super) const NORMALISE_PATHS: &str = "normalise_paths";
-const RETURN_URL: &str = "return_url";
-const DRAIN_TIMEOUT: &str = "drain_timeout";
-/// The kinds that have those keys, and that 0.3.0 knew.
+/// The kinds that have keys with a changed default, and that 0.3.0 knew.
 const KINDS: [Kind; 3] = [Kind::SITE, Kind::DELEGATION, Kind::SERVICE_RULES];
 
 /// Returns the text in force of a version, with all that it means written out.
@@ -81,47 +78,6 @@ pub fn warning(store: &Definitions, now_ms: u64) -> Option<Problem> {
     })
 }
 
-/// Removes the keys that releases before 0.5.0 refuse. Neither guards a site. Returns whether there were any.
-pub(super) fn remove_keys_of_0_5(table: &mut Table) -> bool {
-    let mut has_removed = false;
-    for_each_rule(table, |rule| {
-        has_removed |= rule.remove(DRAIN_TIMEOUT).is_some();
-        has_removed |= rule.remove(RETURN_URL).is_some();
-    });
-    has_removed
-}
-
-/// Returns a text without those keys, if it has any.
-pub(super) fn without_keys_of_0_5(text: &str) -> Option<String> {
-    if !text.contains(RETURN_URL) && !text.contains(DRAIN_TIMEOUT) {
-        return None;
-    }
-
-    let mut table = site::table(text).ok()?;
-    remove_keys_of_0_5(&mut table).then(|| site::text(table))
-}
-
-/// Returns the first key that releases before 0.5.0 refuse, and that cannot be left out for them.
-pub(super) fn needed_key_of_0_5(kind: Kind, text: &str) -> Option<&'static str> {
-    let keys: &[&str] = match kind {
-        Kind::PROXY => &["settings", "local_domains", "send_timeout", "acme.single_names"],
-        _ => &["private", "inherit", "skip_login", "rewrite.location", "rewrite.host_from_url"],
-    };
-
-    let mut found = None;
-    for_each_rule(&mut site::table(text).ok()?, |rule| {
-        let value = |key: &str| match key.split_once('.') {
-            Some((outer, inner)) => rule.get(outer)?.get(inner),
-            None => rule.get(key),
-        };
-        let is_address = |key: &&str| value(key).and_then(Value::as_str).is_some_and(|host| !is_host_name(host));
-
-        found = found.or(keys.iter().copied().find(|key| value(key).is_some()));
-        found = found.or(["rewrite.host", "redirect.host"].into_iter().find(is_address));
-    });
-    found
-}
-
 /// Values for the keys whose default has changed.
 struct Defaults {
     normalises: Option<bool>,
@@ -174,11 +130,4 @@ fn proxies_have_chosen(store: &Definitions, kind: Kind, now_ms: u64) -> bool {
 fn has_later_key(key: &Key, text: &str) -> bool {
     text.contains(NORMALISE_PATHS)
         || key.kind.subject().is_some_and(|subject| stand_in::newer_key(subject, &key.name, text).is_some())
-}
-
-/// Visits a definition's own keys, and each of its rules.
-fn for_each_rule(table: &mut Table, mut visit: impl FnMut(&mut Table)) {
-    visit(table);
-    let rules = table.get_mut("rule").and_then(Value::as_array_mut).into_iter().flatten();
-    rules.filter_map(Value::as_object_mut).for_each(visit);
 }

@@ -164,7 +164,7 @@ fn for_older(subject: Subject, name: &str, content: &Content) -> Content {
     content
 }
 
-pub(super) fn texts(content: &mut Content) -> impl Iterator<Item = &mut String> {
+pub(crate) fn texts(content: &mut Content) -> impl Iterator<Item = &mut String> {
     let before_trial = content.trial.as_mut().and_then(|trial| trial.before.as_mut());
     content.text.iter_mut().chain(before_trial)
 }

@@ -13,7 +13,7 @@ use overlay_wire::gossip::sites::{MAX_TEXT_BYTES, Subject};
 use serde_json::json;
 
 /// Returns the first key that keeps 0.3.0 from serving a definition.
-pub(super) fn newer_key(subject: Subject, name: &str, text: &str) -> Option<String> {
+pub(crate) fn newer_key(subject: Subject, name: &str, text: &str) -> Option<String> {
     let mut table = site::table(text).ok()?;
     match subject {
         Subject::Site | Subject::Delegation | Subject::Service => {

@@ -7,8 +7,8 @@ use overlay_wire::HostId;
 use overlay_wire::definition::{Author, Branch, Content, Key, Kind, Version};
 use serde_json::{Value, json};
 
-use super::meaning;
 use super::upgrade::{UpgradedHost, has_warnings, warnings};
+use super::{keys, meaning};
 use crate::Definition;
 use crate::proposal::Proposal;
 
@@ -98,9 +98,9 @@ fn keys_of_0_5_are_taken_out_at_every_depth() {
     let login = json!({ "to": "auth" });
     let site = json!({ "drain_timeout": "1s", "rule": [{ "forward_auth": login, "return_url": true }] });
 
-    let reduced = meaning::without_keys_of_0_5(&site.to_string());
+    let reduced = keys::without_keys_of_0_5(&site.to_string());
     assert_eq!(reduced.as_deref(), Some(r#"{"rule":[{"forward_auth":{"to":"auth"}}]}"#));
-    assert_eq!(meaning::without_keys_of_0_5(r#"{"path":"/drain_timeout"}"#), None);
+    assert_eq!(keys::without_keys_of_0_5(r#"{"path":"/drain_timeout"}"#), None);
 }
 
 #[test]

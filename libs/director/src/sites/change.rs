@@ -7,6 +7,7 @@ use overlay_control::{ApiError, Code, Timestamp, first_names};
 use overlay_definitions::Definition;
 use overlay_definitions::definition::{key_named, refusal};
 use overlay_definitions::older::{self, meaning};
+use overlay_definitions::proposal::older_hosts;
 use overlay_routes::compose::{Base as SiteBase, SETTINGS_KEY, SettingSet};
 use overlay_routes::site::{self, ALL_HOSTS, Table};
 use overlay_routes::{Invalid, ProxyDefinition};
@@ -47,7 +48,7 @@ pub fn review(proposal: &Proposal, here: &Surroundings<'_>) -> Review {
     if review.faults.is_empty() {
         exposure::check_closures(proposal, &mut review);
     }
-    older::proxies::check(proposal, &here.view.members, &mut review);
+    older_hosts::check(proposal, &here.view.members, &mut review);
     if review.edits.is_empty() {
         review.notes.clear();
         return review;

@@ -8,7 +8,7 @@ use overlay_routes::site::Table;
 use overlay_wire::gossip::sites::Subject;
 use serde_json::Value;
 
-use crate::older::meaning::{NORMALISE_PATHS, remove_keys_of_0_5};
+use crate::older::keys::{NORMALISE_PATHS, remove_keys_of_0_5};
 
 const SITE_KEYS: [&str; 8] = ["hosts", "proxies", "http", "certificate", "client_ca", "passthrough", "ports", "rule"];
 /// The keys of a rule that have no fixed keys below them.

@@ -11,10 +11,10 @@ use overlay_wire::gossip::body::FEATURE_MESH;
 use overlay_wire::gossip::sites::Subject;
 use serde_json::Value;
 
-use super::meaning::{needed_key_of_0_5, without_keys_of_0_5};
-use super::sites::texts;
-use super::{is_before_0_5, lacks_store, stand_in};
-use crate::proposal::{Proposal, Review};
+use super::{Proposal, Review};
+use crate::older::keys::{needed_key_of_0_5, without_keys_of_0_5};
+use crate::older::sites::texts;
+use crate::older::{is_before_0_5, lacks_store, stand_in};
 
 /// Fits a review's edits of sites and the mesh to the members' releases.
 pub fn check(proposal: &Proposal, members: &[MemberView], review: &mut Review) {

@@ -3,8 +3,8 @@
 use http::HeaderValue;
 use overlay_wire::service::claim::is_within;
 
-use super::{Scheme, split_port};
 use crate::Rule;
+use crate::rewrite::{Scheme, split_port};
 
 /// The two views of one request.
 #[derive(Debug, Clone, Copy)]
