@@ -35,6 +35,33 @@ impl Client {
         self
     }
 
+    /// Has the kernel apply the filters in the request for a dump. Before Linux 4.20 it sends everything.
+    #[must_use]
+    pub fn with_filters(self) -> Self {
+        let _ = self.0.set_netlink_get_strict_chk(true);
+        self
+    }
+
+    /// Asks for the notifications of a multicast group. Such a connection cannot make requests too.
+    ///
+    /// # Errors
+    /// When the kernel refuses.
+    pub fn subscribe(&self, group: u32) -> io::Result<()> {
+        self.0.add_membership(group)
+    }
+
+    /// Returns the next datagram of notifications, if one waits.
+    ///
+    /// # Errors
+    /// `ENOBUFS` when some were lost.
+    pub fn notifications(&self) -> io::Result<Option<Vec<u8>>> {
+        let mut datagram = Vec::with_capacity(DATAGRAM_BYTES);
+        match self.0.recv(&mut datagram, libc::MSG_DONTWAIT) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
+            received => received.map(|_| Some(datagram)),
+        }
+    }
+
     /// Returns the messages of the reply. If a dump is interrupted eight times, the last one counts and may lack entries.
     ///
     /// # Errors
@@ -58,10 +85,20 @@ impl Client {
     /// # Errors
     /// As [`Self::ask`].
     pub fn transact(&self, requests: &[Request]) -> io::Result<()> {
-        let header = [0, 0, 0, libc::NFNL_SUBSYS_NFTABLES as u8];
-        let [begin, end] = [libc::NFNL_MSG_BATCH_BEGIN, libc::NFNL_MSG_BATCH_END]
-            .map(|kind| Request::new(kind as u16, 0, &header).unacknowledged());
-        let batch: Vec<u8> = [&begin].into_iter().chain(requests).chain([&end]).flat_map(Request::emit).collect();
+        self.send_batch(requests, Some(batch_mark(libc::NFNL_MSG_BATCH_END)))
+    }
+
+    /// The same without the commit, so that the kernel checks the messages and changes nothing.
+    ///
+    /// # Errors
+    /// As [`Self::ask`].
+    pub fn rehearse(&self, requests: &[Request]) -> io::Result<()> {
+        self.send_batch(requests, None)
+    }
+
+    fn send_batch(&self, requests: &[Request], end: Option<Request>) -> io::Result<()> {
+        let begin = batch_mark(libc::NFNL_MSG_BATCH_BEGIN);
+        let batch: Vec<u8> = [&begin].into_iter().chain(requests).chain(&end).flat_map(Request::emit).collect();
         self.0.send(&batch, 0)?;
         requests.iter().try_for_each(|_| read_reply(|| self.receive(), &mut |_| ()).map(drop))
     }
@@ -94,6 +131,10 @@ impl Dump {
         self.attempts = self.attempts.saturating_sub(1);
         self.attempts > 0 && i32::from(flags) & libc::NLM_F_DUMP_INTR != 0
     }
+}
+
+fn batch_mark(kind: i32) -> Request {
+    Request::new(kind as u16, 0, &[0, 0, 0, libc::NFNL_SUBSYS_NFTABLES as u8]).unacknowledged()
 }
 
 type Visitor<'a> = &'a mut dyn FnMut(Message<&[u8]>);

@@ -64,7 +64,8 @@ impl Request {
 pub struct Message<Body> {
     /// Its type, such as `RTM_NEWLINK`.
     pub kind: u16,
-    pub(crate) flags: u16,
+    /// Its flags, such as `NLM_F_REPLACE`.
+    pub flags: u16,
     /// The port of the socket whose request caused it.
     pub port: u32,
     /// The bytes after the `nlmsghdr`.

@@ -5,7 +5,7 @@
 
 use overlay_control::api::Problem;
 use overlay_wire::Prefix;
-use rtnetlink::packet_route::route::{RouteHeader, RouteType};
+use rtnetlink::packet_route::route::RouteHeader;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags};
 
 use crate::desired::{Family, Mark, uses};
@@ -125,9 +125,9 @@ async fn swallows(kernel: &Kernel, family: Family, rule: &KernelRule) -> Result<
     if rule.message.header.action != RuleAction::ToTable || rule.table == u32::from(RouteHeader::RT_TABLE_MAIN) {
         return Ok(refuses(rule));
     }
-    let routes = kernel.routes(family, rule.table).await?;
-    let mut defaults = routes.iter().filter(|route| route.key.destination.len() == 0);
-    Ok(defaults.any(|route| !matches!(route.message.header.kind, RouteType::Unicast | RouteType::Throw)))
+    let routes = kernel.host_routes(family, rule.table).await?;
+    let mut defaults = routes.iter().filter(|route| route.destination.len() == 0);
+    Ok(defaults.any(|route| !matches!(route.kind, libc::RTN_UNICAST | libc::RTN_THROW)))
 }
 
 /// Whether a rule ends the search for some destination that is not this host.
@@ -140,10 +140,10 @@ async fn decides(
     if rule.message.header.action != RuleAction::ToTable || rule.table == LOCAL_TABLE {
         return Ok(refuses(rule));
     }
-    Ok(kernel.routes(family, rule.table).await?.iter().any(|route| {
-        let to = route.key.destination;
+    Ok(kernel.host_routes(family, rule.table).await?.iter().any(|route| {
+        let to = route.destination;
         let is_suppressed = asked.suppressed.is_some_and(|length| u32::from(to.len()) <= length);
-        route.message.header.kind != RouteType::Throw && !is_suppressed && !to.is_reserved()
+        route.kind != libc::RTN_THROW && !is_suppressed && !to.is_reserved()
     }))
 }
 

@@ -3,6 +3,7 @@
 //! Only this file speaks netlink messages; the rest of the module deals in the values of [`crate::desired`]. Requests that
 //! find their work already done (an address that exists, a route that is gone) succeed.
 
+mod host_routes;
 mod listing;
 
 use std::collections::BTreeSet;
@@ -25,6 +26,7 @@ use rtnetlink::packet_route::route::{
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage, RulePortRange};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
+use self::host_routes::{HostRoute, HostRoutes};
 use crate::desired::{Family, Mark, RouteKey, RouteSpec, RuleSpec, Selector, Target};
 use crate::error::{PlumbingError, errno};
 
@@ -96,6 +98,7 @@ pub(crate) struct KernelRoute {
 #[derive(Debug, Clone)]
 pub(crate) struct Kernel {
     handle: Handle,
+    host_routes: HostRoutes,
 }
 
 impl Kernel {
@@ -106,7 +109,7 @@ impl Kernel {
         // The closing message of a list says whether it is whole.
         connection.set_forward_done(true);
         tokio::spawn(connection);
-        Ok(Self { handle })
+        Ok(Self { handle, host_routes: HostRoutes::default() })
     }
 
     /// Asks for one link. It is absent only if the kernel says so: an answer that cannot be read is an error.
@@ -277,7 +280,7 @@ impl Kernel {
             let tables: BTreeSet<u32> =
                 rules.iter().filter(|rule| rule.protocol != ours).map(|rule| rule.table).collect();
             for table in tables.into_iter().filter(|table| *table != 0) {
-                links.extend(self.routes(family, table).await?.iter().flat_map(|route| gateways(&route.message)));
+                links.extend(self.host_routes(family, table).await?.iter().filter_map(gateway_link));
             }
         }
         Ok(links)
@@ -287,9 +290,8 @@ impl Kernel {
     pub(crate) async fn default_links(&self) -> Result<BTreeSet<u32>, PlumbingError> {
         let mut links = BTreeSet::new();
         for family in Family::ALL {
-            let routes = self.routes(family, u32::from(RouteHeader::RT_TABLE_MAIN)).await?;
-            let default = routes.iter().filter(|route| route.key.destination.len() == 0);
-            links.extend(default.flat_map(|route| gateways(&route.message)));
+            let routes = self.host_routes(family, u32::from(RouteHeader::RT_TABLE_MAIN)).await?;
+            links.extend(routes.iter().filter(|route| route.destination.len() == 0).filter_map(gateway_link));
         }
         Ok(links)
     }
@@ -305,7 +307,7 @@ impl Kernel {
             tables.remove(&LOCAL_TABLE);
             tables.insert(u32::from(RouteHeader::RT_TABLE_MAIN));
             for table in tables {
-                all.extend(self.routes(family, table).await?.iter().flat_map(reached));
+                all.extend(self.host_routes(family, table).await?.iter().filter_map(reached));
             }
         }
         Ok(all)
@@ -381,6 +383,12 @@ impl Kernel {
         tolerate(result, &[libc::ENOENT], || format!("delete a rule to table {}", rule.table))
     }
 
+    /// The routes of another program's table, or a summary if they are very many.
+    pub(crate) async fn host_routes(&self, family: Family, table: u32) -> Result<Vec<HostRoute>, PlumbingError> {
+        self.host_routes.list(family, table).await.map_err(PlumbingError::NetlinkSocket)
+    }
+
+    /// All routes of a table of ours.
     pub(crate) async fn routes(&self, family: Family, table: u32) -> Result<Vec<KernelRoute>, PlumbingError> {
         let mut filter = RouteMessage::default();
         filter.header.address_family = address_family(family);
@@ -531,49 +539,13 @@ fn parse_address(message: &AddressMessage) -> Option<KernelAddress> {
     Some(KernelAddress { link: message.header.index, ip, is_stable: !flags.intersects(passing) })
 }
 
-/// The interfaces that a route leads to through gateways.
-fn gateways(route: &RouteMessage) -> Vec<u32> {
-    let is_gateway = |a: &RouteAttribute| matches!(a, RouteAttribute::Gateway(_) | RouteAttribute::Via(_));
-    let mut links = Vec::new();
-    let (mut through, mut oif) = (false, None);
-    for attribute in &route.attributes {
-        match attribute {
-            RouteAttribute::Oif(link) => oif = Some(*link),
-            RouteAttribute::MultiPath(hops) => {
-                let led = hops.iter().filter(|hop| hop.attributes.iter().any(is_gateway));
-                links.extend(led.map(|hop| hop.interface_index));
-            }
-            other => through |= is_gateway(other),
-        }
-    }
-    links.extend(oif.filter(|_| through));
-    links
+fn gateway_link(route: &HostRoute) -> Option<u32> {
+    route.link.filter(|_| route.has_gateway)
 }
 
-/// The networks that a route leads to, once for each of its interfaces.
-fn reached(route: &KernelRoute) -> Vec<RoutedNetwork> {
-    let header = &route.message.header;
-    if header.kind != RouteType::Unicast {
-        return Vec::new();
-    }
-    let gateway = |attributes: &[RouteAttribute]| {
-        attributes.iter().find_map(|attribute| match attribute {
-            RouteAttribute::Gateway(address) => route_address(address),
-            _ => None,
-        })
-    };
-    let mut links = Vec::new();
-    for attribute in &route.message.attributes {
-        match attribute {
-            RouteAttribute::Oif(link) => links.push((*link, gateway(&route.message.attributes))),
-            RouteAttribute::MultiPath(hops) => {
-                links.extend(hops.iter().map(|hop| (hop.interface_index, gateway(&hop.attributes))))
-            }
-            _ => {}
-        }
-    }
-    let (network, is_on_link) = (route.key.destination, header.protocol == RouteProtocol::Kernel);
-    links.into_iter().map(|(link, gateway)| RoutedNetwork { link, network, gateway, is_on_link }).collect()
+fn reached(route: &HostRoute) -> Option<RoutedNetwork> {
+    let link = route.link.filter(|_| route.kind == libc::RTN_UNICAST)?;
+    Some(RoutedNetwork { link, network: route.destination, gateway: route.gateway, is_on_link: route.is_on_link })
 }
 
 /// Whether a rule matches every packet. It may exempt one mark, as a VPN does for its own packets.
