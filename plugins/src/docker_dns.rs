@@ -17,8 +17,13 @@ use overlay_formats::resolv_conf::search_domains;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-/// Where dockerd reads its configuration.
+use crate::dockerd_process;
+use crate::service_manager::ServiceManager;
+
+/// Where dockerd reads its configuration by default.
 pub const DAEMON_JSON: &str = "/etc/docker/daemon.json";
+/// The same for Docker from the snap.
+const SNAP_DAEMON_JSON: &str = "/var/snap/docker/current/config/daemon.json";
 /// The file that dockerd writes when it starts, and the one that says when its DNS settings were last changed here.
 const PID_FILE: &str = "/run/docker.pid";
 const CHANGED_FILE: &str = "/run/docker/overlayd-dns-changed";
@@ -70,6 +75,33 @@ pub struct DockerDns {
 }
 
 impl DockerDns {
+    /// The configuration that this host's dockerd reads.
+    #[must_use]
+    pub fn of_host() -> Self {
+        let has_only_snap = Path::new(SNAP_DAEMON_JSON).exists()
+            && ["/usr/bin/dockerd", "/usr/sbin/dockerd", "/usr/local/bin/dockerd"]
+                .iter()
+                .all(|path| !Path::new(path).exists());
+        let usual = if has_only_snap { SNAP_DAEMON_JSON } else { DAEMON_JSON };
+        Self { file: dockerd_process::option("--config-file").unwrap_or_else(|| usual.into()) }
+    }
+
+    /// Whether it belongs to Docker from the snap.
+    #[must_use]
+    pub fn is_of_snap(&self) -> bool {
+        self.file.starts_with("/var/snap/docker")
+    }
+
+    /// The command that makes dockerd read it.
+    #[must_use]
+    pub fn restart_command(&self) -> String {
+        if self.is_of_snap() {
+            "snap restart docker".to_owned()
+        } else {
+            ServiceManager::of_host().restart_command("docker")
+        }
+    }
+
     fn backup(&self) -> PathBuf {
         let mut name = self.file.file_name().unwrap_or_default().to_owned();
         name.push(".before-overlayd");
@@ -175,8 +207,10 @@ impl DockerDns {
     /// Whether dockerd was started before its DNS settings were last changed here.
     #[must_use]
     pub fn awaits_restart() -> bool {
-        let modified = |path| fs::metadata(path).and_then(|file| file.modified()).ok();
-        modified(CHANGED_FILE).zip(modified(PID_FILE)).is_some_and(|(changed, started)| changed > started)
+        let modified = |path: &Path| fs::metadata(path).and_then(|file| file.modified()).ok();
+        let Some(changed) = modified(Path::new(CHANGED_FILE)) else { return false };
+        let pid_file = dockerd_process::option("--pidfile").unwrap_or_else(|| PID_FILE.into());
+        modified(&pid_file).is_some_and(|started| changed > started)
     }
 
     /// Compares the settings that were written here with this host's DNS server, and with the running dockerd.
@@ -204,7 +238,7 @@ impl DockerDns {
                 code: ProblemCode::DockerRestart.into(),
                 what: "dockerd still gives containers its earlier DNS settings".to_owned(),
                 why: format!("it was started before `overlayctl plugin docker` changed {file}"),
-                next: "run `systemctl restart docker`".to_owned(),
+                next: format!("run `{}`", self.restart_command()),
             }
         } else if let Some(domain) = first_of("dns-search") {
             Problem {
@@ -220,7 +254,10 @@ impl DockerDns {
     }
 
     fn mark_changed(&self) {
-        if self.file == Path::new(DAEMON_JSON) {
+        // The snap's directory has two names, and the file itself may just have been removed.
+        let resolved = |file: &Path| Some(fs::canonicalize(file.parent()?).ok()?.join(file.file_name()?));
+        let in_use = Self::of_host().file;
+        if self.file == in_use || resolved(&self.file).is_some_and(|file| Some(file) == resolved(&in_use)) {
             // Without the directory no dockerd is running.
             let _ = fs::write(CHANGED_FILE, "\n");
         }

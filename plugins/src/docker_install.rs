@@ -1,4 +1,4 @@
-//! Enables and disables the Docker plugin through its systemd socket unit.
+//! Enables and disables the Docker plugin through its systemd socket unit, or its OpenRC service.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use overlay_control::{ApiError, Code};
 
 use crate::docker::firewall;
+use crate::service_manager::ServiceManager;
 
 /// The program's file name.
 pub const PROGRAM: &str = "overlay-docker";
@@ -13,6 +14,9 @@ pub const PROGRAM: &str = "overlay-docker";
 pub const SOCKET_UNIT: &str = "overlay-docker.socket";
 /// The unit that the socket starts.
 pub const SERVICE_UNIT: &str = "overlay-docker.service";
+/// The service under OpenRC, and the link that starts it at boot.
+const OPENRC_SCRIPT: &str = "/etc/init.d/overlay-docker";
+const OPENRC_LINK: &str = "/etc/runlevels/default/overlay-docker";
 /// The directories that may contain units.
 const UNIT_DIRS: [&str; 3] = ["/etc/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"];
 
@@ -24,25 +28,35 @@ pub struct DockerInstall {
 }
 
 impl DockerInstall {
-    /// Makes systemd hold the plugin's socket, now and at every boot, before dockerd starts. Safe to repeat. Returns
+    /// Makes the service manager open the plugin's socket, now and at every boot, before dockerd starts. Safe to repeat. Returns
     /// one line per change.
     ///
     /// # Errors
-    /// When the program or its units are missing, or systemd refuses.
+    /// When the program or its services are missing, or the service manager refuses.
     pub fn install(&self) -> Result<Vec<String>, ApiError> {
         if !self.program.is_file() {
             let why = format!("{} does not exist", self.program.display());
             return Err(missing(&format!("the program {PROGRAM}"), &why));
         }
-        if let Some(unit) = [SOCKET_UNIT, SERVICE_UNIT].into_iter().find(|unit| !has_unit(unit)) {
-            return Err(missing(&format!("the unit {unit}"), "it is in none of systemd's directories"));
-        }
+        let manager = ServiceManager::of_host();
+        check_services(manager)?;
         if Self::is_installed() {
             return Ok(Vec::new());
         }
-        systemctl(&["enable", "--now", SOCKET_UNIT])?;
+
+        let service = match manager {
+            ServiceManager::Systemd => {
+                run(&["systemctl", "enable", "--now", SOCKET_UNIT])?;
+                SOCKET_UNIT
+            }
+            ServiceManager::OpenRc => {
+                run(&["rc-update", "add", PROGRAM, "default"])?;
+                run(&["rc-service", PROGRAM, "start"])?;
+                PROGRAM
+            }
+        };
         Ok(vec![
-            format!("{SOCKET_UNIT} is on: Docker has the driver `overlayd`"),
+            format!("{service} is on: Docker has the driver `overlayd`"),
             "next: docker network create -d overlayd --ipam-driver overlayd NAME".to_owned(),
         ])
     }
@@ -50,20 +64,34 @@ impl DockerInstall {
     /// Whether the plugin is on, now and at every boot.
     #[must_use]
     pub fn is_installed() -> bool {
-        asks("is-enabled") && asks("is-active")
+        let manager = ServiceManager::of_host();
+        is_enabled(manager) && is_running(manager)
     }
 
     /// Disables the plugin. Networks that use it remain, but do not work until it is enabled again. Returns one line
     /// per change.
     ///
     /// # Errors
-    /// When systemd refuses.
+    /// When the service manager refuses.
     pub fn remove(&self) -> Result<Vec<String>, ApiError> {
         let mut changes = Vec::new();
-        if has_unit(SOCKET_UNIT) && (asks("is-enabled") || asks("is-active")) {
-            systemctl(&["disable", "--now", SOCKET_UNIT])?;
-            systemctl(&["stop", SERVICE_UNIT])?;
-            changes.push(format!("{SOCKET_UNIT} is off"));
+        let manager = ServiceManager::of_host();
+        if check_services(manager).is_ok() && (is_enabled(manager) || is_running(manager)) {
+            let service = match manager {
+                ServiceManager::Systemd => {
+                    run(&["systemctl", "disable", "--now", SOCKET_UNIT])?;
+                    run(&["systemctl", "stop", SERVICE_UNIT])?;
+                    SOCKET_UNIT
+                }
+                ServiceManager::OpenRc => {
+                    run(&["rc-service", PROGRAM, "stop"])?;
+                    if is_enabled(manager) {
+                        run(&["rc-update", "delete", PROGRAM, "default"])?;
+                    }
+                    PROGRAM
+                }
+            };
+            changes.push(format!("{service} is off"));
         }
         if firewall::withdraw() > 0 {
             changes.push("the rules in DOCKER-USER are removed".to_owned());
@@ -72,23 +100,39 @@ impl DockerInstall {
     }
 }
 
-fn has_unit(name: &str) -> bool {
-    UNIT_DIRS.iter().any(|directory| Path::new(directory).join(name).is_file())
+fn check_services(manager: ServiceManager) -> Result<(), ApiError> {
+    let has_unit = |name: &&str| UNIT_DIRS.iter().any(|directory| Path::new(directory).join(name).is_file());
+    match manager {
+        ServiceManager::Systemd => match [SOCKET_UNIT, SERVICE_UNIT].into_iter().find(|unit| !has_unit(unit)) {
+            Some(unit) => Err(missing(&format!("the unit {unit}"), "it is in none of systemd's directories")),
+            None => Ok(()),
+        },
+        ServiceManager::OpenRc if Path::new(OPENRC_SCRIPT).is_file() => Ok(()),
+        ServiceManager::OpenRc => Err(missing(OPENRC_SCRIPT, "only the tarball has the services for OpenRC")),
+    }
 }
 
-fn asks(verb: &str) -> bool {
-    let mut command = Command::new("systemctl");
-    command.args([verb, "--quiet", SOCKET_UNIT]).stdin(Stdio::null()).stderr(Stdio::null());
-    command.status().is_ok_and(|status| status.success())
+fn is_enabled(manager: ServiceManager) -> bool {
+    match manager {
+        ServiceManager::Systemd => run(&["systemctl", "is-enabled", "--quiet", SOCKET_UNIT]).is_ok(),
+        ServiceManager::OpenRc => Path::new(OPENRC_LINK).exists(),
+    }
 }
 
-fn systemctl(words: &[&str]) -> Result<(), ApiError> {
-    let text = format!("systemctl {}", words.join(" "));
+fn is_running(manager: ServiceManager) -> bool {
+    match manager {
+        ServiceManager::Systemd => run(&["systemctl", "is-active", "--quiet", SOCKET_UNIT]).is_ok(),
+        ServiceManager::OpenRc => run(&["rc-service", PROGRAM, "status"]).is_ok(),
+    }
+}
+
+fn run(words: &[&str]) -> Result<(), ApiError> {
     let failed = |why: String| {
-        let next = format!("run as root on a host with systemd, or start `{PROGRAM}` before dockerd yourself");
-        ApiError::new(Code::Io, format!("`{text}` failed"), why, next)
+        let next =
+            format!("run as root on a host with systemd or OpenRC, or start `{PROGRAM}` before dockerd yourself");
+        ApiError::new(Code::Io, format!("`{}` failed", words.join(" ")), why, next)
     };
-    let output = Command::new("systemctl").args(words).stdin(Stdio::null()).output();
+    let output = Command::new(words[0]).args(&words[1..]).stdin(Stdio::null()).output();
     let output = output.map_err(|error| failed(error.to_string()))?;
     if output.status.success() {
         return Ok(());

@@ -17,6 +17,7 @@ mod dns_names;
 pub mod docker;
 pub mod docker_dns;
 pub mod docker_install;
+mod dockerd_process;
 #[cfg(test)]
 mod double;
 mod foreign_guards;
@@ -28,6 +29,7 @@ mod lead;
 mod link;
 mod netlink;
 pub mod podman;
+pub mod service_manager;
 mod service_words;
 
 pub use answer::Answer;

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::DOCKER_SOCKET;
+use crate::docker_dns::DockerDns;
 use crate::implied_service::{Origin, ServiceDefaults, tcp_ports};
 
 /// Signals that images name, with their numbers.
@@ -41,6 +42,7 @@ pub struct Dockerd {
     /// Whether a connection would start dockerd, and when that was checked.
     asleep: Mutex<Option<(bool, Instant)>>,
     layout: Mutex<Option<Layout>>,
+    settings: Mutex<Option<DockerDns>>,
 }
 
 /// The facts that decide where dockerd keeps a container's files.
@@ -115,7 +117,12 @@ impl Dockerd {
     /// Creates a client for the API at this socket.
     #[must_use]
     pub fn at(socket: &Path) -> Self {
-        Self { socket: socket.to_owned(), asleep: Mutex::new(None), layout: Mutex::new(None) }
+        Self {
+            socket: socket.to_owned(),
+            asleep: Mutex::new(None),
+            layout: Mutex::new(None),
+            settings: Mutex::new(None),
+        }
     }
 
     /// A network; `None` when dockerd has none of that id.
@@ -151,7 +158,13 @@ impl Dockerd {
         Ok(known.insert(layout).clone())
     }
 
+    /// Its configuration file. Finding that reads all of `/proc`, so the answer is kept as long as the layout.
+    pub(super) fn settings(&self) -> DockerDns {
+        self.settings.lock().get_or_insert_with(DockerDns::of_host).clone()
+    }
+
     pub(super) fn forget_layout(&self) {
+        *self.settings.lock() = None;
         *self.layout.lock() = None;
     }
 

@@ -19,7 +19,6 @@ use super::member::Member;
 use super::refusal::Refusal;
 use super::state::Network;
 use crate::container_labels::leave_out_image;
-use crate::docker_dns::{DAEMON_JSON, DockerDns};
 
 const INTERVAL: Duration = Duration::from_secs(3);
 /// The interval while the daemon does not answer.
@@ -82,7 +81,7 @@ impl Driver {
         }
 
         let mut daemon = self.daemon(&Deadline::for_attempt())?;
-        let settings = DockerDns { file: DAEMON_JSON.into() };
+        let settings = self.dockerd.settings();
         let mut problems = Vec::from_iter(settings.problem(&dns));
         let book = daemon.addresses()?;
         firewall::set_device(&book.interface);
@@ -187,7 +186,7 @@ impl Driver {
             code: ProblemCode::DockerDns.into(),
             what: format!("these containers find no names of other hosts: {names}"),
             why: format!(
-                "the plugin cannot take their queries in {sandbox}: {cause}; it needs CAP_SYS_ADMIN, dockerd's mounts and Linux 5.12"
+                "the plugin cannot take their queries in {sandbox}: {cause}; it needs CAP_SYS_ADMIN, CAP_SYS_PTRACE and Linux 5.12"
             ),
             next: "run `overlayctl plugin docker install --dns`, and restart Docker".to_owned(),
         })

@@ -42,6 +42,7 @@ use std::sync::Arc;
 use listenfd::ListenFd;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+pub use dns::lacks_owned_tables;
 pub use dockerd::Dockerd;
 pub use driver::Driver;
 pub use hostile::{check_answer, check_call};

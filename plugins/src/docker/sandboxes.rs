@@ -19,6 +19,7 @@ use super::beside::{Installed, Way};
 use super::dns::{self, Asker, Listeners, Overlay, StoredListeners};
 use super::state::State;
 use crate::attach::Namespace;
+use crate::dockerd_process;
 use crate::netlink::{Change, Kernel, MAIN_TABLE, Route};
 
 /// Before Docker 28, the namespace appears after the join. dockerd then needs tens of milliseconds more to start the container.
@@ -139,7 +140,7 @@ impl Sandboxes {
     }
 
     fn enter(&self, runtime: &Handle, path: &str, links: &[Link], stored: Option<Listeners>) -> io::Result<Entered> {
-        let namespace = Namespace::named(path);
+        let namespace = Namespace::named(&dockerd_process::mounted_namespace(path).to_string_lossy());
         let entered = namespace.enter(|| {
             let _context = runtime.enter();
             let listeners = stored.map_or_else(|| Listeners::open(path), Ok)?;

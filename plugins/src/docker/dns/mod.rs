@@ -10,4 +10,5 @@ mod redirect;
 mod relay;
 
 pub(super) use listeners::{Listeners, StoredListeners};
+pub use redirect::lacks_owned_tables;
 pub(super) use relay::{Asker, Overlay, Server, start};

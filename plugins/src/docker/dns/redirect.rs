@@ -2,6 +2,9 @@
 //!
 //! It rewrites ports without connection tracking, and the kernel removes it when its netlink socket is closed. So without the plugin the
 //! very next query reaches Docker's resolver again, also from a client that keeps its socket. That needs Linux 5.12.
+//!
+//! Newer kernels forbid rewriting inside a user namespace, as with `userns-remap` or in LXC. There the table uses NAT, and a client that
+//! keeps its socket must wait for the tracked flow to end.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -17,6 +20,7 @@ pub(super) const EXEMPT: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 12);
 const TABLE: &[u8] = b"overlayd-dns\0";
 const CHAIN: &[u8] = b"output\0";
 const NFT_TABLE_F_OWNER: i32 = 2;
+const NFT_NAT_DNAT: i32 = 1;
 const REGISTER: [u8; 4] = libc::NFT_REG_1.to_be_bytes();
 
 /// The place of a field in a packet.
@@ -36,32 +40,76 @@ const TCP_CHECKSUM: Field = Field { offset: 16, ..SOURCE_PORT };
 
 /// Installs the table in this thread's network namespace, and returns the socket that owns it.
 pub(super) fn install(udp_port: u16, tcp_port: u16) -> io::Result<OwnedFd> {
-    let hook = numbered(&[&libc::NF_INET_LOCAL_OUT.to_be_bytes(), &libc::NF_IP_PRI_RAW.to_be_bytes()]);
-    let mut requests = vec![
-        request(libc::NFT_MSG_NEWTABLE, &[TABLE, &NFT_TABLE_F_OWNER.to_be_bytes()]),
-        request(libc::NFT_MSG_NEWCHAIN, &[TABLE, UNSET, CHAIN, &hook]),
-    ];
+    match load(&rewriting_chain(udp_port, tcp_port)) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => load(&nat_chain(udp_port, tcp_port)),
+        outcome => outcome,
+    }
+}
+
+/// Whether the kernel refuses tables with an owner, by which the plugin takes a container's queries. Trying changes nothing.
+#[must_use]
+pub fn lacks_owned_tables() -> bool {
+    let outcome = Client::open(libc::NETLINK_NETFILTER).and_then(|client| client.rehearse(&[owned_table()]));
+    outcome.is_err_and(|error| matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EOPNOTSUPP)))
+}
+
+fn owned_table() -> Request {
+    request(libc::NFT_MSG_NEWTABLE, &[TABLE, &NFT_TABLE_F_OWNER.to_be_bytes()])
+}
+
+fn load(table: &[Request]) -> io::Result<OwnedFd> {
+    let owner = Client::open(libc::NETLINK_NETFILTER)?;
+    owner.transact(table)?;
+    owner.as_fd().try_clone_to_owned()
+}
+
+fn rewriting_chain(udp_port: u16, tcp_port: u16) -> Vec<Request> {
+    let mut requests = table_with_chain(b"filter\0", libc::NF_IP_PRI_RAW);
     for (protocol, checksum, port) in
         [(libc::IPPROTO_UDP, UDP_CHECKSUM, udp_port), (libc::IPPROTO_TCP, TCP_CHECKSUM, tcp_port)]
     {
-        let queries = [
-            compare(DESTINATION, libc::NFT_CMP_EQ, &RESOLVER.ip().octets()),
-            compare(SOURCE, libc::NFT_CMP_NEQ, &EXEMPT.octets()),
-            compare(PROTOCOL, libc::NFT_CMP_EQ, &[protocol as u8]),
-            replace_port(DESTINATION_PORT, RESOLVER.port(), port, checksum),
-        ];
-        let responses = [
+        requests.push(rule(&[to_resolver(protocol), replace_port(DESTINATION_PORT, RESOLVER.port(), port, checksum)]));
+        requests.push(rule(&[
             compare(SOURCE, libc::NFT_CMP_EQ, &RESOLVER.ip().octets()),
             compare(PROTOCOL, libc::NFT_CMP_EQ, &[protocol as u8]),
             replace_port(SOURCE_PORT, port, RESOLVER.port(), checksum),
-        ];
-        for rule in [queries.concat(), responses.concat()] {
-            requests.push(request(libc::NFT_MSG_NEWRULE, &[TABLE, CHAIN, UNSET, &rule]));
-        }
+        ]));
     }
-    let owner = Client::open(libc::NETLINK_NETFILTER)?;
-    owner.transact(&requests)?;
-    owner.as_fd().try_clone_to_owned()
+    requests
+}
+
+/// The first translation of a flow wins, so this chain comes just before Docker's.
+fn nat_chain(udp_port: u16, tcp_port: u16) -> Vec<Request> {
+    let mut requests = table_with_chain(b"nat\0", libc::NF_IP_PRI_NAT_DST - 1);
+    let [kind, family] = [NFT_NAT_DNAT, libc::NFPROTO_IPV4].map(i32::to_be_bytes);
+    for (protocol, port) in [(libc::IPPROTO_UDP, udp_port), (libc::IPPROTO_TCP, tcp_port)] {
+        requests.push(rule(&[
+            to_resolver(protocol),
+            compare(DESTINATION_PORT, libc::NFT_CMP_EQ, &RESOLVER.port().to_be_bytes()),
+            expression(c"immediate", &[&REGISTER, &numbered(&[&port.to_be_bytes()])]),
+            expression(c"nat", &[&kind, &family, UNSET, UNSET, &REGISTER]),
+        ]));
+    }
+    requests
+}
+
+fn table_with_chain(kind: &[u8], priority: i32) -> Vec<Request> {
+    let hook = numbered(&[&libc::NF_INET_LOCAL_OUT.to_be_bytes(), &priority.to_be_bytes()]);
+    vec![owned_table(), request(libc::NFT_MSG_NEWCHAIN, &[TABLE, UNSET, CHAIN, &hook, UNSET, UNSET, kind])]
+}
+
+fn rule(expressions: &[Vec<u8>]) -> Request {
+    request(libc::NFT_MSG_NEWRULE, &[TABLE, CHAIN, UNSET, &expressions.concat()])
+}
+
+/// Matches the container's own packets to the resolver's address.
+fn to_resolver(protocol: i32) -> Vec<u8> {
+    [
+        compare(DESTINATION, libc::NFT_CMP_EQ, &RESOLVER.ip().octets()),
+        compare(SOURCE, libc::NFT_CMP_NEQ, &EXEMPT.octets()),
+        compare(PROTOCOL, libc::NFT_CMP_EQ, &[protocol as u8]),
+    ]
+    .concat()
 }
 
 /// An attribute that [`numbered`] leaves out.
