@@ -19,14 +19,14 @@ use crate::proposal::{Proposal, Review};
 /// Hosts by their names.
 pub type Hosts = BTreeMap<String, Host>;
 
-/// Returns the members with these certificates. Kubernetes decides about its nodes, so they are left out.
+/// Returns the members with these certificates. Short-lived hosts are left out, and so are nodes, which Kubernetes decides about.
 #[must_use]
 pub fn members<'a>(certificates: impl IntoIterator<Item = &'a Certificate>, pool: &[Prefix]) -> Hosts {
     let mut hosts = Hosts::new();
     for certificate in certificates {
         // A host that has picked a former member's name does not get that one's place in the file either.
         let has_name = key_named(Kind::HOST, &certificate.name).is_ok() && !certificate.is_name_withheld();
-        if !has_name || certificate.labels.contains_key(NODE_LABEL) {
+        if !has_name || certificate.labels.contains_key(NODE_LABEL) || certificate.ephemeral_timeout().is_some() {
             continue;
         }
 

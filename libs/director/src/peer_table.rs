@@ -1,12 +1,15 @@
-//! Every peer that this run has known, each with its index in the packet path.
+//! Every peer that this run has known, each with its index in the packet path. Only short-lived hosts give theirs back.
 
-use std::collections::HashSet;
+use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
 use dashmap::DashMap;
 use overlay_forwarder::peers::{Peer, PeerKind};
 use overlay_wire::{HostId, PeerIndex};
 use parking_lot::Mutex;
+
+/// The retired indexes that wait before one is used again. By then no packet, flow or table names it any more.
+const RESTING_INDEXES: usize = 1024;
 
 /// The peers, by kind and by index.
 #[derive(Debug, Default)]
@@ -20,6 +23,8 @@ struct PeerOrder {
     all: Vec<Arc<Peer>>,
     /// The receiver indexes that are taken.
     receivers: HashSet<u32>,
+    /// The indexes of retired peers, oldest first.
+    retired: VecDeque<PeerIndex>,
 }
 
 impl PeerTable {
@@ -29,7 +34,8 @@ impl PeerTable {
             return Arc::clone(peer.value());
         }
         let mut order = self.order.lock();
-        let index = PeerIndex(order.all.len() as u32);
+        let reused = if order.retired.len() > RESTING_INDEXES { order.retired.pop_front() } else { None };
+        let index = reused.unwrap_or(PeerIndex(order.all.len() as u32));
         let receiver = loop {
             let candidate = random() >> 8;
             if order.receivers.insert(candidate) {
@@ -37,9 +43,21 @@ impl PeerTable {
             }
         };
         let peer = Arc::new(Peer::new(index, kind.clone(), name.to_owned(), receiver));
-        order.all.push(Arc::clone(&peer));
+        if reused.is_some() {
+            let former = std::mem::replace(&mut order.all[index.0 as usize], Arc::clone(&peer));
+            order.receivers.remove(&former.receiver);
+        } else {
+            order.all.push(Arc::clone(&peer));
+        }
         self.peers.insert(kind.clone(), Arc::clone(&peer));
         peer
+    }
+
+    /// Forgets a member that does not come back.
+    pub fn retire(&self, host: HostId) {
+        if let Some((_, peer)) = self.peers.remove(&PeerKind::Member(host)) {
+            self.order.lock().retired.push_back(peer.index);
+        }
     }
 
     /// Keeps new peers from getting a predecessor's receiver indexes, so that each process recognises its own datagrams.
@@ -63,5 +81,22 @@ impl PeerTable {
     #[must_use]
     pub fn all_peers(&self) -> Vec<Arc<Peer>> {
         self.order.lock().all.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retired_members_do_not_add_up() {
+        let table = PeerTable::default();
+        for number in 0..5_000_u32 {
+            let host = HostId(u128::from(number).to_be_bytes());
+            let peer = table.peer(&PeerKind::Member(host), "ci", || number << 8);
+            assert!(Arc::ptr_eq(&table.all_peers()[peer.index.0 as usize], &peer));
+            table.retire(host);
+        }
+        assert_eq!(table.all_peers().len(), RESTING_INDEXES + 1);
     }
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use overlay_wire::HostId;
 use overlay_wire::gossip::envelope::{IntroduceAckContent, IntroduceContent, introduce_ack_header, introduce_header};
 use overlay_wire::gossip::presence::PresenceQuestion;
-use overlay_wire::gossip::{RecordKey, RecordKind};
+use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 use overlay_wire::relay::StreamId;
 use rand_core::RngCore as _;
 use x25519_dalek::{PublicKey, StaticSecret};
@@ -211,8 +211,14 @@ impl Contacts {
 
     /// Sends the answer to an INTRODUCE.
     pub(super) fn answer_introduce(&self, transport: &mut Transport, store: &Store, introducer: &Introducer) {
+        if let Some(record) = store.get(&record_key(self.local.host)) {
+            self.answer_with(transport, introducer, record.clone());
+        }
+    }
+
+    /// The same with another record: that of the authority which has removed the sender.
+    pub(super) fn answer_with(&self, transport: &mut Transport, introducer: &Introducer, record: Record) {
         let &Introducer { host, from: to, ref ephemeral, nonce, ref keys, .. } = introducer;
-        let Some(record) = store.get(&record_key(self.local.host)).cloned() else { return };
         let Some(box_shared) = diffie_hellman(&self.local.box_secret, &PublicKey::from(*ephemeral)) else { return };
         let box_key = self.local.box_public.to_bytes();
         let transcript = AckTranscript {
@@ -275,7 +281,8 @@ impl Contacts {
         };
         let bytes = sealed.open(&pending.keys.ack_key(&transcript, &box_shared))?;
         let content = IntroduceAckContent::decode(&bytes).ok()?;
-        let is_theirs = content.record.key == record_key(host) && content.nonce == pending.nonce;
+        let is_expected = content.record.key == record_key(host) || content.record.key.kind == RecordKind::AUTHORITY;
+        let is_theirs = is_expected && content.nonce == pending.nonce;
         is_theirs.then_some((content, pending.sent))
     }
 }

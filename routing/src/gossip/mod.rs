@@ -18,6 +18,7 @@ use rand_chacha::ChaCha20Rng;
 use rand_core::SeedableRng as _;
 use x25519_dalek::StaticSecret;
 
+mod absences;
 mod bypass;
 mod bypass_state;
 mod check;
@@ -75,6 +76,7 @@ pub use crate::cluster::{MAX_MEMBERS, cluster_id};
 pub use crate::policy::ClusterPolicy;
 pub use crate::rib::ForeignPrefixes;
 pub use crate::transmit::Transmit;
+pub use absences::{Absences, Overdue};
 pub use bypass_state::Bypass;
 pub use config::{GossipConfig, GossipError, OwnHost, StaticMember};
 pub use coordinator::Shortfalls;

@@ -6,6 +6,7 @@ mod check;
 mod cluster;
 mod definitions;
 mod documents;
+mod ephemeral;
 mod forgery;
 mod identities;
 mod issuers;

@@ -1,7 +1,7 @@
 //! Which authorities are trusted, which hosts are revoked, and which certificates are currently valid.
 //!
 //! Trust is a pure fold over the pinned keys and the authorities' own statements. An authority names its successor, and
-//! from then on both are trusted; only a successor can retire its predecessors. The set of revocations only grows.
+//! from then on both are trusted; only a successor can retire its predecessors. The sets of revoked and of removed hosts only grow.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 use overlay_wire::membership::authority::KEYS_SHARD;
 use overlay_wire::membership::certificate::decode_certificate_body;
-use overlay_wire::membership::{AuthorityBody, CaId, Rights, SignedCertificate};
+use overlay_wire::membership::{AuthorityBody, CaId, Rights, SerialRanges, SignedCertificate};
 
 use super::config::GossipError;
 use super::local::LocalHost;
@@ -50,6 +50,8 @@ pub(super) struct Trust {
     /// Derived: the authorities that a trusted one has succeeded. Only their statement about keys is kept.
     retired: BTreeSet<CaId>,
     revoked: BTreeSet<HostId>,
+    /// The short-lived hosts that were removed.
+    removed: SerialRanges,
     /// The wall clock as last set, and when that was.
     unix: Option<(u64, Instant)>,
     certificate: Option<SignedCertificate>,
@@ -69,6 +71,7 @@ impl Trust {
             trusted: Vec::new(),
             retired: BTreeSet::new(),
             revoked: BTreeSet::new(),
+            removed: SerialRanges::default(),
             unix: None,
             certificate: None,
             standing: Standing::default(),
@@ -84,6 +87,22 @@ impl Trust {
 
     pub(super) fn revoked(&self) -> &BTreeSet<HostId> {
         &self.revoked
+    }
+
+    /// Whether a certificate is of a short-lived host that was removed.
+    pub(super) fn is_removed(&self, signed: &SignedCertificate) -> bool {
+        self.removed.removes(&signed.certificate)
+    }
+
+    /// The record that tells a short-lived host of its removal.
+    pub(super) fn proof_of_removal(&self, store: &Store, certificate: &Record) -> Option<Record> {
+        let signed = decode_certificate_body(&certificate.body).ok().filter(|signed| self.is_removed(signed))?;
+        self.verify(&signed).ok().filter(|identity| identity.host_id() == certificate.key.owner)?;
+
+        let removes = |record: &&Record| matches!(AuthorityBody::decode(&record.body), Ok(AuthorityBody::Removed(ranges)) if ranges.removes(&signed.certificate));
+        // The host may have slept through a rotation, so the authority that it knows comes first.
+        let mut owners = std::iter::once(signed.certificate.ca.as_owner()).chain(self.authorities());
+        owners.find_map(|owner| store.of_kind(owner, RecordKind::AUTHORITY).find(removes)).cloned()
     }
 
     /// This host's certificate.
@@ -174,7 +193,7 @@ impl Trust {
         let owner = record.key.owner;
         let key = match (self.key_of(owner), &body) {
             (Some(key), AuthorityBody::Keys { key: said, .. }) if key.as_bytes() == said => key,
-            (Some(key), AuthorityBody::Revoked(_)) => key,
+            (Some(key), AuthorityBody::Revoked(_) | AuthorityBody::Removed(_)) => key,
             // A retired authority can only point hosts with no newer information to its successor.
             (None, AuthorityBody::Keys { key: said, .. }) if self.retired.contains(&CaId(owner.0)) => {
                 match IdentityPublic::from_bytes(said) {
@@ -191,6 +210,7 @@ impl Trust {
     pub(super) fn refresh(&mut self, store: &mut Store) -> bool {
         let mut statements = BTreeMap::new();
         let mut revoked: Vec<(HostId, Vec<HostId>)> = Vec::new();
+        let mut removed = Vec::new();
         for record in store.iter().filter(|record| record.key.kind == RecordKind::AUTHORITY) {
             match AuthorityBody::decode(&record.body) {
                 Ok(AuthorityBody::Keys { successor, retired, .. }) => {
@@ -198,17 +218,24 @@ impl Trust {
                     statements.insert(CaId(record.key.owner.0), (successor, retired));
                 }
                 Ok(AuthorityBody::Revoked(hosts)) => revoked.push((record.key.owner, hosts)),
+                Ok(AuthorityBody::Removed(ranges)) => removed.push((record.key.owner, ranges)),
                 Err(_) => {}
             }
         }
         let (trusted, retired) = fold(&self.pinned, &statements);
         let before = self.revoked.len();
-        for (owner, hosts) in revoked {
-            if trusted.iter().any(|key| ca_id(key).as_owner() == owner) {
-                self.revoked.extend(hosts);
-            }
+        let is_trusted = |owner: HostId| trusted.iter().any(|key| ca_id(key).as_owner() == owner);
+        self.revoked.extend(revoked.into_iter().filter(|(owner, _)| is_trusted(*owner)).flat_map(|(_, hosts)| hosts));
+
+        removed.retain(|(owner, ranges)| is_trusted(*owner) && !self.removed.covers(ranges));
+        removed.iter().for_each(|(_, ranges)| self.removed.merge(ranges));
+        // For this host itself, a removal is like a revocation.
+        if self.certificate.as_ref().is_some_and(|own| self.is_removed(own)) {
+            self.revoked.insert(self.local.host);
         }
-        let changed = before != self.revoked.len() || trusted != self.trusted || retired != self.retired;
+
+        let changed =
+            before != self.revoked.len() || !removed.is_empty() || trusted != self.trusted || retired != self.retired;
         if !changed {
             return false;
         }
@@ -220,12 +247,14 @@ impl Trust {
         true
     }
 
-    /// The members that are revoked, or whose authority is no longer trusted.
+    /// The members that are revoked or removed, or whose authority is no longer trusted.
     pub(super) fn excluded_members(&self, peers: &Peers) -> Vec<HostId> {
         let is_out = |host: HostId, authority: &Authority| {
             let by_authority = match authority {
                 Authority::Static => false,
-                Authority::Certificate(held) => self.key_of(held.certificate.ca.as_owner()).is_none(),
+                Authority::Certificate(held) => {
+                    self.key_of(held.certificate.ca.as_owner()).is_none() || self.is_removed(held)
+                }
             };
             by_authority || self.revoked.contains(&host)
         };

@@ -260,6 +260,11 @@ pub enum GossipEvent {
         /// The host.
         host: HostId,
     },
+    /// A short-lived member was removed. [`Self::MemberRevoked`] follows at once.
+    EphemeralRemoved {
+        /// The member.
+        host: HostId,
+    },
     /// This host was revoked. The other members ignore it permanently.
     OwnIdentityRevoked,
     /// A member's certificate expired or became valid again.
@@ -404,6 +409,12 @@ pub struct MemberView {
 }
 
 impl MemberView {
+    /// The silence after which it is removed, if it is short-lived.
+    #[must_use]
+    pub fn ephemeral_timeout(&self) -> Option<Duration> {
+        self.authority.certificate()?.certificate.ephemeral_timeout().filter(|_| !self.authority.has(Rights::ISSUER))
+    }
+
     /// Whether it is known to run a release without this feature.
     #[must_use]
     pub fn lacks(&self, feature: u64) -> bool {

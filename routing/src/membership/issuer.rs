@@ -5,6 +5,7 @@
 //! handed out twice, whatever happens between the two steps.
 
 mod authority;
+mod ephemeral;
 mod heard;
 mod join;
 mod ledger;
@@ -20,7 +21,9 @@ use overlay_wire::gossip::codec::Reader;
 use overlay_wire::gossip::names::is_label;
 use overlay_wire::membership::certificate::MAX_PREFIX_COUNT;
 use overlay_wire::membership::join::MAX_ISSUER_ENDPOINTS;
-use overlay_wire::membership::{CaId, Certificate, ClusterSettings, Serial, SignedCertificate, TokenId};
+use overlay_wire::membership::{
+    CaId, Certificate, ClusterSettings, EPHEMERAL_LABEL, Serial, SignedCertificate, TokenId,
+};
 use overlay_wire::{HostId, Prefix};
 use zeroize::Zeroizing;
 
@@ -480,12 +483,15 @@ impl Issuer {
         let in_force = self.heard.certificates.iter().find(|(member, _)| *member == host).map(|(_, held)| held);
         let replaced = in_force.or(next.issued.get(&host)).map(|held| &held.certificate);
         let (not_before, not_after) = self.validity(replaced, unix_now);
+        // Removals span the serials of lasting hosts, so a host that joins again as a short-lived one gets a new serial.
+        let is_ephemeral = request.labels.contains_key(EPHEMERAL_LABEL);
+        let earlier = next.issued.get(&host).map(|held| &held.certificate).filter(|_| !is_ephemeral);
         let certificate = Certificate {
             ca: self.ca.id(),
             identity: *identity.as_bytes(),
             name: name.to_owned(),
             serial,
-            admitted: next.issued.get(&host).map_or(serial, |held| held.certificate.admitted),
+            admitted: earlier.map_or(serial, |held| held.admitted),
             grants,
             max_prefixes: MAX_PREFIX_COUNT,
             labels: request.labels.clone(),

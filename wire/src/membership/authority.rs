@@ -6,6 +6,7 @@
 use crate::HostId;
 use crate::codec::{BODY_VERSION, BodyError, DecodeError, Reader};
 use crate::membership::certificate::CaId;
+use crate::membership::ephemeral::{FIRST_RANGE_CHUNK, SerialRanges};
 
 /// The most revoked hosts in one record.
 pub const REVOKED_PER_RECORD: usize = 63;
@@ -34,6 +35,8 @@ pub enum AuthorityBody {
     },
     /// Permanently revoked hosts, ascending; 1 to 63 of them.
     Revoked(Vec<HostId>),
+    /// Short-lived hosts that were removed; 1 to 32 ranges.
+    Removed(SerialRanges),
 }
 
 impl AuthorityBody {
@@ -61,6 +64,10 @@ impl AuthorityBody {
                 out.push(2);
                 out.push(hosts.len().min(255) as u8);
                 hosts.iter().for_each(|host| out.extend_from_slice(&host.0));
+            }
+            Self::Removed(ranges) => {
+                out.push(3);
+                ranges.encode(&mut out);
             }
         }
         Self::decode(&out)?;
@@ -110,6 +117,7 @@ impl AuthorityBody {
                 }
                 Self::Revoked(hosts)
             }
+            3 => Self::Removed(SerialRanges::decode(&mut reader)?),
             _ => return Err(DecodeError::Value { field: "statement" }),
         };
         reader.finish()?;
@@ -122,6 +130,7 @@ impl AuthorityBody {
         match self {
             Self::Keys { .. } => shard == KEYS_SHARD,
             Self::Revoked(_) => shard & 0xff != 0,
+            Self::Removed(_) => shard & 0xff >= FIRST_RANGE_CHUNK.into(),
         }
     }
 }

@@ -5,6 +5,7 @@
 pub mod authority;
 pub mod certificate;
 pub mod document;
+pub mod ephemeral;
 pub mod issuer;
 pub mod join;
 pub mod policy;
@@ -16,6 +17,7 @@ pub(crate) mod tests;
 pub use authority::{AuthorityBody, REVOKED_PER_RECORD, authority_shard};
 pub use certificate::{CaId, Certificate, Labels, Rights, Serial, SignedCertificate};
 pub use document::{DocumentError, PolicyDocument, PolicyMade, PolicyTrial, PreviousPolicy};
+pub use ephemeral::{EPHEMERAL_LABEL, SerialRanges};
 pub use issuer::IssuerBody;
 pub use join::{Admission, ClusterSettings, JoinAnswer, JoinContent, JoinRefusal, TokenId};
 pub use policy::{MAX_POLICY_BYTES, PolicyOutcome, PolicyShard, PolicyStatus};

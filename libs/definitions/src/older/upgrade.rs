@@ -29,6 +29,12 @@ pub fn has_warnings(release: &str) -> bool {
     ["0.1.", "0.2.", "0.3."].iter().any(|series| release.starts_with(series))
 }
 
+/// Whether a daemon of this release would keep short-lived hosts for ever.
+#[must_use]
+pub fn lacks_ephemeral_hosts(release: &str) -> bool {
+    has_warnings(release) || release.starts_with("0.4.")
+}
+
 /// Returns the warnings that concern a host.
 #[must_use]
 pub fn warnings(host: &UpgradedHost) -> Vec<String> {

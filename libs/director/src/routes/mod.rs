@@ -203,6 +203,7 @@ fn matters(event: &GossipEvent) -> bool {
         | GossipEvent::VerdictsReceived { .. }
         | GossipEvent::MemberAdded { .. }
         | GossipEvent::MemberRevoked { .. }
+        | GossipEvent::EphemeralRemoved { .. }
         | GossipEvent::StandingChanged { .. }
         | GossipEvent::CertificateRenewed { .. }
         | GossipEvent::TrustChanged => true,

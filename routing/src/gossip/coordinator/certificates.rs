@@ -164,6 +164,12 @@ impl Gossip {
         self.trust.revoked()
     }
 
+    /// Whether this host is short-lived and was removed. It then counts as revoked here.
+    #[must_use]
+    pub fn is_own_removed(&self) -> bool {
+        self.trust.certificate().is_some_and(|own| self.trust.is_removed(own))
+    }
+
     /// The records to save for the next start: HOST records and those about authorities, issuers, certificates and the
     /// policy.
     #[must_use]

@@ -6,7 +6,7 @@ use std::time::Instant;
 use overlay_wire::HostId;
 use overlay_wire::gossip::envelope::Envelope;
 use overlay_wire::gossip::message::DIGEST_BUCKETS;
-use overlay_wire::gossip::{Message, PlainStatus};
+use overlay_wire::gossip::{Message, PlainStatus, RecordKind};
 use overlay_wire::relay::{FROM_RELAY, HELLO, TO_RELAY};
 
 use crate::crypto::Sealed;
@@ -208,6 +208,9 @@ impl Gossip {
         };
         // The certificate comes first, because it makes an unknown host a member.
         if let Some(certificate) = content.certificate {
+            if let Some(proof) = self.trust.proof_of_removal(&self.store, &certificate) {
+                return self.contacts.answer_with(&mut self.transport, &introducer, proof);
+            }
             self.accept_record(certificate, now);
         }
         if !introducer.accept(&mut self.transport, now) {
@@ -239,8 +242,9 @@ impl Gossip {
         let Some((host, content, sent)) = self.contacts.open_ack(&mut self.transport, tag, box_key, sealed) else {
             return;
         };
+        let is_refusal = content.record.key.kind == RecordKind::AUTHORITY;
         self.accept_record(content.record, now);
-        let Some(peer) = self.transport.peers.get_mut(&host) else { return };
+        let Some(peer) = self.transport.peers.get_mut(&host).filter(|_| !is_refusal) else { return };
         // Accept one answer per INTRODUCE: a duplicate no longer finds a pending entry.
         peer.contact.pending.clear();
         if let stream @ Path::Bypass(_) = Path::of(from) {

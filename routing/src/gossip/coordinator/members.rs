@@ -113,7 +113,11 @@ impl Gossip {
     ) -> bool {
         let host = identity.host_id();
         let is_full = self.transport.peers.len() >= MAX_MEMBERS && !self.transport.peers.contains_key(&host);
-        if host == self.local.host || is_full || self.trust.revoked().contains(&host) {
+        if host == self.local.host
+            || is_full
+            || self.trust.revoked().contains(&host)
+            || self.trust.is_removed(&certificate)
+        {
             return false;
         }
         if let Some(peer) = self.transport.peers.get_mut(&host) {
@@ -201,6 +205,9 @@ impl Gossip {
         for host in self.trust.excluded_members(&self.transport.peers) {
             // Remove its routes immediately, however large the cluster is.
             self.tables.skip_pause(now);
+            if self.trust.certificate_of(&self.transport.peers, host).is_some_and(|held| self.trust.is_removed(held)) {
+                self.transport.outbox.emit(GossipEvent::EphemeralRemoved { host });
+            }
             self.remove_member(host);
             self.trust.forget(host);
             self.transport.outbox.emit(GossipEvent::MemberRevoked { host });

@@ -144,7 +144,8 @@ impl Issuer {
             }
             keep
         });
-        let is_unknown = self.follow_certificates(&mut next) | self.follow_revocations(&mut next);
+        let is_unknown =
+            self.follow_removals(&mut next) | self.follow_certificates(&mut next) | self.follow_revocations(&mut next);
         // Something was signed in this slot that the ledger lacks. That is proof too, unless another host signs in the same slot.
         let is_behind = self.is_behind || (is_unknown && self.twin().is_none() && self.importers().is_empty());
         let mut withdrawn = 0;
