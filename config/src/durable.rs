@@ -9,12 +9,64 @@ use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, renameat, unlinkat};
 use rustix::io::Errno;
 
 /// Whether another process owns the state files.
 static IS_FORBIDDEN: AtomicBool = AtomicBool::new(false);
+
+/// A replacement that takes so long is remembered.
+const SLOW_WRITE: Duration = Duration::from_secs(1);
+
+static WRITES: Mutex<Writes> = Mutex::new(Writes { started: Vec::new(), last_slow: None });
+
+struct Writes {
+    /// The start of each replacement that is under way.
+    started: Vec<Instant>,
+    last_slow: Option<(Instant, Duration)>,
+}
+
+/// A replacement that is under way.
+struct TimedWrite(Instant);
+
+impl TimedWrite {
+    fn start() -> Self {
+        let now = Instant::now();
+        writes().started.push(now);
+        Self(now)
+    }
+}
+
+impl Drop for TimedWrite {
+    fn drop(&mut self) {
+        let mut writes = writes();
+        if let Some(at) = writes.started.iter().position(|start| *start == self.0) {
+            writes.started.swap_remove(at);
+        }
+        if self.0.elapsed() >= SLOW_WRITE {
+            writes.last_slow = Some((Instant::now(), self.0.elapsed()));
+        }
+    }
+}
+
+fn writes() -> MutexGuard<'static, Writes> {
+    WRITES.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The age of the oldest replacement that is under way in this process.
+#[must_use]
+pub fn oldest_write() -> Option<Duration> {
+    writes().started.iter().min().map(Instant::elapsed)
+}
+
+/// The end and the duration of the last replacement that took a second or more.
+#[must_use]
+pub fn last_slow_write() -> Option<(Instant, Duration)> {
+    writes().last_slow
+}
 
 /// Makes every replacement in this process fail. During a take-over, only one of the two daemons may write.
 pub fn forbid_writes() {
@@ -55,6 +107,7 @@ impl Replacement<'_> {
         if are_writes_forbidden() {
             return Err(io::Error::new(io::ErrorKind::ResourceBusy, "it is written once the take-over has ended"));
         }
+        let _timed = TimedWrite::start();
         let write = || {
             // A file left by a crash could be a link that someone else planted, so never write through it.
             match unlinkat(directory, temporary, AtFlags::empty()) {

@@ -125,6 +125,8 @@ pub enum MembershipChange {
     RenewNow,
     /// Get the members' records that an issuer has to respect. Changes nothing.
     Hear(oneshot::Sender<overlay_routing::membership::ClusterState>),
+    /// Asks for the members as they are now. The published view does not follow each sign of life.
+    Members(oneshot::Sender<Vec<MemberView>>),
     /// Publish the version and state of this host's ledger.
     PublishIssuer(u64, IssuerBody),
     /// Publish the ids of this issuer's newest tokens.

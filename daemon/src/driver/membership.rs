@@ -98,13 +98,23 @@ pub(crate) struct MembershipLink {
     pub(super) must_save: bool,
     next_save: Instant,
     address_saves: TokenBucket,
+    /// The short-lived member whose removal was the last event.
+    removed: Option<HostId>,
 }
 
 impl MembershipLink {
     pub(crate) fn new(work: mpsc::Sender<Work>, keeper: watch::Sender<Option<SavedMembership>>) -> Self {
         let now = Instant::now();
         let address_saves = TokenBucket::full(ADDRESS_SAVES, now);
-        Self { work, keeper, has_unsaved_changes: false, must_save: false, next_save: now, address_saves }
+        Self {
+            work,
+            keeper,
+            has_unsaved_changes: false,
+            must_save: false,
+            next_save: now,
+            address_saves,
+            removed: None,
+        }
     }
 
     pub(super) fn saved(&self) -> watch::Ref<'_, Option<SavedMembership>> {
@@ -131,6 +141,10 @@ impl MembershipLink {
             MembershipChange::Reissued(certificate) => gossip.publish_reissued(&certificate, now),
             MembershipChange::Hear(answer) => {
                 let _ = answer.send(gossip.heard());
+                return false;
+            }
+            MembershipChange::Members(answer) => {
+                let _ = answer.send(gossip.members());
                 return false;
             }
             MembershipChange::Tokens(tokens) => {
@@ -164,6 +178,18 @@ impl MembershipLink {
                 let name = gossip.member(*host).map_or_else(|| host.to_string(), |member| member.name);
                 events.info("member-added", Some(&name), "its certificate is of a trusted authority");
                 self.has_unsaved_changes = true;
+            }
+            GossipEvent::EphemeralRemoved { host } => {
+                events.info("member-removed", Some(&name(host)), "it was short-lived, and an issuer has removed it");
+                cut_flows(*host, parts);
+                parts.peer_table.retire(*host);
+                self.removed = Some(*host);
+                self.must_save = true;
+            }
+            GossipEvent::MemberRevoked { host } if self.removed.take() == Some(*host) => {}
+            GossipEvent::OwnIdentityRevoked if gossip.is_own_removed() => {
+                events.warn("removed", None, "this short-lived host was removed: no member talks to it any more");
+                self.must_save = true;
             }
             GossipEvent::MemberRevoked { host } => {
                 events.warn("member-revoked", Some(&name(host)), "an authority revoked it: its sessions and flows are cut");
@@ -249,9 +275,13 @@ impl MembershipLink {
 
 /// Cuts the flows of a revoked member. Its session has gone with the rebuild.
 pub(super) fn cut_revoked(event: &GossipEvent, parts: &DriverParts) {
-    if let GossipEvent::MemberRevoked { host } = event
-        && let Some(peer) = parts.peer_table.member(*host)
-    {
+    if let GossipEvent::MemberRevoked { host } = event {
+        cut_flows(*host, parts);
+    }
+}
+
+fn cut_flows(host: HostId, parts: &DriverParts) {
+    if let Some(peer) = parts.peer_table.member(host) {
         parts.packet_path.offloader.take_over();
         let cut = parts.packet_path.conntrack.kill(&FlowSelector { peer: Some(peer.index), ..FlowSelector::default() });
         tracing::info!(peer = %peer.name, flows = cut, "flows cut");
@@ -263,6 +293,7 @@ pub(crate) fn publish(member_state: &MembershipState, gossip: &Gossip) {
     member_state.own_certificate.store(gossip.certificate().cloned().map(Arc::new));
     member_state.trusted.store(Arc::new(gossip.trusted().to_vec()));
     member_state.revoked.store(Arc::new(gossip.revoked().clone()));
+    member_state.is_removed.store(gossip.is_own_removed(), std::sync::atomic::Ordering::Relaxed);
     member_state.is_clock_suspect.store(gossip.is_clock_suspect(), std::sync::atomic::Ordering::Relaxed);
 }
 

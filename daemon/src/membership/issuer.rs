@@ -4,6 +4,7 @@
 //! queue. The task runs on every member, and refuses work unless the host is an issuer. On a Kubernetes node the state is lent, and is
 //! saved by the lender.
 
+mod ephemeral;
 mod follow;
 mod keys;
 mod lent;
@@ -49,6 +50,7 @@ use crate::process::clock::unix_now;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::settings::Settings;
+use ephemeral::EphemeralWatch;
 use lent::Custody;
 use rights::Transfers;
 
@@ -77,6 +79,7 @@ pub(crate) struct IssuerTask {
     /// The loan of the state, on a Kubernetes node.
     pub(crate) custody: Custody,
     pub(crate) transfers: Transfers,
+    pub(crate) ephemeral: EphemeralWatch,
 }
 
 /// One change is made at a time, so this is a bug.
@@ -136,8 +139,11 @@ impl IssuerTask {
                     self.follow().await;
                 }
             }
-            if let Some(work) = work {
-                self.take(work).await;
+            let has_caught_up = *news.borrow();
+            match work {
+                Some(work) => self.take(work).await,
+                None if self.issuer.is_some() && has_caught_up => self.watch_ephemeral_hosts().await,
+                None => {}
             }
         }
     }
@@ -471,6 +477,11 @@ impl IssuerTask {
                 let pending = self.trusted_issuer()?.revoke(host).map_err(|error| refused(&error))?;
                 let records = self.commit(pending).await?;
                 Ok(Response::Done { changed: true, notes: self.cut_off(host, records).await? })
+            }
+            IssuerRequest::Forget(host, Reason::Retired) if self.is_removable(host) => {
+                let name = self.gossip_view.name_of(host, &self.peer_table);
+                self.remove_ephemeral(&[host]).await?;
+                Ok(done(format!("the short-lived host {name} is removed, and its subnets are free")))
             }
             IssuerRequest::Forget(host, reason) => {
                 self.save_reason(host, reason).await?;

@@ -81,6 +81,8 @@ pub(crate) async fn join(
         token.endpoints.splice(..0, at.iter().take(MAX_AT).map(|at| with_port(at, udp_port)));
         proxy = config.relay.proxy.clone().or(given).or_else(Proxy::from_environment);
     }
+    let translated = token_names::through_nat64(&token.endpoints, config.plumbing.mark_socket).await;
+    token.endpoints.extend(translated);
     let endpoints = token.endpoints.clone();
     let mut seed = [0; 32];
     OsRng.fill_bytes(&mut seed);

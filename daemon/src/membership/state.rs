@@ -26,6 +26,8 @@ pub(crate) struct MembershipState {
     pub(crate) revoked: ArcSwap<BTreeSet<HostId>>,
     /// Whether this host's clock must be wrong.
     pub(crate) is_clock_suspect: AtomicBool,
+    /// Whether this host is short-lived and was removed.
+    pub(crate) is_removed: AtomicBool,
     /// The issuer, where this host is one.
     pub(crate) issuer: ArcSwapOption<IssuerView>,
     /// Whether gossip has caught up with the members; marked as changed whenever it has news for an issuer.

@@ -6,10 +6,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use overlay_config::{Endpoint, HostName};
+use overlay_forwarder::underlay::route::route_to;
 use overlay_routing::gossip::is_reachable_from_elsewhere;
 use overlay_routing::membership::Token;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::net::nat64::Nat64;
 
 /// The most names in a token, as many as it has addresses.
 const MAX_NAMES: usize = 4;
@@ -58,6 +61,19 @@ pub(super) async fn resolve(token: &str) -> ResolvedNames {
         }
     }
     resolved
+}
+
+/// The addresses behind a NAT64 translator of those endpoints that this host has no route to.
+pub(super) async fn through_nat64(endpoints: &[SocketAddr], mark: u32) -> Vec<SocketAddr> {
+    // The lookup may take seconds, so it is made only if nothing else can work.
+    let has_route = |endpoint: &SocketAddr| route_to(*endpoint, mark).is_ok();
+    if endpoints.iter().any(has_route) {
+        return Vec::new();
+    }
+
+    let Ok(Ok(Ok(answer))) = timeout(LOOKUP_TIMEOUT, start_lookup(Nat64::name())).await else { return Vec::new() };
+    let Some(nat64) = Nat64::from_answer(&answer) else { return Vec::new() };
+    endpoints.iter().filter_map(|endpoint| nat64.translate(*endpoint)).collect()
 }
 
 /// A lookup cannot be cancelled, and one of the runtime's threads would delay the daemon's end.

@@ -6,4 +6,5 @@ pub(super) mod firewalls;
 pub(super) mod metrics;
 pub(super) mod next_start;
 pub(super) mod proxy_metrics;
+mod slow_disk;
 pub(super) mod status;

@@ -486,6 +486,7 @@ fn issuer(parts: &Parts, identity: &IdentityKey, work: mpsc::Receiver<Work>) -> 
         lags: false,
         custody: Default::default(),
         transfers: Default::default(),
+        ephemeral: Default::default(),
     })
 }
 

@@ -125,6 +125,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
             trusted: Default::default(),
             revoked: Default::default(),
             is_clock_suspect: Default::default(),
+            is_removed: Default::default(),
             issuer: Default::default(),
             issuer_news: watch::Sender::new(false),
             older_regrants: tokio::sync::broadcast::Sender::new(32),

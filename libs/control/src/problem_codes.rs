@@ -118,6 +118,9 @@ problem_codes! {
     DeviceUnusable "DEVICE_UNUSABLE" Host Flows
         "Yes, but a device cannot connect: its address or key is taken, its host has gone, or its definition is unreadable."
         "See the message. Usually, remove the device and add it again.";
+    DiskSlow "DISK_SLOW" Host Flows
+        "Yes, but containers and changes wait. It is a warning, unless a write has now been under way for 4 s."
+        "Check the disk's load and health.";
     Dns "DNS" Host MayStop
         "Yes, but DNS is down here."
         "See the message, or restart the daemon.";
@@ -142,6 +145,9 @@ problem_codes! {
     EgressIgnored "EGRESS_IGNORED" Host Flows
         "Yes, but older hosts ignore egress rules."
         "Upgrade them.";
+    EphemeralKept "EPHEMERAL_KEPT" Host Flows
+        "Yes, but silent [short-lived hosts](../guide/add-hosts.md#short-lived-hosts) keep their subnets."
+        "Repair the network, upgrade older hosts, or remove them by hand.";
     Firewall "FIREWALL" Host MayStop
         "Partly: another [firewall](../guide/firewalls.md) drops some."
         "Run the command shown.";

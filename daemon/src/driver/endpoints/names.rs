@@ -19,6 +19,7 @@ use overlay_wire::gossip::endpoint_names::EndpointName;
 use super::lookup::{Lookups, Standing, select};
 use crate::driver::DriverParts;
 use crate::health::problem_board::Reporter;
+use crate::net::nat64::Nat64;
 
 /// The most names that `status` lists one by one.
 const MAX_REPORTED: usize = 8;
@@ -39,14 +40,29 @@ pub(super) fn refresh(lookups: &mut Lookups, parts: &DriverParts, gossip: &mut G
     let of_members = names_of_members(gossip, &view.members);
     let lost = view.members.iter().filter(|member| !member.state.is_reachable() || member.bypass.is_some());
     let sought: Vec<(&MemberView, &Vec<HostName>)> =
-        lost.filter_map(|member| Some((member, of_members.get(&member.host)?))).collect();
+        lost.clone().filter_map(|member| Some((member, of_members.get(&member.host)?))).collect();
+    let needs_nat64 = |endpoint: &SocketAddr| Nat64::is_needed_for(*endpoint, config.plumbing.mark_socket);
+    let behind_nat64: Vec<&MemberView> = lost.filter(|member| member.candidates.iter().any(needs_nat64)).collect();
 
     let mut wanted = BTreeMap::new();
     wanted.extend(sought.iter().flat_map(|(_, names)| *names).map(|name| (name.clone(), Standing::Idle)));
+    wanted.extend(behind_nat64.first().map(|_| (Nat64::name(), Standing::Idle)));
     wanted.extend(config.own_names().map(|name| (name.clone(), Standing::Own)));
     lookups.resolve_names(parts, gossip, wanted, now);
 
-    let resolved = sought.iter().map(|(member, names)| (member.host, addresses_of(names, lookups))).collect();
+    let mut resolved: BTreeMap<HostId, Vec<SocketAddr>> =
+        sought.iter().map(|(member, names)| (member.host, addresses_of(names, lookups))).collect();
+    if let Some(nat64) = Nat64::from_answer(lookups.selected(&Nat64::name())) {
+        for member in behind_nat64 {
+            let mut endpoints = member.candidates.clone();
+            // A translator rarely leads to private addresses, and gossip tries only a few.
+            endpoints.sort_by_key(|endpoint| is_private(endpoint.ip()));
+            resolved
+                .entry(member.host)
+                .or_default()
+                .extend(endpoints.into_iter().filter_map(|endpoint| nat64.translate(endpoint)));
+        }
+    }
     gossip.set_resolved_endpoints(&resolved, now);
 
     let own = config.own_names().map(|name| ("this host", name));

@@ -8,7 +8,7 @@ use overlay_plumbing::firewall::forward::{Obstacle, obstacles};
 use overlay_plumbing::interfaces::tunnels_in_the_way;
 
 use super::asked;
-use super::facts::{Facts, Inputs, Machine};
+use super::facts::{Facts, Inputs, Machine, NeighbourTable};
 use super::outcome::Check;
 use super::remedy::Action;
 use crate::process::clock::EARLIEST_UNIX;
@@ -26,6 +26,9 @@ pub fn all(config: &PlumbingConfig, facts: &Facts) -> Vec<Check> {
     checks.extend(forward_chains(config, facts));
     checks.extend(input_chains(facts));
     checks.extend(routing_rules(facts));
+    checks.extend(
+        facts.neighbour_tables.iter().max_by_key(|table| table.entries * 100 / table.limit.max(1)).map(neighbour_table),
+    );
     checks.extend(facts.networkd.as_ref().map(|networkd| networkd.check(&config.interface)));
     match &facts.inputs.asked {
         Some(peer) => checks.extend(asked::checks(peer)),
@@ -105,6 +108,19 @@ fn routing_rules(facts: &Facts) -> Vec<Check> {
         Some(Err(why)) => vec![Check::skipped(name, why.clone())],
         None => Vec::new(),
     }
+}
+
+fn neighbour_table(&NeighbourTable { family, entries, limit }: &NeighbourTable) -> Check {
+    let name = "neighbour-table";
+    let usage = format!("the kernel's table for {family} has {entries} of {limit} entries");
+    if entries < limit / 4 * 3 {
+        return Check::ok(name, usage);
+    }
+
+    let raised = limit.saturating_mul(8);
+    let setting = format!("net.{family}.neigh.default.gc_thresh");
+    let advice = format!("sysctl -w {setting}2={} {setting}3={raised}, and put both into /etc/sysctl.d", raised / 2);
+    Check::advised(name, format!("{usage}; each container takes two or three, and a full table loses packets"), advice)
 }
 
 /// Opening a port is the administrator's decision, so `--fix` leaves it alone.

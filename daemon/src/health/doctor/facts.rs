@@ -97,6 +97,28 @@ impl Machine {
     }
 }
 
+/// The kernel's table of neighbours for one family, which all network namespaces share.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NeighbourTable {
+    /// `ipv4` or `ipv6`.
+    pub family: &'static str,
+    /// Its entries.
+    pub entries: u32,
+    /// `gc_thresh3`, at which it is full.
+    pub limit: u32,
+}
+
+impl NeighbourTable {
+    /// Only the first network namespace shows these figures.
+    fn read(family: &'static str, statistics: &str) -> Option<Self> {
+        let limit =
+            fs::read_to_string(format!("/proc/sys/net/{family}/neigh/default/gc_thresh3")).ok()?.trim().parse().ok()?;
+        let lines = fs::read_to_string(format!("/proc/net/stat/{statistics}")).ok()?;
+        let entries = u32::from_str_radix(lines.lines().nth(1)?.split_whitespace().next()?, 16).ok()?;
+        Some(Self { family, entries, limit })
+    }
+}
+
 /// Everything the checks look at.
 #[derive(Debug, Clone, Default)]
 pub struct Facts {
@@ -108,6 +130,8 @@ pub struct Facts {
     pub rp_filter_strict: bool,
     /// `rp_filter` of the TUN now.
     pub rp_filter: Option<String>,
+    /// The neighbour tables that can be read.
+    pub neighbour_tables: Vec<NeighbourTable>,
     /// The nft ruleset, or why it cannot be read.
     pub ruleset: Option<Result<String, String>>,
     /// Firewalls of this host that do not open the UDP port.
@@ -141,6 +165,8 @@ pub fn gather(config: &PlumbingConfig, mut facts: Facts) -> Facts {
         facts.rp_filter_strict = sysctl.rp_filter_is_strict(&config.interface);
         facts.rp_filter = sysctl.get(&format!("net/ipv4/conf/{}/rp_filter", config.interface));
     }
+    let tables = [NeighbourTable::read("ipv4", "arp_cache"), NeighbourTable::read("ipv6", "ndisc_cache")];
+    facts.neighbour_tables = tables.into_iter().flatten().collect();
     facts.ruleset = Some(firewall::ruleset().map_err(|error| error.to_string()));
     if let Some(Ok(text)) = &facts.ruleset {
         facts.closed_input =

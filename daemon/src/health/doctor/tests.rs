@@ -21,6 +21,7 @@ fn interface(name: &str, mtu: u32) -> Interface {
 fn healthy() -> Facts {
     let machine = Machine { id: "m1".into(), hardware: [vec![2, 0, 0, 0, 0, 1]].into(), identity: None };
     Facts {
+        neighbour_tables: Vec::new(),
         ip_forward: Some("1".into()),
         ipv6_forwarding: Some("1".into()),
         rp_filter_strict: false,
@@ -128,6 +129,9 @@ fn each_fault_is_found_by_its_own_check_with_a_way_out() {
             f.inputs.clock_offsets = vec![("h2".into(), 61)];
         }),
         ("machine-id", |f| f.inputs.duplicate_identity = Some("192.0.2.7:51821".into())),
+        ("neighbour-table", |f| {
+            f.neighbour_tables = vec![super::facts::NeighbourTable { family: "ipv4", entries: 900, limit: 1024 }]
+        }),
         ("machine-id", |f| f.machine.id.clear()),
         ("machine-id", |f| f.machine.id = "m2".into()),
         ("machine-id", |f| f.machine.hardware = [vec![9]].into()),

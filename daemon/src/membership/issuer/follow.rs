@@ -46,7 +46,10 @@ impl IssuerTask {
 
     async fn catch_up(&mut self) -> Result<(), ApiError> {
         // First, because this needs no disk.
-        let records = self.issuer()?.authority_records().map_err(|error| refused(&error))?;
+        let mut records = self.issuer()?.authority_records().map_err(|error| refused(&error))?;
+        if let Ok(signer) = self.signer() {
+            records.extend(signer.removal_records(&[]).map_err(|error| refused(&error))?);
+        }
         if !records.is_empty() {
             self.send_to_director(MembershipChange::PublishAuthority(records)).await;
             self.listen().await;
@@ -70,7 +73,7 @@ impl IssuerTask {
 
     /// The issuer's problems, for `status`.
     pub(super) fn problems(&self, issuer: &Issuer) -> Vec<Problem> {
-        let mut problems = Vec::new();
+        let mut problems = Vec::from_iter(self.ephemeral.problem.clone());
         if self.was_restored {
             problems.push(Problem {
                 code: ProblemCode::IssuerRestored.into(),

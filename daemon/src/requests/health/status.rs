@@ -31,8 +31,8 @@ use crate::kubernetes::{KubernetesState, blanket_rule, pod_problems};
 use crate::membership::MembershipState;
 use crate::mesh::MeshState;
 use crate::requests::endpoints::networks;
-use crate::requests::health::fallbacks;
 use crate::requests::health::firewalls::{Closure, FirewallReader};
+use crate::requests::health::{fallbacks, slow_disk};
 use crate::requests::peers::{bypasses, cipher, no_path};
 
 use crate::process::clock::{EARLIEST_UNIX, unix_ms};
@@ -126,7 +126,14 @@ impl StatusReport {
         if snapshot.tables.policy.gates().is_some_and(|gates| !gates.policies().is_empty()) {
             problems.extend(blanket_rule(snapshot.tables.policy.rules(), &snapshot.tables.local.pool));
         }
-        if self.member_state.revoked.load().contains(&self.host_facts.id) {
+        if self.member_state.is_removed.load(Relaxed) {
+            problems.push(Problem {
+                code: ProblemCode::Revoked.into(),
+                what: "this short-lived host was removed from the cluster".to_owned(),
+                why: "it joined with a token of `invite --ephemeral`, and stayed silent for too long or was retired; its subnets may be another host's now".to_owned(),
+                next: "run `overlayctl leave`, and join again with a token".to_owned(),
+            });
+        } else if self.member_state.revoked.load().contains(&self.host_facts.id) {
             problems.push(Problem {
                 code: ProblemCode::Revoked.into(),
                 what: "this host is revoked".to_owned(),
@@ -135,9 +142,9 @@ impl StatusReport {
             });
         } else if self.settings.config.load().role == Role::Certified {
             let view = self.gossip_view.view.load();
-            problems.extend(
-                no_path::alone(&view.members, Instant::now()).map(|problem| no_path::for_kind(problem, view.kind)),
-            );
+            let has_lasting_members = view.members.iter().any(|member| member.ephemeral_timeout().is_none());
+            let alone = no_path::alone(&view.members, Instant::now()).filter(|_| has_lasting_members);
+            problems.extend(alone.map(|problem| no_path::for_kind(problem, view.kind)));
         }
         if self.member_state.is_clock_suspect.load(Relaxed) {
             problems.push(Problem {
@@ -227,14 +234,33 @@ impl StatusReport {
 
     pub(crate) async fn status(&self) -> Status {
         let config = self.settings.config.load();
-        let (report, ()) = tokio::join!(self.packet_path.workers.report(), self.firewalls.refresh());
+        let plumbing = slow_disk::unless_stalled(
+            self.plumbing.read(|plumber| (plumber.endpoints().len(), plumber.shortcut_obstacle())),
+        );
+        let (report, (), plumbing) =
+            tokio::join!(self.packet_path.workers.report(), self.firewalls.refresh(), plumbing);
         let in_kernel = self.packet_path.offloader.refresh();
         let peers = self.peer_report.peers();
         let (problems, mut fallbacks) = self.problems_and_fallbacks();
+        let mut warnings = self.warnings();
+        if problems.iter().all(|problem| problem.code != ProblemCode::DiskSlow.name()) {
+            let state_dir = &config.paths.state_dir;
+            warnings.extend(if plumbing.is_none() {
+                slow_disk::of_stall(state_dir)
+            } else {
+                slow_disk::of_recent_write(state_dir)
+            });
+        }
         fallbacks.extend(report.is_none().then(fallbacks::workers_late));
         let counters = report.unwrap_or_default().engine;
-        let down = peers.iter().filter(|peer| peer.data == DataState::Down).count();
-        let health = if !peers.is_empty() && down == peers.len() {
+        // Short-lived hosts are expected to go.
+        let view = self.gossip_view.view.load_full();
+        let has_ended = |id| {
+            view.member(id).is_some_and(|member| member.ephemeral_timeout().is_some() && !member.state.is_reachable())
+        };
+        let expected: Vec<_> = peers.iter().filter(|peer| !peer.id.is_some_and(has_ended)).collect();
+        let down = expected.iter().filter(|peer| peer.data == DataState::Down).count();
+        let health = if !expected.is_empty() && down == expected.len() {
             Health::Unhealthy
         } else if down > 0
             || problems.iter().any(|problem| !problem.is_warning())
@@ -244,10 +270,10 @@ impl StatusReport {
         } else {
             Health::Healthy
         };
-        let endpoints = self.plumbing.read(|plumber| plumber.endpoints()).await.map_or(0, |leases| leases.len() as u32);
+        let (endpoints, obstacle) =
+            plumbing.and_then(Result::ok).unwrap_or_else(|| (self.plumbing.residents().borrow().len(), None));
         let mut fast_path = crate::state::fast_path::status(&in_kernel, &self.packet_path.shared);
         if fast_path.reason.is_none() {
-            let obstacle = self.plumbing.read(|plumber| plumber.shortcut_obstacle()).await.ok().flatten();
             fast_path.reason = obstacle.map(|why| format!("the daemon carries what containers send: {why}"));
         }
         let blocked_ports = self.firewalls.latest.load().web_ports.clone();
@@ -270,7 +296,7 @@ impl StatusReport {
                 mtu: self.host_facts.mtu.get(),
                 listen_port: config.overlay.listen_port,
                 encapsulation: config.overlay.encapsulation,
-                endpoints,
+                endpoints: endpoints as u32,
             },
             flows: FlowUse {
                 count: self.packet_path.conntrack.len() as u64,
@@ -281,7 +307,7 @@ impl StatusReport {
             peers,
             problems,
             fallbacks,
-            warnings: self.warnings(),
+            warnings,
             service_traffic: *self.kubernetes.traffic.lock(),
         }
     }
@@ -313,6 +339,7 @@ impl StatusReport {
         let mut problems = self.problem_board.all();
         problems.extend(crate::uapi::exposure());
         problems.extend(self.upgrades.problem());
+        problems.extend(slow_disk::of_current_write(&config.paths.state_dir));
         problems.extend(fallbacks::problem(&self.packet_path));
         problems.extend(crate::requests::health::next_start::problem(&self.settings));
         if config.overlay.offload && self.host_facts.offload == Offload::None {

@@ -51,6 +51,7 @@ pub(crate) fn of_member(
     let endpoint = member.endpoint.map_or_else(|| "its address".to_owned(), |endpoint| endpoint.to_string());
     match status.control {
         ControlState::Unknown if is_known_by_others => {}
+        ControlState::Unknown | ControlState::Down if member.ephemeral_timeout().is_some() => {}
         ControlState::Unknown => {
             let NoPath { why, next, .. } = explain();
             // The identity of a certified member is already known.
