@@ -1,6 +1,8 @@
 # Publishes the files of `cargo lab release` for a tag.
 #
 # With the variable IMAGE_REPOSITORY it also pushes the images, under one name for both architectures. The registry must accept the workflow's token.
+#
+# With the variable PACKAGE_URL and the secret PACKAGE_KEY it also signs the apt and rpm repositories, and publishes them with GitHub Pages.
 name: Release
 
 on:
@@ -55,3 +57,31 @@ jobs:
           done
           docker buildx imagetools create --tag "$image" "$image-x86_64" "$image-aarch64"
       - run: gh release create "$GITHUB_REF_NAME" ./* --verify-tag --notes "CHANGELOG.md lists the upgrade steps and the changes."
+
+  # A job of its own, so that no dependency's build script ever sees the key.
+  repositories:
+    needs: publish
+    if: vars.PACKAGE_URL != ''
+    runs-on: ubuntu-latest
+    environment: github-pages
+    permissions:
+      contents: read
+      pages: write
+      id-token: write
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v7
+        with:
+          name: files
+          path: files
+      - run: sudo apt-get update && sudo apt-get install -y dpkg-dev rpm createrepo-c
+      - env:
+          KEY: ${{ secrets.PACKAGE_KEY }}
+          URL: ${{ vars.PACKAGE_URL }}
+        run: dist/repository/make files <(printf '%s\n' "$KEY") "$URL" site
+      - uses: actions/upload-pages-artifact@v4
+        with:
+          path: site
+      - uses: actions/deploy-pages@v4

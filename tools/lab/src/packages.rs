@@ -67,11 +67,17 @@ pub const AREAS: &[Need] = &[
     ("python3-venv", "python3-venv"),
     ("debootstrap", "debootstrap"),
     ("dbus-daemon", "dbus"),
+    ("gpg", "gnupg"),
+    ("createrepo_c", "createrepo-c"),
+    ("strace", "strace"),
+    ("tayga", "tayga"),
 ];
 /// Tools that build the Debian package.
 pub const DEB: &[Need] = &[("dpkg-shlibdeps", "dpkg-dev")];
 /// Tools that build the RPM package.
 pub const RPM: &[Need] = &[("rpmbuild", "rpm")];
+/// Further tools that build the signed repositories.
+pub const REPOSITORY: &[Need] = &[("gpg", "gnupg"), ("createrepo_c", "createrepo-c")];
 /// Tools that count instructions.
 pub const STAGES: &[Need] = &[("valgrind", "valgrind")];
 /// Packages for the benchmarks. Each contender names its own package.

@@ -34,6 +34,12 @@ pub(crate) struct Options {
     /// The tag that is being released. It must be `v` and the version, and the change log must have a section for it.
     #[arg(long)]
     tag: Option<String>,
+    /// Also write signed apt and rpm repositories into `repository`, with this private OpenPGP key. It must have no passphrase.
+    #[arg(long, value_name = "FILE", requires = "url")]
+    key: Option<PathBuf>,
+    /// The address at which `repository` will be served.
+    #[arg(long, requires = "key")]
+    url: Option<String>,
     /// The architectures to build for.
     #[arg(long, value_delimiter = ',', default_value = "x86_64,aarch64")]
     arch: Vec<Architecture>,
@@ -65,6 +71,10 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     // Before the long build.
     packages::provide(image::NEEDS)?;
     provide_tools(&FORMATS)?;
+    if let Some(key) = &options.key {
+        ensure!(key.is_file(), "there is no key in {}", key.display());
+        packages::provide(packages::REPOSITORY)?;
+    }
     options.arch.iter().try_for_each(|architecture| packages::provide_for(*architecture))?;
 
     let programs = Vec::from_iter(programs_for(&FORMATS).into_iter().chain(program_names()).collect::<BTreeSet<_>>());
@@ -82,6 +92,15 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     eprintln!("-- {stages} of {stages}: packing");
     let commit = git(&["rev-parse", "HEAD"])?;
     assemble(&builds, commit.trim(), &options.repository, &out)?;
+    if let (Some(key), Some(url)) = (&options.key, &options.url) {
+        output(
+            Command::new(workspace().join("dist/repository/make"))
+                .arg(&out)
+                .arg(key)
+                .arg(url)
+                .arg(out.join("repository")),
+        )?;
+    }
     find(&out, ".")?.iter().for_each(|file| println!("{}", out.join(file.trim_start_matches("./")).display()));
     Ok(())
 }

@@ -75,6 +75,9 @@ impl Stage {
         }
         let dist = workspace().join("dist");
         copy(&dist.join("install"), &directory.join("install"), 0o755)?;
+        for script in find(&dist, "openrc")? {
+            copy(&dist.join(&script), &directory.join(&script), 0o755)?;
+        }
         for file in UNITS.into_iter().chain(SETTINGS.map(|(file, _)| file)) {
             copy(&dist.join(file), &directory.join(file), 0o644)?;
         }

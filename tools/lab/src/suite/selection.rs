@@ -59,6 +59,8 @@ const CLOSEST: &[(&str, &str)] = &[
     ("libs/director/src/sites/", "tests/sim tests/sites tests/ways"),
     ("libs/director/src/zone", "tests/sim tests/names"),
     ("dist/", "lab::dist"),
+    ("dist/openrc/", "tests/fresh_hosts"),
+    ("dist/repository/", "tests/fresh_hosts"),
     ("dist/kubernetes/", "tests/chart tests/kubernetes tests/metrics"),
     (
         "docs/",
