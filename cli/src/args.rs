@@ -260,9 +260,17 @@ pub(crate) enum Command {
     },
     /// Prove with real packets that this host works (needs root).
     ///
-    /// Two scratch containers try names, a service, the fast path, every member at the full MTU, and a refusal by the policy. They
-    /// are removed afterwards, also if the command is interrupted. It exits with 1 if a check fails.
-    Selftest,
+    /// Two scratch containers try names, a service, the fast path, every member at the full MTU, and a refusal by the policy. A real
+    /// container of each connected engine then tries names and traffic. All are removed afterwards, also if the command is interrupted.
+    /// It exits with 1 if a check fails.
+    Selftest {
+        /// Be an engine's container, and look up this name.
+        #[arg(long, hide = true)]
+        find: Option<String>,
+        /// Also call this port there.
+        #[arg(long, hide = true, requires = "find")]
+        call: Option<u16>,
+    },
     /// Write an archive for a bug report, without keys or tokens.
     Report {
         /// The file to create.

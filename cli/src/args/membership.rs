@@ -63,9 +63,12 @@ pub(crate) struct Init {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Invite {
-    /// How many hosts the token admits.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1024))]
+    /// How many hosts the token admits: at most 1024, or a million with --ephemeral.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(crate) uses: u32,
+    /// Make the hosts short-lived: one that stays silent for so long, as in 10m, is removed, and its subnet is free again.
+    #[arg(long, value_name = "TIME", value_parser = silence)]
+    pub(crate) ephemeral: Option<Duration>,
     /// How long the token is valid, as in 30m, 24h or 7d; a number alone means seconds.
     #[arg(long = "expires", alias = "ttl", value_name = "TIME", default_value = "1h", value_parser = ttl)]
     pub(crate) ttl: Ttl,
@@ -88,6 +91,11 @@ pub(crate) struct Invite {
 pub(crate) struct Ttl {
     pub(crate) seconds: u64,
     pub(crate) has_unit: bool,
+}
+
+/// A restart of the daemon must fit into it.
+fn silence(text: &str) -> Result<Duration, String> {
+    Some(lifetime(text)?).filter(|time| time.as_secs() >= 10).ok_or_else(|| "expected at least 10s".to_owned())
 }
 
 fn ttl(text: &str) -> Result<Ttl, String> {

@@ -53,12 +53,12 @@ pub(crate) struct DockerParts {
     /// Leave daemon.json alone.
     #[arg(long, conflicts_with = "no_units")]
     pub(crate) no_dns: bool,
-    /// Leave systemd alone: something else starts the plugin before dockerd.
+    /// Leave the service manager alone: something else starts the plugin before dockerd.
     #[arg(long)]
     pub(crate) no_units: bool,
-    /// dockerd's configuration.
-    #[arg(long, value_name = "FILE", default_value = overlay_plugins::docker_dns::DAEMON_JSON)]
-    pub(crate) file: PathBuf,
+    /// dockerd's configuration. By default the file that dockerd reads, which is usually /etc/docker/daemon.json.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) file: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]

@@ -58,7 +58,7 @@ pub(crate) struct SetupSteps {
     /// Leave the host's Docker, podman and containerd alone.
     #[arg(long)]
     pub(crate) no_engines: bool,
-    /// Leave the host's ufw and firewalld alone.
+    /// Leave the host's firewall alone.
     #[arg(long)]
     pub(crate) no_firewall: bool,
     /// Do not restart Docker, even if it needs that.

@@ -16,6 +16,8 @@ use overlay_control::api::{
 };
 use overlay_control::codes::{Code, exit};
 use overlay_definitions::definition::Host;
+use overlay_definitions::older;
+use overlay_wire::membership::EPHEMERAL_LABEL;
 
 pub(super) use self::engines::pool_warnings;
 use super::authority::read_export;
@@ -135,9 +137,17 @@ pub(super) fn leave(context: &mut Context<'_>, words: &Leave) -> Outcome {
     Ok(code)
 }
 
+/// The most hosts of one token that stay in the issuer's ledger.
+const MAX_LASTING_USES: u32 = 1024;
+
 pub(super) fn invite(context: &mut Context<'_>, words: Invite) -> Outcome {
-    let Invite { uses, ttl, labels, subnets, name, allow_policy } = words;
-    let request = InviteRequest {
+    let Invite { uses, ephemeral, ttl, labels, subnets, name, allow_policy } = words;
+    if uses > MAX_LASTING_USES && ephemeral.is_none() {
+        let why = format!("a token admits at most {MAX_LASTING_USES} lasting hosts");
+        return Err(ApiError::new(Code::Usage, "--uses is too large", why, "lower it, or add --ephemeral").into());
+    }
+
+    let mut request = InviteRequest {
         uses,
         ttl_s: ttl.seconds,
         labels: labels.iter().map(|text| label(text)).collect::<Result<BTreeMap<_, _>, _>>()?,
@@ -145,6 +155,15 @@ pub(super) fn invite(context: &mut Context<'_>, words: Invite) -> Outcome {
         name,
         may_change_policy: allow_policy,
     };
+    if let Some(silence) = ephemeral {
+        let release = context.call(call::Version)?.version;
+        if older::upgrade::lacks_ephemeral_hosts(&release) {
+            let why = format!("overlayd {release} would never remove the hosts");
+            return Err(ApiError::new(Code::VersionSkew, "no token was made", why, "run `overlayctl upgrade`").into());
+        }
+        request.labels.insert(EPHEMERAL_LABEL.to_owned(), silence.as_secs().to_string());
+    }
+
     let invitation = context.membership(call::membership::Invite(request))?;
     if context.output.json {
         context.output.object("invitation", &invitation)?;

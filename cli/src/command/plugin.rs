@@ -5,19 +5,17 @@ use std::path::{Path, PathBuf};
 use overlay_control::api::{ApiError, call};
 use overlay_control::codes::{Code, exit};
 use overlay_plugins::cni_install::{self, CniInstall, PLUGIN};
-use overlay_plugins::docker_dns::{DockerDns, Names};
+use overlay_plugins::docker_dns::{DAEMON_JSON, DockerDns, Names};
 use overlay_plugins::docker_install::{DockerInstall, PROGRAM};
-use overlay_plugins::host_firewall;
 use overlay_plugins::podman::{self, PodmanInstall};
+use overlay_plugins::{docker, host_firewall};
 
 use super::Context;
 use crate::args::{Cni, CniOptions, Docker, DockerParts, Plugin, Podman, PodmanOptions};
 use crate::output::{Failure, Outcome};
 
-const RESTART_AFTER_INSTALL: &str =
-    "next: `systemctl restart docker`; until then, dockerd gives containers its earlier DNS settings";
-const RESTART_AFTER_REMOVAL: &str =
-    "next: `systemctl restart docker`; until then, all of Docker's containers still ask the overlay's DNS server";
+const UNTIL_RESTART_AFTER_INSTALL: &str = "dockerd gives containers its earlier DNS settings";
+const UNTIL_RESTART_AFTER_REMOVAL: &str = "all of Docker's containers still ask the overlay's DNS server";
 const NETWORKS_FIRST: &str = "remove Docker's overlay networks before dockerd restarts, or it waits minutes for the \
                               plugin: `docker network ls --filter driver=overlayd` lists them";
 /// Paths that show a node of kubeadm, a cloud's Kubernetes, k3s, RKE2, k0s or MicroK8s.
@@ -43,8 +41,8 @@ pub(super) fn run(context: &mut Context<'_>, verb: Plugin) -> Outcome {
         }
         Plugin::Cni(Cni::Remove(options)) => plan(context, options)?.remove()?,
         Plugin::Docker(Docker::Install { dns, mut parts }) => {
-            let has_edited = DockerDns { file: parts.file.clone() }.is_installed();
-            parts.no_dns |= !(dns || parts.no_units || has_edited || is_kernel_too_old());
+            let has_edited = docker_settings(&parts).is_installed();
+            parts.no_dns |= !(dns || parts.no_units || has_edited || docker::lacks_owned_tables());
             docker_install(context, parts)?
         }
         Plugin::Docker(Docker::Remove(parts)) => docker_remove(parts)?,
@@ -94,7 +92,7 @@ pub(super) fn docker_plan() -> Result<DockerInstall, ApiError> {
 /// Installs the Docker plugin. The file comes first, so that a conflict in it is found before anything has changed.
 pub(super) fn docker_install(context: &mut Context<'_>, parts: DockerParts) -> Result<Vec<String>, Failure> {
     let mut changes = Vec::new();
-    let file = DockerDns { file: parts.file };
+    let file = docker_settings(&parts);
     if !parts.no_dns {
         let (names, doubt) = names_for_docker(context)?;
         changes = file.install(&names)?;
@@ -114,14 +112,18 @@ pub(super) fn docker_install(context: &mut Context<'_>, parts: DockerParts) -> R
             }
         }
     }
-    changes.extend(needs_restart.then(|| RESTART_AFTER_INSTALL.to_owned()));
+    changes.extend(needs_restart.then(|| restart_advice(UNTIL_RESTART_AFTER_INSTALL)));
     Ok(changes)
 }
 
 fn docker_remove(parts: DockerParts) -> Result<Vec<String>, Failure> {
     let mut changes = Vec::new();
     if !parts.no_dns {
-        changes = DockerDns { file: parts.file }.remove()?;
+        changes = docker_settings(&parts).remove()?;
+        if parts.file.is_none() {
+            // Earlier releases wrote this file even if dockerd read another.
+            changes.extend(DockerDns { file: DAEMON_JSON.into() }.remove()?);
+        }
     }
     // dockerd reads its DNS settings only when it starts.
     let needs_restart = !changes.is_empty();
@@ -131,7 +133,7 @@ fn docker_remove(parts: DockerParts) -> Result<Vec<String>, Failure> {
             changes.push(NETWORKS_FIRST.to_owned());
         }
     }
-    changes.extend(needs_restart.then(|| RESTART_AFTER_REMOVAL.to_owned()));
+    changes.extend(needs_restart.then(|| restart_advice(UNTIL_RESTART_AFTER_REMOVAL)));
     Ok(changes)
 }
 
@@ -149,11 +151,17 @@ fn names_for_docker(context: &mut Context<'_>) -> Result<(Names, Option<String>)
     Ok((Names { servers: status.servers, search: Vec::new() }, doubt))
 }
 
-/// Whether the kernel lacks the nft tables with an owner, by which the plugin takes a container's queries.
-pub(super) fn is_kernel_too_old() -> bool {
-    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let version: Vec<u32> = release.split(['.', '-']).take(2).map_while(|number| number.parse().ok()).collect();
-    version < vec![5, 12]
+fn docker_settings(parts: &DockerParts) -> DockerDns {
+    parts.file.clone().map_or_else(DockerDns::of_host, |file| DockerDns { file })
+}
+
+fn restart_advice(until_then: &str) -> String {
+    format!("next: `{}`; until then, {until_then}", DockerDns::of_host().restart_command())
+}
+
+/// The network `overlay` at the usual places.
+pub(super) fn usual_cni_plan(context: &Context<'_>) -> Result<CniInstall, ApiError> {
+    plan(context, CniOptions { name: "overlay".to_owned(), bin_dir: None, conf_dir: cni_install::CONF_DIR.into() })
 }
 
 pub(super) fn plan(context: &Context<'_>, options: CniOptions) -> Result<CniInstall, ApiError> {
@@ -181,8 +189,8 @@ mod tests {
         let file = directory.path().join("daemon.json");
         let names = Names::new(vec![[10, 42, 1, 1].into()], "ctr.overlay.internal".to_owned(), "");
         DockerDns { file: file.clone() }.install(&names).expect("installed");
-        let remove = || docker_remove(DockerParts { file: file.clone(), no_dns: false, no_units: true });
-        assert_eq!(remove().expect("removed").last().map(String::as_str), Some(RESTART_AFTER_REMOVAL));
+        let remove = || docker_remove(DockerParts { file: Some(file.clone()), no_dns: false, no_units: true });
+        assert_eq!(remove().expect("removed").last(), Some(&restart_advice(UNTIL_RESTART_AFTER_REMOVAL)));
         assert_eq!(remove().expect("nothing to remove"), [""; 0]);
     }
 }

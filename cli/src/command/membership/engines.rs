@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use overlay_plugins::docker::{DOCKER_SOCKET, PLUGIN_SOCKET};
-use overlay_plugins::docker_dns::{DAEMON_JSON, DockerDns};
+use overlay_plugins::docker_dns::DockerDns;
 use overlay_wire::Prefix;
 
 use crate::command::Context;
@@ -63,7 +63,7 @@ pub(super) fn next_step(context: &Context<'_>) -> &'static str {
 
 /// Warns if Docker goes on asking the DNS server of a host that has left.
 pub(super) fn warning_after_leave() -> Option<&'static str> {
-    DockerDns { file: DAEMON_JSON.into() }
+    DockerDns::of_host()
         .is_installed()
         .then_some("Docker's containers resolve no names now; run `overlayctl plugin docker remove --no-units`, and restart Docker")
 }

@@ -24,6 +24,10 @@ const RELEASED_FILES: &[(&str, &str)] = released![
     "needrestart/conf.d/overlayd.conf",
     "network/05-overlayd.network",
     "networkd.conf.d/60-overlayd.conf",
+    "openrc/overlay-docker",
+    "openrc/overlay-proxy",
+    "openrc/overlayd",
+    "openrc/supervised",
     "overlay-docker.service",
     "overlay-docker.socket",
     "overlay-mesh-network.service",
@@ -147,7 +151,7 @@ mod tests {
 
     #[test]
     fn every_file_of_the_installer_is_built_in() {
-        let list = "find * -type f | grep -v -e ^debian/ -e ^rpm/ -e ^kubernetes/ | LC_ALL=C sort";
+        let list = "find * -type f | grep -v -e ^debian/ -e ^rpm/ -e ^repository/ -e ^kubernetes/ | LC_ALL=C sort";
         let dist = concat!(env!("CARGO_MANIFEST_DIR"), "/../dist");
         let found = Command::new("sh").args(["-c", list]).current_dir(dist).output().unwrap().stdout;
 

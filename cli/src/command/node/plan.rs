@@ -76,7 +76,7 @@ impl Plan {
     ) -> Result<Self, ApiError> {
         if !survey.is_supported {
             let next = "install and start overlayd there by hand, then use `overlayctl invite` and `overlayctl join`";
-            return Err(refusal(Code::Unsupported, "it does not run Linux with systemd", next));
+            return Err(refusal(Code::Unsupported, "it does not run Linux with systemd or OpenRC", next));
         }
 
         let standing = standing(survey, membership, roster)?;

@@ -22,7 +22,7 @@ const PREPARE: &str = "umask 077; work=$(mktemp -d) && trap 'rm -rf \"$work\"' E
 /// The state of a host before any change.
 #[derive(Debug, Default)]
 pub(super) struct Survey {
-    /// Whether it is Linux with systemd.
+    /// Whether it is Linux with systemd or OpenRC.
     pub(super) is_supported: bool,
     pub(super) architecture: String,
     pub(super) hostname: String,
@@ -132,7 +132,7 @@ impl Target {
         let has_saved_membership = reply.value("membership").is_some();
         let text = |key| reply.value(key).map(str::to_owned);
         Ok(Survey {
-            is_supported: reply.value("systemd").is_some(),
+            is_supported: reply.value("supported").is_some(),
             architecture: text("architecture").unwrap_or_default(),
             hostname: text("hostname").unwrap_or_default(),
             has_apt: reply.value("apt").is_some(),
@@ -249,8 +249,12 @@ impl Target {
             Some(report) if reply.code == exit::OK => return Ok(report),
             Some(report) => {
                 let bad = report.findings.into_iter().filter(|finding| finding.status == FindingStatus::Bad);
+                let describe = |finding: Finding| match finding.fix {
+                    Some(fix) => format!("{} (fix: {fix})", finding.why),
+                    None => finding.why,
+                };
                 let problems = report.problems.into_iter().map(|problem| problem.what);
-                bad.map(|finding| finding.why).chain(problems).collect::<Vec<_>>().join("; ")
+                bad.map(describe).chain(problems).collect::<Vec<_>>().join("; ")
             }
             None => last_lines(&reply.text),
         };

@@ -20,10 +20,13 @@ fail() {
 
 # The tarball may be installed under any prefix.
 daemon=$(systemctl show --property=ExecStart overlayd.service 2>/dev/null | sed -n 's/.*{ path=\([^;]*\) ;.*/\1/p')
+[ -n "$daemon" ] || daemon=$(sed -n 's|^prefix=\(.*\)|\1/bin/overlayd|p' /etc/init.d/overlayd 2>/dev/null)
 case $daemon in
     */bin/overlayd) prefix=${daemon%/bin/overlayd} PATH=${daemon%/*}:$PATH ;;
     *) prefix=/usr/local ;;
 esac
+
+has_systemd() { [ -d /run/systemd/system ]; }
 
 missing_tools() {
     have nft || printf 'nftables '
@@ -37,8 +40,9 @@ survey() { # survey PATH_OF_KUBERNETES...
     echo "architecture=$(uname -m)"
     echo "hostname=$(uname -n)"
     echo "missing=$(missing_tools)"
-    [ ! -d /run/systemd/system ] || echo systemd=yes
-    if [ -e /etc/debian_version ] && have apt-get; then echo apt=yes; fi
+    if has_systemd || [ -e /run/openrc/softlevel ]; then echo supported=yes; fi
+    # The Debian package needs systemd.
+    if has_systemd && [ -e /etc/debian_version ] && have apt-get; then echo apt=yes; fi
     if have dockerd; then echo docker=yes; fi
     if firewall-cmd --state >/dev/null 2>&1; then echo firewalld=yes; fi
     if ls $state/membership.* >/dev/null 2>&1; then echo membership=yes; fi
@@ -78,6 +82,8 @@ install_packages() {
         zypper --non-interactive install --allow-unsigned-rpm "$@"
     elif have apt-get; then
         apt_install "$@"
+    elif have apk; then
+        apk add "$@"
     elif have pacman; then
         pacman --sync --noconfirm --needed "$@"
     else
@@ -125,7 +131,11 @@ install_release() { # install_release FORMAT VERSION
 }
 
 start_daemon() {
-    systemctl --quiet enable --now overlayd.service
+    if has_systemd; then
+        systemctl --quiet enable --now overlayd.service
+    else
+        rc-update add overlayd default && rc-service overlayd start
+    fi
 }
 
 retire_identity() {

@@ -1,10 +1,10 @@
 //! `overlayctl selftest`: real packets from scratch containers. `trace` explains those that do not arrive.
 
+mod engines;
 mod scratch;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
-use std::time::{Duration, Instant};
 
 use overlay_control::ProblemCode;
 use overlay_control::api::{
@@ -14,8 +14,10 @@ use overlay_control::api::{
 use overlay_wire::packet::protocol;
 use overlay_wire::service::Registration;
 
+use self::engines::{Engine, Target};
+pub(super) use self::engines::{connected_engines, run_in_container};
 use self::scratch::Scratch;
-pub(super) use self::scratch::{ANSWER_WITHIN, echo, exchange};
+pub(super) use self::scratch::{ANSWER_WITHIN, echo, exchange, repeat};
 use super::{Context, doctor};
 use crate::output::{Failure, Outcome};
 
@@ -23,22 +25,21 @@ use crate::output::{Failure, Outcome};
 pub(super) const PEERS: &str = "peers";
 /// The port of the scratch service.
 const PORT: u16 = 7007;
-/// How long a check is repeated. The daemon needs a moment to put a new container's names and service in force.
-const TRY_FOR: Duration = Duration::from_secs(5);
 const PING_ROUNDS: usize = 3;
 /// The silent members whose cause is looked for. Each takes a few seconds.
 const MAX_EXPLAINED: usize = 10;
 
 pub(super) fn run(context: &mut Context<'_>) -> Outcome {
     let problems = context.call(call::Status)?.problems;
-    let mut findings = findings(context)?;
+    let engines = connected_engines(context);
+    let mut findings = findings(context, &engines)?;
     findings.extend(problems.into_iter().filter_map(docker_finding));
     findings.extend(doctor::engine_findings(context));
     doctor::print(context.output, "selftest", &findings, "`overlayctl doctor` checks the host around the daemon")
 }
 
 /// Runs the checks that send packets.
-pub(super) fn findings(context: &mut Context<'_>) -> Result<Vec<Finding>, Failure> {
+pub(super) fn findings(context: &mut Context<'_>, engines: &[Engine]) -> Result<Vec<Finding>, Failure> {
     let status = context.call(call::Status)?;
     // Names count in the whole cluster.
     let name = format!("selftest-{:.8}-{}", status.host.id.to_string(), std::process::id());
@@ -50,11 +51,16 @@ pub(super) fn findings(context: &mut Context<'_>) -> Result<Vec<Finding>, Failur
         FindingStatus::Ok,
         format!("two are attached, at {} and {}", test.client.address, server.address),
     );
-    test.names(&server)?;
+    let names = test.names(&server)?;
     let connection = test.service(&server)?;
     test.fast_path(connection)?;
     test.peers()?;
     test.policy()?;
+    if let Some((dns_server, name)) = names.filter(|_| !engines.is_empty()) {
+        let port = test.client.connect((server.address, PORT).into()).is_ok().then_some(PORT);
+        let target = Target { container: format!("overlay-selftest-{}", std::process::id()), dns_server, name, port };
+        test.findings.extend(engines.iter().map(|engine| engine.test(&target)));
+    }
     let Selftest { findings, client, .. } = test;
     drop((client, server));
     Ok(findings)
@@ -127,20 +133,21 @@ impl Selftest<'_, '_> {
         address.is_ipv4() == self.client.address.is_ipv4()
     }
 
-    fn names(&mut self, server: &Scratch) -> Result<(), Failure> {
+    /// Returns the DNS server and the name, if that resolves.
+    fn names(&mut self, server: &Scratch) -> Result<Option<(IpAddr, String)>, Failure> {
         let dns = self.context.call(call::dns::Status)?;
         let Some(at) = dns.servers.into_iter().find(|it| dns.enabled && self.is_of_its_family(it)) else {
             self.note("names", FindingStatus::Skipped, "this host's DNS server is turned off".to_owned());
-            return Ok(());
+            return Ok(None);
         };
         let name = format!("{}.ctr.{}", server.name, dns.domain);
         match repeat(|| self.client.resolves(at, &name, server.address)) {
-            Ok(()) => self.note("names", FindingStatus::Ok, format!("{at} resolves the name of a container")),
-            Err(error) => {
-                self.fail("names", &format!("{at} does not resolve {name}: {error}"), None)?;
+            Ok(()) => {
+                self.note("names", FindingStatus::Ok, format!("{at} resolves the name of a container"));
+                Ok(Some((at, name)))
             }
+            Err(error) => self.fail("names", &format!("{at} does not resolve {name}: {error}"), None).map(|()| None),
         }
-        Ok(())
     }
 
     fn service(&mut self, server: &Scratch) -> Result<Option<TcpStream>, Failure> {
@@ -275,18 +282,6 @@ pub(super) fn suspect(problems: Vec<Problem>) -> Option<(String, String)> {
     let fits = |problem: &Problem| ProblemCode::from_name(&problem.code).is_none_or(ProblemCode::may_stop_traffic);
     let problem = problems.into_iter().find(fits)?;
     Some((format!("the host reports that {}: {}", problem.what, problem.why), problem.next))
-}
-
-/// Repeats an attempt until it succeeds or the time is up.
-pub(super) fn repeat<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    let deadline = Instant::now() + TRY_FOR;
-    loop {
-        match attempt() {
-            Err(_) if Instant::now() < deadline => std::thread::sleep(ANSWER_WITHIN / 10),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(io::Error::other("no answer")),
-            outcome => return outcome,
-        }
-    }
 }
 
 #[cfg(test)]

@@ -20,6 +20,9 @@ use crate::output::Failure;
 /// How long one attempt waits for its answer.
 pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
+/// How long a check is repeated. The daemon needs a moment to put a new container's names and service in force.
+const TRY_FOR: Duration = Duration::from_secs(5);
+
 pub(super) struct Scratch {
     pub(super) name: String,
     /// Its first address, which is IPv4 if the host has that.
@@ -141,4 +144,16 @@ pub(crate) fn echo(listener: TcpListener) {
 pub(crate) fn exchange(stream: &mut TcpStream) -> io::Result<()> {
     stream.write_all(&[1])?;
     stream.read_exact(&mut [0])
+}
+
+/// Repeats an attempt until it succeeds or the time is up.
+pub(crate) fn repeat<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    let deadline = Instant::now() + TRY_FOR;
+    loop {
+        match attempt() {
+            Err(_) if Instant::now() < deadline => std::thread::sleep(ANSWER_WITHIN / 10),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(io::Error::other("no answer")),
+            outcome => return outcome,
+        }
+    }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use overlay_control::api::{ApiError, InitRequest, SecretText, call};
-use overlay_plugins::docker_dns::DAEMON_JSON;
+use overlay_plugins::docker_dns::DockerDns;
 use overlay_wire::policy::DefaultPolicy;
 use overlay_wire::{Encapsulation, Prefix};
 
@@ -50,12 +50,12 @@ fn take(context: &mut Context<'_>, request: &Request, step: &Step) -> Result<Vec
         Step::Firewall { web_ports, .. } => open_firewall(context, web_ports)?,
         Step::Docker => _ = plugin::docker_plan()?.install()?,
         Step::DockerDns => {
-            plugin::docker_install(context, DockerParts { no_dns: false, no_units: true, file: DAEMON_JSON.into() })?;
+            plugin::docker_install(context, DockerParts { no_dns: false, no_units: true, file: None })?;
         }
-        Step::RestartDocker { .. } => _ = programs::run("systemctl restart docker")?,
+        Step::RestartDocker { .. } => _ = programs::run(&DockerDns::of_host().restart_command())?,
         Step::Podman => _ = engines::podman_install()?.install()?,
         Step::Cni => {
-            let cni = engines::cni_install(context)?;
+            let cni = plugin::usual_cni_plan(context)?;
             cni.install()?;
             return Ok(cni.networks_before());
         }

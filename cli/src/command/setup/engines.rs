@@ -6,21 +6,20 @@ use std::path::{Path, PathBuf};
 
 use overlay_control::api::ApiError;
 use overlay_plugins::cni_install::{CONF_DIR, CniInstall};
-use overlay_plugins::docker::{DOCKER_SOCKET, ask_dockerd};
-use overlay_plugins::docker_dns::{DAEMON_JSON, DockerDns};
+use overlay_plugins::docker::{DOCKER_SOCKET, ask_dockerd, lacks_owned_tables};
+use overlay_plugins::docker_dns::DockerDns;
 use overlay_plugins::docker_install::DockerInstall;
 use overlay_plugins::podman::PodmanInstall;
 use overlay_wire::Prefix;
 use serde_json::Value;
 
 use super::{pool, programs};
-use crate::args::{CniOptions, PodmanOptions};
+use crate::args::PodmanOptions;
 use crate::command::{Context, definition, plugin};
 
 /// The first release of podman that its plugin supports.
 const PODMAN_WITH_PLUGINS: u32 = 5;
 const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
-pub(super) const SNAP_DAEMON_JSON: &str = "/var/snap/docker/current/config/daemon.json";
 /// The keys of daemon.json that hold ranges for Docker's own networks.
 const DOCKER_RANGE_KEYS: [&str; 3] = ["default-address-pools", "bip", "fixed-cidr"];
 
@@ -34,8 +33,6 @@ pub(super) struct Engines {
 #[derive(Debug, Default)]
 pub(super) struct Docker {
     pub(super) has_plugin: bool,
-    /// Whether it comes from a snap, which has its own service and its own daemon.json.
-    pub(super) is_snap: bool,
     /// Whether daemon.json must name this host's DNS server, and does not.
     pub(super) lacks_dns: bool,
     pub(super) is_running: bool,
@@ -58,12 +55,12 @@ impl Engines {
     pub(super) fn survey(context: &Context<'_>, dns_servers: Option<&[IpAddr]>) -> Result<Self, ApiError> {
         // podman's stand-in for the socket is a link.
         let has_socket = fs::symlink_metadata(DOCKER_SOCKET).is_ok_and(|socket| !socket.is_symlink());
-        let has_docker = has_socket || is_docker_a_snap() || programs::is_installed("dockerd");
+        let has_docker = has_socket || DockerDns::of_host().is_of_snap() || programs::is_installed("dockerd");
         // Docker brings a containerd, which then has no containers of its own.
         let has_containerd =
             Path::new(CONTAINERD_SOCKET).exists() && (!has_docker || programs::is_installed("nerdctl"));
 
-        let cni = cni_install(context)?;
+        let cni = plugin::usual_cni_plan(context)?;
         Ok(Self {
             docker: has_docker.then(|| docker(dns_servers)),
             podman: programs::is_installed("podman").then(|| podman(&cni)).transpose()?,
@@ -76,10 +73,6 @@ pub(super) fn podman_install() -> Result<PodmanInstall, ApiError> {
     plugin::podman_plan(PodmanOptions { plugin_dir: None })
 }
 
-pub(super) fn cni_install(context: &Context<'_>) -> Result<CniInstall, ApiError> {
-    plugin::plan(context, CniOptions { name: "overlay".to_owned(), bin_dir: None, conf_dir: CONF_DIR.into() })
-}
-
 /// Returns a path that shows this host to be a Kubernetes node.
 pub(super) fn sign_of_kubernetes() -> Option<&'static str> {
     plugin::KUBERNETES_PATHS.into_iter().find(|path| Path::new(path).exists())
@@ -88,7 +81,7 @@ pub(super) fn sign_of_kubernetes() -> Option<&'static str> {
 /// The ranges that engines have or will take. A network without running containers may have no route.
 pub(super) fn ranges() -> Vec<Prefix> {
     let read = |path: &Path| definition::read_text(path).unwrap_or_default();
-    let settings: Value = serde_json::from_str(&read(daemon_json())).unwrap_or_default();
+    let settings: Value = serde_json::from_str(&read(&DockerDns::of_host().file)).unwrap_or_default();
     let mut texts = Vec::from(DOCKER_RANGE_KEYS.map(|key| settings[key].to_string()));
 
     let networks = ask_dockerd("/networks").unwrap_or_default();
@@ -107,25 +100,16 @@ fn files_in(directory: &Path) -> Vec<PathBuf> {
 }
 
 fn docker(dns_servers: Option<&[IpAddr]>) -> Docker {
-    let settings = DockerDns { file: daemon_json().into() };
-    let needs_dns = settings.is_installed() || plugin::is_kernel_too_old();
+    let settings = DockerDns::of_host();
+    let needs_dns = settings.is_installed() || lacks_owned_tables();
 
     Docker {
         has_plugin: DockerInstall::is_installed(),
-        is_snap: is_docker_a_snap(),
         lacks_dns: needs_dns && dns_servers.is_none_or(|servers| !settings.lists(servers)),
         is_running: ask_dockerd("/version").is_some(),
         awaits_restart: DockerDns::awaits_restart(),
         stopped_by_restart: stopped_by_restart(),
     }
-}
-
-fn is_docker_a_snap() -> bool {
-    Path::new(SNAP_DAEMON_JSON).exists() && !programs::is_installed("dockerd")
-}
-
-fn daemon_json() -> &'static Path {
-    Path::new(if is_docker_a_snap() { SNAP_DAEMON_JSON } else { DAEMON_JSON })
 }
 
 fn stopped_by_restart() -> Option<Vec<String>> {

@@ -1,8 +1,9 @@
-//! Opens ufw and firewalld with their own commands, so that the rules last. Docker's chain is opened by its plugin.
+//! Opens ufw, firewalld and iptables with their own commands, so that the rules last. Docker's chain is opened by its plugin.
 //!
 //! The daemon's advice names the same rules, but only for a member, and it cannot see which of them are saved.
 
 mod firewalld;
+mod iptables;
 mod ufw;
 
 use std::fmt;
@@ -11,6 +12,7 @@ use overlay_control::api::ApiError;
 use overlay_formats::ruleset;
 
 use self::firewalld::Firewalld;
+use self::iptables::Iptables;
 use self::ufw::Ufw;
 use super::programs;
 use crate::units;
@@ -31,6 +33,7 @@ pub(super) struct Needs {
 pub(super) enum Firewall {
     Ufw(Ufw),
     Firewalld(Firewalld),
+    Iptables(Iptables),
     /// A chain that drops by default. Only its author knows where its rules are saved.
     Other(String),
 }
@@ -105,11 +108,18 @@ impl Opening {
 pub(super) fn survey() -> Result<Vec<Firewall>, ApiError> {
     let mut found = Vec::from_iter(Ufw::survey()?.map(Firewall::Ufw));
 
-    let other = match Firewalld::survey()? {
-        Some(firewalld) => Some(Firewall::Firewalld(firewalld)),
-        None => closed_input_chain(&programs::run("nft --terse list ruleset")?).map(Firewall::Other),
-    };
-    found.extend(other);
+    if let Some(firewalld) = Firewalld::survey()? {
+        found.push(Firewall::Firewalld(firewalld));
+        return Ok(found);
+    }
+
+    let has_ufw = !found.is_empty();
+    let listing = programs::run("nft --terse list ruleset")?;
+    for table in ruleset::tables(&listing).iter().filter(|table| !table.name.starts_with("overlay")) {
+        let Some(chain) = closed_input_chain(table) else { continue };
+        let iptables = if has_ufw { None } else { Iptables::survey(table) };
+        found.push(iptables.map_or(Firewall::Other(chain), Firewall::Iptables));
+    }
     Ok(found)
 }
 
@@ -119,6 +129,7 @@ pub(super) fn opening(firewalls: &[Firewall], needs: &Needs) -> Opening {
         match firewall {
             Firewall::Ufw(ufw) => ufw.open(needs, &mut opening),
             Firewall::Firewalld(firewalld) => firewalld.open(needs, &mut opening),
+            Firewall::Iptables(iptables) => iptables.open(needs, &mut opening),
             Firewall::Other(chain) => opening.reminders.push(format!(
                 "the firewall chain {chain} drops by default and is left alone; it must admit {}",
                 units::list(&needs.ports())
@@ -128,12 +139,9 @@ pub(super) fn opening(firewalls: &[Firewall], needs: &Needs) -> Opening {
     opening
 }
 
-fn closed_input_chain(listing: &str) -> Option<String> {
-    let tables = ruleset::tables(listing);
-    tables.iter().filter(|table| !table.name.starts_with("overlay")).find_map(|table| {
-        let (name, _) = table.chains_at("input").find(|(_, chain)| is_closed(chain))?;
-        Some(format!("{} {} {name}", table.family, table.name))
-    })
+fn closed_input_chain(table: &ruleset::Table<'_>) -> Option<String> {
+    let (name, _) = table.chains_at("input").find(|(_, chain)| is_closed(chain))?;
+    Some(format!("{} {} {name}", table.family, table.name))
 }
 
 /// ufw sets the policy of the chain that leads to its rules, but puts no rule there that drops.
@@ -163,7 +171,7 @@ mod tests {
             ("drop", "jump ufw-before-input", false),
         ] {
             let chain = format!("chain INPUT {{\ntype filter hook input priority 0; policy {policy};\n{rules}\n}}");
-            let found = closed_input_chain(&format!("table ip filter {{\n{chain}\n}}"));
+            let found = closed_input_chain(&ruleset::tables(&format!("table ip filter {{\n{chain}\n}}"))[0]);
             assert_eq!(found.as_deref(), is_named.then_some("ip filter INPUT"), "{rules}");
         }
     }

@@ -5,7 +5,7 @@ use overlay_control::codes::Code;
 use overlay_routing::membership::Token;
 use overlay_wire::Prefix;
 
-use super::engines::{Connection, Docker, Engines, SNAP_DAEMON_JSON};
+use super::engines::{Connection, Docker, Engines};
 use super::firewall::{self, Needs};
 use super::pool;
 use super::request::Request;
@@ -205,16 +205,6 @@ impl Plan {
         if !docker.has_plugin {
             self.steps.push(Step::Docker);
         }
-        if docker.is_snap {
-            if docker.lacks_dns {
-                self.reminders.push(format!(
-                    "Docker is a snap, so give it this host's DNS server with `overlayctl plugin docker install --dns \
-                     --file {SNAP_DAEMON_JSON}` and `snap restart docker`"
-                ));
-            }
-            return;
-        }
-
         if docker.lacks_dns {
             self.steps.push(Step::DockerDns);
         }

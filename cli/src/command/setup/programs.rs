@@ -14,7 +14,7 @@ pub(super) fn is_installed(program: &str) -> bool {
     find(program).is_some()
 }
 
-/// Runs a command whose words are separated by spaces, and returns its output.
+/// Runs a command that is written as [`words`], and returns its output.
 pub(super) fn run(line: &str) -> Result<String, ApiError> {
     let output = command(line).output().map_err(|error| failure(line, error))?;
     if output.status.success() {
@@ -39,6 +39,19 @@ pub(super) fn read_lines(line: &str, mut take: impl FnMut(&str)) -> Result<(), A
     if status.success() { Ok(()) } else { Err(failure(line, status)) }
 }
 
+/// Splits a line into words. Text in single quotes is one word.
+pub(super) fn words(line: &str) -> Vec<&str> {
+    let mut words = Vec::new();
+    for (index, part) in line.split('\'').enumerate() {
+        if index % 2 == 1 {
+            words.push(part);
+        } else {
+            words.extend(part.split_whitespace());
+        }
+    }
+    words
+}
+
 fn find(program: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let directories = std::env::split_paths(&path).chain(SYSTEM_DIRECTORIES.map(PathBuf::from));
@@ -46,7 +59,7 @@ fn find(program: &str) -> Option<PathBuf> {
 }
 
 fn command(line: &str) -> Command {
-    let mut words = line.split(' ');
+    let mut words = words(line).into_iter();
     let program = words.next().unwrap_or_default();
 
     let mut command = Command::new(find(program).unwrap_or_else(|| program.into()));

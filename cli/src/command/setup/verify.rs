@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use overlay_control::ProblemCode;
 use overlay_control::api::{Finding, FindingStatus, Problem, ProxyHost, ProxyRun, Status, call};
 use overlay_control::codes::{Code, exit};
+use overlay_plugins::docker_dns::DockerDns;
 
 use super::report::{self, Report, State};
 use super::request::Request;
@@ -20,7 +21,8 @@ const POLL: Duration = Duration::from_millis(200);
 
 pub(super) fn run(context: &mut Context<'_>, request: &Request, report: &mut Report) -> Outcome {
     settle(context, |status| unfinished(status, request, report))?;
-    report.findings = selftest::findings(context)?;
+    let engines = if request.words.steps.no_engines { Vec::new() } else { selftest::connected_engines(context) };
+    report.findings = selftest::findings(context, &engines)?;
 
     let status = context.call(call::Status)?;
     report.findings.extend(unfinished(&status, request, report));
@@ -29,9 +31,10 @@ pub(super) fn run(context: &mut Context<'_>, request: &Request, report: &mut Rep
         report.reminders.push(format!("check the proxy on {}, which does not answer", host.name));
     }
     if report.has(State::Declined) {
-        let note = "Docker keeps its earlier DNS settings until you run `systemctl restart docker`";
-        context.output.remark(note);
-        report.notes.push(note.to_owned());
+        let note =
+            format!("Docker keeps its earlier DNS settings until you run `{}`", DockerDns::of_host().restart_command());
+        context.output.remark(&note);
+        report.notes.push(note);
     }
 
     let has_failed = blame_this_host(&report.findings);

@@ -12,6 +12,14 @@ use crate::command::setup::programs;
 /// The names that the daemon's advice uses too.
 const ZONE: &str = "overlayd";
 const POLICY: &str = "overlayd-in";
+/// The lists of a zone that programs add to at run time, each with its word in `--add-…`. Interfaces outlast a reload by themselves.
+const ZONE_LISTS: [(&str, &str); 5] = [
+    ("sources", "source"),
+    ("ports", "port"),
+    ("services", "service"),
+    ("protocols", "protocol"),
+    ("source-ports", "source-port"),
+];
 /// The predefined services that stand for the ports of a proxy.
 const WEB_SERVICES: [(&str, &str); 2] = [("http", "80/tcp"), ("https", "443/tcp")];
 
@@ -21,6 +29,7 @@ pub(crate) struct Firewalld {
     running: Settings,
     /// The zones in which other hosts' packets arrive.
     outer_zones: BTreeSet<String>,
+    has_podman_containers: bool,
 }
 
 /// The lines that are listed for each zone and policy. No zone may have the name of a policy.
@@ -40,7 +49,8 @@ impl Firewalld {
         for uplink in uplinks() {
             outer_zones.extend(running.0.keys().find(|zone| running.has(zone, "interfaces", &uplink)).cloned());
         }
-        Ok(Some(Self { saved, running, outer_zones }))
+        let has_podman_containers = programs::run("podman ps --quiet").is_ok_and(|ids| !ids.trim().is_empty());
+        Ok(Some(Self { saved, running, outer_zones, has_podman_containers }))
     }
 
     pub(super) fn open(&self, needs: &Needs, opening: &mut Opening) {
@@ -53,7 +63,37 @@ impl Firewalld {
 
         opening.commands.extend(unsaved.commands);
         opening.commands.push("firewall-cmd --reload".to_owned());
-        opening.notes.push("the reload of firewalld drops any rules that were added without --permanent".to_owned());
+        self.restore_unsaved(opening);
+    }
+
+    /// A reload drops all that was added without `--permanent`, such as the subnets of podman's running containers.
+    fn restore_unsaved(&self, opening: &mut Opening) {
+        for (name, lines) in &self.running.0 {
+            let kind = if lines.iter().any(|line| line.starts_with("ingress-zones:")) { "policy" } else { "zone" };
+            // A zone that is not saved is gone after the reload. Docker makes its own again.
+            if !self.saved.0.contains_key(name) {
+                continue;
+            }
+            for (key, option) in ZONE_LISTS {
+                let unsaved = self.running.values(name, key).filter(|value| !self.saved.has(name, key, value));
+                opening
+                    .commands
+                    .extend(unsaved.map(|value| format!("firewall-cmd --{kind}={name} --add-{option}={value}")));
+            }
+            for line in lines.iter().filter(|line| !self.saved.lines(name).contains(line)) {
+                if line.starts_with("port=") {
+                    opening.commands.push(format!("firewall-cmd --{kind}={name} --add-forward-port={line}"));
+                } else if line.starts_with("rule ") {
+                    // It may be a ban with a timeout, which the listing does not show.
+                    opening
+                        .notes
+                        .push(format!("the reload of firewalld drops this rule of {name}, which is not saved: {line}"));
+                }
+            }
+        }
+        if self.has_podman_containers {
+            opening.commands.push("podman network reload --all".to_owned());
+        }
     }
 }
 
@@ -81,9 +121,13 @@ impl Settings {
         self.0.get(name).map_or(&[], Vec::as_slice)
     }
 
-    fn has(&self, name: &str, key: &str, value: &str) -> bool {
+    fn values(&self, name: &str, key: &str) -> impl Iterator<Item = &str> {
         let values = self.lines(name).iter().find_map(|line| line.strip_prefix(key)?.strip_prefix(':'));
-        values.is_some_and(|values| values.split(' ').any(|word| word == value))
+        values.unwrap_or_default().split_whitespace()
+    }
+
+    fn has(&self, name: &str, key: &str, value: &str) -> bool {
+        self.values(name, key).any(|word| word == value)
     }
 
     fn missing(&self, needs: &Needs, outer_zones: &BTreeSet<String>) -> Opening {
@@ -184,7 +228,12 @@ mod tests {
 
     fn commands(saved: &str, running: &str) -> Vec<String> {
         let outer_zones = BTreeSet::from(["public".to_owned()]);
-        let firewalld = Firewalld { saved: Settings::parse(saved), running: Settings::parse(running), outer_zones };
+        let firewalld = Firewalld {
+            saved: Settings::parse(saved),
+            running: Settings::parse(running),
+            outer_zones,
+            has_podman_containers: false,
+        };
 
         let mut opening = Opening::default();
         firewalld.open(&sample_needs(), &mut opening);
@@ -194,9 +243,16 @@ mod tests {
     #[test]
     fn rules_must_be_both_saved_and_running() {
         assert_eq!(commands(CLOSED, CLOSED).len(), 11);
-        assert_eq!(commands(CLOSED, OPEN).len(), 11);
-        assert_eq!(commands(OPEN, CLOSED), ["firewall-cmd --reload"]);
+        assert_eq!(commands(CLOSED, OPEN)[..11], commands(CLOSED, CLOSED));
+        assert_eq!(commands(OPEN, CLOSED)[0], "firewall-cmd --reload");
         assert!(commands(OPEN, OPEN).is_empty());
+    }
+
+    #[test]
+    fn entries_that_only_run_are_added_again_after_the_reload() {
+        let trusted = |sources: &str| format!("{CLOSED}\ntrusted\n  interfaces: podman1\n  sources: {sources}\n");
+        let all = commands(&trusted("192.0.2.0/24"), &trusted("192.0.2.0/24 10.89.0.0/24"));
+        assert_eq!(all[10..], ["firewall-cmd --reload", "firewall-cmd --zone=trusted --add-source=10.89.0.0/24"]);
     }
 
     #[test]

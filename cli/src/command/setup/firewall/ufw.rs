@@ -47,7 +47,7 @@ impl Ufw {
     }
 
     fn effect(&self, rule: &str, port: Port) -> Option<Effect> {
-        let words = words(rule);
+        let words = programs::words(rule);
         let value = |key: &str| words.windows(2).find(|pair| pair[0] == key).map(|pair| pair[1]);
         let has_other_protocol = value("proto").is_some_and(|protocol| protocol != port.protocol);
         if words.contains(&"out") || has_other_protocol {
@@ -77,19 +77,6 @@ impl Ufw {
         let mut lists = status.lines().filter_map(|line| line.split_once(&mark)?.0.rsplit(' ').next());
         lists.any(|list| port.is_in(list))
     }
-}
-
-/// Splits a rule into words. A quoted name is one word.
-fn words(rule: &str) -> Vec<&str> {
-    let mut words = Vec::new();
-    for (index, part) in rule.split('\'').enumerate() {
-        if index % 2 == 1 {
-            words.push(part);
-        } else {
-            words.extend(part.split_whitespace());
-        }
-    }
-    words
 }
 
 #[cfg(test)]

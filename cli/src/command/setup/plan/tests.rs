@@ -92,13 +92,3 @@ fn web_ports_matter_only_with_a_proxy() {
     let needs_https = |request| make(&request, &closed).unwrap().reminders.concat().contains("443/tcp");
     assert!(needs_https(with_domain()) && !needs_https(Request::default()));
 }
-
-#[test]
-fn docker_from_snap_gets_a_reminder_instead_of_dns_and_a_restart() {
-    let docker = Some(Docker { is_snap: true, lacks_dns: true, is_running: true, ..Docker::default() });
-    let survey = Survey { engines: Some(Engines { docker, ..Engines::default() }), ..member() };
-
-    let plan = make(&Request::default(), &survey).unwrap();
-    assert_eq!(plan.steps, [Step::Docker]);
-    assert!(plan.reminders[0].contains("snap restart docker"));
-}

@@ -1,0 +1,166 @@
+//! The rules for a plain iptables firewall that ends in `REJECT` or `DROP`, as the images of Oracle Cloud have.
+//!
+//! Each rule is inserted into the running chain, and into the file that the boot loads. `iptables-save` would store Docker's rules too.
+
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use overlay_formats::ruleset::{Destination, Link, Packet, Table, Tracking};
+
+use super::{Effect, Needs, Opening, Port};
+use crate::command::setup::programs;
+
+const MARK: &str = "-m comment --comment overlayd -j ACCEPT";
+/// The files of Debian's netfilter-persistent, Red Hat's iptables-services, Arch and Alpine.
+const SAVED_V4: [&str; 4] =
+    ["/etc/iptables/rules.v4", "/etc/sysconfig/iptables", "/etc/iptables/iptables.rules", "/etc/iptables/rules-save"];
+const SAVED_V6: [&str; 4] = [
+    "/etc/iptables/rules.v6",
+    "/etc/sysconfig/ip6tables",
+    "/etc/iptables/ip6tables.rules",
+    "/etc/iptables/rules6-save",
+];
+
+/// The filter table of one family.
+#[derive(Debug)]
+pub(crate) struct Iptables {
+    is_ipv4: bool,
+    /// The output of `iptables -S`.
+    running: String,
+    /// The file that the boot loads, and its text.
+    saved: Option<(&'static str, String)>,
+}
+
+impl Iptables {
+    /// Takes charge of a table whose `INPUT` chain keeps containers from their DNS server, or has our rules already.
+    pub(super) fn survey(table: &Table<'_>) -> Option<Self> {
+        let is_ipv4 = match (table.family, table.name) {
+            ("ip", "filter") => true,
+            ("ip6", "filter") => false,
+            _ => return None,
+        };
+        let running = programs::run(&format!("{} -S", program(is_ipv4))).ok()?;
+        let is_ours = |line: &str| line.starts_with("-A INPUT") && line.ends_with(MARK);
+        if !running.lines().any(is_ours) && !drops_queries(table, is_ipv4) {
+            return None;
+        }
+
+        let files = if is_ipv4 { SAVED_V4 } else { SAVED_V6 };
+        let saved = files.into_iter().find_map(|file| Some((file, fs::read_to_string(file).ok()?)));
+        Some(Self { is_ipv4, running, saved: saved.filter(|(_, text)| text.contains("*filter")) })
+    }
+
+    pub(super) fn open(&self, needs: &Needs, opening: &mut Opening) {
+        let program = program(self.is_ipv4);
+        for rule in self.wanted(needs, opening) {
+            if let Some((file, _)) = self.saved.as_ref().filter(|(_, text)| !text.contains(&rule)) {
+                opening.commands.push(format!("sed -i '/^[*]filter/,/^COMMIT/s|^COMMIT|-I {rule}\\n&|' {file}"));
+            }
+            if !self.running.contains(&rule) {
+                opening.commands.push(format!("{program} -I {rule}"));
+            }
+        }
+        if self.saved.is_none() {
+            opening.reminders.push(format!("make the rules of {program} with the comment overlayd last across a reboot; no file of saved rules was found"));
+        }
+    }
+
+    /// The rules as `iptables -S` prints them, without their verb.
+    fn wanted(&self, needs: &Needs, opening: &mut Opening) -> Vec<String> {
+        let mut rules = Vec::new();
+        for port in needs.ports() {
+            let theirs = self.running.lines().filter(|line| line.starts_with("-A INPUT") && !line.ends_with(MARK));
+            let effects: Vec<_> = theirs.filter_map(|line| Some((line, effect(line, port)?))).collect();
+            if !opening.leave_to(port, &effects) {
+                rules.push(format!("INPUT -p {0} -m {0} --dport {1} {MARK}", port.protocol, port.number));
+            }
+        }
+
+        let length = if self.is_ipv4 { 32 } else { 128 };
+        for address in needs.addresses.iter().filter(|address| address.contains(':') != self.is_ipv4) {
+            rules.push(format!("INPUT -d {address}/{length} {MARK}"));
+        }
+
+        let closes_forward = |line: &str| {
+            ["-P FORWARD DROP", "-A FORWARD -j DROP", "-A FORWARD -j REJECT"]
+                .iter()
+                .any(|start| line.starts_with(start))
+        };
+        // Docker's chain comes first, and its plugin opens that.
+        if self.running.lines().any(closes_forward) && !self.running.contains("-N DOCKER-USER") {
+            rules.extend(["-i", "-o"].map(|side| format!("FORWARD {side} {} {MARK}", needs.interface)));
+        }
+        rules
+    }
+}
+
+fn program(is_ipv4: bool) -> &'static str {
+    if is_ipv4 { "iptables" } else { "ip6tables" }
+}
+
+fn drops_queries(table: &Table<'_>, is_ipv4: bool) -> bool {
+    // The host may have no overlay address yet. No rule names this one.
+    let server: IpAddr = if is_ipv4 { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let query = Packet {
+        input: Link::Other,
+        output: Link::Other,
+        sources: &[],
+        destination: Destination::Local(server),
+        ports: 32_768..=32_768,
+        tracking: Tracking::Translated,
+    };
+    !table.fates("INPUT", &query).accepted
+}
+
+fn effect(rule: &str, port: Port) -> Option<Effect> {
+    let words: Vec<&str> = rule.split(' ').collect();
+    let value = |key: &str| words.windows(2).find(|pair| pair[0] == key).map(|pair| pair[1]);
+    if value("-p")? != port.protocol || !port.is_in(value("--dport").or(value("--dports"))?) {
+        return None;
+    }
+
+    let is_narrow = ["-s", "-d", "-i", "!", "--match-set"].iter().any(|word| words.contains(word));
+    match value("-j")? {
+        "ACCEPT" if !is_narrow => Some(Effect::Opens),
+        "DROP" | "REJECT" if !is_narrow => Some(Effect::Closes),
+        // Our rule would come first, and so would lift a ban or skip a chain.
+        "LOG" => None,
+        _ => Some(Effect::Restricts),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::sample_needs;
+    use super::*;
+
+    const CLOSED: &str = "-A INPUT -p tcp -m tcp --dport 22 -j ACCEPT\n-A INPUT -j REJECT\n-A FORWARD -j REJECT\n";
+
+    fn opening(running: &str, saved: &str) -> Opening {
+        let mut opening = Opening::default();
+        let saved = Some((SAVED_V4[0], saved.to_owned()));
+        Iptables { is_ipv4: true, running: running.to_owned(), saved }.open(&sample_needs(), &mut opening);
+        opening
+    }
+
+    #[test]
+    fn each_rule_is_saved_and_inserted_once() {
+        let commands = opening(CLOSED, CLOSED).commands;
+        assert_eq!(commands.len(), 12);
+
+        let inserted = commands.iter().filter_map(|command| command.strip_prefix("iptables -I "));
+        let open: String = inserted.map(|rule| format!("-A {rule}\n")).chain([CLOSED.to_owned()]).collect();
+        assert_eq!(opening(&open, CLOSED).commands.len(), 6);
+        assert!(opening(&open, &open).commands.is_empty());
+    }
+
+    #[test]
+    fn rule_of_the_administrator_for_a_port_is_not_widened() {
+        for rule in
+            ["-s 192.0.2.0/24 -p tcp -m multiport --dports 22,80 -j ACCEPT", "-p tcp -m tcp --dport 1:90 -j DROP"]
+        {
+            let Opening { commands, reminders, .. } = opening(&format!("-A INPUT {rule}\n{CLOSED}"), CLOSED);
+            assert!(!commands.concat().contains("--dport 80 ") && reminders.len() == 1, "{rule}");
+        }
+    }
+}
