@@ -10,7 +10,7 @@ use std::process::Command;
 /// The script that maintainer scripts consult before they start a service.
 const POLICY: &str = "/usr/sbin/policy-rc.d";
 /// Packages that come with a service.
-const SERVICES: [(&str, &str); 13] = [
+const SERVICES: [(&str, &str); 14] = [
     ("bind9", "named.service"),
     ("containerd", "containerd.service"),
     ("docker-registry", "docker-registry.service"),
@@ -21,6 +21,7 @@ const SERVICES: [(&str, &str); 13] = [
     ("podman", "podman.socket"),
     ("podman", "podman-restart.service"),
     ("podman", "podman-auto-update.timer"),
+    ("tayga", "tayga.service"),
     ("docker.io", "docker.service"),
     ("docker.io", "docker.socket"),
     ("docker.io", "containerd.service"),

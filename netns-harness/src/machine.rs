@@ -92,6 +92,22 @@ unshare --mount chroot root sh -e /make-fresh
 rm root/make-fresh root/usr/sbin/policy-rc.d root/etc/apt/apt.conf.d/proxy
 "#;
 
+/// Makes a copy of the fresh tree whose directory of packages can turn it into other kinds of host. Arguments: TREE SUITE MIRROR.
+const ADD_VARIETY: &str = r#"
+cp -a "$1" root
+cp root/etc/apt/sources.list local.list
+echo "deb $3 $2 main" >root/etc/apt/sources.list
+apt-config dump | grep -i '^Acquire::https\?::Proxy' >root/etc/apt/apt.conf.d/proxy || true
+apt='chroot root apt-get -qq -y -o Acquire::Retries=3 --no-install-recommends'
+$apt update
+$apt --download-only install podman netavark aardvark-dns firewalld iptables-persistent openrc dnf gpgv
+mv root/var/cache/apt/archives/*.deb root/srv/packages
+(cd root/srv/packages && dpkg-scanpackages --multiversion . >Packages)
+mv local.list root/etc/apt/sources.list
+rm root/etc/apt/apt.conf.d/proxy
+$apt update
+"#;
+
 /// Writes the machine's own files into its layer. Argument: DIRECTORY.
 const PREPARE: &str = r#"
 cd "$1"
@@ -125,7 +141,7 @@ sh -c 'echo $$ >"$0/cgroup.procs" && exec "$@"' "$group" "$@"
 find "$group" -depth -type d -exec rmdir {} +
 "#;
 
-/// Mounts the root and becomes systemd. Arguments: DIRECTORY TREE PROGRAMS NAME.
+/// Mounts the root and becomes systemd, or `/sbin/other-init` if a test has written that. Arguments: DIRECTORY TREE PROGRAMS NAME.
 const BOOT: &str = r#"
 cd "$1"
 mount --make-rprivate /
@@ -157,6 +173,7 @@ pivot_root . old
 cd /
 umount -l /old
 mount --make-rshared /
+[ ! -x /sbin/other-init ] || exec env -i container=other PATH=/usr/sbin:/usr/bin /sbin/other-init
 systemd-sysusers
 exec env -i container=other PATH=/usr/sbin:/usr/bin /lib/systemd/systemd --system --show-status=no
 "#;
@@ -182,6 +199,8 @@ pub struct Machine {
     errors: Arc<ErrorWatch>,
     /// The shell that waits for the machine's end, and the machine's first process as this namespace numbers it.
     running: Option<(Child, i32)>,
+    /// Its service manager, which is the first process unless that has started a container.
+    init: i32,
 }
 
 impl Machine {
@@ -205,6 +224,11 @@ impl Machine {
         Self::boot_from(fresh_tree()?, &[PREPARE], lab, host)
     }
 
+    /// The same, with podman, firewalld, OpenRC and dnf among the packages that it can install.
+    pub fn boot_varied(lab: &Lab, host: &str) -> Result<Machine> {
+        Self::boot_from(varied_tree()?, &[PREPARE], lab, host)
+    }
+
     fn boot_from(tree: PathBuf, preparations: &[&str], lab: &Lab, host: &str) -> Result<Machine> {
         // This prefix lets the lab be cleaned up even if this process is interrupted.
         let directory = tempfile::Builder::new().prefix(&format!("{PREFIX}{}-{host}-", lab.name())).tempdir()?;
@@ -220,6 +244,7 @@ impl Machine {
             directory,
             errors: Arc::clone(&lab.errors),
             running: None,
+            init: 0,
         };
         machine.power_on()?;
         Ok(machine)
@@ -229,7 +254,7 @@ impl Machine {
     pub fn reboot(&mut self) -> Result<()> {
         self.report_errors();
         // The machine may be gone before the command returns.
-        self.output("systemctl poweroff")?;
+        self.output("if [ -d /run/openrc ]; then openrc-shutdown --poweroff now; else systemctl poweroff; fi")?;
         if let Some((shell, _)) = &mut self.running {
             wait_for("the machine to stop", BOOT_TIMEOUT, || shell.try_wait().ok().flatten())?;
         }
@@ -245,9 +270,21 @@ impl Machine {
 
     /// A shell script as a command that will run in the machine, as root.
     pub fn command(&self, script: &str) -> Command {
-        let first = self.running.as_ref().map_or(0, |(_, first)| *first).to_string();
         let mut command = Command::new("nsenter");
-        command.args(["--mount", "--net", "--pid", "--uts", "--ipc", "--cgroup", "--target", &first, "--"]);
+        if self.running.as_ref().is_some_and(|(_, first)| *first != self.init) {
+            command.arg("--user");
+        }
+        command.args([
+            "--mount",
+            "--net",
+            "--pid",
+            "--uts",
+            "--ipc",
+            "--cgroup",
+            "--target",
+            &self.init.to_string(),
+            "--",
+        ]);
         // podman can only move processes that are inside the machine's cgroup.
         let script = format!("echo $$ >/sys/fs/cgroup/init.scope/cgroup.procs; {script}");
         command.args(["sh", "-ec", &script]).env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
@@ -279,11 +316,11 @@ impl Machine {
 
     /// Where this process finds a path of the running machine.
     pub fn path(&self, path: &str) -> PathBuf {
-        let first = self.running.as_ref().map_or(0, |(_, first)| *first);
-        format!("/proc/{first}/root{path}").into()
+        format!("/proc/{}/root{path}", self.init).into()
     }
 
     fn power_on(&mut self) -> Result<()> {
+        self.init = 0;
         run_in(&self.view, &["sh", "-ec", FORGET])?;
         let (directory, log) = (self.directory.path(), self.directory.path().join("boot.log"));
         let mut command = netns::command(&self.view, &["sh", "-c", IN_CGROUP, "sh"])?;
@@ -297,10 +334,15 @@ impl Machine {
         self.running = Some((shell, first.with_context(|| tail(&log, 20))?.0));
         // Until the root is changed, a script would run on the real host.
         let first = self.running.as_ref().map_or(0, |(_, first)| *first);
-        let is_systemd = || fs::read_to_string(format!("/proc/{first}/comm")).is_ok_and(|name| name == "systemd\n");
-        let is_up = || self.sh("systemctl --quiet is-active multi-user.target").is_ok();
-        wait_for("the machine to start", BOOT_TIMEOUT, || (is_systemd() && is_up()).then_some(()))
-            .with_context(|| tail(&log, 20))?;
+        let is_init = |process: &i32| {
+            fs::read_to_string(format!("/proc/{process}/comm"))
+                .is_ok_and(|name| ["systemd", "openrc-init"].contains(&name.trim()))
+        };
+        let find_init = || std::iter::successors(Some(first), |process| child_of(*process)).find(is_init);
+        self.init =
+            wait_for("the machine's service manager", BOOT_TIMEOUT, find_init).with_context(|| tail(&log, 20))?.0;
+        let is_up = || self.sh("test -e /run/booted || systemctl --quiet is-active multi-user.target").ok();
+        wait_for("the machine to start", BOOT_TIMEOUT, is_up).with_context(|| tail(&log, 20))?;
         Ok(())
     }
 
@@ -382,6 +424,21 @@ pub(crate) fn fresh_tree() -> Result<PathBuf> {
     let made = cache::once(&format!("{SUITE}-fresh"), (&base, MAKE_FRESH), |directory| {
         println!("adding Docker and OpenSSH to a tree of Debian {SUITE} (once)");
         run(Command::new("sh").args(["-ec", MAKE_FRESH, "sh"]).arg(&base).current_dir(directory)).map(drop)
+    });
+    Ok(made?.join("root"))
+}
+
+/// The root of the machines that can become other kinds of host, which is made once.
+pub(crate) fn varied_tree() -> Result<PathBuf> {
+    let base = fresh_tree()?;
+    let made = cache::once(&format!("{SUITE}-varied"), (&base, ADD_VARIETY), |directory| {
+        if !packages::exists("dpkg-scanpackages") {
+            packages::install(&["dpkg-dev"])?;
+        }
+        println!("adding packages for other kinds of host to a tree of Debian {SUITE} (once)");
+        let mut command = Command::new("sh");
+        command.args(["-ec", ADD_VARIETY, "sh"]).arg(&base).args([SUITE, &packages::mirror()?]);
+        run(command.current_dir(directory)).map(drop)
     });
     Ok(made?.join("root"))
 }

@@ -42,14 +42,14 @@ pub fn build_image_programs(revision: &str) -> Result<Binaries> {
     build_targets(revision, &programs.chain(["--workspace"]).collect::<Vec<_>>(), "debug/overlay-kubernetes")
 }
 
-/// The Debian package of a revision from 0.3.0 on. Its own lab packs it, from the programs of [`build`].
+/// The Debian package of a revision from 0.3.0 on. Its own lab packs it, from the programs of [`build`]. The tarball lies beside it.
 pub fn build_package(revision: &str) -> Result<PathBuf> {
     let programs = PathBuf::from(build(revision)?.path(""));
     let lab = build_targets(revision, &[&HOST_PACKAGES[..], &PACKING].concat(), "debug/overlay-lab")?;
 
     let out = programs.join("package");
     let mut dist = Command::new(lab.path("overlay-lab"));
-    dist.args(["dist", "--dev", "--format", "deb", "--out"]).arg(&out).env("OVERLAY_BIN_DIR", &programs);
+    dist.args(["dist", "--dev", "--format", "deb,tar", "--out"]).arg(&out).env("OVERLAY_BIN_DIR", &programs);
     let written = run(&mut dist)?;
     written.lines().find(|file| file.ends_with(".deb")).map(PathBuf::from).context("no package was written")
 }

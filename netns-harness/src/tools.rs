@@ -28,7 +28,7 @@ pub struct Download {
 }
 
 /// Every download of the system tests. Those that may install Debian packages come first.
-pub const DOWNLOADS: [Download; 19] = [
+pub const DOWNLOADS: [Download; 20] = [
     Download {
         name: "a kernel for qemu",
         users: &["interop_kernel", "interop_wireguard"],
@@ -53,6 +53,7 @@ pub const DOWNLOADS: [Download; 19] = [
         users: &["fresh_hosts", "projects::life_cycle::sample"],
         fetch: || machine::fresh_tree().map(drop),
     },
+    Download { name: "other kinds of host", users: &["fresh_hosts"], fetch: || machine::varied_tree().map(drop) },
     Download {
         name: "Debian's firewall managers",
         users: &["coexistence", "kubernetes"],

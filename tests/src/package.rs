@@ -12,6 +12,15 @@ use overlay_packaging::platform::Architecture;
 /// The variable that names a directory with a release's files, to use instead of the development build.
 const RELEASE: &str = "OVERLAY_RELEASE_DIR";
 
+/// Writes the development build's packages of these formats, such as `tar,rpm`, into a directory.
+///
+/// # Errors
+/// When they cannot be built.
+pub fn pack(formats: &str, directory: &Path) -> Result<()> {
+    let mut dist = Command::new(Binaries::for_tests()?.path("overlay-lab"));
+    run(dist.args(["dist", "--dev", "--format", formats, "--out"]).arg(directory)).map(drop)
+}
+
 /// Puts the package into a directory. It is built once for all tests, and kept in memory.
 ///
 /// # Errors
@@ -24,9 +33,7 @@ pub fn download(directory: &Path) -> Result<()> {
         let built = tempfile::tempdir()?;
         let release = env::var_os(RELEASE).map(PathBuf::from);
         if release.is_none() {
-            let binaries = Binaries::for_tests()?;
-            let mut dist = Command::new(binaries.path("overlay-lab"));
-            run(dist.args(["dist", "--dev", "--format", "deb", "--out"]).arg(built.path()))?;
+            pack("deb", built.path())?;
         }
         let ending = format!("_{}.deb", Architecture::OWN.debian_name());
         for file in fs::read_dir(release.as_deref().unwrap_or(built.path()))? {

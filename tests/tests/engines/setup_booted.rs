@@ -116,7 +116,8 @@ fn guide_connects_docker_and_podman_without_a_restart_and_the_first_status_is_he
 fn interrupted_runs_are_finished_and_docker_is_restarted_once_and_only_with_consent() {
     let Some(lab) = start("sucut", 1) else { return };
     let host = Machine::boot_with_docker(&lab, "h1").unwrap();
-    sh(&host, "echo 5.10.0 >/run/release; mount --bind /run/release /proc/sys/kernel/osrelease");
+    // With this in the way, the kernel refuses a table with an owner as those before 5.12 do.
+    sh(&host, "nft add table ip overlayd-dns");
     sh(
         &host,
         &format!(

@@ -39,14 +39,19 @@ pub(super) struct Hosts {
 
 impl Hosts {
     pub(super) fn boot(subject: &str) -> Result<Option<Self>> {
+        Self::boot_with(subject, Machine::boot_fresh)
+    }
+
+    /// The same with machines that `boot` has prepared.
+    pub(super) fn boot_with(subject: &str, boot: impl Fn(&Lab, &str) -> Result<Machine>) -> Result<Option<Self>> {
         if !can_make_namespaces(subject) {
             return Ok(None);
         }
         let lab = Lab::create(&lab_name(subject), Topology::Routed, &HostSpec::numbered(3), Binaries::for_tests()?)?;
         // The machines are switched off one after the other.
         lab.expect_problems(&["ALONE", "MEMBER_DOWN", "DATA_DOWN"]);
-        let h1 = boot_machine(&lab, "h1")?;
-        let h2 = boot_machine(&lab, "h2")?;
+        let h1 = add_user(boot(&lab, "h1")?, "h1")?;
+        let h2 = add_user(boot(&lab, "h2")?, "h2")?;
 
         fs::write(h2.path("/home/admin/.ssh/authorized_keys"), h1.sh(ADD_KEY)?)?;
         download_package(&h1)?;
@@ -100,7 +105,10 @@ impl Hosts {
 }
 
 pub(super) fn boot_machine(lab: &Lab, name: &str) -> Result<Machine> {
-    let machine = Machine::boot_fresh(lab, name)?;
+    add_user(Machine::boot_fresh(lab, name)?, name)
+}
+
+fn add_user(machine: Machine, name: &str) -> Result<Machine> {
     machine.sh(&format!("hostname {name}"))?;
     machine.sh(ADD_USER)?;
     Ok(machine)

@@ -3,6 +3,7 @@
 mod dns_challenge;
 mod failures;
 mod hosts;
+mod kinds;
 mod logins;
 mod one_break;
 mod plain_hosts;
@@ -13,3 +14,4 @@ mod readme;
 mod releases;
 mod repeats;
 mod terminal;
+mod updates;

@@ -128,7 +128,7 @@ fn assert_members_healthy(hosts: &Hosts) -> Result<()> {
 }
 
 /// Waits for the site's page at one host, with a certificate that Pebble has signed.
-fn visit(hosts: &Hosts, directory: &Path, address: &str) -> Result<String> {
+pub(super) fn visit(hosts: &Hosts, directory: &Path, address: &str) -> Result<String> {
     let outside = hosts.lab.view("h3")?;
     let curl = format!(
         "curl -sSf -m 10 --noproxy '*' --cacert {}/root.crt --resolve {SITE}:443:{address} https://{SITE}/",

@@ -93,7 +93,8 @@ fn other_system_gets_the_tarball_and_can_pass_it_on() -> Result<()> {
 #[ignore = "needs the lab: cargo lab test"]
 fn given_package_on_an_old_kernel_restarts_docker_only_with_consent() -> Result<()> {
     let Some(hosts) = Hosts::with_cluster("consent")? else { return Ok(()) };
-    hosts.h2.sh("echo 5.10.0 >/run/release; mount --bind /run/release /proc/sys/kernel/osrelease")?;
+    // With this in the way, the kernel refuses a table with an owner as those before 5.12 do.
+    hosts.h2.sh("apt-get -y install nftables; nft add table ip overlayd-dns")?;
     let dockerd = || hosts.h2.sh("systemctl show --property=MainPID docker");
     let first = dockerd()?;
 

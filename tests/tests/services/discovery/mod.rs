@@ -4,6 +4,7 @@ mod consul;
 mod containers;
 mod forms;
 mod hashicorp;
+mod nomad_cni;
 mod on_host;
 mod prometheus;
 mod refusals;

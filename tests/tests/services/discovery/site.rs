@@ -41,7 +41,10 @@ pub(crate) fn site() -> Option<MutexGuard<'static, Overlay>> {
 
 /// A command on `h1` that inherits no settings.
 pub(crate) fn command(lab: &Lab, argv: &[&str]) -> Command {
-    let mut command = lab.command("h1", &[&WITH_NAMES, argv].concat()).unwrap();
+    without_settings(lab.command("h1", &[&WITH_NAMES, argv].concat()).unwrap())
+}
+
+pub(crate) fn without_settings(mut command: Command) -> Command {
     command.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).env("HOME", "/run");
     // HashiCorp's programs would ask for newer releases.
     command.env("CHECKPOINT_DISABLE", "1").stdin(Stdio::null());
@@ -56,9 +59,14 @@ pub(crate) struct Running {
 
 impl Running {
     pub(crate) fn start(lab: &Lab, name: &str, argv: &[&str]) -> Self {
+        Self::spawn(lab, name, command(lab, argv))
+    }
+
+    /// The same for a command on any host.
+    pub(crate) fn spawn(lab: &Lab, name: &str, mut command: Command) -> Self {
         let log = lab.host("h1").unwrap().path(&format!("/run/{name}.log"));
         let file = std::fs::File::create(&log).unwrap();
-        Self { child: command(lab, argv).stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap(), log }
+        Self { child: command.stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap(), log }
     }
 
     pub(crate) fn output(&self) -> String {
