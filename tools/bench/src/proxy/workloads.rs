@@ -103,10 +103,15 @@ pub(super) struct Report {
 
 pub(super) fn measure(options: &Options, binaries: &Binaries) -> Result<Report> {
     let origin = Origin::of(binaries, OURS)?;
-    let testbed = Testbed::create("w", 1, binaries)?;
+    let older = std::env::var_os("OVERLAY_OLDER_BIN_DIR");
+    let testbed = Testbed::create("w", 1 + usize::from(older.is_some()), binaries)?;
     let ours = testbed.start_ours("h1", OURS, 1)?;
     let rivals = testbed.start_rivals(&options.wanted_peers(&rivals::FOR_WORKLOADS), &ours)?;
-    let proxies = [vec![ours], rivals].concat();
+    let mut proxies = [vec![ours], rivals].concat();
+    if let Some(directory) = older {
+        testbed.lab.install("h2", Binaries::at(directory.into()))?;
+        proxies.push(testbed.start_ours("h2", "the older build", 1)?);
+    }
 
     let turns = if options.quick { 1 } else { TURNS_PER_ROUND * options.rounds };
     let mut rows = Vec::new();
