@@ -100,7 +100,10 @@ echo "deb $3 $2 main" >root/etc/apt/sources.list
 apt-config dump | grep -i '^Acquire::https\?::Proxy' >root/etc/apt/apt.conf.d/proxy || true
 apt='chroot root apt-get -qq -y -o Acquire::Retries=3 --no-install-recommends'
 $apt update
-$apt --download-only install podman netavark aardvark-dns firewalld iptables-persistent openrc dnf gpgv
+# Asked for all at once, apt would pick what suits OpenRC for the others too.
+for kind in 'podman netavark aardvark-dns firewalld libpam-systemd' iptables-persistent openrc 'dnf rpm gpgv'; do
+    $apt --download-only install $kind
+done
 mv root/var/cache/apt/archives/*.deb root/srv/packages
 (cd root/srv/packages && dpkg-scanpackages --multiversion . >Packages)
 mv local.list root/etc/apt/sources.list

@@ -53,11 +53,10 @@ fn check(kind: &str) -> Result<()> {
     fs::copy(old, hosts.h1.path(if is_tarball { "/srv/old.tar" } else { "/srv/old.deb" }))?;
     step(&hosts.h1, kind, "run_old_release")?;
 
+    // An upgrade asks no question, and not all kinds have apt.
     for line in read_steps()?.0 {
         match &line {
-            Step::Run { command, .. } if is_tarball && command.contains("apt install") => {
-                _ = step(&hosts.h1, kind, "install_tarball")?
-            }
+            Step::Run { command, .. } if command.contains("apt install") => _ = step(&hosts.h1, kind, "upgrade")?,
             Step::Run { host, command, .. } if kind == "podman" && command.contains("compose") => {
                 _ = step(hosts.machine(host)?, kind, "run_site")?
             }

@@ -45,7 +45,7 @@ prepare_userns() {
 }
 
 prepare_swarm() {
-    docker swarm init --advertise-addr eth0
+    docker swarm init --advertise-addr "$(ip -o -4 address show eth0 | awk -F '[ /]+' '{ print $4 }')"
 }
 
 # Fedora and RHEL do not start the unit that mends podman's rules after a reload.
@@ -53,7 +53,7 @@ prepare_podman() {
     apt_get purge docker.io docker-cli docker-compose containerd
     apt_get install podman netavark aardvark-dns nftables
     printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d && chmod +x /usr/sbin/policy-rc.d
-    apt_get install firewalld
+    apt_get install firewalld libpam-systemd
     rm /usr/sbin/policy-rc.d
     systemctl --quiet mask netavark-firewalld-reload.service
     systemctl --quiet enable podman-restart.service
@@ -98,7 +98,8 @@ mount --bind /proc/sys/net /proc/sys/net
 mount --rbind /proc/sys /proc/sys
 mount -o remount,bind,ro /proc/sys
 mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
-mount -t sysfs -o ro sysfs /sys
+# Allowed only if it is read-only from the start, which util-linux makes it in a second step.
+busybox mount -t sysfs -o ro sysfs /sys
 mount -t cgroup2 cgroup2 /sys/fs/cgroup
 mount --make-rshared /
 exec env container=lxc /lib/systemd/systemd --system --show-status=no
@@ -119,8 +120,11 @@ prepare_openrc() {
     apt_get install openrc
     # The machine's file systems and network are there before its first process.
     rm -f /etc/runlevels/sysinit/* /etc/runlevels/off/*
+    # Limits and cgroup hierarchies belong to the real host.
+    sed -i -e 's/ulimit .*/:/' -e '/^\s*cgroupfs_mount$/d' /etc/init.d/docker
     cat >/etc/init.d/machine <<'END'
 #!/sbin/openrc-run
+start() { :; }
 depend() { provide mountkernfs mountall mountall-bootclean mountnfs mountnfs-bootclean networking umountfs umountnfs sendsigs hwclock; }
 END
     printf '#!/sbin/openrc-run\ndepend() { after "*"; }\nstart() { touch /run/booted; }\n' >/etc/init.d/booted
@@ -196,7 +200,11 @@ run_old_release() {
     serve early early
 }
 
-install_tarball() {
+upgrade() {
+    if [ "$(format)" = deb ]; then
+        apt_get install /home/admin/*.deb | grep 'has taken over'
+        return
+    fi
     if [ "$kind" = openrc ]; then
         xargs kill </run/by-hand
         eventually sh -c '! overlayctl version | grep ", process "'
@@ -213,12 +221,13 @@ run_site() {
 run_caller() {
     create_network early
     serve caller early
+    touch /srv/has-caller
 }
 
 verify() {
     own_containers_work
     # The container that the old release has started is on the other host.
-    [ "$(hostname)" = h1 ] || eventually $engine exec caller busybox wget -T 3 -qO- http://early
+    [ ! -e /srv/has-caller ] || eventually $engine exec caller busybox wget -T 3 -qO- http://early
     eventually overlayctl status --check
     ! overlayctl version | grep ' 0\.4\.' || return 1
     [ "$(ps -o user= -C overlayd)" = overlay ]

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::Result;
 use overlay_netns_harness::machine::Machine;
-use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, run, workspace};
+use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, packages, run, workspace};
 use overlay_tests::{can_make_namespaces, lab_name, package};
 
 #[test]
@@ -14,6 +14,9 @@ use overlay_tests::{can_make_namespaces, lab_name, package};
 fn each_kind_of_package_is_installed_and_updated_unless_it_was_tampered_with() -> Result<()> {
     if !can_make_namespaces("updates") {
         return Ok(());
+    }
+    if !packages::exists("createrepo_c") || !packages::exists("gpg") {
+        packages::install(&["createrepo-c", "gnupg"])?;
     }
     let script = workspace().join("tests/tests/packages/fresh_hosts/updates.sh");
     let directory = tempfile::tempdir()?;

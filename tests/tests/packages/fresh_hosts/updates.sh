@@ -18,7 +18,8 @@ publish() { # publish MAKE
     empty_rpm overlayd old
     : >"old/overlayd-0.0.1-$(uname -m).tar.gz"
     # Debian's own packages are not in rpm's database.
-    empty_rpm system sites 'Provides: nftables iproute systemd coreutils grep sed /bin/sh'
+    needs=$(rpm --dbpath "$PWD/top/db" --query --requires --package new/*.rpm | grep -v '^rpmlib' | cut -d ' ' -f 1 | xargs)
+    empty_rpm system sites "Provides: $needs"
 
     export GNUPGHOME="$PWD/keys"
     mkdir -m 0700 keys
@@ -92,7 +93,7 @@ with_apt() {
 }
 
 with_dnf() {
-    apt-get -qq -y --no-install-recommends install dnf gpgv nftables
+    apt-get -qq -y --no-install-recommends install dnf rpm gpgv nftables
     rm /etc/debian_version
     mkdir -p /etc/dnf/vars
     echo 9 >/etc/dnf/vars/releasever

@@ -72,14 +72,16 @@ fn allocations_on_two_hosts_get_overlay_addresses_and_give_them_back() -> Result
         agents.push(agent);
     }
 
+    let endpoints = |host: &str| lab.ctl_json(host, &["endpoint", "list"]).ok()?["endpoints"].as_array().cloned();
+    let client = lab.add_container("h1", "client")?;
+    let before = endpoints("h2");
+
     let job = workspace().join("examples/web.nomad.hcl");
     say(&["job", "run", "-detach", job.to_str().context("a path")?])?;
-    let allocations = |host: &str| lab.ctl_json(host, &["endpoint", "list"]).ok()?["endpoints"].as_array().cloned();
-    let client = lab.add_container("h1", "client")?;
     let fetch = |address: &str| http_get(client.view.namespace(), &format!("{address}:8080"), "/").ok();
     for (host, agent) in ["h1", "h2"].into_iter().zip(&mut agents) {
         let page = agent.until("its allocation", || {
-            allocations(host)?.iter().find_map(|endpoint| fetch(endpoint["addresses"][0].as_str()?))
+            endpoints(host)?.iter().find_map(|endpoint| fetch(endpoint["addresses"][0].as_str()?))
         });
         assert!(page.contains(&format!("hello from {host}")), "{page}");
     }
@@ -91,7 +93,7 @@ fn allocations_on_two_hosts_get_overlay_addresses_and_give_them_back() -> Result
     agents[0].until("both instances of the service", healthy);
 
     say(&["job", "stop", "-detach", "web"])?;
-    agents[1].until("the address to be given back", || allocations("h2").filter(Vec::is_empty));
+    agents[1].until("the address to be given back", || (endpoints("h2") == before).then_some(()));
     agents[0].until("the job's end", || {
         api("/v1/job/web/allocations").filter(|all| !all.contains(r#""ClientStatus":"running""#))
     });
