@@ -685,6 +685,7 @@ impl Plumber {
             internal: self.addresses.internal_prefixes(&self.endpoints),
             dns_blocked: self.foreign_bridges.dns_blocked().clone(),
             spokes: self.routing.learned().spokes.clone(),
+            taken: self.routing.learned().external_ports.as_ref().map(|ports| ports.taken_ports()).unwrap_or_default(),
         }
     }
 }

@@ -13,6 +13,7 @@ use overlay_control::api::{
 };
 use overlay_dataplane::Published;
 use overlay_wire::Prefix;
+use overlay_wire::kubernetes::ServiceProtocol;
 
 use super::outcome::{Reconciled, Scope};
 use crate::desired::{self, Attachment};
@@ -59,6 +60,8 @@ pub(super) struct Restrictions {
     pub(super) dns_blocked: BTreeSet<String>,
     /// The only peers whose DNS queries are answered.
     pub(super) spokes: Vec<Prefix>,
+    /// The protocols, ports and addresses that Services have.
+    pub(super) taken: Vec<(ServiceProtocol, u16, Prefix)>,
 }
 
 /// The host's addresses, and the sockets that listen with the protocol of a request.
@@ -308,8 +311,8 @@ impl Publisher {
 
     fn install(&mut self, verification: Verification, restrictions: &Restrictions) -> Result<bool, PlumbingError> {
         let ports = self.ports.iter().map(|one| &one.port);
-        let script =
-            table::script(&self.config, &self.own_servers, &restrictions.internal, &restrictions.dns_blocked, ports);
+        let Restrictions { internal, dns_blocked, taken, .. } = restrictions;
+        let script = table::script_beside(taken, &self.config, &self.own_servers, internal, dns_blocked, ports);
         let script = own::merged(&self.config, &script, &own::spokes_script(&self.config, &restrictions.spokes));
         let named: Vec<_> =
             self.own_servers.iter().filter(|server| server.asked == table::NAMES_PORT).copied().collect();

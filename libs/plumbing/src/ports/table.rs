@@ -22,6 +22,7 @@ use std::net::{IpAddr, SocketAddr};
 use overlay_control::api::{PortProtocol, PublishedPort};
 use overlay_dataplane::policy::gates::TRANSLATOR_PORTS;
 use overlay_wire::Prefix;
+use overlay_wire::kubernetes::ServiceProtocol;
 
 use crate::PlumbingConfig;
 use crate::desired::service_addresses;
@@ -62,6 +63,18 @@ pub fn script<'a>(
     dns_blocked: &BTreeSet<String>,
     ports: impl Iterator<Item = &'a PublishedPort> + Clone,
 ) -> String {
+    script_beside(&[], config, servers, internal, dns_blocked, ports)
+}
+
+/// The same, leaving some ports at some addresses to the later chains of Services.
+pub(crate) fn script_beside<'a>(
+    taken: &[(ServiceProtocol, u16, Prefix)],
+    config: &PlumbingConfig,
+    servers: &[OwnServer],
+    internal: &[Prefix],
+    dns_blocked: &BTreeSet<String>,
+    ports: impl Iterator<Item = &'a PublishedPort> + Clone,
+) -> String {
     let name = table(config);
     let mut text = String::with_capacity(2048);
     // Adding first makes the deletion succeed on a host that has no such table.
@@ -76,7 +89,7 @@ pub fn script<'a>(
     dns_bridge_sets(&mut text, dns_blocked);
     loopback_guard(&mut text, config);
     own_servers(&mut text, servers);
-    translations(&mut text, config, ports);
+    translations(&mut text, config, taken, ports);
     sources(&mut text, config);
     entrances(&mut text, config);
     line(&mut text, 0, format_args!("}}"));
@@ -132,9 +145,25 @@ fn own_servers(text: &mut String, servers: &[OwnServer]) {
 }
 
 /// One line for each port, in a chain that packets from elsewhere and those of this host share.
-fn translations<'a>(text: &mut String, config: &PlumbingConfig, ports: impl Iterator<Item = &'a PublishedPort>) {
+fn translations<'a>(
+    text: &mut String,
+    config: &PlumbingConfig,
+    taken: &[(ServiceProtocol, u16, Prefix)],
+    ports: impl Iterator<Item = &'a PublishedPort> + Clone,
+) {
     let is_inside = |ip: IpAddr| config.pool.iter().chain(&config.own_prefixes).any(|prefix| prefix.contains(ip));
     line(text, 1, format_args!("chain published {{"));
+    let published: BTreeSet<_> = ports.clone().map(|port| (port.protocol.number(), port.host_port)).collect();
+    for (protocol, port, range) in
+        taken.iter().filter(|(protocol, port, _)| published.contains(&(protocol.number(), *port)))
+    {
+        let (family, protocol) = (if range.is_ipv4() { "ip" } else { "ip6" }, protocol.name());
+        line(
+            text,
+            2,
+            format_args!("{family} daddr {range} {protocol} dport {port} return comment \"a Service has it\""),
+        );
+    }
     for port in ports {
         let family = if port.target.is_ipv4() { "ip" } else { "ip6" };
         let to = match port.host_ip {

@@ -60,6 +60,22 @@ pub struct ExternalPorts {
 }
 
 impl ExternalPorts {
+    /// The protocols, ports and addresses at which a node's Services win over its host ports, as they do with kube-proxy.
+    pub(crate) fn taken_ports(&self) -> Vec<(ServiceProtocol, u16, Prefix)> {
+        let mut taken = Vec::new();
+        for &(protocol, entrance) in self.entrances.keys().filter(|_| !self.is_plain_host) {
+            match entrance {
+                Entrance::Address(at) => taken.push((protocol, at.port(), Prefix::host(at.ip()))),
+                Entrance::NodePort(family, port) => {
+                    taken.extend(
+                        widest(&self.node_port_ranges, family).into_iter().map(|range| (protocol, port, range)),
+                    );
+                }
+            }
+        }
+        taken
+    }
+
     /// The target of a packet for this address. `host_addresses` are those of this node.
     #[must_use]
     pub fn target(&self, protocol: ServiceProtocol, to: SocketAddr, host_addresses: &[IpAddr]) -> Option<SocketAddr> {

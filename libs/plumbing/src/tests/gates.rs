@@ -18,6 +18,7 @@ use overlay_wire::kubernetes::policy::{
 use super::host::{on_host, sh};
 use super::namespaces::{Bounce, Namespace, attach};
 use super::*;
+use crate::desired::Family;
 use crate::plumber::Scope;
 use crate::ports::own;
 use crate::ports::table::OwnServer;
@@ -329,19 +330,41 @@ fn flow_that_is_translated_behind_the_tun_meets_the_ingress_gate_as_the_gateway_
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn external_address_with_the_number_of_a_host_port_does_not_make_clients_look_like_the_node() {
-    on_host(|config| async move {
+    assert_service_sees_client(at("203.0.113.1", HOST_PORT), Entrance::Address);
+}
+
+/// The load balancer of k3s gives Services the nodes' addresses, and relays the same ports through host ports.
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn external_address_of_the_node_wins_over_its_host_port() {
+    assert_service_sees_client(at(NODE[0], HOST_PORT), Entrance::Address);
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn node_port_wins_over_a_host_port() {
+    assert_service_sees_client(at(NODE[0], HOST_PORT), |public| Entrance::NodePort(Family::V4, public.port()));
+}
+
+fn assert_service_sees_client(public: SocketAddr, entrance: fn(SocketAddr) -> Entrance) {
+    on_host(move |config| async move {
         let mut node = Node::new(config).await;
-        let (public, range) = (at("203.0.113.1", HOST_PORT), vec!["10.96.0.0/16".parse().unwrap()]);
+        let range = vec!["10.96.0.0/16".parse().unwrap()];
         let destination = Destination { address: at("10.96.0.7", 80), sources: None };
-        let entrances = [((ServiceProtocol::Udp, Entrance::Address(public)), destination)].into();
-        let ports = ExternalPorts { service_ranges: range.clone(), entrances, ..ExternalPorts::default() };
+        let ports = ExternalPorts {
+            service_ranges: range.clone(),
+            node_port_ranges: vec!["0.0.0.0/0".parse().unwrap()],
+            entrances: [((ServiceProtocol::Udp, entrance(public)), destination)].into(),
+            is_plain_host: false,
+        };
         let external_ports = Some(Arc::new(ports));
         node.plumber.set_routes(LearnedRoutes { virtuals: range, external_ports, ..LearnedRoutes::default() });
         let _bounce = Bounce::start();
-        assert_eq!(node.plumber.reconcile(Scope::Everything).await.problems, []);
+        assert_eq!(node.plumber.reconcile(Scope::Routing).await.problems, []);
+
         let nowhere = socket(at("::", 0));
         Flow::new(inside(&node.outside, || socket(at("0.0.0.0", 4000))), public, &nowhere).passes();
-        let flow = sh("grep 'dst=203.0.113.1 ' /proc/net/nf_conntrack");
+        let flow = sh(&format!("grep 'dst={} ' /proc/net/nf_conntrack", public.ip()));
         assert!(flow.contains("src=10.96.0.7 dst=192.0.2.9 "), "{flow}");
     });
 }
