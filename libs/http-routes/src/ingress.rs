@@ -111,7 +111,12 @@ impl Ingress {
         let server_snippet = typed.settings.server_snippet.as_ref().map(|_| "server-snippet".to_owned());
         let clients = typed.settings.logins.clients.as_ref().map(|_| "auth-tls-secret".to_owned());
         Self {
-            paths: typed.paths.into_iter().map(IngressPath::from_typed).collect(),
+            paths: typed
+                .paths
+                .into_iter()
+                .filter(|path| path.kind != PathKind::Host)
+                .map(IngressPath::from_typed)
+                .collect(),
             tls: spec.tls.into_iter().map(|tls| (tls.secret_name, tls.hosts)).collect(),
             uses_regex: typed.settings.uses_regex,
             guards_hosts: clients.or(typed.settings.guards_hosts.clone()).or(server_snippet),

@@ -1,6 +1,7 @@
 //! The behaviour of ingress-nginx that no key of a [`Rule`](crate::Rule) describes. Every rule of an Ingress has [`Extras`].
 
-use http::{HeaderMap, HeaderValue, StatusCode, Uri};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
+use regex_lite::Captures;
 use serde::{Deserialize, Serialize};
 
 use crate::reason::Reason;
@@ -8,6 +9,7 @@ use crate::values::{Field, FieldValue, Pattern};
 use crate::variables::Text;
 use crate::{forwarded, normalise};
 
+pub(crate) const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 /// The statuses to which nginx's `add_header` applies without `always`.
 pub(crate) const SUCCESSES: [u16; 10] = [200, 201, 204, 206, 301, 302, 303, 304, 307, 308];
 
@@ -38,6 +40,9 @@ pub struct Extras {
     /// The query that the backend gets.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub query: Option<NewQuery>,
+    /// The value of `X-Forwarded-Prefix`, if it has groups of the rule's `regex`, such as `${1}`. Proxies before 0.5.0 skip it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub forwarded_prefix: Option<String>,
     /// The key that chooses the instance.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hash_by: Option<Text>,
@@ -47,6 +52,31 @@ pub struct Extras {
     /// The status for requests beyond a rate limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limited_status: Option<u16>,
+}
+
+impl Extras {
+    /// Fills in [`Self::forwarded_prefix`] for the target that was sent. As in nginx, a group that the rule lacks is empty.
+    #[must_use]
+    pub fn forwarded_prefix_edit(&self, regex: Option<&Pattern>, sent: &Uri) -> Option<HeaderEdit<HeaderValue>> {
+        let template = self.forwarded_prefix.as_ref()?;
+        let path = normalise::path(sent.path()).unwrap_or_default();
+        let groups = regex.and_then(|regex| regex.0.captures(&path));
+        let value = fill(template, groups.as_ref(), str::to_owned);
+        let value = HeaderValue::try_from(value).unwrap_or(HeaderValue::from_static(""));
+        Some(HeaderEdit { name: Field(FORWARDED_PREFIX), value, operation: Operation::Set })
+    }
+}
+
+/// Replaces each `${N}` of a template by that group.
+fn fill(template: &str, groups: Option<&Captures<'_>>, escape: impl Fn(&str) -> String) -> String {
+    let mut pieces = template.split("${");
+    let mut filled = pieces.next().unwrap_or_default().to_owned();
+    for (number, rest) in pieces.filter_map(|piece| piece.split_once('}')) {
+        let group = groups.and_then(|groups| groups.get(number.parse().ok()?));
+        filled += &escape(group.map_or("", |group| group.as_str()));
+        filled += rest;
+    }
+    filled
 }
 
 /// The objects that a rule comes from.
@@ -127,15 +157,9 @@ impl NewQuery {
         let path = normalise::path(sent.path())?;
         let groups = regex.and_then(|regex| regex.0.captures(&path));
 
-        let mut pieces = self.template.split("${");
-        let mut query = pieces.next().unwrap_or_default().to_owned();
-        for (number, rest) in pieces.filter_map(|piece| piece.split_once('}')) {
-            let group = groups.as_ref().and_then(|groups| groups.get(number.parse().ok()?));
-            // A part of the path must not become a parameter of its own.
-            let value = group.map_or("", |group| group.as_str());
-            query += &value.replace('&', "%26").replace(';', "%3B").replace('+', "%2B");
-            query += rest;
-        }
+        // A part of the path must not become a parameter of its own.
+        let escape = |value: &str| value.replace('&', "%26").replace(';', "%3B").replace('+', "%2B");
+        let mut query = fill(&self.template, groups.as_ref(), escape);
 
         if self.keeps_sent
             && let Some(sent) = sent.query()

@@ -30,6 +30,10 @@ struct RawResponse {
 }
 
 impl FixedResponse {
+    pub(crate) fn not_found() -> Self {
+        Self { status: StatusCode::NOT_FOUND, body: String::new(), content_type: None }
+    }
+
     /// The type of its content, which is plain text by default.
     #[must_use]
     pub fn content_type(&self) -> HeaderValue {

@@ -79,6 +79,10 @@ impl<'a> Destination<'a> {
     fn by_weight(context: &RequestContext<'_>, route: &'a Route) -> Self {
         let backend = match &*route.plan().backends {
             [only] => only,
+            // An Ingress's second backend is its canary. A route's share must fail, as the Gateway API demands.
+            [main, canary] if route.plan().nginx.is_some() && !(canary.is_valid && canary.pool.has_ready_member()) => {
+                main
+            }
             several => &several[route.rule().to.choose(fastrand::u32(..))],
         };
 

@@ -93,7 +93,8 @@ impl<'a> LastChanges<'a> {
 
     pub(super) fn apply(self, context: &mut RequestContext<'_>, route: &Route) -> Result<(), Reason> {
         let head = &mut context.head;
-        for edit in self.headers {
+        let prefix = self.extras.forwarded_prefix_edit(route.rule().regex.as_ref(), &self.sent);
+        for edit in prefix.into_iter().chain(self.headers) {
             edit.apply(&mut head.headers, None);
         }
 

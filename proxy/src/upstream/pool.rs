@@ -92,6 +92,11 @@ impl Pool {
         if transport.is_to_url { usual.max(self.members.load().len()) } else { usual }
     }
 
+    /// Whether it has an instance that is no standby.
+    pub(crate) fn has_ready_member(&self) -> bool {
+        self.members.load().iter().any(|member| member.weight > 0)
+    }
+
     /// Chooses an instance, if possible one that has not been tried.
     pub(crate) fn choose(&self, tried: &[SocketAddr], now_ms: u64) -> Result<Arc<Instance>, Reason> {
         let members = self.members.load();

@@ -88,7 +88,7 @@ fn canary_is_chosen_by_header_cookie_and_weight_and_keeps_the_protection() {
             .join(", ")
     };
     assert_eq!(shares(&[]), "a/web:80 90, a/next:80 10");
-    assert_eq!(shares(&[("cookie", "a=b; try=always")]), "a/next:80 1");
+    assert_eq!(shares(&[("cookie", "a=b; try=always")]), "a/web:80 0, a/next:80 1");
     assert_eq!(shares(&[("x-try", "never"), ("cookie", "try=always")]), "a/web:80 1");
 }
 

@@ -13,6 +13,7 @@ mod logins;
 pub(crate) mod parsed;
 pub(crate) mod path;
 mod protections;
+mod replacement;
 pub(crate) mod settings;
 mod snippet;
 mod spec;

@@ -2,9 +2,11 @@
 
 mod client_certificates;
 mod forwarding;
+mod hosts;
 mod https;
 mod logins;
 mod namespaces;
+mod rewrites;
 mod snippets;
 mod verdicts;
 
@@ -45,13 +47,20 @@ fn ingress_of_type(place: &str, path_type: &str, annotations: &[(&str, &str)]) -
     json!({ "metadata": metadata, "spec": { "rules": [{ "host": host, "http": { "paths": paths } }] } })
 }
 
+fn with_service(mut ingress: Value, name: &str, port: u16) -> Value {
+    ingress["metadata"]["name"] = name.into();
+    ingress["spec"]["rules"][0]["http"]["paths"][0]["backend"]["service"] =
+        json!({ "name": name, "port": { "number": port } });
+    ingress
+}
+
 async fn assert_statuses(class: &Class, expected: &[(&str, u16)]) {
     for (path, status) in expected {
         assert_eq!(class.http(&format!("a.test{path}"), &[]).await.status(), *status, "{path}");
     }
 }
 
-/// The proxy of one class. Every Service leads to the same three backends, unless its name has `auth`.
+/// The proxy of one class. Every Service leads to the same three backends, unless its name has `auth` or `empty`.
 struct Class {
     proxy: Proxy,
     backends: [Backend; 3],
@@ -108,7 +117,10 @@ impl Class {
         self.translation = translate(&Vec::from_iter(objects), &settings, &mut self.objects, &mut self.cache);
 
         let plan = &self.translation.plan;
-        let instances = |key: &str| self.proxy.pools[if key.contains("auth") { "auth" } else { "app" }].clone();
+        let instances = |key: &str| match key {
+            _ if key.contains("empty") => Vec::new(),
+            _ => self.proxy.pools[if key.contains("auth") { "auth" } else { "app" }].clone(),
+        };
         let mut update = GatewayUpdate {
             listeners: Some(json!(plan.listeners).to_string()),
             pools: plan.pools.iter().map(|pool| (pool.key.clone(), Some(instances(&pool.key)))).collect(),

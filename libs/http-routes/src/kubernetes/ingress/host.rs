@@ -20,6 +20,7 @@ use crate::kubernetes::{Key, Pool, Pools};
 use crate::matching::RegexOrder;
 use crate::names::is_host_name;
 use crate::nginx::HeaderEdit;
+use crate::respond::FixedResponse;
 use crate::rewrite::Scheme;
 use crate::rule::Rule;
 
@@ -81,6 +82,7 @@ impl Host<'_> {
 
             if passthrough.is_none()
                 && builder.demand.is_none()
+                && main.has_backend()
                 && main.settings().is_some_and(|settings| settings.is_passthrough)
             {
                 let refused = || RouteRule { is_refused: true, ..RouteRule::new(condition.clone()) };
@@ -153,6 +155,10 @@ impl Location<'_> {
         self.ingress.accepted()
     }
 
+    fn has_backend(&self) -> bool {
+        self.path.kind != PathKind::Host
+    }
+
     fn rule_name(&self) -> String {
         format!("Ingress {} path {}", self.object.key, self.path.path)
     }
@@ -206,7 +212,7 @@ impl<'a> Builder<'a> {
         for location in self.locations.iter().filter(|location| !location.is_canary()) {
             match mains.iter().find(|main| main.has_path_of(location)) {
                 None => mains.push(location),
-                Some(main) if main.object.key == location.object.key => {}
+                Some(main) if main.object.key == location.object.key || !location.has_backend() => {}
                 Some(main) => {
                     let holder = main.object.key.clone();
                     self.warn(location, Warning::PathTaken { path: location.path.path.clone(), holder });
@@ -220,7 +226,10 @@ impl<'a> Builder<'a> {
             }
         }
 
-        mains.sort_by_key(|main| (main.path.kind == PathKind::Default, Reverse(main.path.path.len()), main.path.kind));
+        if mains.iter().any(|main| main.path.path == "/" && main.path.kind != PathKind::Exact && main.has_backend()) {
+            mains.retain(|main| main.has_backend());
+        }
+        mains.sort_by_key(|main| (main.path.kind >= PathKind::Default, Reverse(main.path.path.len()), main.path.kind));
         mains
     }
 
@@ -263,7 +272,7 @@ impl<'a> Builder<'a> {
     /// The rules of one path, the most specific first; `None` if it is refused. Every look-up is made anyway, to report all faults.
     fn rules(&mut self, main: &Location<'_>) -> Option<Vec<RouteRule>> {
         let route = self.rule_without_backends(main);
-        let main_backend = self.backend(main, main);
+        let main_backend = main.has_backend().then(|| self.backend(main, main)).transpose();
         let main_backend = self.accept(main, main_backend)?;
         let mut route = route.filter(|_| !main.ingress.verdict.is_refused())?;
         if let Err(refusal) = &self.server
@@ -271,6 +280,14 @@ impl<'a> Builder<'a> {
         {
             return self.accept(main, Err(refusal.clone()));
         }
+
+        let Some(main_backend) = main_backend else {
+            // Nothing is behind it, so no login is asked for.
+            let Rule { redirect, sources, deny_sources, .. } = route.rule.clone();
+            let respond = redirect.is_none().then(|| FixedResponse::not_found().into());
+            let rule = Rule { redirect, respond, sources, deny_sources, ..Rule::default() };
+            return Some(vec![RouteRule::new(rule.with_match_of(route.rule))]);
+        };
 
         let mut rules = Vec::new();
         let mut same_path = self.locations.iter().filter(|location| location.has_path_of(main));
@@ -283,7 +300,10 @@ impl<'a> Builder<'a> {
                     let mut specific = route.clone();
                     specific.rule.header.insert(condition.header.clone(), condition.value.clone());
                     specific.backends = match condition.destination {
-                        Destination::Canary => vec![canary_backend.clone()],
+                        // The main Service stands in while the canary has no pod.
+                        Destination::Canary => {
+                            vec![Backend { weight: 0, ..main_backend.clone() }, canary_backend.clone()]
+                        }
                         Destination::Main => vec![main_backend.clone()],
                     };
                     rules.push(specific);
@@ -316,7 +336,9 @@ impl<'a> Builder<'a> {
             route.rule.rewrite.get_or_insert_default().path = Some(target.clone());
         }
 
-        self.add_logins(main, &mut route)?;
+        if main.has_backend() {
+            self.add_logins(main, &mut route)?;
+        }
         Some(route)
     }
 

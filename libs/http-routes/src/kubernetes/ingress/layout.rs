@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 
 use super::path::{IngressPath, Matching, PathKind};
 use super::settings::Settings;
-use super::snippet::{Closure, Precedence, Snippet, fixed_value};
+use super::snippet::{Action, Closure, Overlap, Precedence, Snippet, fixed_value};
 use super::verdict::Warning;
 use crate::forwarded;
 use crate::gateway::{ANY_HOST, OlderProxies, RouteRule};
@@ -49,7 +49,8 @@ impl Layout<'_> {
         let Some(widest) = self.blocks.last() else { return Vec::new() };
         let for_server = |closure: &Closure| {
             let rule = Rule { name: Some("server-snippet".to_owned()), ..closure.rule() };
-            self.finish(RouteRule::new(rule), widest, &Snippet::default())
+            self.rewritten(closure, widest, scheme)
+                .unwrap_or_else(|| vec![self.finish(RouteRule::new(rule), widest, &Snippet::default())])
         };
 
         let mut rules = Vec::new();
@@ -57,7 +58,7 @@ impl Layout<'_> {
         let mut placed = Vec::new();
         for block in &self.blocks {
             while let Some(closure) = waiting.next_if(|closure| self.comes_before(closure, block.path)) {
-                rules.push(for_server(closure));
+                rules.extend(for_server(closure));
             }
 
             let finish = |route| self.finish(route, block, &block.settings.location);
@@ -70,10 +71,11 @@ impl Layout<'_> {
             for closure in self.nested_closures(block) {
                 if !placed.contains(&(&block.ingress.namespace, closure)) {
                     placed.push((&block.ingress.namespace, closure));
-                    let mut route =
-                        finish(RouteRule::new(Rule { name: block.condition.name.clone(), ..closure.rule() }));
-                    route.nginx.get_or_insert_default().is_nested = true;
-                    rules.push(route);
+                    let own = || finish(RouteRule::new(Rule { name: block.condition.name.clone(), ..closure.rule() }));
+                    for mut route in self.rewritten(closure, block, scheme).unwrap_or_else(|| vec![own()]) {
+                        route.nginx.get_or_insert_default().is_nested = closure.is_refusal();
+                        rules.push(route);
+                    }
                 }
             }
 
@@ -83,7 +85,7 @@ impl Layout<'_> {
                 rules.push(finish(route));
             }
         }
-        rules.extend(waiting.map(for_server));
+        rules.extend(waiting.flat_map(for_server));
         rules
     }
 
@@ -106,8 +108,17 @@ impl Layout<'_> {
                 }
             }
 
+            for closure in self.nested_closures(block).into_iter().chain(&self.server.closures) {
+                if let Action::Rewrite { path, .. } = &closure.action
+                    && self.holder(closure, block).is_none()
+                {
+                    warn(Warning::UnservedRewrite(path.0.clone()));
+                }
+            }
+
             let longer_paths = self.blocks[..index].iter().filter(|longer| longer.has_namespace_of(block));
-            let mut of_longer_paths = longer_paths.flat_map(|longer| self.nested_closures(longer));
+            let mut of_longer_paths =
+                longer_paths.flat_map(|longer| self.nested_closures(longer)).filter(|it| it.is_refusal());
             let gets_foreign = of_longer_paths.any(|closure| !block.settings.location.closures.contains(closure));
             let loses_in_nginx = |closure: &Closure| match (closure.precedence, self.matching) {
                 (Precedence::Prefix { beats_expressions, .. }, Matching::Regex) => !beats_expressions,
@@ -134,9 +145,56 @@ impl Layout<'_> {
 
         match (&block.rules, self.closure_of_whole(block)) {
             (None, _) => vec![RouteRule { is_refused: true, ..RouteRule::new(condition) }],
+            // Its own rule takes the requests, with the expression whose groups it may need.
+            (Some(_), Some(closure)) if !closure.is_refusal() && closure.precedence != Precedence::Everything => {
+                Vec::new()
+            }
             (Some(_), Some(closure)) => vec![RouteRule::new(closure.rule().with_match_of(condition))],
             (Some(rules), None) => rules.clone(),
         }
+    }
+
+    /// The rules of a closure that rewrites, which are those of the path that serves the result.
+    fn rewritten(&self, closure: &Closure, block: &Block<'_>, scheme: Scheme) -> Option<Vec<RouteRule>> {
+        let Action::Rewrite { path, query, .. } = &closure.action else { return None };
+        let Rule { regex, .. } = closure.rule();
+        let Some(holder) = self.holder(closure, block) else {
+            let rule = Rule { name: block.condition.name.clone(), regex, ..Rule::default() };
+            return Some(vec![self.finish(
+                RouteRule { is_refused: true, ..RouteRule::new(rule) },
+                block,
+                &Snippet::default(),
+            )]);
+        };
+
+        let mut rules = match (&holder.rules, self.closure_of_whole(holder)) {
+            (Some(own), Some(whole)) if whole == closure && (scheme == Scheme::Https || !holder.redirects_to_https) => {
+                own.clone()
+            }
+            _ => self.rules_of(holder, scheme),
+        };
+        for route in &mut rules {
+            route.rule = Rule { regex: regex.clone(), exact: None, path: None, ..route.rule.clone() };
+            if !route.backends.is_empty() {
+                route.rule.rewrite.get_or_insert_default().path = Some(path.clone());
+            }
+            *route = self.finish(route.clone(), holder, &holder.settings.location);
+            route.nginx.get_or_insert_default().query = query.clone();
+        }
+        Some(rules)
+    }
+
+    /// The path whose rules serve a rewritten request. There is none if nginx would take a further step with it.
+    fn holder<'b>(&'b self, closure: &Closure, block: &'b Block<'b>) -> Option<&'b Block<'b>> {
+        let Action::Rewrite { path, stays, .. } = &closure.action else { return None };
+        let is_exact = |other: &&Block<'_>| self.is_exact(other.path);
+        let holder =
+            if *stays { block } else { self.blocks_for(&path.0).find(is_exact).or(self.blocks_for(&path.0).next())? };
+
+        let mut others = self.server.closures.iter().chain(&holder.settings.location.closures);
+        let is_taken = !stays && others.any(|other| other != closure && other.matches(&path.0));
+        let Settings { rewrite_target, rule, .. } = holder.settings;
+        (!is_taken && rewrite_target.is_none() && rule.redirect.is_none()).then_some(holder)
     }
 
     fn is_exact(&self, path: &IngressPath) -> bool {
@@ -153,8 +211,9 @@ impl Layout<'_> {
 
     /// The closure that takes the place of a path's rules.
     fn closure_of_whole<'b>(&'b self, block: &'b Block<'_>) -> Option<&'b Closure> {
-        let of_server = self.server.closures.iter().filter(|closure| closure.precedence <= Precedence::First);
-        of_server.chain(&block.settings.location.closures).find(|closure| {
+        let of_server =
+            in_order(&self.server.closures).into_iter().filter(|closure| closure.precedence <= Precedence::First);
+        of_server.chain(in_order(&block.settings.location.closures)).find(|closure| {
             closure.precedence == Precedence::Everything
                 || self.is_exact(block.path) && closure.matches(&block.path.path)
         })
@@ -162,11 +221,15 @@ impl Layout<'_> {
 
     /// The closures of a path's own snippets that take a part of its requests.
     fn nested_closures<'b>(&self, block: &'b Block<'_>) -> Vec<&'b Closure> {
-        if block.rules.is_none() || self.is_exact(block.path) {
+        if block.rules.is_none() {
             return Vec::new();
         }
         let mut closures = in_order(&block.settings.location.closures);
-        closures.retain(|closure| closure.precedence != Precedence::Everything);
+        closures.retain(|closure| {
+            closure.precedence != Precedence::Everything
+                && !(closure.is_refusal() && self.is_exact(block.path))
+                && closure.overlap(block.path, &block.condition) == Overlap::All
+        });
         closures
     }
 
@@ -230,6 +293,15 @@ impl Layout<'_> {
         })
     }
 
+    /// Whether another Service would overwrite a path's affinity cookie, if that were for the whole host.
+    fn shares_cookie(&self, block: &Block<'_>) -> bool {
+        let name = |it: &Block<'_>| it.settings.rule.affinity.as_ref().map(|name| name.0.clone());
+        let has_same_pods =
+            |other: &Block<'_>| other.has_namespace_of(block) && other.path.service == block.path.service;
+        !block.settings.has_cookie_path
+            && self.blocks.iter().any(|other| name(other) == name(block) && !has_same_pods(other))
+    }
+
     /// Gives a rule its [`Extras`], and keeps it from proxies that would serve it wrongly.
     fn finish(&self, mut route: RouteRule, block: &Block<'_>, location: &Snippet) -> RouteRule {
         let mut extras = Extras { origin: block.origin(), ..block.settings.extras.clone() };
@@ -239,6 +311,13 @@ impl Layout<'_> {
         }
         extras.response_headers.extend_from_slice(&block.custom_headers);
         extras.host = location.host.clone().or(extras.host);
+
+        if let Some(cookie) = &mut extras.cookie
+            && self.shares_cookie(block)
+        {
+            let path = block.path.cookie_path(self.matching);
+            cookie.text = cookie.text.replacen("Path=/;", &format!("Path={path};"), 1);
+        }
 
         let forwards = !route.backends.is_empty();
         if forwards {
@@ -296,11 +375,12 @@ impl Block<'_> {
     }
 }
 
-/// Expressions keep their written order, and prefixes follow with the longest first.
+/// Expressions keep their written order, as do `return`, `if` and `rewrite`. Prefixes follow with the longest first.
 fn in_order(closures: &[Closure]) -> Vec<&Closure> {
     let mut ordered = Vec::from_iter(closures);
     ordered.sort_by_key(|closure| match closure.precedence {
         Precedence::Prefix { length, .. } => (Precedence::Regex, Some(Reverse(length))),
+        Precedence::Everything => (Precedence::Server, None),
         other => (other, None),
     });
     ordered

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::class::ClassSettings;
 use super::path::{IngressPath, Matching, PathKind};
 use super::settings::Settings;
-use super::snippet::SnippetError;
+use super::snippet::{Overlap, SnippetError};
 use super::spec::{Annotations, IngressSpec};
-use super::verdict::{Refusal, Verdict};
+use super::verdict::{Refusal, Verdict, Warning};
 use super::{annotations, protections};
 use crate::claims::Claims;
 use crate::gateway::ANY_HOST;
@@ -35,6 +35,18 @@ impl Ingress {
 
     fn check_paths(&mut self) {
         for path in &self.paths {
+            if path.kind == PathKind::Host {
+                for (name, is_set) in [
+                    ("auth-tls-secret", self.settings.logins.clients.is_some()),
+                    ("ssl-passthrough", self.settings.is_passthrough),
+                ] {
+                    let consequence = "has no effect in a rule without paths; put it on the Ingress that has them";
+                    if is_set {
+                        self.verdict.warn(Warning::Differs { name: name.to_owned(), consequence });
+                    }
+                }
+                continue;
+            }
             if path.service.is_empty() {
                 self.verdict.refuse(Refusal::NotAService(path.path.clone()));
             }
@@ -46,8 +58,15 @@ impl Ingress {
                 self.verdict
                     .refuse(Refusal::UntranslatableSnippet { annotation, why: SnippetError::NoHost.to_string() });
             }
-            if let Err(refusal) = path.condition(self.matching(path)) {
-                self.verdict.refuse(refusal);
+            match path.condition(self.matching(path)) {
+                Err(refusal) => self.verdict.refuse(refusal),
+                Ok(condition) => {
+                    if self.settings.location.closures.iter().any(|it| it.overlap(path, &condition) == Overlap::Part) {
+                        let why = SnippetError::BeyondPath(path.path.clone()).to_string();
+                        let annotation = "configuration-snippet".to_owned();
+                        self.verdict.refuse(Refusal::UntranslatableSnippet { annotation, why });
+                    }
+                }
             }
         }
     }
@@ -83,8 +102,13 @@ impl Ingress {
             match claims.obstacle(&host, namespace) {
                 None => claims.insert(&host, namespace, shared_with),
                 Some(holder) => {
-                    self.paths.retain(|path| path.host != host);
-                    self.verdict.refuse(Refusal::HostTaken { host, holder: holder.to_owned() });
+                    let lost = Vec::from_iter(self.paths.extract_if(.., |path| path.host == host));
+                    let holder = holder.to_owned();
+                    if !lost.is_empty() && lost.iter().all(|path| path.kind == PathKind::Host) {
+                        self.verdict.warn(Warning::RuleIgnored { host, holder });
+                    } else {
+                        self.verdict.refuse(Refusal::HostTaken { host, holder });
+                    }
                 }
             }
         }
@@ -92,7 +116,7 @@ impl Ingress {
 
     /// The matching that one of its paths needs. A host has the greatest of those of all its paths, in all Ingresses.
     pub(crate) fn matching(&self, path: &IngressPath) -> Matching {
-        if self.settings.uses_regex {
+        if self.settings.uses_regex && path.kind != PathKind::Host {
             Matching::Regex
         } else if path.kind == PathKind::Text && path.path != "/" || self.closes_paths() {
             Matching::Text

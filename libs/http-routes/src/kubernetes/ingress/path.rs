@@ -31,6 +31,8 @@ pub enum PathKind {
     Text,
     /// The `defaultBackend`.
     Default,
+    /// A rule with a host and no paths. It has no backend, and gets the requests that no path takes.
+    Host,
 }
 
 /// How all paths of one host are matched.
@@ -55,7 +57,7 @@ impl IngressPath {
         let normal = normalise::path(&self.path).unwrap_or_else(|_| self.path.as_str().into());
         let mut rule = Rule::default();
         match (matching, self.kind) {
-            (_, PathKind::Default) => {}
+            (_, PathKind::Default | PathKind::Host) => {}
             (Matching::Regex, _) => rule.regex = Some(self.parse(format!("(?i)(?:{}).*", self.path))?),
             (_, PathKind::Exact) => rule.exact = Some(self.parse(self.path.clone())?),
             (Matching::Plain, _) => rule.path = Some(self.parse(self.path.clone())?),
@@ -87,10 +89,29 @@ impl IngressPath {
                 rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
             }
             PathKind::Text | PathKind::Default => requested.starts_with(&self.path),
+            PathKind::Host => false,
+        }
+    }
+
+    /// The narrowest `Path` of a cookie that comes back with its requests.
+    pub(super) fn cookie_path(&self, matching: Matching) -> &str {
+        let start = if matching == Matching::Regex { literal_start(&self.path) } else { &self.path };
+        let rest = &self.path[start.len()..];
+        if !start.starts_with('/') || !start.bytes().all(|byte| byte.is_ascii_graphic() && byte != b';') {
+            "/"
+        } else if rest.is_empty() || rest.starts_with("(/") {
+            start
+        } else {
+            start.trim_end_matches(|last| last != '/')
         }
     }
 
     fn parse<T: TryFrom<String, Error = String>>(&self, text: String) -> Result<T, Refusal> {
         T::try_from(text).map_err(|why| Refusal::InvalidPath { path: self.path.clone(), why })
     }
+}
+
+/// The start of an expression up to its first special character, which may be a quantifier of the one before it.
+fn literal_start(expression: &str) -> &str {
+    expression.split(|special| r"\.+*?()|[]{}^$".contains(special)).next().unwrap_or_default()
 }

@@ -18,6 +18,8 @@ pub(crate) struct Settings {
     pub(crate) rule: Rule,
     /// Their further settings, before snippets add to them.
     pub(crate) extras: Extras,
+    /// Whether it names the path of its affinity cookie.
+    pub(crate) has_cookie_path: bool,
     /// The effects of snippets on its own paths.
     pub(crate) location: Snippet,
     /// Their effects on all paths of its hosts. These count even if it is refused.

@@ -1,11 +1,11 @@
-//! Translates the snippets that only change headers or close paths. Any other directive may protect, so it is an error.
+//! Translates the snippets that change headers, close, redirect or rewrite paths, or only tune nginx. Any other directive may protect, so it is an error.
 
 mod closure;
 mod error;
 
 use http::HeaderValue;
 
-pub(super) use self::closure::{Closure, Precedence};
+pub(super) use self::closure::{Action, Closure, Overlap, Precedence};
 pub(super) use self::error::SnippetError;
 use super::directives::Directive;
 use crate::nginx::{HeaderEdit, Operation};
@@ -44,8 +44,10 @@ impl Snippet {
     pub(super) fn add(&mut self, directive: &Directive, scope: Scope) -> Result<(), SnippetError> {
         let arguments: Vec<&str> = directive.arguments.iter().map(String::as_str).collect();
         match (directive.name.as_str(), &directive.block) {
-            ("location", Some(body)) => self.closures.push(Closure::of_location(&arguments, body)?),
-            ("if", Some(body)) => self.closures.push(Closure::of_condition(&arguments, body)?),
+            ("location", Some(body)) => self.closures.push(Closure::of_location(directive, &arguments, body)?),
+            ("if", Some(body)) => self.closures.push(Closure::of_condition(directive, body, scope)?),
+            ("rewrite", None) => self.closures.push(Closure::of_rewrite(directive, &arguments, scope)?),
+            (_, None) if only_tunes(directive) => {}
             ("return", None) => self.closures.push(Closure::of_everything(directive)?),
             ("deny", None) if scope == Scope::Location => self.closures.push(Closure::of_everything(directive)?),
             // nginx does not inherit these, because ingress-nginx gives every location its own.
@@ -116,6 +118,14 @@ impl Snippet {
         }
         Ok(())
     }
+}
+
+/// Whether a directive changes only nginx's speed, memory or caches. Limits and timeouts of requests are not among these.
+pub(super) fn only_tunes(directive: &Directive) -> bool {
+    const STARTS: &str = "brotli client_body_buffer_size client_header_buffer_size fastcgi_buffer gzip keepalive_ \
+        large_client_header_buffers lingering_ log_not_found proxy_buffer proxy_busy_buffers_size proxy_cache proxy_connect_timeout \
+        proxy_force_ranges proxy_max_temp_file_size proxy_no_cache sendfile server_tokens tcp_no";
+    directive.block.is_none() && STARTS.split_whitespace().any(|start| directive.name.starts_with(start))
 }
 
 /// Parses `Name: value`. A name alone removes its header.

@@ -125,6 +125,16 @@ impl IngressSpec {
                 paths.push(path.backend.at(host, &path.path, kind));
             }
             paths.extend(default_path(host));
+            if rule.http.paths.is_empty() && self.default_backend.is_none() && host != ANY_HOST {
+                let (host, path) = (host.to_owned(), "/".to_owned());
+                paths.push(IngressPath {
+                    host,
+                    path,
+                    kind: PathKind::Host,
+                    service: String::new(),
+                    port: PortRef::Missing,
+                });
+            }
         }
         paths
     }

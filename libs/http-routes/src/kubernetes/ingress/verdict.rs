@@ -19,6 +19,7 @@ pub const GENERAL_DIFFERENCES: &[&str] = &[
     "redirects keep the request's query and its final slash",
     "a client's own X-Forwarded- headers, Forwarded and X-Original-URL do not reach the backend",
     "a wildcard host covers any number of labels, not only one",
+    "/healthz gets 404 under a host name that no Ingress has, so let balancers probe by address",
 ];
 
 /// The verdict on one Ingress.
@@ -204,6 +205,12 @@ pub enum Warning {
     UnlistedHost(String),
     #[error("the alias {host} is not served: {}", claims::refusal(host, holder))]
     AliasTaken { host: String, holder: String },
+    #[error("the rule without paths has no effect: {}", claims::refusal(host, holder))]
+    RuleIgnored { host: String, holder: String },
+    #[error("a snippet rewrites to {0}, which is closed, rewritten again or on no path, so those requests get 503")]
+    UnservedRewrite(String),
+    #[error("the directive {0} only tunes nginx, and is not needed here")]
+    IgnoredDirective(String),
     #[error("the path {0} is served without its final slash too, where ingress-nginx redirects to it")]
     NoSlashRedirect(String),
     #[error("{path} is not redirected, because the Ingress {holder} of another namespace serves it")]
@@ -222,7 +229,13 @@ impl Warning {
     /// Whether clients, backends or operators can notice it.
     #[must_use]
     pub fn is_difference(&self) -> bool {
-        !matches!(self, Self::IgnoredAnnotation(_) | Self::UnknownAnnotation(_) | Self::DefaultCertificateInstead(_))
+        !matches!(
+            self,
+            Self::IgnoredAnnotation(_)
+                | Self::UnknownAnnotation(_)
+                | Self::IgnoredDirective(_)
+                | Self::DefaultCertificateInstead(_)
+        )
     }
 
     /// The warning for serving several classes together, which people use to keep private hosts apart.

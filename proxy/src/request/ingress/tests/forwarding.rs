@@ -135,3 +135,45 @@ async fn challenge_in_a_protected_ingress_needs_no_password_and_opens_nothing_el
         assert_eq!(class.http(&format!("{CHALLENGE}{rest}"), &[]).await.status(), status, "{rest}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn main_service_answers_while_its_canary_has_no_pod() {
+    let annotations = [("canary", "true"), ("canary-weight", "100"), ("canary-by-header", "x-try")];
+    for (service, port, to_canary) in [("empty", 80, 0), ("no-such-port", 1, 0), ("auth", 80, 2)] {
+        let class =
+            Class::plain(&[ingress("a.test/", &[]), with_service(ingress("a.test/", &annotations), service, port)]);
+        for headers in [&[][..], &["X-Try: always"]] {
+            assert_eq!(class.http("a.test/", headers).await.verdict(), OK, "{service} {headers:?}");
+        }
+        assert_eq!(class.auth.requests(), to_canary, "{service}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn sticky_services_of_one_host_keep_their_cookies_apart() {
+    let sticky = ("affinity", "cookie");
+    let regex = [sticky, ("use-regex", "true")];
+    for (annotations, path, other_service, expected) in [
+        (&[sticky][..], "/a", "app", "/"),
+        (&[sticky], "/a", "next", "/a"),
+        (&[sticky, ("session-cookie-path", "/")], "/a", "next", "/"),
+        (&[sticky, ("session-cookie-name", "own")], "/a", "next", "/"),
+        (&regex, "/a(/|$)(.*)", "next", "/a"),
+        (&regex, "/a/x?.*", "next", "/a/"),
+    ] {
+        let other = with_service(ingress("a.test/b", &[sticky]), other_service, 80);
+        let response =
+            Class::plain(&[ingress(&format!("a.test{path}"), annotations), other]).http("a.test/a/y", &[]).await;
+        assert!(response.header("set-cookie").contains(&format!("Path={expected};")), "{path}: {}", response.head);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn forwarded_prefix_takes_groups_and_variables() {
+    for (written, expected) in [("/$1", "/t2"), ("/$1$3", "/t2"), ("/$namespace", "/default"), ("/plain", "/plain")] {
+        let annotations = [("rewrite-target", "/$2"), ("x-forwarded-prefix", written)];
+        let class = Class::plain(&[ingress("a.test/(t1|t2)/(.*)", &annotations)]);
+        let received = class.http("a.test/t2/x", &["X-Forwarded-Prefix: /forged"]).await.echoed();
+        assert_eq!([received.target(), received.header("x-forwarded-prefix")], ["/x", expected]);
+    }
+}

@@ -7,7 +7,7 @@ use super::*;
 const SAMPLES: &str = include_str!("../../../../../tests/fixtures/ingresses.yaml");
 
 #[tokio::test(start_paused = true)]
-async fn all_samples_but_two_are_served_and_no_protected_one_is_open() {
+async fn all_samples_are_served_and_no_protected_one_is_open() {
     let mut samples: Vec<Value> = serde_saphyr::from_str_multiple(SAMPLES).unwrap();
     let class = Class::new(json!({ "defaultCertificate": "infra/*.example.com" }), &samples);
     samples.retain(|sample| sample["metadata"]["labels"]["from"] != "companion");
@@ -18,15 +18,11 @@ async fn all_samples_but_two_are_served_and_no_protected_one_is_open() {
         backend.behave("401");
     }
 
-    let mut refused = Vec::new();
     for sample in &samples {
         let name = sample["metadata"]["name"].as_str().unwrap();
         let annotation =
             |name| sample["metadata"]["annotations"][format!("nginx.ingress.kubernetes.io/{name}")].as_str();
-        let is_refused = class.verdict(name).is_refused();
-        if is_refused {
-            refused.push(name);
-        }
+        assert_eq!(class.verdict(name).refusals, [], "{name}");
         if annotation("ssl-passthrough").is_some() || annotation("backend-protocol").is_some() {
             continue;
         }
@@ -38,13 +34,12 @@ async fn all_samples_but_two_are_served_and_no_protected_one_is_open() {
         let is_protected =
             ["auth-type", "auth-url", "auth-tls-secret"].into_iter().any(|name| annotation(name).is_some());
         let is_forwarded = response.verdict() == (401, "");
-        assert_eq!(is_forwarded, !is_refused && !is_protected, "{name}: {}", response.head);
+        assert_eq!(is_forwarded, !is_protected, "{name}: {}", response.head);
 
         // No backend here has a public certificate.
         let asks_outside = annotation("auth-url") == Some("https://login.example.com/verify");
-        assert!(is_refused || asks_outside || response.status() < 500, "{name}: {}", response.head);
+        assert!(asks_outside || response.status() < 500, "{name}: {}", response.head);
     }
-    assert_eq!(refused, ["site10", "site43"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,12 +7,13 @@ use http::uri::Authority;
 use super::reader::{Reader, items};
 use crate::kubernetes::ingress::Refusal;
 use crate::kubernetes::ingress::path::CHALLENGES;
+use crate::kubernetes::ingress::replacement::braced_groups;
 use crate::kubernetes::ingress::settings::Settings;
 use crate::names::site_name;
-use crate::nginx::CookieAttributes;
+use crate::nginx::{CookieAttributes, FORWARDED_PREFIX, HeaderEdit, Operation};
 use crate::rewrite::HostName;
-use crate::values::FieldValue;
-use crate::variables::Text;
+use crate::values::{Field, FieldValue};
+use crate::variables::{MAX_VARIABLES, Text};
 
 /// The defaults of ingress-nginx.
 const HSTS_SECONDS: u32 = 31_536_000;
@@ -49,6 +50,7 @@ pub(super) fn read(reader: &mut Reader<'_>, settings: &mut Settings) {
 
     if settings.rule.affinity.is_some() {
         settings.extras.cookie = Some(cookie(reader));
+        settings.has_cookie_path = reader.text("session-cookie-path").is_some();
         reader.harmless("upstream-hash-by");
     } else {
         settings.extras.hash_by = hash_key(reader);
@@ -58,6 +60,7 @@ pub(super) fn read(reader: &mut Reader<'_>, settings: &mut Settings) {
     settings.rule.compress = compressions.contains(&Some(true));
     settings.aliases = aliases(reader);
     upstream_host(reader, settings);
+    variables_in_prefix(reader, settings);
     limits(reader, settings);
 }
 
@@ -130,6 +133,23 @@ fn upstream_host(reader: &mut Reader<'_>, settings: &mut Settings) {
     } else {
         settings.needs_current_proxy = true;
         settings.extras.host = reader.accept(parse(written).ok_or_else(|| Refusal::malformed(NAME, written, EXPECTED)));
+    }
+}
+
+/// The rule itself sets the prefix as plain text, and this replaces it.
+fn variables_in_prefix(reader: &mut Reader<'_>, settings: &mut Settings) {
+    const NAME: &str = "x-forwarded-prefix";
+    let Some(written) = reader.text(NAME).filter(|written| written.contains('$')) else { return };
+    if let Some(template) = braced_groups(written).filter(|_| written.matches('$').count() <= MAX_VARIABLES) {
+        settings.extras.forwarded_prefix = Some(template);
+    } else if let Ok(value) = Text::parse(written) {
+        let edit = HeaderEdit { name: Field(FORWARDED_PREFIX), value, operation: Operation::Set };
+        settings.extras.request_headers.push(edit);
+    } else {
+        reader.differs(
+            NAME,
+            "has an unknown variable, or both groups and variables, so the backend gets it as it is written",
+        );
     }
 }
 

@@ -12,6 +12,7 @@ use crate::cors::Cors;
 use crate::kubernetes::fields::{parse, parse_list, parse_optional};
 use crate::kubernetes::ingress::Refusal;
 use crate::limit::{By, RateLimit};
+use crate::nginx::FORWARDED_PREFIX;
 use crate::rewrite::{HeaderChanges, Redirect, Template};
 use crate::rule::{CookieName, Rule};
 use crate::values::{Field, Range, Size};
@@ -213,7 +214,7 @@ fn redirect_target(reader: &mut Reader<'_>, name: &str, default_status: u16) -> 
 fn forwarded_prefix(reader: &mut Reader<'_>) -> Option<HeaderChanges> {
     let prefix = reader.text("x-forwarded-prefix")?;
 
-    let name = Field(http::HeaderName::from_static("x-forwarded-prefix"));
+    let name = Field(FORWARDED_PREFIX);
     let value = reader.accept(parse("request_headers.set.x-forwarded-prefix", prefix))?;
     Some(HeaderChanges { set: [(name, value)].into(), ..HeaderChanges::default() })
 }

@@ -4,9 +4,9 @@ use super::auth::snippet::other_directives;
 use super::reader::{Reader, items};
 use crate::kubernetes::ingress::directives::{self, Directive};
 use crate::kubernetes::ingress::settings::Settings;
-use crate::kubernetes::ingress::snippet::{MAX_FAULTS, Scope, Snippet, SnippetError, header_line};
+use crate::kubernetes::ingress::snippet::{MAX_FAULTS, Scope, Snippet, SnippetError, header_line, only_tunes};
 use crate::kubernetes::ingress::{Refusal, Warning};
-use crate::values::Field;
+use crate::values::{Field, quoted};
 
 /// The most lines in a list of headers.
 const MAX_LINES: usize = 128;
@@ -74,6 +74,9 @@ fn add_snippet(reader: &mut Reader<'_>, settings: &mut Settings, name: &str, tex
     };
     let has_logins = name == "configuration-snippet" && settings.logins.reads_snippet(text);
     let parsed = if has_logins { other_directives(text) } else { directives::parse(text) };
+    for directive in parsed.iter().flatten().filter(|directive| only_tunes(directive)).take(MAX_FAULTS) {
+        reader.warn(Warning::IgnoredDirective(quoted(&directive.name).to_string()));
+    }
     let mut faults: Vec<SnippetError> = match parsed {
         Ok(directives) => directives.iter().filter_map(|directive| add(directive).err()).take(MAX_FAULTS).collect(),
         Err(error) => vec![error.into()],

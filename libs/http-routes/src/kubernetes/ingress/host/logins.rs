@@ -23,7 +23,8 @@ pub(super) struct HostDemand {
 
 impl<'a> Builder<'a> {
     pub(super) fn host_demand(&mut self) -> Option<HostDemand> {
-        let mut named = self.locations.iter().filter(|location| location.path.host != ANY_HOST);
+        let mut named =
+            self.locations.iter().filter(|location| location.path.host != ANY_HOST && location.has_backend());
         let oldest = named.find(|location| location.ingress.settings.logins.clients.is_some())?;
         let clients = self.own_demand(oldest);
         Some(HostDemand { ingress: oldest.object.key.clone(), clients: self.accept(oldest, clients).flatten() })

@@ -10,11 +10,17 @@ pub(in crate::kubernetes::ingress) enum SnippetError {
     Syntax(#[from] SyntaxError),
     #[error(transparent)]
     Text(#[from] TextError),
-    #[error("this {} does more than change a header or close a path; use an HTTPRoute or a RoutePolicy", quoted(.0))]
+    #[error("this {} does more than change a header, or close, redirect or rewrite a path; use an HTTPRoute or a RoutePolicy", quoted(.0))]
     Directive(String),
     #[error("{} is not the name of a header that can be changed", quoted(.0))]
     Header(String),
-    #[error("a block must close its path with `deny all` or `return 4xx`")]
+    #[error(
+        "a target can have only $scheme, $host and groups, and groups in a new path need `break` in a configuration-snippet"
+    )]
+    Rewrite,
+    #[error("a redirect or rewrite also matches requests outside the path {}; begin its expression with ^ and that path", quoted(.0))]
+    BeyondPath(String),
+    #[error("a block must close its path with `deny all` or `return`")]
     OpenBlock,
     #[error("{} is not a path or an expression that can be matched as in nginx", quoted(.0))]
     Path(String),
