@@ -65,9 +65,12 @@ fn ingress_status(
         return None;
     }
 
-    // DNS records follow the address, so it stays while the proxies are away.
+    // DNS records follow the address, so it stays while the proxies are away or the Ingress is refused.
     let had_address = !old.load_balancer.ingress.is_empty();
-    let shows_address = !verdict.is_refused() && (rollout.delivery(proxies)? == Delivery::Done || had_address);
+    // An address counts as a claim on the hosts after a restart.
+    let is_stranger = verdict.refusals.iter().any(|refusal| matches!(refusal, ingress::Refusal::HostTaken { .. }));
+    let shows_address =
+        had_address && !is_stranger || !verdict.is_refused() && rollout.delivery(proxies)? == Delivery::Done;
 
     let mut status = AddressStatus::default();
     if shows_address {
@@ -75,6 +78,10 @@ fn ingress_status(
             let hostname = if address.ip.is_none() { address.hostname } else { None };
             status.load_balancer.ingress.push(LoadBalancerAddress { ip: address.ip, hostname, ports: None });
         }
+    }
+    // Another controller's clients must not be led to a 503.
+    if verdict.is_refused() && status != *old {
+        status = AddressStatus::default();
     }
     (status != *old).then_some(Status::Ingress(status))
 }

@@ -156,6 +156,28 @@ fn ingress_that_has_left_loses_only_an_address_that_we_wrote() {
 }
 
 #[test]
+fn refused_ingress_keeps_only_our_address_and_only_for_its_own_hosts() {
+    let mut cluster = Cluster::new();
+    cluster.give_balancer(SHARED);
+    let mut spec = ingress(Some("overlay"));
+    spec["rules"][0]["host"] = "own.test".into();
+    cluster.put(Kind::Ingress, "a/holder", spec.clone());
+
+    for (name, ip, is_cleared) in
+        [("a/own", "192.0.2.1", false), ("a/moved", "192.0.2.9", true), ("b/stranger", "192.0.2.1", true)]
+    {
+        let object = json!({
+            "metadata": { "annotations": { "nginx.ingress.kubernetes.io/auth-type": "basic" } },
+            "spec": spec,
+            "status": { "loadBalancer": { "ingress": [{ "ip": ip }] } },
+        });
+        cluster.put_whole(Kind::Ingress, name, object);
+        let status = cluster.status(Kind::Ingress, name);
+        assert_eq!(status.map(|status| status.to_string().contains("192.0.2")), is_cleared.then_some(false), "{name}");
+    }
+}
+
+#[test]
 fn wrong_value_is_named_at_the_start() {
     for (class, named) in [
         (json!({ "proxy": { "trusted": ["10.0.0.1/8"] } }), "gateway.classes.x.proxy"),

@@ -50,6 +50,21 @@ fn grpc_method_becomes_a_path() {
 }
 
 #[test]
+fn grpc_route_without_matches_leaves_browsers_to_an_http_route() {
+    let mut cluster = Cluster::new();
+    cluster.put(Kind::GrpcRoute, "a/calls", route("shop.test", "web"));
+    let rule_for = |cluster: &Cluster, content_type| {
+        let entry =
+            cluster.ask_at(("infra/edge-overlay", "http"), "http://shop.test/", &[("content-type", content_type)]);
+        entry.unwrap().rule["name"].as_str().unwrap()[..9].to_owned()
+    };
+    assert_eq!(rule_for(&cluster, "application/json"), "GRPCRoute");
+
+    cluster.put(Kind::HttpRoute, "a/pages", route("shop.test", "web"));
+    assert_eq!(["text/plain", "application/grpc+proto"].map(|it| rule_for(&cluster, it)), ["HTTPRoute", "GRPCRoute"]);
+}
+
+#[test]
 fn timeout_covers_all_attempts_and_retries_are_capped() {
     let retried = json!({ "timeouts": { "backendRequest": "2s" }, "retry": { "attempts": 300 } });
     let expected = json!({ "timeout": "22s", "retry": { "attempts": 10, "timeout": "2s" } });

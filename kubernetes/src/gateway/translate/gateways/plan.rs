@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use overlay_routes::gateway::{Listener, Mode, SiteRules};
+use overlay_routes::gateway::{Listener, Mode, RouteRule, SiteRules};
 use overlay_routes::kubernetes::Plan;
 use overlay_routes::matching::RegexOrder;
 use overlay_routes::names::Names;
+use overlay_routes::rule::ValueMatch;
+use overlay_routes::values::Field;
 
 use super::auxiliary::is_auxiliary;
 use crate::gateway::kind::Kind;
@@ -40,7 +42,13 @@ fn add_sites(plan: &mut Plan, gateway_namespace: &str, listener: &ListenerState<
     for (hostname, routes) in &listener.sites {
         // Of several routes for one stream, the oldest gets it.
         let routes = if matches!(config.mode, Mode::Http | Mode::Https) { &routes[..] } else { &routes[..1] };
-        let rules = routes.iter().map(|attached| Arc::clone(&attached.translated.rules));
+        let has_pages = routes
+            .iter()
+            .any(|it| it.route.meta.kind == Kind::HttpRoute && it.translated.rules.iter().any(takes_any_path));
+        let rules = routes.iter().map(|AttachedRoute { route, translated }| match route.meta.kind {
+            Kind::GrpcRoute if has_pages => translated.rules.iter().cloned().map(only_for_grpc).collect(),
+            _ => Arc::clone(&translated.rules),
+        });
         let mut site = SiteRules::new(RegexOrder::Ranked, rules.collect());
 
         // A stranger's wider name must not get the requests that this site's rules leave over.
@@ -71,4 +79,18 @@ fn placeholder(served: &[Listener], broken: &Listener) -> Option<Listener> {
         return None;
     }
     Some(Listener::new(&broken.name, broken.port, same_port.first()?.mode, &broken.hostname))
+}
+
+fn takes_any_path(RouteRule { rule, .. }: &RouteRule) -> bool {
+    rule.exact.is_none() && rule.regex.is_none() && rule.matched().prefix.is_empty()
+}
+
+/// A GRPCRoute's rule without a method would take the browsers of an HTTPRoute for the same host.
+fn only_for_grpc(mut route: RouteRule) -> RouteRule {
+    if takes_any_path(&route) {
+        let name = Field::try_from("content-type".to_owned()).expect("it is a header's name");
+        let pattern = "application/grpc.*".to_owned().try_into().expect("it is an expression");
+        route.rule.header.entry(name).or_insert(ValueMatch::Like(pattern));
+    }
+    route
 }
