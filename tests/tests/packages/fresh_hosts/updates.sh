@@ -18,7 +18,7 @@ publish() { # publish MAKE
     empty_rpm overlayd old
     : >"old/overlayd-0.0.1-$(uname -m).tar.gz"
     # Debian's own packages are not in rpm's database.
-    needs=$(rpm --dbpath "$PWD/top/db" --query --requires --package new/*.rpm | grep -v '^rpmlib' | cut -d ' ' -f 1 | xargs)
+    needs=$(rpm --dbpath "$PWD/top/db" --query --requires --package new/*.rpm | grep -v '^rpmlib' | sed 's,^(,,; s, .*,,' | xargs)
     empty_rpm system sites "Provides: $needs"
 
     export GNUPGHOME="$PWD/keys"
