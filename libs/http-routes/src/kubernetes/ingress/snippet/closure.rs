@@ -114,6 +114,10 @@ impl Closure {
 
     pub(super) fn of_everything(source: &Directive) -> Result<Self, SnippetError> {
         let action = response(std::slice::from_ref(source))?.ok_or(SnippetError::OpenBlock)?;
+        // Its rules take the conditions of each path, which need not be expressions.
+        if matches!(&action, Action::Redirect(Redirect { path: Some(path), .. }) if path.0.contains('$')) {
+            return Err(SnippetError::Rewrite);
+        }
         Self::new(source, Precedence::Everything, ("~", ""), action)
     }
 
@@ -150,7 +154,6 @@ impl Closure {
         let (modifier, text) = paths;
         let start = if modifier.starts_with('~') { anchored_start(text) } else { (text.to_owned(), modifier == "=") };
         let closure = Self { precedence, pattern: pattern(modifier, text)?, start, action, source: source.clone() };
-        // A target may name a group that the expression lacks.
         RouteRule::new(closure.rule()).check().map_err(|_| SnippetError::Rewrite)?;
         Ok(closure)
     }
