@@ -1,6 +1,6 @@
 # Publishes the files of `cargo lab release` for a tag.
 #
-# With the variable IMAGE_REPOSITORY it also pushes the images, under one name for both architectures. The registry must accept the workflow's token.
+# With the variable IMAGE_REPOSITORY it also pushes the images, under one name for both architectures, and the chart beside them. The registry must accept the workflow's token.
 #
 # With the variable PACKAGE_URL and the secret PACKAGE_KEY it also signs the apt and rpm repositories, and publishes them with GitHub Pages.
 name: Release
@@ -56,6 +56,8 @@ jobs:
             docker push "$image-$arch"
           done
           docker buildx imagetools create --tag "$image" "$image-x86_64" "$image-aarch64"
+          helm registry login "${REPOSITORY%%/*}" --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+          helm push "overlay-${GITHUB_REF_NAME#v}.tgz" "oci://${REPOSITORY%/*}/charts"
       - run: gh release create "$GITHUB_REF_NAME" ./* --verify-tag --notes "CHANGELOG.md lists the upgrade steps and the changes."
 
   # A job of its own, so that no dependency's build script ever sees the key.

@@ -10,7 +10,7 @@ image:
 # Secrets in the namespace overlay-system, as in [{ name: registry }].
 imagePullSecrets: []
 
-# The kind of the nodes: kubeadm, debian (with Debian's own containerd), k3s, rke2 or crio. It fills in the next three values.
+# The kind of the nodes: kubeadm, debian (with Debian's own containerd), k3s, rke2, talos or crio. It fills in the next three values.
 preset: kubeadm
 cni:
   # Where the container engine looks for plugins, and for networks.

@@ -57,6 +57,7 @@ fn values_reach_the_manifest() {
         (json!({ "preset": "debian" }), "path: /usr/lib/cni,", "path: /usr/lib,"),
         (json!({ "preset": "k3s" }), "/var/lib/rancher/k3s/agent/kubelet.kubeconfig", "/etc/containerd"),
         (json!({ "preset": "rke2" }), "/var/lib/rancher/rke2/agent/kubelet.kubeconfig", "path: /etc/kubernetes"),
+        (json!({ "preset": "talos" }), "path: /etc/kubernetes/kubeconfig-kubelet,", "/etc/containerd"),
         (json!({ "preset": "crio" }), "privileged: true", "NET_ADMIN"),
         (json!({ "preset": "crio", "privileged": false }), "NET_ADMIN", "privileged: true"),
         (

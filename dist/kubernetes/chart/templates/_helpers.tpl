@@ -32,6 +32,7 @@
 {{- $preset := .Values.preset }}
 {{- $isRancher := has $preset (list "k3s" "rke2") }}
 {{- $kubeconfig := ternary (printf "/var/lib/rancher/%s/agent/kubelet.kubeconfig" $preset) "/etc/kubernetes/kubelet.conf" $isRancher }}
+{{- if eq $preset "talos" }}{{ $kubeconfig = "/etc/kubernetes/kubeconfig-kubelet" }}{{ end }}
 binDir: {{ .Values.cni.binDir | default "/opt/cni/bin" }}
 confDir: {{ .Values.cni.confDir | default "/etc/cni/net.d" }}
 kubeconfig: {{ .Values.kubelet.kubeconfig | default $kubeconfig }}

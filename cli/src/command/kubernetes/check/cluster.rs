@@ -46,6 +46,7 @@ pub(super) fn check(facts: &Facts) -> Vec<Finding> {
     let mut findings =
         vec![other_plugin(facts), kube_proxy(facts), node_ports(facts), mtu(facts), kernels(facts), issuer_node(facts)];
     findings.push(network_policies(facts));
+    findings.extend(node_addresses(facts));
     findings.extend(preset(facts));
     findings
 }
@@ -253,6 +254,14 @@ fn network_policies(facts: &Facts) -> Finding {
     Status::Warning.because(check, why, next)
 }
 
+/// A cloud's controller gives Nodes their addresses, and may itself wait for the pod network.
+fn node_addresses(facts: &Facts) -> Option<Finding> {
+    let without: Vec<&str> = facts.linux_nodes().filter(|node| addresses(node).next().is_none()).map(name).collect();
+    let why = format!("the overlay's pods cannot start on these Nodes, which have no address: {}", some_of(&without));
+    let next = "start their kubelets with `--node-ip`, or run the cloud's controller with hostNetwork";
+    (!without.is_empty()).then(|| Status::Bad.because("node-addresses", why, next))
+}
+
 /// Nodes that differ from kubeadm's usual ones need a preset of the chart.
 fn preset(facts: &Facts) -> Option<Finding> {
     let has = |field, word| facts.nodes.iter().any(|node| text(&node["status"]["nodeInfo"][field]).contains(word));
@@ -263,6 +272,8 @@ fn preset(facts: &Facts) -> Option<Finding> {
         ("k3s", elsewhere)
     } else if has("kubeletVersion", "+rke2") && !finds_server {
         ("rke2", elsewhere)
+    } else if has("osImage", "Talos") && !finds_server && !installed.contains("/kubeconfig-kubelet") {
+        ("talos", elsewhere)
     } else if has("containerRuntimeVersion", "cri-o://") && !installed.contains("\"privileged\":true") {
         ("crio", "CRI-O usually runs crun, which denies /dev/net/tun to a container that is not privileged")
     } else if has("containerRuntimeVersion", "~ds") && installed.is_empty() {

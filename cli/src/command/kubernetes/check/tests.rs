@@ -206,9 +206,15 @@ fn network_policies_are_warned_of_and_a_refusal_skips_the_check() {
 }
 
 #[test]
+fn node_that_waits_for_its_cloud_is_told_to_name_its_address() {
+    finds("node-addresses bad", "no address", |facts| facts.nodes[1]["status"]["addresses"] = json!([]));
+}
+
+#[test]
 fn other_kinds_of_nodes_are_told_their_presets() {
     for (start, field, value) in [
         ("rke2 warning", "kubeletVersion", "v1.34.1+rke2r1"),
+        ("talos warning", "osImage", "Talos (v1.11.2)"),
         ("crio warning", "containerRuntimeVersion", "cri-o://1.34.0"),
         ("debian warning", "containerRuntimeVersion", "containerd://1.7.24~ds1"),
     ] {
