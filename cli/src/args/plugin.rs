@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 
+const FILE_HELP: &str = "dockerd's configuration. Without this flag, the file that a running dockerd reads [default: /etc/docker/daemon.json]";
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum Plugin {
     /// The CNI plugin: containerd, podman 4.
@@ -56,8 +58,8 @@ pub(crate) struct DockerParts {
     /// Leave the service manager alone: something else starts the plugin before dockerd.
     #[arg(long)]
     pub(crate) no_units: bool,
-    /// dockerd's configuration. By default the file that dockerd reads, which is usually /etc/docker/daemon.json.
-    #[arg(long, value_name = "FILE")]
+    // The default is not clap's, because it gives way to a running dockerd's.
+    #[arg(long, value_name = "FILE", help = FILE_HELP)]
     pub(crate) file: Option<PathBuf>,
 }
 
