@@ -65,8 +65,8 @@ impl Mark {
         Self { value: value ^ (1 << free.trailing_zeros()), mask }
     }
 
-    /// Returns the mark of what the host sends to a container's port under rules about requests. It differs from that of containers in
-    /// the next bit of the signature.
+    /// Returns the mark of what the host sends to a container through the daemon: calls to a port under rules about requests, and replies
+    /// on a diverted connection. It differs from that of containers in the next bit of the signature.
     #[must_use]
     pub fn of_guarded(config: &PlumbingConfig) -> Self {
         let Self { value, mask } = Self::of_containers(config);

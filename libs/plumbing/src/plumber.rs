@@ -655,6 +655,16 @@ impl Plumber {
         self.publisher.ports().cloned().collect()
     }
 
+    /// Returns where a NodePort or an external address of a Service leads.
+    #[must_use]
+    pub fn entrance(
+        &self,
+        protocol: overlay_wire::kubernetes::ServiceProtocol,
+        to: std::net::SocketAddr,
+    ) -> Option<crate::tables::external_ports::Destination> {
+        self.external.destination(protocol, to, self.routing.host_addresses())
+    }
+
     /// Returns the packet path's view of the published ports.
     #[must_use]
     pub fn openings(&self) -> Published {

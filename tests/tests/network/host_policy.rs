@@ -1,13 +1,13 @@
 //! The policy between a host and its own containers, which the kernel applies on the way over the veth.
 
 use overlay_control::api::{PolicyTest, Request, Response, TestVerdict, Verdict};
-use overlay_netns_harness::netns::View;
+use overlay_netns_harness::netns::{self, View};
 use overlay_netns_harness::timing::{self, MAX_WAIT};
 use overlay_netns_harness::{HostSpec, ping, run_in, wait_for};
 use overlay_tests::refusal::{Answer, Attempt, Denial, Fate};
 use overlay_tests::{Conversation, Echo, Overlay, SharedLab, udp_socket};
-use std::io;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::io::{self, Read as _, Write as _};
+use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
@@ -127,6 +127,37 @@ fn by_default_the_host_is_closed_but_for_ping_and_reaches_its_containers() {
         let other = udp_socket(host.view.namespace(), SocketAddr::new(host.address, 7104)).unwrap();
         datagram(&other, &there).unwrap();
         datagram(&there, &other).expect("an answer passes");
+    }
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn connection_that_the_host_diverts_to_itself_works_if_its_own_destination_is_allowed() {
+    let Some(overlay) = overlay() else { return };
+    let _logs = overlay.lab.logs_on_failure();
+    reset(&overlay);
+    let [_, _, v4, v6] = pairs(&overlay);
+    for ([container, host], family, called) in [(v4, "ip", "203.0.113.82"), (v6, "ip6", "2001:db8:113::82")] {
+        let echo = Echo::start(host.view.namespace(), SocketAddr::new(host.address, 7105)).unwrap();
+        let rule = format!("{family} daddr {called} tcp dport 82 dnat to {}", echo.address());
+        let table =
+            format!("table {family} divert {{ chain c {{ type nat hook prerouting priority -100; {rule}; }}; }}");
+        let called = SocketAddr::new(called.parse().unwrap(), 82);
+
+        run_in(host.view, &["nft", &table]).unwrap();
+        let talk = || {
+            let mut stream = TcpStream::connect_timeout(&called, MAX_WAIT)?;
+            stream.set_read_timeout(Some(MAX_WAIT))?;
+            stream.write_all(b"ping")?;
+            Ok(stream.read_exact(&mut [0; 4])?)
+        };
+        let talked = netns::within(container.view.namespace(), talk);
+        let direct = Attempt::start(container.view.namespace(), Some(container.address), echo.address()).unwrap();
+        let (answer, _) = wait_for("an answer", MAX_WAIT, || direct.answer().unwrap()).unwrap();
+        run_in(host.view, &["nft", &format!("delete table {family} divert")]).unwrap();
+
+        talked.unwrap();
+        assert!(matches!(answer, Answer::Failed(io::ErrorKind::ConnectionRefused)), "the host's own port is open");
     }
 }
 

@@ -1,7 +1,7 @@
-//! Installs the nft table for the external ports of Kubernetes Services, and moves UDP flows when a port comes, goes or changes.
+//! Installs the nft table for the external ports of Kubernetes Services, and moves flows when a port comes, goes or changes.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use overlay_wire::kubernetes::ServiceProtocol;
@@ -9,8 +9,8 @@ use overlay_wire::kubernetes::ServiceProtocol;
 use super::outcome::{Reconciled, Scope};
 use crate::PlumbingConfig;
 use crate::nft::Installation;
-use crate::ports::{Flow, forget};
-use crate::tables::external_ports::{self, ExternalPorts};
+use crate::ports::{Flow, forget, forget_of_any_protocol};
+use crate::tables::external_ports::{self, Destination, Entrance, ExternalPorts};
 
 /// The external ports and their nft table.
 #[derive(Debug)]
@@ -47,6 +47,16 @@ impl External {
         }
     }
 
+    /// Returns the destination of an entrance that is in force.
+    pub(super) fn destination(
+        &self,
+        protocol: ServiceProtocol,
+        to: SocketAddr,
+        host_addresses: &[IpAddr],
+    ) -> Option<Destination> {
+        self.in_force.destination(protocol, to, host_addresses).cloned()
+    }
+
     /// Says whether the table has been installed but not listed yet.
     pub(super) fn needs_listing(&self) -> bool {
         self.table.needs_listing()
@@ -70,6 +80,7 @@ impl External {
         let result = self.table.ensure(script, scope.verification());
         if result.is_ok() && !Arc::ptr_eq(ports, &self.in_force) {
             forget_stale_flows(&self.in_force, ports, host_addresses);
+            forget_early_attempts(&self.in_force, ports);
             self.in_force = Arc::clone(ports);
         }
         outcome.note_if_changed(result, || format!("installed the ports of Services in {name}"));
@@ -92,6 +103,27 @@ fn forget_stale_flows(before: &ExternalPorts, now: &ExternalPorts, host_addresse
     for ipv4 in [true, false] {
         if let Err(error) = forget(ipv4, overlay_control::api::PortProtocol::Udp, is_stale) {
             tracing::warn!(cause = %error, "UDP flows to changed ports of Services stay until they end by themselves");
+        }
+    }
+}
+
+/// A client that called an address before its Service existed has an untranslated entry, which its retries from the same port keep alive.
+fn forget_early_attempts(before: &ExternalPorts, now: &ExternalPorts) {
+    let mut added = BTreeSet::new();
+    for key @ (protocol, entrance) in now.entrances.keys() {
+        if let Entrance::Address(address) = entrance
+            && *protocol != ServiceProtocol::Udp
+            && !before.entrances.contains_key(key)
+        {
+            added.insert((protocol.number(), *address));
+        }
+    }
+
+    let is_early =
+        |flow: &Flow| !flow.has_reply && flow.answers == flow.to && added.contains(&(flow.protocol, flow.to));
+    for ipv4 in added.iter().map(|(_, address)| address.is_ipv4()).collect::<BTreeSet<bool>>() {
+        if let Err(error) = forget_of_any_protocol(ipv4, is_early) {
+            tracing::warn!(cause = %error, "clients that called a Service too early get no answer until they change their port");
         }
     }
 }

@@ -157,7 +157,8 @@ fn translations<'a>(
     for (protocol, port, range) in
         taken.iter().filter(|(protocol, port, _)| published.contains(&(protocol.number(), *port)))
     {
-        let (family, protocol) = (if range.is_ipv4() { "ip" } else { "ip6" }, protocol.name());
+        let family = if range.is_ipv4() { "ip" } else { "ip6" };
+        let protocol = protocol.name();
         line(
             text,
             2,

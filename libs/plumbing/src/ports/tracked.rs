@@ -17,6 +17,7 @@ const DELETE: u16 = 1 << 8 | 2;
 /// Attributes of an entry.
 const TUPLE_ORIGINAL: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
+const STATUS: u16 = 3;
 const MARK: u16 = 8;
 const ZONE: u16 = 18;
 /// Attributes inside a tuple, and inside its two parts.
@@ -27,6 +28,8 @@ const IP_V4_SOURCE: u16 = 1;
 const IP_V6_SOURCE: u16 = 3;
 const PROTOCOL_NUMBER: u16 = 1;
 const SOURCE_PORT: u16 = 2;
+/// The bit of the status that says that a reply has passed.
+const SEEN_REPLY: u32 = 1 << 1;
 /// This attribute holds others.
 const NESTED: u16 = 0x8000;
 
@@ -85,6 +88,7 @@ pub struct Flow {
     pub(crate) from_port: u16,
     pub(crate) mark: u32,
     pub(crate) protocol: u8,
+    pub(crate) has_reply: bool,
     /// The attributes by which the entry is deleted.
     key: Vec<u8>,
 }
@@ -116,10 +120,13 @@ impl Flow {
         if let Some(zone) = attribute(entry, ZONE) {
             put(&mut key, ZONE, zone);
         }
+        let number =
+            |kind| attribute(entry, kind).and_then(<[u8]>::first_chunk).map_or(0, |it| u32::from_be_bytes(*it));
         Some(Self {
             from: end(tuple, End::Source)?.ip(),
             from_port: end(tuple, End::Source)?.port(),
-            mark: attribute(entry, MARK).and_then(<[u8]>::first_chunk).map_or(0, |mark| u32::from_be_bytes(*mark)),
+            mark: number(MARK),
+            has_reply: number(STATUS) & SEEN_REPLY != 0,
             seen_as: end(reply, End::Destination)?.ip(),
             to: end(tuple, End::Destination)?,
             answers: end(reply, End::Source)?,

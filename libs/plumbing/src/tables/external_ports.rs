@@ -79,11 +79,20 @@ impl ExternalPorts {
     /// The target of a packet for this address. `host_addresses` are those of this node.
     #[must_use]
     pub fn target(&self, protocol: ServiceProtocol, to: SocketAddr, host_addresses: &[IpAddr]) -> Option<SocketAddr> {
+        self.destination(protocol, to, host_addresses).map(|destination| destination.address)
+    }
+
+    pub(crate) fn destination(
+        &self,
+        protocol: ServiceProtocol,
+        to: SocketAddr,
+        host_addresses: &[IpAddr],
+    ) -> Option<&Destination> {
         let is_node = host_addresses.contains(&to.ip()) && self.node_port_ranges.iter().any(|it| it.contains(to.ip()));
         let node_port =
             (is_node || to.ip() == Ipv4Addr::LOCALHOST).then(|| Entrance::NodePort(Family::of(to.ip()), to.port()));
         let mut entrances = [Some(Entrance::Address(to)), node_port].into_iter().flatten();
-        entrances.find_map(|entrance| self.entrances.get(&(protocol, entrance))).map(|it| it.address)
+        entrances.find_map(|entrance| self.entrances.get(&(protocol, entrance)))
     }
 }
 

@@ -51,6 +51,7 @@ pub fn script(
     forward_chain(&mut text, config, attachments, &exceptions);
     bridges.chains.iter().chain(&border.chains).for_each(|content| line(&mut text, 1, format_args!("{content}")));
     gateway_chains(&mut text, config, &learned.translated);
+    diverted_chains(&mut text, config);
     nat_chain(&mut text, config, &[flannel.nat, border.nat].concat());
     line(&mut text, 0, format_args!("}}"));
     arp_table(&mut text, config, attachments);
@@ -262,6 +263,35 @@ fn gateway_chains(text: &mut String, config: &PlumbingConfig, translated: &[Pref
     line(text, 2, format_args!("oifname \"{tun}\" icmp type redirect drop"));
     line(text, 2, format_args!("oifname \"{tun}\" icmpv6 type nd-redirect drop"));
     line(text, 1, format_args!("}}"));
+}
+
+/// Another program may divert a container's connection to this host, after the daemon has passed it. The replies would go straight to the
+/// container, and the daemon would drop the rest of a connection whose handshake it has not seen. So they return through the TUN.
+fn diverted_chains(text: &mut String, config: &PlumbingConfig) {
+    let Mark { value, mask } = Mark::of_guarded(config);
+    let tun = &config.interface;
+    let remember = format!("ct mark set ct mark & 0x{:x} | 0x{value:x}", !mask);
+    let lines = [
+        "chain diverted {".to_owned(),
+        // A chain of this type sees only the first packet of a connection.
+        "  type nat hook input priority 90; policy accept;".to_owned(),
+        format!("  iifname \"{tun}\" ip saddr @own4 {remember}"),
+        format!("  iifname \"{tun}\" ip6 saddr @own6 {remember}"),
+        "}".to_owned(),
+        "chain diverted_replies {".to_owned(),
+        "  type route hook output priority mangle; policy accept;".to_owned(),
+        format!("  {} meta mark set meta mark & 0x{:x} | 0x{value:x}", diverted_reply(config), !mask),
+        "}".to_owned(),
+    ];
+    for content in lines {
+        line(text, 1, format_args!("{content}"));
+    }
+}
+
+/// The match for this host's replies on a connection that was diverted to it.
+pub(super) fn diverted_reply(config: &PlumbingConfig) -> String {
+    let Mark { value, mask } = Mark::of_guarded(config);
+    format!("ct mark & 0x{mask:x} == 0x{value:x} ct direction reply")
 }
 
 fn nat_chain(text: &mut String, config: &PlumbingConfig, exceptions: &[String]) {

@@ -27,7 +27,7 @@ use overlay_dataplane::{Addresses, HostPolicy, HostRule, HostWay};
 use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, PortRange, Protocol};
 
-use super::guarded;
+use super::{guard, guarded};
 use crate::desired::may_be_host;
 use crate::nft::line;
 use crate::ports::table::{NAMES_PORT, SERVICES_PORT};
@@ -249,6 +249,8 @@ fn entrances(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy) {
     // Errors are made by this host's kernel, also about packets that are not tracked; so are resets for refused segments.
     contents.extend(ERRORS.iter().map(|errors| format!("  {errors} accept")));
     contents.push("  ct state related tcp flags & rst == rst accept".to_owned());
+    // The hook still names the container's link, but these are on their way to the daemon, which judges them.
+    contents.push(format!("  {} accept", guard::diverted_reply(config)));
     contents.extend(questions(config, question_verdict));
     contents.extend(untracked("accept").into_iter().chain(ways));
     contents.extend(translated::to_public(policy, "reply"));
