@@ -126,6 +126,7 @@ impl Tracer {
         let lead = self.lead(&packet).filter(|_| is_translated);
         let backend = lead.as_ref().and_then(|(_, backend)| *backend);
         let led = arrival.as_ref().and_then(|arrival| arrival.led).map(|led| led.dst);
+        let reached = if arrival.is_some() { led } else { backend.map(|backend| backend.ip()) };
         let addresses: Vec<IpAddr> =
             [from, to].into_iter().chain(backend.map(|backend| backend.ip())).chain(led).collect();
         tokio::join!(
@@ -189,7 +190,7 @@ impl Tracer {
         let packet = format!("{tuple}, {size} bytes");
         let (source_port, port) = (src_port, dst_port);
         let mut names = self.directory().index().names(&tuple);
-        names.destination_pod = backend.map_or(names.destination_pod, |backend| self.directory().pod_at(backend.ip()));
+        names.destination_pod = reached.map_or(names.destination_pod, |address| self.directory().pod_at(address));
         let trace = Trace {
             packet,
             from,

@@ -7,6 +7,7 @@ use overlay_dataplane::{DecidedBy, End, Route};
 use overlay_forwarder::underlay::route::route_to;
 use overlay_plumbing::lease::Lease;
 use overlay_wire::gossip::TracedPacket;
+use overlay_wire::kubernetes::ServiceProtocol;
 
 use super::Tracer;
 use super::edge::Arrival;
@@ -63,13 +64,16 @@ impl Tracer {
         config.node.prefixes.iter().find(|prefix| prefix.is_ipv4() == like.is_ipv4())?.nth(number.into())
     }
 
-    /// The first steps of a packet that the kernel translates, drops or keeps out of the overlay. A node leaves that to its Services.
+    /// The first steps of a packet that the kernel translates, drops or keeps out of the overlay.
     pub(super) async fn in_kernel(&self, packet: &TracedPacket, leases: &[Lease]) -> Option<Arrival> {
         let snapshot = self.packet_path.shared.snapshot.load_full();
         let tables = &snapshot.tables;
         let sender = self.sender(packet.src);
-        if tables.is_node || matches!(sender, Sender::Peer | Sender::Spoke) {
+        if matches!(sender, Sender::Peer | Sender::Spoke) {
             return None;
+        }
+        if tables.is_node {
+            return self.at_node(packet, sender).await;
         }
         let is_to_host = self.is_own(packet.dst);
         let is_virtual = self.packet_path.shared.services.load().is_virtual(packet.dst);
@@ -112,6 +116,23 @@ impl Tracer {
             }
             _ => None,
         }
+    }
+
+    /// The first step of a packet to a NodePort, an external address or a hostPort. A Service wins over a hostPort.
+    async fn at_node(&self, packet: &TracedPacket, sender: Sender) -> Option<Arrival> {
+        let is_to_host = self.is_own(packet.dst);
+        // The daemon itself translates what pods send to other addresses.
+        if sender == Sender::Container && !is_to_host {
+            return None;
+        }
+
+        let protocol = ServiceProtocol::ALL.into_iter().find(|known| known.number() == packet.protocol)?;
+        let called = SocketAddr::new(packet.dst, packet.dst_port);
+        if let Some(destination) = self.plumbing.read(move |plumber| plumber.entrance(protocol, called)).await.ok()? {
+            return self.through_service(packet, sender, &destination);
+        }
+        let target = self.published_target(packet).await.filter(|_| is_to_host)?;
+        self.through_port(packet, sender, target)
     }
 
     /// Whether the configuration may let a machine outside call overlay addresses.

@@ -7,11 +7,14 @@ use std::time::Instant;
 use overlay_control::api::{Candidate, TraceOutcome, TraceStep};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::service::{Backend, Clients, Frontend, Scene};
+use overlay_plumbing::tables::external_ports::Destination;
 use overlay_routing::ownership::Owner;
 use overlay_wire::gossip::TracedPacket;
 use overlay_wire::kubernetes::TrafficPolicy;
 
 use super::Tracer;
+use super::edge::Arrival;
+use super::kernel::Sender;
 use crate::requests::lookup::pod_names::{is_kubernetes, takes_connections};
 
 /// The most flow ends that fit in a capture filter.
@@ -152,6 +155,38 @@ impl Tracer {
         Some((step(TraceOutcome::Pass, text, None), Some(address)))
     }
 
+    /// The step of a packet that the kernel of a node leads to a Service.
+    pub(super) fn through_service(&self, packet: &TracedPacket, sender: Sender, to: &Destination) -> Option<Arrival> {
+        let refused = |outcome, text: String, permit: String| {
+            Some(Arrival::of(TraceStep { permit: Some(permit), ..self.own_step("service", outcome, text) }, None))
+        };
+        if to.sources.as_ref().is_some_and(|ranges| !ranges.iter().any(|range| range.contains(packet.src))) {
+            let text = format!("{} is outside the Service's loadBalancerSourceRanges", packet.src);
+            return refused(TraceOutcome::Denied, text, "a range there that has this address".to_owned());
+        }
+
+        let table = self.packet_path.shared.services.load();
+        if !table.is_virtual(to.address.ip()) {
+            let text = format!("a Service leads to {} in this node's network, which sees {}", to.address, packet.src);
+            return Some(Arrival::of(self.own_step("service", TraceOutcome::Pass, text), None));
+        }
+
+        let gateway = table.gateway_address(packet.src)?;
+        let client = if sender == Sender::Outside { packet.src } else { gateway };
+        let frontend = table.find_for(client, to.address, packet.protocol)?;
+        let translator = &self.packet_path.shared.translator;
+        let kept = translator.foresee(frontend, client, translator.now_ms(Instant::now()));
+        let chosen = endpoint_for(frontend, client, &Client::Local { kept }, |address| self.is_local(address));
+        let Some((backend, text)) = chosen else {
+            let text = format!("{} has no ready endpoint for this client on this node", frontend.service);
+            return refused(TraceOutcome::NoRoute, text, endpoint_advice(&frontend.service));
+        };
+
+        let src = if frontend.clients == Clients::OutsideMasked { gateway } else { client };
+        let led = TracedPacket { src, dst: backend.ip(), dst_port: backend.port(), ..*packet };
+        Some(Arrival::of(self.own_step("service", TraceOutcome::Pass, format!("{text}; it sees {src}")), Some(led)))
+    }
+
     /// The address that a backend sees instead of the source, where a public address treats it as a client from outside.
     pub(super) fn stand_in(&self, packet: &TracedPacket, backend: SocketAddr) -> Option<IpAddr> {
         self.with_scene(|scene| {
@@ -245,7 +280,7 @@ fn endpoint_for(
 fn endpoint_advice(service: &str) -> String {
     let (namespace, name) = service.split_once('/').unwrap_or_default();
     format!(
-        "a ready pod that the Service selects, on this node if internalTrafficPolicy is Local: `kubectl -n {namespace} \
+        "a ready pod that the Service selects, on this node if its traffic policy is Local: `kubectl -n {namespace} \
          describe service {name}`"
     )
 }
