@@ -10,7 +10,7 @@ image:
 # Secrets in the namespace overlay-system, as in [{ name: registry }].
 imagePullSecrets: []
 
-# The kind of the nodes: kubeadm, debian (with Debian's own containerd), k3s, rke2, talos or crio. It fills in the next three values.
+# The kind of the nodes: kubeadm, debian (with Debian's own containerd), k3s, rke2, talos, kind or crio. It fills in the next three values.
 preset: kubeadm
 cni:
   # Where the container engine looks for plugins, and for networks.
@@ -61,6 +61,8 @@ network:
 gateway:
   # Serves the Gateway API and Ingresses, both of the class `overlay`. Its controller may read all Secrets.
   enabled: false
+  # Leaves the user ids of the controller and the proxies to the cluster, as OpenShift demands.
+  assignedUserIds: false
   controller: { replicas: 2, nodeSelector: {}, tolerations: [] }
   # The proxies of each Gateway, and of each class of Ingresses: how many, and where.
   replicas: 2

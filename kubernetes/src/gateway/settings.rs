@@ -39,6 +39,8 @@ pub(super) struct GatewaySettings {
     pub(super) namespace: String,
     /// Whether it serves only the mesh. It then has no right to the other kinds.
     pub(super) is_mesh_only: bool,
+    /// Whether the cluster chooses the user and the group of the proxies.
+    pub(super) assigned_user_ids: bool,
     pub(super) image: String,
     pub(super) image_pull_policy: String,
     pub(super) image_pull_secrets: Value,

@@ -58,6 +58,8 @@ fn values_reach_the_manifest() {
         (json!({ "preset": "k3s" }), "/var/lib/rancher/k3s/agent/kubelet.kubeconfig", "/etc/containerd"),
         (json!({ "preset": "rke2" }), "/var/lib/rancher/rke2/agent/kubelet.kubeconfig", "path: /etc/kubernetes"),
         (json!({ "preset": "talos" }), "path: /etc/kubernetes/kubeconfig-kubelet,", "/etc/containerd"),
+        (json!({ "preset": "kind" }), "path: /etc/kubernetes/kubelet.conf,", "/etc/containerd"),
+        (json!({ "gateway": { "enabled": true, "assignedUserIds": true } }), "runAsNonRoot", "65532"),
         (json!({ "preset": "crio" }), "privileged: true", "NET_ADMIN"),
         (json!({ "preset": "crio", "privileged": false }), "NET_ADMIN", "privileged: true"),
         (

@@ -1,6 +1,8 @@
 //! `overlayctl kubernetes check`: gathers what the checks need, and prints their findings. It only reads.
 
+mod api;
 mod cluster;
+mod distribution;
 mod facts;
 mod ingresses;
 mod named;
@@ -20,9 +22,9 @@ use super::kubectl::Kubectl;
 use super::objects::{NAMESPACE, items};
 use crate::args::ClusterCheck;
 use crate::output::{Failure, Outcome, Output};
-use facts::{Answer, Facts, Finding, Status};
+use facts::{Answer, Answers, Facts, Finding, Status};
 use ingresses::Report;
-use named::{NamedObjects, Reference};
+use named::Reference;
 
 const INGRESSES: &[&str] = &["ingresses.networking.k8s.io", "--all-namespaces"];
 const OTHER_NETWORK_HINT: &str =
@@ -38,7 +40,7 @@ enum Parts {
 pub(super) fn run(output: &mut Output, words: &ClusterCheck) -> Outcome {
     let kubectl = Kubectl::new(&words.access);
     let asked = if words.gateway_only { Parts::GatewayOnly } else { Parts::All };
-    let mut facts = gather(&kubectl, asked)?;
+    let mut facts = Facts::read(&gather(&kubectl, asked)?);
     let mut report = assess(&mut facts, |references| named::fetch(&kubectl, references));
     let findings = judge(&facts, asked, &mut report);
 
@@ -92,15 +94,15 @@ fn conclusion(findings: &[Finding], bad: usize, report: &Report) -> String {
 }
 
 /// Asks the cluster. The nodes are indispensable, or for the gateway alone the Ingresses. A check that lacks anything else says so.
-fn gather(kubectl: &Kubectl, parts: Parts) -> Result<Facts, ApiError> {
+fn gather(kubectl: &Kubectl, parts: Parts) -> Result<Answers, ApiError> {
     let (nodes, ingresses) = match parts {
         Parts::All => (kubectl.get(&["nodes"])?, kubectl.get(INGRESSES)),
-        Parts::GatewayOnly => (Value::Null, Ok(kubectl.get(INGRESSES)?)),
+        Parts::GatewayOnly => (kubectl.get(&["nodes"]).unwrap_or_default(), Ok(kubectl.get(INGRESSES)?)),
     };
 
     let get = |what: &[&str]| kubectl.get(what).map_err(|error| error.why);
     let for_network = |what: &[&str]| if parts == Parts::All { get(what) } else { Ok(Value::Null) };
-    Ok(Facts {
+    Ok(Answers {
         nodes: items(&nodes).to_vec(),
         daemon_sets: get(&["daemonsets", "--all-namespaces"]),
         kube_proxy: for_network(&["configmap", "kube-proxy", "--namespace", "kube-system"]),
@@ -114,7 +116,6 @@ fn gather(kubectl: &Kubectl, parts: Parts) -> Result<Facts, ApiError> {
         ingresses: ingresses.map_err(|error| error.why),
         ingress_classes: get(&["ingressclasses.networking.k8s.io"]),
         deployments: get(&["deployments", "--all-namespaces"]),
-        named: NamedObjects::default(),
         services: get(&["services", "--all-namespaces"]),
         gateway_controller: get(&["deployment", GATEWAY_CONTROLLER, "--namespace", NAMESPACE]),
         local_mtus: overlay_plugins::host_links::address_mtus().unwrap_or_default(),
@@ -139,6 +140,7 @@ fn judge(facts: &Facts, asked: Parts, report: &mut Report) -> Vec<Finding> {
     if asked == Parts::All && !facts.has_only_gateway() {
         findings.extend(ranges::check(facts));
         findings.extend(cluster::check(facts));
+        findings.extend(distribution::for_network(facts, &mut report.values));
         findings.extend(neighbours::check(facts));
         if cluster::has_other_network(facts) {
             let next = "see docs/guide/kubernetes-gateway-only.md";
@@ -156,6 +158,9 @@ fn judge(facts: &Facts, asked: Parts, report: &mut Report) -> Vec<Finding> {
         report.findings.insert(0, Finding::ok(check, "the cluster keeps its network plugin"));
     }
 
+    if asked == Parts::GatewayOnly || !report.is_empty() || facts.has_only_gateway() {
+        report.findings.extend(distribution::for_gateway(facts, &mut report.values));
+    }
     findings.extend(report.findings.iter().cloned());
     findings
 }

@@ -50,12 +50,6 @@ pub(super) fn network_unavailable(node: &Value) -> Option<&Value> {
     list(&node["status"]["conditions"]).iter().find(|it| it["type"] == "NetworkUnavailable" && it["status"] == "True")
 }
 
-/// The class that an Ingress names.
-pub(super) fn class_of(ingress: &Value) -> Option<&str> {
-    let annotation = &ingress["metadata"]["annotations"]["kubernetes.io/ingress.class"];
-    ingress["spec"]["ingressClassName"].as_str().or(annotation.as_str())
-}
-
 /// A node's podCIDRs.
 pub(super) fn pod_cidrs(node: &Value) -> Vec<Prefix> {
     list(&node["spec"]["podCIDRs"]).iter().filter_map(|cidr| text(cidr).parse().ok()).collect()

@@ -117,7 +117,7 @@ spec:
         - { key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 5 }
         - { key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 5 }
       terminationGracePeriodSeconds: 5
-      securityContext: { runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, seccompProfile: { type: RuntimeDefault } }
+      securityContext: { runAsNonRoot: true, {{ if not $gateway.assignedUserIds }}runAsUser: 65532, runAsGroup: 65532, {{ end }}seccompProfile: { type: RuntimeDefault } }
       containers:
         - name: controller
           image: {{ include "overlay.image" . }}

@@ -110,14 +110,16 @@ impl Deployment<'_> {
             "affinity": self.affinity(),
             "securityContext": {
                 "runAsNonRoot": true,
-                "runAsUser": USER,
-                "runAsGroup": USER,
                 "seccompProfile": { "type": "RuntimeDefault" },
                 "sysctls": [{ "name": "net.ipv4.ip_unprivileged_port_start", "value": "0" }],
             },
             "containers": [self.container()],
             "volumes": [{ "name": "token", "projected": { "sources": [{ "serviceAccountToken": token }] } }],
         });
+        if !self.settings.assigned_user_ids {
+            spec["securityContext"]["runAsUser"] = json!(USER);
+            spec["securityContext"]["runAsGroup"] = json!(USER);
+        }
         if let Some(name) = self.shape.priority_class_name.as_ref().filter(|name| !name.is_empty()) {
             spec["priorityClassName"] = json!(name);
         }

@@ -1,12 +1,11 @@
 //! Checks a cluster's nodes, and what else runs in it.
 
 use overlay_wire::Prefix;
-use serde_json::Value;
 
-use super::facts::{Facts, Finding, Status, how_to_set};
-use crate::command::kubernetes::objects::{
-    addresses, full_name, is_linux, items, list, name, pod_cidrs, readiness, some_of, text,
-};
+use super::api::{Node, Taint, Workload};
+use super::distribution::Preset;
+use super::facts::{Facts, Finding, Status, how_to_set, known};
+use crate::command::kubernetes::objects::some_of;
 
 /// The names of other network plugins' DaemonSets. Distributions add endings, such as `-ds-amd64`.
 const OTHER_PLUGINS: [&str; 12] = [
@@ -47,7 +46,6 @@ pub(super) fn check(facts: &Facts) -> Vec<Finding> {
         vec![other_plugin(facts), kube_proxy(facts), node_ports(facts), mtu(facts), kernels(facts), issuer_node(facts)];
     findings.push(network_policies(facts));
     findings.extend(node_addresses(facts));
-    findings.extend(preset(facts));
     findings
 }
 
@@ -56,23 +54,19 @@ pub(super) fn has_other_network(facts: &Facts) -> bool {
     facts.own_pod().is_none() && matches!(other_plugin(facts).status, Status::Warning | Status::Bad)
 }
 
-fn is_k3s(facts: &Facts) -> bool {
-    facts.nodes.iter().any(|node| text(&node["status"]["nodeInfo"]["kubeletVersion"]).contains("+k3s"))
-}
-
 fn other_plugin(facts: &Facts) -> Finding {
     let check = "other-plugin";
     let sets = match &facts.daemon_sets {
-        Ok(sets) => items(sets),
+        Ok(sets) => sets,
         Err(why) => return Finding::unreadable(check, why),
     };
-    let is_plugin = |set: &&Value| {
-        let name = name(set).trim_start_matches("rke2-");
+    let is_plugin = |set: &&Workload| {
+        let name = set.name().trim_start_matches("rke2-");
         OTHER_PLUGINS.contains(&name.split_once("-ds").map_or(name, |(start, _)| start))
     };
-    let others: Vec<String> = sets.iter().filter(is_plugin).map(full_name).collect();
-    if !others.is_empty() && sets.iter().filter(is_plugin).all(|set| name(set).contains("flannel")) {
-        let is_prepared = facts.linux_nodes().all(|node| !node["metadata"]["labels"][FLANNEL_LABEL].is_null());
+    let others: Vec<String> = sets.iter().filter(is_plugin).map(Workload::full_name).collect();
+    if !others.is_empty() && sets.iter().filter(is_plugin).all(|set| set.name().contains("flannel")) {
+        let is_prepared = facts.linux_nodes().all(|node| node.metadata.labels.contains_key(FLANNEL_LABEL));
         let status = if is_prepared { Status::Warning } else { Status::Bad };
         let why = format!("flannel is installed: {}", some_of(&others));
         return status.because(
@@ -82,18 +76,24 @@ fn other_plugin(facts: &Facts) -> Finding {
         );
     }
     if !others.is_empty() {
-        let next = "uninstall it, delete its file in /etc/cni/net.d on every node, and reboot the nodes";
+        let next = match Preset::of(facts) {
+            Some(Preset::Kind) => {
+                "create the cluster again, with `networking.disableDefaultCNI: true` in kind's configuration"
+            }
+            _ => "uninstall it, delete its file in /etc/cni/net.d on every node, and reboot the nodes",
+        };
         return Status::Bad.because(check, format!("another network plugin is installed: {}", some_of(&others)), next);
     }
     if facts.own_pod().is_some() {
         return Finding::ok(check, "the overlay is installed, and no other known network plugin");
     }
-    let ready: Vec<&str> = facts.linux_nodes().filter(|node| readiness(node) == "True").map(name).collect();
+    let ready: Vec<&str> =
+        facts.linux_nodes().filter(|node| node.true_condition("Ready").is_some()).map(Node::name).collect();
     if ready.is_empty() {
         return Finding::ok(check, "no node has a pod network yet");
     }
     let why = format!("these nodes are Ready, so they have a pod network already: {}", some_of(&ready));
-    if is_k3s(facts) {
+    if Preset::of(facts) == Some(Preset::K3s) {
         let next = "start the k3s servers with `--flannel-backend=none --disable-network-policy`, and reboot the nodes";
         return Status::Bad.because(check, why, next);
     }
@@ -103,10 +103,10 @@ fn other_plugin(facts: &Facts) -> Finding {
 fn kube_proxy(facts: &Facts) -> Finding {
     let check = "kube-proxy";
     let sets = match &facts.daemon_sets {
-        Ok(sets) => items(sets),
+        Ok(sets) => sets,
         Err(why) => return Finding::unreadable(check, why),
     };
-    let Some(set) = sets.iter().find(|set| name(set) == "kube-proxy") else {
+    let Some(set) = sets.iter().find(|set| set.name() == "kube-proxy") else {
         return Finding::ok(
             check,
             "there is no kube-proxy DaemonSet; the overlay serves Services and NodePorts itself",
@@ -114,7 +114,7 @@ fn kube_proxy(facts: &Facts) -> Finding {
     };
     let mode = kube_proxy_mode(set, facts);
     if mode == Some("ipvs") {
-        let namespace = text(&set["metadata"]["namespace"]);
+        let namespace = &set.metadata.namespace;
         let next = format!(
             "set its mode to nftables or iptables, or run `kubectl -n {namespace} delete daemonset kube-proxy`; then run \
              `kube-proxy --cleanup` on every node, or reboot them"
@@ -129,12 +129,11 @@ fn kube_proxy(facts: &Facts) -> Finding {
 }
 
 /// The mode in kube-proxy's configuration file, or else on its command line.
-fn kube_proxy_mode<'a>(set: &'a Value, facts: &'a Facts) -> Option<&'a str> {
-    let files = facts.kube_proxy.iter().filter_map(|map| map["data"].as_object()).flat_map(|data| data.values());
-    let configured = files.flat_map(|file| text(file).lines()).filter_map(|line| line.strip_prefix("mode:"));
-    let containers = list(&set["spec"]["template"]["spec"]["containers"]).iter();
-    let words = containers.flat_map(|it| list(&it["command"]).iter().chain(list(&it["args"])));
-    let given = words.filter_map(|word| Some(text(word).split_once("--proxy-mode=")?.1));
+fn kube_proxy_mode<'a>(set: &'a Workload, facts: &'a Facts) -> Option<&'a str> {
+    let files = known(&facts.kube_proxy).iter().flat_map(|map| map.data.values());
+    let configured = files.flat_map(|file| file.lines()).filter_map(|line| line.strip_prefix("mode:"));
+    let words = set.spec.template.spec.containers.iter().flat_map(|container| container.words());
+    let given = words.filter_map(|word| Some(word.split_once("--proxy-mode=")?.1));
     let values = configured.chain(given).filter_map(|rest| rest.split_whitespace().next());
     values.map(|value| value.trim_matches(['"', '\''])).find(|mode| !mode.is_empty())
 }
@@ -156,8 +155,8 @@ fn node_ports(facts: &Facts) -> Finding {
         return Status::Bad.because(check, format!("{word:?} is not a range in which NodePorts can be served"), next);
     }
     let is_served =
-        |node: &Value| addresses(node).any(|own| words().filter_map(parse).any(|range| range.contains(own)));
-    let others: Vec<&str> = facts.linux_nodes().filter(|node| !is_served(node)).map(name).collect();
+        |node: &Node| node.ip_addresses().any(|own| words().filter_map(parse).any(|range| range.contains(own)));
+    let others: Vec<&str> = facts.linux_nodes().filter(|node| !is_served(node)).map(Node::name).collect();
     if others.is_empty() {
         return Finding::ok(check, format!("served at each node's addresses in {setting}"));
     }
@@ -168,11 +167,11 @@ fn node_ports(facts: &Facts) -> Finding {
 /// The API does not tell a node's MTU, so it is only known where this command runs on a node.
 fn mtu(facts: &Facts) -> Finding {
     let check = "mtu";
-    let local_mtu = |node: &Value| {
-        let is_its = |address| addresses(node).any(|own| own == address);
+    let local_mtu = |node: &Node| {
+        let is_its = |address| node.ip_addresses().any(|own| own == address);
         facts.local_mtus.iter().filter(|(address, _)| is_its(*address)).map(|(_, mtu)| *mtu).min()
     };
-    let Some((node, mtu)) = facts.nodes.iter().find_map(|node| Some((name(node), local_mtu(node)?))) else {
+    let Some((node, mtu)) = facts.nodes.iter().find_map(|node| Some((node.name(), local_mtu(node)?))) else {
         let why = format!("the API does not tell the nodes' MTU; pods will get the smallest one less {OVERHEAD} bytes");
         return Status::Skipped.because(
             check,
@@ -180,7 +179,7 @@ fn mtu(facts: &Facts) -> Finding {
             "run this check on a node, or `overlayctl doctor` there afterwards",
         );
     };
-    let has_ipv6 = facts.nodes.iter().flat_map(pod_cidrs).any(|cidr| !cidr.is_ipv4());
+    let has_ipv6 = facts.nodes.iter().flat_map(Node::pod_cidrs).any(|cidr| !cidr.is_ipv4());
     let needed = OVERHEAD + if has_ipv6 { 1280 } else { 576 };
     if mtu < needed {
         let why = format!("{node} has an MTU of {mtu}, so the largest packets of pods are sent in fragments");
@@ -191,14 +190,18 @@ fn mtu(facts: &Facts) -> Finding {
 
 fn kernels(facts: &Facts) -> Finding {
     let (check, (major, minor)) = ("kernel", TESTED_KERNEL);
-    let release = |node: &Value| text(&node["status"]["nodeInfo"]["kernelVersion"]).to_owned();
-    let is_tested = |node: &Value| {
+    let release = |node: &Node| node.status.node_info.kernel_version.clone();
+    let is_tested = |node: &Node| {
         let release = release(node);
         let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|part| part.parse::<u32>().unwrap_or(0));
-        is_linux(node) && numbers.next().zip(numbers.next()) >= Some(TESTED_KERNEL)
+        node.is_linux() && numbers.next().zip(numbers.next()) >= Some(TESTED_KERNEL)
     };
-    let shown = |node: &Value| {
-        format!("{} ({})", name(node), if is_linux(node) { release(node) } else { "not Linux, gets no network".into() })
+    let shown = |node: &Node| {
+        format!(
+            "{} ({})",
+            node.name(),
+            if node.is_linux() { release(node) } else { "not Linux, gets no network".into() }
+        )
     };
     let others: Vec<String> = facts.nodes.iter().filter(|node| !is_tested(node)).map(shown).collect();
     if others.is_empty() {
@@ -214,15 +217,14 @@ fn kernels(facts: &Facts) -> Finding {
 
 fn issuer_node(facts: &Facts) -> Finding {
     let check = "issuer-node";
-    let labelled: Vec<&Value> =
-        facts.linux_nodes().filter(|node| !node["metadata"]["labels"][CONTROL_PLANE].is_null()).collect();
-    let obstacle = |node: &Value| {
-        let keeps_off =
-            |taint: &&Value| taint["effect"] != "PreferNoSchedule" && !TOLERATED.contains(&text(&taint["key"]));
-        let taint = list(&node["spec"]["taints"]).iter().find(keeps_off)?;
-        Some(format!("{} has the taint {}", name(node), text(&taint["key"])))
+    let labelled: Vec<&Node> =
+        facts.linux_nodes().filter(|node| node.metadata.labels.contains_key(CONTROL_PLANE)).collect();
+    let obstacle = |node: &Node| {
+        let keeps_off = |taint: &&Taint| taint.effect != "PreferNoSchedule" && !TOLERATED.contains(&taint.key.as_str());
+        let taint = node.spec.taints.iter().find(keeps_off)?;
+        Some(format!("{} has the taint {}", node.name(), taint.key))
     };
-    let free: Vec<&str> = labelled.iter().filter(|node| obstacle(node).is_none()).map(|node| name(node)).collect();
+    let free: Vec<&str> = labelled.iter().filter(|node| obstacle(node).is_none()).map(|node| node.name()).collect();
     if !free.is_empty() {
         return Finding::ok(check, format!("the issuer can run on {}", some_of(&free)));
     }
@@ -239,7 +241,7 @@ fn issuer_node(facts: &Facts) -> Finding {
 fn network_policies(facts: &Facts) -> Finding {
     let check = "network-policies";
     let names: Vec<String> = match &facts.network_policies {
-        Ok(policies) => items(policies).iter().map(full_name).collect(),
+        Ok(policies) => policies.iter().map(|policy| policy.full_name()).collect(),
         Err(why) => return Finding::unreadable(check, why),
     };
     if names.is_empty() {
@@ -256,30 +258,9 @@ fn network_policies(facts: &Facts) -> Finding {
 
 /// A cloud's controller gives Nodes their addresses, and may itself wait for the pod network.
 fn node_addresses(facts: &Facts) -> Option<Finding> {
-    let without: Vec<&str> = facts.linux_nodes().filter(|node| addresses(node).next().is_none()).map(name).collect();
+    let without: Vec<&str> =
+        facts.linux_nodes().filter(|node| node.ip_addresses().next().is_none()).map(Node::name).collect();
     let why = format!("the overlay's pods cannot start on these Nodes, which have no address: {}", some_of(&without));
     let next = "start their kubelets with `--node-ip`, or run the cloud's controller with hostNetwork";
     (!without.is_empty()).then(|| Status::Bad.because("node-addresses", why, next))
-}
-
-/// Nodes that differ from kubeadm's usual ones need a preset of the chart.
-fn preset(facts: &Facts) -> Option<Finding> {
-    let has = |field, word| facts.nodes.iter().any(|node| text(&node["status"]["nodeInfo"][field]).contains(word));
-    let installed = facts.own_pod().map(Value::to_string).unwrap_or_default();
-    let finds_server = facts.setting("OVERLAY_API_SERVER").is_some() || installed.contains("/var/lib/rancher/");
-    let elsewhere = "the kubelet's kubeconfig, which names the API server, is not where kubeadm has it";
-    let (check, why) = if is_k3s(facts) && !finds_server {
-        ("k3s", elsewhere)
-    } else if has("kubeletVersion", "+rke2") && !finds_server {
-        ("rke2", elsewhere)
-    } else if has("osImage", "Talos") && !finds_server && !installed.contains("/kubeconfig-kubelet") {
-        ("talos", elsewhere)
-    } else if has("containerRuntimeVersion", "cri-o://") && !installed.contains("\"privileged\":true") {
-        ("crio", "CRI-O usually runs crun, which denies /dev/net/tun to a container that is not privileged")
-    } else if has("containerRuntimeVersion", "~ds") && installed.is_empty() {
-        ("debian", "Debian's own containerd looks for plugins in /usr/lib/cni")
-    } else {
-        return None;
-    };
-    Some(Status::Warning.because(check, why, format!("add `--set preset={check}` to `helm install`")))
 }

@@ -1,18 +1,28 @@
 //! The inputs and results of the checks.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use overlay_routes::kubernetes::ingress::IngressSpec;
+use overlay_routes::kubernetes::service::ServiceSpec;
+use overlay_routes::kubernetes::{Key, lenient};
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use super::api::{
+    ConfigMap, EndpointSlice, Ingress, IngressClass, NetworkPolicy, Node, Object, PodSpec, Service, ServiceCidr,
+    Webhooks, Workload,
+};
 use super::named::NamedObjects;
-use crate::command::kubernetes::objects::{DAEMON_SET, NAMESPACE, full_name, is_linux, items, list, name, text};
+use crate::command::kubernetes::objects::{DAEMON_SET, NAMESPACE, items};
 
 /// An object or a list, `null` if there is none, or why it could not be read.
 pub(super) type Answer = Result<Value, String>;
 
+/// The answers of the cluster, as `kubectl` has printed them.
 #[derive(Debug, Clone)]
-pub(super) struct Facts {
+pub(super) struct Answers {
     pub(super) nodes: Vec<Value>,
     pub(super) daemon_sets: Answer,
     /// The ConfigMap `kube-proxy`.
@@ -31,7 +41,6 @@ pub(super) struct Facts {
     pub(super) ingresses: Answer,
     pub(super) ingress_classes: Answer,
     pub(super) deployments: Answer,
-    pub(super) named: NamedObjects,
     pub(super) services: Answer,
     /// The Deployment of our controller for Gateways and Ingresses.
     pub(super) gateway_controller: Answer,
@@ -39,42 +48,104 @@ pub(super) struct Facts {
     pub(super) local_mtus: Vec<(IpAddr, u32)>,
 }
 
+/// Objects, or why they could not be read. A single object is a list of one, or of none.
+pub(super) type Listed<T> = Result<Vec<T>, String>;
+
+/// The objects in the [`Answers`] of the same names.
+#[derive(Debug)]
+pub(super) struct Facts {
+    pub(super) nodes: Vec<Node>,
+    pub(super) daemon_sets: Listed<Workload>,
+    pub(super) kube_proxy: Listed<ConfigMap>,
+    pub(super) network_policies: Listed<NetworkPolicy>,
+    pub(super) service_cidrs: Listed<ServiceCidr>,
+    pub(super) kubeadm: Listed<ConfigMap>,
+    pub(super) namespace: Listed<Object>,
+    pub(super) config_maps: Listed<ConfigMap>,
+    pub(super) webhooks: Listed<Webhooks>,
+    pub(super) api_servers: Listed<EndpointSlice>,
+    pub(super) ingresses: Listed<Ingress>,
+    pub(super) ingress_classes: Listed<IngressClass>,
+    pub(super) deployments: Listed<Workload>,
+    pub(super) services: Listed<Service>,
+    pub(super) gateway_controller: Listed<Workload>,
+    pub(super) local_mtus: Vec<(IpAddr, u32)>,
+    /// The Ingresses and Services as the controller's translation reads them.
+    pub(super) ingress_specs: BTreeMap<Key, IngressSpec>,
+    pub(super) service_specs: BTreeMap<Key, ServiceSpec>,
+    pub(super) named: NamedObjects,
+}
+
+fn many<T: DeserializeOwned + Default>(answer: &Answer) -> Listed<T> {
+    Ok(items(answer.as_ref()?).iter().map(lenient::read).collect())
+}
+
+fn single<T: DeserializeOwned + Default>(answer: &Answer) -> Listed<T> {
+    let object = answer.as_ref()?;
+    Ok(object.is_object().then(|| lenient::read(object)).into_iter().collect())
+}
+
+fn specs<T: DeserializeOwned + Default>(answer: &Answer) -> BTreeMap<Key, T> {
+    many::<Object<T>>(answer).into_iter().flatten().map(|object| (object.key(), object.spec)).collect()
+}
+
+/// The objects, or none if they could not be read.
+pub(super) fn known<T>(listed: &Listed<T>) -> &[T] {
+    listed.as_deref().unwrap_or_default()
+}
+
 impl Facts {
+    pub(super) fn read(answers: &Answers) -> Self {
+        Self {
+            nodes: answers.nodes.iter().map(lenient::read).collect(),
+            daemon_sets: many(&answers.daemon_sets),
+            kube_proxy: single(&answers.kube_proxy),
+            network_policies: many(&answers.network_policies),
+            service_cidrs: many(&answers.service_cidrs),
+            kubeadm: single(&answers.kubeadm),
+            namespace: single(&answers.namespace),
+            config_maps: many(&answers.config_maps),
+            webhooks: many(&answers.webhooks),
+            api_servers: single(&answers.api_servers),
+            ingresses: many(&answers.ingresses),
+            ingress_classes: many(&answers.ingress_classes),
+            deployments: many(&answers.deployments),
+            services: many(&answers.services),
+            gateway_controller: single(&answers.gateway_controller),
+            local_mtus: answers.local_mtus.clone(),
+            ingress_specs: specs(&answers.ingresses),
+            service_specs: specs(&answers.services),
+            named: NamedObjects::default(),
+        }
+    }
+
     /// The nodes that the DaemonSet can run on.
-    pub(super) fn linux_nodes(&self) -> impl Iterator<Item = &Value> {
-        self.nodes.iter().filter(|node| is_linux(node))
+    pub(super) fn linux_nodes(&self) -> impl Iterator<Item = &Node> {
+        self.nodes.iter().filter(|node| node.is_linux())
     }
 
     /// The pod of our DaemonSet, if that is installed.
-    pub(super) fn own_pod(&self) -> Option<&Value> {
-        let set =
-            self.daemon_sets.iter().flat_map(items).find(|set| full_name(set) == format!("{NAMESPACE}/{DAEMON_SET}"));
-        set.map(|set| &set["spec"]["template"]["spec"])
+    pub(super) fn own_pod(&self) -> Option<&PodSpec> {
+        let set = known(&self.daemon_sets).iter().find(|set| set.key() == Key::new(NAMESPACE, DAEMON_SET));
+        set.map(|set| &set.spec.template.spec)
     }
 
     /// Whether the chart is installed without its network.
     pub(super) fn has_only_gateway(&self) -> bool {
-        self.gateway_controller.as_ref().is_ok_and(Value::is_object)
-            && self.daemon_sets.is_ok()
-            && self.own_pod().is_none()
+        !known(&self.gateway_controller).is_empty() && self.daemon_sets.is_ok() && self.own_pod().is_none()
     }
 
     /// A variable of the agent that is not empty: from the chart's values, or else from `overlay-settings`.
     pub(super) fn setting(&self, key: &str) -> Option<&str> {
-        let variables =
-            self.own_pod().into_iter().flat_map(|pod| list(&pod["containers"])).flat_map(|it| list(&it["env"]));
-        let of_chart = variables.filter(|variable| variable["name"] == key).map(|variable| &variable["value"]);
-        let maps = self.config_maps.iter().flat_map(items).filter(|map| name(map) == "overlay-settings");
-        of_chart
-            .chain(maps.map(|map| &map["data"][key]))
-            .map(|value| text(value).trim())
-            .find(|value| !value.is_empty())
+        let of_chart = self.own_pod().and_then(|pod| pod.variable(key));
+        let settings = known(&self.config_maps).iter().find(|map| map.metadata.name == "overlay-settings");
+        let of_map = settings.and_then(|map| map.data.get(key)).map(String::as_str);
+        of_chart.into_iter().chain(of_map).map(str::trim).find(|value| !value.is_empty())
     }
 
     /// Whether one of overlayd's configuration files mentions a key.
     pub(super) fn configures(&self, key: &str) -> bool {
-        let maps = self.config_maps.iter().flat_map(items).filter_map(|map| map["data"].as_object());
-        maps.flat_map(|data| data.values()).any(|file| text(file).contains(key))
+        known(&self.config_maps).iter().flat_map(|map| map.data.values()).any(|file| file.contains(key))
     }
 }
 

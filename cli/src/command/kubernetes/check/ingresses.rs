@@ -29,8 +29,9 @@ use self::listed::Trial;
 use self::origins::{Origin, Placement};
 use self::report::CHECK;
 pub(super) use self::report::Report;
-use super::facts::{Facts, Finding};
-use crate::command::kubernetes::objects::{items, list, some_of, text};
+use super::api::Ingress;
+use super::facts::{Facts, Finding, known};
+use crate::command::kubernetes::objects::{list, some_of, text};
 
 pub(super) fn check(facts: &Facts) -> Report {
     let installed = Installed::read(facts);
@@ -40,7 +41,7 @@ pub(super) fn check(facts: &Facts) -> Report {
         report.add_origin(origin);
     }
 
-    let ingresses = facts.ingresses.iter().flat_map(items);
+    let ingresses = known(&facts.ingresses).iter();
     let placements: Vec<_> = ingresses.map(|ingress| origins::place(ingress, &origins, &installed)).collect();
     let mut classes = BTreeMap::new();
     for placement in &placements {
@@ -123,10 +124,10 @@ impl Class<'_> {
 }
 
 /// Names the printed values that a served Ingress lacks, unless it has its own or no use for them.
-fn note_gaps(gaps: &[String], ingress: &Value, assessment: &mut Assessment) {
+fn note_gaps(gaps: &[String], ingress: &Ingress, assessment: &mut Assessment) {
     let matters = |gap: &&str| match gap.strip_prefix("annotations.") {
         Some(LIMIT_STATUS) => Scope::rate_limited().covers(ingress),
-        Some(name) => ingress["metadata"]["annotations"].get(format!("{NGINX_PREFIX}{name}")).is_none(),
+        Some(name) => ingress.annotation(&format!("{NGINX_PREFIX}{name}")).is_none(),
         None => true,
     };
     let lacking: Vec<_> = gaps.iter().map(String::as_str).filter(matters).collect();
@@ -164,18 +165,18 @@ fn allow_external_names(classes: &BTreeMap<&str, Class<'_>>, settings: &mut Valu
 }
 
 fn note_unreadable_lists(facts: &Facts, report: &mut Report) {
-    let mut lists = vec![&facts.ingresses];
+    let mut causes = vec![facts.ingresses.as_ref().err()];
     if !report.is_empty() {
-        lists.extend([
-            &facts.services,
-            &facts.ingress_classes,
-            &facts.deployments,
-            &facts.daemon_sets,
-            &facts.gateway_controller,
+        causes.extend([
+            facts.services.as_ref().err(),
+            facts.ingress_classes.as_ref().err(),
+            facts.deployments.as_ref().err(),
+            facts.daemon_sets.as_ref().err(),
+            facts.gateway_controller.as_ref().err(),
         ]);
     }
 
-    for why in lists.into_iter().filter_map(|list| list.as_ref().err()) {
+    for why in causes.into_iter().flatten() {
         report.findings.push(Finding::unreadable(CHECK, why));
         report.incomplete.get_or_insert_with(|| why.clone());
     }

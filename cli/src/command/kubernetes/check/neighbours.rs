@@ -1,11 +1,8 @@
 //! Checks what works with other networks as it is, and needs a setting or an exemption with the overlay.
 
-use serde_json::{Value, json};
-
-use super::facts::{Facts, Finding, Status};
-use crate::command::kubernetes::objects::{
-    DAEMON_SET, NAMESPACE, addresses, items, list, name, network_unavailable, some_of, text,
-};
+use super::api::{Entries, Node, Webhook, WebhookRule};
+use super::facts::{Facts, Finding, Status, known};
+use crate::command::kubernetes::objects::{DAEMON_SET, NAMESPACE, some_of};
 
 pub(super) fn check(facts: &Facts) -> Vec<Finding> {
     let always = [webhooks(facts), routing(facts), link_local(facts), masquerading(facts)];
@@ -20,27 +17,27 @@ fn set_it(key: &str, example: &str) -> String {
 fn webhooks(facts: &Facts) -> Finding {
     let check = "webhooks";
     let configurations = match &facts.webhooks {
-        Ok(found) => items(found),
+        Ok(found) => found,
         Err(why) => return Finding::unreadable(check, why),
     };
-    let namespace =
-        facts.namespace.as_ref().ok().map(|it| &it["metadata"]["labels"]).filter(|labels| labels.is_object());
-    let namespace = namespace.cloned().unwrap_or_else(|| json!({ "kubernetes.io/metadata.name": NAMESPACE }));
-    let has = |values: &Value, wanted: &str| {
-        list(values).iter().any(|value| value == wanted || value == "*" || value == "*/*")
+    let label = |key: &str, value: &str| Entries::from([(key.to_owned(), value.to_owned())]);
+    let of_namespace = known(&facts.namespace).first().map(|it| it.metadata.labels.clone()).filter(|it| !it.is_empty());
+    let of_namespace = of_namespace.unwrap_or_else(|| label("kubernetes.io/metadata.name", NAMESPACE));
+
+    let has =
+        |values: &[String], wanted: &str| values.iter().any(|value| [wanted, "*", "*/*"].contains(&value.as_str()));
+    let covers_pods = |rule: &WebhookRule| {
+        has(&rule.api_groups, "") && has(&rule.resources, "pods") && has(&rule.operations, "CREATE")
     };
-    let covers_pods = |rule: &Value| {
-        has(&rule["apiGroups"], "") && has(&rule["resources"], "pods") && has(&rule["operations"], "CREATE")
+    let can_lock = |hook: &Webhook| {
+        hook.failure_policy != "Ignore"
+            && hook.client_config.service.is_some()
+            && hook.rules.iter().any(covers_pods)
+            && hook.namespace_selector.selects(&of_namespace)
+            && hook.object_selector.selects(&label("app", DAEMON_SET))
     };
-    let can_lock = |hook: &Value| {
-        hook["failurePolicy"] != "Ignore"
-            && hook["clientConfig"]["service"].is_object()
-            && list(&hook["rules"]).iter().any(covers_pods)
-            && selects(&hook["namespaceSelector"], &namespace)
-            && selects(&hook["objectSelector"], &json!({ "app": DAEMON_SET }))
-    };
-    let names: Vec<&str> =
-        configurations.iter().filter(|it| list(&it["webhooks"]).iter().any(can_lock)).map(name).collect();
+    let locking = configurations.iter().filter(|configuration| configuration.webhooks.iter().any(can_lock));
+    let names: Vec<&str> = locking.map(|configuration| configuration.metadata.name.as_str()).collect();
     if names.is_empty() {
         return Finding::ok(check, "no webhook that fails closed has to approve the overlay's pods");
     }
@@ -52,26 +49,12 @@ fn webhooks(facts: &Facts) -> Finding {
     Status::Warning.because(check, why, format!("exempt the namespace {NAMESPACE} in their namespaceSelector"))
 }
 
-fn selects(selector: &Value, labels: &Value) -> bool {
-    let meets = |requirement: &Value| {
-        let value = &labels[text(&requirement["key"])];
-        match text(&requirement["operator"]) {
-            "In" => list(&requirement["values"]).contains(value),
-            "NotIn" => !list(&requirement["values"]).contains(value),
-            "Exists" => !value.is_null(),
-            _ => value.is_null(),
-        }
-    };
-    selector["matchLabels"].as_object().into_iter().flatten().all(|(key, value)| labels[key] == *value)
-        && list(&selector["matchExpressions"]).iter().all(meets)
-}
-
 fn routing(facts: &Facts) -> Finding {
     let check = "routing";
-    let endpoints = facts.api_servers.iter().flat_map(|slice| list(&slice["endpoints"]));
-    let servers = endpoints.flat_map(|endpoint| list(&endpoint["addresses"])).filter_map(|it| text(it).parse().ok());
+    let endpoints = known(&facts.api_servers).iter().flat_map(|slice| &slice.endpoints);
+    let servers = endpoints.flat_map(|endpoint| &endpoint.addresses).filter_map(|it| it.parse().ok());
     let apart: Vec<std::net::IpAddr> =
-        servers.filter(|server| !facts.nodes.iter().flat_map(addresses).any(|own| own == *server)).collect();
+        servers.filter(|server| !facts.nodes.iter().flat_map(Node::ip_addresses).any(|own| own == *server)).collect();
     let Some(first) = apart.first().filter(|_| !facts.configures("trusted_sources")) else {
         let why = "machines that route to pods or ClusterIPs through a node need plumbing.trusted_sources or trusted_interfaces";
         return Finding::ok(check, why);
@@ -85,8 +68,7 @@ fn routing(facts: &Facts) -> Finding {
 
 fn link_local(facts: &Facts) -> Finding {
     let check = "link-local";
-    let provider = |node: &Value| Some(text(&node["spec"]["providerID"]).split_once("://")?.0.to_owned());
-    let cloud = facts.nodes.iter().filter_map(provider).find(|name| !["k3s", "rke2", "kind"].contains(&name.as_str()));
+    let cloud = facts.nodes.iter().filter_map(Node::provider).find(|name| !["k3s", "rke2", "kind"].contains(name));
     let Some(cloud) = cloud.filter(|_| !facts.configures("link_local")) else {
         return Finding::ok(
             check,
@@ -99,7 +81,7 @@ fn link_local(facts: &Facts) -> Finding {
 
 fn masquerading(facts: &Facts) -> Finding {
     let check = "masquerading";
-    let has_agent = facts.daemon_sets.iter().flat_map(items).any(|set| name(set).contains("ip-masq-agent"));
+    let has_agent = known(&facts.daemon_sets).iter().any(|set| set.name().contains("ip-masq-agent"));
     if !has_agent || facts.configures("masquerade_except") {
         return Finding::ok(check, "pods leave with their node's address, except to plumbing.masquerade_except");
     }
@@ -108,7 +90,7 @@ fn masquerading(facts: &Facts) -> Finding {
 }
 
 fn conditions(facts: &Facts) -> Option<Finding> {
-    let shown = |node| Some(format!("{} ({})", name(node), text(&network_unavailable(node)?["reason"])));
+    let shown = |node: &Node| Some(format!("{} ({})", node.name(), node.true_condition("NetworkUnavailable")?.reason));
     let nodes: Vec<String> = facts.linux_nodes().filter_map(shown).collect();
     (!nodes.is_empty()).then(|| {
         let why =

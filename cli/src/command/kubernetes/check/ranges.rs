@@ -2,8 +2,10 @@
 
 use overlay_wire::Prefix;
 
-use super::facts::{Facts, Finding, Status, how_to_set};
-use crate::command::kubernetes::objects::{addresses, items, list, name, pod_cidrs, some_of, text};
+use super::api::Node;
+use super::distribution;
+use super::facts::{Facts, Finding, Status, how_to_set, known};
+use crate::command::kubernetes::objects::some_of;
 use crate::units;
 
 /// The pod range of k3s, which is assumed if nothing names another.
@@ -24,7 +26,9 @@ pub(super) fn check(facts: &Facts) -> Vec<Finding> {
     let (pods, services) = (pod_ranges(facts), service_ranges(facts));
     let mut taken = [named("the pod range", &pods), named("the Service range", &services)].concat();
     let node_addresses: Vec<(String, Prefix)> = (facts.nodes.iter())
-        .flat_map(|node| addresses(node).map(move |address| (format!("node {} at", name(node)), Prefix::host(address))))
+        .flat_map(|node| {
+            node.ip_addresses().map(move |address| (format!("node {} at", node.name()), Prefix::host(address)))
+        })
         .collect();
     let outside = outside_pool(facts, &[&taken[..], &node_addresses].concat());
     taken.extend(named("the outside pool", &outside));
@@ -66,12 +70,16 @@ fn pod_ranges(facts: &Facts) -> Found {
         return found;
     }
     let kubeadm = facts.kubeadm.as_ref().map_err(|why| Finding::unreadable(check, why))?;
-    let mut lines = text(&kubeadm["data"]["ClusterConfiguration"]).lines();
+    let mut lines = kubeadm.iter().filter_map(|map| map.data.get("ClusterConfiguration")).flat_map(|text| text.lines());
     let subnet = lines.find_map(|line| line.trim().strip_prefix("podSubnet:"));
     if let Some(prefixes) = subnet.and_then(|subnet| parse(subnet.trim().trim_matches(['"', '\'']))) {
         return Ok(Ranges { prefixes, source: "kubeadm-config" });
     }
-    let cidrs: Vec<Prefix> = facts.linux_nodes().flat_map(pod_cidrs).collect();
+    if let Some(range) = distribution::talos_pods(facts).filter(|_| facts.own_pod().is_none()) {
+        return Ok(Ranges { prefixes: vec![range], source: "the default of Talos, once ranges.pods names it" });
+    }
+
+    let cidrs: Vec<Prefix> = facts.linux_nodes().flat_map(Node::pod_cidrs).collect();
     let fits = |range: &Prefix| !cidrs.is_empty() && cidrs.iter().all(|cidr| range.covers(cidr));
     let assumed = K3S_PODS.parse().ok().filter(fits);
     assumed.map(|range| Ranges { prefixes: vec![range], source: "the default of k3s" }).ok_or_else(|| {
@@ -90,8 +98,8 @@ fn service_ranges(facts: &Facts) -> Found {
     {
         return Err(Finding::unreadable(check, why));
     }
-    let cidrs = facts.service_cidrs.iter().flat_map(items).flat_map(|object| list(&object["spec"]["cidrs"]));
-    let mut prefixes: Vec<Prefix> = cidrs.filter_map(|cidr| text(cidr).parse().ok()).collect();
+    let cidrs = known(&facts.service_cidrs).iter().flat_map(|object| &object.spec.cidrs);
+    let mut prefixes: Vec<Prefix> = cidrs.filter_map(|cidr| cidr.parse().ok()).collect();
     prefixes.sort();
     prefixes.dedup();
     if prefixes.is_empty() {
@@ -118,14 +126,16 @@ fn outside_pool(facts: &Facts, taken: &[(String, Prefix)]) -> Found {
 /// Every node needs podCIDRs of its own inside the pod range.
 fn node_subnets(facts: &Facts, pods: Option<&Ranges>) -> Finding {
     let check = "pod-cidrs";
-    let without: Vec<&str> = facts.linux_nodes().filter(|node| pod_cidrs(node).is_empty()).map(name).collect();
+    let without: Vec<&str> = facts.linux_nodes().filter(|node| node.pod_cidrs().is_empty()).map(Node::name).collect();
     if !without.is_empty() {
         let next = "use `kubeadm init --pod-network-cidr 10.244.0.0/16`; on an existing cluster, start \
                     kube-controller-manager with --allocate-node-cidrs=true and a --cluster-cidr that has room for all nodes";
         return Status::Bad.because(check, format!("these nodes have no podCIDR: {}", some_of(&without)), next);
     }
-    let mut all: Vec<(Prefix, &str)> =
-        facts.linux_nodes().flat_map(|node| pod_cidrs(node).into_iter().map(move |cidr| (cidr, name(node)))).collect();
+    let mut all: Vec<(Prefix, &str)> = facts
+        .linux_nodes()
+        .flat_map(|node| node.pod_cidrs().into_iter().map(move |cidr| (cidr, node.name())))
+        .collect();
     // In this order, any overlap shows between two neighbours.
     all.sort_by_key(|(cidr, _)| (cidr.addr(), cidr.len()));
     if let Some([(one, first), (other, second)]) = all.windows(2).find(|pair| pair[0].0.overlaps(&pair[1].0)) {

@@ -34,8 +34,8 @@ pub(super) fn controller_with(settings: &Value) -> Answer {
     Ok(json!({ "spec": { "template": { "spec": { "containers": [{ "env": env }] } } } }))
 }
 
-pub(super) fn fresh_cluster() -> Facts {
-    let mut facts = Facts {
+pub(super) fn fresh_cluster() -> Answers {
+    let mut facts = Answers {
         nodes: vec![node(1), node(2)],
         daemon_sets: Ok(Value::Null),
         kube_proxy: Ok(Value::Null),
@@ -49,7 +49,6 @@ pub(super) fn fresh_cluster() -> Facts {
         ingresses: Ok(Value::Null),
         ingress_classes: Ok(Value::Null),
         deployments: Ok(Value::Null),
-        named: NamedObjects::default(),
         services: one("a", "web", json!({ "ports": [{ "port": 80 }] })),
         gateway_controller: Ok(Value::Null),
         local_mtus: vec![("192.0.2.1".parse().unwrap(), 1300)],
@@ -60,9 +59,10 @@ pub(super) fn fresh_cluster() -> Facts {
 }
 
 /// The findings that are not fine, each as `CHECK STATUS: WHY`.
-fn after(change: impl FnOnce(&mut Facts)) -> Vec<String> {
+fn after(change: impl FnOnce(&mut Answers)) -> Vec<String> {
     let mut facts = fresh_cluster();
     change(&mut facts);
+    let mut facts = Facts::read(&facts);
     let mut report = assess(&mut facts, |references| vec![Ok(Value::Null); references.len()]);
     let findings = judge(&facts, Parts::All, &mut report).into_iter().chain(report.verdict_findings());
 
@@ -75,7 +75,7 @@ fn after(change: impl FnOnce(&mut Facts)) -> Vec<String> {
 }
 
 #[track_caller]
-fn finds(start: &str, words: &str, change: impl FnOnce(&mut Facts)) {
+fn finds(start: &str, words: &str, change: impl FnOnce(&mut Answers)) {
     let found = after(change);
     assert!(matches!(&found[..], [only] if only.starts_with(start) && only.contains(words)), "{found:#?}");
 }
@@ -88,7 +88,7 @@ fn fresh_cluster_is_fine() {
 #[test]
 fn missing_shared_or_stray_pod_cidrs_are_bad() {
     finds("pod-cidrs bad", "no podCIDR: n2", |facts| facts.nodes[1]["spec"] = Value::Null);
-    let give = |cidr: &'static str| move |facts: &mut Facts| facts.nodes[1]["spec"]["podCIDRs"] = json!([cidr]);
+    let give = |cidr: &'static str| move |facts: &mut Answers| facts.nodes[1]["spec"]["podCIDRs"] = json!([cidr]);
     finds("pod-cidrs bad", "10.244.0.0/23 of n2 overlaps 10.244.1.0/24 of n1", give("10.244.0.0/23"));
     finds("pod-cidrs bad", "outside the pod range: 10.9.0.0/24 of n2", give("10.9.0.0/24"));
 }
@@ -99,7 +99,7 @@ fn unknown_or_malformed_ranges_are_bad_until_a_setting_names_them() {
     finds("pod-range bad", "\"10.244/16\"", |facts| facts.config_maps = setting("OVERLAY_POD_RANGES", "10.244/16"));
     let too_old = || Err("the server doesn't have a resource type \"servicecidrs\"".to_owned());
     finds("service-ranges bad", "no ServiceCIDR", |facts| facts.service_cidrs = too_old());
-    let named = |facts: &mut Facts| {
+    let named = |facts: &mut Answers| {
         facts.service_cidrs = too_old();
         facts.config_maps = setting("OVERLAY_SERVICE_RANGES", "10.96.0.0/12");
     };
@@ -108,7 +108,7 @@ fn unknown_or_malformed_ranges_are_bad_until_a_setting_names_them() {
 
 #[test]
 fn overlapping_ranges_are_bad_and_the_default_pool_avoids_them() {
-    let set = |key, value| move |facts: &mut Facts| facts.config_maps = setting(key, value);
+    let set = |key, value| move |facts: &mut Answers| facts.config_maps = setting(key, value);
     finds("overlaps bad", "the outside pool 10.244.128.0/17", set("OVERLAY_OUTSIDE_POOL", "10.244.128.0/17"));
     finds("overlaps bad", "overlaps node n2 at 192.0.2.2", set("OVERLAY_SERVICE_RANGES", "192.0.2.0/24"));
     finds("overlaps bad", "overlaps the Service range 10.96.0.0/12", set("OVERLAY_POD_RANGES", "10.0.0.0/8"));
@@ -117,12 +117,12 @@ fn overlapping_ranges_are_bad_and_the_default_pool_avoids_them() {
 
 #[test]
 fn other_networks_are_named() {
-    let runs = |name| move |facts: &mut Facts| facts.daemon_sets = one("kube-system", name, Value::Null);
+    let runs = |name| move |facts: &mut Answers| facts.daemon_sets = one("kube-system", name, Value::Null);
     finds("other-plugin bad", "kube-system/kube-flannel-ds", runs("kube-flannel-ds"));
     assert_eq!(after(runs("aws-node-termination-handler")), [""; 0]);
-    let ready = |facts: &mut Facts| facts.nodes[1]["status"]["conditions"][0]["status"] = json!("True");
+    let ready = |facts: &mut Answers| facts.nodes[1]["status"]["conditions"][0]["status"] = json!("True");
     finds("other-plugin warning", "already: n2", ready);
-    let installed = |facts: &mut Facts| {
+    let installed = |facts: &mut Answers| {
         ready(facts);
         facts.daemon_sets = one("overlay-system", "overlayd", Value::Null);
     };
@@ -132,7 +132,7 @@ fn other_networks_are_named() {
 #[test]
 fn flannel_is_only_warned_of_once_every_node_is_labelled_for_the_move() {
     let labelled = |count| {
-        move |facts: &mut Facts| {
+        move |facts: &mut Answers| {
             facts.daemon_sets = one("kube-flannel", "kube-flannel-ds", Value::Null);
             for node in facts.nodes.iter_mut().take(count) {
                 node["metadata"]["labels"]["node-restriction.kubernetes.io/overlay-flannel"] = json!("pending");
@@ -146,7 +146,7 @@ fn flannel_is_only_warned_of_once_every_node_is_labelled_for_the_move() {
 #[test]
 fn kube_proxy_may_stay_unless_it_uses_ipvs() {
     let runs = |file: &'static str, argument: &'static str| {
-        move |facts: &mut Facts| {
+        move |facts: &mut Answers| {
             let spec = json!({ "template": { "spec": { "containers": [{ "command": ["kube-proxy", argument] }] } } });
             facts.daemon_sets = one("kube-system", "kube-proxy", spec);
             facts.kube_proxy = config_map("config.conf", file);
@@ -160,7 +160,7 @@ fn kube_proxy_may_stay_unless_it_uses_ipvs() {
 
 #[test]
 fn node_port_ranges_must_be_usable_and_should_cover_every_node() {
-    let set = |value| move |facts: &mut Facts| facts.config_maps = setting("OVERLAY_NODE_PORT_RANGES", value);
+    let set = |value| move |facts: &mut Answers| facts.config_maps = setting("OVERLAY_NODE_PORT_RANGES", value);
     assert_eq!(after(set("0.0.0.0/0, ::/0")), [""; 0]);
     assert_eq!(after(set("192.0.2.0/24,127.0.0.0/8")), [""; 0]);
     finds("node-ports bad", "169.254.0.0/16", set("192.0.2.0/24,169.254.0.0/16"));
@@ -182,7 +182,7 @@ fn narrow_links_and_old_kernels_are_warned_of() {
     finds("mtu warning", "n1 has an MTU of 1300", |facts| facts.nodes[1]["spec"]["podCIDRs"] = json!(["fd00:10::/64"]));
     finds("mtu skipped", "does not tell", |facts| facts.local_mtus.clear());
     for release in ["5.15.0-91-generic", ""] {
-        let change = |facts: &mut Facts| facts.nodes[1]["status"]["nodeInfo"]["kernelVersion"] = json!(release);
+        let change = |facts: &mut Answers| facts.nodes[1]["status"]["nodeInfo"]["kernelVersion"] = json!(release);
         finds("kernel warning", &format!(": n2 ({release})"), change);
     }
 }
@@ -222,6 +222,50 @@ fn other_kinds_of_nodes_are_told_their_presets() {
     }
 }
 
+/// The findings that are not fine, and the values.
+fn printed(parts: Parts, change: impl FnOnce(&mut Answers)) -> (Vec<&'static str>, Value) {
+    let mut answers = fresh_cluster();
+    change(&mut answers);
+    let facts = Facts::read(&answers);
+    let mut report = ingresses::check(&facts);
+    let findings = judge(&facts, parts, &mut report).into_iter().filter(|finding| finding.status != Status::Ok);
+    (findings.map(|finding| finding.check).collect(), report.values)
+}
+
+#[test]
+fn talos_and_kind_get_their_values() {
+    let (checks, values) = printed(Parts::All, |facts| {
+        facts.kubeadm = Ok(Value::Null);
+        facts.nodes[0]["status"]["nodeInfo"]["osImage"] = json!("Talos (v1.11.2)");
+    });
+    assert_eq!(checks, ["talos"]);
+    assert_eq!([&values["preset"], &values["ranges"]["pods"][0]], ["talos", "10.244.0.0/16"]);
+
+    let (checks, values) =
+        printed(Parts::All, |facts| facts.nodes[0]["spec"]["providerID"] = json!("kind://docker/a/n1"));
+    assert_eq!((checks, values["preset"].as_str()), (vec![], Some("kind")));
+}
+
+#[test]
+fn gateway_alone_gets_the_values_of_its_distribution() {
+    let relay = |name| {
+        let containers = json!([{ "ports": [{ "hostPort": 443 }] }]);
+        one("kube-system", name, json!({ "template": { "spec": { "containers": containers } } }))
+    };
+    let (checks, values) = printed(Parts::GatewayOnly, |facts| facts.daemon_sets = relay("svclb-traefik-1a"));
+    assert_eq!((checks, values["gateway"]["service"]["type"].as_str()), (vec!["k3s-ports"], Some("NodePort")));
+    let (checks, _) = printed(Parts::GatewayOnly, |facts| facts.daemon_sets = relay("svclb-overlay-ingress-1a"));
+    assert_eq!(checks, [""; 0]);
+
+    let labels = json!({ "node.openshift.io/os_id": "rhcos" });
+    let (_, values) = printed(Parts::GatewayOnly, |facts| facts.nodes[0]["metadata"]["labels"] = labels);
+    assert_eq!(values["gateway"]["assignedUserIds"], true);
+
+    let (checks, _) = printed(Parts::GatewayOnly, |facts| facts.nodes[0]["metadata"]["name"] = json!("gk3-a-pool-1"));
+    assert_eq!(checks, ["autopilot"]);
+    assert_eq!(printed(Parts::GatewayOnly, |facts| facts.nodes.clear()).0, ["distribution"]);
+}
+
 #[test]
 fn values_of_the_chart_override_the_settings() {
     finds("overlaps bad", "10.244.128.0/17", |facts| {
@@ -235,7 +279,7 @@ fn values_of_the_chart_override_the_settings() {
 #[test]
 fn webhook_is_named_only_if_it_can_refuse_our_pods() {
     let with = |field: &'static str, value: Value| {
-        move |facts: &mut Facts| {
+        move |facts: &mut Answers| {
             let rules = json!([{ "apiGroups": ["*"], "resources": ["pods"], "operations": ["CREATE"] }]);
             let mut hook = json!({ "clientConfig": { "service": {} }, "rules": rules });
             hook[field] = value;
@@ -257,7 +301,7 @@ fn webhook_is_named_only_if_it_can_refuse_our_pods() {
 
 #[test]
 fn what_needs_a_setting_is_named_until_it_has_one() {
-    type Change = fn(&mut Facts);
+    type Change = fn(&mut Answers);
     let cases: [(&str, &str, Change); 3] = [
         ("routing", "trusted_sources", |it| {
             it.api_servers = Ok(json!({ "endpoints": [{ "addresses": ["198.51.100.7"] }] }))
@@ -267,7 +311,7 @@ fn what_needs_a_setting_is_named_until_it_has_one() {
     ];
     for (check, key, change) in cases {
         finds(&format!("{check} warning"), "", change);
-        let configured = |facts: &mut Facts| {
+        let configured = |facts: &mut Answers| {
             change(facts);
             facts.config_maps = setting("overlayd.toml", &format!("plumbing.{key} = []"));
         };
@@ -288,7 +332,7 @@ fn shared_cases() -> Value {
     serde_json::from_str(include_str!("../../../../../tests/support/ingress-verdicts.json")).unwrap()
 }
 
-fn add_shared_cases(facts: &mut Facts) {
+fn add_shared_cases(facts: &mut Answers) {
     let mut ingresses = shared_cases()["ingresses"].take();
     for ingress in ingresses.as_array_mut().unwrap() {
         ingress["spec"]["ingressClassName"] = json!("overlay");
@@ -334,7 +378,8 @@ fn unreadable_services_are_reported_and_not_taken_for_missing() {
 
 #[test]
 fn gateway_alone_skips_the_network_and_never_switches_a_running_one_off() {
-    let outcome = |facts: &Facts, parts| {
+    let outcome = |answers: &Answers, parts| {
+        let facts = &Facts::read(answers);
         let mut report = ingresses::check(facts);
         let mut findings = judge(facts, parts, &mut report);
         findings.retain(|finding| finding.status != Status::Ok);

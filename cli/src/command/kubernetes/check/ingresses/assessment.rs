@@ -6,10 +6,10 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::counterpart::{Difference, Scope, entries};
-use super::listed::{Trial, key_of};
+use super::listed::Trial;
 use super::origins::Placement;
 use super::patterns::Patterns;
-use crate::command::kubernetes::objects::{class_of, list, text};
+use crate::command::kubernetes::check::api::Ingress;
 
 /// The annotations that name a Secret or a ConfigMap.
 const REFERRING: Patterns = Patterns("*-secret *set-headers *custom-headers");
@@ -43,14 +43,14 @@ impl Assessment {
         differences: &[Difference],
     ) -> Self {
         let ingress = placement.ingress;
-        let key = key_of(ingress);
+        let key = ingress.key();
         let translated = trial.verdicts.get(&key).cloned().unwrap_or_default();
         let named = named_objects(ingress, class_values);
         let unread = trial.unread.keys().filter(|object| named.contains(&object.key));
 
         let mut assessment = Self {
             name: key.to_string(),
-            class: class_of(ingress).map(str::to_owned),
+            class: ingress.class().map(str::to_owned),
             target: placement.target.clone(),
             verdict: translated.fidelity(),
             reasons: translated.refusals.iter().map(ToString::to_string).collect(),
@@ -75,8 +75,8 @@ impl Assessment {
     }
 
     /// Adds the faults that a served Ingress gets from the printed values, or from the Ingresses that join its class.
-    pub(super) fn foresee(&mut self, ingress: &Value, afterwards: &Trial) {
-        let Some(later) = afterwards.verdicts.get(&key_of(ingress)) else { return };
+    pub(super) fn foresee(&mut self, ingress: &Ingress, afterwards: &Trial) {
+        let Some(later) = afterwards.verdicts.get(&ingress.key()) else { return };
 
         let refusals = later.refusals.iter().map(|why| ("is refused", why.to_string()));
         let differences = later.differences().map(|why| ("differs", why.to_string()));
@@ -101,17 +101,18 @@ impl Assessment {
 }
 
 /// The Secrets and ConfigMaps that an Ingress names, or gets from its class.
-fn named_objects(ingress: &Value, class_values: &Value) -> Vec<Key> {
-    let certificates: Vec<_> = list(&ingress["spec"]["tls"]).iter().map(|tls| text(&tls["secretName"])).collect();
+fn named_objects(ingress: &Ingress, class_values: &Value) -> Vec<Key> {
+    let certificates: Vec<_> = ingress.spec.tls.iter().map(|tls| tls.secret_name.as_str()).collect();
     let needs_default = certificates.is_empty() || certificates.contains(&"");
     let default = class_values["defaultCertificate"].as_str().filter(|_| needs_default);
 
-    let annotations = entries(&ingress["metadata"]["annotations"]).chain(entries(&class_values["annotations"]));
+    let own = ingress.metadata.annotations.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    let annotations = own.chain(entries(&class_values["annotations"]));
     let annotated = annotations.filter(|(name, _)| REFERRING.contains(name)).map(|(_, value)| value.trim());
 
     let key = |reference: &str| match reference.split_once('/') {
         Some((namespace, name)) => Key::new(namespace, name),
-        None => Key::new(text(&ingress["metadata"]["namespace"]), reference),
+        None => Key::new(&ingress.metadata.namespace, reference),
     };
     certificates.into_iter().chain(default).chain(annotated).map(key).collect()
 }

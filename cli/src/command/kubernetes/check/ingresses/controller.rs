@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 
 use overlay_routes::kubernetes::Key;
-use serde_json::Value;
 
 use super::patterns::Patterns;
-use crate::command::kubernetes::check::facts::Facts;
-use crate::command::kubernetes::objects::{full_name, items, list, name, text};
+use crate::command::kubernetes::check::api::{Container, IngressClass, Object, PodSpec, Workload};
+use crate::command::kubernetes::check::facts::{Facts, known};
 
 /// The defaults of `--controller-class` and `--ingress-class`.
 const NGINX_CONTROLLER: &str = "k8s.io/ingress-nginx";
@@ -18,46 +17,46 @@ const IMAGES: Patterns = Patterns("*ingress-nginx/controller* *ingress-nginx-con
 
 /// A Deployment or a DaemonSet of ingress-nginx.
 pub(super) struct Controller<'a> {
-    pub(super) workload: &'a Value,
-    pub(super) container: &'a Value,
+    pub(super) workload: &'a Workload,
+    pub(super) container: &'a Container,
     /// Its flags, without dashes. One without a value is `true`.
     pub(super) arguments: BTreeMap<String, String>,
 }
 
 pub(super) fn find(facts: &Facts) -> Vec<Controller<'_>> {
-    let workloads = facts.deployments.iter().chain(&facts.daemon_sets).flat_map(items);
+    let workloads = known(&facts.deployments).iter().chain(known(&facts.daemon_sets));
     let mut controllers: Vec<_> = workloads.filter_map(Controller::read).collect();
 
     // Of two with the same class, the one that runs counts.
-    controllers.sort_by_key(|controller| controller.workload["spec"]["replicas"] == 0);
+    controllers.sort_by_key(|controller| controller.workload.spec.replicas == Some(0));
     controllers
 }
 
 impl<'a> Controller<'a> {
-    fn read(workload: &'a Value) -> Option<Self> {
-        list(&workload["spec"]["template"]["spec"]["containers"]).iter().find_map(|container| {
+    fn read(workload: &'a Workload) -> Option<Self> {
+        workload.spec.template.spec.containers.iter().find_map(|container| {
             let words = command_line(workload, container);
             let arguments = parse_flags(&words);
 
             let runs_program =
                 words.iter().any(|word| word.starts_with('/') && word.rsplit('/').next() == Some(PROGRAM));
             let has_class = arguments.get("controller-class").is_some_and(|class| class.contains("nginx"));
-            let is_nginx = runs_program || has_class || IMAGES.contains(text(&container["image"]));
-            let is_default_backend = text(&container["image"]).contains("defaultbackend");
+            let is_nginx = runs_program || has_class || IMAGES.contains(&container.image);
+            let is_default_backend = container.image.contains("defaultbackend");
             (is_nginx && !is_default_backend).then_some(Self { workload, container, arguments })
         })
     }
 
     pub(super) fn name(&self) -> String {
-        full_name(self.workload)
+        self.workload.full_name()
     }
 
     pub(super) fn namespace(&self) -> &'a str {
-        text(&self.workload["metadata"]["namespace"])
+        &self.workload.metadata.namespace
     }
 
-    pub(super) fn pod(&self) -> &'a Value {
-        &self.workload["spec"]["template"]
+    pub(super) fn pod(&self) -> &'a Object<PodSpec> {
+        &self.workload.spec.template
     }
 
     pub(super) fn argument(&self, flag: &str) -> Option<&str> {
@@ -74,9 +73,9 @@ impl<'a> Controller<'a> {
     }
 
     /// Whether it serves an IngressClass.
-    pub(super) fn owns(&self, class: &Value) -> bool {
-        class["spec"]["controller"] == self.argument("controller-class").unwrap_or(NGINX_CONTROLLER)
-            || self.is_on("ingress-class-by-name") && name(class) == self.class()
+    pub(super) fn owns(&self, class: &IngressClass) -> bool {
+        class.spec.controller == self.argument("controller-class").unwrap_or(NGINX_CONTROLLER)
+            || self.is_on("ingress-class-by-name") && class.name() == self.class()
     }
 
     pub(super) fn watches(&self, namespace: &str) -> bool {
@@ -84,8 +83,7 @@ impl<'a> Controller<'a> {
     }
 
     pub(super) fn has_own_template(&self) -> bool {
-        let mut mounts = list(&self.container["volumeMounts"]).iter();
-        mounts.any(|mount| text(&mount["mountPath"]).starts_with("/etc/nginx/template"))
+        self.container.volume_mounts.iter().any(|mount| mount.mount_path.starts_with("/etc/nginx/template"))
     }
 
     /// The object that a setting names as `NAMESPACE/NAME`; `None` if that is malformed or has an unknown variable.
@@ -106,18 +104,17 @@ pub(super) fn parse_bool(text: &str) -> Option<bool> {
 }
 
 /// The words of a container's command, with its variables filled in. A shell's script is split at white space.
-fn command_line(workload: &Value, container: &Value) -> Vec<String> {
-    let namespace = text(&workload["metadata"]["namespace"]);
+fn command_line(workload: &Workload, container: &Container) -> Vec<String> {
+    let namespace = workload.metadata.namespace.as_str();
     let mut variables = BTreeMap::from([("POD_NAMESPACE", namespace)]);
-    for variable in list(&container["env"]) {
-        let is_namespace = variable["valueFrom"]["fieldRef"]["fieldPath"] == "metadata.namespace";
-        if let Some(value) = variable["value"].as_str().or(is_namespace.then_some(namespace)) {
-            variables.insert(text(&variable["name"]), value);
+    for variable in &container.env {
+        let is_namespace = variable.value_from.field_ref.field_path == "metadata.namespace";
+        if let Some(value) = variable.value.as_deref().or(is_namespace.then_some(namespace)) {
+            variables.insert(&variable.name, value);
         }
     }
 
-    let given = list(&container["command"]).iter().chain(list(&container["args"]));
-    let words = given.flat_map(|word| text(word).split_whitespace()).filter(|word| *word != "\\");
+    let words = container.words().flat_map(str::split_whitespace).filter(|word| *word != "\\");
     words.map(|word| expand(&word.replace(['"', '\''], ""), &variables)).collect()
 }
 

@@ -4,8 +4,9 @@ use overlay_routes::kubernetes::ingress::ClassSettings;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
-use crate::command::kubernetes::check::facts::Facts;
-use crate::command::kubernetes::objects::{items, list, text};
+use crate::command::kubernetes::check::api::Ingress;
+use crate::command::kubernetes::check::facts::{Facts, known};
+use crate::command::kubernetes::objects::text;
 
 pub(super) const NGINX_PREFIX: &str = "nginx.ingress.kubernetes.io/";
 /// The key and the annotation with the status for a client over its rate limit.
@@ -53,15 +54,15 @@ impl Scope {
         Self::annotated("limit-rp")
     }
 
-    pub(super) fn covers(&self, ingress: &Value) -> bool {
+    pub(super) fn covers(&self, ingress: &Ingress) -> bool {
         match self {
             Self::All => true,
             Self::OtherTraffic => false,
-            Self::Annotated(start) => entries(&ingress["metadata"]["annotations"])
-                .any(|(name, value)| name.starts_with(start) && value != "false"),
+            Self::Annotated(start) => {
+                ingress.metadata.annotations.iter().any(|(name, value)| name.starts_with(start) && value != "false")
+            }
             Self::CatchAll => {
-                ingress["spec"]["defaultBackend"].is_object()
-                    || list(&ingress["spec"]["rules"]).iter().any(|rule| text(&rule["host"]).is_empty())
+                ingress.spec.default_backend.is_some() || ingress.spec.rules.iter().any(|rule| rule.host.is_empty())
             }
         }
     }
@@ -75,12 +76,12 @@ impl Counterpart {
     /// The defaults of ingress-nginx that are not ours.
     pub(super) fn of_nginx(facts: &Facts) -> Self {
         let mut values = json!({ "annotations": { "hsts": "true" }, "proxy": { "access_log": true } });
-        if facts.ingresses.iter().flat_map(items).any(|ingress| Scope::rate_limited().covers(ingress)) {
+        if known(&facts.ingresses).iter().any(|ingress| Scope::rate_limited().covers(ingress)) {
             values["annotations"][LIMIT_STATUS] = json!("503");
         }
         let mut counterpart = Self { values, ..Self::new() };
 
-        if facts.ingresses.iter().flat_map(items).any(has_https_login_elsewhere) {
+        if known(&facts.ingresses).iter().any(has_https_login_elsewhere) {
             counterpart.leave_logins_unverified();
         }
         counterpart
@@ -127,12 +128,10 @@ impl Counterpart {
 }
 
 /// Whether an Ingress asks an authentication service on another host than its own, over TLS.
-fn has_https_login_elsewhere(ingress: &Value) -> bool {
-    let url = text(&ingress["metadata"]["annotations"][format!("{NGINX_PREFIX}auth-url")]);
+fn has_https_login_elsewhere(ingress: &Ingress) -> bool {
+    let url = ingress.annotation(&format!("{NGINX_PREFIX}auth-url")).unwrap_or_default();
     let host = url.trim().strip_prefix("https://").and_then(|rest| rest.split(['/', ':', '?']).next());
-    host.is_some_and(|host| {
-        !host.starts_with('$') && list(&ingress["spec"]["rules"]).iter().any(|rule| rule["host"] != host)
-    })
+    host.is_some_and(|host| !host.starts_with('$') && ingress.spec.rules.iter().any(|rule| rule.host != host))
 }
 
 /// The entries of a map of texts, such as annotations.

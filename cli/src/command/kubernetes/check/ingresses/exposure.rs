@@ -6,9 +6,10 @@ use overlay_wire::Prefix;
 use serde_json::{Value, json};
 
 use super::controller::Controller;
-use super::counterpart::{Counterpart, Scope, entries};
+use super::counterpart::{Counterpart, Scope};
 use super::patterns::Patterns;
-use crate::command::kubernetes::objects::{NAMESPACE, full_name, list, some_of, text};
+use crate::command::kubernetes::check::api::{Ingress, NetworkPolicy, Service, ServicePort, has_all};
+use crate::command::kubernetes::objects::{NAMESPACE, some_of};
 
 /// Annotations and labels that tools keep for themselves.
 const BOOKKEEPING: Patterns = Patterns(
@@ -25,19 +26,20 @@ const EXCLUSIVE: Patterns = Patterns(
 /// The chart's default for `replicas`.
 const DEFAULT_REPLICAS: u64 = 2;
 
-pub(super) fn carry(controller: &Controller<'_>, services: &[Value], class: &mut Counterpart) {
+pub(super) fn carry(controller: &Controller<'_>, services: &[Service], class: &mut Counterpart) {
     carry_placement(controller, class);
 
     let mut own: Vec<_> = services.iter().filter(|service| leads_to(service, controller)).collect();
     own.sort_by_key(|service| {
-        let is_published = controller.argument("publish-service") == Some(&full_name(service));
+        let is_published = controller.argument("publish-service") == Some(&service.full_name());
         (!is_exposed(service), !is_published)
     });
     if let Some((service, others)) = own.split_first() {
         carry_service(service, class);
         check_ports(service, controller, class);
         for other in others.iter().filter(|other| is_exposed(other)) {
-            let why = format!("a class has one Service, so the clients of {} need one that you make", full_name(other));
+            let why =
+                format!("a class has one Service, so the clients of {} need one that you make", other.full_name());
             class.differs(Scope::OtherTraffic, why);
         }
     }
@@ -63,6 +65,15 @@ pub(super) fn settle_type(installed_class: &Value, class: &mut Counterpart) {
     class.advise(why, "set its service.type or hostPorts, and keep the address private if the old one is");
 }
 
+/// Gives a class node ports where it would get no load balancer. Those are open to everybody, so one with source ranges stays inside.
+pub(super) fn avoid_balancer(class: &mut Counterpart) {
+    let service = &mut class.values["service"];
+    if service["type"] == "LoadBalancer" && service.get("loadBalancerClass").is_none() {
+        let is_private = service.get("loadBalancerSourceRanges").is_some();
+        *service = json!({ "type": if is_private { "ClusterIP" } else { "NodePort" } });
+    }
+}
+
 /// Reads a range as Kubernetes and nginx do, which allow spaces around it and bits beyond its length.
 pub(super) fn parse_range(range: &str) -> Option<Prefix> {
     let (address, length) = range.trim().split_once('/')?;
@@ -70,32 +81,35 @@ pub(super) fn parse_range(range: &str) -> Option<Prefix> {
 }
 
 /// The only Service that has the address of some Ingresses.
-pub(super) fn service_of<'a>(ingresses: &[&Value], services: &'a [Value]) -> Option<&'a Value> {
-    let address = ingresses.iter().copied().flat_map(addresses).next()?;
-    let has_web_port =
-        |service: &Value| list(&service["spec"]["ports"]).iter().any(|port| port["port"] == 443 || port["port"] == 80);
+pub(super) fn service_of<'a>(ingresses: &[&Ingress], services: &'a [Service]) -> Option<&'a Service> {
+    let address = ingresses.iter().flat_map(|ingress| ingress.status.addresses()).next()?;
+    let has_web_port = |service: &Service| service.spec.ports.iter().any(|port| matches!(port.port, 80 | 443));
 
     let mut found =
         services.iter().filter(|service| has_web_port(service) && outside_addresses(service).any(|own| own == address));
     found.next().filter(|_| found.next().is_none())
 }
 
-pub(super) fn carry_service(service: &Value, class: &mut Counterpart) {
-    let spec = &service["spec"];
-    let mut values = json!({ "type": spec["type"].as_str().unwrap_or("ClusterIP") });
-    for field in ["loadBalancerClass", "externalTrafficPolicy"] {
-        if !spec[field].is_null() && is_exposed(service) {
-            values[field] = spec[field].clone();
+pub(super) fn carry_service(service: &Service, class: &mut Counterpart) {
+    let spec = &service.spec;
+    let mut values = json!({ "type": spec.kind() });
+    let carried =
+        [("loadBalancerClass", &spec.load_balancer_class), ("externalTrafficPolicy", &spec.external_traffic_policy)];
+    for (field, value) in carried {
+        if value.is_some() && is_exposed(service) {
+            values[field] = json!(value);
         }
     }
 
-    let mut taken: Vec<_> =
-        ["loadBalancerIP", "externalIPs"].into_iter().filter(|field| !spec[field].is_null()).collect();
-    if spec["type"] == "NodePort" {
-        taken.push("nodePorts");
-    }
-    for field in ["annotations", "labels"] {
-        for (name, value) in entries(&service["metadata"][field]) {
+    let in_use = [
+        ("loadBalancerIP", spec.load_balancer_ip.is_some()),
+        ("externalIPs", !spec.external_ips.is_empty()),
+        ("nodePorts", spec.kind() == "NodePort"),
+    ];
+    let mut taken: Vec<&str> = in_use.into_iter().filter(|(_, is_used)| *is_used).map(|(field, _)| field).collect();
+
+    for (field, entries) in [("annotations", &service.metadata.annotations), ("labels", &service.metadata.labels)] {
+        for (name, value) in entries {
             let lower_case = name.to_ascii_lowercase();
             if BOOKKEEPING.contains(&lower_case) {
                 continue;
@@ -112,13 +126,13 @@ pub(super) fn carry_service(service: &Value, class: &mut Counterpart) {
     }
 
     class.values["service"] = values;
-    if spec["type"] == "LoadBalancer" {
+    if spec.kind() == "LoadBalancer" {
         carry_source_ranges(service, class);
     }
     if !taken.is_empty() {
         let why = format!(
             "these are left out, because the Service {} still uses them: {}",
-            full_name(service),
+            service.full_name(),
             taken.join(", ")
         );
         class.advise(
@@ -129,15 +143,15 @@ pub(super) fn carry_service(service: &Value, class: &mut Counterpart) {
 }
 
 /// Names the NetworkPolicies that admit the old controller's namespace or pods, and do not mention ours.
-pub(super) fn check_policies(controller: &Controller<'_>, policies: &[Value], class: &mut Counterpart) {
-    let application = text(&controller.pod()["metadata"]["labels"]["app.kubernetes.io/name"]);
-    let admits_only_old = |policy: &&Value| {
-        let rules = policy["spec"]["ingress"].to_string();
+pub(super) fn check_policies(controller: &Controller<'_>, policies: &[NetworkPolicy], class: &mut Counterpart) {
+    let application = controller.pod().metadata.labels.get("app.kubernetes.io/name").map_or("", String::as_str);
+    let admits_only_old = |policy: &&NetworkPolicy| {
+        let rules = policy.spec.ingress.to_string();
         let mentions = |name: &str| !name.is_empty() && rules.contains(&format!("\"{name}\""));
         (mentions(controller.namespace()) || mentions(application)) && !mentions(NAMESPACE)
     };
 
-    let names: Vec<_> = policies.iter().filter(admits_only_old).map(full_name).collect();
+    let names: Vec<_> = policies.iter().filter(admits_only_old).map(NetworkPolicy::full_name).collect();
     if !names.is_empty() {
         let why =
             format!("these NetworkPolicies name ingress-nginx, and may keep our proxies out: {}", some_of(&names));
@@ -145,25 +159,18 @@ pub(super) fn check_policies(controller: &Controller<'_>, policies: &[Value], cl
     }
 }
 
-/// The addresses and host names in the status of a Service or an Ingress.
-pub(super) fn addresses(object: &Value) -> impl Iterator<Item = &str> {
-    let entries = list(&object["status"]["loadBalancer"]["ingress"]).iter();
-    entries.filter_map(|entry| entry["ip"].as_str().or(entry["hostname"].as_str()))
+fn outside_addresses(service: &Service) -> impl Iterator<Item = &str> {
+    service.status.addresses().chain(service.spec.external_ips.iter().map(String::as_str))
 }
 
-fn outside_addresses(service: &Value) -> impl Iterator<Item = &str> {
-    addresses(service).chain(list(&service["spec"]["externalIPs"]).iter().map(text))
-}
-
-fn carry_source_ranges(service: &Value, class: &mut Counterpart) {
-    let given = list(&service["spec"]["loadBalancerSourceRanges"]);
+fn carry_source_ranges(service: &Service, class: &mut Counterpart) {
+    let given = &service.spec.load_balancer_source_ranges;
     let mut ranges = Vec::new();
     for range in given {
-        match parse_range(text(range)) {
+        match parse_range(range) {
             Some(prefix) => ranges.push(prefix.to_string()),
-            None => {
-                class.differs(Scope::All, format!("the source range {range} is not valid, so its clients are kept out"))
-            }
+            None => class
+                .differs(Scope::All, format!("the source range {range:?} is not valid, so its clients are kept out")),
         }
     }
 
@@ -177,16 +184,15 @@ fn carry_source_ranges(service: &Value, class: &mut Counterpart) {
 
 /// Returns whether a controller listens at ports of its nodes, and says what that means for the move.
 fn check_host_ports(controller: &Controller<'_>, class: &mut Counterpart) -> bool {
-    let ports: Vec<_> =
-        list(&controller.container["ports"]).iter().filter(|port| port["hostPort"].is_number()).collect();
-    if ports.is_empty() && controller.pod()["spec"]["hostNetwork"] != true {
+    let ports: Vec<_> = controller.container.ports.iter().filter(|port| port.host_port.is_some()).collect();
+    if ports.is_empty() && !controller.pod().spec.host_network {
         return false;
     }
 
     let why = "ingress-nginx listens at ports of its nodes, which stay taken while it runs";
     class.advise(why, "test with `kubectl port-forward`, and set the class's hostPorts when you remove ingress-nginx");
 
-    let mut bound = ports.iter().map(|port| text(&port["hostIP"]));
+    let mut bound = ports.iter().map(|port| port.host_ip.as_str());
     if let Some(address) = bound.find(|address| !["", "0.0.0.0", "::"].contains(address)) {
         let why = format!(
             "ingress-nginx listens only at the hostIP {address}, but hostPorts are open at every address of a node"
@@ -197,67 +203,67 @@ fn check_host_ports(controller: &Controller<'_>, class: &mut Counterpart) -> boo
 }
 
 fn carry_placement(controller: &Controller<'_>, class: &mut Counterpart) {
-    let pod = &controller.pod()["spec"];
-    for (label, value) in entries(&pod["nodeSelector"]).filter(|(label, _)| *label != "kubernetes.io/os") {
+    let pod = &controller.pod().spec;
+    for (label, value) in pod.node_selector.iter().filter(|(label, _)| *label != "kubernetes.io/os") {
         class.values["nodeSelector"][label] = json!(value);
     }
-    if !list(&pod["tolerations"]).is_empty() {
-        class.values["tolerations"] = pod["tolerations"].clone();
+    if !pod.tolerations.is_empty() {
+        class.values["tolerations"] = json!(pod.tolerations);
     }
-    if pod["affinity"]["nodeAffinity"].is_object() {
+    if pod.affinity.node_affinity.is_some() {
         class.advise("the node affinity of ingress-nginx is not carried over", "set the class's nodeSelector");
     }
 
-    if let Some(replicas) = controller.workload["spec"]["replicas"].as_u64().filter(|count| *count > DEFAULT_REPLICAS) {
+    if let Some(replicas) = controller.workload.spec.replicas.filter(|count| *count > DEFAULT_REPLICAS) {
         class.values["replicas"] = json!(replicas);
     }
 }
 
-fn is_exposed(service: &Value) -> bool {
-    matches!(text(&service["spec"]["type"]), "LoadBalancer" | "NodePort")
-        || !list(&service["spec"]["externalIPs"]).is_empty()
+fn is_exposed(service: &Service) -> bool {
+    matches!(service.spec.kind(), "LoadBalancer" | "NodePort") || !service.spec.external_ips.is_empty()
 }
 
 /// Whether a Service brings requests to a controller, unlike those of its webhook and its metrics.
-fn leads_to(service: &Value, controller: &Controller<'_>) -> bool {
-    let labels = &controller.pod()["metadata"]["labels"];
-    let selector = &service["spec"]["selector"];
-    let selects = service["metadata"]["namespace"] == controller.namespace()
-        && entries(selector).next().is_some()
-        && entries(selector).all(|(label, value)| labels[label] == value);
+fn leads_to(service: &Service, controller: &Controller<'_>) -> bool {
+    let selector = &service.spec.selector;
+    let selects = service.metadata.namespace == controller.namespace()
+        && !selector.is_empty()
+        && has_all(&controller.pod().metadata.labels, selector);
 
-    controller.argument("publish-service") == Some(&full_name(service))
-        || selects && list(&service["spec"]["ports"]).iter().any(|port| listener(port, controller).is_some())
+    controller.argument("publish-service") == Some(&service.full_name())
+        || selects && service.spec.ports.iter().any(|port| listener(port, controller).is_some())
 }
 
 struct Listener {
     scheme: &'static str,
-    usual_port: u64,
+    usual_port: u16,
 }
 
 /// The listener of nginx that a Service's port leads to.
-fn listener(port: &Value, controller: &Controller<'_>) -> Option<Listener> {
-    let target = port.get("targetPort").unwrap_or(&port["port"]);
-    let declared = list(&controller.container["ports"]).iter().find(|declared| declared["name"] == *target);
-    let number = declared.map_or(target, |declared| &declared["containerPort"]);
+fn listener(port: &ServicePort, controller: &Controller<'_>) -> Option<Listener> {
+    let name = port.target_port.as_str();
+    let number = match name {
+        Some(name) => controller.container.ports.iter().find(|it| it.name == name).map(|it| it.container_port),
+        None => port.target_port.as_u64().map_or(Some(port.port), |number| number.try_into().ok()),
+    };
 
     let listeners = [Listener { scheme: "http", usual_port: 80 }, Listener { scheme: "https", usual_port: 443 }];
     listeners.into_iter().find(|Listener { scheme, usual_port }| {
         let given = controller.argument(&format!("{scheme}-port")).and_then(|port| port.parse().ok());
-        number == scheme || number.as_u64() == Some(given.unwrap_or(*usual_port))
+        name == Some(scheme) || number == Some(given.unwrap_or(*usual_port))
     })
 }
 
 /// A balancer that ends TLS sends port 443 to the listener for plain HTTP, which our Service cannot do.
-fn check_ports(service: &Value, controller: &Controller<'_>, class: &mut Counterpart) {
-    for port in list(&service["spec"]["ports"]) {
+fn check_ports(service: &Service, controller: &Controller<'_>, class: &mut Counterpart) {
+    for port in &service.spec.ports {
         if let Some(Listener { scheme, usual_port }) = listener(port, controller)
-            && port["port"] != usual_port
+            && port.port != usual_port
         {
             let why = format!(
                 "the Service {} takes {scheme} at port {}, and ours takes it only at {usual_port}",
-                full_name(service),
-                port["port"]
+                service.full_name(),
+                port.port
             );
             class.differs(Scope::All, why);
         }

@@ -6,8 +6,9 @@ use serde_json::{Value, json};
 
 use super::counterpart::{NGINX_PREFIX, entries};
 use super::exposure::parse_range;
-use crate::command::kubernetes::check::facts::Facts;
-use crate::command::kubernetes::objects::{class_of, full_name, items, list, name, text};
+use crate::command::kubernetes::check::api::IngressClass;
+use crate::command::kubernetes::check::facts::{Facts, known};
+use crate::command::kubernetes::objects::{list, text};
 
 /// The class that always exists.
 pub(super) const MAIN_CLASS: &str = "overlay";
@@ -36,10 +37,10 @@ pub(super) struct Installed<'a> {
 impl<'a> Installed<'a> {
     pub(super) fn read(facts: &'a Facts) -> Self {
         let settings = settings(facts).unwrap_or_default();
-        let classes = || facts.ingress_classes.iter().flat_map(items);
+        let classes = || known(&facts.ingress_classes).iter();
 
         let without_values = |controller: &str| -> BTreeSet<&'a str> {
-            let names = classes().filter(|class| class["spec"]["controller"] == controller).map(name);
+            let names = classes().filter(|class| class.spec.controller == controller).map(IngressClass::name);
             names.filter(|name| settings["classes"][name].is_null()).collect()
         };
         let removed_classes = without_values(SEPARATE_CONTROLLER);
@@ -47,15 +48,16 @@ impl<'a> Installed<'a> {
         shared_classes.insert(MAIN_CLASS);
 
         // Of several defaults, one with an address of its own wins.
-        let is_our_default = |class: &&Value| {
-            let is_ours = [SHARED_CONTROLLER, SEPARATE_CONTROLLER].contains(&text(&class["spec"]["controller"]));
-            is_ours && is_default(class) || settings["classes"][name(class)]["default"] == true
+        let is_our_default = |class: &&IngressClass| {
+            let is_ours = [SHARED_CONTROLLER, SEPARATE_CONTROLLER].contains(&class.spec.controller.as_str());
+            is_ours && class.is_default() || settings["classes"][class.name()]["default"] == true
         };
-        let default_class = classes().filter(is_our_default).map(name).min_by_key(|name| shared_classes.contains(name));
+        let default_class =
+            classes().filter(is_our_default).map(IngressClass::name).min_by_key(|name| shared_classes.contains(name));
 
-        let mut used = facts.ingresses.iter().flat_map(items).filter_map(|ingress| class_of(ingress).or(default_class));
+        let mut used = known(&facts.ingresses).iter().filter_map(|ingress| ingress.class().or(default_class));
         let is_main_in_use = settings["classes"][MAIN_CLASS].is_object()
-            || facts.services.iter().flat_map(items).any(|service| full_name(service) == MAIN_SERVICE)
+            || known(&facts.services).iter().any(|service| service.full_name() == MAIN_SERVICE)
             || !settings.is_null() && used.any(|class| shared_classes.contains(class));
         Self { settings, shared_classes, removed_classes, is_main_in_use, default_class }
     }
@@ -143,11 +145,6 @@ fn service_gaps(printed: &Value, actual: &Value) -> Vec<String> {
     gaps
 }
 
-/// Whether an IngressClass is the cluster's default.
-pub(super) fn is_default(class: &Value) -> bool {
-    class["metadata"]["annotations"]["ingressclass.kubernetes.io/is-default-class"] == "true"
-}
-
 /// Lays values over others as helm does: mappings are merged, and all else is replaced.
 pub(super) fn merge(base: &mut Value, added: &Value) {
     match added {
@@ -166,10 +163,7 @@ fn is_set(value: &Value) -> bool {
 }
 
 fn settings(facts: &Facts) -> Option<Value> {
-    let pod = &facts.gateway_controller.as_ref().ok()?["spec"]["template"]["spec"];
-    let mut variables = list(&pod["containers"]).iter().flat_map(|container| list(&container["env"]));
-    let variable = variables.find(|variable| variable["name"] == SETTINGS_VARIABLE)?;
-
-    let settings: Value = serde_json::from_str(text(&variable["value"])).ok()?;
+    let pod = &known(&facts.gateway_controller).first()?.spec.template.spec;
+    let settings: Value = serde_json::from_str(pod.variable(SETTINGS_VARIABLE)?).ok()?;
     (settings.is_object() && settings["isMeshOnly"] != true).then_some(settings)
 }

@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use overlay_routes::gateway::{self, Credential};
 use overlay_routes::kubernetes::ingress::{
-    self, Annotations, ClassSettings, Cluster, IngressCache, IngressObject, IngressSpec, SecretError, Verdict,
+    self, ClassSettings, Cluster, IngressCache, IngressObject, SecretError, Verdict,
 };
 use overlay_routes::kubernetes::service::{AllowedDomains, PortRef, ServiceError, ServiceSpec, Transport};
 use overlay_routes::kubernetes::{Key, Pool, Source, lenient, maps};
@@ -18,12 +18,11 @@ use overlay_routes::pem::key_pair::{self, PairError};
 use serde::Deserialize as _;
 use serde_json::Value;
 
-use super::exposure::addresses;
 use super::installed::{Installed, MAIN_CLASS};
 use super::origins::Placement;
 use crate::command::kubernetes::check::facts::Facts;
 use crate::command::kubernetes::check::named::{Kind, NamedObjects, Reference};
-use crate::command::kubernetes::objects::{items, name, text};
+use crate::command::kubernetes::objects::text;
 
 /// The chart's default for the overlay's domain.
 const DEFAULT_DOMAIN: &str = "overlay.internal";
@@ -40,10 +39,6 @@ pub(super) struct Trial {
     pub(super) settings_error: Option<String>,
 }
 
-pub(super) fn key_of(object: &Value) -> Key {
-    Key::new(text(&object["metadata"]["namespace"]), name(object))
-}
-
 /// Translates Ingresses as members of one class. `settings` is the chart's value `gateway`.
 pub(super) fn translate(
     facts: &Facts,
@@ -56,9 +51,8 @@ pub(super) fn translate(
     if domains.overlay_domain.is_empty() {
         domains.overlay_domain = DEFAULT_DOMAIN.to_owned();
     }
-    let services = facts.services.as_ref().ok().map(items);
     let mut cluster = ListedCluster {
-        services: services.map(|services| services.iter().map(|service| (key_of(service), service)).collect()),
+        services: facts.services.is_ok().then_some(&facts.service_specs),
         named: &facts.named,
         domains,
         classes: if class == MAIN_CLASS { installed.shared_classes.clone() } else { BTreeSet::new() },
@@ -67,8 +61,7 @@ pub(super) fn translate(
 
     let class_settings = class_settings(&settings["classes"][class]);
     let settings_error = class_settings.as_ref().err().cloned();
-    let parsed: Vec<_> = members.iter().map(|member| ParsedIngress::new(member)).collect();
-    let objects: Vec<_> = parsed.iter().map(ParsedIngress::view).collect();
+    let objects: Vec<_> = members.iter().filter_map(|member| object_of(member, facts)).collect();
     let translation =
         ingress::translate(&objects, &class_settings.unwrap_or_default(), &mut cluster, &mut IngressCache::default());
     Trial { verdicts: translation.verdicts, settings_error, ..cluster.trial.into_inner() }
@@ -84,35 +77,21 @@ fn class_settings(values: &Value) -> Result<ClassSettings, String> {
     Ok(settings)
 }
 
-struct ParsedIngress<'a> {
-    key: Key,
-    created: &'a str,
-    annotations: Annotations,
-    spec: IngressSpec,
-    was_served: bool,
-}
-
-impl<'a> ParsedIngress<'a> {
-    fn new(placement: &Placement<'a>) -> Self {
-        let ingress = placement.ingress;
-        Self {
-            key: key_of(ingress),
-            created: text(&ingress["metadata"]["creationTimestamp"]),
-            annotations: lenient::read(&ingress["metadata"]["annotations"]),
-            spec: lenient::read(&ingress["spec"]),
-            was_served: placement.has_moved && addresses(ingress).next().is_some(),
-        }
-    }
-
-    fn view(&self) -> IngressObject<'_> {
-        let Self { key, created, annotations, spec, was_served } = self;
-        IngressObject { key, created, annotations, spec, was_served: *was_served }
-    }
+fn object_of<'a>(placement: &Placement<'a>, facts: &'a Facts) -> Option<IngressObject<'a>> {
+    let ingress = placement.ingress;
+    let (key, spec) = facts.ingress_specs.get_key_value(&ingress.key())?;
+    Some(IngressObject {
+        key,
+        created: &ingress.metadata.creation_timestamp,
+        annotations: &ingress.metadata.annotations,
+        spec,
+        was_served: placement.has_moved && ingress.status.addresses().next().is_some(),
+    })
 }
 
 struct ListedCluster<'a> {
     /// `None` if they could not be read.
-    services: Option<BTreeMap<Key, &'a Value>>,
+    services: Option<&'a BTreeMap<Key, ServiceSpec>>,
     named: &'a NamedObjects,
     domains: AllowedDomains,
     classes: BTreeSet<&'a str>,
@@ -145,7 +124,7 @@ impl Cluster for ListedCluster<'_> {
         };
 
         let service = services.get(key).ok_or_else(|| ServiceError::NotFound(key.clone()))?;
-        let resolved = lenient::read::<ServiceSpec>(&service["spec"]).resolve(key, port, Transport::Tcp, &self.domains);
+        let resolved = service.resolve(key, port, Transport::Tcp, &self.domains);
         if let Err(ServiceError::ForbiddenName { name, .. }) = &resolved {
             self.trial.borrow_mut().forbidden_names.insert(name.clone());
         }

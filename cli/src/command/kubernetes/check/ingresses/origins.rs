@@ -4,14 +4,15 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::controller::{self, Controller, NGINX_CLASS};
 use super::counterpart::{Counterpart, Scope};
-use super::installed::{Installed, MAIN_CLASS, REPLACES, is_default};
+use super::installed::{Installed, MAIN_CLASS, REPLACES};
 use super::{arguments, exposure};
-use crate::command::kubernetes::check::facts::Facts;
-use crate::command::kubernetes::objects::{class_of, items, name, text};
+use crate::command::kubernetes::check::api::{Ingress, IngressClass};
+use crate::command::kubernetes::check::distribution;
+use crate::command::kubernetes::check::facts::{Facts, known};
 
 /// Leaves room for the prefixes of a class and its Service, and for a number.
 const MAX_STEM_BYTES: usize = 28;
@@ -30,7 +31,7 @@ pub(super) struct Origin<'a> {
 
 /// The place of an Ingress after the move.
 pub(super) struct Placement<'a> {
-    pub(super) ingress: &'a Value,
+    pub(super) ingress: &'a Ingress,
     pub(super) target: String,
     /// Whether it has a class of ours already.
     pub(super) has_moved: bool,
@@ -45,9 +46,9 @@ pub(super) fn find<'a>(facts: &'a Facts, installed: &Installed<'a>) -> Vec<Origi
     }
 
     let implied = implied_class(&origins, facts, installed);
-    let unclaimed = facts.ingresses.iter().flat_map(items);
+    let unclaimed = known(&facts.ingresses).iter();
     let unclaimed = unclaimed.filter(|ingress| !origins.iter().any(|origin| origin.serves(ingress)));
-    let used: BTreeSet<_> = unclaimed.filter_map(|ingress| class_of(ingress).or(implied)).collect();
+    let used: BTreeSet<_> = unclaimed.filter_map(|ingress| ingress.class().or(implied)).collect();
     for class in used {
         if installed.serving(Some(class)).is_none() && !origins.iter().any(|origin| origin.answers_to(class)) {
             origins.push(Origin::new(vec![class.to_owned()], None));
@@ -62,6 +63,9 @@ pub(super) fn find<'a>(facts: &'a Facts, installed: &Installed<'a>) -> Vec<Origi
             Some(controller) => counterpart_of_nginx(controller, facts),
             None => counterpart_of_class(origin, facts),
         };
+        if distribution::holder_of_web_ports(facts).is_some() {
+            exposure::avoid_balancer(&mut origin.counterpart);
+        }
         exposure::settle_type(&installed.settings["classes"][&origin.target], &mut origin.counterpart);
 
         if origin.target == MAIN_CLASS {
@@ -77,8 +81,8 @@ pub(super) fn find<'a>(facts: &'a Facts, installed: &Installed<'a>) -> Vec<Origi
     origins
 }
 
-pub(super) fn place<'a>(ingress: &'a Value, origins: &[Origin<'_>], installed: &Installed<'a>) -> Placement<'a> {
-    let class = class_of(ingress);
+pub(super) fn place<'a>(ingress: &'a Ingress, origins: &[Origin<'_>], installed: &Installed<'a>) -> Placement<'a> {
+    let class = ingress.class();
     let mut serving: Vec<_> = origins.iter().filter(|origin| origin.serves(ingress)).collect();
     serving.sort_by_key(|origin| Some(origin.class()) != class);
 
@@ -134,24 +138,24 @@ impl<'a> Origin<'a> {
         self.has_class(class) || self.controller.as_ref().is_some_and(|controller| controller.class() == class)
     }
 
-    fn serves(&self, ingress: &Value) -> bool {
-        let class = class_of(ingress);
+    fn serves(&self, ingress: &Ingress) -> bool {
+        let class = ingress.class();
         let Some(controller) = &self.controller else {
             return class.map_or(self.is_default, |class| class == self.class());
         };
 
         let has_class = match class {
-            Some(class) if ingress["spec"]["ingressClassName"].is_string() => self.has_class(class),
+            Some(class) if ingress.spec.ingress_class_name.is_some() => self.has_class(class),
             Some(annotated) => annotated == controller.class(),
             None => controller.is_on("watch-ingress-without-class"),
         };
-        has_class && controller.watches(text(&ingress["metadata"]["namespace"]))
+        has_class && controller.watches(&ingress.metadata.namespace)
     }
 }
 
 fn classes_of(controller: &Controller<'_>, facts: &Facts) -> Vec<String> {
-    let owned = facts.ingress_classes.iter().flat_map(items).filter(|class| controller.owns(class));
-    let mut classes: Vec<_> = owned.map(|class| name(class).to_owned()).collect();
+    let owned = known(&facts.ingress_classes).iter().filter(|class| controller.owns(class));
+    let mut classes: Vec<_> = owned.map(|class| class.name().to_owned()).collect();
 
     classes.sort_by_key(|class| class != controller.class());
     if classes.is_empty() {
@@ -208,17 +212,17 @@ fn main_origin(origins: &[Origin<'_>], facts: &Facts, installed: &Installed<'_>)
 }
 
 fn default_classes(facts: &Facts) -> impl Iterator<Item = &str> {
-    facts.ingress_classes.iter().flat_map(items).filter(|class| is_default(class)).map(name)
+    known(&facts.ingress_classes).iter().filter(|class| class.is_default()).map(IngressClass::name)
 }
 
 fn counterpart_of_nginx(controller: &Controller<'_>, facts: &Facts) -> Counterpart {
     let mut class = Counterpart::of_nginx(facts);
     arguments::carry(controller, &facts.named, &mut class);
     match &facts.services {
-        Ok(services) => exposure::carry(controller, items(services), &mut class),
+        Ok(services) => exposure::carry(controller, services, &mut class),
         Err(why) => class.could_not_read("the controller's Service", why),
     }
-    exposure::check_policies(controller, facts.network_policies.as_ref().map_or(&[], items), &mut class);
+    exposure::check_policies(controller, known(&facts.network_policies), &mut class);
 
     if controller.has_own_template() {
         class.differs(Scope::All, "a custom template of nginx is not carried over, so any protection in it is missing");
@@ -227,8 +231,8 @@ fn counterpart_of_nginx(controller: &Controller<'_>, facts: &Facts) -> Counterpa
 }
 
 fn counterpart_of_class(origin: &Origin<'_>, facts: &Facts) -> Counterpart {
-    let object = facts.ingress_classes.iter().flat_map(items).find(|class| name(class) == origin.class());
-    let owner = object.map(|class| text(&class["spec"]["controller"]));
+    let object = known(&facts.ingress_classes).iter().find(|class| class.name() == origin.class());
+    let owner = object.map(|class| class.spec.controller.as_str());
 
     let mut class = Counterpart::of_nginx(facts);
     if let Some(owner) = owner.filter(|owner| !owner.contains("ingress-nginx")) {
@@ -244,8 +248,8 @@ fn counterpart_of_class(origin: &Origin<'_>, facts: &Facts) -> Counterpart {
         class.advise(why, "if one runs elsewhere, add its settings and protections to the values");
     }
 
-    let ingresses: Vec<_> = facts.ingresses.iter().flat_map(items).filter(|ingress| origin.serves(ingress)).collect();
-    if let Some(service) = exposure::service_of(&ingresses, facts.services.as_ref().map_or(&[], items)) {
+    let ingresses: Vec<_> = known(&facts.ingresses).iter().filter(|ingress| origin.serves(ingress)).collect();
+    if let Some(service) = exposure::service_of(&ingresses, known(&facts.services)) {
         exposure::carry_service(service, &mut class);
     }
     class

@@ -8,6 +8,7 @@ use overlay_routes::kubernetes::ingress::Fidelity::{self, Different, Refused, Sa
 use serde_json::{Value, json};
 
 use super::{NGINX_PREFIX, Report, merge};
+use crate::command::kubernetes::check::facts::Facts;
 use crate::command::kubernetes::check::named::Reference;
 use crate::command::kubernetes::check::tests::{controller_with, fresh_cluster};
 use crate::command::kubernetes::check::{assess, print};
@@ -106,7 +107,7 @@ impl Cluster {
             let object = self.list(kind.name())?.into_iter().find(|object| full_name(object) == key.to_string());
             Ok(object.map_or(Value::Null, |object| object["data"].clone()))
         };
-        assess(&mut facts, |references| references.iter().map(data).collect())
+        assess(&mut Facts::read(&facts), |references| references.iter().map(data).collect())
     }
 
     fn values(&self, class: &str) -> Value {
@@ -275,6 +276,17 @@ fn private_class_keeps_its_kind_of_balancer_but_not_its_address() {
         .objects
         .retain(|object| !full_name(object).contains("nginx") && object["spec"]["ingressClassName"] != "nginx");
     assert_eq!(cluster.check().ingresses[0].target, "overlay-internal");
+}
+
+#[test]
+fn class_gets_no_balancer_while_that_of_k3s_holds_the_ports_and_a_private_one_stays_inside() {
+    let mut cluster = Cluster::with(json!({}));
+    let pod = json!({ "spec": { "containers": [{ "ports": [{ "hostPort": 80 }] }] } });
+    cluster.set("DaemonSet", "kube-system/svclb-controller-1a", json!({ "spec": { "template": pod } }));
+    assert_eq!(cluster.values("overlay")["service"], json!({ "type": "NodePort" }));
+
+    cluster.set("Service", "nginx/controller", json!({ "spec": { "loadBalancerSourceRanges": ["10.0.0.0/8"] } }));
+    assert_eq!(cluster.values("overlay")["service"], json!({ "type": "ClusterIP" }));
 }
 
 #[test]
