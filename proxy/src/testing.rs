@@ -11,7 +11,7 @@ mod wire;
 
 use std::time::Duration;
 
-pub(crate) use self::backend::Backend;
+pub(crate) use self::backend::{Backend, IDENTITY};
 pub(crate) use self::listener::Listener;
 pub(crate) use self::proxy::{CLIENT, Kind, OTHER_CLIENT, Proxy};
 pub(crate) use self::wire::{Message, Wire};

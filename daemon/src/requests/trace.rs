@@ -113,7 +113,7 @@ impl Tracer {
         let size = request.size.max(smallest(&tuple));
         let may_fragment = request.may_fragment;
         let packet = gossip::TracedPacket { protocol, src: from, dst: to, src_port, dst_port, size, may_fragment };
-        let packet = self.with_sibling(packet);
+        let packet = self.with_sibling(self.with_node_source(packet));
         let from = packet.src;
         let tuple = Tuple { src: from, ..tuple };
         self.check_translated_here(&packet)?;

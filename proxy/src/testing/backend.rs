@@ -9,11 +9,11 @@
 //! | `hold` | Responds after [`Backend::release`]. |
 //! | `events` | Sends one event at once, and another after [`Backend::release`]. |
 //!
-//! Over HTTP/2 it knows only `hold`, and the body is the request's URL.
+//! Over HTTP/2 it knows only `hold`, and the body is the request's URL. It also speaks TLS, as `backend.test`.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
@@ -23,9 +23,18 @@ use parking_lot::Mutex;
 use tokio::io::AsyncBufReadExt as _;
 use tokio::sync::Notify;
 use tokio::task::{JoinHandle, JoinSet};
+use tokio_rustls::TlsAcceptor;
 
 use super::{Message, Wire, until_idle};
 use crate::socket::memory;
+use crate::tls;
+
+/// The certificate and the key of all backends.
+pub(crate) static IDENTITY: LazyLock<rcgen::CertifiedKey<rcgen::KeyPair>> =
+    LazyLock::new(|| rcgen::generate_simple_self_signed(["backend.test".to_owned()]).unwrap());
+
+/// The first byte of a TLS connection.
+const TLS_HANDSHAKE: u8 = 22;
 
 /// Makes a response's status and headers from the requests of its connection, of which the last is the current one.
 type Script = fn(&[Message]) -> String;
@@ -53,6 +62,7 @@ struct State {
     requests: Vec<Message>,
     accepted: usize,
     closed: usize,
+    server_name: Option<String>,
 }
 
 impl Backend {
@@ -102,6 +112,11 @@ impl Backend {
         self.server.state.lock().requests.last().unwrap().clone()
     }
 
+    /// The server name of its last TLS connection, which is empty if the client sent none.
+    pub(crate) fn server_name(&self) -> Option<String> {
+        self.server.state.lock().server_name.clone()
+    }
+
     pub(crate) fn accepted_connections(&self) -> usize {
         self.server.state.lock().accepted
     }
@@ -114,12 +129,28 @@ impl Backend {
 impl Server {
     async fn serve(self: Arc<Self>, mut wire: Wire) {
         self.state.lock().accepted += 1;
-        if wire.0.fill_buf().await.unwrap().starts_with(b"PRI") {
+        if wire.0.fill_buf().await.unwrap().starts_with(&[TLS_HANDSHAKE]) {
+            let Some(secure) = self.accept_tls(wire).await else { return };
+            wire = secure;
+        }
+        if wire.0.fill_buf().await.is_ok_and(|start| start.starts_with(b"PRI")) {
             self.serve_http2(wire).await;
         } else {
             self.serve_http1(wire).await;
         }
         self.state.lock().closed += 1;
+    }
+
+    async fn accept_tls(&self, wire: Wire) -> Option<Wire> {
+        let key = IDENTITY.signing_key.serialize_der().try_into().unwrap();
+        let config =
+            tls::server_builder().with_no_client_auth().with_single_cert(vec![IDENTITY.cert.der().clone()], key);
+        let mut config = config.unwrap();
+        config.alpn_protocols = vec![tls::HTTP2.to_vec(), tls::HTTP1.to_vec()];
+
+        let stream = TlsAcceptor::from(Arc::new(config)).accept(wire.0).await.ok()?;
+        self.state.lock().server_name = Some(stream.get_ref().1.server_name().unwrap_or_default().to_owned());
+        Some(Wire::new(stream))
     }
 
     async fn serve_http1(&self, mut wire: Wire) {

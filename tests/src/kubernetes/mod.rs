@@ -7,6 +7,8 @@ pub mod bandwidth;
 pub mod checks;
 mod churn;
 pub mod client;
+pub mod comparison;
+mod distributions;
 pub mod failures;
 pub mod fixture;
 mod flannel;
@@ -44,6 +46,11 @@ pub const ROWS: &[Row] = &[
     Row { name: "churn", about: "a thousand pods leave nothing behind", run: churn::run },
     Row { name: "outage", about: "Services go on while the API server hangs or is away", run: outage::run },
     Row { name: "checks", about: "what users expect works without kube-proxy and beside it", run: checks::run },
+    Row {
+        name: "kube-proxy",
+        about: "random connections end as with kube-proxy, and as `trace` says",
+        run: comparison::run,
+    },
     Row { name: "restarts", about: "no request fails while our programs and nodes restart", run: restarts::run },
     Row { name: "upgrade", about: "no request fails while the cluster and a machine are upgraded", run: upgrade::run },
     Row { name: "adoption", about: "the chart adopts a cluster of 0.2.0 under load", run: upgrade::run_adoption },
@@ -87,6 +94,16 @@ pub const ROWS: &[Row] = &[
         name: "mesh-policy",
         about: "Kubernetes' own tests of NetworkPolicy pass with their Services in the mesh",
         run: upstream::run_policy_in_mesh,
+    },
+    Row {
+        name: "distributions",
+        about: "the printed values work on nodes like those of Talos and kind",
+        run: distributions::run,
+    },
+    Row {
+        name: "gateway-distributions",
+        about: "and for the gateway alone as on k3s, GKE Autopilot and OpenShift",
+        run: distributions::run_gateway,
     },
     Row { name: "flannel", about: "a cluster moves over from flannel by the guide, under traffic", run: flannel::run },
     Row {

@@ -5,7 +5,7 @@ use overlay_packaging::image::build_programs;
 use overlay_tests::figures;
 use overlay_tests::kubernetes::ROWS;
 
-fn test_row(name: &str) {
+pub(crate) fn test_row(name: &str) {
     build_programs(Profile::Dev).unwrap();
     figures::test(ROWS, name);
 }
@@ -20,4 +20,10 @@ fn guide_works_and_disruptions_cost_no_request() {
 #[ignore = "needs the lab: cargo lab test"]
 fn samples_are_served_as_check_says() {
     test_row("ingress-samples");
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn printed_values_work_as_on_k3s_autopilot_and_openshift() {
+    test_row("gateway-distributions");
 }

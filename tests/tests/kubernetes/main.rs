@@ -5,4 +5,5 @@
 mod chart;
 mod gateway_only;
 mod kubernetes;
+mod other_clusters;
 mod policy_model;

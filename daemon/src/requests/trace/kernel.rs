@@ -12,6 +12,8 @@ use overlay_wire::kubernetes::ServiceProtocol;
 use super::Tracer;
 use super::edge::Arrival;
 
+const BY_OWN_ROUTES: &str = "by the host's own routes, on which the policy has no say";
+
 /// The kind of machine that sends a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Sender {
@@ -106,10 +108,10 @@ impl Tracer {
             return self.through_port(packet, sender, target);
         }
 
-        let is_beside_overlay = !is_virtual && tables.is_outside(packet.dst);
+        let is_beside_overlay = self.is_beside_overlay(packet.dst);
         match sender {
             Sender::Host if is_beside_overlay || is_to_host => self.through_entrance(packet).or_else(|| {
-                end("route", TraceOutcome::Pass, "by the host's own routes, on which the policy has no say")
+                end("route", TraceOutcome::Pass, BY_OWN_ROUTES)
             }),
             Sender::Outside if is_beside_overlay && self.host_at(packet.dst).is_some() => {
                 end("route", TraceOutcome::Pass, "to a host's own address, where its firewall decides")
@@ -126,13 +128,30 @@ impl Tracer {
             return None;
         }
 
-        let protocol = ServiceProtocol::ALL.into_iter().find(|known| known.number() == packet.protocol)?;
+        let protocol = ServiceProtocol::ALL.into_iter().find(|known| known.number() == packet.protocol);
         let called = SocketAddr::new(packet.dst, packet.dst_port);
-        if let Some(destination) = self.plumbing.read(move |plumber| plumber.entrance(protocol, called)).await.ok()? {
+        if let Some(destination) = self.plumbing.read(move |plumber| plumber.entrance(protocol?, called)).await.ok()? {
             return self.through_service(packet, sender, &destination);
         }
-        let target = self.published_target(packet).await.filter(|_| is_to_host)?;
-        self.through_port(packet, sender, target)
+        if let Some(target) = self.published_target(packet).await.filter(|_| is_to_host) {
+            return self.through_port(packet, sender, target);
+        }
+
+        let step = self.own_step("route", TraceOutcome::Pass, BY_OWN_ROUTES.to_owned());
+        (sender == Sender::Host && self.is_beside_overlay(packet.dst)).then(|| Arrival::of(step, None))
+    }
+
+    /// A node's packet with the source that its kernel gives it on the way into the overlay.
+    pub(super) fn with_node_source(&self, packet: TracedPacket) -> TracedPacket {
+        let tables = &self.packet_path.shared.snapshot.load().tables;
+        let enters = tables.is_node && !self.is_beside_overlay(packet.dst) && tables.owner(packet.dst) != Some(Route::Local);
+        let source = tables.host_address(packet.src).filter(|_| enters && self.is_own(packet.src));
+        TracedPacket { src: source.unwrap_or(packet.src), ..packet }
+    }
+
+    fn is_beside_overlay(&self, address: IpAddr) -> bool {
+        let shared = &self.packet_path.shared;
+        !shared.services.load().is_virtual(address) && shared.snapshot.load().tables.is_outside(address)
     }
 
     /// Whether the configuration may let a machine outside call overlay addresses.

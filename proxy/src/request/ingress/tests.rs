@@ -1,5 +1,6 @@
 //! Ingresses go through the controller's translation into a proxy, which then gets requests.
 
+mod behaviours;
 mod client_certificates;
 mod forwarding;
 mod hosts;

@@ -17,7 +17,7 @@ use crate::lab_name;
 pub(super) const INGRESSES: &str = "/apis/networking.k8s.io/v1/namespaces/default/ingresses";
 
 /// A cluster on the bridge plugin with kube-proxy, which has our image and nothing else of ours.
-pub(super) fn bridge_cluster(name: &str, nodes: usize, run: &Run) -> Result<Kubernetes> {
+pub(in crate::kubernetes) fn bridge_cluster(name: &str, nodes: usize, run: &Run) -> Result<Kubernetes> {
     let spec = Spec { nodes, kube_proxy: KubeProxy::Iptables, ..TWO_NODES };
     let cluster = Kubernetes::create(&lab_name(name), spec, run.binaries.clone())?;
     cluster.install_bridge_plugin()?;
@@ -31,13 +31,13 @@ pub(super) fn provide(package: &str) -> Result<()> {
 }
 
 /// The path of the Service of a class.
-pub(super) fn service_path(class: &str) -> String {
+pub(in crate::kubernetes) fn service_path(class: &str) -> String {
     let suffix = if class == "overlay" { String::new() } else { format!("-{class}") };
     format!("/api/v1/namespaces/{NAMESPACE}/services/overlay-ingress{suffix}")
 }
 
 /// The node port of a port of a Service.
-pub(super) fn node_port(service: &Value, port: u16) -> Result<u16> {
+pub(in crate::kubernetes) fn node_port(service: &Value, port: u16) -> Result<u16> {
     let found = service["spec"]["ports"].as_array().into_iter().flatten().find(|entry| entry["port"] == port);
     let number =
         found.and_then(|entry| entry["nodePort"].as_u64()).with_context(|| format!("no node port in {service}"))?;
@@ -45,7 +45,7 @@ pub(super) fn node_port(service: &Value, port: u16) -> Result<u16> {
 }
 
 /// Creates an Ingress that leads a host, after which it is named, to the Service `rolling`.
-pub(super) fn create_ingress(cluster: &Kubernetes, host: &str, class: &str) -> Result<()> {
+pub(in crate::kubernetes) fn create_ingress(cluster: &Kubernetes, host: &str, class: &str) -> Result<()> {
     let backend = json!({ "service": { "name": "rolling", "port": { "number": SERVICE_PORT } } });
     let rule =
         json!({ "host": host, "http": { "paths": [{ "path": "/", "pathType": "Prefix", "backend": backend }] } });
@@ -54,12 +54,12 @@ pub(super) fn create_ingress(cluster: &Kubernetes, host: &str, class: &str) -> R
 }
 
 /// The addresses in the status of an Ingress.
-pub(super) fn addresses(cluster: &Kubernetes, name: &str) -> Result<Value> {
+pub(in crate::kubernetes) fn addresses(cluster: &Kubernetes, name: &str) -> Result<Value> {
     Ok(cluster.api().get(&format!("{INGRESSES}/{name}"))?["status"]["loadBalancer"]["ingress"].take())
 }
 
 /// The way from the administrator's machine to an address, once it works.
-pub(super) fn working_way(cluster: &Kubernetes, to: SocketAddr) -> Result<Way> {
+pub(in crate::kubernetes) fn working_way(cluster: &Kubernetes, to: SocketAddr) -> Result<Way> {
     let network = cluster.lab().host(API_HOST)?.view().namespace().to_owned();
     eventually(&format!("{to} to answer"), || (0..20).try_for_each(|_| ask(&network, to).map(drop)))?;
     Ok(Way { client: API_HOST.to_owned(), network, to })

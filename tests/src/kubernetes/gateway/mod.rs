@@ -2,7 +2,7 @@
 
 mod disruptions;
 pub(super) mod figures;
-mod ingresses;
+pub(super) mod ingresses;
 pub(super) mod other_network;
 pub(super) mod samples;
 pub(super) mod upgrade;

@@ -34,9 +34,13 @@ pub(super) fn read(annotations: &Annotations, defaults: &Annotations) -> (Settin
 
 fn settings(reader: &mut Reader<'_>) -> Settings {
     let backend = reader.parsed("backend-protocol", "HTTP, HTTPS, GRPC or GRPCS", backend_protocol).unwrap_or_default();
+    if reader.text("backend-protocol").is_some_and(|protocol| protocol.eq_ignore_ascii_case("AUTO_HTTP")) {
+        reader.differs("backend-protocol", "is taken as HTTP, also for clients that use HTTPS");
+    }
 
     Settings {
         uses_regex: reader.is_on("use-regex") || reader.text("rewrite-target").is_some(),
+        has_use_regex: reader.is_on("use-regex"),
         rule: rule::read(reader),
         app_root: reader.parsed("app-root", "a path", app_root),
         redirects_with_tls: reader.flag("ssl-redirect").unwrap_or(true),
@@ -75,6 +79,7 @@ fn upstream_tls(reader: &mut Reader<'_>) -> UpstreamTls {
             reader.refuse(Refusal::IncompleteVerification);
         }
         tls.verified_name = name.clone();
+        reader.differs("proxy-ssl-verify-depth", "has no effect, so the backend's chain may be longer");
     }
     if reader.is_on("proxy-ssl-server-name") {
         tls.server_name = name;

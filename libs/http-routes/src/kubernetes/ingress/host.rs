@@ -72,6 +72,7 @@ impl Host<'_> {
             warnings: Vec::new(),
         };
         builder.demand = builder.host_demand();
+        builder.warn_of_idle_rewrites();
 
         let mut blocks = Vec::new();
         let mut passthrough = None;
@@ -206,6 +207,24 @@ impl<'a> Builder<'a> {
         result.map_err(|refusal| self.refusals.push((location.object.key.clone(), refusal))).ok()
     }
 
+    /// ingress-nginx ignores a `rewrite-target` that equals its path. Here it still makes the host's paths expressions, because they
+    /// then cover more, and a protected one must not shrink with an upgrade.
+    fn warn_of_idle_rewrites(&mut self) {
+        let needs_regex = |location: &Location<'_>| {
+            let settings = &location.ingress.settings;
+            let is_idle = settings.rewrite_target.as_ref().is_some_and(|target| target.0 == location.path.path);
+            settings.has_use_regex || settings.uses_regex && !is_idle
+        };
+        if self.matching != Matching::Regex || self.locations.iter().any(needs_regex) {
+            return;
+        }
+
+        for location in self.locations.iter().filter(|it| it.path.path != "/" || it.path.kind == PathKind::Exact) {
+            let consequence = "on its host changes no path, but here makes all paths match their start in any case";
+            self.warn(location, Warning::Differs { name: "rewrite-target".to_owned(), consequence });
+        }
+    }
+
     /// For each path, the oldest location that is no canary. They come in the order in which nginx tries them.
     fn main_locations(&mut self) -> Vec<&'a Location<'a>> {
         let mut mains: Vec<&Location<'_>> = Vec::new();
@@ -286,7 +305,9 @@ impl<'a> Builder<'a> {
             let Rule { redirect, sources, deny_sources, .. } = route.rule.clone();
             let respond = redirect.is_none().then(|| FixedResponse::not_found().into());
             let rule = Rule { redirect, respond, sources, deny_sources, ..Rule::default() };
-            return Some(vec![RouteRule::new(rule.with_match_of(route.rule))]);
+            let route = RouteRule::new(rule.with_match_of(route.rule));
+            self.accept(main, route.check().map_err(Refusal::InvalidRule))?;
+            return Some(vec![route]);
         };
 
         let mut rules = Vec::new();

@@ -91,6 +91,10 @@ impl Layout<'_> {
 
     /// The ways in which requests find other rules than in nginx.
     pub(super) fn warnings(&self) -> Vec<(Key, Warning)> {
+        let Some(widest) = self.blocks.last() else { return Vec::new() };
+        let unserved_by_server: Vec<_> =
+            self.server.closures.iter().filter_map(|closure| self.unserved(closure, widest)).collect();
+
         let mut warnings = Vec::new();
         for (index, block) in self.blocks.iter().enumerate() {
             let mut warn = |warning| warnings.push((block.ingress.clone(), warning));
@@ -108,13 +112,8 @@ impl Layout<'_> {
                 }
             }
 
-            for closure in self.nested_closures(block).into_iter().chain(&self.server.closures) {
-                if let Action::Rewrite { path, .. } = &closure.action
-                    && self.holder(closure, block).is_none()
-                {
-                    warn(Warning::UnservedRewrite(path.0.clone()));
-                }
-            }
+            let unserved = self.nested_closures(block).into_iter().filter_map(|closure| self.unserved(closure, block));
+            unserved.chain(unserved_by_server.iter().cloned()).for_each(&mut warn);
 
             let longer_paths = self.blocks[..index].iter().filter(|longer| longer.has_namespace_of(block));
             let mut of_longer_paths =
@@ -133,6 +132,12 @@ impl Layout<'_> {
             }
         }
         warnings
+    }
+
+    /// The warning for a rewrite whose result no path serves.
+    fn unserved(&self, closure: &Closure, block: &Block<'_>) -> Option<Warning> {
+        let Action::Rewrite { path, .. } = &closure.action else { return None };
+        self.holder(closure, block).is_none().then(|| Warning::UnservedRewrite(path.0.clone()))
     }
 
     fn rules_of(&self, block: &Block<'_>, scheme: Scheme) -> Vec<RouteRule> {

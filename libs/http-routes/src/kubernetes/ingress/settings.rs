@@ -12,6 +12,8 @@ use crate::values::Field;
 pub(crate) struct Settings {
     /// Whether it makes the paths of its hosts regular expressions. That counts even if it is refused.
     pub(crate) uses_regex: bool,
+    /// Whether it asks for that by `use-regex`, and not only by `rewrite-target`.
+    pub(crate) has_use_regex: bool,
     /// Its refused annotation that protects all paths of its hosts, also those of other Ingresses.
     pub(crate) guards_hosts: Option<String>,
     /// The keys that all its rules get.

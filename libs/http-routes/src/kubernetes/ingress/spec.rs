@@ -126,10 +126,9 @@ impl IngressSpec {
             }
             paths.extend(default_path(host));
             if rule.http.paths.is_empty() && self.default_backend.is_none() && host != ANY_HOST {
-                let (host, path) = (host.to_owned(), "/".to_owned());
                 paths.push(IngressPath {
-                    host,
-                    path,
+                    host: host.to_owned(),
+                    path: "/".to_owned(),
                     kind: PathKind::Host,
                     service: String::new(),
                     port: PortRef::Missing,

@@ -20,6 +20,16 @@ pub const GENERAL_DIFFERENCES: &[&str] = &[
     "a client's own X-Forwarded- headers, Forwarded and X-Original-URL do not reach the backend",
     "a wildcard host covers any number of labels, not only one",
     "/healthz gets 404 under a host name that no Ingress has, so let balancers probe by address",
+    "a rewrite neither decodes the path nor merges its slashes",
+    "source ranges and logins come before a redirect",
+    "a trusted balancer's X-Forwarded-Host does not replace the Host",
+    "headers with underscores, headers beyond 8 KiB and TRACE requests reach the backend",
+    "the backend's Server and X-Accel- headers reach the client, and X-Accel-Redirect is not followed",
+    "a request that times out is not sent to another pod",
+    "an affinity cookie has SameSite=Lax and Path=/ by default, and a canary's header wins over it",
+    "with enable-cors, only requests with an Origin get the headers, and the backend cannot allow further origins",
+    "with enable-cors, the proxy answers all preflights and no other OPTIONS",
+    "the burst of a rate limit is one request less",
 ];
 
 /// The verdict on one Ingress.

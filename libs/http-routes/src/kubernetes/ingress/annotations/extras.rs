@@ -139,6 +139,10 @@ fn upstream_host(reader: &mut Reader<'_>, settings: &mut Settings) {
 /// The rule itself sets the prefix as plain text, and this replaces it.
 fn variables_in_prefix(reader: &mut Reader<'_>, settings: &mut Settings) {
     const NAME: &str = "x-forwarded-prefix";
+    if settings.rewrite_target.is_none() {
+        reader.differs(NAME, "is sent, whereas ingress-nginx sends it only with rewrite-target");
+    }
+
     let Some(written) = reader.text(NAME).filter(|written| written.contains('$')) else { return };
     if let Some(template) = braced_groups(written).filter(|_| written.matches('$').count() <= MAX_VARIABLES) {
         settings.extras.forwarded_prefix = Some(template);

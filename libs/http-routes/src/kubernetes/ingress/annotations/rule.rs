@@ -9,8 +9,8 @@ use serde::de::DeserializeOwned;
 
 use super::reader::{Reader, items};
 use crate::cors::Cors;
-use crate::kubernetes::fields::{parse, parse_list, parse_optional};
-use crate::kubernetes::ingress::Refusal;
+use crate::kubernetes::fields::{parse, parse_list};
+use crate::kubernetes::ingress::{Refusal, replacement};
 use crate::limit::{By, RateLimit};
 use crate::nginx::FORWARDED_PREFIX;
 use crate::rewrite::{HeaderChanges, Redirect, Template};
@@ -77,11 +77,24 @@ fn size(text: &str) -> Option<(u64, Unit)> {
     Some((number.parse().ok()?, Unit { bytes: 1 << (10 * power), is_of_nginx: matches!(unit, "" | "k" | "m" | "g") }))
 }
 
+/// ingress-nginx takes only a number, and ignores the rest. People also write `600s` or `1h`.
 fn timeout(reader: &mut Reader<'_>, name: &str) -> Option<Span> {
-    reader.parsed(name, "a number of seconds", |value| {
-        let seconds: NonZeroU32 = value.trim_end_matches('s').parse().ok()?;
-        Some(Span::from_secs(seconds.get().min(MAX_SECONDS)))
-    })
+    let is_own = reader.overrides(name);
+    let (seconds, has_unit) = reader.parsed_or_ignored(name, "a number of seconds above 0", |value| {
+        let (number, unit) = value.split_at(value.find(|c: char| !c.is_ascii_digit()).unwrap_or(value.len()));
+        let factor = match unit {
+            "" | "s" => 1,
+            "m" if is_own => 60,
+            "h" if is_own => 3600,
+            _ => return None,
+        };
+        Some((number.parse::<NonZeroU32>().ok()?.get().saturating_mul(factor), !unit.is_empty()))
+    })?;
+
+    if has_unit && is_own && seconds != READ_TIMEOUT_SECONDS {
+        reader.differs(name, "has a unit, so ingress-nginx ignores it, and this timeout applies only here");
+    }
+    Some(Span::from_secs(seconds.min(MAX_SECONDS)))
 }
 
 /// The setting has two names, and the Ingress's own beats the class's under either.
@@ -162,52 +175,46 @@ fn cors_list<T: DeserializeOwned>(reader: &mut Reader<'_>, name: &str, default: 
     reader.accept(parse_list(name, &items)).unwrap_or_default()
 }
 
-struct RedirectTarget {
-    url: Uri,
-    /// The URL's query and fragment.
-    suffix: String,
-    /// Whether the request's own path follows the URL.
-    keeps_path: bool,
-    status: u16,
-}
-
 fn redirect(reader: &mut Reader<'_>) -> Option<Redirect> {
-    let temporary = redirect_target(reader, "temporal-redirect", 302);
-    let permanent = redirect_target(reader, "permanent-redirect", 301);
-    let RedirectTarget { url, suffix, keeps_path, status } = temporary.or(permanent)?;
-
-    Some(Redirect {
-        host: reader.accept(parse_optional("redirect.host", url.host().map(str::to_ascii_lowercase).as_deref()))?,
-        path: if keeps_path {
-            None
-        } else {
-            Some(Template(reader.accept(parse::<Template>("redirect.path", url.path()))?.0 + &suffix))
-        },
-        scheme: reader.accept(parse_optional("redirect.scheme", url.scheme_str()))?,
-        port: url.port_u16(),
-        prefix: None,
-        status: Some(status),
-    })
+    let temporary = redirect_of(reader, "temporal-redirect", 302);
+    let permanent = redirect_of(reader, "permanent-redirect", 301);
+    temporary.or(permanent)
 }
 
-fn redirect_target(reader: &mut Reader<'_>, name: &str, default_status: u16) -> Option<RedirectTarget> {
+fn redirect_of(reader: &mut Reader<'_>, name: &str, default_status: u16) -> Option<Redirect> {
+    const EXPECTED: &str = "a URL in which only $scheme, $host, $1 to $9 and a final $request_uri are variables";
     let status = match reader.number(&format!("{name}-code")) {
         Some(status @ 300..=308) => status as u16,
         _ => default_status,
     };
 
-    reader.parsed(name, "a URL in which only a final $request_uri is a variable", |value| {
-        let start = value.strip_suffix("$request_uri");
-        let keeps_path = start.is_some();
-        let text = start.unwrap_or(value);
-        let url: Uri = text.parse().ok()?;
-        let suffix = text.find(['?', '#']).map_or("", |at| &text[at..]).to_owned();
+    let with_variables = |url| replacement::is_url(url).then(|| replacement::redirect(url))?;
+    let redirect = reader.parsed(name, EXPECTED, |url| literal_redirect(url).or_else(|| with_variables(url)))?;
+    Some(Redirect { status: Some(status), ..redirect })
+}
 
-        let is_absolute = url.scheme().is_some() && url.host().is_some();
-        let is_literal = !url.to_string().contains('$');
-        // A rule can replace the matched prefix, but cannot put anything before it.
-        let prepends = keeps_path && (url.path() != "/" || url.query().is_some());
-        (is_absolute && is_literal && !prepends).then_some(RedirectTarget { url, suffix, keeps_path, status })
+/// The redirect to a URL in which only a final `$request_uri` is a variable.
+fn literal_redirect(value: &str) -> Option<Redirect> {
+    let start = value.strip_suffix("$request_uri");
+    let text = start.unwrap_or(value);
+    let url: Uri = text.parse().ok()?;
+    // A rule can replace the matched prefix, but cannot put anything before it.
+    let prepends = start.is_some() && (url.path() != "/" || url.query().is_some());
+    if prepends || url.to_string().contains('$') {
+        return None;
+    }
+
+    let query_and_fragment = text.find(['?', '#']).map_or("", |at| &text[at..]);
+    let path = match start {
+        Some(_) => None,
+        None => Some(Template(parse::<Template>("path", url.path()).ok()?.0 + query_and_fragment)),
+    };
+    Some(Redirect {
+        host: Some(parse("host", &url.host()?.to_ascii_lowercase()).ok()?),
+        scheme: Some(parse("scheme", url.scheme_str()?).ok()?),
+        port: url.port_u16(),
+        path,
+        ..Redirect::default()
     })
 }
 

@@ -104,6 +104,7 @@ fn consequence(name: &str) -> Option<&'static str> {
         }
         "relative-redirects" => "has no effect, so redirects name the scheme and the host",
         "service-upstream" => "has no effect, so requests go straight to the pods and not through the ClusterIP",
+        "session-cookie-conditional-samesite-none" => "has no effect, so old browsers get SameSite=None too",
         "ssl-ciphers" => "has no effect, so clients are offered TLS 1.2 and 1.3 with modern ciphers",
         "upstream-hash-by-subset" => "has no effect, so each key leads to one pod and not to a group",
         "use-port-in-redirects" => "has no effect, so redirects to HTTPS lead to port 443",
