@@ -34,6 +34,7 @@ mod plugin;
 mod plumbing;
 mod policy;
 mod proxy;
+mod recording;
 mod removal;
 mod report;
 mod retry;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::identities::{MAX_LABELS, MAX_LABELS_BYTES};
-use overlay_wire::policy::is_label;
+use overlay_wire::policy::{Selector, is_label, project};
 
 use crate::service_words::{DOUBT_KEY, GUARD_WORDS, split};
 
@@ -12,6 +12,9 @@ use crate::service_words::{DOUBT_KEY, GUARD_WORDS, split};
 pub(crate) const OPTION: &str = "overlay.label.";
 /// Labels with these prefixes belong to an engine or to us, and are not available to rules.
 const RESERVED: [&str; 4] = ["com.docker.", "io.docker.", "org.dockerproject.", "overlay."];
+/// The prefix of the labels that compose sets, and those with the project and the service.
+const COMPOSE: &str = "com.docker.compose.";
+const PROJECT_KEYS: [&str; 2] = ["com.docker.compose.project", "com.docker.compose.service"];
 
 /// Removes the labels inherited from the image. Otherwise the image's author, rather than the person who runs it, could
 /// decide how the policy treats its containers.
@@ -19,6 +22,10 @@ pub(crate) fn leave_out_image(labels: &mut BTreeMap<String, String>, image: &BTr
     let (inherited, own): (BTreeMap<_, _>, _) =
         std::mem::take(labels).into_iter().partition(|(key, value)| image.get(key) == Some(value));
     *labels = own;
+    // An image that compose has built repeats the project and the service, whoever runs it.
+    if labels.keys().any(|key| key.starts_with(COMPOSE) && !PROJECT_KEYS.contains(&key.as_str())) {
+        labels.extend(PROJECT_KEYS.iter().filter_map(|key| Some(((*key).to_owned(), inherited.get(*key)?.clone()))));
+    }
 
     // The person may have written the same, and an image must not cancel a guard.
     if let Some(key) = inherited.keys().find(|key| split(key).is_some_and(|(_, word)| GUARD_WORDS.contains(&word))) {
@@ -30,6 +37,13 @@ pub(crate) fn leave_out_image(labels: &mut BTreeMap<String, String>, image: &BTr
 /// Whether a label can mean something to the overlay: to a rule, or as a service.
 pub(crate) fn counts(key: &str) -> bool {
     key.starts_with(crate::service_words::PREFIX) || !is_reserved(key)
+}
+
+/// The labels by which rules name a container's compose project and service.
+pub(crate) fn of_project(container: &BTreeMap<String, String>) -> Labels {
+    let [Some(name), Some(service)] = PROJECT_KEYS.map(|key| container.get(key)) else { return Labels::new() };
+    let selectors = [None, Some(service.as_str())].into_iter().filter_map(|service| project::selector(name, service));
+    selectors.filter_map(|it| if let Selector::Label { key, value } = it { Some((key, value)) } else { None }).collect()
 }
 
 /// The keys of the labels that the rule language cannot express, as text for a log; `None` if there are none.
@@ -44,13 +58,14 @@ fn is_reserved(key: &str) -> bool {
     RESERVED.iter().any(|reserved| key.starts_with(reserved))
 }
 
-/// Returns the labels that rules can match: those from the driver's options, and the container's own that a rule can name.
+/// Returns the labels that rules can match: those from the driver's options, the container's own that a rule can name, and its project.
 /// For each of these that does not fit, it returns the reason.
 pub(crate) fn for_rules(options: &Labels, container: &BTreeMap<String, String>) -> (Labels, Vec<String>) {
     let (mut labels, mut left_out) = (options.clone(), Vec::new());
     let mut used: usize = labels.iter().map(|(key, value)| 2 + key.len() + value.len()).sum();
-    for (key, value) in container {
-        if labels.contains_key(key) || is_reserved(key) {
+    let of_project = of_project(container);
+    for (key, value) in container.iter().filter(|(key, _)| !is_reserved(key)).chain(&of_project) {
+        if labels.contains_key(key) {
             continue;
         }
         let needed = 2 + key.len() + value.len();
@@ -74,6 +89,20 @@ mod tests {
 
     fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+    }
+
+    #[test]
+    fn project_counts_if_compose_has_made_the_container_and_not_if_only_its_image_says_so() {
+        let built = map(&[(PROJECT_KEYS[0], "shop"), (PROJECT_KEYS[1], "web"), ("com.docker.compose.version", "2")]);
+        let seen = |more: &[(&str, &str)]| {
+            let mut labels = BTreeMap::from_iter(built.clone().into_iter().chain(map(more)));
+            leave_out_image(&mut labels, &built);
+            for_rules(&Labels::new(), &labels).0
+        };
+
+        let expected = map(&[("overlay.project", "shop"), ("overlay.project.shop", "web")]);
+        assert_eq!(seen(&[("com.docker.compose.container-number", "1")]), expected);
+        assert_eq!(seen(&[("overlay.project", "bank")]), Labels::new());
     }
 
     #[test]

@@ -51,6 +51,21 @@ impl<'a> RelayedLink<'a> {
     }
 }
 
+/// Makes the datagram that tells the server of a response which a container has got elsewhere. The links follow the response.
+#[must_use]
+pub fn report(response: &[u8], links: &[u8]) -> Vec<u8> {
+    let length = u16::try_from(links.len()).unwrap_or(u16::MAX);
+    [response, links, &length.to_be_bytes(), &OPTION_CODE.to_be_bytes()].concat()
+}
+
+/// Reads such a datagram: the response, and the address of the container's best link.
+#[must_use]
+pub fn parse_report(datagram: &[u8]) -> Option<(&[u8], IpAddr)> {
+    let (rest, length) = datagram.strip_suffix(&OPTION_CODE.to_be_bytes())?.split_last_chunk()?;
+    let (response, links) = rest.split_at(rest.len().checked_sub(u16::from_be_bytes(*length).into())?);
+    Some((response, RelayedLink::parse_all(links).ok()?.first()?.address))
+}
+
 /// A standard query with one question, and at most an OPT record behind it.
 #[derive(Clone, Copy, Debug)]
 pub struct PlainQuery<'a> {
@@ -89,13 +104,19 @@ impl<'a> PlainQuery<'a> {
     #[must_use]
     pub fn relayed(&self, links: &[u8]) -> Vec<u8> {
         let length = u16::try_from(links.len()).unwrap_or(u16::MAX);
+        self.with_options(&[&OPTION_CODE.to_be_bytes(), &length.to_be_bytes(), links].concat())
+    }
+
+    /// Returns the query with these EDNS options in place of the client's own.
+    #[must_use]
+    pub fn with_options(&self, options: &[u8]) -> Vec<u8> {
         let mut message = self.head.to_vec();
         message[HEADER_BYTES - 1] = 1;
         message.extend(OPT);
-        for word in [self.edns_bytes.unwrap_or(PLAIN_BYTES), 0, 0, length.saturating_add(4), OPTION_CODE, length] {
+        for word in [self.edns_bytes.unwrap_or(PLAIN_BYTES), 0, 0, u16::try_from(options.len()).unwrap_or(u16::MAX)] {
             message.extend(word.to_be_bytes());
         }
-        message.extend(links);
+        message.extend(options);
         message
     }
 

@@ -50,6 +50,29 @@ pub(crate) enum Policy {
         /// A file of rules; `-` for standard input.
         file: Option<PathBuf>,
     },
+    /// Record the flows of all hosts, for `suggest` and `try`. Without a time, show the recordings.
+    Record {
+        /// How long to record, as in 30m or 24h; at most 7d. A recording that has ended is replaced.
+        #[arg(value_parser = lifetime, group = "action")]
+        time: Option<Duration>,
+        /// End the recording now, and keep it.
+        #[arg(long, group = "action")]
+        stop: bool,
+        /// End the recording, and remove it from all hosts.
+        #[arg(long, group = "action")]
+        delete: bool,
+    },
+    /// Print a policy that allows the recorded flows, and nothing else.
+    Suggest {
+        /// Only for this compose project; the policy stays as it is for all other containers.
+        #[arg(long, value_name = "NAME")]
+        project: Option<String>,
+    },
+    /// List the recorded flows that a file would have refused or newly allowed. Exits with 20 if it refuses one that worked.
+    Try {
+        /// A file of rules; `-` for standard input.
+        file: PathBuf,
+    },
     /// Say what would happen to a packet and which rule decides.
     Test {
         /// The source: a container, pod, service, host, device or address.

@@ -12,7 +12,7 @@ use overlay_wire::membership::MAX_POLICY_BYTES;
 use overlay_wire::membership::document::MAX_RULES_BYTES;
 use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySet, RequestCheck};
 
-use super::{Context, cluster_policy, flow, names};
+use super::{Context, cluster_policy, flow, names, recording};
 use crate::args::Policy;
 use crate::output::{Failure, Outcome, Output};
 
@@ -40,6 +40,9 @@ pub(super) fn run(context: &mut Context<'_>, verb: Policy) -> Outcome {
             let policy = file.as_deref().map(read).transpose()?.map(|file| file.policy);
             cluster_policy::diff(context, policy)
         }
+        Policy::Record { time, stop, delete } => recording::record(context, time, stop, delete),
+        Policy::Suggest { project } => recording::suggest(context, project.as_deref()),
+        Policy::Try { file } => recording::try_policy(context, &read(&file)?.policy),
         Policy::Test { from, to, protocol, source_port, local: _ } => {
             let sources = names::candidates(context, &from)?;
             let destinations = names::candidates(context, &to)?;

@@ -406,6 +406,7 @@ pub(crate) fn answer(request: &Request) -> Answer {
         Request::Definition(DefinitionRequest::Lost) => Response::LostVersions(lost_versions()),
         Request::Edge(_) => Response::Edge(edge()),
         Request::Dns(DnsRequest::Status) => Response::Dns(DnsStatus {
+            has_domain_rules: false,
             cluster_domain: None,
             enabled: true,
             domain: "overlay.internal".into(),

@@ -122,6 +122,7 @@ impl Driver {
                 revision: snapshot.tables.revision,
                 has_request_rules: snapshot.tables.policy.has_request_rules(),
             };
+            path.shared.learned.set_rules(&snapshot.tables.policy);
             path.apply(snapshot);
             parts.mesh.filter.send_if_modified(|known| std::mem::replace(known, filter) != filter);
             if !has_same_rules {

@@ -2,8 +2,10 @@
 //!
 //! Workers only fill their tables of sightings. Names and the words of rules are added here, on a blocking thread.
 
+mod describe;
 mod log;
 mod naming;
+mod recorder;
 
 use std::sync::Arc;
 
@@ -12,13 +14,15 @@ use overlay_control::api::{FlowLine, FlowVerdict, WatchCursor, WatchFilter};
 use overlay_dataplane::policy::gates::{FlowAge, Gates};
 use overlay_dataplane::policy::{DecidedBy, Grounds, Ruled, Sighting, SightingBatch};
 use overlay_dataplane::{Tables, Tuple, trace};
-use overlay_wire::packet::protocol::ICMPV6;
+use overlay_plumbing::ports::table::NAMES_PORT;
+use overlay_wire::packet::protocol::{ICMPV6, UDP};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use self::log::{Log, Record, Seen};
 use self::naming::Naming;
-use crate::discovery::names::NameState;
+pub(crate) use self::recorder::{RECORDING_FILE, Recorder};
+use crate::discovery::names::{NameState, NotedLookup};
 use crate::process::clock::unix_ms;
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
@@ -72,7 +76,7 @@ impl FlowWatch {
             verdict,
             why,
             count: count.into(),
-            names: [tuple.src, tuple.dst].map(|address| naming.name(address)),
+            names: [naming.name(tuple.src), naming.name(tuple.dst).or_else(|| Naming::domain(tables, tuple))],
             service: naming.service(tuple),
         };
         log.count_missed(lost, now_ms);
@@ -92,6 +96,18 @@ impl FlowWatch {
             for drop in batch.drops.iter().filter(|it| !is_announcement(&it.tuple)) {
                 log.insert(seen(&drop.tuple, FlowVerdict::Dropped, drop.fate.name().to_owned(), drop.count), now_ms);
             }
+        }
+    }
+
+    /// Remembers the queries that the policy has refused, as flows to this host's DNS server.
+    pub(crate) fn record_refusals(&self, lookups: &[NotedLookup], tables: &Tables) {
+        let (naming, now_ms, mut log) = (self.naming(), unix_ms(), self.log.lock());
+        for NotedLookup { client, name, refused_by } in lookups {
+            let (Some(by), Some(dst)) = (refused_by, tables.host_address(*client)) else { continue };
+            let tuple = Tuple { src: *client, dst, protocol: UDP, src_port: 0, dst_port: NAMES_PORT };
+            let names = [naming.name(*client), Some((None, format!("domain:{name}")))];
+            let why = format!("DNS gives no answer for {name}; {by}");
+            log.insert(Seen { tuple, verdict: FlowVerdict::Denied, why, count: 1, names, service: None }, now_ms);
         }
     }
 

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_control::api::{EndKind, WatchedEnd};
-use overlay_dataplane::Tuple;
 use overlay_dataplane::service::ServiceTable;
+use overlay_dataplane::{Tables, Tuple};
 use overlay_forwarder::shared::Shared;
 use overlay_routing::identities::Identities;
 use overlay_services::Zone;
 use overlay_wire::kubernetes::pod_of;
 use overlay_wire::packet::protocol::has_ports;
+use overlay_wire::policy::domain;
 
 /// The names that this host knows at one moment.
 pub(super) struct Naming<'a> {
@@ -33,6 +34,12 @@ impl Naming<'_> {
             .or_else(|| Some((EndKind::Container, self.zone.container_at(address)?.to_owned())))
             .or_else(|| Some((EndKind::Host, self.zone.host_at(address)?.to_owned())))
             .map(|(kind, name)| (Some(kind), name))
+    }
+
+    /// The name that the source has last looked up for the destination. It has no kind either.
+    pub(super) fn domain(tables: &Tables, tuple: &Tuple) -> Option<(Option<EndKind>, String)> {
+        let name = tables.policy.asked_names(tuple.src, tuple.dst).into_iter().find(|name| domain::is_name(name))?;
+        Some((None, format!("domain:{name}")))
     }
 
     /// The service that a client of this host has called, with its port. A packet that no instance got still has its address.

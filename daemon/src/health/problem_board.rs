@@ -25,6 +25,8 @@ pub(crate) enum Reporter {
     /// The DNS server.
     Names,
     Http,
+    /// The recording of flows.
+    Recording,
     /// Saving the flow table.
     Flows,
     /// Saving the issuer's state.

@@ -1,4 +1,4 @@
-//! Passes the workers' sightings to `flow watch` and to a node's history, writes its audit log, and asks for the pods that it lacks.
+//! Passes the workers' sightings to `flow watch`, a recording and a node's history, writes its audit log, and asks for the pods that it lacks.
 //!
 //! The work is done on a blocking thread, because the director shares its thread with every task.
 
@@ -14,7 +14,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::changes::director_handle::{Change, DirectorHandle};
-use crate::flow_watch::FlowWatch;
+use crate::discovery::names::Lookups;
+use crate::flow_watch::{FlowWatch, Recorder};
 use crate::health::events::EventLog;
 use crate::state::packet_path::PacketPath;
 
@@ -53,6 +54,8 @@ pub(crate) struct HistoryKeeper {
     pub(crate) events: EventLog,
     pub(crate) flow_watch: Arc<FlowWatch>,
     pub(crate) history: Arc<FlowHistory>,
+    pub(crate) lookups: Arc<Lookups>,
+    pub(crate) recorder: Arc<Recorder>,
     pub(crate) packet_path: Arc<PacketPath>,
 }
 
@@ -76,6 +79,8 @@ impl HistoryKeeper {
             has_sightings = tokio::select! {
                 _ = stop.changed() => return,
                 () = self.packet_path.shared.sightings.arrival() => true,
+                // The pause keeps a flood of refused queries from taking a thread.
+                () = async { self.lookups.arrival.notified().await; sleep(SIGHTING_DELAY).await } => true,
                 () = sleep(TICK) => false,
             };
         }
@@ -106,7 +111,10 @@ impl HistoryKeeper {
         let PacketPath { shared, conntrack, .. } = &*self.packet_path;
         let mut observer = self.history.observer.lock();
         let ((batches, lost), snapshot, now) = (shared.sightings.take(), shared.snapshot.load_full(), Instant::now());
+        let lookups = self.lookups.take();
         self.flow_watch.record(&batches, lost, &snapshot.tables);
+        self.flow_watch.record_refusals(&lookups, &snapshot.tables);
+        self.recorder.handle_sightings(&batches, lost, &lookups);
         let Some(gates) = snapshot.tables.policy.gates() else {
             *observer = None;
             return false;

@@ -1,7 +1,8 @@
 //! Domain names learned from pods' DNS answers: the trusted servers, the table's clock, and `domain-names.json` in the state directory.
 //!
 //! The file is a cache. Without it, a restart would end the connections that a policy allows by a domain name. Its times are those
-//! of the boot's clock, so a file of another boot is not used; the pods of that boot are gone anyway.
+//! of the boot's clock, so a file of another boot is not used; the pods of that boot are gone anyway. It says where
+//! containers have been, so it exists only while the policy depends on it.
 
 use std::collections::BTreeSet;
 use std::io::{BufWriter, Write as _};
@@ -56,10 +57,10 @@ pub(crate) fn trusted_dns(tables: &Tables) -> TrustedDns {
     dns
 }
 
-/// The pods that have leases here, whether or not their labels are known. A lease's number is never given twice.
+/// The containers that have leases here, whether or not their labels are known. A lease's number is never given twice.
 pub(crate) fn local_pods(leases: &OwnLabels) -> BTreeSet<LocalPod> {
-    let pods = leases.pods.iter();
-    pods.map(|(number, (_, addresses))| LocalPod { id: number.to_string(), addresses: addresses.clone() }).collect()
+    let all = leases.leases.iter();
+    all.map(|(number, addresses)| LocalPod { id: number.to_string(), addresses: addresses.clone() }).collect()
 }
 
 /// The task that advances the table's time, sweeps it and saves it.
@@ -107,7 +108,11 @@ impl LearnedTask {
         let (mut pause, mut has_failed) = (TICK, false);
         while tokio::time::timeout(pause, stop.changed()).await.is_err() {
             let (figures, start) = (table.figures(), Instant::now());
-            if figures != saved || figures.entries > 0 && start >= saved_at + RENEW_EVERY {
+            if !self.packet_path.shared.snapshot.load().tables.policy.depends_on_answers() {
+                if std::mem::take(&mut saved) != LearnedFigures::default() {
+                    self.file.remove();
+                }
+            } else if figures != saved || figures.entries > 0 && start >= saved_at + RENEW_EVERY {
                 match self.file.save_in_background(table).await {
                     Ok(()) => (saved, saved_at, has_failed) = (figures, start, false),
                     Err(error) if !std::mem::replace(&mut has_failed, true) => warn_unsaved(&self.events, &error),
@@ -191,8 +196,10 @@ impl LearnedFile {
     }
 
     /// Saves the table once the workers have ended. A host that has learned nothing gets no file.
-    pub(crate) async fn finish(&self, table: &Arc<LearnedTable>, events: &EventLog) {
+    pub(crate) async fn finish(&self, packet_path: &PacketPath, events: &EventLog) {
+        let table = &packet_path.shared.learned;
         if table.figures() != LearnedFigures::default()
+            && packet_path.shared.snapshot.load().tables.policy.depends_on_answers()
             && let Err(error) = self.save_in_background(table).await
         {
             warn_unsaved(events, &error);

@@ -39,7 +39,11 @@ pub(crate) fn blanket_rule(rules: &[Rule], pool: &[Prefix]) -> Option<Problem> {
         Selector::Any => true,
         Selector::Prefix(prefix) => pool.iter().any(|pool| prefix.covers(pool)),
         Selector::Network(name) => name == DEFAULT_NETWORK,
-        Selector::Label { .. } | Selector::Host(_) | Selector::Service(_) | Selector::Device(_) => false,
+        Selector::Label { .. }
+        | Selector::Host(_)
+        | Selector::Service(_)
+        | Selector::Device(_)
+        | Selector::Domain(_) => false,
     };
     let has_all_ports =
         |rule: &Rule| rule.ports.is_empty() && (rule.protocol == Protocol::Any || rule.protocol.has_ports());

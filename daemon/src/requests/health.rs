@@ -5,6 +5,7 @@ pub(super) mod fallbacks;
 pub(super) mod firewalls;
 pub(super) mod metrics;
 pub(super) mod next_start;
+mod other_links;
 pub(super) mod proxy_metrics;
 mod slow_disk;
 pub(super) mod status;

@@ -167,6 +167,10 @@ impl Backend for Api {
                 let own = self.settings.config.load().node.name.clone();
                 traffic::watch::round(&self.member_queries, &own, *request).await.map(Response::Watched)
             }
+            Request::Recording(request) => {
+                let own = self.settings.config.load().node.name.clone();
+                Ok(Response::Recordings(traffic::recordings::ask(&self.member_queries, &own, request).await))
+            }
             Request::FlowKill { selector } => self.flows.flow_kill(&selector),
             Request::EndpointPrepare(request) => self.endpoint_requests.endpoint_prepare(request, None).await,
             Request::EndpointCommit { lease } => self.endpoint_requests.endpoint_commit(lease).await,

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use overlay_config::OriginLayer;
 use overlay_control::api::{PolicyTest, PolicyView, Response, RuleMatch, TestVerdict, Verdict};
 use overlay_dataplane::{CompiledPolicy, DecidedBy, Outcome, Tuple, explain};
+use overlay_definitions::older;
 use overlay_director::rules::{Known, Names};
 use overlay_forwarder::underlay::route::route_to;
 use overlay_wire::policy::PolicySet;
@@ -82,8 +83,15 @@ impl PolicyRequests {
         let names = Names::new(&config, known).with_devices(Arc::clone(&view.devices));
         let compiled = CompiledPolicy::compile(policy, &NamesAfter { names, changes, view: &view, services });
         let doubts = policy.doubts();
+        let without_dns = (compiled.has_domain_rules() && !config.dns.enabled)
+            .then(|| "rules with a domain match nothing here, because `dns.enabled` is false".to_owned());
         let warnings = compiled.warnings().iter().map(ToString::to_string);
-        warnings.chain(doubts.iter().map(ToString::to_string)).chain(older_hosts(policy, &view.members)).collect()
+        warnings
+            .chain(doubts.iter().map(ToString::to_string))
+            .chain(older_hosts(policy, &view.members))
+            .chain(older::unenforceable(policy, &view.members))
+            .chain(without_dns)
+            .collect()
     }
 
     pub(super) async fn policy_test(&self, test: &PolicyTest) -> Response {

@@ -13,7 +13,7 @@ use crate::devices::{Contacts, DeviceKeeper, Reservations};
 use crate::discovery::names::NameState;
 use crate::discovery::services::ServiceState;
 use crate::edge::EdgeState;
-use crate::flow_watch::FlowWatch;
+use crate::flow_watch::{FlowWatch, Recorder};
 use crate::health::events::EventLog;
 use crate::health::metrics::HttpFigures;
 use crate::health::problem_board::ProblemBoard;
@@ -153,8 +153,12 @@ impl Api {
         let captures = handler! { CaptureRequests: containers, director, gossip_view, packet_path, plumbing };
         let flows = handler! { FlowRequests: containers, director, gossip_view, packet_path };
         let flow_watch = Arc::new(FlowWatch::new(gossip_view.clone(), name_state.clone(), packet_path.clone()));
+        let recorder = handler! { Recorder:
+            flow_watch, plumbing, problem_board, service_state, settings, sites;
+            directory: Arc::clone(member_state.store.directory()), state: Default::default(), changed: Default::default()
+        };
         let member_queries = handler! { MemberQueries:
-            coordinator, director, flow_watch, gossip_view, member_state, service_state;
+            coordinator, director, flow_watch, gossip_view, member_state, recorder, service_state;
             pace: Default::default(), outputs: Default::default(), counters: Default::default()
         };
         let rates = handler! { LimitRequests: containers, director, limits, packet_path, plumbing };
@@ -175,7 +179,8 @@ impl Api {
         let cluster_requests = handler! { ClusterPolicyRequests:
             writer, gossip_view, host_facts, member_state, peer_table, policy_state, settings, policy_requests
         };
-        let name_requests = handler! { DnsRequests: host_facts, name_state, plumbing, problem_board, settings };
+        let name_requests =
+            handler! { DnsRequests: host_facts, name_state, packet_path, plumbing, problem_board, settings };
         let named_hosts = handler! { NamedHosts: edge, policy_state, settings, sites };
         let member_requests = handler! { MembershipRequests:
             director, gossip_view, host_facts, member_state, named_hosts, peer_table, settings, member_queries, writer
@@ -285,6 +290,8 @@ impl Api {
                     events: events.clone(),
                     flow_watch,
                     history: flow_history.clone(),
+                    lookups: name_state.lookups.clone(),
+                    recorder,
                     packet_path: packet_path.clone(),
                 },
             },

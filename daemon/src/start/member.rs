@@ -159,7 +159,7 @@ async fn stop(process: &Process, running: Running, plumbing_thread: JoinHandle<(
     parts.packet_path.workers.stop(leaves);
     threads.finish(&parts.packet_path).await;
     if had_writers {
-        learned_file(&parts).finish(&parts.packet_path.shared.learned, &parts.events).await;
+        learned_file(&parts).finish(&parts.packet_path, &parts.events).await;
     }
     if has_left {
         parts.definitions.erase().await;
@@ -168,6 +168,7 @@ async fn stop(process: &Process, running: Running, plumbing_thread: JoinHandle<(
         parts.sites.erase();
         parts.policy_state.names.erase();
         parts.mesh.erase();
+        let _ = parts.member_state.store.directory().remove(crate::flow_watch::RECORDING_FILE);
         for wanted in [PROXY_WANTED_FILE, MESH_WANTED_FILE] {
             let _ = std::fs::remove_file(parts.settings.config.load().paths.socket.with_file_name(wanted));
         }

@@ -150,6 +150,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
             zone: Arc::new(ArcSwap::from_pointee(zone)),
             counters: Arc::default(),
             upstreams: Arc::new(upstreams),
+            lookups: Arc::default(),
             served_at: Default::default(),
         }),
         director: Arc::new(DirectorHandle { changes, underlay_changed: Arc::default() }),

@@ -188,6 +188,7 @@ impl Running {
             tokio::spawn(Arc::clone(&backend.device_requests.device_keeper).run(stopped.clone())),
             tokio::spawn(kubernetes.run(stopped.clone())),
             tokio::spawn(learned.run(stopped.clone())),
+            tokio::spawn(Arc::clone(&backend.member_queries.recorder).run(stopped.clone())),
             tokio::spawn(backend.kubernetes.history.clone().run(stopped.clone())),
             tokio::spawn(Arc::clone(&backend.coordinator_task).run(stopped.clone())),
         ];
@@ -330,6 +331,7 @@ fn serve_names(
         zone: Arc::clone(&parts.name_state.zone),
         counters: Arc::clone(&parts.name_state.counters),
         upstreams: Arc::clone(&parts.name_state.upstreams),
+        lookups: Arc::clone(&parts.name_state.lookups),
         addresses: parts.host_facts.addresses.clone(),
         internal_clients: InternalClients {
             gossip_view: parts.gossip_view.clone(),

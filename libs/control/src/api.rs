@@ -25,6 +25,7 @@ mod network;
 mod networks;
 mod policy;
 mod proxy;
+mod recording;
 mod request;
 mod request_log;
 mod request_table;
@@ -98,6 +99,7 @@ pub use proxy::{
     ProxyPeer, ProxyReport, ProxyRequest, ProxyRun, ProxyState, ProxyTables, RequestLine, STREAM_NAME, SiteFigure,
     SiteText, UpstreamFailure, WAIT_BOUNDS_MS, pool_key,
 };
+pub use recording::{RecordingAction, RecordingAnswer, RecordingRequest};
 pub use request::{Answer, ConfigText, EncapsulationSetting, Request, Response};
 pub use request_log::RequestLog;
 pub use request_table::Row;

@@ -309,6 +309,9 @@ problem_codes! {
     ProxyOverloaded "PROXY_OVERLOADED" Host Flows
         "Yes, but the proxy's idle connections and largest users give way."
         "Raise the named limit, or keep the named clients out.";
+    RecordingIncomplete "RECORDING_INCOMPLETE" Host Flows
+        "Yes, but a policy that is suggested from the recording may lack rules."
+        "Record a shorter time, or mend the named cause. `overlayctl policy record --delete` removes the recording.";
     RecordsFull "RECORDS_FULL" Host MayStop
         "Not to the containers or instances that other hosts do not learn of."
         "Stay within [the limits](limits.md#what-one-host-publishes).";
@@ -385,6 +388,9 @@ problem_codes! {
     UdpJoined "UDP_JOINED" Host Flows
         "Yes, except for bursts of UDP in GRE or IPIP."
         "Run the command shown.";
+    UnfilteredLink "UNFILTERED_LINK" Host Flows
+        "Yes, also those that the policy forbids, because the named containers have another way out."
+        "Take them out of their other networks, such as Docker's bridge.";
     DataDown "DATA_DOWN" Peer MayStop
         "No, although gossip gets through."
         "Run `overlayctl doctor --peer NAME` on both hosts.";

@@ -98,7 +98,7 @@ fn way(tables: &Tables, tuple: &Tuple) -> (Outcome, String, Option<(End, End, La
         end_words(tables, tuple.src, source),
         tuple.dst,
         end_words(tables, tuple.dst, target)
-    );
+    ) + &trace::domain_words(tables, tuple);
     match path::find(tables, origin, tuple.src, tuple.dst) {
         Ok(path) => {
             let way = match (origin, path.exit) {

@@ -147,7 +147,7 @@ impl Tables {
         self.policy.decide_aged(tuple, ends, labels, FlowAge::New)
     }
 
-    fn ends_of(&self, tuple: &Tuple) -> ((End, End), LabelUse) {
+    pub(crate) fn ends_of(&self, tuple: &Tuple) -> ((End, End), LabelUse) {
         classes(self, (self.owner(tuple.src), tuple.src), (self.owner(tuple.dst), tuple.dst))
     }
 }

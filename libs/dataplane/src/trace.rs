@@ -8,6 +8,7 @@ use overlay_wire::{Mtu, checksum};
 use crate::end::End;
 use crate::note::{Notes, Stage};
 use crate::pending;
+use crate::policy::domains::is_public;
 use crate::policy::gates::FlowAge;
 use crate::policy::{DecidedBy, Grounds, Tuple};
 use crate::reason::DropReason;
@@ -126,7 +127,7 @@ fn path_words(tables: &Tables, tuple: &Tuple, origin: Origin, notes: &Notes, out
         end_words(tables, tuple.src, notes.source.flatten()),
         tuple.dst,
         end_words(tables, tuple.dst, notes.target.flatten().filter(|_| tables.owner(tuple.dst).is_some())),
-    );
+    ) + &domain_words(tables, tuple);
     if let Some(reason) = outcome.reason() {
         return match origin {
             Origin::Tun if tables.spoke(tuple.src).is_some() => format!("{owners}: refused from its tunnel ({reason})"),
@@ -142,6 +143,22 @@ fn path_words(tables: &Tables, tuple: &Tuple, origin: Origin, notes: &Notes, out
         _ => "stays on this host".to_owned(),
     };
     format!("{owners}: {way}")
+}
+
+/// The names that the source has asked for. If rules have domains, it also says why none of them can match.
+pub(crate) fn domain_words(tables: &Tables, tuple: &Tuple) -> String {
+    let names = tables.policy.asked_names(tuple.src, tuple.dst);
+    let matters = tables.policy.has_domain_rules() && tables.is_own_container(tuple.src);
+    match names.join(", ") {
+        _ if names.is_empty() && matters && tables.is_outside(tuple.dst) => {
+            " (the overlay's DNS has not given this address to the source)".to_owned()
+        }
+        _ if names.is_empty() => String::new(),
+        names if matters && !is_public(&tables.owners, tuple.dst) => {
+            format!(" (looked up as {names}, but no domain opens an address that is not public)")
+        }
+        names => format!(" (looked up as {names})"),
+    }
 }
 
 /// Describes the source of a decision.

@@ -26,8 +26,10 @@ pub mod upgrade;
 use std::time::Instant;
 
 use overlay_config::Config;
+use overlay_control::first_names;
 use overlay_routing::gossip::{Gossip, MemberView};
 use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_TRIALS};
+use overlay_wire::policy::{PolicySet, Rule};
 
 /// The first release with the store of definitions, with devices, and with the DNS challenge.
 pub const FIRST_WITH_STORE: &str = "0.4.0";
@@ -42,6 +44,15 @@ pub fn lacks_store(member: &MemberView) -> bool {
 #[must_use]
 pub fn is_before_0_5(member: &MemberView) -> bool {
     member.lacks(FEATURE_TRIALS)
+}
+
+/// Says why a policy cannot be enforced everywhere, if it has a domain or a project that some members do not know.
+#[must_use]
+pub fn unenforceable(policy: &PolicySet, members: &[MemberView]) -> Option<String> {
+    let place = policy.rules.iter().position(Rule::names_domain_or_project)?;
+    let names = first_names(members.iter().filter(|member| is_before_0_5(member)).map(|member| &member.name));
+    (!names.is_empty())
+        .then(|| format!("rule {} has a domain or a project, for which {names} would need release 0.5.0", place + 1))
 }
 
 /// This host at the moment at which it exchanges records with older members.

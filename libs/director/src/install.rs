@@ -72,7 +72,7 @@ impl Installer {
             u64::from(is_rebuilt || has_new_decisions || tables.egress.chosen != edge.table.chosen);
         let policy = std::mem::take(&mut tables.policy);
         let policy = if is_rebuilt { policy.with_exposed(&edge.public.exposed) } else { policy };
-        tables.policy = policy.with_gates(gates.current());
+        tables.policy = policy.with_gates(gates.current()).with_learned(gates.learned.clone(), &tables.owners);
         (tables.egress, tables.revision) = (edge.table.clone(), self.revisions.snapshot);
         turn.out.snapshot = Some(Arc::clone(&routes.snapshot));
     }

@@ -198,10 +198,13 @@ pub struct OwnLabels {
     pub awaited: BTreeSet<IpAddr>,
     /// The leases that belong to Kubernetes pods, by their numbers, with their addresses.
     pub pods: BTreeMap<u64, (PodClaim, Vec<IpAddr>)>,
+    /// The addresses of all leases, by their numbers.
+    pub leases: BTreeMap<u64, Vec<IpAddr>>,
 }
 
 impl OwnLabels {
     fn insert(&mut self, lease: &Lease) {
+        self.leases.insert(lease.id, lease.addresses.clone());
         if let Some(claim) = PodClaim::of(lease.pod_uid.as_deref(), lease.owner.as_deref(), &lease.labels) {
             self.pods.insert(lease.id, (claim, lease.addresses.clone()));
         }

@@ -26,6 +26,7 @@ mod netfilter;
 mod netlink;
 pub mod nft;
 mod other_bridges;
+pub mod other_links;
 mod plumber;
 pub mod ports;
 pub mod protected;

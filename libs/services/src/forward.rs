@@ -31,6 +31,25 @@ impl Question {
     /// Whether the name is a domain, or lies below it.
     #[must_use]
     pub fn is_within(&self, domain: &str) -> bool {
+        let mut labels = self.labels();
+        domain.rsplit('.').all(|wanted| labels.pop().is_some_and(|label| label.eq_ignore_ascii_case(wanted.as_bytes())))
+    }
+
+    /// The name without its final dot. An odd byte, such as a dot inside a label, becomes `?`.
+    #[must_use]
+    pub fn name(&self) -> String {
+        let plain =
+            |byte: &u8| if byte.is_ascii_alphanumeric() || b"-_".contains(byte) { char::from(*byte) } else { '?' };
+        Vec::from_iter(self.labels().into_iter().map(|label| String::from_iter(label.iter().map(plain)))).join(".")
+    }
+
+    /// The type of record that it asks for.
+    #[must_use]
+    pub fn record_type(&self) -> u16 {
+        self.0.last_chunk().map_or(0, |&[high, low, _, _]| u16::from_be_bytes([high, low]))
+    }
+
+    fn labels(&self) -> Vec<&[u8]> {
         let (mut labels, mut rest) = (Vec::new(), self.0.as_slice());
         while let Some((label, behind)) =
             rest.split_first().and_then(|(length, rest)| rest.split_at_checked((*length).into()))
@@ -39,7 +58,7 @@ impl Question {
             labels.push(label);
             rest = behind;
         }
-        domain.rsplit('.').all(|wanted| labels.pop().is_some_and(|label| label.eq_ignore_ascii_case(wanted.as_bytes())))
+        labels
     }
 }
 

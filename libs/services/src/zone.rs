@@ -326,6 +326,12 @@ impl Zone {
         self.networks.of(address)
     }
 
+    /// Returns the addresses of all links of the container that has this one, or else only this one.
+    #[must_use]
+    pub fn links_of<'a>(&'a self, address: &'a IpAddr) -> &'a [IpAddr] {
+        self.networks.links_of(address)
+    }
+
     /// Looks up a name for a client. The labels come leftmost first, without the root.
     #[must_use]
     pub fn find(&self, labels: &[&[u8]], asker: IpAddr) -> Found<'_> {

@@ -119,6 +119,7 @@ mod tests {
     #[test]
     fn configuration_decides_what_a_container_is_told() {
         let mut status = DnsStatus {
+            has_domain_rules: false,
             cluster_domain: None,
             enabled: true,
             domain: "overlay.internal".into(),

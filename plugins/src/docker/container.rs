@@ -14,7 +14,7 @@ use super::images::read_image;
 use super::member::identity_of;
 use super::state::Network;
 use super::store::is_id;
-use crate::container_labels::{counts, for_rules, leave_out_image};
+use crate::container_labels::{counts, for_rules, leave_out_image, of_project};
 use crate::service_words;
 
 /// The shortest prefix of a network's id that is accepted in its place.
@@ -32,8 +32,13 @@ impl Driver {
         let Some((mut container, image)) = read_list(&self.dockerd.get(&path, timeout)?, name)? else {
             return Ok(None);
         };
-        if container.labels.iter().flatten().any(|(key, _)| counts(key)) {
-            container.leave_out(self.image_labels(&image, end.saturating_duration_since(Instant::now()))?.as_ref());
+        let has_own = container.labels.iter().flatten().any(|(key, _)| counts(key));
+        if has_own || container.labels.as_ref().is_some_and(|labels| !of_project(labels).is_empty()) {
+            let brought = self.image_labels(&image, end.saturating_duration_since(Instant::now()))?;
+            // A lost image does not make a project's labels unknown.
+            if has_own || brought.is_some() {
+                container.leave_out(brought.as_ref());
+            }
         }
         Ok(Some(container))
     }

@@ -12,13 +12,15 @@ use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use serde_json::Value;
 
 use super::dns::Server;
+use overlay_wire::policy::project;
+
 use super::dockerd::{BACKGROUND_TIMEOUT, bad, pairs, read};
 use super::driver::{Deadline, Driver, endpoint_name};
 use super::firewall;
 use super::member::Member;
 use super::refusal::Refusal;
 use super::state::Network;
-use crate::container_labels::leave_out_image;
+use crate::container_labels::{leave_out_image, of_project};
 
 const INTERVAL: Duration = Duration::from_secs(3);
 /// The interval while the daemon does not answer.
@@ -29,15 +31,43 @@ const CREATE_AGAIN: &str =
 impl Driver {
     /// Keeps the daemon informed, and learns the address of its DNS server. Runs forever.
     pub(super) fn run_inspections(&self) {
-        let mut ignored = Vec::new();
+        let (mut ignored, mut has_projects) = (Vec::new(), false);
         loop {
             let reported = self.inspect(&mut ignored);
+            has_projects = has_projects || reported.is_ok() && self.add_projects().is_some();
             std::thread::sleep(if matches!(reported, Err(ControlError::NotRunning { .. })) {
                 RETRY_INTERVAL
             } else {
                 INTERVAL
             });
         }
+    }
+
+    /// Tells the daemon the projects of containers that an earlier release has attached. Returns `None` if it must be tried again.
+    fn add_projects(&self) -> Option<()> {
+        let attached = self.daemon(&Deadline::for_attempt()).ok()?.endpoints().ok()?;
+        let lacks_project =
+            |name: &str| attached.iter().any(|it| it.name == name && !it.labels.contains_key(project::KEY));
+        let running = self
+            .state
+            .lock()
+            .endpoints
+            .iter()
+            .filter(|(id, _)| lacks_project(&endpoint_name(id)))
+            .map(|(id, endpoint)| (id.clone(), endpoint.network.clone()))
+            .collect::<Vec<_>>();
+
+        for (id, network) in running {
+            let known =
+                self.dockerd.network(&network, BACKGROUND_TIMEOUT).ok()?.and_then(|mut it| it.endpoints.remove(&id));
+            let Some(known) = known else { continue };
+            let container = self.container(&known.name, BACKGROUND_TIMEOUT).ok()?;
+            let labels = of_project(&container.and_then(|it| it.labels).unwrap_or_default());
+            if !labels.is_empty() {
+                self.daemon(&Deadline::for_attempt()).ok()?.label(&endpoint_name(&id), labels).ok()?;
+            }
+        }
+        Some(())
     }
 
     /// Asks for the daemon's DNS server, unless the known one fits this membership.
@@ -58,6 +88,9 @@ impl Driver {
 
     fn learn_dns_server(&self) -> Result<DnsStatus, ControlError> {
         let status = self.daemon(&Deadline::for_attempt())?.relay_status();
+        if let Ok(status) = &status {
+            self.sandboxes.overlay.has_domain_rules.store(status.has_domain_rules, Relaxed);
+        }
         *self.sandboxes.overlay.server.lock() = match &status {
             Ok(status) => status.servers.first().copied().map_or(Server::Off, Server::At),
             Err(ControlError::Api(_)) => Server::Off,

@@ -608,3 +608,28 @@ fn deny_that_a_healed_partition_overwrites_is_named() {
     let history = &status(&lab, "h1")["history"];
     assert!(history[1]["made"].as_str().unwrap().contains("overwritten"), "{history}");
 }
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn older_host_holds_domains_and_projects_back_and_returns_no_more_open() -> anyhow::Result<()> {
+    let Some(lab) = cluster("cpold", 2) else { return Ok(()) };
+    let older = overlay_netns_harness::older::build("0.4.0")?;
+    let from = lab.address("h2c1")?.to_string();
+    let verdict =
+        |port: &str| lab.lab.ctl("h2", &["policy", "test", &from, "198.51.100.1", port]).unwrap().status.code();
+    assert_eq!(verdict("tcp/443"), Some(0));
+
+    lab.lab.stop_daemon("h2")?;
+    let rules = "allow tcp/443 from any to domain:a.example\ndeny tcp/25 from project:shop to any\n\
+                 deny tcp/443 from any to any\ndeny tcp/80 from any to domain:b.example";
+    let revision = applied(&lab, "h1", rules, &[]);
+    lab.lab.install("h2", older)?;
+    lab.lab.start_daemon("h2")?;
+    lab.wait_in_force(&["h2"], revision)?;
+    assert_eq!(["tcp/443", "tcp/25", "tcp/80", "tcp/22"].map(verdict), [20, 20, 20, 0].map(Some));
+
+    let refusal = apply(&lab, "h1", "allow tcp/443 from project:shop to any", &[]);
+    let said = String::from_utf8([refusal.stdout, refusal.stderr].concat())?;
+    assert!(said.contains("h2 would need release 0.5.0"), "{said}");
+    Ok(())
+}

@@ -56,7 +56,7 @@ impl fmt::Display for Doubt {
             ),
             Kind::ReservedLabel(prefix) => write!(
                 f,
-                "the plugins do not pass on container labels that begin with `{prefix}`; use a label of your own"
+                "the plugins do not pass on container labels that begin with `{prefix}`; use `project:NAME/SERVICE` or a label of your own"
             ),
         }
     }
@@ -77,6 +77,7 @@ fn kinds(rule: &Rule) -> impl Iterator<Item = Kind> {
 
 fn in_selector(rule: &Rule, selector: &Selector) -> Option<Kind> {
     if let Selector::Label { key, .. } = selector
+        && super::project::named_by(selector).is_none()
         && let Some(prefix) = RESERVED_LABELS.into_iter().find(|prefix| key.starts_with(*prefix))
     {
         return Some(Kind::ReservedLabel(prefix));

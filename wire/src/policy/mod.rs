@@ -5,14 +5,18 @@
 //! ```
 //!
 //! `PROTOCOL` is `any`, `tcp`, `udp`, `icmp`, `icmpv6` or a number; `SELECTOR` is `any`, a prefix or address,
-//! `label=value`, `host:NAME`, `net:NAME`, `service:NAME` or `device:NAME`. Printing a rule gives the canonical text, which parses back
+//! `label=value`, `host:NAME`, `net:NAME`, `service:NAME`, `device:NAME`, `project:NAME[/SERVICE]` or `domain:NAME`.
+//! Printing a rule gives the canonical text, which parses back
 //! to an equal value. Parsing is total and bounded: a rule holds at most [`MAX_RULE_BYTES`] bytes and [`MAX_PORT_RANGES`]
 //! ranges.
 
+pub mod domain;
 mod doubt;
 mod file;
 mod parse;
 mod print;
+pub mod project;
+pub mod recorded;
 mod requests;
 mod set;
 #[cfg(test)]
@@ -61,6 +65,12 @@ impl Rule {
     #[must_use]
     pub fn names_device(&self) -> bool {
         matches!(self.from, Selector::Device(_)) || matches!(self.to, Selector::Device(_))
+    }
+
+    /// Whether one of its selectors is a domain or a project.
+    #[must_use]
+    pub fn names_domain_or_project(&self) -> bool {
+        self.from.is_domain_or_project() || self.to.is_domain_or_project()
     }
 }
 
@@ -163,7 +173,7 @@ pub enum Selector {
     Any,
     /// The addresses of a prefix.
     Prefix(Prefix),
-    /// Containers that carry a label.
+    /// Containers that carry a label. A [`project`] is one too.
     Label {
         /// The label's key.
         key: String,
@@ -178,6 +188,14 @@ pub enum Selector {
     Service(String),
     /// A laptop or phone.
     Device(String),
+    /// The addresses that DNS has given the source for the names of a [pattern](domain). Only a destination can be one.
+    Domain(String),
+}
+
+impl Selector {
+    fn is_domain_or_project(&self) -> bool {
+        matches!(self, Self::Domain(_)) || project::named_by(self).is_some()
+    }
 }
 
 /// The words after a rule's selectors.

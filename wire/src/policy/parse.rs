@@ -8,10 +8,13 @@ use super::{
     Action, MAX_PORT_RANGES, MAX_RULE_BYTES, PortRange, Protocol, Rule, RuleOptions, Selector, excerpt, is_label,
     is_name,
 };
+use super::{domain, project};
 use crate::Prefix;
 use crate::prefix::PrefixError;
 
-const SELECTOR: &str = "any, a prefix, an address, label=value, host:NAME, net:NAME, service:NAME or device:NAME";
+const SELECTOR: &str = "any, a prefix, an address, label=value, host:NAME, net:NAME, service:NAME, device:NAME, project:NAME or domain:NAME";
+const DOMAIN: &str = "domain:NAME, domain:*.NAME or domain:*, with letters, digits, dot, dash and underscore";
+const PROJECT: &str = "project:NAME or project:NAME/SERVICE, where a project with a service has up to 47 characters";
 const PROTOCOL: &str = "any, tcp, udp, icmp, icmpv6 or a protocol number from 0 to 255";
 const OPTION: &str = "http METHODS, log, count, audit, name NAME or the end of the rule";
 
@@ -127,9 +130,16 @@ impl FromStr for Rule {
         let (protocol, ports) = traffic(&mut words)?;
         words.keyword("from", "from SELECTOR")?;
         let from = selector(&mut words)?;
+        if let Selector::Domain(_) = from {
+            return Err(words.unexpected(&from.to_string(), "another source; a domain can only follow `to`"));
+        }
         words.keyword("to", "to SELECTOR")?;
         let to = selector(&mut words)?;
         let options = options(&mut words, protocol == Protocol::TCP && !ports.is_empty())?;
+        if matches!(to, Selector::Domain(_)) && options.http.is_some() {
+            let expected = "no `http`, because requests to a domain pass no proxy";
+            return Err(RuleError::Unexpected { position: 6, found: excerpt(&to.to_string()), expected });
+        }
         if let (Selector::Prefix(a), Selector::Prefix(b)) = (&from, &to)
             && a.is_ipv4() != b.is_ipv4()
         {
@@ -207,6 +217,13 @@ fn selector(words: &mut Words<'_>) -> Result<Selector, RuleError> {
     }
     if let Some(name) = word.strip_prefix("device:") {
         return named(words, name, "device:NAME with letters, digits, dot, dash and underscore").map(Selector::Device);
+    }
+    if let Some(pattern) = word.strip_prefix("domain:") {
+        return domain::parse(pattern).map(Selector::Domain).ok_or_else(|| words.unexpected(word, DOMAIN));
+    }
+    if let Some(name) = word.strip_prefix("project:") {
+        let (name, service) = name.split_once('/').map_or((name, None), |(name, service)| (name, Some(service)));
+        return project::selector(name, service).ok_or_else(|| words.unexpected(word, PROJECT));
     }
     if let Some((key, value)) = word.split_once('=') {
         if !is_label(key) || !is_label(value) {

@@ -40,7 +40,12 @@ impl fmt::Display for Selector {
         match self {
             Self::Any => f.write_str("any"),
             Self::Prefix(prefix) => write!(f, "{prefix}"),
-            Self::Label { key, value } => write!(f, "{key}={value}"),
+            Self::Label { key, value } => match super::project::named_by(self) {
+                Some((project, Some(service))) => write!(f, "project:{project}/{service}"),
+                Some((project, None)) => write!(f, "project:{project}"),
+                None => write!(f, "{key}={value}"),
+            },
+            Self::Domain(pattern) => write!(f, "domain:{pattern}"),
             Self::Host(name) => write!(f, "host:{name}"),
             Self::Network(name) => write!(f, "net:{name}"),
             Self::Service(name) => write!(f, "service:{name}"),

@@ -12,7 +12,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Action, Rule, RuleOptions, excerpt};
+use super::{Action, Rule, RuleOptions, Selector, excerpt};
 
 /// The most methods of a clause, and the most paths.
 const MAX_LISTED: usize = 32;
@@ -155,8 +155,23 @@ fn stand_in(rule: &Rule) -> String {
     format!("{} ", Rule { action, options, ..rule.clone() })
 }
 
+/// The rule that an older host gets for one with a domain or a project. It allows nothing, and refuses at least as much.
+fn wider_stand_in(rule: Rule) -> String {
+    let refuses = if rule.options.http.is_some() { !rule.options.audit } else { rule.action != Action::Allow };
+    if !refuses {
+        return String::new();
+    }
+
+    let is_new = |end: &Selector| end.is_domain_or_project() || matches!(end, Selector::Device(_));
+    let [from, to] = [rule.from, rule.to].map(|end| if is_new(&end) { Selector::Any } else { end });
+    stand_in(&Rule { from, to, options: RuleOptions::default(), ..rule })
+}
+
 fn stand_in_for(line: &str) -> Option<String> {
     let rule: Rule = line.split('#').next()?.parse().ok()?;
+    if rule.names_domain_or_project() {
+        return Some(wider_stand_in(rule));
+    }
     // An older host cannot read a rule about a device, and needs none: the device's own host enforces it.
     if rule.names_device() {
         return Some(String::new());
@@ -224,6 +239,20 @@ mod tests {
         assert!(published.lines().all(|line| line.starts_with('#')), "{published}");
         assert_eq!(written_text(&published), text);
         assert_eq!(published.parse::<PolicySet>().unwrap().rules.len(), 2);
+    }
+
+    #[test]
+    fn older_host_allows_nothing_by_domain_or_project_and_refuses_more() {
+        let text = "allow tcp/443 from a=b to domain:a.test\n\
+                    allow tcp/80 from project:shop/web to project:shop/api http GET\n\
+                    deny udp from a=b to domain:* log\n\
+                    deny any from device:laptop to project:shop\n";
+        let published = published_text(text);
+        assert_eq!((written_text(&published), published.parse::<PolicySet>()), (text.to_owned(), text.parse()));
+
+        let older = Vec::from_iter(published.lines().map(|line| line.split(['#']).next().unwrap()));
+        let refusal = |what| format!("reject {what} to any name needs-upgrade ");
+        assert_eq!(older, ["", &refusal("tcp/80 from any"), &refusal("udp from a=b"), &refusal("any from any")]);
     }
 
     #[test]

@@ -41,6 +41,8 @@ const MAX_DATAGRAM: usize = 65_535;
 pub(super) const MAX_FORWARDED: usize = 1000;
 /// DNS response code: the server refuses (RFC 1035).
 pub(super) const REFUSED: u8 = 5;
+/// DNS response code: there is no such name (RFC 1035).
+pub(super) const NXDOMAIN: u8 = 3;
 /// DNS response code: the server failed (RFC 1035).
 pub(super) const SERVFAIL: u8 = 2;
 /// The truncation bit, in the third byte of a message.

@@ -8,6 +8,7 @@ mod flight;
 mod forward;
 mod internal_clients;
 mod limit;
+mod lookups;
 mod moves;
 mod server;
 mod sockets;
@@ -31,6 +32,7 @@ use crate::process::halt::Halt;
 use overlay_plumbing::ports::table::OwnServer;
 
 pub(crate) use internal_clients::InternalClients;
+pub(crate) use lookups::{Lookups, NotedLookup};
 pub(crate) use moves::MoveReporter;
 pub use state::NameState;
 pub(crate) use upstream::{ClusterDns, Upstreams};
@@ -45,7 +47,7 @@ pub struct NameCounters {
     pub forwarded: AtomicU64,
     /// Forwarded without getting a response.
     pub failed: AtomicU64,
-    /// Refused because of a limit, a forwarding loop, or a client in an internal network.
+    /// Refused because of a limit, a forwarding loop, a client in an internal network, or the policy.
     pub refused: AtomicU64,
     /// Messages that were not valid queries.
     pub malformed: AtomicU64,
@@ -57,6 +59,7 @@ pub(crate) struct NameParts {
     pub(crate) zone: Arc<ArcSwap<Zone>>,
     pub(crate) counters: Arc<NameCounters>,
     pub(crate) upstreams: Arc<Upstreams>,
+    pub(crate) lookups: Arc<Lookups>,
     /// This host's addresses on the overlay.
     pub(crate) addresses: Vec<IpAddr>,
     /// Clients whose queries are never forwarded.

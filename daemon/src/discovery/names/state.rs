@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use arc_swap::ArcSwap;
 use overlay_services::Zone;
 
-use crate::discovery::names::{NameCounters, Upstreams};
+use crate::discovery::names::{Lookups, NameCounters, Upstreams};
 
 /// The DNS server's zone, counters and upstream servers.
 #[derive(Debug)]
@@ -14,6 +14,7 @@ pub struct NameState {
     pub(crate) zone: Arc<ArcSwap<Zone>>,
     pub(crate) counters: Arc<NameCounters>,
     pub(crate) upstreams: Arc<Upstreams>,
+    pub(crate) lookups: Arc<Lookups>,
     /// The addresses that the server answers at, once it listens.
     pub(crate) served_at: OnceLock<Vec<IpAddr>>,
 }

@@ -13,12 +13,14 @@ use crate::discovery::names::NameState;
 use crate::health::problem_board::{ProblemBoard, Reporter};
 use crate::requests::done;
 use crate::state::host_facts::HostFacts;
+use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 
 #[derive(Debug)]
 pub(crate) struct DnsRequests {
     pub(crate) host_facts: Arc<HostFacts>,
     pub(crate) name_state: Arc<NameState>,
+    pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) plumbing: PlumbingHandle,
     pub(crate) problem_board: Arc<ProblemBoard>,
     pub(crate) settings: Arc<Settings>,
@@ -63,6 +65,7 @@ impl DnsRequests {
             answered: counters.answered.load(Relaxed),
             forwarded: counters.forwarded.load(Relaxed),
             refused: counters.refused.load(Relaxed),
+            has_domain_rules: self.packet_path.shared.snapshot.load().tables.policy.has_domain_rules(),
         }
     }
 }

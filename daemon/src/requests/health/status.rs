@@ -234,14 +234,25 @@ impl StatusReport {
 
     pub(crate) async fn status(&self) -> Status {
         let config = self.settings.config.load();
-        let plumbing = slow_disk::unless_stalled(
-            self.plumbing.read(|plumber| (plumber.endpoints().len(), plumber.shortcut_obstacle())),
-        );
+        let in_force = self.packet_path.shared.snapshot.load_full();
+        let plumbing = slow_disk::unless_stalled(self.plumbing.read(move |plumber| {
+            let leases = plumber.endpoints();
+            (
+                (leases.len(), plumber.shortcut_obstacle()),
+                super::other_links::problem(&in_force, leases, &plumber.residents()),
+            )
+        }));
         let (report, (), plumbing) =
             tokio::join!(self.packet_path.workers.report(), self.firewalls.refresh(), plumbing);
         let in_kernel = self.packet_path.offloader.refresh();
         let peers = self.peer_report.peers();
-        let (problems, mut fallbacks) = self.problems_and_fallbacks();
+        let (mut problems, mut fallbacks) = self.problems_and_fallbacks();
+        let plumbing = plumbing.map(|read| {
+            read.map(|(figures, problem)| {
+                problems.extend(problem);
+                figures
+            })
+        });
         let mut warnings = self.warnings();
         if problems.iter().all(|problem| problem.code != ProblemCode::DiskSlow.name()) {
             let state_dir = &config.paths.state_dir;

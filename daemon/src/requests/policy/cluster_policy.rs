@@ -11,6 +11,7 @@ use overlay_control::api::{
     PolicyWritten, Problem, Response,
 };
 use overlay_control::{ApiError, Code, first_names};
+use overlay_definitions::older;
 use overlay_director::definitions::{Proposal, Review, Verdict};
 use overlay_director::{
     Now, PeerTable, PolicyChange, PolicyEdit, describe_origin, end_policy_trial, no_policy_right, plain_policy,
@@ -99,6 +100,7 @@ impl ClusterPolicyRequests {
                     };
                     ApiError::new(Code::Policy, "nothing was changed", error.to_string(), next)
                 })?;
+                self.check_members(&policy)?;
                 let mut notes = self.policy_requests.policy_warnings(&policy);
                 notes.extend(widened(self.policy_state.in_force(&self.settings).default).filter(|_| !has_default));
                 notes.extend(lost_protection(&self.policy_state.in_force(&self.settings), &policy));
@@ -132,6 +134,12 @@ impl ClusterPolicyRequests {
             ));
         }
         Ok(())
+    }
+
+    /// Refuses a policy that a member is too old to enforce.
+    fn check_members(&self, policy: &PolicySet) -> Result<(), ApiError> {
+        let Some(why) = older::unenforceable(policy, &self.gossip_view.view.load().members) else { return Ok(()) };
+        Err(ApiError::new(Code::Unsupported, "nothing was changed", why, "upgrade or remove these hosts first"))
     }
 
     async fn write_policy(&self, notes: Vec<String>, change: PolicyChange) -> Result<Response, ApiError> {
@@ -344,7 +352,9 @@ impl Area for ClusterPolicyRequests {
             }
 
             let key = stored::key();
-            match self.check_role() {
+            let text = proposal.changes.get(&key).and_then(Option::as_deref).filter(|_| !review.edits.is_empty());
+            let file = text.and_then(|text| text.parse::<PolicyFile>().ok());
+            match self.check_role().and_then(|()| file.map_or(Ok(()), |file| self.check_members(&file.policy))) {
                 Ok(()) => review.notes.extend(self.file_notes(proposal)),
                 Err(error) => review.refuse(&key, None, error),
             }

@@ -110,9 +110,9 @@ impl Tracer {
 
         let is_beside_overlay = self.is_beside_overlay(packet.dst);
         match sender {
-            Sender::Host if is_beside_overlay || is_to_host => self.through_entrance(packet).or_else(|| {
-                end("route", TraceOutcome::Pass, BY_OWN_ROUTES)
-            }),
+            Sender::Host if is_beside_overlay || is_to_host => {
+                self.through_entrance(packet).or_else(|| end("route", TraceOutcome::Pass, BY_OWN_ROUTES))
+            }
             Sender::Outside if is_beside_overlay && self.host_at(packet.dst).is_some() => {
                 end("route", TraceOutcome::Pass, "to a host's own address, where its firewall decides")
             }
@@ -144,7 +144,8 @@ impl Tracer {
     /// A node's packet with the source that its kernel gives it on the way into the overlay.
     pub(super) fn with_node_source(&self, packet: TracedPacket) -> TracedPacket {
         let tables = &self.packet_path.shared.snapshot.load().tables;
-        let enters = tables.is_node && !self.is_beside_overlay(packet.dst) && tables.owner(packet.dst) != Some(Route::Local);
+        let enters =
+            tables.is_node && !self.is_beside_overlay(packet.dst) && tables.owner(packet.dst) != Some(Route::Local);
         let source = tables.host_address(packet.src).filter(|_| enters && self.is_own(packet.src));
         TracedPacket { src: source.unwrap_or(packet.src), ..packet }
     }

@@ -10,12 +10,14 @@ use std::time::{Duration, Instant};
 use flate2::Compression;
 use flate2::read::{DeflateDecoder, DeflateEncoder};
 use futures_util::future::BoxFuture;
-use overlay_control::api::CheckInfo;
+use overlay_control::api::{CheckInfo, RecordingAction};
 use overlay_control::{ApiError, Code};
+use overlay_dataplane::policy::SIGHTING_DELAY;
 use overlay_routing::gossip::{MemberView, Standing};
 use overlay_wire::gossip::body::FEATURE_QUERIES;
 use overlay_wire::gossip::query::{MAX_PIECE_BYTES, MAX_PIECES};
 use overlay_wire::membership::{Certificate, Rights};
+use overlay_wire::policy::recorded::Recorded;
 use overlay_wire::service::Health;
 use overlay_wire::{HostId, Prefix};
 use parking_lot::Mutex;
@@ -25,7 +27,7 @@ use tokio::sync::oneshot;
 
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::discovery::services::ServiceState;
-use crate::flow_watch::{FlowWatch, Page, PageRequest};
+use crate::flow_watch::{FlowWatch, Page, PageRequest, Recorder};
 use crate::membership::{AuthorityPiece, MembershipState, RightsWork};
 use crate::process::clock::unix_ms;
 use crate::requests::lookup::label_lookup;
@@ -61,6 +63,8 @@ pub(crate) enum Question {
     Flows(PageRequest),
     /// The answer is the output of each check that does not pass, by its id.
     FailingChecks,
+    /// The answer is an optional [`Recorded`].
+    Recording(RecordingAction),
     /// The answer is a [`SiteCounters`].
     SiteCounters,
     /// An issuer promotes this host. The answer is a `Result<(), ApiError>`.
@@ -76,6 +80,7 @@ pub(crate) struct MemberQueries {
     pub(crate) flow_watch: Arc<FlowWatch>,
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) member_state: Arc<MembershipState>,
+    pub(crate) recorder: Arc<Recorder>,
     pub(crate) service_state: Arc<ServiceState>,
     pub(crate) pace: Pace,
     pub(crate) outputs: AnswerCache<Outputs>,
@@ -199,6 +204,16 @@ impl MemberQueries {
             return Err(refusal("it does not know this host as an issuer"));
         }
 
+        let may_change =
+            |member: &MemberView| member.authority.certificate().is_none() || member.authority.has(Rights::POLICY);
+        if matches!(
+            question,
+            Question::Recording(RecordingAction::Start(_) | RecordingAction::Stop | RecordingAction::Delete)
+        ) && !self.gossip_view.view.load().member(host).is_some_and(may_change)
+        {
+            return Err(refusal("this host lacks the right to change the policy"));
+        }
+
         let this = Arc::clone(self);
         Ok(Box::pin(async move {
             match question {
@@ -208,6 +223,13 @@ impl MemberQueries {
                         return answer;
                     }
                     deflated(&this.own_page(request, SURE_ROOM).await, Compression::none())
+                }
+                Question::Recording(action) => {
+                    let answer = deflated(&this.own_recording(action, USUAL_ROOM).await, Compression::fast());
+                    if answer.len() <= MAX_ANSWER {
+                        return answer;
+                    }
+                    deflated(&this.own_recording(action, SURE_ROOM).await, Compression::none())
                 }
                 Question::AcceptAuthority(piece) => {
                     let outcome = this.member_state.change_rights(|reply| RightsWork::Accept(host, piece, reply)).await;
@@ -229,6 +251,19 @@ impl MemberQueries {
             return Err(ApiError::new(Code::Busy, "it keeps the authority's key", why, "run the command again"));
         };
         self.member_state.change_rights(|reply| RightsWork::Resign(asker, reply)).await
+    }
+
+    /// Passes an action to this host's recording.
+    pub(crate) async fn own_recording(
+        &self,
+        action: RecordingAction,
+        max_bytes: usize,
+    ) -> Result<Option<Recorded>, String> {
+        if matches!(action, RecordingAction::Status | RecordingAction::Stop) {
+            tokio::time::sleep(2 * SIGHTING_DELAY).await;
+        }
+        let recorder = Arc::clone(&self.recorder);
+        tokio::task::spawn_blocking(move || recorder.handle(action, max_bytes)).await.map_err(|_| "it is stopping")?
     }
 
     /// A page of this host's own flows.

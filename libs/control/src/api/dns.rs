@@ -57,6 +57,9 @@ pub struct DnsStatus {
     pub forwarded: u64,
     /// Queries refused since the start, because of their rate, their sender, or too many concurrent queries.
     pub refused: u64,
+    /// Whether rules about domains are in force, so that no query of a container may get round this server.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_domain_rules: bool,
 }
 
 impl DnsStatus {

@@ -33,6 +33,7 @@ use super::network::{
 use super::networks::{IpamAddress, IpamFinding, IpamRequest, IpamResponse, IpamUsage, NetworkInfo, NetworkRequest};
 use super::policy::{ClusterPolicyStatus, PolicyRequest, PolicyTexts, PolicyWritten};
 use super::proxy::{ProxyRequest, ProxyTables, SiteFigure};
+use super::recording::{RecordingAnswer, RecordingRequest};
 use super::request_table::{Row, requests};
 use super::resolve::ResolvedName;
 use super::service::{CheckInfo, Choice, ServiceInfo, ServiceRequest, ServiceResponse};
@@ -157,6 +158,8 @@ requests! {
         } => changes: false; answer: Flows,
         /// The flows and drops since the last round. Only administrators may ask other hosts.
         FlowWatch(request: Box<WatchRequest>) => changes: request.hosts != WatchedHosts::Local; answer: Watched as Watched,
+        /// Starts, ends or reads the recordings of flows.
+        Recording(request: RecordingRequest) => changes: true; answer: Vec<RecordingAnswer> as Recordings,
         /// Cuts flows.
         FlowKill {
             /// The selection.

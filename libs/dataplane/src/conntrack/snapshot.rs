@@ -37,6 +37,8 @@ pub struct FlowSnapshot {
     pub peer: Option<PeerIndex>,
     /// Whether the kernel's fast path carries it, in one direction at least.
     pub is_in_kernel: bool,
+    /// Whether the other end has answered, and not only with a reset.
+    pub is_answered: bool,
 }
 
 /// A filter for flows; fields that are `None` match everything.
@@ -109,6 +111,7 @@ fn snapshot(entry: &Entry, slot: Option<&Slot>, now: Tick) -> FlowSnapshot {
         timeout: span(now, entry.expires),
         peer: peer_of(entry),
         is_in_kernel: slot.is_some_and(Slot::is_started),
+        is_answered: entry.assured,
     }
 }
 

@@ -1,12 +1,18 @@
-//! The flows that a Kubernetes node has seen in the last hour, and the policies' verdicts on them.
+//! The flows that a host has seen, and the verdicts of other policies on them.
 //!
-//! The [`Observer`] gets the workers' sightings and looks through the flow table for long connections. It keeps them in a bounded
+//! On a Kubernetes node, the [`Observer`] gets the workers' sightings and looks through the flow table for long connections. It keeps them in a bounded
 //! store, with the pods at both ends as they were, and reports the flows that only pass because a policy is on audit.
-//! [`try_policies`] judges what it remembers under other policies. None of this runs on the packet path.
+//! [`try_policies`] judges what it remembers under other policies.
+//!
+//! On request, any host keeps a [`Recording`] of the same sightings for days. [`suggest`] makes rules of it, and [`replay`] judges it
+//! under others. None of this runs on the packet path.
 
 mod audit;
 mod ends;
+mod recording;
+mod replay;
 mod store;
+mod suggest;
 #[cfg(test)]
 mod tests;
 mod trial;
@@ -19,7 +25,10 @@ use std::time::{Duration, Instant};
 
 pub use audit::AuditLine;
 pub use ends::{Profile, Side, traffic_words};
+pub use recording::{Baseline, Described, Description, Recording, SCAN_INTERVAL};
+pub use replay::{Replayed, replay};
 pub use store::{Remembered, WINDOW};
+pub use suggest::{HostRecording, Scope, Suggestion, suggest};
 pub use trial::{Effect, Finding, Trial, try_policies};
 
 use crate::conntrack::{Conntrack, FlowSnapshot};

@@ -23,6 +23,8 @@ const MAX_NAME_BYTES: usize = 253;
 pub(super) struct Answer {
     /// The question's name and those in its chain, each with the lowest TTL of the CNAME records after it.
     pub(super) names: Vec<(String, u32)>,
+    /// The question's name.
+    pub(super) asked: Option<String>,
     pub(super) addresses: Vec<(IpAddr, u32)>,
 }
 
@@ -58,11 +60,12 @@ impl Answer {
             }
         }
         let mut last = question.into_qname();
-        let mut names = Vec::from_iter(text(&last).map(|name| (name, MAX_TTL)));
+        let asked = text(&last);
+        let mut names = Vec::from_iter(asked.clone().map(|name| (name, MAX_TTL)));
         for _ in 0..=MAX_ALIASES {
             let Some((_, target, ttl)) = aliases.iter().find(|(owner, ..)| *owner == last) else {
                 let own = addresses.iter().filter(|(owner, ..)| *owner == last);
-                return Some(Self { names, addresses: own.map(|(_, address, ttl)| (*address, *ttl)).collect() });
+                return Some(Self { names, asked, addresses: own.map(|(_, address, ttl)| (*address, *ttl)).collect() });
             };
             names.iter_mut().for_each(|(_, lowest)| *lowest = (*lowest).min(*ttl));
             last = *target;

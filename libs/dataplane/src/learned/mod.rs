@@ -1,7 +1,8 @@
-//! The addresses that the cluster's DNS gave each pod of this node, for policies that name domains.
+//! The addresses that DNS gave each container of this host, for rules and network policies that name domains. All count as pods here.
 //!
 //! A worker shows the table each answer before it writes the answer to the device, so a pod never knows an address that is not in
 //! force yet. Only an endpoint of the DNS Service is believed, and only in a flow that the pod opened.
+//! The host's own DNS server shows the table its answers in the same way.
 //!
 //! Each pod has its own lock and its own share of the table. The filter asks the table while it holds a lock of the flow table, so
 //! the flow table is never asked while a lock of this one is held.
@@ -10,7 +11,7 @@ mod answer;
 mod pod_names;
 mod reassembly;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -25,6 +26,8 @@ use parking_lot::{Mutex, RwLock};
 pub use pod_names::{GRACE, LearnedAddress, RETENTION};
 
 use crate::conntrack::Conntrack;
+use crate::policy::CompiledPolicy;
+use crate::policy::domains::DomainIndex;
 use crate::policy::gates::{FlowAge, LearnedNames, Policies};
 use answer::Answer;
 use pod_names::{Bounds, PodNames, Seconds};
@@ -35,6 +38,8 @@ pub const MAX_ENTRIES: usize = 131_072;
 /// The most pairs of one pod. A node with more than 32 pods divides [`MAX_ENTRIES`] evenly.
 pub const MAX_POD_ENTRIES: usize = 4096;
 const UDP_HEADER_BYTES: usize = 8;
+/// The cap on the TTLs of a reported answer, in seconds.
+const MAX_REPORTED_TTL: u32 = 300;
 
 /// The cluster's DNS.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -94,6 +99,9 @@ pub struct LearnedTable {
 struct Scope {
     dns: TrustedDns,
     policies: Arc<Policies>,
+    rules: Option<Arc<DomainIndex>>,
+    /// All addresses of a pod, by each of them.
+    siblings: BTreeMap<IpAddr, Arc<[IpAddr]>>,
     pods: BTreeMap<LocalPod, Arc<Mutex<Shard>>>,
     by_address: BTreeMap<IpAddr, Arc<Mutex<Shard>>>,
 }
@@ -136,6 +144,50 @@ impl LearnedTable {
         }
     }
 
+    /// Sets the rules whose names are evicted last.
+    pub fn set_rules(&self, policy: &CompiledPolicy) {
+        if self.scope.read().rules.as_ref().map(Arc::as_ptr) != policy.domain_index().map(Arc::as_ptr) {
+            let _old = std::mem::replace(&mut self.scope.write().rules, policy.domain_index().cloned());
+        }
+    }
+
+    /// All addresses of the pods that have these.
+    #[must_use]
+    pub fn addresses_of(&self, some: &[IpAddr]) -> Vec<IpAddr> {
+        let scope = self.scope.read();
+        let all = some.iter().filter_map(|address| scope.siblings.get(address)).flat_map(|all| all.iter().copied());
+        Vec::from_iter(BTreeSet::from_iter(all))
+    }
+
+    /// Learns from an answer of this host's DNS server to the container with these addresses.
+    pub fn handle_answer(&self, addresses: &[IpAddr], message: &[u8], now: Instant) {
+        if let Some(answer) = Answer::parse(message) {
+            self.insert(addresses, &answer, now);
+        }
+    }
+
+    /// The same for an answer that the container has got elsewhere. It could have forged that, so only the `harmless` names count.
+    pub fn handle_report(&self, addresses: &[IpAddr], message: &[u8], harmless: impl Fn(&str) -> bool, now: Instant) {
+        let Some(mut answer) = Answer::parse(message) else { return };
+        answer.names.retain(|(name, _)| harmless(name));
+        answer.addresses.iter_mut().for_each(|(_, ttl)| *ttl = MAX_REPORTED_TTL.min(*ttl));
+        self.insert(addresses, &answer, now);
+    }
+
+    fn insert(&self, addresses: &[IpAddr], answer: &Answer, now: Instant) {
+        if answer.names.is_empty() {
+            return;
+        }
+
+        let (now, scope) = (self.advance(now), self.scope.read());
+        let is_first = |address: &&IpAddr| scope.siblings.get(address).is_some_and(|all| all.first() == Some(address));
+        for shard in addresses.iter().filter(is_first).filter_map(|address| scope.by_address.get(address)) {
+            let names = &mut shard.lock().names;
+            self.learned.fetch_add(names.insert(answer, scope.bounds(), now), Relaxed);
+            self.evicted.fetch_add(names.take_evicted(), Relaxed);
+        }
+    }
+
     /// Sets the local pods, and removes the entries of all others.
     pub fn set_pods(&self, pods: BTreeSet<LocalPod>) {
         let known = self.scope.read();
@@ -147,8 +199,14 @@ impl LearnedTable {
         drop(known);
         let by_address = pods.iter().flat_map(|(pod, shard)| pod.addresses.iter().map(|it| (*it, Arc::clone(shard))));
         let by_address = by_address.collect();
+        let mut siblings = BTreeMap::new();
+        for pod in pods.keys() {
+            let all: Arc<[IpAddr]> = pod.addresses[..].into();
+            siblings.extend(pod.addresses.iter().map(|address| (*address, Arc::clone(&all))));
+        }
+
         let mut scope = self.scope.write();
-        scope.by_address = by_address;
+        (scope.by_address, scope.siblings) = (by_address, siblings);
         std::mem::swap(&mut scope.pods, &mut pods);
     }
 
@@ -276,11 +334,17 @@ impl LearnedNames for LearnedTable {
             shard.lock().names.visit(address, age, self.now.load(Relaxed), visit);
         }
     }
+
+    fn asked(&self, pod: IpAddr, address: IpAddr) -> Vec<String> {
+        let asked = |shard: &Arc<Mutex<Shard>>| shard.lock().names.asked(address, self.now.load(Relaxed));
+        self.scope.read().by_address.get(&pod).map_or_else(Vec::new, asked)
+    }
 }
 
 impl Scope {
     fn bounds(&self) -> Bounds<'_> {
-        Bounds { entries: MAX_POD_ENTRIES.min(MAX_ENTRIES / self.pods.len().max(1)), policies: &self.policies }
+        let entries = MAX_POD_ENTRIES.min(MAX_ENTRIES / self.pods.len().max(1));
+        Bounds { entries, policies: &self.policies, rules: self.rules.as_deref() }
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::answer::{Answer, is_name};
+use crate::policy::domains::DomainIndex;
 use crate::policy::gates::{FlowAge, Policies};
 
 /// How long after its TTL an answer still allows new connections. Clients cache answers without regard to the TTL.
@@ -16,6 +17,8 @@ pub const RETENTION: Duration = Duration::from_secs(3600);
 const USED_FOR: Seconds = 60;
 /// The most names of one address. The gate looks at each for every new flow, under a lock of the flow table.
 pub(super) const MAX_NAMES: usize = 128;
+/// The most names that are told for one address.
+const MAX_ASKED: usize = 16;
 /// The number of latest answers whose addresses the pod is assumed to be about to use.
 const LATEST_ANSWERS: u64 = 8;
 /// The divisor for the share that one eviction frees. Batching spreads the cost over many answers.
@@ -40,6 +43,7 @@ pub struct LearnedAddress {
 pub(super) struct Bounds<'a> {
     pub(super) entries: usize,
     pub(super) policies: &'a Policies,
+    pub(super) rules: Option<&'a DomainIndex>,
 }
 
 #[derive(Debug, Default)]
@@ -56,6 +60,8 @@ struct Entry {
     name: Arc<str>,
     expires: Seconds,
     used_until: Seconds,
+    /// Whether the pod has asked for this name, and has not only been led through it.
+    is_asked: bool,
     /// The number of the latest answer that contained it.
     answer: u64,
 }
@@ -95,7 +101,7 @@ impl PodNames {
         self.answers += 1;
         let mut learned = 0;
         for (name, chain_ttl) in &answer.names {
-            let mut shared = None;
+            let (mut shared, is_asked) = (None, answer.asked.as_ref() == Some(name));
             for (address, ttl) in &answer.addresses {
                 let expires = now.saturating_add(*ttl.min(chain_ttl)).saturating_add(GRACE.as_secs() as Seconds);
                 let entries = self.by_address.entry(*address).or_insert_with(|| Vec::with_capacity(1));
@@ -103,13 +109,14 @@ impl PodNames {
                     learned += u64::from(entry.expires < now);
                     // Another process of the pod may still hold the earlier answer.
                     (entry.expires, entry.answer) = (entry.expires.max(expires), self.answers);
+                    entry.is_asked |= is_asked;
                     continue;
                 }
                 let name = Arc::clone(shared.get_or_insert_with(|| Arc::from(name.as_str())));
-                entries.push(Entry { name, expires, used_until: 0, answer: self.answers });
+                entries.push(Entry { name, expires, used_until: 0, is_asked, answer: self.answers });
                 (self.len, learned) = (self.len + 1, learned + 1);
                 if entries.len() > MAX_NAMES {
-                    entries.sort_by_cached_key(|entry| entry.worth(bounds.policies, self.answers, now));
+                    entries.sort_by_cached_key(|entry| entry.worth(bounds, self.answers, now));
                     let evicted = entries.drain(..MAX_NAMES / EVICTED_PART).len();
                     (self.len, self.evicted) = (self.len - evicted, self.evicted + evicted as u64);
                 }
@@ -130,6 +137,14 @@ impl PodNames {
             }
             visit(&entry.name);
         }
+    }
+
+    /// The names that the pod has asked for and got an address for, the latest first. One that is over and unused does not count.
+    pub(super) fn asked(&self, address: IpAddr, now: Seconds) -> Vec<String> {
+        let entries = self.by_address.get(&address).into_iter().flatten();
+        let mut entries = Vec::from_iter(entries.filter(|it| it.is_asked && (now <= it.expires || it.is_used(now))));
+        entries.sort_by_key(|entry| std::cmp::Reverse(entry.answer));
+        entries.into_iter().take(MAX_ASKED).map(|entry| entry.name.to_string()).collect()
     }
 
     /// Notes that the pod has a flow to an address.
@@ -163,7 +178,9 @@ impl PodNames {
             if let Some(known) = entries.iter_mut().find(|entry| entry.name == name) {
                 known.expires = known.expires.max(expires_s);
             } else if entries.len() < MAX_NAMES {
-                entries.push(Entry { name, expires: expires_s, used_until: 0, answer: 0 });
+                // A name is saved before its aliases.
+                let is_asked = entries.is_empty();
+                entries.push(Entry { name, expires: expires_s, used_until: 0, is_asked, answer: 0 });
                 self.len += 1;
             }
         }
@@ -175,7 +192,7 @@ impl PodNames {
             return;
         }
         let count = self.len - (bounds.entries - bounds.entries / EVICTED_PART);
-        let worths = self.by_address.values().flatten().map(|entry| entry.worth(bounds.policies, self.answers, now));
+        let worths = self.by_address.values().flatten().map(|entry| entry.worth(bounds, self.answers, now));
         let mut order: Vec<(Worth, usize)> = worths.zip(0..).collect();
         order.select_nth_unstable(count - 1);
         let mut stays = vec![true; order.len()];
@@ -201,8 +218,9 @@ impl Entry {
         now < self.used_until
     }
 
-    fn worth(&self, policies: &Policies, latest_answer: u64, now: Seconds) -> Worth {
-        let (is_named, is_used, is_fresh) = (policies.names_domain(&self.name), self.is_used(now), now <= self.expires);
+    fn worth(&self, bounds: Bounds<'_>, latest_answer: u64, now: Seconds) -> Worth {
+        let is_named = bounds.policies.names_domain(&self.name) || bounds.rules.is_some_and(|it| it.allows(&self.name));
+        let (is_used, is_fresh) = (self.is_used(now), now <= self.expires);
         let need = match (is_named, is_used) {
             (true, _) if is_fresh && latest_answer - self.answer < LATEST_ANSWERS => Need::Imminent,
             (true, true) => Need::LiveFlow,

@@ -30,7 +30,7 @@ fn name(text: &str) -> Vec<u8> {
 }
 
 /// A response. A record is its owner, its TTL, and an address or the target of a CNAME.
-fn response(question: &str, records: &[(&str, u32, &str)]) -> Vec<u8> {
+pub(crate) fn response(question: &str, records: &[(&str, u32, &str)]) -> Vec<u8> {
     let count = (records.len() as u16).to_be_bytes();
     let mut bytes = [&[0, 7, 0x81, 0x80, 0, 1][..], &count, &[0; 4], &name(question), &[0, 1, 0, 1]].concat();
     for (owner, ttl, value) in records {

@@ -1,12 +1,14 @@
 //! From rules to the indexes of [`Matcher`].
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use overlay_routing::fib::Fib;
 use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, Protocol, Rule, Selector};
 
 use super::bits::RuleBits;
+use super::domains::DomainIndex;
 use super::labels::LabelIndex;
 use super::matcher::{AddressIndex, Matcher, PortIndex, TrafficIndex};
 use super::selector::{Addresses, is_suspended, resolve};
@@ -18,7 +20,7 @@ const SHADOW_SEARCH_RULES: usize = 512;
 struct Resolved<'a> {
     number: u32,
     rule: &'a Rule,
-    /// The source addresses; `None` for a label selector.
+    /// The source addresses; `None` for a label or a domain.
     from: Option<Addresses>,
     to: Option<Addresses>,
 }
@@ -71,7 +73,7 @@ pub(super) fn compile(rules: &[Rule], hosts: &impl HostResolver) -> (Matcher, Ve
             continue;
         }
         let mut end = |selector: &Selector| match selector {
-            Selector::Label { .. } => Some(None),
+            Selector::Label { .. } | Selector::Domain(_) => Some(None),
             other => resolve(other, place, hosts, &mut warnings).map(Some),
         };
         let (Some(from), Some(to)) = (end(&rule.from), end(&rule.to)) else { continue };
@@ -94,6 +96,7 @@ pub(super) fn compile(rules: &[Rule], hosts: &impl HostResolver) -> (Matcher, Ve
         destinations: addresses(live.iter().filter_map(|r| Some((r.number, r.to.as_ref()?)))).into(),
         traffic: traffic(&live).into(),
         labels: LabelIndex::new(rules, hosts.identities()),
+        domains: DomainIndex::new(live.iter().map(|it| (it.number, it.rule))).map(Arc::new),
     };
     (matcher, warnings)
 }

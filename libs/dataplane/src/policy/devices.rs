@@ -88,7 +88,11 @@ impl DeviceFlow<'_> {
         let includes_device = |end: &Selector| match end {
             Selector::Device(_) => true,
             Selector::Any | Selector::Prefix(_) => rule.action != Action::Allow || self.by_default.allows(),
-            Selector::Label { .. } | Selector::Host(_) | Selector::Network(_) | Selector::Service(_) => false,
+            Selector::Label { .. }
+            | Selector::Host(_)
+            | Selector::Network(_)
+            | Selector::Service(_)
+            | Selector::Domain(_) => false,
         };
         (!self.is_from_device || includes_device(&rule.from)) && (!self.is_to_device || includes_device(&rule.to))
     }

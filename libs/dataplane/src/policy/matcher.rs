@@ -7,6 +7,7 @@ use overlay_routing::fib::Fib;
 
 use super::bits::{RuleBits, Union, lowest_common};
 use super::devices::DeviceFlow;
+use super::domains::DomainIndex;
 use super::labels::{LabelClass, LabelIndex, LabelUse, WITHOUT};
 use super::{FlowEnd, Tuple};
 
@@ -16,6 +17,20 @@ pub(super) struct Matcher {
     pub(super) destinations: Arc<AddressIndex>,
     pub(super) traffic: Arc<TrafficIndex>,
     pub(super) labels: LabelIndex,
+    /// `None` if no rule has a domain.
+    pub(super) domains: Option<Arc<DomainIndex>>,
+}
+
+/// The rules that match one source.
+#[derive(Clone, Copy)]
+pub(super) struct Source<'a>(Union<'a>);
+
+impl<'a> Source<'a> {
+    /// Those that are also in either of two sets, ascending.
+    pub(super) fn among(self, [one, other]: [&'a RuleBits; 2]) -> impl Iterator<Item = u32> {
+        let sets = [self.0, self.0, Union(one, other, &NONE)];
+        std::iter::successors(lowest_common(&sets, 0), move |rule| lowest_common(&sets, rule + 1))
+    }
 }
 
 /// The rules that match a flow, and those that might.
@@ -62,13 +77,20 @@ static NONE: RuleBits = RuleBits::EMPTY;
 impl Matcher {
     /// The same indexes with other labels.
     pub(super) fn with_labels(&self, labels: LabelIndex) -> Self {
-        let Self { sources, destinations, traffic, .. } = self;
+        let Self { sources, destinations, traffic, domains, .. } = self;
         Self {
             sources: Arc::clone(sources),
             destinations: Arc::clone(destinations),
             traffic: Arc::clone(traffic),
             labels,
+            domains: domains.clone(),
         }
+    }
+
+    /// The rules that match a source; `None` while its labels are unknown.
+    pub(super) fn source(&self, address: IpAddr) -> Option<Source<'_>> {
+        let class = self.labels.class(address);
+        class.is_known.then(|| Source(self.sources.lookup(address, &class.from)))
     }
 
     #[inline]
@@ -92,6 +114,15 @@ impl<'a> Matches<'a> {
     #[inline]
     pub(super) fn for_devices(self, device_flow: Option<&'a DeviceFlow<'a>>) -> Self {
         Self { device_flow, ..self }
+    }
+
+    /// Adds the rules whose domain the destination has. They take the place of those by label, because it is no container.
+    #[inline]
+    pub(super) fn with_domains(mut self, rules: Option<&'a RuleBits>) -> Self {
+        if let Some(rules) = rules {
+            self.sets[1].2 = rules;
+        }
+        self
     }
 
     /// The first rule from this one on that matches or might match.

@@ -8,6 +8,7 @@ mod bits;
 mod compile;
 mod default;
 mod devices;
+pub(crate) mod domains;
 pub mod gates;
 mod host;
 mod labels;
@@ -39,6 +40,7 @@ use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Rule, Se
 
 pub use default::Grounds;
 pub use devices::{DeviceAccess, DeviceTable, SITE_PORTS};
+pub use domains::Lookup;
 pub use host::{Guarded, HostPolicy, HostRule, HostWay};
 pub use labels::LabelUse;
 pub use node::Node;
@@ -295,6 +297,7 @@ pub struct CompiledPolicy {
     served: Served,
     proxies: ProxyPorts,
     devices: DeviceTable,
+    domain_facts: domains::DomainFacts,
     hosts: HashSet<IpAddr>,
     node: Option<Node>,
     gates: Option<Arc<Gates>>,
@@ -333,6 +336,13 @@ impl CompiledPolicy {
         };
         let guarded_ports = requests::guarded_ports(&set.rules);
         Self { set: Arc::clone(set), names, matcher, warnings, hits, named_allows, guarded_ports, ..Self::default() }
+    }
+
+    /// The same surroundings with no rule, no network policy, and this default.
+    pub(crate) fn without_rules(&self, default: DefaultPolicy) -> Self {
+        let set = Arc::new(PolicySet { default, rules: Vec::new() });
+        let (matcher, guarded_ports, warnings, named_allows) = Default::default();
+        Self { set, matcher, guarded_ports, warnings, named_allows, ..self.clone() }.with_gates(None)
     }
 
     /// Whether both were compiled from the very same value, not just from equal ones.
@@ -572,7 +582,9 @@ impl CompiledPolicy {
         if let Some(grounds) = self.networks.forbids(tuple, from, to) {
             return Decision { action: Action::Reject, by: DecidedBy::Default(grounds) };
         }
-        let matches = self.matcher.lookup(tuple, labels).for_devices(device_flow.as_ref());
+        let by_domain = self.domain_rules(tuple, (from, to), age);
+        let matches =
+            self.matcher.lookup(tuple, labels).for_devices(device_flow.as_ref()).with_domains(by_domain.as_ref());
         let mut next = 0;
         let mut open: Option<(Decision, Action)> = None;
         for _ in 0..MAX_OPEN_RULES {

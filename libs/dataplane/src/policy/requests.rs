@@ -7,6 +7,7 @@ use overlay_wire::mesh::is_ticket;
 use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, PortRange, RequestCheck, Requests, Rule};
 
+use super::gates::FlowAge;
 use super::matcher::Matches;
 use super::{CompiledPolicy, DecidedBy, Decision, FlowEnd, LabelUse, Tuple, joined};
 use crate::end::End;
@@ -139,7 +140,9 @@ impl CompiledPolicy {
             return;
         }
         let device_flow = self.device_flow(tuple, to);
-        let matches = self.matcher.lookup(tuple, labels).for_devices(device_flow.as_ref());
+        let by_domain = self.domain_rules(tuple, (from, to), FlowAge::Established);
+        let matches =
+            self.matcher.lookup(tuple, labels).for_devices(device_flow.as_ref()).with_domains(by_domain.as_ref());
         let (mut next, mut is_admitted) = (0, false);
         while let Some((number, rule)) = matches.first(next).and_then(|it| Some((it, self.rule(it)?))) {
             let (unknown, requests) = (matches.unknown(number), rule.options.http.as_deref());

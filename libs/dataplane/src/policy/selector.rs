@@ -92,7 +92,7 @@ fn look_up(selector: &Selector, hosts: &impl HostResolver) -> Option<Vec<Prefix>
         Selector::Network(name) => hosts.network(name),
         Selector::Service(name) => hosts.service(name),
         Selector::Device(name) => hosts.device(name),
-        Selector::Any | Selector::Prefix(_) | Selector::Label { .. } => None,
+        Selector::Any | Selector::Prefix(_) | Selector::Label { .. } | Selector::Domain(_) => None,
     }
 }
 
@@ -105,6 +105,8 @@ pub(super) fn resolve(
 ) -> Option<Addresses> {
     match selector {
         Selector::Any => Some(Addresses::Any),
+        // Its addresses differ for each source, and none of them is this host's or a container's.
+        Selector::Domain(_) => None,
         Selector::Prefix(prefix) => Some(Addresses::Prefixes(vec![*prefix])),
         Selector::Host(name) => match hosts.prefixes(name) {
             Some(prefixes) if !prefixes.is_empty() => Some(Addresses::Prefixes(prefixes)),

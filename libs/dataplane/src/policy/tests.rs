@@ -33,7 +33,11 @@ fn walk(set: &PolicySet, tuple: &Tuple) -> Option<u32> {
         Selector::Any => true,
         Selector::Prefix(prefix) => prefix.contains(ip),
         Selector::Host(name) => hosts(name).is_some_and(|list| list.iter().any(|prefix| prefix.contains(ip))),
-        Selector::Label { .. } | Selector::Service(_) | Selector::Network(_) | Selector::Device(_) => false,
+        Selector::Label { .. }
+        | Selector::Service(_)
+        | Selector::Network(_)
+        | Selector::Device(_)
+        | Selector::Domain(_) => false,
     };
     let position = set.rules.iter().position(|rule| {
         rule.protocol.matches(tuple.protocol)
@@ -186,7 +190,9 @@ fn perhaps(set: &PolicySet, tuple: &Tuple) -> (Action, bool) {
         Selector::Any => Some(true),
         Selector::Prefix(prefix) => Some(prefix.contains(address)),
         Selector::Label { key, value } => Some(identities.labels(address)?.get(key) == Some(value)),
-        Selector::Host(_) | Selector::Network(_) | Selector::Service(_) | Selector::Device(_) => Some(false),
+        Selector::Host(_) | Selector::Network(_) | Selector::Service(_) | Selector::Device(_) | Selector::Domain(_) => {
+            Some(false)
+        }
     };
     let mut open = Vec::new();
     let by_default = if set.default == DefaultPolicy::Open { Action::Allow } else { Action::Deny };

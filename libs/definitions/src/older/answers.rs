@@ -4,7 +4,7 @@
 //! whatever adds one of those to an answer converts it here.
 
 use overlay_control::api::{MeshRules, Response};
-use overlay_wire::policy::{PolicySet, Selector};
+use overlay_wire::policy::{PolicySet, Selector, project};
 
 use super::keys::without_keys_of_0_5;
 
@@ -15,8 +15,8 @@ pub fn adapt(response: &mut Response, release: Option<&str>) {
     }
 
     match response {
-        Response::Policy(view) => disguise_devices(&mut view.policy),
-        Response::PolicyTexts(texts) => disguise_devices(&mut texts.local),
+        Response::Policy(view) => disguise_selectors(&mut view.policy),
+        Response::PolicyTexts(texts) => disguise_selectors(&mut texts.local),
         Response::Site(site) => reduce(&mut site.text),
         Response::ProxyTables(Some(tables)) => {
             tables.sites.iter_mut().flatten().for_each(|site| reduce(&mut site.text));
@@ -32,11 +32,13 @@ pub fn adapt(response: &mut Response, release: Option<&str>) {
     }
 }
 
-/// Writes `device:NAME` as `host:device.NAME`, which 0.3.0 can parse. The rule keeps its number, and matches nothing if it is applied.
-fn disguise_devices(policy: &mut PolicySet) {
+/// Writes `device:NAME` as `host:device.NAME`, which 0.3.0 can parse, and likewise a domain or a project.
+/// The rule keeps its number, and matches nothing if it is applied.
+fn disguise_selectors(policy: &mut PolicySet) {
     for selector in policy.rules.iter_mut().flat_map(|rule| [&mut rule.from, &mut rule.to]) {
-        if let Selector::Device(name) = selector {
-            *selector = Selector::Host(format!("device.{name:.56}"));
+        if matches!(selector, Selector::Device(_) | Selector::Domain(_)) || project::named_by(selector).is_some() {
+            let name = selector.to_string().replace([':', '/'], ".").replace('*', "_");
+            *selector = Selector::Host(format!("{name:.63}"));
         }
     }
 }

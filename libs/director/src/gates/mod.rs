@@ -27,6 +27,8 @@ const GATHER: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Default)]
 pub(crate) struct PodGates {
+    /// The names that containers have looked up.
+    pub(crate) learned: Option<Arc<dyn LearnedNames>>,
     builder: GateBuilder,
     pub(crate) roster: Roster,
     /// The gates in the snapshot, with what they were built from.
@@ -118,7 +120,7 @@ enum RemotePods {
 impl PodGates {
     /// Gates that look up domain names in `names`.
     pub(crate) fn new(names: Arc<dyn LearnedNames>) -> Self {
-        Self { builder: GateBuilder::new(names), ..Self::default() }
+        Self { learned: Some(Arc::clone(&names)), builder: GateBuilder::new(names), ..Self::default() }
     }
 
     /// The gates for the snapshot.

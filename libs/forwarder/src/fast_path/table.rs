@@ -278,7 +278,7 @@ impl Table {
         let (tables, learned) = (&basis.snapshot.tables, &self.shared.learned);
         // Network policies learn addresses from the answers of the cluster's DNS.
         let may_teach = || [tuple.src_port, tuple.dst_port].into_iter().any(|port| learned.may_be_server_port(port));
-        if basis.is_captured || tables.policy.gates().is_some() && may_teach() {
+        if basis.is_captured || tables.policy.depends_on_answers() && may_teach() {
             return None;
         }
         let origins = kernel_may_carry(tables, tuple)?;

@@ -11,10 +11,10 @@ use super::packet::SuperPacket;
 use super::turn::Turn;
 
 impl Worker {
-    /// Learns from an accepted and finished packet if it is a DNS answer and this node enforces policies.
+    /// Learns from an accepted and finished packet if it is a DNS answer and the policy may depend on it.
     #[inline]
     pub(super) fn learn_names(&mut self, turn: &Turn<'_>, packet: &SuperPacket<'_>) {
-        if turn.snapshot.tables.policy.gates().is_some() && self.shared.learned.may_be_answer(packet.headers) {
+        if turn.snapshot.tables.policy.depends_on_answers() && self.shared.learned.may_be_answer(packet.headers) {
             self.show_answer(turn, packet);
         }
     }

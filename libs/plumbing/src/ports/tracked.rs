@@ -87,8 +87,10 @@ pub struct Flow {
     pub answers: SocketAddr,
     pub(crate) from_port: u16,
     pub(crate) mark: u32,
-    pub(crate) protocol: u8,
-    pub(crate) has_reply: bool,
+    /// The protocol's number.
+    pub protocol: u8,
+    /// Whether it was answered. The kernel forgets a connection that gets only a reset.
+    pub has_reply: bool,
     /// The attributes by which the entry is deleted.
     key: Vec<u8>,
 }

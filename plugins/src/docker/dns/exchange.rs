@@ -60,6 +60,11 @@ impl DatagramClient {
         Some(response)
     }
 
+    /// Sends a message that gets no response, unless the socket is full.
+    pub(super) fn tell(&self, message: &[u8]) {
+        let _ = self.socket.try_send(message);
+    }
+
     /// Takes a free id. It is random, because Docker's resolver passes it on to outside servers.
     fn register(&self, sender: oneshot::Sender<Vec<u8>>) -> Option<InFlight<'_>> {
         let mut pending = Some(self.pending.lock()).filter(|pending| pending.len() < MAX_PENDING)?;

@@ -5,10 +5,12 @@
 //!
 //! Newer kernels forbid rewriting inside a user namespace, as with `userns-remap` or in LXC. There the table uses NAT, and a client that
 //! keeps its socket must wait for the tracked flow to end.
+//!
+//! The container cannot ask Docker's resolver at its real port. That would pass on queries which the policy refuses.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 
 use overlay_netlink::{Client, Request, put};
 
@@ -17,6 +19,8 @@ pub(super) const RESOLVER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0
 /// The source of the plugin's own queries, which are not redirected.
 pub(super) const EXEMPT: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 12);
 
+/// Their mark, which a container can set only with `NET_RAW` or `NET_ADMIN`.
+const MARK: u32 = 0x6f76_6c64;
 const TABLE: &[u8] = b"overlayd-dns\0";
 const CHAIN: &[u8] = b"output\0";
 const NFT_TABLE_F_OWNER: i32 = 2;
@@ -44,6 +48,11 @@ pub(super) fn install(udp_port: u16, tcp_port: u16) -> io::Result<OwnedFd> {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => load(&nat_chain(udp_port, tcp_port)),
         outcome => outcome,
     }
+}
+
+/// Lets a socket reach Docker's resolver.
+pub(super) fn mark(socket: &impl AsFd) -> io::Result<()> {
+    socket2::SockRef::from(socket).set_mark(MARK)
 }
 
 /// Whether the kernel refuses tables with an owner, by which the plugin takes a container's queries. Trying changes nothing.
@@ -74,6 +83,7 @@ fn rewriting_chain(udp_port: u16, tcp_port: u16) -> Vec<Request> {
             compare(PROTOCOL, libc::NFT_CMP_EQ, &[protocol as u8]),
             replace_port(SOURCE_PORT, port, RESOLVER.port(), checksum),
         ]));
+        requests.push(drop_others(protocol, port));
     }
     requests
 }
@@ -89,6 +99,7 @@ fn nat_chain(udp_port: u16, tcp_port: u16) -> Vec<Request> {
             expression(c"immediate", &[&REGISTER, &numbered(&[&port.to_be_bytes()])]),
             expression(c"nat", &[&kind, &family, UNSET, UNSET, &REGISTER]),
         ]));
+        requests.push(drop_others(protocol, port));
     }
     requests
 }
@@ -110,6 +121,19 @@ fn to_resolver(protocol: i32) -> Vec<u8> {
         compare(PROTOCOL, libc::NFT_CMP_EQ, &[protocol as u8]),
     ]
     .concat()
+}
+
+/// The rule that drops unmarked packets to the resolver's address, except at the plugin's port.
+fn drop_others(protocol: i32, own_port: u16) -> Request {
+    let verdict = numbered(&[UNSET, &numbered(&[&libc::NF_DROP.to_be_bytes()])]);
+    rule(&[
+        compare(DESTINATION, libc::NFT_CMP_EQ, &RESOLVER.ip().octets()),
+        compare(PROTOCOL, libc::NFT_CMP_EQ, &[protocol as u8]),
+        compare(DESTINATION_PORT, libc::NFT_CMP_NEQ, &own_port.to_be_bytes()),
+        expression(c"meta", &[&REGISTER, &libc::NFT_META_MARK.to_be_bytes()]),
+        expression(c"cmp", &[&REGISTER, &libc::NFT_CMP_NEQ.to_be_bytes(), &numbered(&[&MARK.to_ne_bytes()])]),
+        expression(c"immediate", &[&libc::NFT_REG_VERDICT.to_be_bytes(), &verdict]),
+    ])
 }
 
 /// An attribute that [`numbered`] leaves out.

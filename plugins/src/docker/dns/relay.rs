@@ -2,6 +2,8 @@
 //!
 //! The daemon is asked first, and refuses the names that it does not have. While it is away or has just started, Docker's positive answers
 //! are passed on, and no name is denied.
+//!
+//! With rules about domains, Docker's resolver gets only the queries that the daemon has left to it, because it would pass them on.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -10,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use overlay_wire::Prefix;
-use overlay_wire::dns_relay::PlainQuery;
+use overlay_wire::dns_relay::{self, PlainQuery};
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::{Notify, OnceCell, Semaphore};
@@ -20,7 +22,7 @@ use tokio::time::{sleep, timeout};
 use super::exchange::{DatagramClient, ask_over, read_message, write_message};
 use super::listeners::Listeners;
 use super::recent::{FRESH, RecentAnswers};
-use super::redirect::{EXEMPT, RESOLVER};
+use super::redirect::{self, EXEMPT, RESOLVER};
 use crate::attach::Namespace;
 use crate::netlink::Kernel;
 
@@ -70,6 +72,8 @@ pub(in crate::docker) struct Overlay {
     pub(in crate::docker) server: Mutex<Server>,
     /// The time until which Docker may know local names that the daemon does not.
     pub(in crate::docker) lags_until: Mutex<Option<Instant>>,
+    /// Whether the policy has rules about domains.
+    pub(in crate::docker) has_domain_rules: AtomicBool,
     client: Mutex<Option<Arc<DatagramClient>>>,
     is_silent: AtomicBool,
 }
@@ -122,6 +126,7 @@ pub(in crate::docker) fn start(
     overlay: Arc<Overlay>,
 ) -> io::Result<JoinSet<()>> {
     let docker = std::net::UdpSocket::bind((EXEMPT, 0))?;
+    redirect::mark(&docker)?;
     docker.connect(RESOLVER)?;
     listeners.udp.set_nonblocking(true)?;
     listeners.tcp.set_nonblocking(true)?;
@@ -189,7 +194,12 @@ impl Relay {
     async fn resolve(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let of_docker = OnceCell::new();
         let docker = || async { of_docker.get_or_init(|| self.ask_docker(query, transport)).await.clone() };
-        let Some(plain) = PlainQuery::parse(query) else { return docker().await };
+        let is_guarded = self.overlay.has_domain_rules.load(Relaxed);
+        let plain = match PlainQuery::parse(query) {
+            Some(plain) => plain,
+            None if is_guarded => return None,
+            None => return docker().await,
+        };
 
         let relayed = plain.relayed(&self.asker.links.lock());
         let delayed = Notify::new();
@@ -200,16 +210,17 @@ impl Relay {
         let of_daemon = tokio::select! {
             biased;
             answered = timeout(DAEMON_WAIT, self.overlay.ask(&relayed, transport, &delayed)) => answered,
-            Some(response) = meanwhile => return Some(response),
+            Some(response) = meanwhile, if !is_guarded => return Some(response),
         };
         let Ok(of_daemon) = of_daemon else { return Some(plain.failure(SERVFAIL)) };
-        let Some(mut response) = of_daemon else { return docker().await };
+        let Some(mut response) = of_daemon else { return docker().await.inspect(|it| self.report(&plain, it)) };
 
         // A neighbour that only Docker knows comes before a container of another host.
         let is_short_name = response[2] & AUTHORITATIVE == 0;
         let has_address = plain.first_ttl(&response).is_some();
         let may_have_neighbour = || self.overlay.lags() || self.has_other_networks();
-        if (plain.record_type == PTR || is_short_name && has_address && may_have_neighbour())
+        let is_reverse = plain.record_type == PTR && (!is_guarded || !is_short_name && self.has_other_networks());
+        if (is_reverse || is_short_name && has_address && may_have_neighbour())
             && let Ok(Some(other)) = timeout(NEIGHBOUR_TIMEOUT, docker()).await
             && self.names_neighbour(&plain, &other)
         {
@@ -221,6 +232,15 @@ impl Relay {
             self.recent.lock().insert(query, &response, Instant::now());
         }
         Some(response)
+    }
+
+    /// Tells the daemon of Docker's answer, so that it can name the container's connections.
+    fn report(&self, query: &PlainQuery<'_>, response: &[u8]) {
+        if query.first_ttl(response).is_some()
+            && let Some(client) = &*self.overlay.client.lock()
+        {
+            client.tell(&dns_relay::report(response, &self.asker.links.lock()));
+        }
     }
 
     /// Asks the kernel, but not for every query: that costs as much as the rest of an answer.
@@ -254,6 +274,7 @@ impl Relay {
                 return self.docker.ask(query).await;
             }
             let socket = self.asker.namespace.enter(TcpSocket::new_v4).flatten().ok()?;
+            redirect::mark(&socket).ok()?;
             socket.bind((EXEMPT, 0).into()).ok()?;
             ask_over(socket.connect(RESOLVER.into()).await.ok()?, query).await
         };

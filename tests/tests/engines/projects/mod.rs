@@ -1,6 +1,7 @@
 //! Compose projects on two booted hosts with the newest Docker, whose `daemon.json` is left alone.
 
 mod comparison;
+mod firewall;
 mod life_cycle;
 mod upkeep;
 
@@ -26,7 +27,7 @@ const OUTSIDE_NAMES: [(&str, &str); 2] =
 struct Hosts {
     machines: [Machine; 2],
     _servers: Vec<Helper>,
-    _lab: Lab,
+    lab: Lab,
 }
 
 fn start(subject: &str) -> Result<Option<Hosts>> {
@@ -47,7 +48,17 @@ fn start(subject: &str) -> Result<Option<Hosts>> {
         compile_probes(&machine.path("/srv/box"))?;
         machine.sh("printf 'nameserver 192.0.2.3\\nsearch lan.example\\n' >/etc/resolv.conf; /srv/box/build; overlayctl plugin docker install")?;
     }
-    Ok(Some(Hosts { machines, _servers: servers, _lab: lab }))
+    Ok(Some(Hosts { machines, _servers: servers, lab }))
+}
+
+#[track_caller]
+fn sh(machine: &Machine, script: &str) -> String {
+    machine.sh(script).unwrap().trim().to_owned()
+}
+
+#[track_caller]
+fn until(machine: &Machine, script: &str) -> String {
+    machine.until(script, LIMIT).unwrap()
 }
 
 fn compile_probes(directory: &Path) -> Result<()> {

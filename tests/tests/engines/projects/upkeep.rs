@@ -3,17 +3,7 @@
 use anyhow::Result;
 use overlay_netns_harness::machine::Machine;
 
-use super::{Driver, LIMIT, start};
-
-#[track_caller]
-fn sh(machine: &Machine, script: &str) -> String {
-    machine.sh(script).unwrap().trim().to_owned()
-}
-
-#[track_caller]
-fn until(machine: &Machine, script: &str) -> String {
-    machine.until(script, LIMIT).unwrap()
-}
+use super::{Driver, sh, start, until};
 
 /// Waits for a problem in `status`, and then for its end after a script.
 #[track_caller]

@@ -15,6 +15,8 @@ use super::model::{Caller, Case, Guard, Way};
 
 pub(super) const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
 const PORT: u16 = 8080;
+/// The labels that the plugins give to the service `guest` of the project `party`.
+const PROJECT: &str = "--label overlay.project=party --label overlay.project.party=guest";
 const SEGMENT: [&str; 2] = ["192.0.2.64/26", "2001:db8:0:1::/64"];
 /// The numbers of addresses on the segment. Those of the services follow their first.
 const PROXY_ADDRESS: u8 = 80;
@@ -153,8 +155,10 @@ impl Cluster {
                 Caller::OwnProxy | Caller::OtherProxy => self.endpoint(host, PROXY_NAME)?.1,
                 _ => {
                     let network = caller.network().unwrap_or_default();
-                    let options =
-                        format!("--network {network} --label role=guest --label barred={}", caller.is_barred());
+                    let options = format!(
+                        "--network {network} --label role=guest {PROJECT} --label barred={}",
+                        caller.is_barred()
+                    );
                     let ([v4, _], view) = self.attach(host, &caller.name(), &options)?;
                     self.ctl(host, &format!("instance add guests {v4}:1 --id {}", caller.name()))?;
                     view
@@ -239,6 +243,11 @@ impl Cluster {
             Guard::ToService => format!("reject tcp from any to service:{name}-v4"),
             Guard::FromLabel => format!("reject tcp from role=guest to app={name}"),
             Guard::FromService => format!("reject tcp from service:guests to service:{name}-v4"),
+            Guard::FromProject => format!("reject tcp from project:party/guest to app={name}"),
+            Guard::OnlyDomains => {
+                let [v4, v6] = own.map(|address| format!("reject tcp from any to {address}"));
+                format!("allow tcp/{PORT} from any to domain:*\n{v4}\n{v6}")
+            }
             Guard::DeniedRequest => format!("deny tcp/{PORT} from any to service:{name}-v4 http any /admin"),
             Guard::AllowedRequest => format!("deny tcp/{PORT} from any to service:{name}-v4 http any /other"),
             Guard::None | Guard::Network | Guard::Sources | Guard::DenySources | Guard::Private => String::new(),

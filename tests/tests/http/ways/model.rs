@@ -85,6 +85,10 @@ rows! {
         FromLabel,
         /// The same by a service of theirs.
         FromService,
+        /// The same by their compose project.
+        FromProject,
+        /// Everybody may reach every domain, and nothing else at the server's addresses.
+        OnlyDomains,
         /// A rule about requests refuses the path.
         DeniedRequest,
         /// Such a rule refuses another path.
@@ -248,8 +252,8 @@ impl Case {
         let has_overlay_source = caller.network().is_some() || way.is_in_overlay();
         match guard {
             Guard::None | Guard::Network => true,
-            Guard::ToAddress | Guard::ToService | Guard::DeniedRequest => false,
-            Guard::FromLabel | Guard::FromService => !(caller.is_guest() && is_seen),
+            Guard::ToAddress | Guard::OnlyDomains | Guard::ToService | Guard::DeniedRequest => false,
+            Guard::FromLabel | Guard::FromService | Guard::FromProject => !(caller.is_guest() && is_seen),
             // No proxy could check the requests on this way.
             Guard::AllowedRequest => !(way == Way::PublishedInOverlay && comes_by_tunnel),
             Guard::Private => way == Way::SiteAtProxy,

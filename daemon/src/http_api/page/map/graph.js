@@ -33,6 +33,7 @@ function groupOf({ name, kind, address }) {
   if (!name) return boxOf('address', address);
   if (kind === 'pod') return boxOf(kind, name.replace(POD_SUFFIX, ''));
   if (kind === 'container') return boxOf(kind, name.replace(REPLICA_SUFFIX, ''));
+  if (!kind && name.startsWith('domain:')) return boxOf('domain', name.slice('domain:'.length));
   return kind ? boxOf(kind, name) : boxOf('device', name.replace(/^device:/, ''));
 }
 

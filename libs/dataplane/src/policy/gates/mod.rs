@@ -53,6 +53,12 @@ pub enum FlowAge {
 pub trait LearnedNames: fmt::Debug + Send + Sync {
     /// Calls `visit` with each name, in lower case and without a final dot. `pod` is any of the pod's addresses.
     fn visit(&self, pod: IpAddr, address: IpAddr, age: FlowAge, visit: &mut dyn FnMut(&str));
+
+    /// Those of the names that the pod has asked for, the latest first. The others are their aliases.
+    fn asked(&self, pod: IpAddr, address: IpAddr) -> Vec<String> {
+        let _ = (pod, address);
+        Vec::new()
+    }
 }
 
 /// The rulings of one node's gates on a flow. A gate that is elsewhere, or does not apply, is `None`.

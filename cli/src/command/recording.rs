@@ -1,0 +1,256 @@
+//! `overlayctl policy record`, `suggest` and `try`. The hosts only record; rules are made and tried here.
+
+use std::time::{Duration, SystemTime};
+
+use overlay_control::api::{ApiError, RecordingAction, RecordingAnswer, RecordingRequest, call};
+use overlay_control::codes::{Code, exit};
+use overlay_control::{Timestamp, first_names};
+use overlay_dataplane::history::{self, Effect, HostRecording, Replayed, Scope};
+use overlay_wire::membership::document::MAX_RULES_BYTES;
+use overlay_wire::policy::recorded::{Coverage, Fate, MAX_SECONDS};
+use overlay_wire::policy::{PolicySet, project};
+use serde_json::json;
+
+use super::Context;
+use crate::output::{Failure, Outcome};
+use crate::table::Table;
+
+/// The hosts whose parts are fetched by one request.
+const HOSTS_AT_ONCE: usize = 64;
+/// The most ends and flows that are taken from one host. No genuine recording has so many.
+const MAX_ITEMS: usize = 200_000;
+/// Hosts that were told to start at once may differ by this many seconds.
+const SAME_TIME: u64 = 60;
+
+fn ask_all(context: &mut Context<'_>, action: RecordingAction) -> Result<Vec<RecordingAnswer>, Failure> {
+    context.call(call::Recording(RecordingRequest { hosts: Vec::new(), others: Some(action) }))
+}
+
+fn time(seconds: u64) -> String {
+    Timestamp::from_unix_ms(seconds.saturating_mul(1000)).to_short_string()
+}
+
+pub(super) fn record(context: &mut Context<'_>, length: Option<Duration>, stop: bool, delete: bool) -> Outcome {
+    let action = match length.map(|length| length.as_secs()) {
+        Some(seconds) if seconds > MAX_SECONDS => {
+            return Err(ApiError::new(
+                Code::Usage,
+                "nothing is recorded",
+                "a recording lasts at most a week",
+                "give 7d or less",
+            )
+            .into());
+        }
+        Some(seconds) => RecordingAction::Start(seconds),
+        None if stop => RecordingAction::Stop,
+        None if delete => RecordingAction::Delete,
+        None => RecordingAction::Status,
+    };
+    let answers = ask_all(context, action)?;
+    let code = if answers.iter().any(|answer| answer.outcome.is_err()) { exit::DEGRADED } else { exit::OK };
+
+    let now = Timestamp::from(SystemTime::now()).unix_ms() / 1000;
+    let (mut table, mut hosts) = (Table::new(&["HOST", "STATE", "FROM", "UNTIL", "FLOWS", "NOTE"]), Vec::new());
+    for RecordingAnswer { host, outcome } in answers {
+        let (state, coverage, notes) = match outcome {
+            Ok(Some(it)) => (
+                if now < it.coverage.until { "recording" } else { "ended" },
+                Some(it.coverage.clone()),
+                losses(&it.coverage),
+            ),
+            Ok(None) => ("none", None, Vec::new()),
+            Err(why) => ("unknown", None, vec![why]),
+        };
+        let [since, until, kinds] =
+            coverage.as_ref().map(|it| [time(it.since), time(it.until), it.kinds.to_string()]).unwrap_or_default();
+        table.row(vec![host.clone(), state.to_owned(), since, until, kinds, notes.join("; ")]);
+        hosts.push(json!({ "host": host, "state": state, "coverage": coverage, "notes": notes }));
+    }
+    if context.output.json {
+        context.output.object("policy-recording", &json!({ "hosts": hosts }))?;
+    } else {
+        context.output.table(&table, "no hosts")?;
+    }
+    Ok(code)
+}
+
+/// Says what one host's recording lacks.
+fn losses(coverage: &Coverage) -> Vec<String> {
+    let gaps =
+        coverage.gaps.iter().map(|(from, to)| format!("its daemon was down from {} to {}", time(*from), time(*to)));
+    let full = coverage.full_since.map(|since| format!("its recording has been full since {}", time(since)));
+    let missed =
+        (coverage.missed > 0).then(|| "some connections came too fast, or their container was not known".to_owned());
+    let failures =
+        coverage.lacks_failures.then(|| "it has had no room for some refused or unanswered flows".to_owned());
+    gaps.chain(full).chain(missed).chain(failures).collect()
+}
+
+/// The recordings of all hosts.
+struct Fetched {
+    recordings: Vec<HostRecording>,
+    /// The hosts and times of which there is no record.
+    gaps: Vec<String>,
+    /// The hosts and times of which there is one.
+    summary: String,
+}
+
+fn fetch(context: &mut Context<'_>) -> Result<Fetched, Failure> {
+    let (mut open, mut recordings, mut gaps) = (Vec::new(), Vec::new(), Vec::new());
+    for RecordingAnswer { host, outcome } in ask_all(context, RecordingAction::Status)? {
+        match outcome {
+            Ok(Some(recorded)) => open.push(HostRecording { host, recorded }),
+            Ok(None) => gaps.push(format!("No record of {host}: it has no recording")),
+            Err(why) => gaps.push(format!("No record of {host}: {why}")),
+        }
+    }
+
+    while !open.is_empty() {
+        let asked = open.split_off(open.len().saturating_sub(HOSTS_AT_ONCE));
+        let next =
+            |it: &HostRecording| RecordingAction::Read { ends: it.recorded.ends.len(), flows: it.recorded.flows.len() };
+        let hosts = asked.iter().map(|it| (it.host.clone(), next(it))).collect();
+        let mut answers = context.call(call::Recording(RecordingRequest { hosts, others: None }))?;
+        for mut recording in asked {
+            let HostRecording { host, recorded } = &mut recording;
+            let answer =
+                answers.iter().position(|answer| answer.host == *host).map(|at| answers.swap_remove(at).outcome);
+            match answer.unwrap_or(Ok(None)) {
+                Ok(Some(part))
+                    if part.coverage.since == recorded.coverage.since
+                        && recorded.ends.len() + recorded.flows.len() < MAX_ITEMS =>
+                {
+                    let has_more = !part.ends.is_empty() || !part.flows.is_empty();
+                    recorded.ends.extend(part.ends);
+                    recorded.flows.extend(part.flows);
+                    if has_more && recorded.flows.len() < recorded.coverage.kinds {
+                        open.push(recording);
+                        continue;
+                    }
+                }
+                Ok(_) => gaps.push(format!("Only a part of {host}: its recording was replaced while it was read")),
+                Err(why) => gaps.push(format!("Only a part of {host}: {why}")),
+            }
+            recordings.push(recording);
+        }
+    }
+    recordings.sort_by(|one, other| one.host.cmp(&other.host));
+    summarise(recordings, gaps)
+}
+
+fn summarise(recordings: Vec<HostRecording>, mut gaps: Vec<String>) -> Result<Fetched, Failure> {
+    let coverages = || recordings.iter().map(|it| &it.recorded.coverage);
+    let (Some(since), Some(until)) = (coverages().map(|it| it.since).min(), coverages().map(|it| it.until).max())
+    else {
+        let next = "run `overlayctl policy record 24h`, and let the containers do their work";
+        return Err(ApiError::new(Code::NotFound, "there is no recording", first_names(gaps), next).into());
+    };
+
+    for HostRecording { host, recorded } in &recordings {
+        let own = &recorded.coverage;
+        gaps.extend((own.since - since > SAME_TIME).then(|| format!("No record of {host} before {}", time(own.since))));
+        gaps.extend((until - own.until > SAME_TIME).then(|| format!("No record of {host} after {}", time(own.until))));
+        gaps.extend(losses(own).into_iter().map(|loss| format!("No full record of {host}: {loss}")));
+    }
+    gaps.sort();
+    let hosts = first_names(recordings.iter().map(|it| &it.host));
+    Ok(Fetched {
+        summary: format!("the recording on {hosts} from {} to {}", time(since), time(until)),
+        recordings,
+        gaps,
+    })
+}
+
+pub(super) fn suggest(context: &mut Context<'_>, project: Option<&str>) -> Outcome {
+    let Fetched { recordings, gaps, summary } = fetch(context)?;
+    let current = current_text(context)?;
+    let scope = match project {
+        Some(name) if !has_project(&recordings, name) => {
+            let (what, why) = (
+                format!("no flow of the project `{name}` is recorded"),
+                "no container with such a project has made or got a connection",
+            );
+            return Err(ApiError::new(
+                Code::NotFound,
+                what,
+                why,
+                "compare the name with `docker compose ls`, and let the project work",
+            )
+            .into());
+        }
+        Some(name) => Scope::Project { name, current: &current },
+        None => Scope::Cluster,
+    };
+
+    let mut warnings = gaps;
+    if current.parse().is_ok_and(|policy: PolicySet| policy.rules.iter().any(|rule| rule.options.http.is_some())) {
+        warnings.push(
+            "The policy in force has rules with `http`, which the suggested rules override; put those first".to_owned(),
+        );
+    }
+    let notes =
+        Vec::from_iter([format!("Suggested from {summary}")].iter().chain(&warnings).map(|note| format!("{note}.")));
+    let suggestion = history::suggest(&recordings, scope, &notes);
+    if suggestion.text.len() > MAX_RULES_BYTES {
+        warnings.push(format!(
+            "The file is over {} KiB, so `policy apply` will refuse it; join rules, or use --project",
+            MAX_RULES_BYTES >> 10
+        ));
+    }
+
+    if context.output.json {
+        let answer = json!({ "text": suggestion.text, "allowed": suggestion.allowed, "warnings": warnings });
+        context.output.object("policy-suggestion", &answer)?;
+    } else {
+        suggestion.text.lines().try_for_each(|line| context.output.line(line))?;
+        context.output.flush()?;
+        warnings.iter().for_each(|warning| context.output.warn(warning));
+    }
+    Ok(exit::OK)
+}
+
+fn has_project(recordings: &[HostRecording], name: &str) -> bool {
+    let mut ends = recordings.iter().flat_map(|it| &it.recorded.ends);
+    project::selector(name, None).is_some()
+        && ends.any(|end| end.labels.get(project::KEY).is_some_and(|own| own == name))
+}
+
+/// The policy in force, with its comments if it is the cluster's.
+fn current_text(context: &mut Context<'_>) -> Result<String, Failure> {
+    let view = context.call(call::PolicyShow)?;
+    let written = if view.cluster.is_some() { context.call(call::cluster_policy::Texts)?.cluster } else { None };
+    // The newest text may be that of a trial which has lapsed.
+    Ok(written.filter(|text| text.parse().as_ref() == Ok(&view.policy)).unwrap_or_else(|| view.policy.to_string()))
+}
+
+pub(super) fn try_policy(context: &mut Context<'_>, policy: &PolicySet) -> Outcome {
+    let Fetched { recordings, gaps, summary } = fetch(context)?;
+    let mut found = history::replay(&recordings, policy);
+    found.sort_by_key(|it| (it.effect, !it.fate.is_wanted()));
+    let breaks = found.iter().filter(|it| it.fate.is_wanted()).count();
+
+    let (mut table, mut flows) = (Table::new(&["WOULD BE", "FROM", "TO", "TRAFFIC", "SEEN", "WHY"]), Vec::new());
+    for Replayed { effect, from, to, traffic, fate, count, why } in found {
+        let effect = if effect == Effect::Allowed { "allowed" } else { "refused" };
+        let seen = match fate {
+            Fate::Needed => "set up".to_owned(),
+            Fate::Unanswered => format!("{}, unanswered", count.max(1)),
+            Fate::Answered | Fate::Refused => count.max(1).to_string(),
+        };
+        if context.output.json {
+            flows.push(json!({ "effect": effect, "from": from, "to": to, "traffic": traffic, "fate": fate, "count": count, "why": why }));
+        } else {
+            table.row(vec![effect.to_owned(), from, to, traffic, seen, why]);
+        }
+    }
+
+    if context.output.json {
+        context.output.object("policy-try", &json!({ "flows": flows, "gaps": gaps }))?;
+    } else {
+        context.output.table(&table, "no recorded flow would be treated differently")?;
+        context.output.note(&format!("working flows that would be refused: {breaks}, by {summary}"))?;
+        context.output.flush()?;
+        gaps.iter().for_each(|gap| context.output.warn(gap));
+    }
+    Ok(if breaks > 0 { exit::DENIED } else { exit::OK })
+}

@@ -1,0 +1,273 @@
+//! The kinds of flow that a host has seen since somebody asked for a recording, in bounded memory.
+//!
+//! A sighting says that a flow has begun, and is described at once, because its container may soon be gone. Only the flow table says
+//! whether it was answered, so the sighting waits for the next scan. Nothing is ever evicted, and readers can page by position.
+
+use std::collections::{HashMap, HashSet};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use overlay_wire::policy::DefaultPolicy;
+use overlay_wire::policy::recorded::{Coverage, Fate, Recorded, RecordedEnd, RecordedFlow, Role};
+
+use super::ends::fingerprint;
+use crate::conntrack::Conntrack;
+use crate::explain::direct;
+use crate::policy::domains::is_public;
+use crate::policy::{CompiledPolicy, DecidedBy, Grounds, LabelUse, SightingBatch, Tuple};
+use crate::tables::Tables;
+
+/// The interval between scans. A closed connection stays in the flow table, and in the kernel's, for ten seconds.
+pub const SCAN_INTERVAL: Duration = Duration::from_secs(4);
+/// The most kinds of flow, and the most bytes of ends. Refused and unanswered flows may use a quarter of each.
+const MAX_FLOWS: usize = 131_072;
+const MAX_END_BYTES: usize = 12 << 20;
+const FAILURES_PART: usize = 4;
+/// The most kinds of one source, so that a container that scans fills only its own share.
+const MAX_OF_SOURCE: usize = 16_384;
+/// The approximate memory of an end and of each of its texts, without the text itself.
+const END_BYTES: usize = 200;
+const TEXT_BYTES: usize = 64;
+/// The most sightings that wait for a scan.
+const MAX_PENDING: usize = 8192;
+/// The time after which a flow counts as unanswered. A later answer is still recorded.
+const ANSWER_TIME: Duration = Duration::from_secs(1);
+/// A flow that has been silent for longer may have outlived its container.
+const MAX_IDLE: Duration = Duration::from_secs(30);
+
+/// A flow with its ends as selectors see them.
+#[derive(Clone, Debug)]
+pub struct Description {
+    /// Its source and its destination.
+    pub ends: [RecordedEnd; 2],
+    /// Whether it passes without a rule, for each of [`DefaultPolicy::ALL`].
+    pub defaults: [bool; 3],
+    /// Whether this host counts its connections.
+    pub is_counted: bool,
+}
+
+/// The outcome of describing a flow.
+#[derive(Clone, Debug)]
+pub enum Described {
+    /// No rule has a say in it.
+    Exempt,
+    /// A container at one end is gone, or not known yet.
+    Unknown,
+    /// Its description.
+    Known(Box<Description>),
+}
+
+/// The filter of one snapshot, without rules, under each default.
+#[derive(Debug)]
+pub struct Baseline([CompiledPolicy; 3]);
+
+impl Baseline {
+    /// Derives it from the filter in force.
+    #[must_use]
+    pub fn of(tables: &Tables) -> Self {
+        Self(DefaultPolicy::ALL.map(|default| tables.policy.without_rules(default)))
+    }
+
+    /// Whether a flow passes under each default, and whether labels count for it; `None` if no rule has a say in it.
+    pub fn judge(
+        &self,
+        tables: &Tables,
+        tuple: &Tuple,
+        is_own: impl Fn(IpAddr) -> bool,
+    ) -> Option<([bool; 3], LabelUse)> {
+        let ((from, to), labels) =
+            direct(tables, tuple, is_own).map_or_else(|| tables.ends_of(tuple), |ends| (ends, LabelUse::Count));
+        let decisions = self.0.each_ref().map(|policy| policy.decide_with(tuple, from, to, labels));
+        let is_exempt = matches!(
+            decisions[0].by,
+            DecidedBy::Default(
+                Grounds::Mesh | Grounds::Hosts | Grounds::Node | Grounds::Internal | Grounds::DeviceHost
+            )
+        );
+        (!is_exempt).then(|| (decisions.map(|decision| decision.allows()), labels))
+    }
+}
+
+impl Tables {
+    /// Whether a rule about a domain can open an address.
+    #[must_use]
+    pub fn is_public(&self, address: IpAddr) -> bool {
+        !self.in_pool(address) && is_public(&self.owners, address)
+    }
+}
+
+/// A host's recording.
+#[derive(Debug, Default)]
+pub struct Recording {
+    recorded: Recorded,
+    /// The places of ends, by the fingerprint of what tells them apart.
+    end_places: HashMap<u64, u32>,
+    /// The places of flows, whose counts are 0 here.
+    flow_places: HashMap<RecordedFlow, u32>,
+    end_bytes: usize,
+    /// The numbers of wanted flows and of others: in all, and by source.
+    totals: [usize; 2],
+    by_source: HashMap<u32, [usize; 2]>,
+    /// By tuple without its source port, and by whether it was refused.
+    pending: HashMap<(Tuple, bool), Pending>,
+}
+
+#[derive(Debug)]
+struct Pending {
+    described: Described,
+    count: u64,
+    since: Instant,
+}
+
+fn kind_of(tuple: &Tuple) -> Tuple {
+    Tuple { src_port: 0, ..*tuple }
+}
+
+impl Recording {
+    /// Continues a saved recording, or begins one that has only its times.
+    #[must_use]
+    pub fn resume(Recorded { coverage, ends, flows }: Recorded) -> Self {
+        let mut recording = Self::default();
+        recording.recorded.coverage = Coverage { kinds: 0, ..coverage };
+        for flow in flows {
+            if let (Some(from), Some(to)) = (ends.get(flow.from as usize), ends.get(flow.to as usize)) {
+                let _ = recording.insert([from, to], flow);
+            }
+        }
+        recording
+    }
+
+    /// All that it has.
+    #[must_use]
+    pub fn recorded(&self) -> &Recorded {
+        &self.recorded
+    }
+
+    /// Its times and losses.
+    pub fn coverage_mut(&mut self) -> &mut Coverage {
+        &mut self.recorded.coverage
+    }
+
+    /// Notes the flows that a worker has seen begin.
+    pub fn handle_sightings(&mut self, batch: &SightingBatch, describe: impl Fn(&Tuple) -> Described, now: Instant) {
+        self.recorded.coverage.missed += batch.missed;
+        for sighting in &batch.sightings {
+            let key = (kind_of(&sighting.tuple), !sighting.fate.decision.allows());
+            if self.pending.len() >= MAX_PENDING && !self.pending.contains_key(&key) {
+                // The scan still finds it if it is answered.
+                self.recorded.coverage.lacks_failures = true;
+                continue;
+            }
+            let new = || Pending { described: describe(&sighting.tuple), count: 0, since: now };
+            self.pending.entry(key).or_insert_with(new).count += u64::from(sighting.count);
+        }
+    }
+
+    /// Records the answered flows of the table, and then the sightings that have had no answer.
+    pub fn scan(&mut self, conntrack: &Conntrack, describe: impl Fn(&Tuple) -> Described, now: Instant, unix_now: u64) {
+        let mut seen = HashSet::new();
+        conntrack.visit_flows(now, |flow| {
+            if !flow.is_answered || flow.idle > MAX_IDLE || !seen.insert(kind_of(&flow.tuple)) {
+                return;
+            }
+            let pending = self.pending.remove(&(kind_of(&flow.tuple), false));
+            let (earlier, count) = pending.map_or((Described::Unknown, 0), |it| (it.described, it.count));
+            match describe(&flow.tuple).or(earlier) {
+                Described::Known(description) => {
+                    self.record(&description, &flow.tuple, (Fate::Answered, count), unix_now)
+                }
+                Described::Unknown => self.recorded.coverage.missed += count,
+                Described::Exempt => {}
+            }
+        });
+
+        let is_over = |(_, is_refused): &(Tuple, bool), it: &mut Pending| *is_refused || now >= it.since + ANSWER_TIME;
+        for ((tuple, is_refused), pending) in Vec::from_iter(self.pending.extract_if(is_over)) {
+            if let Described::Known(description) = describe(&tuple).or(pending.described) {
+                let fate = if is_refused { Fate::Refused } else { Fate::Unanswered };
+                self.record(&description, &tuple, (fate, pending.count), unix_now);
+            }
+        }
+    }
+
+    /// Records a flow with its fate and the number of its new connections.
+    pub fn record(&mut self, description: &Description, tuple: &Tuple, (fate, count): (Fate, u64), unix_now: u64) {
+        let Description { ends, defaults, is_counted } = description;
+        let (protocol, port, count) = (tuple.protocol, tuple.dst_port, if *is_counted { count } else { 0 });
+        let flow = RecordedFlow { from: 0, to: 0, protocol, port, fate, defaults: *defaults, count };
+        if self.insert(ends.each_ref(), flow).is_some() {
+            return;
+        }
+
+        let coverage = &mut self.recorded.coverage;
+        if fate.is_wanted() {
+            coverage.full_since.get_or_insert(unix_now);
+        } else {
+            coverage.lacks_failures = true;
+        }
+    }
+
+    /// Returns `None` if there is no room.
+    fn insert(&mut self, [from, to]: [&RecordedEnd; 2], flow: RecordedFlow) -> Option<()> {
+        let (class, part) = if flow.fate.is_wanted() { (0, 1) } else { (1, FAILURES_PART) };
+        let from = self.place_of(from, MAX_END_BYTES / part)?;
+        let of_source = self.by_source.get(&from).map_or(0, |counts| counts[class]);
+        let has_room = of_source < MAX_OF_SOURCE / part
+            && self.totals[class] < MAX_FLOWS / part
+            && self.recorded.flows.len() < MAX_FLOWS;
+        let to = self.place_of(to, if has_room { MAX_END_BYTES / part } else { 0 })?;
+
+        let key = RecordedFlow { from, to, count: 0, ..flow };
+        if let Some(known) = self.flow_places.get(&key).and_then(|at| self.recorded.flows.get_mut(*at as usize)) {
+            known.count = known.count.saturating_add(flow.count);
+            return Some(());
+        }
+        has_room.then(|| {
+            self.flow_places.insert(key, self.recorded.flows.len() as u32);
+            self.recorded.flows.push(RecordedFlow { from, to, ..flow });
+            self.by_source.entry(from).or_default()[class] += 1;
+            self.totals[class] += 1;
+            self.recorded.coverage.kinds += 1;
+        })
+    }
+
+    /// The place of an end. A new one is added if all ends then have at most `max_bytes`.
+    fn place_of(&mut self, end: &RecordedEnd, max_bytes: usize) -> Option<u32> {
+        let RecordedEnd { role, address, name, host, network, labels, services, domains } = end;
+        let is_one_of_many = match role {
+            Role::Container => !labels.is_empty() || !services.is_empty(),
+            Role::Server => !domains.is_empty(),
+            Role::Anyone | Role::Name => true,
+            Role::Host | Role::Device | Role::Machine => false,
+        };
+        let (family, address) = (address.is_ipv4(), (!is_one_of_many).then_some(address));
+        let device = (*role == Role::Device).then_some(name);
+        let id = fingerprint(&(role, family, address, device, host, network, labels, services, domains));
+        if let Some(place) = self.end_places.get(&id) {
+            return Some(*place);
+        }
+
+        let texts = labels.keys().chain(labels.values()).chain(services).chain(domains).chain([name, host, network]);
+        let bytes = END_BYTES + texts.filter(|it| !it.is_empty()).map(|text| TEXT_BYTES + text.len()).sum::<usize>();
+        (self.end_bytes + bytes <= max_bytes).then(|| {
+            self.end_bytes += bytes;
+            self.recorded.ends.push(end.clone());
+            *self.end_places.entry(id).or_insert(self.recorded.ends.len() as u32 - 1)
+        })
+    }
+}
+
+impl Described {
+    /// Chooses between this description and an earlier one. A container that is starting or stopping may lack its services.
+    fn or(self, earlier: Self) -> Self {
+        let facts = |it: &Description| it.ends.iter().map(|end| end.services.len() + end.domains.len()).sum::<usize>();
+        match (&self, &earlier) {
+            (Self::Unknown, _) => earlier,
+            (Self::Known(now), Self::Known(before)) if facts(now) < facts(before) => earlier,
+            _ => self,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

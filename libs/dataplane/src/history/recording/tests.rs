@@ -1,0 +1,53 @@
+//! What a recording keeps of real flows, and what it does when it is full.
+
+use super::*;
+use crate::policy::SIGHTING_DELAY;
+use crate::testing::{SYN, World, ip, segment};
+
+fn describe(tuple: &Tuple) -> Described {
+    let ends = [tuple.src, tuple.dst].map(|address| RecordedEnd::at(Role::Machine, address));
+    Described::Known(Box::new(Description { ends, defaults: [true, true, false], is_counted: true }))
+}
+
+fn record(recording: &mut Recording, source: &str, port: u16, fate: Fate) {
+    let tuple = Tuple { src: ip(source), dst: ip("192.0.2.1"), protocol: 6, src_port: 0, dst_port: port };
+    let Described::Known(description) = describe(&tuple) else { unreachable!() };
+    recording.record(&description, &tuple, (fate, 1), 7);
+}
+
+#[test]
+fn flow_is_recorded_with_its_fate_even_if_its_container_is_gone_by_the_scan() {
+    let mut world = World::new("deny tcp/22 from any to any");
+    world.connect("10.42.1.5", 1000, "10.42.2.5", 80);
+    world.connect("10.42.1.5", 1001, "10.42.2.5", 80);
+    for port in [22, 81] {
+        let _ = world.out(&mut segment("10.42.1.5", 1002, "10.42.2.5", port, SYN, 1000, 0, 0));
+    }
+
+    let mut recording = Recording::default();
+    recording.handle_sightings(&world.engine.take_sightings(world.now + SIGHTING_DELAY).unwrap(), describe, world.now);
+    for _ in 0..2 {
+        recording.scan(world.engine.conntrack(), |_| Described::Unknown, world.now + SCAN_INTERVAL, 7);
+    }
+
+    let mut flows = Vec::from_iter(recording.recorded().flows.iter().map(|it| (it.port, it.fate, it.count)));
+    flows.sort();
+    assert_eq!(flows, [(22, Fate::Refused, 1), (80, Fate::Answered, 2), (81, Fate::Unanswered, 1)]);
+    assert_eq!(Recording::resume(recording.recorded().clone()).recorded(), recording.recorded());
+}
+
+#[test]
+fn scan_of_one_container_leaves_room_for_all_others_and_a_full_recording_says_so() {
+    let mut recording = Recording::default();
+    (1..=u16::MAX).for_each(|port| record(&mut recording, "10.42.1.5", port, Fate::Unanswered));
+    record(&mut recording, "10.42.1.5", 80, Fate::Answered);
+    record(&mut recording, "10.42.1.6", 22, Fate::Refused);
+    let coverage = &recording.recorded().coverage;
+    assert_eq!((coverage.kinds, coverage.lacks_failures, coverage.full_since), (4096 + 2, true, None));
+
+    for source in 10..20 {
+        (1..=20_000).for_each(|port| record(&mut recording, &format!("10.42.1.{source}"), port, Fate::Answered));
+    }
+    let coverage = &recording.recorded().coverage;
+    assert_eq!((coverage.kinds, coverage.full_since), (MAX_FLOWS, Some(7)));
+}

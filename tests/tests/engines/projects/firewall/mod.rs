@@ -1,0 +1,234 @@
+//! Rules that are made from a recording, and rules about domains. The lab's switch plays the internet.
+
+use anyhow::Result;
+use overlay_netns_harness::machine::Machine;
+use overlay_netns_harness::run_in;
+use overlay_tests::can_use;
+use overlay_tests::page::Block;
+use overlay_tests::sites::Helper;
+use tempfile::TempDir;
+
+use super::{Driver, FILES, Hosts, sh, start, until};
+
+const GUIDE: &str = "docs/guide/lock-down.md";
+const CLIENT: &str = "python3 /work/client.py";
+const CURL: &str = "curl -fsS -m 2 -o /dev/null";
+
+struct World {
+    internet: Helper,
+    _files: TempDir,
+    hosts: Hosts,
+}
+
+fn start_world(subject: &str) -> Result<Option<World>> {
+    let tools = [
+        ("command -v curl", "curl"),
+        ("command -v redis-server", "redis-server"),
+        ("ls /usr/share/python-wheels/pip-*", "python3-venv"),
+    ];
+    if !can_use(subject, &tools) {
+        return Ok(None);
+    }
+    let Some(hosts) = start(subject)? else { return Ok(None) };
+
+    let (switch, files) = (hosts.lab.switch(), tempfile::tempdir()?);
+    let script = format!(
+        "ip link set lo up; cd {}; {FILES}/firewall/publish
+         for range in 198.18.0.0/15 2001:db8:f::/48 192.168.7.7 169.254.7.7; do ip route add local $range dev lo; done",
+        files.path().display()
+    );
+    run_in(&switch, &["sh", "-ec", &script])?;
+    let program = format!("{FILES}/firewall/internet.py");
+    let internet = Helper::spawn(&switch, &["/usr/bin/python3", &program], files.path().join("log"))?;
+    for machine in &hosts.machines {
+        sh(machine, "echo nameserver 198.18.0.53 >/etc/resolv.conf; overlayctl upgrade");
+        until(machine, &format!("{CURL} http://www.example"));
+    }
+    Ok(Some(World { internet, _files: files, hosts }))
+}
+
+fn from_guide(machine: &Machine, start: &str) -> String {
+    sh(machine, &format!("cd /srv\n{}", Block::find(GUIDE, start).unwrap().as_root()))
+}
+
+fn create_shop([h1, h2]: &[Machine; 2]) {
+    let up = Driver::Overlay.compose("shop", "shop") + " up -d -t 0 --force-recreate";
+    sh(h1, &format!("{up} web db"));
+    sh(h2, &format!("{up} app"));
+    until(h1, &format!("docker exec shop-web-1 {CURL} http://app:8080/install"));
+    until(h2, "docker exec shop-app-1 timeout 2 redis-cli -h db ping");
+}
+
+/// All the work of the project. Each step must succeed at the first try.
+fn work(world: &World) {
+    let [h1, h2] = &world.hosts.machines;
+    run_in(&world.hosts.lab.switch(), &["curl", "-fsS", "-m", "2", "http://192.0.2.1:8080/hello"]).unwrap();
+    sh(h1, &format!("docker exec shop-web-1 {CURL} http://app:8080/install"));
+    sh(h2, "docker exec shop-app-1 timeout 2 redis-cli -h db ping; docker exec shop-app-1 /work/install");
+    for family in ["-4", "-6"] {
+        sh(h2, &format!("docker exec shop-app-1 {CURL} {family} http://pay.api.example"));
+    }
+}
+
+fn addresses(machine: &Machine, container: &str) -> String {
+    let format = "{{range .NetworkSettings.Networks}}{{.IPAddress}} {{.GlobalIPv6Address}}{{end}}";
+    sh(machine, &format!("docker inspect -f '{format}' {container}"))
+}
+
+/// Scans the other containers, the hosts and the internet from each container, and returns what is open.
+fn scan([h1, h2]: &[Machine; 2]) -> Vec<String> {
+    let tiers = [("web", h1), ("app", h2), ("db", h1)];
+    let mut places = Vec::from(tiers.map(|(tier, host)| (tier, addresses(host, &format!("shop-{tier}-1")))));
+    places.push(("hosts", "10.42.0.1 10.42.1.1 192.0.2.2".to_owned()));
+    places.push(("outside", "198.19.0.1 2001:db8:f::1 192.168.7.7".to_owned()));
+
+    let mut open = Vec::new();
+    for (from, host) in tiers {
+        let others = Vec::from_iter(places.iter().filter(|(name, _)| *name != from).map(|(_, list)| list.as_str()));
+        for line in sh(host, &format!("docker exec shop-{from}-1 {CLIENT} scan {}", others.join(" "))).lines() {
+            let (address, port) = line.split_once(' ').unwrap();
+            let (to, _) = places.iter().find(|(_, list)| list.split(' ').any(|it| it == address)).unwrap();
+            open.push(format!("{from} {to} {port}"));
+        }
+    }
+    open.sort();
+    open.dedup();
+    open
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn suggested_rules_let_a_project_work_and_close_all_else() -> Result<()> {
+    let Some(world) = start_world("prrec")? else { return Ok(()) };
+    let machines @ [h1, h2] = &world.hosts.machines;
+    create_shop(machines);
+    sh(h2, "! ls /var/lib/overlay | grep -e recording -e domain-names");
+
+    from_guide(h1, "sudo overlayctl policy record");
+    work(&world);
+    sh(h1, &format!("! docker exec shop-web-1 {CURL} http://app:7"));
+    sh(h2, "systemctl restart overlayd");
+    until(h1, "overlayctl policy record");
+
+    from_guide(h1, "sudo overlayctl policy suggest >");
+    let file = sh(h1, "cat /srv/rules.txt");
+    println!("{}\n{file}", sh(h1, "overlayctl policy record"));
+    let rules = Vec::from_iter(file.lines().filter(|line| !line.is_empty() && !line.starts_with('#')));
+    let expected = [
+        "allow tcp/80 from project:shop/app to domain:deb.example",
+        "allow tcp/80 from project:shop/app to domain:pay.api.example",
+        "allow tcp/80 from project:shop/app to domain:pypi.example",
+        "allow tcp/6379 from project:shop/app to project:shop/db",
+        "allow tcp/8080 from project:shop/web to project:shop/app",
+        "deny any from any to domain:*",
+        "default deny",
+    ];
+    assert_eq!(rules, expected);
+    assert!(file.contains("#   tcp/7 from project:shop/web to project:shop/app"));
+
+    sh(h1, "grep -v 6379 /srv/rules.txt >/srv/short.txt");
+    let tried = h1.output("overlayctl policy try /srv/short.txt")?;
+    let said = String::from_utf8(tried.stdout)?;
+    println!("{said}");
+    assert!(tried.status.code() == Some(20) && said.contains("tcp/6379"), "{said}");
+    from_guide(h1, "sudo overlayctl policy try");
+    sh(h1, "overlayctl policy record --stop");
+    assert!(scan(machines).contains(&"web db 9000".to_owned()));
+    from_guide(h1, "sudo overlayctl policy apply rules.txt");
+
+    for _ in 0..2 {
+        work(&world);
+        assert_eq!(scan(machines), ["app db 6379", "web app 8080"]);
+        create_shop(machines);
+    }
+
+    // For one project, the rest of the policy stays.
+    sh(h1, "echo 'deny tcp/25 from any to any' >/srv/other.txt; overlayctl policy apply /srv/other.txt");
+    from_guide(h1, "sudo overlayctl policy suggest --project");
+    sh(h1, "overlayctl policy apply /srv/rules.txt; overlayctl policy show | grep tcp/25");
+    work(&world);
+    assert_eq!(scan(machines), ["app db 6379", "web app 8080"]);
+    sh(h1, &format!("docker run --rm --network shop_default -v /usr:/usr:ro box {CURL} http://www.example"));
+
+    sh(h1, "overlayctl policy record --delete");
+    sh(h2, "! ls /var/lib/overlay/recording.json");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn sandbox_reaches_its_domains_and_finds_no_way_round() -> Result<()> {
+    let Some(world) = start_world("prdom")? else { return Ok(()) };
+    let machines @ [h1, h2] = &world.hosts.machines;
+    create_shop(machines);
+    let run = "docker run -d --network shop_default -v /usr:/usr:ro -v /srv/firewall:/work:ro --label role=agent";
+    sh(h1, &format!("{run} --name agent box; {run} --name twin box"));
+    sh(
+        h1,
+        "printf 'allow tcp/80 from role=agent to domain:*.api.example\\ndeny any from role=agent to any\\n' >/srv/rules.txt
+         overlayctl policy apply /srv/rules.txt",
+    );
+    let inside = |command: &str| format!("docker exec agent {command}");
+    until(h1, &format!("[ -z \"$({})\" ]", inside(&format!("{CLIENT} resolver early.example"))));
+
+    for family in ["-4", "-6"] {
+        sh(h1, &inside(&format!("{CURL} {family} http://pay.api.example")));
+    }
+    assert_eq!(sh(h1, &inside(&format!("{CLIENT} first 10000"))), "0");
+
+    // Other names, other servers and literal addresses.
+    assert!(h1.sh(&inside("resolve-musl secret.example")).is_err());
+    assert_eq!(sh(h1, &inside(&format!("{CLIENT} resolver secret.example"))), "");
+    assert!(!world.internet.logged().contains("secret"));
+    sh(h1, &inside("resolve-musl app"));
+    sh(h1, &format!("docker exec shop-web-1 {CURL} http://www.example"));
+
+    // Answers that point inwards, and those that another container got.
+    let db = addresses(h1, "shop-db-1");
+    let app = addresses(h2, "shop-app-1");
+    let web = addresses(h1, "shop-web-1");
+    let mut closed = vec!["192.168.7.7", "169.254.7.7", "10.42.0.1", "192.0.2.1"];
+    closed.extend([&db, &app, &web].map(|list| list.split(' ').next().unwrap()));
+    for address in &closed {
+        assert_eq!(sh(h1, &inside(&format!("resolve-musl {}.at.api.example", address.replace('.', "-")))), *address);
+    }
+    sh(h1, "docker exec twin resolve-musl 198-19-0-2.at.api.example");
+    sh(h1, &inside("resolve-musl 198-19-0-3.at.api.example"));
+    let scan = inside(&format!("{CLIENT} scan {} 198.19.0.1 198.19.0.2 198.19.0.3 2001:db8:f::1", closed.join(" ")));
+    // A published port is open under every policy.
+    assert_eq!(sh(h1, &format!("{scan} | grep -v ' 8080'")), "198.19.0.3 80");
+
+    let watched = sh(h1, "overlayctl flow watch --once --since 5m --from agent | grep -v 'n[0-9]*.api'");
+    println!("{watched}");
+    assert!(watched.contains("secret.example") && watched.contains("198-19-0-3.at.api.example"));
+    let traced = sh(
+        h1,
+        &format!("{}; overlayctl trace agent 198.19.0.3 --port 80", inside("resolve-musl 198-19-0-3.at.api.example")),
+    );
+    println!("{traced}");
+    assert!(traced.contains("198-19-0-3.at.api.example"));
+
+    // An open connection and a learned address outlast the TTL and the daemon.
+    sh(h1, &format!("docker exec -d agent {CLIENT} hold"));
+    until(h1, &inside("cat /tmp/held"));
+    for (last, restart) in [(4, "overlayctl upgrade"), (5, "systemctl restart overlayd")] {
+        sh(h1, &inside(&format!("resolve-musl 198-19-0-{last}.at.api.example")));
+        sh(h1, restart);
+        until(h1, &inside(&format!("{CURL} http://198.19.0.{last}")));
+    }
+    sh(h1, &inside("touch /tmp/go"));
+    until(h1, &inside("grep 200 /tmp/held"));
+
+    // A plain endpoint asks the daemon directly.
+    sh(h1, "mkdir -p /etc/netns/plain; echo nameserver 10.42.0.1 >/etc/netns/plain/resolv.conf; ip netns add plain");
+    sh(h1, "overlayctl endpoint add plain --label role=agent");
+    sh(h1, &format!("ip netns exec plain {CURL} http://pay.api.example"));
+    assert!(h1.sh(&format!("ip netns exec plain {CURL} http://secret.example")).is_err());
+    assert!(!world.internet.logged().contains("secret"));
+
+    sh(h1, "docker network create side; docker network connect side agent");
+    until(h1, "overlayctl --json status | grep UNFILTERED_LINK");
+    sh(h1, "docker network disconnect side agent");
+    until(h1, "! overlayctl --json status | grep UNFILTERED_LINK");
+    Ok(())
+}

@@ -1,0 +1,149 @@
+//! A host's recording of flows, as it is saved, and as other hosts and `overlayctl` get it.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::DefaultPolicy;
+use crate::gossip::Labels;
+
+/// The longest recording, in seconds.
+pub const MAX_SECONDS: u64 = 7 * 86_400;
+/// The protocol of a needed flow that stands for all protocols.
+pub const ANY_PROTOCOL: u8 = 0;
+
+/// The kind of thing at one end of a flow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Role {
+    /// Containers that no rule but one with an address tells apart.
+    Container,
+    /// A host, at one of its addresses.
+    Host,
+    /// A device.
+    Device,
+    /// Another machine, at an address that a domain does not open.
+    Machine,
+    /// A server at a public address.
+    Server,
+    /// All clients of a published port, or all servers that a proxy may need.
+    Anyone,
+    /// A name that was only looked up.
+    Name,
+}
+
+/// One end of recorded flows, with all that a selector can ask of it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct RecordedEnd {
+    /// Its kind.
+    pub role: Role,
+    /// Its address, or that of the first that was seen.
+    pub address: IpAddr,
+    /// The name of the container, host or device.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub name: String,
+    /// The member that owns the address.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub host: String,
+    /// A container's network.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub network: String,
+    /// Its labels, unless the flow crossed a link on which they do not count.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
+    /// The services that have an instance at the address.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub services: Vec<String>,
+    /// The names that the source had looked up for it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub domains: Vec<String>,
+}
+
+impl RecordedEnd {
+    /// An end of which nothing more is known.
+    #[must_use]
+    pub fn at(role: Role, address: IpAddr) -> Self {
+        let (name, host, network, labels, services, domains) = Default::default();
+        Self { role, address, name, host, network, labels, services, domains }
+    }
+}
+
+/// What became of a flow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Fate {
+    /// It passed, and was answered.
+    Answered,
+    /// A check, a proxy or a device is set up to make it, whether or not it has.
+    Needed,
+    /// It passed, and nobody answered.
+    Unanswered,
+    /// The policy refused it.
+    Refused,
+}
+
+impl Fate {
+    /// Whether a suggested policy allows such a flow.
+    #[must_use]
+    pub fn is_wanted(self) -> bool {
+        self <= Self::Needed
+    }
+}
+
+/// A kind of flow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct RecordedFlow {
+    /// The place of its source among the recording's ends.
+    pub from: u32,
+    /// The place of its destination.
+    pub to: u32,
+    /// The protocol's number.
+    pub protocol: u8,
+    /// The destination port, or 0.
+    pub port: u16,
+    /// What became of it.
+    pub fate: Fate,
+    /// Whether it passes without a rule, for each of [`DefaultPolicy::ALL`].
+    pub defaults: [bool; 3],
+    /// The connections that were counted. One between two hosts counts at its source.
+    pub count: u64,
+}
+
+impl RecordedFlow {
+    /// Whether it passes without a rule.
+    #[must_use]
+    pub fn passes_under(&self, default: DefaultPolicy) -> bool {
+        DefaultPolicy::ALL.into_iter().zip(self.defaults).any(|(its, passes)| its == default && passes)
+    }
+}
+
+/// The times and the losses of a recording. Times are in seconds since 1970.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Coverage {
+    /// Its start.
+    pub since: u64,
+    /// Its end, which may lie ahead.
+    pub until: u64,
+    /// The times at which the daemon did not run.
+    pub gaps: Vec<(u64, u64)>,
+    /// The time at which an answered flow first found no room.
+    pub full_since: Option<u64>,
+    /// Whether refused or unanswered flows found no room.
+    pub lacks_failures: bool,
+    /// The connections that came too fast, or whose container was gone before it was known.
+    pub missed: u64,
+    /// The kinds of flow that it has.
+    pub kinds: usize,
+}
+
+/// A recording, or a part of one that continues an earlier part.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recorded {
+    /// Its times and losses.
+    pub coverage: Coverage,
+    /// Its ends.
+    pub ends: Vec<RecordedEnd>,
+    /// Its flows. They refer only to ends of this part or an earlier one.
+    pub flows: Vec<RecordedFlow>,
+}
