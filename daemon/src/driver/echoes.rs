@@ -1,6 +1,7 @@
 //! The echo requests by which this host finds out whether packets reach each member.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use overlay_director::{Director, Input, move_path};
@@ -14,6 +15,25 @@ use super::path_probes::echo_ends;
 
 /// The most late members, and the most lost ones, that are probed more often.
 const MAX_LATE: usize = 64;
+/// Between two checks, the echoes of a small cluster that is idle take at most this many bytes.
+const IDLE_BYTES: u64 = 1000;
+
+/// Tells an idle host, whose paths need no checks between its probes.
+#[derive(Debug, Default)]
+pub(super) struct Activity {
+    sent_bytes: u64,
+}
+
+impl Activity {
+    /// Whether there was traffic since the last call, an echo is under way, or the size of a path is being probed.
+    pub(super) fn needs_watching(&mut self, parts: &DriverParts) -> bool {
+        let snapshot = parts.packet_path.shared.snapshot.load();
+        let peers = || snapshot.peers.iter().map(|path| &path.peer);
+        let sent_bytes = peers().map(|peer| peer.counters.tx_bytes.load(Relaxed)).fold(0, u64::wrapping_add);
+        let has_sent = sent_bytes.wrapping_sub(std::mem::replace(&mut self.sent_bytes, sent_bytes)) > IDLE_BYTES;
+        has_sent || peers().map(|peer| peer.probes.lock()).any(|it| it.is_awaited() || it.path.is_checking())
+    }
+}
 
 /// Probes the members that are late or lost, so that others take over soon, and they are used again as soon as they are back.
 pub(super) fn probe_late(parts: &DriverParts, gossip: &mut Gossip, director: &mut Director) {

@@ -23,7 +23,7 @@ mod sources;
 mod succession;
 mod traces;
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use overlay_director::{Chore, Director, Host as _, Input, Now, PolicyState, SavedDirector, Start};
 use overlay_forwarder::shared::{Datagram, WorkerEvent};
@@ -46,6 +46,9 @@ use crate::process::clock::{unix_ms, unix_now};
 
 /// How many waiting datagrams join the one that woke the task.
 const DATAGRAMS_PER_TURN: usize = 64;
+/// The interval at which paths are checked while they are in use or in doubt. A stream stalls until a smaller MTU is found, so this
+/// comes well before TCP backs off for long.
+const WATCH_EVERY: Duration = Duration::from_millis(250);
 
 /// The driver's connections to the workers and the other tasks.
 pub(crate) struct Links {
@@ -74,6 +77,7 @@ struct IoState {
     sources: sources::Sources,
     mtus: path_mtus::PathMtus,
     path_probes: path_probes::PathProbes,
+    activity: echoes::Activity,
     has_ipsec: bool,
     plumbing: apply::PlumbingQueue,
     neighbours: Option<Neighbours>,
@@ -192,11 +196,16 @@ impl Driver {
         while let Some(chore) = self.director.poll_chore(now) {
             match chore {
                 Chore::Probe => {
+                    // First, so that the new echoes do not count as under way.
+                    self.check_mtus_and_sizes();
                     echoes::probe(&self.parts, &mut self.gossip, &mut self.director, |_| true);
                     shortfalls::report(&self.parts, &self.gossip);
                     self.report_definitions();
                 }
-                Chore::CheckPaths => self.check_paths(),
+                Chore::CheckPaths => {
+                    echoes::probe_late(&self.parts, &mut self.gossip, &mut self.director);
+                    self.check_mtus_and_sizes();
+                }
                 Chore::ScanUnderlay => {
                     // The scan can wait long for the kernel, and gossip's probes must not wait with it.
                     self.turn();
@@ -210,8 +219,7 @@ impl Driver {
         }
     }
 
-    fn check_paths(&mut self) {
-        echoes::probe_late(&self.parts, &mut self.gossip, &mut self.director);
+    fn check_mtus_and_sizes(&mut self) {
         let sends_plain = self.parts.packet_path.shared.snapshot.load().peers.iter().any(|path| path.plain.is_some());
         let has_ipsec = sends_plain && self.parts.has_ipsec_policies();
         if std::mem::replace(&mut self.io.has_ipsec, has_ipsec) != has_ipsec {
@@ -219,6 +227,9 @@ impl Driver {
         }
         if self.io.mtus.have_moved(&self.parts) | self.io.path_probes.advance(&self.parts, Instant::now()) {
             self.feed(Input::Paths);
+        }
+        if self.io.activity.needs_watching(&self.parts) || !self.director.lost_members().is_empty() {
+            self.director.schedule(Chore::CheckPaths, Instant::now() + WATCH_EVERY);
         }
     }
 }

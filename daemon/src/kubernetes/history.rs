@@ -17,6 +17,7 @@ use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::discovery::names::Lookups;
 use crate::flow_watch::{FlowWatch, Recorder};
 use crate::health::events::EventLog;
+use crate::process::clock::beat;
 use crate::state::packet_path::PacketPath;
 
 /// The longest time between two steps.
@@ -81,7 +82,7 @@ impl HistoryKeeper {
                 () = self.packet_path.shared.sightings.arrival() => true,
                 // The pause keeps a flood of refused queries from taking a thread.
                 () = async { self.lookups.arrival.notified().await; sleep(SIGHTING_DELAY).await } => true,
-                () = sleep(TICK) => false,
+                () = beat(TICK) => false,
             };
         }
     }

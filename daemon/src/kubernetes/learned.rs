@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::health::events::EventLog;
+use crate::process::clock::beat;
 use crate::state::packet_path::PacketPath;
 use crate::storage::flows::BootTime;
 use crate::storage::{StateDir, StateError};
@@ -89,7 +90,7 @@ impl LearnedTask {
     async fn keep_time(&self, table: &LearnedTable) {
         loop {
             table.handle_timeout(Instant::now());
-            tokio::time::sleep(TICK).await;
+            beat(TICK).await;
         }
     }
 
@@ -98,7 +99,7 @@ impl LearnedTask {
             let path = Arc::clone(&self.packet_path);
             let _ =
                 tokio::task::spawn_blocking(move || path.shared.learned.sweep(&path.conntrack, Instant::now())).await;
-            tokio::time::sleep(SWEEP_EVERY).await;
+            beat(SWEEP_EVERY).await;
         }
     }
 
@@ -106,7 +107,11 @@ impl LearnedTask {
     async fn keep_saved(&self, table: &Arc<LearnedTable>, stop: &mut watch::Receiver<bool>) {
         let (mut saved, mut saved_at) = (LearnedFigures::default(), Instant::now());
         let (mut pause, mut has_failed) = (TICK, false);
-        while tokio::time::timeout(pause, stop.changed()).await.is_err() {
+        loop {
+            tokio::select! {
+                _ = stop.changed() => return,
+                () = async { if pause > TICK { tokio::time::sleep(pause).await } else { beat(TICK).await } } => {}
+            }
             let (figures, start) = (table.figures(), Instant::now());
             if !self.packet_path.shared.snapshot.load().tables.policy.depends_on_answers() {
                 if std::mem::take(&mut saved) != LearnedFigures::default() {

@@ -98,11 +98,12 @@ impl IssuerTask {
         self.publish_tokens().await;
         let mut news = self.member_state.issuer_news.subscribe();
         news.mark_changed();
-        let mut follow_timer = tokio::time::interval(FOLLOW_EVERY);
-        follow_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut follow_timer = crate::process::clock::beats(FOLLOW_EVERY);
+        let mut is_first = true;
         loop {
             let work = tokio::select! {
                 _ = stop.changed() => return,
+                () = async {}, if std::mem::take(&mut is_first) && self.issuer.is_some() => None,
                 _ = follow_timer.tick(), if self.issuer.is_some() => None,
                 Some(work) = self.work.recv() => Some(work),
             };

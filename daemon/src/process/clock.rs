@@ -1,8 +1,10 @@
-//! The wall clock.
+//! The wall clock, and the beat that periodic tasks share.
 
-use std::time::SystemTime;
+use std::sync::OnceLock;
+use std::time::{Duration, SystemTime};
 
 use overlay_control::Timestamp;
+use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 /// 2024-01-01, in seconds since 1970: no release of this program is older, so a clock before it is wrong.
 pub const EARLIEST_UNIX: u64 = 1_704_067_200;
@@ -15,4 +17,37 @@ pub fn unix_ms() -> u64 {
 /// The wall clock, in seconds since 1970.
 pub fn unix_now() -> u64 {
     unix_ms() / 1000
+}
+
+/// Sleeps until the next multiple of a period, which is at most that long. All tasks on this beat cost an idle daemon one wake-up.
+pub(crate) async fn beat(period: Duration) {
+    tokio::time::sleep_until(next_beat(period, Instant::now())).await;
+}
+
+/// The same as an interval, for a loop that also waits for other things.
+pub(crate) fn beats(period: Duration) -> Interval {
+    let mut interval = tokio::time::interval_at(next_beat(period, Instant::now()), period);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    interval
+}
+
+fn next_beat(period: Duration, now: Instant) -> Instant {
+    static FIRST: OnceLock<Instant> = OnceLock::new();
+    let into_period = now.saturating_duration_since(*FIRST.get_or_init(|| now)).as_nanos() % period.as_nanos();
+    now + period - Duration::from_nanos(into_period as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tasks_that_begin_apart_wake_together() {
+        let second = Duration::from_secs(1);
+        let first = next_beat(2 * second, Instant::now() + second);
+        for later in [0, 1, 999] {
+            assert_eq!(next_beat(second, first + Duration::from_millis(later)), first + second);
+        }
+        assert_eq!(next_beat(2 * second, first + second), first + 2 * second);
+    }
 }

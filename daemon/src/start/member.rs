@@ -218,9 +218,16 @@ impl End {
     }
 }
 
+/// How often the workers are asked whether they respond. Each question wakes all of them.
+fn watchdog_interval() -> Duration {
+    let timeout = std::env::var("WATCHDOG_USEC").ok().and_then(|it| it.parse().ok()).map(Duration::from_micros);
+    timeout.map_or(Duration::MAX, |timeout| timeout / 6).min(Duration::from_secs(5))
+}
+
 /// Waits for a signal to stop, for a successor, for this host to leave, or for a part to end on its own. Feeds the watchdog.
 async fn supervise(process: &mut Process, running: &Running, mut left: watch::Receiver<bool>) -> End {
-    let (parts, mut check) = (&*running.parts, tokio::time::interval(Duration::from_secs(1)));
+    let (parts, mut check) = (&*running.parts, crate::process::clock::beats(Duration::from_secs(1)));
+    let (mut ask_at, ask_every) = (tokio::time::Instant::now(), watchdog_interval());
     let mut firewall = parts.plumbing.firewall_changes();
     if running.must_stop {
         return End::Signal;
@@ -245,10 +252,15 @@ async fn supervise(process: &mut Process, running: &Running, mut left: watch::Re
             Ok(()) = firewall.changed() => {
                 parts.packet_path.offloader.get().inspect(|fast_path| fast_path.handle_firewall_change());
             }
-            _ = check.tick() => {
+            now = check.tick() => {
                 if let Some(cause) = running.threads.failure() {
                     return End::Failed(internal("a part of the daemon ended on its own", cause));
                 }
+                if now < ask_at && process.trial.as_ref().is_none_or(|trial| trial.is_committed()) {
+                    continue;
+                }
+                ask_at = now + ask_every;
+
                 // The watchdog is fed only while every loop responds.
                 let responds = parts.packet_path.workers.report().await.is_some();
                 process.trial.iter().for_each(|trial| trial.is_stuck.store(!responds, Relaxed));

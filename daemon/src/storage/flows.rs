@@ -1,6 +1,6 @@
 //! Tracked flows kept in the state directory over a restart of the daemon.
 //!
-//! The file is replaced atomically every few seconds, and once more after forwarding stops. Its timestamp is CLOCK_BOOTTIME with the
+//! The file is replaced atomically every few seconds while flows change, and once more after forwarding stops. Its timestamp is CLOCK_BOOTTIME with the
 //! boot id, so jumps of the wall clock have no effect. A file from an earlier boot is ignored: its containers are gone and their
 //! addresses may be reused, so a restored flow could reach a stranger. Surviving connections of networks behind this host are picked up
 //! mid-stream if the rules allow them.

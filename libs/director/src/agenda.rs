@@ -14,6 +14,8 @@ const CHARGE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_
 const RESERVE: Duration = Duration::from_secs(2);
 /// How long after the start peers are probed quickly.
 const QUICK_PROBES_FOR: Duration = Duration::from_secs(5);
+/// How long after a probe its echo is looked for.
+const FIRST_CHECK_AFTER: Duration = Duration::from_millis(500);
 /// A chore that is less late than this keeps its rhythm.
 const ON_TIME: Duration = Duration::from_millis(5);
 
@@ -55,8 +57,8 @@ pub enum Step {
 pub enum Chore {
     /// Probe the data path to every member.
     Probe,
-    /// Probe the members that are late or lost, and ask for path MTUs. A stream stalls until a smaller MTU is found, so this comes
-    /// well before TCP backs off for long.
+    /// Probe the members that are late or lost, and ask for path MTUs. It comes half way between two probes, and the driver
+    /// schedules it in between while there is something to watch.
     CheckPaths,
     /// Read the wall clock, and scan the underlay's addresses and routes.
     ScanUnderlay,
@@ -137,10 +139,12 @@ impl Agenda {
         let period_ms = match chore {
             Chore::Probe if now < self.started + QUICK_PROBES_FOR => 100,
             Chore::Probe => 1_000,
-            Chore::CheckPaths => 250,
             Chore::ScanUnderlay => 10_000,
-            Chore::Save => return Some(chore),
+            Chore::CheckPaths | Chore::Save => return Some(chore),
         };
+        if chore == Chore::Probe {
+            self.schedule(Chore::CheckPaths, due + FIRST_CHECK_AFTER);
+        }
         self.schedule(chore, due + Duration::from_millis(period_ms));
         Some(chore)
     }

@@ -21,6 +21,10 @@ use crate::worker::{inner_mtu, needs_fragments};
 
 /// How often every tunnel's timers run; the engine wants at most 250 ms.
 const TICK: Duration = Duration::from_millis(200);
+/// The interval while only timers of several seconds run.
+const SLOW_TICK: Duration = Duration::from_secs(1);
+/// How long a message keeps the ticks quick.
+const QUICK_FOR: Duration = Duration::from_secs(2);
 /// Room for handshake messages and pending packets of one turn.
 const SEND_BYTES: usize = 512 << 10;
 /// Messages about lanes for one peer in a turn, so that it cannot keep the thread to itself.
@@ -74,7 +78,7 @@ impl HandshakeThread {
 
     /// Runs until it is stopped.
     pub fn run(mut self) {
-        let mut next_tick = Instant::now() + TICK;
+        let (mut next_tick, mut quick_until) = (Instant::now() + TICK, Instant::now() + QUICK_FOR);
         loop {
             let wait = next_tick.saturating_duration_since(Instant::now());
             match self.messages.recv_timeout(wait) {
@@ -82,6 +86,7 @@ impl HandshakeThread {
                     let shared = self.shared.clone();
                     let snapshot = shared.snapshot.load();
                     let now = Instant::now();
+                    (next_tick, quick_until) = (next_tick.min(now + TICK), now + QUICK_FOR);
                     match message {
                         HandshakeMessage::Received(datagram) => self.received(&snapshot, &datagram, now),
                         HandshakeMessage::Wanted(index) => self.wanted(&snapshot, index, now),
@@ -102,12 +107,13 @@ impl HandshakeThread {
             }
             let now = Instant::now();
             if now >= next_tick {
-                next_tick = now + TICK;
                 let shared = self.shared.clone();
                 let snapshot = shared.snapshot.load();
                 for path in &snapshot.peers {
                     self.tick(&snapshot, path, now);
                 }
+                let is_calm = now > quick_until && snapshot.peers.iter().all(|path| path.peer.state.lock().is_calm());
+                next_tick = now + if is_calm { SLOW_TICK } else { TICK };
             }
             self.flush();
         }

@@ -138,6 +138,11 @@ pub struct PeerState {
 }
 
 impl PeerState {
+    /// Whether no packet waits, and the tunnel has no short timers.
+    pub(crate) fn is_calm(&self) -> bool {
+        self.pending.is_empty() && self.tunnel.as_ref().is_none_or(Tunnel::is_calm)
+    }
+
     /// Where the peer's WireGuard datagrams go.
     #[inline]
     #[must_use]

@@ -81,6 +81,13 @@ impl ProbeState {
         Some(round_trip)
     }
 
+    /// Whether the last echo has no answer yet, although others had.
+    #[must_use]
+    pub fn is_awaited(&self) -> bool {
+        let last = self.sent[usize::from(self.next.wrapping_sub(1)) % WINDOW];
+        self.last_answer.is_some() && last.is_some_and(|last| last.took.is_none())
+    }
+
     /// Whether the last echo should have been answered by now, as others before it were.
     #[must_use]
     pub fn is_late(&self, now: Instant) -> bool {

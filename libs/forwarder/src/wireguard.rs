@@ -469,7 +469,13 @@ impl Tunnel {
                 .is_ok_and(|ahead| ahead > CLOCK_STEP)
     }
 
-    /// Runs the timers; a message to send, if any. To be called at least every 250 ms once the peer's address is known.
+    /// Whether all its timers take several seconds, so that one tick a second is enough.
+    pub(crate) fn is_calm(&self) -> bool {
+        self.initiation.is_none() && !self.aes.is_wanted() && self.tunn.persistent_keepalive().is_none()
+    }
+
+    /// Runs the timers; a message to send, if any. To be called at least every 250 ms once the peer's address is known, or every
+    /// second while it is calm.
     pub fn tick(&mut self, now: Instant, out: &mut [u8; HANDSHAKE_MAX]) -> Option<usize> {
         self.has_ticked = true;
         if self.is_dated_back(now) {

@@ -10,6 +10,7 @@ pub mod opening;
 pub mod saved;
 pub mod sources;
 
+use std::cell::RefCell;
 use std::fmt;
 
 use overlay_formats::ruleset::{self, Chain, Table};
@@ -101,7 +102,15 @@ pub fn ruleset() -> Result<String, PlumbingError> {
 /// # Errors
 /// When `nft` cannot be run or refuses.
 pub fn chains() -> Result<String, PlumbingError> {
-    list("chains")
+    thread_local! {
+        /// The last listing, with the generation of the rules. A thread stays in one namespace.
+        static LAST: RefCell<Option<(u32, String)>> = const { RefCell::new(None) };
+    }
+    let Some(generation) = nft::generation() else { return list("chains") };
+    let last = LAST.take().filter(|(known, _)| *known == generation);
+    let chains = last.map_or_else(|| list("chains"), |(_, chains)| Ok(chains))?;
+    LAST.set(Some((generation, chains.clone())));
+    Ok(chains)
 }
 
 /// Lists those tables among the host's [`chains`] that may stand in the overlay's way at one of the hooks. A table that was removed

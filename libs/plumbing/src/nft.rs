@@ -45,7 +45,7 @@ pub(super) fn command(program: &str) -> Command {
 }
 
 /// The kernel's count of changes to the rules of this network namespace. Packets do not change it.
-fn generation() -> Option<u32> {
+pub(crate) fn generation() -> Option<u32> {
     let answer = connect().ok()?.ask(&request(GET_GENERATION, 0, 0, &[])).ok()?.pop()?;
     overlay_netlink::attribute(attributes(&answer.body), GENERATION_ID)?.first_chunk().copied().map(u32::from_be_bytes)
 }

@@ -202,7 +202,7 @@ fn daemon_that_starts_again_knows_its_containers_and_routes_from_the_first_packe
 /// Only containers of h1 may begin, and only with these ports: answers pass by state alone.
 const ONE_WAY: [&str; 4] = [
     "allow icmp from any to any",
-    "allow udp/9000 from 10.42.1.0/24 to 10.42.2.0/24",
+    "allow udp/9000,9002 from 10.42.1.0/24 to 10.42.2.0/24",
     "allow udp/9001 from 10.42.1.0/24 to 10.42.2.0/24",
     "allow tcp/7000 from 10.42.1.0/24 to 10.42.2.0/24",
 ];
@@ -289,9 +289,12 @@ fn flow_file(overlay: &Overlay, host: &str) -> PathBuf {
 fn wait_saved(overlay: &Overlay, host: &str) {
     let path = flow_file(overlay, host);
     let stamp = || path.metadata().ok().map(|file| (file.ino(), file.mtime(), file.mtime_nsec()));
+    // Only a change is saved.
+    let asked = Asked::open(overlay, 9002);
     for _ in 0..2 {
         let before = stamp();
-        wait_for("flows to be saved", SAVE_EVERY + LIMIT, || (stamp() != before).then_some(())).unwrap();
+        let is_saved = || asked.await_answer().is_ok() && stamp() != before;
+        wait_for("flows to be saved", SAVE_EVERY + LIMIT, || is_saved().then_some(())).unwrap();
     }
 }
 
@@ -381,4 +384,18 @@ fn flow_that_the_new_policy_forbids_ends_with_the_restart() {
     allowed.await_answer().expect("the flow is still allowed");
     forbidden.is_refused(&overlay, "h1", "policy_revoked", 1);
     forbidden.is_refused(&overlay, "h1", "policy_default", 3);
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn idle_host_leaves_its_file_of_flows_alone() {
+    let Some(overlay) = one_way("flowidle") else { return };
+    wait_saved(&overlay, "h1");
+    let stamp = || flow_file(&overlay, "h1").metadata().and_then(|file| file.modified()).unwrap();
+    let rests = || {
+        let before = stamp();
+        std::thread::sleep(2 * SAVE_EVERY);
+        (stamp() == before).then_some(())
+    };
+    wait_for("a rest of the disk", 2 * LIMIT, rests).unwrap();
 }

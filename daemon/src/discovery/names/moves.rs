@@ -11,12 +11,13 @@ use tokio::sync::watch;
 use super::NameState;
 use super::warm_up::is_warmed_up;
 use crate::health::events::EventLog;
+use crate::process::clock::beat;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 
 const EVENT: &str = "name-moved";
-/// The shortest pause between two looks at the zone.
-const INTERVAL: Duration = Duration::from_millis(500);
+/// The interval between two looks at the zone.
+const INTERVAL: Duration = Duration::from_secs(1);
 /// A pause is at least this many times as long as the comparison before it, which bounds the work in a large cluster.
 const PAUSE_FACTOR: u32 = 20;
 /// The moves of one comparison that get an event of their own. More would push all other events out of the history.
@@ -41,7 +42,7 @@ impl MoveReporter {
     async fn follow(&self) {
         // Names that arrive while this host hears from the others have not moved.
         while !is_warmed_up(&self.packet_path.shared) {
-            tokio::time::sleep(INTERVAL / 10).await;
+            tokio::time::sleep(INTERVAL / 20).await;
         }
         let zone = self.name_state.zone.load_full();
         let mut serial = zone.serial();
@@ -49,7 +50,7 @@ impl MoveReporter {
 
         let mut due = None;
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            beat(INTERVAL).await;
             let zone = self.name_state.zone.load_full();
             let began = Instant::now();
             if zone.serial() == serial && due.is_none_or(|due| began < due) {

@@ -78,8 +78,7 @@ async fn check(parts: &Arc<CheckParts>, mut stop: watch::Receiver<bool>) {
 /// Saves at each interval, and once more when stopping.
 async fn save_periodically(parts: &Arc<CheckParts>, flows: &ServiceFlowFile, mut stop: watch::Receiver<bool>) {
     let mut saving = Saving::default();
-    let mut turn = tokio::time::interval(SAVE_EVERY);
-    turn.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut turn = crate::process::clock::beats(SAVE_EVERY);
     loop {
         let is_last = tokio::select! {
             _ = stop.changed() => true,

@@ -17,6 +17,8 @@ use crate::health::problem_board::{ProblemBoard, Reporter};
 
 /// Interval between saves. It is short because a kill loses newer flows, and a typical save takes a few milliseconds.
 const EVERY: Duration = Duration::from_secs(3);
+/// A table with more flows is saved without asking whether it has changed.
+const MAX_COMPARED: usize = 8192;
 /// Minimum ratio of a pause to the last save's processor time. Limits saving to 2 % of one processor.
 const PAUSE_PER_WORK: u32 = 50;
 /// Minimum ratio of a pause to the last save's duration. Limits saving to 10 % of a slow disk's time.
@@ -74,15 +76,22 @@ pub(crate) struct SaverParts {
 
 impl SaverParts {
     fn run(&self, stopped: &Receiver<SavedWhile>) {
-        let mut pause = EVERY;
+        let (mut pause, mut in_file) = (EVERY, None);
         loop {
             let last = match stopped.recv_timeout(pause) {
                 Ok(saved) => Some(saved),
                 Err(RecvTimeoutError::Timeout) => None,
                 Err(RecvTimeoutError::Disconnected) => return,
             };
+            // The members' echoes alone must not keep a disk awake.
+            let fingerprint = (self.table.len() <= MAX_COMPARED).then(|| self.table.fingerprint());
+            if last.is_none() && fingerprint.is_some() && fingerprint == in_file {
+                continue;
+            }
+
             let before = processor_time();
-            let took = self.save(last.unwrap_or(SavedWhile::Running));
+            let (took, is_saved) = self.save(last.unwrap_or(SavedWhile::Running));
+            in_file = fingerprint.filter(|_| is_saved);
             if last.is_some() {
                 return;
             }
@@ -91,10 +100,11 @@ impl SaverParts {
         }
     }
 
-    fn save(&self, saved: SavedWhile) -> Duration {
+    /// Returns how long it took, and whether it succeeded.
+    fn save(&self, saved: SavedWhile) -> (Duration, bool) {
         let start = Instant::now();
         let outcome = self.store.save(&self.table, saved);
-        let took = start.elapsed();
+        let (took, is_saved) = (start.elapsed(), outcome.is_ok());
         match outcome {
             Ok(flows) => {
                 self.figures.saved.fetch_add(1, Relaxed);
@@ -112,7 +122,7 @@ impl SaverParts {
                 }
             }
         }
-        took
+        (took, is_saved)
     }
 
     fn problem(&self, why: String) -> Problem {

@@ -6,6 +6,7 @@
 //! happened since the save is always resolved leniently: windows that may have advanced are not enforced, and a
 //! connection that may have ended gives way to a new SYN.
 
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -88,6 +89,23 @@ impl Conntrack {
             Cursor { slot: cursor.slot + SLOTS, ..*cursor }
         };
         cursor.shard < self.shards.len()
+    }
+
+    /// A hash that stays the same while no flow but an echo begins, ends or is renewed. It visits every flow.
+    #[must_use]
+    pub fn fingerprint(&self) -> u64 {
+        let of_entry = |entry: &Entry| {
+            let mut hasher = DefaultHasher::new();
+            (entry.original.symmetric_hash(&self.secret), entry.expires, entry.assured).hash(&mut hasher);
+            hasher.finish()
+        };
+        let mut sum = 0;
+        for shard in &self.shards {
+            let shard = shard.lock();
+            let entries = shard.iter().map(|(_, entry)| entry).filter(|entry| !matches!(entry.track, Track::Echo));
+            sum = entries.map(of_entry).fold(sum, u64::wrapping_add);
+        }
+        sum
     }
 
     /// Restores flows saved `gap` ago. Nothing is evicted for them, and the filter checks each again at its next
