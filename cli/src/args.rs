@@ -107,13 +107,13 @@ pub(crate) enum Command {
     /// It founds or joins the cluster, opens the firewall, connects the container engines, and tests it all.
     /// It shows its plan and asks before it changes anything. A second run does only what is still missing.
     Setup(Box<Setup>),
-    /// Found a cluster, with this host as its first member and issuer.
+    /// Create a cluster, with this host as its first member and issuer.
     Init(Init),
-    /// Make a token that admits a host.
+    /// Create a token with which a host can join.
     Invite(Invite),
-    /// Become a member with a token.
+    /// Join a cluster with a token.
     Join(Join),
-    /// Give the membership up.
+    /// Leave the cluster.
     Leave(Leave),
     /// Print the cluster's definitions as one file, without secrets.
     Export,
@@ -197,7 +197,7 @@ pub(crate) enum Command {
     /// Bandwidth and packet rate limits.
     #[command(subcommand)]
     Limit(Limit),
-    /// Ports of this host that lead to containers.
+    /// Ports of this host that are forwarded to containers.
     #[command(subcommand)]
     Nat(Nat),
     /// Names of hosts and containers.
@@ -208,7 +208,7 @@ pub(crate) enum Command {
     /// Containers in different networks cannot talk unless the policy allows it.
     #[command(subcommand)]
     Network(Network),
-    /// Addresses of this host: who has them, and whether that is right.
+    /// The addresses that this host gives to containers.
     #[command(subcommand)]
     Ipam(Ipam),
     /// Plugins of container engines.
@@ -246,7 +246,7 @@ pub(crate) enum Command {
     /// Wait until this host is ready.
     #[command(subcommand)]
     Wait(Wait),
-    /// Look for what is wrong around the daemon, and put it right.
+    /// Find problems in this host's set-up, and fix them.
     Doctor {
         /// Put right what can be put right.
         #[arg(long, conflicts_with = "undo")]
@@ -439,12 +439,12 @@ pub(crate) enum Plumbing {
 pub(crate) enum Endpoint {
     /// Attach a network namespace to the overlay (needs root).
     Add(EndpointAdd),
-    /// Detach.
+    /// Detach an endpoint from the overlay.
     Rm {
         /// The endpoint, or a container by its name, id or DNS name.
         name: String,
     },
-    /// Give a container labels and take labels from it; in force at once, also for what it talks to already.
+    /// Add or remove a container's labels. This applies at once, also to open connections.
     Label {
         /// The endpoint, or a container by its name, id or DNS name.
         name: String,
@@ -478,13 +478,13 @@ pub(crate) struct EndpointAdd {
     /// The interface's name inside.
     #[arg(long, default_value = "eth0")]
     pub(crate) interface: String,
-    /// An address wanted, one per family; default: the next free.
+    /// An address for it, one per family; default: the next free.
     #[arg(long = "address", alias = "ip", value_name = "ADDRESS")]
     pub(crate) addresses: Vec<IpAddr>,
-    /// The network it is to be in; default: the one of all hosts, `default`.
+    /// Its network; default: `default`.
     #[arg(long, value_name = "NETWORK")]
     pub(crate) network: Option<String>,
-    /// A label, which rules of the policy may name; as often as needed.
+    /// A label that rules can name. Repeat it for more.
     #[arg(long = "label", value_name = "KEY=VALUE")]
     pub(crate) labels: Vec<String>,
 }
@@ -513,7 +513,7 @@ pub(crate) enum Config {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Wait {
-    /// Until the host is ready: device, sockets and plumbing stand, every member was tried.
+    /// Wait until the device, sockets and routes are set up, and every member has been tried.
     Ready {
         /// Give up after this time.
         #[arg(long, default_value = "30s", value_parser = duration)]

@@ -53,7 +53,7 @@ export DEBIAN_FRONTEND=noninteractive
 apt-get -qq -o Acquire::Retries=3 update
 apt-get -qq -y -o Acquire::Retries=3 -o Dpkg::Options::=--force-unsafe-io -o APT::Default-Release=trixie --no-install-recommends \\
     install docker.io/$2 docker-cli/$2 docker-compose/$2 docker-buildx/$2 containerd/$2 runc/$2 iptables \\
-    nginx-light postgresql redis-server
+    nginx-light postgresql redis-server curl python3 python3-pip-whl
 systemctl disable nginx postgresql redis-server
 apt-get clean
 END

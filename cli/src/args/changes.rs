@@ -9,13 +9,13 @@ pub(crate) enum Changes {
     List,
     /// The versions that were overwritten, as after a partition, and how they differ from those in force.
     Lost,
-    /// Give lost versions up, so that `status` no longer reports them.
+    /// Discard lost versions, so that `status` no longer reports them.
     Accept(LostChoice),
-    /// Put lost versions back. Each replaces the whole definition in force.
+    /// Restore lost versions. Each replaces the whole definition in force.
     Restore(LostChoice),
     /// Keep all changes that are on trial.
     Confirm,
-    /// Take all changes that are on trial back now.
+    /// Roll back all changes that are on trial.
     Rollback,
 }
 

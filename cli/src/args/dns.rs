@@ -4,10 +4,10 @@ use clap::Subcommand;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Dns {
-    /// The server of names on this host.
+    /// This host's DNS server.
     #[command(visible_alias = "show")]
     Status,
-    /// Give an endpoint of this host names, instead of those it was given before.
+    /// Replace the extra names of an endpoint on this host.
     Name {
         /// The endpoint, or a container by its name, id or DNS name.
         endpoint: String,

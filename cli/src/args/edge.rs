@@ -29,7 +29,7 @@ pub(crate) enum Egress {
         /// Its name.
         name: String,
     },
-    /// Every rule. Of those that fit a packet, the first counts.
+    /// Every rule. The first that matches a packet is used.
     List,
     /// One rule, with the containers of this host that it chooses.
     Show {

@@ -38,7 +38,7 @@ pub(crate) enum Kubernetes {
     /// Print the report of the gateway's controller. `status` runs this in its pod.
     #[command(hide = true)]
     GatewayHere,
-    /// Take the overlay off every node and out of the cluster. Runs `kubectl`.
+    /// Uninstall the overlay from every node and from the cluster. Runs `kubectl`.
     Remove(Removal),
     /// NetworkPolicies and ClusterNetworkPolicies.
     #[command(subcommand)]

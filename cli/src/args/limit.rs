@@ -38,7 +38,7 @@ pub(crate) enum Limit {
         /// As it was set, or any name of the container.
         selector: String,
     },
-    /// Take a limit away.
+    /// Remove a limit.
     Rm {
         /// As it was set, or any name of the container.
         selector: String,

@@ -8,7 +8,7 @@ use overlay_control::api::PortProtocol;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Nat {
-    /// Let a port of this host lead to a container, here or on another host.
+    /// Forward a port of this host to a container, here or on another host.
     #[command(visible_alias = "publish")]
     Add {
         /// The host's side; without an address: every address of the target's family. Port 0: one that is free.
@@ -23,13 +23,13 @@ pub(crate) enum Nat {
     },
     /// Every published port.
     List,
-    /// Where one port of this host leads.
+    /// One published port, and its target.
     Show {
         /// The host's side; without a protocol: both.
         #[arg(value_name = "[ADDRESS:]PORT[/tcp|udp]")]
         port: HostPort,
     },
-    /// Take ports back.
+    /// Stop publishing ports.
     #[command(visible_alias = "unpublish")]
     Rm {
         /// The host's side, as it was published; without a protocol: both.

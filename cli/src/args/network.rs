@@ -64,7 +64,7 @@ pub(crate) enum Ipam {
     Show,
     /// Every address that is held or remembered, and for whom.
     List,
-    /// Compare leases with links and with each other; exits with 10 when something is wrong and was not put right.
+    /// Check the leases against the links and each other. Exits with 10 if a fault remains.
     Check {
         /// Put right what is found.
         #[arg(long)]
@@ -75,7 +75,7 @@ pub(crate) enum Ipam {
         /// The address.
         address: IpAddr,
     },
-    /// Keep an address from being given.
+    /// Reserve an address, so that no container gets it.
     Reserve {
         /// The address.
         address: IpAddr,

@@ -23,7 +23,7 @@ pub(crate) enum Plugin {
 pub(crate) enum Podman {
     /// Link the plugin where podman looks for it, and have Quadlet's units start after overlayd.
     Install(PodmanOptions),
-    /// Take both back.
+    /// Remove the plugin's link and the settings for Quadlet.
     Remove(PodmanOptions),
 }
 
@@ -67,7 +67,7 @@ pub(crate) struct DockerParts {
 pub(crate) enum Cni {
     /// Link the plugin where engines look for it, and write a network that uses it.
     Install(CniOptions),
-    /// Remove both again.
+    /// Remove the plugin's link and its network.
     Remove(CniOptions),
 }
 

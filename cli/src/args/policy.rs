@@ -13,7 +13,7 @@ pub(crate) enum Policy {
     /// The rules in force here, and whose they are.
     #[command(visible_alias = "list")]
     Show,
-    /// Whether a file of rules would be accepted; works without a daemon, except for checking names.
+    /// Check a file of rules. Without a daemon, names are not checked.
     Check {
         /// A file of rules, one per line, `default ACTION` among them; `-` for standard input.
         file: PathBuf,
@@ -45,7 +45,7 @@ pub(crate) enum Policy {
     },
     /// The newest revision, and which hosts have it.
     Status,
-    /// What a file would change on the cluster's policy; without one, how this host's own differs from it.
+    /// Compare a file, or else this host's own policy, with the cluster's.
     Diff {
         /// A file of rules; `-` for standard input.
         file: Option<PathBuf>,

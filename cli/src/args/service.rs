@@ -25,7 +25,7 @@ pub(crate) enum Service {
         /// Its name.
         name: String,
     },
-    /// Services about which hosts say different things.
+    /// Services that hosts define differently.
     Conflicts,
 }
 
@@ -140,7 +140,7 @@ impl From<OnFailWord> for OnFail {
 pub(crate) enum Instance {
     /// Register an instance on this host, or replace it whole.
     Add(Box<InstanceWords>),
-    /// Take an instance of this host away.
+    /// Remove an instance from this host.
     Rm {
         /// Its id.
         id: String,
@@ -163,7 +163,7 @@ pub(crate) enum Instance {
         #[arg(value_parser = clap::value_parser!(u16).range(0..=256))]
         weight: u16,
     },
-    /// Let an instance finish what it has; it gets no new connections.
+    /// Send an instance no new connections, and let its open ones finish.
     Drain {
         /// Its id.
         id: String,
@@ -233,16 +233,16 @@ pub(crate) struct InstanceWords {
 pub(crate) enum Check {
     /// The checks of this host.
     List,
-    /// One check with its settings and all that it said last.
+    /// One check, with its settings and its last output.
     Show {
         /// The check's id.
         id: String,
     },
-    /// Tell a check with a TTL that all is well.
+    /// Mark a TTL check as passing.
     Pass(CheckReport),
-    /// Tell a check with a TTL that something is wrong, and it works.
+    /// Mark a TTL check as warning.
     Warn(CheckReport),
-    /// Tell a check with a TTL that it does not work.
+    /// Mark a TTL check as failing.
     Fail(CheckReport),
 }
 

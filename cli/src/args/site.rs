@@ -34,7 +34,7 @@ pub(crate) enum Site {
         #[command(flatten)]
         settings: SettingWords,
     },
-    /// Take such a permission back.
+    /// Stop labels from claiming a name.
     Disallow(RemovalWords),
     /// Named sets of keys, such as a login, for sites and labels to share.
     #[command(subcommand)]
@@ -50,16 +50,16 @@ pub(crate) enum Site {
         #[command(flatten)]
         trial: TrialWords,
     },
-    /// Check such a file, without a daemon.
+    /// Check a TOML file of definitions, without a daemon.
     Check {
         /// The file; `-` for standard input.
         file: PathBuf,
     },
-    /// Print all definitions as such a file.
+    /// Print these definitions as a TOML file.
     Export,
     /// Keep the changes to sites, proxies and the mesh that are on trial. `changes confirm` keeps those of every kind.
     Confirm,
-    /// Take them back now.
+    /// Roll back the changes to sites, proxies and the mesh that are on trial.
     Rollback,
 }
 

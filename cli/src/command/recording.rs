@@ -154,11 +154,10 @@ fn summarise(recordings: Vec<HostRecording>, mut gaps: Vec<String>) -> Result<Fe
     }
     gaps.sort();
     let hosts = first_names(recordings.iter().map(|it| &it.host));
-    Ok(Fetched {
-        summary: format!("the recording on {hosts} from {} to {}", time(since), time(until)),
-        recordings,
-        gaps,
-    })
+    let has_ended = until <= Timestamp::from(SystemTime::now()).unix_ms() / 1000;
+    let span =
+        if has_ended { format!("from {} to {}", time(since), time(until)) } else { format!("since {}", time(since)) };
+    Ok(Fetched { summary: format!("the recording on {hosts} {span}"), recordings, gaps })
 }
 
 pub(super) fn suggest(context: &mut Context<'_>, project: Option<&str>) -> Outcome {

@@ -20,11 +20,13 @@ const POLL: Duration = Duration::from_millis(100);
 const OUTCOME_WITHIN: Duration = Duration::from_secs(120);
 /// How long no daemon may answer. The old one may have to wait for the new one to fail.
 const ABSENT_AT_MOST: Duration = Duration::from_secs(60);
+/// How long the old daemon may take to end after it has handed over.
+const OLD_ENDS_WITHIN: Duration = Duration::from_secs(20);
 
 pub(super) fn run(context: &mut Context<'_>) -> Outcome {
     let old = context.call(call::Version)?;
     let new = match context.call(call::Upgrade) {
-        Ok(_) => await_successor(context, old.pid)?,
+        Ok(_) => await_successor(context, old.pid).inspect(|new| let_systemd_adopt(new.pid, old.pid))?,
         Err(Failure::Api(error)) => match Code::from_name(&error.code) {
             Some(Code::BadFrame | Code::VersionSkew) => restart(context, &old, "its release cannot hand over")?,
             Some(Code::RestartNeeded) => restart(context, &old, "its unit has changed")?,
@@ -101,6 +103,22 @@ fn await_successor(context: &mut Context<'_>, old_pid: u32) -> Result<UpgradeSta
     }
     let why = format!("it is still under way after {} s", OUTCOME_WITHIN.as_secs());
     Err(ApiError::new(Code::Timeout, "the take-over did not finish", why, "see `journalctl -u overlayd`").into())
+}
+
+/// Makes systemd wait for the new daemon at the next stop.
+///
+/// It was the old one's child when systemd heard of it. systemd does not wait for such a process, and kills it right after SIGTERM,
+/// before it has saved anything. It looks at the parent again only when it reloads. Without root, that fails and nothing changes.
+fn let_systemd_adopt(pid: u32, old_pid: u32) {
+    if systemctl(&["show", "--property=MainPID", "--value", UNIT]).ok() != Some(pid.to_string()) {
+        return;
+    }
+    let (deadline, old_parent) = (Instant::now() + OLD_ENDS_WITHIN, format!("\nPPid:\t{old_pid}\n"));
+    let is_child = || std::fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|it| it.contains(&old_parent));
+    while is_child() && Instant::now() < deadline {
+        thread::sleep(POLL);
+    }
+    let _ = systemctl(&["--no-ask-password", "daemon-reload"]);
 }
 
 fn carries_on(software: &str, cause: ApiError) -> Failure {

@@ -13,7 +13,7 @@ use crate::net::quota::Quota;
 /// Concurrent questions from all members, and from one. A member repeats a question that finds no room.
 const AT_ONCE: usize = 8;
 const AT_ONCE_OF_ONE: usize = 2;
-/// Own questions under way, at most.
+/// The most trace requests in flight.
 const ASKED: usize = 64;
 
 pub(crate) struct Traces {

@@ -8,6 +8,7 @@ use std::collections::HashSet;
 use std::io::{BufWriter, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use overlay_control::api::{Problem, RecordingAction};
@@ -112,6 +113,7 @@ impl Recorder {
     fn step(&self, was_running: bool, is_stopping: bool) -> bool {
         let mut state = self.lock();
         let is_running = state.is_running();
+        self.flow_watch.packet_path.is_recording.store(is_running, Relaxed);
         if is_running || was_running {
             self.scan(&mut state);
         }

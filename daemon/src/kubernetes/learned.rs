@@ -2,7 +2,7 @@
 //!
 //! The file is a cache. Without it, a restart would end the connections that a policy allows by a domain name. Its times are those
 //! of the boot's clock, so a file of another boot is not used; the pods of that boot are gone anyway. It says where
-//! containers have been, so it exists only while the policy depends on it.
+//! containers have been, so it exists only while the policy or a recording depends on it.
 
 use std::collections::BTreeSet;
 use std::io::{BufWriter, Write as _};
@@ -106,15 +106,16 @@ impl LearnedTask {
     /// Returns only between two saves.
     async fn keep_saved(&self, table: &Arc<LearnedTable>, stop: &mut watch::Receiver<bool>) {
         let (mut saved, mut saved_at) = (LearnedFigures::default(), Instant::now());
-        let (mut pause, mut has_failed) = (TICK, false);
+        let (mut pause, mut has_failed, mut is_first) = (TICK, false, true);
         loop {
             tokio::select! {
                 _ = stop.changed() => return,
                 () = async { if pause > TICK { tokio::time::sleep(pause).await } else { beat(TICK).await } } => {}
             }
             let (figures, start) = (table.figures(), Instant::now());
-            if !self.packet_path.shared.snapshot.load().tables.policy.depends_on_answers() {
-                if std::mem::take(&mut saved) != LearnedFigures::default() {
+            if !self.packet_path.needs_learned_names() {
+                // An earlier run may have left one.
+                if (std::mem::take(&mut saved) != LearnedFigures::default()) | std::mem::take(&mut is_first) {
                     self.file.remove();
                 }
             } else if figures != saved || figures.entries > 0 && start >= saved_at + RENEW_EVERY {
@@ -204,7 +205,7 @@ impl LearnedFile {
     pub(crate) async fn finish(&self, packet_path: &PacketPath, events: &EventLog) {
         let table = &packet_path.shared.learned;
         if table.figures() != LearnedFigures::default()
-            && packet_path.shared.snapshot.load().tables.policy.depends_on_answers()
+            && packet_path.needs_learned_names()
             && let Err(error) = self.save_in_background(table).await
         {
             warn_unsaved(events, &error);

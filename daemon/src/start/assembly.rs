@@ -329,7 +329,10 @@ fn packet_path(
     let channels =
         (0..workers).map(|_| WorkerHandle::channel().map(|(handle, commands, wake)| (handle, (commands, wake))));
     let (handles, inboxes): (Vec<_>, Vec<_>) = channels.collect::<Result<_, _>>().map_err(no_descriptor)?;
-    Ok((PacketPath { shared, workers: Workers::new(handles), conntrack, offloader }, inboxes))
+    Ok((
+        PacketPath { shared, workers: Workers::new(handles), conntrack, offloader, is_recording: false.into() },
+        inboxes,
+    ))
 }
 
 /// Opens the service registry and applies the services of the configuration file.

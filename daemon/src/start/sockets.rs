@@ -69,7 +69,7 @@ pub(super) fn open_sockets(config: &Config, descriptors: &Descriptors) -> Result
     }
     let encapsulator = (!raw.is_empty() && config.overlay.offload).then(|| {
         open_encapsulator(config, descriptors).inspect_err(|error| {
-            tracing::info!(cause = %error, "what goes to peers without encryption is cut here, which takes longer");
+            tracing::info!(cause = %error, "GRE and IPIP fall back to software segmentation, which is slower");
         })
     });
     Ok(Sockets { udp: vec![first], raw, encapsulator: encapsulator.and_then(Result::ok).map(Arc::new) })

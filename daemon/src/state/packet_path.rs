@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use overlay_dataplane::service::ServiceTable;
@@ -24,9 +25,16 @@ pub struct PacketPath {
     pub(crate) conntrack: Arc<Conntrack>,
     /// The kernel's fast path.
     pub(crate) offloader: Offloader,
+    /// Whether a recording of flows runs.
+    pub(crate) is_recording: AtomicBool,
 }
 
 impl PacketPath {
+    /// Whether the names that containers have looked up must outlast a restart: for the rules, or to name the recorded flows.
+    pub(crate) fn needs_learned_names(&self) -> bool {
+        self.is_recording.load(Relaxed) || self.shared.snapshot.load().tables.policy.depends_on_answers()
+    }
+
     /// Ends the flows and tickets of some addresses, so that their next holders inherit none.
     pub(crate) fn end_flows_of(&self, addresses: &[IpAddr]) {
         for address in addresses {

@@ -7,7 +7,7 @@ use overlay_forwarder::wireguard::Keys;
 use overlay_routing::identity::IdentityKey;
 use serde::{Deserialize, Serialize};
 
-/// Workers at most, unless more are configured. More gain little, because one worker handles all of a peer's packets.
+/// The most workers, unless more are configured. Each has its own buffers, and no gain from more has been measured.
 const MAX_DEFAULT_WORKERS: u16 = 4;
 
 /// A member's identity, its sockets and its marks on the host.

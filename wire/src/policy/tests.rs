@@ -63,7 +63,7 @@ fn errors_name_the_word_and_what_was_expected() {
         ("allow tcp from 10.0.0.1/24 to any", "word 4: host bits are set in 10.0.0.1/24; the network is 10.0.0.0/24"),
         (
             "allow tcp from web to any",
-            "word 4: found `web`, expected any, a prefix, an address, label=value, host:NAME, net:NAME, service:NAME or device:NAME",
+            "word 4: found `web`, expected any, a prefix, an address, label=value, host:NAME, net:NAME, service:NAME, device:NAME, project:NAME or domain:NAME",
         ),
         ("allow tcp from any to any log log", "word 8: `log` is given twice"),
         (

@@ -144,8 +144,8 @@ impl Tracer {
     /// A node's packet with the source that its kernel gives it on the way into the overlay.
     pub(super) fn with_node_source(&self, packet: TracedPacket) -> TracedPacket {
         let tables = &self.packet_path.shared.snapshot.load().tables;
-        let enters =
-            tables.is_node && !self.is_beside_overlay(packet.dst) && tables.owner(packet.dst) != Some(Route::Local);
+        let is_own_pod = tables.local.prefixes.iter().any(|own| own.contains(packet.dst));
+        let enters = tables.is_node && !self.is_beside_overlay(packet.dst) && !is_own_pod;
         let source = tables.host_address(packet.src).filter(|_| enters && self.is_own(packet.src));
         TracedPacket { src: source.unwrap_or(packet.src), ..packet }
     }

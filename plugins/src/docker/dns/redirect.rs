@@ -77,13 +77,13 @@ fn rewriting_chain(udp_port: u16, tcp_port: u16) -> Vec<Request> {
     for (protocol, checksum, port) in
         [(libc::IPPROTO_UDP, UDP_CHECKSUM, udp_port), (libc::IPPROTO_TCP, TCP_CHECKSUM, tcp_port)]
     {
+        requests.push(drop_others(protocol, port));
         requests.push(rule(&[to_resolver(protocol), replace_port(DESTINATION_PORT, RESOLVER.port(), port, checksum)]));
         requests.push(rule(&[
             compare(SOURCE, libc::NFT_CMP_EQ, &RESOLVER.ip().octets()),
             compare(PROTOCOL, libc::NFT_CMP_EQ, &[protocol as u8]),
             replace_port(SOURCE_PORT, port, RESOLVER.port(), checksum),
         ]));
-        requests.push(drop_others(protocol, port));
     }
     requests
 }
@@ -93,13 +93,13 @@ fn nat_chain(udp_port: u16, tcp_port: u16) -> Vec<Request> {
     let mut requests = table_with_chain(b"nat\0", libc::NF_IP_PRI_NAT_DST - 1);
     let [kind, family] = [NFT_NAT_DNAT, libc::NFPROTO_IPV4].map(i32::to_be_bytes);
     for (protocol, port) in [(libc::IPPROTO_UDP, udp_port), (libc::IPPROTO_TCP, tcp_port)] {
+        requests.push(drop_others(protocol, port));
         requests.push(rule(&[
             to_resolver(protocol),
             compare(DESTINATION_PORT, libc::NFT_CMP_EQ, &RESOLVER.port().to_be_bytes()),
             expression(c"immediate", &[&REGISTER, &numbered(&[&port.to_be_bytes()])]),
             expression(c"nat", &[&kind, &family, UNSET, UNSET, &REGISTER]),
         ]));
-        requests.push(drop_others(protocol, port));
     }
     requests
 }
@@ -109,6 +109,7 @@ fn table_with_chain(kind: &[u8], priority: i32) -> Vec<Request> {
     vec![owned_table(), request(libc::NFT_MSG_NEWCHAIN, &[TABLE, UNSET, CHAIN, &hook, UNSET, UNSET, kind])]
 }
 
+/// The kernel puts it in front of the rules that the chain has.
 fn rule(expressions: &[Vec<u8>]) -> Request {
     request(libc::NFT_MSG_NEWRULE, &[TABLE, CHAIN, UNSET, &expressions.concat()])
 }

@@ -2,19 +2,27 @@
 
 use std::collections::BTreeSet;
 
-use super::scenario::{Address, Backend, Client, Probe, Scenario, Target};
+use super::scenario::{Address, Backend, Client, Exposure, NODE_RANGES, Probe, Scenario, Target};
 use super::stage::{Outcome, Seen};
 
 const MASKED: &str = "A pod calls a `Local` NodePort, or a hostPort, of its own node";
 const SHADOWED: &str = "A Service refuses a client at the address and port of a hostPort";
-const DIRECT: &str = "A node or its pod calls a `Local` Service there, and only endpoints with `hostNetwork` serve on that node";
+const DIRECT: &str =
+    "A node or its pod calls a `Local` Service there, and only endpoints with `hostNetwork` serve on that node";
 const AS_CLUSTER_IP: &str = "A pod calls an external or load balancer address";
+const ON_OWN_NODE: &str = "A pod calls a ClusterIP, and gets an endpoint with `hostNetwork` on its own node";
+const AS_ITS_NODE: &str = "A pod calls a load balancer at another node's own address, and only the pod's node is in `loadBalancerSourceRanges`";
 
 /// Returns the words of the row that allows a difference.
 pub(super) fn allowed(scenario: &Scenario, probe: &Probe, theirs: &Outcome, ours: &Outcome) -> Option<&'static str> {
-    let Target::At(address, port) = probe.target else { return None };
     let service = scenario.service_at(probe.target);
     let own_node = scenario.node_of(probe.client);
+    let Target::At(address, port) = probe.target else {
+        let node = own_node?;
+        let masked =
+            theirs.iter().map(|&(it, seen)| (it, if it == Backend::Node(node) { Seen::Node(node) } else { seen }));
+        return (Outcome::from_iter(masked) == *ours).then_some(ON_OWN_NODE);
+    };
     let (is_pod, is_at_own_node) = (matches!(probe.client, Client::Pod(_)), own_node == address.node());
     let backends = |outcome: &Outcome| BTreeSet::from_iter(outcome.iter().map(|(backend, _)| *backend));
     let sees_only = |wanted: &dyn Fn(Seen) -> bool| ours.iter().all(|(_, seen)| wanted(*seen));
@@ -23,6 +31,14 @@ pub(super) fn allowed(scenario: &Scenario, probe: &Probe, theirs: &Outcome, ours
     if service.is_some() && scenario.has_host_port(probe.target) && ours.is_empty() {
         let has_port = |backend| matches!(backend, Backend::Pod(pod) if scenario.pods[pod].host_ports.contains(&port));
         return backends(theirs).into_iter().all(has_port).then_some(SHADOWED);
+    }
+    if let Some(Exposure::LoadBalancer { address: Address::OfNode(_), admits: Some(NODE_RANGES) }) =
+        service.map(|it| it.exposure)
+        && is_pod
+        && !is_at_own_node
+        && theirs.is_empty()
+    {
+        return Some(AS_ITS_NODE);
     }
     if backends(theirs) != backends(ours) {
         let is_direct = backends(ours).into_iter().eq(address.node().map(Backend::Node));
@@ -42,7 +58,7 @@ mod tests {
     #[test]
     fn each_difference_is_a_row_of_the_manual() {
         let manual = include_str!("../../../../docs/reference/kubernetes.md");
-        for row in [MASKED, SHADOWED, DIRECT, AS_CLUSTER_IP] {
+        for row in [MASKED, SHADOWED, DIRECT, AS_CLUSTER_IP, ON_OWN_NODE, AS_ITS_NODE] {
             assert!(manual.contains(&format!("| {row} |")), "{row}");
         }
     }

@@ -7,6 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use crate::sim::link::below;
 
 pub(super) const NODES: [&str; 2] = ["n1", "n2"];
+/// The ranges of the nodes' own addresses.
+pub(super) const NODE_RANGES: [&str; 2] = ["192.0.2.0/24", "2001:db8::/64"];
 const PODS: usize = 4;
 const SERVICES: u16 = 6;
 /// The first port of a Service, and its first node port. Host ports come from the same numbers, so that they clash.
@@ -152,7 +154,7 @@ impl Dice {
     }
 
     fn service(&mut self, number: u16) -> Service {
-        let ranges = [["192.0.2.0/24", "2001:db8::/64"], ["198.51.100.0/24", "2001:db8:100::/64"]];
+        let ranges = [NODE_RANGES, ["198.51.100.0/24", "2001:db8:100::/64"]];
         let exposure = match self.below(6) {
             0 => Exposure::ClusterIp,
             1 => Exposure::NodePort,

@@ -106,7 +106,8 @@ fn replay_lists_what_is_refused_and_newly_allowed_with_the_reason() {
 
 #[test]
 fn scattered_ports_still_make_one_rule() {
-    let flows = (1..500).map(|it| (container(&[]), container(&[]), it * 7 + it * it % 5, Fate::Answered)).collect();
+    let flows =
+        (1..500).map(|it| (container(&[]), container(&[]), it * 7 + (it % 5) * (it % 5) % 5, Fate::Answered)).collect();
     let recordings = recording(flows);
     let policy: PolicySet = suggest(&recordings, Scope::Cluster, &[]).text.parse().unwrap();
     assert_eq!((policy.rules.len(), replay(&recordings, &policy)), (2, Vec::new()));

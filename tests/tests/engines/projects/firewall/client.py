@@ -53,8 +53,10 @@ def resolver(name):
     """Asks another server, and every port that is bound in this namespace, such as that of Docker's own resolver."""
     labels = b"".join(bytes([len(label)]) + label.encode() for label in name.split("."))
     ports = [int(line.split()[1].split(":")[1], 16) for line in open("/proc/net/udp").readlines()[1:]]
-    for server in [("198.18.0.54", 53)] + [("127.0.0.11", port) for port in ports]:
+    local = [(source, ("127.0.0.11", port)) for source in ("", "127.0.0.12") for port in ports + [53]]
+    for source, server in [("", ("198.18.0.54", 53))] + local:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asker:
+            asker.bind((source, 0))
             asker.settimeout(1)
             try:
                 asker.sendto(struct.pack("!6H", 1, 0x100, 1, 0, 0, 0) + labels + b"\0\0\1\0\1", server)

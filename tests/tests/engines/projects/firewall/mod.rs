@@ -13,6 +13,8 @@ use super::{Driver, FILES, Hosts, sh, start, until};
 const GUIDE: &str = "docs/guide/lock-down.md";
 const CLIENT: &str = "python3 /work/client.py";
 const CURL: &str = "curl -fsS -m 2 -o /dev/null";
+/// What a scan may find: the two connections of the project, and its published port at the callers' own host.
+const OPEN: [&str; 4] = ["app db 6379", "db hosts 8080", "web app 8080", "web hosts 8080"];
 
 struct World {
     internet: Helper,
@@ -21,11 +23,7 @@ struct World {
 }
 
 fn start_world(subject: &str) -> Result<Option<World>> {
-    let tools = [
-        ("command -v curl", "curl"),
-        ("command -v redis-server", "redis-server"),
-        ("ls /usr/share/python-wheels/pip-*", "python3-venv"),
-    ];
+    let tools = [("command -v curl", "curl"), ("ls /usr/share/python-wheels/pip-*", "python3-venv")];
     if !can_use(subject, &tools) {
         return Ok(None);
     }
@@ -41,7 +39,7 @@ fn start_world(subject: &str) -> Result<Option<World>> {
     let program = format!("{FILES}/firewall/internet.py");
     let internet = Helper::spawn(&switch, &["/usr/bin/python3", &program], files.path().join("log"))?;
     for machine in &hosts.machines {
-        sh(machine, "echo nameserver 198.18.0.53 >/etc/resolv.conf; overlayctl upgrade");
+        sh(machine, "echo nameserver 198.18.0.53 >/etc/resolv.conf");
         until(machine, &format!("{CURL} http://www.example"));
     }
     Ok(Some(World { internet, _files: files, hosts }))
@@ -138,7 +136,7 @@ fn suggested_rules_let_a_project_work_and_close_all_else() -> Result<()> {
 
     for _ in 0..2 {
         work(&world);
-        assert_eq!(scan(machines), ["app db 6379", "web app 8080"]);
+        assert_eq!(scan(machines), OPEN);
         create_shop(machines);
     }
 
@@ -147,7 +145,7 @@ fn suggested_rules_let_a_project_work_and_close_all_else() -> Result<()> {
     from_guide(h1, "sudo overlayctl policy suggest --project");
     sh(h1, "overlayctl policy apply /srv/rules.txt; overlayctl policy show | grep tcp/25");
     work(&world);
-    assert_eq!(scan(machines), ["app db 6379", "web app 8080"]);
+    assert_eq!(scan(machines), OPEN);
     sh(h1, &format!("docker run --rm --network shop_default -v /usr:/usr:ro box {CURL} http://www.example"));
 
     sh(h1, "overlayctl policy record --delete");
@@ -199,7 +197,6 @@ fn sandbox_reaches_its_domains_and_finds_no_way_round() -> Result<()> {
     assert_eq!(sh(h1, &format!("{scan} | grep -v ' 8080'")), "198.19.0.3 80");
 
     let watched = sh(h1, "overlayctl flow watch --once --since 5m --from agent | grep -v 'n[0-9]*.api'");
-    println!("{watched}");
     assert!(watched.contains("secret.example") && watched.contains("198-19-0-3.at.api.example"));
     let traced = sh(
         h1,
@@ -216,6 +213,7 @@ fn sandbox_reaches_its_domains_and_finds_no_way_round() -> Result<()> {
         sh(h1, restart);
         until(h1, &inside(&format!("{CURL} http://198.19.0.{last}")));
     }
+    sh(h1, "! journalctl -u overlayd | grep SIGKILL");
     sh(h1, &inside("touch /tmp/go"));
     until(h1, &inside("grep 200 /tmp/held"));
 
