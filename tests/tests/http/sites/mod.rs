@@ -18,6 +18,7 @@ mod protocols;
 mod resilience;
 mod retirement;
 mod routing;
+mod suggested;
 mod urls;
 
 use anyhow::{Context as _, Result};
