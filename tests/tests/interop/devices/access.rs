@@ -228,19 +228,21 @@ fn older_host_takes_the_policy_and_serves_what_a_rule_allows() -> Result<()> {
 fn suggested_policy_keeps_the_access_of_a_device_that_was_away() -> Result<()> {
     on_site("dvs", |site| {
         let (shop, bank) = (site.serve("h2", "shop")?, site.serve("h2", "bank")?);
-        let laptop = site.connect("laptop --network shop")?;
+        let _laptop = site.connect("laptop --network shop")?;
+        site.ctl("h2", &format!("endpoint label {} overlay.project=shop", shop.namespace()))?;
         site.ctl("h1", "policy record 1h")?;
         site.ctl("h1", "policy suggest --project none").expect_err("there is no such project");
 
         let mut rules = String::new();
         eventually("the device's rule", || {
-            rules = site.ctl("h1", "policy suggest")?;
+            rules = site.ctl("h1", "policy suggest --project shop").unwrap_or_default();
             Ok(rules.contains("device:laptop"))
         })?;
         site.apply_policy(&rules)?;
         talk(site.home(), shop.v4())?;
-        site.denial().of_access(site.home(), bank.v4())?;
-        drop(laptop);
-        Ok(())
+
+        site.apply_policy(&site.ctl("h1", "policy suggest")?)?;
+        talk(site.home(), shop.v4())?;
+        site.denial().of_access(site.home(), bank.v4())
     })
 }
