@@ -1,5 +1,16 @@
 //! The classes of a packet's source and destination. Path lookup finds them, and the policy decides by them.
 
+use overlay_wire::PeerIndex;
+
+/// Where the owner of an address is.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum Route {
+    /// This host.
+    Local,
+    /// A peer.
+    Peer(PeerIndex),
+}
+
 /// The kind of one end of a packet, as the default policy distinguishes them.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum End {

@@ -6,17 +6,9 @@ use overlay_routing::fib::Fib;
 use overlay_wire::{Mtu, PeerIndex, Prefix};
 
 use crate::egress::EgressTable;
+pub use crate::end::Route;
 use crate::policy::CompiledPolicy;
 use crate::rate::RateTable;
-
-/// Where the owner of an address is.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Route {
-    /// This host.
-    Local,
-    /// A peer.
-    Peer(PeerIndex),
-}
 
 /// A peer for whose addresses this host speaks in the cluster. It is like a local container whose link is a tunnel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

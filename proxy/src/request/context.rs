@@ -134,7 +134,7 @@ impl Client {
         self.real_ip.is_some()
     }
 
-    /// Adds the headers that tell a backend about the client. A host and a port that routing has left there are a trusted proxy's.
+    /// Adds the headers that tell a backend about the client. Keeps the forwarded host and port if a trusted proxy set them.
     pub(super) fn add_forwarded_headers(&self, route: &Route, headers: &mut HeaderMap) {
         let scheme = match self.scheme {
             Scheme::Https => const { HeaderValue::from_static("https") },

@@ -1,11 +1,13 @@
 //! A host's recording of flows, as it is saved, and as other hosts and `overlayctl` get it.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
 use super::DefaultPolicy;
-use crate::gossip::Labels;
+
+type Labels = BTreeMap<String, String>;
 
 /// The longest recording, in seconds.
 pub const MAX_SECONDS: u64 = 7 * 86_400;

@@ -11,10 +11,9 @@ use overlay_routing::gossip::is_private;
 use overlay_wire::policy::{Action, DefaultPolicy, Protocol, Rule, Selector, domain};
 
 use super::bits::RuleBits;
-use super::gates::{FlowAge, LearnedNames};
+use super::learned_names::{FlowAge, LearnedNames};
 use super::{CompiledPolicy, Tuple};
-use crate::end::End;
-use crate::tables::Route;
+use crate::end::{End, Route};
 
 /// The rules that have a domain, and those others that bear on a query.
 #[derive(Debug, Default)]

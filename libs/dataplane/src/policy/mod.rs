@@ -12,6 +12,7 @@ pub(crate) mod domains;
 pub mod gates;
 mod host;
 mod labels;
+mod learned_names;
 mod matcher;
 mod networks;
 mod node;

@@ -7,7 +7,7 @@ use overlay_wire::mesh::is_ticket;
 use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, PortRange, RequestCheck, Requests, Rule};
 
-use super::gates::FlowAge;
+use super::learned_names::FlowAge;
 use super::matcher::Matches;
 use super::{CompiledPolicy, DecidedBy, Decision, FlowEnd, LabelUse, Tuple, joined};
 use crate::end::End;

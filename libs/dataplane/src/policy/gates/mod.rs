@@ -17,7 +17,6 @@ pub(crate) mod tests;
 mod words;
 
 use std::collections::HashMap;
-use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -34,32 +33,12 @@ pub use population::{GateBuilder, Population};
 pub use rule_list::RuleRef;
 
 use super::Tuple;
+pub use super::learned_names::{FlowAge, LearnedNames};
 
 /// The ports of the service address (`.2`) that the translator uses. The kernel masks with higher ones.
 pub const TRANSLATOR_PORTS: std::ops::Range<u16> = 1024..32_768;
 /// How many addresses at the start of a node's prefix are the node's own.
 const RESERVED_ADDRESSES: u128 = 4;
-
-/// Whether a flow is being opened or was allowed before.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum FlowAge {
-    /// It is being opened.
-    New,
-    /// It was allowed before, so expired DNS answers still apply to it.
-    Established,
-}
-
-/// A lookup of the domain names under which a pod has learned an address.
-pub trait LearnedNames: fmt::Debug + Send + Sync {
-    /// Calls `visit` with each name, in lower case and without a final dot. `pod` is any of the pod's addresses.
-    fn visit(&self, pod: IpAddr, address: IpAddr, age: FlowAge, visit: &mut dyn FnMut(&str));
-
-    /// Those of the names that the pod has asked for, the latest first. The others are their aliases.
-    fn asked(&self, pod: IpAddr, address: IpAddr) -> Vec<String> {
-        let _ = (pod, address);
-        Vec::new()
-    }
-}
 
 /// The rulings of one node's gates on a flow. A gate that is elsewhere, or does not apply, is `None`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -1,4 +1,4 @@
-//! Gives restored flows their parts in the mesh, which are not saved. A flow's addresses and the flows before it tell them.
+//! Works out the roles of restored flows in the mesh, which are not saved, from their addresses and the flows restored earlier.
 
 use std::net::IpAddr;
 

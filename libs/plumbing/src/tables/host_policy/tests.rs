@@ -270,8 +270,8 @@ impl Ruleset {
                 "ct" => match next() {
                     "state" => self.any(words, |value| value == packet.state),
                     "direction" => next() == packet.direction,
-                    // No packet of these tests was sent to a published port.
-                    "status" => false,
+                    // No packet of these tests was sent to a published port, or diverted to the host.
+                    "status" | "mark" => false,
                     "original" => match next() {
                         "proto-dst" => ports && self.any(words, |value| in_range(value, packet.flow.dst_port)),
                         family => {
