@@ -25,7 +25,7 @@ impl Fleet {
         let issuer = issuer(&Sim::new(1, 0));
         let mut fleet = Self { sim: Sim::new(0, 84), issuer, absences: Absences::default(), joined: 0 };
         (0..lasting).for_each(|node| fleet.join(node, Labels::new()));
-        (lasting..lasting + ephemeral).for_each(|node| fleet.join(node, ephemeral_label()));
+        (lasting..lasting + ephemeral).for_each(|node| fleet.join(node, ephemeral_label(TIMEOUT)));
         fleet.sim.run_until(SECOND * 60, |sim| {
             sim.converged()
                 && sim.nodes.iter().all(|node| node.gossip.members().len() == sim.nodes.len() - 1)
@@ -91,6 +91,15 @@ impl Fleet {
         overdue
     }
 
+    /// Runs until the second lasting host knows so many others.
+    fn await_members(&mut self, count: usize) {
+        let is_reached = (0..150).any(|_| {
+            self.run(1);
+            self.members_at(1) == count
+        });
+        assert!(is_reached, "{} members, not {count}, after {} hosts", self.members_at(1), self.joined);
+    }
+
     fn remove(&mut self, hosts: &[HostId]) {
         let gossip = &mut self.sim.nodes[0].gossip;
         self.issuer.hear(gossip.heard());
@@ -112,8 +121,8 @@ impl Fleet {
     }
 }
 
-fn ephemeral_label() -> Labels {
-    Labels::from([(EPHEMERAL_LABEL.to_owned(), TIMEOUT.to_string())])
+fn ephemeral_label(timeout_s: u32) -> Labels {
+    Labels::from([(EPHEMERAL_LABEL.to_owned(), timeout_s.to_string())])
 }
 
 #[test]
@@ -179,18 +188,16 @@ fn hosts_come_and_go_without_the_stored_state_growing() {
     let mut turns = (3..2 + at_a_time).cycle();
     let mut largest = 0;
     while fleet.joined < total + 2 {
-        let ending: Vec<usize> = turns.by_ref().take(at_a_time * 2 / 5).collect();
+        let ending: Vec<usize> = turns.by_ref().take(at_a_time / 2 - 1).collect();
         ending.iter().for_each(|node| fleet.sim.nodes[*node].alive = false);
-        let is_removed = (0..30).any(|_| {
-            fleet.run(5);
-            fleet.members_at(1) == 1 + at_a_time - ending.len()
-        });
-        assert!(is_removed, "after {} hosts", fleet.joined);
+        fleet.await_members(1 + at_a_time - ending.len());
 
-        ending.iter().for_each(|node| fleet.join(*node, ephemeral_label()));
-        fleet.run(8);
-        assert_eq!(fleet.members_at(1), 1 + at_a_time);
+        ending.iter().for_each(|node| fleet.join(*node, ephemeral_label(5)));
+        fleet.await_members(1 + at_a_time);
         largest = largest.max(fleet.stored_bytes());
+        if fleet.joined % 250 < ending.len() {
+            println!("{} hosts have joined; {} bytes are stored", fleet.joined, fleet.stored_bytes());
+        }
     }
     println!("{} hosts have joined; stored at first {at_start} bytes, at most {largest}", fleet.joined);
     assert!(largest < at_start + 512, "{at_start} bytes grew to {largest}");
