@@ -14,11 +14,17 @@ pub struct Offers {
     /// The flows, and whether the thread has been woken for another reason.
     waiting: Mutex<(Vec<Tuple>, bool)>,
     arrival: Condvar,
+    /// Ends a pause, which new flows do not.
+    wake_up: Condvar,
 }
 
 impl Default for Offers {
     fn default() -> Self {
-        Self { waiting: Mutex::new((Vec::with_capacity(MAX_OFFERS), false)), arrival: Condvar::new() }
+        Self {
+            waiting: Mutex::new((Vec::with_capacity(MAX_OFFERS), false)),
+            arrival: Condvar::new(),
+            wake_up: Condvar::new(),
+        }
     }
 }
 
@@ -36,6 +42,16 @@ impl Offers {
     pub(crate) fn wake(&self) {
         self.waiting.lock().1 = true;
         self.arrival.notify_one();
+        self.wake_up.notify_one();
+    }
+
+    /// Waits for a wake-up, for `longest` at most, and returns the flows that have come meanwhile.
+    pub(crate) fn gather(&self, longest: Duration) -> Vec<Tuple> {
+        let mut waiting = self.waiting.lock();
+        if !waiting.1 {
+            self.wake_up.wait_for(&mut waiting, longest);
+        }
+        waiting.0.drain(..).collect()
     }
 
     /// Waits for flows or a wake-up, for `longest` at most, and moves the flows to `out`.

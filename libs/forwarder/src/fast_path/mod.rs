@@ -4,6 +4,7 @@
 //! table, and reviews it four times a second. Code that changes the inputs of verdicts calls [`FastPath::revise`]
 //! before it replies. `docs/adr/0022-allowed-flows-run-in-the-kernel.md` gives the reasons.
 
+mod admission;
 mod hooks;
 #[rustfmt::skip]
 mod instructions;
@@ -29,7 +30,7 @@ use hooks::Hooks;
 pub use hooks::remove_programs;
 use next_hops::NextHops;
 pub use programs::Programs;
-use table::Table;
+use table::{Entry, Table};
 
 /// How often flows are reviewed, unless that would take more than a twentieth of a processor.
 const REVIEW_EVERY: Duration = Duration::from_millis(250);
@@ -130,10 +131,30 @@ impl FastPath {
         let mut offers = Vec::new();
         while !self.is_stopped.load(SeqCst) {
             let sleep = self.turn(&offers, Instant::now());
-            offers.clear();
-            self.shared.offers.take(sleep, &mut offers);
+            if !offers.is_empty() && self.state.lock().table.admission.is_wary() {
+                offers.clear();
+                self.delay_offers();
+            } else {
+                offers.clear();
+                self.shared.offers.take(sleep, &mut offers);
+            }
         }
         self.refresh();
+    }
+
+    /// Lets the next offers wait, without waking for each.
+    fn delay_offers(&self) {
+        let offers = self.shared.offers.gather(admission::DELAY);
+        let (state, now) = (&mut *self.state.lock(), Instant::now());
+        Self::insert_delayed(state, now);
+        state.table.admission.delay(offers, now);
+    }
+
+    fn insert_delayed(state: &mut State, now: Instant) {
+        let due = state.table.admission.take_due(now);
+        if !due.is_empty() && !state.is_held {
+            state.table.insert(&due, Entry::Delayed, now);
+        }
     }
 
     /// Does what is due, and returns how long until something is due again.
@@ -158,10 +179,13 @@ impl FastPath {
             state.review_at = now + (took * PAUSE_FACTOR).clamp(REVIEW_EVERY, MAX_PAUSE);
         }
         if !offers.is_empty() && !state.is_held {
-            state.table.insert(offers, now);
+            state.table.insert(offers, Entry::Prompt, now);
         }
+        Self::insert_delayed(state, now);
+
         let due = if state.table.is_outdated() { state.rested_at.min(state.review_at) } else { state.review_at };
-        if state.table.len() == 0 { SLEEP } else { due.saturating_duration_since(now) }
+        let due = (state.table.len() > 0).then_some(due).into_iter().chain(state.table.admission.poll_timeout()).min();
+        due.map_or(SLEEP, |due| due.saturating_duration_since(now))
     }
 
     /// Ends the thread.

@@ -12,6 +12,7 @@ use overlay_dataplane::service::{Scene, ServiceTable, Translation};
 use overlay_dataplane::{Conntrack, Counters, Origin, Traffic, Tuple};
 use overlay_wire::Mtu;
 
+use super::admission::Admission;
 use super::hooks::Hooks;
 use super::next_hops::NextHops;
 use super::programs::Programs;
@@ -39,11 +40,19 @@ const QUEUED_MS: u64 = 100;
 const VOUCHES_MS: u64 = 3_000;
 const VOUCHES_FOR_FOREIGN_MS: u64 = 30_000;
 
+/// Whether a flow went to the kernel as soon as it was offered.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Entry {
+    Prompt,
+    Delayed,
+}
+
 /// One flow with a slot.
 #[derive(Debug)]
 struct Carried {
     tuple: Tuple,
     slot: u32,
+    entry: Entry,
     origins: FlowOrigins,
     translation: Translation,
     /// When its ways were last those of the tables.
@@ -99,6 +108,7 @@ pub(super) struct Table {
     tun_mtu: Mtu,
     pub(super) hooks: Hooks,
     pub(super) next_hops: NextHops,
+    pub(super) admission: Admission,
     flows: Vec<Carried>,
     /// Slots that were used before; those from `unused` on never were.
     free: Vec<u32>,
@@ -124,6 +134,7 @@ impl Table {
             tun_mtu,
             hooks,
             next_hops,
+            admission: Admission::default(),
             flows: Vec::new(),
             free: Vec::new(),
             unused: 0,
@@ -148,7 +159,7 @@ impl Table {
     }
 
     /// Gives the kernel those of the flows that are eligible and find room.
-    pub(super) fn insert(&mut self, offers: &[Tuple], now: Instant) {
+    pub(super) fn insert(&mut self, offers: &[Tuple], entry: Entry, now: Instant) {
         let basis = self.basis(now);
         if self.flows.is_empty() {
             self.reviewed = basis.generation;
@@ -156,7 +167,7 @@ impl Table {
         for tuple in offers {
             let fresh = (self.unused < self.programs.capacity).then_some(self.unused);
             let Some(slot) = self.free.last().copied().or(fresh) else { break };
-            let Some(mut flow) = self.admit(*tuple, slot, &basis) else {
+            let Some(mut flow) = self.admit(*tuple, slot, entry, &basis) else {
                 self.shared.translator.take_back(tuple, slot, now);
                 continue;
             };
@@ -169,7 +180,7 @@ impl Table {
         self.confirm();
     }
 
-    fn admit(&mut self, tuple: Tuple, slot: u32, basis: &Basis) -> Option<Carried> {
+    fn admit(&mut self, tuple: Tuple, slot: u32, entry: Entry, basis: &Basis) -> Option<Carried> {
         self.programs.slots.get(slot)?.clear();
         // This comes first, because it refuses a flow that has a slot already.
         if !self.conntrack.hand_over(&tuple, slot, basis.now) {
@@ -185,6 +196,7 @@ impl Table {
         Some(Carried {
             tuple,
             slot,
+            entry,
             origins,
             translation,
             confirmed_at: basis.now,
@@ -256,6 +268,9 @@ impl Table {
         let packets = self.conntrack.renew(&flow.tuple, &Renewal { slot: flow.slot, carried, generations }, now);
         if flow.stopped.is_some() {
             return;
+        }
+        if packets.is_none() && flow.entry == Entry::Prompt {
+            self.admission.handle_end(flow.counted.iter().map(|traffic| traffic.packets).sum());
         }
         let is_unanswered = packets.is_some_and(|packets| flow.silence.handle_counts(packets, now));
         if is_unanswered && flow.origins != [Origin::Tun; 2] {

@@ -115,11 +115,11 @@ impl Bench {
             connections::offer(rig, questions)
         };
         let mut lines = Vec::new();
-        // Two equal sides differ by some percent, so "no slower" allows for five. With ten questions a connection is handed to the
+        // Two equal sides differ by some percent, so "no slower" allows for five. With ten questions a connection is offered to the
         // kernel just before it ends, which is the worst case.
         for (questions, turns, names, targets) in [
             (1, 8, ["short connections", "their processor time"], [AtLeast(0.95), AtMost(1.05)]),
-            (10, 4, ["connections of 10 questions", "processor time of those"], [Bound::None, Bound::None]),
+            (10, 16, ["connections of 10 questions", "processor time of those"], [AtLeast(0.97), Bound::None]),
         ] {
             let mut sides = [
                 Side::new("fast path", &fast, move |rig| in_use(rig, questions)),

@@ -1,0 +1,69 @@
+//! Decides when offered flows go to the kernel.
+//!
+//! Handing a flow over costs as much as the daemon needs for some dozen packets, so a connection that ends soon afterwards is slower for
+//! it. Nothing tells such a connection in advance, but the last ones are a good guide. While most of those were short, an offer waits
+//! until its flow has lasted a little longer. A few still go at once, which shows when that changes.
+
+use std::time::{Duration, Instant};
+
+use overlay_dataplane::Tuple;
+
+/// A flow that ended with fewer packets in the kernel has not paid for its hand-over.
+const BREAK_EVEN_PACKETS: u64 = 32;
+/// An offer waits between one and two such periods. That is short beside any transfer that would notice.
+pub(super) const DELAY: Duration = Duration::from_millis(25);
+/// The bound of [`Admission::shortness`]. So many flows of the other kind turn the decision.
+const MEMORY: i8 = 4;
+
+#[derive(Debug, Default)]
+pub(super) struct Admission {
+    /// The recent short flows less the longer ones.
+    shortness: i8,
+    /// The offers that wait, and since when.
+    delayed: Option<(Vec<Tuple>, Instant)>,
+}
+
+impl Admission {
+    /// Whether offers should wait.
+    pub(super) fn is_wary(&self) -> bool {
+        self.shortness > 0
+    }
+
+    /// Notes the end of a flow that went to the kernel at once.
+    pub(super) fn handle_end(&mut self, carried_packets: u64) {
+        let step = if carried_packets < BREAK_EVEN_PACKETS { 1 } else { -1 };
+        self.shortness = (self.shortness + step).clamp(-MEMORY, MEMORY);
+    }
+
+    /// Lets offers wait. The caller has taken the earlier ones, which are due after its pause of [`DELAY`].
+    pub(super) fn delay(&mut self, offers: Vec<Tuple>, now: Instant) {
+        self.delayed.get_or_insert_with(|| (Vec::new(), now)).0.extend(offers);
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        self.delayed.as_ref().filter(|(offers, _)| !offers.is_empty()).map(|(_, since)| *since + DELAY)
+    }
+
+    /// The offers that have waited long enough.
+    pub(super) fn take_due(&mut self, now: Instant) -> Vec<Tuple> {
+        self.delayed.take_if(|(_, since)| now >= *since + DELAY).map(|(offers, _)| offers).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_flows_make_offers_wait_until_a_few_longer_ones_have_ended() {
+        let mut admission = Admission::default();
+        assert!(!admission.is_wary());
+
+        (0..1000).for_each(|_| admission.handle_end(7));
+        admission.handle_end(1_000_000);
+        assert!(admission.is_wary(), "one download among them");
+
+        (0..3).for_each(|_| admission.handle_end(90));
+        assert!(!admission.is_wary());
+    }
+}
