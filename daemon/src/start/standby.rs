@@ -72,7 +72,8 @@ enum Overlap {
 /// When a trial cannot begin. A refusal goes to the client that asked.
 pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> Result<Next, ApiError> {
     // A member that merely failed to start keeps its plumbing.
-    if failure.is_none() && !process.store.keeps_plumbing() {
+    let is_new = failure.is_none() && !process.store.keeps_plumbing();
+    if is_new {
         clear_host(process.store.directory().path()).await;
     }
     let (ready, mut becomes) = mpsc::channel(1);
@@ -109,7 +110,12 @@ pub(crate) async fn serve(process: &mut Process, failure: Option<ApiError>) -> R
                     }
                 }
             },
-            Some(()) = becomes.recv() => break Next::Member,
+            Some(()) = becomes.recv() => {
+                if is_new {
+                    crate::take_over::note_joined(process.store.directory().path());
+                }
+                break Next::Member;
+            }
             caller = next_caller(&process.door, process.trial.as_deref()) => {
                 successor = Successor::greet(caller, &process.upgrades, &process.events).await;
                 if successor.is_some() {

@@ -18,6 +18,6 @@ mod trial;
 pub(crate) use door::{Caller, Door};
 pub(crate) use message::Run;
 pub(crate) use predecessor::{Aftermath, Giver, Outcome, Plan, Successor};
-pub(crate) use shared_settings::SharedSettings;
+pub(crate) use shared_settings::{SharedSettings, note_joined};
 pub(crate) use successor::{Inheritance, Offered, Predecessor, report_failure};
 pub(crate) use trial::Trial;

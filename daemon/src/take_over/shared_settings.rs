@@ -1,21 +1,38 @@
 //! The settings that two daemons must agree on to carry one host's packets side by side.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use overlay_config::{Config, Role, secret};
 use overlay_forwarder::wireguard::Keys;
 use overlay_routing::identity::IdentityKey;
 use serde::{Deserialize, Serialize};
 
-/// The most workers, unless more are configured. Each has its own buffers, and no gain from more has been measured.
-const MAX_DEFAULT_WORKERS: u16 = 4;
+/// By default a host has a worker for each of its first four cores.
+const FULL_CORES: usize = 4;
+/// A large one has a worker for every second core, which leaves the rest to its containers. Each worker has its own buffers.
+const MAX_DEFAULT_WORKERS: usize = 16;
+/// Names the release with which the host has become a member. Hosts from before 0.5.0 lack it, and keep that time's four workers.
+const JOINED_FILE: &str = "joined-with";
+
+/// Notes that this host has become a member now.
+pub(crate) fn note_joined(state_dir: &Path) {
+    if let Err(error) = std::fs::write(state_dir.join(JOINED_FILE), concat!(env!("CARGO_PKG_VERSION"), "\n")) {
+        tracing::warn!(cause = %error, "{JOINED_FILE} cannot be written, so this host has at most four workers by default");
+    }
+}
+
+fn default_workers(cores: usize, state_dir: &Path) -> u16 {
+    let large = if state_dir.join(JOINED_FILE).exists() { (cores / 2).min(MAX_DEFAULT_WORKERS) } else { 0 };
+    cores.min(FULL_CORES).max(large) as u16
+}
 
 /// A member's identity, its sockets and its marks on the host.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct SharedSettings {
     /// Each setting as text, by its key.
     settings: BTreeMap<String, String>,
-    /// The number of workers: as configured, or else one for each core.
+    /// The number of workers: as configured, or else by the number of cores.
     pub(crate) workers: u16,
 }
 
@@ -52,11 +69,11 @@ impl SharedSettings {
             ("paths.state_dir", config.paths.state_dir.display().to_string()),
             ("paths.runtime_dir", config.paths.runtime_dir.display().to_string()),
         ];
-        let cores =
-            || std::thread::available_parallelism().map_or(1, usize::from).min(MAX_DEFAULT_WORKERS.into()) as u16;
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let workers = overlay.workers.unwrap_or_else(|| default_workers(cores, &config.paths.state_dir));
         (config.role != Role::Standby).then(|| Self {
             settings: settings.into_iter().map(|(key, value)| (key.to_owned(), value)).collect(),
-            workers: if overlay.offload { overlay.workers.unwrap_or_else(cores) } else { 1 },
+            workers: if overlay.offload { workers } else { 1 },
         })
     }
 
@@ -70,5 +87,20 @@ impl SharedSettings {
             [key] => Some(format!("{key} has changed")),
             _ => Some(format!("{} have changed", changed.join(", "))),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_large_host_that_has_joined_with_this_release_gets_more_than_four_workers() {
+        let state = tempfile::tempdir().unwrap();
+        let workers = || [1, 2, 8, 12, 32, 192].map(|cores| default_workers(cores, state.path()));
+        assert_eq!(workers(), [1, 2, 4, 4, 4, 4]);
+
+        note_joined(state.path());
+        assert_eq!(workers(), [1, 2, 4, 6, 16, 16]);
     }
 }
