@@ -213,11 +213,13 @@ fn show(output: &mut Output, peer: &PeerStatus) -> Result<(), Failure> {
     } else {
         format!("{} (unauthenticated underlay)", peer.encapsulation)
     };
-    let spread = match (peer.source_ports, peer.lane_sessions) {
-        (Some(ports @ 2..), _) => format!(", from {ports} source ports"),
-        (None, Some(lanes @ 2..)) => format!(", in {lanes} parallel sessions"),
-        _ => String::new(),
-    };
+    let mut spread = String::new();
+    if let Some(lanes @ 2..) = peer.lane_sessions.filter(|_| !peer.uses_aes()) {
+        spread += &format!(", in {lanes} parallel sessions");
+    }
+    if let Some(ports @ 2..) = peer.source_ports {
+        spread += &format!(", from {ports} source ports");
+    }
     output.line(&format!("{} ({kind})", peer.name))?;
     for (name, value) in [
         ("host id", units::or_dash(peer.id)),

@@ -131,9 +131,10 @@ impl PeerReport {
         };
         let handshake = state.tunnel.as_ref().and_then(|tunnel| tunnel.last_handshake());
         let is_encrypted = path.encapsulation.is_encrypted();
-        let source_ports =
-            state.tunnel.as_ref().filter(|_| is_encrypted).and_then(|tunnel| tunnel.aes.source_ports(now));
-        let cipher = if source_ports.is_some() { Cipher::Aes256Gcm } else { Cipher::ChaCha20Poly1305 };
+        let tunnel = state.tunnel.as_ref().filter(|_| is_encrypted);
+        let aes_ports = tunnel.and_then(|tunnel| tunnel.aes.source_ports(now));
+        let source_ports = aes_ports.or(tunnel.map(|tunnel| tunnel.source_ports(now)).filter(|ports| *ports > 1));
+        let cipher = if aes_ports.is_some() { Cipher::Aes256Gcm } else { Cipher::ChaCha20Poly1305 };
         let snapshot = self.packet_path.shared.snapshot.load();
         PeerStatus {
             name: peer.name.clone(),

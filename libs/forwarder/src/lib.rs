@@ -30,6 +30,7 @@ pub mod sibling;
 pub mod sightings;
 pub mod sizes;
 pub mod snapshot;
+mod source_port;
 pub mod succession;
 mod traffic_control;
 mod tuntap;

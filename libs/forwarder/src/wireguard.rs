@@ -36,7 +36,7 @@ use overlay_wire::lanes::{KeyMessage, MESSAGE_BYTES};
 use rand_core::OsRng;
 
 pub use front::{Admission, Front};
-use lanes::{Gaps, Label, Lanes, LocalHost, Message};
+use lanes::{Check, Gaps, Label, Lanes, LocalHost, Message};
 pub use timers::Pace;
 use timers::{Attempt, Due, Unanswered};
 
@@ -350,7 +350,7 @@ impl Tunnel {
             return None;
         }
 
-        let new_session = || LaneSession { tunn: Box::new((self.build)()), highest: None };
+        let new_session = || LaneSession { tunn: Box::new((self.build)()), highest: None, check: None };
         let message = self.lanes.poll_transmit(local, &new_session, now)?;
         let mut datagram = [0; size_of::<LaneDatagram>()];
         self.seal(&message.emit(), &mut datagram).ok()?;
@@ -361,6 +361,12 @@ impl Tunnel {
     #[must_use]
     pub fn lane_sessions(&self, now: Instant) -> usize {
         self.lanes.sender.as_ref().and_then(|sender| sender.sessions(now)).map_or(0, |sessions| sessions.count())
+    }
+
+    /// The number of UDP ports from which WireGuard's datagrams leave.
+    #[must_use]
+    pub fn source_ports(&self, now: Instant) -> u8 {
+        1 + self.lanes.sender.as_ref().map_or(0, |sender| sender.own_ports(now)) as u8
     }
 
     #[cold]
@@ -534,6 +540,8 @@ impl fmt::Debug for Tunnel {
 pub(crate) struct LaneSession {
     tunn: Box<Tunn>,
     highest: Option<u64>,
+    /// A check that was opened and still needs its answer.
+    pub(crate) check: Option<Check>,
 }
 
 impl LaneSession {
@@ -567,6 +575,11 @@ impl LaneSession {
     pub(crate) fn open(&mut self, datagram: &[u8], out: &mut [u8]) -> Result<Opened, OpenError> {
         let counter = counter(datagram).ok_or(OpenError::Malformed)?;
         let len = open(&mut self.tunn, datagram, counter, out)?;
+        if len == 0
+            && let Some(Message::Check(check)) = Message::parse(&out[..datagram.len() - DATA_OVERHEAD])
+        {
+            self.check = Some(check);
+        }
 
         let newest = Some(counter) > self.highest;
         if newest {

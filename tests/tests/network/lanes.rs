@@ -1,5 +1,6 @@
 //! WireGuard in several sessions: order, replays, rekeying, take-overs, older hosts, relays and revocation.
 
+mod ports;
 mod traffic;
 
 use anyhow::Result;

@@ -79,7 +79,7 @@ pub struct PeerStatus {
     /// The cipher of packets to the peer: `chacha20-poly1305` or `aes-256-gcm`. GRE and IPIP have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cipher: Option<String>,
-    /// With `aes-256-gcm`, the number of UDP ports from which packets to the peer leave at present.
+    /// The number of UDP ports from which packets to the peer leave at present. With WireGuard's own cipher, `None` stands for one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source_ports: Option<u8>,
     /// The number of busy lanes that send to the peer in a WireGuard session of their own; `None` if there are none.

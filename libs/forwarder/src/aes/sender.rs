@@ -10,6 +10,7 @@ use overlay_wire::lanes::{KeyMessage, SourcePort};
 use rand_core::RngCore;
 
 use super::keys::{KeptShare, MAX_PACKETS, Parties, Run, Schedule, SealingKey, random_share};
+use crate::source_port::PortProof;
 
 /// How long the keys in use outlast an unanswered offer or check.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
@@ -20,11 +21,8 @@ const MARGIN: Duration = Duration::from_secs(2);
 /// The keys in use are checked this often, if they have sealed so many packets since. An idle pair seals one a second.
 const RECHECK_EVERY: Duration = Duration::from_secs(1);
 const RECHECK_PACKETS: u32 = 4;
-/// A lane checks its own port this often, if it has sent [`BUSY_PACKETS`] since the last check.
-const PORT_CHECK_EVERY: Duration = Duration::from_millis(300);
+/// The packets from which on a lane checks its own port.
 const BUSY_PACKETS: u32 = 64;
-/// How long a check proves its port. If a firewall starts to block the port, packets are lost for at most this long.
-const PORT_PROVEN_FOR: Duration = Duration::from_secs(1);
 
 /// The packets of one reservation.
 #[derive(Clone, Copy, Debug)]
@@ -46,22 +44,6 @@ pub struct Reservation {
     pub run: Run,
     /// That of a check from the lane's own port, if one is due. It is padded to the MTU, because that port may take another path.
     pub check: Option<Run>,
-}
-
-/// A lane's own source port towards one address.
-#[derive(Default)]
-struct Port {
-    to: Option<SocketAddr>,
-    /// The index, counter and time of the last check.
-    check: Option<(u32, u32, Instant)>,
-    sent_since_check: u32,
-    proven_until: Option<Instant>,
-}
-
-impl Port {
-    fn is_proven(&self, now: Instant) -> bool {
-        self.proven_until.is_some_and(|until| now < until)
-    }
 }
 
 struct Keys {
@@ -106,7 +88,8 @@ pub(super) struct Sender {
     waiting: Option<(Instant, Instant)>,
     /// When to ask for new keys.
     offer_at: Option<Instant>,
-    ports: Vec<Port>,
+    /// Each lane's own port. A check is known by its index and counter.
+    ports: Vec<PortProof<(u32, u32)>>,
 }
 
 impl Sender {
@@ -137,7 +120,7 @@ impl Sender {
                 let lanes = Schedule { cluster, ends, shares: [&own.0, &share], index, lanes }.into_sealing();
                 let dropped_at = ends_at.min(made_at + Duration::from_secs(lifetime_s.into()));
                 let expires_at = dropped_at.checked_sub(MARGIN).unwrap_or(now);
-                self.ports.resize_with(lanes.len(), Port::default);
+                self.ports.resize_with(lanes.len(), PortProof::default);
                 self.await_answer(
                     Awaited::Check(Keys { index, lanes, made_at: now, expires_at, heard: (now, 0) }),
                     now,
@@ -152,10 +135,8 @@ impl Sender {
             }
             (KeyMessage::Heard { index, lane, counter }, awaited) => {
                 self.awaited = awaited;
-                if let Some(port) = self.ports.get_mut(usize::from(lane))
-                    && let Some((_, _, at)) = port.check.filter(|check| (check.0, check.1) == (index, counter))
-                {
-                    port.proven_until = Some(at + PORT_PROVEN_FOR);
+                if let Some(port) = self.ports.get_mut(usize::from(lane)) {
+                    port.handle_heard((index, counter));
                 }
             }
             (KeyMessage::Retire { index }, awaited) => {
@@ -221,16 +202,10 @@ impl Sender {
         let (key, port) = keys.lanes.get_mut(lane).zip(self.ports.get_mut(lane))?;
         // The first lane keeps the shared port, from which the peer learns this host's address.
         let direct = load.direct.filter(|_| lane > 0);
-        if port.to != direct {
-            *port = Port { to: direct, ..Port::default() };
-        }
-        port.sent_since_check = port.sent_since_check.saturating_add(load.count);
-        let is_due = direct.is_some()
-            && port.sent_since_check >= BUSY_PACKETS
-            && port.check.is_none_or(|(_, _, at)| now >= at + PORT_CHECK_EVERY);
+        let is_due = port.handle_packets(direct, load.count, BUSY_PACKETS, now);
         let check = is_due.then(|| key.reserve(1, u16::MAX.into(), SourcePort::Own, stamp)).flatten();
         if let Some(check) = &check {
-            (port.check, port.sent_since_check) = (Some((keys.index, check.header().counter, now)), 0);
+            port.handle_check_sent((keys.index, check.header().counter), now);
         }
         let from = if port.is_proven(now) { SourcePort::Own } else { SourcePort::Shared };
         Some(Reservation { run: key.reserve(load.count, load.longest, from, stamp)?, check })

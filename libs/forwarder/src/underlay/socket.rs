@@ -10,7 +10,7 @@ use std::sync::Arc;
 use overlay_wire::lanes;
 use socket2::{Domain, Protocol, Socket, Type};
 
-use crate::wireguard::lanes::LANE_AT;
+use crate::wireguard::lanes::{LANE_AT, OWN_PORT};
 
 /// The size of the send buffer. The receive buffer is four times as large, and the kernel doubles both. A TCP stream
 /// fills any buffer and delays other packets: by 5 ms with 8 MiB, and by 2.6 ms with 1 MiB, which costs a tenth of its
@@ -163,8 +163,9 @@ pub fn steer_by_lane(socket: &impl AsRawFd, count: u32) -> io::Result<()> {
         socket,
         &mut [
             load(0),
-            unless(libc::BPF_JEQ, WIREGUARD_DATA, 5),
+            unless(libc::BPF_JEQ, WIREGUARD_DATA, 6),
             load(LANE_AT),
+            step(libc::BPF_ALU | libc::BPF_AND | libc::BPF_K, (!OWN_PORT).into()),
             unless(libc::BPF_JGT, 0, 9),
             step(libc::BPF_ALU | libc::BPF_SUB | libc::BPF_K, 1),
             step(libc::BPF_ALU | libc::BPF_MOD | libc::BPF_K, count),

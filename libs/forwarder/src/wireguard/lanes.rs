@@ -6,6 +6,8 @@
 //!
 //! A lane's session carries one direction. Its handshake travels inside the main session, and it is never renewed: the sender drops
 //! it with the next main handshake, and makes another if the lane is still busy.
+//!
+//! A very busy worker sends its lanes' sessions from a port of its own, while the peer confirms that this gets through.
 
 mod budget;
 mod gaps;
@@ -22,12 +24,12 @@ use overlay_wire::lanes::MAX_LANES;
 use super::LaneSession;
 use budget::Budget;
 pub(crate) use gaps::Gaps;
-pub(crate) use label::{FlowHash, LANE_AT, Label};
-pub(crate) use message::{MESSAGE_BYTES, Message};
+pub(crate) use label::{FlowHash, LANE_AT, Label, OWN_PORT};
+pub(crate) use message::{Check, Greeting, MESSAGE_BYTES, Message};
 use receiver::Receiver;
 pub(crate) use receiver::ReceivingSession;
 use sender::Sender;
-pub(crate) use sender::{Demand, SendingSession, SendingSessions};
+pub(crate) use sender::{Demand, PortChoice, SendingSession, SendingSessions};
 
 /// A peer is greeted this often after each handshake, until it answers. Releases before 0.4.0 never do.
 const GREETINGS: u8 = 4;
@@ -57,6 +59,10 @@ impl LocalHost {
             sending: Budget::new(MAX_SENDING),
             receiving: Budget::new(MAX_RECEIVING),
         }
+    }
+
+    fn greeting(&self) -> Greeting {
+        Greeting { workers: self.workers, answers_checks: true }
     }
 }
 
@@ -109,6 +115,13 @@ impl Lanes {
     pub(super) fn handle_message(&mut self, message: Message, process: u32) {
         if self.process == Some(process) && self.inbox.len() < MAX_INBOX {
             self.inbox.push_back(message);
+        }
+    }
+
+    /// Queues the answer to a check that came in a lane's session.
+    pub(crate) fn handle_check(&mut self, check: Check) {
+        if self.inbox.len() < MAX_INBOX {
+            self.inbox.push_back(Message::Check(check));
         }
     }
 
@@ -174,15 +187,20 @@ impl Lanes {
         now: Instant,
     ) -> Option<Message> {
         match message {
-            Message::Hello { workers } | Message::HelloReply { workers } => {
-                self.sender.get_or_insert_with(|| Sender::new(local.workers, *workers, now));
-                matches!(message, Message::Hello { .. }).then_some(Message::HelloReply { workers: local.workers })
+            Message::Hello(greeting) | Message::HelloReply(greeting) => {
+                self.sender.get_or_insert_with(|| Sender::new(local.workers, *greeting, now));
+                matches!(message, Message::Hello(_)).then_some(Message::HelloReply(local.greeting()))
             }
             Message::Initiation { lane, handshake } => {
                 self.receiver.handle_initiation(*lane, handshake, &local.receiving, new_session, now)
             }
             Message::Stop => {
-                self.sender = Some(Sender::new(1, 1, now));
+                self.sender = Some(Sender::new(1, Greeting { workers: 1, answers_checks: false }, now));
+                None
+            }
+            Message::Check(check) => Some(Message::Heard(*check)),
+            Message::Heard(check) => {
+                self.sender.as_ref()?.handle_heard(*check);
                 None
             }
             Message::Response { lane, session, handshake } => {
@@ -199,7 +217,7 @@ impl Lanes {
 
         self.greetings_left -= 1;
         self.greeted_at = Some(now);
-        Some(Message::Hello { workers: local.workers })
+        Some(Message::Hello(local.greeting()))
     }
 }
 

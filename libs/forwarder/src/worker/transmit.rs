@@ -128,7 +128,8 @@ impl Transmitter {
 
         turn.unlock_peer();
         let Some((route, session)) = turn.lane_session(peer, inner.flow) else { return (0, 0) };
-        self.seal_in_lane_session(route, session, outgoing, inner)
+        let is_from_own_port = self.choose_port(route, session, inner, outgoing.count(), now);
+        self.seal_in_lane_session(route, session, is_from_own_port, outgoing, inner)
     }
 
     /// Sends padded probes, each inner list as one run, whatever is believed about the path. They pass neither the filter nor its

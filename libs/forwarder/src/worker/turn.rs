@@ -45,7 +45,7 @@ pub(super) struct Exit {
 /// Everything that sealing in lanes needs from under the peer's lock.
 pub(super) struct LaneRoute {
     peer: PeerIndex,
-    sessions: Arc<SendingSessions>,
+    pub sessions: Arc<SendingSessions>,
     pub exit: Exit,
 }
 

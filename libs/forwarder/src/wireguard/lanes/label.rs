@@ -13,6 +13,8 @@ use overlay_wire::packet::Headers;
 const SESSION_AT: usize = 14;
 /// The offset of the lane, counted from one; zero stands for none.
 pub(crate) const LANE_AT: usize = 15;
+/// The bit of that byte that marks a datagram from a worker's own port. Only a peer that answers checks gets any.
+pub(crate) const OWN_PORT: u8 = 0x80;
 /// The most lanes of one direction, which 32 workers have towards 31.
 pub(super) const LANES: usize = 62;
 
@@ -23,6 +25,8 @@ pub(crate) struct Label {
     pub(crate) lane: Option<u8>,
     /// The receiver's number for the lane's session; `None` for the main session.
     pub(crate) session: Option<NonZeroU8>,
+    /// The datagram does not come from the listening port, so its source is not the peer's address.
+    pub(crate) is_from_own_port: bool,
 }
 
 impl Label {
@@ -30,14 +34,28 @@ impl Label {
     #[inline]
     pub(crate) fn write(self, datagram: &mut [u8]) {
         datagram[SESSION_AT] = self.session.map_or(0, NonZeroU8::get);
-        datagram[LANE_AT] = self.lane.map_or(0, |lane| lane + 1);
+        datagram[LANE_AT] = self.lane.map_or(0, |lane| lane + 1) | if self.is_from_own_port { OWN_PORT } else { 0 };
+    }
+
+    /// Reads the label of a data message.
+    #[inline]
+    pub(crate) fn read(datagram: &[u8]) -> Self {
+        let Some(&[session, lane]) = datagram.get(SESSION_AT..=LANE_AT) else { return Self::default() };
+        Self {
+            lane: (lane & !OWN_PORT).checked_sub(1),
+            session: NonZeroU8::new(session),
+            is_from_own_port: lane & OWN_PORT != 0,
+        }
     }
 
     /// Takes the label off a data message.
     #[inline]
     pub(crate) fn take(datagram: &mut [u8]) -> Self {
-        let Some([session, lane]) = datagram.get_mut(SESSION_AT..=LANE_AT) else { return Self::default() };
-        Self { lane: std::mem::take(lane).checked_sub(1), session: NonZeroU8::new(std::mem::take(session)) }
+        let label = Self::read(datagram);
+        if let Some(bytes) = datagram.get_mut(SESSION_AT..=LANE_AT) {
+            bytes.fill(0);
+        }
+        label
     }
 }
 
@@ -105,10 +123,10 @@ mod tests {
 
     #[test]
     fn label_takes_the_top_of_the_counter_and_leaves_no_trace() {
-        let label = Label { lane: Some(2), session: NonZeroU8::new(9) };
+        let label = Label { lane: Some(2), session: NonZeroU8::new(9), is_from_own_port: true };
         let mut header = [0; 16];
         label.write(&mut header);
-        assert_eq!(header[8..], [0, 0, 0, 0, 0, 0, 9, 3]);
+        assert_eq!(header[8..], [0, 0, 0, 0, 0, 0, 9, 0x83]);
         assert_eq!(Label::take(&mut header[..15]), Label::default());
         assert_eq!(Label::take(&mut header), label);
         assert_eq!(header, [0; 16]);

@@ -20,19 +20,49 @@ const HELLO_REPLY: u8 = 6;
 const INITIATION: u8 = 7;
 const RESPONSE: u8 = 8;
 const STOP: u8 = 9;
+const CHECK: u8 = 10;
+const HEARD: u8 = 11;
+
+/// The flag in a greeting by which its sender says that it answers checks.
+const ANSWERS_CHECKS: u8 = 1;
+
+/// What a host says about itself in a greeting.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Greeting {
+    pub(crate) workers: u8,
+    /// Release 0.4.0 does not, and would take a worker's own port for this host's address.
+    pub(crate) answers_checks: bool,
+}
+
+impl Greeting {
+    fn flags(self) -> u8 {
+        if self.answers_checks { ANSWERS_CHECKS } else { 0 }
+    }
+}
+
+/// One check of a worker's own port.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Check {
+    pub(crate) worker: u8,
+    pub(crate) number: u8,
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Message {
     /// The sender knows lanes, and asks whether the receiver does.
-    Hello { workers: u8 },
+    Hello(Greeting),
     /// It does.
-    HelloReply { workers: u8 },
+    HelloReply(Greeting),
     /// The sender asks for a session for one of its lanes.
     Initiation { lane: u8, handshake: Initiation },
     /// The receiver has made that session, and knows it by this number.
     Response { lane: u8, session: NonZeroU8, handshake: Response },
     /// The receiver gets datagrams of different lanes joined, so flows keep their order only without lanes.
     Stop,
+    /// The sender asks whether a worker's own port gets through. It alone travels in a lane's session, padded to the MTU.
+    Check(Check),
+    /// It does.
+    Heard(Check),
 }
 
 impl Message {
@@ -43,10 +73,12 @@ impl Message {
         };
         let is_workers = (1..=MAX_LANES).contains(&number);
         let is_lane = usize::from(number) < LANES;
+        let greeting = Greeting { workers: number, answers_checks: session & ANSWERS_CHECKS != 0 };
+        let check = Check { worker: number, number: session };
 
         match kind {
-            HELLO if is_workers => Some(Self::Hello { workers: number }),
-            HELLO_REPLY if is_workers => Some(Self::HelloReply { workers: number }),
+            HELLO if is_workers => Some(Self::Hello(greeting)),
+            HELLO_REPLY if is_workers => Some(Self::HelloReply(greeting)),
             INITIATION if is_lane => Some(Self::Initiation { lane: number, handshake: *rest.first_chunk()? }),
             RESPONSE if is_lane => Some(Self::Response {
                 lane: number,
@@ -54,6 +86,8 @@ impl Message {
                 handshake: *rest.first_chunk()?,
             }),
             STOP => Some(Self::Stop),
+            CHECK => Some(Self::Check(check)),
+            HEARD => Some(Self::Heard(check)),
             _ => None,
         }
     }
@@ -67,11 +101,13 @@ impl Message {
         };
 
         match self {
-            Self::Hello { workers } => write(HELLO, *workers, 0, &[]),
-            Self::HelloReply { workers } => write(HELLO_REPLY, *workers, 0, &[]),
+            Self::Hello(greeting) => write(HELLO, greeting.workers, greeting.flags(), &[]),
+            Self::HelloReply(greeting) => write(HELLO_REPLY, greeting.workers, greeting.flags(), &[]),
             Self::Initiation { lane, handshake } => write(INITIATION, *lane, 0, handshake),
             Self::Response { lane, session, handshake } => write(RESPONSE, *lane, session.get(), handshake),
             Self::Stop => write(STOP, 0, 0, &[]),
+            Self::Check(check) => write(CHECK, check.worker, check.number, &[]),
+            Self::Heard(check) => write(HEARD, check.worker, check.number, &[]),
         }
     }
 }

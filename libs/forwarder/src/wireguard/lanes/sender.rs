@@ -1,6 +1,7 @@
 //! The sending half of a pair's lanes: it notices busy lanes, and asks for their sessions.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::num::NonZeroU8;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -9,7 +10,8 @@ use parking_lot::Mutex;
 
 use super::budget::{Budget, Permit};
 use super::label::{FlowHash, Label};
-use super::message::Message;
+use super::message::{Check, Greeting, Message};
+use crate::source_port::PortProof;
 use crate::wireguard::order::Order;
 use crate::wireguard::{Initiation, LaneSession, Response};
 
@@ -21,6 +23,22 @@ const BUSY_WITHIN: Duration = Duration::from_secs(1);
 const REPEAT_AFTER: Duration = Duration::from_millis(500);
 /// Sessions are given up ten seconds before the receiver drops them, for the packets that are under way.
 const LIFETIME: Duration = Duration::from_secs(170);
+
+/// The packets from which on a worker checks its own port, about 6,000 a second. Fewer do not load the peer's receive queue, and
+/// every change of the port can reorder a flow once.
+const OWN_PORT_PACKETS: u32 = 4096;
+
+/// A worker's own port. It is aligned so that two workers do not share a cache line.
+#[derive(Default)]
+#[repr(align(64))]
+struct WorkerPort(Mutex<PortProof<u8>>);
+
+/// The port from which a worker sends now, and the check that it has to send first.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct PortChoice {
+    pub(crate) is_own: bool,
+    pub(crate) check: Option<Check>,
+}
 
 /// A lane's own session. It is aligned so that two workers do not share a cache line.
 #[repr(align(64))]
@@ -36,6 +54,7 @@ pub(crate) struct SendingSession {
 pub(crate) struct SendingSessions {
     by_lane: Box<[OnceLock<Mutex<SendingSession>>]>,
     expires_at: Instant,
+    ports: Arc<[WorkerPort]>,
 }
 
 impl SendingSessions {
@@ -43,6 +62,23 @@ impl SendingSessions {
     #[inline]
     pub(crate) fn get(&self, flow: FlowHash) -> Option<&Mutex<SendingSession>> {
         self.by_lane[usize::from(flow.lane(self.by_lane.len() as u8))].get()
+    }
+
+    /// Counts a worker's packets, and chooses their port. `to` is the peer's address, unless they go by a relay.
+    #[inline]
+    pub(crate) fn choose_port(&self, worker: u8, to: Option<SocketAddr>, count: u32, now: Instant) -> PortChoice {
+        // The first worker keeps the listening port.
+        let Some(port) = self.ports.get(usize::from(worker)).filter(|_| worker > 0) else {
+            return PortChoice::default();
+        };
+        let mut proof = port.0.lock();
+
+        let check = proof.handle_packets(to, count, OWN_PORT_PACKETS, now).then(|| {
+            let number = proof.last_check().map_or(0, |last| last.wrapping_add(1));
+            proof.handle_check_sent(number, now);
+            Check { worker, number }
+        });
+        PortChoice { is_own: proof.is_proven(now), check }
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -87,17 +123,21 @@ pub(crate) struct Sender {
     busy_lanes: u64,
     attempts: BTreeMap<u8, Attempt>,
     sessions: Option<Arc<SendingSessions>>,
+    /// One for each worker here, or none if the peer answers no checks. They outlast the sessions.
+    ports: Arc<[WorkerPort]>,
 }
 
 impl Sender {
     /// Makes at least one lane for each worker here, and equally many for each worker of the peer.
-    pub(super) fn new(own_workers: u8, peer_workers: u8, now: Instant) -> Self {
+    pub(super) fn new(own_workers: u8, peer: Greeting, now: Instant) -> Self {
+        let ports = if peer.answers_checks { own_workers } else { 0 };
         Self {
-            lanes: own_workers.next_multiple_of(peer_workers),
+            lanes: own_workers.next_multiple_of(peer.workers),
             usage: Usage::new(now),
             busy_lanes: 0,
             attempts: BTreeMap::new(),
             sessions: None,
+            ports: (0..ports).map(|_| WorkerPort::default()).collect(),
         }
     }
 
@@ -130,6 +170,17 @@ impl Sender {
         Demand::Busy
     }
 
+    /// The number of workers that send from a port of their own.
+    pub(crate) fn own_ports(&self, now: Instant) -> usize {
+        self.ports.iter().filter(|port| port.0.lock().is_proven(now)).count()
+    }
+
+    pub(super) fn handle_heard(&self, check: Check) {
+        if let Some(port) = self.ports.get(usize::from(check.worker)) {
+            port.0.lock().handle_heard(check.number);
+        }
+    }
+
     pub(super) fn drop_sessions(&mut self) {
         self.sessions = None;
         self.attempts.clear();
@@ -141,7 +192,7 @@ impl Sender {
             && let Some(Attempt { session, permit, .. }) = self.attempts.remove(&lane)
             && let Some(sessions) = &self.sessions
         {
-            let label = Label { lane: Some(lane), session: Some(number) };
+            let label = Label { lane: Some(lane), session: Some(number), is_from_own_port: false };
             let session = SendingSession { session, label, order: Order::default(), _permit: permit };
             sessions.by_lane[usize::from(lane)].get_or_init(|| Mutex::new(session));
         }
@@ -177,7 +228,7 @@ impl Sender {
     ) -> Option<Initiation> {
         let sessions = self.sessions.get_or_insert_with(|| {
             let by_lane = (0..self.lanes).map(|_| OnceLock::new()).collect();
-            Arc::new(SendingSessions { by_lane, expires_at: now + LIFETIME })
+            Arc::new(SendingSessions { by_lane, expires_at: now + LIFETIME, ports: Arc::clone(&self.ports) })
         });
         if sessions.by_lane[usize::from(lane)].get().is_some() {
             return None;

@@ -163,7 +163,7 @@ fn replayed_handshakes_and_packets_are_refused_in_every_session() {
     pair.receiver.open(&datagram).unwrap();
     assert_eq!(pair.receiver.open(&datagram), Err(OpenError::Replay));
     for session in 0..=u8::MAX {
-        Label { lane: Some(1), session: session.try_into().ok() }.write(&mut datagram);
+        Label { lane: Some(1), session: session.try_into().ok(), is_from_own_port: false }.write(&mut datagram);
         assert!(pair.receiver.open(&datagram).is_err(), "relabelled as {session}");
     }
     assert!(pair.carries(0) && pair.carries(1));
@@ -241,7 +241,7 @@ fn successor_gets_no_label_until_it_has_answered_itself() {
 
     pair.sender.open(&confirmation).unwrap();
     let mut straggler = [0; size_of::<LaneDatagram>()];
-    pair.receiver.tunnel.seal(&Message::Hello { workers: 2 }.emit(), &mut straggler).unwrap();
+    pair.receiver.tunnel.seal(&Message::Hello(pair.receiver.local.greeting()).emit(), &mut straggler).unwrap();
     pair.sender.open(&straggler).unwrap();
     pair.sender.messages(pair.now);
     assert!(pair.sender.tunnel.lanes.sender.is_none());
@@ -265,6 +265,45 @@ fn joined_lanes_end_their_direction_also_beyond_a_rekey() {
     pair.exchange();
     assert_eq!(pair.sender.tunnel.lanes.sender.unwrap().lane(FlowHash(1)), None);
     assert_eq!(pair.receiver.tunnel.lanes.sender.unwrap().lane(FlowHash(1)), Some(1));
+}
+
+#[test]
+fn own_port_carries_packets_only_while_the_peer_confirms_it_and_outlasts_a_rekey() {
+    let mut pair = Pair::new(2, 2);
+    pair.make_busy(0..2);
+    let to = Some(([192, 0, 2, 2], 9).into());
+    // Sends for 400 ms, and returns whether that began on the worker's own port.
+    let send = |pair: &mut Pair, worker, to, is_heard: bool| {
+        let sessions = pair.sender.tunnel.lanes.sender.as_ref().unwrap().sessions(pair.now).unwrap();
+        let PortChoice { is_own, check } = sessions.choose_port(worker, to, 5000, pair.now);
+        if let Some(check) = check.filter(|_| is_heard) {
+            pair.receiver.tunnel.lanes.handle_check(check);
+        }
+        pair.exchange();
+        pair.now += Duration::from_millis(400);
+        is_own
+    };
+
+    assert_eq!([true; 2].map(|is_heard| send(&mut pair, 0, to, is_heard)), [false; 2], "the first worker");
+    assert_eq!([true; 2].map(|is_heard| send(&mut pair, 1, None, is_heard)), [false; 2], "through a relay");
+    assert_eq!([false, true, true].map(|is_heard| send(&mut pair, 1, to, is_heard)), [false, false, true]);
+    assert_eq!(pair.sender.tunnel.source_ports(pair.now), 2);
+
+    pair.rekey();
+    pair.make_busy(0..2);
+    assert_eq!([false; 3].map(|is_heard| send(&mut pair, 1, to, is_heard)), [true, true, false]);
+}
+
+#[test]
+fn release_without_checks_gets_none() {
+    // The greeting of 0.4.0.
+    let Some(Message::Hello(greeting)) = Message::parse(&[0x40, 5, 0, 0, 2, 0]) else { panic!("no greeting") };
+    let mut pair = Pair::new(2, 2);
+    pair.sender.tunnel.lanes.sender = Some(Sender::new(2, greeting, pair.now));
+    pair.make_busy(0..2);
+
+    let sessions = pair.sender.tunnel.lanes.sender.as_ref().unwrap().sessions(pair.now).unwrap();
+    assert_eq!(sessions.choose_port(1, Some(([192, 0, 2, 2], 9).into()), 5000, pair.now), PortChoice::default());
 }
 
 #[test]

@@ -167,7 +167,11 @@ impl<'s> Unsealer<'s> {
         };
         let opened = opened.inspect_err(|error| self.shared.counters.add(drop_reason(*error), 1)).ok()?;
 
-        if opened.newest && came == Came::Directly {
+        if label.is_from_own_port {
+            if opened.len == 0 {
+                self.answer_check(peer);
+            }
+        } else if opened.newest && came == Came::Directly {
             self.learn_path(peer, message);
         }
         let steered = Steered { message: message.bytes.start, lane: label.lane };
@@ -239,6 +243,18 @@ impl<'s> Unsealer<'s> {
         }
 
         self.lane.as_ref().ok_or(OpenError::NoSession)?.session.lock().open(datagram, room)
+    }
+
+    /// Has the check answered that the last lane's session has just opened, if there is one.
+    #[cold]
+    fn answer_check(&mut self, peer: &Peer) {
+        self.turn.unlock_peer();
+        let Some(check) = self.lane.as_ref().and_then(|lane| lane.session.lock().check.take()) else { return };
+
+        if let Some(tunnel) = &mut peer.lock(&self.shared.lock_waits).tunnel {
+            tunnel.lanes.handle_check(check);
+        }
+        wake_handshakes(self.shared, peer);
     }
 
     #[cold]

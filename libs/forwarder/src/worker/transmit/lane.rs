@@ -30,7 +30,7 @@ pub(super) struct Grant {
 }
 
 pub(super) struct Lane {
-    number: u8,
+    pub(super) number: u8,
     /// Its own ports for IPv4 and IPv6, opened for their first check.
     pub(super) ports: [Option<Outlet>; 2],
     failed_at: Option<Instant>,
@@ -112,7 +112,7 @@ impl Lane {
 
     /// The lane's own port. Without it no check is sent, so packets keep the shared port.
     #[cold]
-    fn open_port(&mut self, family: usize, like: &Outlet) -> Option<&mut Outlet> {
+    pub(super) fn open_port(&mut self, family: usize, like: &Outlet) -> Option<&mut Outlet> {
         if self.ports[family].is_none() && self.failed_at.is_none_or(|at| at.elapsed() >= REOPEN_AFTER) {
             match open_sending([Family::V4, Family::V6][family], &like.fd) {
                 Ok(fd) => self.ports[family] = Some(Outlet::new(Arc::new(fd), UDP_BATCH_BYTES, true)),

@@ -11,7 +11,7 @@ use super::outgoing::{Inner, Outgoing, padded};
 use crate::counters::PathDrop;
 use crate::shared::HandshakeMessage;
 use crate::underlay::Destination;
-use crate::wireguard::lanes::{Demand, FlowHash, Label, SendingSession};
+use crate::wireguard::lanes::{Check, Demand, FlowHash, Label, Message, PortChoice, SendingSession};
 use crate::wireguard::order::FlushFirst;
 use crate::wireguard::{DATA_OVERHEAD, HANDSHAKE_MAX, SealError};
 use crate::worker::turn::{Exit, LaneRoute, LockedPeer};
@@ -63,16 +63,46 @@ impl Transmitter {
             lane = None;
         }
 
-        self.seal(&exit, Label { lane, session: None }, outgoing, inner, |packet, out| {
+        self.seal(&exit, Label { lane, ..Label::default() }, outgoing, inner, |packet, out| {
             tunnel.seal(packet, out).inspect_err(|_| locked.usable = false)
         })
     }
 
-    /// The same in a lane's session. No peer may be locked.
+    /// Returns whether a lane's packets leave from this worker's own port. It sends a check from there if one is due.
+    #[inline]
+    pub(super) fn choose_port(
+        &mut self,
+        route: &LaneRoute,
+        lane: &Mutex<SendingSession>,
+        inner: Inner,
+        packets: usize,
+        now: Instant,
+    ) -> bool {
+        let to = route.exit.is_direct.then_some(route.exit.way.destination.to);
+        let PortChoice { is_own, check } = route.sessions.choose_port(self.lane.number, to, packets as u32, now);
+        if let Some(check) = check {
+            self.send_check(route, lane, check, inner.mtu);
+        }
+        is_own
+    }
+
+    /// A check is as long as the MTU, because the port may take another path.
+    #[cold]
+    fn send_check(&mut self, route: &LaneRoute, lane: &Mutex<SendingSession>, check: Check, inner_mtu: usize) {
+        let family = usize::from(route.exit.way.destination.to.is_ipv6());
+        if self.udp[family].as_ref().is_some_and(|listening| self.lane.open_port(family, listening).is_some()) {
+            let mut padded = Message::Check(check).emit().to_vec();
+            padded.resize(inner_mtu.max(padded.len()), 0);
+            self.seal_in_lane_session(route, lane, true, Outgoing::Packet(&padded), Inner::own(padded.len()));
+        }
+    }
+
+    /// Seals in a lane's session, and returns how many packets and bytes. No peer may be locked.
     pub(super) fn seal_in_lane_session(
         &mut self,
         route: &LaneRoute,
         lane: &Mutex<SendingSession>,
+        is_from_own_port: bool,
         outgoing: Outgoing<'_>,
         inner: Inner,
     ) -> (u64, u64) {
@@ -84,7 +114,8 @@ impl Transmitter {
             }
         }
 
-        self.seal(&route.exit, lane.label, outgoing, inner, |packet, out| lane.session.seal(packet, out))
+        let label = Label { is_from_own_port, ..lane.label };
+        self.seal(&route.exit, label, outgoing, inner, |packet, out| lane.session.seal(packet, out))
     }
 
     /// Pads and seals the packets straight into a socket's batch.
@@ -99,7 +130,8 @@ impl Transmitter {
     ) -> (u64, u64) {
         let count = outgoing.count() as u64;
         let destination = Destination { tos: ecn::encapsulate(inner.tos), ..exit.way.destination };
-        let Some(outlet) = &mut self.udp[usize::from(destination.to.is_ipv6())] else {
+        let outlets = if label.is_from_own_port { &mut self.lane.ports } else { &mut self.udp };
+        let Some(outlet) = &mut outlets[usize::from(destination.to.is_ipv6())] else {
             self.shared.counters.add(PathDrop::NoPath, count);
             return (0, 0);
         };
