@@ -1,4 +1,4 @@
-//! Both ciphers under streams and requests, against release 0.3.0, Nebula, wireguard-go and the kernel's VXLAN.
+//! Both ciphers under streams and requests, against the last release, Nebula, wireguard-go, Tailscale's fork and the kernel.
 //!
 //! All contenders run one workload right after each other, and every other turn runs backwards. Each ratio is the median of the
 //! ratios within a turn.
@@ -28,10 +28,18 @@ use samples::{Quantity, Samples};
 const WIREGUARD: Contender = Contender::Ours("wireguard");
 const AES: Contender = Contender::Ours("aes");
 /// The order within a turn. Our default runs between the two that most of its targets refer to.
-const CONTENDERS: [Contender; 6] =
-    [Contender::WireguardGo, Contender::Nebula, WIREGUARD, Contender::Baseline, AES, Contender::Vxlan];
+const CONTENDERS: [Contender; 8] = [
+    Contender::WireguardGo,
+    Contender::Tailscale,
+    Contender::Nebula,
+    WIREGUARD,
+    Contender::Baseline,
+    AES,
+    Contender::KernelWireguard,
+    Contender::Vxlan,
+];
 
-/// One turn forwards and one backwards. Three rounds take less than five minutes.
+/// One turn forwards and one backwards. Three rounds take about six minutes.
 const TURNS_PER_ROUND: u32 = 2;
 const ROUND_TRIP_WINDOW: Duration = Duration::from_millis(200);
 const IDLE_WINDOW: Duration = Duration::from_secs(15);
@@ -74,7 +82,7 @@ impl Bench {
     fn set_up(binaries: &Binaries) -> Result<Self> {
         let mut bench = Self::default();
 
-        for (index, contender) in CONTENDERS.into_iter().enumerate() {
+        for (index, contender) in CONTENDERS.into_iter().filter(|contender| contender.is_possible()).enumerate() {
             println!("setting up {}", contender.name());
             let rig = set_up(contender, index, binaries);
             if contender.is_ours() {

@@ -12,22 +12,27 @@ use std::os::unix::net::UnixStream;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
+use super::kernel_wireguard;
 use super::nebula;
 use super::programs::{self, both};
 use super::underlay::Underlay;
 
 /// The inner MTU of every tunnel that is compared.
-const TUNNEL_MTU: u32 = 1420;
+pub(super) const TUNNEL_MTU: u32 = 1420;
 /// The line of the `[overlay]` section that leaves every packet to the daemon.
 pub(super) const NO_FAST_PATH: &str = "fast_path = false\n";
-const WIREGUARD_PORT: u16 = 51820;
+pub(super) const WIREGUARD_PORT: u16 = 51820;
+/// The port on which our daemons listen.
+pub(super) const OVERLAY_PORT: u16 = 51821;
 /// The Go module of wireguard-go and the version that is measured. Debian 12's is from 2022 and lacks the segmentation offloads.
 const WIREGUARD_GO: (&str, &str) = ("golang.zx2c4.com/wireguard", "v0.0.0-20261024220952-b3bc704ef0ee");
+/// The same for Tailscale's fork, in the version of its release 1.106.7.
+const TAILSCALE: (&str, &str) = ("github.com/tailscale/wireguard-go", "v0.0.0-20261204003109-5d2f71d36889");
 
 /// The release of GotaTun's program.
 const GOTATUN: &str = "0.10.2";
 /// The release of ours that gains in speed are measured against.
-const BASELINE: &str = "0.3.0";
+const BASELINE: &str = "0.4.0";
 
 /// One way to join two containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,10 +41,14 @@ pub(crate) enum Contender {
     Veth,
     /// Our daemon with an encapsulation, or with `aes`.
     Ours(&'static str),
-    /// Our release [`BASELINE`], over WireGuard. Only `--ciphers` measures it.
+    /// Our release [`BASELINE`], over WireGuard. Only `--ciphers` and `--cores` measure it.
     Baseline,
     /// wireguard-go, built from its Go module.
     WireguardGo,
+    /// Tailscale's fork of it, which spreads one flow over all cores.
+    Tailscale,
+    /// The kernel's WireGuard, which not every kernel has.
+    KernelWireguard,
     /// boringtun-cli from crates.io.
     Boringtun,
     /// GotaTun from crates.io.
@@ -52,12 +61,14 @@ pub(crate) enum Contender {
 
 impl Contender {
     /// The contenders of a run without a mode.
-    pub(crate) const ALL: [Contender; 10] = [
+    pub(crate) const ALL: [Contender; 12] = [
         Contender::Ours("wireguard"),
         Contender::Ours("aes"),
         Contender::Ours("gre"),
         Contender::Ours("ipip"),
         Contender::WireguardGo,
+        Contender::Tailscale,
+        Contender::KernelWireguard,
         Contender::Boringtun,
         Contender::Gotatun,
         Contender::Nebula,
@@ -69,13 +80,24 @@ impl Contender {
         match self {
             Contender::Veth => "plain veth",
             Contender::Ours(encapsulation) => encapsulation,
-            Contender::Baseline => "overlayd 0.3.0",
+            Contender::Baseline => "overlayd 0.4.0",
             Contender::WireguardGo => "wireguard-go",
+            Contender::Tailscale => "tailscale",
+            Contender::KernelWireguard => "kernel wireguard",
             Contender::Boringtun => "boringtun-cli",
             Contender::Gotatun => "gotatun",
             Contender::Nebula => "nebula",
             Contender::Vxlan => "kernel vxlan",
         }
+    }
+
+    /// Whether this machine can run it. If not, it says so.
+    pub(crate) fn is_possible(self) -> bool {
+        let is_possible = self != Contender::KernelWireguard || kernel_wireguard::is_available();
+        if !is_possible {
+            println!("left out: this kernel has no WireGuard");
+        }
+        is_possible
     }
 
     pub(crate) fn is_ours(self) -> bool {
@@ -95,10 +117,15 @@ impl Contender {
     pub(crate) fn version(self) -> Option<&'static str> {
         match self {
             Contender::WireguardGo => Some(WIREGUARD_GO.1),
+            Contender::Tailscale => Some(TAILSCALE.1),
             Contender::Boringtun => Some(tools::BORINGTUN_CLI),
             Contender::Gotatun => Some(GOTATUN),
             Contender::Nebula => Some(nebula::VERSION),
-            Contender::Veth | Contender::Ours(_) | Contender::Baseline | Contender::Vxlan => None,
+            Contender::Veth
+            | Contender::Ours(_)
+            | Contender::Baseline
+            | Contender::KernelWireguard
+            | Contender::Vxlan => None,
         }
     }
 
@@ -128,10 +155,7 @@ impl Rig {
         let (from, to) = match contender {
             Contender::Ours(encapsulation) => start_ours(&lab, encapsulation)?,
             Contender::Baseline => {
-                let programs = older::build_optimised(BASELINE)?;
-                for host in lab.hosts() {
-                    lab.install(host.name(), programs.clone())?;
-                }
+                install_baseline(&lab)?;
                 start_ours(&lab, "wireguard")?
             }
             Contender::Veth => {
@@ -143,9 +167,15 @@ impl Rig {
                 }
                 containers
             }
-            Contender::WireguardGo => {
+            Contender::KernelWireguard => {
                 let containers = plain(&lab, TUNNEL_MTU)?;
-                let program = packages::go_program(WIREGUARD_GO.0, WIREGUARD_GO.1)?;
+                kernel_wireguard::set_up(&lab)?;
+                containers
+            }
+            Contender::WireguardGo | Contender::Tailscale => {
+                let containers = plain(&lab, TUNNEL_MTU)?;
+                let (module, version) = if contender == Contender::Tailscale { TAILSCALE } else { WIREGUARD_GO };
+                let program = packages::go_program(module, version)?;
                 children = wireguard(&lab, &[&program.to_string_lossy(), "--foreground", "wg0"])?;
                 containers
             }
@@ -180,6 +210,19 @@ impl Rig {
         let contender = Contender::ALL.into_iter().find(is_it).context("no such encapsulation")?;
         let lab = two_hosts(tag, binaries)?;
         let (from, to) = start(&lab, cluster, far_host)?;
+        Ok(Rig { contender, lab, from, to, idle_mib: None, children: Vec::new() })
+    }
+
+    /// Sets this build or the baseline up over WireGuard, with further lines in the `[overlay]` section.
+    pub(super) fn of_release(contender: Contender, settings: &str, tag: &str, binaries: &Binaries) -> Result<Rig> {
+        let lab = two_hosts(tag, binaries)?;
+        if contender == Contender::Baseline {
+            install_baseline(&lab)?;
+        }
+
+        let mut cluster = Cluster::new(2, "wireguard");
+        cluster.overlay += settings;
+        let (from, to) = start(&lab, &cluster, "h2")?;
         Ok(Rig { contender, lab, from, to, idle_mib: None, children: Vec::new() })
     }
 
@@ -230,6 +273,11 @@ impl Drop for Rig {
 fn two_hosts(tag: &str, binaries: &Binaries) -> Result<Lab> {
     let name = format!("b{}{tag}", std::process::id());
     Lab::create(&name, Topology::Direct, &HostSpec::numbered(2), binaries.clone())
+}
+
+fn install_baseline(lab: &Lab) -> Result<()> {
+    let programs = older::build_optimised(BASELINE)?;
+    lab.hosts().iter().try_for_each(|host| lab.install(host.name(), programs.clone()))
 }
 
 /// Starts our daemons with an encapsulation or with `aes`, and waits until they use it.

@@ -6,8 +6,10 @@
 mod absent;
 mod ciphers;
 mod contenders;
+mod cores;
 mod fast_path;
 mod idle;
+mod kernel_wireguard;
 mod measured;
 mod nebula;
 mod origin;
@@ -39,7 +41,7 @@ use report::Report;
 use turns::Schedule;
 use underlay::Underlay;
 
-/// Measure against wireguard-go, boringtun-cli, nebula, the kernel's VXLAN and a plain veth.
+/// Measure against wireguard-go, Tailscale's fork, boringtun-cli, nebula, the kernel's WireGuard and VXLAN, and a plain veth.
 #[derive(Debug, Parser)]
 #[command(name = "overlay-bench", bin_name = "cargo lab bench", version)]
 struct Options {
@@ -63,9 +65,12 @@ struct Options {
     /// Of `--proxy`, only the seven workloads against nginx and HAProxy, and the idle cost.
     #[arg(long, requires = "proxy")]
     only_workloads: bool,
-    /// Measure both ciphers under streams and requests, against 0.3.0, Nebula, wireguard-go and the kernel's VXLAN.
+    /// Measure both ciphers under streams and requests, against the last release, Nebula, both kinds of wireguard-go and the kernel.
     #[arg(long, conflicts_with_all = ["peers", "scaling", "workers", "fast_path", "proxy"])]
     ciphers: bool,
+    /// Measure one flow through each end alone, and the spread over the receiver's queues, against the last release.
+    #[arg(long, conflicts_with_all = ["peers", "scaling", "workers", "fast_path", "proxy", "ciphers", "seconds"])]
+    cores: bool,
     /// Only these rows of `--fast-path`, separated by commas.
     #[arg(long, value_delimiter = ',', value_name = "ROW", requires = "fast_path")]
     only: Vec<fast_path::Row>,
@@ -131,6 +136,9 @@ fn run(options: &Options) -> Result<ExitCode> {
     if options.ciphers {
         return ciphers::run(options);
     }
+    if options.cores {
+        return cores::run(options);
+    }
     if options.proxy {
         return proxy::run(options);
     }
@@ -141,10 +149,12 @@ fn run(options: &Options) -> Result<ExitCode> {
     signals::clean_on_interrupt();
     println!("building overlayd and overlayctl (release)");
     let binaries = Binaries::build(Profile::Release)?;
-    let wanted: Vec<Contender> =
-        Contender::ALL.into_iter().filter(|contender| options.wants_peer(contender.name())).collect();
+    let wanted: Vec<Contender> = Contender::ALL
+        .into_iter()
+        .filter(|contender| options.wants_peer(contender.name()) && contender.is_possible())
+        .collect();
     if wanted.is_empty() {
-        bail!("no contender is named so; there are {}", Contender::ALL.map(Contender::name).join(", "));
+        bail!("no contender of that name can run here; there are {}", Contender::ALL.map(Contender::name).join(", "));
     }
     let (mut rigs, mut absent) = (Vec::new(), Absent::default());
     for (index, contender) in wanted.into_iter().enumerate() {

@@ -184,7 +184,7 @@ pub(crate) fn figures_on_record() -> Result<()> {
     ] {
         missing.extend(crate::rows::gaps(set, &read(name)));
     }
-    let benches = ["bench", "scaling", "workers", "fast-path", "proxy", "ciphers"];
+    let benches = ["bench", "scaling", "workers", "fast-path", "proxy", "ciphers", "cores"];
     for name in SOAKS.into_iter().chain(benches).chain(simulated().map(|part| part.name)) {
         if !read(name)["machine"]["commit"].is_string() {
             missing.push(format!("docs/results/{name}.json names no commit"));

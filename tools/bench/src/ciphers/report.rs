@@ -11,7 +11,7 @@ use super::requests::Requests;
 use super::samples::{Quantity, Samples};
 use super::{AES, CONTENDERS, WIREGUARD};
 use crate::absent::Absent;
-use crate::contenders::Contender::{self, Baseline, Nebula, Vxlan, WireguardGo};
+use crate::contenders::Contender::{self, Baseline, KernelWireguard, Nebula, Tailscale, Vxlan, WireguardGo};
 use crate::origin::Origin;
 use crate::report::{NEBULA_LEAD, WIREGUARD_GO_LEAD, cells, figure, serialize_figures};
 use crate::spread::Spread;
@@ -89,14 +89,18 @@ fn judge(samples: &Samples) -> Vec<Figure> {
     };
 
     let mut figures = vec![
-        ratio(WIREGUARD, Baseline, Quantity::OneStream, AtLeast(1.15)),
-        ratio(WIREGUARD, Baseline, Quantity::FourStreams, AtLeast(1.25)),
+        ratio(WIREGUARD, Baseline, Quantity::OneStream, AtLeast(1.0)),
+        ratio(WIREGUARD, Baseline, Quantity::FourStreams, AtLeast(1.0)),
         ratio(WIREGUARD, Baseline, Quantity::Requests(Requests::Sequential), AtLeast(1.0)),
-        ratio(WIREGUARD, Baseline, Quantity::Requests(Requests::Concurrent), AtLeast(1.35)),
-        ratio(WIREGUARD, Baseline, Quantity::Requests(Requests::NewConnections), AtLeast(1.3)),
+        ratio(WIREGUARD, Baseline, Quantity::Requests(Requests::Concurrent), AtLeast(1.1)),
+        ratio(WIREGUARD, Baseline, Quantity::Requests(Requests::NewConnections), AtLeast(1.0)),
         ratio(WIREGUARD, Baseline, Quantity::IdleCost, AtMost(1.0)),
     ];
     figures.extend(Quantity::RATES.map(|rate| ratio(WIREGUARD, Nebula, rate, AtLeast(NEBULA_LEAD))));
+    figures.extend(Quantity::RATES.map(|rate| ratio(WIREGUARD, Tailscale, rate, Bound::None)));
+    if !samples.spread(KernelWireguard, Quantity::OneStream).is_empty() {
+        figures.extend(Quantity::RATES.map(|rate| ratio(WIREGUARD, KernelWireguard, rate, Bound::None)));
+    }
     figures.extend(Quantity::RATES.map(|rate| ratio(AES, Nebula, rate, Bound::None)));
     figures.extend(Quantity::RATES.map(|rate| ratio(WIREGUARD, Vxlan, rate, Bound::None)));
     figures.extend([
@@ -163,8 +167,8 @@ mod tests {
 
     #[test]
     fn rate_below_its_lead_over_the_baseline_is_missed() {
-        for (rate, needed) in Quantity::RATES.into_iter().zip([115.0, 125.0, 100.0, 135.0, 130.0]) {
-            let name = format!("wireguard / overlayd 0.3.0, {}", rate.name());
+        for (rate, needed) in Quantity::RATES.into_iter().zip([100.0, 100.0, 100.0, 110.0, 100.0]) {
+            let name = format!("wireguard / overlayd 0.4.0, {}", rate.name());
             let held = |ours| verdict(&name, rate, &[(WIREGUARD, ours), (Baseline, 100.0)]);
 
             assert_eq!(held(needed + 1.0), Some(true), "{name}");
@@ -174,7 +178,7 @@ mod tests {
 
     #[test]
     fn higher_idle_cost_is_missed() {
-        let name = "wireguard / overlayd 0.3.0, idle processor time";
+        let name = "wireguard / overlayd 0.4.0, idle processor time";
         let held = |ours| verdict(name, Quantity::IdleCost, &[(WIREGUARD, ours), (Baseline, 0.5)]);
 
         assert_eq!([0.4, 0.6].map(held), [Some(true), Some(false)]);
