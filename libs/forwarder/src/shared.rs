@@ -91,8 +91,6 @@ pub struct TurnCounters {
     pub received: u64,
     /// Packets and super-packets read from the device.
     pub read: u64,
-    /// Batches that were passed to the cipher thread.
-    pub cipher_jobs: u64,
 }
 
 impl WorkerReport {
@@ -104,7 +102,6 @@ impl WorkerReport {
         own.sleeps += theirs.sleeps;
         own.received += theirs.received;
         own.read += theirs.read;
-        own.cipher_jobs += theirs.cipher_jobs;
     }
 }
 

@@ -401,8 +401,6 @@ metrics! {
         WorkerSleeps = Counter "overlay_worker_sleeps" "" []
             "Turns that ended in waiting for work."
             manual: "Turns that ended in a wait.";
-        WorkerCipherJobs = Counter "overlay_worker_cipher_jobs" "" []
-            "Batches that busy workers passed to their cipher threads.";
         WorkerLockWait = Counter "overlay_worker_lock_wait" "seconds" []
             "Time that threads of the packet path waited for one another at a peer's lock, or to stay within its \
              replay window."

@@ -329,7 +329,6 @@ impl MetricsPage {
         }
         page.count(Metric::WorkerTurns, &[], turns.turns);
         page.count(Metric::WorkerSleeps, &[], turns.sleeps);
-        page.count(Metric::WorkerCipherJobs, &[], turns.cipher_jobs);
         let lock_wait = self.packet_path.shared.lock_waits.nanoseconds.load(Relaxed);
         page.put(Metric::WorkerLockWait, &[], lock_wait as f64 / 1e9);
         page.count(Metric::WorkerMessages, &["underlay"], turns.received);

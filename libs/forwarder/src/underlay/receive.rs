@@ -53,8 +53,6 @@ pub struct ReceiveBatch {
     headers: Vec<libc::mmsghdr>,
     /// When the last batch was received, since 1970.
     received: Duration,
-    /// The size of the last batch.
-    bytes: usize,
 }
 
 // SAFETY: the raw pointers in `vectors` and `headers` point into the other fields only and are written anew before
@@ -82,7 +80,6 @@ impl ReceiveBatch {
             vectors: vec![vector; messages],
             headers: vec![header; messages],
             received: Duration::ZERO,
-            bytes: 0,
         }
     }
 
@@ -132,7 +129,6 @@ impl ReceiveBatch {
         self.received = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let count = count as usize;
         let bytes: usize = self.headers[..count].iter().map(|header| header.msg_len as usize).sum();
-        self.bytes = bytes;
         if bytes >= ENOUGH_BYTES {
             self.wanted = (wanted * ENOUGH_BYTES / bytes).max(1);
         } else if count == wanted {
@@ -142,11 +138,6 @@ impl ReceiveBatch {
             self.wanted = (count * ENOUGH_BYTES / bytes.max(1)).max(FEW).min(self.headers.len());
         }
         Ok((count, count < wanted))
-    }
-
-    /// The bytes of all messages of the last call that received any.
-    pub(crate) fn bytes(&self) -> usize {
-        self.bytes
     }
 
     /// Message `index` of the last call; `None` when its sender's address is of no IP family.

@@ -1,6 +1,5 @@
 //! From the peers to the TUN: receive, open or strip, join, decide once per super-packet, write.
 
-mod jobs;
 mod sealed;
 
 use std::net::IpAddr;
@@ -17,7 +16,6 @@ use overlay_wire::offload::coalesce::{Coalescer, Joining, Trust, is_damaged, joi
 use overlay_wire::packet::{Headers, Transport};
 use overlay_wire::{Encapsulation, PeerIndex, ecn};
 
-use super::cipher::{CipherHandle, Jobs};
 use super::packet::SuperPacket;
 use super::transmit::Transmitter;
 use super::turn::Turn;
@@ -28,7 +26,6 @@ use crate::probe;
 use crate::shared::SharedRef;
 use crate::snapshot::{GreOptions, Snapshot};
 use crate::underlay::{Family, RawProtocol, ReceiveBatch, Received, SegmentSizes, UdpMessage};
-use jobs::OpenJob;
 use sealed::{Packet, Unsealer};
 
 /// Messages received with one call from the UDP socket; each may hold 64 datagrams.
@@ -129,11 +126,10 @@ pub(super) struct Inbound {
     /// More arrives than this worker can carry, judging by the last message of the batch.
     is_overloaded: bool,
     shares: EvenShares,
-    pub(super) jobs: Jobs<OpenJob>,
 }
 
 impl Inbound {
-    pub(super) fn new(shared: SharedRef, sockets: ReceiveSockets, mtu: usize, cipher: CipherHandle) -> Self {
+    pub(super) fn new(shared: SharedRef, sockets: ReceiveSockets, mtu: usize) -> Self {
         Self {
             ready: Ready::ALL,
             shared,
@@ -149,7 +145,6 @@ impl Inbound {
             must_mark: false,
             is_overloaded: false,
             shares: EvenShares::default(),
-            jobs: Jobs::new(cipher),
         }
     }
 
@@ -373,9 +368,8 @@ impl Worker {
             self.progress.begin_batch();
             let Inbound { udp_batch, arena, .. } = &mut self.inbound;
             let (count, is_empty) = udp_batch.receive_into(fd, &mut arena[UDP_AT..]).unwrap_or((0, true));
-            let job = self.begin_job(snapshot, now, count);
             let mut unsealer = Unsealer::new(&self.shared, &self.progress, Turn::new(snapshot, now));
-            for i in (0..count).filter(|i| job.as_ref().is_none_or(|job| !job.has(*i))) {
+            for i in 0..count {
                 let Some(message) = self.inbound.udp_batch.locate(i) else { continue };
                 self.progress.begin_message(message.arrived);
                 self.inbound.take_udp(&mut unsealer, &message, joining, &mut self.transmitter);
@@ -387,15 +381,10 @@ impl Worker {
                 self.deliver_batch(snapshot, now);
                 total += count;
             }
-            if let Some(job) = job {
-                self.submit_job(job, snapshot, now);
-            }
             if is_empty {
                 self.inbound.ready.clear(i);
             }
         }
-        self.deliver_opened(snapshot, now);
-
         for i in 0..self.inbound.raw.len() {
             let socket_index = self.inbound.udp.len() + i;
             if !self.inbound.ready.has(socket_index) {

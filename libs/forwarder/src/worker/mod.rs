@@ -10,14 +10,11 @@
 //! - `backlog`: read from the device but not yet decided, while more arrives than can be sent or an underlay socket is full;
 //! - `pending`: waiting for the labels of an address;
 //! - `deferred`: accepted, but delayed by a rate limit.
-//!
-//! A busy worker leaves the cipher to a second thread (`cipher`).
 
 #![allow(unsafe_code)]
 
 mod backlog;
 mod buffers;
-mod cipher;
 mod decisions;
 mod deferred;
 mod deliver;
@@ -41,7 +38,6 @@ mod verdict;
 mod watch;
 
 use std::io::IoSlice;
-use std::mem::take;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -59,7 +55,6 @@ use crate::snapshot::Snapshot;
 use crate::underlay::{Family, RawProtocol};
 use backlog::Backlog;
 use buffers::Buffers;
-use cipher::CipherThread;
 use decisions::Decisions;
 use deferred::DeferredQueue;
 pub use handle::{WorkerHandle, Workers};
@@ -131,7 +126,6 @@ pub struct Worker {
     watch: Watch,
     transmitter: Transmitter,
     inbound: Inbound,
-    cipher: CipherThread,
     progress: Progress,
     deferred: DeferredQueue,
     backlog: Backlog,
@@ -199,13 +193,11 @@ impl Worker {
     /// When no descriptor is left.
     pub fn new(shared: SharedRef, parts: WorkerParts) -> std::io::Result<Self> {
         let now = Instant::now();
-        let cipher = CipherThread::new(parts.queue.index(), parts.wake.try_clone()?, now);
-        let inbound = Inbound::new(shared.clone(), parts.receive, usize::from(parts.device.mtu.get()), cipher.handle());
+        let inbound = Inbound::new(shared.clone(), parts.receive, usize::from(parts.device.mtu.get()));
         Ok(Self {
-            transmitter: Transmitter::new(shared.clone(), parts.queue.index(), &parts.send, cipher.handle()),
+            transmitter: Transmitter::new(shared.clone(), parts.queue.index(), &parts.send),
             watch: Watch::new(parts.wake.as_raw_fd(), inbound.descriptors())?,
             inbound,
-            cipher,
             progress: Progress::alone(),
             index: parts.queue.index(),
             deferred: DeferredQueue::default(),
@@ -309,10 +301,6 @@ impl Worker {
         if !self.blocked {
             self.deferred.resume();
         }
-        if self.cipher.is_due(now) {
-            let bulk_bytes = take(&mut self.inbound.jobs.bulk_bytes) + take(&mut self.transmitter.jobs.bulk_bytes);
-            self.cipher.end_window(bulk_bytes, now);
-        }
         self.expire(now);
         self.report_rules(now);
         if let Some(batch) = self.engine.take_sightings(now) {
@@ -344,7 +332,6 @@ impl Worker {
     /// Sleeps until a descriptor is ready, and records which. `now` is when the last turn began.
     fn sleep(&mut self, now: Instant) {
         let longest = match (&self.queue, self.pending.is_empty()) {
-            _ if !self.inbound.jobs.is_empty() || !self.transmitter.jobs.is_empty() => cipher::OVERDUE,
             (None, _) => REOPEN_EVERY,
             (Some(_), false) => PENDING_SLEEP,
             (Some(_), true) if self.backlog.has_heavy_sources() || self.services_changed => THROTTLED_SLEEP,
@@ -389,7 +376,6 @@ impl Worker {
             // Waking up is enough: the next turn sees the new tables.
             WorkerCommand::TablesChanged => {}
             WorkerCommand::Counters(answer) => {
-                self.turns.cipher_jobs = self.inbound.jobs.submitted + self.transmitter.jobs.submitted;
                 let _ = answer.send(WorkerReport { engine: self.engine.counters().clone(), turns: self.turns });
             }
             WorkerCommand::Opened { peer, tos, packet } => self.receive_opened(peer, tos, &packet),

@@ -26,21 +26,17 @@ impl Worker {
         let began = Instant::now();
         self.progress.stop();
         (self.inbound.ready, self.has_read_all) = (Ready::NONE, true);
-        let snapshot = self.shared.snapshot.load_full();
-        self.finish_opening(&snapshot, began);
-        self.blocked = self.transmitter.flush();
         while (self.blocked || !self.backlog.is_empty() || !self.connects.is_empty())
             && began.elapsed() < BACKLOG_WITHIN
         {
             self.turn(Instant::now());
         }
-        self.transmitter.finish_jobs();
+        let snapshot = self.shared.snapshot.load_full();
         self.pass_pending_on(&snapshot);
         let _ = done.send(());
         while let Some(due) = self.deferred.next().filter(|due| *due < began + DEFERRED_WITHIN) {
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
             self.send_deferred(&snapshot, Instant::now());
-            self.transmitter.finish_jobs();
             self.transmitter.flush();
             self.blocked = false;
             self.deferred.resume();

@@ -32,14 +32,8 @@ impl HostResolver for FixedIdentities {
 
 /// Two hosts; the labels of the other one's containers are not known here.
 pub(super) fn snapshot(revision: u64, rules: &str) -> Snapshot {
-    snapshot_of(1, revision, rules)
-}
-
-/// The same as host 1 or 2 has it.
-pub(super) fn snapshot_of(host: u8, revision: u64, rules: &str) -> Snapshot {
-    let [own, other] = [host, 3 - host].map(|number| prefix(&format!("10.42.{number}.0/24")));
     let set: PolicySet = rules.parse().expect("a policy");
-    let identities = Identities::new(BTreeMap::new(), vec![other]);
+    let identities = Identities::new(BTreeMap::new(), vec![prefix("10.42.2.0/24")]);
     let peer = PeerInfo {
         name: "h2".to_owned(),
         inner_mtu: Mtu::ETHERNET,
@@ -47,7 +41,7 @@ pub(super) fn snapshot_of(host: u8, revision: u64, rules: &str) -> Snapshot {
         authenticated: true,
         member: true,
     };
-    let routes = vec![(own, Route::Local), (other, Route::Peer(PeerIndex(0)))];
+    let routes = vec![(prefix("10.42.1.0/24"), Route::Local), (prefix("10.42.2.0/24"), Route::Peer(PeerIndex(0)))];
     let tables = Tables {
         owners: Fib::build(routes),
         policy: CompiledPolicy::compile(&set, &FixedIdentities(identities)),
@@ -60,18 +54,11 @@ pub(super) fn snapshot_of(host: u8, revision: u64, rules: &str) -> Snapshot {
 
 /// A worker without sockets, and the other end of its device: it reads what is sent there, and writes what is received there.
 pub(super) fn worker(now: Instant) -> (Worker, UnixDatagram, WorkerHandle) {
-    worker_with(None, now)
-}
-
-/// The same with a UDP socket of IPv4.
-pub(super) fn worker_with(socket: Option<OwnedFd>, now: Instant) -> (Worker, UnixDatagram, WorkerHandle) {
-    let socket = socket.map(Arc::new);
     let shared = Shared::alone(now);
     shared.snapshot.store(Arc::new(snapshot(1, "default open")));
     let (handle, commands, wake) = WorkerHandle::channel().expect("a descriptor is left");
     let (device, queue) = UnixDatagram::pair().expect("a descriptor is left");
     queue.set_nonblocking(true).expect("a socket");
-    crate::underlay::socket::grow_send_buffer(&socket2::SockRef::from(&queue), 1 << 20);
     device.set_read_timeout(Some(Duration::from_secs(5))).expect("a socket");
     let parts = WorkerParts {
         device: DeviceConfig { name: "none".to_owned(), offload: false, mtu: Mtu::ETHERNET, credits: None },
@@ -79,8 +66,8 @@ pub(super) fn worker_with(socket: Option<OwnedFd>, now: Instant) -> (Worker, Uni
         engine: Engine::new(Limits { conntrack_entries: 64 }, [2; 16], now),
         commands,
         wake,
-        receive: ReceiveSockets { udp: socket.iter().cloned().collect(), raw: Vec::new() },
-        send: SendSockets { udp4: socket, ..SendSockets::default() },
+        receive: ReceiveSockets::default(),
+        send: SendSockets::default(),
         listen_port: 0,
     };
     let mut worker = Worker::new(shared, parts).expect("a descriptor is left");

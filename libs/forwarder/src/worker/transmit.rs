@@ -1,6 +1,5 @@
 //! Encapsulating packets to peers and handing them to the underlay in batches.
 
-mod jobs;
 mod lane;
 mod outgoing;
 mod outlet;
@@ -16,7 +15,6 @@ use overlay_wire::offload::{GsoKind, VnetHeader};
 use overlay_wire::packet::Headers;
 use overlay_wire::{Encapsulation, PeerIndex, ecn};
 
-use super::cipher::{CipherHandle, Jobs};
 use super::turn::{LockedPeer, Turn};
 use crate::counters::PathDrop;
 use crate::device::QueueIndex;
@@ -24,7 +22,6 @@ use crate::shared::SharedRef;
 use crate::snapshot::{Sending, Snapshot};
 use crate::underlay::{Destination, Encapsulator, EncapsulatorBatch, OuterFragments, RawProtocol};
 use crate::wireguard::order::Sender;
-use jobs::SealJob;
 use lane::Lane;
 pub(super) use outgoing::Inner;
 pub use outgoing::Outgoing;
@@ -63,13 +60,10 @@ pub(super) struct Transmitter {
     scratch: Box<[u8]>,
     headers: [u8; HEADERS],
     sender: Sender,
-    pub(super) jobs: Jobs<SealJob>,
-    /// The job that is being filled.
-    next_job: Option<Box<SealJob>>,
 }
 
 impl Transmitter {
-    pub(super) fn new(shared: SharedRef, worker: QueueIndex, sockets: &SendSockets, cipher: CipherHandle) -> Self {
+    pub(super) fn new(shared: SharedRef, worker: QueueIndex, sockets: &SendSockets) -> Self {
         let udp = |fd: &Option<Arc<OwnedFd>>| fd.clone().map(|fd| Outlet::new(fd, UDP_BATCH_BYTES, true));
         let raw = |fd: &Option<Arc<OwnedFd>>| fd.clone().map(|fd| Outlet::new(fd, RAW_BATCH_BYTES, false));
         Self {
@@ -88,8 +82,6 @@ impl Transmitter {
             scratch: vec![0; SCRATCH].into_boxed_slice(),
             headers: [0; HEADERS],
             sender: Sender::default(),
-            jobs: Jobs::new(cipher),
-            next_job: None,
         }
     }
 
@@ -117,7 +109,6 @@ impl Transmitter {
         if turn.lane_session(peer, inner.flow).is_none() {
             let Some(locked) = turn.lock_peer(peer, &self.shared.lock_waits) else { return (0, 0) };
             if locked.path.encapsulation != Encapsulation::Wireguard {
-                self.keep_order(locked, inner.flow);
                 return self.plain(locked, &outgoing, inner.tos, inner.mtu);
             }
             if !may_leave_main_session {
@@ -125,12 +116,10 @@ impl Transmitter {
                 return self.seal_in_main_session(locked, outgoing, inner, lane, now);
             }
             if let Some(grant) = self.lane.reserve(locked, &outgoing, inner.tos, now) {
-                self.keep_order(locked, inner.flow);
                 turn.unlock_peer();
                 return self.lane.send(&self.shared, &mut self.udp, grant, &outgoing, inner.mtu);
             }
             let Some(route) = locked.lane_route(inner.flow, now) else {
-                self.keep_order(locked, inner.flow);
                 let lane = self.choose_lane(locked, inner.flow, outgoing.count(), now);
                 return self.seal_in_main_session(locked, outgoing, inner, lane, now);
             };
@@ -139,10 +128,8 @@ impl Transmitter {
 
         turn.unlock_peer();
         let Some((route, session)) = turn.lane_session(peer, inner.flow) else { return (0, 0) };
-        if self.is_for_cipher_thread(&outgoing, inner.flow) {
-            return self.add_to_job(route, &outgoing, inner, now);
-        }
-        self.seal_in_lane_session(route, session, outgoing, inner, now)
+        let is_from_own_port = self.choose_port(route, session, inner, outgoing.count(), now);
+        self.seal_in_lane_session(route, session, is_from_own_port, outgoing, inner)
     }
 
     /// Sends padded probes, each inner list as one run, whatever is believed about the path. They pass neither the filter nor its
@@ -302,16 +289,8 @@ impl Transmitter {
         (packets, bytes)
     }
 
-    /// Flushes all batches, with what the cipher thread has sealed so far. Returns whether any socket is full.
+    /// Flushes all batches. Returns whether any socket is full.
     pub(super) fn flush(&mut self) -> bool {
-        self.submit_job();
-        while let Some(job) = self.jobs.poll() {
-            self.send_job(job);
-        }
-        self.flush_sockets()
-    }
-
-    fn flush_sockets(&mut self) -> bool {
         let mut blocked = false;
         let raw = self.raw.iter_mut().flatten();
         for outlet in self.udp.iter_mut().chain(&mut self.lane.ports).chain(raw).flatten() {

@@ -36,7 +36,6 @@ pub(super) struct LockedPeer<'s> {
 }
 
 /// How a peer's WireGuard datagrams leave.
-#[derive(Clone, Copy)]
 pub(super) struct Exit {
     pub way: Way,
     pub is_direct: bool,
@@ -44,7 +43,6 @@ pub(super) struct Exit {
 }
 
 /// Everything that sealing in lanes needs from under the peer's lock.
-#[derive(Clone)]
 pub(super) struct LaneRoute {
     peer: PeerIndex,
     pub sessions: Arc<SendingSessions>,

@@ -16,7 +16,7 @@ use crate::peers::Peer;
 use crate::shared::{Datagram, HandshakeMessage, Shared};
 use crate::sibling::{Content, Parcel};
 use crate::underlay::{Destination, UdpMessage};
-use crate::wireguard::lanes::{Label, ReceivingSession};
+use crate::wireguard::lanes::ReceivingSession;
 use crate::wireguard::{OpenError, Opened, message_kind, receiver_index};
 use crate::worker::progress::Progress;
 use crate::worker::relay::send_on;
@@ -34,7 +34,7 @@ pub(super) enum Packet {
 
 /// Whether a datagram's source address is that of its sender.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Came {
+enum Came {
     Directly,
     Relayed,
 }
@@ -130,15 +130,6 @@ impl<'s> Unsealer<'s> {
     /// The peer that a datagram's index names.
     #[inline]
     fn sender(&mut self, index: u32, datagram: &[u8], message: &UdpMessage) -> Option<&'s Peer> {
-        let sender = self.find_sender(index);
-        if sender.is_none() {
-            pass_to_predecessor(self.shared, index, datagram, message.tos);
-        }
-        sender
-    }
-
-    #[inline]
-    fn find_sender(&mut self, index: u32) -> Option<&'s Peer> {
         if self.sender.is_none_or(|peer| peer.receiver != index >> 8) {
             self.update_counters();
             self.steered = None;
@@ -146,6 +137,9 @@ impl<'s> Unsealer<'s> {
             let snapshot = self.turn.snapshot;
             let path = snapshot.by_receiver.get(&(index >> 8)).and_then(|peer| snapshot.peer(*peer));
             self.sender = path.map(|path| &*path.peer);
+            if path.is_none() {
+                pass_to_predecessor(self.shared, index, datagram, message.tos);
+            }
         }
         self.sender
     }
@@ -171,30 +165,11 @@ impl<'s> Unsealer<'s> {
             Some(number) => self.open_in_lane(peer, number, datagram, room),
             None => self.open_in_main_session(peer, datagram, came, room, out),
         };
-        Some((peer, Packet::InRoom(self.accept(peer, opened, label, came, message)?)))
-    }
-
-    /// The member and the lane's session that an index and a label name.
-    pub(super) fn find_session(&mut self, index: u32, label: Label) -> Option<(&'s Peer, &ReceivingSession)> {
-        let peer = self.find_sender(index)?;
-        Some((peer, self.lane_session(peer, label.session?)?))
-    }
-
-    /// Acts on the result of opening a WireGuard datagram of the last sender. Returns the length of its packet, if it has one.
-    #[inline]
-    pub(super) fn accept(
-        &mut self,
-        peer: &Peer,
-        opened: Result<Opened, OpenError>,
-        label: Label,
-        came: Came,
-        message: &UdpMessage,
-    ) -> Option<usize> {
         let opened = opened.inspect_err(|error| self.shared.counters.add(drop_reason(*error), 1)).ok()?;
 
         if label.is_from_own_port {
             if opened.len == 0 {
-                self.answer_check(peer, label);
+                self.answer_check(peer);
             }
         } else if opened.newest && came == Came::Directly {
             self.learn_path(peer, message);
@@ -208,18 +183,7 @@ impl<'s> Unsealer<'s> {
             self.report_joined_lanes(peer);
         }
         self.uncounted.0 += 1;
-        (opened.len > 0).then_some(opened.len)
-    }
-
-    #[cold]
-    fn answer_check(&mut self, peer: &Peer, label: Label) {
-        let session = label.session.and_then(|number| self.lane_session(peer, number));
-        let Some(check) = session.and_then(|session| session.lock().check.take()) else { return };
-
-        if let Some(tunnel) = &mut peer.lock(&self.shared.lock_waits).tunnel {
-            tunnel.lanes.handle_check(check);
-        }
-        wake_handshakes(self.shared, peer);
+        (opened.len > 0).then_some((peer, Packet::InRoom(opened.len)))
     }
 
     #[inline]
@@ -271,12 +235,6 @@ impl<'s> Unsealer<'s> {
         datagram: &[u8],
         room: &mut [u8],
     ) -> Result<Opened, OpenError> {
-        self.lane_session(peer, number).ok_or(OpenError::NoSession)?.lock().open(datagram, room)
-    }
-
-    /// One of the last sender's sessions. No peer is locked on return.
-    #[inline]
-    fn lane_session(&mut self, peer: &Peer, number: NonZeroU8) -> Option<&ReceivingSession> {
         self.turn.unlock_peer();
         if self.lane.as_ref().is_none_or(|lane| lane.number != number) {
             let state = peer.lock(&self.shared.lock_waits);
@@ -284,7 +242,19 @@ impl<'s> Unsealer<'s> {
             self.lane = session.map(|session| CachedLane { number, session: Arc::clone(session), path: state.path });
         }
 
-        self.lane.as_ref().map(|lane| &lane.session)
+        self.lane.as_ref().ok_or(OpenError::NoSession)?.session.lock().open(datagram, room)
+    }
+
+    /// Has the check answered that the last lane's session has just opened, if there is one.
+    #[cold]
+    fn answer_check(&mut self, peer: &Peer) {
+        self.turn.unlock_peer();
+        let Some(check) = self.lane.as_ref().and_then(|lane| lane.session.lock().check.take()) else { return };
+
+        if let Some(tunnel) = &mut peer.lock(&self.shared.lock_waits).tunnel {
+            tunnel.lanes.handle_check(check);
+        }
+        wake_handshakes(self.shared, peer);
     }
 
     #[cold]

@@ -3,15 +3,10 @@
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 
-use overlay_wire::ecn;
-
 use crate::counters::PathDrop;
 use crate::shared::{Shared, WorkerEvent};
 use crate::snapshot::Sending;
 use crate::underlay::{Destination, Flushed, OuterFragments, SendBatch};
-use crate::wireguard::SealError;
-use crate::wireguard::lanes::Label;
-use crate::worker::turn::Exit;
 
 /// Bytes of datagrams gathered before a flush: sixteen super-packets with their overhead.
 pub(super) const UDP_BATCH_BYTES: usize = 16 * (65_535 + 64 * 64);
@@ -55,67 +50,6 @@ impl Outlet {
             (OuterFragments::Never, Sending::InRuns) => self.batch.commit(len, destination),
             _ => self.batch.commit_alone(len, destination, fragments),
         }
-    }
-}
-
-/// Everything about WireGuard datagrams that lies outside their ciphertext.
-pub(super) struct Framing<'a> {
-    pub(super) exit: &'a Exit,
-    pub(super) label: Label,
-    /// DSCP and ECN of the inner packets.
-    pub(super) tos: u8,
-    pub(super) fragments: OuterFragments,
-}
-
-/// Adds WireGuard datagrams with the same framing to the batch of their socket.
-pub(super) struct DatagramWriter<'a> {
-    outlet: &'a mut Outlet,
-    shared: &'a Shared,
-    framing: Framing<'a>,
-    destination: Destination,
-}
-
-impl<'a> DatagramWriter<'a> {
-    /// Picks the socket among the listening and the worker's own ones of both families. `None` if there is none.
-    #[inline]
-    pub(super) fn new(
-        listening: &'a mut [Option<Outlet>; 2],
-        own: &'a mut [Option<Outlet>; 2],
-        shared: &'a Shared,
-        mut framing: Framing<'a>,
-    ) -> Option<Self> {
-        let destination = Destination { tos: ecn::encapsulate(framing.tos), ..framing.exit.way.destination };
-        let outlets = if framing.label.is_from_own_port { own } else { listening };
-        let outlet = outlets[usize::from(destination.to.is_ipv6())].as_mut()?;
-
-        // Relays and streams join the datagrams of all lanes, so these keep their order only with a single worker.
-        if !framing.exit.is_direct {
-            framing.label.lane = None;
-        }
-        outlet.batch.set_lane(framing.label.lane);
-        Some(Self { outlet, shared, framing, destination })
-    }
-
-    /// Adds the datagram that `fill` writes into `room` bytes. `fill` returns its length.
-    #[inline]
-    pub(super) fn push(
-        &mut self,
-        room: usize,
-        fill: impl FnOnce(&mut [u8]) -> Result<usize, SealError>,
-    ) -> Result<(), PathDrop> {
-        let Framing { exit, label, fragments, .. } = self.framing;
-        let in_front = exit.way.in_front().len();
-        let out = self.outlet.room(in_front + room, self.shared).ok_or(PathDrop::UnderlayFull)?;
-
-        let (front, datagram) = out.split_at_mut(in_front);
-        if let Some(header) = &exit.way.header {
-            front.copy_from_slice(header);
-        }
-        let len = fill(datagram).map_err(|_| PathDrop::NoSession)?;
-        label.write(datagram);
-
-        self.outlet.commit(in_front + len, &self.destination, fragments, exit.sending);
-        Ok(())
     }
 }
 

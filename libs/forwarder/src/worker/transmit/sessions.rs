@@ -3,13 +3,14 @@
 use std::ops::ControlFlow;
 use std::time::Instant;
 
+use overlay_wire::ecn;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::Transmitter;
 use super::outgoing::{Inner, Outgoing, padded};
-use super::outlet::{DatagramWriter, Framing};
 use crate::counters::PathDrop;
 use crate::shared::HandshakeMessage;
+use crate::underlay::Destination;
 use crate::wireguard::lanes::{Check, Demand, FlowHash, Label, Message, PortChoice, SendingSession};
 use crate::wireguard::order::FlushFirst;
 use crate::wireguard::{DATA_OVERHEAD, HANDSHAKE_MAX, SealError};
@@ -67,46 +68,39 @@ impl Transmitter {
         })
     }
 
-    /// The same in a lane's session. No peer may be locked.
-    pub(super) fn seal_in_lane_session(
+    /// Returns whether a lane's packets leave from this worker's own port. It sends a check from there if one is due.
+    #[inline]
+    pub(super) fn choose_port(
         &mut self,
         route: &LaneRoute,
         lane: &Mutex<SendingSession>,
-        outgoing: Outgoing<'_>,
         inner: Inner,
+        packets: usize,
         now: Instant,
-    ) -> (u64, u64) {
-        let is_from_own_port = self.choose_port(route, inner, outgoing.count(), now);
-        self.seal_with(&route.exit, lane, is_from_own_port, outgoing, inner)
-    }
-
-    /// Returns whether a lane's packets leave from this worker's own port. It sends a check from there if one is due.
-    #[inline]
-    pub(super) fn choose_port(&mut self, route: &LaneRoute, inner: Inner, count: usize, now: Instant) -> bool {
+    ) -> bool {
         let to = route.exit.is_direct.then_some(route.exit.way.destination.to);
-        let PortChoice { is_own, check } = route.sessions.choose_port(self.lane.number, to, count as u32, now);
+        let PortChoice { is_own, check } = route.sessions.choose_port(self.lane.number, to, packets as u32, now);
         if let Some(check) = check {
-            self.send_check(route, inner, check);
+            self.send_check(route, lane, check, inner.mtu);
         }
         is_own
     }
 
     /// A check is as long as the MTU, because the port may take another path.
     #[cold]
-    fn send_check(&mut self, route: &LaneRoute, inner: Inner, check: Check) {
+    fn send_check(&mut self, route: &LaneRoute, lane: &Mutex<SendingSession>, check: Check, inner_mtu: usize) {
         let family = usize::from(route.exit.way.destination.to.is_ipv6());
-        let (Some(lane), Some(listening)) = (route.sessions.get(inner.flow), &self.udp[family]) else { return };
-        if self.lane.open_port(family, listening).is_some() {
+        if self.udp[family].as_ref().is_some_and(|listening| self.lane.open_port(family, listening).is_some()) {
             let mut padded = Message::Check(check).emit().to_vec();
-            padded.resize(inner.mtu.max(padded.len()), 0);
-            self.seal_with(&route.exit, lane, true, Outgoing::Packet(&padded), Inner::own(padded.len()));
+            padded.resize(inner_mtu.max(padded.len()), 0);
+            self.seal_in_lane_session(route, lane, true, Outgoing::Packet(&padded), Inner::own(padded.len()));
         }
     }
 
-    #[inline]
-    fn seal_with(
+    /// Seals in a lane's session, and returns how many packets and bytes. No peer may be locked.
+    pub(super) fn seal_in_lane_session(
         &mut self,
-        exit: &Exit,
+        route: &LaneRoute,
         lane: &Mutex<SendingSession>,
         is_from_own_port: bool,
         outgoing: Outgoing<'_>,
@@ -120,9 +114,8 @@ impl Transmitter {
             }
         }
 
-        self.seal(exit, Label { is_from_own_port, ..lane.label }, outgoing, inner, |packet, out| {
-            lane.session.seal(packet, out)
-        })
+        let label = Label { is_from_own_port, ..lane.label };
+        self.seal(&route.exit, label, outgoing, inner, |packet, out| lane.session.seal(packet, out))
     }
 
     /// Pads and seals the packets straight into a socket's batch.
@@ -130,18 +123,26 @@ impl Transmitter {
     fn seal(
         &mut self,
         exit: &Exit,
-        label: Label,
+        mut label: Label,
         outgoing: Outgoing<'_>,
         inner: Inner,
         mut seal: impl FnMut(&[u8], &mut [u8]) -> Result<usize, SealError>,
     ) -> (u64, u64) {
         let count = outgoing.count() as u64;
-        let framing = Framing { exit, label, tos: inner.tos, fragments: outgoing.fragments(inner.mtu) };
-        let Some(mut writer) = DatagramWriter::new(&mut self.udp, &mut self.lane.ports, &self.shared, framing) else {
+        let destination = Destination { tos: ecn::encapsulate(inner.tos), ..exit.way.destination };
+        let outlets = if label.is_from_own_port { &mut self.lane.ports } else { &mut self.udp };
+        let Some(outlet) = &mut outlets[usize::from(destination.to.is_ipv6())] else {
             self.shared.counters.add(PathDrop::NoPath, count);
             return (0, 0);
         };
+        // Relays and streams join the datagrams of all lanes, so these keep their order only with a single worker.
+        if !exit.is_direct {
+            label.lane = None;
+        }
+        outlet.batch.set_lane(label.lane);
 
+        let in_front = exit.way.in_front().len();
+        let fragments = outgoing.fragments(inner.mtu);
         let mut packets = 0;
         let mut bytes = 0;
         outgoing.for_each(&mut self.headers, |packet| {
@@ -155,10 +156,20 @@ impl Transmitter {
                 &self.scratch[..padded]
             };
 
-            if let Err(reason) = writer.push((padded + DATA_OVERHEAD).max(HANDSHAKE_MAX), |out| seal(packet, out)) {
-                self.shared.counters.add(reason, count - packets);
+            let Some(out) = outlet.room(in_front + (padded + DATA_OVERHEAD).max(HANDSHAKE_MAX), &self.shared) else {
+                self.shared.counters.add(PathDrop::UnderlayFull, count - packets);
                 return ControlFlow::Break(());
+            };
+            let (front, datagram) = out.split_at_mut(in_front);
+            if let Some(header) = &exit.way.header {
+                front.copy_from_slice(header);
             }
+            let Ok(sealed) = seal(packet, datagram) else {
+                self.shared.counters.add(PathDrop::NoSession, count - packets);
+                return ControlFlow::Break(());
+            };
+            label.write(datagram);
+            outlet.commit(in_front + sealed, &destination, fragments, exit.sending);
 
             packets += 1;
             bytes += len as u64;
@@ -172,8 +183,6 @@ impl Transmitter {
     fn wait_for_older(&mut self, flush_first: &FlushFirst) {
         self.flush();
         if let FlushFirst::Other(batch) = flush_first {
-            // It may be one of this worker's own jobs.
-            self.finish_jobs();
             self.shared.lock_waits.count(|| batch.wait());
         }
     }
