@@ -129,7 +129,12 @@ impl Contacts {
                 return;
             }
         }
-        let addresses = peer.candidates();
+        let mut addresses = peer.candidates();
+        // The first address's family gets the first round to itself, as in RFC 8305. If the other one won the race, a pair would move
+        // there and back after a restart, and lose unencrypted packets each time. In a crowd, the next round would be too late.
+        if let Some(first) = addresses.first().copied().filter(|_| turn == 0 && self.crowd < PROBE_CROWD) {
+            addresses.retain(|address| address.is_ipv4() == first.is_ipv4());
+        }
         self.introduce_at(transport, store, host, &addresses, now);
     }
 

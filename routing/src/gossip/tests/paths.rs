@@ -325,6 +325,23 @@ fn members_on_a_shared_private_link_talk_there_while_it_works() {
 }
 
 #[test]
+fn restart_does_not_move_a_pair_to_its_other_family() {
+    for seed in 0..20 {
+        let both = |index: usize| vec![StaticMember { endpoints: vec![address(index), v6(index)], ..member(index) }];
+        let mut sim = dual(2, seed);
+        sim.restart(0);
+        let now = sim.now;
+        sim.nodes[0].gossip.set_members(both(1), now).expect("valid");
+        sim.run_for(SECOND * 3);
+
+        let mut events = sim.nodes.iter().flat_map(|node| &node.events);
+        let is_detour =
+            |event: &GossipEvent| matches!(event, GossipEvent::EndpointChanged { endpoint, .. } if endpoint.is_ipv6());
+        assert!(sim.all_up() && !events.any(|(_, event)| is_detour(event)), "seed {seed}");
+    }
+}
+
+#[test]
 fn one_lost_probe_moves_nothing() {
     let mut sim = dual(2, 7);
     for _ in 0..20 {
