@@ -38,8 +38,9 @@ pub(super) const SETTINGS: [(&str, &str); 5] = [
     ("network/05-overlayd.network", "usr/lib/systemd"),
     ("needrestart/conf.d/overlayd.conf", "etc"),
 ];
-/// The documentation and what it links to, as words for `find`. Measurement results are not packed.
-pub(super) const PAGES: &str = "*.md LICENSE-* docs examples dist/kubernetes ! -path 'docs/results/*'";
+/// The documentation and what it links to, as words for `find`. Results and the contributors' pages stay with the sources.
+pub(super) const PAGES: &str = "*.md LICENSE-* docs examples dist/kubernetes ! -path 'docs/results/*' ! -path 'docs/adr/*' \
+    ! -name CONTRIBUTING.md ! -name gossip.md ! -name wire-format.md ! -name testing.md";
 /// Shells and the names of their completion files.
 const COMPLETIONS: [(&str, &str); 3] =
     [("bash", "overlayctl.bash"), ("zsh", "_overlayctl"), ("fish", "overlayctl.fish")];

@@ -101,7 +101,9 @@ fn installation_is_idempotent_and_removal_leaves_nothing() -> Result<()> {
         assert!(content.contains(file), "{file} is missing: {content}");
     }
     assert!(content.lines().all(|line| line.contains("root/root")), "{content}");
-    assert!(!content.contains("bin/overlay-lab"), "{content}");
+    for left_out in ["bin/overlay-lab", "docs/adr/", "wire-format.md"] {
+        assert!(!content.contains(left_out), "{left_out}: {content}");
+    }
     let unpacked = tempfile::tempdir()?;
     fill(unpacked.path())?;
     let newest = "objdump -T bin/* | grep -o 'GLIBC_[0-9.]*' | sort -V | tail -n 1 | cut -d_ -f2";
@@ -127,7 +129,7 @@ fn installation_is_idempotent_and_removal_leaves_nothing() -> Result<()> {
         let text = fs::read_to_string(documentation.join(page))?;
         let links = text.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next());
         // These stay with the sources.
-        for link in links.filter(|link| !link.starts_with("docs/results") && !link.starts_with("../tools/fuzz")) {
+        for link in links.filter(|link| !link.ends_with("CONTRIBUTING.md") && !link.ends_with("testing.md")) {
             assert!(documentation.join(page).with_file_name(link).exists(), "{page} links {link}");
         }
     }
