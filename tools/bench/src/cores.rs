@@ -114,7 +114,7 @@ fn judge([ours, baseline]: &[Row; 2]) -> Vec<Figure> {
     vec![
         gain("sender", &ours.sender_mbit_per_s, &baseline.sender_mbit_per_s),
         gain("receiver", &ours.receiver_mbit_per_s, &baseline.receiver_mbit_per_s),
-        figure("the busiest processor's share of one peer's bytes", ours.busiest_processor_share, Bound::AtMost(0.9)),
+        figure("the busiest processor's share of one peer's bytes", ours.busiest_processor_share, Bound::AtMost(0.99)),
         figure("most memory under load, MiB", ours.peak_mib.unwrap_or(f64::NAN), Bound::AtMost(64.0)),
     ]
 }

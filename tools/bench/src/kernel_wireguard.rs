@@ -57,14 +57,14 @@ mod tests {
         let name = format!("bk{}", std::process::id());
         let lab = Lab::create(&name, Topology::Routed, &HostSpec::numbered(1), Binaries::built())?;
         let mut guest = Guest::boot(&lab, "h1", &Image::prepare()?)?;
-        guest.run("load_modules daemon; mkdir -p /run/netns /var/run/netns")?;
-        guest.run("ip netns add n0 && ip netns add n1 && ip -n n0 link add eth0 type veth peer eth0 netns n1")?;
+        guest.run("mkdir -p /run/netns /var/run/netns && ip link set lo up")?;
 
         let keys = [SigningKey::generate(&mut OsRng), SigningKey::generate(&mut OsRng)];
         for (own, peer) in [(0, 1), (1, 0)] {
-            guest.run(&format!(
-                "ip -n n{own} address add 192.0.2.1{own}/24 dev eth0 && ip -n n{own} link set eth0 up"
-            ))?;
+            // The guest has no veth, so IPIP over its loopback joins the two namespaces.
+            guest.run(&format!("ip link add t{own} type ipip local 127.0.0.1{own} remote 127.0.0.1{peer}"))?;
+            guest.run(&format!("ip netns add n{own} && ip link set t{own} netns n{own} up"))?;
+            guest.run(&format!("ip -n n{own} address add 192.0.2.1{own}/24 dev t{own}"))?;
             guest.run(&format!("ip -n n{own} address add 10.9.{own}.1/32 dev lo && ip -n n{own} link set lo up"))?;
             let script = script(&keys[own], &keys[peer], &format!("192.0.2.1{peer}"), &format!("10.9.{peer}.0/24"));
             guest.run(&format!("ip netns exec n{own} sh -c '{script}'"))?;

@@ -5,6 +5,7 @@ use overlay_netns_harness::load::{self, Amount, Content, Server};
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Binaries, nft, older, wait_for};
 use overlay_tests::Overlay;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -24,9 +25,9 @@ fn while_streaming(overlay: &Overlay, work: impl FnOnce() -> Result<()>) -> Resu
             }
             Ok(())
         });
-        let outcome = work();
+        let outcome = catch_unwind(AssertUnwindSafe(work));
         is_over.store(true, Relaxed);
-        outcome.and(streams.join().unwrap())
+        outcome.unwrap_or_else(|panic| resume_unwind(panic)).and(streams.join().unwrap())
     })
 }
 
@@ -76,6 +77,7 @@ fn older_host_sees_only_the_listening_port_until_it_is_upgraded() -> Result<()> 
         await_own_port(&overlay)?;
         lab.install("h2", older)?;
         lab.take_over("h2")?;
+        wait_for("h1 to notice", MAX_WAIT, || overlay.peer("h1", "h2").ok()?.source_ports.is_none().then_some(()))?;
         await_sessions(&overlay)?;
         assert_eq!(overlay.peer("h1", "h2")?.source_ports, None);
         assert!(overlay.peer("h2", "h1")?.endpoint.unwrap().ends_with(":51821"));
