@@ -195,13 +195,13 @@ section! {
             applies: Restart,
             manual: "Packets before a flow moves to the kernel, once both ends have sent something.",
         }
-        /// Threads that carry packets, 1 to 32; `None`: one for each core, at most four.
+        /// Threads that carry packets, 1 to 32; `None`: by the number of cores.
         workers: Option<u16> {
             format: AutoOr("an integer from 1 to 32, or \"auto\"", |count| (1..=32).contains(&count).then_some(count)),
-            default: None, // one for each core, at most four
+            default: None, // by the number of cores
             range: "1–32",
             applies: Restart,
-            manual: "Packet threads. `\"auto\"` is one per core, up to four; without `offload`, there is one. They \
+            manual: "Packet threads. `\"auto\"` is one per core up to four, and more on a large host; without `offload`, there is one. They \
                 share the WireGuard flows with each member, and the first receives all unencrypted traffic.",
         }
         /// How long a worker looks for the next packet before it sleeps, in microseconds.
