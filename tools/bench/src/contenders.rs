@@ -14,14 +14,11 @@ use std::time::Duration;
 
 use super::kernel_wireguard;
 use super::nebula;
-use super::programs::{self, both};
+use super::programs::{self, TUNNEL_MTU, WIREGUARD_PORT, both};
 use super::underlay::Underlay;
 
-/// The inner MTU of every tunnel that is compared.
-pub(super) const TUNNEL_MTU: u32 = 1420;
 /// The line of the `[overlay]` section that leaves every packet to the daemon.
 pub(super) const NO_FAST_PATH: &str = "fast_path = false\n";
-pub(super) const WIREGUARD_PORT: u16 = 51820;
 /// The port on which our daemons listen.
 pub(super) const OVERLAY_PORT: u16 = 51821;
 /// The Go module of wireguard-go and the version that is measured. Debian 12's is from 2022 and lacks the segmentation offloads.

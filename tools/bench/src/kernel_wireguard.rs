@@ -8,8 +8,7 @@ use overlay_netns_harness::{Lab, packages, run_in};
 use rand_core::OsRng;
 use std::process::{Command, Stdio};
 
-use super::contenders::{TUNNEL_MTU, WIREGUARD_PORT};
-use super::programs::both;
+use super::programs::{TUNNEL_MTU, WIREGUARD_PORT, both};
 
 /// Whether this kernel can make such a device. It tries that in a namespace of its own.
 pub(super) fn is_available() -> bool {
@@ -37,10 +36,10 @@ fn script(own: &SigningKey, peer: &SigningKey, peer_address: &str, peer_prefix: 
     let private = STANDARD.encode(own.to_scalar_bytes());
     let public = STANDARD.encode(peer.verifying_key().to_montgomery().as_bytes());
     format!(
-        "ip link add wg0 mtu {TUNNEL_MTU} type wireguard \
+        "ip link add dev wg0 type wireguard \
          && echo {private} | wg set wg0 private-key /proc/self/fd/0 listen-port {WIREGUARD_PORT} \
          peer {public} endpoint {peer_address}:{WIREGUARD_PORT} allowed-ips {peer_prefix} \
-         && ip link set wg0 up && ip route add {peer_prefix} dev wg0"
+         && ip link set wg0 mtu {TUNNEL_MTU} up && ip route add {peer_prefix} dev wg0"
     )
 }
 

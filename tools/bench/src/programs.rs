@@ -9,6 +9,9 @@ use std::time::Duration;
 
 use super::nebula;
 
+/// The inner MTU of every tunnel that is compared.
+pub(super) const TUNNEL_MTU: u32 = 1420;
+pub(super) const WIREGUARD_PORT: u16 = 51820;
 /// The size of Nebula's socket buffers. It is the size that wireguard-go asks for.
 const NEBULA_BUFFER_BYTES: u32 = 7 << 20;
 /// How long a program may take until its interface is there.
