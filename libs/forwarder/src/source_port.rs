@@ -70,7 +70,8 @@ mod tests {
 
     #[test]
     fn steady_trickle_never_adds_up_to_a_check() {
-        let (mut proof, start) = (PortProof::<u8>::default(), Instant::now());
+        let mut proof = PortProof::<u8>::default();
+        let start = Instant::now();
         let to = Some(([192, 0, 2, 2], 9).into());
 
         assert!((0..100).all(|tenth| !proof.handle_packets(to, 10, 100, start + tenth * Duration::from_millis(100))));

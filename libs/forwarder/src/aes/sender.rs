@@ -21,7 +21,7 @@ const MARGIN: Duration = Duration::from_secs(2);
 /// The keys in use are checked this often, if they have sealed so many packets since. An idle pair seals one a second.
 const RECHECK_EVERY: Duration = Duration::from_secs(1);
 const RECHECK_PACKETS: u32 = 4;
-/// The packets from which on a lane checks its own port.
+/// A lane checks its own port once it has sent this many packets.
 const BUSY_PACKETS: u32 = 64;
 
 /// The packets of one reservation.

@@ -12,12 +12,12 @@ use overlay_dataplane::Tuple;
 const BREAK_EVEN_PACKETS: u64 = 32;
 /// An offer waits between one and two such periods. That is short beside any transfer that would notice.
 pub(super) const DELAY: Duration = Duration::from_millis(25);
-/// The bound of [`Admission::shortness`]. So many flows of the other kind turn the decision.
+/// The limit of [`Admission::shortness`] in both directions, so that a few flows of the other kind reverse the decision.
 const MEMORY: i8 = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct Admission {
-    /// The recent short flows less the longer ones.
+    /// The number of recent short flows minus that of longer ones.
     shortness: i8,
     /// The offers that wait, and since when.
     delayed: Option<(Vec<Tuple>, Instant)>,

@@ -131,11 +131,12 @@ impl FastPath {
         let mut offers = Vec::new();
         while !self.is_stopped.load(SeqCst) {
             let sleep = self.turn(&offers, Instant::now());
-            if !offers.is_empty() && self.state.lock().table.admission.is_wary() {
-                offers.clear();
+            let should_delay = !offers.is_empty() && self.state.lock().table.admission.is_wary();
+            offers.clear();
+
+            if should_delay {
                 self.delay_offers();
             } else {
-                offers.clear();
                 self.shared.offers.take(sleep, &mut offers);
             }
         }
@@ -145,7 +146,8 @@ impl FastPath {
     /// Lets the next offers wait, without waking for each.
     fn delay_offers(&self) {
         let offers = self.shared.offers.gather(admission::DELAY);
-        let (state, now) = (&mut *self.state.lock(), Instant::now());
+        let state = &mut *self.state.lock();
+        let now = Instant::now();
         Self::insert_delayed(state, now);
         state.table.admission.delay(offers, now);
     }

@@ -13,7 +13,8 @@ use super::{BOTH, await_sessions, start};
 
 /// Runs `work` while one verified stream after the other goes from h1 to h2. Each has another port, and so may take another lane.
 fn while_streaming(overlay: &Overlay, work: impl FnOnce() -> Result<()>) -> Result<()> {
-    let (from, to) = (overlay.container("h1c1"), overlay.container("h2c1"));
+    let from = overlay.container("h1c1");
+    let to = overlay.container("h2c1");
     let server = Server::start(to.view.namespace(), (to.v4, 0).into())?;
     let address = server.address();
     let is_over = AtomicBool::new(false);

@@ -57,7 +57,8 @@ pub(super) struct OneFlow<'a> {
 
 impl<'a> OneFlow<'a> {
     pub(super) fn new(rig: &'a Rig) -> Result<Self> {
-        let (near, far) = (rig.lab.host("h1")?, rig.lab.host("h2")?);
+        let near = rig.lab.host("h1")?;
+        let far = rig.lab.host("h2")?;
         let rules = format!(
             "table ip bench {{ chain divert {{ type filter hook prerouting priority raw - 10
                 udp sport {REPLAY_PORT} udp sport set {OVERLAY_PORT} return
@@ -112,7 +113,8 @@ impl<'a> OneFlow<'a> {
         let is_sent = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let recorder = scope.spawn(|| {
-                let (mut runs, mut buffer) = (Runs::new()?, vec![0; SLOT_BYTES]);
+                let mut runs = Runs::new()?;
+                let mut buffer = vec![0; SLOT_BYTES];
                 loop {
                     match self.sink.recv(&mut buffer) {
                         Ok(len) => runs.push(&buffer[..len])?,
@@ -172,7 +174,8 @@ fn offer(socket: &UdpSocket, runs: &Runs, counter: &LinkCounter) -> Result<f64> 
     let mut warm = None;
 
     while sent < total {
-        let (arrived, now) = (counter.runs()? - before, Instant::now());
+        let arrived = counter.runs()? - before;
+        let now = Instant::now();
         if arrived > last_progress.0 {
             last_progress = (arrived, now);
         } else if now > last_progress.1 + LOST_AFTER {

@@ -26,7 +26,7 @@ const HEARD: u8 = 11;
 /// The flag in a greeting by which its sender says that it answers checks.
 const ANSWERS_CHECKS: u8 = 1;
 
-/// What a host says about itself in a greeting.
+/// The fields of a hello and of its reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Greeting {
     pub(crate) workers: u8,

@@ -24,7 +24,7 @@ const REPEAT_AFTER: Duration = Duration::from_millis(500);
 /// Sessions are given up ten seconds before the receiver drops them, for the packets that are under way.
 const LIFETIME: Duration = Duration::from_secs(170);
 
-/// The packets from which on a worker checks its own port, about 6,000 a second. Fewer do not load the peer's receive queue, and
+/// A worker checks its own port once it has sent this many packets, about 6,000 a second. Fewer do not load the peer's receive queue, and
 /// every change of the port can reorder a flow once.
 const OWN_PORT_PACKETS: u32 = 4096;
 
