@@ -1,4 +1,4 @@
-//! Follows a cluster's move from flannel, as `docs/guide/kubernetes-from-flannel.md` describes it.
+//! Follows a cluster's move from flannel, as `docs/guide/kubernetes-move.md` describes it.
 //!
 //! A move is under way while any Node has the label `LABEL`. The manifest keeps our pods off the nodes where it is `pending`,
 //! and overlayd leaves their podCIDRs to flannel. Only labelled Nodes are watched, so other clusters get no events.
@@ -97,7 +97,7 @@ impl Nodes {
             0 => (
                 "the move from flannel is not finished".to_owned(),
                 format!("all nodes have moved, but they still have the label {LABEL}"),
-                "remove flannel and the label, as docs/guide/kubernetes-from-flannel.md shows",
+                "remove flannel and the label, as docs/guide/kubernetes-move.md shows",
             ),
             count => {
                 let named = names[..count.min(MAX_NAMED)].join(", ");
@@ -106,7 +106,7 @@ impl Nodes {
                     "a move from flannel is under way, and traffic with the remaining nodes is not encrypted"
                         .to_owned(),
                     format!("still on flannel: {named}{more}"),
-                    "move them as docs/guide/kubernetes-from-flannel.md shows",
+                    "move them as docs/guide/kubernetes-move.md shows",
                 )
             }
         };

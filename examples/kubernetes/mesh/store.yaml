@@ -1,4 +1,4 @@
-# Three small services for docs/guide/kubernetes-mesh.md. `web` calls `api` and `stock`, and `api-next` is the next release of `api`.
+# Three small services for docs/guide/kubernetes-gateway.md. `web` calls `api` and `stock`, and `api-next` is the next release of `api`.
 apiVersion: v1
 kind: Namespace
 metadata: { name: store }

@@ -1,4 +1,4 @@
-//! The controller's metrics. `docs/reference/gateway-monitoring.md` explains each.
+//! The controller's metrics. `docs/reference/gateway.md` explains each.
 
 use std::collections::BTreeMap;
 

@@ -28,7 +28,7 @@ pub(super) fn build(state: &State, now: Timestamp) -> GatewayReport {
 
     for notice in &state.outcome.notices {
         let what = format!("{} needs attention", notice.object);
-        let next = "see \"Classes\" in docs/reference/gateway-proxies.md";
+        let next = "see \"Classes\" in docs/reference/gateway.md";
         report.warn(problem("INGRESS_CLASS", what, &notice.message, next));
     }
     warn_of_ingresses(&mut report, state);

@@ -1,4 +1,4 @@
-//! The metrics of a Gateway's proxy. `docs/reference/gateway-monitoring.md` explains each.
+//! The metrics of a Gateway's proxy. `docs/reference/gateway.md` explains each.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -130,7 +130,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn manual_lists_every_metric() {
-        let manual = include_str!("../../../docs/reference/gateway-monitoring.md");
+        let manual = include_str!("../../../docs/reference/gateway.md");
         let text = page(Proxy::start(Kind::Gateway).shared).into_text();
         for (name, kind) in text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')) {
             assert!(manual.contains(&format!("| `{name}` | {kind} |")), "{name}");

@@ -8,24 +8,22 @@ use overlay_netns_harness::kubernetes::{API_HOST, Kubernetes, OUTSIDE_HOST};
 use overlay_netns_harness::workspace;
 use std::process::{Command, Output, Stdio};
 
-use crate::page::{Block, Step};
+use crate::page::{Block, Page, Step};
 
-/// The guide to the installation.
+/// The guide to the installation and to network policies.
 pub const KUBERNETES: &str = "docs/guide/kubernetes.md";
-/// The guide to network policies.
-pub const POLICY: &str = "docs/guide/kubernetes-policy.md";
 /// The guide to troubleshooting.
 pub const TROUBLESHOOTING: &str = "docs/guide/kubernetes-troubleshooting.md";
 /// The guide to moving from flannel.
-pub const FROM_FLANNEL: &str = "docs/guide/kubernetes-from-flannel.md";
+pub const FROM_FLANNEL: &str = "docs/guide/kubernetes-move.md";
 /// The guide to the HTTP gateway.
-pub const GATEWAY_GUIDE: &str = "docs/guide/kubernetes-gateway.md";
+pub const GATEWAY_GUIDE: &str = "docs/guide/kubernetes-gateway.md#The gateway";
 /// The guide to the gateway on another network plugin.
-pub const GATEWAY_ONLY: &str = "docs/guide/kubernetes-gateway-only.md";
+pub const GATEWAY_ONLY: &str = "docs/guide/kubernetes-gateway.md#Keep your network plugin";
 /// The guide to the mesh.
-pub const MESH_GUIDE: &str = "docs/guide/kubernetes-mesh.md";
+pub const MESH_GUIDE: &str = "docs/guide/kubernetes-gateway.md#The mesh";
 /// The guide to moving from ingress-nginx.
-pub const FROM_NGINX: &str = "docs/guide/kubernetes-from-ingress-nginx.md";
+pub const FROM_NGINX: &str = "docs/guide/kubernetes-move.md";
 
 /// The directory that commands run in, on a node and on the administrator's machine.
 pub const HOME: &str = "/var/lib";
@@ -45,6 +43,14 @@ pub struct Line {
     prints: String,
 }
 
+/// The blocks of a page. With `PATH#HEADING`, they are only those under that second-level heading.
+pub fn blocks(page: &str) -> Result<Vec<Block>> {
+    let Some((path, section)) = page.split_once('#') else { return Ok(Page::load(page)?.blocks) };
+    let mut blocks = Page::load(path)?.blocks;
+    blocks.retain(|block| block.section == section);
+    Ok(blocks)
+}
+
 /// The commands of the block that begins with `start`. It fails unless there are `N`, so that a new one cannot go unnoticed.
 pub fn block<const N: usize>(page: &str, start: &str) -> Result<[Line; N]> {
     lines(page, start)?.try_into().ok().with_context(|| format!("{page}: the block `{start}` has not {N} commands"))
@@ -52,8 +58,12 @@ pub fn block<const N: usize>(page: &str, start: &str) -> Result<[Line; N]> {
 
 /// The commands of the block that begins with `start`, however many there are.
 pub fn lines(page: &str, start: &str) -> Result<Vec<Line>> {
-    let block = Block::find(page, start)?;
-    let place = format!("{page}:{}", block.line);
+    let mut found = blocks(page)?;
+    found.retain(|block| block.has_commands() && block.first_command().starts_with(start));
+    ensure!(found.len() == 1, "{page} has {} blocks that begin with `{start}`, instead of one", found.len());
+
+    let block = found.remove(0);
+    let place = format!("{}:{}", block.page, block.line);
     let line = |step| match step {
         Step::Run { host, command, exit_code, prints } => {
             Ok(Line { place: place.clone(), host, command, exit_code, prints })

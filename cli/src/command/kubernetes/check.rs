@@ -143,7 +143,7 @@ fn judge(facts: &Facts, asked: Parts, report: &mut Report) -> Vec<Finding> {
         findings.extend(distribution::for_network(facts, &mut report.values));
         findings.extend(neighbours::check(facts));
         if cluster::has_other_network(facts) {
-            let next = "see docs/guide/kubernetes-gateway-only.md";
+            let next = "see docs/guide/kubernetes-gateway.md";
             report.findings.insert(0, Status::Skipped.because(check, OTHER_NETWORK_HINT, next));
         }
     } else if facts.own_pod().is_some() {

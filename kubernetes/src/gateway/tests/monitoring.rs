@@ -100,7 +100,7 @@ fn names_of_rules_begin_with_the_object_by_which_proxies_count() {
 
 #[test]
 fn manual_has_the_metrics_of_the_page_and_of_the_alerts() {
-    let manual = include_str!("../../../../docs/reference/gateway-monitoring.md");
+    let manual = include_str!("../../../../docs/reference/gateway.md");
     let alerts = include_str!("../../../../dist/kubernetes/chart/files/gateway-alerts.yml");
     let text = metrics::page(&State::default()).into_text() + alerts;
 
@@ -112,7 +112,7 @@ fn manual_has_the_metrics_of_the_page_and_of_the_alerts() {
 
 #[test]
 fn page_has_the_metrics_of_the_manual() {
-    let manual = include_str!("../../../../docs/reference/gateway-monitoring.md");
+    let manual = include_str!("../../../../docs/reference/gateway.md");
     let (_, of_controller) = manual.split_once("## Metrics of a controller").unwrap();
     let text = metrics::page(&State::default()).into_text();
 

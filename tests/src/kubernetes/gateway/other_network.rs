@@ -71,7 +71,7 @@ fn follow_guide(cluster: &Kubernetes) -> Result<()> {
     follow("helm install")?;
     ensure!(cluster.api().list("/apis/apps/v1/daemonsets")?.is_empty(), "something of ours runs on every node");
 
-    follow("kubectl apply")?;
+    follow("kubectl apply -f examples/kubernetes/web.yaml")?;
     start_balancer(cluster, &eventually("the Service", || cluster.api().get(&service_path("overlay")))?)?;
     follow("kubectl -n shop wait")?;
     wait_settled(cluster)?;

@@ -65,6 +65,7 @@ fn selftest_passes_names_a_node_that_loses_large_packets_and_leaves_nothing() {
         let objects = || shared.kubectl("-n overlay-system get daemonsets,services,networkpolicies,pods -o name");
         let is_gone = || objects().and_then(|names| (!names.contains("selftest")).then_some(()).context(names));
         ensure!(await_lines(&["pods ok", "peers ok", "service ok", "names ok", "policy ok"])? == Some(0));
+        eventually("the output that the guide shows", || line.run(&shared.cluster))?;
         eventually("the scratch objects to go", is_gone)?;
 
         let chain =

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use overlay_netns_harness::kubernetes::{API_HOST, Pod};
 use overlay_tests::kubernetes::client::{Connection, ask};
 use overlay_tests::kubernetes::fixture::{Fixture, ways};
-use overlay_tests::kubernetes::guide::{HOME, POLICY, TROUBLESHOOTING, block};
+use overlay_tests::kubernetes::guide::{HOME, KUBERNETES, TROUBLESHOOTING, block};
 use overlay_tests::kubernetes::load::{Connections, Way, under_load_of};
 use overlay_tests::kubernetes::objects::{POD_PORT, SERVICE_PORT, cluster_ips, pod};
 use overlay_tests::kubernetes::policy::probe::{probes, wait_for_policies, wait_for_probes};
@@ -27,7 +27,7 @@ fn example_policy_is_tried_enforced_traced_and_audited() {
         let to_web = ways("the visitor", &visitor.network, &service, SERVICE_PORT);
         wait_for_tcp(shared, &to_web, &[])?;
 
-        let [try_first, apply] = block(POLICY, "overlayctl kubernetes policy try")?;
+        let [try_first, apply] = block(KUBERNETES, "overlayctl kubernetes policy try")?;
         eventually("the trial to name both pods", || {
             let report = try_first.exiting_with(20).run(cluster)?;
             ensure!(has_line(&report, &["shop/visitor", "shop/web-*", "tcp/8080", "isolates"]), "{report}");
@@ -42,7 +42,7 @@ fn example_policy_is_tried_enforced_traced_and_audited() {
             &ways(&stranger.name, &stranger.network, &visitor.addresses, POD_PORT),
         )?;
 
-        let [trace] = block(POLICY, "kubectl -n overlay-system exec POD")?;
+        let [trace] = block(KUBERNETES, "kubectl -n overlay-system exec POD")?;
         // The probes may all have gone to one pod of `web`, and the trace to the other, whose node lags.
         eventually("the trace to name the policy", || {
             let trace = trace.with("POD", &overlayd_pod(cluster, "n3")?.name).exiting_with(20).run(cluster)?;
@@ -50,7 +50,7 @@ fn example_policy_is_tried_enforced_traced_and_audited() {
             Ok(())
         })?;
 
-        let [audit, read_log, enforce] = block(POLICY, "kubectl -n shop annotate")?;
+        let [audit, read_log, enforce] = block(KUBERNETES, "kubectl -n shop annotate")?;
         audit.run(cluster)?;
         wait_for_tcp(shared, &to_web, &[])?;
         eventually("a line of the audit", || {
@@ -114,7 +114,7 @@ fn own_rule_keeps_shop_from_bank(shared: &Fixture, web: &Pod, mut use_shop: impl
         [web, &stranger].map(|from| ways(&from.name, &from.network, &vault.addresses, POD_PORT));
     wait_for_policies(&shared.cluster, &of_shop, &[])?;
     use_shop()?;
-    let [apply] = block(POLICY, "echo 'deny any")?;
+    let [apply] = block(KUBERNETES, "echo 'deny any")?;
     let outcome = apply
         .run(&shared.cluster)
         .and_then(|_| wait_for_policies(&shared.cluster, &of_stranger, &of_shop))

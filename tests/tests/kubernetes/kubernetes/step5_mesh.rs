@@ -8,12 +8,11 @@ use overlay_packaging::process::feed;
 use overlay_tests::kubernetes::client::{Connection, ask};
 use overlay_tests::kubernetes::fixture::Fixture;
 use overlay_tests::kubernetes::gateway::{create, wait_for_reason};
-use overlay_tests::kubernetes::guide::{Line, MESH_GUIDE, block};
+use overlay_tests::kubernetes::guide::{Line, MESH_GUIDE, block, blocks};
 use overlay_tests::kubernetes::load::under_load;
 use overlay_tests::kubernetes::objects::{SERVICE_PORT, cluster_ips, create_service};
 use overlay_tests::kubernetes::silence::ensure_unanswered;
 use overlay_tests::kubernetes::site::{eventually, overlayd_pod, wait_healthy};
-use overlay_tests::page::Page;
 use serde_json::json;
 use std::fs;
 
@@ -21,10 +20,10 @@ use crate::kubernetes::shared::in_turn;
 
 #[test]
 fn yaml_of_the_guide_is_that_of_the_examples() -> Result<()> {
-    let blocks = Page::load(MESH_GUIDE)?.blocks.into_iter().filter(|block| block.language == "yaml");
+    let shown = blocks(MESH_GUIDE)?.into_iter().filter(|block| block.language == "yaml");
     let read = |name| fs::read_to_string(workspace().join(format!("examples/kubernetes/mesh/{name}.yaml")));
-    let files = ["canary", "retry", "fault", "requests"].into_iter().map(read).collect::<Result<Vec<_>, _>>()?;
-    assert_eq!(blocks.map(|block| block.lines.join("\n") + "\n").collect::<Vec<_>>(), files);
+    let files = ["canary", "requests"].into_iter().map(read).collect::<Result<Vec<_>, _>>()?;
+    assert_eq!(shown.map(|block| block.lines.join("\n") + "\n").collect::<Vec<_>>(), files);
     Ok(())
 }
 

@@ -69,11 +69,7 @@ fn other_plugin(facts: &Facts) -> Finding {
         let is_prepared = facts.linux_nodes().all(|node| node.metadata.labels.contains_key(FLANNEL_LABEL));
         let status = if is_prepared { Status::Warning } else { Status::Bad };
         let why = format!("flannel is installed: {}", some_of(&others));
-        return status.because(
-            check,
-            why,
-            "follow docs/guide/kubernetes-from-flannel.md, which moves the nodes one by one",
-        );
+        return status.because(check, why, "follow docs/guide/kubernetes-move.md, which moves the nodes one by one");
     }
     if !others.is_empty() {
         let next = match Preset::of(facts) {

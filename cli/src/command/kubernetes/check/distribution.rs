@@ -9,7 +9,7 @@ use crate::command::kubernetes::objects::NAMESPACE;
 
 /// The default pod range of Talos, which no object of its clusters names.
 const TALOS_PODS: &str = "10.244.0.0/16";
-const GUIDE: &str = "docs/guide/kubernetes-gateway-only.md";
+const REFERENCE: &str = "docs/reference/gateway.md";
 
 /// A kind of nodes with a preset of the chart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,7 +126,7 @@ pub(super) fn for_gateway(facts: &Facts, values: &mut Value) -> Vec<Finding> {
             "{} holds port 80 or 443 of the nodes, so a second LoadBalancer would get no address; the values use node ports",
             holder.full_name()
         );
-        let next = format!("remove their service.type once the old controller is gone; see {GUIDE}");
+        let next = format!("remove their service.type once the old controller is gone; see {REFERENCE}");
         findings.push(Status::Warning.because("k3s-ports", why, next));
     }
 

@@ -10,7 +10,7 @@ pub(super) fn check(facts: &Facts) -> Vec<Finding> {
 }
 
 fn set_it(key: &str, example: &str) -> String {
-    format!("add `--set 'config.plumbing.{key}={{{example}}}'` to `helm install`; see docs/guide/kubernetes-add-ons.md")
+    format!("add `--set 'config.plumbing.{key}={{{example}}}'` to `helm install`; see docs/reference/kubernetes.md")
 }
 
 /// A webhook that runs in pods cannot approve the pod that its own network needs.

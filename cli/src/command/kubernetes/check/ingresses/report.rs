@@ -11,7 +11,7 @@ use crate::command::kubernetes::check::facts::{Finding, Status};
 use crate::command::kubernetes::objects::some_of;
 
 pub(super) const CHECK: &str = "ingresses";
-const GUIDE: &str = "see docs/guide/kubernetes-from-ingress-nginx.md";
+const GUIDE: &str = "see docs/guide/kubernetes-move.md";
 
 /// The network does not need Ingresses, so none of the findings is worse than a warning.
 #[derive(Debug)]
