@@ -67,10 +67,10 @@ pub(super) fn prompt(question: &str) -> Result<Zeroizing<String>, Failure> {
     let before = tcgetattr(&terminal).map_err(|error| no_terminal(error.to_string()))?;
     let mut silent = before.clone();
     silent.local_modes.remove(LocalModes::ECHO);
-    (&terminal).write_all(question.as_bytes())?;
+    // This discards what was typed so far, so it comes before the question.
     tcsetattr(&terminal, OptionalActions::Flush, &silent).map_err(|error| no_terminal(error.to_string()))?;
     let mut line = Zeroizing::new(String::with_capacity(256));
-    let read = BufReader::new(&terminal).read_line(&mut line);
+    let read = (&terminal).write_all(question.as_bytes()).and_then(|()| BufReader::new(&terminal).read_line(&mut line));
     // Restore echo whether or not the read succeeded.
     let restored = tcsetattr(&terminal, OptionalActions::Flush, &before);
     (&terminal).write_all(b"\n")?;
