@@ -9,7 +9,7 @@ x-server: &server
 services:
   web:
     <<: *server
-    container_name: shop-web
+    container_name: mesh-web
     environment: { NAME: web, NEXT: "http://api.svc.overlay.internal:8080/" }
     ports: ["8000:8080"]
     labels:
@@ -17,7 +17,7 @@ services:
       overlay.service.port: "8080"
   api:
     <<: *server
-    container_name: shop-api
+    container_name: mesh-api
     environment: { NAME: api v1, NEXT: "http://stock.svc.overlay.internal:8080/items" }
     labels:
       role: api

@@ -77,7 +77,7 @@ section! {
             default: Vec::new(), // nothing is announced unasked
             applies: Live,
             manual: "Networks behind this host; at most 46, including those from `overlayctl route add`. Each needs a \
-                [grant](../guide/operations.md#a-network-behind-a-host), or an `allow` entry on the other members.",
+                [grant](../guide/other-networks.md#connect-an-office-lan), or an `allow` entry on the other members.",
         }
         /// Underlay addresses advertised to other members. If empty, they are taken from the routes to them.
         /// [`Config::own_endpoints`](crate::Config::own_endpoints) has the entries that are DNS names too.
@@ -396,7 +396,7 @@ section! {
             format: PREFIXES,
             default: Vec::new(), // the overlay is closed to the underlay
             applies: Restart,
-            manual: "Outside ranges that may [route into the overlay](../guide/kubernetes-add-ons.md#route-into-the-cluster) \
+            manual: "Outside ranges that may [route into the overlay](../guide/kubernetes.md#route-into-the-cluster) \
                 through this host. The policy still applies.",
         }
         /// Interfaces whose packets may go to the overlay's addresses.

@@ -161,7 +161,7 @@ codes! {
     Identity "IDENTITY" FAILED "The identity key is missing, unreadable or not the configured one."
         "Check its [mode and owner](configuration.md#syntax), or restore it from a backup.";
     IdentityInUse "IDENTITY_IN_USE" FAILED "Another machine is running with this host's identity."
-        "See [Copy or move a host](../guide/operations.md#copy-or-move-a-host).";
+        "See [Copy or move a host](membership.md#copying-or-moving-a-host).";
     StateNewer "STATE_NEWER" FAILED "A newer release wrote this state file."
         "Run that release again, and keep the file.";
     StateDamaged "STATE_DAMAGED" FAILED "Every copy of a state file is damaged."

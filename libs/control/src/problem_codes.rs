@@ -96,7 +96,7 @@ problem_codes! {
         "Start or [replace](../guide/operations.md#the-issuer-is-lost) an issuer before the date shown.";
     CertificateHidden "CERTIFICATE_HIDDEN" Host MayStop
         "Only to that member's `allow` prefixes."
-        "Replace its `[[member]]` entry with [grants](../guide/operations.md#a-network-behind-a-host).";
+        "Replace its `[[member]]` entry with [grants](../guide/other-networks.md#connect-an-office-lan).";
     CheckDenied "CHECK_DENIED" Host Flows
         "Yes, but not to instances whose health checks the policy refuses."
         "Add the rule shown.";
@@ -146,7 +146,7 @@ problem_codes! {
         "Yes, but older hosts ignore egress rules."
         "Upgrade them.";
     EphemeralKept "EPHEMERAL_KEPT" Host Flows
-        "Yes, but silent [short-lived hosts](../guide/add-hosts.md#short-lived-hosts) keep their subnets."
+        "Yes, but silent [short-lived hosts](membership.md#short-lived-hosts) keep their subnets."
         "Repair the network, upgrade older hosts, or remove them by hand.";
     Firewall "FIREWALL" Host MayStop
         "Partly: another [firewall](../guide/firewalls.md) drops some."
@@ -206,7 +206,7 @@ problem_codes! {
         "See the message.";
     KubernetesMigration "KUBERNETES_MIGRATION" Host Flows
         "Yes, but unencrypted with flannel's nodes."
-        "Finish the [migration](../guide/kubernetes-from-flannel.md).";
+        "Finish the [migration](../guide/kubernetes-move.md#from-flannel).";
     KubernetesObject "KUBERNETES_OBJECT" Host MayStop
         "Not to the named Service or endpoint."
         "Correct or delete it.";
@@ -233,7 +233,7 @@ problem_codes! {
         "Read the agent's log.";
     LabelsIgnored "LABELS_IGNORED" Host Flows
         "Yes, but Docker containers with `overlay.*` labels are outside the overlay."
-        "[Move their project](../guide/containers.md#compose), or remove the labels.";
+        "[Move their project](../guide/compose.md#move-a-project-of-your-own), or remove the labels.";
     LabelsLeftOut "LABELS_LEFT_OUT" Host Flows
         "Yes, but rules do not see some labels of the named containers."
         "Create them again with fewer labels.";
@@ -272,7 +272,7 @@ problem_codes! {
         "Use a newer kernel.";
     OldDefault "OLD_DEFAULT" Host Flows
         "Yes, but a site from 0.3.0 may treat requests differently than it did. It is listed under `warnings`, and `status --check` exits with 0."
-        "[Choose](../guide/upgrade.md#definitions-keep-their-meaning) by setting the key that it names.";
+        "[Choose](releases.md#definitions-keep-their-meaning) by setting the key that it names.";
     SiteLacksGuard "SITE_LACKS_GUARD" Host Flows
         "Yes, but a defined site is more open than the delegation around it. It is listed under `warnings`, and `status --check` exits with 0."
         "Give the site the same guards, or give them to the whole proxy. If it may be open, set `inherit = false`.";
@@ -421,7 +421,7 @@ problem_codes! {
         "Nothing, if intended.";
     AddressChanged "ADDRESS_CHANGED" Fallback Flows
         "Yes, except from clients that still call a Docker container's former address."
-        "Restart those clients. [The guide](../guide/containers.md#a-container-keeps-its-address) says when this happens.";
+        "Restart those clients. [The guide](containers.md#a-container-keeps-its-address) says when this happens.";
     AesUnused "AES_UNUSED" Fallback Flows
         "Yes, with WireGuard's own cipher."
         "[Set `cipher` on both hosts](../guide/encryption.md#when-a-pair-stays-with-wireguard), or remove it.";
@@ -451,7 +451,7 @@ problem_codes! {
         "Nothing, if both are the same network. Otherwise renumber one.";
     IdentityCloned "IDENTITY_CLONED" Fallback Flows
         "Yes, but a copy of this host is running."
-        "Run `overlayctl leave` [on the copy](../guide/operations.md#copy-or-move-a-host).";
+        "Run `overlayctl leave` [on the copy](membership.md#copying-or-moving-a-host).";
     JoiningRefused "JOINING_REFUSED" Fallback Flows
         "Yes, more slowly."
         "Update the kernel.";

@@ -8,7 +8,7 @@ use overlay_netns_harness::kubernetes::{API_HOST, Kubernetes, OUTSIDE_HOST};
 use overlay_netns_harness::workspace;
 use std::process::{Command, Output, Stdio};
 
-use crate::page::{Block, Page, Step};
+use crate::page::{Block, Page, Step, output};
 
 /// The guide to the installation and to network policies.
 pub const KUBERNETES: &str = "docs/guide/kubernetes.md";
@@ -139,7 +139,7 @@ impl Line {
         let Output { status, stdout, stderr } = command.stdin(Stdio::null()).output()?;
         let [printed, errors] = [&stdout, &stderr].map(|bytes| String::from_utf8_lossy(bytes));
         ensure!(
-            status.code() == Some(self.exit_code) && printed.contains(&self.prints),
+            status.code() == Some(self.exit_code) && output::matches(&self.prints, &printed),
             "{}: `{}` on {host} ended with {status}; expected are {} and the output {:?}\n{printed}{errors}",
             self.place,
             self.command,

@@ -7,7 +7,6 @@ use std::time::Duration;
 use overlay_netns_harness::machine::Machine;
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, newest, workspace};
-use overlay_tests::page::{Block, Step};
 use overlay_tests::{can_make_namespaces, lab_name};
 use serde_json::Value;
 
@@ -90,16 +89,10 @@ fn guide_connects_docker_and_podman_without_a_restart_and_the_first_status_is_he
     );
     sh(&h1, r#"echo '{"default-address-pools": [{"base": "10.60.0.0/16", "size": 24}]}' >/etc/docker/daemon.json"#);
 
-    let mut token = String::new();
-    for step in Block::find("docs/guide/install.md", "sudo overlayctl setup").unwrap().steps().unwrap() {
-        let Step::Run { host, command, prints, .. } = step else { continue };
-        let machine = if host == "h1" { &h1 } else { &h2 };
-        let shown = answer(machine, &command.replace("sudo ", "").replace("OVL1-…", &token), "y");
-
-        assert!(shown.contains(&prints));
-        token.extend(shown.split_whitespace().find(|word| word.starts_with("OVL1-")));
-        sh(machine, "overlayctl status --check");
-    }
+    answer(&h1, "overlayctl setup", "y");
+    sh(&h1, "overlayctl status --check");
+    answer(&h2, &format!("overlayctl setup --join {}", sh(&h1, "overlayctl invite").trim()), "y");
+    assert!(sh(&h2, "overlayctl status --check").contains("h2 in cluster overlay: healthy"));
     assert_eq!([setup(&h1, ""), setup(&h2, "")], ["", ""]);
     assert_eq!(sh(&h1, DOCKERD), dockerd);
 

@@ -63,7 +63,7 @@ impl CaptureRequests {
                 Code::Invalid,
                 "the filter cannot be read",
                 error.to_string(),
-                "write it as in `tcp/443 and host 10.42.1.5`; docs/guide/troubleshooting.md has all words",
+                "write it as in `tcp/443 and host 10.42.1.5`; docs/reference/doctor-checks.md has all words",
             )
         })?;
         let peer =

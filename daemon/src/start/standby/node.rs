@@ -132,7 +132,7 @@ impl Standby {
         let next = "set `cidr` under [services] in the ConfigMap overlayd to an unused range, or to []";
         leaves_services(&self.check_alone(text)?, &saved.pool, next)?;
         let next = "remove what an earlier network plugin has left on this node, such as the link cni0 and its routes, or \
-                    restart the node; if flannel is in use, follow docs/guide/kubernetes-from-flannel.md; if the network is the \
+                    restart the node; if flannel is in use, follow docs/guide/kubernetes-move.md; if the network is the \
                     node's own, the cluster needs other ranges";
         let config = self.check(text, &saved)?;
         let mut networks = HostNetworks::now(&config.overlay.interface, config.plumbing.group).await?;

@@ -1,6 +1,7 @@
 //! Headless Chromium in a namespace, driven by `chromedriver` through the WebDriver protocol (W3C).
 
 use anyhow::{Context as _, Result};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use overlay_netns_harness::{netns, netns::View, wait_slowly};
 use serde_json::{Value, json};
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -127,6 +128,14 @@ impl Browser {
         let script = "return document.querySelector(arguments[0])?.innerText ?? ''";
         let told = self.ask("execute/sync", &json!({ "script": script, "args": [selector] }));
         told.as_str().unwrap_or_default().to_owned()
+    }
+
+    /// The page's body as a PNG.
+    pub(crate) fn screenshot(&self) -> Vec<u8> {
+        let found = self.ask("element", &json!({ "using": "tag name", "value": "body" }));
+        let element = found.as_object().unwrap().values().next().unwrap().as_str().unwrap();
+        let path = format!("{}/element/{element}/screenshot", self.session);
+        BASE64_STANDARD.decode(self.call("GET", &path, &Value::Null).unwrap().as_str().unwrap()).unwrap()
     }
 
     /// Errors and warnings in the console since the last call, violations of the page's policy among them.

@@ -2,6 +2,7 @@
 
 mod access;
 mod browser;
+mod picture;
 
 use overlay_control::api::Request;
 use overlay_netns_harness::{HostSpec, Lab, netns, wait_slowly};
@@ -18,12 +19,14 @@ static LAB: SharedLab<Overlay> = SharedLab::new();
 const LIMIT: Duration = Duration::from_secs(60);
 /// Where every host serves.
 const SERVER: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 8500);
+/// The programs of the browser, each with its Debian package.
+const BROWSER: [(&str, &str); 2] =
+    [("command -v chromium", "chromium"), ("command -v chromedriver", "chromium-driver")];
 /// What a hostile host would like a browser to run.
 const HOSTILE: &str = "<img src=x onerror=alert(1)>";
 
 fn overlay() -> Option<MutexGuard<'static, Overlay>> {
-    let needed = [("command -v chromium", "chromium"), ("command -v chromedriver", "chromium-driver")];
-    if !can_use("page", &needed) {
+    if !can_use("page", &BROWSER) {
         return None;
     }
     overlay_without_browser()

@@ -69,8 +69,8 @@ fn gre_device_of_the_guide_reaches_us() {
     let Some(kernel) = kernel("gre by the guide") else { return };
     let _logs = kernel.foreign.lab.logs_on_failure();
     kernel.set_peer(&section("gre", "gre_key = 4711")).unwrap();
-    for line in Block::find("docs/guide/foreign-peers.md", "ip link add gre9").unwrap().lines {
-        kernel.run(&line.replace("192.0.2.3", GUEST_V4));
+    for line in Block::find("docs/guide/other-networks.md", "ip link add gre9").unwrap().lines {
+        kernel.run(&line.replace("192.0.2.3", GUEST_V4).replace("10.52.0.0/14", "10.42.0.0/16"));
     }
     kernel.run(&format!("ip addr add {FOREIGN_V4}/32 dev gre9"));
     kernel.reaches("the guide's device", FOREIGN_V4);

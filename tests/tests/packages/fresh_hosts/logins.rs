@@ -100,7 +100,7 @@ fn odd_login_with_a_password_joins_once_and_logs_no_secret() -> Result<()> {
         assert!(!logged.contains("OVL1-") && !logged.contains(PASSWORD));
     }
 
-    let guide = Block::find("docs/guide/add-hosts.md", "sudo overlayctl node add")?;
+    let guide = Block::find("docs/guide/install.md", "sudo overlayctl node add")?;
     let mut repeating = Terminal::start(h1, guide.first_command())?;
     repeating.answer(QUESTION, "y")?;
     repeating.expect(0, "h2 is a member")?;

@@ -10,8 +10,12 @@ mod plain_hosts;
 mod plugins;
 mod private_sites;
 mod promoted;
+mod proxy_unit;
+mod reader;
 mod readme;
 mod releases;
 mod repeats;
 mod terminal;
 mod updates;
+
+pub(crate) use reader::Reader;

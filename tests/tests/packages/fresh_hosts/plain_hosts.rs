@@ -6,7 +6,7 @@ use overlay_tests::page::{Page, Step};
 use super::hosts::{Hosts, download_package};
 use super::terminal::{QUESTION, Terminal};
 
-/// The section with the blocks `sudo overlayctl setup` and `mkdir hello`.
+/// The section with the blocks `sudo overlayctl setup`, `mkdir hello` and `curl http://10.42.1.1`.
 const SECTION: &str = "Quick start: plain hosts";
 const TOKEN_PLACEHOLDER: &str = "OVL1-…";
 const REMOVE_DOCKER: &str = "systemctl stop docker.socket docker containerd

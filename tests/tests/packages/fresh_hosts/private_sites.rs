@@ -14,7 +14,7 @@ use super::hosts::Hosts;
 use super::readme::{ADDRESSES, IMPORT_IMAGE, OUTSIDE, SITE, admit_laptop, follow, read_steps, use_authority};
 use super::terminal::LIMIT;
 
-const GUIDE: &str = "docs/guide/private-sites.md";
+const GUIDE: &str = "docs/guide/devices.md";
 const CLOSE_PORTS: &str =
     "nft 'add table inet closed; add chain inet closed web { type filter hook prerouting priority -300; }
     add rule inet closed web ip saddr 192.0.2.3 tcp dport { 80, 443 } drop'";

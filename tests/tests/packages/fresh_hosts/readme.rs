@@ -25,7 +25,7 @@ pub(super) const OUTSIDE: &str = "192.0.2.3";
 
 /// Stands in for the registry.
 pub(super) const IMPORT_IMAGE: &str = "mkdir -p /srv/image/bin /srv/image/tmp; cd /srv/image; cp /usr/bin/busybox bin
-    for program in sh httpd; do ln -s busybox bin/$program; done
+    for program in sh httpd wget ping; do ln -s busybox bin/$program; done
     tar -c . | docker import - busybox; docker tag busybox busybox:stable";
 
 #[test]

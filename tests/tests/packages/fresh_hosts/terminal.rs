@@ -8,12 +8,16 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::machine::Machine;
 use overlay_netns_harness::wait_for;
+use regex_lite::Regex;
 use tempfile::NamedTempFile;
 
 /// The time for one command, which may pack, send and install unoptimised programs.
 pub(super) const LIMIT: Duration = Duration::from_secs(240);
 pub(super) const QUESTION: &str = "[y/N]";
 const TOKEN_START: &str = "OVL1-";
+const PASSPHRASE: &str = "a passphrase for the test";
+/// Prompts, and what the manual's reader types there.
+const ANSWERS: [(&str, &str); 3] = [(QUESTION, "y"), ("passphrase: ", PASSPHRASE), ("again: ", PASSPHRASE)];
 
 pub(super) struct Terminal {
     command: String,
@@ -63,6 +67,19 @@ impl Terminal {
     pub(super) fn expect_token(self) -> Result<String> {
         let shown = self.finish(0, TOKEN_START)?;
         shown.split_whitespace().find(|word| word.starts_with(TOKEN_START)).map(str::to_owned).context("no token")
+    }
+
+    /// Answers all questions as the manual's reader does. Returns the exit code, and the screen without colours.
+    pub(super) fn converse(mut self) -> Result<(Option<i32>, String)> {
+        let ended = wait_for("the command to end", LIMIT, || {
+            if let Some((_, line)) = ANSWERS.iter().find(|(prompt, _)| self.shows(prompt)) {
+                self.answered = self.text().len();
+                self.press(&format!("{line}\n")).ok()?;
+            }
+            self.child.try_wait().ok()?
+        });
+        let code = ended.with_context(|| self.text())?.0.code();
+        Ok((code, Regex::new("\x1b\\[[0-9;]*m")?.replace_all(&self.text(), "").into_owned()))
     }
 
     fn finish(mut self, code: i32, text: &str) -> Result<String> {

@@ -55,7 +55,7 @@ fn every_block_of_commands_is_run_or_listed() -> Result<()> {
     let elsewhere = Elsewhere::load()?;
     let mut run = Vec::new();
     for walk in WALKS {
-        run.extend(walk.blocks(&elsewhere)?.into_iter().filter(|block| block.language == "sh"));
+        run.extend(walk.blocks(&elsewhere)?);
     }
     let mut blocks = Vec::new();
     let mut faults = Vec::new();

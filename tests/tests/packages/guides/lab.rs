@@ -51,7 +51,7 @@ fn lab_works_as_written_and_traces_as_shown() -> Result<()> {
         return Ok(());
     }
     let shell = Shell { binaries: Binaries::for_tests()?, lab: lab_name("gl") };
-    let shown = Block::find("README.md", "$ overlayctl trace")?.lines;
+    let shown = Block::find("README.md", "overlayctl trace")?.lines;
     let mut traced = String::new();
     let mut page = String::new();
     let mut steps = Block::find("README.md", "cargo lab demo")?.steps()?;

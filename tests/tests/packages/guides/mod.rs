@@ -4,7 +4,6 @@
 //! each block that no walk-through does.
 
 mod coverage;
-mod hosts;
 mod lab;
 mod links;
 mod quick_starts;

@@ -107,7 +107,7 @@ impl Home {
                 .replace("-f home.yml", "-f home.yml -f programs.json");
 
             let output = run(self.lab().command(&host, &["sh", "-ec", &command])?.current_dir(self.path(&host)))?;
-            ensure!(output.contains(&prints), "{command} printed {output}");
+            ensure!(overlay_tests::page::output::matches(&prints, &output), "{command} printed {output}");
         }
         Ok(())
     }

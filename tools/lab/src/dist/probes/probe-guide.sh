@@ -18,7 +18,7 @@ is_installed() {
     standby
     documented install.md 'sudo overlayctl init'
     ip netns add web
-    documented install.md 'sudo overlayctl endpoint add web'
+    overlayctl endpoint add web
     ping -c 1 -W 2 10.42.0.4
     before=$(daemon)
 }
