@@ -1,5 +1,6 @@
 //! Where the Debian and RPM packages put the files of the tarball.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::Command;
 
@@ -38,7 +39,8 @@ impl Layout {
         }
         output(Command::new("gzip").args(["--best", "--no-name", "--recursive"]).arg(tree.join("usr/share/man")))?;
         for page in find(&stage.directory, &format!("copyright licenses {PAGES}"))? {
-            put(&page, &format!("{DOCUMENTS}/{page}"), 0o644)?;
+            // Some examples are scripts.
+            put(&page, &format!("{DOCUMENTS}/{page}"), stage.directory.join(&page).metadata()?.mode() & 0o777)?;
         }
         Ok(())
     }
