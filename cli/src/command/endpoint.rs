@@ -24,7 +24,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Endpoint) -> Outcome {
         Endpoint::Rm { name } => detach(context, &name),
         Endpoint::Label { name, labels } => {
             let change = change(name, labels)?;
-            let done = format!("the labels of {} are as asked", change.endpoint);
+            let done = format!("changed the labels of {}", change.endpoint);
             let links = Containers::known(context).links(context, &change.endpoint)?;
             change_links(context, links, &done, |context, endpoint| {
                 context.call(call::EndpointLabel(LabelChange { endpoint, ..change.clone() }))

@@ -163,7 +163,7 @@ impl EndpointRequests {
         }
         self.labels_in_force().await?;
         self.events.info("endpoint-labelled", Some(&name), "its labels were changed");
-        Ok(done(true, vec![format!("the labels of {name} are changed")]))
+        Ok(done(true, Vec::new()))
     }
 
     /// Publishes the labels of this host's containers and waits until the packet path and the kernel enforce them.

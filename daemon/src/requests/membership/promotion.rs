@@ -46,7 +46,7 @@ impl MembershipRequests {
         if promotion == Promotion::Issuer {
             self.send_authority(host, name).await?;
             let room = self.member_state.issuer.load().as_ref().map_or(0, |issuer| issuer.room);
-            notes.push(format!("it got half of the free subnets; this host can admit {room} more hosts"));
+            notes.push(format!("it got up to half of the free subnets; this host can admit {room} more hosts"));
         }
         self.member_state.change_rights(|reply| RightsWork::Add(host, rights, reply)).await?;
 

@@ -24,7 +24,9 @@ impl Tracer {
         let labels_count = !is_plain(end) && !is_plain(other) && self.directory().pod_at(end).is_none();
         let label = view.identities.labels(end).filter(|_| labels_count).and_then(|labels| {
             let mut keys = tables.policy.rules().iter().flat_map(label_keys).chain(USUAL_KEYS);
-            keys.find_map(|key| Some(format!("{key}={}", labels.get(key)?)))
+            keys.find_map(|key| {
+                Some(Selector::Label { key: key.to_owned(), value: labels.get(key)?.to_string() }.to_string())
+            })
         });
 
         let network = || view.networks.iter().find(|(_, network)| network.blocks().any(|block| block.contains(end)));
