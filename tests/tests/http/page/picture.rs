@@ -44,7 +44,7 @@ fn first_screen_shows_a_host_that_is_down_beside_sites_that_work() {
 
     let browser = open(lab, "b1");
     browser.resize(1280);
-    until(&browser, "#problems", &["h8", "Next:"]);
+    until(&browser, "#problems", &["h8", "MEMBER_DOWN", "Next:"]);
     let visitor = lab.host("h2").unwrap().view().namespace();
     let proxy = SocketAddr::from((lab.host("h1").unwrap().underlay_v4(), 80));
     let shows_rates = || {

@@ -39,7 +39,14 @@ pub(crate) struct Walk {
     /// Scripts for what the pages take for granted, each with its machine.
     given: &'static [(&'static str, &'static str)],
     parts: &'static [Part],
+    /// The problems with which its hosts may end.
+    problems: &'static [&'static str],
 }
+
+const AFTER_QUICK_START: Walk = Walk { continues: true, given: &[], parts: &[], problems: &[] };
+/// Without `setup`, nothing opens Docker's forward chain.
+const BY_HAND: Walk =
+    Walk { continues: false, given: &[("h1", PACKAGE), ("h2", PACKAGE)], parts: &[], problems: &["FORWARD_DROPPED"] };
 
 /// Makes a test of each walk-through, and lists them all, so that none can count as run without being run.
 macro_rules! walks {
@@ -58,8 +65,6 @@ macro_rules! walks {
 
 walks! {
     path_from_the_quick_start_works_as_written: "gp", Walk {
-        continues: true,
-        given: &[],
         parts: &[
             COMPOSE,
             ("docs/guide/sites.md", &[]),
@@ -68,10 +73,9 @@ walks! {
             ("docs/guide/changes.md", &[]),
             ("docs/guide/upgrade.md", &[]),
         ],
+        ..AFTER_QUICK_START
     };
     services_and_the_mesh_work_as_written: "gs", Walk {
-        continues: true,
-        given: &[],
         parts: &[
             COMPOSE,
             ("docs/guide/networks.md", &[]),
@@ -79,20 +83,21 @@ walks! {
             ("docs/guide/mesh.md", &[]),
             ("docs/guide/containers.md", &[]),
         ],
+        // h2 ends without its containers and its plugin, and is switched off after h1.
+        problems: &["FORWARD_DROPPED", "INSTANCE_WITHOUT_CONTAINER", "SITE_UNSERVED", "MESH_UNSERVED"],
+        ..AFTER_QUICK_START
     };
     other_networks_work_as_written: "gn", Walk {
-        continues: true,
         given: &[("h1", "apt-get -y install wireguard-tools"), ("h2", OFFICE_LAN), ("office", "wireguard-go wg0")],
         parts: &[COMPOSE, ("docs/guide/other-networks.md", &[]), ("docs/guide/encryption.md", &[])],
+        ..AFTER_QUICK_START
     };
     edge_addresses_work_as_written: "ge", Walk {
-        continues: true,
         given: &[("office", WHO)],
         parts: &[COMPOSE, (PUBLIC_ADDRESSES, &[])],
+        ..AFTER_QUICK_START
     };
     operations_work_as_written: "go", Walk {
-        continues: true,
-        given: &[],
         parts: &[
             COMPOSE,
             ("docs/guide/monitoring.md", &[]),
@@ -100,21 +105,23 @@ walks! {
             ("docs/guide/operations.md", &[]),
             ("docs/guide/firewalls.md", &[]),
         ],
+        // The authority knows only the address of h2, which has left.
+        problems: &["SITE_KEYS_REPLACED", "SITE_CERTIFICATE"],
+        ..AFTER_QUICK_START
     };
     setup_works_as_written: "gi", Walk {
         continues: false,
         given: &[("h1", PACKAGE), ("h3", PACKAGE)],
         parts: &[(INSTALL, &["Set up the hosts", "Join with a token", "Hosts in a cloud"])],
+        problems: &[],
     };
     installing_by_hand_works_as_written: "gh", Walk {
-        continues: false,
-        given: &[("h1", PACKAGE), ("h2", PACKAGE)],
         parts: &[(INSTALL, &["Install by hand"])],
+        ..BY_HAND
     };
     members_in_files_work_as_written: "gm", Walk {
-        continues: false,
-        given: &[("h1", PACKAGE), ("h2", PACKAGE)],
         parts: &[("docs/reference/membership.md", &["A cluster without an authority"])],
+        ..BY_HAND
     };
 }
 
@@ -135,11 +142,9 @@ impl Walk {
 
     fn follow(&self, lab: &str) -> Result<()> {
         let Some(mut reader) = Reader::start(lab)? else { return Ok(()) };
+        reader.lab().expect_problems(self.problems);
         if self.continues {
             reader.follow_quick_start()?;
-        } else {
-            // Without `setup`, nothing opens Docker's forward chain.
-            reader.lab().expect_problems(&["FORWARD_DROPPED"]);
         }
         if self.parts.iter().any(|(page, _)| *page == PUBLIC_ADDRESSES) {
             Lan::new(reader.lab())?;
