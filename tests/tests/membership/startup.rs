@@ -115,7 +115,9 @@ fn clock_before_the_first_release_is_refused_without_state() {
     }
     let _logs = overlay.lab.logs_on_failure();
     let config = another(&overlay, "late");
-    let long_ago = ["faketime", "--exclude-monotonic", "-f", "@1970-01-02 00:00:00"];
+    // The program `faketime` fails if an earlier process with its id has left a semaphore behind.
+    let preload = format!("LD_PRELOAD={}", crate::authority::faketime_library());
+    let long_ago = ["env", &preload, "FAKETIME=@1970-01-02 00:00:00", "DONT_FAKE_MONOTONIC=1"];
     refuse(&overlay, &long_ago, &config, Code::Clock, &["timedatectl set-ntp true"]);
 }
 

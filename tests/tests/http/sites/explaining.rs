@@ -94,5 +94,8 @@ fn requests_show_in_tap_top_the_log_the_metrics_and_spans_without_their_secrets(
     })?;
     assert_eq!(edge.metric("h1", &["scanners"])?, 0.0);
     assert!(edge.lab().status("h3")?.sites.is_some_and(|it| it.sites.iter().any(|site| site.name == "web.test")));
+
+    // The collector ends before the proxy, which may still have spans for it.
+    edge.lab().expect_problems(&["PROXY_FAULT"]);
     Ok(())
 }

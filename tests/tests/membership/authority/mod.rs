@@ -210,7 +210,7 @@ fn expiry(lab: &Certified, host: &str) -> Option<f64> {
 }
 
 /// The library that gives a process another time.
-fn faketime_library() -> String {
+pub(crate) fn faketime_library() -> String {
     let script = "ls /usr/lib/*/faketime/libfaketimeMT.so.1";
     let output = Command::new("sh").args(["-c", script]).output().unwrap();
     String::from_utf8(output.stdout).unwrap().lines().next().expect("faketime comes with its library").to_owned()
