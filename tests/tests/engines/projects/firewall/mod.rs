@@ -107,6 +107,8 @@ fn suggested_rules_let_a_project_work_and_close_all_else() -> Result<()> {
     sh(h1, &format!("! docker exec shop-web-1 {CURL} http://app:7"));
     sh(h2, "systemctl restart overlayd");
     until(h1, "overlayctl policy record");
+    // A flow counts as unanswered only after a while.
+    until(h1, "overlayctl policy suggest | grep 'tcp/7 '");
 
     from_guide(h1, "sudo overlayctl policy suggest >");
     let file = sh(h1, "cat /srv/rules.txt");
