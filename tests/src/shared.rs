@@ -33,6 +33,16 @@ pub fn can_use(test: &str, needed: &[(&str, &str)]) -> bool {
         })
 }
 
+/// A wrapper that runs a program in a lab host with another clock, such as `+2h`. It needs the package `faketime`.
+///
+/// The program of that name would stay in between, and be killed in place of the daemon. The library leaves files in
+/// `/dev/shm` when its process is killed, so that gets a mount of its own.
+pub fn with_clock(time: &str) -> [&str; 4] {
+    let script = r#"mount -t tmpfs none /dev/shm && library=$(ls /usr/lib/*/faketime/libfaketimeMT.so.1) &&
+        exec env LD_PRELOAD="$library" FAKETIME="$0" DONT_FAKE_MONOTONIC=1 "$@""#;
+    ["sh", "-c", script, time]
+}
+
 /// Returns something that a test needs, or skips the test if it cannot be had.
 pub fn can_have<T>(test: &str, needed: Result<T>) -> Option<T> {
     needed.map_err(|error| skip(test, &format!("{error:#}"))).ok()

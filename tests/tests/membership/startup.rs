@@ -5,7 +5,7 @@ use overlay_control::Code;
 use overlay_control::api::ControlState;
 use overlay_netns_harness::timing::{MAX_WAIT, late};
 use overlay_netns_harness::{CONFIG_PATH, HostSpec, SOCKET_PATH, netns, wait_for};
-use overlay_tests::{Overlay, SharedLab, Snapshot, can_use};
+use overlay_tests::{Overlay, SharedLab, Snapshot, can_use, with_clock};
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixListener;
 use std::process::{Output, Stdio};
@@ -115,10 +115,7 @@ fn clock_before_the_first_release_is_refused_without_state() {
     }
     let _logs = overlay.lab.logs_on_failure();
     let config = another(&overlay, "late");
-    // The program `faketime` fails if an earlier process with its id has left a semaphore behind.
-    let preload = format!("LD_PRELOAD={}", crate::authority::faketime_library());
-    let long_ago = ["env", &preload, "FAKETIME=@1970-01-02 00:00:00", "DONT_FAKE_MONOTONIC=1"];
-    refuse(&overlay, &long_ago, &config, Code::Clock, &["timedatectl set-ntp true"]);
+    refuse(&overlay, &with_clock("@1970-01-02 00:00:00"), &config, Code::Clock, &["timedatectl set-ntp true"]);
 }
 
 #[test]

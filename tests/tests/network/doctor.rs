@@ -3,7 +3,7 @@
 use overlay_control::api::{DoctorMode, Finding, FindingStatus, Request, Response};
 use overlay_netns_harness::timing::{MAX_WAIT, late, within};
 use overlay_netns_harness::{Binaries, HostSpec, Lab, nft, wait_for};
-use overlay_tests::{Overlay, can_make_namespaces, can_use, lab_name};
+use overlay_tests::{Overlay, can_make_namespaces, can_use, lab_name, with_clock};
 use std::time::{Duration, Instant};
 
 const LIMIT: Duration = MAX_WAIT;
@@ -214,13 +214,6 @@ fn swallowing(subject: &str, encapsulation: &str, largest: u32) {
     right_at_once(|| asked(&lab), is_right);
 }
 
-/// The library that changes a program's clock, of the package `faketime`.
-fn faketime_library() -> String {
-    let places = std::fs::read_dir("/usr/lib").unwrap().filter_map(Result::ok);
-    let library = places.map(|place| place.path().join("faketime/libfaketime.so.1")).find(|path| path.exists());
-    library.expect("faketime brings its library").to_str().unwrap().to_owned()
-}
-
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn clock_of_the_peer_is_compared() {
@@ -232,9 +225,7 @@ fn clock_of_the_peer_is_compared() {
     let _logs = overlay.lab.logs_on_failure();
     right_at_once(|| asked(&overlay.lab), |found| all(found, "clock")[0].status == FindingStatus::Ok);
     overlay.lab.stop_daemon("h2").unwrap();
-    // The program `faketime` stays the daemon's parent, and would be what is stopped at the end.
-    let [preload, ahead] = [format!("LD_PRELOAD={}", faketime_library()), "FAKETIME=+2h".to_owned()];
-    overlay.lab.start_daemon_under("h2", &["env", &preload, &ahead, "FAKETIME_DONT_FAKE_MONOTONIC=1"]).unwrap();
+    overlay.lab.start_daemon_under("h2", &with_clock("+2h")).unwrap();
     overlay.lab.wait_ready(LIMIT).unwrap();
     let found = await_status(&overlay.lab, "clock", FindingStatus::Bad);
     let far = all(&found, "clock")[0];

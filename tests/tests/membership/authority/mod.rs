@@ -13,10 +13,9 @@ mod stored_grants;
 use overlay_control::api::DataState;
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Binaries, run_in, wait_for};
-use overlay_tests::{Certified, can_make_namespaces, can_use, lab_name};
+use overlay_tests::{Certified, can_make_namespaces, can_use, lab_name, with_clock};
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::Command;
 use std::time::Duration;
 
 const LIMIT: Duration = MAX_WAIT;
@@ -209,13 +208,6 @@ fn expiry(lab: &Certified, host: &str) -> Option<f64> {
     line.split(' ').nth(1)?.parse().ok()
 }
 
-/// The library that gives a process another time.
-pub(crate) fn faketime_library() -> String {
-    let script = "ls /usr/lib/*/faketime/libfaketimeMT.so.1";
-    let output = Command::new("sh").args(["-c", script]).output().unwrap();
-    String::from_utf8(output.stdout).unwrap().lines().next().expect("faketime comes with its library").to_owned()
-}
-
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn certificate_renews_itself_when_two_thirds_of_its_time_are_over() {
@@ -229,16 +221,13 @@ fn certificate_renews_itself_when_two_thirds_of_its_time_are_over() {
     let hosts = ["h1", "h2", "h3"];
     let before = hosts.map(serials);
     let expires = hosts.map(|host| expiry(&lab, host).expect("a certificate expires"));
-    // The program `faketime` stays in between and would be killed in place of the daemon.
-    let preload = format!("LD_PRELOAD={}", faketime_library());
     // Nineteen days of thirty are not two thirds; twenty-one are more.
     for (days, is_renewed) in [("+19d", false), ("+21d", true)] {
         for host in hosts {
             lab.lab.kill_daemon(host).unwrap();
         }
         for host in hosts {
-            let words = ["env", &preload, &format!("FAKETIME={days}"), "DONT_FAKE_MONOTONIC=1"];
-            lab.lab.start_daemon_under(host, &words).unwrap();
+            lab.lab.start_daemon_under(host, &with_clock(days)).unwrap();
         }
         for (from, to) in [("h2c1", "h3c1"), ("h3c1", "h1c1"), ("h1c1", "h2c1")] {
             wait_reaches(&lab, from, to);
@@ -270,10 +259,9 @@ fn issuer_whose_certificate_has_ended_invites_after_its_renewal() {
     let _logs = lab.lab.logs_on_failure();
     lab.lab.expect_error("this host's clock must be wrong");
     lab.init("h1").unwrap();
-    let preload = format!("LD_PRELOAD={}", faketime_library());
     for host in ["h1", "h2"] {
         lab.lab.kill_daemon(host).unwrap();
-        lab.lab.start_daemon_under(host, &["env", &preload, "FAKETIME=+31d", "DONT_FAKE_MONOTONIC=1"]).unwrap();
+        lab.lab.start_daemon_under(host, &with_clock("+31d")).unwrap();
     }
     // A lone issuer waits for members after its start, for longer than quick requests may take.
     lab.lab.ctl_ok("h1", &["token", "list"]).unwrap();
