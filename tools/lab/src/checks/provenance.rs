@@ -22,6 +22,7 @@ const SCHEDULE: &str = "docs/results/suite.json";
 struct Origin {
     commit: String,
     release: Option<String>,
+    row: Option<String>,
 }
 
 /// One file of results.
@@ -70,7 +71,7 @@ impl Record {
 
     fn new(file: String, result: &Value) -> Record {
         let mut origins = BTreeSet::new();
-        collect_origins(result, &mut origins);
+        collect_origins(result, None, &mut origins);
         Record { file, origins }
     }
 
@@ -78,8 +79,15 @@ impl Record {
         self.origins.iter().filter_map(|origin| origin.release.as_deref())
     }
 
+    /// The releases of the rows that a section names in code spans, or of all rows if it names none.
+    fn releases_used_by(&self, section: &str) -> Vec<&str> {
+        let is_named = |origin: &&Origin| origin.row.as_ref().is_some_and(|row| section.contains(&format!("`{row}`")));
+        let named: Vec<&str> = self.origins.iter().filter(is_named).filter_map(|it| it.release.as_deref()).collect();
+        if named.is_empty() { self.releases().collect() } else { named }
+    }
+
     fn fault(&self, is_known: impl Fn(&str) -> bool) -> Option<String> {
-        for Origin { commit, release } in &self.origins {
+        for Origin { commit, release, .. } in &self.origins {
             let is_hash = !commit.is_empty() && commit.bytes().all(|byte| byte.is_ascii_hexdigit());
             let why = if commit.ends_with("-dirty") {
                 "which had uncommitted changes"
@@ -97,13 +105,15 @@ impl Record {
 }
 
 /// Collects every `commit` of a result. One with rows has one for each.
-fn collect_origins(result: &Value, found: &mut BTreeSet<Origin>) {
+fn collect_origins(result: &Value, row: Option<&str>, found: &mut BTreeSet<Origin>) {
+    let row = result["row"].as_str().or(row);
     if let Some(commit) = result["commit"].as_str() {
-        found.insert(Origin { commit: commit.to_owned(), release: result["release"].as_str().map(str::to_owned) });
+        let release = result["release"].as_str().map(str::to_owned);
+        found.insert(Origin { commit: commit.to_owned(), release, row: row.map(str::to_owned) });
     }
     let fields = result.as_object().into_iter().flat_map(|object| object.values());
     for part in fields.chain(result.as_array().into_iter().flatten()) {
-        collect_origins(part, found);
+        collect_origins(part, row, found);
     }
 }
 
@@ -118,7 +128,7 @@ fn unlabelled(page: &str, records: &[Record]) -> Vec<String> {
     let mut faults = Vec::new();
     for section in page.split("\n## ") {
         let used = records.iter().filter(|record| names(section, &record.file));
-        let releases: BTreeSet<&str> = used.flat_map(Record::releases).collect();
+        let releases: BTreeSet<&str> = used.flat_map(|record| record.releases_used_by(section)).collect();
         if releases.is_empty() {
             continue;
         }
@@ -147,9 +157,10 @@ mod tests {
 
     /// A result with a row of the first release, and this one.
     fn record(commit: &str, release: Option<&str>) -> Record {
-        let machines =
-            [json!({ "commit": "772f268", "release": "0.1.0" }), json!({ "commit": commit, "release": release })];
-        let rows = machines.map(|machine| json!({ "machine": machine }));
+        let rows = [
+            json!({ "row": "older", "machine": { "commit": "772f268", "release": "0.1.0" } }),
+            json!({ "row": "latency", "machine": { "commit": commit, "release": release } }),
+        ];
         Record::new("docs/results/mesh.json".to_owned(), &json!({ "rows": rows }))
     }
 
@@ -177,5 +188,8 @@ mod tests {
         let faults = |label| unlabelled(&format!("# A\n## Mesh\n{label} ../results/mesh.json\n## B\n"), &records);
         assert!(faults("Measured on 0.1.0 and 0.2.0.").is_empty());
         assert_eq!(["", "Measured on 0.2.0."].map(|label| faults(label).len()), [1, 1]);
+
+        assert!(faults("Measured on 0.2.0. The row `latency` of").is_empty());
+        assert_eq!(faults("Measured on 0.2.0. The rows `latency` and `older` of").len(), 1);
     }
 }
