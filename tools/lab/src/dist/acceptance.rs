@@ -2,6 +2,7 @@
 
 mod guest;
 mod hosts;
+mod repository;
 mod traffic;
 mod upgrade;
 

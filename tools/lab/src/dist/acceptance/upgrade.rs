@@ -1,6 +1,7 @@
-//! Two booted hosts go from the last release's package to this one's, while clients use a site and the mesh.
+//! Two booted hosts go from the last release's package to this one's through a signed repository, while clients use a site and the mesh.
 
 use std::fs;
+use std::io::{self, Read as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Child, Stdio};
@@ -14,12 +15,11 @@ use overlay_netns_harness::machine::Machine;
 use overlay_netns_harness::netns::{self, View};
 use overlay_netns_harness::older::{self, LAST_RELEASE};
 use overlay_netns_harness::{Lab, Pings, run_in, wait_for};
-use overlay_packaging::platform::Architecture;
 
 use super::Figures;
 use super::hosts::{self, INSTALL_CERTIFICATE, SITE};
+use super::repository::Repository;
 use super::traffic::{Client, Style, Tally};
-use crate::dist::deb;
 
 const LIMIT: Duration = Duration::from_secs(120);
 /// A request that takes this long has lost a packet: a SYN is sent again after a second.
@@ -44,7 +44,6 @@ struct Host {
 
 pub(super) fn run(files: &Path, figures: &mut Figures) -> Result<()> {
     let old_package = older::build_package(LAST_RELEASE)?;
-    let new_package = files.join(deb::file_name(Architecture::OWN));
     let directory = tempfile::tempdir()?;
     hosts::make_certificate(directory.path())?;
     fs::write(directory.path().join("nginx.conf"), NGINX)?;
@@ -55,6 +54,7 @@ pub(super) fn run(files: &Path, figures: &mut Figures) -> Result<()> {
     // The plugin of 0.3.0 has changed Docker's settings, and the upgrade steps say how to undo that.
     lab.expect_problems(&["DOCKER_SEARCH"]);
     let hosts = found_cluster(&lab, &old_package, directory.path())?;
+    let repository = Repository::publish(files, &lab, "h3")?;
     let clients = clients(&lab, &hosts, directory.path())?;
     for client in &clients {
         wait_for(&client.name, LIMIT, || client.is_served().then_some(()))?;
@@ -66,7 +66,8 @@ pub(super) fn run(files: &Path, figures: &mut Figures) -> Result<()> {
     let stop = AtomicBool::new(false);
     let (upgraded, tallies) = thread::scope(|scope| {
         let threads: Vec<_> = clients.iter().map(|client| scope.spawn(|| client.run_until(&stop))).collect();
-        let upgraded = hosts.iter().try_for_each(|host| host.upgrade(&new_package, figures));
+        let upgraded = h1.upgrade(&repository.by_script(), figures);
+        let upgraded = upgraded.and_then(|()| h2.upgrade(&repository.by_apt(), figures));
         stop.store(true, Relaxed);
 
         let join = |thread: thread::ScopedJoinHandle<'_, _>| thread.join().expect("a client does not panic");
@@ -81,7 +82,11 @@ pub(super) fn run(files: &Path, figures: &mut Figures) -> Result<()> {
     }
 
     upgraded?;
-    hosts.iter().try_for_each(Host::await_mesh)
+    hosts.iter().try_for_each(Host::await_mesh)?;
+    let cut = h1.downloads_cut_by_stop()?;
+    figures.push(Figure::new("downloads cut when the upgraded mesh is stopped", cut.into(), "", Bound::AtMost(0.0)));
+    h1.await_mesh()?;
+    h1.machine.until("overlayctl status --check", LIMIT).map(drop)
 }
 
 /// Makes the cluster with the last release's commands.
@@ -178,15 +183,30 @@ impl Host {
         Ok(())
     }
 
-    /// Installs the package as the guide does, and waits until no process of the old release is left.
-    fn upgrade(&self, package: &Path, figures: &mut Figures) -> Result<()> {
+    /// Stops the mesh's proxy during a download. systemd has not started that process itself, and must still wait for it.
+    fn downloads_cut_by_stop(&self) -> Result<u8> {
+        let url = format!("{SERVICE_ADDRESS}/slow");
+        let mut curl =
+            netns::command(&self.container("client")?, &["curl", "-sSfN", "-m", "30", "--noproxy", "*", &url])?;
+        let mut curl = curl.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
+        let mut body = curl.stdout.take().context("curl has no output")?;
+        body.read_exact(&mut [0]).context("the download did not begin")?;
+
+        thread::scope(|scope| {
+            scope.spawn(|| io::copy(&mut body, &mut io::sink()));
+            self.machine.sh("systemctl stop overlay-mesh")
+        })?;
+        Ok((!curl.wait()?.success()).into())
+    }
+
+    /// Runs the commands that install the new release, and waits until no process of the old one is left.
+    fn upgrade(&self, install: &str, figures: &mut Figures) -> Result<()> {
         let machine = &self.machine;
         let old_processes = machine.sh(&format!("systemctl show --property=MainPID --value {UNITS}"))?;
         let old_processes: Vec<&str> = old_processes.split_whitespace().collect();
         ensure!(!old_processes.contains(&"0"), "not all of {UNITS} run on {}", self.name);
 
-        fs::copy(package, machine.path("/srv/overlayd.deb"))?;
-        let printed = machine.sh("dpkg -i /srv/overlayd.deb 2>&1")?;
+        let printed = machine.sh(&format!("exec 2>&1; {install}"))?;
         let line = printed.lines().find(|line| line.contains("has taken over from")).context(printed.clone())?;
         let pause = line.split_whitespace().rev().nth(1).and_then(|number| number.parse().ok());
         println!("{line}");
