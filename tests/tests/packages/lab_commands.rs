@@ -92,6 +92,13 @@ fn signal(name: &str, pid: impl std::fmt::Display) -> Result<()> {
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
+fn bench_starts_without_a_terminal() -> Result<()> {
+    assert!(run(&mut lab_command(AS_IS, "bench --help")?)?.contains("--ciphers"));
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn hosts_start_restart_and_stop_both_kinds_of_proxy() -> Result<()> {
     if !can_use("lab", &CURL) {
         return Ok(());

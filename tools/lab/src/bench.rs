@@ -21,7 +21,7 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     let target = target_directory()?;
     let mut build = cargo();
-    build.args(["build", "--quiet", "--target-dir"]).arg(&target);
+    build.args(["build", "--target-dir"]).arg(&target);
     let program = Binaries::compile(build, Profile::Dev, &[PROGRAM], &target)?.path(PROGRAM);
 
     let error = Command::new(&program).args(&options.arguments).exec();
