@@ -182,11 +182,12 @@ impl Dockerd {
 
     /// Whether dockerd is starting: it listens then, but does not answer before its containers run.
     pub(super) fn is_starting(&self) -> bool {
-        if self.is_asleep() {
-            return states().lines().nth(1) == Some("activating");
+        match self.get("/_ping", PING_TIMEOUT).map_err(|error| error.kind()) {
+            Err(ErrorKind::TimedOut | ErrorKind::WouldBlock) => true,
+            // During a busy boot, systemd may be too slow to say. A wrong "no" would leave containers stopped.
+            Err(ErrorKind::NotConnected) => states().lines().nth(1).is_none_or(|state| state == "activating"),
+            _ => false,
         }
-        let is_silent = |error: io::Error| matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock);
-        self.get("/_ping", PING_TIMEOUT).is_err_and(is_silent)
     }
 
     /// Whether systemd holds the socket and would start dockerd on a connection.

@@ -27,7 +27,14 @@ END
 "#;
 
 /// A unit that keeps the processors busy while Docker starts at the next boot, and lets overlayd run only now and then.
+/// Every other question about Docker's units gets a late answer.
 const SLOW_BOOT: &str = r#"
+cat >/usr/local/bin/systemctl <<'END'
+#!/bin/sh
+case "$*" in *docker.socket*) mkdir /tmp/late 2>/dev/null || { rmdir /tmp/late; sleep 1; } ;; esac
+exec /usr/bin/systemctl "$@"
+END
+chmod +x /usr/local/bin/systemctl
 cat >/srv/slow <<'END'
 daemon=$(systemctl show --value -p MainPID overlayd)
 timeout 20 sh -c 'while :; do :; done' &
@@ -101,7 +108,8 @@ fn twelve_projects_and_bridge_containers_work_and_come_back_after_a_slow_boot() 
     machine.sh(SLOW_BOOT).unwrap();
     machine.reboot().unwrap();
     until(&machine, "systemctl is-active docker");
-    assert_eq!(machine.sh("docker ps -a --filter status=exited --format '{{.Names}}'").unwrap(), "");
+    let exited = "docker ps -aq --filter status=exited | xargs -r docker inspect -f '{{.Name}}: {{.State.Error}}'";
+    assert_eq!(machine.sh(exited).unwrap(), "");
     for project in 1..=PROJECTS {
         let page = until(&machine, &format!("docker exec p{project}-web-1 timeout 3 wget -qO- http://web/"));
         assert_eq!(page, format!("p{project}"));
