@@ -85,6 +85,7 @@ fn hosts_that_each_believe_they_are_alone_have_one_announcer_wherever_a_client_i
     let (host, witness) = (site.announcer(v4, 3), Witness::start(&site.outside, v4));
 
     // Only the daemons' own datagrams are lost, on both networks.
+    site.lab().expect_problems(&["INPUT_DROPPED", "ADDRESS_UNANNOUNCED"]);
     let began = Instant::now();
     let deaf = "add table inet deaf; add chain inet deaf in { type filter hook input priority 0; }; \
                 add rule inet deaf in udp dport 51821 drop";
