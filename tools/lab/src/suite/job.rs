@@ -15,7 +15,8 @@ use super::programs::{Built, Kind, Program, SYSTEM};
 use super::times::Cost;
 use super::usage::{self, Processes};
 
-/// A job that takes this long hangs, and is ended so that its output is shown. The longest needs a third of it.
+/// A job that prints nothing for this long hangs, and is ended so that its output is shown. Its whole time has no limit,
+/// because on a new machine its tests may first compile older releases.
 const HUNG_AFTER: Duration = Duration::from_secs(40 * 60);
 /// The nice value in the quiet phase. It keeps a test ahead of whatever else the machine does.
 const QUIET_NICENESS: &str = "-10";
@@ -202,8 +203,9 @@ impl Running {
 
     /// The result, if the job has ended.
     pub(super) fn poll(&mut self) -> Result<Option<Finished>> {
+        let silence = fs::metadata(&self.log)?.modified()?.elapsed().unwrap_or_default();
         // A job in the background may wait for a processor as long as it takes.
-        if self.job.priority != Priority::Idle && self.start.elapsed() > HUNG_AFTER {
+        if self.job.priority != Priority::Idle && silence.min(self.start.elapsed()) > HUNG_AFTER {
             self.child.kill()?;
         }
         // Only this thread waits for children now, so the difference belongs to this one.
