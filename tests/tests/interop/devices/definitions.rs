@@ -58,10 +58,15 @@ fn mistakes_are_refused_and_unusable_devices_are_reported() -> Result<()> {
         let valid = table("a", 1, "h1", "10.42.0.9");
         let crowd = (0..1025).map(|n| table(&format!("d{n}"), n, "h1", &format!("fd42::1:{n}"))).collect();
 
+        // A new device with such an address is skipped, so that the file of a rebuilt cluster still applies.
+        let unusable = [("10.42.1.9", "is not among"), ("10.42.0.1", "is not among"), (&local, "is in use on h1")];
+        for (address, why) in unusable {
+            site.save(&table("a", 1, "h1", address))?;
+            let printed = site.ctl("h1", &apply)?;
+            assert!(printed.contains(&format!("the device a is skipped, because {address} {why}")), "{printed}");
+        }
+
         for (text, message) in [
-            (table("a", 1, "h1", "10.42.1.9"), "input:4: device.\"a\".addresses: 10.42.1.9 is not among"),
-            (table("a", 1, "h1", "10.42.0.1"), "is not among"),
-            (table("a", 1, "h1", &local), "is in use on h1"),
             (valid.clone() + &table("b", 2, "h1", "10.42.0.9"), "the device a has 10.42.0.9 too"),
             (valid.clone() + &table("b", 1, "h2", "10.42.1.9"), "the device a has the same key"),
             (valid.clone() + "expires = '2027-02-30'", "input:5: device.\"a\".expires"),
@@ -78,6 +83,11 @@ fn mistakes_are_refused_and_unusable_devices_are_reported() -> Result<()> {
             site.save(&format!("{valid}expires = {time}"))?;
             site.ctl("h1", &apply)?;
             assert_eq!(site.device("h1", "a")?["expires"], "2020-02-02T00:00:00Z", "{time}");
+        }
+
+        for (address, why) in unusable {
+            site.save(&table("a", 1, "h1", address))?;
+            site.refuses("h1", &apply, &format!("input:4: device.\"a\".addresses: {address} {why}"))?;
         }
 
         site.save(&(valid + "expires = '2020-02-01'\n" + &table("b", 2, "h9", "10.42.9.9")))?;
