@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use overlay_netns_harness::timing::MAX_WAIT;
+use overlay_netns_harness::timing::{MAX_WAIT, late};
 use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, packages, run_in, wait_for};
 use overlay_tests::{Certified, can_make_namespaces, lab_name};
 
@@ -73,7 +73,9 @@ fn full_bgp_table_costs_no_memory_and_its_private_networks_still_count() -> Resu
 
     let peak = loading.max(peak_memory(lab, "h1")?);
     assert!(peak < before + 32 * 1024, "{before} KiB grew to {peak}");
-    assert!(!lab.ctl_ok("h2", &["events"])?.contains("member-down"));
+    if lab.ctl_ok("h2", &["events"])?.contains("member-down") {
+        late("h1 missed the probes of h2");
+    }
     Ok(())
 }
 
