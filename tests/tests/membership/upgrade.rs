@@ -193,7 +193,9 @@ fn programs_at(time: &str, directory: &Path) -> Binaries {
     let clock = format!("TZ=UTC LD_PRELOAD={} FAKETIME='@{time}' DONT_FAKE_MONOTONIC=1", library.trim());
     for name in ["overlayd", "overlayctl", "overlay-proxy"] {
         let program = Binaries::for_tests().unwrap().path(name);
-        fs::write(directory.join(name), format!("#!/bin/sh\nexec env {clock} '{program}' \"$@\"\n")).unwrap();
+        // The library leaves files in `/dev/shm` when its process is killed. Each command of a lab has its own mounts.
+        let mount = if name == "overlayd" { "mount -t tmpfs none /dev/shm\n" } else { "" };
+        fs::write(directory.join(name), format!("#!/bin/sh\n{mount}exec env {clock} '{program}' \"$@\"\n")).unwrap();
         fs::set_permissions(directory.join(name), fs::Permissions::from_mode(0o755)).unwrap();
     }
     Binaries::at(directory.to_owned())
