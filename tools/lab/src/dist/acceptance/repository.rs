@@ -7,7 +7,8 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context as _, Result};
 use overlay_lab::packages;
-use overlay_netns_harness::{Lab, netns, run, workspace};
+use overlay_netns_harness::netns::{self, View};
+use overlay_netns_harness::{Lab, run, workspace};
 use tempfile::TempDir;
 
 const MAKE_KEY: &str = "export GNUPGHOME=$PWD/keys; mkdir -m 0700 keys; trap 'gpgconf --kill all' EXIT
@@ -36,7 +37,9 @@ impl Repository {
         let mut make = Command::new(workspace().join("dist/repository/make"));
         run(make.arg(files.canonicalize()?).args(["publisher.asc", &url, "repository"]).current_dir(&directory))?;
 
-        let mut nginx = netns::command(&lab.view(host)?, &["nginx", "-c", "nginx.conf", "-p"])?;
+        // Only the host's network: its own `/var/lib` lacks the directories that nginx needs.
+        let network = View::of(lab.view(host)?.namespace());
+        let mut nginx = netns::command(&network, &["nginx", "-c", "nginx.conf", "-p"])?;
         let nginx = nginx.arg(directory.path()).stdin(Stdio::null()).spawn().context("nginx could not be started")?;
         Ok(Repository { url, nginx, _directory: directory })
     }
