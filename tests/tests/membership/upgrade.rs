@@ -194,7 +194,7 @@ fn programs_at(time: &str, directory: &Path) -> Binaries {
     for name in ["overlayd", "overlayctl", "overlay-proxy"] {
         let program = Binaries::for_tests().unwrap().path(name);
         // The library leaves files in `/dev/shm` when its process is killed. Each command of a lab has its own mounts.
-        let mount = if name == "overlayd" { "mount -t tmpfs none /dev/shm\n" } else { "" };
+        let mount = if name == "overlayctl" { "" } else { "mount -t tmpfs none /dev/shm\n" };
         fs::write(directory.join(name), format!("#!/bin/sh\n{mount}exec env {clock} '{program}' \"$@\"\n")).unwrap();
         fs::set_permissions(directory.join(name), fs::Permissions::from_mode(0o755)).unwrap();
     }
