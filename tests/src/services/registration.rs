@@ -1,11 +1,12 @@
 //! How long it takes until every host knows a new instance, and until it is forgotten.
 
 use anyhow::Result;
+use overlay_control::api::call;
 use overlay_netns_harness::{HostSpec, wait_for};
 use std::time::Instant;
 
 use super::site::LIMIT;
-use super::{Bound, Figure, Run, service};
+use super::{Bound, Figure, Run};
 use crate::containers::percentile;
 use crate::{Overlay, lab_name};
 
@@ -25,11 +26,13 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
                 _ => &["instance", "rm", &id],
             };
             lab.ctl_ok("h1", words)?;
-            // Asked at once, so that one host's answer does not wait for another's.
+            // Asked at once, so that one host's answer does not wait for another's. A process for each question would
+            // take the cores from the daemons.
             let took = std::thread::scope(|scope| {
                 let wait = |host: &str| {
                     wait_for(&format!("{host} to hear of {id}"), LIMIT, || {
-                        let has = service(lab, host, "web").is_ok_and(|it| it["instances"].to_string().contains(&id));
+                        let services = lab.control(host).ok()?.call(call::service::List).ok()?;
+                        let has = services.iter().flat_map(|it| &it.instances).any(|it| it.instance.id == id);
                         (has == (command == "add")).then(|| began.elapsed().as_secs_f64())
                     })
                     .map(|(took, _)| took)
