@@ -3,6 +3,7 @@
 
 mod lookup;
 mod names;
+mod slow;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -13,6 +14,7 @@ use overlay_config::{Config, Role};
 use overlay_forwarder::underlay::route::route_to;
 use overlay_plumbing::uplinks::{Ours, Uplinks, watch};
 use overlay_routing::gossip::{Gossip, GossipError, MemberView, OwnHost, ReflexiveUse, is_private};
+use overlay_wire::Prefix;
 use overlay_wire::gossip::body::{BodyError, MAX_ENDPOINTS};
 use tokio::sync::Notify;
 
@@ -20,6 +22,7 @@ use super::DriverParts;
 use crate::state::host_facts::plumbing_config;
 use lookup::Lookups;
 pub(crate) use names::publish_names;
+use slow::SlowListing;
 
 /// The limit on published local addresses. It leaves room for one externally observed address per family.
 const MAX_OWN: usize = MAX_ENDPOINTS - 2;
@@ -43,6 +46,7 @@ pub(crate) struct Underlay {
     ways: BTreeMap<SocketAddr, IpAddr>,
     last_scan: Option<Instant>,
     lookups: Lookups,
+    slow: SlowListing,
 }
 
 impl Underlay {
@@ -94,25 +98,17 @@ impl Underlay {
         let view = parts.gossip_view.view.load_full();
         let ways = ways(&config, &view.members);
         let sources: BTreeSet<IpAddr> = ways.values().copied().collect();
-        let is_first = self.last_scan.is_none();
-        self.last_scan = Some(Instant::now());
+        let began = Instant::now();
         if let Some(uplinks) = &self.uplinks {
             // Members that were reached from an address return to it after an outage, as long as it is published.
-            let used = &sources | &self.found;
-            match uplinks.addresses(&used, &config.overlay.trusted_underlay, &ours(&config)).await {
-                Ok(found) => self.found = found,
-                Err(error) => tracing::warn!(cause = %error, "own addresses could not be listed"),
-            }
-            // Addresses are discovered only if neither fixed endpoints nor a trusted underlay are configured.
-            let is_open = config.detects_endpoints() && config.overlay.trusted_underlay.is_empty();
-            let private: BTreeSet<IpAddr> =
-                self.found.iter().copied().filter(|ip| is_open && is_private(*ip)).collect();
-            if private.is_empty() {
-                gossip.set_links(Vec::new());
-            } else if let Ok(links) = uplinks.networks(&private, &ours(&config)).await {
+            let listing = list(uplinks.clone(), Arc::clone(&config), &sources | &self.found, self.found.clone());
+            let Some((found, links)) = self.slow.run(listing, &parts.director.underlay_changed).await else { return };
+            self.found = found;
+            if let Some(links) = links {
                 gossip.set_links(links);
             }
         }
+        let is_first = self.last_scan.replace(began).is_none();
         let now = Instant::now();
         let reflexive = if config.detects_endpoints() { ReflexiveUse::Publish } else { ReflexiveUse::Ignore };
         let local = self.found.union(&sources).copied().collect();
@@ -142,6 +138,25 @@ impl Underlay {
             gossip.probe_now(now);
         }
     }
+}
+
+/// Asks the kernel for the addresses that others may reach, and for the private networks that they are on.
+async fn list(
+    uplinks: Uplinks,
+    config: Arc<Config>,
+    used: BTreeSet<IpAddr>,
+    mut found: BTreeSet<IpAddr>,
+) -> (BTreeSet<IpAddr>, Option<Vec<Prefix>>) {
+    match uplinks.addresses(&used, &config.overlay.trusted_underlay, &ours(&config)).await {
+        Ok(addresses) => found = addresses,
+        Err(error) => tracing::warn!(cause = %error, "own addresses could not be listed"),
+    }
+    // Addresses are discovered only if neither fixed endpoints nor a trusted underlay are configured.
+    let is_open = config.detects_endpoints() && config.overlay.trusted_underlay.is_empty();
+    let private: BTreeSet<IpAddr> = found.iter().copied().filter(|ip| is_open && is_private(*ip)).collect();
+    let links =
+        if private.is_empty() { Some(Vec::new()) } else { uplinks.networks(&private, &ours(&config)).await.ok() };
+    (found, links)
 }
 
 /// Publishes this host's description. Discovered addresses are dropped if it does not fit.

@@ -207,7 +207,7 @@ impl Driver {
                     self.check_mtus_and_sizes();
                 }
                 Chore::ScanUnderlay => {
-                    // The scan can wait long for the kernel, and gossip's probes must not wait with it.
+                    // The scan waits for the kernel, and gossip's probes must not wait with it.
                     self.turn();
                     self.gossip.set_unix_time(unix_now(), Instant::now());
                     self.io.underlay.scan(&self.parts, &mut self.gossip).await;

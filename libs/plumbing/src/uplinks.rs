@@ -37,7 +37,7 @@ pub struct Ours {
 }
 
 /// Asks the kernel for this host's addresses.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Uplinks {
     kernel: Kernel,
 }
