@@ -83,7 +83,7 @@ pub(crate) const CONTAINERS: Set = Set {
 pub(crate) const SERVICES: Set = Set {
     name: "services",
     rows: &["registration", "killed", "silent", "host", "drain", "balance", "maglev", "speed", "watch", "many"],
-    open: &["registration"],
+    open: &[],
 };
 
 pub(crate) const KUBERNETES: Set = Set {
