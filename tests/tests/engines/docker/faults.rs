@@ -18,7 +18,8 @@ fn engine_and_plugin_killed_and_restarted_keep_containers_and_forget_none() {
     let Some(overlay) = overlay() else { return };
     let _logs = overlay.lab.logs_on_failure();
     let mut docker = Docker::started(&overlay.lab, "h1");
-    docker.run(&format!("network create {DRIVER} {DEFAULT} --subnet 10.42.1.192/26 kept"));
+    // Left to itself, the gateway takes the lowest address that earlier tests have not used.
+    docker.run(&format!("network create {DRIVER} {DEFAULT} --subnet 10.42.1.192/26 --gateway 10.42.1.222 kept"));
     // An address rests after use, so the two have different ones.
     let (first, kept) = ("10.42.1.200", "10.42.1.201");
     docker.start("first", &format!("--network kept --ip {first}"), "sleep 600");
