@@ -42,13 +42,15 @@ fn names_outlast_restarts_and_local_containers_come_first() -> Result<()> {
         assert_eq!(until(h1, &format!("{look_up} db")), far);
     }
 
-    // The same project runs twice. Its `db` is the local one until that stops, which is noted.
-    sh(h1, &format!("{compose} up -d db"));
-    until(h1, "overlayctl endpoint show db");
+    // The same project runs twice. Its `db` is the local one until that stops, and both changes are noted.
+    // A daemon takes the names that it finds while it warms up as given, for ten seconds at most.
+    sh(h1, &format!("sleep 10; {compose} up -d db"));
+    let moves = "journalctl -u overlayd | grep name-moved | grep db.p_default";
+    until(h1, &format!("{moves} | grep 'has it too'"));
     let near = sh(h1, &format!("{look_up} db"));
     assert!(near.starts_with("10.42.0.") && near.lines().count() == 1, "{near}");
     sh(h1, "docker stop -t 0 p-db-1");
-    until(h1, "journalctl -u overlayd | grep name-moved | grep db.p_default");
+    until(h1, &format!("{moves} | grep 'has ended'"));
 
     // A neighbour on a bridge comes first too. The bridge leads, and a new block of this host is reached all the same.
     sh(
