@@ -23,7 +23,7 @@ pub(crate) struct Options {
     /// Run all tests of an area: network, membership, services, http, kubernetes, engines, interop or packages.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     area: Vec<String>,
-    /// Run every lint and test. It takes about an hour on two cores, installs Docker, podman and Chromium, and downloads 3 GB.
+    /// Run every lint and test. It takes about three hours on two cores, installs Docker, podman and Chromium, and downloads 3 GB.
     #[arg(long, conflicts_with = "some")]
     all: bool,
     /// Run the quick checks and the tests closest to the files changed since this commit. The default is what is not pushed yet.
