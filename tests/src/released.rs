@@ -17,3 +17,7 @@ mod release_0_3 {
 mod release_0_4 {
     include!("../fixtures/9ffc583d/api.rs.in");
 }
+
+mod release_0_5 {
+    include!("../fixtures/cdc7ad1a/api.rs.in");
+}

@@ -103,12 +103,28 @@ fn state_of_0_3_is_opened_with_its_sites_mesh_and_proxy() {
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn state_of_0_4_is_opened_with_its_store_device_leases_and_docker_plugin() {
-    if !Laptop::can_use("state") || !can_use("state", &[("command -v curl", "curl")]) {
-        return;
+    restore_with_store("9ffc583d", "2027-01-02 04:00:00");
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn state_of_0_5_is_opened_with_its_recording_and_local_authority() {
+    let Some(Certified { lab, .. }) = &restore_with_store("cdc7ad1a", "2027-01-04 05:00:00") else { return };
+    for (file, words) in [("suggested-rules.txt", "policy suggest"), ("local-authority.crt", "proxy ca --local")] {
+        let printed = lab.ctl_ok("h1", &Vec::from_iter(words.split(' '))).unwrap();
+        assert_eq!(printed, fs::read_to_string(Path::new(FIXTURES).join("cdc7ad1a").join(file)).unwrap());
     }
-    let Some(Certified { lab, .. }) = &restore("9ffc583d", "2027-01-02 04:00:00") else { return };
+}
+
+/// Like [`restore`], and checks what every release from 0.4.0 on has.
+fn restore_with_store(commit: &str, time: &str) -> Option<Certified> {
+    if !Laptop::can_use("state") || !can_use("state", &[("command -v curl", "curl")]) {
+        return None;
+    }
+    let cluster = restore(commit, time)?;
+    let lab = &cluster.lab;
     lab.expect_problems(&["INSTANCE_WITHOUT_CONTAINER", "SITE_UNSERVED", "SITE_CERTIFICATE"]);
-    let fixture = Path::new(FIXTURES).join("9ffc583d");
+    let fixture = Path::new(FIXTURES).join(commit);
 
     // The cluster's file of that release describes exactly what each host has in its store.
     let file = fixture.join("cluster.toml").display().to_string();
@@ -140,6 +156,7 @@ fn state_of_0_4_is_opened_with_its_store_device_leases_and_docker_plugin() {
         }
     }
     assert_plugin_knows_its_pool(lab, &fixture.join("h3-docker"));
+    Some(cluster)
 }
 
 /// Starts Docker's plugin on h3, and asks it for an address of the recorded network, as dockerd would.

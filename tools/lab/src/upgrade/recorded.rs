@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 use super::docker::Docker;
-use super::{HOSTS, LIMIT};
+use super::{HOSTS, LIMIT, all_reach};
 
 /// Opens the backup among the fixtures.
 const PASSPHRASE: &str = "a passphrase for a fixture\n";
@@ -32,6 +32,9 @@ const STORE_SETTINGS: [&str; 3] = [
     "network add back --internal",
 ];
 
+/// Definitions for a release that has recordings, which came together with the local authority.
+const LOCAL_SETTINGS: [&str; 2] = ["proxy set edge --set local_domains=home", "site add wiki.home --to web --hosts h2"];
+
 /// The files that describe the lab's kernel and machine, which no later test has.
 const LEFT_OUT: [&str; 5] = ["plumbing.json", "sysctl-undo.json", "overlayd.lock", "machine.json", "last-start.json"];
 
@@ -45,8 +48,12 @@ pub(super) fn write(lab: &Lab, directory: &Path) -> Result<()> {
     lab.ctl_ok("h1", &["ca", "export", "/run/overlay-ca.backup", "--passphrase-file", "/run/passphrase"])?;
     fs::create_dir_all(directory)?;
     fs::copy(issuer.path("/run/overlay-ca.backup"), directory.join("overlay-ca.backup"))?;
+    let has_recordings = lab.ctl("h1", &["policy", "record", "1h"])?.status.success();
+    if has_recordings {
+        write_recording(lab, directory)?;
+    }
     if Path::new(&lab.program(issuer, "overlay-proxy")).exists() {
-        write_proxy(lab, directory)?;
+        write_proxy(lab, directory, if has_recordings { &LOCAL_SETTINGS } else { &[] })?;
     }
     let has_store = lab.ctl("h1", &["export"])?.status.success();
     let _docker = has_store.then(|| write_store(lab, directory)).transpose()?;
@@ -63,9 +70,19 @@ pub(super) fn write(lab: &Lab, directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Defines sites and a service in the mesh, and writes the state of the proxy on h1 with its inner authority.
-fn write_proxy(lab: &Lab, directory: &Path) -> Result<()> {
-    for (host, line) in HTTP_SETTINGS {
+/// Ends the recording once it has the containers' pings, and writes the rules that it suggests.
+fn write_recording(lab: &Lab, directory: &Path) -> Result<()> {
+    let suggest = || lab.ctl_ok("h1", &["policy", "suggest"]);
+    wait_for("the recording to have flows", LIMIT, || {
+        all_reach(lab).and_then(|()| suggest()).ok().filter(|rules| rules.contains("\nallow "))
+    })?;
+    lab.ctl_ok("h1", &["policy", "record", "--stop"])?;
+    Ok(fs::write(directory.join("suggested-rules.txt"), suggest()?)?)
+}
+
+/// Defines sites and a service in the mesh, and writes the state of the proxy on h1 with its authorities.
+fn write_proxy(lab: &Lab, directory: &Path, local_settings: &[&str]) -> Result<()> {
+    for (host, line) in HTTP_SETTINGS.into_iter().chain(local_settings.iter().map(|line| ("h1", *line))) {
         lab.ctl_ok(host, &line.split(' ').collect::<Vec<_>>())?;
     }
     for host in HOSTS {
@@ -76,6 +93,10 @@ fn write_proxy(lab: &Lab, directory: &Path) -> Result<()> {
 
     let state = lab.host("h1")?.path("/var/lib/overlay-proxy");
     let (authority, _) = wait_for("the inner authority", LIMIT, || lab.ctl_ok("h1", &["proxy", "ca"]).ok())?;
+    if !local_settings.is_empty() {
+        let (local, _) = wait_for("the local authority", LIMIT, || lab.ctl_ok("h1", &["proxy", "ca", "--local"]).ok())?;
+        fs::write(directory.join("local-authority.crt"), local)?;
+    }
     wait_for("the proxy's tables", LIMIT, || state.join("tables.json").exists().then_some(()))?;
     proxy.replace_or_end(libc::SIGTERM)?;
 
