@@ -1,4 +1,4 @@
-# Runs the gate for each push and pull request, and every test each night.
+# Runs the gate for each push and pull request. Each night it runs every test, judges the time limits, and checks the dependencies.
 name: Test
 
 on:
@@ -14,7 +14,11 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 120
+    timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        run: ${{ fromJSON(github.event_name == 'schedule' && '["all", "timing"]' || '["gate"]') }}
     # The tests install Debian 12's packages. Their engines need cgroups, and a /tmp that is not an overlay file system.
     container:
       image: rust:1-bookworm
@@ -30,9 +34,24 @@ jobs:
         run: |
           git config --global --add safe.directory "$PWD"
           rustup component add clippy rustfmt
-          .ci/run ${{ github.event_name == 'schedule' && '--all' || '--gate' }}
+          .ci/run --${{ matrix.run }}
       - if: failure()
         uses: actions/upload-artifact@v6
         with:
-          name: test-logs
-          path: target/test-logs
+          name: test-logs-${{ matrix.run }}
+          path: |
+            target/test-logs
+            target/test-journal.jsonl
+
+  dependencies:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-latest
+    timeout-minutes: 20
+    container: rust:1-bookworm
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: |
+          cargo install --locked cargo-deny --version 0.19.0
+          cargo deny check
