@@ -1,6 +1,6 @@
 //! The directory in which downloads are kept, with everything that is built from them.
 //!
-//! None of it depends on this source tree, so all clones and build directories on a machine share it. An entry is named after its
+//! None of it depends on the state of this source tree, so all clones and build directories on a machine share it. An entry is named after its
 //! version or the hash of its recipe, and gets that name only when it is complete or has a mark that says so.
 
 use anyhow::{Context as _, Result};
@@ -50,7 +50,13 @@ pub fn once(name: &str, recipe: impl Hash, make: impl FnOnce(&Path) -> Result<()
     once_in(&directory()?, name, recipe, make)
 }
 
-fn once_in(cache: &Path, name: &str, recipe: impl Hash, make: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
+/// Like [`once`], in another directory.
+pub(crate) fn once_in(
+    cache: &Path,
+    name: &str,
+    recipe: impl Hash,
+    make: impl FnOnce(&Path) -> Result<()>,
+) -> Result<PathBuf> {
     let entry = cache.join(format!("{name}-{:016x}", BuildHasherDefault::<DefaultHasher>::default().hash_one(recipe)));
     let _lock = lock_in(cache, name)?;
     if !entry.exists() {

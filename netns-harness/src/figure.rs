@@ -8,7 +8,7 @@ pub enum Kind {
     /// It holds however busy the machine is, and a miss fails at once.
     Behaviour,
     /// It holds only while the daemon gets a processor in time: a time limit, or the share of packets that pass beside a flood.
-    /// A miss is reported through [`crate::timing::late`].
+    /// A miss is reported through [`crate::timing::overdue`].
     Time,
     /// A rate or a ratio, which only the soaks judge.
     Rate,

@@ -38,6 +38,7 @@ mod problems;
 mod proxy;
 pub mod qemu;
 pub mod rootless;
+pub mod run_files;
 mod spec;
 mod state;
 mod switches;

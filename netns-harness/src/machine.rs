@@ -134,6 +134,14 @@ ln -s ../overlayd.service upper/etc/systemd/system/multi-user.target.wants
 ln -s /opt/overlay/overlayd /opt/overlay/overlayctl /opt/overlay/overlay-docker /opt/overlay/overlay-proxy upper/usr/bin
 "#;
 
+/// Copies the disks of a machine that is switched off. Arguments: FROM TO.
+const COPY_DISKS: &str = r#"
+mkdir -p "$2"
+cd "$2"
+mkdir work root cgroup
+cp -a "$1/upper" "$1/storage" "$1/docker" "$1/containerd" .
+"#;
+
 /// Boots in a cgroup of its own, and removes that afterwards. Arguments: DIRECTORY GROUP, then a command.
 const IN_CGROUP: &str = r#"
 group=$1/cgroup/$2
@@ -232,12 +240,33 @@ impl Machine {
         Self::boot_from(varied_tree()?, &[PREPARE], lab, host)
     }
 
+    /// Boots a copy of a fresh host that [`Machine::save`] has kept.
+    pub fn boot_saved(lab: &Lab, host: &str, saved: &Path) -> Result<Machine> {
+        let directory = Self::make_directory(lab, host)?;
+        copy_disks(saved, directory.path())?;
+        Self::boot_in(directory, fresh_tree()?, lab, host)
+    }
+
+    /// Shuts down cleanly, and keeps the disks in a directory.
+    pub fn save(mut self, directory: &Path) -> Result<()> {
+        self.shut_down()?;
+        copy_disks(self.directory.path(), directory)
+    }
+
     fn boot_from(tree: PathBuf, preparations: &[&str], lab: &Lab, host: &str) -> Result<Machine> {
-        // This prefix lets the lab be cleaned up even if this process is interrupted.
-        let directory = tempfile::Builder::new().prefix(&format!("{PREFIX}{}-{host}-", lab.name())).tempdir()?;
+        let directory = Self::make_directory(lab, host)?;
         for script in preparations {
             run(Command::new("sh").args(["-ec", script, "sh"]).arg(directory.path()).arg(workspace().join("dist")))?;
         }
+        Self::boot_in(directory, tree, lab, host)
+    }
+
+    fn make_directory(lab: &Lab, host: &str) -> Result<tempfile::TempDir> {
+        // This prefix lets the lab be cleaned up even if this process is interrupted.
+        Ok(tempfile::Builder::new().prefix(&format!("{PREFIX}{}-{host}-", lab.name())).tempdir()?)
+    }
+
+    fn boot_in(directory: tempfile::TempDir, tree: PathBuf, lab: &Lab, host: &str) -> Result<Machine> {
         let programs = PathBuf::from(lab.binaries.path(""));
         let mut machine = Machine {
             name: host.to_owned(),
@@ -255,6 +284,11 @@ impl Machine {
 
     /// Shuts down cleanly and boots again.
     pub fn reboot(&mut self) -> Result<()> {
+        self.shut_down()?;
+        self.power_on()
+    }
+
+    fn shut_down(&mut self) -> Result<()> {
         self.report_errors();
         // The machine may be gone before the command returns.
         self.output("if [ -d /run/openrc ]; then openrc-shutdown --poweroff now; else systemctl poweroff; fi")?;
@@ -262,7 +296,7 @@ impl Machine {
             wait_for("the machine to stop", BOOT_TIMEOUT, || shell.try_wait().ok().flatten())?;
         }
         self.running = None;
-        self.power_on()
+        Ok(())
     }
 
     /// Loses power and starts again.
@@ -388,6 +422,10 @@ impl Drop for Machine {
         }
         self.cut_power();
     }
+}
+
+fn copy_disks(from: &Path, to: &Path) -> Result<()> {
+    run(Command::new("sh").args(["-ec", COPY_DISKS, "sh"]).args([from, to])).map(drop)
 }
 
 /// The first child of a process.

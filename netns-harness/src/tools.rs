@@ -1,7 +1,7 @@
 //! Other projects' programs that tests run, each at a fixed version.
 //!
-//! `cargo lab test` fetches them while it builds, so that no test waits for a download. A test that runs by itself fetches what it
-//! lacks. Debian's packages follow its stable releases, which receive only fixes.
+//! `cargo lab test` fetches and builds them before the tests, and so it does with older releases. A test that runs by itself fetches what
+//! it lacks. Debian's packages follow its stable releases, which receive only fixes.
 
 use anyhow::{Context as _, Result};
 use std::fs;
@@ -9,9 +9,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::packages::{
-    cargo_program, conda_packages, conda_program, go_program, install, installed, maven_libraries, python_with,
+    SHORT_JAVA, cargo_program, conda_packages, conda_program, go, go_program, install, installed, maven_libraries,
+    python_with,
 };
-use crate::{cache, kubernetes, machine, newest, qemu, run, workspace};
+use crate::{cache, kubernetes, machine, newest, older, qemu, run, workspace};
 
 /// The release of boringtun's own program.
 pub const BORINGTUN_CLI: &str = "0.7.1";
@@ -21,14 +22,49 @@ pub const BORINGTUN_CLI: &str = "0.7.1";
 pub struct Download {
     /// Its name in messages.
     pub name: &'static str,
-    /// The test programs that use it. For a download of the gate, one names a test as `tests/sizes.txt` does.
+    /// The starts of the names of the tests that use it. For a download of the gate, one of them is in `tests/sizes.txt` too.
     pub users: &'static [&'static str],
     /// Fetches it, unless the cache has it.
     pub fetch: fn() -> Result<()>,
 }
 
+/// The gate's walk through the guides.
+pub const GATE_WALK: &str = "guides::walks::path_from";
+
+/// The older releases that tests run, each named by its number. None may be used in the gate.
+pub const OLDER_RELEASES: &[Download] = &[
+    Download {
+        name: "0.3.0",
+        users: &[
+            "devices::access::older_host",
+            "dynamic_dns::older_member",
+            "lanes::older_host",
+            "sites::dns_challenge::older_host",
+            "sites::labels::older_host",
+            "sites::newer_keys::older_proxy",
+            "sites::retirement::older_host",
+        ],
+        fetch: || older::build("0.3.0").map(drop),
+    },
+    Download {
+        name: "0.4.0",
+        users: &[
+            "cluster_policy::older_host",
+            "lanes::ports::older_host",
+            "setup::promotion_passes_on_what_0_4",
+            "sites::newer_keys::proxy_of_0_4",
+        ],
+        fetch: || older::build("0.4.0").map(drop),
+    },
+    Download {
+        name: older::LAST_RELEASE,
+        users: &["fresh_hosts::kinds::upgraded_"],
+        fetch: || older::build_package(older::LAST_RELEASE).map(drop),
+    },
+];
+
 /// Every download of the system tests. Those that may install Debian packages come first.
-pub const DOWNLOADS: [Download; 20] = [
+pub const DOWNLOADS: &[Download] = &[
     Download {
         name: "a kernel for qemu",
         users: &["interop_kernel", "interop_wireguard"],
@@ -36,24 +72,32 @@ pub const DOWNLOADS: [Download; 20] = [
     },
     Download { name: "HTTP applications", users: &["apps"], fetch: http_applications },
     Download { name: "BIND", users: &["sites", "fresh_hosts"], fetch: install_bind },
-    Download { name: "Spring Cloud", users: &["discovery"], fetch: || spring_libraries().map(drop) },
+    Download { name: "Spring Cloud", users: &["discovery::spring"], fetch: || spring_application().map(drop) },
     Download {
         name: "Kubernetes",
-        users: &["kubernetes::step1_installation::example_answers"],
+        users: &["kubernetes", "kubernetes::step1_installation::example_answers", "gateway_only", "other_clusters"],
         fetch: || kubernetes::provide(kubernetes::KUBEADM).and_then(|_| kubernetes::who_program()).map(drop),
     },
-    Download { name: "a Debian host with podman", users: &["podman"], fetch: || machine::tree().map(drop) },
+    Download {
+        name: "a Debian host with podman",
+        users: &["podman", "setup_booted"],
+        fetch: || machine::tree().map(drop),
+    },
     Download {
         name: "a Debian host with Docker",
-        users: &["server", "projects", "projects::life_cycle::sample"],
+        users: &["server", "projects", "setup_booted"],
         fetch: || machine::docker_tree().map(drop),
     },
     Download {
         name: "a Debian host with OpenSSH",
-        users: &["fresh_hosts", "projects::life_cycle::sample"],
+        users: &["fresh_hosts", "projects::life_cycle", "guides::walks", GATE_WALK],
         fetch: || machine::fresh_tree().map(drop),
     },
-    Download { name: "other kinds of host", users: &["fresh_hosts"], fetch: || machine::varied_tree().map(drop) },
+    Download {
+        name: "other kinds of host",
+        users: &["fresh_hosts::kinds", "fresh_hosts::updates"],
+        fetch: || machine::varied_tree().map(drop),
+    },
     Download {
         name: "Debian's firewall managers",
         users: &["coexistence", "kubernetes"],
@@ -70,7 +114,7 @@ pub const DOWNLOADS: [Download; 20] = [
     Download { name: "Consul", users: &["discovery"], fetch: || consul().map(drop) },
     Download {
         name: "Pebble",
-        users: &["sites", "docker", "fresh_hosts", "guides::walks::sites_work"],
+        users: &["sites", "docker", "fresh_hosts", "guides::walks", GATE_WALK],
         fetch: || pebble().map(drop),
     },
     Download {
@@ -78,6 +122,8 @@ pub const DOWNLOADS: [Download; 20] = [
         users: &["docker"],
         fetch: || traefik().and(caddy()).and(oauth2_proxy()).map(drop),
     },
+    Download { name: "probes of names", users: &["projects"], fetch: || name_probes().map(drop) },
+    Download { name: "a faulty kernel", users: &["offloads"], fetch: || faulty_kernel().map(drop) },
     Download { name: "h2spec", users: &["sites"], fetch: || h2spec().map(drop) },
     Download { name: "cnitool", users: &["cni"], fetch: || cnitool().map(drop) },
     Download { name: "boringtun-cli", users: &["interop_wireguard"], fetch: || boringtun_cli().map(drop) },
@@ -116,6 +162,42 @@ pub fn py_eureka() -> Result<PathBuf> {
 /// Spring Boot with Spring Cloud's clients of Consul and Eureka.
 pub fn spring_libraries() -> Result<Vec<PathBuf>> {
     maven_libraries("spring", &fs::read_to_string(workspace().join("tests/tests/services/discovery/spring/pom.xml"))?)
+}
+
+/// The directory with the classes of an application that uses them.
+pub fn spring_application() -> Result<PathBuf> {
+    let source = workspace().join("tests/tests/services/discovery/spring/Pets.java");
+    let libraries = std::env::join_paths(spring_libraries()?)?;
+    cache::once("spring-application", (fs::read(&source)?, &libraries), |classes| {
+        let mut javac = Command::new("javac");
+        javac.args(SHORT_JAVA.map(|option| format!("-J{option}"))).args(["-proc:none", "-cp"]).arg(&libraries);
+        run(javac.arg("-d").arg(classes).arg(&source)).map(drop)
+    })
+}
+
+/// The directory with programs that resolve names as glibc, musl and Go do.
+pub fn name_probes() -> Result<PathBuf> {
+    let sources = workspace().join("tests/tests/engines/projects/box");
+    let recipe = [fs::read(sources.join("resolve.c"))?, fs::read(sources.join("probe.go"))?];
+    cache::once("name-probes", recipe, |directory| {
+        if !installed("musl-tools") {
+            install(&["musl-tools"])?;
+        }
+        let source = sources.join("resolve.c");
+        run(Command::new("cc").arg(&source).arg("-o").arg(directory.join("resolve-glibc")))?;
+        run(Command::new("musl-gcc").arg("-static").arg(&source).arg("-o").arg(directory.join("resolve-musl")))?;
+        run(go()?.args(["build", "-o"]).arg(directory.join("probe")).arg("probe.go").current_dir(&sources)).map(drop)
+    })
+}
+
+/// A library for `LD_PRELOAD` that makes the kernel's offloads seem broken.
+pub fn faulty_kernel() -> Result<PathBuf> {
+    const LIBRARY: &str = "faulty_kernel.so";
+    let source = workspace().join("tests/tests/network/offloads/faulty_kernel.c");
+    let built = cache::once("faulty-kernel", fs::read(&source)?, |directory| {
+        run(Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(directory.join(LIBRARY)).arg(&source)).map(drop)
+    });
+    Ok(built?.join(LIBRARY))
 }
 
 /// Pebble, the ACME authority for tests.

@@ -15,8 +15,10 @@ const BACK_OFF: u32 = 20;
 const CROWD_BACK_OFF: u32 = 5;
 /// The longest pause between two polls.
 const LONGEST_PAUSE: Duration = Duration::from_millis(300);
-/// In the crowd, a wait goes on for this many times its timeout.
-const CROWD_FACTOR: u32 = 3;
+/// In the suite, a wait gives up only at this many times its timeout. It is there to catch a hang.
+const HANG_FACTOR: u32 = 10;
+/// The most that the factor adds to a timeout, so that a test that fails does not hold the run up.
+const LONGEST_EXTENSION: Duration = Duration::from_secs(300);
 
 /// The condition did not come true in time.
 #[derive(Debug)]
@@ -35,8 +37,8 @@ impl std::error::Error for WaitError {}
 
 /// Polls until the condition gives a value, and returns how long that took beside the value.
 ///
-/// The timeout is a time limit in the sense of [`timing`]. A condition that comes true after it in the crowd sends the test to the
-/// quiet phase. One that never comes true is an error in both phases.
+/// The timeout is a time limit in the sense of [`timing`]. The suite waits on, and a condition that comes true
+/// in the extra time is reported as overdue. One that never comes true is an error in every run.
 pub fn wait_for<T>(
     what: &str,
     timeout: Duration,
@@ -65,14 +67,17 @@ fn judge<T>(
     pause: Duration,
     mut condition: impl FnMut() -> Option<T>,
 ) -> Result<(T, Duration), WaitError> {
+    let is_patient = timing::is_crowded() || !timing::is_judged();
     let miss = match poll(what, timeout, pause, &mut condition) {
-        Err(miss) if timing::is_crowded() && !timeout.is_zero() => miss,
+        Err(miss) if is_patient && !timeout.is_zero() => miss,
         outcome => return outcome,
     };
-    let (value, more) = poll(what, timeout * (CROWD_FACTOR - 1), pause, condition)
+
+    let extension = (timeout * (HANG_FACTOR - 1)).min(LONGEST_EXTENSION);
+    let (value, more) = poll(what, extension, pause, condition)
         .map_err(|error| WaitError { waited: miss.waited + error.waited, ..error })?;
     let took = miss.waited + more;
-    timing::late(format_args!("waited {took:.1?} for {what}, which must take less than {timeout:?}"));
+    timing::overdue(format_args!("waited {took:.1?} for {what}, which must take less than {timeout:?}"));
     Ok((value, took))
 }
 

@@ -55,10 +55,11 @@ impl Run {
         self.size != Size::Short
     }
 
-    /// Whether this is the suite's quiet phase. A row that does not ask for that phase gets there only by missing a time limit
-    /// in the crowd, where its behaviour has been judged, so it may leave out the steps that are not timed.
+    /// Whether this is the quiet phase of a run that judges time limits. Other runs judge behaviour, so the row may leave out the
+    /// steps that are not timed.
     pub(crate) fn is_repeated(&self) -> bool {
-        self.size == Size::Short && std::env::var(timing::PHASE).is_ok_and(|phase| phase == timing::QUIET)
+        let is_quiet = std::env::var(timing::PHASE).is_ok_and(|phase| phase == timing::QUIET);
+        self.size == Size::Short && is_quiet && timing::is_judged()
     }
 
     /// Reports a miss that a busy machine can cause. The short form goes on, and a soak fails.
@@ -71,7 +72,7 @@ impl Run {
     }
 }
 
-/// The error of a row that cannot go on because a step ran out of time. The suite treats it as a missed time limit.
+/// The error of a row that cannot go on because a step ran out of time. The suite runs it again, alone.
 #[derive(Debug)]
 pub(crate) struct Late(pub(crate) String);
 
@@ -113,7 +114,7 @@ pub fn test(rows: &[Row], name: &str) {
     let seed = seed();
     let short = Run { binaries: Binaries::for_tests().expect("the daemons"), seed, size: Size::Short };
     match run(rows, name, &short) {
-        Ok(figures) => judge(&figures).into_iter().for_each(timing::late),
+        Ok(figures) => judge(&figures).into_iter().for_each(timing::overdue),
         Err(error) if error.is::<Late>() => timing::late(format_args!("{name}: {error:#}")),
         Err(error) => panic!("{name}: {error:#}"),
     }

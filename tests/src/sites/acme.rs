@@ -100,7 +100,7 @@ pub fn pebble_script(address: &str, names: &str, profiles: &[(&str, u64)]) -> Re
     }});
     Ok(format!(
         "echo '{config}' > pebble.json
-         openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=pebble -addext basicConstraints=CA:FALSE \
+         [ -e pebble.key ] || openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=pebble -addext basicConstraints=CA:FALSE \
          -addext subjectAltName=IP:{address} -keyout pebble.key -out pebble.crt
          printf '%s\\n' '{PUBLIC} {names}' '127.0.0.1 localhost elsewhere.test' > hosts
          mount --bind hosts /etc/hosts

@@ -146,7 +146,7 @@ fn applied_policy_reaches_all_in_time_and_cuts_and_opens() {
     let revision = applied(&lab, "h1", rules, &[]);
     assert_eq!(revision, 1);
     // The command gives up when the time is over, so a host that was late is seen by the time alone.
-    if !timing::within("a policy on three hosts", PROMISE, start.elapsed()) {
+    if !timing::in_time("a policy on three hosts", PROMISE, start.elapsed()) {
         wait_in_force(&lab, &ALL, revision);
     }
     for host in ALL {
@@ -213,7 +213,7 @@ fn unconfirmed_policy_goes_back_by_itself_without_its_writer() {
     let states = ["h2", "h3"].map(|host| status(&lab, host));
     let opened = connect(&lab, "h2c1", "h3c1", 7200, Duration::from_secs(15));
     let closed = check_closed(&lab, "h2c1", "h3c1", 7201);
-    if !timing::within("looking at the trial", Duration::from_secs(15), start.elapsed()) {
+    if !timing::in_time("looking at the trial", Duration::from_secs(15), start.elapsed()) {
         return;
     }
     for now in states {
@@ -252,7 +252,7 @@ fn unconfirmed_policy_goes_back_by_itself_without_its_writer() {
     }
     let all_on_trial = Instant::now();
     let confirmed = lab.lab.ctl("h1", &["policy", "confirm"]).unwrap();
-    if !timing::within("confirming the trial", Duration::from_secs(10), start.elapsed()) {
+    if !timing::in_time("confirming the trial", Duration::from_secs(10), start.elapsed()) {
         return;
     }
     assert!(is_published(&confirmed), "{confirmed:?}");

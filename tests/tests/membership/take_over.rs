@@ -1,7 +1,7 @@
 //! A new daemon takes a host over, or fails to and harms nobody. `cargo lab soak restart` has the full counts.
 
 use overlay_control::api::{EdgePart, Event, call};
-use overlay_netns_harness::timing::{MAX_WAIT, within};
+use overlay_netns_harness::timing::{self, MAX_WAIT};
 use overlay_netns_harness::{Binaries, CONFIG_PATH, HostSpec, Lab, nft, wait_for};
 use overlay_tests::restart::{ROWS, Relay, Site};
 use overlay_tests::{Certified, Conversation, Echo, Overlay, can_make_namespaces, http, lab_name};
@@ -202,7 +202,7 @@ fn stop_during_a_trial_is_announced_to_the_members() {
     // SAFETY: nobody has waited for these children, so the numbers are still their own.
     pids.into_iter().for_each(|pid| _ = unsafe { libc::kill(pid, libc::SIGTERM) });
     assert!(lab.wait_daemon_end("h2", MAX_WAIT).unwrap().success());
-    if within("the commit", Duration::from_millis(1900), began.elapsed()) {
+    if timing::in_time("the commit", Duration::from_millis(1900), began.elapsed()) {
         assert!(successor.wait().unwrap().success());
         let is_down = |it: &Event| it.kind == "member-down";
         let down = || lab.control("h1").ok()?.call(call::EventList).ok()?.into_iter().find(is_down);
@@ -279,7 +279,8 @@ fn requests_under_way_are_finished_and_the_public_address_stays() {
     assert_eq!(listener.trim(), lab.daemon_pid(host).unwrap().to_string(), "the process that clients see");
     // A machine that stalls a daemon moves its addresses too.
     assert!(
-        part(host) == Some(EdgePart::Announcing) || !within("the take-over", Duration::from_secs(3), began.elapsed())
+        part(host) == Some(EdgePart::Announcing)
+            || !timing::in_time("the take-over", Duration::from_secs(3), began.elapsed())
     );
 }
 

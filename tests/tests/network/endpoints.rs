@@ -1,7 +1,7 @@
 //! Hosts with several addresses, hosts that move, and hosts behind NATs.
 
 use overlay_control::api::{ControlState, DataState, FindingStatus};
-use overlay_netns_harness::timing::{MAX_WAIT, late, within};
+use overlay_netns_harness::timing::{self, MAX_WAIT, late, within};
 use overlay_netns_harness::{Binaries, HostSpec, Nat, ip, nft, wait_for};
 use overlay_tests::silence::misses;
 use overlay_tests::{Overlay, can_make_namespaces, lab_name};
@@ -266,7 +266,7 @@ fn host_that_changes_its_address_is_followed_and_sessions_go_on() {
             (endpoint(&overlay, at, "h1").as_deref() == Some(wanted.as_str())).then_some(())
         })
         .unwrap();
-        is_in_time &= within(&format!("{at} following h1"), Duration::from_secs(5), took);
+        is_in_time &= timing::in_time(&format!("{at} following h1"), Duration::from_secs(5), took);
         wait_reaches(&overlay, &format!("{at}c1"), "h1c1");
         // What is published follows too.
         wait_for(&format!("{at} to know the new address"), MAX_WAIT, || {

@@ -69,7 +69,7 @@ fn reset(overlay: &Overlay) {
 fn reload(overlay: &Overlay) {
     let began = Instant::now();
     overlay.ask("h1", Request::ConfigReload).unwrap();
-    if !timing::within("reloading the rules", LOADED_WITHIN, began.elapsed()) {
+    if !timing::in_time("reloading the rules", LOADED_WITHIN, began.elapsed()) {
         // This changes nothing, but waits for the kernel.
         reset(overlay);
     }

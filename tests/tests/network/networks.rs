@@ -108,7 +108,7 @@ fn networks_are_one_by_name_and_apart_from_each_other() {
     let took = began.elapsed();
     // The first packet finds every host aware of the new blocks.
     if !(reaches(&h2web, &h1web) && reaches(&h1web, &h2web)) {
-        assert!(!timing::within("attaching", AWARE_WITHIN, took), "a first packet was lost");
+        assert!(!timing::in_time("attaching", AWARE_WITHIN, took), "a first packet was lost");
         return;
     }
     let h1db = attach(lab, "h1", "h1db", &["--network", "db"]);

@@ -54,7 +54,7 @@ fn in_time<T>(mut trace: impl FnMut() -> T) -> T {
     let once = || {
         let began = Instant::now();
         let traced = trace();
-        timing::within("a trace", FAR_HALF_WITHIN, began.elapsed()).then_some(traced)
+        timing::in_time("a trace", FAR_HALF_WITHIN, began.elapsed()).then_some(traced)
     };
     wait_for("a trace that is answered in time", MAX_WAIT, once).unwrap().0
 }

@@ -93,7 +93,15 @@ fn signal(name: &str, pid: impl std::fmt::Display) -> Result<()> {
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn bench_starts_without_a_terminal() -> Result<()> {
-    assert!(run(&mut lab_command(AS_IS, "bench --help")?)?.contains("--ciphers"));
+    // The suite has built the program. With `--help` at the end, cargo only checks its arguments.
+    let directory = tempfile::tempdir()?;
+    let cargo = directory.path().join("cargo");
+    fs::write(&cargo, format!("#!/bin/sh\nexec '{}' \"$@\" --help\n", env!("CARGO")))?;
+    fs::set_permissions(&cargo, fs::Permissions::from_mode(0o755))?;
+
+    let mut command = lab_command(AS_IS, "bench --help")?;
+    command.env("CARGO", &cargo).env("CARGO_TARGET_DIR", overlay_netns_harness::target_directory()?);
+    assert!(run(&mut command)?.contains("--ciphers"));
     Ok(())
 }
 

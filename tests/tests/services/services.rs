@@ -169,7 +169,7 @@ fn connection_to_an_instance_that_is_taken_away_is_reset_at_once() {
     let began = Instant::now();
     overlay.lab.ctl_ok("h2", &["instance", "drain", "brief"]).unwrap();
     let exchanged = talk.exchange(MAX_WAIT);
-    if timing::within("an exchange during the drain", Duration::from_secs(5), began.elapsed()) {
+    if timing::in_time("an exchange during the drain", Duration::from_secs(5), began.elapsed()) {
         exchanged.unwrap();
         timing::within("the end of the drain", Duration::from_secs(10), talk_until_reset(&mut talk));
     }
@@ -231,7 +231,7 @@ fn connection_waits_while_the_host_of_the_only_instance_restarts() {
     assert_eq!(client.connect(&front.into()).unwrap_err().raw_os_error(), Some(libc::EINPROGRESS));
     lab.start_daemon("h2").unwrap();
     vips(&overlay, "h1", "lone", 1);
-    if timing::within("the restart", RESTART_TIME, stopped.elapsed()) {
+    if timing::in_time("the restart", RESTART_TIME, stopped.elapsed()) {
         let outcome = || client.take_error().unwrap().map(Err).or_else(|| client.peer_addr().ok().map(Ok));
         wait_for("the connection", MAX_WAIT, outcome).unwrap().0.unwrap();
     }

@@ -13,6 +13,7 @@ mod layout;
 mod machine;
 pub(crate) mod release;
 mod rpm;
+pub(crate) mod sample;
 pub(crate) mod soak;
 mod stage;
 #[cfg(test)]

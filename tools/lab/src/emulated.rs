@@ -14,7 +14,6 @@ use serde_json::Value;
 
 use crate::measurement::measured;
 use crate::static_build::static_cargo;
-use crate::suite::result_line;
 
 const ARCHITECTURE: Architecture = Architecture::Aarch64;
 /// The crates whose tests run, by their directories.
@@ -110,4 +109,26 @@ fn passed(home: &Path, program: &Path, arguments: &[&str]) -> Result<u32> {
 fn count(program: &Path, part: &str) -> Result<u32> {
     let listed = overlay_netns_harness::run(ARCHITECTURE.command(program).args(["--list", part]))?;
     Ok(listed.lines().filter(|line| line.ends_with(": test")).count().try_into()?)
+}
+
+/// Passed, failed and ignored of a line such as `test result: ok. 3 passed; 0 failed; 1 ignored; …`.
+fn result_line(line: &str) -> Option<[u32; 3]> {
+    let rest = line.strip_prefix("test result: ")?;
+    let number = |word: &str| {
+        let part = rest.split(['.', ';']).find(|part| part.trim_end().ends_with(word))?;
+        part.split_whitespace().next()?.parse().ok()
+    };
+    Some([number(" passed")?, number(" failed")?, number(" ignored")?])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn result_line_gives_its_counts() {
+        let line = "test result: FAILED. 12 passed; 3 failed; 1 ignored; 0 measured; 0 filtered out; finished in 0.00s";
+        assert_eq!(result_line(line), Some([12, 3, 1]));
+        assert_eq!(result_line("running 3 tests"), None);
+    }
 }

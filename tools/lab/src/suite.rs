@@ -1,11 +1,13 @@
 //! `overlay-lab test`: the checks and the tests, and one closing line.
 //!
-//! A run has three phases. The *build* compiles and downloads. In the *crowd*, all tests run side by side. In the *quiet phase*, the
-//! tests that asked for it or missed a time limit run one at a time. A failed assertion is never tried again.
+//! A run has three phases. The *build* compiles, downloads and packs. In the *crowd*, all tests run side by side. In the *quiet phase*, the
+//! tests that asked for it or were too late to be judged run one at a time. A failed assertion is never tried again.
 
 mod crowd;
 mod downloads;
+mod fingerprints;
 mod job;
+mod journal;
 mod lints;
 mod options;
 mod plan;
@@ -23,25 +25,32 @@ use anyhow::{Context as _, Result, bail, ensure};
 use overlay_lab::machine::in_ci;
 use overlay_lab::rights::Rights;
 use overlay_lab::{packages, signals};
-use overlay_netns_harness::{ProcessorShare, clean, interrupt, target_directory, workspace};
+use overlay_netns_harness::{
+    Binaries, ProcessorShare, Profile, clean, interrupt, older, run_files, target_directory, timing, workspace,
+};
 use overlay_packaging::progress::minutes;
 use std::collections::VecDeque;
 use std::fs::{File, TryLockError};
 use std::io::{ErrorKind, Write as _};
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use self::crowd::Crowd;
-use self::job::{Job, Priority, Setting};
+use self::downloads::Downloads;
+use self::fingerprints::Fingerprints;
+use self::job::{Finished, Job, Priority, Progress, Setting, Tests, Variable};
+use self::journal::{Entry, Journal};
 pub(crate) use self::options::Options;
 use self::plan::{Case, Plan, Reach};
 use self::programs::{Built, Kind};
-pub(crate) use self::report::result_line;
+use self::report::Verdict;
 use self::selection::Choice;
 use self::sizes::{Size, Sizes};
 use self::tally::{Postponed, Skips, Tally, TimeLimits};
 use self::times::{Cost, RECORD, Times};
+use crate::dist::sample;
 
 /// The shortest time between two lines that say how many programs are left.
 const PROGRESS_EVERY: Duration = Duration::from_secs(30);
@@ -56,11 +65,13 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     let mut suite = Suite::new(options.time_limits())?;
     let (rights, reach) = suite.find_rights(options)?;
 
-    let built = signals::interruptibly(|| suite.phase("build", |suite| suite.build(&request, reach)));
-    let Some(built) = built else { return Ok(suite.finish()) };
-    let jobs = suite.plan(&request, &built, reach)?;
+    let prepared = signals::interruptibly(|| suite.phase("build", |suite| suite.prepare(&request, reach)))?;
+    let Some((built, jobs)) = prepared else { return Ok(suite.finish()) };
 
     rights.take()?;
+    if options.resume {
+        remove_abandoned_labs();
+    }
     let labs_before = clean::labs();
     let _watch = clean::on_interrupt_remove({
         let labs_before = labs_before.clone();
@@ -80,7 +91,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     if options.is_whole() {
         println!("\n{}", suite.times.tables());
     }
-    if options.write && suite.tally.has_passed(Skips::Fail) {
+    if options.write {
         suite.times.write(&workspace().join(RECORD))?;
     }
     Ok(suite.finish())
@@ -93,6 +104,16 @@ fn abandoned_labs(before: &[(String, bool)]) -> Vec<String> {
     unowned.filter(|name| is_of_a_test(name) && !before.iter().any(|(known, _)| known == name)).collect()
 }
 
+/// Removes the labs of a run that was killed, whose daemons would take the processors from this one.
+fn remove_abandoned_labs() {
+    for lab in abandoned_labs(&[]) {
+        println!("removing the lab {lab}, which a killed run has left");
+        if let Err(error) = clean::lab(&lab) {
+            println!("{error:#}");
+        }
+    }
+}
+
 /// The tests that the command line asks for.
 struct Request<'a> {
     options: &'a Options,
@@ -102,13 +123,17 @@ struct Request<'a> {
 
 impl Request<'_> {
     fn compile(&self) -> Result<Built> {
-        if self.options.has_lints() {
-            Built::everything()
-        } else if self.options.is_whole() {
-            Built::tour()
-        } else {
-            Built::only(&self.chosen.iter().map(|choice| &choice.program).collect::<Vec<_>>())
+        let mut built = match (self.options.is_whole(), self.options.size()) {
+            (true, Size::Tour) => Built::tour()?,
+            (true, _) => Built::everything()?,
+            (false, _) => Built::only(&self.chosen.iter().map(|choice| &choice.program).collect::<Vec<_>>())?,
+        };
+        if let Some(ready) = Binaries::ready() {
+            built.use_product(&ready)?;
+        } else if self.options.timing && !self.options.list {
+            built.use_product(&Binaries::build_only(Profile::Release, &programs::product())?)?;
         }
+        Ok(built)
     }
 
     fn cases(&self, built: &Built) -> Result<Vec<Case<'_>>> {
@@ -118,6 +143,12 @@ impl Request<'_> {
         }
         if self.options.no_clusters {
             cases.retain(|case| case.setting == Setting::Plain);
+        }
+        if self.options.timing && self.options.is_whole() {
+            cases.retain(|case| case.setting != Setting::Plain);
+        }
+        if self.options.size() == Size::All {
+            cases.retain(|case| !case.has_full_form);
         }
         Ok(cases)
     }
@@ -160,24 +191,37 @@ fn lock_logs() -> Result<File> {
 struct Suite {
     crowd: Crowd,
     tally: Tally,
+    /// The times of this run, and those of the repository's record.
     times: Times,
+    record: Times,
+    journal: Journal,
+    fingerprints: Fingerprints,
+    /// The variables that every test gets.
+    variables: Vec<Variable>,
 }
 
 impl Suite {
     fn new(time_limits: TimeLimits) -> Result<Suite> {
-        let logs = target_directory()?.join("test-logs");
-        if logs.exists() {
-            std::fs::remove_dir_all(&logs).with_context(|| format!("removing {}", logs.display()))?;
-        }
-        std::fs::create_dir_all(&logs).with_context(|| format!("making {}", logs.display()))?;
         ProcessorShare::remove_abandoned();
         if packages::is_root()
             && let Err(error) = ProcessorShare::new(1.0)
         {
             println!("note: a busy test can starve the others, because they get no cgroups of their own: {error:#}");
         }
-        let crowd = Crowd::new(Times::on_record()?, processors(), logs);
-        Ok(Suite { crowd, tally: Tally::new(time_limits), times: Times::default() })
+        Suite::in_directory(&target_directory()?, time_limits)
+    }
+
+    fn in_directory(target: &Path, time_limits: TimeLimits) -> Result<Suite> {
+        let is_judged = time_limits == TimeLimits::Judged;
+        Ok(Suite {
+            crowd: Crowd::new(processors(), emptied(target.join("test-logs"))?),
+            tally: Tally::new(time_limits),
+            times: Times::default(),
+            record: Times::on_record()?,
+            journal: Journal::open(&target.join(journal::FILE))?,
+            fingerprints: Fingerprints::default(),
+            variables: Vec::from_iter(is_judged.then(|| (timing::JUDGED, "1".into()))),
+        })
     }
 
     fn phase<T>(&mut self, name: &str, work: impl FnOnce(&mut Suite) -> T) -> T {
@@ -206,17 +250,44 @@ impl Suite {
         }
     }
 
-    /// Compiles the tests, and meanwhile fetches what they need and makes the quick checks.
-    fn build(&mut self, request: &Request<'_>, reach: Reach) -> Option<Built> {
-        println!("-- building the tests; the first build is the longest part of a run");
-        let Request { options, chosen, sizes } = request;
-        let has_clusters = chosen.iter().any(|choice| choice.program.kind() == Kind::Cluster);
-        let provided_size = match reach {
-            Reach::Everything if has_clusters => Some(options.size()),
+    /// Makes everything that the tests need, and returns the jobs of the crowd. There are none if the build has failed.
+    fn prepare(&mut self, request: &Request<'_>, reach: Reach) -> Result<Option<(Built, Vec<Job>)>> {
+        let has_clusters = request.chosen.iter().any(|choice| choice.program.kind() == Kind::Cluster);
+        let size = match reach {
+            Reach::Everything if has_clusters => Some(request.options.size()),
             Reach::UserNamespace(_) if has_clusters => Some(Size::Tour),
             _ => None,
         };
+        let mut downloads = Downloads::new(&request.sizes, size.unwrap_or(Size::Tour));
+        let Some(built) = self.build(request, size, &mut downloads) else { return Ok(None) };
+        if request.options.has_lints() {
+            downloads::check(&Case::list(&request.chosen, &built, &request.sizes)?)?;
+        }
+        let jobs = self.plan(request, &built, reach)?;
 
+        let in_lab = jobs.iter().filter_map(|job| job.tests.as_ref()).filter(|tests| tests.setting != Setting::Plain);
+        let tests: Vec<String> = in_lab.flat_map(Tests::full_names).collect();
+        downloads.fetch_for_tests(&tests);
+        self.variables.push((older::PROVIDED, downloads.older_releases().join(" ").into()));
+
+        let files = emptied(std::path::absolute(target_directory()?.join("test-files"))?)?;
+        let needs_packages = tests.iter().any(|test| sample::USERS.iter().any(|user| test.starts_with(user)));
+        if let Some(directory) = built.directory.clone().filter(|_| needs_packages) {
+            self.tally.check("packages", sample::assemble(Binaries::at(directory), &files.join(run_files::PACKAGES)));
+        }
+        self.variables.push((run_files::VARIABLE, files.into()));
+        Ok(Some((built, jobs)))
+    }
+
+    /// Compiles the tests, and meanwhile fetches what those up to a size need and makes the quick checks.
+    fn build(
+        &mut self,
+        request: &Request<'_>,
+        provided_size: Option<Size>,
+        downloads: &mut Downloads<'_>,
+    ) -> Option<Built> {
+        println!("-- building the tests; the first build is the longest part of a run");
+        let options = request.options;
         let built = std::thread::scope(|scope| {
             let build = scope.spawn(|| request.compile());
             if let Some(size) = provided_size {
@@ -225,8 +296,8 @@ impl Suite {
             if options.has_quick_checks() {
                 self.quick_checks();
             }
-            if let Some(size) = provided_size {
-                downloads::fetch(chosen, sizes, size);
+            if provided_size.is_some() {
+                downloads.fetch_for_programs(&request.chosen);
             }
             build.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         });
@@ -243,14 +314,38 @@ impl Suite {
             self.tally.skip(name, reason);
         }
 
+        self.fingerprints = Fingerprints::take(built)?;
+
         let mut jobs = if options.has_lints() { lints::compiling(lints::are_in_the_build())? } else { Vec::new() };
+        jobs.iter_mut().for_each(|check| check.expected = self.record.of(&check.name));
         // In a shorter run, tests that wait for idle time would end long after all others.
         let is_long = options.is_whole() && options.size() == Size::All;
-        for tests in plan.runs.iter().cycle().take(plan.runs.len() * usize::from(options.repeat)) {
+        for mut tests in plan.runs {
+            if options.resume {
+                self.drop_passed(&mut tests);
+            }
+            if tests.names.is_empty() {
+                continue;
+            }
+
             let is_background = is_long && tests.program.kind() == Kind::Computing;
-            jobs.push(Job::tests(tests.clone(), built, if is_background { Priority::Idle } else { Priority::Normal })?);
+            let expected = self.journal.cost_of(&tests.full_names()).unwrap_or_else(|| self.record.of(&tests.name()));
+            let mut job = Job::tests(tests, built, if is_background { Priority::Idle } else { Priority::Normal })?;
+            job.expected = expected;
+            jobs.extend(std::iter::repeat_n(job, options.repeat.into()));
         }
         Ok(jobs)
+    }
+
+    /// Counts the tests that have passed with the same programs, and takes them out.
+    fn drop_passed(&mut self, tests: &mut Tests) {
+        let fingerprint = self.fingerprints.of(&tests.program);
+        for test in std::mem::take(&mut tests.names) {
+            match self.journal.verdict(&tests.full_name(&test), fingerprint) {
+                Some(verdict) if self.tally.accepts(verdict) => self.tally.resume(),
+                _ => tests.names.push(test),
+            }
+        }
     }
 
     fn quick_checks(&mut self) {
@@ -266,9 +361,10 @@ impl Suite {
         let mut left = all;
 
         let mut postponed = Vec::new();
-        self.crowd.run(jobs, |finished| {
-            self.times.jobs.insert(finished.job.name.clone(), finished.cost);
-            postponed.extend(self.tally.add(&finished, &[]));
+        let mut costs = Vec::new();
+        self.run_jobs(jobs, |tally, finished| {
+            costs.push((finished.job.name.clone(), finished.cost));
+            postponed.extend(tally.add(finished, &[]));
 
             left -= 1;
             if left > 0 && last_told.elapsed() >= PROGRESS_EVERY {
@@ -276,6 +372,7 @@ impl Suite {
                 last_told = Instant::now();
             }
         })?;
+        self.times.jobs.extend(costs);
         Ok(postponed)
     }
 
@@ -287,9 +384,30 @@ impl Suite {
         let mut waiting = VecDeque::from(postponed);
         while let Some(Postponed { tests, missed }) = waiting.pop_front() {
             let job = Job::tests(tests, built, Priority::Quiet)?;
-            self.crowd.run(vec![job], |finished| waiting.extend(self.tally.add(&finished, &missed)))?;
+            self.run_jobs(vec![job], |tally, finished| waiting.extend(tally.add(finished, &missed)))?;
         }
         Ok(())
+    }
+
+    /// Runs jobs, writes each test into the journal as it ends, and has `count` judge each job.
+    fn run_jobs(&mut self, mut jobs: Vec<Job>, mut count: impl FnMut(&mut Tally, &Finished)) -> Result<()> {
+        jobs.iter_mut().for_each(|job| job.variables.extend(self.variables.iter().cloned()));
+        self.crowd.run(jobs, |progress| match progress {
+            Progress::Test(tests, outcome, cost) => {
+                let test = tests.full_name(&outcome.test);
+                if outcome.verdict == Verdict::Failed {
+                    println!("-- {test} has failed");
+                }
+                let fingerprint = self.fingerprints.of(&tests.program);
+                self.journal.add(Entry { test, verdict: outcome.verdict, cost, fingerprint })
+            }
+            Progress::Job(finished) => {
+                count(&mut self.tally, finished);
+                // A shared lab is judged when its program exits, and any of the tests may have caused what is found then.
+                let suspects = finished.job.tests.iter().filter(|_| finished.has_failed_outside_tests());
+                suspects.flat_map(Tests::full_names).try_for_each(|test| self.journal.retract(&test))
+            }
+        })
     }
 
     fn finish(&self) -> ExitCode {
@@ -297,6 +415,15 @@ impl Suite {
         print!("{}", self.tally.summary(skips));
         if self.tally.has_passed(skips) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     }
+}
+
+/// Makes a directory anew.
+fn emptied(directory: PathBuf) -> Result<PathBuf> {
+    if directory.exists() {
+        std::fs::remove_dir_all(&directory).with_context(|| format!("removing {}", directory.display()))?;
+    }
+    std::fs::create_dir_all(&directory).with_context(|| format!("making {}", directory.display()))?;
+    Ok(directory)
 }
 
 fn processors() -> usize {

@@ -5,14 +5,13 @@ mod firewall;
 mod life_cycle;
 mod upkeep;
 
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Result;
 use overlay_netns_harness::machine::Machine;
 use overlay_netns_harness::timing::MAX_WAIT;
-use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, packages, run};
+use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, run, tools};
 use overlay_tests::sites::Helper;
 use overlay_tests::{can_make_namespaces, can_use, lab_name};
 
@@ -31,8 +30,7 @@ struct Hosts {
 }
 
 fn start(subject: &str) -> Result<Option<Hosts>> {
-    let tools = [("command -v musl-gcc", "musl-tools"), outside_dns::TOOL];
-    if !can_make_namespaces(subject) || !can_use(subject, &tools) {
+    if !can_make_namespaces(subject) || !can_use(subject, &[outside_dns::TOOL]) {
         return Ok(None);
     }
     let lab = Lab::create(&lab_name(subject), Topology::Routed, &HostSpec::numbered(4), Binaries::for_tests()?)?;
@@ -45,7 +43,7 @@ fn start(subject: &str) -> Result<Option<Hosts>> {
         .sh(&format!("overlayctl join {} --name h2 --timeout 20s", machines[0].sh("overlayctl invite")?.trim()))?;
     for machine in &machines {
         run(Command::new("cp").arg("-rT").arg(FILES).arg(machine.path("/srv")))?;
-        compile_probes(&machine.path("/srv/box"))?;
+        run(Command::new("cp").arg("-rT").arg(tools::name_probes()?).arg(machine.path("/srv/box")))?;
         machine.sh("printf 'nameserver 192.0.2.3\\nsearch lan.example\\n' >/etc/resolv.conf; /srv/box/build; overlayctl plugin docker install")?;
     }
     Ok(Some(Hosts { machines, _servers: servers, lab }))
@@ -59,17 +57,6 @@ fn sh(machine: &Machine, script: &str) -> String {
 #[track_caller]
 fn until(machine: &Machine, script: &str) -> String {
     machine.until(script, LIMIT).unwrap()
-}
-
-fn compile_probes(directory: &Path) -> Result<()> {
-    let sources = Path::new(FILES).join("box");
-    run(Command::new("cc").args(["resolve.c", "-o"]).arg(directory.join("resolve-glibc")).current_dir(&sources))?;
-    run(Command::new("musl-gcc")
-        .args(["-static", "resolve.c", "-o"])
-        .arg(directory.join("resolve-musl"))
-        .current_dir(&sources))?;
-    run(packages::go()?.args(["build", "-o"]).arg(directory.join("probe")).arg("probe.go").current_dir(&sources))
-        .map(drop)
 }
 
 /// The driver of a project's networks.

@@ -30,7 +30,7 @@ fn first_start_take_overs_and_upgrades_lose_no_request() -> Result<()> {
     let (clients, began) = (Clients::start(&early.view, &vips)?, Instant::now());
     mesh.ctl("h1", "service set api --http")?;
     mesh.start_proxies()?;
-    if timing::within("the start of the proxies", START_TIME, began.elapsed()) {
+    if timing::in_time("the start of the proxies", START_TIME, began.elapsed()) {
         clients.check("the start of the proxies")?;
     }
     drop(clients);

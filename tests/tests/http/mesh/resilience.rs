@@ -142,7 +142,7 @@ fn restart_of_either_daemon_fails_no_request() -> Result<()> {
     for (host, outage) in [("h2", Outage::Stop), ("h2", Outage::Crash), ("h2", Outage::Freeze), ("h1", Outage::Stop)] {
         let began = Instant::now();
         outage.inject(lab, host)?;
-        if !timing::within("the outage", AWAY_TIME, began.elapsed()) {
+        if !timing::in_time("the outage", AWAY_TIME, began.elapsed()) {
             return Ok(());
         }
         clients.iter().try_for_each(|clients| clients.check(&format!("{outage:?} on {host}")))?;

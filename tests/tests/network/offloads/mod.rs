@@ -8,10 +8,9 @@ mod runs;
 use overlay_control::api::Problem;
 use overlay_netns_harness::load::{self, Amount, Content, Server};
 use overlay_netns_harness::timing::MAX_WAIT;
-use overlay_netns_harness::{Binaries, Cluster, Container, HostSpec, run, wait_for};
+use overlay_netns_harness::{Binaries, Cluster, Container, HostSpec, tools, wait_for};
 use overlay_tests::{Capture, Overlay, can_use, hold_much, lab_name, udp_socket};
 use std::net::{IpAddr, SocketAddr};
-use std::process::Command;
 use std::time::Duration;
 
 /// How often a path is checked: `CHECK_EVERY` in `daemon/src/driver/path_probes.rs`.
@@ -47,12 +46,9 @@ fn await_encapsulation(overlay: &Overlay, encapsulation: &str) {
 
 /// Starts the daemon of h2 again, on a kernel with one of the faults of `faulty_kernel.c`.
 fn restart_with_fault(overlay: &Overlay, fault: &str, encapsulation: &str) {
-    let host = overlay.lab.host("h2").unwrap();
-    let (source, library) = (host.path("/run/faulty_kernel.c"), tempfile::NamedTempFile::new().unwrap());
-    std::fs::write(&source, include_str!("faulty_kernel.c")).unwrap();
-    run(Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(library.path()).arg(&source)).unwrap();
+    let library = tools::faulty_kernel().unwrap();
     overlay.lab.stop_daemon("h2").unwrap();
-    let (preload, fault) = (format!("LD_PRELOAD={}", library.path().display()), format!("KERNEL_FAULT={fault}"));
+    let (preload, fault) = (format!("LD_PRELOAD={}", library.display()), format!("KERNEL_FAULT={fault}"));
     overlay.lab.start_daemon_under("h2", &["env", &preload, &fault]).unwrap();
     await_encapsulation(overlay, encapsulation);
 }

@@ -1,10 +1,11 @@
 //! Two fresh hosts with a user who can log in from the first to the second, and the release's files on the first.
 
 use std::fs;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail, ensure};
 use overlay_netns_harness::machine::Machine;
-use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology};
+use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, run_files};
 use overlay_tests::{can_make_namespaces, lab_name, package};
 use serde_json::Value;
 
@@ -15,15 +16,18 @@ const ADD_USER: &str = r#"
 printf '127.0.0.1 localhost\n192.0.2.1 h1\n192.0.2.2 h2\n192.0.2.3 h3\n' >/etc/hosts
 useradd --create-home --shell /bin/bash admin
 chmod 0755 /home/admin
-chmod 0666 /dev/pts/ptmx
 install -d -o admin -m 0700 /home/admin/.ssh
 echo 'echo $PPID >/tmp/session' >/home/admin/.bashrc
 echo 'admin ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/admin
 "#;
 
+/// Lets the user open a terminal. A boot undoes it.
+const ALLOW_TERMINALS: &str = "chmod 0666 /dev/pts/ptmx";
+
 /// Gives the user a key that only their agent has, and prints its public half. All machines have the same host key.
 const ADD_KEY: &str = r#"
 cd /home/admin
+rm -f agent
 echo "h?,[h2]:2222 $(cat /etc/ssh/ssh_host_ed25519_key.pub)" >.ssh/known_hosts
 runuser -u admin -- sh -ec 'ssh-keygen -q -t ed25519 -N "" -f key; eval $(ssh-agent -s -a $PWD/agent); ssh-add key' >&2
 rm key
@@ -47,24 +51,61 @@ impl Hosts {
         if !can_make_namespaces(subject) {
             return Ok(None);
         }
-        let lab = Lab::create(&lab_name(subject), Topology::Routed, &HostSpec::numbered(3), Binaries::for_tests()?)?;
-        // The machines are switched off one after the other.
-        lab.expect_problems(&["ALONE", "MEMBER_DOWN", "DATA_DOWN"]);
-        let h1 = add_user(boot(&lab, "h1")?, "h1")?;
-        let h2 = add_user(boot(&lab, "h2")?, "h2")?;
-
-        fs::write(h2.path("/home/admin/.ssh/authorized_keys"), h1.sh(ADD_KEY)?)?;
-        download_package(&h1)?;
-        Ok(Some(Self { h1, h2, lab }))
+        Self::boot_new(subject, boot).map(Some)
     }
 
     /// The same, with a cluster on h1. The package is no longer where it was installed from.
     pub(super) fn with_cluster(subject: &str) -> Result<Option<Self>> {
-        let Some(hosts) = Self::boot(subject)? else { return Ok(None) };
-        hosts
-            .h1
-            .sh("apt-get -y install /home/admin/*.deb; mv /home/admin/*.deb /srv/kept.deb; overlayctl setup --yes")?;
+        let found = |hosts: &Self, _: &Path| {
+            let install = "apt-get -y install /home/admin/*.deb; mv /home/admin/*.deb /srv/kept.deb";
+            hosts.h1.sh(&format!("{install}; overlayctl setup --yes")).map(drop)
+        };
+        let Some((hosts, _)) = Self::from_snapshot(subject, "founded", found)? else { return Ok(None) };
+        hosts.h1.until("overlayctl status --check", LIMIT)?;
         Ok(Some(hosts))
+    }
+
+    /// Boots copies of two hosts on which `prepare` has run, once for all tests of a run.
+    ///
+    /// It may leave files in the directory that it is given. That directory is returned with the hosts.
+    pub(super) fn from_snapshot(
+        subject: &str,
+        name: &str,
+        prepare: impl FnOnce(&Self, &Path) -> Result<()>,
+    ) -> Result<Option<(Self, PathBuf)>> {
+        if !can_make_namespaces(subject) {
+            return Ok(None);
+        }
+        let snapshot = run_files::once(name, |directory| {
+            let hosts = Self::boot_new("saved", Machine::boot_fresh)?;
+            prepare(&hosts, directory)?;
+            hosts.h2.save(&directory.join("h2"))?;
+            hosts.h1.save(&directory.join("h1"))
+        })?;
+
+        let hosts = Self::connect(subject, |lab, host| Machine::boot_saved(lab, host, &snapshot.join(host)))?;
+        Ok(Some((hosts, snapshot)))
+    }
+
+    fn boot_new(subject: &str, boot: impl Fn(&Lab, &str) -> Result<Machine>) -> Result<Self> {
+        let hosts = Self::connect(subject, |lab, host| add_user(boot(lab, host)?, host))?;
+        download_package(&hosts.h1)?;
+        Ok(hosts)
+    }
+
+    /// Makes the lab, boots two machines that have the user, and lets the user log in from the first to the second.
+    fn connect(subject: &str, boot: impl Fn(&Lab, &str) -> Result<Machine>) -> Result<Self> {
+        let lab = Lab::create(&lab_name(subject), Topology::Routed, &HostSpec::numbered(3), Binaries::for_tests()?)?;
+        // The machines are switched off one after the other.
+        lab.expect_problems(&["ALONE", "MEMBER_DOWN", "DATA_DOWN"]);
+        let h1 = boot(&lab, "h1")?;
+        let h2 = boot(&lab, "h2")?;
+
+        for machine in [&h1, &h2] {
+            machine.sh(ALLOW_TERMINALS)?;
+        }
+        fs::write(h2.path("/home/admin/.ssh/authorized_keys"), h1.sh(ADD_KEY)?)?;
+        Ok(Self { h1, h2, lab })
     }
 
     /// The host that a page names.
@@ -105,11 +146,13 @@ impl Hosts {
 }
 
 pub(super) fn boot_machine(lab: &Lab, name: &str) -> Result<Machine> {
-    add_user(Machine::boot_fresh(lab, name)?, name)
+    let machine = add_user(Machine::boot_fresh(lab, name)?, name)?;
+    machine.sh(ALLOW_TERMINALS)?;
+    Ok(machine)
 }
 
 fn add_user(machine: Machine, name: &str) -> Result<Machine> {
-    machine.sh(&format!("hostname {name}"))?;
+    machine.sh(&format!("hostname {name}; echo {name} >/etc/hostname"))?;
     machine.sh(ADD_USER)?;
     Ok(machine)
 }

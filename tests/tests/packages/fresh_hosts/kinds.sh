@@ -15,8 +15,9 @@ eventually() {
     "$@" || { overlayctl status; return 1; }
 }
 
-format() {
-    case $kind in rhel | openrc) echo tar ;; *) echo deb ;; esac
+# The ending of the package that this kind installs.
+ending() {
+    case $kind in rhel | openrc) echo .tar.gz ;; *) echo .deb ;; esac
 }
 
 # Each of these is followed by a reboot.
@@ -178,38 +179,30 @@ unpack_and_install() {
     rm -r "$1" "$1.d"
 }
 
-run_old_release() {
+install_package() { # install_package DEB TARBALL
     apt_get install nftables
-    if [ "$(format)" = deb ]; then apt_get install /srv/old.deb; else unpack_and_install /srv/old.tar; fi
-    # That release has no services for OpenRC.
-    if [ "$kind" = openrc ]; then
-        install -d -o overlay -g overlay /run/overlay
-        capabilities=+net_admin,+net_raw,+bpf
-        setpriv --reuid overlay --regid overlay --init-groups --inh-caps $capabilities --ambient-caps $capabilities \
-            overlayd --config /etc/overlay/overlayd.toml >/var/log/by-hand 2>&1 &
-        echo $! >/run/by-hand
-        overlay-docker >>/var/log/by-hand 2>&1 &
-        echo $! >>/run/by-hand
-        eventually test -S /run/overlay/overlayd.sock
-    else
-        overlayctl plugin $engine install
-    fi
-    overlayctl version | grep -q '^overlayd  *0\.4\.'
+    if [ "$(ending)" = .deb ]; then apt_get install "$1"; else unpack_and_install "$2"; fi
+}
+
+install_new() { install_package /home/admin/*.deb /srv/new.tar.gz; }
+
+run_old_release() {
+    install_package /srv/old.deb /srv/old.tar.gz
+    overlayctl plugin $engine install
+    overlayctl version >/srv/version-before
     overlayctl init prod --pool 10.42.0.0/16
+    run_early
+}
+
+run_early() {
     create_network early
     serve early early
 }
 
 upgrade() {
-    if [ "$(format)" = deb ]; then
-        apt_get install /home/admin/*.deb | grep 'has taken over'
-        return
-    fi
-    if [ "$kind" = openrc ]; then
-        xargs kill </run/by-hand
-        eventually sh -c '! overlayctl version | grep ", process "'
-    fi
-    unpack_and_install /srv/new.tar
+    grep -qF " $(cat /srv/old-version)" /srv/version-before
+    install_new >/srv/installed
+    grep 'has taken over' /srv/installed
 }
 
 # podman's counterpart of README's compose file.
@@ -226,10 +219,10 @@ run_caller() {
 
 verify() {
     own_containers_work
-    # The container that the old release has started is on the other host.
+    # The container `early` is on the other host.
     [ ! -e /srv/has-caller ] || eventually $engine exec caller busybox wget -T 3 -qO- http://early
     eventually overlayctl status --check
-    ! overlayctl version | grep ' 0\.4\.' || return 1
+    ! overlayctl version | grep -F " $(cat /srv/old-version)" || return 1
     [ "$(ps -o user= -C overlayd)" = overlay ]
     [ -z "$($engine ps -aq --filter name=selftest; $engine images -q '*selftest*'; $engine network ls -q --filter name=selftest)" ]
     [ "$kind" != swarm ] || docker node ls

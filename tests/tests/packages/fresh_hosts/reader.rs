@@ -13,7 +13,7 @@ use overlay_tests::page::{Block, Step, output};
 use overlay_tests::sites::Helper;
 
 use super::hosts::{Hosts, boot_machine, download_package};
-use super::readme::{self, ADDRESSES, IMPORT_IMAGE};
+use super::readme::{self, ADDRESSES};
 use super::terminal::Terminal;
 
 /// How long a command is repeated until it does what the page says. A reader takes seconds between two commands, and gossip and health
@@ -45,7 +45,7 @@ const PLACEHOLDERS: [(&str, &str, &str); 5] = [
 pub(crate) struct Reader {
     /// Whatever a page calls the machine that is neither h1 nor h2.
     third: Machine,
-    authority: Option<Helper>,
+    _authority: Option<Helper>,
     hosts: Hosts,
     directory: tempfile::TempDir,
     printed: BTreeMap<&'static str, String>,
@@ -55,25 +55,34 @@ impl Reader {
     /// Boots the machines. Each has the package in the user's home, and has not installed it.
     pub(crate) fn start(subject: &str) -> Result<Option<Self>> {
         let Some(hosts) = Hosts::boot(subject)? else { return Ok(None) };
-        let third = boot_machine(&hosts.lab, "h3")?;
-        download_package(&hosts.h2)?;
-        download_package(&third)?;
-        Ok(Some(Self { third, authority: None, hosts, directory: tempfile::tempdir()?, printed: BTreeMap::new() }))
+        Self::beside(hosts, None, tempfile::tempdir()?).map(Some)
+    }
+
+    /// Begins where README's quick start for Docker ends. The third machine can visit the sites, and has the laptop's file.
+    pub(crate) fn after_quick_start(subject: &str) -> Result<Option<Self>> {
+        let directory = tempfile::tempdir()?;
+        let Some((hosts, authority)) = readme::start_site(subject, directory.path(), SITES)? else { return Ok(None) };
+        let (_, laptop_steps) = readme::read_steps()?;
+        laptop_steps.iter().try_for_each(|step| readme::follow(&hosts, step))?;
+
+        let reader = Self::beside(hosts, Some(authority), directory)?;
+        reader.prepare_laptop()?;
+        Ok(Some(reader))
     }
 
     pub(crate) fn lab(&self) -> &Lab {
         &self.hosts.lab
     }
 
-    /// Follows README's quick start for Docker. The third machine can then visit the sites, and has the laptop's file.
-    pub(crate) fn follow_quick_start(&mut self) -> Result<()> {
-        self.authority = Some(readme::start_authority(&self.hosts, self.directory.path(), SITES)?);
-        for host in ["h1", "h2"] {
-            self.machine(host).sh(IMPORT_IMAGE)?;
-        }
-        let (site_steps, laptop_steps) = readme::read_steps()?;
-        site_steps.iter().chain(&laptop_steps).try_for_each(|step| readme::follow(&self.hosts, step))?;
+    /// Boots the third machine.
+    fn beside(hosts: Hosts, authority: Option<Helper>, directory: tempfile::TempDir) -> Result<Self> {
+        let third = boot_machine(&hosts.lab, "h3")?;
+        download_package(&hosts.h2)?;
+        download_package(&third)?;
+        Ok(Self { third, _authority: authority, hosts, directory, printed: BTreeMap::new() })
+    }
 
+    fn prepare_laptop(&self) -> Result<()> {
         let root = fs::read_to_string(self.directory.path().join("root.crt"))?;
         self.third.sh(&format!("echo '{root}' >>/etc/ssl/certs/ca-certificates.crt"))?;
         self.third.sh(&format!("echo '{} {SITES}' >>/etc/hosts; {ADD_WIREGUARD}", ADDRESSES[0]))?;

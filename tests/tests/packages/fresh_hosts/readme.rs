@@ -69,6 +69,37 @@ fn six_commands_give_https_on_two_hosts_and_one_more_admits_a_laptop() -> Result
     assert_members_healthy(&hosts)
 }
 
+/// Follows the quick start up to the site, with an ACME authority that finds the `names` at h2.
+///
+/// The hosts come from a snapshot, in which they have just formed their cluster. It ends there because Pebble keeps its accounts and
+/// its root in memory, and the site would be the first to use them.
+pub(super) fn start_site(subject: &str, directory: &Path, names: &str) -> Result<Option<(Hosts, Helper)>> {
+    let (mut cluster_steps, _) = read_steps()?;
+    let first_file = cluster_steps.iter().position(|step| matches!(step, Step::Append { .. }));
+    let site_steps = cluster_steps.split_off(first_file.context("there is no compose file")?);
+
+    let form_cluster = |hosts: &Hosts, files: &Path| {
+        let _pebble = start_authority(hosts, files, names)?;
+        for machine in [&hosts.h1, &hosts.h2] {
+            machine.sh(IMPORT_IMAGE)?;
+        }
+        cluster_steps.iter().try_for_each(|step| follow(hosts, step))
+    };
+    let Some((hosts, files)) = Hosts::from_snapshot(subject, "quick-start", form_cluster)? else { return Ok(None) };
+
+    // The cluster trusts only the certificate that `setup` was given.
+    for file in ["pebble.crt", "pebble.key"] {
+        fs::copy(files.join(file), directory.join(file))?;
+    }
+    let pebble = start_authority(&hosts, directory, names)?;
+    for machine in [&hosts.h1, &hosts.h2] {
+        machine.until("overlayctl status --check", LIMIT)?;
+    }
+
+    site_steps.iter().try_for_each(|step| follow(&hosts, step))?;
+    Ok(Some((hosts, pebble)))
+}
+
 /// The steps up to the site, and those for the laptop.
 pub(super) fn read_steps() -> Result<(Vec<Step>, Vec<Step>)> {
     let mut steps = Vec::new();

@@ -6,8 +6,8 @@ use std::process::Command;
 
 use anyhow::Result;
 use overlay_netns_harness::machine::Machine;
-use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, packages, run, workspace};
-use overlay_tests::{can_make_namespaces, lab_name, package};
+use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, packages, run, run_files, workspace};
+use overlay_tests::{can_make_namespaces, lab_name};
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
@@ -20,7 +20,7 @@ fn each_kind_of_package_is_installed_and_updated_unless_it_was_tampered_with() -
     }
     let script = workspace().join("tests/tests/packages/fresh_hosts/updates.sh");
     let directory = tempfile::tempdir()?;
-    package::pack("tar,deb,rpm", &directory.path().join("new"))?;
+    copy(&run_files::packages()?, &directory.path().join("new"))?;
     let make = workspace().join("dist/repository/make");
     run(Command::new("sh").arg("-eu").arg(&script).arg("publish").arg(make).current_dir(directory.path()))?;
 

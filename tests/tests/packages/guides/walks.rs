@@ -141,11 +141,9 @@ impl Walk {
     }
 
     fn follow(&self, lab: &str) -> Result<()> {
-        let Some(mut reader) = Reader::start(lab)? else { return Ok(()) };
+        let reader = if self.continues { Reader::after_quick_start(lab)? } else { Reader::start(lab)? };
+        let Some(mut reader) = reader else { return Ok(()) };
         reader.lab().expect_problems(self.problems);
-        if self.continues {
-            reader.follow_quick_start()?;
-        }
         if self.parts.iter().any(|(page, _)| *page == PUBLIC_ADDRESSES) {
             Lan::new(reader.lab())?;
         }

@@ -1,10 +1,9 @@
 //! A Spring Boot application with Spring Cloud's clients of Consul and Eureka. It is told its name, and where Eureka is.
 
 use std::path::PathBuf;
-use std::process::Command;
 
 use overlay_netns_harness::packages::SHORT_JAVA;
-use overlay_netns_harness::{Lab, run, tools, wait_for, workspace};
+use overlay_netns_harness::{Lab, tools, wait_for};
 use overlay_tests::tool;
 use serde_json::json;
 
@@ -13,18 +12,10 @@ use crate::discovery::{LIMIT, ask, get};
 
 /// Starts the application on `h1`, without the libraries that have `left_out` in their name.
 fn start(lab: &Lab, libraries: &[PathBuf], left_out: &str, settings: &[&str]) -> Running {
-    let classes = lab.host("h1").unwrap().path("/run/classes");
+    let classes = tools::spring_application().unwrap();
     let kept = libraries.iter().filter(|library| !library.file_name().unwrap().to_str().unwrap().contains(left_out));
     let path = kept.map(|library| library.to_str().unwrap()).collect::<Vec<_>>().join(":");
-    if !classes.exists() {
-        let mut javac = Command::new("javac");
-        javac
-            .args(SHORT_JAVA.map(|option| format!("-J{option}")))
-            .args(["-proc:none", "-cp", &path, "-d"])
-            .arg(&classes);
-        run(javac.arg(workspace().join("tests/tests/services/discovery/spring/Pets.java"))).unwrap();
-    }
-    let path = format!("/run/classes:{path}");
+    let path = format!("{}:{path}", classes.display());
     // Its temporary files go with the lab.
     let main = ["-Djava.io.tmpdir=/run", "-XX:-UsePerfData", "-cp", &path, "pets.Pets"];
     Running::start(lab, "spring", &[&["java"][..], &SHORT_JAVA, &main, settings].concat())

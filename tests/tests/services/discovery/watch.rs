@@ -1,6 +1,6 @@
 //! Waiting for changes: who watches a part is told of its changes, soon, all of them and no others, also over restarts.
 
-use overlay_netns_harness::timing::within;
+use overlay_netns_harness::timing::{self, within};
 use overlay_netns_harness::{Lab, wait_for};
 use overlay_tests::can_have;
 use overlay_tests::http::{connect_many, waiting};
@@ -159,7 +159,7 @@ fn daemon_that_starts_anew_never_says_that_others_have_nothing() {
         restart(lab, way);
         for path in [path, "/v1/catalog/service/steady", "/v1/sd/prometheus?service=steady"] {
             let is_listed = get(lab, "h1", path).body != "[]";
-            assert!(is_listed || !within("hearing of h2", LISTENING_TIME, began.elapsed()), "{path}");
+            assert!(is_listed || !timing::in_time("hearing of h2", LISTENING_TIME, began.elapsed()), "{path}");
         }
     }
     lab.wait_ready(LIMIT).unwrap();

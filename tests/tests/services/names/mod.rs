@@ -344,7 +344,7 @@ fn other_names_are_passed_on_and_names_of_ours_never_are() {
     // A client's share is 1,000 questions at once and 500 more each second.
     let passed = outside.count() - before;
     assert!(
-        passed < 2500 || !timing::within("the flood", Duration::from_secs(3), took),
+        passed < 2500 || !timing::in_time("the flood", Duration::from_secs(3), took),
         "{passed} of 5000 were passed on"
     );
 }
@@ -690,7 +690,7 @@ fn daemon_that_starts_anew_denies_no_name_of_another_host() {
         let began = Instant::now();
         overlay.lab.start_daemon("h1").unwrap();
         let (first, _) = wait_for("the first answer", MAX_WAIT, || ask(protocol, known)).unwrap();
-        assert!(first.contains(&there) || !timing::within("hearing of h2", DENIAL_DELAY, began.elapsed()), "{first}");
+        assert!(first.contains(&there) || !timing::in_time("hearing of h2", DENIAL_DELAY, began.elapsed()), "{first}");
         // Who asks for a name that nobody has hears so in the end.
         let denied = ask(protocol, "none.ctr.overlay.internal").unwrap();
         assert!(denied.contains("status: NXDOMAIN"), "{denied}");

@@ -60,7 +60,7 @@ fn containers_of_a_restarting_host_keep_their_names_on_other_hosts() {
     let (was_found, took) = ((0..3).all(|_| is_found()), stopped.elapsed());
     lab.start_daemon("h2").unwrap();
     lab.wait_ready(MAX_WAIT).unwrap();
-    assert!(was_found || !timing::within("asking after the stop", RESTART_TIME, took));
+    assert!(was_found || !timing::in_time("asking after the stop", RESTART_TIME, took));
 }
 
 #[test]

@@ -1,8 +1,6 @@
 //! Packages are built from the development binaries, installed into a throw-away tree, and removed again.
 
-use std::sync::{Mutex, PoisonError};
-
-use overlay_netns_harness::workspace;
+use overlay_netns_harness::{run_files, workspace};
 
 use super::*;
 
@@ -13,26 +11,18 @@ fn sh(directory: &Path, command: &str) -> Result<String> {
     Ok(String::from_utf8(output(Command::new("sh").args(["-c", command]).current_dir(directory))?)?)
 }
 
-/// Writes the files of a release whose names have one of these endings. They are built once for all tests, and kept in memory.
+/// Copies those files of the run's release whose names have one of these endings.
 fn pack(endings: &[&str], out: &Path) -> Result<Vec<PathBuf>> {
-    static PACKAGES: Mutex<Vec<(PathBuf, Vec<u8>)>> = Mutex::new(Vec::new());
-    let mut packages = PACKAGES.lock().unwrap_or_else(PoisonError::into_inner);
-    if packages.is_empty() {
-        let work = tempfile::tempdir()?;
-        let build =
-            release::Build { architecture: Architecture::OWN, profile: Profile::Dev, binaries: Binaries::for_tests()? };
-        release::assemble(&[build], "0123abc", "registry.example/net/overlayd", work.path())?;
-        sh(
-            work.path(),
-            "sha256sum --check SHA256SUMS && tar -xOf *-image.tar manifest.json >image.json && rm *-image.tar",
-        )?;
-        let load =
-            |file: std::io::Result<fs::DirEntry>| file.and_then(|it| Ok((it.file_name().into(), fs::read(it.path())?)));
-        *packages = fs::read_dir(work.path())?.map(load).collect::<Result<_, _>>()?;
+    let release = fs::read_dir(run_files::packages()?)?.collect::<Result<Vec<_>, _>>()?;
+    let mut copies = Vec::new();
+    for ending in endings {
+        for file in release.iter().filter(|file| file.file_name().to_string_lossy().ends_with(ending)) {
+            let copy = out.join(file.file_name());
+            files::copy(&file.path(), &copy, 0o644)?;
+            copies.push(copy);
+        }
     }
-    let with = |end| packages.iter().filter(move |(name, _)| name.to_string_lossy().ends_with(end));
-    let wanted = endings.iter().copied().flat_map(with);
-    wanted.map(|(name, bytes)| files::write(&out.join(name), bytes).map(|()| out.join(name))).collect()
+    Ok(copies)
 }
 
 /// Unpacks the tarball.
@@ -59,12 +49,12 @@ fn manual_and_examples_name_the_packages_and_image_of_this_release() -> Result<(
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn release_names_one_image_everywhere_and_lists_its_materials() -> Result<()> {
-    let out = tempfile::tempdir()?;
-    pack(&[".tgz", ".yaml", ".json", "SHA256SUMS"], out.path())?;
-    let read = |command: &str| sh(out.path(), command);
+    let release = run_files::packages()?;
+    let read = |command: &str| sh(&release, command);
+    read("sha256sum --check SHA256SUMS")?;
     assert_eq!(read("cat SHA256SUMS")?.lines().count(), 7);
     let name = concat!("registry.example/net/overlayd:", env!("CARGO_PKG_VERSION"));
-    assert!(read("cat image.json")?.contains(name) && read("cat overlayd.yaml")?.contains(name));
+    assert!(read("tar -xOf *-image.tar manifest.json")?.contains(name) && read("cat overlayd.yaml")?.contains(name));
     assert!(read("tar -xOf *.tgz overlay/values.yaml")?.contains("repository: registry.example/net/overlayd\n"));
     assert!(!read("tar -xOf *.tgz && cat overlayd.yaml")?.contains("localhost/overlayd"));
     let bill: serde_json::Value = serde_json::from_str(&read("cat *.cdx.json")?)?;

@@ -1,15 +1,14 @@
 //! Runs jobs side by side.
 //!
 //! Most tests wait for daemons, so many can run at once. The longest start first, and others join them while the sum of their
-//! recorded loads fits the processors. Jobs that only compute fill the gaps at idle priority.
+//! expected loads fits the processors, or while the processors turn out to have room. Jobs that only compute fill the gaps at idle priority.
 
 use anyhow::Result;
 use overlay_netns_harness::interrupt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::job::{Finished, Job, Priority, Running};
-use super::times::Times;
+use super::job::{Job, Priority, Progress, Running};
 use super::usage::{self, Processes};
 
 /// The part of the processors that tests may fill. The rest absorbs their bursts.
@@ -20,54 +19,63 @@ const JOBS_PER_PROCESSOR: usize = 5;
 const FEWEST_JOBS: usize = 3;
 /// The pause between two starts, because making a lab is the busiest part of most tests.
 const START_PAUSE: Duration = Duration::from_millis(200);
+/// The time after a start from which the measured load includes the new job.
+const SETTLING: Duration = Duration::from_secs(6);
 const POLL: Duration = Duration::from_millis(50);
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
-/// The weight of the newest sample in the average of other programs' load.
+/// The weight of the newest sample in the averages of the load.
 const SMOOTHING: f64 = 0.1;
 
 /// Starts jobs, and watches the machine's other load.
 #[derive(Debug)]
 pub(super) struct Crowd {
-    record: Times,
     processors: usize,
     /// The directory for the output of the jobs.
     logs: PathBuf,
     started: usize,
     /// Processors that other programs keep busy.
     other_load: f64,
+    /// Processors that the jobs keep busy, without those at idle priority.
+    own_load: f64,
+    last_start: Instant,
     /// The time of the last sample, and the machine's processor time then.
     sampled: (Instant, Duration),
 }
 
 impl Crowd {
-    pub(super) fn new(record: Times, processors: usize, logs: PathBuf) -> Crowd {
-        Crowd { record, processors, logs, started: 0, other_load: 0.0, sampled: (Instant::now(), usage::of_machine()) }
+    pub(super) fn new(processors: usize, logs: PathBuf) -> Crowd {
+        let sampled = (Instant::now(), usage::of_machine());
+        Crowd { processors, logs, started: 0, other_load: 0.0, own_load: 0.0, last_start: Instant::now(), sampled }
     }
 
     pub(super) fn logs(&self) -> &Path {
         &self.logs
     }
 
-    /// Runs all these jobs, and reports each as it ends.
-    pub(super) fn run(&mut self, mut waiting: Vec<Job>, mut report: impl FnMut(Finished)) -> Result<()> {
-        self.sort(&mut waiting);
+    /// Runs all these jobs, and reports each test and each job as it ends.
+    pub(super) fn run(
+        &mut self,
+        mut waiting: Vec<Job>,
+        mut report: impl FnMut(Progress<'_>) -> Result<()>,
+    ) -> Result<()> {
+        Crowd::sort(&mut waiting);
         self.sampled = (Instant::now(), usage::of_machine());
-        let (mut running, mut next_start) = (Vec::<Running>::new(), Instant::now());
+        let mut running = Vec::<Running>::new();
         while !(waiting.is_empty() && running.is_empty()) {
             let jobs: Vec<&Job> = running.iter().map(|one| &one.job).collect();
-            if let Some(at) = self.next(&waiting, &jobs).filter(|_| jobs.is_empty() || Instant::now() >= next_start) {
+            let may_start = jobs.is_empty() || self.last_start.elapsed() >= START_PAUSE;
+            if let Some(at) = self.next(&waiting, &jobs).filter(|_| may_start) {
                 self.started += 1;
-                let recorded = self.record.of(&waiting[at].name);
-                running.push(waiting.remove(at).start(&self.logs, self.started, recorded)?);
-                next_start = Instant::now() + START_PAUSE;
+                running.push(waiting.remove(at).start(&self.logs, self.started)?);
+                self.last_start = Instant::now();
             }
             std::thread::sleep(POLL);
             interrupt::hold_if_interrupted();
             self.sample(&mut running);
             for at in (0..running.len()).rev() {
-                if let Some(finished) = running[at].poll()? {
+                if let Some(finished) = running[at].poll(&mut report)? {
                     running.remove(at);
-                    report(finished);
+                    report(Progress::Job(&finished))?;
                 }
             }
         }
@@ -75,8 +83,8 @@ impl Crowd {
     }
 
     /// Puts the longest first. The wall time of a job at idle priority depends on the others, so its processor time counts.
-    fn sort(&self, jobs: &mut [Job]) {
-        let length = |job: &Job| match (job.priority, self.record.of(&job.name)) {
+    fn sort(jobs: &mut [Job]) {
+        let length = |job: &Job| match (job.priority, job.expected) {
             (Priority::Idle, cost) => cost.processor_s,
             (_, cost) => cost.wall_s,
         };
@@ -85,16 +93,19 @@ impl Crowd {
 
     /// The first waiting job that can start beside the running ones.
     fn next(&self, waiting: &[Job], running: &[&Job]) -> Option<usize> {
-        let load = |job: &Job| self.record.of(&job.name).load();
+        let load = |job: &Job| job.expected.load();
         let (idle, busy): (Vec<&Job>, Vec<&Job>) = running.iter().partition(|job| job.priority == Priority::Idle);
         let room = self.processors as f64 * FILL - self.other_load - busy.iter().map(|job| load(job)).sum::<f64>();
         let has_lane = busy.len() < self.processors * JOBS_PER_PROCESSOR;
+        // A job that is heavy on average may wait for minutes at a time.
+        let is_underused =
+            self.last_start.elapsed() >= SETTLING && self.own_load + self.other_load < self.processors as f64 * FILL;
         waiting.iter().position(|job| match job.priority {
             Priority::Quiet => running.is_empty(),
             // Checks take turns at cargo's lock, so a second one would only occupy a lane.
             Priority::Idle if job.tests.is_none() && idle.iter().any(|job| job.tests.is_none()) => false,
             Priority::Idle => idle.len() < self.processors,
-            Priority::Normal => busy.len() < FEWEST_JOBS || (has_lane && load(job) <= room),
+            Priority::Normal => busy.len() < FEWEST_JOBS || (has_lane && (is_underused || load(job) <= room)),
         })
     }
 
@@ -104,10 +115,20 @@ impl Crowd {
             return;
         }
         let processes = Processes::now();
-        let own: Duration = running.iter_mut().map(|one| one.sample(&processes)).sum();
+        let mut own = Duration::ZERO;
+        let mut at_idle_priority = Duration::ZERO;
+        for one in running {
+            let used = one.sample(&processes);
+            own += used;
+            if one.job.priority == Priority::Idle {
+                at_idle_priority += used;
+            }
+        }
+
         self.sampled = (Instant::now(), usage::of_machine());
         let other = self.sampled.1.saturating_sub(before + own).div_duration_f64(self.sampled.0 - then);
         self.other_load += SMOOTHING * (other - self.other_load);
+        self.own_load += SMOOTHING * ((own - at_idle_priority).div_duration_f64(self.sampled.0 - then) - self.own_load);
     }
 }
 
@@ -117,20 +138,24 @@ mod tests {
     use crate::suite::times::Cost;
 
     fn job(name: &str, priority: Priority) -> Job {
-        Job::check(name, Vec::new(), priority)
+        let mut job = Job::check(name, Vec::new(), priority);
+        job.expected = match name {
+            "heavy" => Cost::in_seconds(100.0, 50.0),
+            "long" => Cost::in_seconds(500.0, 5.0),
+            _ => Cost::in_seconds(10.0, 0.5),
+        };
+        job
     }
 
-    /// Two processors, and jobs of three kinds on record.
+    /// Two processors, on which a job has always just started.
     fn crowd() -> Crowd {
-        let costs = [("heavy", 100.0, 50.0), ("long", 500.0, 5.0), ("light", 10.0, 0.5)];
-        let jobs = costs.map(|(name, wall_s, processor_s)| (name.to_owned(), Cost { wall_s, processor_s })).into();
-        Crowd::new(Times { phases: Vec::new(), jobs }, 2, PathBuf::new())
+        Crowd { last_start: Instant::now() + Duration::from_secs(3600), ..Crowd::new(2, PathBuf::new()) }
     }
 
     /// The jobs that start before any has ended.
     fn started(crowd: &Crowd, names: &[&str], priority: Priority) -> Vec<String> {
         let mut waiting: Vec<Job> = names.iter().map(|name| job(name, priority)).collect();
-        crowd.sort(&mut waiting);
+        Crowd::sort(&mut waiting);
         let mut running = Vec::new();
         while let Some(at) = crowd.next(&waiting, &running.iter().collect::<Vec<_>>()) {
             running.push(waiting.remove(at));
@@ -150,6 +175,15 @@ mod tests {
         assert_eq!(started(&crowd, &["light"; 20], Priority::Normal).len(), 2 * JOBS_PER_PROCESSOR);
         crowd.other_load = 2.0;
         assert_eq!(started(&crowd, &["light"; 20], Priority::Normal).len(), FEWEST_JOBS);
+    }
+
+    #[test]
+    fn job_that_does_not_fit_starts_once_the_others_turn_out_to_wait() {
+        let heavy = job("heavy", Priority::Normal);
+        let mut crowd = Crowd { last_start: Instant::now() - SETTLING, own_load: 1.9, ..crowd() };
+        assert_eq!(crowd.next(std::slice::from_ref(&heavy), &[&heavy; 4]), None);
+        crowd.own_load = 0.5;
+        assert_eq!(crowd.next(std::slice::from_ref(&heavy), &[&heavy; 4]), Some(0));
     }
 
     #[test]

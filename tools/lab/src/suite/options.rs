@@ -23,9 +23,15 @@ pub(crate) struct Options {
     /// Run all tests of an area: network, membership, services, http, kubernetes, engines, interop or packages.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     area: Vec<String>,
-    /// Run every lint and test. It takes about three hours on two cores, installs Docker, podman and Chromium, and downloads 3 GB.
+    /// Run every lint and test. It installs Docker, podman and Chromium, and downloads 3 GB.
     #[arg(long, conflicts_with = "some")]
     all: bool,
+    /// Judge the time limits of the chosen tests, or of all that need the lab. It builds optimised programs, and needs an idle machine.
+    #[arg(long, conflicts_with_all = ["gate", "all", "load", "no_clusters", "write"])]
+    pub(super) timing: bool,
+    /// Skip the tests that have passed with the same programs, to continue a run that was killed or has failed.
+    #[arg(long, conflicts_with_all = ["repeat", "list"])]
+    pub(super) resume: bool,
     /// Run the quick checks and the tests closest to the files changed since this commit. The default is what is not pushed yet.
     #[arg(long, value_name = "COMMIT", num_args = 0..=1, require_equals = true)]
     changed: Option<Option<String>>,
@@ -41,8 +47,8 @@ pub(crate) struct Options {
     /// Build the tests that would run, and print their names.
     #[arg(long)]
     pub(super) list: bool,
-    /// Like --all. If everything passes, make its times the record by which later runs are scheduled.
-    #[arg(long, conflicts_with_all = ["some", "gate", "no_clusters", "list"])]
+    /// Like --all. Make its times the record by which a fresh clone schedules its tests.
+    #[arg(long, conflicts_with_all = ["some", "gate", "no_clusters", "list", "resume"])]
     pub(super) write: bool,
 }
 
@@ -54,7 +60,7 @@ impl Options {
 
     /// The largest size among the tests that run.
     pub(super) fn size(&self) -> Size {
-        if self.all || self.write || !self.is_whole() {
+        if self.all || self.write || self.timing || !self.is_whole() {
             Size::All
         } else if self.gate {
             Size::Gate
@@ -69,11 +75,15 @@ impl Options {
     }
 
     pub(super) fn time_limits(&self) -> TimeLimits {
-        if self.size() == Size::All { TimeLimits::Judged } else { TimeLimits::Shown }
+        match self.size() {
+            _ if self.timing => TimeLimits::Judged,
+            Size::All => TimeLimits::Repeated,
+            Size::Tour | Size::Gate => TimeLimits::Shown,
+        }
     }
 
     pub(super) fn has_lints(&self) -> bool {
-        self.is_whole() && self.size() > Size::Tour
+        self.is_whole() && self.size() > Size::Tour && !self.timing
     }
 
     pub(super) fn has_quick_checks(&self) -> bool {
@@ -114,7 +124,10 @@ impl Options {
         if self.no_clusters {
             lines.push("the tests that need the lab: the same command without --no-clusters".to_owned());
         }
-        if !self.is_whole() {
+        if !self.timing {
+            lines.push("the verdicts on time limits: cargo lab test --timing".to_owned());
+        }
+        if !self.is_whole() || self.timing {
             lines.push("the lints and all other tests: cargo lab test --all".to_owned());
         } else if self.size() == Size::All {
             lines.push("the long forms: cargo lab soak --help".to_owned());

@@ -26,13 +26,16 @@ pub(super) enum Reach {
 }
 
 /// One run of one test.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Case<'a> {
     program: &'a Program,
     test: String,
     pub(super) setting: Setting,
     pub(super) size: Size,
     needs_root: bool,
+    runs_apart: bool,
+    /// Whether a slower test that is chosen too makes the same assertions.
+    pub(super) has_full_form: bool,
 }
 
 impl<'a> Case<'a> {
@@ -52,15 +55,18 @@ impl<'a> Case<'a> {
                 let setting = if ignored.contains(&test) { Setting::Lab } else { Setting::Plain };
                 let is_system_test = setting == Setting::Lab && program.area().is_some();
                 let size = sizes.size_of(&name).unwrap_or(if is_system_test { Size::All } else { Size::Tour });
-                cases.push(Case { program, test: test.clone(), setting, size, needs_root: sizes.needs_root(&name) });
+                let case = Case {
+                    program,
+                    test,
+                    setting,
+                    size,
+                    needs_root: sizes.needs_root(&name),
+                    runs_apart: sizes.runs_apart(&name),
+                    has_full_form: filters.is_empty() && sizes.is_sample(&name),
+                };
+                cases.push(case.clone());
                 if filters.is_empty() && sizes.runs_again_in_kernel(&name) {
-                    cases.push(Case {
-                        program,
-                        test,
-                        setting: Setting::Kernel,
-                        size: size.max(Size::Gate),
-                        needs_root: true,
-                    });
+                    cases.push(Case { setting: Setting::Kernel, size: size.max(Size::Gate), needs_root: true, ..case });
                 }
             }
         }
@@ -68,7 +74,7 @@ impl<'a> Case<'a> {
     }
 
     pub(super) fn name(&self) -> String {
-        self.program.full_name(&self.test) + if self.setting == Setting::Kernel { " in the kernel" } else { "" }
+        self.setting.full_name(self.program, &self.test)
     }
 
     fn reason_to_skip(&self, reach: Reach) -> Option<&'static str> {
@@ -111,10 +117,11 @@ impl Plan {
     }
 
     fn add(&mut self, case: Case<'_>) {
-        let Case { program, test, setting, .. } = case;
-        match self.runs.iter_mut().rfind(|tests| tests.setting == setting && tests.program == *program) {
-            Some(tests) => tests.names.push(test),
-            None => self.runs.push(Tests { program: program.clone(), names: vec![test], setting }),
+        let Case { program, test, setting, runs_apart, .. } = case;
+        let can_join = |tests: &&mut Tests| !tests.is_apart && tests.setting == setting && tests.program == *program;
+        match self.runs.iter_mut().rfind(can_join) {
+            Some(tests) if !runs_apart => tests.names.push(test),
+            _ => self.runs.push(Tests { program: program.clone(), names: vec![test], setting, is_apart: runs_apart }),
         }
     }
 
@@ -140,7 +147,7 @@ impl Plan {
             let count: usize = self.left_to_areas.values().sum();
             let areas: Vec<String> = self.left_to_areas.iter().map(|(area, count)| format!("{area} {count}")).collect();
             lines.push(format!(
-                "{count} slower tests, and all verdicts on time limits: cargo lab test --all, or --area NAME\n          ({})",
+                "{count} slower tests: cargo lab test --all, or --area NAME\n          ({})",
                 areas.join(", ")
             ));
         }

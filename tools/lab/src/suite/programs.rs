@@ -4,7 +4,7 @@
 //! a few programs reuses everything that a build of all has compiled. `cargo test -p` would compile most dependencies again.
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_netns_harness::{cargo, workspace};
+use overlay_netns_harness::{Binaries, cargo, workspace};
 use overlay_packaging::binaries::LAB_PROGRAMS;
 use overlay_packaging::progress;
 use serde::Deserialize;
@@ -129,6 +129,11 @@ impl Program {
     }
 }
 
+/// The programs that tests run.
+pub(super) fn product() -> Vec<&'static str> {
+    LAB_PROGRAMS.into_iter().chain(["overlay-kubernetes"]).collect()
+}
+
 /// The modules that the root of an area declares. It may hold nothing else, or its tests would never run.
 fn modules_of_area(root: &Path) -> Result<Vec<String>> {
     let source = std::fs::read_to_string(root).with_context(|| format!("reading {}", root.display()))?;
@@ -144,7 +149,7 @@ fn modules_of_area(root: &Path) -> Result<Vec<String>> {
 pub(super) struct Built {
     /// Each test program, by the source file of its root.
     pub(super) files: BTreeMap<PathBuf, PathBuf>,
-    /// The directory of `overlayd` and the other programs, if they were built.
+    /// The directory of `overlayd` and the other programs, if the tests need them.
     pub(super) directory: Option<PathBuf>,
 }
 
@@ -179,13 +184,13 @@ impl Built {
         Ok(built)
     }
 
-    /// Builds these test programs, and the product if one of them makes clusters.
+    /// Builds these test programs, and the product if one of them makes clusters and there are no ready programs.
     pub(super) fn only(programs: &[&Program]) -> Result<Built> {
         let mut built = Built::default();
         let (integration, unit): (Vec<&Program>, Vec<&Program>) = programs.iter().partition(|one| one.is_a("test"));
         let mut words = vec!["build", OPTIMISED];
         words.extend(integration.iter().flat_map(|one| one.selector()));
-        if programs.iter().any(|one| one.kind() == Kind::Cluster) {
+        if Binaries::ready().is_none() && programs.iter().any(|one| one.kind() == Kind::Cluster) {
             // Without a test target, cargo would leave out the features that tests ask for.
             words.extend(if integration.is_empty() { &["--bins", "--test", AREA_OF_LAB][..] } else { &["--bins"] });
         }
@@ -199,6 +204,19 @@ impl Built {
             built.add(&[vec!["test", "--no-run"], selectors.concat()].concat())?;
         }
         Ok(built)
+    }
+
+    /// Has the tests run other programs than those that were built with them.
+    pub(super) fn use_product(&mut self, binaries: &Binaries) -> Result<()> {
+        // Each test runs in the directory of its crate.
+        let daemon = std::path::absolute(binaries.path("overlayd"))?;
+        ensure!(
+            daemon.is_file(),
+            "{} does not exist\nnext: point OVERLAY_BIN_DIR at a directory with the programs, or unset it",
+            daemon.display()
+        );
+        self.directory = daemon.parent().map(Path::to_owned);
+        Ok(())
     }
 
     /// The file of a test program.

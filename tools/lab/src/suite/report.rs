@@ -1,99 +1,94 @@
-//! Parses a test program's output under `--show-output`.
+//! Parses the events that a test program prints under `--format=json`.
+//!
+//! That format is not stable, but it is the only one that has a test's output and time as soon as the test ends. If it changes, tests
+//! are left without a verdict, and the run fails.
 
-use overlay_netns_harness::timing::{DEFERRED_MARK, LATE_MARK, SKIPPED_MARK};
+use overlay_netns_harness::timing::{DEFERRED_MARK, LATE_MARK, OVERDUE_MARK, SKIPPED_MARK};
+use serde::{Deserialize, Serialize};
+
+/// The options of the test runner, and the variable without which a stable toolchain refuses them.
+pub(super) const OPTIONS: [&str; 4] = ["-Zunstable-options", "--format=json", "--report-time", "--show-output"];
+pub(super) const VARIABLE: (&str, &str) = ("RUSTC_BOOTSTRAP", "1");
+const EVENT_START: &str = r#"{ "type": ""#;
 
 /// How much of a panic is repeated at the end of the run.
 const PANIC_LINES: usize = 12;
 const PANIC_COLUMNS: usize = 300;
 
-/// The reason why a test that did not fail has not passed either. A test with several marks counts under the first kind.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Mark {
-    /// It has missed a time limit.
+/// The way in which a test has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Verdict {
+    Passed,
+    /// All its assertions hold, but it has missed a time limit.
+    Overdue,
+    /// It has left an assertion out, because a step took too long.
     Late,
     /// It needs the quiet phase.
     Deferred,
     /// It cannot run on this machine.
     Skipped,
+    Failed,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Marked {
+/// The lines by which a test that does not fail qualifies its verdict. The first kind that it has printed counts.
+const MARKS: [(&str, Verdict); 4] = [
+    (LATE_MARK, Verdict::Late),
+    (DEFERRED_MARK, Verdict::Deferred),
+    (SKIPPED_MARK, Verdict::Skipped),
+    (OVERDUE_MARK, Verdict::Overdue),
+];
+
+/// The end of one test.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Outcome {
     pub(super) test: String,
-    pub(super) mark: Mark,
+    pub(super) verdict: Verdict,
+    /// The rest of the line that has the mark.
     pub(super) reason: String,
+    pub(super) wall_s: f64,
+    pub(super) output: String,
 }
 
-/// The outcome of one run of a test program.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Report {
-    /// Number of tests that passed without a mark.
-    pub(super) passed: usize,
-    pub(super) marked: Vec<Marked>,
-    pub(super) failed: Vec<String>,
-    /// The output without that of the tests that passed. It is indented, so that no tool takes it for this run's own result.
-    pub(super) shown: String,
+#[derive(Deserialize)]
+struct Event {
+    event: String,
+    name: Option<String>,
+    #[serde(default)]
+    exec_time: f64,
+    #[serde(default)]
+    stdout: String,
 }
 
-/// The parts of the output, in their order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Part {
-    Progress,
-    Successes,
-    Failures,
-}
+/// Turns a line of a program's output into text for its log, and the outcome of a test if it has one.
+pub(super) fn parse_line(line: &str) -> (String, Option<Outcome>) {
+    // A child of the test may have left its own last line open.
+    let (before, json) = line.split_at(line.find(EVENT_START).unwrap_or(0));
+    let Ok(event) = serde_json::from_str::<Event>(json) else { return (line.to_owned(), None) };
+    let Some(test) = event.name else { return (before.to_owned(), None) };
 
-impl Report {
-    pub(super) fn parse(output: &str) -> Report {
-        let (mut report, mut part, mut test) = (Report::default(), Part::Progress, None);
-        let mut passed = 0;
-        for line in output.lines() {
-            if let Some([count, ..]) = result_line(line) {
-                (passed, part) = (count as usize, Part::Progress);
-            } else if line == "successes:" || line == "failures:" {
-                (part, test) = (if line == "successes:" { Part::Successes } else { Part::Failures }, None);
-            } else if let Some(name) = line.strip_prefix("---- ").and_then(|rest| rest.strip_suffix(" stdout ----")) {
-                test = Some(name);
-            } else {
-                match (part, test) {
-                    (Part::Successes, Some(test)) => report.marked.extend(marked(test, line)),
-                    (Part::Failures, None) => report.failed.extend(line.strip_prefix("    ").map(str::to_owned)),
-                    _ => {}
-                }
-            }
-            if part != Part::Successes {
-                report.shown += &format!("  {line}\n");
-            }
-        }
-        report.marked.sort();
-        report.marked.dedup_by(|later, first| later.test == first.test);
-        report.passed = passed.saturating_sub(report.marked.len());
-        report
-    }
-
-    /// The beginning of the first panic. Later ones often only follow from it.
-    pub(super) fn first_panic(&self) -> Option<String> {
-        let is_start = |line: &&str| line.contains(" panicked at ") || line.starts_with("  Error: ");
-        let lines = self.shown.lines().skip_while(|line| !is_start(line)).take(PANIC_LINES);
-        let cut = lines.map(|line| line.chars().take(PANIC_COLUMNS).collect::<String>());
-        Some(cut.collect::<Vec<_>>().join("\n")).filter(|text| !text.is_empty())
-    }
-}
-
-fn marked(test: &str, line: &str) -> Option<Marked> {
-    let marks = [(LATE_MARK, Mark::Late), (DEFERRED_MARK, Mark::Deferred), (SKIPPED_MARK, Mark::Skipped)];
-    let (rest, mark) = marks.into_iter().find_map(|(start, mark)| Some((line.strip_prefix(start)?, mark)))?;
-    Some(Marked { test: test.to_owned(), mark, reason: rest.trim_start_matches([':', ' ']).to_owned() })
-}
-
-/// Passed, failed and ignored of a line such as `test result: ok. 3 passed; 0 failed; 1 ignored; …`.
-pub(crate) fn result_line(line: &str) -> Option<[u32; 3]> {
-    let rest = line.strip_prefix("test result: ")?;
-    let number = |word: &str| {
-        let part = rest.split(['.', ';']).find(|part| part.trim_end().ends_with(word))?;
-        part.split_whitespace().next()?.parse().ok()
+    let (verdict, reason) = match event.event.as_str() {
+        "ok" => marked(&event.stdout).unwrap_or((Verdict::Passed, "")),
+        "failed" => (Verdict::Failed, ""),
+        other => return (format!("{before}---- {test}: {other}\n"), None),
     };
-    Some([number(" passed")?, number(" failed")?, number(" ignored")?])
+    let text = format!("{before}{}---- {test}: {} after {:.1} s\n", event.stdout, event.event, event.exec_time);
+    (text, Some(Outcome { test, verdict, reason: reason.to_owned(), wall_s: event.exec_time, output: event.stdout }))
+}
+
+fn marked(output: &str) -> Option<(Verdict, &str)> {
+    MARKS.into_iter().find_map(|(mark, verdict)| {
+        let rest = output.lines().find_map(|line| line.strip_prefix(mark))?;
+        Some((verdict, rest.trim_start_matches([':', ' '])))
+    })
+}
+
+/// The beginning of the first panic in some output. Later ones often only follow from it.
+pub(super) fn first_panic(output: &str) -> Option<String> {
+    let is_start = |line: &&str| line.contains(" panicked at ") || line.starts_with("Error: ");
+    let lines = output.lines().skip_while(|line| !is_start(line)).take(PANIC_LINES);
+    let cut = lines.map(|line| format!("  {line:.PANIC_COLUMNS$}"));
+    Some(cut.collect::<Vec<_>>().join("\n")).filter(|text| !text.is_empty())
 }
 
 #[cfg(test)]
@@ -104,14 +99,20 @@ mod tests {
     fn only_the_first_panic_is_repeated() {
         let output =
             format!("log\nthread 'a' panicked at a.rs:1:\nwhy\n{}thread 'b' panicked at b.rs:1:", "\n".repeat(20));
-        assert_eq!(Report::parse(&output).first_panic().unwrap().trim_end(), "  thread 'a' panicked at a.rs:1:\n  why");
-        assert_eq!(Report::parse("test result: ok.").first_panic(), None);
+        assert_eq!(first_panic(&output).unwrap().trim_end(), "  thread 'a' panicked at a.rs:1:\n  why");
+        assert_eq!(first_panic("test result: ok."), None);
     }
 
     #[test]
-    fn result_line_gives_its_counts() {
-        let line = "test result: FAILED. 12 passed; 3 failed; 1 ignored; 0 measured; 0 filtered out; finished in 0.00s";
-        assert_eq!(result_line(line), Some([12, 3, 1]));
-        assert_eq!(result_line("running 3 tests"), None);
+    fn event_is_found_behind_a_childs_open_line_and_other_json_is_text() {
+        let event =
+            r#"{ "type": "test", "name": "a", "event": "ok", "exec_time": 2.5, "stdout": "OVERDUE: x\nSKIPPED: y\n" }"#;
+        let (text, outcome) = parse_line(&format!("50 %{event}\n"));
+        let outcome = outcome.unwrap();
+        assert_eq!((outcome.verdict, outcome.reason.as_str(), outcome.wall_s), (Verdict::Skipped, "y", 2.5));
+        assert!(text.starts_with("50 %OVERDUE"), "{text}");
+
+        let other = "{ \"type\": \"bridge\" }\n";
+        assert_eq!(parse_line(other), (other.to_owned(), None));
     }
 }

@@ -23,6 +23,10 @@ enum Section {
     Root,
     /// Tests that run a second time, with every flow in the kernel.
     Kernel,
+    /// Tests that each get a process of their own.
+    Apart,
+    /// Tests whose assertions a slower test of their module makes too.
+    Sample,
 }
 
 #[derive(Debug)]
@@ -51,6 +55,8 @@ impl Sizes {
                 ("[area]", _) => section = Some(Section::Size(Size::All)),
                 ("[root]", _) => section = Some(Section::Root),
                 ("[kernel]", _) => section = Some(Section::Kernel),
+                ("[apart]", _) => section = Some(Section::Apart),
+                ("[sample]", _) => section = Some(Section::Sample),
                 (start, Some(section)) if start.contains("::") => {
                     entries.push(Entry { section, start: start.to_owned() })
                 }
@@ -64,7 +70,7 @@ impl Sizes {
     pub(super) fn size_of(&self, test: &str) -> Option<Size> {
         let sizes = self.entries_of(test).filter_map(|entry| match entry.section {
             Section::Size(size) => Some((entry.start.len(), size)),
-            Section::Root | Section::Kernel => None,
+            _ => None,
         });
         sizes.max().map(|(_, size)| size)
     }
@@ -75,6 +81,14 @@ impl Sizes {
 
     pub(super) fn runs_again_in_kernel(&self, test: &str) -> bool {
         self.entries_of(test).any(|entry| entry.section == Section::Kernel)
+    }
+
+    pub(super) fn runs_apart(&self, test: &str) -> bool {
+        self.entries_of(test).any(|entry| entry.section == Section::Apart)
+    }
+
+    pub(super) fn is_sample(&self, test: &str) -> bool {
+        self.entries_of(test).any(|entry| entry.section == Section::Sample)
     }
 
     /// Fails if an entry names none of these tests. A renamed test would otherwise leave its run unnoticed.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use super::job::{Finished, Priority, Tests};
-use super::report::{Mark, Marked, Report};
+use super::report::{Outcome, Verdict, first_panic};
 
 /// The closing line shows this many reasons for skipping, each cut to this length.
 const CLOSING_REASONS: usize = 3;
@@ -24,6 +24,8 @@ pub(super) enum TimeLimits {
     /// The test runs again alone, and a second miss fails it.
     #[default]
     Judged,
+    /// The miss is only shown. If it has cost the test an assertion, the test runs again alone, and counts as skipped if that recurs.
+    Repeated,
     /// The miss is only shown.
     Shown,
 }
@@ -32,7 +34,7 @@ pub(super) enum TimeLimits {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Postponed {
     pub(super) tests: Tests,
-    /// Those among them that have missed a time limit already. Their next miss is a failure.
+    /// Those among them that have missed a time limit already. They get no further run.
     pub(super) missed: Vec<String>,
 }
 
@@ -41,12 +43,14 @@ pub(super) struct Postponed {
 pub(super) struct Tally {
     time_limits: TimeLimits,
     passed: usize,
+    /// The tests among those passed that an earlier run has judged.
+    resumed: usize,
     failures: Vec<String>,
     /// The skipped tests, by reason.
     skipped: BTreeMap<String, Vec<String>>,
-    /// Time limits that were missed once.
+    /// The missed time limits, each with its treatment.
     misses: Vec<String>,
-    /// The first panic of each program that failed.
+    /// The first panic of each job that failed.
     panics: Vec<String>,
     /// The parts of the suite that the run leaves out, each with its command.
     pub(super) left_out: Vec<String>,
@@ -73,59 +77,97 @@ impl Tally {
         }
     }
 
+    /// Counts a test that has passed in an earlier run.
+    pub(super) fn resume(&mut self) {
+        self.passed += 1;
+        self.resumed += 1;
+    }
+
+    /// Whether a test with this verdict has passed for good.
+    pub(super) fn accepts(&self, verdict: Verdict) -> bool {
+        match verdict {
+            Verdict::Passed => true,
+            Verdict::Overdue => self.time_limits != TimeLimits::Judged,
+            Verdict::Late => self.time_limits == TimeLimits::Shown,
+            Verdict::Deferred | Verdict::Skipped | Verdict::Failed => false,
+        }
+    }
+
     pub(super) fn skip(&mut self, name: String, reason: &str) {
         self.skipped.entry(reason.to_owned()).or_default().push(name);
     }
 
     /// Counts a job, and returns its tests that have no verdict yet. `missed` names those that have missed a limit before.
     pub(super) fn add(&mut self, finished: &Finished, missed: &[String]) -> Option<Postponed> {
-        let Finished { job, output, has_succeeded, cost } = finished;
+        let Finished { job, outcomes, other_output, has_succeeded, cost } = finished;
         let took = format!("{:.1} s, {:.1} s of processor time", cost.wall_s, cost.processor_s);
         let Some(tests) = &job.tests else {
-            let outcome = if *has_succeeded { Ok(()) } else { Err(anyhow::Error::msg(output.clone())) };
+            let outcome = if *has_succeeded { Ok(()) } else { Err(anyhow::Error::msg(other_output.clone())) };
             self.check(&format!("{} ({took})", job.name), outcome);
             return None;
         };
-        let (report, failures) = (Report::parse(output), self.failures.len());
-        self.passed += report.passed;
-        self.failures.extend(report.failed.iter().map(|test| format!("{}: {test}", job.name)));
-        if !has_succeeded && report.failed.is_empty() {
-            self.failures.push(format!("{} did not run to its end", job.name));
-        }
-        if *has_succeeded && report.passed + report.marked.len() < tests.names.len() {
-            self.failures.push(format!("{} did not run all of {}", job.name, tests.names.join(", ")));
-        }
+
+        let passed_before = self.passed;
+        let failures_before = self.failures.len();
         let mut postponed = Postponed { tests: Tests { names: Vec::new(), ..tests.clone() }, missed: Vec::new() };
-        let mut counts = format!("{} passed", report.passed);
-        for Marked { test, mark, reason } in &report.marked {
-            let name = format!("{}: {test}", job.name);
-            match mark {
-                Mark::Skipped => self.skip(name, reason),
-                Mark::Late if self.time_limits == TimeLimits::Shown => {
-                    self.passed += 1;
-                    self.misses.push(format!("{name}: {reason}"));
+        let mut skipped = 0;
+        for Outcome { test, verdict, reason, .. } in outcomes {
+            let name = tests.full_name(test);
+            match verdict {
+                Verdict::Passed => self.passed += 1,
+                Verdict::Failed => self.failures.push(name),
+                Verdict::Skipped => {
+                    skipped += 1;
+                    self.skip(name, reason);
                 }
-                Mark::Late if missed.contains(test) => self.failures.push(format!("{name}: {reason}")),
-                Mark::Late => {
-                    self.misses.push(format!("{name}: {reason}"));
+                Verdict::Deferred if job.priority == Priority::Quiet => {
+                    self.failures.push(format!("{name} did not run"))
+                }
+                Verdict::Deferred => postponed.tests.names.push(test.clone()),
+                Verdict::Overdue | Verdict::Late if self.accepts(*verdict) => {
+                    self.passed += 1;
+                    self.misses.push(format!("late, not judged: {name}: {reason}"));
+                }
+                Verdict::Overdue | Verdict::Late if !missed.contains(test) => {
+                    self.misses.push(format!("run again alone: {name}: {reason}"));
                     postponed.missed.push(test.clone());
                     postponed.tests.names.push(test.clone());
                 }
-                Mark::Deferred if job.priority == Priority::Quiet => self.failures.push(format!("{name} did not run")),
-                Mark::Deferred => postponed.tests.names.push(test.clone()),
+                _ if self.time_limits == TimeLimits::Judged => self.failures.push(format!("{name}: {reason}")),
+                _ => {
+                    skipped += 1;
+                    self.skip(name, &format!("too slow to be judged: {reason}"));
+                }
             }
         }
-        let skipped = report.marked.iter().filter(|one| one.mark == Mark::Skipped).count();
+        if finished.has_failed_outside_tests() {
+            self.failures.push(format!("{} did not run to its end", job.name));
+        } else if outcomes.len() < tests.names.len() {
+            self.failures.push(format!("{} ran only {} of {} tests", job.name, outcomes.len(), tests.names.len()));
+        }
+
+        let mut counts = format!("{} passed", self.passed - passed_before);
         for (count, what) in [(skipped, "skipped"), (postponed.tests.names.len(), "left for the quiet phase")] {
             counts += &if count > 0 { format!(", {count} {what}") } else { String::new() };
         }
-        if self.failures.len() == failures {
+        if self.failures.len() == failures_before {
             println!("ok      {} ({counts}; {took})", job.name);
         } else {
-            println!("FAILED  {} ({counts}; {took})\n{}", job.name, report.shown);
-            self.panics.extend(report.first_panic());
+            println!("FAILED  {} ({counts}; {took})", job.name);
+            self.show_failure(finished);
         }
         Some(postponed).filter(|postponed| !postponed.tests.names.is_empty())
+    }
+
+    /// Prints a job's output without that of the tests that passed.
+    fn show_failure(&mut self, finished: &Finished) {
+        let mut output = finished.other_output.clone();
+        for failed in finished.outcomes.iter().filter(|outcome| outcome.verdict == Verdict::Failed) {
+            output += &format!("---- {}: failed\n{}", failed.test, failed.output);
+        }
+        // It is indented, so that no tool takes it for this run's own result.
+        output.lines().for_each(|line| println!("  {line}"));
+        self.panics.extend(first_panic(&output));
     }
 
     /// Whether no test or check has had a verdict.
@@ -141,11 +183,7 @@ impl Tally {
     pub(super) fn summary(&self, skips: Skips) -> String {
         let mut text = String::new();
         let mut line = |line: String| writeln!(text, "{line}").expect("a string takes any text");
-        let treatment = match self.time_limits {
-            TimeLimits::Judged => "measured again",
-            TimeLimits::Shown => "late, not judged",
-        };
-        self.misses.iter().for_each(|miss| line(format!("{treatment}: {miss}")));
+        self.misses.iter().for_each(|miss| line(miss.clone()));
         self.panics.iter().for_each(|panic| line(panic.clone()));
         self.failures.iter().for_each(|failure| line(format!("failed: {failure}")));
         for (reason, names) in &self.skipped {
@@ -154,6 +192,9 @@ impl Tally {
         }
         self.obstacle.iter().for_each(|obstacle| line(format!("note: {obstacle}")));
         self.left_out.iter().for_each(|part| line(format!("left out: {part}")));
+        if self.resumed > 0 {
+            line(format!("resumed: {} tests had passed with the same programs, and did not run again", self.resumed));
+        }
         let skipped: usize = self.skipped.values().map(Vec::len).sum();
         let (passed, failed) = (self.passed, self.failures.len());
         match skips {

@@ -1,4 +1,4 @@
-//! The wall and processor time of each phase and each job. The suite is scheduled from the times on record.
+//! The wall and processor time of each phase and each job. The record schedules the tests that the journal does not know yet.
 
 use anyhow::{Context as _, Result};
 use overlay_lab::machine::Machine;
@@ -12,7 +12,7 @@ use std::time::Duration;
 /// The record, in the workspace.
 pub(super) const RECORD: &str = "docs/results/suite.json";
 /// The assumed cost of a job that is not on record.
-const UNKNOWN: Cost = Cost { wall_s: 60.0, processor_s: 20.0 };
+pub(super) const UNKNOWN: Cost = Cost { wall_s: 60.0, processor_s: 20.0 };
 /// Number of jobs in the table of the slowest.
 const SLOWEST: usize = 15;
 
@@ -25,8 +25,12 @@ pub(super) struct Cost {
 
 impl Cost {
     pub(super) fn new(wall: Duration, processor: Duration) -> Cost {
-        let tenths = |time: Duration| (time.as_secs_f64() * 10.0).round() / 10.0;
-        Cost { wall_s: tenths(wall), processor_s: tenths(processor) }
+        Cost::in_seconds(wall.as_secs_f64(), processor.as_secs_f64())
+    }
+
+    pub(super) fn in_seconds(wall_s: f64, processor_s: f64) -> Cost {
+        let tenths = |seconds: f64| (seconds * 10.0).round() / 10.0;
+        Cost { wall_s: tenths(wall_s), processor_s: tenths(processor_s) }
     }
 
     /// The number of processors that it keeps busy on average. A run of under a second counts as lasting one.

@@ -243,9 +243,13 @@ fn sample_of_a_projects_life_changes_no_address_and_breaks_no_client() -> Result
     let seed = figures::seed();
     let count = std::env::var("OVERLAY_STEPS").ok().and_then(|text| text.parse().ok()).unwrap_or(STEPS);
     let Some(mut stage) = Stage::start(&format!("life{seed}"))? else { return Ok(()) };
+    stage.play(sample(seed).take(count))
+}
+
+fn sample(seed: u64) -> impl Iterator<Item = Step> {
     // No sample is without the two steps in which most containers start at once.
     let certain = [Step::of_host(Action::Restart, 0), Step::of_host(Action::PowerCut, 1)];
-    stage.play(certain.into_iter().chain(steps::sequence(seed)).take(count))
+    certain.into_iter().chain(steps::sequence(seed))
 }
 
 #[test]
@@ -264,5 +268,5 @@ fn each_step_on_each_host_changes_no_address_and_breaks_no_client() -> Result<()
     ];
     let scale = Step { action: Action::Scale(4), host: SCALED_HOST, services: vec![SCALED] };
     let each = actions.into_iter().flat_map(|action| [0, 1].map(|host| Step::of_host(action, host)));
-    stage.play([scale].into_iter().chain(each))
+    stage.play(sample(figures::seed()).take(STEPS).chain([scale]).chain(each))
 }

@@ -10,7 +10,7 @@ use overlay_tests::sites::Helper;
 use tempfile::TempDir;
 
 use super::super::hosts::Hosts;
-use super::super::readme::{self, ADDRESSES, IMPORT_IMAGE, LAPTOP_URL, OUTSIDE, SERVICE_URL, SITE};
+use super::super::readme::{self, ADDRESSES, LAPTOP_URL, OUTSIDE, SERVICE_URL, SITE};
 use super::breaks::Place;
 
 const GUARDED_SITE: &str = "guarded.example.com";
@@ -114,19 +114,16 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) fn start() -> Result<Option<Self>> {
-        let Some(hosts) = Hosts::boot("break")? else { return Ok(None) };
-        // The login goes with h1, which is switched off first.
-        hosts.lab.expect_problems(&["SITE_UNSERVED"]);
         let directory = tempfile::tempdir()?;
         let names = Vec::from_iter((0..NEW_NAMES).map(new_name).chain([SITE.to_owned()])).join(" ");
-        let authority = readme::start_authority(&hosts, directory.path(), &names)?;
+        let Some((hosts, authority)) = readme::start_site("break", directory.path(), &names)? else { return Ok(None) };
+        // The login goes with h1, which is switched off first.
+        hosts.lab.expect_problems(&["SITE_UNSERVED"]);
         for machine in [&hosts.h1, &hosts.h2] {
-            machine.sh(IMPORT_IMAGE)?;
             fs::write(machine.path(FUNCTIONS_FILE), FUNCTIONS)?;
         }
 
-        let (site_steps, laptop_steps) = readme::read_steps()?;
-        site_steps.iter().try_for_each(|step| readme::follow(&hosts, step))?;
+        let (_, laptop_steps) = readme::read_steps()?;
         let laptop = readme::admit_laptop(&hosts, laptop_steps.first().context("no device is added")?)?;
 
         hosts.h1.sh(&format!(". {FUNCTIONS_FILE}; {MAKE_CERTIFICATE}"))?;
