@@ -20,7 +20,7 @@ pub(crate) fn run_test(test: &str, first_seed: u64, size: u64) -> Result<Vec<Fig
     let one = |seed: u64| {
         let mut command = Command::new(&program);
         // With `CI`, a failed download cannot pass as a skipped test.
-        command.args(["test", test]).env("CI", "true");
+        command.args(["test", "--timing", test]).env("CI", "true");
         command.env("OVERLAY_SEED", seed.to_string()).env("OVERLAY_STEPS", steps.to_string());
         measured(format!("passed with seed {seed}"), "steps", || run(&mut command).map(|_| steps as f64))
     };
