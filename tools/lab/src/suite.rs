@@ -13,6 +13,7 @@ mod options;
 mod plan;
 mod programs;
 mod report;
+mod request;
 mod selection;
 mod sizes;
 mod tally;
@@ -26,12 +27,11 @@ use overlay_lab::machine::in_ci;
 use overlay_lab::rights::Rights;
 use overlay_lab::{packages, signals};
 use overlay_netns_harness::{
-    Binaries, ProcessorShare, Profile, clean, interrupt, older, run_files, target_directory, timing, workspace,
+    Binaries, ProcessorShare, clean, interrupt, older, run_files, target_directory, timing, workspace,
 };
 use overlay_packaging::progress::minutes;
 use std::collections::VecDeque;
 use std::fs::{File, TryLockError};
-use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -46,7 +46,7 @@ pub(crate) use self::options::Options;
 use self::plan::{Case, Plan, Reach};
 use self::programs::{Built, Kind};
 use self::report::Verdict;
-use self::selection::Choice;
+use self::request::Request;
 use self::sizes::{Size, Sizes};
 use self::tally::{Postponed, Skips, Tally, TimeLimits};
 use self::times::{Cost, RECORD, Times};
@@ -111,57 +111,6 @@ fn remove_abandoned_labs() {
         if let Err(error) = clean::lab(&lab) {
             println!("{error:#}");
         }
-    }
-}
-
-/// The tests that the command line asks for.
-struct Request<'a> {
-    options: &'a Options,
-    chosen: Vec<Choice>,
-    sizes: Sizes,
-}
-
-impl Request<'_> {
-    fn compile(&self) -> Result<Built> {
-        let mut built = match (self.options.is_whole(), self.options.size()) {
-            (true, Size::Tour) => Built::tour()?,
-            (true, _) => Built::everything()?,
-            (false, _) => Built::only(&self.chosen.iter().map(|choice| &choice.program).collect::<Vec<_>>())?,
-        };
-        if let Some(ready) = Binaries::ready() {
-            built.use_product(&ready)?;
-        } else if self.options.timing && !self.options.list {
-            built.use_product(&Binaries::build_only(Profile::Release, &programs::product())?)?;
-        }
-        Ok(built)
-    }
-
-    fn cases(&self, built: &Built) -> Result<Vec<Case<'_>>> {
-        let mut cases = Case::list(&self.chosen, built, &self.sizes)?;
-        if self.options.is_whole() {
-            self.sizes.check(&cases.iter().map(Case::name).collect::<Vec<_>>())?;
-        }
-        if self.options.no_clusters {
-            cases.retain(|case| case.setting == Setting::Plain);
-        }
-        if self.options.timing && self.options.is_whole() {
-            cases.retain(|case| case.setting != Setting::Plain);
-        }
-        if self.options.size() == Size::All {
-            cases.retain(|case| !case.has_full_form);
-        }
-        Ok(cases)
-    }
-
-    fn list(&self) -> Result<ExitCode> {
-        let built = signals::interruptibly(|| self.compile())?;
-        for case in self.cases(&built)?.iter().filter(|case| case.size <= self.options.size()) {
-            match writeln!(std::io::stdout(), "{}", case.name()) {
-                Err(error) if error.kind() == ErrorKind::BrokenPipe => break,
-                written => written?,
-            }
-        }
-        Ok(ExitCode::SUCCESS)
     }
 }
 
@@ -252,14 +201,8 @@ impl Suite {
 
     /// Makes everything that the tests need, and returns the jobs of the crowd. There are none if the build has failed.
     fn prepare(&mut self, request: &Request<'_>, reach: Reach) -> Result<Option<(Built, Vec<Job>)>> {
-        let has_clusters = request.chosen.iter().any(|choice| choice.program.kind() == Kind::Cluster);
-        let size = match reach {
-            Reach::Everything if has_clusters => Some(request.options.size()),
-            Reach::UserNamespace(_) if has_clusters => Some(Size::Tour),
-            _ => None,
-        };
-        let mut downloads = Downloads::new(&request.sizes, size.unwrap_or(Size::Tour));
-        let Some(built) = self.build(request, size, &mut downloads) else { return Ok(None) };
+        let mut downloads = Downloads::new(&request.sizes, request.options.size());
+        let Some(built) = self.build(request, reach, &mut downloads) else { return Ok(None) };
         if request.options.has_lints() {
             downloads::check(&Case::list(&request.chosen, &built, &request.sizes)?)?;
         }
@@ -279,15 +222,17 @@ impl Suite {
         Ok(Some((built, jobs)))
     }
 
-    /// Compiles the tests, and meanwhile fetches what those up to a size need and makes the quick checks.
-    fn build(
-        &mut self,
-        request: &Request<'_>,
-        provided_size: Option<Size>,
-        downloads: &mut Downloads<'_>,
-    ) -> Option<Built> {
+    /// Compiles the tests, and meanwhile fetches what they need and makes the quick checks.
+    fn build(&mut self, request: &Request<'_>, reach: Reach, downloads: &mut Downloads<'_>) -> Option<Built> {
         println!("-- building the tests; the first build is the longest part of a run");
-        let options = request.options;
+        let Request { options, chosen, .. } = request;
+        let has_clusters = chosen.iter().any(|choice| choice.program.kind() == Kind::Cluster);
+        let provided_size = match reach {
+            Reach::Everything if has_clusters => Some(options.size()),
+            Reach::UserNamespace(_) if has_clusters => Some(Size::Tour),
+            _ => None,
+        };
+
         let built = std::thread::scope(|scope| {
             let build = scope.spawn(|| request.compile());
             if let Some(size) = provided_size {
@@ -296,8 +241,8 @@ impl Suite {
             if options.has_quick_checks() {
                 self.quick_checks();
             }
-            if provided_size.is_some() {
-                downloads.fetch_for_programs(&request.chosen);
+            if reach == Reach::Everything {
+                downloads.fetch_for_programs(chosen);
             }
             build.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         });

@@ -68,7 +68,7 @@ pub(super) fn check(cases: &[Case<'_>]) -> Result<()> {
     Ok(())
 }
 
-/// A failed download is only shown. The tests that need it try again, and are counted as skipped if that fails too.
+/// A failed download is only shown. The tests that need it try again, and do not pass if that fails too.
 pub(super) fn show_failure(name: &str, outcome: Result<()>) {
     interrupt::hold_if_interrupted();
     if let Err(error) = outcome {

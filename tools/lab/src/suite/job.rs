@@ -142,7 +142,7 @@ impl Job {
         words.extend(tests.names.iter().map(OsString::from));
         let phase = if is_quiet { QUIET } else { CROWD };
         let mut variables = vec![("CARGO_MANIFEST_DIR", program.home.clone().into()), (PHASE, phase.into())];
-        variables.push((report::VARIABLE.0, report::VARIABLE.1.into()));
+        variables.push((report::ALLOW_UNSTABLE, "1".into()));
         // Otherwise each program would ask cargo for the product again.
         variables.extend(built.directory.clone().map(|directory| ("OVERLAY_BIN_DIR", directory.into())));
         variables.extend((tests.setting == Setting::Kernel).then(|| ("OVERLAY_FAST_PATH_AFTER", "0".into())));

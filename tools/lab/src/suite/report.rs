@@ -6,9 +6,10 @@
 use overlay_netns_harness::timing::{DEFERRED_MARK, LATE_MARK, OVERDUE_MARK, SKIPPED_MARK};
 use serde::{Deserialize, Serialize};
 
-/// The options of the test runner, and the variable without which a stable toolchain refuses them.
+/// The options of the test runner.
 pub(super) const OPTIONS: [&str; 4] = ["-Zunstable-options", "--format=json", "--report-time", "--show-output"];
-pub(super) const VARIABLE: (&str, &str) = ("RUSTC_BOOTSTRAP", "1");
+/// The variable without which a stable toolchain refuses them.
+pub(super) const ALLOW_UNSTABLE: &str = "RUSTC_BOOTSTRAP";
 const EVENT_START: &str = r#"{ "type": ""#;
 
 /// How much of a panic is repeated at the end of the run.

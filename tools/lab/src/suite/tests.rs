@@ -2,10 +2,12 @@
 
 use clap::Parser as _;
 use overlay_netns_harness::run;
+use std::io::Write as _;
 use std::process::Command;
 use std::sync::OnceLock;
 
 use super::programs::Program;
+use super::selection::Choice;
 use super::*;
 use crate::checks::Target;
 use crate::{Action, Arguments};
