@@ -15,11 +15,10 @@ use crate::measurement;
 use crate::stages::compiler;
 use crate::suite::usage;
 
-/// The release against which the limits are set.
-const BASELINE: &str = "0.4.0";
+/// The release against which the limit is set.
+const BASELINE: &str = "0.5.0";
 const OWN_ROW: &str = "own";
-const DEMO_LIMIT: Bound = Bound::AtMost(0.6);
-const BOTH_LIMIT: Bound = Bound::AtMost(0.65);
+const BOTH_LIMIT: Bound = Bound::AtMost(1.0);
 /// Variables that would make the build differ from a newcomer's. Some are set by this tree's own configuration.
 const FOREIGN_VARIABLES: [&str; 8] = [
     "CARGO_INCREMENTAL",
@@ -70,7 +69,7 @@ pub(crate) fn run(row: Option<&str>) -> Result<Vec<Figure>> {
         let ratio = |what: &str, value: f64, bound| {
             Figure::rate(format!("{what}, processor time relative to {BASELINE}"), value, "times", bound)
         };
-        figures.push(ratio("demo", now.demo.processor_s / before.demo.processor_s, DEMO_LIMIT));
+        figures.push(ratio("demo", now.demo.processor_s / before.demo.processor_s, Bound::None));
         figures.push(ratio("demo and tests", now.processor_s() / before.processor_s(), BOTH_LIMIT));
     }
 

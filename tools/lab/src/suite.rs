@@ -216,7 +216,10 @@ impl Suite {
         let files = emptied(std::path::absolute(target_directory()?.join("test-files"))?)?;
         let needs_packages = tests.iter().any(|test| sample::USERS.iter().any(|user| test.starts_with(user)));
         if let Some(directory) = built.directory.clone().filter(|_| needs_packages) {
-            self.tally.check("packages", sample::assemble(Binaries::at(directory), &files.join(run_files::PACKAGES)));
+            let wanted =
+                if request.options.size() == Size::All { sample::Files::All } else { sample::Files::OfTheGate };
+            let packed = sample::assemble(Binaries::at(directory), wanted, &files.join(run_files::PACKAGES));
+            self.tally.check("packages", packed);
         }
         self.variables.push((run_files::VARIABLE, files.into()));
         Ok(Some((built, jobs)))
