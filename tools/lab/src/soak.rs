@@ -43,7 +43,7 @@ enum Name {
     LifeCycle,
     /// One part of README's cluster after another is broken, and `status` must name it: 200 steps with each of five seeds.
     Breaks,
-    /// README's two commands in a fresh clone of the last commit: their processor time, beside that of 0.4.0 unless with `--row own`.
+    /// README's two commands in a fresh clone of the last commit: their processor time, beside that of 0.5.0 unless with `--row own`.
     Build,
     /// The unit tests of the programs, built for arm64 and run by qemu-user.
     Arm64,

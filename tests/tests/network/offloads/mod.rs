@@ -48,7 +48,8 @@ fn await_encapsulation(overlay: &Overlay, encapsulation: &str) {
 fn restart_with_fault(overlay: &Overlay, fault: &str, encapsulation: &str) {
     let library = tools::faulty_kernel().unwrap();
     overlay.lab.stop_daemon("h2").unwrap();
-    let (preload, fault) = (format!("LD_PRELOAD={}", library.display()), format!("KERNEL_FAULT={fault}"));
+    let preload = format!("LD_PRELOAD={}", library.display());
+    let fault = format!("KERNEL_FAULT={fault}");
     overlay.lab.start_daemon_under("h2", &["env", &preload, &fault]).unwrap();
     await_encapsulation(overlay, encapsulation);
 }
