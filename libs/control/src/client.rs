@@ -73,6 +73,14 @@ impl ControlError {
                     let why = format!("it ended with error {}: {}: {}", last.code, last.what, last.why);
                     return error(Code::NotRunning, why, &format!("{}; then `systemctl restart overlayd`", last.next));
                 }
+                if cause.kind() == io::ErrorKind::NotFound && is_service_active(path) {
+                    let why = format!("its service is active, but {} does not exist", path.display());
+                    return error(
+                        Code::NotRunning,
+                        why,
+                        "unless it is just starting, run `systemctl restart overlayd`",
+                    );
+                }
                 let why = if cause.kind() == io::ErrorKind::NotFound {
                     format!("{} does not exist", path.display())
                 } else {
@@ -125,6 +133,11 @@ impl ControlError {
     }
 }
 
+/// Whether systemd runs the daemon that listens at this socket. It keeps a link for each active unit.
+fn is_service_active(socket: &Path) -> bool {
+    socket.starts_with("/run/overlay") && Path::new("/run/systemd/units/invocation:overlayd.service").is_symlink()
+}
+
 /// A request that names its answer: a type of [`call`](crate::api::call), or a plain [`Request`], which gets a [`Response`].
 pub trait Call {
     /// The daemon's answer.
@@ -154,6 +167,7 @@ pub fn answer<A: Answer>(response: Response) -> Result<A, ControlError> {
 /// One connection to the daemon.
 #[derive(Debug)]
 pub struct Client {
+    path: PathBuf,
     stream: UnixStream,
     timeout: Duration,
 }
@@ -174,7 +188,7 @@ impl Client {
             io::ErrorKind::PermissionDenied => ControlError::Permission { path: path.to_owned() },
             _ => ControlError::NotRunning { path: path.to_owned(), error },
         })?;
-        let mut client = Self { stream, timeout: DEFAULT_TIMEOUT };
+        let mut client = Self { path: path.to_owned(), stream, timeout: DEFAULT_TIMEOUT };
         client.set_timeout(DEFAULT_TIMEOUT)?;
         Ok(client)
     }
@@ -223,14 +237,26 @@ impl Client {
         }
     }
 
+    /// The daemon closes an idle connection. It has not seen a request that could not be written, so that is sent on a new one.
     fn send(&mut self, request: Request) -> Result<(), ControlError> {
-        let max_bytes = match request {
+        let frame = RequestFrame { version: PROTOCOL_VERSION, request };
+        match self.write(&frame) {
+            Err(ControlError::Closed) => {
+                self.stream = Self::connect(&self.path)?.stream;
+                self.set_timeout(self.timeout)?;
+                self.write(&frame)
+            }
+            other => other,
+        }
+    }
+
+    fn write(&mut self, frame: &RequestFrame) -> Result<(), ControlError> {
+        let max_bytes = match frame.request {
             Request::Definition(_) => MAX_DEFINITION_REQUEST_BYTES,
             _ => MAX_REQUEST_BYTES,
         };
 
-        let frame = RequestFrame { version: PROTOCOL_VERSION, request };
-        match frame::write(&mut self.stream, &frame, max_bytes) {
+        match frame::write(&mut self.stream, frame, max_bytes) {
             Ok(()) => Ok(()),
             Err(FrameError::TooLarge(bytes)) => Err(ControlError::TooLarge(bytes)),
             Err(error) => match self.classify(error) {
@@ -312,7 +338,7 @@ mod tests {
     #[test]
     fn typed_call_sends_the_json_of_its_variant_and_takes_only_its_own_answer() {
         let (ours, mut theirs) = UnixStream::pair().expect("two ends");
-        let mut client = Client { stream: ours, timeout: DEFAULT_TIMEOUT };
+        let mut client = Client { path: PathBuf::new(), stream: ours, timeout: DEFAULT_TIMEOUT };
         let mut check = |json: &str| {
             let reply = Reply::Ok(serde_json::from_str(json).expect("a response"));
             frame::write(&mut theirs, &ReplyFrame { version: PROTOCOL_VERSION, reply }, MAX_REPLY_BYTES).expect("sent");
@@ -327,10 +353,24 @@ mod tests {
     }
 
     #[test]
+    fn request_on_a_connection_that_the_daemon_has_closed_is_sent_on_a_new_one() {
+        let path = std::env::temp_dir().join(format!("overlay-idle-{}", std::process::id()));
+        let listener = std::os::unix::net::UnixListener::bind(&path).expect("a socket");
+        let mut client = Client::connect(&path).expect("a connection");
+        drop(listener.accept());
+        let sent = client.send(Request::Status);
+        std::fs::remove_file(&path).expect("the socket");
+
+        sent.expect("it is sent");
+        let (mut second, _) = listener.accept().expect("another connection");
+        assert!(frame::read(&mut second, MAX_REQUEST_BYTES).expect("a frame").is_some());
+    }
+
+    #[test]
     fn packets_that_arrive_in_pieces_are_read_whole() {
         let wait = Duration::from_millis(2);
         let (ours, mut theirs) = UnixStream::pair().expect("two ends");
-        let mut client = Client { stream: ours, timeout: DEFAULT_TIMEOUT };
+        let mut client = Client { path: PathBuf::new(), stream: ours, timeout: DEFAULT_TIMEOUT };
         assert_eq!(client.next_captured(Some(wait)).expect("nothing yet"), None);
         let sent = Captured { packets: Vec::new(), lost: 7 };
         let reply = Reply::Ok(Box::new(Response::Captured(Box::new(sent.clone()))));
