@@ -297,6 +297,15 @@ impl Space {
         self.taken_in(&block).next().is_some() || others.iter().any(|other| block.contains(*other))
     }
 
+    /// Whether a network's IPv4 blocks together are smaller than one of the usual size.
+    pub(crate) fn is_small(&self, network: &str) -> bool {
+        let Some(own) = self.own.iter().find(|own| own.is_ipv4()).filter(|_| network != DEFAULT_NETWORK) else {
+            return false;
+        };
+        let held: u128 = self.blocks_of(network).filter(Prefix::is_ipv4).map(|block| size(&block)).sum();
+        held < 1 << (32 - block_len(own))
+    }
+
     /// The usage of each block, and of each own prefix without its blocks.
     #[must_use]
     pub fn usage(&self) -> Vec<IpamUsage> {
@@ -334,7 +343,7 @@ impl Space {
         Err(PlumbingError::TooManyNetworks(format!("network {network} has {MAX_NETWORK_BLOCKS} blocks here already")))
     }
 
-    fn blocks_of<'a>(&'a self, network: &'a str) -> impl Iterator<Item = Prefix> + 'a {
+    pub(crate) fn blocks_of<'a>(&'a self, network: &'a str) -> impl Iterator<Item = Prefix> + 'a {
         self.blocks.iter().filter(move |(name, _)| name == network).map(|(_, block)| *block)
     }
 

@@ -1,21 +1,24 @@
 //! Addresses that wait for the containers that had them ([ADR 43](../../../docs/adr/0043-containers-keep-their-addresses.md)).
 //!
 //! A lease or reservation that names its container stays on disk after its cooldown. The container gets the address back at any
-//! time. For everybody else it counts as free, but is given out only when the alternative is a new block.
+//! time. For everybody else it counts as free, but comes last: other networks get smaller blocks around it, and its own network gets it
+//! only instead of growing beyond one usual block.
 
 use std::net::IpAddr;
 
 use overlay_wire::Prefix;
-use overlay_wire::gossip::networks::DEFAULT_NETWORK;
+use overlay_wire::gossip::networks::{DEFAULT_NETWORK, MAX_NETWORK_BLOCKS};
 use serde::{Deserialize, Serialize};
 
 use crate::PlumbingError;
-use crate::ipam::{Grant, Holder, Space};
+use crate::ipam::{Grant, Holder, Space, Supply};
 
 /// The most addresses that a host remembers. IPv6 blocks never fill up, so nothing else would limit them.
 pub const MAX_REMEMBERED: usize = 2048;
 /// The longest name of a container's identity, in bytes.
 const MAX_IDENTITY_BYTES: usize = 1024;
+/// The number of blocks up to which a network takes small ones to spare remembered addresses. The rest is left for growth.
+const MAX_SPARING_BLOCKS: usize = MAX_NETWORK_BLOCKS / 2;
 
 /// The container that an address belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,7 +63,7 @@ impl Remembered {
     }
 }
 
-pub(crate) fn addresses_of(remembered: &[Remembered]) -> Vec<IpAddr> {
+fn addresses_of(remembered: &[Remembered]) -> Vec<IpAddr> {
     remembered.iter().map(|known| known.address).collect()
 }
 
@@ -77,13 +80,15 @@ pub(crate) fn former_addresses(remembered: &[Remembered], tenants: &[Tenant]) ->
     own.into_iter().map(|known| (known.address, known.tenant.since_unix)).collect()
 }
 
-/// Adds a `former` address of each family that a grant lacks. One that has since become another network's is passed over.
+/// Adds a `former` address of each family that a grant lacks. A new block for it leaves out the `remembered` addresses of other
+/// networks. One that has since become another network's is passed over.
 pub(crate) fn recall(
     space: &Space,
     mut grant: Grant,
     network: &str,
     pool: &[Prefix],
     former: &[(IpAddr, u64)],
+    remembered: &[Remembered],
 ) -> Grant {
     let is_released = |holder: &Holder| matches!(holder, Holder::Cooling(..) | Holder::Proxy);
     for (address, _) in former {
@@ -97,7 +102,11 @@ pub(crate) fn recall(
         // The network may have lost its block, in which its other containers' addresses are still cooling down.
         let cooling = view.taken.iter().filter(|(_, holder)| matches!(holder, Holder::Cooling(..)));
         view.aside.extend(cooling.map(|(cooling, _)| *cooling));
-        if let Ok(claimed) = view.claim(network, pool, &[*address]) {
+        let others = remembered.iter().filter(|known| known.tenant.network != network);
+        let careful = Space { supply: Supply::Pieces, ..withholding(&view, network, others) };
+        if let Ok(claimed) =
+            careful.claim(network, pool, &[*address]).or_else(|_| view.claim(network, pool, &[*address]))
+        {
             grant.addresses.push(*address);
             grant.carved.extend(claimed.carved);
         }
@@ -105,29 +114,48 @@ pub(crate) fn recall(
     grant
 }
 
-/// Allocates with `allocate`, and takes as few of the `remembered` addresses as it can, the first ones first.
+/// A space in which a network cannot get these addresses. A new block of its own may lie around those of its containers.
+fn withholding<'a>(space: &Space, network: &str, remembered: impl Iterator<Item = &'a Remembered>) -> Space {
+    let mut narrowed = space.clone();
+    for known in remembered {
+        if !matches!(space.taken.get(&known.address), None | Some(Holder::Cooling(..))) {
+            continue;
+        }
+        narrowed.taken.insert(known.address, Holder::Reserved);
+        if known.tenant.network == network {
+            narrowed.aside.insert(known.address);
+        } else {
+            narrowed.aside.remove(&known.address);
+        }
+    }
+    narrowed
+}
+
+/// Allocates for a network with `allocate`, and takes as few of the `remembered` addresses as it can, the first ones first.
 ///
 /// # Errors
 /// Those of `allocate` on a host that remembers nothing.
 pub(crate) fn spare(
     space: &Space,
-    remembered: &[IpAddr],
+    network: &str,
+    remembered: &[Remembered],
     allocate: impl Fn(&Space) -> Result<Grant, PlumbingError>,
 ) -> Result<Grant, PlumbingError> {
     let plain = allocate(space)?;
-    let is_touched = |address: &IpAddr| {
-        plain.addresses.contains(address) || plain.carved.iter().any(|block| block.contains(*address))
+    let is_touched = |known: &&Remembered| {
+        plain.addresses.contains(&known.address) || plain.carved.iter().any(|block| block.contains(known.address))
     };
-    if !remembered.iter().any(is_touched) {
+    let touched: Vec<&Remembered> = remembered.iter().filter(is_touched).collect();
+    if touched.is_empty() {
         return Ok(plain);
     }
 
+    // A stream of short jobs must not spread its network over the whole prefix.
+    let is_worth_a_block = space.is_small(network) || touched.iter().any(|known| known.tenant.network != network);
+    let may_split = is_worth_a_block && space.blocks_of(network).count() < MAX_SPARING_BLOCKS;
     let without = |count: usize| {
-        let mut narrowed = space.clone();
-        for address in &remembered[count..] {
-            narrowed.taken.entry(*address).or_insert(Holder::Reserved);
-        }
-        allocate(&narrowed).ok().filter(|grant| costs_no_more(space, grant, &plain))
+        let grant = allocate(&withholding(space, network, remembered[count..].iter())).ok()?;
+        (may_split || costs_no_more(space, &grant, &plain)).then_some(grant)
     };
     if let Some(grant) = without(0) {
         return Ok(grant);
@@ -173,8 +201,15 @@ mod tests {
     }
 
     fn give(space: &Space, network: &str, remembered: impl IntoIterator<Item = u8>) -> Grant {
-        let remembered: Vec<IpAddr> = remembered.into_iter().map(ip).collect();
-        spare(space, &remembered, |space| space.give(&BTreeSet::new(), |space| space.allocate(network, &[]))).unwrap()
+        give_beside(space, network, network, remembered)
+    }
+
+    fn give_beside(space: &Space, network: &str, former: &str, remembered: impl IntoIterator<Item = u8>) -> Grant {
+        let tenant = Tenant::new(former, "a", 0).unwrap();
+        let known = |last| Remembered { address: ip(last), tenant: tenant.clone(), released_unix: 0 };
+        let remembered: Vec<Remembered> = remembered.into_iter().map(known).collect();
+        spare(space, network, &remembered, |space| space.give(&BTreeSet::new(), |space| space.allocate(network, &[])))
+            .unwrap()
     }
 
     #[test]
@@ -209,7 +244,13 @@ mod tests {
     #[test]
     fn new_network_avoids_the_block_of_a_project_that_is_down() {
         assert_eq!(give(&host(), "web", []).addresses, [ip(224)], "the control");
-        assert_eq!(give(&host(), "web", [230]).addresses, [ip(192)]);
+        assert_eq!(give_beside(&host(), "web", "down", [230]).addresses, [ip(192)]);
+
+        let in_every_block = (0..8).map(|block| block * 32 + 5);
+        assert_eq!(
+            give_beside(&host(), "web", "down", in_every_block).carved,
+            ["10.42.1.240/28".parse::<Prefix>().unwrap()]
+        );
     }
 
     #[test]

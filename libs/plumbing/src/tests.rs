@@ -6,6 +6,7 @@ pub(crate) mod gates;
 pub(crate) mod host;
 mod namespaces;
 mod other_firewall;
+mod projects;
 mod restart;
 mod returning;
 mod shortcut;

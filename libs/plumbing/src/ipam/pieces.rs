@@ -42,10 +42,10 @@ pub(super) fn largest(space: &Space, network: &str, pool: &[Prefix], ranges: &[&
 }
 
 /// Returns the block for a claimed address: the usual one if it is free, or the largest free piece of it if it has been
-/// divided among networks already.
+/// divided among networks already, or if pieces are asked for.
 pub(super) fn around(space: &Space, own: &Prefix, usual: Prefix, address: IpAddr) -> Option<Prefix> {
-    let is_divided = usual.is_ipv4() && space.blocks.iter().any(|(_, block)| block.overlaps(&usual));
-    let longest = if is_divided { 32 } else { usual.len() };
+    let is_divided = space.supply == Supply::Pieces || space.blocks.iter().any(|(_, block)| block.overlaps(&usual));
+    let longest = if is_divided && usual.is_ipv4() { 32 } else { usual.len() };
     let mut blocks = (usual.len()..=longest).filter_map(|len| Prefix::truncating(address, len).ok());
     blocks.find(|block| space.is_free(own, block))
 }

@@ -22,7 +22,7 @@ use super::settings::Settings;
 use crate::ipam::{Grant, Holder, Space, Supply};
 use crate::lease::{LeaseStore, unix};
 use crate::ledger::Ledger;
-use crate::remembered::{Remembered, Tenant, addresses_of, former_addresses, recall, spare, surplus};
+use crate::remembered::{Remembered, Tenant, former_addresses, recall, spare, surplus};
 use crate::reservations::{DEVICE_OWNER, PluginReservations};
 use crate::{PlumbingConfig, PlumbingError, endpoint};
 
@@ -143,10 +143,10 @@ impl Addresses {
             if !settings.gives_ipv6() && space.own.iter().any(Prefix::is_ipv4) {
                 space.own.retain(Prefix::is_ipv4);
             }
-            grant = recall(&space, grant, network, &options.pool, &former);
+            grant = recall(&space, grant, network, &options.pool, &former, &remembered);
             let keep = self.plugin_reservations.assigned_networks();
             let fill = |space: &Space| space.clone().fill(grant.clone(), network, &options.pool, &keep);
-            grant = spare(&space, &addresses_of(&remembered), fill)?;
+            grant = spare(&space, network, &remembered, fill)?;
         }
         let since = former.iter().find(|(address, _)| grant.addresses.contains(address)).map(|(_, since)| *since);
         let tenant = tenants.into_iter().next().map(|it| Tenant { since_unix: since.unwrap_or(it.since_unix), ..it });
@@ -382,7 +382,7 @@ impl Addresses {
         if let Some(address) = wanted.address {
             return space.claim(network, &options.pool, &[address]);
         }
-        let recalled = recall(&space, Grant::default(), network, &options.pool, former);
+        let recalled = recall(&space, Grant::default(), network, &options.pool, former, remembered);
         if !recalled.addresses.is_empty() {
             return Ok(recalled);
         }
@@ -392,7 +392,7 @@ impl Addresses {
             DEFAULT_NETWORK => space.allocate_within(&wanted.within),
             _ => space.allocate_part(network, &options.pool, &wanted.within),
         };
-        spare(&space, &addresses_of(remembered), |space| space.give(&keep, find))
+        spare(&space, network, remembered, |space| space.give(&keep, find))
     }
 
     /// Refuses gateways that are not reserved for the owner of the request.
