@@ -131,6 +131,13 @@ impl Dockerd {
         read_network(&self.get(&format!("/networks/{network}"), timeout)?)
     }
 
+    /// Identifies the state that dockerd runs on: the id of its network `none`, which it makes once for each data root. The `ID` in
+    /// `/info` would not do, because Docker 20.10 keeps that in `/etc`.
+    pub(super) fn engine(&self) -> io::Result<Option<String>> {
+        let network = read(&self.get("/networks/none", BACKGROUND_TIMEOUT)?)?;
+        Ok(network.and_then(|network| Some(network["Id"].as_str().filter(|id| super::store::is_id(id))?.to_owned())))
+    }
+
     /// A container with its endpoint's aliases; `None` if dockerd has no such container or endpoint. dockerd does not
     /// answer while the container is starting.
     pub(super) fn running(&self, container: &str, endpoint: &str, timeout: Duration) -> io::Result<Option<Running>> {

@@ -142,7 +142,10 @@ impl Driver {
 
     /// Answers one call.
     pub(super) fn answer(&self, path: &str, body: &[u8]) -> Result<Value, Refusal> {
-        self.dispatch(Call::read(path, body)?, &self.deadline()).inspect_err(|_| self.has_refused.store(true, Relaxed))
+        let call = Call::read(path, body)?;
+        self.turnstile
+            .during(|| self.dispatch(call, &self.deadline()))
+            .inspect_err(|_| self.has_refused.store(true, Relaxed))
     }
 
     fn dispatch(&self, call: Call, deadline: &Deadline) -> Result<Value, Refusal> {

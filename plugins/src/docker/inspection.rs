@@ -2,6 +2,7 @@
 //!
 //! The daemon may read neither dockerd's socket nor always its configuration, so the plugin does that for it.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -25,15 +26,24 @@ use crate::container_labels::{leave_out_image, of_project};
 const INTERVAL: Duration = Duration::from_secs(3);
 /// The interval while the daemon does not answer.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The number of inspections between two that also look into every container and list dockerd's networks.
+const THOROUGH_ROUNDS: usize = 5;
+/// {"driver":["overlayd"]}
+const OWN_NETWORKS_PATH: &str = "/networks?filters=%7B%22driver%22%3A%5B%22overlayd%22%5D%7D";
 const CREATE_AGAIN: &str =
     "remove the network and create it again; for a compose project, run `docker compose down` and then `up`";
 
 impl Driver {
     /// Keeps the daemon informed, and learns the address of its DNS server. Runs forever.
     pub(super) fn run_inspections(&self) {
-        let (mut ignored, mut has_projects) = (Vec::new(), false);
-        loop {
-            let reported = self.inspect(&mut ignored);
+        let mut ignored = Vec::new();
+        let mut has_projects = false;
+        let mut damage = None;
+        for round in (0..THOROUGH_ROUNDS).cycle() {
+            if round == 0 || damage.is_some() {
+                damage = self.unknown_networks().or_else(|| self.without_routes());
+            }
+            let reported = self.inspect(&mut ignored, damage.clone());
             has_projects = has_projects || reported.is_ok() && self.add_projects().is_some();
             std::thread::sleep(if matches!(reported, Err(ControlError::NotRunning { .. })) {
                 RETRY_INTERVAL
@@ -100,7 +110,7 @@ impl Driver {
     }
 
     /// Makes one report. `ignored` has the containers whose labels had no effect at the last look.
-    fn inspect(&self, ignored: &mut Vec<String>) -> Result<(), ControlError> {
+    fn inspect(&self, ignored: &mut Vec<String>, damage: Option<Problem>) -> Result<(), ControlError> {
         let dns = self.learn_dns_server()?;
         if self.has_other_containers.swap(false, Relaxed) || !ignored.is_empty() {
             match self.labelled_outside() {
@@ -121,7 +131,7 @@ impl Driver {
         // Read first: an endpoint that is made after the answer is not in it.
         let running = self.running_endpoints();
         let attached = if running.is_empty() { Vec::new() } else { daemon.endpoints()? };
-        problems.extend(self.stale_networks(&book).or_else(|| self.detached(&running, &attached)));
+        problems.extend(self.stale_networks(&book).or_else(|| self.detached(&running, &attached)).or(damage));
         problems.extend(self.changed_addresses());
         problems.extend(self.without_names().filter(|_| dns.enabled && !settings.is_installed()));
         problems.extend((!ignored.is_empty()).then(|| Problem {
@@ -138,14 +148,51 @@ impl Driver {
 
     fn stale_networks(&self, book: &AddressBook) -> Option<Problem> {
         let state = self.state.lock();
-        let stale =
-            || state.networks.iter().filter(|(_, network)| !network.deleted && staleness(network, book).is_some());
+        let present =
+            || state.networks.iter().filter(|(_, network)| !network.deleted && network.dormant_since.is_none());
+        let stale = || present().filter(|(_, network)| staleness(network, book).is_some());
         let names = first_names(stale().map(|(id, network)| network.name.as_ref().unwrap_or(id).as_str()));
         Some(Problem {
             code: ProblemCode::DockerNetworkStale.into(),
             what: format!("these Docker networks are from an earlier membership, and start no container: {names}"),
             why: staleness(stale().next()?.1, book)?,
             next: CREATE_AGAIN.to_owned(),
+        })
+    }
+
+    /// The overlay networks of dockerd that the plugin has no record of.
+    fn unknown_networks(&self) -> Option<Problem> {
+        // Read first: a network that is removed after the answer is still in it.
+        let before: Vec<String> = self.state.lock().networks.iter().map(|(id, _)| id.clone()).collect();
+        let list = read(&self.dockerd.get(OWN_NETWORKS_PATH, BACKGROUND_TIMEOUT).ok()?).ok()??;
+        let is_known =
+            |id: &str| before.iter().any(|known| known == id) || self.state.lock().networks.get(id).is_some();
+        let unknown = list
+            .as_array()?
+            .iter()
+            .filter(|one| one["Driver"] == "overlayd" && !one["Id"].as_str().is_none_or(is_known));
+        let names = first_names(unknown.filter_map(|one| one["Name"].as_str()));
+        (!names.is_empty()).then(|| Problem {
+            code: ProblemCode::DockerNetworkStale.into(),
+            what: format!("these Docker networks are from an earlier installation, and start no container: {names}"),
+            why: "the plugin's record of them is gone, as after a purge".to_owned(),
+            next: CREATE_AGAIN.to_owned(),
+        })
+    }
+
+    /// The running containers in which somebody has removed the overlay's routes.
+    fn without_routes(&self) -> Option<Problem> {
+        let sandboxes = self.sandboxes.without_routes();
+        let state = self.state.lock();
+        let affected =
+            state.endpoints.iter().filter(|(_, one)| one.sandbox.as_ref().is_some_and(|path| sandboxes.contains(path)));
+        let names: BTreeSet<&str> =
+            affected.filter_map(|(_, endpoint)| endpoint.names.first()).map(String::as_str).collect();
+        Some(Problem {
+            code: ProblemCode::DockerDetached.into(),
+            next: format!("run `docker restart {}`", names.first()?),
+            what: format!("these containers have lost their routes to the overlay: {}", first_names(names)),
+            why: "they were removed inside the container".to_owned(),
         })
     }
 
@@ -192,8 +239,8 @@ impl Driver {
 
         let remembered = self.daemon(&Deadline::for_attempt()).and_then(|mut daemon| daemon.remembered()).ok()?;
         let changed = strangers.iter().filter_map(|(member, network)| {
-            let former =
-                remembered.iter().find(|known| known.identity == member.identity && known.network == *network)?;
+            let own = remembered.iter().filter(|known| known.identity == member.identity && known.network == *network);
+            let former = own.min_by_key(|known| known.age_s)?;
             Some(format!("{} (was {})", member.name, former.address))
         });
         let changed: Vec<String> = changed.collect();

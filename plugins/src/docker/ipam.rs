@@ -68,6 +68,9 @@ impl Driver {
         if let Some(range) = range.filter(|range| !prefix.covers(range)) {
             return Err(Refusal::new(format!("overlayd: range {range} is not a part of subnet {prefix}")));
         }
+        if let Some(named) = named {
+            self.forget_dormant_in(named, deadline)?;
+        }
         let mut state = self.state.lock();
         refuse_overlap(&state, named)?;
         let idle = |pool: &&Pool| !pool.named && !pool.released && pool.addresses.is_empty() && pool.network.is_none();
@@ -155,18 +158,18 @@ impl Driver {
     pub(super) fn release_address(&self, request: &AddressRequest) -> Result<Value, Refusal> {
         let text = request.address.split('/').next().unwrap_or_default();
         if let Ok(address) = text.parse::<IpAddr>() {
-            self.state.lock().pools.change(&request.pool, |pool| {
+            self.state.lock().pools.change_anyway(&request.pool, |pool| {
                 if pool.addresses.remove(&address).is_some() {
                     pool.releasing.insert(address);
                 }
-            })?;
+            });
         }
         self.flush_soon(&request.pool);
         Ok(json!({}))
     }
 
     pub(super) fn release_pool(&self, request: &AddressRequest) -> Result<Value, Refusal> {
-        self.state.lock().pools.change(&request.pool, Pool::release_all)?;
+        self.state.lock().pools.change_anyway(&request.pool, Pool::release_all);
         self.flush_soon(&request.pool);
         Ok(json!({}))
     }

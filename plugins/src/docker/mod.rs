@@ -5,6 +5,7 @@
 //! later. Whatever dockerd sends is saved to disk before the call is answered.
 
 mod beside;
+mod blocks;
 mod call;
 mod cluster;
 mod container;
@@ -54,6 +55,8 @@ pub const PLUGIN_SOCKET: &str = "/run/docker/plugins/overlayd.sock";
 pub const DOCKER_SOCKET: &str = "/run/docker.sock";
 /// The plugin's state directory.
 pub const STATE_DIR: &str = "/var/lib/overlay-docker";
+/// A sixth of `WatchdogSec` in the unit.
+const WATCHDOG_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// The paths that the plugin uses.
 #[derive(Debug, Clone)]
@@ -84,7 +87,7 @@ pub fn serve(paths: &Paths) -> io::Result<std::convert::Infallible> {
     // A flood of queries must not delay dockerd's calls.
     let relays = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     driver.sandboxes.start(relays.handle().clone(), &driver.state, dns::Listeners::stored(&mut passed));
-    std::thread::Builder::new().name("dns".into()).spawn(move || relays.block_on(std::future::pending::<()>()))?;
+    std::thread::Builder::new().name("dns".into()).spawn(move || relays.block_on(feed_watchdog()))?;
 
     match driver.turnstile.open() {
         Ok(()) => driver.turnstile.watch(driver.state.lock().to_watch()),
@@ -106,6 +109,14 @@ pub fn serve(paths: &Paths) -> io::Result<std::convert::Infallible> {
     std::thread::Builder::new().name("firewall".into()).spawn(firewall::start_rule_checks)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(server::run(listener, driver))
+}
+
+/// Tells systemd for ever that the relays run.
+async fn feed_watchdog() {
+    loop {
+        let _ = sd_notify::notify(&[sd_notify::NotifyState::Watchdog]);
+        tokio::time::sleep(WATCHDOG_INTERVAL).await;
+    }
 }
 
 /// Reads a path of the API of this host's dockerd, if that runs and answers. It never starts dockerd.

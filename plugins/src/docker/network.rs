@@ -7,7 +7,7 @@
 
 use std::net::IpAddr;
 
-use overlay_control::api::{AddressBook, EndpointLease, EndpointRequest, EngineNetwork, Omission};
+use overlay_control::api::{EndpointLease, EndpointRequest, EngineNetwork, Omission};
 use overlay_control::{Code, ControlError};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::Labels;
@@ -18,7 +18,6 @@ use serde_json::{Map, Value, json};
 use super::cluster::{NETWORK_OPTION, checked};
 use super::driver::{Deadline, Driver, OWNER, SPACE, endpoint_name};
 use super::firewall;
-use super::lead::elsewhere;
 use super::message::{EndpointCall, InterfaceName, JoinAnswer, NetworkRequest, PoolData, PortBinding, StaticRoute};
 use super::naming::RuleLabels;
 use super::refusal::Refusal;
@@ -36,9 +35,6 @@ const MTU: &str = "com.docker.network.driver.mtu";
 const PORTS: &str = "com.docker.network.portmap";
 /// The maximum number of ports per container.
 const MAX_PORTS: usize = 4096;
-/// The maximum number of routes to a network's blocks that a container gets. Its own host's come first. Towards further and newer
-/// blocks, the daemon corrects the source address.
-const MAX_BLOCK_ROUTES: usize = 256;
 
 pub(super) fn check_ids(ids: &[&str]) -> Result<(), Refusal> {
     match ids.iter().find(|id| !is_id(id)) {
@@ -155,27 +151,27 @@ impl Driver {
 
     pub(super) fn delete_network(&self, request: &NetworkRequest) -> Result<Value, Refusal> {
         check_ids(&[&request.network])?;
-        self.forget_network(&request.network)?;
+        self.forget_network(&request.network);
         self.try_flush_pending();
         Ok(json!({}))
     }
 
     /// Forgets a network and everything that remains of it.
-    pub(super) fn forget_network(&self, network: &str) -> Result<(), Refusal> {
+    pub(super) fn forget_network(&self, network: &str) {
+        self.sandboxes.forget_blocks(network);
         let mut state = self.state.lock();
         let endpoints: Vec<String> =
             state.endpoints.iter().filter(|(_, one)| one.network == network).map(|(id, _)| id.clone()).collect();
         for id in endpoints {
-            state.endpoints.change(&id, |endpoint| endpoint.deleted = true)?;
+            state.endpoints.change_anyway(&id, |endpoint| endpoint.deleted = true);
         }
         let is_its = |owner: &Option<String>| owner.as_deref() == Some(network);
         let pools: Vec<String> =
             state.pools.iter().filter(|(_, pool)| is_its(&pool.network)).map(|(id, _)| id.clone()).collect();
         for id in pools {
-            state.pools.change(&id, super::state::Pool::release_all)?;
+            state.pools.change_anyway(&id, super::state::Pool::release_all);
         }
-        state.networks.change(network, |network| network.deleted = true)?;
-        Ok(())
+        state.networks.change_anyway(network, |network| network.deleted = true);
     }
 
     pub(super) fn create_endpoint(&self, call: &EndpointCall) -> Result<Value, Refusal> {
@@ -250,7 +246,7 @@ impl Driver {
                 "overlayd: this container was given the address of another one that was starting at the same time; try again",
             ));
         }
-        let splits = {
+        let (splits, expects_more) = {
             let mut state = self.state.lock();
             if let Some(name) = &cluster {
                 let siblings: Vec<&Endpoint> =
@@ -264,7 +260,7 @@ impl Driver {
                 endpoint.ranked = true;
                 (endpoint.leads, endpoint.splits) = (splits.is_some(), splits.unwrap_or_default());
             })?;
-            splits
+            (splits, state.expects_more_links(call, &endpoint, reported.as_ref()))
         };
         let found = reported.as_ref().map(|container| RuleLabels::of(&endpoint, container));
         let labels = found.as_ref().map_or(endpoint.labels, |found| found.labels.clone());
@@ -287,12 +283,8 @@ impl Driver {
         firewall::set_device(&book.interface);
         self.sandboxes.set_ranges(&book);
         let lease = prepare(&mut daemon, &request)?;
-        let answer = routes_of(&mut daemon, &request, &book, splits)
-            .inspect(|routes| {
-                let own: Vec<Prefix> =
-                    routes.iter().copied().filter(|to| book.own.iter().any(|own| own.covers(to))).collect();
-                self.sandboxes.route_blocks(&call.network, &own);
-            })
+        let answer = self
+            .routes_at_join(&mut daemon, call, &request, &book, splits, expects_more)
             .map(|overlay| join_answer(&lease, &gateways, &overlay))
             .and_then(|answer| found.iter().try_for_each(|it| it.report(&mut daemon, &call.endpoint)).map(|()| answer))
             .and_then(|answer| daemon.commit(lease.lease).map(|()| answer));
@@ -312,10 +304,10 @@ impl Driver {
     pub(super) fn leave(&self, call: &EndpointCall) -> Result<Value, Refusal> {
         check_ids(&[&call.network, &call.endpoint])?;
         // dockerd takes the interface out of the container after this; the link goes with the endpoint.
-        self.state.lock().endpoints.change(&call.endpoint, |endpoint| {
+        self.state.lock().endpoints.change_anyway(&call.endpoint, |endpoint| {
             endpoint.sandbox = None;
             (endpoint.leads, endpoint.serves) = (false, false);
-        })?;
+        });
         self.sandboxes.sync(&self.state);
         // Another endpoint of the container may lead now.
         self.request_name_lookup();
@@ -324,17 +316,16 @@ impl Driver {
 
     pub(super) fn delete_endpoint(&self, call: &EndpointCall) -> Result<Value, Refusal> {
         check_ids(&[&call.network, &call.endpoint])?;
-        self.forget_endpoint(&mut self.state.lock(), &call.endpoint)?;
+        self.forget_endpoint(&mut self.state.lock(), &call.endpoint);
         self.try_flush_pending();
         Ok(json!({}))
     }
 
     /// Marks an endpoint as deleted, and begins to wait for its container's return.
-    pub(super) fn forget_endpoint(&self, state: &mut State, id: &str) -> std::io::Result<()> {
-        state.note_user(id)?;
-        state.endpoints.change(id, |endpoint| endpoint.deleted = true)?;
+    pub(super) fn forget_endpoint(&self, state: &mut State, id: &str) {
+        state.note_user(id);
+        state.endpoints.change_anyway(id, |endpoint| endpoint.deleted = true);
         self.turnstile.watch(state.to_watch());
-        Ok(())
     }
 
     pub(super) fn known(&self, call: &EndpointCall) -> Result<(Endpoint, Network), Refusal> {
@@ -373,26 +364,6 @@ fn refuse_twice(state: &State, siblings: &[&Endpoint], name: &str) -> Result<(),
             one.network.chars().take(12).collect::<String>()
         ))),
     }
-}
-
-/// The routes through an endpoint's link that apply whatever the container's default route is. They cover its network's
-/// blocks, so that the container uses its address in that network, and all other hosts if the endpoint has `splits`.
-fn routes_of(
-    daemon: &mut Daemon,
-    request: &EndpointRequest,
-    book: &AddressBook,
-    splits: Option<u8>,
-) -> Result<Vec<Prefix>, ControlError> {
-    let others = splits.map(|splits| elsewhere(&book.pool, &book.own, splits)).unwrap_or_default();
-    let Some(name) = &request.network else { return Ok(others) };
-    let hosts = daemon.show_network(name)?.map(|network| network.hosts).unwrap_or_default();
-    let is_own = |block: &Prefix| book.own.iter().any(|own| own.covers(block));
-    let mut blocks: Vec<Prefix> = hosts.into_iter().flat_map(|host| host.blocks).collect();
-    blocks.retain(|block| !others.contains(block));
-    blocks.sort_by_key(|block| (!is_own(block), *block));
-    blocks.dedup();
-    blocks.truncate(MAX_BLOCK_ROUTES);
-    Ok([others, blocks].concat())
 }
 
 fn join_answer(lease: &EndpointLease, gateways: &[IpAddr], overlay: &[Prefix]) -> JoinAnswer {

@@ -48,7 +48,7 @@ impl Driver {
         self.state
             .lock()
             .endpoints
-            .change(&call.endpoint, |endpoint| endpoint.unpublishing = !endpoint.ports.is_empty())?;
+            .change_anyway(&call.endpoint, |endpoint| endpoint.unpublishing = !endpoint.ports.is_empty());
         self.try_flush_pending();
         Ok(json!({}))
     }

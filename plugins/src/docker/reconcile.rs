@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use overlay_control::ControlError;
 use overlay_control::api::{AddressBook, AddressHold};
+use overlay_wire::Prefix;
 use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
 use super::dockerd::BACKGROUND_TIMEOUT;
@@ -19,7 +20,7 @@ use super::firewall;
 use super::ipam::owner;
 use super::ports;
 use super::refusal::Refusal;
-use super::state::{Given, Network, Pool, now_unix};
+use super::state::{Given, Network, Pool, State, now_unix};
 use crate::daemon::Daemon;
 
 /// The interval between retries of pending work.
@@ -34,12 +35,15 @@ const IMAGE_COMPARISON_TICKS: u32 = 3600;
 const GRACE_PERIOD_S: u64 = 30;
 /// dockerd creates a pool's network immediately, so a pool still unused after this many seconds has been forgotten.
 const UNUSED_POOL_TIMEOUT_S: u64 = 120;
+/// How long the networks of an absent engine wait for its return, in seconds.
+const DORMANT_TIMEOUT_S: u64 = 30 * 24 * 3600;
 
 impl Driver {
     /// Keeps sending pending updates to the daemon and comparing state. Runs forever.
     pub(super) fn run_reconciler(&self) {
         let (mut tick, mut asked, mut is_due) = (0, false, false);
         loop {
+            self.state.lock().catch_up();
             if self.state.lock().is_pending() {
                 self.try_flush_pending();
             }
@@ -249,6 +253,7 @@ impl Driver {
                 .map(|(id, _)| id.clone())
                 .collect()
         };
+        let Ok(engine) = self.dockerd.engine() else { return false };
         for network in networks {
             // Read first: an endpoint made after the answer is not in it.
             let endpoints: Vec<String> = {
@@ -258,30 +263,73 @@ impl Driver {
                 });
                 old.map(|(id, _)| id.clone()).collect()
             };
-            let result = match self.dockerd.network(&network, BACKGROUND_TIMEOUT) {
-                // dockerd is down, or is starting and has not reported anything yet.
-                Err(_) => return false,
-                Ok(None) => {
-                    eprintln!("network {network} is not dockerd's any more; forgotten");
-                    self.forget_network(&network)
+            // dockerd is down, or is starting and has not reported anything yet.
+            let Ok(known) = self.dockerd.network(&network, BACKGROUND_TIMEOUT) else { return false };
+            // The two answers must come from one engine.
+            if known.is_none() && self.dockerd.engine().ok().as_ref() != Some(&engine) {
+                return false;
+            }
+
+            let mut state = self.state.lock();
+            for id in
+                endpoints.iter().filter(|id| known.as_ref().is_none_or(|known| !known.endpoints.contains_key(*id)))
+            {
+                eprintln!("endpoint {id} is not dockerd's any more; forgotten");
+                self.forget_endpoint(&mut state, id);
+            }
+            if let Some(known) = known {
+                state.note_engine(&network, engine.as_deref());
+                if let Err(error) = state.name_renamed(&known) {
+                    eprintln!("{error}");
                 }
-                Ok(Some(known)) => {
-                    let mut state = self.state.lock();
-                    let mut gone = endpoints.iter().filter(|id| !known.endpoints.contains_key(*id));
-                    gone.try_for_each(|id| {
-                        eprintln!("endpoint {id} is not dockerd's any more; forgotten");
-                        self.forget_endpoint(&mut state, id)
-                    })
-                    .and_then(|()| state.name_renamed(&known))
-                    .map_err(Refusal::from)
-                }
-            };
-            if let Err(error) = result {
-                eprintln!("{error}");
+            } else if !state.keep_dormant(&network, engine.as_deref()) {
+                drop(state);
+                eprintln!("network {network} is not dockerd's any more; forgotten");
+                self.forget_network(&network);
             }
         }
         self.request_name_lookup();
         true
+    }
+
+    /// Forgets the networks of an absent engine whose subnet the present one asks for.
+    pub(super) fn forget_dormant_in(&self, subnet: Prefix, deadline: &Deadline) -> Result<(), Refusal> {
+        let overlapping: Vec<String> = {
+            let state = self.state.lock();
+            let pools = state.pools.iter().filter(|(_, pool)| pool.named && pool.prefix.overlaps(&subnet));
+            let networks = pools.filter_map(|(_, pool)| pool.network.clone());
+            networks.filter(|id| state.network(id).is_some_and(|network| network.dormant_since.is_some())).collect()
+        };
+        for network in &overlapping {
+            eprintln!("network {network} is of an engine that is gone, and its subnet is needed; forgotten");
+            self.forget_network(network);
+        }
+        if overlapping.is_empty() { Ok(()) } else { self.flush_pending(deadline) }
+    }
+}
+
+impl State {
+    /// Notes the engine that has a network.
+    fn note_engine(&mut self, id: &str, engine: Option<&str>) {
+        if self.network(id).is_some_and(|known| known.engine.as_deref() != engine || known.dormant_since.is_some()) {
+            self.networks.change_anyway(id, |network| {
+                network.engine = engine.map(str::to_owned);
+                network.dormant_since = None;
+            });
+        }
+    }
+
+    /// Says whether a network that the present engine lacks is another's, such as that of a disk which is not mounted yet.
+    fn keep_dormant(&mut self, id: &str, engine: Option<&str>) -> bool {
+        let Some(network) = self.network(id).filter(|network| network.is_of_another(engine)) else { return false };
+        let Some(since) = network.dormant_since else {
+            eprintln!(
+                "dockerd runs on other state than the one with network {id}; the network waits for that to return"
+            );
+            self.networks.change_anyway(id, |network| network.dormant_since = Some(now_unix()));
+            return true;
+        };
+        now_unix().saturating_sub(since) < DORMANT_TIMEOUT_S
     }
 }
 
@@ -303,24 +351,34 @@ mod tests {
     use crate::double;
 
     #[test]
-    fn network_that_dockerd_does_not_list_is_forgotten_unless_it_is_new() {
+    fn network_that_dockerd_does_not_list_is_forgotten_unless_it_is_new_or_another_engines() {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("docker");
         let listener = UnixListener::bind(&socket).unwrap();
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {
-                BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
-                stream.write_all(b"HTTP/1.0 404 Not Found\r\nContent-Length: 2\r\n\r\n{}").unwrap();
+                let head: Vec<String> =
+                    BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+                let status = if head[0].contains("/networks/none") { "200 OK" } else { "404 Not Found" };
+                write!(stream, "HTTP/1.0 {status}\r\n\r\n{{\"Id\":\"present\"}}").unwrap();
             }
         });
         let driver = Driver::open(directory.path(), &directory.path().join("nobody"), Dockerd::at(&socket)).unwrap();
-        let networks = [("aa", Some(Instant::now())), ("bb", None)];
-        for (id, created) in networks {
-            driver.state.lock().networks.put(id, Network { created, ..Network::default() }).unwrap();
+        let of = |engine: &str| Network { engine: Some(engine.to_owned()), ..Network::default() };
+        let networks = [
+            ("new", Network { created: Some(Instant::now()), ..Network::default() }, true),
+            ("unseen", Network::default(), false),
+            ("removed", of("present"), false),
+            ("unmounted", of("absent"), true),
+            ("erased", Network { dormant_since: Some(1), ..of("absent") }, false),
+        ];
+        for (id, network, _) in &networks {
+            driver.state.lock().networks.put(id, network.clone()).unwrap();
         }
         assert!(driver.compare_with_dockerd());
-        let is_kept = |id| driver.state.lock().networks.get(id).is_some_and(|network| !network.deleted);
-        assert!(is_kept("aa") && !is_kept("bb"));
+        for (id, _, is_kept) in networks {
+            assert_eq!(driver.state.lock().network(id).is_some(), is_kept, "{id}");
+        }
     }
 
     #[test]

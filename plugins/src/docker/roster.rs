@@ -103,7 +103,12 @@ impl Driver {
     /// Reads one container again. A list would not do: it shows a change of networks only some time after the event.
     fn refresh_member(&self, id: &str) -> io::Result<()> {
         let Some(container) = read(&self.dockerd.get(&format!("/containers/{id}/json"), BACKGROUND_TIMEOUT)?)? else {
+            let engine = self.dockerd.engine()?;
             let mut state = self.state.lock();
+            let networks = state.roster.get(id).into_iter().flat_map(|member| &member.networks);
+            if networks.filter_map(|network| state.network(network)).any(|it| it.is_of_another(engine.as_deref())) {
+                return Ok(());
+            }
             state.roster.remove(id)?;
             self.turnstile.watch(state.to_watch());
             self.turnstile.forget(id);

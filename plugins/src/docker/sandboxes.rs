@@ -71,6 +71,8 @@ pub(super) struct Sandboxes {
     /// The pool and the ranges of services.
     ranges: Mutex<Vec<Prefix>>,
     by_path: Mutex<BTreeMap<String, Sandbox>>,
+    /// This host's blocks of each Docker network, as of the last join. It is locked after `by_path`.
+    blocks: Mutex<BTreeMap<String, Vec<Prefix>>>,
     changed: Condvar,
 }
 
@@ -130,7 +132,7 @@ impl Sandboxes {
                     Sandbox { entered: self.enter(runtime, &path, &links, stored.remove(&path)), links, since }
                 }
             };
-            sandbox.route(&self.ranges.lock());
+            sandbox.route(&self.ranges.lock(), &self.blocks.lock());
             all.insert(path, sandbox);
         }
         if !before.is_empty() {
@@ -174,7 +176,7 @@ impl Sandboxes {
             if let Ok(entered) = &mut sandbox.entered {
                 entered.is_routed = false;
             }
-            sandbox.route(&self.ranges.lock());
+            sandbox.route(&self.ranges.lock(), &self.blocks.lock());
         }
     }
 
@@ -182,29 +184,66 @@ impl Sandboxes {
     pub(super) fn failures(&self) -> BTreeMap<String, String> {
         let all = self.by_path.lock();
         let running = all.iter().filter(|(_, sandbox)| sandbox.links.iter().all(|link| link.is_named));
-        running
-            .filter_map(|(path, sandbox)| Some((path.clone(), sandbox.entered.as_ref().err()?.to_string())))
-            .collect()
+        let failed = running.filter_map(|(path, sandbox)| Some((path, sandbox.entered.as_ref().err()?)));
+        // A namespace that is gone was that of a container that has ended.
+        let failed = failed.filter(|(_, error)| error.kind() != io::ErrorKind::NotFound);
+        failed.map(|(path, error)| (path.clone(), error.to_string())).collect()
+    }
+
+    /// The namespaces of the running containers that lack the route to a gateway of theirs.
+    pub(super) fn without_routes(&self) -> Vec<String> {
+        let is_cut_off = |sandbox: &Sandbox| {
+            let Ok(Entered { asker, is_routed: true, .. }) = &sandbox.entered else { return false };
+            let Ok(routes) = asker.kernel.lock().routes(MAIN_TABLE) else { return false };
+            let mut gateways = sandbox.links.iter().filter(|link| link.is_named).flat_map(|link| link.gateways.first());
+            gateways.any(|(_, gateway)| {
+                routes.iter().all(|route| !route.to.contains(*gateway) && route.gateway != Some(*gateway))
+            })
+        };
+        self.by_path.lock().iter().filter(|(_, sandbox)| is_cut_off(sandbox)).map(|(path, _)| path.clone()).collect()
     }
 
     /// Gives the containers of a network routes to its blocks on this host, if they have another network too. That one may have the default
     /// route, and dockerd allows no route to the host's whole prefix.
-    pub(super) fn route_blocks(&self, network: &str, blocks: &[Prefix]) {
-        for sandbox in self.by_path.lock().values() {
+    pub(super) fn route_blocks(&self, network: &str, blocks: Vec<Prefix>) {
+        let all = self.by_path.lock();
+        for sandbox in all.values() {
             if let Ok(Entered { asker, .. }) = &sandbox.entered
                 && let Some(link) = sandbox.links.iter().find(|link| link.network == network)
-                && !asker.other_subnets().is_empty()
-                && let Err(error) = add_routes(&asker.kernel.lock(), link, blocks)
+                && (sandbox.links.len() > 1 || !asker.other_subnets().is_empty())
             {
-                eprintln!("{:?} lacks routes to new containers of this host: {error}", link.addresses);
+                route_link(asker, link, &blocks);
             }
+        }
+        self.blocks.lock().insert(network.to_owned(), blocks);
+    }
+
+    /// Drops the blocks of a network that dockerd has removed.
+    pub(super) fn forget_blocks(&self, network: &str) {
+        self.blocks.lock().remove(network);
+    }
+
+    /// Removes a running container's routes to blocks from which its next addresses have been cut.
+    pub(super) fn clear_way(&self, path: &str, addresses: &[IpAddr]) {
+        let all = self.by_path.lock();
+        let Some(Sandbox { entered: Ok(entered), links, .. }) = all.get(path) else { return };
+        let is_in_the_way = |route: &Route| {
+            let is_ours =
+                links.iter().flat_map(|link| &link.gateways).any(|(_, gateway)| route.gateway == Some(*gateway));
+            is_ours && !route.is_default() && addresses.iter().any(|address| route.to.contains(*address))
+        };
+
+        let kernel = entered.asker.kernel.lock();
+        for route in kernel.routes(MAIN_TABLE).unwrap_or_default().into_iter().filter(is_in_the_way) {
+            // If it stays, dockerd names it in its error.
+            let _ = kernel.apply(&Change::RemoveRoute(route));
         }
     }
 }
 
 impl Sandbox {
-    /// Gives the container [its rules](super::beside), unless they are up to date.
-    fn route(&mut self, ranges: &[Prefix]) {
+    /// Gives the container [its rules](super::beside), and its [routes to blocks](super::blocks), unless they are up to date.
+    fn route(&mut self, ranges: &[Prefix], blocks: &BTreeMap<String, Vec<Prefix>>) {
         let Ok(entered @ Entered { is_routed: false, .. }) = &mut self.entered else { return };
         let mut ways = Vec::new();
         for link in &self.links {
@@ -219,6 +258,9 @@ impl Sandbox {
             && self.links.iter().all(|link| link.is_named)
         {
             eprintln!("{:?} may answer its own host by another network: {error}", ways.first().map(|way| way.address));
+        }
+        for link in self.links.iter().filter(|_| self.links.len() > 1) {
+            route_link(&entered.asker, link, blocks.get(&link.network).map_or(&[], Vec::as_slice));
         }
         // The next change to its links tries again.
         entered.is_routed = routed.unwrap_or(true);
@@ -266,6 +308,12 @@ fn describe(asker: &Asker, links: &[Link]) {
             // It fails only if dockerd has just removed the link.
             let _ = kernel.loosen_reverse_path_filter(address.link_index);
         }
+    }
+}
+
+fn route_link(asker: &Asker, link: &Link, blocks: &[Prefix]) {
+    if let Err(error) = add_routes(&asker.kernel.lock(), link, blocks) {
+        eprintln!("{:?} lacks routes to new containers of this host: {error}", link.addresses);
     }
 }
 

@@ -116,12 +116,23 @@ pub(super) struct Network {
     /// Whether dockerd removed it; the daemon does not know yet.
     #[serde(default)]
     pub(super) deleted: bool,
+    /// The [engine](super::dockerd::Dockerd::engine) that has it, once that has been seen.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) engine: Option<String>,
+    /// Since when another engine has answered at dockerd's socket, in seconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) dormant_since: Option<u64>,
     /// The time of its creation, if this run of the plugin saw that.
     #[serde(skip)]
     pub(super) created: Option<std::time::Instant>,
 }
 
 impl Network {
+    /// Whether it is known to belong to another engine than this one.
+    pub(super) fn is_of_another(&self, engine: Option<&str>) -> bool {
+        self.engine.as_deref().is_some_and(|own| Some(own) != engine)
+    }
+
     /// The gateway for an address.
     pub(super) fn gateway(&self, address: IpAddr) -> Option<IpAddr> {
         self.gateways.iter().find(|(pool, _)| pool.contains(address)).map(|(_, gateway)| *gateway)
@@ -245,18 +256,24 @@ impl State {
     }
 
     /// Records the container of an endpoint's addresses, if that was not known when dockerd asked for them.
-    pub(super) fn note_user(&mut self, id: &str) -> io::Result<()> {
+    pub(super) fn note_user(&mut self, id: &str) {
         let Some(Endpoint { container: Some(container), addresses, .. }) = self.endpoints.get(id).cloned() else {
-            return Ok(());
+            return;
         };
-        let Some(identity) = self.roster.get(&container).map(|member| member.identity.clone()) else { return Ok(()) };
+        let Some(identity) = self.roster.get(&container).map(|member| member.identity.clone()) else { return };
         let user = User { container, identity };
         for address in addresses {
             if let Some(pool) = self.pool_of(address).cloned().filter(|_| self.user_of(address) != Some(&user)) {
-                self.pools.change(&pool, |pool| _ = pool.users.insert(address, user.clone()))?;
+                self.pools.change_anyway(&pool, |pool| _ = pool.users.insert(address, user.clone()));
             }
         }
-        Ok(())
+    }
+
+    /// Saves the releases that met a full disk.
+    pub(super) fn catch_up(&mut self) {
+        self.endpoints.catch_up();
+        self.pools.catch_up();
+        self.networks.catch_up();
     }
 
     /// The container that has an address, if it is known.

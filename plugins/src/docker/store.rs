@@ -3,7 +3,7 @@
 //! dockerd sends everything only once and relies on the plugin to remember it when either of them restarts. Ids become
 //! file names, so they are checked against an allow-list first.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
@@ -28,6 +28,8 @@ pub(super) fn is_id(text: &str) -> bool {
 pub(super) struct Store<T> {
     directory: PathBuf,
     objects: BTreeMap<String, T>,
+    /// The ids of the objects whose files are outdated.
+    unsaved: BTreeSet<String>,
 }
 
 impl<T: Serialize + DeserializeOwned + Clone> Store<T> {
@@ -60,7 +62,7 @@ impl<T: Serialize + DeserializeOwned + Clone> Store<T> {
                 fs::remove_file(&path)?;
             }
         }
-        Ok(Self { directory, objects })
+        Ok(Self { directory, objects, unsaved: BTreeSet::new() })
     }
 
     /// A file that [`Store::open`] would refuse. It changes nothing, so another process may call it.
@@ -86,6 +88,7 @@ impl<T: Serialize + DeserializeOwned + Clone> Store<T> {
         let bytes = serde_json::to_vec_pretty(&object)?;
         durable::replace(&self.path(id), "new", 0o666, |file| file.write_all(&bytes))?;
         self.objects.insert(id.to_owned(), object);
+        self.unsaved.remove(id);
         Ok(())
     }
 
@@ -94,6 +97,25 @@ impl<T: Serialize + DeserializeOwned + Clone> Store<T> {
         let Some(mut object) = self.objects.get(id).cloned() else { return Ok(()) };
         change(&mut object);
         self.put(id, object)
+    }
+
+    /// Changes an object even if the disk is full, for a call that dockerd does not repeat. [`Self::catch_up`] saves it then.
+    pub(super) fn change_anyway(&mut self, id: &str, change: impl FnOnce(&mut T)) {
+        let Some(object) = self.objects.get_mut(id) else { return };
+        change(object);
+        if let Err(error) = self.change(id, |_| {}) {
+            eprintln!("{} is saved later: {error}", self.path(id).display());
+            self.unsaved.insert(id.to_owned());
+        }
+    }
+
+    /// Saves what could not be saved before, as far as that works now.
+    pub(super) fn catch_up(&mut self) {
+        for id in std::mem::take(&mut self.unsaved) {
+            if self.change(&id, |_| {}).is_err() {
+                self.unsaved.insert(id);
+            }
+        }
     }
 
     /// Removes an object, if it exists.
@@ -150,6 +172,24 @@ mod tests {
         let cache = Store::<u32>::open_cache(directory.path().join("kind")).unwrap();
         assert_eq!(cache.iter().map(|(id, _)| id.as_str()).collect::<Vec<_>>(), ["abc"]);
         assert!(!directory.path().join("kind/bad.json").exists());
+    }
+
+    #[test]
+    fn change_that_the_disk_refuses_holds_and_is_saved_later() {
+        let directory = tempfile::tempdir().unwrap();
+        let open = || Store::<u32>::open(directory.path().join("kind")).unwrap();
+        let mut store = open();
+        store.put("abc", 1).unwrap();
+        // Not even root can write a file over a directory.
+        fs::create_dir(directory.path().join("kind/abc.new")).unwrap();
+        assert!(store.change("abc", |value| *value = 2).is_err(), "the control");
+        store.change_anyway("abc", |value| *value = 3);
+        store.catch_up();
+        assert_eq!(store.get("abc"), Some(&3));
+
+        fs::remove_dir(directory.path().join("kind/abc.new")).unwrap();
+        store.catch_up();
+        assert_eq!(open().get("abc"), Some(&3));
     }
 
     #[test]

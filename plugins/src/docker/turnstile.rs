@@ -5,7 +5,7 @@
 //! `open` while another container of the network has passed its gate and is not served yet. Only stopped containers are watched.
 //!
 //! dockerd also opens gates when it inspects or unmounts a container. Such a pass ends once dockerd has unlocked the container.
-//! Nothing is ever denied, no pass holds others up for longer than [`PASS_TIMEOUT`], and if the plugin dies, the kernel lets everybody go.
+//! Nothing is ever denied, a pass holds others up only for a limited time, and if the plugin dies, the kernel lets everybody go.
 
 mod queue;
 
@@ -26,8 +26,10 @@ use serde::{Deserialize, Serialize};
 use super::dockerd::Dockerd;
 use queue::{ANY_NETWORK, Queue, includes};
 
-/// The longest wait for a container that has passed its gate.
+/// The longest wait for a container that has passed its gate, while dockerd makes no call.
 const PASS_TIMEOUT: Duration = Duration::from_secs(10);
+/// The limit while it does. On a busy machine, the container waits for the one before it to be attached.
+const LONGEST_PASS: Duration = Duration::from_secs(120);
 /// How long to wait for dockerd to unlock a container before the queue is looked at again.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -62,6 +64,8 @@ struct Inner {
     watched: BTreeMap<String, Watched>,
     queue: Queue<FanotifyEvent>,
     phase: Phase,
+    /// The number of dockerd's calls that are being answered.
+    calls: usize,
 }
 
 /// The state of dockerd.
@@ -165,6 +169,19 @@ impl Turnstile {
         self.admit(&mut inner);
     }
 
+    /// Answers a call of dockerd. No pass runs out meanwhile.
+    pub(super) fn during<T>(&self, answer: impl FnOnce() -> T) -> T {
+        let count = |change: isize| {
+            let mut inner = self.inner.lock();
+            inner.calls = inner.calls.saturating_add_signed(change);
+            inner.queue.renew(Instant::now());
+        };
+        count(1);
+        let answered = answer();
+        count(-1);
+        answered
+    }
+
     pub(super) fn phase(&self) -> Phase {
         self.inner.lock().phase
     }
@@ -250,6 +267,9 @@ impl Turnstile {
     }
 
     fn admit(&self, inner: &mut Inner) {
+        if inner.calls > 0 {
+            inner.queue.renew(Instant::now());
+        }
         inner.queue.admit(Instant::now()).iter().for_each(|event| self.allow(event));
         if inner.queue.has_waiting() {
             self.has_waiting.notify_one();

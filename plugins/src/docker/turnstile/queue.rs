@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use super::PASS_TIMEOUT;
+use super::{LONGEST_PASS, PASS_TIMEOUT};
 
 /// Stands for all networks, among those of a container that is not known yet. No id looks like it.
 pub(super) const ANY_NETWORK: &str = "*";
@@ -35,7 +35,9 @@ struct Pass {
     number: u64,
     /// The networks in which the container has yet to be served.
     networks: BTreeSet<String>,
+    /// The start of its timeout.
     since: Instant,
+    granted: Instant,
 }
 
 impl<T> Default for Queue<T> {
@@ -64,11 +66,17 @@ impl<T> Queue<T> {
             // Whoever has waited in vain is overdue at once, or a row of such waits would add up.
             let awaited = self.passes.values().find(|pass| pass.holds_up(&waiting.networks, waiting.since));
             let since = awaited.map_or(now, |overdue| overdue.since);
-            let pass = Pass { number: self.last_number, networks: waiting.networks, since };
+            let pass = Pass { number: self.last_number, networks: waiting.networks, since, granted: since };
             self.passes.insert(waiting.container, pass);
             calls.push(waiting.call);
         }
         calls
+    }
+
+    /// Starts the timeouts of the passes again, except for those that have run out.
+    pub(super) fn renew(&mut self, now: Instant) {
+        let is_valid = |pass: &&mut Pass| now < pass.since + PASS_TIMEOUT && now < pass.granted + LONGEST_PASS;
+        self.passes.values_mut().filter(is_valid).for_each(|pass| pass.since = now);
     }
 
     pub(super) fn has_waiting(&self) -> bool {
@@ -188,6 +196,18 @@ mod tests {
         let (container, number) = queue.obstacles(now).remove(0);
         queue.end(&container, number);
         assert_eq!(queue.admit(now), ["b"]);
+    }
+
+    #[test]
+    fn renewed_pass_holds_others_up_for_a_limited_time() {
+        let began = Instant::now();
+        let mut queue = queue(began, &[("slow", &["net"]), ("next", &["net"])]);
+        queue.admit(began);
+        let released = (1..100).map(|turn| began + PASS_TIMEOUT / 2 * turn).find(|now| {
+            queue.renew(*now);
+            !queue.admit(*now).is_empty()
+        });
+        assert_eq!(released, Some(began + LONGEST_PASS + PASS_TIMEOUT / 2));
     }
 
     #[test]
