@@ -94,7 +94,7 @@ impl DockerInstall {
             changes.push(format!("{service} is off"));
         }
         if firewall::withdraw() > 0 {
-            changes.push("the rules in DOCKER-USER are removed".to_owned());
+            changes.push("the rules in iptables' FORWARD chain are removed".to_owned());
         }
         Ok(changes)
     }

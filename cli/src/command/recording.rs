@@ -182,14 +182,20 @@ pub(super) fn suggest(context: &mut Context<'_>, project: Option<&str>) -> Outco
     };
 
     let mut warnings = gaps;
-    if current.parse().is_ok_and(|policy: PolicySet| policy.rules.iter().any(|rule| rule.options.http.is_some())) {
+    let rules = current.parse().map(|policy: PolicySet| policy.rules).unwrap_or_default();
+    let closing = rules.iter().find(|rule| rule.closes_published() && project.is_none());
+    warnings.extend(
+        closing.map(|_| "Published ports stay closed; `policy try` lists those that need your rules".to_owned()),
+    );
+    if rules.iter().any(|rule| rule.options.http.is_some()) {
         warnings.push(
             "The policy in force has rules with `http`, which the suggested rules override; put those first".to_owned(),
         );
     }
     let notes =
         Vec::from_iter([format!("Suggested from {summary}")].iter().chain(&warnings).map(|note| format!("{note}.")));
-    let suggestion = history::suggest(&recordings, scope, &notes);
+    let mut suggestion = history::suggest(&recordings, scope, &notes);
+    suggestion.text.extend(closing.map(|rule| format!("{rule}\n")));
     if suggestion.text.len() > MAX_RULES_BYTES {
         warnings.push(format!(
             "The file is over {} KiB, so `policy apply` will refuse it; join rules, or use --project",

@@ -43,7 +43,8 @@ pub(crate) fn blanket_rule(rules: &[Rule], pool: &[Prefix]) -> Option<Problem> {
         | Selector::Host(_)
         | Selector::Service(_)
         | Selector::Device(_)
-        | Selector::Domain(_) => false,
+        | Selector::Domain(_)
+        | Selector::Published => false,
     };
     let has_all_ports =
         |rule: &Rule| rule.ports.is_empty() && (rule.protocol == Protocol::Any || rule.protocol.has_ports());

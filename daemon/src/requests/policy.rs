@@ -11,11 +11,12 @@ use std::sync::Arc;
 
 use overlay_config::OriginLayer;
 use overlay_control::api::{PolicyTest, PolicyView, Response, RuleMatch, TestVerdict, Verdict};
-use overlay_dataplane::{CompiledPolicy, DecidedBy, Outcome, Tuple, explain};
+use overlay_dataplane::trace::policy_words;
+use overlay_dataplane::{CompiledPolicy, DecidedBy, Outcome, Stage, Step, Tuple, explain};
 use overlay_definitions::older;
 use overlay_director::rules::{Known, Names};
 use overlay_forwarder::underlay::route::route_to;
-use overlay_wire::policy::PolicySet;
+use overlay_wire::policy::{Action, PolicySet, Rule};
 
 use self::names_after::NamesAfter;
 use crate::changes::director_handle::DirectorHandle;
@@ -23,6 +24,8 @@ use crate::discovery::services::ServiceState;
 use crate::requests::done;
 use crate::requests::lookup::label_lookup;
 use crate::requests::policy::policy_notes::older_hosts;
+use crate::requests::trace::Tracer;
+use crate::requests::trace::own_ports::OwnPort;
 use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
@@ -85,19 +88,22 @@ impl PolicyRequests {
         let doubts = policy.doubts();
         let without_dns = (compiled.has_domain_rules() && !config.dns.enabled)
             .then(|| "rules with a domain match nothing here, because `dns.enabled` is false".to_owned());
+        let on_node = (config.node.is_kubernetes_node && policy.rules.iter().any(Rule::closes_published)).then(|| {
+            "`published closed` has no effect on Kubernetes nodes; a NetworkPolicy closes their hostPorts".to_owned()
+        });
         let warnings = compiled.warnings().iter().map(ToString::to_string);
         warnings
             .chain(doubts.iter().map(ToString::to_string))
             .chain(older_hosts(policy, &view.members))
             .chain(older::unenforceable(policy, &view.members))
             .chain(without_dns)
+            .chain(on_node)
             .collect()
     }
 
-    pub(super) async fn policy_test(&self, test: &PolicyTest) -> Response {
+    pub(super) async fn policy_test(&self, test: &PolicyTest, tracer: &Tracer) -> Response {
         label_lookup::fetch_pods(&self.director, &self.packet_path, &[test.from, test.to]).await;
-        let snapshot = self.packet_path.shared.snapshot.load();
-        let tuple = Tuple {
+        let called = Tuple {
             src: test.from,
             dst: test.to,
             protocol: test.protocol,
@@ -107,7 +113,25 @@ impl PolicyRequests {
         let mark = self.settings.config.load().plumbing.mark_socket;
         // The kernel uses an address as the source towards itself exactly when it is one of the host's own.
         let is_own = |address| route_to((address, 9).into(), mark).is_ok_and(|route| route.source == address);
-        let steps = explain(&snapshot.tables, &tuple, is_own);
+        let fate = tracer.at_own_port(&called).await;
+        let snapshot = self.packet_path.shared.snapshot.load();
+        let tuple = if let Some(OwnPort::Led(led)) = fate { led } else { called };
+        let mut steps = explain(&snapshot.tables, &tuple, is_own);
+        let step = |stage, outcome, detail, decided_by| Step { stage, outcome, detail, decided_by };
+        match fate {
+            Some(OwnPort::Led(led)) => {
+                steps.insert(0, step(Stage::Path, Outcome::Pass, format!("the port is published: {led}"), None));
+            }
+            Some(OwnPort::Served(why)) => steps = vec![step(Stage::Policy, Outcome::Pass, why.to_owned(), None)],
+            Some(OwnPort::Refused(refusal)) => {
+                let reason = refusal.drop_reason();
+                let outcome =
+                    if refusal.action == Action::Reject { Outcome::Reject(reason) } else { Outcome::Drop(reason) };
+                let words = policy_words(&snapshot.tables, &called, refusal.by);
+                steps = vec![step(Stage::Policy, outcome, words, Some(refusal.by))];
+            }
+            None => {}
+        }
         let last = steps.last();
         let verdict = match last.map(|step| step.outcome) {
             Some(Outcome::Pass) => Verdict::Allow,

@@ -3,11 +3,14 @@
 
 mod answer;
 mod edge;
+mod forwarding;
 mod gates;
 mod kernel;
 mod mesh;
 mod obstacles;
+pub(super) mod own_ports;
 mod own_server;
+mod permit;
 mod receiver;
 mod resolve;
 mod selectors;
@@ -24,8 +27,7 @@ use overlay_control::api::{
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::trace::{sample, smallest, steps};
 use overlay_dataplane::{
-    DecidedBy, DropReason, FlowEnd, Grounds, Origin, Outcome, Question, Route, Stage, Tables, Tuple, direct, explain,
-    rehearse,
+    DropReason, Origin, Outcome, Question, Route, Stage, Tables, Tuple, direct, explain, rehearse,
 };
 use overlay_director::PeerTable;
 use overlay_forwarder::peers::PeerKind;
@@ -33,7 +35,6 @@ use overlay_plumbing::PlumbingHandle;
 use overlay_plumbing::lease::{Lease, LeaseState};
 use overlay_routing::ownership::Owner;
 use overlay_wire::packet::Headers;
-use overlay_wire::policy::Protocol;
 use overlay_wire::{HostId, PeerIndex, Prefix, gossip};
 
 use crate::changes::director_handle::{Change, DirectorHandle};
@@ -178,6 +179,7 @@ impl Tracer {
         if let Some(step) = self.lookup_step(&request.to, &packet) {
             steps = vec![step];
         }
+        missing = missing.or(self.check_forwarding(&packet, &last, &leases, &mut steps).await);
         let checks = self.checks(&last, &steps).await.unwrap_or_else(|why| {
             missing = Some(why);
             Vec::new()
@@ -186,6 +188,7 @@ impl Tracer {
         let receiver = self.receiver(&last).filter(|_| outcome == TraceOutcome::Pass);
         let missing =
             missing.or_else(|| self.rest_elsewhere(&last, receiver.as_ref()?)).or_else(|| self.beyond_spoke(&last));
+        let missing = missing.or_else(|| self.detachment_doubt(&last).filter(|_| outcome == TraceOutcome::Pass));
         let sent = if request.send { self.send_traced(&packet) } else { None };
         let packet = format!("{tuple}, {size} bytes");
         let (source_port, port) = (src_port, dst_port);
@@ -576,89 +579,6 @@ impl Tracer {
             return step(name, TraceOutcome::Pass, text.to_owned());
         }
         step(name, TraceOutcome::Pass, "out of the overlay, by the host's routes".to_owned())
-    }
-
-    /// The change that would permit the packet.
-    fn permit(
-        &self,
-        tables: &Tables,
-        packet: &gossip::TracedPacket,
-        stage: Stage,
-        outcome: Outcome,
-        by: Option<DecidedBy>,
-        part: Part,
-    ) -> Option<String> {
-        let reason = outcome.reason()?;
-        if let Some(advice) = self.spoke_advice(tables, packet, reason, by) {
-            return Some(advice);
-        }
-        let gossip::TracedPacket { src, dst, protocol, dst_port, .. } = *packet;
-        Some(match (stage, reason) {
-            (Stage::Policy, _) => {
-                let kind = Protocol::Number(protocol);
-                let service = if kind.has_ports() { format!("{kind}/{dst_port}") } else { kind.to_string() };
-                let rule = format!(
-                    "allow {service} from {} to {}",
-                    self.selector(tables, src, dst),
-                    self.selector(tables, dst, src)
-                );
-                match by {
-                    Some(DecidedBy::Labels { of, .. }) => {
-                        let address = if of == FlowEnd::Source { src } else { dst };
-                        format!(
-                            "the labels of {address}, which its host tells when it is reached; or the rule `{rule}` in front"
-                        )
-                    }
-                    Some(DecidedBy::Gate(gate)) => gates::opening(tables.policy.gates()?, gate, packet)
-                        .unwrap_or_else(|| "a running pod with that address: `kubectl get pods -A -o wide`".to_owned()),
-                    Some(DecidedBy::PodLabels(of)) => {
-                        gates::labels_advice(tables, if of == FlowEnd::Source { src } else { dst })
-                    }
-                    Some(DecidedBy::Rule(place)) => {
-                        format!("the rule `{rule}` in front of rule {} (`overlayctl policy apply FILE`)", place + 1)
-                    }
-                    Some(DecidedBy::Default(Grounds::Internal)) => {
-                        "no rule does: an internal network has no way to the outside".to_owned()
-                    }
-                    Some(DecidedBy::Default(Grounds::HostClosed)) => {
-                        format!("the rule `{rule}`, which opens the port of the host (`overlayctl policy apply FILE`)")
-                    }
-                    _ => format!("the rule `{rule}` (`overlayctl policy apply FILE`)"),
-                }
-            }
-            (_, DropReason::NoOwner) => {
-                format!("a container with {dst}, or a host that announces it: `overlayctl route why {dst}`")
-            }
-            (_, DropReason::NoGateway) => self.gateway_advice(tables, src, dst)?,
-            (_, DropReason::IdentityUnknown) => {
-                format!("the labels of {src}, which egress rules need: `overlayctl endpoint list` shows them")
-            }
-            (_, DropReason::UnknownPeer) => {
-                "the peer that owns the destination is gone; `overlayctl peer list`".to_owned()
-            }
-            (_, DropReason::SpoofedSource | DropReason::ForeignSource) => match part {
-                Part::Source => format!(
-                    "send it from an address of this host, or from the owner of {src}: `overlayctl route why {src}`"
-                ),
-                Part::Destination(_) => format!("it has to come from the owner of {src}: `overlayctl route why {src}`"),
-            },
-            (_, DropReason::Transit) => format!("{dst} has to belong to this host: `overlayctl route why {dst}`"),
-            (_, DropReason::TooBig) => match tables.owner(dst) {
-                Some(Route::Peer(peer)) => {
-                    let mtu = tables.peer(peer).map_or(0, |peer| peer.inner_mtu.get());
-                    format!("packets of at most {mtu} bytes, or fragmentation; docs/guide/troubleshooting.md")
-                }
-                _ => "smaller packets; docs/guide/troubleshooting.md".to_owned(),
-            },
-            (_, DropReason::RateLimit | DropReason::PacketRateLimit) => {
-                "a higher limit: `overlayctl limit list`, `overlayctl limit set`".to_owned()
-            }
-            (_, DropReason::ConntrackFull | DropReason::SourceShare) => {
-                "fewer flows, or a larger limits.conntrack_entries".to_owned()
-            }
-            (Stage::Flow, _) => "a flow that begins with its first packet; `overlayctl flow list`".to_owned(),
-            _ => return None,
-        })
     }
 
     /// Asks the other host for its half.

@@ -500,6 +500,12 @@ problem_codes! {
     WorkersLate "WORKERS_LATE" Fallback Flows
         "Yes, with delays. This status lacks the filter's drop counters."
         "Ask again. If it lasts, check the host's load.";
+    ForwardingKept "FORWARDING_KEPT" Fallback Flows
+        "Yes, but since an upgrade from 0.5.0 or earlier the host also [routes for others](../guide/firewalls.md#forwarding)."
+        "Remove the file shown and reboot, or rename it to keep that.";
+    RulesBypassed "RULES_BYPASSED" Fallback Flows
+        "Yes, also from senders that a rule of the host's firewall bans."
+        "Move the rules with the comment `overlayd` behind that rule.";
 }
 
 impl ProblemCode {

@@ -28,7 +28,7 @@ use std::time::Instant;
 use overlay_config::Config;
 use overlay_control::first_names;
 use overlay_routing::gossip::{Gossip, MemberView};
-use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_TRIALS};
+use overlay_wire::gossip::body::{FEATURE_CLOSED_PORTS, FEATURE_DEFINITIONS, FEATURE_TRIALS};
 use overlay_wire::policy::{PolicySet, Rule};
 
 /// The first release with the store of definitions, with devices, and with the DNS challenge.
@@ -46,13 +46,17 @@ pub fn is_before_0_5(member: &MemberView) -> bool {
     member.lacks(FEATURE_TRIALS)
 }
 
-/// Says why a policy cannot be enforced everywhere, if it has a domain or a project that some members do not know.
+/// Says why a policy cannot be enforced everywhere, if it has a word that some members do not know.
 #[must_use]
 pub fn unenforceable(policy: &PolicySet, members: &[MemberView]) -> Option<String> {
-    let place = policy.rules.iter().position(Rule::names_domain_or_project)?;
-    let names = first_names(members.iter().filter(|member| is_before_0_5(member)).map(|member| &member.name));
-    (!names.is_empty())
-        .then(|| format!("rule {} has a domain or a project, for which {names} would need release 0.5.0", place + 1))
+    let needs = |has_word: fn(&Rule) -> bool, feature: u64, what: &str, release: &str| {
+        let place = policy.rules.iter().position(has_word)?;
+        let names = first_names(members.iter().filter(|member| member.lacks(feature)).map(|member| &member.name));
+        (!names.is_empty())
+            .then(|| format!("rule {} {what}, for which {names} would need release {release}", place + 1))
+    };
+    needs(Rule::closes_published, FEATURE_CLOSED_PORTS, "closes published ports", "0.6.0")
+        .or_else(|| needs(Rule::names_domain_or_project, FEATURE_TRIALS, "has a domain or a project", "0.5.0"))
 }
 
 /// This host at the moment at which it exchanges records with older members.

@@ -4,10 +4,12 @@
 //! Unrecognised text is never an error: it is treated as a condition that may or may not match.
 
 mod fates;
+mod judgement;
 
 use std::collections::BTreeMap;
 
 pub use fates::{Destination, Link, Outcomes, Packet, Tracking, network};
+pub use judgement::{Citation, Ends, Judgement};
 
 /// The words of a rule, without quotes.
 pub type Rule<'a> = Vec<&'a str>;

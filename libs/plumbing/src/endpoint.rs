@@ -111,6 +111,13 @@ fn bad_name(name: &str, why: &'static str) -> PlumbingError {
     PlumbingError::BadName { name: name.to_owned(), why }
 }
 
+/// Whether a name is one that the host end of a container's link, or a bridge of ours, would have.
+#[must_use]
+pub fn is_link_name(name: &str) -> bool {
+    let number = name.strip_prefix("ov").or(name.strip_prefix("ob"));
+    number.is_some_and(|number| number.len() == 10 && number.bytes().all(|digit| digit.is_ascii_hexdigit()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -7,6 +7,7 @@ pub mod input;
 pub mod internal;
 pub mod legacy;
 pub mod opening;
+pub mod refusals;
 pub mod saved;
 pub mod sources;
 
@@ -63,6 +64,19 @@ impl Foreign<'_> {
     /// The program that changes this chain, if it is one of iptables.
     fn iptables(&self) -> String {
         format!("{}tables{}", self.table.family, if self.is_legacy() { "-legacy" } else { "" })
+    }
+
+    /// The number of rules before the first that drops everything, if there is one. Our own rules go there, behind the owner's.
+    fn end(&self) -> Option<usize> {
+        self.chain.rules.iter().position(|rule| ruleset::only_drops(rule))
+    }
+
+    /// The start of the `nft` command that adds a rule at that place.
+    fn add_rule(&self) -> String {
+        match self.end() {
+            Some(index) => format!("insert rule {} index {index}", self.chain_path()),
+            None => format!("add rule {}", self.chain_path()),
+        }
     }
 
     /// Family, table and chain, as `nft` takes them.
@@ -123,7 +137,11 @@ pub fn suspects(chains: &str, ours: &str, hooks: &[&str]) -> Result<String, Plum
         Err(PlumbingError::Nft { .. }) => Ok(String::new()),
         other => other,
     };
-    let may_drop = |chain: &Chain<'_>| chain.drops_by_default() || sources::is_checked_by(chain);
+    let may_drop = |chain: &Chain<'_>| {
+        let is_refusal = |word: &&str| matches!(*word, "drop" | "reject" | "REJECT" | "DOCKER-USER");
+        let has_refusals = chain.hook == Some("forward") && chain.rules.iter().flatten().any(is_refusal);
+        chain.drops_by_default() || sources::is_checked_by(chain) || has_refusals
+    };
     let tables = ruleset::tables(chains);
     let mut text = legacy::listing();
     for table in &tables {

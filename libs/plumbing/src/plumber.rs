@@ -55,6 +55,8 @@ use crate::ports::table::OwnServer;
 use crate::protected::ProtectedNetworks;
 use crate::resident::Residents;
 use crate::tables::edge::EdgeRules;
+use crate::tables::external_ports::Entrance;
+use crate::tables::host_policy::Callers;
 use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, TeardownErrors, endpoint, foreign_rules};
 
 /// The host plumbing of one daemon, in the network namespace of the thread that made it.
@@ -179,6 +181,9 @@ impl Plumber {
             self.routing.scan_host_networks(&mut outcome).await;
         }
         self.foreign_bridges.scan(scope, &links, self.settings.sysctl(), &mut outcome).await;
+        if looks {
+            self.foreign_bridges.scan_forwarding(&self.config, &links, self.settings.sysctl());
+        }
         outcome.problems.extend(self.foreign_bridges.problem());
         self.external.set_outward(self.foreign_bridges.dns_blocked());
         self.edge.set_links(&links);
@@ -188,11 +193,12 @@ impl Plumber {
         self.settings.reconcile_ipv6(self.endpoints.leases(), &unchecked, &mut outcome);
         let attachments = self.endpoints.attachments(&links, &self.settings);
         if is_full {
-            self.full_scope_problems = self.firewalls.scan(&mut self.shortcut);
+            self.full_scope_problems = self.firewalls.scan(&mut self.shortcut, self.foreign_bridges.transit());
         }
 
         self.reconcile_tables(scope, &attachments, &mut outcome);
-        if is_full {
+        // Without the guard, forwarding would make the host a router.
+        if is_full && self.guards.are_in_force() {
             let (changes, problems) = self.settings.apply();
             outcome.changes.extend(changes);
             self.full_scope_problems.extend(problems);
@@ -220,6 +226,9 @@ impl Plumber {
     /// Installs the nft tables that filter and translate.
     fn reconcile_tables(&mut self, scope: Scope, attachments: &Arc<[Attachment]>, outcome: &mut Reconciled) {
         self.guards.reconcile_bridge_guard(scope, attachments, outcome);
+        if self.publisher.ports().next().is_some() {
+            self.guards.set_callers(self.callers());
+        }
         self.guards.reconcile_host_policy(scope, outcome);
         self.endpoints.prune_names(outcome);
         let restrictions = self.restrictions();
@@ -231,6 +240,7 @@ impl Plumber {
             virtuals: self.routing.virtuals(),
             attachments,
             dns_blocked: self.foreign_bridges.dns_blocked(),
+            transit: self.foreign_bridges.transit(),
             tracking: self.firewalls.tracking(),
         };
         self.guards.reconcile_guard(scope, inputs, outcome);
@@ -354,8 +364,9 @@ impl Plumber {
     pub async fn remove_all(&mut self) -> Result<(), TeardownErrors> {
         self.footprints.register(&self.config);
         let leased = self.endpoints.leases().iter().map(|lease| lease.host_ifname.clone()).collect();
-        let mut errors = self.footprints.remove_all(&self.kernel, &leased).await;
-        errors.extend(self.settings.restore());
+        // Forwarding ends before the guard does.
+        let mut errors = self.settings.restore();
+        errors.extend(self.footprints.remove_all(&self.kernel, &leased).await);
         if errors.is_empty() { Ok(()) } else { Err(TeardownErrors(errors)) }
     }
 
@@ -415,6 +426,12 @@ impl Plumber {
         self.routing.depends_on_host_routes()
     }
 
+    /// Says whether an interface is another engine's bridge, whose containers the overlay reaches only at their published ports.
+    #[must_use]
+    pub fn is_engine_bridge(&self, interface: &str) -> bool {
+        self.foreign_bridges.is_of_engine(interface)
+    }
+
     /// Why containers' packets have to pass the host's IP stack, if they do.
     #[must_use]
     pub fn shortcut_obstacle(&self) -> Option<String> {
@@ -444,6 +461,12 @@ impl Plumber {
     /// When the kernel refuses it or `nft` cannot be run; then nothing has changed.
     pub fn apply_host_policy(&mut self, policy: &HostPolicy) -> Result<(), PlumbingError> {
         self.guards.apply_host_policy(policy)
+    }
+
+    /// Returns the policy between containers and this host.
+    #[must_use]
+    pub fn host_policy(&self) -> &HostPolicy {
+        self.guards.policy()
     }
 
     /// Says whether the kernel has taken the latest policy between containers and this host.
@@ -626,6 +649,10 @@ impl Plumber {
         requests: &[PublishRequest],
         beside: &[u64],
     ) -> Result<Vec<(PublishedPort, bool)>, PlumbingError> {
+        // The rules on a port's callers come before the port.
+        if self.guards.set_callers(self.callers()) {
+            self.guards.apply_host_policy(&self.guards.policy().clone())?;
+        }
         let restrictions = self.restrictions();
         let targets =
             Targets { leases: self.endpoints.leases(), names: self.endpoints.names(), learned: self.routing.learned() };
@@ -688,6 +715,15 @@ impl Plumber {
 
     pub(crate) fn device_addresses(&self) -> BTreeMap<IpAddr, String> {
         self.addresses.plugin_reservations().of_devices()
+    }
+
+    fn callers(&self) -> Callers {
+        let entrances = self.routing.learned().external_ports.iter().flat_map(|ports| ports.entrances.keys());
+        let public = entrances.filter_map(|(_, entrance)| match entrance {
+            Entrance::Address(at) if !self.config.is_node => Some(at.ip()),
+            _ => None,
+        });
+        Callers { lans: self.foreign_bridges.transit().lans.clone(), public: public.collect() }
     }
 
     fn restrictions(&self) -> Restrictions {

@@ -1,18 +1,24 @@
 //! The kernel settings that the overlay depends on. They are checked, set where permitted, and restored when the
 //! plumbing is removed.
 //!
-//! A confined service sees `/proc/sys` read-only. In that case either the package's sysctl.d file has set them, or a
-//! [`Problem`] names the exact command. Old values are saved before a setting changes, unless the disk cannot be
-//! written, so that a removal after a crash can still restore them.
+//! The systemd unit lets the daemon write only the settings of interfaces. For one that cannot be written, a [`Problem`] names the
+//! exact command. Old values are saved before a setting changes, unless the disk cannot be written, so that a removal after a crash
+//! can still restore them.
+
+mod forwarding;
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 use serde::{Deserialize, Serialize};
 
+pub use self::forwarding::FOR_OVERLAY;
+use self::forwarding::{FOR_ALL, OFF};
 use crate::desired::{Family, uses};
+use crate::endpoint::is_link_name;
 use crate::error::problem;
 use crate::lease::write_durably;
 use crate::{PlumbingConfig, PlumbingError};
@@ -20,6 +26,8 @@ use crate::{PlumbingConfig, PlumbingError};
 const VERSION: u32 = 1;
 /// The value of `arp_ignore` with which a host answers for no address at all.
 const ARP_NEVER: u8 = 8;
+/// The file in which an upgrade leaves forwarding on for everybody.
+const KEPT_FORWARDING: &str = "/etc/sysctl.d/61-overlayd-forwarding.conf";
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Undo {
@@ -72,14 +80,41 @@ impl Sysctl {
         fs::read_to_string(self.root.join(key)).ok().map(|text| text.trim().to_owned())
     }
 
-    /// Checks and sets everything needed; returns what was changed and what could not be.
+    /// Checks and sets everything needed; returns what was changed and what could not be. The guard must be in force.
     pub fn ensure(&mut self, config: &PlumbingConfig) -> (Vec<String>, Vec<Problem>) {
-        let (mut changes, mut problems) = (Vec::new(), Vec::new());
-        for (key, value) in self.wanted(config) {
-            match self.set(&key, value) {
-                Ok(old) => changes.push(format!("set {} from {old} to {value}", dotted(&key))),
-                Err(_) => problems.push(not_set(&key, value)),
+        let mut changes = Vec::new();
+        let mut problems = Vec::new();
+        for family in Family::ALL.into_iter().filter(|family| uses(config, *family)) {
+            let switch = forwarding::key(family, "all");
+            if self.get(&switch).as_deref() != Some(OFF) {
+                continue;
             }
+
+            // With forwarding on, `accept_ra=1` means "ignore", and a host that relies on router advertisements would lose its route.
+            let advertised = if family == Family::V6 { self.advertised_interfaces(config) } else { Vec::new() };
+            let mut results: Vec<_> = advertised.into_iter().map(|key| (self.set(&key, "2"), key, "2")).collect();
+            // Kubernetes expects a node to forward everything.
+            results.push(if config.is_node {
+                (self.set(&switch, FOR_ALL), switch, FOR_ALL)
+            } else {
+                let result = self.switch_forwarding(family, FOR_OVERLAY).map(|()| OFF.to_owned());
+                (result.map_err(PlumbingError::file("write", &self.root.join(&switch))), switch, FOR_OVERLAY)
+            });
+
+            for (result, key, value) in results {
+                match result {
+                    Ok(old) => changes.push(format!("set {} from {old} to {value}", dotted(&key))),
+                    Err(_) => problems.push(not_set(&key, value)),
+                }
+            }
+        }
+        if !config.is_node && Path::new(KEPT_FORWARDING).exists() {
+            problems.push(problem(
+                ProblemCode::ForwardingKept.name(),
+                "this host still forwards for everybody, as releases up to 0.5.0 made it",
+                "the upgrade could not tell whether something else relies on that, so neighbours can route through this host",
+                format!("if nothing does, remove {KEPT_FORWARDING} and reboot; otherwise give that file another name"),
+            ));
         }
         if self.arp_ignore() == ARP_NEVER && uses(config, Family::V4) {
             problems.push(problem(
@@ -92,29 +127,12 @@ impl Sysctl {
         (changes, problems)
     }
 
-    /// The settings that differ from what is needed, in the order to set them.
-    fn wanted(&self, config: &PlumbingConfig) -> Vec<(String, &'static str)> {
-        let mut wanted: Vec<(String, &'static str)> = Vec::new();
-        if uses(config, Family::V4) {
-            wanted.push(("net/ipv4/ip_forward".into(), "1"));
-        }
-        if uses(config, Family::V6) && self.root.join("net/ipv6").exists() {
-            // With forwarding on, `accept_ra=1` means "ignore", and a host that relies on router advertisements would lose its route.
-            if self.get("net/ipv6/conf/all/forwarding").as_deref() == Some("0") {
-                wanted.extend(self.advertised_interfaces(config).into_iter().map(|key| (key, "2")));
-            }
-            wanted.push(("net/ipv6/conf/all/forwarding".into(), "1"));
-        }
-        wanted.retain(|(key, value)| self.get(key).is_some_and(|now| now != *value));
-        wanted
-    }
-
     fn advertised_interfaces(&self, config: &PlumbingConfig) -> Vec<String> {
-        let Ok(entries) = fs::read_dir(self.root.join("net/ipv6/conf")) else { return Vec::new() };
-        let mut names: Vec<String> = entries.flatten().filter_map(|e| e.file_name().into_string().ok()).collect();
-        names.sort();
+        let mut names = self.interfaces(Family::V6);
         let ours = [&config.interface, &config.encapsulator];
         names.retain(|name| !matches!(name.as_str(), "all" | "default" | "lo") && !ours.contains(&name));
+        // A container must never become this host's router.
+        names.retain(|name| !is_link_name(name));
         let keys = names.into_iter().map(|name| format!("net/ipv6/conf/{name}/accept_ra"));
         keys.filter(|key| self.get(key).as_deref() == Some("1")).collect()
     }
@@ -174,10 +192,25 @@ impl Sysctl {
         Ok(old)
     }
 
-    /// Restores every changed setting and forgets the old values. Returns the failures.
+    /// Restores every changed setting and forgets the old values. Returns the failures. Forwarding stays on if somebody else has
+    /// asked for it since.
     pub fn restore(&mut self) -> Vec<PlumbingError> {
         let mut errors = Vec::new();
-        let old = std::mem::take(&mut self.undo.old);
+        for family in Family::ALL {
+            let switch = forwarding::key(family, "all");
+            if self.get(&switch).as_deref() == Some(FOR_OVERLAY)
+                && let Err(error) = self.switch_forwarding(family, OFF)
+            {
+                errors.push(PlumbingError::file("write", &self.root.join(switch))(error));
+            }
+        }
+
+        let mut old = std::mem::take(&mut self.undo.old);
+        let switch = forwarding::key(Family::V6, "all");
+        if !old.contains_key(&switch) && self.get(&switch).as_deref() == Some(FOR_ALL) {
+            // The interfaces would lose their routes.
+            old.retain(|key, _| !key.ends_with("/accept_ra"));
+        }
         for (key, value) in old.into_iter().rev() {
             let path = self.root.join(&key);
             if path.exists()
@@ -225,7 +258,7 @@ fn dotted(key: &str) -> String {
 }
 
 fn not_set(key: &str, value: &str) -> Problem {
-    let why = if key.ends_with("forward") || key.ends_with("forwarding") {
+    let why = if key.ends_with("forwarding") {
         "packets between containers and the overlay are not forwarded"
     } else {
         "with forwarding on, this interface would lose the routes it learns from router advertisements"
@@ -252,7 +285,7 @@ mod tests {
     #[test]
     fn forwarding_off_is_set_and_put_back() {
         let root = tree(&[
-            ("net/ipv4/ip_forward", "0"),
+            ("net/ipv4/conf/all/forwarding", "0"),
             ("net/ipv6/conf/all/forwarding", "0"),
             ("net/ipv6/conf/eth0/accept_ra", "1"),
             ("net/ipv6/conf/eth1/accept_ra", "0"),
@@ -262,30 +295,46 @@ mod tests {
         let (changes, problems) = sysctl.ensure(&config(state.path()));
         assert_eq!(problems, []);
         assert_eq!(changes.len(), 3, "{changes:?}");
-        assert_eq!(sysctl.get("net/ipv4/ip_forward").unwrap(), "1");
+        assert_eq!(sysctl.get("net/ipv4/conf/all/forwarding").unwrap(), FOR_OVERLAY);
         assert_eq!(sysctl.get("net/ipv6/conf/eth0/accept_ra").unwrap(), "2");
         assert_eq!(sysctl.get("net/ipv6/conf/eth1/accept_ra").unwrap(), "0");
         // A crash: the next run opens the recorded values.
         let mut sysctl = Sysctl::under(root.path(), state.path()).unwrap();
         assert!(sysctl.ensure(&config(state.path())).0.is_empty());
         assert!(sysctl.restore().is_empty());
-        assert_eq!(sysctl.get("net/ipv4/ip_forward").unwrap(), "0");
+        assert_eq!(sysctl.get("net/ipv4/conf/all/forwarding").unwrap(), "0");
         assert_eq!(sysctl.get("net/ipv6/conf/eth0/accept_ra").unwrap(), "1");
         assert!(!state.path().join("sysctl-undo.json").exists());
     }
 
     #[test]
+    fn forwarding_that_another_program_has_asked_for_since_outlasts_the_overlay() {
+        let [switch, card] = ["net/ipv6/conf/all/forwarding", "net/ipv6/conf/eth0/accept_ra"];
+        let root = tree(&[(switch, "0"), (card, "1")]);
+        let mut sysctl = Sysctl::under(root.path(), root.path()).unwrap();
+        sysctl.ensure(&config(root.path()));
+        fs::write(root.path().join(switch), "1").unwrap();
+
+        assert!(sysctl.restore().is_empty());
+        assert_eq!([switch, card].map(|key| sysctl.get(key).unwrap()), ["1", "2"]);
+    }
+
+    #[test]
     fn full_disk_keeps_forwarding_from_nothing() {
-        let root = tree(&[("net/ipv4/ip_forward", "0")]);
+        let root = tree(&[
+            ("net/ipv4/conf/all/forwarding", "0"),
+            ("net/ipv6/conf/all/forwarding", "0"),
+            ("net/ipv6/conf/eth0/accept_ra", "1"),
+        ]);
         let state = tempfile::tempdir().unwrap();
         // Not even root can write a file over a directory.
         fs::create_dir(state.path().join("sysctl-undo.tmp")).unwrap();
         let mut sysctl = Sysctl::under(root.path(), state.path()).unwrap();
         assert_eq!(sysctl.ensure(&config(state.path())).1, []);
-        assert_eq!(sysctl.get("net/ipv4/ip_forward").unwrap(), "1");
+        assert_eq!(sysctl.get("net/ipv4/conf/all/forwarding").unwrap(), FOR_OVERLAY);
         assert!(!state.path().join("sysctl-undo.json").exists(), "the control");
         assert!(sysctl.restore().is_empty());
-        assert_eq!(sysctl.get("net/ipv4/ip_forward").unwrap(), "0");
+        assert_eq!(sysctl.get("net/ipv4/conf/all/forwarding").unwrap(), "0");
     }
 
     #[test]

@@ -8,3 +8,4 @@ pub mod guard;
 pub(crate) mod guarded;
 pub mod host_policy;
 pub mod shortcut;
+pub(crate) mod transit;

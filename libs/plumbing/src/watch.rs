@@ -1,4 +1,4 @@
-//! Kernel notifications that trigger a reconcile: about links, addresses, our routing tables and our nft tables.
+//! Kernel notifications that trigger a reconcile: about links, addresses, forwarding, our routing tables and our nft tables.
 //!
 //! A notification only says that something may have changed; the reconcile that follows reads the state afresh, so a lost
 //! or overrun notification costs time and never correctness.
@@ -15,7 +15,7 @@ use rtnetlink::MulticastGroup;
 use rtnetlink::packet_core::NetlinkPayload;
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage};
-use rtnetlink::sys::protocols::NETLINK_NETFILTER;
+use rtnetlink::sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
 use tokio::sync::{mpsc, watch};
 
@@ -25,6 +25,13 @@ use crate::{PlumbingConfig, PlumbingError, Tables, netfilter, nft, ports};
 
 /// Multicast group of nf_tables changes (`NFNLGRP_NFTABLES`).
 const NFNLGRP_NFTABLES: u32 = 7;
+
+/// Multicast groups of changes to the settings of interfaces: `RTNLGRP_IPV4_NETCONF` and `RTNLGRP_IPV6_NETCONF`.
+const NETCONF_GROUPS: [u32; 2] = [24, 25];
+
+/// The attribute `NETCONFA_IFINDEX`, and its value `NETCONFA_IFINDEX_ALL`.
+const NETCONF_INTERFACE: u16 = 1;
+const ALL_INTERFACES: i32 = -1;
 
 /// The message about a new chain, or a chain whose policy changed: `NFNL_SUBSYS_NFTABLES`, `NFT_MSG_NEWCHAIN`.
 const NEW_CHAIN: u16 = (10 << 8) | 3;
@@ -39,7 +46,7 @@ pub(super) enum Change {
     Routing,
     /// Routes that are not ours.
     HostRoutes,
-    /// One of our nft tables.
+    /// One of our nft tables, or a global setting such as forwarding.
     Nft,
     /// Rules in another nft table.
     ForeignRules,
@@ -54,6 +61,7 @@ pub(super) fn start(
     is_tampered: Arc<AtomicBool>,
 ) -> Result<(), PlumbingError> {
     watch_routing(config, changes.clone()).map_err(PlumbingError::NetlinkSocket)?;
+    watch_settings(changes.clone()).map_err(PlumbingError::NetlinkSocket)?;
     let tables = [
         config.nft_table.clone(),
         host_policy::table(config),
@@ -86,6 +94,33 @@ fn watch_routing(config: &PlumbingConfig, changes: mpsc::Sender<Change>) -> io::
         let is_over = relevant && changes.try_send(change).is_err() && changes.is_closed();
         if is_over { Watching::Stop } else { Watching::Continue }
     })
+}
+
+/// Another program that turns forwarding on expects it to work at once.
+fn watch_settings(changes: mpsc::Sender<Change>) -> io::Result<()> {
+    let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
+    socket.socket_mut().bind(&SocketAddr::new(0, 0))?;
+    for group in NETCONF_GROUPS {
+        socket.socket_mut().add_membership(group)?;
+    }
+
+    // A header of four bytes comes before the attributes.
+    let is_global = |body: &[u8]| {
+        body.get(4..).and_then(|rest| attribute(rest, NETCONF_INTERFACE)) == Some(&ALL_INTERFACES.to_ne_bytes()[..])
+    };
+    tokio::spawn(async move {
+        loop {
+            let has_changed = match socket.recv_from_full().await {
+                Ok((bytes, _)) => messages(&bytes).flatten().any(|message| is_global(message.body)),
+                Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => true,
+                Err(_) => return,
+            };
+            if has_changed && changes.send(Change::Nft).await.is_err() {
+                return;
+            }
+        }
+    });
+    Ok(())
 }
 
 /// Whether more messages are wanted.

@@ -1,16 +1,18 @@
 //! Lets overlay traffic through Docker's forward chain, which drops whatever its rules do not match.
 //!
-//! Our rules go in `DOCKER-USER`, the chain that Docker reserves for the host's administrator. They accept the
-//! overlay's packets, which the overlay's own filter then decides on. They also accept packets between neighbours on a
-//! bridge, which iptables sees when br_netfilter is loaded.
+//! Our rules accept the overlay's packets, which the overlay's own filter then decides on. They also accept packets between neighbours
+//! on a bridge, which iptables sees when br_netfilter is loaded. They stand at the end of `FORWARD`, so that every refusal of the
+//! host's administrator and of Docker comes first.
 
+use std::ffi::OsStr;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-/// The chain that Docker never changes.
-const CHAIN: &str = "DOCKER-USER";
+const CHAIN: &str = "FORWARD";
+/// The chain that Docker reserves for the host's administrator. Releases up to 0.5.0 had their rules at its head.
+const USER_CHAIN: &str = "DOCKER-USER";
 /// The suffix that marks our rules.
 const RULE_SUFFIX: [&str; 6] = ["-m", "comment", "--comment", "overlayd", "-j", "ACCEPT"];
 const PROGRAMS: [&str; 2] = ["iptables", "ip6tables"];
@@ -52,18 +54,49 @@ fn admit() {
     }
     for program in PROGRAMS {
         // Without the chain, Docker has no rules here.
-        if !run(program, &["-S", CHAIN, "1"]) && !run(program, &["-S", CHAIN]) {
-            continue;
+        let Some(user_rules) = list(program, USER_CHAIN) else { continue };
+        let Some(rules) = list(program, CHAIN) else { continue };
+        let commands = repairs(&rules, &device);
+        if !commands.is_empty() && commands.iter().all(|words| run(program, words)) {
+            eprintln!("{program}: packets of the overlay pass at the end of {CHAIN}");
         }
-        for passing in passing(&device) {
-            let rule = [&passing[..], &RULE_SUFFIX].concat();
-            if !run(program, &[&["-C", CHAIN], &rule[..]].concat())
-                && run(program, &[&["-I", CHAIN], &rule[..]].concat())
-            {
-                eprintln!("{program}: packets of the overlay pass {CHAIN} ({})", passing.join(" "));
-            }
+        if commands.is_empty() || list(program, CHAIN).is_some_and(|rules| repairs(&rules, &device).is_empty()) {
+            remove(program, &user_rules);
         }
     }
+}
+
+/// The commands that put our rules behind all others, or before the first that drops everything. A rule is added before its misplaced
+/// copy is deleted, so that no packet is lost.
+fn repairs(listing: &str, device: &str) -> Vec<Vec<String>> {
+    let rules = rules(listing);
+    let drops_all = |rule: &Vec<&str>| {
+        let verdict =
+            if rule.get(2) == Some(&"comment") { rule.iter().position(|word| *word == "-j") } else { Some(1) };
+        matches!(verdict.and_then(|at| rule.get(at..at + 2)), Some(["-j", "DROP" | "REJECT"]))
+    };
+    let end = rules.iter().position(drops_all).unwrap_or(rules.len());
+    let first_ours = rules[..end].iter().rposition(|rule| !is_of_overlay(rule)).map_or(0, |at| at + 1);
+
+    let owned = |parts: &[&[&str]]| parts.concat().into_iter().map(str::to_owned).collect::<Vec<_>>();
+    let number = (end + 1).to_string();
+    let mut additions = Vec::new();
+    let mut deletions = Vec::new();
+    for passing in passing(device) {
+        let wanted = [&[CHAIN][..], &passing[..], &RULE_SUFFIX[..]].concat();
+        if !rules[first_ours..end].contains(&wanted) {
+            additions.push(owned(&[&["-I", CHAIN, &number], &wanted[1..]]));
+        }
+        // `-D` deletes the first copy.
+        deletions
+            .extend(rules[..first_ours].iter().filter(|rule| **rule == wanted).map(|rule| owned(&[&["-D"], rule])));
+    }
+    [additions, deletions].concat()
+}
+
+/// Whether a rule is the plugin's or the daemon's.
+fn is_of_overlay(rule: &[&str]) -> bool {
+    rule.windows(2).any(|pair| pair[0] == "--comment" && pair[1].trim_start_matches('"') == "overlayd")
 }
 
 /// The traffic to accept: to and from the overlay's device, and on the networks' bridges. The daemon's own table blocks
@@ -74,26 +107,33 @@ fn passing(device: &str) -> [Vec<&str>; 3] {
 
 /// Removes our rules, whatever device name they were created with, and returns how many there were.
 pub(crate) fn withdraw() -> usize {
-    let mut count = 0;
-    for program in PROGRAMS {
-        let listed = command(program, &["-S", CHAIN]).stdout(Stdio::piped()).output();
-        let listed = listed.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
-        count += ours(&listed).iter().filter(|rule| run(program, &[&["-D"], &rule[..]].concat())).count();
-    }
-    count
+    let listed =
+        PROGRAMS.into_iter().flat_map(|program| [CHAIN, USER_CHAIN].map(|chain| (program, list(program, chain))));
+    listed.map(|(program, listing)| remove(program, &listing.unwrap_or_default())).sum()
 }
 
-/// Our rules in a listing, each from the chain's name on.
-fn ours(listing: &str) -> Vec<Vec<&str>> {
-    let rules = listing.lines().filter_map(|line| line.strip_prefix("-A "));
-    rules.map(|rule| rule.split_whitespace().collect::<Vec<_>>()).filter(|rule| rule.ends_with(&RULE_SUFFIX)).collect()
+/// Removes our rules in a listing, and returns how many there were.
+fn remove(program: &str, listing: &str) -> usize {
+    let ours = rules(listing).into_iter().filter(|rule| rule.ends_with(&RULE_SUFFIX));
+    ours.filter(|rule| run(program, &[&["-D"], &rule[..]].concat())).count()
 }
 
-fn run(program: &str, words: &[&str]) -> bool {
+/// The rules of a listing, each from the chain's name on.
+fn rules(listing: &str) -> Vec<Vec<&str>> {
+    listing.lines().filter_map(|line| Some(line.strip_prefix("-A ")?.split_whitespace().collect())).collect()
+}
+
+/// `None` if there is no such chain.
+fn list(program: &str, chain: &str) -> Option<String> {
+    let output = command(program, &["-S", chain]).stdout(Stdio::piped()).output().ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+fn run(program: &str, words: &[impl AsRef<OsStr>]) -> bool {
     command(program, words).status().is_ok_and(|status| status.success())
 }
 
-fn command(program: &str, words: &[&str]) -> Command {
+fn command(program: &str, words: &[impl AsRef<OsStr>]) -> Command {
     let mut command = Command::new(program);
     command.args(["-w", "2"]).args(words).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     command.env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
@@ -104,14 +144,29 @@ fn command(program: &str, words: &[&str]) -> Command {
 mod tests {
     use super::*;
 
+    fn commands(rules: &[&str]) -> Vec<String> {
+        let ours = RULE_SUFFIX.join(" ");
+        let listing: String =
+            rules.iter().map(|rule| format!("-A FORWARD {}\n", rule.replace("OURS", &ours))).collect();
+        repairs(&listing, "ov0").iter().map(|words| words.join(" ").replace(&ours, "OURS")).collect()
+    }
+
     #[test]
-    fn rules_are_about_the_device_by_its_name_and_found_again_by_any() {
-        let made = passing("ov0").map(|passing| [&passing[..], &RULE_SUFFIX].concat());
-        assert_eq!(made[0].join(" "), "-i ov0 -m comment --comment overlayd -j ACCEPT");
-        let listed: String = made.iter().map(|rule| format!("-A DOCKER-USER {}\n", rule.join(" "))).collect();
-        let listed = format!("-N DOCKER-USER\n-A DOCKER-USER -i eth0 -j DROP\n{listed}-A DOCKER-USER -j RETURN\n");
-        let found = ours(&listed);
-        assert_eq!(found.len(), 3);
-        assert_eq!((found[1][0], &found[1][1..]), ("DOCKER-USER", &made[1][..]));
+    fn rules_go_behind_every_refusal_but_the_last() {
+        let theirs = ["-j DOCKER-USER", "-s 192.0.2.9/32 -j DROP"];
+        let added = ["-I FORWARD 3 -i ov0 OURS", "-I FORWARD 3 -o ov0 OURS", "-I FORWARD 3 -i ob+ -o ob+ OURS"];
+        assert_eq!(commands(&theirs), added);
+        for last in ["-j REJECT --reject-with icmp-host-prohibited", "-m comment --comment \"the rest\" -j DROP"] {
+            assert_eq!(commands(&[theirs[0], theirs[1], last]), added, "{last}");
+        }
+    }
+
+    #[test]
+    fn rules_move_behind_one_that_the_owner_appends() {
+        let ours = ["-j DOCKER-USER", "-i ov0 OURS", "-o ov0 OURS", "-i ob+ -o ob+ OURS"];
+        assert_eq!(commands(&ours), [""; 0]);
+
+        let moved = commands(&[&ours[..], &["-s 192.0.2.9/32 -j DROP"]].concat());
+        assert_eq!((moved.len(), &*moved[0], &*moved[3]), (6, "-I FORWARD 6 -i ov0 OURS", "-D FORWARD -i ov0 OURS"));
     }
 }

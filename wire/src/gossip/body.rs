@@ -64,6 +64,8 @@ pub const FEATURE_QUERIES: u64 = 262_144;
 pub const FEATURE_DEFINITIONS: u64 = 524_288;
 /// Feature bit: the host tells others how much time a trial has left.
 pub const FEATURE_TRIALS: u64 = 1_048_576;
+/// Feature bit: the host reads the policy line `published closed`.
+pub const FEATURE_CLOSED_PORTS: u64 = 2_097_152;
 
 /// The body of a HOST record, in which a host describes itself.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -61,6 +61,12 @@ impl Rule {
         self.options.http.is_some() && self.action != Action::Allow
     }
 
+    /// Whether it is the line `published closed`.
+    #[must_use]
+    pub fn closes_published(&self) -> bool {
+        self.to == Selector::Published
+    }
+
     /// Whether one of its selectors is a device.
     #[must_use]
     pub fn names_device(&self) -> bool {
@@ -190,6 +196,8 @@ pub enum Selector {
     Device(String),
     /// The addresses that DNS has given the source for the names of a [pattern](domain). Only a destination can be one.
     Domain(String),
+    /// The published ports that no rule opens. Only the line `published closed` has it, and its place among the rules does not matter.
+    Published,
 }
 
 impl Selector {

@@ -126,6 +126,9 @@ impl FromStr for Rule {
             return Err(RuleError::TooLong { length: text.len() });
         }
         let mut words = Words { rest: text.split_ascii_whitespace(), position: 0 };
+        if words.rest.clone().next() == Some("published") {
+            return published(&mut words);
+        }
         let action = action(&mut words)?;
         let (protocol, ports) = traffic(&mut words)?;
         words.keyword("from", "from SELECTOR")?;
@@ -147,6 +150,25 @@ impl FromStr for Rule {
         }
         Ok(Self { action, protocol, ports, from, to, options })
     }
+}
+
+/// The line `published closed`.
+fn published(words: &mut Words<'_>) -> Result<Rule, RuleError> {
+    words.keyword("published", "published")?;
+    words.keyword("closed", "closed; without this line, published ports are open")?;
+    if let Ok(word) = words.next("") {
+        return Err(
+            words.unexpected(word, "the end of the line; write `allow` rules for the ports that are to be open")
+        );
+    }
+    Ok(Rule {
+        action: Action::Deny,
+        protocol: Protocol::Any,
+        ports: Vec::new(),
+        from: Selector::Any,
+        to: Selector::Published,
+        options: RuleOptions::default(),
+    })
 }
 
 fn action(words: &mut Words<'_>) -> Result<Action, RuleError> {

@@ -39,6 +39,7 @@ impl fmt::Display for Selector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Any => f.write_str("any"),
+            Self::Published => f.write_str("published"),
             Self::Prefix(prefix) => write!(f, "{prefix}"),
             Self::Label { key, value } => match super::project::named_by(self) {
                 Some((project, Some(service))) => write!(f, "project:{project}/{service}"),
@@ -56,6 +57,9 @@ impl fmt::Display for Selector {
 
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.closes_published() {
+            return f.write_str("published closed");
+        }
         write!(f, "{} {}", self.action, self.protocol)?;
         for (index, range) in self.ports.iter().enumerate() {
             write!(f, "{}{range}", if index == 0 { '/' } else { ',' })?;

@@ -171,3 +171,12 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn line_that_closes_published_ports_has_one_form() {
+    let set: PolicySet = "published   closed # all of them\ndefault members".parse().unwrap();
+    assert_eq!(set.to_string(), "published closed\ndefault members\n");
+    for wrong in ["published", "published open", "published closed tcp/80", "deny any from any to published"] {
+        assert!(wrong.parse::<Rule>().is_err(), "{wrong}");
+    }
+}

@@ -6,6 +6,7 @@ use overlay_plumbing::PlumbingConfig;
 use overlay_plumbing::desired::{Family, uses};
 use overlay_plumbing::firewall::forward::{Obstacle, obstacles};
 use overlay_plumbing::interfaces::tunnels_in_the_way;
+use overlay_plumbing::sysctl::FOR_OVERLAY;
 
 use super::asked;
 use super::facts::{Facts, Inputs, Machine, NeighbourTable};
@@ -44,9 +45,14 @@ fn forwarding_v4(config: &PlumbingConfig, facts: &Facts) -> Check {
     match facts.ip_forward.as_deref() {
         _ if !uses(config, Family::V4) => Check::skipped(name, "the overlay has no IPv4 prefix"),
         Some("1") => Check::ok(name, "packets between interfaces are forwarded"),
+        Some(FOR_OVERLAY) => Check::ok(name, "the overlay's packets are forwarded, and no others"),
         Some(old) => {
             let why = "net.ipv4.ip_forward is off: containers reach neither the overlay nor the outside";
-            Check::fixable(name, why, vec![Action::sysctl("net.ipv4.ip_forward", "1", old)])
+            Check::fixable(
+                name,
+                why,
+                vec![Action::sysctl("net.ipv4.conf.all.forwarding", forwarding_value(config), old)],
+            )
         }
         None => Check::skipped(name, "/proc/sys is not readable"),
     }
@@ -57,9 +63,14 @@ fn forwarding_v6(config: &PlumbingConfig, facts: &Facts) -> Check {
     match facts.ipv6_forwarding.as_deref() {
         _ if !uses(config, Family::V6) => Check::skipped(name, "the overlay has no IPv6 prefix"),
         Some("1") => Check::ok(name, "packets between interfaces are forwarded"),
+        Some(FOR_OVERLAY) => Check::ok(name, "the overlay's packets are forwarded, and no others"),
         Some(old) => {
             let why = "net.ipv6.conf.all.forwarding is off: containers reach nothing over IPv6";
-            Check::fixable(name, why, vec![Action::sysctl("net.ipv6.conf.all.forwarding", "1", old)])
+            Check::fixable(
+                name,
+                why,
+                vec![Action::sysctl("net.ipv6.conf.all.forwarding", forwarding_value(config), old)],
+            )
         }
         None => Check::advised(
             name,
@@ -67,6 +78,10 @@ fn forwarding_v6(config: &PlumbingConfig, facts: &Facts) -> Check {
             "boot without ipv6.disable=1, or remove the IPv6 prefixes from the configuration",
         ),
     }
+}
+
+fn forwarding_value(config: &PlumbingConfig) -> &'static str {
+    if config.is_node { "1" } else { FOR_OVERLAY }
 }
 
 fn rp_filter(config: &PlumbingConfig, facts: &Facts) -> Check {

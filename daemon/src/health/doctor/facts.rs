@@ -10,6 +10,7 @@ use overlay_control::api::Problem;
 use overlay_formats::ruleset;
 use overlay_forwarder::netlink;
 use overlay_forwarder::underlay::route::interface_to;
+use overlay_plumbing::endpoint::is_link_name;
 use overlay_plumbing::interfaces::Interface;
 use overlay_plumbing::lease::write_durably;
 use overlay_plumbing::sysctl::Sysctl;
@@ -187,14 +188,9 @@ pub fn gather(config: &PlumbingConfig, mut facts: Facts) -> Facts {
     facts
 }
 
-/// Whether a name is one that the host end of a container's link, or a bridge of ours, would have.
-fn is_link_name(name: &str) -> bool {
-    let number = name.strip_prefix("ov").or(name.strip_prefix("ob"));
-    number.is_some_and(|number| number.len() == 10 && number.bytes().all(|digit| digit.is_ascii_hexdigit()))
-}
-
 /// The names of the interfaces by which packets to these addresses leave.
-fn outgoing_interfaces(addresses: &[IpAddr], mark: u32) -> BTreeSet<String> {
+#[must_use]
+pub fn outgoing_interfaces(addresses: &[IpAddr], mark: u32) -> BTreeSet<String> {
     let found: BTreeSet<u32> = addresses.iter().filter_map(|address| interface_to(*address, None, mark).ok()).collect();
     found.into_iter().filter_map(interface_name).collect()
 }

@@ -18,7 +18,7 @@ use overlay_control::api::{DoctorMode, Finding, FindingStatus};
 use parking_lot::Mutex;
 
 pub use asked::{Carrier, Cause, Data, NoPath, PeerFindings, Sizes, Udp};
-pub use facts::{Facts, Inputs, Reach, Transport, gather, route_words};
+pub use facts::{Facts, Inputs, Reach, Transport, gather, outgoing_interfaces, route_words};
 pub use outcome::{Check, Outcome};
 pub use remedy::{Action, Remedies};
 

@@ -14,6 +14,9 @@ pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin
 /// Version of the undo log.
 const VERSION: u32 = 1;
 
+/// The words that name a chain: family, table and name.
+const CHAIN_WORDS: usize = 3;
+
 /// One change that can be undone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -34,9 +37,9 @@ pub enum Action {
         /// The command that undoes it.
         undo: Vec<String>,
     },
-    /// An accept rule at the head of a chain.
+    /// An accept rule behind the other rules of a chain.
     Accept {
-        /// Family, table and chain.
+        /// Family, table and chain, and `index N` if it goes before a rule that drops everything.
         chain: Vec<String>,
         /// The rule's match expressions.
         matches: Vec<String>,
@@ -84,7 +87,8 @@ impl Action {
             Self::Sysctl { key, value, .. } => ["sysctl", "-w", &format!("{key}={value}")].map(str::to_owned).to_vec(),
             Self::Run { apply, .. } => apply.clone(),
             Self::Accept { chain, matches, .. } => {
-                let start = ["nft", "insert", "rule"].map(str::to_owned);
+                let verb = if chain.len() > CHAIN_WORDS { "insert" } else { "add" };
+                let start = ["nft", verb, "rule"].map(str::to_owned);
                 let end = ["accept", "comment", "\"overlayd\""].map(str::to_owned);
                 [&start[..], chain, matches, &end[..]].concat()
             }
@@ -98,7 +102,7 @@ impl Action {
             Self::Accept { chain, handle, .. } => {
                 let start = ["nft", "delete", "rule"].map(str::to_owned);
                 let handle = handle.map_or_else(|| "HANDLE".to_owned(), |handle| handle.to_string());
-                [&start[..], chain, &["handle".to_owned(), handle]].concat()
+                [&start[..], &chain[..chain.len().min(CHAIN_WORDS)], &["handle".to_owned(), handle]].concat()
             }
         }
     }

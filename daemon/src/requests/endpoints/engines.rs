@@ -128,6 +128,11 @@ impl EngineRequests {
         Vec::from_iter(residents.keys().any(|endpoint| is_of_docker(endpoint)).then(silent_plugin))
     }
 
+    /// The problem of Docker's containers that have lost their link or their routes.
+    pub(crate) fn detachment(&self) -> Option<Problem> {
+        self.docker.lock().problems.iter().find(|problem| problem.code == ProblemCode::DockerDetached.name()).cloned()
+    }
+
     /// The problem of Docker's containers while the plugin, which takes their queries, does not run.
     pub(crate) fn name_problem(&self) -> Option<Problem> {
         (self.docker.lock().at.elapsed() >= DOCKER_SILENCE).then(silent_plugin)

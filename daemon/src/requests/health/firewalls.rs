@@ -54,6 +54,8 @@ pub(crate) struct Blocked {
     /// The packets between containers and the TUN.
     pub(crate) forwarded_v4: Option<Problem>,
     pub(crate) forwarded_v6: Option<Problem>,
+    /// The rules that were read.
+    pub(crate) listing: String,
 }
 
 /// A closed port of the daemon.
@@ -112,7 +114,8 @@ impl FirewallReader {
             let work = move || {
                 // The plumbing reports an `nft` that fails.
                 let listing = reader.listing(&needs.table).unwrap_or_default();
-                reader.latest.store(Arc::new(Blocked::find(&ruleset::tables(&listing), &needs)));
+                let blocked = Blocked::find(&ruleset::tables(&listing), &needs);
+                reader.latest.store(Arc::new(Blocked { listing, ..blocked }));
                 *read_at = Some(Instant::now());
             };
             let _ = tokio::task::spawn_blocking(work).await;
@@ -122,13 +125,11 @@ impl FirewallReader {
 
     /// All rules, or none if no other firewall can be in the way.
     fn listing(&self, ours: &str) -> Result<String, PlumbingError> {
-        let stops_forwarding = self.plumbing.problems().iter().any(|it| it.code == ProblemCode::ForwardDropped.name());
-        let has_input_chain = input_chains(&ruleset::tables(&firewall::chains()?), ours).next().is_some();
-        if stops_forwarding || has_input_chain || legacy::may_have_filter() {
-            firewall::ruleset()
-        } else {
-            Ok(String::new())
-        }
+        let chains = firewall::chains()?;
+        let tables = ruleset::tables(&chains);
+        let mut foreign = tables.iter().filter(|table| !is_named_after(table, ours));
+        let filters = |table: &Table<'_>| table.chains_at("input").chain(table.chains_at("forward")).next().is_some();
+        if foreign.any(filters) || legacy::may_have_filter() { firewall::ruleset() } else { Ok(String::new()) }
     }
 
     async fn needs(&self) -> Needs {
@@ -286,13 +287,14 @@ impl std::fmt::Display for InputChain<'_> {
 
 /// The input chains outside the tables that are named after `ours`.
 fn input_chains<'a>(tables: &'a [Table<'a>], ours: &'a str) -> impl Iterator<Item = InputChain<'a>> {
-    let is_ours = move |table: &Table<'_>| {
-        table.name.strip_prefix(ours).is_some_and(|ending| ending.is_empty() || ending.starts_with('-'))
-    };
-    tables.iter().filter(move |table| !is_ours(table)).flat_map(|table| {
+    tables.iter().filter(move |table| !is_named_after(table, ours)).flat_map(|table| {
         let chains = table.chains_at("input");
         chains.map(move |(name, chain)| InputChain { table, name, drops_by_default: chain.drops_by_default() })
     })
+}
+
+fn is_named_after(table: &Table<'_>, ours: &str) -> bool {
+    table.name.strip_prefix(ours).is_some_and(|ending| ending.is_empty() || ending.starts_with('-'))
 }
 
 /// The first forward chain among some tables that drops the overlay's packets.

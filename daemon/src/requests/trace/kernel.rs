@@ -11,6 +11,8 @@ use overlay_wire::kubernetes::ServiceProtocol;
 
 use super::Tracer;
 use super::edge::Arrival;
+use super::mesh::tuple_of;
+use super::own_ports::OwnPort;
 
 const BY_OWN_ROUTES: &str = "by the host's own routes, on which the policy has no say";
 
@@ -61,7 +63,7 @@ impl Tracer {
     }
 
     /// The address of this host's prefix with a number, in the family of another.
-    fn numbered(&self, number: u8, like: IpAddr) -> Option<IpAddr> {
+    pub(super) fn numbered(&self, number: u8, like: IpAddr) -> Option<IpAddr> {
         let config = self.settings.config.load();
         config.node.prefixes.iter().find(|prefix| prefix.is_ipv4() == like.is_ipv4())?.nth(number.into())
     }
@@ -104,8 +106,8 @@ impl Tracer {
                 "an internal network has no way to the outside, whatever the rules say",
             );
         }
-        if is_to_host && let Some(target) = self.published_target(packet).await {
-            return self.through_port(packet, sender, target);
+        if is_to_host && let Some(target) = self.published_target(&tuple_of(packet)).await {
+            return self.through_port(packet, sender, target).await;
         }
 
         let is_beside_overlay = self.is_beside_overlay(packet.dst);
@@ -133,8 +135,8 @@ impl Tracer {
         if let Some(destination) = self.plumbing.read(move |plumber| plumber.entrance(protocol?, called)).await.ok()? {
             return self.through_service(packet, sender, &destination);
         }
-        if let Some(target) = self.published_target(packet).await.filter(|_| is_to_host) {
-            return self.through_port(packet, sender, target);
+        if let Some(target) = self.published_target(&tuple_of(packet)).await.filter(|_| is_to_host) {
+            return self.through_port(packet, sender, target).await;
         }
 
         let step = self.own_step("route", TraceOutcome::Pass, BY_OWN_ROUTES.to_owned());
@@ -163,32 +165,24 @@ impl Tracer {
         })
     }
 
-    async fn published_target(&self, packet: &TracedPacket) -> Option<SocketAddr> {
-        let ports = self.plumbing.read(|plumber| plumber.published()).await.ok()?;
-        let mut alike = ports
-            .into_iter()
-            .filter(|port| port.protocol.number() == packet.protocol && port.host_port == packet.dst_port);
-        let found = alike.find(|port| {
-            port.target.is_ipv4() == packet.dst.is_ipv4() && port.host_ip.is_none_or(|own| own == packet.dst)
-        });
-        found.map(|port| port.target)
-    }
-
-    fn through_port(&self, packet: &TracedPacket, sender: Sender, target: SocketAddr) -> Option<Arrival> {
+    async fn through_port(&self, packet: &TracedPacket, sender: Sender, target: SocketAddr) -> Option<Arrival> {
+        let called = tuple_of(packet);
+        let fate = self.at_own_port(&called).await;
         let tables = &self.packet_path.shared.snapshot.load().tables;
         let is_local = tables.is_own_container(target.ip());
-        let src = match sender {
-            _ if !is_local || packet.dst.is_loopback() => self.numbered(1, packet.dst)?,
-            Sender::Container => self.numbered(2, packet.dst)?,
-            Sender::Host => packet.dst,
-            Sender::Behind | Sender::Spoke | Sender::Peer | Sender::Outside => packet.src,
+        let src = match fate {
+            Some(OwnPort::Refused(refusal)) => return Some(Arrival::of(self.refusal_step(&called, refusal), None)),
+            Some(OwnPort::Served(_)) => return None,
+            Some(OwnPort::Led(led)) => led.src,
+            None if !is_local || packet.dst.is_loopback() => self.numbered(1, packet.dst)?,
+            None => packet.dst,
         };
         let text = format!("the port is published, and leads to {target}, which sees {src}");
         let step = self.own_step("published", TraceOutcome::Pass, text);
 
         // No default closes a published port to the host itself.
         let led = TracedPacket { src, dst: target.ip(), dst_port: target.port(), ..*packet };
-        let tuple = super::mesh::tuple_of(&led);
+        let tuple = tuple_of(&led);
         let decision = tables.policy.decide(&tuple, End::Host, End::Member);
         let is_exempt =
             sender == Sender::Host && is_local && !decision.allows() && matches!(decision.by, DecidedBy::Default(_));

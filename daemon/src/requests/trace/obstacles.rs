@@ -44,6 +44,16 @@ impl Tracer {
         has_container.then(|| self.stop("firewall", problem.what.clone(), problem))
     }
 
+    /// The doubt about a packet from or to a Docker container of this host, while some of those are cut off.
+    pub(super) fn detachment_doubt(&self, packet: &TracedPacket) -> Option<String> {
+        let problem = self.engine_requests.detachment()?;
+        let residents = self.plumbing.residents().borrow().clone();
+        let mut ends =
+            residents.iter().filter(|(_, it)| it.addresses.contains(&packet.src) || it.addresses.contains(&packet.dst));
+        ends.any(|(endpoint, _)| is_of_docker(endpoint))
+            .then(|| format!("whether it arrives, because {}", problem.what))
+    }
+
     fn stop(&self, step: &str, text: String, problem: Problem) -> TraceStep {
         TraceStep { permit: Some(problem.next), ..self.own_step(step, TraceOutcome::Dropped, text) }
     }

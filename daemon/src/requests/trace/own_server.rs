@@ -1,4 +1,4 @@
-//! The step of a container's query to this host's DNS server or service API. The kernel lets those pass ahead of the policy.
+//! The step of a container's query to this host's DNS server or service API. No default of the policy closes those.
 
 use overlay_control::api::{TraceOutcome, TraceStep};
 use overlay_plumbing::lease::{Lease, LeaseState};
@@ -8,6 +8,8 @@ use overlay_wire::gossip::TracedPacket;
 
 use super::Tracer;
 use super::kernel::Sender;
+use super::mesh::tuple_of;
+use super::own_ports::OwnPort;
 
 impl Tracer {
     /// Ends the path of a peer's packet to one of those servers. The kernel leads only the DNS queries of spokes there.
@@ -43,22 +45,17 @@ impl Tracer {
         }
     }
 
-    /// `None` for any other packet, and for those of pods, to which network policies still apply.
+    /// `None` for any other packet.
     pub(super) async fn own_server_step(&self, packet: &TracedPacket, leases: &[Lease]) -> Option<TraceStep> {
         let is_sender = |lease: &Lease| lease.state == LeaseState::Committed && lease.addresses.contains(&packet.src);
-        if !leases.iter().any(is_sender) || self.directory().pod_at(packet.src).is_some() {
+        if !leases.iter().any(is_sender) {
             return None;
         }
-        let servers = self.plumbing.read(|plumber| plumber.servers().to_vec()).await.ok()?;
-        let asked = (packet.dst, packet.dst_port, packet.protocol);
-        let server = servers.iter().find(|it| (it.address.ip(), it.asked, it.protocol.number()) == asked)?;
-        let name = if server.asked == NAMES_PORT { "DNS server" } else { "service API" };
-        Some(TraceStep {
-            host: self.settings.config.load().node.name.clone(),
-            step: "delivery".to_owned(),
-            outcome: TraceOutcome::Pass,
-            text: format!("to this host's {name}, which its containers reach whatever the policy says"),
-            permit: None,
-        })
+        let called = tuple_of(packet);
+        match self.at_own_port(&called).await? {
+            OwnPort::Served(text) => Some(self.own_step("delivery", TraceOutcome::Pass, text.to_owned())),
+            OwnPort::Refused(refusal) => Some(self.refusal_step(&called, refusal)),
+            OwnPort::Led(_) => None,
+        }
     }
 }

@@ -101,6 +101,8 @@ struct Judge<'a> {
     policy: &'a PolicySet,
     /// The places of the rules, by their source. Those with a prefix are under `any`.
     by_source: HashMap<&'a Selector, Vec<u32>>,
+    /// The place of the line `published closed`.
+    closing_rule: Option<u32>,
 }
 
 impl<'a> Judge<'a> {
@@ -110,7 +112,8 @@ impl<'a> Judge<'a> {
             let source = if let Selector::Prefix(_) = rule.from { &Selector::Any } else { &rule.from };
             by_source.entry(source).or_default().push(place);
         }
-        Self { policy, by_source }
+        let closing_rule = (0..).zip(&policy.rules).find(|(_, rule)| rule.closes_published()).map(|(place, _)| place);
+        Self { policy, by_source, closing_rule }
     }
 
     fn rule(&self, place: u32) -> &'a Rule {
@@ -149,7 +152,8 @@ impl<'a> Judge<'a> {
             }
         }
 
-        let by_default = to.role == Role::Name || flow.passes_under(self.policy.default);
+        let closed_by = self.closing_rule.filter(|_| from.role == Role::Anyone);
+        let by_default = to.role == Role::Name || closed_by.is_none() && flow.passes_under(self.policy.default);
         let matches = |rule: &Rule| {
             let is_destination = match &rule.to {
                 Selector::Domain(pattern) => {
@@ -174,7 +178,7 @@ impl<'a> Judge<'a> {
         };
         match rules().find(|(_, rule)| to.role != Role::Name && matches(rule)) {
             Some((place, rule)) => (rule.action == Action::Allow, By::Filter(Some(place))),
-            None => (by_default, By::Filter(None)),
+            None => (by_default, By::Filter(closed_by)),
         }
     }
 
@@ -196,6 +200,6 @@ fn selects(selector: &Selector, end: &RecordedEnd) -> bool {
         Selector::Host(name) => *name == end.host,
         Selector::Network(name) => *name == end.network,
         Selector::Service(name) => end.services.contains(name),
-        Selector::Domain(_) => false,
+        Selector::Domain(_) | Selector::Published => false,
     }
 }

@@ -92,7 +92,8 @@ impl DeviceFlow<'_> {
             | Selector::Host(_)
             | Selector::Network(_)
             | Selector::Service(_)
-            | Selector::Domain(_) => false,
+            | Selector::Domain(_)
+            | Selector::Published => false,
         };
         (!self.is_from_device || includes_device(&rule.from)) && (!self.is_to_device || includes_device(&rule.to))
     }

@@ -4,7 +4,7 @@
 //! It says the same as [`CompiledPolicy::decide`](super::CompiledPolicy::decide) with this host at one end and one of
 //! its containers at the other: same rules, same order, same gates, same default.
 
-use std::cell::LazyCell;
+use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 
@@ -14,7 +14,7 @@ use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Protocol
 
 use super::gates::{Crossing, Gates, PodGroup, Residents};
 use super::selector::{Addresses, is_suspended, resolve};
-use super::{HostResolver, ProxyPorts, Published, Served, default, joined};
+use super::{DecidedBy, Decision, HostResolver, ProxyPorts, Published, SenderRules, Served, Tuple, default, joined};
 use crate::end::End;
 
 /// Which end opened a flow between this host and one of its containers.
@@ -50,6 +50,20 @@ pub struct HostRule {
     pub options: RuleOptions,
 }
 
+impl HostRule {
+    /// Whether it matches a flow.
+    pub(super) fn matches(&self, tuple: &Tuple) -> bool {
+        self.protocol.matches(tuple.protocol)
+            && (self.ports.is_empty() || self.ports.iter().any(|range| range.contains(tuple.dst_port)))
+            && self.from.contains(tuple.src)
+            && self.to.contains(tuple.dst)
+    }
+
+    pub(super) fn refusal(&self) -> Option<Decision> {
+        (self.action != Action::Allow).then_some(Decision { action: self.action, by: DecidedBy::Rule(self.number) })
+    }
+}
+
 /// Ports of this host's containers that a rule about requests covers. Connections to them must not get around the daemon.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Guarded {
@@ -79,6 +93,8 @@ pub struct HostPolicy {
     public_ports: Vec<SocketAddr>,
     /// The containers to which those are closed by default.
     confined: Vec<Prefix>,
+    /// For the published ports that lead to this host's containers, and for those that lead elsewhere.
+    senders: [SenderRules; 2],
 }
 
 impl HostPolicy {
@@ -111,19 +127,15 @@ impl HostPolicy {
 
     fn with_rules(self, set: &PolicySet, hosts: &impl HostResolver, containers: &[Prefix]) -> Self {
         let mut policy = Self { default: set.default, next_number: set.rules.len() as u32, ..self };
-        // The compiled policy has already reported these warnings.
-        let mut warnings = Vec::new();
-        // Local containers whose labels are not known yet.
-        let uncertain = hosts.identities().into_iter().flat_map(|identities| identities.uncertain());
-        let awaited: Vec<Prefix> =
-            uncertain.filter(|prefix| containers.iter().any(|own| own.covers(prefix))).copied().collect();
-        let carriers = LazyCell::new(|| carriers(set, hosts, containers));
+        let ends = LocalEnds::new(set, hosts, containers);
+        let awaited = &ends.awaited;
+        policy.senders = SenderRules::near_and_far(set, &ends, self.is_node);
         let own: Vec<_> = containers.iter().filter_map(|it| hosts.identities()?.labels(it.host_address())).collect();
         let may_be_host = |selector: &Selector| match selector {
             Selector::Label { key, value } if !self.is_node => own.iter().any(|labels| labels.get(key) == Some(value)),
             _ => true,
         };
-        for (number, (place, rule)) in (0u32..).zip(set.rules.iter().enumerate()) {
+        for (number, rule) in (0u32..).zip(&set.rules) {
             if is_suspended(rule, hosts) {
                 continue;
             }
@@ -131,14 +143,7 @@ impl HostPolicy {
             if !from_host && !to_host && rule.options.http.is_none() {
                 continue;
             }
-            let mut end = |selector: &Selector| match selector {
-                Selector::Label { key, value } => {
-                    carriers.get(&(key.as_str(), value.as_str())).cloned().map(Addresses::Prefixes)
-                }
-                other => resolve(other, place, hosts, &mut warnings),
-            };
-            let (from, to) = (end(&rule.from), end(&rule.to));
-            warnings.clear();
+            let (from, to) = (ends.resolve(&rule.from), ends.resolve(&rule.to));
             if rule.options.http.is_some() {
                 let perhaps = if is_label(&rule.to) { &awaited[..] } else { &[] };
                 let sources = match &from {
@@ -149,18 +154,12 @@ impl HostPolicy {
                 policy.guard(rule, sources, to.as_ref(), perhaps, containers);
             }
             let (Some(from), Some(to)) = (from, to) else { continue };
-            let mut lines = vec![(from.clone(), to.clone(), rule.action, rule.options.clone())];
+            let mut lines = vec![(from, to, rule.action, rule.options.clone())];
             // A container that may turn out to have the label is denied until its labels are known. If the rule would
             // allow it, the later rules decide in the meantime.
             if rule.action != Action::Allow && !awaited.is_empty() && (is_label(&rule.from) || is_label(&rule.to)) {
-                let perhaps = |selector: &Selector, known: Addresses| match known {
-                    Addresses::Prefixes(known) if is_label(selector) => {
-                        Addresses::Prefixes([known, awaited.clone()].concat())
-                    }
-                    other => other,
-                };
-                let (from, to) = (perhaps(&rule.from, from), perhaps(&rule.to, to));
-                lines.push((from, to, Action::Deny, RuleOptions::default()));
+                let perhaps = ends.resolve_with_awaited(&rule.from).zip(ends.resolve_with_awaited(&rule.to));
+                lines.extend(perhaps.map(|(from, to)| (from, to, Action::Deny, RuleOptions::default())));
             }
             for (from, to, action, options) in lines {
                 let mut keep =
@@ -332,6 +331,24 @@ impl HostPolicy {
         &rules[..rules.partition_point(|rule| rule.number < self.next_number)]
     }
 
+    /// The refusal of a container's call to this host's HTTP API, which is open unless a rule refuses.
+    #[must_use]
+    pub fn api_refusal(&self, called: &Tuple) -> Option<Decision> {
+        self.written_rules(HostWay::ToHost).iter().find(|rule| rule.matches(called))?.refusal()
+    }
+
+    /// The rules on the containers, of any engine, that call a published port of this host's containers.
+    #[must_use]
+    pub fn near_senders(&self) -> &SenderRules {
+        &self.senders[0]
+    }
+
+    /// The rules on all who call a published port that leads to another host.
+    #[must_use]
+    pub fn far_senders(&self) -> &SenderRules {
+        &self.senders[1]
+    }
+
     /// Whether the host is a Kubernetes node.
     #[must_use]
     pub fn is_node(&self) -> bool {
@@ -375,6 +392,43 @@ fn own_internal_blocks(networks: &Networks) -> Addresses {
     Addresses::Prefixes(own.flat_map(|said| said.blocks.iter().copied()).collect()).minimal()
 }
 
+/// Resolves selectors for the kernel, which knows only the labels of this host's containers.
+pub(super) struct LocalEnds<'a, R> {
+    set: &'a PolicySet,
+    pub(super) hosts: &'a R,
+    pub(super) containers: &'a [Prefix],
+    /// The containers whose labels are not known yet.
+    awaited: Vec<Prefix>,
+    carriers: OnceCell<HashMap<(&'a str, &'a str), Vec<Prefix>>>,
+}
+
+impl<'a, R: HostResolver> LocalEnds<'a, R> {
+    fn new(set: &'a PolicySet, hosts: &'a R, containers: &'a [Prefix]) -> Self {
+        let uncertain = hosts.identities().into_iter().flat_map(|identities| identities.uncertain());
+        let awaited = uncertain.filter(|prefix| containers.iter().any(|own| own.covers(prefix))).copied().collect();
+        Self { set, hosts, containers, awaited, carriers: OnceCell::new() }
+    }
+
+    pub(super) fn resolve(&self, selector: &Selector) -> Option<Addresses> {
+        let Selector::Label { key, value } = selector else {
+            // The compiled policy has already reported the warnings.
+            return resolve(selector, 0, self.hosts, &mut Vec::new());
+        };
+        let carriers = self.carriers.get_or_init(|| carriers(self.set, self.hosts, self.containers));
+        carriers.get(&(key.as_str(), value.as_str())).cloned().map(Addresses::Prefixes)
+    }
+
+    /// The same, where a label also stands for the containers that may turn out to have it.
+    pub(super) fn resolve_with_awaited(&self, selector: &Selector) -> Option<Addresses> {
+        match self.resolve(selector)? {
+            Addresses::Prefixes(known) if is_label(selector) => {
+                Some(Addresses::Prefixes([&known[..], &self.awaited].concat()))
+            }
+            other => Some(other),
+        }
+    }
+}
+
 /// The local containers that carry each label in the rules. Both ends are local, so remote labels do not matter.
 fn carriers<'a>(
     set: &'a PolicySet,
@@ -403,7 +457,7 @@ fn is_label(selector: &Selector) -> bool {
 }
 
 /// The part of `addresses` that can belong to containers.
-fn within(addresses: &Addresses, containers: &[Prefix]) -> Addresses {
+pub(super) fn within(addresses: &Addresses, containers: &[Prefix]) -> Addresses {
     match addresses {
         Addresses::Any => Addresses::Any,
         Addresses::Prefixes(prefixes) => {

@@ -21,6 +21,7 @@ mod published;
 mod record;
 mod requests;
 mod selector;
+mod senders;
 mod served;
 mod sightings;
 #[cfg(test)]
@@ -49,6 +50,7 @@ pub use proxies::{ProxyPort, ProxyPorts};
 pub use published::{Opening, Published};
 pub use requests::Inspection;
 pub use selector::Addresses;
+pub use senders::{Destination, SenderRule, SenderRules};
 pub use served::Served;
 pub use sightings::{Decider, Ruled, SIGHTING_DELAY, Sighting, SightingBatch};
 
@@ -295,6 +297,8 @@ pub struct CompiledPolicy {
     warnings: Vec<Warning>,
     hits: record::Hits,
     published: Published,
+    /// The place of the line `published closed`.
+    closing_rule: Option<u32>,
     served: Served,
     proxies: ProxyPorts,
     devices: DeviceTable,
@@ -336,14 +340,26 @@ impl CompiledPolicy {
             }
         };
         let guarded_ports = requests::guarded_ports(&set.rules);
-        Self { set: Arc::clone(set), names, matcher, warnings, hits, named_allows, guarded_ports, ..Self::default() }
+        let closing_rule = senders::closing_rule(set);
+        Self {
+            set: Arc::clone(set),
+            names,
+            matcher,
+            warnings,
+            hits,
+            named_allows,
+            guarded_ports,
+            closing_rule,
+            ..Self::default()
+        }
     }
 
     /// The same surroundings with no rule, no network policy, and this default.
     pub(crate) fn without_rules(&self, default: DefaultPolicy) -> Self {
         let set = Arc::new(PolicySet { default, rules: Vec::new() });
         let (matcher, guarded_ports, warnings, named_allows) = Default::default();
-        Self { set, matcher, guarded_ports, warnings, named_allows, ..self.clone() }.with_gates(None)
+        Self { set, matcher, guarded_ports, warnings, named_allows, closing_rule: None, ..self.clone() }
+            .with_gates(None)
     }
 
     /// Whether both were compiled from the very same value, not just from equal ones.
@@ -526,6 +542,9 @@ impl CompiledPolicy {
     #[must_use]
     pub fn decide_aged(&self, tuple: &Tuple, ends: (End, End), labels: LabelUse, age: FlowAge) -> Decision {
         let mut decision = self.decide_connection(tuple, ends, labels, age);
+        if ends.1 == End::Host && self.closing_rule.is_some_and(|rule| decision.by == DecidedBy::Rule(rule)) {
+            decision = self.opened_behind_port(tuple, ends.0, labels).unwrap_or(decision);
+        }
         if !decision.allows() && !self.proxies.ports.is_empty() && self.device_name(tuple.src).is_none() {
             decision = self.proxies.overrule(self, tuple, ends, labels, decision.by).unwrap_or(decision);
         }
@@ -632,8 +651,8 @@ impl CompiledPolicy {
         let may_reach_host = || {
             to == End::Host && default::admits(self.set.default, from) && !self.networks.is_from_internal(tuple, from)
         };
-        if self.published.opens(tuple, from, to) {
-            return allow(Grounds::Published);
+        if let Some(decision) = self.at_published(tuple, from, to) {
+            return decision;
         }
         if may_reach_host() && self.served.has(tuple) {
             return allow(Grounds::Served);

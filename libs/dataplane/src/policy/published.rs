@@ -9,7 +9,10 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use super::Tuple;
+use overlay_wire::policy::Action;
+
+use super::gates::FlowAge;
+use super::{CompiledPolicy, DecidedBy, Decision, Grounds, LabelUse, Tuple};
 use crate::end::End;
 
 /// One published port: protocol, address, port.
@@ -22,6 +25,8 @@ pub struct Published {
     behind: Vec<Opening>,
     host: Vec<Opening>,
     stand_ins: Vec<IpAddr>,
+    /// The targets of public addresses.
+    exposed: Vec<Opening>,
     /// The target of each of `host`.
     leads: BTreeMap<Opening, SocketAddr>,
 }
@@ -40,6 +45,7 @@ impl Published {
             behind,
             host,
             stand_ins,
+            exposed: Vec::new(),
             leads: BTreeMap::new(),
         }
     }
@@ -58,7 +64,7 @@ impl Published {
     /// The same with further destinations, to which a public address leads clients.
     #[must_use]
     pub fn with_targets(mut self, targets: &[Opening]) -> Self {
-        for list in [&mut self.targets, &mut self.behind] {
+        for list in [&mut self.targets, &mut self.behind, &mut self.exposed] {
             list.extend(targets);
             list.sort_unstable();
         }
@@ -91,11 +97,38 @@ impl Published {
     }
 }
 
+impl CompiledPolicy {
+    /// The decision on a flow to a published port that no rule matches. `None` leaves it to the default.
+    pub(super) fn at_published(&self, tuple: &Tuple, from: End, to: End) -> Option<Decision> {
+        if !self.published.opens(tuple, from, to) {
+            return None;
+        }
+
+        let is_exposed = self.published.exposed.binary_search(&(tuple.protocol, tuple.dst, tuple.dst_port)).is_ok();
+        // The kernel has judged the clients behind a stand-in. On a node, Services lead to the same targets.
+        let is_exempt = is_exposed || from == End::Host || self.published.stands_in(tuple.src) || self.node.is_some();
+        match self.closing_rule.filter(|_| !is_exempt) {
+            None => Some(Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Published) }),
+            // Such a network may call the container's own address, which looks the same.
+            Some(_) if (from, to) == (End::Behind, End::Member) => None,
+            Some(rule) => Some(Decision { action: Action::Deny, by: DecidedBy::Rule(rule) }),
+        }
+    }
+
+    /// The decision of a rule that opens a closed port on the host's overlay address by naming its target.
+    #[cold]
+    pub(super) fn opened_behind_port(&self, tuple: &Tuple, from: End, labels: LabelUse) -> Option<Decision> {
+        let target = self.published.target_of(tuple)?;
+        let led = Tuple { dst: target.ip(), dst_port: target.port(), ..*tuple };
+        let decision = self.decide_connection(&led, (from, End::Member), labels, FlowAge::New);
+        Some(decision).filter(|decision| !matches!(decision.by, DecidedBy::Default(_)))
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use overlay_wire::policy::{Action, PolicySet};
+    use overlay_wire::policy::PolicySet;
 
-    use super::super::{CompiledPolicy, DecidedBy, Grounds};
     use super::*;
     use crate::testing::ip;
 
@@ -104,11 +137,14 @@ mod tests {
     fn policy(text: &str) -> CompiledPolicy {
         let set: PolicySet = text.parse().unwrap();
         let none = |_: &str| None;
-        CompiledPolicy::compile(&set, &none).with_published(Published::new(
-            vec![((6, ip(TARGET), 80), true), ((6, ip(TARGET), 5432), false)],
-            vec![(6, ip("10.42.1.1"), 8080)],
-            vec![ip("10.42.1.2")],
-        ))
+        CompiledPolicy::compile(&set, &none).with_published(
+            Published::new(
+                vec![((6, ip(TARGET), 80), true), ((6, ip(TARGET), 5432), false)],
+                vec![(6, ip("10.42.1.1"), 8080)],
+                vec![ip("10.42.1.2")],
+            )
+            .with_leads([((6, ip("10.42.1.1"), 8080), (ip(TARGET), 80).into())].into()),
+        )
     }
 
     fn tuple(src: &str, dst: &str, protocol: u8, dst_port: u16) -> Tuple {
@@ -140,6 +176,23 @@ mod tests {
         }
         let decision = policy.decide(&tuple("192.0.2.9", TARGET, 6, 80), End::Outside, End::Member);
         assert_eq!(decision.by, DecidedBy::Default(Grounds::Published));
+    }
+
+    #[test]
+    fn closed_port_needs_a_rule_wherever_the_line_stands() {
+        let outside = (tuple("192.0.2.9", TARGET, 6, 80), End::Outside, End::Member);
+        let member = (tuple("10.42.2.9", "10.42.1.1", 6, 8080), End::Member, End::Host);
+        for default in ["open", "members", "deny"] {
+            for (flow, from, to) in [outside, member] {
+                let decide = |rules: &str| policy(&format!("{rules}\ndefault {default}")).decide(&flow, from, to);
+                assert!(decide("").allows(), "the control");
+                assert_eq!(decide("published closed"), Decision { action: Action::Deny, by: DecidedBy::Rule(0) });
+                assert!(decide(&format!("published closed\nallow tcp/80 from {} to {TARGET}", flow.src)).allows());
+                assert!(!decide(&format!("published closed\nallow tcp/80 from 192.0.2.8 to {TARGET}")).allows());
+            }
+        }
+        let public = policy("published closed").with_exposed(&[(6, ip(TARGET), 80)]);
+        assert!(public.decide(&outside.0, End::Outside, End::Member).allows());
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! From a rule's selectors to the addresses they stand for.
 
 use std::collections::{HashMap, HashSet};
+use std::net::IpAddr;
 
 use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, Rule, Selector};
@@ -23,6 +24,15 @@ impl Addresses {
             (Self::Any, _) => true,
             (Self::Prefixes(_), Self::Any) => false,
             (Self::Prefixes(own), Self::Prefixes(theirs)) => theirs.iter().all(|t| own.iter().any(|o| o.covers(t))),
+        }
+    }
+
+    /// Whether an address is among these.
+    #[must_use]
+    pub fn contains(&self, address: IpAddr) -> bool {
+        match self {
+            Self::Any => true,
+            Self::Prefixes(prefixes) => prefixes.iter().any(|prefix| prefix.contains(address)),
         }
     }
 
@@ -92,7 +102,9 @@ fn look_up(selector: &Selector, hosts: &impl HostResolver) -> Option<Vec<Prefix>
         Selector::Network(name) => hosts.network(name),
         Selector::Service(name) => hosts.service(name),
         Selector::Device(name) => hosts.device(name),
-        Selector::Any | Selector::Prefix(_) | Selector::Label { .. } | Selector::Domain(_) => None,
+        Selector::Any | Selector::Prefix(_) | Selector::Label { .. } | Selector::Domain(_) | Selector::Published => {
+            None
+        }
     }
 }
 
@@ -107,6 +119,8 @@ pub(super) fn resolve(
         Selector::Any => Some(Addresses::Any),
         // Its addresses differ for each source, and none of them is this host's or a container's.
         Selector::Domain(_) => None,
+        // It changes the default.
+        Selector::Published => None,
         Selector::Prefix(prefix) => Some(Addresses::Prefixes(vec![*prefix])),
         Selector::Host(name) => match hosts.prefixes(name) {
             Some(prefixes) if !prefixes.is_empty() => Some(Addresses::Prefixes(prefixes)),

@@ -37,7 +37,8 @@ fn walk(set: &PolicySet, tuple: &Tuple) -> Option<u32> {
         | Selector::Service(_)
         | Selector::Network(_)
         | Selector::Device(_)
-        | Selector::Domain(_) => false,
+        | Selector::Domain(_)
+        | Selector::Published => false,
     };
     let position = set.rules.iter().position(|rule| {
         rule.protocol.matches(tuple.protocol)
@@ -190,9 +191,12 @@ fn perhaps(set: &PolicySet, tuple: &Tuple) -> (Action, bool) {
         Selector::Any => Some(true),
         Selector::Prefix(prefix) => Some(prefix.contains(address)),
         Selector::Label { key, value } => Some(identities.labels(address)?.get(key) == Some(value)),
-        Selector::Host(_) | Selector::Network(_) | Selector::Service(_) | Selector::Device(_) | Selector::Domain(_) => {
-            Some(false)
-        }
+        Selector::Host(_)
+        | Selector::Network(_)
+        | Selector::Service(_)
+        | Selector::Device(_)
+        | Selector::Domain(_)
+        | Selector::Published => Some(false),
     };
     let mut open = Vec::new();
     let by_default = if set.default == DefaultPolicy::Open { Action::Allow } else { Action::Deny };

@@ -10,6 +10,13 @@ use super::keys::without_keys_of_0_5;
 
 /// Converts an answer for a client of a release. Those before 0.5.0 name none, so they all get the same.
 pub fn adapt(response: &mut Response, release: Option<&str>) {
+    if release.is_none_or(|release| release.starts_with("0.5.")) {
+        match response {
+            Response::Policy(view) => disguise_closing(&mut view.policy),
+            Response::PolicyTexts(texts) => disguise_closing(&mut texts.local),
+            _ => {}
+        }
+    }
     if release.is_some() {
         return;
     }
@@ -40,6 +47,13 @@ fn disguise_selectors(policy: &mut PolicySet) {
             let name = selector.to_string().replace([':', '/'], ".").replace('*', "_");
             *selector = Selector::Host(format!("{name:.63}"));
         }
+    }
+}
+
+/// Writes `published closed` as a rule about `host:published.closed`, in the same way.
+fn disguise_closing(policy: &mut PolicySet) {
+    for rule in policy.rules.iter_mut().filter(|rule| rule.closes_published()) {
+        rule.to = Selector::Host("published.closed".to_owned());
     }
 }
 

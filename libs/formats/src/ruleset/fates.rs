@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use super::{Table, is_drop};
+use super::{Ends, Table, is_drop};
 use overlay_wire::Prefix;
 
 /// The ports that clients send from.
 const CLIENT_PORTS: RangeInclusive<u16> = 1024..=u16::MAX;
 /// The kernel refuses chains that are nested deeper (`NFT_JUMP_STACK_SIZE`).
-const MAX_JUMP_DEPTH: usize = 16;
+pub(super) const MAX_JUMP_DEPTH: usize = 16;
 
 /// An interface that a packet passes, as far as it is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,9 +49,22 @@ pub enum Tracking {
 
 /// The protocol of a packet, by the name and the number that rules give it.
 #[derive(Debug, Clone, Copy)]
-struct Protocol {
+pub(super) struct Protocol {
     name: &'static str,
     number: &'static str,
+}
+
+impl Protocol {
+    pub(super) fn of(number: u8) -> Self {
+        match number {
+            1 => Self { name: "icmp", number: "1" },
+            6 => TCP,
+            17 => UDP,
+            58 => Self { name: "icmpv6", number: "ipv6-icmp" },
+            132 => Self { name: "sctp", number: "132" },
+            _ => Self { name: "", number: "" },
+        }
+    }
 }
 
 const UDP: Protocol = Protocol { name: "udp", number: "17" };
@@ -118,7 +131,7 @@ impl Table<'_> {
         const ANY: Outcomes = Outcomes { accepted: true, dropped: true, passed: true };
         let mut outcomes = Outcomes::default();
         for rule in self.chains.get(chain).into_iter().flat_map(|chain| &chain.rules) {
-            let Some((is_sure, verdict)) = packet.decide(protocol, rule) else { continue };
+            let Some((is_sure, verdict)) = packet.decide(protocol, None, rule) else { continue };
             let next = match verdict {
                 ["vmap", ..] | ["jump" | "goto", "{", ..] => ANY,
                 ["jump" | "goto", to, ..] => match known.get(to) {
@@ -163,7 +176,7 @@ impl Link<'_> {
 }
 
 impl Packet<'_> {
-    fn is_ipv4(&self) -> bool {
+    pub(super) fn is_ipv4(&self) -> bool {
         match self.destination {
             Destination::Local(address) => address.is_ipv4(),
             forwarded => forwarded == Destination::ForwardedV4,
@@ -172,15 +185,20 @@ impl Packet<'_> {
 
     /// A rule's verdict with the words after it, and whether its conditions certainly match. `None` if they cannot
     /// match or the rule has no verdict.
-    fn decide<'r, 'w>(&self, protocol: Protocol, rule: &'r [&'w str]) -> Option<(bool, &'r [&'w str])> {
+    pub(super) fn decide<'r, 'w>(
+        &self,
+        protocol: Protocol,
+        ends: Option<&Ends>,
+        rule: &'r [&'w str],
+    ) -> Option<(bool, &'r [&'w str])> {
         let is_translated = self.tracking == Tracking::Translated;
         let state = if self.tracking == Tracking::Untracked { "untracked" } else { "new" };
         let local = if let Destination::Local(address) = self.destination { Some(address) } else { None };
         let (mut words, mut is_sure) = (rule, true);
         loop {
             let (holds, rest) = match words {
-                [] | ["icmp" | "icmpv6", ..] => return None,
-                [header @ ("tcp" | "udp"), ..] if *header != protocol.name => return None,
+                [] => return None,
+                [header @ ("tcp" | "udp" | "icmp" | "icmpv6"), ..] if *header != protocol.name => return None,
                 ["accept" | "return" | "jump" | "goto", ..] => return Some((is_sure, words)),
                 _ if is_drop(words) => return Some((is_sure, words)),
                 ["ct", "state", "vmap", "{", map @ ..] if !map.contains(&state) => return None,
@@ -190,6 +208,19 @@ impl Packet<'_> {
                 | ["xt", "match", "comment", rest @ ..] => (Some(true), rest),
                 [family @ ("ip" | "ip6"), ..] if (*family == "ip") != self.is_ipv4() => return None,
                 ["meta", "nfproto", rest @ ..] => compare(rest, |name| Some((name == "ipv4") == self.is_ipv4())),
+                ["ip" | "ip6", "saddr", rest @ ..] if ends.is_some() => {
+                    compare(rest, |text| covers(text, ends?.source))
+                }
+                ["ip" | "ip6", "daddr", rest @ ..] if ends.is_some() => {
+                    compare(rest, |text| covers(text, ends?.destination))
+                }
+                ["ct", "original", "proto-dst", rest @ ..] => {
+                    compare(rest, |text| Some(ports(text)?.contains(&ends?.called?.port())))
+                }
+                ["ct", "original", "ip" | "ip6", "daddr", rest @ ..] | ["ct", "original", "daddr", rest @ ..] => {
+                    compare(rest, |text| Some(network(text)?.contains(ends?.called?.ip())))
+                }
+                ["ct", "direction", rest @ ..] => compare(rest, |way| ends?.called.map(|_| way == "original")),
                 ["ip" | "ip6", "daddr", rest @ ..] => compare(rest, |text| Some(network(text)?.contains(local?))),
                 ["ip" | "ip6", "saddr", rest @ ..] => compare(rest, |text| {
                     let from = network(text)?;
@@ -248,6 +279,12 @@ fn compare<'r, 'w>(words: &'r [&'w str], is_own: impl Fn(&str) -> Option<bool>) 
 pub fn network(text: &str) -> Option<Prefix> {
     let Some((ip, length)) = text.split_once('/') else { return text.parse().ok().map(Prefix::host) };
     Prefix::truncating(ip.parse().ok()?, length.parse().ok()?).ok()
+}
+
+/// Whether a rule's network matches a packet whose address may be any in `own`.
+fn covers(text: &str, own: Prefix) -> Option<bool> {
+    let named = network(text)?;
+    if named.overlaps(&own) { named.covers(&own).then_some(true) } else { Some(false) }
 }
 
 fn ports(text: &str) -> Option<RangeInclusive<u16>> {

@@ -17,9 +17,9 @@ pub(super) const ALLOW_TRANSLATED: &str =
 pub enum Remedy {
     /// Commands, each with its undo command. Undo commands run in reverse order.
     Commands(Vec<(String, String)>),
-    /// Accept rules at the head of a chain of `nft`.
+    /// Accept rules behind the other rules of a chain of `nft`.
     Rules {
-        /// Family, table and chain.
+        /// Family, table and chain, and `index N` if they go before a rule that drops everything.
         place: String,
         /// The match of each rule.
         matches: Vec<String>,
@@ -31,10 +31,13 @@ impl Remedy {
     fn line(&self) -> String {
         let commands: Vec<String> = match self {
             Self::Commands(pairs) => pairs.iter().map(|(apply, _)| apply.clone()).collect(),
-            Self::Rules { place, matches } => matches
-                .iter()
-                .map(|on| format!("nft insert rule {place} {on} counter accept comment {COMMENT}"))
-                .collect(),
+            Self::Rules { place, matches } => {
+                let verb = if place.contains(" index ") { "insert" } else { "add" };
+                matches
+                    .iter()
+                    .map(|on| format!("nft {verb} rule {place} {on} counter accept comment {COMMENT}"))
+                    .collect()
+            }
         };
         commands.join(" && ")
     }
@@ -164,17 +167,19 @@ fn remedy(found: &Foreign<'_>, interface: &str, ways: &[(Option<&str>, Option<&s
             sides.into_iter().flatten().collect::<Vec<_>>().join(" ")
         })
     };
-    let iptables = |chain: &str| {
-        let rule = |verb, on: &str| {
-            format!("{} -{verb} {chain} {on} -m comment --comment {COMMENT} -j ACCEPT", found.iptables())
-        };
-        Remedy::Commands(matches(["-i", "-o"]).map(|on| (rule("I", &on), rule("D", &on))).collect())
+    let iptables = || {
+        let chain = found.name;
+        let add = found.end().map_or_else(|| format!("-A {chain}"), |index| format!("-I {chain} {}", index + 1));
+        let rule =
+            |verb: &str, on: &str| format!("{} {verb} {on} -m comment --comment {COMMENT} -j ACCEPT", found.iptables());
+        Remedy::Commands(matches(["-i", "-o"]).map(|on| (rule(&add, &on), rule(&format!("-D {chain}"), &on))).collect())
     };
     match found.manager() {
-        Manager::Docker => iptables("DOCKER-USER"),
-        Manager::Other if found.is_legacy() => iptables(found.name),
+        Manager::Docker => iptables(),
+        Manager::Other if found.is_legacy() => iptables(),
         Manager::Other => {
-            Remedy::Rules { place: found.chain_path(), matches: matches(["iifname", "oifname"]).collect() }
+            let index = found.end().map(|index| format!(" index {index}")).unwrap_or_default();
+            Remedy::Rules { place: found.chain_path() + &index, matches: matches(["iifname", "oifname"]).collect() }
         }
         Manager::Ufw => {
             let pair = |on| (format!("ufw route allow {on}"), format!("ufw route delete allow {on}"));

@@ -1,26 +1,38 @@
-//! Opens iptables' `FORWARD` chain for the overlay on a Kubernetes node, where Docker or an image's defaults often leave it closed.
+//! Opens iptables' `FORWARD` chain for the overlay: on a Kubernetes node, where Docker or an image's defaults often leave it closed,
+//! and on a host where Docker has closed it after the overlay had begun to forward.
 //!
 //! These are the only rules that the daemon adds to another program's table by itself. Their comment tells them from all others.
 
 use overlay_formats::ruleset::Table;
 
 use super::forward::closed_chains;
+use super::{Foreign, Manager};
 use crate::{PlumbingError, nft};
 
 const COMMENT: &str = "comment \"overlayd node\"";
+/// Matches packets between neighbours on our bridges, which the chain sees once Docker has loaded `br_netfilter`.
+const ON_BRIDGES: &str = "iifname \"ob*\" oifname \"ob*\"";
 
 /// Accepts the packets of the TUN in each such chain that drops them. Returns whether there was one.
 ///
 /// # Errors
 /// When `nft` cannot be run or refuses.
 pub fn open(tables: &[Table<'_>], ours: &str, tun: &str) -> Result<bool, PlumbingError> {
-    let closed =
-        closed_chains(tables, ours, tun).filter(|found| (found.table.name, found.name) == ("filter", "FORWARD"));
-    let rules = closed.flat_map(|found| {
-        ["iifname", "oifname"]
-            .map(|side| format!("insert rule {} {side} \"{tun}\" counter accept {COMMENT}\n", found.chain_path()))
-    });
-    let script: String = rules.collect();
+    let ways = [format!("iifname \"{tun}\""), format!("oifname \"{tun}\"")];
+    accept(closed_chains(tables, ours, tun), &ways)
+}
+
+/// The same for Docker's chain alone.
+pub(crate) fn open_dockers(tables: &[Table<'_>], ours: &str, tun: &str) -> Result<bool, PlumbingError> {
+    let ways = [format!("iifname \"{tun}\""), format!("oifname \"{tun}\""), ON_BRIDGES.to_owned()];
+    accept(closed_chains(tables, ours, tun).filter(|found| found.manager() == Manager::Docker), &ways)
+}
+
+fn accept<'a>(chains: impl Iterator<Item = Foreign<'a>>, ways: &[String]) -> Result<bool, PlumbingError> {
+    let mut script = String::new();
+    for found in chains.filter(|found| (found.table.name, found.name) == ("filter", "FORWARD")) {
+        script.extend(ways.iter().map(|way| format!("{} {way} counter accept {COMMENT}\n", found.add_rule())));
+    }
     apply(&script).map(|()| !script.is_empty())
 }
 
@@ -39,7 +51,8 @@ pub fn close(tun: &str) -> Result<(), PlumbingError> {
     for chain in ["ip filter FORWARD", "ip6 filter FORWARD"] {
         // A missing chain lists nothing.
         let listing = nft::run(&["-a", "list", "chain", chain], "")?.stdout;
-        for rule in String::from_utf8_lossy(&listing).lines().filter(|rule| is_in(rule) && rule.contains(&name)) {
+        let is_ours = |rule: &&str| is_in(rule) && (rule.contains(&name) || rule.contains(ON_BRIDGES));
+        for rule in String::from_utf8_lossy(&listing).lines().filter(is_ours) {
             script.extend(rule.rsplit_once("# ").map(|(_, handle)| format!("delete rule {chain} {handle}\n")));
         }
     }

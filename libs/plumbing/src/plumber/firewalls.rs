@@ -13,6 +13,7 @@ use crate::desired::{Family, uses};
 use crate::firewall::opening;
 use crate::lease::LeaseStore;
 use crate::sysctl::Sysctl;
+use crate::tables::transit::Transit;
 use crate::{PlumbingConfig, UnderlayTracking, firewall};
 
 /// The other firewalls, as of the last full reconcile.
@@ -26,6 +27,8 @@ pub(super) struct Firewalls {
     /// Whether they drop traffic that every host needs.
     block_overlay: bool,
     tracking: UnderlayTracking,
+    /// Whether the host has forwarded for the overlay alone since the daemon started.
+    was_first_to_forward: bool,
 }
 
 /// The features in use on this host whose traffic a firewall may drop.
@@ -61,6 +64,7 @@ impl Firewalls {
             evaluated: None,
             block_overlay: false,
             tracking: config.underlay_tracking,
+            was_first_to_forward: false,
             config,
         }
     }
@@ -76,13 +80,16 @@ impl Firewalls {
     }
 
     /// Reads the other firewalls and adapts to them. Returns the problems that remain.
-    pub(super) fn scan(&mut self, shortcut: &mut Shortcut) -> Vec<Problem> {
+    pub(super) fn scan(&mut self, shortcut: &mut Shortcut, transit: &Transit) -> Vec<Problem> {
+        let has_handed_over = self.was_first_to_forward && !transit.closed.contains(&Family::V4);
+        self.was_first_to_forward |= transit.closed.contains(&Family::V4);
         let (ours, tun) = (&self.config.nft_table, &self.config.interface);
         let read = || {
             let chains = firewall::chains()?;
             Ok((firewall::suspects(&chains, ours, &["forward", "input", "prerouting"])?, chains))
         };
-        let found = read().and_then(|found| if self.adjust_forward_chain(&found.0) { read() } else { Ok(found) });
+        let found = read()
+            .and_then(|found| if self.adjust_forward_chain(&found.0, has_handed_over) { read() } else { Ok(found) });
         let (listing, chains) = match found {
             Ok(found) => found,
             Err(error) => {
@@ -92,14 +99,17 @@ impl Firewalls {
         };
         let tables = ruleset::tables(&listing);
         let mut problems = firewall::forward::problems(&tables, ours, tun);
+        let blocking = firewall::refusals::blocking(&tables, &self.config);
         shortcut.remove_stale(&chains);
-        shortcut.set_blocked(firewall::forward::must_see(&tables, ours, tun));
+        shortcut.set_blocked(blocking.is_some() || firewall::forward::must_see(&tables, ours, tun));
+        problems.extend(blocking);
         let closed = firewall::input::port_problems(&tables, ours, self.config.listen_port);
         // Legacy iptables sends no notification when its rules change.
         let may_drop = !closed.is_empty() || firewall::legacy::may_have_filter();
         self.tracking = if may_drop { UnderlayTracking::Track } else { self.config.underlay_tracking };
         // A port may stay closed for good, so it is no reason to scan again whenever a busy firewall changes.
         self.block_overlay = !problems.is_empty();
+        problems.extend(firewall::refusals::bypassed(&tables, &self.config));
         self.listing = listing;
         self.evaluated = None;
         problems.extend(closed);
@@ -108,11 +118,15 @@ impl Firewalls {
     }
 
     /// Opens the `FORWARD` chain, or closes it again if the setting has changed. Returns whether it has done either.
-    fn adjust_forward_chain(&self, listing: &str) -> bool {
+    ///
+    /// dockerd closes the chain when it takes forwarding over. That must not stop the containers of other engines.
+    fn adjust_forward_chain(&self, listing: &str, has_handed_over: bool) -> bool {
         let (ours, tun) = (&self.config.nft_table, &self.config.interface);
         let outcome = if self.config.opens_forward_chain {
             opening::open(&ruleset::tables(listing), ours, tun)
-        } else if opening::is_in(listing) {
+        } else if has_handed_over {
+            opening::open_dockers(&ruleset::tables(listing), ours, tun)
+        } else if self.config.is_node && opening::is_in(listing) {
             opening::close(tun).map(|()| true)
         } else {
             Ok(false)

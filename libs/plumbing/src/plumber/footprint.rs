@@ -202,11 +202,9 @@ pub(super) async fn clear(state_dir: &Path, otherwise: Option<&PlumbingConfig>) 
     if footprints.all.is_empty() {
         return Ok(false);
     }
-    let mut errors = footprints.remove_all(&kernel, &BTreeSet::new()).await;
-    match Sysctl::open(state_dir) {
-        Ok(mut sysctl) => errors.extend(sysctl.restore()),
-        Err(error) => errors.push(error),
-    }
+    // Forwarding ends before the guard does.
+    let mut errors = Sysctl::open(state_dir).map_or_else(|error| vec![error], |mut sysctl| sysctl.restore());
+    errors.extend(footprints.remove_all(&kernel, &BTreeSet::new()).await);
     if errors.is_empty() { Ok(true) } else { Err(TeardownErrors(errors)) }
 }
 

@@ -1,4 +1,4 @@
-//! Bridges that belong to other programs, and which of them get no DNS answers from this host.
+//! Bridges that belong to other programs: which of them get no DNS answers from this host, and what it forwards to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,12 +6,18 @@ use overlay_control::api::Problem;
 use rtnetlink::packet_route::link::InfoKind;
 
 use super::outcome::{Reconciled, Scope};
+use crate::PlumbingConfig;
+use crate::desired::Family;
 use crate::error::problem;
 use crate::firewall;
 use crate::netlink::{Kernel, Link};
 use crate::nft::is_quotable;
 use crate::sysctl::Sysctl;
+use crate::tables::transit::Transit;
 use crate::uplinks::outward_bridges;
+
+/// The starts of the names of bridges that LXC, LXD, Incus, libvirt and Proxmox make. Their guests are machines with open ports.
+const MACHINE_BRIDGES: [&str; 5] = ["lxc", "lxd", "incus", "virbr", "vmbr"];
 
 /// The bridges of other programs, as of the last scan.
 #[derive(Debug)]
@@ -22,16 +28,45 @@ pub(super) struct ForeignBridges {
     /// Every foreign bridge and bridge port, with the index of the port's bridge.
     bridged: BTreeMap<String, Option<u32>>,
     dns_blocked: BTreeSet<String>,
+    transit: Transit,
 }
 
 impl ForeignBridges {
     pub(super) fn new(kernel: Kernel, group: u32) -> Self {
-        Self { kernel, group, bridged: BTreeMap::new(), dns_blocked: BTreeSet::new() }
+        Self { kernel, group, bridged: BTreeMap::new(), dns_blocked: BTreeSet::new(), transit: Transit::default() }
     }
 
     /// Returns the bridges whose DNS queries are not answered.
     pub(super) fn dns_blocked(&self) -> &BTreeSet<String> {
         &self.dns_blocked
+    }
+
+    pub(super) fn transit(&self) -> &Transit {
+        &self.transit
+    }
+
+    pub(super) fn is_of_engine(&self, interface: &str) -> bool {
+        self.bridged.get(interface) == Some(&None) && !self.transit.lans.contains(interface)
+    }
+
+    /// Notes what the host forwards without the overlay.
+    pub(super) fn scan_forwarding(&mut self, config: &PlumbingConfig, links: &[Link], sysctl: &Sysctl) {
+        let is_closed = |family: &Family| sysctl.forwards_for_overlay(config, *family);
+        let closed: Vec<Family> = Family::ALL.into_iter().filter(is_closed).collect();
+        self.transit = Transit { lans: std::mem::take(&mut self.transit.lans), closed, ..Transit::default() };
+        if self.transit.closed.is_empty() {
+            return;
+        }
+
+        if self.transit.closed.contains(&Family::V4) {
+            self.transit.routing = sysctl.routing_interfaces();
+        }
+        for link in links.iter().filter(|link| self.bridged.contains_key(&link.name)) {
+            self.transit.hardware.extend(<[u8; 6]>::try_from(&link.hardware[..]));
+            if link.kind == Some(InfoKind::Bridge) {
+                self.transit.bridges.insert(link.name.clone());
+            }
+        }
     }
 
     /// Finds the bridges whose DNS queries must not be answered: those that lead out of the host, and those of other engines' internal
@@ -49,14 +84,20 @@ impl ForeignBridges {
             Ok(default) => {
                 let internal = firewall::internal::bridges();
                 // podman's netavark isolates an internal network with this setting alone, without any rule.
-                let is = |key: &str, value| sysctl.get(&format!("net/ipv4/{key}")).as_deref() == Some(value);
+                let is_off =
+                    |name: &str| sysctl.get(&format!("net/ipv4/conf/{name}/forwarding")).as_deref() == Some("0");
                 let is_internal = |link: &Link| {
-                    let stays = || is(&format!("conf/{}/forwarding", link.name), "0") && is("ip_forward", "1");
+                    let stays = || is_off(&link.name) && !is_off("all");
                     internal.contains(&link.name) || link.kind == Some(InfoKind::Bridge) && stays()
                 };
                 let outward = outward_bridges(links, &default);
                 let dns_blocked = links.iter().filter(|link| outward.contains(&link.index) || is_internal(link));
                 self.dns_blocked = dns_blocked.map(|link| link.name.clone()).collect();
+                let is_lan = |link: &&Link| {
+                    outward.contains(&link.index) || MACHINE_BRIDGES.iter().any(|start| link.name.starts_with(start))
+                };
+                let bridges = links.iter().filter(|link| link.kind == Some(InfoKind::Bridge));
+                self.transit.lans = bridges.filter(is_lan).map(|link| link.name.clone()).collect();
                 self.bridged = bridged;
             }
             Err(error) => {

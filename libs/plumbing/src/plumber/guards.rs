@@ -15,7 +15,8 @@ use crate::desired::Attachment;
 use crate::lease::Lease;
 use crate::nft::script::Script;
 use crate::nft::{Installation, Verification};
-use crate::tables::host_policy::Diverted;
+use crate::tables::host_policy::{Callers, Diverted};
+use crate::tables::transit::Transit;
 use crate::tables::{bridge_guard, guard, guarded, host_policy};
 use crate::unchecked::UncheckedCalls;
 use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, UnderlayTracking};
@@ -30,7 +31,10 @@ pub(super) struct Guards {
     bridge_guard: Installation,
     /// The table with the policy between containers and this host.
     host_policy: Installation,
+    policy: HostPolicy,
     host_script: String,
+    /// `None` until the host publishes a port.
+    callers: Option<Callers>,
     names_host_addresses: bool,
     /// The ports that neighbours on a bridge must not reach.
     guarded: Vec<Guarded>,
@@ -49,6 +53,7 @@ pub(super) struct GuardInputs<'a> {
     pub(super) attachments: &'a Arc<[Attachment]>,
     /// The bridges whose DNS queries are not answered.
     pub(super) dns_blocked: &'a BTreeSet<String>,
+    pub(super) transit: &'a Transit,
     /// Replaces the configured value, because another firewall may need tracking.
     pub(super) tracking: UnderlayTracking,
 }
@@ -64,6 +69,8 @@ impl Guards {
                 vec![("inet", host_policy::table(&config))],
             )
             .changing_parts(),
+            policy: HostPolicy::default(),
+            callers: None,
             host_script: host_policy::script(&config, &HostPolicy::default()),
             names_host_addresses: false,
             guarded: Vec::new(),
@@ -76,10 +83,26 @@ impl Guards {
 
     /// Sets the host policy for the next reconcile.
     pub(super) fn set_host_policy(&mut self, policy: &HostPolicy) {
-        self.keep(policy, host_policy::script_after(&self.config, policy, self.diverted));
+        self.keep(policy, host_policy::script_after(&self.config, policy, self.diverted, self.callers.as_ref()));
+    }
+
+    /// Sets what the rules on published ports need, for the next reconcile. Returns whether the table will change.
+    pub(super) fn set_callers(&mut self, callers: Callers) -> bool {
+        if self.callers.as_ref() == Some(&callers) {
+            return false;
+        }
+        let script = host_policy::script_after(&self.config, &self.policy, self.diverted, Some(&callers));
+        self.callers = Some(callers);
+        std::mem::replace(&mut self.host_script, script) != self.host_script
+    }
+
+    /// Returns the host policy that was set last.
+    pub(super) fn policy(&self) -> &HostPolicy {
+        &self.policy
     }
 
     fn keep(&mut self, policy: &HostPolicy, script: String) {
+        self.policy = policy.clone();
         (self.host_script, self.guarded) = (script, policy.guarded().to_vec());
         self.names_host_addresses = !policy.groups(Crossing::ToNode).is_empty();
 
@@ -101,7 +124,7 @@ impl Guards {
 
     /// Applies a host policy now. If the kernel refuses it, nothing changes.
     pub(super) fn apply_host_policy(&mut self, policy: &HostPolicy) -> Result<(), PlumbingError> {
-        let script = host_policy::script_after(&self.config, policy, self.diverted);
+        let script = host_policy::script_after(&self.config, policy, self.diverted, self.callers.as_ref());
         self.host_policy.ensure(&script, Verification::Skip)?;
         self.keep(policy, script);
         self.unchecked_calls.close_idle(&self.config, &self.guarded_for_host);
@@ -177,7 +200,9 @@ impl Guards {
         let config = PlumbingConfig { underlay_tracking: inputs.tracking, ..PlumbingConfig::clone(&self.config) };
         let (learned, virtuals, blocked) =
             (inputs.learned.clone(), inputs.virtuals.to_vec(), inputs.dns_blocked.clone());
-        let write = move |links: &[Attachment]| guard::script(&config, &learned, &virtuals, links, &blocked);
+        let transit = inputs.transit.clone();
+        let write =
+            move |links: &[Attachment]| guard::script_beside(&config, &learned, &virtuals, links, &blocked, &transit);
         let result = self.guard.ensure(Script::per_link(inputs.attachments, write), scope.verification());
         outcome.note_if_changed(result, || format!("installed the nft tables {}", self.config.nft_table));
     }

@@ -12,6 +12,7 @@ use overlay_wire::Prefix;
 
 use super::border::BorderRules;
 use super::external_ports::Entrance;
+use super::transit::Transit;
 use crate::desired::{Attachment, Family, Mark, gateway_address, service_addresses};
 use crate::flannel::GuardRules;
 use crate::nft::{FROM_OTHERS, bindings, dns_bridge_sets, line, list_of, prefix_set};
@@ -27,6 +28,18 @@ pub fn script(
     virtuals: &[Prefix],
     attachments: &[Attachment],
     dns_blocked: &BTreeSet<String>,
+) -> String {
+    script_beside(config, learned, virtuals, attachments, dns_blocked, &Transit::default())
+}
+
+/// The same on a host with other networks.
+pub(crate) fn script_beside(
+    config: &PlumbingConfig,
+    learned: &LearnedRoutes,
+    virtuals: &[Prefix],
+    attachments: &[Attachment],
+    dns_blocked: &BTreeSet<String>,
+    transit: &Transit,
 ) -> String {
     let name = &config.nft_table;
     let mut text = String::with_capacity(4096);
@@ -48,7 +61,8 @@ pub fn script(
     let from_outside = [flannel.raw, bridges.raw, border.raw].concat();
     raw_chains(&mut text, config, &yielded, &from_outside, &kept);
     let exceptions = [returning(config, &learned.translated), flannel.forward, bridges.forward].concat();
-    forward_chain(&mut text, config, attachments, &exceptions);
+    transit.write(&mut text, config);
+    forward_chain(&mut text, config, attachments, &exceptions, transit);
     bridges.chains.iter().chain(&border.chains).for_each(|content| line(&mut text, 1, format_args!("{content}")));
     gateway_chains(&mut text, config, &learned.translated);
     diverted_chains(&mut text, config);
@@ -208,7 +222,13 @@ fn returning(config: &PlumbingConfig, translated: &[Prefix]) -> Vec<String> {
 }
 
 /// `exceptions` are rules that come before the general ones.
-fn forward_chain(text: &mut String, config: &PlumbingConfig, attachments: &[Attachment], exceptions: &[String]) {
+fn forward_chain(
+    text: &mut String,
+    config: &PlumbingConfig,
+    attachments: &[Attachment],
+    exceptions: &[String],
+    transit: &Transit,
+) {
     let (tun, group) = (&config.interface, config.group);
     let bridges: BTreeSet<&String> = attachments.iter().filter_map(|attachment| attachment.bridge.as_ref()).collect();
     line(text, 1, format_args!("chain forward {{"));
@@ -224,11 +244,14 @@ fn forward_chain(text: &mut String, config: &PlumbingConfig, attachments: &[Atta
         format!("  iifname \"{tun}\" oifname \"{tun}\" counter drop comment \"overlay packet with no way out\""),
         format!("  iifgroup {group} oifname != \"{tun}\" counter drop comment \"container packet around the filter\""),
         format!("  oifgroup {group} iifname != \"{tun}\" counter drop comment \"container packet around the filter\""),
-        "}".to_owned(),
     ];
     for content in lines {
         line(text, 1, format_args!("{content}"));
     }
+    for rule in transit.rules(config) {
+        line(text, 2, format_args!("{rule}"));
+    }
+    line(text, 1, format_args!("}}"));
 }
 
 fn family_of(range: &Prefix) -> &'static str {

@@ -16,6 +16,7 @@
 //! kernel many seconds.
 
 mod gates;
+mod senders;
 mod translated;
 
 use std::collections::HashMap;
@@ -27,6 +28,7 @@ use overlay_dataplane::{Addresses, HostPolicy, HostRule, HostWay};
 use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, PortRange, Protocol};
 
+pub(crate) use self::senders::Callers;
 use super::{guard, guarded};
 use crate::desired::may_be_host;
 use crate::nft::line;
@@ -116,11 +118,16 @@ pub(crate) enum Diverted {
 /// The whole script that installs the table.
 #[must_use]
 pub fn script(config: &PlumbingConfig, policy: &HostPolicy) -> String {
-    script_after(config, policy, Diverted::Never)
+    script_after(config, policy, Diverted::Never, Some(&Callers::default()))
 }
 
-/// The same for a policy that replaces others.
-pub(crate) fn script_after(config: &PlumbingConfig, policy: &HostPolicy, diverted: Diverted) -> String {
+/// The same for a policy that replaces others. `callers` is `None` on a host that publishes no port.
+pub(crate) fn script_after(
+    config: &PlumbingConfig,
+    policy: &HostPolicy,
+    diverted: Diverted,
+    callers: Option<&Callers>,
+) -> String {
     let name = table(config);
     let mut sets = Sets::default();
     let mut chains = String::new();
@@ -134,6 +141,10 @@ pub(crate) fn script_after(config: &PlumbingConfig, policy: &HostPolicy, diverte
     bridge_chains(&mut chains, &mut sets, config, policy);
     translated::public_chain(&mut chains, &mut sets, policy);
     translated::published_chains(&mut chains, &mut sets, config, policy);
+    if let Some(callers) = callers {
+        senders::published_chains(&mut chains, &mut sets, config, policy, callers);
+    }
+    let to_api = senders::api_chain(&mut chains, &mut sets, config, policy);
     let mut text = String::with_capacity(4096 + chains.len());
     // Adding first makes the deletion succeed on a host that has no such table.
     line(&mut text, 0, format_args!("table inet {name}"));
@@ -151,7 +162,7 @@ pub(crate) fn script_after(config: &PlumbingConfig, policy: &HostPolicy, diverte
         memory(&mut text, way, stamp.finish());
     }
     text.push_str(&chains);
-    entrances(&mut text, config, policy);
+    entrances(&mut text, config, policy, to_api);
     let guarded = guarded::for_host(config, policy);
     if !guarded.is_empty() || diverted == Diverted::Earlier {
         guarded::host_chains(&mut text, config, &guarded);
@@ -220,7 +231,7 @@ fn questions(config: &PlumbingConfig, verdict: &str) -> Vec<String> {
 }
 
 /// The base chains. The side that opened a flow decides which rules apply.
-fn entrances(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy) {
+fn entrances(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy, to_api: Vec<String>) {
     let question_verdict = gates::question_verdict(policy);
     // A DNS cache on a node switches tracking off for its own traffic.
     let untracked =
@@ -241,6 +252,7 @@ fn entrances(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy) {
     contents.extend(ERRORS.iter().map(|errors| format!("  ct state related {errors} accept")));
     // A flow to a published port. If this host opened it, it was checked on its way out.
     contents.push("  ct status & dnat == dnat ct direction reply accept".to_owned());
+    contents.extend(to_api);
     contents.extend(questions(config, question_verdict));
     contents.extend(untracked("goto untracked_to_host").into_iter().chain(ways.clone()));
     contents.extend(translated::to_public(policy, "original"));

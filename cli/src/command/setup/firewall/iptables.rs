@@ -1,6 +1,7 @@
 //! The rules for a plain iptables firewall that ends in `REJECT` or `DROP`, as the images of Oracle Cloud have.
 //!
 //! Each rule is inserted into the running chain, and into the file that the boot loads. `iptables-save` would store Docker's rules too.
+//! It goes behind the owner's rules, so that it lifts no ban.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -11,6 +12,23 @@ use super::{Effect, Needs, Opening, Port};
 use crate::command::setup::programs;
 
 const MARK: &str = "-m comment --comment overlayd -j ACCEPT";
+/// The words of a rule that is about some senders or some packets, and is not the refusal of all the rest.
+const NARROWING: [&str; 12] = [
+    "-s",
+    "-d",
+    "--match-set",
+    "--src-range",
+    "--src-cc",
+    "--mac-source",
+    "recent",
+    "--dport",
+    "--dports",
+    "--tcp-flags",
+    "INVALID",
+    "icmp",
+];
+/// How many chains deep a final refusal is looked for.
+const MAX_JUMPS: usize = 3;
 /// The files of Debian's netfilter-persistent, Red Hat's iptables-services, Arch and Alpine.
 const SAVED_V4: [&str; 4] =
     ["/etc/iptables/rules.v4", "/etc/sysconfig/iptables", "/etc/iptables/iptables.rules", "/etc/iptables/rules-save"];
@@ -52,12 +70,18 @@ impl Iptables {
 
     pub(super) fn open(&self, needs: &Needs, opening: &mut Opening) {
         let program = program(self.is_ipv4);
+        let mut saved: Vec<String> = self.saved.iter().flat_map(|(_, text)| text.lines()).map(str::to_owned).collect();
+        let running: Vec<String> = self.running.lines().map(str::to_owned).collect();
         for rule in self.wanted(needs, opening) {
+            let Some((chain, words)) = rule.split_once(' ') else { continue };
             if let Some((file, _)) = self.saved.as_ref().filter(|(_, text)| !text.contains(&rule)) {
-                opening.commands.push(format!("sed -i '/^[*]filter/,/^COMMIT/s|^COMMIT|-I {rule}\\n&|' {file}"));
+                let line = place(&saved, chain);
+                opening.commands.push(format!("sed -i '{}i -A {rule}' {file}", line + 1));
+                saved.insert(line, format!("-A {rule}"));
             }
             if !self.running.contains(&rule) {
-                opening.commands.push(format!("{program} -I {rule}"));
+                let before = running[..place(&running, chain)].iter().filter_map(|line| rule_of(line, chain)).count();
+                opening.commands.push(format!("{program} -I {chain} {} {words}", before + 1));
             }
         }
         if self.saved.is_none() {
@@ -94,6 +118,33 @@ impl Iptables {
     }
 }
 
+/// The index of the line before which a rule goes: the chain's first that refuses everybody, or the end of the filter table.
+fn place(lines: &[String], chain: &str) -> usize {
+    let start = lines.iter().position(|line| line.starts_with("*filter")).unwrap_or(0);
+    let length = lines[start..].iter().position(|line| line.starts_with("COMMIT")).unwrap_or(lines.len() - start);
+    let table = &lines[start..start + length];
+
+    let refuses = |line: &String| rule_of(line, chain).is_some_and(|rule| refuses_everybody(rule, table, MAX_JUMPS));
+    start + table.iter().position(refuses).unwrap_or(length)
+}
+
+/// A saved file may have counters before each rule.
+fn rule_of<'a>(line: &'a str, chain: &str) -> Option<&'a str> {
+    Some(line.split_once(&format!("-A {chain} ")).filter(|_| !line.starts_with('#'))?.1)
+}
+
+fn refuses_everybody(rule: &str, table: &[String], jumps: usize) -> bool {
+    let words: Vec<&str> = rule.split(' ').collect();
+    let target = words.windows(2).find(|pair| matches!(pair[0], "-j" | "-g")).map(|pair| pair[1]);
+    match target.filter(|_| !NARROWING.iter().any(|word| words.contains(word))) {
+        Some("DROP" | "REJECT") => true,
+        Some(chain) if jumps > 0 => {
+            table.iter().filter_map(|line| rule_of(line, chain)).any(|rule| refuses_everybody(rule, table, jumps - 1))
+        }
+        _ => false,
+    }
+}
+
 fn program(is_ipv4: bool) -> &'static str {
     if is_ipv4 { "iptables" } else { "ip6tables" }
 }
@@ -123,8 +174,8 @@ fn effect(rule: &str, port: Port) -> Option<Effect> {
     match value("-j")? {
         "ACCEPT" if !is_narrow => Some(Effect::Opens),
         "DROP" | "REJECT" if !is_narrow => Some(Effect::Closes),
-        // Our rule would come first, and so would lift a ban or skip a chain.
         "LOG" => None,
+        // A general rule would admit those whom this one leaves to the final refusal.
         _ => Some(Effect::Restricts),
     }
 }
@@ -149,9 +200,24 @@ mod tests {
         assert_eq!(commands.len(), 12);
 
         let inserted = commands.iter().filter_map(|command| command.strip_prefix("iptables -I "));
-        let open: String = inserted.map(|rule| format!("-A {rule}\n")).chain([CLOSED.to_owned()]).collect();
+        let appended =
+            |rule: &str| format!("-A {}\n", rule.replace("INPUT 2", "INPUT").replace("FORWARD 1", "FORWARD"));
+        let open: String = inserted.map(appended).chain([CLOSED.to_owned()]).collect();
         assert_eq!(opening(&open, CLOSED).commands.len(), 6);
         assert!(opening(&open, &open).commands.is_empty());
+    }
+
+    #[test]
+    fn rules_go_behind_the_bans_and_before_the_refusal_of_the_rest() {
+        for last in ["-j REJECT", "-p udp -j REJECT", "-i eth0 -j DROP", "-j rest"] {
+            let rules = format!(
+                "-A INPUT -s 192.0.2.9/32 -j DROP\n-A INPUT -j bans\n-A INPUT {last}\n-A bans -s 192.0.2.8/32 -j DROP\n-A rest -j DROP\n"
+            );
+            let commands =
+                opening(&rules, &format!("*nat\n-A INPUT -j DROP\nCOMMIT\n*filter\n{rules}COMMIT\n")).commands;
+            assert!(commands[0].starts_with("sed -i '7i -A INPUT -p udp"), "{commands:?}");
+            assert!(commands[1].starts_with("iptables -I INPUT 3 -p udp"), "{commands:?}");
+        }
     }
 
     #[test]

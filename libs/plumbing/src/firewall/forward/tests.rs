@@ -29,7 +29,15 @@ table inet overlay {
 fn docker_drop_policy_is_named_with_its_remedy() {
     let found = problems(DOCKER, "overlay", "overlay0");
     assert_eq!(found.len(), 1);
-    assert!(found[0].next.contains("iptables -I DOCKER-USER -i overlay0"), "{}", found[0].next);
+    assert!(found[0].next.contains("iptables -A FORWARD -i overlay0"), "{}", found[0].next);
+}
+
+#[test]
+fn remedy_comes_after_the_owners_rules_and_before_the_one_that_drops_the_rest() {
+    let closed = DOCKER.replace("jump DOCKER-USER\n", "jump DOCKER-USER\nip saddr 192.0.2.9 drop\ncounter reject\n");
+    assert!(problems(&closed, "overlay", "overlay0")[0].next.contains("iptables -I FORWARD 3 -i overlay0"));
+    let plain = problems(&closed.replace("DOCKER-USER", "mine"), "overlay", "overlay0");
+    assert!(plain[0].next.contains("nft insert rule ip filter FORWARD index 2 iifname overlay0"), "{plain:?}");
 }
 
 #[test]
@@ -124,7 +132,7 @@ fn rules_and_keeper_of_one_table_say_nothing_of_another() {
         "overlay",
         "overlay0",
     );
-    assert!(found.len() == 1 && found[0].next.contains("nft insert rule inet mine f iifname overlay0"), "{found:?}");
+    assert!(found.len() == 1 && found[0].next.contains("nft add rule inet mine f iifname overlay0"), "{found:?}");
 }
 
 /// A table that drops what these rules do not take, and a chain `vet` that admits DNS.

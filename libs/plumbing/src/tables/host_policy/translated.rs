@@ -13,7 +13,7 @@ use crate::nft::line;
 const TO_PUBLIC: &str = "container_to_public";
 const TO_PUBLISHED: &str = "host_to_published";
 
-fn family(address: IpAddr) -> &'static str {
+pub(super) fn family(address: IpAddr) -> &'static str {
     if address.is_ipv4() { "ip" } else { "ip6" }
 }
 
@@ -33,7 +33,7 @@ pub(super) fn public_chain(text: &mut String, sets: &mut Sets, policy: &HostPoli
     if policy.public_ports().is_empty() {
         return;
     }
-    let may_match = |rule: &&HostRule| policy.public_ports().iter().any(|port| contain(&rule.to, port.ip()));
+    let may_match = |rule: &&HostRule| policy.public_ports().iter().any(|port| rule.to.contains(port.ip()));
     let rules: Vec<&HostRule> = policy.written_rules(HostWay::ToHost).iter().filter(may_match).collect();
     let first = rule_chains(text, TO_PUBLIC, &rules, |text, rule| {
         rule_lines(text, sets, rule, &uncached(rule.action), ASKED_FOR)
@@ -77,20 +77,13 @@ pub(super) fn published_chains(text: &mut String, sets: &mut Sets, config: &Plum
 /// A container sees a call to 127.0.0.1 come from the host's overlay address, so a rule about that covers both.
 fn with_loopback(rule: &HostRule, config: &PlumbingConfig) -> HostRule {
     let loopback = IpAddr::from(Ipv4Addr::LOCALHOST);
-    let names_host = config.host_addresses.iter().any(|own| own.is_ipv4() && contain(&rule.from, *own));
+    let names_host = config.host_addresses.iter().any(|own| own.is_ipv4() && rule.from.contains(*own));
     let mut rule = rule.clone();
     if names_host
-        && !contain(&rule.from, loopback)
+        && !rule.from.contains(loopback)
         && let Addresses::Prefixes(sources) = &mut rule.from
     {
         sources.push(Prefix::host(loopback));
     }
     rule
-}
-
-fn contain(addresses: &Addresses, address: IpAddr) -> bool {
-    match addresses {
-        Addresses::Any => true,
-        Addresses::Prefixes(prefixes) => prefixes.iter().any(|prefix| prefix.contains(address)),
-    }
 }

@@ -34,8 +34,9 @@ systemctl is-enabled overlayd
 fails systemctl is-active overlayd
 rm /run/forbidden
 systemctl start overlayd
-test "$(cat /proc/sys/net/ipv4/ip_forward)" = 1
-accept_ra 2
+# A host that is not a member yet forwards nothing.
+test "$(cat /proc/sys/net/ipv4/ip_forward)" = 0
+accept_ra 1
 # The control of the comparisons below.
 files >/tmp/files
 fails cmp -s /tmp/files-before /tmp/files
@@ -45,6 +46,8 @@ runuser -u overlay -- overlayctl key generate --out /var/lib/overlay/identity.ke
 configure
 systemctl restart overlayd
 confined
+test "$(cat /proc/sys/net/ipv4/ip_forward)" = 2
+accept_ra 2
 groups_work
 ip netns add one
 ip netns add two
@@ -71,9 +74,8 @@ ip netns exec one ping -c 1 -W 2 fd42:0:0:1::5
 # The upgrade has replaced the files for networkd, which need not read them again.
 (overlayctl doctor || true) | grep 'systemd-networkd leaves'
 stop_networkd
-# The card is still to listen after the next boot, and interfaces of ours are nobody's.
-grep -q '/card/accept_ra = 2$' /etc/sysctl.d/61-overlayd-accept-ra.conf
-fails grep -q '/ov' /etc/sysctl.d/61-overlayd-accept-ra.conf
+# No container becomes the host's router.
+fails grep -x 2 /proc/sys/net/ipv6/conf/ov??????????/accept_ra
 # Out of service is out of service.
 systemctl disable --now overlayd
 dpkg -i overlayd_*.deb

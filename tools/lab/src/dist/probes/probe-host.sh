@@ -108,7 +108,7 @@ whole_after() {
 whole
 # The confined daemon reads the rules of the old iptables too.
 iptables-legacy -P FORWARD DROP
-(overlayctl doctor || true) | grep 'iptables-legacy -I FORWARD -i overlay0'
+(overlayctl doctor || true) | grep 'iptables-legacy -A FORWARD -i overlay0'
 iptables-legacy -P FORWARD ACCEPT
 whole_after nft flush ruleset
 whole_after nft delete table inet overlay

@@ -27,7 +27,6 @@ else
     fails grep libc /tmp/requires
 fi
 systemctl is-enabled overlayd
-test "$(cat /proc/sys/net/ipv4/ip_forward)" = 1
 standby
 runuser -u overlay -- overlayctl key generate --out /var/lib/overlay/identity.key
 configure

@@ -1,0 +1,125 @@
+//! The verdicts that a packet meets while this host's kernel forwards it: those of the guard, and those of other firewalls.
+
+use std::net::{IpAddr, SocketAddr};
+
+use overlay_control::api::{TraceOutcome, TraceStep};
+use overlay_formats::ruleset::{self, Destination, Ends, Judgement, Link, Packet, Tracking};
+use overlay_plumbing::firewall::refusals;
+use overlay_plumbing::lease::Lease;
+use overlay_wire::Prefix;
+use overlay_wire::gossip::TracedPacket;
+
+use super::Tracer;
+use super::kernel::Sender;
+use crate::health::doctor::outgoing_interfaces;
+
+impl Tracer {
+    /// Ends a path that passes if the kernel would drop its packet. `called` is the packet as it was sent, and `led` as it is delivered.
+    /// Returns the doubt, if a rule may or may not match.
+    pub(super) async fn check_forwarding(
+        &self,
+        called: &TracedPacket,
+        led: &TracedPacket,
+        leases: &[Lease],
+        steps: &mut Vec<TraceStep>,
+    ) -> Option<String> {
+        let config = self.settings.config.load_full();
+        if config.node.is_kubernetes_node || steps.last()?.outcome != TraceOutcome::Pass || self.is_own(led.dst) {
+            return None;
+        }
+
+        let tun = &config.overlay.interface;
+        let outside = |address: IpAddr| match self.sender(address) {
+            Sender::Outside | Sender::Behind => {
+                outgoing_interfaces(&[address], config.plumbing.mark_socket).pop_first()
+            }
+            _ => None,
+        };
+        let way_in = outside(called.src);
+        let way_out = outside(led.dst).filter(|_| way_in.is_none() && self.sender(led.src) != Sender::Host);
+        let way_out = way_out.filter(|_| self.egress_gateway(led).is_none());
+        if let Some(bridge) = &way_out
+            && self.is_closed_bridge(bridge, led.dst).await
+        {
+            let text = format!(
+                "{} is on {bridge}, another engine's bridge, which the overlay reaches only at published ports",
+                led.dst
+            );
+            let permit = Some(format!("a published port, or `plumbing.trusted_interfaces = [\"{bridge}\"]`"));
+            replace_delivery(steps, TraceStep { permit, ..self.own_step("guard", TraceOutcome::Denied, text) });
+            return None;
+        }
+
+        let tracking = if called.dst == led.dst { Tracking::New } else { Tracking::Translated };
+        let mut legs = Vec::new();
+        legs.extend(
+            way_in.as_deref().filter(|_| outside(led.dst).is_none()).map(|link| (link, tun.as_str(), tracking)),
+        );
+        legs.extend(way_out.as_deref().map(|link| (tun.as_str(), link, tracking)));
+        // The shortcut skips the forward chains.
+        if self.plumbing.read(|plumber| plumber.shortcut_obstacle().is_some()).await.unwrap_or(true) {
+            let link_of =
+                |address| leases.iter().find(|lease| lease.addresses.contains(&address)).map(Lease::interface_on_host);
+            legs.extend(link_of(led.src).map(|link| (link, tun.as_str(), Tracking::Untracked)));
+            let is_from_host = self.is_own(led.src);
+            legs.extend(
+                link_of(led.dst).filter(|_| !is_from_host).map(|link| (tun.as_str(), link, Tracking::Untracked)),
+            );
+        }
+
+        let blocked = self.firewalls.latest.load_full();
+        let tables = ruleset::tables(&blocked.listing);
+        let destination = if led.dst.is_ipv4() { Destination::ForwardedV4 } else { Destination::ForwardedV6 };
+        let mut doubt = None;
+        for (input, output, tracking) in legs {
+            let ports = led.dst_port..=led.dst_port;
+            let packet = Packet {
+                input: Link::Named(input),
+                output: Link::Named(output),
+                sources: &[],
+                destination,
+                ports,
+                tracking,
+            };
+            let ends = Ends {
+                protocol: led.protocol,
+                source: Prefix::host(if input == tun || tracking == Tracking::Untracked {
+                    led.src
+                } else {
+                    called.src
+                }),
+                destination: Prefix::host(led.dst),
+                called: (tracking != Tracking::Untracked).then_some(SocketAddr::new(called.dst, called.dst_port)),
+            };
+            match refusals::judge(&tables, &config.plumbing.nft_table, &packet, &ends) {
+                Judgement::Passes => {}
+                Judgement::Unsure(cited) => doubt = Some(format!("whether {cited} drops it cannot be told")),
+                Judgement::Dropped(cited) => {
+                    let permit = Some("a change to that firewall".to_owned());
+                    let step = self.own_step("firewall", TraceOutcome::Dropped, format!("{cited} drops it"));
+                    replace_delivery(steps, TraceStep { permit, ..step });
+                    return None;
+                }
+            }
+        }
+        doubt
+    }
+
+    async fn is_closed_bridge(&self, interface: &str, address: IpAddr) -> bool {
+        let interface = interface.to_owned();
+        let is_closed = self.plumbing.read(move |plumber| {
+            let border = &plumber.config().border;
+            let names =
+                |name: &String| name.strip_suffix('*').map_or(*name == interface, |start| interface.starts_with(start));
+            let is_trusted = border.trusted_interfaces.iter().any(names)
+                || border.trusted_sources.iter().any(|range| range.contains(address));
+            plumber.is_engine_bridge(&interface) && !is_trusted
+        });
+        self.sender(address) == Sender::Outside && is_closed.await.unwrap_or_default()
+    }
+}
+
+fn replace_delivery(steps: &mut Vec<TraceStep>, stop: TraceStep) {
+    steps.pop_if(|step| step.step == "delivery");
+    steps.push(stop);
+}

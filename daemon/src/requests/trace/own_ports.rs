@@ -1,0 +1,102 @@
+//! Calls to this host that its kernel leads elsewhere: to a published port, or to a server of the daemon. `trace` and `policy test` share it.
+
+use std::net::SocketAddr;
+
+use overlay_control::api::{TraceOutcome, TraceStep};
+use overlay_dataplane::trace::policy_words;
+use overlay_dataplane::{Decision, Tuple};
+use overlay_plumbing::ports::table::NAMES_PORT;
+
+use super::Tracer;
+use super::kernel::Sender;
+use crate::health::doctor::outgoing_interfaces;
+
+/// The fate of such a call.
+#[derive(Debug)]
+pub(crate) enum OwnPort {
+    /// A rule refuses its real sender.
+    Refused(Decision),
+    /// It reaches a server of the daemon, for this reason.
+    Served(&'static str),
+    /// It goes on to the packet path in this form.
+    Led(Tuple),
+}
+
+impl Tracer {
+    /// `None` for any other packet, and for those of the host itself and of its peers, which the kernel does not mask.
+    pub(crate) async fn at_own_port(&self, called: &Tuple) -> Option<OwnPort> {
+        let sender = self.sender(called.src);
+        if matches!(sender, Sender::Host | Sender::Peer | Sender::Spoke) || !self.is_own(called.dst) {
+            return None;
+        }
+        if sender == Sender::Container
+            && let Some(fate) = self.at_own_server(*called).await
+        {
+            return Some(fate);
+        }
+
+        let target = self.published_target(called).await?;
+        let is_near = self.packet_path.shared.snapshot.load().tables.is_own_container(target.ip());
+        let src = match sender {
+            _ if !is_near => self.numbered(1, called.dst)?,
+            Sender::Container => self.numbered(2, called.dst)?,
+            _ if self.is_on_engine_bridge(called).await => self.numbered(2, called.dst)?,
+            _ => called.src,
+        };
+        let refusal = if src == called.src { None } else { self.sender_refusal(*called, target, is_near).await };
+        Some(refusal.map_or(
+            OwnPort::Led(Tuple { src, dst: target.ip(), dst_port: target.port(), ..*called }),
+            OwnPort::Refused,
+        ))
+    }
+
+    /// Network policies still apply to the queries of pods.
+    async fn at_own_server(&self, called: Tuple) -> Option<OwnPort> {
+        let is_pod = self.directory().pod_at(called.src).is_some();
+        let fate = self.plumbing.read(move |plumber| {
+            let asked = (called.dst, called.dst_port, called.protocol);
+            plumber.servers().iter().find(|it| (it.address.ip(), it.asked, it.protocol.number()) == asked)?;
+            if called.dst_port == NAMES_PORT {
+                return Some(OwnPort::Served(
+                    "to this host's DNS server, which its containers reach whatever the policy says",
+                ));
+            }
+            let served =
+                OwnPort::Served("to this host's service API, which its containers reach unless a rule refuses");
+            Some(plumber.host_policy().api_refusal(&called).map_or(served, OwnPort::Refused))
+        });
+        fate.await.ok()?.filter(|fate| !is_pod || matches!(fate, OwnPort::Refused(_)))
+    }
+
+    async fn sender_refusal(&self, called: Tuple, target: SocketAddr, is_near: bool) -> Option<Decision> {
+        let refusal = self.plumbing.read(move |plumber| {
+            let policy = plumber.host_policy();
+            if is_near { policy.near_senders() } else { policy.far_senders() }.refusal(&called, target)
+        });
+        refusal.await.ok()?
+    }
+
+    async fn is_on_engine_bridge(&self, called: &Tuple) -> bool {
+        let links = outgoing_interfaces(&[called.src], self.settings.config.load().plumbing.mark_socket);
+        let is_bridge = self.plumbing.read(move |plumber| links.iter().any(|link| plumber.is_engine_bridge(link)));
+        is_bridge.await.unwrap_or_default()
+    }
+
+    pub(super) async fn published_target(&self, called: &Tuple) -> Option<SocketAddr> {
+        let ports = self.plumbing.read(|plumber| plumber.published()).await.ok()?;
+        let mut alike = ports
+            .into_iter()
+            .filter(|port| port.protocol.number() == called.protocol && port.host_port == called.dst_port);
+        let found = alike.find(|port| {
+            port.target.is_ipv4() == called.dst.is_ipv4() && port.host_ip.is_none_or(|own| own == called.dst)
+        });
+        found.map(|port| port.target)
+    }
+
+    /// The step at which a rule refuses the real sender.
+    pub(super) fn refusal_step(&self, called: &Tuple, refusal: Decision) -> TraceStep {
+        let tables = &self.packet_path.shared.snapshot.load().tables;
+        let step = self.own_step("policy", TraceOutcome::Denied, policy_words(tables, called, refusal.by));
+        TraceStep { permit: Some("a rule that allows this sender, in front of any that refuses it".to_owned()), ..step }
+    }
+}

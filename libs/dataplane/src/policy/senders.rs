@@ -1,0 +1,201 @@
+//! The rules on the real sender of a call to a published port, where the kernel masks its address.
+//!
+//! The packet path sees such a call come from a stand-in, so the kernel asks these rules first. A rule matches the port as it was
+//! called, or its target. The first match decides: a refusal is final, and anything else leaves the call to the packet path.
+
+use std::net::{IpAddr, SocketAddr};
+
+use overlay_wire::Prefix;
+use overlay_wire::policy::{Action, PolicySet, Rule, RuleOptions, Selector};
+
+use super::host::{HostRule, LocalEnds, within};
+use super::selector::{Addresses, is_suspended};
+use super::{DecidedBy, Decision, HostResolver, Tuple, joined};
+
+/// The destination of a call that a rule is compared with.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Destination {
+    /// The host's address and port.
+    Called,
+    /// The address and port to which those lead.
+    Target,
+}
+
+/// One comparison.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SenderRule {
+    /// The rule. `allow` leaves the call to the packet path.
+    pub rule: HostRule,
+    /// The destination that it is about.
+    pub destination: Destination,
+}
+
+/// The comparisons for the calls behind one stand-in.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct SenderRules {
+    /// First match first.
+    pub rules: Vec<SenderRule>,
+    /// The place of the line `published closed`, which denies what none of them matches.
+    pub closing_rule: Option<u32>,
+}
+
+impl SenderRules {
+    /// The rules for the ports that lead to this host's containers, and those for the ports that lead elsewhere.
+    pub(super) fn near_and_far(set: &PolicySet, ends: &LocalEnds<'_, impl HostResolver>, is_node: bool) -> [Self; 2] {
+        let closing_rule = closing_rule(set).filter(|_| !is_node);
+        let mut both = [(); 2].map(|()| Self { rules: Vec::new(), closing_rule });
+        let refuses = |rule: &Rule| rule.action != Action::Allow && !rule.leaves_connections();
+        let length = if closing_rule.is_some() {
+            Some(set.rules.len())
+        } else {
+            set.rules.iter().rposition(refuses).map(|at| at + 1)
+        };
+
+        let stand_ins = |number| -> Vec<IpAddr> { ends.containers.iter().filter_map(|own| own.nth(number)).collect() };
+        let (service_addresses, host_addresses) = (stand_ins(2), stand_ins(1));
+        for (number, rule) in (0u32..).zip(&set.rules[..length.unwrap_or(0)]) {
+            if rule.leaves_connections() || is_suspended(rule, ends.hosts) {
+                continue;
+            }
+            // As between the host and its containers, one that may turn out to have a label is refused meanwhile.
+            let resolve =
+                |selector| if refuses(rule) { ends.resolve_with_awaited(selector) } else { ends.resolve(selector) };
+            let (Some(from), Some(to)) = (resolve(&rule.from), resolve(&rule.to)) else { continue };
+
+            let [near, far] = &mut both;
+            let sender = Sender { number, rule, from: &from, containers: ends.containers };
+            near.add(&sender, &service_addresses, within(&to, ends.containers), &to);
+            if !is_node {
+                far.add(&sender, &host_addresses, beyond(&to, ends.containers), &to);
+            }
+        }
+
+        for list in both.iter_mut().filter(|list| list.closing_rule.is_none()) {
+            let last = list.rules.iter().rposition(|line| line.rule.action != Action::Allow);
+            list.rules.truncate(last.map_or(0, |at| at + 1));
+        }
+        both
+    }
+
+    fn add(&mut self, sender: &Sender<'_>, stand_ins: &[IpAddr], targets: Addresses, called: &Addresses) {
+        let Sender { number, rule, from, containers } = *sender;
+        let stand_in = stand_ins.iter().find(|address| from.contains(**address));
+        let (senders, action) = match (rule.action, &rule.from, stand_in) {
+            // A rule that names the stand-in's address is meant for everybody behind it.
+            (Action::Allow, Selector::Prefix(_), Some(address)) => {
+                (Addresses::Prefixes(Prefix::truncating(*address, 0).into_iter().collect()), Action::Allow)
+            }
+            // The packet path applies this refusal itself, after any exception that is made for the stand-in.
+            (_, _, Some(_)) if self.closing_rule.is_none() => (from.clone(), Action::Allow),
+            _ => (from.clone(), rule.action),
+        };
+        let own =
+            if *from == Addresses::Any { Addresses::Prefixes(containers.to_vec()) } else { within(from, containers) };
+
+        for (destination, from, to, action) in
+            [(Destination::Target, senders, targets, action), (Destination::Called, own, called.clone(), rule.action)]
+        {
+            if [true, false].into_iter().any(|ipv4| from.has_family(ipv4) && to.has_family(ipv4)) {
+                let options = if action == rule.action { rule.options.clone() } else { RuleOptions::default() };
+                let (from, to, ports) = (from.minimal(), to.minimal(), joined(&rule.ports));
+                let rule = HostRule { number, action, protocol: rule.protocol, ports, from, to, options };
+                self.rules.push(SenderRule { rule, destination });
+            }
+        }
+    }
+
+    /// Says whether no call can be refused.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.rules.is_empty() && self.closing_rule.is_none()
+    }
+
+    /// The refusal of a call to a port that leads to `target`, if there is one.
+    #[must_use]
+    pub fn refusal(&self, called: &Tuple, target: SocketAddr) -> Option<Decision> {
+        let led = Tuple { dst: target.ip(), dst_port: target.port(), ..*called };
+        let matches =
+            |line: &&SenderRule| line.rule.matches(if line.destination == Destination::Called { called } else { &led });
+        match self.rules.iter().find(matches) {
+            Some(line) => line.rule.refusal(),
+            None => self.closing_rule.map(|rule| Decision { action: Action::Deny, by: DecidedBy::Rule(rule) }),
+        }
+    }
+}
+
+/// A rule with its sources resolved.
+#[derive(Clone, Copy)]
+struct Sender<'a> {
+    number: u32,
+    rule: &'a Rule,
+    from: &'a Addresses,
+    containers: &'a [Prefix],
+}
+
+pub(super) fn closing_rule(set: &PolicySet) -> Option<u32> {
+    (0u32..).zip(&set.rules).find(|(_, rule)| rule.closes_published()).map(|(place, _)| place)
+}
+
+/// The part of `addresses` that can lie outside this host's prefixes.
+fn beyond(addresses: &Addresses, containers: &[Prefix]) -> Addresses {
+    let Addresses::Prefixes(prefixes) = addresses else { return Addresses::Any };
+    Addresses::Prefixes(
+        prefixes.iter().copied().filter(|prefix| !containers.iter().any(|own| own.covers(prefix))).collect(),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::HostPolicy;
+    use super::*;
+    use crate::testing::ip;
+
+    const NEAR: &str = "10.42.1.5:80";
+    const FAR: &str = "10.42.2.5:80";
+
+    /// The number of the rule that refuses a call to port 8080 of the host.
+    fn refused_by(rules: &str, sender: &str, target: &str) -> Option<u32> {
+        let policy = HostPolicy::new(&rules.parse().unwrap(), &|_: &str| None, &["10.42.1.0/24".parse().unwrap()]);
+        let called = Tuple { src: ip(sender), dst: ip("192.0.2.1"), protocol: 6, src_port: 40_000, dst_port: 8080 };
+        let list = if target == NEAR { policy.near_senders() } else { policy.far_senders() };
+        let DecidedBy::Rule(place) = list.refusal(&called, target.parse().unwrap())?.by else { unreachable!() };
+        Some(place + 1)
+    }
+
+    #[test]
+    fn refusal_matches_the_real_sender_with_the_port_as_called_or_with_its_target() {
+        for (rules, expected) in [
+            ("deny any from 10.42.1.4 to any", Some(1)),
+            ("reject tcp/80 from 10.42.1.4 to 10.42.0.0/16", Some(1)),
+            ("deny tcp/8080 from any to 192.0.2.1", Some(1)),
+            ("deny tcp/8080 from 10.42.1.4 to 10.42.0.0/16", None),
+            ("deny any from 10.42.1.6 to any", None),
+            ("allow tcp/80 from 10.42.1.4 to 10.42.0.0/16\ndeny any from 10.42.1.4 to any", None),
+            ("allow tcp/8080 from 10.42.1.4 to 192.0.2.1\ndeny any from 10.42.1.4 to any", None),
+            ("allow tcp/81 from 10.42.1.4 to any\ndeny any from 10.42.1.4 to any", Some(2)),
+            ("default deny", None),
+            ("published closed", Some(1)),
+            ("published closed\nallow tcp/80 from 10.42.1.4 to any", None),
+        ] {
+            assert_eq!([NEAR, FAR].map(|target| refused_by(rules, "10.42.1.4", target)), [expected; 2], "{rules}");
+        }
+    }
+
+    #[test]
+    fn rule_about_the_stand_in_keeps_its_effect() {
+        for last in ["deny any from any to any", "deny any from 10.42.1.4 to any"] {
+            assert_eq!(refused_by(&format!("allow tcp/80 from 10.42.1.2 to any\n{last}"), "10.42.1.4", NEAR), None);
+        }
+        assert_eq!(
+            refused_by("allow tcp/80 from 10.42.1.2 to any\ndeny any from 10.42.1.4 to any", "10.42.1.4", FAR),
+            Some(2)
+        );
+    }
+
+    #[test]
+    fn client_outside_is_judged_at_a_port_that_leads_to_another_host() {
+        assert_eq!(refused_by("deny tcp/80 from 192.0.2.9 to any", "192.0.2.9", FAR), Some(1));
+        assert_eq!(refused_by("allow tcp/80 from 192.0.2.8 to any\npublished closed", "192.0.2.9", FAR), Some(2));
+        assert_eq!(refused_by("allow tcp/80 from 192.0.2.9 to any\npublished closed", "192.0.2.9", FAR), None);
+    }
+}

@@ -1,0 +1,191 @@
+//! The rule of another firewall that drops a packet, or that may.
+
+use std::fmt;
+use std::net::SocketAddr;
+
+use overlay_wire::Prefix;
+
+use super::fates::{MAX_JUMP_DEPTH, Protocol};
+use super::{Packet, Table};
+
+/// The most rules that are read for one packet. Chains that call each other many times could take for ever.
+const MAX_STEPS: usize = 200_000;
+
+/// The protocol and the addresses of a packet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Ends {
+    /// The number of its protocol.
+    pub protocol: u8,
+    /// The addresses that it may come from.
+    pub source: Prefix,
+    /// The addresses that it may go to.
+    pub destination: Prefix,
+    /// Its destination before any translation, if it is tracked.
+    pub called: Option<SocketAddr>,
+}
+
+/// A rule, or the policy of a chain.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Citation {
+    chain: String,
+    rule: Option<String>,
+}
+
+impl Citation {
+    /// Says whether it is a rule, and not a policy.
+    #[must_use]
+    pub fn is_rule(&self) -> bool {
+        self.rule.is_some()
+    }
+}
+
+impl fmt::Display for Citation {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.rule {
+            Some(rule) => write!(out, "the rule `{rule}` in chain {}", self.chain),
+            None => write!(out, "the policy of chain {}", self.chain),
+        }
+    }
+}
+
+/// The verdict of a base chain on a packet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Judgement {
+    /// Nothing drops it.
+    Passes,
+    /// It is certainly dropped.
+    Dropped(Citation),
+    /// It may be dropped, on a condition that is not known.
+    Unsure(Citation),
+}
+
+impl Table<'_> {
+    /// Follows a packet through a base chain, and names what drops it.
+    #[must_use]
+    pub fn judge(&self, chain: &str, packet: &Packet<'_>, ends: &Ends) -> Judgement {
+        if !self.sees(packet.is_ipv4()) {
+            return Judgement::Passes;
+        }
+
+        let mut walk = Walk { table: self, packet, ends, steps: 0, may_pass: false, drops: Vec::new() };
+        if walk.may_return(chain, true, 0) {
+            if self.chains.get(chain).is_some_and(|chain| chain.policy_drops) {
+                walk.note_drop(chain, None, true);
+            } else {
+                walk.may_pass = true;
+            }
+        }
+
+        let surest = walk.drops.iter().find(|(is_sure, _)| *is_sure).or(walk.drops.first());
+        match surest {
+            None => Judgement::Passes,
+            Some((_, cited)) if walk.may_pass => Judgement::Unsure(cited.clone()),
+            Some((_, cited)) => Judgement::Dropped(cited.clone()),
+        }
+    }
+}
+
+/// One packet on its way through a table.
+struct Walk<'w> {
+    table: &'w Table<'w>,
+    packet: &'w Packet<'w>,
+    ends: &'w Ends,
+    steps: usize,
+    may_pass: bool,
+    /// The first doubtful drop and the first certain one, each with whether it is certain.
+    drops: Vec<(bool, Citation)>,
+}
+
+impl Walk<'_> {
+    /// Reads a chain that the packet reaches, certainly or perhaps. Returns whether it may come back from it.
+    fn may_return(&mut self, chain: &str, is_reached: bool, depth: usize) -> bool {
+        let mut may_return = false;
+        for rule in self.table.chains.get(chain).into_iter().flat_map(|chain| &chain.rules) {
+            self.steps += 1;
+            let protocol = Protocol::of(self.ends.protocol);
+            let Some((matches, verdict)) = self.packet.decide(protocol, Some(self.ends), rule) else { continue };
+            let is_sure = matches && is_reached && !may_return;
+            let is_readable = depth < MAX_JUMP_DEPTH && self.steps < MAX_STEPS;
+
+            let mut goes_on = !matches;
+            match verdict {
+                ["accept", ..] => self.may_pass = true,
+                ["return", ..] => may_return = true,
+                [verb @ ("jump" | "goto"), to, ..] if is_readable && *to != "{" => {
+                    let comes_back = self.may_return(to, is_sure, depth + 1);
+                    goes_on |= comes_back && *verb == "jump";
+                    may_return |= comes_back && *verb == "goto";
+                }
+                ["jump" | "goto" | "vmap", ..] => {
+                    self.may_pass = true;
+                    self.note_drop(chain, Some(rule), false);
+                }
+                _ => self.note_drop(chain, Some(rule), is_sure),
+            }
+            if !goes_on {
+                return may_return;
+            }
+        }
+        true
+    }
+
+    fn note_drop(&mut self, chain: &str, rule: Option<&[&str]>, is_sure: bool) {
+        if self.drops.iter().any(|(known, _)| *known == is_sure) {
+            return;
+        }
+        let Table { family, name, .. } = self.table;
+        let rule =
+            rule.map(|words| words.iter().copied().filter(|word| *word != "counter").collect::<Vec<_>>().join(" "));
+        self.drops.push((is_sure, Citation { chain: format!("{chain} of table {family} {name}"), rule }));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Destination, Link, Tracking, network, tables};
+    use super::*;
+
+    fn judged(rules: &str, source: &str) -> String {
+        let listing = format!(
+            "table ip filter {{\nchain FORWARD {{\ntype filter hook forward priority 0; policy drop;\njump MINE\n\
+             oifname overlay0 accept\n}}\nchain MINE {{\n{rules}\n}}\n}}"
+        );
+        let packet = Packet {
+            input: Link::Named("eth0"),
+            output: Link::Named("overlay0"),
+            sources: &[],
+            destination: Destination::ForwardedV4,
+            ports: 80..=80,
+            tracking: Tracking::Translated,
+        };
+        let called = "192.0.2.1:5442".parse().ok();
+        let ends =
+            Ends { protocol: 6, source: network(source).unwrap(), destination: network("10.52.1.4").unwrap(), called };
+        match tables(&listing)[0].judge("FORWARD", &packet, &ends) {
+            Judgement::Passes => "passes".to_owned(),
+            Judgement::Dropped(cited) => format!("dropped by {cited}"),
+            Judgement::Unsure(cited) => format!("perhaps {cited}"),
+        }
+    }
+
+    #[test]
+    fn rule_that_decides_is_named_and_one_that_may_is_doubted() {
+        let restricted = "iifname eth0 ip saddr != 192.0.2.3 ct original proto-dst 5441-5442 counter drop";
+        let cited = "the rule `iifname eth0 ip saddr != 192.0.2.3 ct original proto-dst 5441-5442 drop` in chain MINE of table ip filter";
+        assert_eq!(judged(restricted, "192.0.2.9"), format!("dropped by {cited}"));
+        assert_eq!(judged(restricted, "192.0.2.3"), "passes");
+        assert_eq!(judged(restricted, "192.0.2.0/24"), format!("perhaps {cited}"));
+
+        for (rules, start) in [
+            ("ct original proto-dst 80 drop", "passes"),
+            ("ct state established return\ndrop", "dropped by the rule `drop`"),
+            ("ip saddr @friends return\ndrop", "perhaps the rule `drop`"),
+            ("ip saddr @banned drop\ntcp dport 80 reject", "dropped by the rule `tcp dport 80 reject`"),
+            ("xt match conntrack drop", "perhaps the rule `xt match"),
+            ("jump MINE\njump MINE\njump MINE", "perhaps"),
+        ] {
+            let found = judged(rules, "192.0.2.9");
+            assert!(found.starts_with(start), "{rules}: {found}");
+        }
+    }
+}

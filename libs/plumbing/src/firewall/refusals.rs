@@ -1,0 +1,116 @@
+//! Single rules of other firewalls that drop forwarded packets of the overlay. The owner's rules come first, so they are only named.
+
+use overlay_control::ProblemCode;
+use overlay_control::api::Problem;
+use overlay_formats::ruleset::{Destination, Ends, Judgement, Link, Packet, Table, Tracking, only_drops};
+use overlay_wire::packet::protocol::TCP;
+
+use super::forward::{CONTAINER, closed_chains};
+use super::{Foreign, Manager, chains_at, problem};
+use crate::PlumbingConfig;
+
+/// The verdict of the other firewalls' forward chains on a packet.
+#[must_use]
+pub fn judge(tables: &[Table<'_>], ours: &str, packet: &Packet<'_>, ends: &Ends) -> Judgement {
+    let mut doubt = Judgement::Passes;
+    for found in chains_at("forward", tables, ours) {
+        match found.table.judge(found.name, packet, ends) {
+            Judgement::Passes => {}
+            dropped @ Judgement::Dropped(_) => return dropped,
+            unsure @ Judgement::Unsure(_) => doubt = unsure,
+        }
+    }
+    doubt
+}
+
+/// Names a rule that drops all that this host's containers send into the overlay, or get from it. Chains that lack our accept rules are
+/// reported with their remedy instead.
+pub(crate) fn blocking(tables: &[Table<'_>], config: &PlumbingConfig) -> Option<Problem> {
+    let tun = Link::Named(&config.interface);
+    if closed_chains(tables, &config.nft_table, &config.interface).next().is_some() {
+        return None;
+    }
+
+    for own in &config.own_prefixes {
+        let pool = *config.pool.iter().find(|pool| pool.covers(own)).unwrap_or(own);
+        let destination = if own.is_ipv4() { Destination::ForwardedV4 } else { Destination::ForwardedV6 };
+        for (input, output, from, to) in [(CONTAINER, tun, *own, pool), (tun, CONTAINER, pool, *own)] {
+            let packet =
+                Packet { input, output, sources: &[], destination, ports: 1..=u16::MAX, tracking: Tracking::Untracked };
+            let ends = Ends { protocol: TCP, source: from, destination: to, called: None };
+            if let Judgement::Dropped(cited) = judge(tables, &config.nft_table, &packet, &ends)
+                && cited.is_rule()
+            {
+                return Some(problem(
+                    ProblemCode::ForwardDropped.name(),
+                    format!("{cited} drops the overlay's packets"),
+                    "this host's own rules come before those that admit the overlay",
+                    format!(
+                        "remove that rule, or put rules in front of it that let packets from and to {} pass",
+                        config.interface
+                    ),
+                ));
+            }
+        }
+    }
+    None
+}
+
+/// Names a chain in which an accept rule for the TUN hides a refusal of the owner's, as those of releases up to 0.5.0 do.
+pub(crate) fn bypassed(tables: &[Table<'_>], config: &PlumbingConfig) -> Option<Problem> {
+    let is_ours = |rule: &[&str]| {
+        rule.contains(&config.interface.as_str()) && rule.contains(&"accept") && rule.contains(&super::COMMENT)
+    };
+    let is_ban =
+        |rule: &[&str]| !only_drops(rule) && rule.iter().any(|word| matches!(*word, "drop" | "reject" | "REJECT"));
+    let hides = |found: &Foreign<'_>| {
+        found.chain.rules.iter().skip_while(|rule| !is_ours(rule)).any(|rule| is_ban(rule) && rule.contains(&"saddr"))
+    };
+    // The plugin moves its own rules.
+    let found =
+        chains_at("forward", tables, &config.nft_table).filter(|it| it.manager() == Manager::Other).find(hides)?;
+    Some(problem(
+        ProblemCode::RulesBypassed.name(),
+        format!("in {found}, the overlay's packets are accepted before a rule that bans some senders"),
+        "that rule does not protect the overlay's containers",
+        "move the rules with the comment overlayd behind it, also in the file that the boot loads",
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_formats::ruleset::tables;
+
+    use super::*;
+    use crate::tests::config;
+
+    const OURS: &str = "iifname overlay0 accept comment overlayd\noifname overlay0 accept comment overlayd";
+
+    fn found(rules: &str) -> [Option<String>; 2] {
+        let listing = format!(
+            "table ip filter {{\nchain FORWARD {{\ntype filter hook forward priority 0; policy drop;\n{rules}\n}}\n}}"
+        );
+        let config = config(std::path::Path::new("/"));
+        [blocking, bypassed].map(|find| find(&tables(&listing), &config).map(|problem| problem.what))
+    }
+
+    #[test]
+    fn rule_against_the_whole_overlay_is_named() {
+        for (rule, blocks) in [
+            ("ip saddr 10.0.0.0/8 drop", true),
+            ("ct state untracked reject", true),
+            ("ip saddr 10.42.1.7 drop", false),
+            ("iifname eth0 drop", false),
+            ("tcp dport 25 drop", false),
+        ] {
+            let [blocking, _] = found(&format!("{rule}\n{OURS}"));
+            assert_eq!(blocking.is_some_and(|what| what.contains(rule)), blocks, "{rule}");
+        }
+    }
+
+    #[test]
+    fn accept_rule_in_front_of_a_ban_is_reported() {
+        assert!(found(&format!("{OURS}\nip saddr 192.0.2.9 drop"))[1].is_some());
+        assert_eq!(found(&format!("ip saddr 192.0.2.9 drop\n{OURS}\nreject")), [None, None]);
+    }
+}

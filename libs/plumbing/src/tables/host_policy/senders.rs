@@ -1,0 +1,131 @@
+//! The policy on the real sender of calls that the kernel masks or redirects: those to published ports, and to the HTTP API.
+//!
+//! Only the packets from the caller are checked, and only while some rule can refuse them.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use overlay_dataplane::policy::{Destination, SenderRule, SenderRules};
+use overlay_dataplane::{HostPolicy, HostRule, HostWay};
+use overlay_wire::policy::{Action, Protocol};
+
+use super::translated::family;
+use super::{ASKED_FOR, DELIVERED_TO, Sets, gates, rule_chains, rule_lines, uncached};
+use crate::PlumbingConfig;
+use crate::desired::may_be_host;
+use crate::nft::{is_quotable, line};
+use crate::ports::table::SERVICES_PORT;
+
+const TO_API: &str = "container_to_api";
+
+/// The facts that tell calls to published ports from other translated flows.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Callers {
+    /// The bridges that do not belong to a container engine. The packet path sees the addresses of their machines.
+    pub(crate) lans: BTreeSet<String>,
+    /// The public addresses of services.
+    pub(crate) public: BTreeSet<IpAddr>,
+}
+
+/// Writes the chains for published ports.
+pub(super) fn published_chains(
+    text: &mut String,
+    sets: &mut Sets,
+    config: &PlumbingConfig,
+    policy: &HostPolicy,
+    callers: &Callers,
+) {
+    let (near, far) = (policy.near_senders(), policy.far_senders());
+    if near.is_empty() && far.is_empty() {
+        return;
+    }
+    sender_chain(text, sets, config, "near_senders", near);
+    sender_chain(text, sets, config, "far_senders", far);
+
+    let mut rules = vec![
+        "ct status & dnat != dnat accept".to_owned(),
+        "ct direction reply accept".to_owned(),
+        "meta l4proto != { 6, 17 } accept".to_owned(),
+        format!("oifname != \"{}\" accept", config.interface),
+        format!("iifname \"{}\" accept", config.interface),
+    ];
+    rules.extend(callers.public.iter().map(|public| format!("ct original {} daddr {public} accept", family(*public))));
+    for prefix in &config.own_prefixes {
+        let to_own = format!("{} daddr {prefix}", family(prefix.addr()));
+        rules.push(format!("{to_own} iifgroup {} goto near_senders", config.group));
+        rules.extend(
+            callers.lans.iter().filter(|lan| is_quotable(lan)).map(|lan| format!("{to_own} iifname \"{lan}\" accept")),
+        );
+        rules.push(format!("{to_own} meta iifkind \"bridge\" goto near_senders"));
+        rules.push(format!("{to_own} accept"));
+    }
+    rules.push("goto far_senders".to_owned());
+
+    line(text, 1, format_args!("chain senders {{"));
+    line(text, 2, format_args!("type filter hook forward priority filter; policy accept;"));
+    for rule in rules {
+        line(text, 2, format_args!("{rule}"));
+    }
+    line(text, 1, format_args!("}}"));
+}
+
+fn sender_chain(text: &mut String, sets: &mut Sets, config: &PlumbingConfig, chain: &str, senders: &SenderRules) {
+    let can_match = |it: &&SenderRule| it.destination == Destination::Target || may_be_host(config, &it.rule.to);
+    let kept: Vec<&SenderRule> = senders.rules.iter().filter(can_match).collect();
+    let mut destinations = kept.iter().map(|it| it.destination);
+    let first = rule_chains(text, chain, &kept.iter().map(|it| &it.rule).collect::<Vec<_>>(), |text, rule| {
+        let fields = if destinations.next() == Some(Destination::Called) { ASKED_FOR } else { DELIVERED_TO };
+        rule_lines(text, sets, rule, &uncached(rule.action), fields);
+    });
+
+    line(text, 1, format_args!("chain {chain} {{"));
+    text.push_str(&first);
+    if let Some(place) = senders.closing_rule {
+        line(text, 2, format_args!("counter drop comment \"rule {}\"", place + 1));
+    }
+    line(text, 1, format_args!("}}"));
+}
+
+/// The rules that can decide a call to the API, up to the last that refuses.
+fn api_rules<'p>(config: &PlumbingConfig, policy: &'p HostPolicy) -> Vec<&'p HostRule> {
+    let can_match = |rule: &&HostRule| {
+        matches!(rule.protocol, Protocol::Any | Protocol::TCP)
+            && (rule.ports.is_empty() || rule.ports.iter().any(|range| range.contains(SERVICES_PORT)))
+            && config.host_addresses.iter().any(|own| rule.to.contains(*own))
+    };
+    let mut rules: Vec<&HostRule> = policy.written_rules(HostWay::ToHost).iter().filter(can_match).collect();
+    rules.truncate(rules.iter().rposition(|rule| rule.action != Action::Allow).map_or(0, |last| last + 1));
+    rules
+}
+
+/// Writes the chain for calls to the API. Returns the lines that lead them there.
+pub(super) fn api_chain(
+    text: &mut String,
+    sets: &mut Sets,
+    config: &PlumbingConfig,
+    policy: &HostPolicy,
+) -> Vec<String> {
+    let rules = api_rules(config, policy);
+    if rules.is_empty() {
+        return Vec::new();
+    }
+
+    let first = rule_chains(text, TO_API, &rules, |text, rule| {
+        let verdict = if rule.action == Action::Allow {
+            gates::question_verdict(policy).to_owned()
+        } else {
+            uncached(rule.action)
+        };
+        rule_lines(text, sets, rule, &verdict, ASKED_FOR);
+    });
+    line(text, 1, format_args!("chain {TO_API} {{"));
+    text.push_str(&first);
+    line(text, 1, format_args!("}}"));
+
+    let port = sets.name("inet_service", SERVICES_PORT.to_string());
+    let call = |own: &IpAddr| {
+        let called = format!("ct original {} daddr {own} ct original proto-dst @{port}", family(*own));
+        format!("  ct status & dnat == dnat meta l4proto 6 {called} jump {TO_API}")
+    };
+    config.host_addresses.iter().map(call).collect()
+}
