@@ -192,7 +192,8 @@ exec env -i container=other PATH=/usr/sbin:/usr/bin /lib/systemd/systemd --syste
 /// Clears the state of a network namespace that a kernel would lose at shutdown.
 const FORGET: &str = r#"
 nft flush ruleset
-for link in $(ls /sys/class/net); do [ $link = lo ] || [ $link = eth0 ] || ip link del $link 2>/dev/null || true; done
+for version in 4 6; do echo 0 >/proc/sys/net/ipv$version/conf/all/forwarding; done
+for link in $(ls /sys/class/net); do case $link in lo | eth?) ;; *) ip link del $link 2>/dev/null || true ;; esac; done
 for family in -4 -6; do
     for rule in $(ip $family rule | cut -d: -f1 | grep -vx -e 0 -e 32766 -e 32767); do ip $family rule del pref $rule; done
     ip $family route flush table all proto 99
@@ -349,6 +350,19 @@ impl Machine {
         let said =
             wait_for(script, limit, || self.sh(script).ok()).map_or_else(|_| self.sh(script), |(said, _)| Ok(said));
         Ok(said?.trim().to_owned())
+    }
+
+    /// Copies files, named as for `tar`, into a directory of the machine. Those that it has already stay as they are.
+    pub fn copy_in(&self, from: &Path, files: &str, to: &str) -> Result<()> {
+        let mut pack = Command::new("sh");
+        let mut pack =
+            pack.args(["-c", &format!("tar -c {files}")]).current_dir(from).stdout(Stdio::piped()).spawn()?;
+        let mut unpack = self.command(&format!("tar -x --skip-old-files -C {to}"));
+        let unpacked = unpack.stdin(pack.stdout.take().context("tar has no output")?).status()?;
+        if !pack.wait()?.success() || !unpacked.success() {
+            bail!("{files} of {} did not reach {}", from.display(), self.name);
+        }
+        Ok(())
     }
 
     /// Where this process finds a path of the running machine.

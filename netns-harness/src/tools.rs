@@ -58,7 +58,7 @@ pub const OLDER_RELEASES: &[Download] = &[
     },
     Download {
         name: older::LAST_RELEASE,
-        users: &["fresh_hosts::kinds::upgraded_"],
+        users: &["fresh_hosts::kinds::upgraded_", "fresh_hosts::lived_in::upgrade_"],
         fetch: || older::build_package(older::LAST_RELEASE).map(drop),
     },
 ];
@@ -85,17 +85,22 @@ pub const DOWNLOADS: &[Download] = &[
     },
     Download {
         name: "a Debian host with Docker",
-        users: &["server", "projects", "setup_booted"],
+        users: &["server", "projects", "setup_booted", "fresh_hosts::lived_in::docker_28"],
         fetch: || machine::docker_tree().map(drop),
     },
     Download {
         name: "a Debian host with OpenSSH",
-        users: &["fresh_hosts", "projects::life_cycle", "guides::walks", GATE_WALK],
+        users: &["fresh_hosts", "projects::life_cycle", "guides::walks", GATE_WALK, "fresh_hosts::lived_in::sample"],
         fetch: || machine::fresh_tree().map(drop),
     },
     Download {
         name: "other kinds of host",
-        users: &["fresh_hosts::kinds", "fresh_hosts::updates"],
+        users: &[
+            "fresh_hosts::kinds",
+            "fresh_hosts::updates",
+            "fresh_hosts::lived_in::podman",
+            "fresh_hosts::lived_in::docker_with",
+        ],
         fetch: || machine::varied_tree().map(drop),
     },
     Download {

@@ -1,7 +1,5 @@
 //! `overlayctl setup` on booted hosts, with real engines and firewalls.
 
-use std::path::Path;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use overlay_netns_harness::machine::Machine;
@@ -63,15 +61,6 @@ fn interrupt(machine: &Machine, options: &str, program: &str, words: &str) {
 }
 
 /// Copies files into a machine, and keeps those that it has.
-fn copy(machine: &Machine, from: &Path, files: &str, to: &str) {
-    let mut pack = Command::new("sh");
-    let mut pack =
-        pack.args(["-c", &format!("tar -c {files}")]).current_dir(from).stdout(Stdio::piped()).spawn().unwrap();
-    let mut unpack = machine.command(&format!("tar -x --skip-old-files -C {to}"));
-    assert!(unpack.stdin(pack.stdout.take().unwrap()).status().unwrap().success());
-    assert!(pack.wait().unwrap().success());
-}
-
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn guide_connects_docker_and_podman_without_a_restart_and_the_first_status_is_healthy() {
@@ -157,7 +146,7 @@ fn containerd_is_connected_unless_that_takes_pods_or_containers_from_their_netwo
     // A firewall that it cannot open is no success.
     sh(&host, "nft 'table inet mine { chain out { type filter hook forward priority 0; policy drop; }; }'");
     host.until("overlayctl status | grep FORWARD_DROPPED", LIMIT).unwrap();
-    assert!(sh(&host, "! overlayctl setup").contains("nft insert rule inet mine out"));
+    assert!(sh(&host, "! overlayctl setup").contains("nft add rule inet mine out"));
     sh(&host, "nft delete table inet mine");
 }
 
@@ -166,8 +155,8 @@ fn check_firewall(subject: &str, enable: &str, program: &str, cuts: &[&str]) {
     let Some(lab) = start(subject, 2) else { return };
     let mut h1 = Machine::boot(&lab, "h1").unwrap();
     let h2 = Machine::boot(&lab, "h2").unwrap();
-    copy(&h1, &newest::unpacked_from("trixie").unwrap(), "usr etc", "/");
-    copy(&h1, &workspace().join("dist"), "overlay-proxy*", "/etc/systemd/system");
+    h1.copy_in(&newest::unpacked_from("trixie").unwrap(), "usr etc", "/").unwrap();
+    h1.copy_in(&workspace().join("dist"), "overlay-proxy*", "/etc/systemd/system").unwrap();
     sh(
         &h1,
         &format!("mkdir -p /etc/overlay-proxy; systemctl daemon-reload; systemctl start overlay-proxy.path; {enable}"),
@@ -216,7 +205,7 @@ fn firewalld_is_opened_for_good() {
 fn restricted_ufw_profile_is_kept_and_named_at_the_end() {
     let Some(lab) = start("suapp", 1) else { return };
     let host = Machine::boot(&lab, "h1").unwrap();
-    copy(&host, &newest::unpacked_from("trixie").unwrap(), "usr etc", "/");
+    host.copy_in(&newest::unpacked_from("trixie").unwrap(), "usr etc", "/").unwrap();
     sh(
         &host,
         r"printf '[My Mesh]\ntitle=t\ndescription=d\nports=22/tcp|51800:51900/udp\n' >/etc/ufw/applications.d/mesh",

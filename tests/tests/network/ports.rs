@@ -1,5 +1,7 @@
 //! Published ports: who reaches them, what the container sees, and what becomes of them.
 
+mod senders;
+
 use overlay_control::api::{EndpointInfo, NatRequest, PublishedPort, Request, Response};
 use overlay_netns_harness::netns::View;
 use overlay_netns_harness::timing::{self, MAX_WAIT};
