@@ -150,7 +150,7 @@ fn container_in_two_networks_starts_while_blocks_are_cut() -> Result<()> {
     (0..7).try_for_each(|project| projects.bring_up(project, ["db", "web"]))?;
     for round in 0..6 {
         h1.sh(&format!(
-            "for network in back front side; do docker network create {OVERLAY} $network{round}; done
+            "for network in back front side; do docker network create {OVERLAY} ${{network}}{round}; done
              docker create --name app{round} --network back{round} {RUN}
              docker network connect front{round} app{round}; docker start app{round}
              docker network connect side{round} app{round}"

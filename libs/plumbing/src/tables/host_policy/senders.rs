@@ -43,6 +43,8 @@ pub(super) fn published_chains(
     sender_chain(text, sets, config, "far_senders", far);
 
     let mut rules = vec![
+        // No other match on conntrack holds for these.
+        "ct state { untracked, invalid } accept".to_owned(),
         "ct status & dnat != dnat accept".to_owned(),
         "ct direction reply accept".to_owned(),
         "meta l4proto != { 6, 17 } accept".to_owned(),

@@ -138,7 +138,12 @@ reload_firewall() {
 
 remove() {
     for number in $(seq "$projects"); do
-        if [ $engine = none ]; then ip netns del "overlay$number"; else $engine rm -f "overlay$number"; fi
+        if [ $engine = none ]; then
+            ip netns del "overlay$number"
+        else
+            $engine rm -f "overlay$number"
+            $engine network rm "overlay$number"
+        fi
     done
     apt_get remove overlayd
 }
