@@ -6,7 +6,7 @@ use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::api::{Answer, ApiError, Captured, Event, Request, Response, Row};
 use crate::codes::Code;
@@ -17,6 +17,8 @@ use crate::frame::{
 
 /// The default timeout of a call; the daemon's own deadline is 5 s.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time without a request after which a closed connection counts as closed for idling. An earlier close is a refusal.
+const IDLE_AFTER: Duration = Duration::from_secs(30);
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
@@ -170,6 +172,7 @@ pub struct Client {
     path: PathBuf,
     stream: UnixStream,
     timeout: Duration,
+    last_used: Instant,
 }
 
 impl AsFd for Client {
@@ -188,7 +191,7 @@ impl Client {
             io::ErrorKind::PermissionDenied => ControlError::Permission { path: path.to_owned() },
             _ => ControlError::NotRunning { path: path.to_owned(), error },
         })?;
-        let mut client = Self { path: path.to_owned(), stream, timeout: DEFAULT_TIMEOUT };
+        let mut client = Self { path: path.to_owned(), stream, timeout: DEFAULT_TIMEOUT, last_used: Instant::now() };
         client.set_timeout(DEFAULT_TIMEOUT)?;
         Ok(client)
     }
@@ -240,8 +243,9 @@ impl Client {
     /// The daemon closes an idle connection. It has not seen a request that could not be written, so that is sent on a new one.
     fn send(&mut self, request: Request) -> Result<(), ControlError> {
         let frame = RequestFrame { version: PROTOCOL_VERSION, request };
+        let was_idle = std::mem::replace(&mut self.last_used, Instant::now()).elapsed() >= IDLE_AFTER;
         match self.write(&frame) {
-            Err(ControlError::Closed) => {
+            Err(ControlError::Closed) if was_idle => {
                 self.stream = Self::connect(&self.path)?.stream;
                 self.set_timeout(self.timeout)?;
                 self.write(&frame)
@@ -338,7 +342,8 @@ mod tests {
     #[test]
     fn typed_call_sends_the_json_of_its_variant_and_takes_only_its_own_answer() {
         let (ours, mut theirs) = UnixStream::pair().expect("two ends");
-        let mut client = Client { path: PathBuf::new(), stream: ours, timeout: DEFAULT_TIMEOUT };
+        let mut client =
+            Client { path: PathBuf::new(), stream: ours, timeout: DEFAULT_TIMEOUT, last_used: Instant::now() };
         let mut check = |json: &str| {
             let reply = Reply::Ok(serde_json::from_str(json).expect("a response"));
             frame::write(&mut theirs, &ReplyFrame { version: PROTOCOL_VERSION, reply }, MAX_REPLY_BYTES).expect("sent");
@@ -353,14 +358,17 @@ mod tests {
     }
 
     #[test]
-    fn request_on_a_connection_that_the_daemon_has_closed_is_sent_on_a_new_one() {
+    fn request_on_a_connection_that_was_closed_for_idling_is_sent_on_a_new_one() {
         let path = std::env::temp_dir().join(format!("overlay-idle-{}", std::process::id()));
         let listener = std::os::unix::net::UnixListener::bind(&path).expect("a socket");
         let mut client = Client::connect(&path).expect("a connection");
         drop(listener.accept());
+        let refused = client.send(Request::Status);
+        client.last_used -= IDLE_AFTER;
         let sent = client.send(Request::Status);
         std::fs::remove_file(&path).expect("the socket");
 
+        assert!(matches!(refused, Err(ControlError::Closed)));
         sent.expect("it is sent");
         let (mut second, _) = listener.accept().expect("another connection");
         assert!(frame::read(&mut second, MAX_REQUEST_BYTES).expect("a frame").is_some());
@@ -370,7 +378,8 @@ mod tests {
     fn packets_that_arrive_in_pieces_are_read_whole() {
         let wait = Duration::from_millis(2);
         let (ours, mut theirs) = UnixStream::pair().expect("two ends");
-        let mut client = Client { path: PathBuf::new(), stream: ours, timeout: DEFAULT_TIMEOUT };
+        let mut client =
+            Client { path: PathBuf::new(), stream: ours, timeout: DEFAULT_TIMEOUT, last_used: Instant::now() };
         assert_eq!(client.next_captured(Some(wait)).expect("nothing yet"), None);
         let sent = Captured { packets: Vec::new(), lost: 7 };
         let reply = Reply::Ok(Box::new(Response::Captured(Box::new(sent.clone()))));

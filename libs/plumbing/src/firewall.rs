@@ -68,7 +68,16 @@ impl Foreign<'_> {
 
     /// The number of rules before the first that drops everything, if there is one. Our own rules go there, behind the owner's.
     fn end(&self) -> Option<usize> {
-        self.chain.rules.iter().position(|rule| ruleset::only_drops(rule))
+        let leads_to_refusal = |rule: &[&str]| match rule {
+            ["jump" | "goto", to] | ["counter", "jump" | "goto", to] if !to.starts_with("DOCKER") => {
+                self.table.chains.get(to).is_some_and(|chain| {
+                    // A chain with bans must come first.
+                    chain.drops_by_default() && !chain.rules.iter().flatten().any(|word| *word == "saddr")
+                })
+            }
+            _ => false,
+        };
+        self.chain.rules.iter().position(|rule| ruleset::only_drops(rule) || leads_to_refusal(rule))
     }
 
     /// The start of the `nft` command that adds a rule at that place.

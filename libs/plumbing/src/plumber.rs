@@ -429,7 +429,13 @@ impl Plumber {
     /// Says whether an interface is another engine's bridge, whose containers the overlay reaches only at their published ports.
     #[must_use]
     pub fn is_engine_bridge(&self, interface: &str) -> bool {
-        self.foreign_bridges.is_of_engine(interface)
+        self.foreign_bridges.is_bridge(interface) && !self.foreign_bridges.transit().lans.contains(interface)
+    }
+
+    /// Says whether the machines on an interface get a stand-in at this host's published ports, like its own containers.
+    #[must_use]
+    pub fn masks_callers_on(&self, interface: &str) -> bool {
+        self.foreign_bridges.is_bridge(interface) && !self.foreign_bridges.dns_blocked().contains(interface)
     }
 
     /// Why containers' packets have to pass the host's IP stack, if they do.
@@ -719,11 +725,17 @@ impl Plumber {
 
     fn callers(&self) -> Callers {
         let entrances = self.routing.learned().external_ports.iter().flat_map(|ports| ports.entrances.keys());
-        let public = entrances.filter_map(|(_, entrance)| match entrance {
-            Entrance::Address(at) if !self.config.is_node => Some(at.ip()),
+        let public = entrances.filter_map(|(protocol, entrance)| match entrance {
+            Entrance::Address(at) if !self.config.is_node => Some((protocol.number(), *at)),
             _ => None,
         });
-        Callers { lans: self.foreign_bridges.transit().lans.clone(), public: public.collect() }
+        let is_behind = |address| self.routing.learned().announced.iter().any(|prefix| prefix.contains(address));
+        let behind = self.publisher.ports().filter(|port| is_behind(port.target.ip()));
+        Callers {
+            unmasked: self.foreign_bridges.dns_blocked().clone(),
+            public: public.collect(),
+            behind: behind.map(|port| (port.protocol.number(), port.target)).collect(),
+        }
     }
 
     fn restrictions(&self) -> Restrictions {

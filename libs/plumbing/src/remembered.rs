@@ -97,21 +97,34 @@ pub(crate) fn recall(
             continue;
         }
 
-        let mut view = space.clone();
+        let mut view = Space { supply: Supply::Pieces, ..space.clone() };
         view.taken.remove(address);
         // The network may have lost its block, in which its other containers' addresses are still cooling down.
         let cooling = view.taken.iter().filter(|(_, holder)| matches!(holder, Holder::Cooling(..)));
         view.aside.extend(cooling.map(|(cooling, _)| *cooling));
-        let others = remembered.iter().filter(|known| known.tenant.network != network);
-        let careful = Space { supply: Supply::Pieces, ..withholding(&view, network, others) };
-        if let Ok(claimed) =
-            careful.claim(network, pool, &[*address]).or_else(|_| view.claim(network, pool, &[*address]))
-        {
+        if let Ok(claimed) = claim(&view, network, pool, &[*address], remembered) {
             grant.addresses.push(*address);
             grant.carved.extend(claimed.carved);
         }
     }
     grant
+}
+
+/// Checks requested addresses. A new block for them leaves out the `remembered` addresses of other networks, if it can.
+///
+/// # Errors
+/// Those of [`Space::claim`].
+pub(crate) fn claim(
+    space: &Space,
+    network: &str,
+    pool: &[Prefix],
+    wanted: &[IpAddr],
+    remembered: &[Remembered],
+) -> Result<Grant, PlumbingError> {
+    let plain = space.claim(network, pool, wanted)?;
+    let is_others = |known: &&Remembered| known.tenant.network != network && !wanted.contains(&known.address);
+    let careful = Space { supply: Supply::Pieces, ..withholding(space, network, remembered.iter().filter(is_others)) };
+    Ok(careful.claim(network, pool, wanted).unwrap_or(plain))
 }
 
 /// A space in which a network cannot get these addresses. A new block of its own may lie around those of its containers.

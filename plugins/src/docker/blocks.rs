@@ -43,10 +43,11 @@ impl Driver {
         for (network, name) in siblings {
             blocks_of(&network, Some(&name))?;
         }
-        self.sandboxes.clear_way(&call.sandbox_key, &request.addresses);
 
         let others = splits.map(|splits| elsewhere(&book.pool, &book.own, splits)).unwrap_or_default();
         let mut blocks = blocks_of(&call.network, request.network.as_deref())?;
+        self.sandboxes.clear_way(&call.sandbox_key, &request.addresses, &blocks);
+
         let may_be_cut = |block: &Prefix| expects_more && block.is_ipv4() && is_own(block);
         blocks.retain(|block| !others.contains(block) && !may_be_cut(block));
         blocks.sort_by_key(|block| (!is_own(block), *block));
@@ -57,24 +58,12 @@ impl Driver {
 }
 
 impl State {
-    /// Whether a joining endpoint's container has overlay networks that it has yet to join.
-    pub(super) fn expects_more_links(
-        &self,
-        call: &EndpointCall,
-        endpoint: &Endpoint,
-        container: Option<&DockerContainer>,
-    ) -> bool {
-        let planned = match container {
-            Some(container) => self
-                .networks
-                .iter()
-                .filter(|(id, one)| !one.deleted && container.priority_in(id, one).is_some())
-                .count(),
-            None => {
-                endpoint.requester.as_ref().and_then(|id| self.roster.get(id)).map_or(1, |member| member.networks.len())
-            }
-        };
-        planned > 1 + self.siblings(&call.endpoint, &call.sandbox_key).count()
+    /// Whether a joining endpoint's container may have overlay networks that it has yet to join.
+    pub(super) fn expects_more_links(&self, call: &EndpointCall, container: Option<&DockerContainer>) -> bool {
+        // The roster would not do, because dockerd has no event for connecting a stopped container.
+        let Some(container) = container else { return true };
+        let planned = self.networks.iter().filter(|(id, one)| !one.deleted && container.priority_in(id, one).is_some());
+        planned.count() > 1 + self.siblings(&call.endpoint, &call.sandbox_key).count()
     }
 
     /// The other Docker networks that the container has joined, each with its name in the cluster.

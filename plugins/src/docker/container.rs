@@ -61,7 +61,9 @@ impl DockerContainer {
 
 /// Whether a key among a container's networks means this network. It is the name or the id that the user gave.
 pub(super) fn refers_to(key: &str, id: &str, network: &Network) -> bool {
-    network.name.as_deref() == Some(key) || (key.len() >= SHORT_ID && id.starts_with(key))
+    // The present engine may have a network of the same name as an absent one's.
+    (network.name.as_deref() == Some(key) && network.dormant_since.is_none())
+        || (key.len() >= SHORT_ID && id.starts_with(key))
 }
 
 /// Finds the named container and its image in a list that may include other containers.

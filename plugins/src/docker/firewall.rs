@@ -15,6 +15,7 @@ const CHAIN: &str = "FORWARD";
 const USER_CHAIN: &str = "DOCKER-USER";
 /// The suffix that marks our rules.
 const RULE_SUFFIX: [&str; 6] = ["-m", "comment", "--comment", "overlayd", "-j", "ACCEPT"];
+const DAEMON_SUFFIX: [&str; 6] = ["-m", "comment", "--comment", "overlayd node", "-j", "ACCEPT"];
 const PROGRAMS: [&str; 2] = ["iptables", "ip6tables"];
 /// How often the rules are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -54,14 +55,19 @@ fn admit() {
     }
     for program in PROGRAMS {
         // Without the chain, Docker has no rules here.
-        let Some(user_rules) = list(program, USER_CHAIN) else { continue };
-        let Some(rules) = list(program, CHAIN) else { continue };
-        let commands = repairs(&rules, &device);
-        if !commands.is_empty() && commands.iter().all(|words| run(program, words)) {
+        let Some(listing) = list(program).filter(|listing| listing.contains(USER_CHAIN)) else { continue };
+        let commands = repairs(&listing, &device);
+        if !commands.iter().all(|words| run(program, words)) {
+            continue;
+        }
+        if !commands.is_empty() {
             eprintln!("{program}: packets of the overlay pass at the end of {CHAIN}");
         }
-        if commands.is_empty() || list(program, CHAIN).is_some_and(|rules| repairs(&rules, &device).is_empty()) {
-            remove(program, &user_rules);
+
+        remove(program, &listing, USER_CHAIN);
+        // The daemon's rules, from before the plugin had its own, would stay in front of later bans.
+        for passing in passing(&device).iter().filter(|_| listing.contains(DAEMON_SUFFIX[3])) {
+            run(program, &[&["-D", CHAIN], &passing[..], &DAEMON_SUFFIX].concat());
         }
     }
 }
@@ -69,13 +75,8 @@ fn admit() {
 /// The commands that put our rules behind all others, or before the first that drops everything. A rule is added before its misplaced
 /// copy is deleted, so that no packet is lost.
 fn repairs(listing: &str, device: &str) -> Vec<Vec<String>> {
-    let rules = rules(listing);
-    let drops_all = |rule: &Vec<&str>| {
-        let verdict =
-            if rule.get(2) == Some(&"comment") { rule.iter().position(|word| *word == "-j") } else { Some(1) };
-        matches!(verdict.and_then(|at| rule.get(at..at + 2)), Some(["-j", "DROP" | "REJECT"]))
-    };
-    let end = rules.iter().position(drops_all).unwrap_or(rules.len());
+    let rules = rules(listing, CHAIN);
+    let end = rules.iter().position(|rule| refuses_the_rest(rule, listing)).unwrap_or(rules.len());
     let first_ours = rules[..end].iter().rposition(|rule| !is_of_overlay(rule)).map_or(0, |at| at + 1);
 
     let owned = |parts: &[&[&str]]| parts.concat().into_iter().map(str::to_owned).collect::<Vec<_>>();
@@ -94,6 +95,20 @@ fn repairs(listing: &str, device: &str) -> Vec<Vec<String>> {
     [additions, deletions].concat()
 }
 
+/// Whether a rule drops everything, by itself or in a chain such as `LOGDROP`. A chain with bans must come first.
+fn refuses_the_rest(rule: &[&str], listing: &str) -> bool {
+    let drops_all = |rule: &[&str]| matches!(unconditional_target(rule), Some("DROP" | "REJECT"));
+    let chain = unconditional_target(rule).filter(|target| !target.starts_with("DOCKER"));
+    let further = chain.map(|chain| rules(listing, chain)).unwrap_or_default();
+    let has_bans = further.iter().flatten().any(|word| matches!(*word, "-s" | "--match-set"));
+    drops_all(rule) || !has_bans && further.iter().any(|rule| drops_all(rule))
+}
+
+fn unconditional_target<'a>(rule: &[&'a str]) -> Option<&'a str> {
+    let at = rule.iter().position(|word| matches!(*word, "-j" | "-g"))?;
+    rule.get(at + 1).copied().filter(|_| at == 1 || rule.get(2) == Some(&"comment"))
+}
+
 /// Whether a rule is the plugin's or the daemon's.
 fn is_of_overlay(rule: &[&str]) -> bool {
     rule.windows(2).any(|pair| pair[0] == "--comment" && pair[1].trim_start_matches('"') == "overlayd")
@@ -107,25 +122,28 @@ fn passing(device: &str) -> [Vec<&str>; 3] {
 
 /// Removes our rules, whatever device name they were created with, and returns how many there were.
 pub(crate) fn withdraw() -> usize {
-    let listed =
-        PROGRAMS.into_iter().flat_map(|program| [CHAIN, USER_CHAIN].map(|chain| (program, list(program, chain))));
-    listed.map(|(program, listing)| remove(program, &listing.unwrap_or_default())).sum()
+    let withdraw_from = |program| {
+        let listing = list(program).unwrap_or_default();
+        remove(program, &listing, CHAIN) + remove(program, &listing, USER_CHAIN)
+    };
+    PROGRAMS.into_iter().map(withdraw_from).sum()
 }
 
-/// Removes our rules in a listing, and returns how many there were.
-fn remove(program: &str, listing: &str) -> usize {
-    let ours = rules(listing).into_iter().filter(|rule| rule.ends_with(&RULE_SUFFIX));
+/// Removes our rules in a chain, and returns how many there were.
+fn remove(program: &str, listing: &str, chain: &str) -> usize {
+    let ours = rules(listing, chain).into_iter().filter(|rule| rule.ends_with(&RULE_SUFFIX));
     ours.filter(|rule| run(program, &[&["-D"], &rule[..]].concat())).count()
 }
 
-/// The rules of a listing, each from the chain's name on.
-fn rules(listing: &str) -> Vec<Vec<&str>> {
-    listing.lines().filter_map(|line| Some(line.strip_prefix("-A ")?.split_whitespace().collect())).collect()
+/// The rules of a chain, each from the chain's name on.
+fn rules<'a>(listing: &'a str, chain: &str) -> Vec<Vec<&'a str>> {
+    let all = listing.lines().filter_map(|line| line.strip_prefix("-A "));
+    all.filter(|rule| rule.split(' ').next() == Some(chain)).map(|rule| rule.split_whitespace().collect()).collect()
 }
 
-/// `None` if there is no such chain.
-fn list(program: &str, chain: &str) -> Option<String> {
-    let output = command(program, &["-S", chain]).stdout(Stdio::piped()).output().ok()?;
+/// Lists the filter table.
+fn list(program: &str) -> Option<String> {
+    let output = command(program, &["-S"]).stdout(Stdio::piped()).output().ok()?;
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
@@ -148,7 +166,10 @@ mod tests {
         let ours = RULE_SUFFIX.join(" ");
         let listing: String =
             rules.iter().map(|rule| format!("-A FORWARD {}\n", rule.replace("OURS", &ours))).collect();
-        repairs(&listing, "ov0").iter().map(|words| words.join(" ").replace(&ours, "OURS")).collect()
+        repairs(&(listing + "-A LOGDROP -j LOG\n-A LOGDROP -j DROP\n-A DOCKER-USER -j DROP\n"), "ov0")
+            .iter()
+            .map(|words| words.join(" ").replace(&ours, "OURS"))
+            .collect()
     }
 
     #[test]
@@ -156,7 +177,9 @@ mod tests {
         let theirs = ["-j DOCKER-USER", "-s 192.0.2.9/32 -j DROP"];
         let added = ["-I FORWARD 3 -i ov0 OURS", "-I FORWARD 3 -o ov0 OURS", "-I FORWARD 3 -i ob+ -o ob+ OURS"];
         assert_eq!(commands(&theirs), added);
-        for last in ["-j REJECT --reject-with icmp-host-prohibited", "-m comment --comment \"the rest\" -j DROP"] {
+        for last in
+            ["-j LOGDROP", "-j REJECT --reject-with icmp-host-prohibited", "-m comment --comment \"the rest\" -j DROP"]
+        {
             assert_eq!(commands(&[theirs[0], theirs[1], last]), added, "{last}");
         }
     }

@@ -28,6 +28,8 @@ const INTERVAL: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of inspections between two that also look into every container and list dockerd's networks.
 const THOROUGH_ROUNDS: usize = 5;
+/// The daemon takes a plugin that is slow to report for one that has stopped.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(1);
 /// {"driver":["overlayd"]}
 const OWN_NETWORKS_PATH: &str = "/networks?filters=%7B%22driver%22%3A%5B%22overlayd%22%5D%7D";
 const CREATE_AGAIN: &str =
@@ -164,7 +166,7 @@ impl Driver {
     fn unknown_networks(&self) -> Option<Problem> {
         // Read first: a network that is removed after the answer is still in it.
         let before: Vec<String> = self.state.lock().networks.iter().map(|(id, _)| id.clone()).collect();
-        let list = read(&self.dockerd.get(OWN_NETWORKS_PATH, BACKGROUND_TIMEOUT).ok()?).ok()??;
+        let list = read(&self.dockerd.get(OWN_NETWORKS_PATH, LISTING_TIMEOUT).ok()?).ok()??;
         let is_known =
             |id: &str| before.iter().any(|known| known == id) || self.state.lock().networks.get(id).is_some();
         let unknown = list

@@ -260,7 +260,7 @@ impl Driver {
                 endpoint.ranked = true;
                 (endpoint.leads, endpoint.splits) = (splits.is_some(), splits.unwrap_or_default());
             })?;
-            (splits, state.expects_more_links(call, &endpoint, reported.as_ref()))
+            (splits, state.expects_more_links(call, reported.as_ref()))
         };
         let found = reported.as_ref().map(|container| RuleLabels::of(&endpoint, container));
         let labels = found.as_ref().map_or(endpoint.labels, |found| found.labels.clone());

@@ -18,6 +18,7 @@ use super::dockerd::BACKGROUND_TIMEOUT;
 use super::driver::{Deadline, Driver, OWNER, endpoint_name};
 use super::firewall;
 use super::ipam::owner;
+use super::member::Stale;
 use super::ports;
 use super::refusal::Refusal;
 use super::state::{Given, Network, Pool, State, now_unix};
@@ -254,6 +255,8 @@ impl Driver {
                 .collect()
         };
         let Ok(engine) = self.dockerd.engine() else { return false };
+        let dormant = || self.state.lock().networks.iter().filter(|(_, it)| it.dormant_since.is_some()).count();
+        let dormant_before = dormant();
         for network in networks {
             // Read first: an endpoint made after the answer is not in it.
             let endpoints: Vec<String> = {
@@ -287,6 +290,10 @@ impl Driver {
                 eprintln!("network {network} is not dockerd's any more; forgotten");
                 self.forget_network(&network);
             }
+        }
+        if dormant() != dormant_before {
+            // Containers name their networks, so they may have been enrolled in another engine's.
+            self.request_roster_refresh(Stale::All);
         }
         self.request_name_lookup();
         true

@@ -80,7 +80,11 @@ impl Driver {
         let state = self.state.lock();
         let attached = state.attached(Some(network));
         let mut possible = state.roster.iter().filter(|(id, member)| match name {
-            Some(name) => member.name == name,
+            Some(name) => {
+                // The containers of another engine may have the same names.
+                let engine = state.network(network).and_then(|network| network.engine.as_deref());
+                member.name == name && !(engine.is_some() && state.is_only_in(member, |it| it.is_of_another(engine)))
+            }
             None => {
                 let is_held_back = self.turnstile.holds_back(id, network);
                 member.networks.contains(network) && !attached.contains(id.as_str()) && !is_held_back

@@ -14,7 +14,7 @@ use super::container::refers_to;
 use super::dockerd::{BACKGROUND_TIMEOUT, Layout, bad, read};
 use super::driver::Driver;
 use super::member::{Member, Stale, identity_of};
-use super::state::State;
+use super::state::{Network, State};
 use super::store::is_id;
 use super::turnstile::{Gate, Watched};
 
@@ -105,8 +105,11 @@ impl Driver {
         let Some(container) = read(&self.dockerd.get(&format!("/containers/{id}/json"), BACKGROUND_TIMEOUT)?)? else {
             let engine = self.dockerd.engine()?;
             let mut state = self.state.lock();
-            let networks = state.roster.get(id).into_iter().flat_map(|member| &member.networks);
-            if networks.filter_map(|network| state.network(network)).any(|it| it.is_of_another(engine.as_deref())) {
+            if state
+                .roster
+                .get(id)
+                .is_some_and(|member| state.is_only_in(member, |it| it.is_of_another(engine.as_deref())))
+            {
                 return Ok(());
             }
             state.roster.remove(id)?;
@@ -180,6 +183,11 @@ impl State {
             networks,
             former_networks,
         })
+    }
+
+    /// Whether a container has networks, and all of them are of one kind.
+    pub(super) fn is_only_in(&self, member: &Member, is_of_kind: impl Fn(&Network) -> bool) -> bool {
+        !member.networks.is_empty() && member.networks.iter().all(|id| self.network(id).is_some_and(&is_of_kind))
     }
 
     /// The containers that would ask for addresses if they were started.

@@ -223,14 +223,15 @@ impl Sandboxes {
         self.blocks.lock().remove(network);
     }
 
-    /// Removes a running container's routes to blocks from which its next addresses have been cut.
-    pub(super) fn clear_way(&self, path: &str, addresses: &[IpAddr]) {
+    /// Removes a running container's routes to blocks that its next network has got since, in part or whole.
+    pub(super) fn clear_way(&self, path: &str, addresses: &[IpAddr], blocks: &[Prefix]) {
         let all = self.by_path.lock();
         let Some(Sandbox { entered: Ok(entered), links, .. }) = all.get(path) else { return };
         let is_in_the_way = |route: &Route| {
             let is_ours =
                 links.iter().flat_map(|link| &link.gateways).any(|(_, gateway)| route.gateway == Some(*gateway));
-            is_ours && !route.is_default() && addresses.iter().any(|address| route.to.contains(*address))
+            let is_outdated = blocks.contains(&route.to) || addresses.iter().any(|address| route.to.contains(*address));
+            is_ours && !route.is_default() && is_outdated
         };
 
         let kernel = entered.asker.kernel.lock();

@@ -66,6 +66,8 @@ struct Inner {
     phase: Phase,
     /// The number of dockerd's calls that are being answered.
     calls: usize,
+    /// Since when there has been one.
+    busy_since: Option<Instant>,
 }
 
 /// The state of dockerd.
@@ -171,14 +173,16 @@ impl Turnstile {
 
     /// Answers a call of dockerd. No pass runs out meanwhile.
     pub(super) fn during<T>(&self, answer: impl FnOnce() -> T) -> T {
-        let count = |change: isize| {
-            let mut inner = self.inner.lock();
-            inner.calls = inner.calls.saturating_add_signed(change);
-            inner.queue.renew(Instant::now());
-        };
-        count(1);
+        let mut inner = self.inner.lock();
+        inner.calls += 1;
+        inner.busy_since.get_or_insert_with(Instant::now);
+        drop(inner);
+
         let answered = answer();
-        count(-1);
+        let mut inner = self.inner.lock();
+        inner.renew_passes();
+        inner.calls -= 1;
+        inner.busy_since = inner.busy_since.filter(|_| inner.calls > 0);
         answered
     }
 
@@ -267,9 +271,7 @@ impl Turnstile {
     }
 
     fn admit(&self, inner: &mut Inner) {
-        if inner.calls > 0 {
-            inner.queue.renew(Instant::now());
-        }
+        inner.renew_passes();
         inner.queue.admit(Instant::now()).iter().for_each(|event| self.allow(event));
         if inner.queue.has_waiting() {
             self.has_waiting.notify_one();
@@ -285,6 +287,12 @@ impl Turnstile {
 }
 
 impl Inner {
+    fn renew_passes(&mut self) {
+        if let Some(since) = self.busy_since {
+            self.queue.renew(since, Instant::now());
+        }
+    }
+
     /// The container whose gate a file is, with its networks. Only the end of the path counts, because dockerd has its own mounts.
     fn at_gate(&self, path: &Path) -> Option<(String, BTreeSet<String>)> {
         let folder = path.parent()?.file_name();

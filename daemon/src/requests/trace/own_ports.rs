@@ -35,12 +35,17 @@ impl Tracer {
             return Some(fate);
         }
 
+        // The guard keeps an internal network from the host's other addresses.
+        if self.plumbing.internal_addresses().contains(&called.src) && !self.host_facts.addresses.contains(&called.dst)
+        {
+            return None;
+        }
         let target = self.published_target(called).await?;
         let is_near = self.packet_path.shared.snapshot.load().tables.is_own_container(target.ip());
         let src = match sender {
             _ if !is_near => self.numbered(1, called.dst)?,
             Sender::Container => self.numbered(2, called.dst)?,
-            _ if self.is_on_engine_bridge(called).await => self.numbered(2, called.dst)?,
+            _ if self.is_on_inner_bridge(called).await => self.numbered(2, called.dst)?,
             _ => called.src,
         };
         let refusal = if src == called.src { None } else { self.sender_refusal(*called, target, is_near).await };
@@ -76,9 +81,9 @@ impl Tracer {
         refusal.await.ok()?
     }
 
-    async fn is_on_engine_bridge(&self, called: &Tuple) -> bool {
+    async fn is_on_inner_bridge(&self, called: &Tuple) -> bool {
         let links = outgoing_interfaces(&[called.src], self.settings.config.load().plumbing.mark_socket);
-        let is_bridge = self.plumbing.read(move |plumber| links.iter().any(|link| plumber.is_engine_bridge(link)));
+        let is_bridge = self.plumbing.read(move |plumber| links.iter().any(|link| plumber.masks_callers_on(link)));
         is_bridge.await.unwrap_or_default()
     }
 

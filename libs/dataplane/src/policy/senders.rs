@@ -81,8 +81,10 @@ impl SenderRules {
         let Sender { number, rule, from, containers } = *sender;
         let stand_in = stand_ins.iter().find(|address| from.contains(**address));
         let (senders, action) = match (rule.action, &rule.from, stand_in) {
-            // A rule that names the stand-in's address is meant for everybody behind it.
-            (Action::Allow, Selector::Prefix(_), Some(address)) => {
+            // A rule that names the stand-in's address is meant for everybody behind it. A wider one opens no closed port to them.
+            (Action::Allow, Selector::Prefix(named), Some(address))
+                if self.closing_rule.is_none() || *named == Prefix::host(*address) =>
+            {
                 (Addresses::Prefixes(Prefix::truncating(*address, 0).into_iter().collect()), Action::Allow)
             }
             // The packet path applies this refusal itself, after any exception that is made for the stand-in.
@@ -196,6 +198,7 @@ mod tests {
     fn client_outside_is_judged_at_a_port_that_leads_to_another_host() {
         assert_eq!(refused_by("deny tcp/80 from 192.0.2.9 to any", "192.0.2.9", FAR), Some(1));
         assert_eq!(refused_by("allow tcp/80 from 192.0.2.8 to any\npublished closed", "192.0.2.9", FAR), Some(2));
+        assert_eq!(refused_by("allow any from 10.42.0.0/16 to any\npublished closed", "192.0.2.9", FAR), Some(2));
         assert_eq!(refused_by("allow tcp/80 from 192.0.2.9 to any\npublished closed", "192.0.2.9", FAR), None);
     }
 }

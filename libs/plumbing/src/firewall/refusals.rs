@@ -9,6 +9,9 @@ use super::forward::{CONTAINER, closed_chains};
 use super::{Foreign, Manager, chains_at, problem};
 use crate::PlumbingConfig;
 
+/// The comment of the rules that the daemon adds by itself.
+const NODE_COMMENT: &str = "overlayd node";
+
 /// The verdict of the other firewalls' forward chains on a packet.
 #[must_use]
 pub fn judge(tables: &[Table<'_>], ours: &str, packet: &Packet<'_>, ends: &Ends) -> Judgement {
@@ -58,17 +61,22 @@ pub(crate) fn blocking(tables: &[Table<'_>], config: &PlumbingConfig) -> Option<
 
 /// Names a chain in which an accept rule for the TUN hides a refusal of the owner's, as those of releases up to 0.5.0 do.
 pub(crate) fn bypassed(tables: &[Table<'_>], config: &PlumbingConfig) -> Option<Problem> {
-    let is_ours = |rule: &[&str]| {
-        rule.contains(&config.interface.as_str()) && rule.contains(&"accept") && rule.contains(&super::COMMENT)
+    let is_ours = |rule: &[&str], manager: Manager| {
+        // The plugin moves its own rules.
+        let is_fixed = rule.contains(&NODE_COMMENT) || manager == Manager::Other && rule.contains(&super::COMMENT);
+        is_fixed && rule.contains(&config.interface.as_str()) && rule.contains(&"accept")
     };
     let is_ban =
         |rule: &[&str]| !only_drops(rule) && rule.iter().any(|word| matches!(*word, "drop" | "reject" | "REJECT"));
     let hides = |found: &Foreign<'_>| {
-        found.chain.rules.iter().skip_while(|rule| !is_ours(rule)).any(|rule| is_ban(rule) && rule.contains(&"saddr"))
+        found
+            .chain
+            .rules
+            .iter()
+            .skip_while(|rule| !is_ours(rule, found.manager()))
+            .any(|rule| is_ban(rule) && rule.contains(&"saddr"))
     };
-    // The plugin moves its own rules.
-    let found =
-        chains_at("forward", tables, &config.nft_table).filter(|it| it.manager() == Manager::Other).find(hides)?;
+    let found = chains_at("forward", tables, &config.nft_table).find(hides)?;
     Some(problem(
         ProblemCode::RulesBypassed.name(),
         format!("in {found}, the overlay's packets are accepted before a rule that bans some senders"),

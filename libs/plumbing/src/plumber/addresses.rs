@@ -22,7 +22,7 @@ use super::settings::Settings;
 use crate::ipam::{Grant, Holder, Space, Supply};
 use crate::lease::{LeaseStore, unix};
 use crate::ledger::Ledger;
-use crate::remembered::{Remembered, Tenant, former_addresses, recall, spare, surplus};
+use crate::remembered::{Remembered, Tenant, claim, former_addresses, recall, spare, surplus};
 use crate::reservations::{DEVICE_OWNER, PluginReservations};
 use crate::{PlumbingConfig, PlumbingError, endpoint};
 
@@ -127,13 +127,13 @@ impl Addresses {
         let options = self.network_options(network)?;
         self.check_gateways(request)?;
         let mut space = self.space_for(request, endpoints.leases());
-        let mut grant = space.claim(network, &options.pool, &request.addresses)?;
+        let remembered = self.remembered(endpoints.leases());
+        let mut grant = claim(&space, network, &options.pool, &request.addresses, &remembered)?;
 
         let implied = endpoint::identity(&self.config, &request.name, &request.interface, request.pod_uid.as_deref());
         let tenant_of = |identity: &str| Tenant::new(network, identity, unix(SystemTime::now()));
         let tenants: Vec<Tenant> =
             identity.into_iter().chain(implied.as_deref()).map(tenant_of).collect::<Result<_, _>>()?;
-        let remembered = self.remembered(endpoints.leases());
         let mut former = former_addresses(&remembered, &tenants);
         if let Some(lease) = endpoints.leases().of_absent_proxy().filter(|_| request.name == PROXY_NAME) {
             former.splice(0..0, lease.addresses.iter().map(|address| (*address, lease.changed_unix)));
@@ -380,7 +380,7 @@ impl Addresses {
             space.aside = space.taken.iter().filter(|(_, holder)| is_aside(holder)).map(|(one, _)| *one).collect();
         }
         if let Some(address) = wanted.address {
-            return space.claim(network, &options.pool, &[address]);
+            return claim(&space, network, &options.pool, &[address], remembered);
         }
         let recalled = recall(&space, Grant::default(), network, &options.pool, former, remembered);
         if !recalled.addresses.is_empty() {

@@ -27,8 +27,8 @@ pub(super) struct Firewalls {
     /// Whether they drop traffic that every host needs.
     block_overlay: bool,
     tracking: UnderlayTracking,
-    /// Whether the host has forwarded for the overlay alone since the daemon started.
-    was_first_to_forward: bool,
+    /// The families that the host has forwarded for the overlay alone at some time since the daemon started.
+    first_to_forward: BTreeSet<Family>,
 }
 
 /// The features in use on this host whose traffic a firewall may drop.
@@ -64,7 +64,7 @@ impl Firewalls {
             evaluated: None,
             block_overlay: false,
             tracking: config.underlay_tracking,
-            was_first_to_forward: false,
+            first_to_forward: BTreeSet::new(),
             config,
         }
     }
@@ -81,8 +81,8 @@ impl Firewalls {
 
     /// Reads the other firewalls and adapts to them. Returns the problems that remain.
     pub(super) fn scan(&mut self, shortcut: &mut Shortcut, transit: &Transit) -> Vec<Problem> {
-        let has_handed_over = self.was_first_to_forward && !transit.closed.contains(&Family::V4);
-        self.was_first_to_forward |= transit.closed.contains(&Family::V4);
+        self.first_to_forward.extend(&transit.closed);
+        let has_handed_over = self.first_to_forward.len() > transit.closed.len();
         let (ours, tun) = (&self.config.nft_table, &self.config.interface);
         let read = || {
             let chains = firewall::chains()?;

@@ -45,8 +45,8 @@ impl ForeignBridges {
         &self.transit
     }
 
-    pub(super) fn is_of_engine(&self, interface: &str) -> bool {
-        self.bridged.get(interface) == Some(&None) && !self.transit.lans.contains(interface)
+    pub(super) fn is_bridge(&self, interface: &str) -> bool {
+        self.bridged.get(interface) == Some(&None)
     }
 
     /// Notes what the host forwards without the overlay.

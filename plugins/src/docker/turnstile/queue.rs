@@ -73,9 +73,9 @@ impl<T> Queue<T> {
         calls
     }
 
-    /// Starts the timeouts of the passes again, except for those that have run out.
-    pub(super) fn renew(&mut self, now: Instant) {
-        let is_valid = |pass: &&mut Pass| now < pass.since + PASS_TIMEOUT && now < pass.granted + LONGEST_PASS;
+    /// Starts the timeouts of the passes again, except for those that had run out by `busy_since`.
+    pub(super) fn renew(&mut self, busy_since: Instant, now: Instant) {
+        let is_valid = |pass: &&mut Pass| busy_since < pass.since + PASS_TIMEOUT && now < pass.granted + LONGEST_PASS;
         self.passes.values_mut().filter(is_valid).for_each(|pass| pass.since = now);
     }
 
@@ -204,7 +204,7 @@ mod tests {
         let mut queue = queue(began, &[("slow", &["net"]), ("next", &["net"])]);
         queue.admit(began);
         let released = (1..100).map(|turn| began + PASS_TIMEOUT / 2 * turn).find(|now| {
-            queue.renew(*now);
+            queue.renew(began, *now);
             !queue.admit(*now).is_empty()
         });
         assert_eq!(released, Some(began + LONGEST_PASS + PASS_TIMEOUT / 2));

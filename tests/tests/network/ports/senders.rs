@@ -50,6 +50,11 @@ fn refusal_matches_the_real_sender_and_a_closed_port_needs_a_rule() {
     let api = SocketAddr::new(h1.overlay_v4().into(), 8500);
     let calls = [(inside, near.0), (inside, far.0), (inside, api), (outside, near.0), (outside, far.0)];
 
+    // Its port is not a published one, but the others at that address are.
+    ctl(&overlay, "h1", &format!("service add front -p 7303:83 --public {}", h1.underlay_v4()));
+    let has_rule = || run_in(h1.view(), &["nft", "list", "ruleset"]).ok().filter(|rules| rules.contains("7303"));
+    wait_for("the public address", MAX_WAIT, has_rule).unwrap();
+
     for (rules, refusals) in [
         (&[][..], [0, 0, 0, 0, 0]),
         (&["deny any from INSIDE to any"], [1, 1, 1, 0, 0]),
@@ -70,4 +75,5 @@ fn refusal_matches_the_real_sender_and_a_closed_port_needs_a_rule() {
         }
     }
     assert!(ask_tcp(h1.view(), near.0).is_some(), "the host itself needs no rule");
+    ctl(&overlay, "h1", "service rm front");
 }

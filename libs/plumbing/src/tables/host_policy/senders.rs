@@ -3,7 +3,7 @@
 //! Only the packets from the caller are checked, and only while some rule can refuse them.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use overlay_dataplane::policy::{Destination, SenderRule, SenderRules};
 use overlay_dataplane::{HostPolicy, HostRule, HostWay};
@@ -21,10 +21,12 @@ const TO_API: &str = "container_to_api";
 /// The facts that tell calls to published ports from other translated flows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Callers {
-    /// The bridges that do not belong to a container engine. The packet path sees the addresses of their machines.
-    pub(crate) lans: BTreeSet<String>,
-    /// The public addresses of services.
-    pub(crate) public: BTreeSet<IpAddr>,
+    /// The bridges whose machines are not masked, so that the packet path judges them.
+    pub(crate) unmasked: BTreeSet<String>,
+    /// The protocols and ports of services' public addresses.
+    pub(crate) public: BTreeSet<(u8, SocketAddr)>,
+    /// The protocols and targets of the published ports that lead into a network which this host announces.
+    pub(crate) behind: BTreeSet<(u8, SocketAddr)>,
 }
 
 /// Writes the chains for published ports.
@@ -48,15 +50,27 @@ pub(super) fn published_chains(
         "ct status & dnat != dnat accept".to_owned(),
         "ct direction reply accept".to_owned(),
         "meta l4proto != { 6, 17 } accept".to_owned(),
-        format!("oifname != \"{}\" accept", config.interface),
-        format!("iifname \"{}\" accept", config.interface),
     ];
-    rules.extend(callers.public.iter().map(|public| format!("ct original {} daddr {public} accept", family(*public))));
+    for (protocol, at) in &callers.public {
+        let port = sets.name("inet_service", at.port().to_string());
+        let called = format!("ct original {} daddr {} ct original proto-dst @{port}", family(at.ip()), at.ip());
+        rules.push(format!("meta l4proto {protocol} {called} accept"));
+    }
+    for (protocol, at) in &callers.behind {
+        let target = format!("{} daddr {} th dport {}", family(at.ip()), at.ip(), at.port());
+        rules.push(format!("meta l4proto {protocol} {target} goto far_senders"));
+    }
+    rules.push(format!("oifname != \"{}\" accept", config.interface));
+    rules.push(format!("iifname \"{}\" accept", config.interface));
     for prefix in &config.own_prefixes {
         let to_own = format!("{} daddr {prefix}", family(prefix.addr()));
         rules.push(format!("{to_own} iifgroup {} goto near_senders", config.group));
         rules.extend(
-            callers.lans.iter().filter(|lan| is_quotable(lan)).map(|lan| format!("{to_own} iifname \"{lan}\" accept")),
+            callers
+                .unmasked
+                .iter()
+                .filter(|name| is_quotable(name))
+                .map(|name| format!("{to_own} iifname \"{name}\" accept")),
         );
         rules.push(format!("{to_own} meta iifkind \"bridge\" goto near_senders"));
         rules.push(format!("{to_own} accept"));

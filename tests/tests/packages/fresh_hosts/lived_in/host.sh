@@ -7,7 +7,7 @@ apt_get() { apt-get -qq -y --no-install-recommends -o Dpkg::Options::=--force-un
 
 # A reboot follows.
 prepare() {
-    command -v nft >/dev/null || apt_get install nftables
+    dpkg -s nftables >/dev/null 2>&1 || apt_get -o Dpkg::Options::=--force-confold install nftables
     chain=FORWARD
     case $engine in
         docker) chain=DOCKER-USER ;;
@@ -24,6 +24,7 @@ prepare() {
             printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d && chmod +x /usr/sbin/policy-rc.d
             apt_get install firewalld libpam-systemd
             rm /usr/sbin/policy-rc.d
+            sed -i 's/^IPv6_rpfilter=.*/IPv6_rpfilter=loose/' /etc/firewalld/firewalld.conf
             ;;
     esac
 

@@ -102,7 +102,11 @@ impl Host {
             let now = scan(&host.places()?)?;
             earlier = Some(std::mem::replace(&mut host.before, now)).filter(|ways| !ways.is_empty());
         }
-        ensure!(has(&host.before, "friend", "host-eth0", 22), "the scan finds nothing: {:?}", host.before);
+        ensure!(
+            [22, 7000].iter().any(|port| has(&host.before, "friend", "host-eth0", *port)),
+            "the scan finds nothing: {:?}",
+            host.before
+        );
         Ok(Some(host))
     }
 
