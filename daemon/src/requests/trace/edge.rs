@@ -35,6 +35,10 @@ impl Tracer {
         let report = self.edge.report.load();
         let table = self.packet_path.shared.services.load();
         let at_port = table.find((packet.dst, packet.dst_port).into(), packet.protocol);
+        // The other ports of a host's own address stay the host's.
+        if at_port.is_none() && self.is_own(packet.dst) {
+            return None;
+        }
         let users = report.addresses.iter().filter(|it| it.address == packet.dst && it.purpose == Purpose::Public);
         let found = users.min_by_key(|user| at_port.is_none_or(|frontend| *frontend.service != user.name));
         let EdgeAddress { address, name, announcer, here, note, .. } =
