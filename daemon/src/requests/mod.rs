@@ -158,7 +158,9 @@ impl Backend for Api {
             Request::PolicyCheck { policy } => Ok(self.policy_requests.policy_check(&policy)),
             Request::PolicyApply { policy } => self.configuration.policy_apply(policy).await,
             Request::ClusterPolicy(request) => self.cluster_requests.cluster_policy(request).await,
-            Request::PolicyTest(test) => Ok(self.policy_requests.policy_test(&test, &self.tracer).await),
+            Request::PolicyTest(test) => {
+                Ok(self.policy_requests.policy_test(&test, async |called| self.tracer.at_own_port(&called).await).await)
+            }
             Request::Limit(request) => self.rates.limit(request).await,
             Request::Trace(request) => self.tracer.trace(&request).await,
             Request::Resolve { name } => self.tracer.resolve(&name).await.map(Response::ResolvedName),

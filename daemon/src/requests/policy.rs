@@ -12,7 +12,7 @@ use std::sync::Arc;
 use overlay_config::OriginLayer;
 use overlay_control::api::{PolicyTest, PolicyView, Response, RuleMatch, TestVerdict, Verdict};
 use overlay_dataplane::trace::policy_words;
-use overlay_dataplane::{CompiledPolicy, DecidedBy, Outcome, Stage, Step, Tuple, explain};
+use overlay_dataplane::{CompiledPolicy, DecidedBy, Decision, Outcome, Stage, Step, Tuple, explain};
 use overlay_definitions::older;
 use overlay_director::rules::{Known, Names};
 use overlay_forwarder::underlay::route::route_to;
@@ -24,13 +24,22 @@ use crate::discovery::services::ServiceState;
 use crate::requests::done;
 use crate::requests::lookup::label_lookup;
 use crate::requests::policy::policy_notes::older_hosts;
-use crate::requests::trace::Tracer;
-use crate::requests::trace::own_ports::OwnPort;
 use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 use overlay_wire::definition::Key;
+
+/// The fate of a call to this host that its kernel leads elsewhere.
+#[derive(Debug)]
+pub(crate) enum OwnPort {
+    /// A rule refuses its real sender.
+    Refused(Decision),
+    /// It reaches a server of the daemon, for this reason.
+    Served(&'static str),
+    /// It goes on to the packet path in this form.
+    Led(Tuple),
+}
 
 /// Answers requests about the policy in force.
 #[derive(Debug)]
@@ -101,7 +110,11 @@ impl PolicyRequests {
             .collect()
     }
 
-    pub(super) async fn policy_test(&self, test: &PolicyTest, tracer: &Tracer) -> Response {
+    pub(super) async fn policy_test(
+        &self,
+        test: &PolicyTest,
+        at_own_port: impl AsyncFnOnce(Tuple) -> Option<OwnPort>,
+    ) -> Response {
         label_lookup::fetch_pods(&self.director, &self.packet_path, &[test.from, test.to]).await;
         let called = Tuple {
             src: test.from,
@@ -113,7 +126,7 @@ impl PolicyRequests {
         let mark = self.settings.config.load().plumbing.mark_socket;
         // The kernel uses an address as the source towards itself exactly when it is one of the host's own.
         let is_own = |address| route_to((address, 9).into(), mark).is_ok_and(|route| route.source == address);
-        let fate = tracer.at_own_port(&called).await;
+        let fate = at_own_port(called).await;
         let snapshot = self.packet_path.shared.snapshot.load();
         let tuple = if let Some(OwnPort::Led(led)) = fate { led } else { called };
         let mut steps = explain(&snapshot.tables, &tuple, is_own);

@@ -8,12 +8,13 @@ mod gates;
 mod kernel;
 mod mesh;
 mod obstacles;
-pub(super) mod own_ports;
+mod own_ports;
 mod own_server;
 mod permit;
 mod receiver;
 mod resolve;
 mod selectors;
+mod sender;
 mod service;
 mod spokes;
 
@@ -366,7 +367,7 @@ impl Tracer {
             )),
             (_, target) => {
                 let mut path = self.part(packet, Part::Source, leases);
-                if self.sender(packet.src) == kernel::Sender::Spoke {
+                if self.sender(packet.src) == sender::Sender::Spoke {
                     self.stop_stranger(packet, &mut path).await;
                 }
                 let mut missing = None;

@@ -8,8 +8,8 @@ mod judgement;
 
 use std::collections::BTreeMap;
 
-pub use fates::{Destination, Link, Outcomes, Packet, Tracking, network};
-pub use judgement::{Citation, Ends, Judgement};
+pub use fates::{Destination, Ends, Link, Outcomes, Packet, Tracking, network};
+pub use judgement::{Citation, Judgement};
 
 /// The words of a rule, without quotes.
 pub type Rule<'a> = Vec<&'a str>;

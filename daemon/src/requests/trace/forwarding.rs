@@ -10,7 +10,7 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::TracedPacket;
 
 use super::Tracer;
-use super::kernel::Sender;
+use super::sender::Sender;
 use crate::health::doctor::outgoing_interfaces;
 
 impl Tracer {

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::api::{TraceOutcome, TraceStep};
-use overlay_dataplane::{DecidedBy, End, Route};
+use overlay_dataplane::{DecidedBy, End};
 use overlay_forwarder::underlay::route::route_to;
 use overlay_plumbing::lease::Lease;
 use overlay_wire::gossip::TracedPacket;
@@ -12,43 +12,12 @@ use overlay_wire::kubernetes::ServiceProtocol;
 use super::Tracer;
 use super::edge::Arrival;
 use super::mesh::tuple_of;
-use super::own_ports::OwnPort;
+use super::sender::Sender;
+use crate::requests::policy::OwnPort;
 
 const BY_OWN_ROUTES: &str = "by the host's own routes, on which the policy has no say";
 
-/// The kind of machine that sends a packet.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Sender {
-    /// This host itself.
-    Host,
-    /// One of its containers.
-    Container,
-    /// A machine in a network that it announces.
-    Behind,
-    /// One of its devices, or a machine in a foreign peer's network that it announces.
-    Spoke,
-    /// A member or a foreign peer.
-    Peer,
-    /// Any other machine.
-    Outside,
-}
-
 impl Tracer {
-    pub(super) fn sender(&self, source: IpAddr) -> Sender {
-        let tables = &self.packet_path.shared.snapshot.load().tables;
-        match tables.owner(source) {
-            _ if self.is_own(source) => Sender::Host,
-            Some(Route::Local) if tables.spoke(source).is_some() || tables.policy.device_name(source).is_some() => {
-                Sender::Spoke
-            }
-            Some(Route::Local) if tables.local.prefixes.iter().any(|own| own.contains(source)) => Sender::Container,
-            Some(Route::Local) => Sender::Behind,
-            Some(Route::Peer(_)) => Sender::Peer,
-            None if tables.is_outside(source) => Sender::Outside,
-            None => Sender::Peer,
-        }
-    }
-
     /// Whether an interface of this host has an address.
     pub(super) fn is_own(&self, address: IpAddr) -> bool {
         self.host_facts.addresses.contains(&address)

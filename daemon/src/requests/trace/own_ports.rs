@@ -8,19 +8,9 @@ use overlay_dataplane::{Decision, Tuple};
 use overlay_plumbing::ports::table::NAMES_PORT;
 
 use super::Tracer;
-use super::kernel::Sender;
+use super::sender::Sender;
 use crate::health::doctor::outgoing_interfaces;
-
-/// The fate of such a call.
-#[derive(Debug)]
-pub(crate) enum OwnPort {
-    /// A rule refuses its real sender.
-    Refused(Decision),
-    /// It reaches a server of the daemon, for this reason.
-    Served(&'static str),
-    /// It goes on to the packet path in this form.
-    Led(Tuple),
-}
+use crate::requests::policy::OwnPort;
 
 impl Tracer {
     /// `None` for any other packet, and for those of the host itself and of its peers, which the kernel does not mask.

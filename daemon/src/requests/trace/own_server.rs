@@ -7,9 +7,9 @@ use overlay_plumbing::ports::table::NAMES_PORT;
 use overlay_wire::gossip::TracedPacket;
 
 use super::Tracer;
-use super::kernel::Sender;
 use super::mesh::tuple_of;
-use super::own_ports::OwnPort;
+use super::sender::Sender;
+use crate::requests::policy::OwnPort;
 
 impl Tracer {
     /// Ends the path of a peer's packet to one of those servers. The kernel leads only the DNS queries of spokes there.

@@ -11,7 +11,7 @@ use overlay_wire::gossip::TracedPacket;
 use overlay_wire::packet::protocol;
 
 use super::Tracer;
-use super::kernel::Sender;
+use super::sender::Sender;
 use super::service::Lead;
 
 impl Tracer {

@@ -14,7 +14,7 @@ use overlay_wire::kubernetes::TrafficPolicy;
 
 use super::Tracer;
 use super::edge::Arrival;
-use super::kernel::Sender;
+use super::sender::Sender;
 use crate::requests::lookup::pod_names::{is_kubernetes, takes_connections};
 
 /// The most flow ends that fit in a capture filter.

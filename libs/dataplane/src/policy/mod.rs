@@ -11,6 +11,7 @@ mod devices;
 pub(crate) mod domains;
 pub mod gates;
 mod host;
+mod host_rule;
 mod labels;
 mod learned_names;
 mod matcher;
@@ -43,7 +44,8 @@ use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Rule, Se
 pub use default::Grounds;
 pub use devices::{DeviceAccess, DeviceTable, SITE_PORTS};
 pub use domains::Lookup;
-pub use host::{Guarded, HostPolicy, HostRule, HostWay};
+pub use host::{Guarded, HostPolicy, HostWay};
+pub use host_rule::HostRule;
 pub use labels::LabelUse;
 pub use node::Node;
 pub use proxies::{ProxyPort, ProxyPorts};

@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, PolicySet, Rule, RuleOptions, Selector};
 
-use super::host::{HostRule, LocalEnds, within};
+use super::host_rule::{HostRule, LocalEnds, within};
 use super::selector::{Addresses, is_suspended};
 use super::{DecidedBy, Decision, HostResolver, Tuple, joined};
 

@@ -1,10 +1,10 @@
 //! The possible verdicts of a table's rules on the first packet of a UDP or TCP flow.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
-use super::{Ends, Table, is_drop};
+use super::{Table, is_drop};
 use overlay_wire::Prefix;
 
 /// The ports that clients send from.
@@ -85,6 +85,19 @@ pub struct Packet<'a> {
     pub ports: RangeInclusive<u16>,
     /// Its state.
     pub tracking: Tracking,
+}
+
+/// The protocol and the addresses of a packet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Ends {
+    /// The number of its protocol.
+    pub protocol: u8,
+    /// The addresses that it may come from.
+    pub source: Prefix,
+    /// The addresses that it may go to.
+    pub destination: Prefix,
+    /// Its destination before any translation, if it is tracked.
+    pub called: Option<SocketAddr>,
 }
 
 /// The possible verdicts on a packet.

@@ -1,28 +1,12 @@
 //! The rule of another firewall that drops a packet, or that may.
 
 use std::fmt;
-use std::net::SocketAddr;
 
-use overlay_wire::Prefix;
-
-use super::fates::{MAX_JUMP_DEPTH, Protocol};
-use super::{Packet, Table};
+use super::Table;
+use super::fates::{Ends, MAX_JUMP_DEPTH, Packet, Protocol};
 
 /// The most rules that are read for one packet. Chains that call each other many times could take for ever.
 const MAX_STEPS: usize = 200_000;
-
-/// The protocol and the addresses of a packet.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ends {
-    /// The number of its protocol.
-    pub protocol: u8,
-    /// The addresses that it may come from.
-    pub source: Prefix,
-    /// The addresses that it may go to.
-    pub destination: Prefix,
-    /// Its destination before any translation, if it is tracked.
-    pub called: Option<SocketAddr>,
-}
 
 /// A rule, or the policy of a chain.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -222,8 +222,8 @@ impl Case {
             _ if caller == Caller::Outside => !way.is_in_overlay(),
             Way::PublishedInOverlay | Way::SiteAtHostInOverlay if caller.is_device() => false,
             _ if caller.is_device() => is_in(guard.network()) || caller == Caller::FarDevice,
-            // The caller's own host translates it before any rule.
-            Way::PublishedOnSegment if caller.host() == "h1" => true,
+            // The caller's own host translates it before any default.
+            Way::PublishedOnSegment if caller.host() == "h1" => !caller.is_barred(),
             _ if is_internal && (way.is_site() || !way.is_in_overlay()) => false,
             // A rule about a service's address matches nothing.
             Way::Public => true,
@@ -245,8 +245,7 @@ impl Case {
         let Self { caller, way, guard, .. } = self;
         let comes_by_tunnel = caller.host() != "h1" || caller == Caller::Foreign;
         let is_seen = match way {
-            Way::PublishedOnSegment => false,
-            Way::PublishedInOverlay => comes_by_tunnel,
+            Way::PublishedOnSegment => !comes_by_tunnel,
             _ => !way.is_site(),
         };
         let has_overlay_source = caller.network().is_some() || way.is_in_overlay();

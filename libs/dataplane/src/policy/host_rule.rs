@@ -1,0 +1,118 @@
+//! A rule as the kernel gets it, with its selectors turned into addresses.
+
+use std::cell::OnceCell;
+use std::collections::HashMap;
+
+use overlay_wire::Prefix;
+use overlay_wire::policy::{Action, PolicySet, PortRange, Protocol, RuleOptions, Selector};
+
+use super::selector::{Addresses, resolve};
+use super::{DecidedBy, Decision, HostResolver, Tuple};
+
+/// A rule with its selectors resolved and narrowed to this host's containers.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct HostRule {
+    /// The rule's place in the policy, counted from 0.
+    pub number: u32,
+    /// The action for a matching flow.
+    pub action: Action,
+    /// The protocol that matches.
+    pub protocol: Protocol,
+    /// Matching destination ports, sorted and disjoint; empty matches every port.
+    pub ports: Vec<PortRange>,
+    /// The sources; no prefix lies inside another.
+    pub from: Addresses,
+    /// The destinations; no prefix lies inside another.
+    pub to: Addresses,
+    /// The rule's options.
+    pub options: RuleOptions,
+}
+
+impl HostRule {
+    /// Whether it matches a flow.
+    pub(super) fn matches(&self, tuple: &Tuple) -> bool {
+        self.protocol.matches(tuple.protocol)
+            && (self.ports.is_empty() || self.ports.iter().any(|range| range.contains(tuple.dst_port)))
+            && self.from.contains(tuple.src)
+            && self.to.contains(tuple.dst)
+    }
+
+    pub(super) fn refusal(&self) -> Option<Decision> {
+        (self.action != Action::Allow).then_some(Decision { action: self.action, by: DecidedBy::Rule(self.number) })
+    }
+}
+
+/// Resolves selectors for the kernel, which knows only the labels of this host's containers.
+pub(super) struct LocalEnds<'a, R> {
+    set: &'a PolicySet,
+    pub(super) hosts: &'a R,
+    pub(super) containers: &'a [Prefix],
+    /// The containers whose labels are not known yet.
+    pub(super) awaited: Vec<Prefix>,
+    carriers: OnceCell<HashMap<(&'a str, &'a str), Vec<Prefix>>>,
+}
+
+impl<'a, R: HostResolver> LocalEnds<'a, R> {
+    pub(super) fn new(set: &'a PolicySet, hosts: &'a R, containers: &'a [Prefix]) -> Self {
+        let uncertain = hosts.identities().into_iter().flat_map(|identities| identities.uncertain());
+        let awaited = uncertain.filter(|prefix| containers.iter().any(|own| own.covers(prefix))).copied().collect();
+        Self { set, hosts, containers, awaited, carriers: OnceCell::new() }
+    }
+
+    pub(super) fn resolve(&self, selector: &Selector) -> Option<Addresses> {
+        let Selector::Label { key, value } = selector else {
+            // The compiled policy has already reported the warnings.
+            return resolve(selector, 0, self.hosts, &mut Vec::new());
+        };
+        let carriers = self.carriers.get_or_init(|| carriers(self.set, self.hosts, self.containers));
+        carriers.get(&(key.as_str(), value.as_str())).cloned().map(Addresses::Prefixes)
+    }
+
+    /// The same, where a label also stands for the containers that may turn out to have it.
+    pub(super) fn resolve_with_awaited(&self, selector: &Selector) -> Option<Addresses> {
+        match self.resolve(selector)? {
+            Addresses::Prefixes(known) if is_label(selector) => {
+                Some(Addresses::Prefixes([&known[..], &self.awaited].concat()))
+            }
+            other => Some(other),
+        }
+    }
+}
+
+/// The local containers that carry each label in the rules. Both ends are local, so remote labels do not matter.
+fn carriers<'a>(
+    set: &'a PolicySet,
+    hosts: &'a impl HostResolver,
+    containers: &[Prefix],
+) -> HashMap<(&'a str, &'a str), Vec<Prefix>> {
+    let mut found = HashMap::new();
+    for selector in set.rules.iter().flat_map(|rule| [&rule.from, &rule.to]) {
+        if let Selector::Label { key, value } = selector {
+            found.insert((key.as_str(), value.as_str()), Vec::new());
+        }
+    }
+    let known = hosts.identities().filter(|_| !found.is_empty()).into_iter().flat_map(|identities| identities.known());
+    for (address, labels) in known.filter(|(address, _)| containers.iter().any(|own| own.contains(*address))) {
+        for (key, value) in labels.iter() {
+            if let Some(list) = found.get_mut(&(key.as_str(), value.as_str())) {
+                list.push(Prefix::host(address));
+            }
+        }
+    }
+    found
+}
+
+pub(super) fn is_label(selector: &Selector) -> bool {
+    matches!(selector, Selector::Label { .. })
+}
+
+/// The part of `addresses` that can belong to containers.
+pub(super) fn within(addresses: &Addresses, containers: &[Prefix]) -> Addresses {
+    match addresses {
+        Addresses::Any => Addresses::Any,
+        Addresses::Prefixes(prefixes) => {
+            let own = |prefix: &Prefix| containers.iter().any(|container| container.overlaps(prefix));
+            Addresses::Prefixes(prefixes.iter().copied().filter(own).collect())
+        }
+    }
+}
