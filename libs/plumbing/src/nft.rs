@@ -158,6 +158,11 @@ impl Installation {
         self.installed.as_ref().is_some_and(|installed| installed.listing.is_none() && !installed.is_patched)
     }
 
+    /// Whether a comparison would have to install the tables again, without knowing whether they had changed.
+    pub(crate) fn cannot_compare(&self) -> bool {
+        self.installed.as_ref().is_some_and(|installed| installed.listing.is_none())
+    }
+
     /// Makes the kernel's tables those of `script`, if they differ. Returns whether anything changed. Unless
     /// `verification` asks for a comparison, an unchanged script is assumed to be in force. A call to [`Installation::cache_listing`] should follow.
     ///

@@ -96,8 +96,9 @@ impl Edge {
         let name = edge::table(&self.config);
         let (next, is_new) = match &self.wanted {
             Some((rules, script)) => {
+                let may_have_gone = scope == Scope::Everything && self.table.cannot_compare();
                 let result = self.table.ensure(script, scope.verification());
-                let is_new = result.as_ref().ok().copied();
+                let is_new = result.as_ref().ok().map(|has_changed| *has_changed || may_have_gone);
                 outcome.note_if_changed(result, || format!("installed the rules for edge addresses in {name}"));
                 (Arc::clone(rules), is_new)
             }
