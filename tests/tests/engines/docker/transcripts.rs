@@ -239,6 +239,16 @@ fn without_made_up(body: &mut Value) -> bool {
     found
 }
 
+/// Frees the addresses of earlier tests. New blocks would avoid them, and lie where the replay puts its fixed addresses.
+fn release_leftovers(lab: &overlay_netns_harness::Lab) {
+    let list = lab.ctl_json("h1", &["ipam", "list"]).unwrap();
+    let all = ["addresses", "remembered"].into_iter().flat_map(|kind| list[kind].as_array().unwrap());
+    for entry in all.filter(|entry| entry["state"] != "used") {
+        // Its cooldown may have ended meanwhile.
+        lab.ctl("h1", &["ipam", "release", entry["address"].as_str().unwrap()]).unwrap();
+    }
+}
+
 /// What gives something back succeeds always: dockerd forgets it whatever it is told.
 fn gives_back(path: &str) -> bool {
     ["Release", "Delete", "Leave", "Revoke"].iter().any(|word| path.contains(word))
@@ -250,6 +260,7 @@ fn everything_recorded_from_dockerd_is_answered_in_time_and_in_its_form() {
     let Some(overlay) = overlay_without_docker() else { return };
     let _logs = overlay.lab.logs_on_failure();
     let _names = Names::serve(overlay.lab.host("h1").unwrap().path("/run/docker.sock"));
+    release_leftovers(&overlay.lab);
     let mut docker = Docker::new(&overlay.lab, "h1");
     docker.start_plugin();
     let socket = docker.plugin_socket();
