@@ -29,7 +29,7 @@ use queue::{ANY_NETWORK, Queue, includes};
 /// The longest wait for a container that has passed its gate, while dockerd makes no call.
 const PASS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit while it does. On a busy machine, the container waits for the one before it to be attached.
-const LONGEST_PASS: Duration = Duration::from_secs(120);
+const LONGEST_PASS: Duration = Duration::from_secs(600);
 /// How long to wait for dockerd to unlock a container before the queue is looked at again.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
