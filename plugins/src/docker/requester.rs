@@ -62,7 +62,8 @@ impl Driver {
             // A container that was started just as the plugin began to watch it has no pass.
             locked = self.locked(&held_back, silence, |_| false)?;
         }
-        let [container] = <[String; 1]>::try_from(locked).ok()?;
+        let unclear = |all: &Vec<String>| eprintln!("a container is not recognised: {} may be starting", all.len());
+        let [container] = <[String; 1]>::try_from(locked).inspect_err(unclear).ok()?;
         Some(User { identity: candidates.remove(&container)?, container })
     }
 
@@ -96,7 +97,11 @@ impl Driver {
 
     /// The identities of the containers that are in a network or will join it when they start, by their ids.
     fn list_network(&self, network: &str, timeout: Duration) -> io::Result<BTreeMap<String, String>> {
-        let name = self.state.lock().network(network).and_then(|known| known.name.clone());
+        let mut name = self.state.lock().network(network).and_then(|known| known.name.clone());
+        // Until its first start, a container has only the network's name. The roster may not have asked for that yet.
+        if name.is_none() {
+            name = self.dockerd.network(network, timeout)?.map(|known| known.name);
+        }
         let keys: String = name.iter().map(|name| format!("%2C%22{}%22", escape(name))).collect();
         // {"network":["ID","NAME"]}
         let path = format!("/containers/json?all=1&filters=%7B%22network%22%3A%5B%22{network}%22{keys}%5D%7D");
@@ -165,9 +170,43 @@ fn escape(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{BufRead as _, BufReader, Write as _};
+    use std::os::unix::net::UnixListener;
+
     use super::super::dockerd::Dockerd;
     use super::super::member::Member;
+    use super::super::state::Network;
     use super::*;
+
+    #[test]
+    fn first_container_of_a_new_network_is_recognised_before_the_roster_knows_either() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("docker");
+        let listener = UnixListener::bind(&socket).unwrap();
+        std::thread::spawn(move || {
+            let mut unanswered = Vec::new();
+            for mut stream in listener.incoming().flatten() {
+                let head: String =
+                    BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+                let body = match head {
+                    _ if head.contains("/top") => {
+                        unanswered.push(stream);
+                        continue;
+                    }
+                    _ if head.contains("/networks/") => r#"{"Id":"n1","Name":"shop","Containers":{}}"#,
+                    _ if head.contains(&escape("shop")) => r#"[{"Id":"c1","Names":["/web"]}]"#,
+                    _ => "[]",
+                };
+                write!(stream, "HTTP/1.0 200 OK\r\n\r\n{body}").unwrap();
+            }
+        });
+        let driver = Driver::open(directory.path(), &directory.path().join("nobody"), Dockerd::at(&socket)).unwrap();
+        driver.turnstile.note_running();
+        driver.state.lock().networks.put("n1", Network::default()).unwrap();
+
+        let user = driver.requester("n1", &AddressRequest::default());
+        assert_eq!(user.map(|user| user.container).as_deref(), Some("c1"));
+    }
 
     #[test]
     fn silent_dockerd_leaves_the_name_or_the_only_member_and_no_guess() {
