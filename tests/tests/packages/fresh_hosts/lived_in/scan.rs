@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::io::Read as _;
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use overlay_netns_harness::netns;
@@ -11,6 +12,11 @@ use socket2::{Domain, Socket, Type};
 
 /// Long enough for a second SYN.
 const PATIENCE: Duration = Duration::from_millis(1200);
+/// podman listens on these to reserve them, from before the container has a network. A call that ends there reaches nobody, so only
+/// the container's answer counts.
+const PUBLISHED: [u16; 4] = [8001, 5441, 8080, 5442];
+/// How long a container on a busy machine may take to answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Each place holds a socket for every port of every target.
 const PLACES_AT_ONCE: usize = 4;
 
@@ -49,9 +55,21 @@ pub(super) fn scan(places: &[Place]) -> Result<BTreeSet<Way>> {
             attempts.extend(netns::within(namespace, || call_all(from, places))?);
         }
         std::thread::sleep(PATIENCE);
-        ways.extend(attempts.into_iter().filter(|(_, socket)| socket.peer_addr().is_ok()).map(|(way, _)| way));
+        attempts.retain(|(_, socket)| socket.peer_addr().is_ok());
+        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        for (_, socket) in attempts.iter().filter(|(way, _)| PUBLISHED.contains(&way.port)) {
+            let _ = socket.send(b"GET / HTTP/1.0\r\n\r\n");
+        }
+        attempts.retain(|(way, socket)| !PUBLISHED.contains(&way.port) || answers(socket, deadline));
+        ways.extend(attempts.into_iter().map(|(way, _)| way));
     }
     Ok(ways)
+}
+
+fn answers(mut socket: &Socket, deadline: Instant) -> bool {
+    let left = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
+    let waits = socket.set_nonblocking(false).and_then(|()| socket.set_read_timeout(Some(left)));
+    waits.and_then(|()| socket.read(&mut [0])).is_ok_and(|length| length > 0)
 }
 
 fn call_all(from: &Place, places: &[Place]) -> Result<Vec<(Way, Socket)>> {
