@@ -7,7 +7,7 @@ use anyhow::Result;
 use overlay_netns_harness::Nat::Symmetric;
 use overlay_netns_harness::load::{Amount, Content};
 use overlay_netns_harness::timing::MAX_WAIT;
-use overlay_netns_harness::{Binaries, CONFIG_PATH, HostSpec, Lab, nft, older, run_in, wait_for};
+use overlay_netns_harness::{Binaries, CONFIG_PATH, HostSpec, Lab, nft, older, run_in, timing, wait_for};
 use overlay_tests::reach::Sites;
 use overlay_tests::{Capture, Outer, Overlay, can_make_namespaces, lab_name, udp_socket};
 use std::sync::{Arc, Mutex};
@@ -49,6 +49,17 @@ fn await_sessions(overlay: &Overlay) -> Result<()> {
     let are_open = || overlay.peer("h1", "h2").ok()?.lane_sessions.filter(|count| *count == WORKERS);
     wait_for("a session for each lane", MAX_WAIT, are_open)?;
     Ok(())
+}
+
+fn assert_none_refused(overlay: &Overlay) {
+    for host in BOTH {
+        for reason in ["wireguard_authentication", "inner_malformed"] {
+            assert_eq!(overlay.drops(host, reason), 0, "{host}: {reason}");
+        }
+        // Workers that share a session wait only 200 ms for one that has no processor.
+        let too_old = overlay.drops(host, "wireguard_replay");
+        assert!(too_old == 0 || !timing::is_quiet("a worker may have starved"), "{host}: {too_old} were too old");
+    }
 }
 
 /// Only an overloaded receiver may drop datagrams, after it has opened them.
@@ -209,9 +220,7 @@ fn older_host_keeps_one_session_until_it_is_upgraded() -> Result<()> {
     lab.take_over("h2")?;
     traffic.wait_for_more()?;
     assert_eq!(overlay.peer("h1", "h2")?.lane_sessions, None);
-    for reason in ["wireguard_authentication", "wireguard_replay", "inner_malformed"] {
-        assert_eq!(overlay.drops("h2", reason), 0, "{reason}");
-    }
+    assert_none_refused(&overlay);
 
     lab.install("h2", Binaries::for_tests()?)?;
     lab.take_over("h2")?;

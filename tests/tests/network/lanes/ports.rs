@@ -9,7 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-use super::{BOTH, await_sessions, start};
+use super::{assert_none_refused, await_sessions, start};
 
 /// Runs `work` while one verified stream after the other goes from h1 to h2. Each has another port, and so may take another lane.
 fn while_streaming(overlay: &Overlay, work: impl FnOnce() -> Result<()>) -> Result<()> {
@@ -35,14 +35,6 @@ fn while_streaming(overlay: &Overlay, work: impl FnOnce() -> Result<()>) -> Resu
 fn await_own_port(overlay: &Overlay) -> Result<()> {
     wait_for("a port of a worker's own", 2 * MAX_WAIT, || overlay.peer("h1", "h2").ok()?.source_ports)?;
     Ok(())
-}
-
-fn assert_none_refused(overlay: &Overlay) {
-    for host in BOTH {
-        for reason in ["wireguard_authentication", "wireguard_replay", "inner_malformed"] {
-            assert_eq!(overlay.drops(host, reason), 0, "{host}: {reason}");
-        }
-    }
 }
 
 #[test]
