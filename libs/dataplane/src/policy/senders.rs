@@ -52,7 +52,8 @@ impl SenderRules {
         };
 
         let stand_ins = |number| -> Vec<IpAddr> { ends.containers.iter().filter_map(|own| own.nth(number)).collect() };
-        let (service_addresses, host_addresses) = (stand_ins(2), stand_ins(1));
+        let service_addresses = stand_ins(2);
+        let host_addresses = stand_ins(1);
         for (number, rule) in (0u32..).zip(&set.rules[..length.unwrap_or(0)]) {
             if rule.leaves_connections() || is_suspended(rule, ends.hosts) {
                 continue;
@@ -99,8 +100,15 @@ impl SenderRules {
         {
             if [true, false].into_iter().any(|ipv4| from.has_family(ipv4) && to.has_family(ipv4)) {
                 let options = if action == rule.action { rule.options.clone() } else { RuleOptions::default() };
-                let (from, to, ports) = (from.minimal(), to.minimal(), joined(&rule.ports));
-                let rule = HostRule { number, action, protocol: rule.protocol, ports, from, to, options };
+                let rule = HostRule {
+                    number,
+                    action,
+                    protocol: rule.protocol,
+                    ports: joined(&rule.ports),
+                    from: from.minimal(),
+                    to: to.minimal(),
+                    options,
+                };
                 self.rules.push(SenderRule { rule, destination });
             }
         }

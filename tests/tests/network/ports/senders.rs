@@ -5,7 +5,7 @@ use overlay_tests::refusal::{Answer, Attempt, counted};
 use super::*;
 
 /// Checks the packet and both commands. `refusal` is the number of the rule that refuses.
-fn check(overlay: &Overlay, (view, from): (&View, IpAddr), to: SocketAddr, refusal: Option<u32>, rules: &[&str]) {
+fn check(overlay: &Overlay, view: &View, from: IpAddr, to: SocketAddr, refusal: Option<u32>, rules: &[&str]) {
     let context = format!("{from} to {to} under {rules:?}");
     let ask = |words: String| overlay.lab.ctl("h1", &words.split(' ').collect::<Vec<_>>()).unwrap();
     for words in [
@@ -70,8 +70,8 @@ fn refusal_matches_the_real_sender_and_a_closed_port_needs_a_rule() {
             |rule: &&str| rule.replace("INSIDE", &inside.1.to_string()).replace("OUTSIDE", &outside.1.to_string());
         let filled: Vec<String> = rules.iter().map(fill).collect();
         apply(&overlay, "h1", "members", &filled.iter().map(String::as_str).collect::<Vec<_>>());
-        for ((from, to), refusal) in calls.into_iter().zip(refusals) {
-            check(&overlay, from, to, Some(refusal).filter(|rule| *rule != 0), rules);
+        for (((view, from), to), refusal) in calls.into_iter().zip(refusals) {
+            check(&overlay, view, from, to, Some(refusal).filter(|rule| *rule != 0), rules);
         }
     }
     assert!(ask_tcp(h1.view(), near.0).is_some(), "the host itself needs no rule");

@@ -37,7 +37,8 @@ pub(super) fn published_chains(
     policy: &HostPolicy,
     callers: &Callers,
 ) {
-    let (near, far) = (policy.near_senders(), policy.far_senders());
+    let near = policy.near_senders();
+    let far = policy.far_senders();
     if near.is_empty() && far.is_empty() {
         return;
     }
