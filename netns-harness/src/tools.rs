@@ -58,7 +58,11 @@ pub const OLDER_RELEASES: &[Download] = &[
     },
     Download {
         name: older::LAST_RELEASE,
-        users: &["fresh_hosts::kinds::upgraded_", "fresh_hosts::lived_in::upgrade_"],
+        users: &[
+            "sites::devices::visitors::proxy_of_0_5",
+            "fresh_hosts::kinds::upgraded_",
+            "fresh_hosts::lived_in::upgrade_",
+        ],
         fetch: || older::build_package(older::LAST_RELEASE).map(drop),
     },
 ];

@@ -36,7 +36,7 @@ const KNOWN_WORDS: [&str; 13] = [
     "unguarded",
 ];
 /// The words without which a site would be more open.
-pub(crate) const GUARD_WORDS: [&str; 4] = ["settings", "path", "except", "private"];
+pub(crate) const GUARD_WORDS: [&str; 5] = ["settings", "path", "except", "private", "visitors"];
 /// The key of a note among the labels, which says why one of those words may have been lost.
 pub(crate) const DOUBT_KEY: &str = "overlay.doubt";
 /// The maximum number of services per container. Any beyond that are rejected together.
@@ -77,7 +77,7 @@ fn is_misspelt_guard(key: &str) -> bool {
         _ if key.starts_with(PREFIX) => false,
         ["overlay", "label", ..] => false,
         ["overlay" | "overlayd", .., word] => GUARD_WORDS.contains(&word),
-        [first, "service", .., "settings" | "private"] => first.starts_with('o') && first.contains('y'),
+        [first, "service", .., "settings" | "private" | "visitors"] => first.starts_with('o') && first.contains('y'),
         _ => false,
     }
 }

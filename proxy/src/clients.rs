@@ -178,6 +178,10 @@ impl Clients {
         self.incidents.problems(deployment, limits)
     }
 
+    pub(crate) fn open_connections(&self) -> Vec<Arc<ConnectionPermit>> {
+        self.roster.members()
+    }
+
     fn lacks_descriptors(&self) -> bool {
         self.connections.load(Relaxed) + self.requests.load(Relaxed) > self.max_descriptors
     }

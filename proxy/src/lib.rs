@@ -3,6 +3,8 @@
 //! It has no capabilities, and calls instances from a network namespace of its own, like a container. It gets its tables from overlayd over
 //! the control socket, or in Kubernetes from the controller of the Gateways. A change swaps them whole and touches no connection. `overlay-routes` makes the decisions.
 
+// Proving `Send` follows a connection through its site and pools into the types of h2.
+#![recursion_limit = "256"]
 #![forbid(unsafe_code)]
 
 mod board;

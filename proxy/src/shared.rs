@@ -19,6 +19,7 @@ use crate::clients::Clients;
 use crate::clock::now_ms;
 use crate::filters::{Issuers, Passwords, SharedCache, injected_faults};
 use crate::observe::Observers;
+use crate::request::admission;
 use crate::tables::Tables;
 use crate::tickets::Tickets;
 use crate::tls::{RefusedClients, ServerSettings};
@@ -102,7 +103,10 @@ impl Shared {
             self.observers.routes.follow(listeners.sites().flat_map(|compiled| &compiled.site.rules));
         }
 
-        self.tables.store(tables);
+        let before = self.tables.swap(Arc::clone(&tables));
+        if tables.sites.values().next().is_some() {
+            admission::enforce(self, &before, &tables);
+        }
         self.updated_ms.store(now_ms(), Relaxed);
     }
 

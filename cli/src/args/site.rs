@@ -36,6 +36,11 @@ pub(crate) enum Site {
     },
     /// Stop labels from claiming a name.
     Disallow(RemovalWords),
+    /// Drop the guards that stopped or displaced containers have left on a name.
+    Forget {
+        /// The name, or a wildcard for all names below it.
+        name: String,
+    },
     /// Named sets of keys, such as a login, for sites and labels to share.
     #[command(subcommand)]
     Settings(SharedSettings),

@@ -3,17 +3,19 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
-use overlay_control::api::{ApiError, EndpointRequest, EndpointState, PROXY_NAME, ProxyInfo, call};
+use overlay_control::api::{ApiError, Done, EndpointRequest, EndpointState, PROXY_NAME, ProxyInfo, call};
 use overlay_control::codes::{Code, exit};
 use overlay_plugins::attach::Namespace;
 use overlay_routes::proxy::refuse_credentials;
 use overlay_routes::site::{self, Table as Keys};
 use overlay_wire::definition::Kind;
+use overlay_wire::edge::MAX_HOSTS;
 use overlay_wire::gossip::Labels;
 use serde_json::json;
 
-use super::definition::{self, Draft, Settings, Start};
+use super::definition::{self, Current, Draft, Settings, Start};
 use super::{Context, endpoint, not_listed};
 use crate::args::{Proxy, ProxyWords, RemovalWords};
 use crate::output::{Failure, Outcome};
@@ -24,6 +26,10 @@ use crate::units;
 const LOW_PORTS: (&str, &str) = ("ip_unprivileged_port_start", "0");
 /// The setting that lets it reuse the ports of closed connections.
 pub(super) const REUSE_PORTS: (&str, &str) = ("tcp_tw_reuse", "1");
+
+/// How long a proxy's new host gets to start and to fetch the keys.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(60);
+const HAND_OVER_POLL: Duration = Duration::from_millis(250);
 
 /// The container in which a proxy runs.
 pub(super) struct Home<'a> {
@@ -77,12 +83,12 @@ fn define(context: &mut Context<'_>, start: Start, words: &ProxyWords) -> Outcom
     let settings = Settings::parse(Kind::PROXY, &words.settings.set, &words.settings.unset)?;
     let done = format!("the proxy {} is defined; `overlayctl proxy list` shows where it runs", key.name);
 
-    definition::write(context, &key, &words.settings.trial, &done, |_, current| {
+    let text_with = |hosts: &[String], current: &Current| {
         let mut table = match start {
             Start::Empty => Keys::new(),
             Start::InForce => current.parse(&key)?.ok_or_else(|| not_listed("proxy", &words.name))?,
         };
-        definition::set_list(&mut table, "hosts", &words.hosts);
+        definition::set_list(&mut table, "hosts", hosts);
         definition::set_list(&mut table, "public", &words.public);
         if (words.acme || words.acme_dns) && !table.get("acme").is_some_and(serde_json::Value::is_object) {
             table.insert("acme".to_owned(), json!({}));
@@ -95,8 +101,31 @@ fn define(context: &mut Context<'_>, start: Start, words: &ProxyWords) -> Outcom
         let text = settings.apply(table);
         let checked = site::table(&text).and_then(|table| refuse_credentials(&table));
         checked.map_err(|fault| definition::usage(Kind::PROXY, fault))?;
-        Ok(Some(text))
-    })
+        Ok::<_, Failure>(Some(text))
+    };
+
+    // Only the hosts of a proxy get its keys, so the last one that has them stays until a new one does.
+    let holders = if words.hosts.is_empty() { Vec::new() } else { authority_holders(context, &key.name) };
+    let has_new_holder = |holders: &[String]| words.hosts.iter().any(|host| holders.contains(host));
+    if !holders.is_empty() && !has_new_holder(&holders) && words.settings.trial.confirm.is_none() {
+        let both: Vec<String> = holders.iter().take(1).chain(&words.hosts).take(MAX_HOSTS).cloned().collect();
+        let updated = definition::update(context, std::slice::from_ref(&key), None, |_, current| {
+            Ok(vec![current.change(&key, text_with(&both, current)?)])
+        })?;
+        let Done { notes, .. } = updated.into_done(&format!("{} hands the keys of its authorities over", holders[0]));
+        notes.iter().for_each(|note| context.output.remark(note));
+
+        let deadline = Instant::now() + HAND_OVER_TIMEOUT;
+        while !has_new_holder(&authority_holders(context, &key.name)) && Instant::now() < deadline {
+            std::thread::sleep(HAND_OVER_POLL);
+        }
+    }
+    definition::write(context, &key, &words.settings.trial, &done, |_, current| text_with(&words.hosts, current))
+}
+
+fn authority_holders(context: &mut Context<'_>, name: &str) -> Vec<String> {
+    let proxies = context.call(call::site::List).map(|list| list.proxies).unwrap_or_default();
+    proxies.into_iter().filter(|proxy| proxy.name == name).flat_map(|proxy| proxy.authority_holders).collect()
 }
 
 fn print_authorities(context: &mut Context<'_>, only_local: bool) -> Result<(), Failure> {

@@ -32,6 +32,11 @@ pub(super) fn run(context: &mut Context<'_>, verb: Site) -> Outcome {
         Site::Rm(RemovalWords { name, trial }) => definition::remove(context, Kind::SITE, &name, &trial),
         Site::Allow { name, hosts, settings } => allow(context, &name, &hosts, &settings),
         Site::Disallow(RemovalWords { name, trial }) => definition::remove(context, Kind::DELEGATION, &name, &trial),
+        Site::Forget { name } => {
+            let done = format!("{name} has only the guards of its definitions and running containers");
+            let answer = context.call(call::site::Forget { name })?;
+            context.print_change(answer, &done)
+        }
         Site::Settings(verb) => settings::run(context, verb),
         Site::Apply { file, prune, trial } => apply(context, &read_file(&file)?, prune, &trial),
         Site::Check { file } => {
@@ -93,11 +98,21 @@ fn define(context: &mut Context<'_>, start: Start, words: &SiteWords) -> Outcome
         Ok(Some(settings.apply(table)))
     })?;
 
-    if let Ok(SiteDetail { info, .. }) = context.call(call::site::Show { name: name.clone() }).map(|it| *it) {
+    if let Ok(SiteDetail { info, refused_devices, .. }) =
+        context.call(call::site::Show { name: name.clone() }).map(|it| *it)
+    {
         // A new site has no certificate yet, which is not worth a remark.
         let expected = info.certificate_note();
         for note in info.notes.iter().filter(|note| Some(*note) != expected.as_ref()) {
             context.output.remark(note);
+        }
+        let refused: BTreeSet<&String> =
+            refused_devices.iter().map(|device| &device.name).filter(|name| !name.is_empty()).collect();
+        if info.is_private && !refused.is_empty() {
+            context.output.remark(&format!(
+                "{name} refuses the devices that may not call its servers themselves: {}; `visitors` in place of `private` lets them in",
+                first_names(refused)
+            ));
         }
         if info.certificate == Source::None.name() {
             context.output.remark(&format!(
@@ -206,6 +221,7 @@ fn print_site(output: &mut Output, site: &SiteDetail) -> Result<(), Failure> {
             "site",
             &json!({
                 "site": info, "definition": definition, "pools": pools, "certificates": certificates, "settings": sets,
+                "published_names": site.published_names,
             }),
         );
     }
@@ -225,6 +241,7 @@ fn print_site(output: &mut Output, site: &SiteDetail) -> Result<(), Failure> {
         let wildcard = if it.name.starts_with("*.") { format!(", for {}", it.name) } else { String::new() };
         ("", format!("on {host}: {held}{wildcard}{failures}"))
     }));
+    fields.extend(site.published_names.iter().map(|name| ("in public logs", name.clone())));
     fields.extend(info.claimed_under.iter().map(|name| ("claimed under", name.clone())));
     fields.extend(sets.iter().map(|set| ("settings", (*set).to_owned())));
     fields.extend(info.trial_until.map(|until| ("on trial until", until.to_short_string())));

@@ -7,6 +7,7 @@ mod mesh;
 mod request;
 mod source;
 mod url;
+mod visitor;
 mod way;
 
 use std::time::Instant;

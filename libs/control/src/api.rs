@@ -95,9 +95,9 @@ pub use policy::{
     PolicyWritten,
 };
 pub use proxy::{
-    CertificateState, DeviceGroup, FormerInstance, PROXY_NAME, PROXY_WANTED_FILE, PoolInstance, PoolShares, ProxyHost,
-    ProxyPeer, ProxyReport, ProxyRequest, ProxyRun, ProxyState, ProxyTables, RequestLine, STREAM_NAME, SiteFigure,
-    SiteText, UpstreamFailure, WAIT_BOUNDS_MS, pool_key,
+    CertificateState, DeviceGroup, FormerInstance, ListedClients, PROXY_NAME, PROXY_WANTED_FILE, PoolInstance,
+    PoolShares, ProxyHost, ProxyPeer, ProxyReport, ProxyRequest, ProxyRun, ProxyState, ProxyTables, RequestLine,
+    STREAM_NAME, SiteFigure, SiteText, UpstreamFailure, WAIT_BOUNDS_MS, pool_key,
 };
 pub use recording::{RecordingAction, RecordingAnswer, RecordingRequest};
 pub use request::{Answer, ConfigText, EncapsulationSetting, Request, Response};

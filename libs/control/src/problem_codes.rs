@@ -506,6 +506,15 @@ problem_codes! {
     RulesBypassed "RULES_BYPASSED" Fallback Flows
         "Yes, also from senders that a rule of the host's firewall bans."
         "Move the rules with the comment `overlayd` behind that rule.";
+    SiteGuardKept "SITE_GUARD_KEPT" Host Flows
+        "Yes, but a name [keeps the guard](sites.md#guards-stay) of a container that has stopped or lost it. It is listed under `warnings`."
+        "Start that container. If the name may do without the guard, run `overlayctl site forget NAME`.";
+    SitePrivacy "SITE_PRIVACY" Host Flows
+        "Yes, but private sites shut out addresses that they name, or a rule opens all of them to containers. It is listed under `warnings`."
+        "Say who may open each site with [`visitors`](sites.md#visitors).";
+    OldAuthority "OLD_AUTHORITY" Host Flows
+        "Yes, but some clients would let the local authority vouch for any name. It is listed under `warnings`."
+        "[Replace it](proxy.md#authorities-of-050).";
 }
 
 impl ProblemCode {

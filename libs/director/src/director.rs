@@ -162,6 +162,7 @@ impl Director {
                 }
                 agenda.mark_if(before.confirmed_devices != now.confirmed_devices, Step::Routes);
                 agenda.mark_if(before.names != now.names || before.private_names != now.private_names, Step::Zone);
+                agenda.mark_if(before.listed_names != now.listed_names, Step::Zone);
                 return agenda.mark_if(before.public != now.public, Step::Edge);
             }
             Input::Mesh(mesh) => {

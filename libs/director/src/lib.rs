@@ -57,7 +57,7 @@ pub use policy::{
     PolicyChange, PolicyEdit, Revision, describe_origin, end_policy_trial, no_policy_right, plain_policy, policy_edit,
     review_policy,
 };
-pub use proxy_facts::{ProxyFacts, ProxyListener, PublicProxy, address_user, policy_warnings};
+pub use proxy_facts::{ListedName, ProxyFacts, ProxyListener, PublicProxy, address_user, policy_warnings};
 pub use routes::{foreign_address, move_path};
 pub use services::{configured_services, exported_services, review_services};
 pub use view::{Gateways, HostKind, View};

@@ -8,6 +8,7 @@ use overlay_config::Config;
 use overlay_dataplane::policy::{CompiledPolicy, ProxyPort, ProxyPorts, Warning};
 use overlay_wire::edge::Public;
 use overlay_wire::policy::{DefaultPolicy, PolicySet, Rule};
+use overlay_wire::service::visitor::Visitor;
 use serde::{Deserialize, Serialize};
 
 use crate::NameMemory;
@@ -27,10 +28,24 @@ pub struct ProxyFacts {
     /// The addresses for each private site. A public site below a private wildcard has `None`.
     #[serde(default)]
     pub private_names: BTreeMap<String, Option<Vec<IpAddr>>>,
+    /// The sites that have a list of visitors.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub listed_names: BTreeMap<String, ListedName>,
     /// The hosts whose proxies take the connections of containers through the overlay.
     pub listeners: Vec<ProxyListener>,
     /// The ports that serve sites, each with the fingerprints of the devices that its proxy confines.
     pub confirmed_devices: BTreeMap<SocketAddr, BTreeSet<u64>>,
+}
+
+/// The addresses of a site that has a list of visitors.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedName {
+    /// The list.
+    pub visitors: Vec<Visitor>,
+    /// The addresses for devices: those of its running proxies.
+    pub proxies: Vec<IpAddr>,
+    /// The addresses for containers, if the list may have any.
+    pub entrances: Option<Vec<IpAddr>>,
 }
 
 /// A proxy's ports on one of its hosts.

@@ -84,6 +84,11 @@ impl ZoneBuilder {
         }
         zone.add_outsiders(&turn.inputs.proxies.addresses);
         turn.inputs.proxies.names.iter().for_each(|(name, addresses)| zone.add_site(name, addresses));
+        for (name, site) in &turn.inputs.proxies.listed_names {
+            let listed = devices.served_here().filter(|(name, _)| site.visitors.iter().any(|it| it.has_device(name)));
+            let listed = listed.flat_map(|(_, device)| device.addresses.iter().copied()).collect();
+            zone.add_listed_site(name, listed, &site.proxies, site.entrances.as_deref());
+        }
         for (name, addresses) in &turn.inputs.proxies.private_names {
             zone.add_private_site(name, addresses.as_deref());
         }

@@ -23,7 +23,7 @@ pub fn closed(text: &str) -> String {
     let mut closed = closed_table(&written);
 
     // A refusal would show strangers that the name exists.
-    if written.get("private").is_some_and(|value| value != false) {
+    if written.get("private").is_some_and(|value| value != false) || written.contains_key("visitors") {
         closed.insert("private".to_owned(), true.into());
     }
     site::text(closed)

@@ -12,8 +12,9 @@ mod set;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use overlay_wire::service::visitor::{self, Visitor};
 use serde_json::{Value, json};
 
 pub use self::closure::Closure;
@@ -54,6 +55,7 @@ fn try_compose(recipe: &Recipe) -> Result<Composed, Closure> {
     table.retain(|key, _| Settings::key(key).is_some());
     site::make_lists(&mut table, &["rate_limit"])?;
     add_privacy(recipe, &mut table);
+    add_visitors(recipe, &base, &mut table)?;
     for (name, set) in recipe.usable_sets() {
         set.add_site_keys(&mut table)?;
         if recipe.applies_everywhere(name) {
@@ -85,8 +87,16 @@ fn closed(recipe: &Recipe, closure: Closure) -> Composed {
     if is_passthrough(&table) {
         table.insert("certificate".to_owned(), "none".into());
     }
-    table.retain(|key, value| PLACEMENT_KEYS.contains(&key.as_str()) || key == "private" && value == true);
+    table.retain(|key, value| {
+        PLACEMENT_KEYS.contains(&key.as_str()) || key == "visitors" || key == "private" && value == true
+    });
     add_privacy(recipe, &mut table);
+    // Any of its lists keeps the name from strangers and from the public logs.
+    let of_sets = recipe.usable_sets().filter_map(|(_, set)| set.visitors());
+    if let Some(list) = of_sets.chain(recipe.label_lists()).next() {
+        let (key, value) = if list.is_empty() { ("private", json!(true)) } else { ("visitors", json!(list)) };
+        table.entry(key).or_insert(value);
+    }
     table.extend(refusing_keys());
 
     let parse = |text: String| Site::parse(&recipe.name, &text).map(|site| (text, site));
@@ -98,10 +108,34 @@ fn closed(recipe: &Recipe, closure: Closure) -> Composed {
 
 /// Makes the whole name private if any label or set asks for it.
 fn add_privacy(recipe: &Recipe, table: &mut Table) {
-    let by_label = recipe.parts.iter().any(|part| part.options.is_private);
+    let by_label = recipe.labels().any(|options| options.is_private);
     if by_label || recipe.usable_sets().any(|(_, set)| set.layer.site.settings.private) {
         table.insert("private".to_owned(), true.into());
     }
+}
+
+/// Admits only the visitors that every list has, so a label can narrow its delegation's list and never widen it.
+fn add_visitors(recipe: &Recipe, base: &Layer, table: &mut Table) -> Result<(), Closure> {
+    let own: BTreeSet<Visitor> = base.site.settings.visitors.iter().cloned().collect();
+    let mut is_by_label = own.is_empty();
+    let mut lists: Vec<_> = Some(own).filter(|own| !own.is_empty()).into_iter().chain(recipe.label_lists()).collect();
+    for (name, set) in recipe.usable_sets() {
+        let Some(list) = set.visitors() else { continue };
+        is_by_label &= !recipe.base.settings.contains(name);
+        lists.push(list);
+    }
+
+    let Some(common) = lists.into_iter().reduce(|one, other| visitor::common(&one, &other)) else { return Ok(()) };
+    if common.is_empty() {
+        return Err(Closure::Conflict("visitors".to_owned()));
+    }
+    table.insert("visitors".to_owned(), json!(common));
+
+    // A list opens an inner name to its ranges and to devices of other networks, which a label may not do.
+    if recipe.is_inner && is_by_label {
+        table.insert("private".to_owned(), true.into());
+    }
+    Ok(())
 }
 
 fn is_passthrough(table: &Table) -> bool {

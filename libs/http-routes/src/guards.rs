@@ -1,9 +1,12 @@
 //! Compares the guards of two versions of a site.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use http::Request;
+use overlay_wire::service::visitor;
 
+use crate::closed::items;
 use crate::matching::describe;
 use crate::site::{Plain, Source};
 use crate::values::{Range, Target};
@@ -17,6 +20,10 @@ pub fn lost(before: &Site, after: &Site) -> BTreeSet<String> {
         |site: &Site| site.settings.http == Plain::Serve || site.settings.certificate == Some(Source::None);
     if before.settings.private && !after.settings.private {
         lost.insert("`private`".to_owned());
+    }
+    let [old_list, new_list] = [before, after].map(|site| BTreeSet::from_iter(site.settings.visitors.iter().cloned()));
+    if !old_list.is_empty() && (new_list.is_empty() || !visitor::includes(&old_list, &new_list)) {
+        lost.insert("`visitors`".to_owned());
     }
     if before.settings.client_ca.is_some() && after.settings.client_ca.is_none() {
         lost.insert("`client_ca`".to_owned());
@@ -43,17 +50,51 @@ pub fn lost(before: &Site, after: &Site) -> BTreeSet<String> {
     lost
 }
 
-/// Those of them that keep clients out. A private site needs no list of addresses.
+/// Those of them that keep clients out. A site with `private` or `visitors` needs no list of addresses.
 #[must_use]
 pub fn lost_against_clients(before: &Site, after: &Site) -> BTreeSet<String> {
     let mut lost = lost(before, after);
-    lost.retain(|guard| !(guard.starts_with("`tls") || after.settings.private && guard.contains("sources`")));
+    lost.retain(|guard| !(guard.starts_with("`tls") || after.settings.is_hidden() && guard.contains("sources`")));
     lost
+}
+
+/// Whether a site keeps any client from any of its paths.
+#[must_use]
+pub fn has_any(site: &Site) -> bool {
+    let is_guarded = |rule: &Rule| {
+        rule.authenticates() || !rule.sources.is_empty() || !rule.deny_sources.is_empty() || rule.responds_with_error()
+    };
+    site.settings.is_hidden() || site.settings.client_ca.is_some() || site.rules.iter().any(is_guarded)
+}
+
+/// Whether a client that has passed the login of one rule could fail that of its successor.
+#[must_use]
+pub fn asks_more(old: &Rule, new: &Rule, client: IpAddr) -> bool {
+    if !new.authenticates_client(client) || !old.authenticates_client(client) {
+        return new.authenticates_client(client);
+    }
+
+    let old = old.to_table();
+    let new = new.to_table();
+    let has_lost_user =
+        |users| old.get("basic_auth").is_none_or(|old| items(old).iter().any(|user| !items(users).contains(user)));
+    new.get("basic_auth").is_some_and(has_lost_user)
+        || ["jwt", "forward_auth"].iter().any(|key| new.get(*key).is_some_and(|login| old.get(*key) != Some(login)))
+}
+
+/// Finds the rule with the same conditions in another site.
+#[must_use]
+pub fn twin(rule: &Rule, other: &Site) -> Option<usize> {
+    let own = conditions(rule);
+    other.rules.iter().position(|rule| conditions(rule) == own)
+}
+
+fn conditions(rule: &Rule) -> String {
+    format!("{} {:?} {:?}", describe(rule), rule.header, rule.query)
 }
 
 /// Each rule of a site, with the rule of another site that takes its requests.
 fn counterparts<'a>(site: &'a Site, other: &'a Site) -> impl Iterator<Item = (&'a Rule, &'a Rule)> {
-    let conditions = |rule: &Rule| format!("{} {:?} {:?}", describe(rule), rule.header, rule.query);
     let alike: BTreeMap<String, &Rule> = other.rules.iter().rev().map(|rule| (conditions(rule), rule)).collect();
     let wider = |rule: &Rule| {
         let path = rule.exact.as_ref().or(rule.path.as_ref()).map_or("/", |path| &path.0);
@@ -140,6 +181,9 @@ mod tests {
             (r#","to":"https://nas""#, r#","to":"https://nas","rule":[{"path":"/oauth2","to":"b"}]"#, ""),
             (r#","to":"https://nas""#, "", ""),
             (r#","private":true"#, "", "`private`"),
+            (r#","visitors":"devices""#, "", "`visitors`"),
+            (r#","visitors":"devices""#, r#","visitors":"device:a""#, ""),
+            (r#","visitors":"device:a""#, r#","visitors":["device:a","net:b"]"#, "`visitors`"),
             (login, &format!(r#"{login},"skip_login":"10.0.0.0/8""#), "`skip_login` (any path)"),
             (r#","min_tls":1.3"#, r#","min_tls":"1.2""#, "`min_tls`"),
             (r#","rule":[{"path":"/admin","respond":404}]"#, "", "`respond` (path /admin)"),

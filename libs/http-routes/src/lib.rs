@@ -40,6 +40,7 @@ pub mod pem;
 pub mod printable;
 pub mod proxy;
 pub mod proxy_protocol;
+pub mod public_names;
 mod readings;
 pub mod reason;
 pub mod respond;

@@ -10,8 +10,8 @@ use crate::values::{Invalid, read};
 /// The name of the mesh's one definition.
 pub const NAME: &str = "mesh";
 /// The keys of a site that mean nothing between services.
-const EDGE_KEYS: [&str; 9] =
-    ["hosts", "proxies", "private", "http", "min_tls", "certificate", "client_ca", "passthrough", "cache"];
+const EDGE_KEYS: [&str; 10] =
+    ["hosts", "proxies", "private", "visitors", "http", "min_tls", "certificate", "client_ca", "passthrough", "cache"];
 /// The keys of a proxy that the mesh has too.
 const SETTINGS: [&str; 6] =
     ["access_log", "otlp", "sample_percent", "max_connections", "max_client_connections", "normalise_paths"];

@@ -23,6 +23,8 @@ const MAX_CONNECTIONS: u32 = 200_000;
 const MAX_DNS_WAIT: Span = Span::from_secs(3600);
 const MAX_RESOLVERS: usize = 8;
 const MAX_LOCAL_DOMAINS: usize = 16;
+/// The start of the name under which the authority of a local domain is kept. No host name has a space.
+pub const LOCAL_AUTHORITY: &str = "local ";
 const SEND_TIMEOUTS: RangeInclusive<Span> = Span::from_secs(1)..=Span::from_secs(86_400);
 /// Parts of the names under which people may try to give credentials. No key has one.
 const CREDENTIAL_WORDS: [&str; 12] = [
@@ -241,7 +243,15 @@ impl ProxyDefinition {
     /// Whether a name is one of its local domains, or lies below one.
     #[must_use]
     pub fn is_local(&self, name: &str) -> bool {
-        self.local_domains.iter().any(|domain| name == domain.0 || is_below(name, &domain.0))
+        self.local_authority(name).is_some()
+    }
+
+    /// The name among a proxy's certificates of the authority for a local name. The first domain that has the name counts, so a
+    /// later one changes nothing for clients.
+    #[must_use]
+    pub fn local_authority(&self, name: &str) -> Option<String> {
+        let domain = self.local_domains.iter().find(|domain| name == domain.0 || is_below(name, &domain.0))?;
+        Some(format!("{LOCAL_AUTHORITY}{}", domain.0))
     }
 
     /// Parses and checks a definition.

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 
 use http::request::Parts;
 use overlay_wire::gossip::sites::MAX_TEXT_BYTES;
+use overlay_wire::service::visitor::Visitor;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -58,6 +59,8 @@ keyed! {
         pub proxies: Vec<String> => Connection List,
         /// Whether only clients inside the overlay reach it.
         pub private: bool => Connection Single,
+        /// Who may open it; everybody if empty.
+        pub visitors: Vec<Visitor> => Connection List,
         /// The treatment of plain HTTP.
         pub http: Plain => Request Single,
         /// The source of its certificate; chosen by [`Source::of`] if absent.
@@ -260,6 +263,18 @@ impl Site {
 }
 
 impl Settings {
+    /// Whether it does not exist for some clients, so that its name is meant to stay unknown.
+    #[must_use]
+    pub fn is_hidden(&self) -> bool {
+        self.private || !self.visitors.is_empty()
+    }
+
+    /// Whether a device has to be allowed to call the instances itself. Only a list spares it that, and `private` overrules the list.
+    #[must_use]
+    pub fn confines_devices(&self) -> bool {
+        self.private || self.visitors.is_empty()
+    }
+
     /// Whether it makes a demand on the client's TLS, so that plain HTTP cannot stand in for a missing certificate.
     #[must_use]
     pub fn needs_tls(&self) -> bool {

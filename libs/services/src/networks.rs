@@ -34,6 +34,10 @@ impl Networks {
         self.devices.extend(addresses.iter().map(|address| (*address, networks.clone())));
     }
 
+    pub(crate) fn is_device(&self, address: IpAddr) -> bool {
+        self.devices.contains_key(&address)
+    }
+
     /// The networks of the container or device that has this address.
     pub(crate) fn of_client<'a>(&'a self, address: &'a IpAddr) -> impl Iterator<Item = &'a str> {
         let of_device = self.devices.get(address);

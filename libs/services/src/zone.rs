@@ -10,11 +10,12 @@
 //! | `HEX.addr.DOMAIN` | the address itself, 8 or 32 hexadecimal digits, inside the overlay or of an instance |
 //! | `…svc.DOMAIN`, `…ep.DOMAIN`, `…consul` | services and instances: [`crate::service_names`] |
 //! | `NAME.site.DOMAIN` | the proxies of a site with this name |
-//! | the name of a private site | its proxies |
+//! | the name of a private site, or of one with a list of visitors | its proxies |
 //! | `ns.dns.DOMAIN` | this host |
 //! | reverse names inside the overlay | a container or a host |
 
 mod by_host;
+mod hidden_sites;
 mod moves;
 mod short_names;
 
@@ -29,6 +30,7 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::names::{ContainerNames, is_domain_name, is_label};
 
 pub use self::by_host::NamedContainer;
+use self::hidden_sites::HiddenSite;
 pub use self::moves::{MoveKind, NameMove, NameWatch};
 use crate::addresses::Addresses;
 use crate::catalogue::Catalogue;
@@ -71,8 +73,8 @@ pub struct Zone {
     /// Addresses inside the overlay whose short names are those of the host.
     outsiders: Vec<IpAddr>,
     sites: BTreeMap<Label, Addresses>,
-    /// The proxies of private sites, by full name. A public site below a private wildcard has `None`.
-    private_sites: BTreeMap<Vec<u8>, Option<Addresses>>,
+    /// The sites that have other addresses in the overlay than outside, by full name.
+    private_sites: BTreeMap<Vec<u8>, HiddenSite>,
     networks: Networks,
     own: Addresses,
     names: BTreeMap<IpAddr, Holder>,
@@ -201,28 +203,6 @@ impl Zone {
     /// Adds a site's name below `site`, with the addresses of its proxies.
     pub fn add_site(&mut self, name: &str, addresses: &[IpAddr]) {
         Self::add(&mut self.sites, &mut BTreeMap::new(), "site", name, addresses);
-    }
-
-    /// Adds a private site with the addresses of its proxies, or a public one that a private wildcard must not hide.
-    pub fn add_private_site(&mut self, name: &str, proxies: Option<&[IpAddr]>) {
-        let addresses = proxies.map(|proxies| {
-            let mut addresses = Addresses::default();
-            proxies.iter().for_each(|ip| addresses.add(*ip));
-            addresses
-        });
-        self.private_sites.insert(name.into(), addresses);
-    }
-
-    /// Finds the proxies of a private site. A proxy gets none, because its server often has the site's own name.
-    pub(crate) fn find_private_site(&self, labels: &[&[u8]], asker: IpAddr) -> Option<&Addresses> {
-        if self.private_sites.is_empty() || self.outsiders.contains(&asker) {
-            return None;
-        }
-
-        let name = labels.join(&b'.').to_ascii_lowercase();
-        let dots = name.iter().enumerate().filter(|(_, byte)| **byte == b'.');
-        let mut wildcards = dots.filter_map(|(at, _)| self.private_sites.get(&[b"*", &name[at..]].concat()));
-        self.private_sites.get(&name).or_else(|| wildcards.next())?.as_ref()
     }
 
     /// Adds a block of a network. Addresses outside all blocks belong to the default network.

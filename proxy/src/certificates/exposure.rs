@@ -6,11 +6,11 @@ use overlay_control::api::{Problem, ProxyState};
 use overlay_control::{ProblemCode, Timestamp, first_names};
 use serde::{Deserialize, Serialize};
 
+use super::inner::is_authority;
 use super::store::Store;
 use crate::board::{Board, problem};
 use crate::storage::Storage;
 use crate::tables::Tables;
-use crate::tls::certificate::INNER_AUTHORITY;
 
 const FILE: &str = "replaced";
 /// How long a finished replacement is shown.
@@ -60,7 +60,7 @@ impl Exposure {
         let exposed: Vec<_> = bundles.filter(|bundle| !bundle.known_to.is_disjoint(&tables.revoked)).collect();
         for bundle in &exposed {
             latest.hosts.extend(bundle.known_to.intersection(&tables.revoked).cloned());
-            latest.includes_authority |= bundle.name == INNER_AUTHORITY;
+            latest.includes_authority |= is_authority(&bundle.name);
             latest.finished_ms = None;
         }
         if exposed.is_empty() && !latest.hosts.is_empty() {

@@ -1,12 +1,19 @@
-//! The authority for inner names. It can sign only names in the overlay's domain, so trusting it risks no other.
+//! The proxy's own authorities: one for inner names, and one for each local domain.
 //!
-//! Its key has a second certificate for the proxy's local domains. That has another subject, so a change of the list leaves the first valid.
+//! Some clients ignore the constraints of a root. So each authority is an intermediate that can sign only server certificates within its
+//! domain, below a root whose key is discarded at once.
+//!
+//! In the *old form*, that of 0.5.0, the inner authority is a root itself, and its key has a second root for all local domains. A proxy
+//! keeps that form while clients may have installed it, or one of its hosts knows no other.
+
+use std::collections::BTreeSet;
 
 use anyhow::Result;
+use overlay_routes::proxy::LOCAL_AUTHORITY;
 use overlay_routes::rewrite::HostName;
 use rcgen::{
-    BasicConstraints, CertificateParams, CidrSubnet, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
-    GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints,
+    BasicConstraints, CertificateParams, CustomExtension, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose,
 };
 use serde::{Deserialize, Serialize};
 use time::{Duration, OffsetDateTime};
@@ -15,6 +22,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 
 use crate::clock::unix_ms;
 use crate::storage::Storage;
+use crate::tables::Tables;
 use crate::tls::certificate::{Bundle, Certificate, INNER_AUTHORITY, pem};
 
 const LOCAL_FILE: &str = "local-authority";
@@ -24,19 +32,66 @@ const CERTIFICATE_LIFETIME: Duration = Duration::days(7);
 /// The allowance for clients whose clock is behind.
 const BACKDATED: Duration = Duration::hours(1);
 
-/// Creates an authority with a new key.
-pub(super) fn create_authority(domain: &str) -> Result<Bundle> {
-    let mut params = authority_params([domain], false);
-    set_validity(&mut params, AUTHORITY_LIFETIME);
+/// The common name of the old form's second root. An iPhone lets its owner trust only an authority that has one.
+const OLD_LOCAL_NAME: &str = "Overlay network local names";
+/// The extension `nameConstraints` (RFC 5280, section 4.2.1.10).
+const NAME_CONSTRAINTS: [u64; 4] = [2, 5, 29, 30];
 
+/// Whether a shared certificate is one of these authorities.
+pub(super) fn is_authority(name: &str) -> bool {
+    name == INNER_AUTHORITY || name.starts_with(LOCAL_AUTHORITY)
+}
+
+/// The names of the authorities for the local domains.
+pub(super) fn local_authorities(tables: &Tables) -> BTreeSet<String> {
+    let domains = tables.settings.local_domains.iter();
+    domains.filter_map(|domain| tables.settings.local_authority(&domain.0)).collect()
+}
+
+/// The domain for which an authority signs.
+pub(super) fn domain_of<'a>(name: &'a str, tables: &'a Tables) -> &'a str {
+    name.strip_prefix(LOCAL_AUTHORITY).unwrap_or(&tables.domain)
+}
+
+/// Creates an authority with a new key. Its chain ends with the root.
+pub(super) fn create_authority(name: &str, tables: &Tables) -> Result<Bundle> {
+    let domain = domain_of(name, tables);
     let key = KeyPair::generate()?;
-    let certificate = params.self_signed(&key)?;
-    Ok(Bundle { origin: domain.to_owned(), ..Bundle::generated(INNER_AUTHORITY, &certificate, &key) })
+    let mut params = authority_params([domain], common_name(name).as_deref());
+    if name == INNER_AUTHORITY && tables.others().any(|peer| peer.needs_old_authority) {
+        return Ok(Bundle { origin: domain.to_owned(), ..Bundle::generated(name, &params.self_signed(&key)?, &key) });
+    }
+
+    let root_key = KeyPair::generate()?;
+    let mut root = authority_params([domain], Some(&format!("Overlay network root for {domain:.39}")));
+    root.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
+    let root_certificate = root.self_signed(&root_key)?;
+
+    params.use_authority_key_identifier_extension = true;
+    let mut bundle = Bundle::generated(name, &params.signed_by(&key, &Issuer::new(root, root_key))?, &key);
+    bundle.chain += &pem("CERTIFICATE", root_certificate.der());
+    Ok(Bundle { origin: domain.to_owned(), ..bundle })
+}
+
+/// The certificate that clients install, in PEM.
+pub(super) fn root_of(authority: &Certificate) -> String {
+    authority.key.cert.last().map(|root| pem("CERTIFICATE", root)).unwrap_or_default()
+}
+
+pub(super) fn has_old_form(authority: &Certificate) -> bool {
+    authority.key.cert.len() == 1
+}
+
+/// The inner authority has none, as in 0.5.0, whose proxies write that subject into the certificates that they issue.
+fn common_name(authority: &str) -> Option<String> {
+    authority.strip_prefix(LOCAL_AUTHORITY).map(|domain| format!("Overlay network names in {domain:.39}"))
 }
 
 /// Issues a certificate for a site. Its origin is the authority's fingerprint.
 pub(super) fn issue(authority: &Certificate, name: &str, is_local: bool) -> Result<Certificate> {
-    let issuer = Issuer::new(authority_params([], is_local), signing_key(authority)?);
+    let subject = common_name(&authority.bundle.name);
+    let subject = subject.as_deref().or(is_local.then_some(OLD_LOCAL_NAME));
+    let issuer = Issuer::new(authority_params([], subject), signing_key(authority)?);
 
     let mut params = CertificateParams::new([name.to_owned()])?;
     set_validity(&mut params, CERTIFICATE_LIFETIME);
@@ -47,11 +102,14 @@ pub(super) fn issue(authority: &Certificate, name: &str, is_local: bool) -> Resu
 
     // This key signs every handshake, and the library's default, P-384, is many times slower.
     let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
-    let certificate = params.signed_by(&key, &issuer)?;
-    Certificate::new(Bundle { origin: authority.fingerprint.clone(), ..Bundle::generated(name, &certificate, &key) })
+    let mut bundle = Bundle::generated(name, &params.signed_by(&key, &issuer)?, &key);
+    if let [intermediate, _root] = &authority.key.cert[..] {
+        bundle.chain += &pem("CERTIFICATE", intermediate);
+    }
+    Certificate::new(Bundle { origin: authority.fingerprint.clone(), ..bundle })
 }
 
-/// The certificate for the local domains. It is saved, so that it stays the same until they or the key change.
+/// The old form's root for the local domains. It is saved, so that it stays the same until they or the key change.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct LocalAuthority {
     domains: Vec<String>,
@@ -74,8 +132,7 @@ impl LocalAuthority {
 
         *self = Self::default();
         if !domains.is_empty() {
-            let mut params = authority_params(domains.iter().map(String::as_str), true);
-            set_validity(&mut params, AUTHORITY_LIFETIME);
+            let mut params = authority_params(domains.iter().map(String::as_str), Some(OLD_LOCAL_NAME));
             // Firefox refuses two certificates with one issuer and one serial number.
             params.serial_number = Some(fastrand::u64(1..).into());
 
@@ -96,19 +153,50 @@ fn set_validity(params: &mut CertificateParams, lifetime: Duration) {
     params.not_after = now + lifetime;
 }
 
-fn authority_params<'a>(domains: impl IntoIterator<Item = &'a str>, is_local: bool) -> CertificateParams {
+fn authority_params<'a>(domains: impl IntoIterator<Item = &'a str>, common_name: Option<&str>) -> CertificateParams {
     let mut params = CertificateParams::default();
+    set_validity(&mut params, AUTHORITY_LIFETIME);
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "Overlay network sites");
-    if is_local {
-        // An iPhone lets its owner trust only an authority that has a common name.
-        params.distinguished_name.push(DnType::CommonName, "Overlay network local names");
+    if let Some(name) = common_name {
+        params.distinguished_name.push(DnType::CommonName, name);
     }
+
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-
-    let addresses = [CidrSubnet::V4([0; 4], [0; 4]), CidrSubnet::V6([0; 16], [0; 16])].map(GeneralSubtree::IpAddress);
-    let permitted_subtrees = domains.into_iter().map(|domain| GeneralSubtree::DnsName(domain.to_owned())).collect();
-    params.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: addresses.into() });
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    params.custom_extensions = vec![name_constraints(domains)];
     params
+}
+
+/// Permits the names in these domains, and no IP address, mail address or URI. rcgen cannot write the last of those.
+fn name_constraints<'a>(domains: impl IntoIterator<Item = &'a str>) -> CustomExtension {
+    const SEQUENCE: u8 = 0x30;
+    const PERMITTED: u8 = 0xa0;
+    const EXCLUDED: u8 = 0xa1;
+    const MAIL: u8 = 0x81;
+    const DNS: u8 = 0x82;
+    const URI: u8 = 0x86;
+    const IP: u8 = 0x87;
+    let subtree = |kind, name: &[u8]| der(SEQUENCE, &der(kind, name));
+
+    // A kind of name that is not listed is not limited at all, so two kinds get a domain that cannot exist (RFC 6761).
+    let mut permitted: Vec<u8> = domains.into_iter().flat_map(|domain| subtree(DNS, domain.as_bytes())).collect();
+    permitted.extend([subtree(MAIL, b".invalid"), subtree(URI, b".invalid")].concat());
+    let excluded = [subtree(IP, &[0; 8]), subtree(IP, &[0; 32])].concat();
+
+    let content = der(SEQUENCE, &[der(PERMITTED, &permitted), der(EXCLUDED, &excluded)].concat());
+    let mut extension = CustomExtension::from_oid_content(&NAME_CONSTRAINTS, content);
+    extension.set_criticality(true);
+    extension
+}
+
+/// Encodes a value of less than 64 KiB in DER.
+fn der(tag: u8, content: &[u8]) -> Vec<u8> {
+    let length = match (content.len() as u16).to_be_bytes() {
+        [0, short @ ..0x80] => vec![short],
+        [0, low] => vec![0x81, low],
+        [high, low] => vec![0x82, high, low],
+    };
+    [&[tag], &length[..], content].concat()
 }

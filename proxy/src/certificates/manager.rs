@@ -4,19 +4,20 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::Result;
 use arc_swap::ArcSwap;
 use overlay_control::api::{CertificateState, ProxyPeer, ProxyRun};
-use overlay_routes::proxy::{Acme, Challenge};
+use overlay_routes::proxy::{Acme, Challenge, LOCAL_AUTHORITY};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::exposure::Exposure;
 use super::files::Files;
-use super::inner::LocalAuthority;
+use super::inner::{self, LocalAuthority};
 use super::peers::{self, PeerRequest, PeerResponse};
 use super::plain;
 use super::remote::Remote;
@@ -192,17 +193,13 @@ impl<R: Remote> Manager<R> {
     fn refresh<'a>(&mut self, tables: &'a Tables) -> Requirements<'a> {
         let now_ms = unix_ms();
         self.shelf.arrange(tables);
+        self.update_old_local_authority(tables);
 
         let requirements = Requirements::of(tables, self.store, &self.scheduler.backoff, now_ms);
         self.wanted = requirements.shared.keys().chain(&requirements.covering).cloned().collect();
         self.scheduler.update(&requirements, tables);
         self.replication.forget_stopped_peers(tables);
 
-        if let Some(authority) = self.store.shared_certificate(INNER_AUTHORITY)
-            && let Err(error) = self.local_authority.update(&authority, &tables.settings.local_domains, &self.storage)
-        {
-            tracing::warn!(%error, "the certificate for the local domains is not saved");
-        }
         let still_plain = plain::update(self.store, &self.storage, tables);
         self.report(&requirements, &still_plain, tables);
 
@@ -210,6 +207,20 @@ impl<R: Remote> Manager<R> {
         self.shelf.remove_expired(is_needed, now_ms);
         self.exposure.update(self.wanted.iter(), self.store, tables, self.board, now_ms);
         requirements
+    }
+
+    /// Keeps the local authority of 0.5.0 for as long as any host has it.
+    fn update_old_local_authority(&mut self, tables: &Tables) {
+        let Some(authority) = self.store.shared_certificate(INNER_AUTHORITY) else { return };
+        let is_in_use =
+            !self.local_authority.certificate.is_empty() || tables.others().any(|peer| peer.needs_old_authority);
+        let is_kept = is_in_use && inner::has_old_form(&authority);
+        self.store.has_old_local_authority.store(is_kept, Relaxed);
+
+        let domains = if is_kept { &tables.settings.local_domains[..] } else { &[] };
+        if let Err(error) = self.local_authority.update(&authority, domains, &self.storage) {
+            tracing::warn!(%error, "the certificate for the local domains is not saved");
+        }
     }
 
     fn report(&self, requirements: &Requirements<'_>, still_plain: &[&str], tables: &Tables) {
@@ -235,8 +246,13 @@ impl<R: Remote> Manager<R> {
         report.add_files(&self.store.files.load());
         report.add_problems(self.replication.problems(&tables.name));
 
-        let inner = self.store.shared_certificate(INNER_AUTHORITY);
-        report.publish(self.board, inner.map(|inner| inner.bundle.chain.clone() + &self.local_authority.certificate));
+        let root_of = |name: &str| self.store.shared_certificate(name).map(|authority| inner::root_of(&authority));
+        let local = requirements.shared.keys().filter(|name| name.starts_with(LOCAL_AUTHORITY));
+        let local: String = local.filter_map(|name| root_of(name)).collect();
+        report.publish(
+            self.board,
+            root_of(INNER_AUTHORITY).map(|inner| inner + &self.local_authority.certificate + &local),
+        );
 
         // Peers know this before the challenge is switched on, so they keep to their ranks from the first order.
         let by_dns = Acme { challenge: Challenge::Dns, ..tables.settings.acme.clone().unwrap_or_default() };

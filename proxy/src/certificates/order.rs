@@ -44,7 +44,7 @@ pub(super) struct Order<R: Remote> {
 /// The signer of a shared certificate.
 pub(super) enum Issuer<R> {
     Acme(Arc<AcmeClient<R>>),
-    /// The certificate is that of the inner authority.
+    /// The certificate is that of one of the proxy's own authorities.
     SelfSigned,
 }
 
@@ -66,7 +66,7 @@ impl<R: Remote> Order<R> {
                 let current = self.store.issued_by(&self.subject.name, &client.directory);
                 AcmeOrder { order: self, client, current, records: Mutex::default() }.run().await
             }
-            Issuer::SelfSigned => inner::create_authority(&self.tables.domain)
+            Issuer::SelfSigned => inner::create_authority(&self.subject.name, &self.tables)
                 .map(OrderOutcome::Obtained)
                 .map_err(|error| OrderError::new(ErrorKind::Other, error)),
         }

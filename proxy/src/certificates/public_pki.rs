@@ -1,4 +1,4 @@
-//! Facts about the public authorities: which directories are theirs, which names they sign, and how they count them.
+//! Facts about the public authorities: which directories are theirs, and how they count names.
 
 use hyper::Uri;
 
@@ -54,24 +54,10 @@ fn operator(directory: &str) -> Option<&'static str> {
     PUBLIC_AUTHORITIES.into_iter().find(|domain| *domain == registered_domain(&host))
 }
 
-/// Whether a name lies below a top-level domain for which public authorities sign.
-pub(super) fn is_public_name(name: &str) -> bool {
-    let name = without_wildcard(name);
-    let is_known = psl::suffix(name.as_bytes()).is_some_and(|suffix| suffix.is_known());
-
-    is_known && name.contains('.') && !name.ends_with(".arpa") && !name.ends_with(".onion")
-}
-
 /// The public suffix of a name with one more label, such as `example.co.uk`.
 pub(super) fn registered_domain(name: &str) -> &str {
     let name = without_wildcard(name);
     psl::domain_str(name).unwrap_or(name)
-}
-
-/// The wildcard that covers a name; `None` if it would stand directly on a public suffix.
-pub(super) fn wildcard_for(name: &str) -> Option<String> {
-    let (_, parent) = name.split_once('.')?;
-    psl::domain_str(parent).map(|_| format!("*.{parent}"))
 }
 
 /// The domain whose control an order for a name proves (RFC 8555, section 7.1.3).
@@ -95,24 +81,5 @@ mod tests {
         ] {
             assert_eq!(Grade::of(directory), grade, "{directory}");
         }
-    }
-
-    #[test]
-    fn private_names_are_told_from_public_ones() {
-        for name in ["localhost", "app", "printer.lan", "*.a.internal", "nas.home.arpa", "a.local", "a.test"] {
-            assert!(!is_public_name(name), "{name}");
-        }
-        for name in ["example.com", "*.example.co.za", "me.duckdns.org", "example.xn--p1ai"] {
-            assert!(is_public_name(name), "{name}");
-        }
-    }
-
-    #[test]
-    fn no_wildcard_stands_on_a_public_suffix() {
-        for name in ["example.com", "example.co.uk", "me.duckdns.org", "printer.lan", "*.com", "*", "localhost"] {
-            assert_eq!(wildcard_for(name), None, "{name}");
-        }
-        assert_eq!(wildcard_for("a.me.duckdns.org").unwrap(), "*.me.duckdns.org");
-        assert_eq!(wildcard_for("*.example.com").unwrap(), "*.example.com");
     }
 }

@@ -9,11 +9,12 @@ use std::time::Duration;
 use overlay_control::api::ProxyRun;
 use overlay_routes::proxy::Challenge;
 
+use super::inner::{domain_of, is_authority};
 use super::public_pki::Grade;
 use crate::clock::unix_ms;
 use crate::digest;
 use crate::tables::Tables;
-use crate::tls::certificate::{Certificate, INNER_AUTHORITY};
+use crate::tls::certificate::Certificate;
 
 /// The time that a running proxy gets to order, before the next one does.
 const TIME_TO_ORDER: Duration = Duration::from_secs(120);
@@ -24,7 +25,7 @@ const TIME_TO_START: Duration = Duration::from_secs(15);
 pub(super) fn order_delay(name: &str, tables: &Tables) -> Duration {
     let own_rank = rank(name, &tables.host);
     let needs_dns =
-        name != INNER_AUTHORITY && tables.settings.acme.as_ref().is_some_and(|acme| acme.challenge == Challenge::Dns);
+        !is_authority(name) && tables.settings.acme.as_ref().is_some_and(|acme| acme.challenge == Challenge::Dns);
 
     tables
         .others()
@@ -53,7 +54,7 @@ pub(super) fn must_replace(certificate: &Certificate, tables: &Tables) -> bool {
 fn has_acceptable_origin(certificate: &Certificate, tables: &Tables) -> bool {
     let bundle = &certificate.bundle;
     let is_acceptable = |required: String| {
-        required == bundle.origin || bundle.name != INNER_AUTHORITY && Grade::of(&required) < Grade::of(&bundle.origin)
+        required == bundle.origin || !is_authority(&bundle.name) && Grade::of(&required) < Grade::of(&bundle.origin)
     };
 
     required_origin(&bundle.name, tables).is_some_and(is_acceptable)
@@ -80,7 +81,7 @@ fn is_compromised(certificate: &Certificate, tables: &Tables) -> bool {
 
 /// Whether a peer's certificate should take the place of this host's.
 pub(super) fn is_better(theirs: &Certificate, own: Option<&Certificate>, tables: &Tables) -> bool {
-    let is_authority = theirs.bundle.name == INNER_AUTHORITY;
+    let is_authority = is_authority(&theirs.bundle.name);
     let covers_its_site = is_authority || theirs.names.contains(&theirs.bundle.name);
     // Its peers serve it too until it is replaced, and without one this host would refuse its visitors.
     let is_stopgap = own.is_none() && !is_authority && has_acceptable_origin(theirs, tables);
@@ -103,8 +104,8 @@ pub(super) fn is_better(theirs: &Certificate, own: Option<&Certificate>, tables:
 
 /// The origin that a certificate with this name must have; `None` if the proxy has no such source.
 fn required_origin(name: &str, tables: &Tables) -> Option<String> {
-    if name == INNER_AUTHORITY {
-        Some(tables.domain.clone())
+    if is_authority(name) {
+        Some(domain_of(name, tables).to_owned())
     } else {
         tables.settings.acme.as_ref().map(|acme| acme.directory.0.to_string())
     }

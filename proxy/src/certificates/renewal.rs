@@ -7,11 +7,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::error::OrderError;
+use super::inner::is_authority;
 use super::limits::{Purpose, Subject};
 use super::ranking;
 use crate::clock::unix_ms;
 use crate::tables::Tables;
-use crate::tls::certificate::{Certificate, INNER_AUTHORITY};
+use crate::tls::certificate::Certificate;
 
 /// The bounds on the time between two requests for renewal information.
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(3600);
@@ -138,7 +139,7 @@ impl Renewal {
         }
 
         // Clients have installed the inner authority, so age alone never replaces it.
-        if certificate.bundle.name == INNER_AUTHORITY {
+        if is_authority(&certificate.bundle.name) {
             return false;
         }
 

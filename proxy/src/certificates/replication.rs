@@ -7,12 +7,12 @@ use overlay_control::ProblemCode;
 use overlay_control::api::{CertificateState, Problem, ProxyPeer};
 use tokio::time::Instant;
 
+use super::inner::is_authority;
 use super::peers::{self, MAX_NAMES, PEER_PORT};
 use super::ranking;
 use super::store::Store;
 use crate::board::problem;
 use crate::tables::Tables;
-use crate::tls::certificate::INNER_AUTHORITY;
 
 /// The delay after a failed fetch.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
@@ -112,5 +112,5 @@ pub(super) fn may_be_better(offer: &CertificateState, store: &Store, tables: &Ta
 
     // Two certificates of a site that expire together are equally good, but all hosts need the same inner authority.
     let has_same_expiry = offer.expires.is_some_and(|expiry| expiry.unix_ms() == own.valid_ms.end);
-    !has_same_expiry || offer.name == INNER_AUTHORITY || ranking::must_replace(&own, tables)
+    !has_same_expiry || is_authority(&offer.name) || ranking::must_replace(&own, tables)
 }

@@ -3,6 +3,7 @@
 mod orders;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering::Relaxed;
 
 use overlay_routes::names::certificate_names;
 use overlay_routes::site::Source;
@@ -10,6 +11,7 @@ use overlay_routes::site::Source;
 use self::orders::Planner;
 use super::backoff::{Backoff, DefinitionsHash};
 use super::expected::MissingFile;
+use super::inner::{is_authority, local_authorities};
 use super::journal::Stage;
 use super::limits::{Purpose, Share, Subject};
 use super::store::Store;
@@ -89,6 +91,12 @@ impl<'a> Requirements<'a> {
         if !tables.settings.local_domains.is_empty() {
             requirements.shared.insert(INNER_AUTHORITY.to_owned(), Requirement::default());
         }
+        // Only the inner authority tells whether the old form is in use.
+        if store.shared_certificate(INNER_AUTHORITY).is_some() && !store.has_old_local_authority.load(Relaxed) {
+            requirements
+                .shared
+                .extend(local_authorities(tables).into_iter().map(|name| (name, Requirement::default())));
+        }
 
         if let Some(acme) = &tables.settings.acme {
             requirements.directory = acme.directory.0.to_string();
@@ -99,7 +107,7 @@ impl<'a> Requirements<'a> {
 
     /// Describes the next order for a name.
     pub(super) fn subject(&self, name: &str, store: &Store) -> Subject {
-        let directory = if name == INNER_AUTHORITY { "" } else { &self.directory };
+        let directory = if is_authority(name) { "" } else { &self.directory };
         let current = store.issued_by(name, directory);
 
         let purpose = match store.journal.lock().unfinished(name, directory, current.as_deref()) {

@@ -8,6 +8,7 @@ use tokio::task::JoinSet;
 use super::acme::AcmeClient;
 use super::backoff::{Backoff, Circumstances, Fallback};
 use super::error::{ErrorKind, Extent, OrderError};
+use super::inner::is_authority;
 use super::journal::{SavedOrder, Stage};
 use super::limits::{Limit, Purpose, Subject, WEEK_MS};
 use super::order::{Issuer, Order, OrderOutcome};
@@ -21,7 +22,7 @@ use super::store::Store;
 use crate::clock::unix_ms;
 use crate::storage::Storage;
 use crate::tables::Tables;
-use crate::tls::certificate::{Certificate, INNER_AUTHORITY};
+use crate::tls::certificate::Certificate;
 
 /// With this many jobs in flight, nothing more is asked of an authority.
 const MAX_JOBS: usize = 4;
@@ -192,7 +193,7 @@ impl<R: Remote> Scheduler<R> {
     fn start_order(&mut self, subject: Subject, requirement: Requirement, tables: Arc<Tables>) {
         let name = subject.name.clone();
         let issuer = match self.clients.get(&subject.directory) {
-            Some(client) if name != INNER_AUTHORITY => Issuer::Acme(Arc::clone(client)),
+            Some(client) if !is_authority(&name) => Issuer::Acme(Arc::clone(client)),
             _ => Issuer::SelfSigned,
         };
         let circumstances = Circumstances {

@@ -10,11 +10,12 @@ use std::sync::Arc;
 use anyhow::Result;
 use overlay_control::api::Problem;
 
+use super::inner::is_authority;
 use super::ranking;
 use super::store::Store;
 use crate::storage::Storage;
 use crate::tables::Tables;
-use crate::tls::certificate::{Bundle, Certificate, INNER_AUTHORITY};
+use crate::tls::certificate::{Bundle, Certificate};
 
 pub(super) struct Shelf {
     store: &'static Store,
@@ -41,7 +42,7 @@ impl Shelf {
         for bundle in [&self.in_force, &self.spare].into_iter().flat_map(Storage::load_all::<Bundle>) {
             let name = bundle.name.clone();
             let mut held = self.store.held(&name);
-            let is_known = held.iter().any(|own| own.bundle.chain == bundle.chain || name == INNER_AUTHORITY);
+            let is_known = held.iter().any(|own| own.bundle.chain == bundle.chain || is_authority(&name));
             if is_known {
                 continue;
             }
@@ -62,7 +63,7 @@ impl Shelf {
         let name = bundle.name.clone();
 
         let mut held = self.store.held(&name);
-        held.retain(|own| own.bundle.origin != bundle.origin && name != INNER_AUTHORITY);
+        held.retain(|own| own.bundle.origin != bundle.origin && !is_authority(&name));
         held.push(Arc::new(Certificate::new(bundle)?));
         held.sort_by(|left, right| ranking::compare_for_serving(right, left, tables));
 

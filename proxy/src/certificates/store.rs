@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use arc_swap::ArcSwap;
 use overlay_routes::names::certificate_names;
@@ -28,7 +30,7 @@ pub(crate) struct Store {
     /// The certificates from files, under each name that they cover.
     pub(super) files: ArcSwap<CertificatesByName>,
     pub(super) expected: ArcSwap<ExpectedFiles>,
-    /// The certificates that the hosts share: one for each name that is ordered by ACME, and the inner authority.
+    /// The certificates that the hosts share: one for each name that is ordered by ACME, and the proxy's own authorities.
     pub(super) shared: RwLock<CertificatesByName>,
     /// Further certificates for those names, from other directories.
     pub(super) spare: RwLock<BTreeMap<String, Vec<Arc<Certificate>>>>,
@@ -39,6 +41,8 @@ pub(crate) struct Store {
     /// The names for which this host has an order in flight.
     pub(crate) ordering: Mutex<BTreeSet<String>>,
     pub(crate) challenges: Challenges,
+    /// Whether the inner authority's key signs the local names too, as in 0.5.0.
+    pub(super) has_old_local_authority: AtomicBool,
     /// The certificates that this host has issued for inner sites.
     inner: Mutex<CertificatesByName>,
 }
@@ -86,7 +90,8 @@ impl Store {
         match self.source(site, name, tables) {
             Source::Files | Source::None => file_or_default(),
             Source::Acme => self.acme_certificate(&site.name, tables).or_else(|| self.file_certificate(name)),
-            Source::Inner => self.inner_certificate(&site.name, !site.is_inner && tables.signs(site)),
+            Source::Inner => self
+                .inner_certificate(&site.name, tables.settings.local_authority(&site.name).filter(|_| !site.is_inner)),
         }
     }
 
@@ -144,11 +149,15 @@ impl Store {
     }
 
     /// The certificate of an inner or a local site. It is issued on first use, and again after half of its lifetime.
-    fn inner_certificate(&self, name: &str, is_local: bool) -> Option<Arc<Certificate>> {
-        let authority = self.shared_certificate(INNER_AUTHORITY)?;
-        let is_current = |certificate: &Certificate| {
-            certificate.bundle.origin == authority.fingerprint && unix_ms() < certificate.after_sixths(3)
-        };
+    fn inner_certificate(&self, name: &str, local_authority: Option<String>) -> Option<Arc<Certificate>> {
+        let is_local = local_authority.is_some();
+        let signer = local_authority.filter(|_| !self.has_old_local_authority.load(Relaxed));
+        let authority = self.shared_certificate(signer.as_deref().unwrap_or(INNER_AUTHORITY))?;
+        // The clock may have been set back since it was issued.
+        let is_fresh =
+            |certificate: &Certificate| (certificate.valid_ms.start..certificate.after_sixths(3)).contains(&unix_ms());
+        let is_current =
+            |certificate: &Certificate| certificate.bundle.origin == authority.fingerprint && is_fresh(certificate);
 
         let mut issued = self.inner.lock();
         let key = if is_local { format!("local {name}") } else { name.to_owned() };
@@ -157,7 +166,7 @@ impl Store {
         {
             return Some(Arc::clone(certificate));
         }
-        issued.retain(|_, certificate| is_current(certificate));
+        issued.retain(|_, certificate| is_fresh(certificate));
 
         match inner::issue(&authority, name, is_local).map(Arc::new) {
             Ok(certificate) => {

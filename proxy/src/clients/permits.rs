@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use super::Clients;
 use super::roster::Roster;
 use crate::clock::now_ms;
+use crate::request::admission::Admission;
 use crate::signal::Signal;
 
 /// The daemon's name for the clients that are not in the cluster.
@@ -81,6 +82,8 @@ pub(crate) struct ConnectionPermit {
     pub(super) is_intermediary: AtomicBool,
     /// Whether it should end after the requests in flight, because it need not pass the proxy any more.
     pub(crate) is_ending: AtomicBool,
+    /// The admission of its tunnel, or else of its last request to a site.
+    pub(crate) last_admission: Mutex<Option<Arc<Admission>>>,
     /// Raised when it has to give way.
     pub(crate) evicted: Signal,
 }
@@ -100,6 +103,7 @@ impl ConnectionPermit {
             is_blocked: AtomicBool::new(false),
             is_intermediary: AtomicBool::new(false),
             is_ending: AtomicBool::new(false),
+            last_admission: Mutex::default(),
             evicted: Signal::default(),
         }
     }
@@ -118,6 +122,7 @@ impl ConnectionPermit {
             version,
             head_bytes,
             origin: OnceLock::new(),
+            admission: OnceLock::new(),
             site_id: AtomicUsize::new(0),
             pool_id: AtomicUsize::new(0),
             active_ms: AtomicU64::new(0),
@@ -132,6 +137,10 @@ impl ConnectionPermit {
     /// Makes the connection end after the requests in flight.
     pub(crate) fn end_connection(&self) {
         self.is_ending.store(true, Relaxed);
+    }
+
+    pub(crate) fn requests_in_flight(&self) -> Vec<Arc<RequestPermit>> {
+        self.roster.members()
     }
 
     pub(crate) fn is_idle(&self) -> bool {
@@ -206,6 +215,8 @@ pub(crate) struct RequestPermit {
     pub(super) head_bytes: usize,
     /// The client that a trusted proxy in front has named.
     pub(crate) origin: OnceLock<IpAddr>,
+    /// Set once it has passed the guards of a site.
+    pub(crate) admission: OnceLock<Arc<Admission>>,
     /// The identity of its site; 0 while it has none.
     pub(crate) site_id: AtomicUsize,
     /// The same for the pool of its service.

@@ -13,10 +13,10 @@ use overlay_routes::{Rule, access, forwarded};
 use tokio::time::Instant;
 
 use super::caller::Caller;
-use super::mode::Mode;
+use super::mode::{Mode, Network};
 use crate::observe::{Record, SpanIds};
 use crate::shared::Shared;
-use crate::tables::{CompiledSite, RulePlan, Tables};
+use crate::tables::{CompiledSite, Origin, RulePlan, SiteClient, Tables};
 use crate::tickets::ResolvedTicket;
 use crate::upstream::{ClientPool, Downstream, Session};
 
@@ -78,6 +78,12 @@ impl<'a> RequestContext<'a> {
         let client = Client::of(caller, tables, &head.headers);
         let proxy_authorization = head.headers.get(header::PROXY_AUTHORIZATION).cloned().map(Box::new);
         Self { shared, caller, head, client, record, proxy_authorization, response_edits: Vec::new() }
+    }
+
+    pub(super) fn site_client(&self, network: Network) -> SiteClient {
+        let is_forwarded = self.client.is_behind_trusted_proxy();
+        let origin = if is_forwarded { Origin::Forwarded(self.client.address) } else { Origin::Peer };
+        SiteClient { network, peer: self.caller.ends.client.ip(), origin }
     }
 
     pub(super) fn session(&self) -> Session<'a> {
@@ -216,7 +222,6 @@ impl Route {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::request::mode::Network;
     use crate::testing::{Kind, serve};
 
     #[tokio::test(start_paused = true)]

@@ -78,7 +78,7 @@ fn check_source(context: &RequestContext<'_>, route: &Route) -> Result<(), Reaso
         return Err(if closed::is_refusing(rule) { Reason::Closed } else { Reason::SourceDenied });
     }
 
-    context.shared.tables.load().devices.check(context.caller.ends.client.ip(), route.plan())
+    context.shared.tables.load().check_policy(&route.compiled, route.plan(), context.caller.ends.client.ip())
 }
 
 fn limit_rate(context: &RequestContext<'_>, route: &Route) -> Result<(), EarlyResponse> {

@@ -15,6 +15,7 @@
 //! A step ends the request by returning an [`EarlyResponse`]. Rare steps that wait are boxed, which keeps the future of
 //! every other request small.
 
+pub(crate) mod admission;
 mod caller;
 mod context;
 mod destination;
@@ -76,6 +77,7 @@ pub(crate) async fn handle(
     let mut context = RequestContext::new(shared, &tables, caller, mode.as_ref().ok(), head, started);
     let routed = routing::route(&mut context, &tables, mode);
     let admission = admit(&context, &permit, routed.as_ref().ok(), &tables.settings);
+    let tables_id = Arc::as_ptr(&tables).addr();
     drop(tables);
 
     let route = match (routed, admission) {
@@ -87,7 +89,7 @@ pub(crate) async fn handle(
     // The rule may change `Origin` on the way to the instance.
     let allowed_origin = route.rule().cors.as_ref().and_then(|cors| cors.allowed(&context.head.headers));
     let result = {
-        let responding = pin!(respond(&mut context, &route, body));
+        let responding = pin!(respond(&mut context, &route, body, tables_id));
         permit.unless_evicted(responding).await
     };
     let mut response = match result {
@@ -130,8 +132,10 @@ async fn respond(
     context: &mut RequestContext<'_>,
     route: &Route,
     body: RequestBody,
+    tables_id: usize,
 ) -> Result<ProxyResponse, EarlyResponse> {
     let permission = guard::check(context, route).await.inspect_err(|_| context.count_under_site(route))?;
+    admission::of_request(context, route, &body.requester.permit, tables_id);
     let Permission { identity, mut cookies } = permission.map(|boxed| *boxed).unwrap_or_default();
     let session_cookies = cookies.len();
 

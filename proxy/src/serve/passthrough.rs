@@ -83,7 +83,7 @@ pub(super) async fn to_site(connection: RawConnection, compiled: Arc<CompiledSit
     if !rule.admits(ends.client.ip()) {
         return record.refuse(Reason::SourceDenied);
     }
-    if let Err(reason) = shared.tables.load().devices.check(ends.client.ip(), plan) {
+    if let Err(reason) = shared.tables.load().check_policy(&compiled, plan, ends.client.ip()) {
         return record.refuse(reason);
     }
 

@@ -14,7 +14,8 @@ use super::handshake::Handshake;
 use super::opening::{Opening, Start};
 use super::passthrough;
 use crate::observe::Event;
-use crate::request::{Mode, Network};
+use crate::request::{Mode, Network, admission};
+use crate::tables::{Origin, SiteClient};
 use crate::tls;
 
 /// A record with the fatal alert `unrecognized_name` (RFC 6066, section 3).
@@ -52,19 +53,30 @@ async fn open_tls(opening: Opening, network: Network) -> Result<()> {
         return Ok(());
     }
 
-    let is_stranger = network == Network::Host || tables.is_intermediary(handshake.opening.ends.client.ip());
+    let peer = handshake.opening.ends.client.ip();
+    let client =
+        SiteClient { network, peer, origin: if tables.is_intermediary(peer) { Origin::Unknown } else { Origin::Peer } };
     let compiled =
-        tables.site_for(name, is_stranger).filter(|compiled| network == Network::Overlay || compiled.has_public_rule());
+        tables.site_for(name, &client).filter(|compiled| network == Network::Overlay || compiled.has_public_rule());
     if let Some(compiled) = compiled
         && compiled.site.settings.passthrough
     {
+        // No request will name another client, so the address of a proxy in front has to be on the list itself.
+        let origin = if client.origin == Origin::Unknown { Origin::Forwarded(peer) } else { Origin::Peer };
+        let client = SiteClient { origin, ..client };
+        if tables.site_for(name, &client).is_none() {
+            return Ok(handshake.opening.socket.write_all(&UNRECOGNIZED_NAME).await?);
+        }
+        admission::of_connection(shared, &handshake.opening.permit, client, name, compiled);
+
         let name = name.to_owned();
         tokio::spawn(passthrough::to_site(handshake.opening.into(), Arc::clone(compiled), name));
         return Ok(());
     }
 
-    // A file with a private site's own name would show that it exists.
-    let is_hidden = is_stranger && tables.sites.get(name).is_some_and(|own| own.site.settings.private);
+    // A file with a hidden site's own name would show that it exists.
+    let is_hidden = tables.sites.get(name).is_some_and(|own| own.site.settings.is_hidden())
+        && compiled.is_none_or(|found| found.name != name);
     let wildcard = is_hidden.then(|| certificate_names(name).nth(1).unwrap_or_default());
     let shown = wildcard.as_deref().unwrap_or(name);
     let Some(certificate) = shared.certificates.pick(compiled.map(Arc::as_ref), shown, &tables) else {

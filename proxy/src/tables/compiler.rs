@@ -12,9 +12,9 @@ use overlay_routes::names::Names;
 use overlay_routes::{Invalid, ProxyDefinition, stand_in};
 use overlay_wire::gossip::sites::Subject;
 
-use super::Tables;
 use super::devices::Devices;
 use super::site::CompiledSite;
+use super::{Listed, Tables};
 use crate::board::problem;
 use crate::upstream::{Instance, Member, Pool};
 
@@ -102,6 +102,9 @@ impl Compiler {
         };
         self.update_pools(&snapshot.pools, &snapshot.shares, &snapshot.former, now_ms);
 
+        let instances = snapshot.pools.values().flatten().map(|instance| instance.address);
+        let listed = snapshot.listed.map(|clients| Listed::new(clients, instances)).unwrap_or_default();
+
         let ProxyTables {
             host, domain, peers, certified_elsewhere, collector_hosts, revoked, streams, is_tapped, ..
         } = snapshot;
@@ -112,6 +115,7 @@ impl Compiler {
             domain,
             sites,
             devices: Devices::new(snapshot.devices, &before.devices, now_ms),
+            listed,
             peers,
             certified_elsewhere,
             delegations: snapshot.delegations,

@@ -46,25 +46,13 @@ impl Devices {
         self.access(peer).is_some()
     }
 
-    /// Refuses a device unless it may call every instance of a rule. Retries and the cache could otherwise lead it to any of them.
+    /// Refuses a device unless it may call every instance of a rule.
     pub(crate) fn check(&self, peer: IpAddr, plan: &RulePlan) -> Result<(), Reason> {
-        let allowed = match self.access(peer) {
-            None => return Ok(()),
-            Some(Access::Removed { .. }) => return Err(Reason::SourceDenied),
-            Some(Access::Instances(allowed)) => allowed,
-        };
-
-        let mut has_instance = false;
-        for backend in &plan.backends {
-            let members = backend.pool.members.load();
-            if members.iter().any(|member| !allowed.contains(&member.instance.address)) {
-                return Err(Reason::SourceDenied);
-            }
-            has_instance |= !members.is_empty();
+        match self.access(peer) {
+            None => Ok(()),
+            Some(Access::Removed { .. }) => Err(Reason::SourceDenied),
+            Some(Access::Instances(allowed)) => plan.check_instances(|instance| allowed.contains(instance)),
         }
-
-        // Without instances, nothing says which network the cached responses are from.
-        if has_instance || plan.backends.is_empty() { Ok(()) } else { Err(Reason::NoInstance) }
     }
 
     fn access(&self, peer: IpAddr) -> Option<&Access> {

@@ -9,15 +9,16 @@ mod mesh;
 mod site;
 #[cfg(test)]
 mod url_tests;
+mod visitors;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use overlay_control::api::ProxyPeer;
-use overlay_routes::ProxyDefinition;
 use overlay_routes::names::Names;
 use overlay_routes::values::is_in;
+use overlay_routes::{ProxyDefinition, Reason};
 
 use crate::observe::{Collector, Interest};
 use crate::upstream::Trust;
@@ -29,6 +30,7 @@ pub(crate) use gateway::GatewayCompiler;
 pub(crate) use listeners::{GatewayListener, Listeners, PortKey};
 pub(crate) use mesh::{Mesh, MeshCompiler};
 pub(crate) use site::{Backend, ClientAuth, CompiledSite, RulePlan};
+pub(crate) use visitors::{Listed, Origin, SiteClient};
 
 #[derive(Debug, Default)]
 pub(crate) struct Tables {
@@ -40,6 +42,7 @@ pub(crate) struct Tables {
     pub(crate) domain: String,
     pub(crate) sites: Arc<Names<Arc<CompiledSite>>>,
     pub(crate) devices: Devices,
+    pub(crate) listed: Listed,
     /// All hosts of the proxy, this one included.
     pub(crate) peers: Vec<ProxyPeer>,
     /// The sites for which another of them has a certificate file.
@@ -80,9 +83,21 @@ impl Tables {
         is_in(&self.settings.trusted, peer) && !self.devices.contains(peer)
     }
 
-    /// The site for a host. To a stranger, private sites do not exist.
-    pub(crate) fn site_for(&self, host: &str, is_stranger: bool) -> Option<&Arc<CompiledSite>> {
-        self.sites.covering(host).find(|compiled| !is_stranger || !compiled.site.settings.private)
+    /// The site for a host. To a stranger, a private site does not exist, and a wider one takes its place. A client that is not on a
+    /// site's list gets none, because the wider site may lead to the same application.
+    pub(crate) fn site_for(&self, host: &str, client: &SiteClient) -> Option<&Arc<CompiledSite>> {
+        let compiled = self.sites.covering(host).find(|it| !it.site.settings.private || !client.is_stranger())?;
+        let list = &compiled.site.settings.visitors;
+        (list.is_empty() || self.listed.has(list, client, self.devices.contains(client.peer))).then_some(compiled)
+    }
+
+    /// Refuses a device or a listed container that the policy keeps from a rule's instances.
+    pub(crate) fn check_policy(&self, compiled: &CompiledSite, plan: &RulePlan, peer: IpAddr) -> Result<(), Reason> {
+        let settings = &compiled.site.settings;
+        if !settings.visitors.is_empty() {
+            self.listed.check(peer, plan)?;
+        }
+        if settings.confines_devices() { self.devices.check(peer, plan) } else { Ok(()) }
     }
 
     /// Whether the proxy's own authority signs a site's certificate.

@@ -1,5 +1,6 @@
 //! A site that is ready to serve: its rules, each joined with its pools and its transport.
 
+use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, Result};
@@ -177,9 +178,9 @@ impl CompiledSite {
         self.client_auth.as_ref().map(|auth| auth.id)
     }
 
-    /// Whether a rule serves clients at the host's ports. An inner name is served there only to the `sources` that it names.
+    /// Whether a rule serves clients at the host's ports. An inner name is served there only to the clients that it names.
     pub(crate) fn is_public(&self, rule: &Rule) -> bool {
-        !self.is_inner || !rule.sources.is_empty()
+        !self.is_inner || !rule.sources.is_empty() || !self.site.settings.visitors.is_empty()
     }
 
     pub(crate) fn has_public_rule(&self) -> bool {
@@ -193,6 +194,21 @@ impl CompiledSite {
 }
 
 impl RulePlan {
+    /// Refuses a client unless every instance is allowed for it. Retries and the cache could otherwise lead it to any of them.
+    pub(super) fn check_instances(&self, is_allowed: impl Fn(&SocketAddr) -> bool) -> Result<(), Reason> {
+        let mut has_instance = false;
+        for backend in &self.backends {
+            let members = backend.pool.members.load();
+            if members.iter().any(|member| !is_allowed(&member.instance.address)) {
+                return Err(Reason::SourceDenied);
+            }
+            has_instance |= !members.is_empty();
+        }
+
+        // Without instances, nothing says which network the cached responses are from.
+        if has_instance || self.backends.is_empty() { Ok(()) } else { Err(Reason::NoInstance) }
+    }
+
     pub(crate) fn subrequest(&self) -> Option<&Subrequest> {
         self.login.as_ref()?.subrequest.as_ref()
     }

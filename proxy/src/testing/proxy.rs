@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use overlay_control::api::{
-    DeviceGroup, FormerInstance, GatewayUpdate, MeshRules, MeshService, MeshTables, PoolInstance, PoolShares,
-    ProxyTables, RequestLine, SiteText, TicketInfo, pool_key,
+    DeviceGroup, FormerInstance, GatewayUpdate, ListedClients, MeshRules, MeshService, MeshTables, PoolInstance,
+    PoolShares, ProxyTables, RequestLine, SiteText, TicketInfo, pool_key,
 };
 use overlay_routes::file::parse_table;
 use overlay_routes::mesh::ServiceRules;
@@ -49,6 +49,7 @@ pub(crate) struct Proxy {
     pub(crate) shares: BTreeMap<String, PoolShares>,
     pub(crate) former: Vec<FormerInstance>,
     pub(crate) devices: Vec<DeviceGroup>,
+    pub(crate) listed: ListedClients,
     /// The definitions by name, in TOML. Call [`Self::apply`] after a change.
     pub(crate) definitions: BTreeMap<String, String>,
     /// The tickets that the daemon knows.
@@ -208,6 +209,7 @@ impl Proxy {
             shares: BTreeMap::new(),
             former: Vec::new(),
             devices: Vec::new(),
+            listed: ListedClients::default(),
             definitions: BTreeMap::new(),
             tickets,
             settings: String::new(),
@@ -228,6 +230,7 @@ impl Proxy {
             former: self.former.clone(),
             is_tapped: true,
             devices: self.devices.clone(),
+            listed: Some(self.listed.clone()),
             ..ProxyTables::default()
         };
 

@@ -148,6 +148,42 @@ async fn faulty_certificates_are_refused_with_their_cause() {
     }
 }
 
+/// Every server certificate among the fixtures is tried with its chain, under every authority.
+#[tokio::test]
+#[ignore = "needs the lab: cargo lab test"]
+async fn no_chain_passes_that_openssl_refuses() {
+    let blocks = include_str!("fixtures/certificates.pem").split("# ").skip(1);
+    let names: Vec<&str> = blocks.filter_map(|block| block.lines().next()).collect();
+    let (leaves, issuers): (Vec<&str>, Vec<&str>) =
+        names.iter().partition(|name| Certificate::of_pem(&pem(name), EC_KEY).is_ok());
+    let directory = tempfile::tempdir().unwrap();
+    let mut stricter = Vec::new();
+
+    for leaf in leaves {
+        let issuer = leaf.split_once("by-").map_or("ca", |(_, issuer)| issuer);
+        let issuer = if issuer == "leaf" { "regular" } else { issuer };
+        let shown = format!("{leaf} {issuer} intermediate");
+        std::fs::write(directory.path().join("shown"), pem(&shown)).unwrap();
+
+        for listed in issuers.iter().chain(&["regular"]).filter(|listed| **listed != leaf) {
+            std::fs::write(directory.path().join("listed"), pem(listed)).unwrap();
+            let words = "verify -partial_chain -auth_level 1 -purpose sslserver -verify_hostname box.test \
+                         -no-CApath -no-CAstore -CAfile listed -untrusted shown shown";
+            let openssl =
+                std::process::Command::new("openssl").args(words.split(' ')).current_dir(&directory).output().unwrap();
+
+            let config = for_servers(Some(&authorities(&pem(listed)).unwrap()), HTTP1).unwrap();
+            let ours = server_failure(config, "box.test", server(identity(&shown), &version::TLS13)).await;
+            assert!(ours.is_some() || openssl.status.success(), "{leaf} under {listed}: {openssl:?}");
+            if ours.is_some() && openssl.status.success() {
+                stricter.push(format!("{leaf} under {listed}"));
+            }
+        }
+    }
+    // The manual says that keys of P-521 are refused.
+    assert_eq!(stricter, ["v1-by-p521-ca under p521-ca"]);
+}
+
 #[tokio::test]
 async fn copy_of_a_trusted_certificate_without_its_key_is_refused() {
     let other_pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();

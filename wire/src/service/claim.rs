@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::visitor::{self, Visitor, VisitorError};
 use super::{HOSTS_META, Span, is_service_name};
 
 /// The key of the metadata that has a claim as `WORD=VALUE` pairs, with spaces between them.
@@ -19,6 +20,9 @@ pub const FOREIGN_LIMITS_META: &str = "overlay-foreign-limits";
 /// The most entries of a list other than the names.
 const MAX_LISTED: usize = 32;
 const MAX_PATH_BYTES: usize = 128;
+/// The words that follow `visitors`, for release 0.5.0 alone. It closes only the path of a claim that it cannot read, and would serve
+/// the name's other paths to the outside.
+const PRIVATE_FOR_OLDER: &str = " private=true private-before=0.6.0";
 
 /// A claim.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -48,10 +52,34 @@ pub struct ClaimOptions {
     /// Whether its names are served only through the overlay.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_private: bool,
+    /// Who may open its names. Two lists with nothing in common leave an empty one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub visitors: Option<BTreeSet<Visitor>>,
     /// The wait for a response's head.
     pub timeout: Option<Span>,
     /// The reason why the claim cannot be read. It must then get no requests.
     pub fault: Option<String>,
+}
+
+impl ClaimOptions {
+    /// Adds the guards of another claim: its sets, its privacy and its visitors.
+    pub fn add_guards(&mut self, other: &Self) {
+        self.settings.extend(other.settings.iter().cloned());
+        self.is_private |= other.is_private;
+        if let Some(theirs) = &other.visitors {
+            self.visitors =
+                Some(self.visitors.as_ref().map_or_else(|| theirs.clone(), |own| visitor::common(own, theirs)));
+        }
+    }
+
+    /// Whether it has all those guards of another claim.
+    #[must_use]
+    pub fn has_guards_of(&self, other: &Self) -> bool {
+        let admits_no_more = |theirs| self.visitors.as_ref().is_some_and(|own| visitor::includes(theirs, own));
+        self.settings.is_superset(&other.settings)
+            && (self.is_private || !other.is_private)
+            && other.visitors.as_ref().is_none_or(admits_no_more)
+    }
 }
 
 /// Why a word of a claim is refused.
@@ -59,7 +87,9 @@ pub struct ClaimOptions {
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum ClaimError {
-    #[error("there is no such word; there are host, path, strip, except, settings, share, timeout, scheme and private")]
+    #[error(
+        "there is no such word; there are host, path, strip, except, settings, share, timeout, scheme, private and visitors"
+    )]
     UnknownWord,
     #[error("write a path such as /api, with letters, digits and `-._~`, and at most {MAX_PATH_BYTES} characters")]
     Path,
@@ -73,11 +103,14 @@ pub enum ClaimError {
     Scheme,
     #[error("write a time above zero, such as 30s or 5m")]
     Timeout,
+    #[error(transparent)]
+    Visitor(#[from] VisitorError),
 }
 
 impl SiteClaim {
     /// The words beside `host`.
-    pub const WORDS: &[&str] = &["path", "strip", "except", "settings", "share", "timeout", "scheme", "private"];
+    pub const WORDS: &[&str] =
+        &["path", "strip", "except", "settings", "share", "timeout", "scheme", "private", "visitors"];
     /// Those of them that release 0.4.0 has.
     pub const OPTIONS: [&str; 7] = ["path", "strip", "except", "settings", "share", "timeout", "scheme"];
 
@@ -89,7 +122,8 @@ impl SiteClaim {
             claim.names = names.split(',').map(str::to_owned).collect();
         }
 
-        for pair in meta.get(SITE_META).into_iter().flat_map(|text| text.split_whitespace()) {
+        let text = meta.get(SITE_META).map_or("", |text| text.strip_suffix(PRIVATE_FOR_OLDER).unwrap_or(text));
+        for pair in text.split_whitespace() {
             let (word, value) = pair.split_once('=').unwrap_or((pair, ""));
             if let Err(error) = claim.set(word, value) {
                 claim.options.fault = Some(format!("`{pair:.64}` in {SITE_META}: {error}"));
@@ -122,6 +156,7 @@ impl SiteClaim {
             "except" => extend(&mut options.except, value, path)?,
             "settings" => extend(&mut options.settings, value, name)?,
             "share" => extend(&mut options.share, value, name)?,
+            "visitors" => extend(options.visitors.get_or_insert_default(), value, |text| Ok(text.parse()?))?,
             "strip" => options.strips = value.parse().map_err(|_| ClaimError::Switch)?,
             "private" => options.is_private = value.parse().map_err(|_| ClaimError::Switch)?,
             "scheme" if matches!(value, "http" | "https") => options.is_https = value == "https",
@@ -165,6 +200,10 @@ impl SiteClaim {
         words.extend(options.is_https.then(|| "scheme=https".to_owned()));
         words.extend(options.is_private.then(|| "private=true".to_owned()));
         words.extend(options.timeout.map(|timeout| format!("timeout={timeout}")));
+        if let Some(visitors) = &options.visitors {
+            let visitors: Vec<String> = visitors.iter().map(Visitor::to_string).collect();
+            words.push(format!("visitors={}{PRIVATE_FOR_OLDER}", visitors.join(",")));
+        }
         (SITE_META.to_owned(), words.join(" "))
     }
 }
@@ -175,10 +214,10 @@ pub fn is_within(path: &str, prefix: &str) -> bool {
     path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-fn extend(
-    list: &mut BTreeSet<String>,
+fn extend<T: Ord>(
+    list: &mut BTreeSet<T>,
     value: &str,
-    parse: fn(&str) -> Result<String, ClaimError>,
+    parse: fn(&str) -> Result<T, ClaimError>,
 ) -> Result<(), ClaimError> {
     for entry in value.split(',') {
         if list.len() == MAX_LISTED {

@@ -6,6 +6,7 @@ mod definition;
 mod frozen;
 mod instance;
 mod span;
+pub mod visitor;
 
 pub use check::{CheckSpec, MIN_CHECK_INTERVAL, Probe, Registration};
 pub use definition::{

@@ -6,13 +6,14 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use http::request::Parts;
 use overlay_control::api::{
-    ApiError, GATEWAY_CONTROLLER, GatewayWay, ProxyHost, ProxyInfo, ProxyRun, RefusedDevice, RuleOrigin, SiteDetail,
-    Status, Trace, TraceOutcome, call,
+    ApiError, GATEWAY_CONTROLLER, GatewayWay, ProxyHost, ProxyInfo, ProxyRun, RuleOrigin, SiteDetail, Status, Trace,
+    TraceOutcome, call,
 };
 use overlay_control::codes::Code;
 use overlay_control::{ProblemCode, first_names};
 use overlay_routes::compose::Base;
 use overlay_routes::normalise::{self, Checked, Paths};
+use overlay_routes::proxy::LOCAL_AUTHORITY;
 use overlay_routes::rewrite::Scheme;
 use overlay_routes::site::{Plain, Source};
 use overlay_routes::values::is_in;
@@ -20,6 +21,7 @@ use overlay_routes::{ProxyDefinition, Reason, Rule, Site, forwarded};
 use overlay_wire::definition::Kind;
 
 use super::entrance::{self, Connection};
+use super::visitor::{self, Asker};
 use super::way::{Asked, Way, begin, choose_rule, packet, serve};
 use super::{dns_challenge, gateway, mesh, url};
 use crate::args::Trace as Words;
@@ -159,14 +161,19 @@ fn through_site(
     };
     let mut serving = cluster.serving(detail.as_deref());
 
-    let given = words.from.parse::<IpAddr>().ok();
+    let mut way = Way::new(cluster.status.host.name.clone());
+    let mut given = words.from.parse::<IpAddr>().ok();
     if let Some((proxy, host)) =
         serving.first().filter(|_| connection.is_none() && given.is_none_or(|client| cluster.has(client)))
     {
-        let is_inner = detail.as_ref().is_some_and(|site| site.is_inner || site.info.is_private);
-        let addresses =
-            if is_inner { host.addresses.clone() } else { entrance::likely_addresses(proxy, host, cluster.status) };
-        connection = Some(entrance::connect(context, words, &addresses, port)?);
+        let asker = Asker::find(context, &words.from, cluster.status);
+        match (asker.resolve(detail.as_deref(), host), &asker) {
+            (None, Asker::Device(device)) => given = Some(visitor::leave_tunnel(&mut way, device)),
+            (addresses, _) => {
+                let addresses = addresses.unwrap_or_else(|| entrance::likely_addresses(proxy, host, cluster.status));
+                connection = Some(entrance::connect(context, words, &addresses, port)?);
+            }
+        }
     }
     let own = cluster.status.host.addresses.first().copied().unwrap_or(Ipv4Addr::UNSPECIFIED.into());
     let client = match (&connection, given) {
@@ -176,10 +183,14 @@ fn through_site(
     };
 
     let mut asked = Asked { head, scheme, client, is_inside: cluster.has(client), paths: Paths::default() };
-    let mut way = Way::new(cluster.status.host.name.clone());
     let mut trace = begin(words, &asked, own);
     match connection {
-        Some(Connection::Traced(connection)) if connection.outcome != TraceOutcome::Pass => {
+        Some(Connection::Traced(mut connection)) if connection.outcome != TraceOutcome::Pass => {
+            let permit = connection.steps.last_mut().and_then(|step| step.permit.as_mut());
+            if let Some(permit) = permit.filter(|_| detail.as_ref().is_some_and(|site| site.info.is_private)) {
+                *permit +=
+                    "; that opens every private site, while `visitors` in place of `private` opens only this one";
+            }
             return Ok(way.carry(&mut asked, *connection, trace));
         }
         Some(Connection::Traced(connection)) => {
@@ -216,23 +227,26 @@ fn through_site(
     way.pass("proxy", cluster.describe(proxy));
     let settings = read_settings(context, proxy).unwrap_or_default();
     asked.paths = settings.normalise_paths;
-    if let Some(detail) = &mut detail {
-        dns_challenge::show(&mut way, &settings, detail);
-        if let Some(pattern) = detail.info.claimed_under.as_ref().filter(|pattern| is_shared(context, pattern)) {
-            way.pass("share", format!("the delegation {pattern} lets any of its containers take a free path"));
-        }
-        detail.refused_devices.retain(|device| device.addresses.contains(&asked.client));
-    }
-    let is_outside = !asked.is_inside || is_in(&settings.trusted, asked.client);
-    if let Some(site) = detail.as_ref().filter(|site| site.info.is_private && is_outside) {
-        let text = format!("{} is private, so this client is answered as if it did not exist", site.info.name);
-        let next = "a device or a container that asks the overlay's DNS for the name".to_owned();
-        way.add("site", TraceOutcome::Denied, text, Some(next));
-        return Ok(way.end(trace));
+
+    let peer = asked.client;
+    let is_forwarded = is_in(&settings.trusted, peer);
+    if !asked.is_inside || is_forwarded {
+        let Some(shown) = visitor::pass_private_sites(context, &mut way, detail) else { return Ok(way.end(trace)) };
+        detail = shown;
     }
     if let Some(client) = receive_claims(&settings, &mut asked) {
         way.pass("client", format!("{} is trusted, and speaks for {client}", asked.client));
         asked.client = client;
+    }
+    if let Some(detail) = &mut detail {
+        if visitor::check_list(context, &mut way, detail, asked.client, is_forwarded).is_none() {
+            return Ok(way.end(trace));
+        }
+        dns_challenge::show(&mut way, &settings, detail);
+        if let Some(pattern) = detail.info.claimed_under.as_ref().filter(|pattern| is_shared(context, pattern)) {
+            way.pass("share", format!("the delegation {pattern} lets any of its containers take a free path"));
+        }
+        detail.refused_devices.retain(|device| device.addresses.contains(&peer));
     }
     let ends = follow(&mut way, &mut asked, (checked, detail.as_deref()), host);
     match ends.filter(|_| way.reach_login(context, words).is_some()) {
@@ -375,10 +389,13 @@ fn follow(
     if let Some(origin) = detail.origins.get(at) {
         shared_settings(way, rule, origin)?;
     }
-    if detail.is_inner && !asked.is_inside && rule.sources.is_empty() {
+    if detail.is_inner && !asked.is_inside && rule.sources.is_empty() && site.settings.visitors.is_empty() {
         return way.deny(asked.client);
     }
-    confine(way, rule, &detail.refused_devices)?;
+    visitor::confine(way, rule, &detail.refused_devices, "")?;
+    if let Some(pages) = visitor::login_pages(&site, rule).filter(|_| rule.authenticates_client(asked.client)) {
+        visitor::confine(way, pages, &detail.refused_devices, ", which has the login's pages")?;
+    }
     if let Some(login) = rule.forward_auth.as_ref().map(|auth| auth.to.to_string())
         && rule.authenticates_client(asked.client)
     {
@@ -426,21 +443,6 @@ fn shared_settings(way: &mut Way, rule: &Rule, origin: &RuleOrigin) -> Option<()
     Some(())
 }
 
-/// Ends the way if the client is a device, and one of its `refusals` is about a service of the rule.
-fn confine(way: &mut Way, rule: &Rule, refusals: &[RefusedDevice]) -> Option<()> {
-    for (target, _) in &rule.to.0 {
-        let refusal = refusals.iter().find(|refusal| refusal.service == target.to_string());
-        let Some(RefusedDevice { name, instance, why, .. }) = refusal else { continue };
-
-        let cause = format!("device:{name} may not call {target} at {instance}: {why}");
-        let selector = if target.is_url() { instance.ip().to_string() } else { format!("service:{}", target.service) };
-        let rule = format!("allow tcp/{} from device:{name} to {selector}", instance.port());
-        let permit = format!("the rule `{rule}`, in front of any that refuses it (`overlayctl policy apply FILE`)");
-        return way.refuse("device", Reason::SourceDenied, &cause, Some(permit));
-    }
-    Some(())
-}
-
 fn certificate(way: &mut Way, scheme: Scheme, site: &Site, detail: &SiteDetail) -> Option<()> {
     let (source, state) = (detail.info.certificate.as_str(), detail.certificates.get(&way.host));
     match (scheme, state.and_then(|state| Some((state, state.expires?)))) {
@@ -460,6 +462,8 @@ fn certificate(way: &mut Way, scheme: Scheme, site: &Site, detail: &SiteDetail) 
         (Scheme::Https, Some((state, expires))) => {
             let kind = if state.name.is_empty() {
                 "issued by the inner authority".to_owned()
+            } else if let Some(domain) = state.name.strip_prefix(LOCAL_AUTHORITY) {
+                format!("issued by the authority for {domain}")
             } else {
                 format!("for {}, from {}:", state.name, state.source)
             };

@@ -42,6 +42,7 @@ const PUBLIC_KEYS: &[&str] = &[
     "timeout",
     "tls.name",
     "to",
+    "visitors",
 ];
 /// The keys that hold a path. A rule's name may repeat its path.
 const PATH_KEYS: &[&str] =

@@ -13,6 +13,7 @@ use overlay_control::api::{PROXY_NAME, PortProtocol, Problem};
 use overlay_formats::ruleset::{self, Destination, Link, Packet, Table, Tracking};
 use overlay_plumbing::firewall::{self, COMMENT, forward, legacy};
 use overlay_plumbing::{PlumbingError, PlumbingHandle};
+use overlay_wire::service::visitor::Visitor;
 
 use crate::requests::endpoints::engines::is_of_docker;
 use crate::sites::SiteState;
@@ -164,7 +165,10 @@ impl FirewallReader {
 
         let inner_domain = format!(".{}", self.sites.tables.borrow().domain);
         let served = plan.list.sites.iter().filter(|site| !site.is_waiting && site.proxies.contains(&listener.proxy));
-        let served = served.filter(|site| !site.is_private);
+        let served = served.filter(|site| {
+            let is_range = |visitor: &String| matches!(visitor.parse(), Ok(Visitor::Range(_)));
+            !site.is_private && (site.visitors.is_empty() || site.visitors.iter().any(is_range))
+        });
         let mut needed = [false; 2];
         for site in served.filter(|site| !site.name.ends_with(&inner_domain)) {
             let has_tls = site.certificate != NO_CERTIFICATE;

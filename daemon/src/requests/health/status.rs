@@ -191,12 +191,14 @@ impl StatusReport {
     fn warnings(&self) -> Vec<Problem> {
         let store = self.member_requests.writer.current();
         let now_ms = crate::process::clock::unix_ms();
+        let plan = self.sites.plan.load();
         let of_definitions = [trial::warning(&store, now_ms), older::meaning::warning(&store, now_ms)];
         self.member_requests
             .sole_administrator_warning()
             .into_iter()
             .chain(of_definitions.into_iter().flatten())
-            .chain(self.sites.plan.load().warnings.iter().cloned())
+            .chain(plan.warnings.iter().cloned())
+            .chain(plan.opened_private_sites(self.packet_path.shared.snapshot.load().tables.policy.rules()))
             .collect()
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use overlay_control::api::{PROXY_NAME, ProxyRequest, ProxyTables, Response, SiteDefinition, SiteRequest};
 use overlay_control::{ApiError, Code};
+use overlay_definitions::definition::key_named;
 use overlay_definitions::older::meaning;
 use overlay_director::address_user;
 use overlay_director::coordinator::Coordinator;
@@ -61,6 +62,12 @@ impl Area for SiteRequests {
                     review.refuse(&key, Some("public"), error);
                 }
             }
+            if !review.edits.is_empty() && review.faults.is_empty() {
+                let plan = self.sites.plan.load_full();
+                let copy = proposal.clone();
+                let notes = tokio::task::spawn_blocking(move || plan.notes_on(&copy)).await;
+                review.notes.extend(notes.map_err(|_| ended("planner of sites"))?);
+            }
             self.review_urls(proposal, review).await
         })
     }
@@ -90,6 +97,7 @@ impl SiteRequests {
                 Ok(Response::SiteDefinitions(sites::in_force(&self.writer.current(), only.as_ref(), unix_ms())))
             }
             SiteRequest::Write { changes, trial_ms } => self.write(changes, trial_ms).await,
+            SiteRequest::Forget { name } => self.forget(&name).await,
             SiteRequest::Confirm => self.give_verdict(Verdict::Confirm).await,
             SiteRequest::Rollback => self.give_verdict(Verdict::Rollback).await,
             SiteRequest::Figures => {
@@ -111,7 +119,7 @@ impl SiteRequests {
         let addresses: Vec<IpAddr> =
             serving.flat_map(|proxy| &proxy.hosts).flat_map(|host| &host.addresses).copied().collect();
         let snapshot = self.host_reader.packet_path.shared.snapshot.load();
-        site.refused_devices = sites::refused_devices(&snapshot.tables, &site.pools, &addresses);
+        sites::add_clients(&mut site, &snapshot.tables, &self.host_reader.gossip_view.view.load(), &addresses);
         Ok(Response::Site(Box::new(site)))
     }
 
@@ -122,6 +130,20 @@ impl SiteRequests {
 
         let request = sites::change_set(changes, trial_ms)?;
         let answer = self.writer.write(&[self], request).await?.into_done()?;
+        Ok(done(answer.changed, answer.notes))
+    }
+
+    async fn forget(&self, name: &str) -> Result<Response, ApiError> {
+        let key = key_named(Kind::SITE, name);
+        let name = key.map_err(|fault| ApiError::new(Code::Invalid, UNCHANGED, fault.why, "correct the name"))?.name;
+
+        let transaction = self.writer.begin().await?;
+        let store = transaction.current.clone();
+        let work = move |planner: &mut Planner| planner.forget_guards(&name, &store);
+        let review = self.sites.with_planner("planner of sites", work).await?;
+
+        let answer = self.writer.commit(transaction, &[], review).await?.into_done()?;
+        self.coordinator.apply_write().await?;
         Ok(done(answer.changed, answer.notes))
     }
 

@@ -181,10 +181,12 @@ impl DefinitionWriter {
 
         let changed: Vec<Key> = edits.iter().map(|edit| edit.key().clone()).collect();
         // Older releases go by the time of writing alone, except for these kinds.
-        if changed
-            .iter()
-            .any(|key| !matches!(key.kind, Kind::POLICY | Kind::NETWORK | Kind::GRANT | Kind::DEVICE | Kind::HOST))
-        {
+        if changed.iter().any(|key| {
+            !matches!(
+                key.kind,
+                Kind::POLICY | Kind::NETWORK | Kind::GRANT | Kind::DEVICE | Kind::HOST | Kind::KEPT_GUARDS
+            )
+        }) {
             check_clocks(&self.prober.ask_clocks().await)
                 .map_err(|error| ApiError { what: UNCHANGED.into(), ..error })?;
         }

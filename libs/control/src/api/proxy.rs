@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_wire::HostId;
+use overlay_wire::service::visitor::Visitor;
 use serde::{Deserialize, Serialize};
 
 use super::answer::Done;
@@ -118,6 +119,19 @@ pub struct ProxyPeer {
     /// Whether it can answer the DNS challenge.
     #[serde(default)]
     pub has_dns_provider: bool,
+    /// Whether it needs authorities in the form of 0.5.0, because it runs such a release or has such a local authority.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_old_authority: bool,
+}
+
+/// The devices and containers that the `visitors` of sites name.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ListedClients {
+    /// The addresses that each entry stands for, other than a range.
+    pub members: BTreeMap<Visitor, BTreeSet<IpAddr>>,
+    /// The instances from which the policy keeps a client.
+    pub denied: BTreeMap<IpAddr, BTreeSet<SocketAddr>>,
 }
 
 /// Devices that a proxy may lead to the same instances.
@@ -156,6 +170,9 @@ pub struct ProxyTables {
     /// All devices, grouped by the instances that they may reach.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub devices: Vec<DeviceGroup>,
+    /// The clients on the sites' lists; absent if no site has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub listed: Option<ListedClients>,
     /// All hosts of the proxy, this one included.
     pub peers: Vec<ProxyPeer>,
     /// The sites for which another of its hosts has a certificate file.
@@ -177,7 +194,7 @@ pub struct ProxyTables {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CertificateState {
-    /// The name that it covers; empty for the inner authority.
+    /// The name that it covers; empty for the inner authority, and `local DOMAIN` for a local one.
     pub name: String,
     /// Its source: `files`, `acme` or `inner`; `none` for a site that speaks plain HTTP until its first certificate.
     pub source: String,
@@ -305,7 +322,7 @@ pub struct ProxyState {
     /// Whether it can answer the DNS challenge.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_dns_provider: bool,
-    /// The certificate of the inner authority, in PEM. That for the local domains follows it, if there are any.
+    /// The root of the inner authority, in PEM. Those of the local domains follow it.
     pub authority: Option<String>,
     /// Its lasting failures towards instances.
     #[serde(skip_serializing_if = "Vec::is_empty")]

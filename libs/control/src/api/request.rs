@@ -420,7 +420,9 @@ impl Request {
                 self.is_change()
             }
             Self::Service(ServiceRequest::Define { .. } | ServiceRequest::Remove { .. })
-            | Self::Site(SiteRequest::Write { .. } | SiteRequest::Confirm | SiteRequest::Rollback)
+            | Self::Site(
+                SiteRequest::Write { .. } | SiteRequest::Forget { .. } | SiteRequest::Confirm | SiteRequest::Rollback,
+            )
             | Self::Membership(MembershipRequest::RouteGrant { .. } | MembershipRequest::RouteRevoke { .. }) => true,
             _ => false,
         }

@@ -1,6 +1,6 @@
 //! Sites, their proxies and delegations, as `overlayctl` changes and shows them. Definitions travel as the JSON text that gossip carries.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use overlay_wire::HostId;
@@ -60,6 +60,11 @@ requests! {
             /// The value of `next` in the last answer.
             from: Option<u64>,
         } => changes: true; answer: Tapped,
+        /// Drops the guards that stopped or displaced containers have left on a name.
+        Forget {
+            /// The name, or a wildcard for all names below it.
+            name: String,
+        } => changes: true; answer: Done,
     }
 }
 
@@ -104,6 +109,9 @@ pub struct SiteInfo {
     /// Whether only clients inside the overlay reach it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_private: bool,
+    /// Who may open it; everybody if empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub visitors: Vec<String>,
 }
 
 impl SiteInfo {
@@ -140,6 +148,15 @@ pub struct SiteDetail {
     /// The reason why no instance serves, for each service that has none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub faults: BTreeMap<String, String>,
+    /// The addresses of the devices and containers that its `visitors` name.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub listed: BTreeSet<IpAddr>,
+    /// The addresses that listed containers get for its name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub entrances: Vec<IpAddr>,
+    /// For a site with `private` or `visitors`, the names that its certificates put into public logs.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub published_names: BTreeSet<String>,
 }
 
 /// The shared settings behind one rule of a site.
@@ -154,7 +171,7 @@ pub struct RuleOrigin {
 /// A device that proxies do not lead to a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RefusedDevice {
-    /// Its name.
+    /// Its name; empty for a container on the site's list.
     pub name: String,
     /// Its addresses.
     pub addresses: Vec<std::net::IpAddr>,
@@ -177,7 +194,7 @@ pub struct ProxyInfo {
     pub public: Vec<IpAddr>,
     /// The directory of its ACME authority.
     pub acme: Option<String>,
-    /// The certificate of its authority for its local domains, in PEM.
+    /// The certificates of its authorities for its local domains, in PEM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub local_authority: Option<String>,
     /// The certificates of its authority for inner names, in PEM.
@@ -189,6 +206,9 @@ pub struct ProxyInfo {
     /// The names of the hosts with such a key that no other running host has.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sole_key_holders: Vec<String>,
+    /// The names of the running hosts that have the keys of all its authorities.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub authority_holders: Vec<String>,
 }
 
 /// All sites, proxies and delegations.

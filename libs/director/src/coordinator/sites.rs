@@ -124,7 +124,8 @@ impl Sites {
 
     pub(super) fn handle_definitions(&mut self, definitions: &Definitions, mirror: Mirror) {
         let concerns_urls = self.plan.urls.has_any && !definitions.has_same(&self.definitions, Kind::PUBLIC_ADDRESS);
-        if mirror != self.mirror || concerns_urls || !has_same_sites(definitions, &self.definitions) {
+        let forgets_guards = !definitions.has_same(&self.definitions, Kind::KEPT_GUARDS);
+        if mirror != self.mirror || concerns_urls || forgets_guards || !has_same_sites(definitions, &self.definitions) {
             self.progress.has_new_definitions = true;
             self.progress.has_news = true;
         }
@@ -181,7 +182,9 @@ impl Sites {
 
     pub(super) fn inputs(&self, host: &HostState) -> SiteInputs {
         let has_devices = !host.snapshot.tables.policy.devices().is_empty();
-        let needs_filter = host.residents.contains_key(PROXY_NAME) && (has_devices || self.plan.urls.has_loopback);
+        let has_lists = !self.facts.listed_names.is_empty();
+        let needs_filter =
+            host.residents.contains_key(PROXY_NAME) && (has_devices || has_lists || self.plan.urls.has_loopback);
         SiteInputs {
             own: host.id,
             config: Arc::clone(&host.config),

@@ -18,6 +18,7 @@ use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
 use serde_json::Value;
 
 use super::definitions::Outline;
+use super::visitors::lacks_lists;
 use super::{KINDS, Surroundings, exposure, weak_hashes};
 use crate::definitions::{Proposal, Review, Verdict, end_trials};
 
@@ -135,6 +136,12 @@ impl<'a> Reviewer<'a> {
         let Proposal { current, now_ms, .. } = self.proposal;
         let inherited = meaning::inherit(current, key, &mut table, *now_ms);
         let before = self.current_text(key).and_then(|text| site::table(text).ok());
+        if kind == Kind::SETTINGS
+            && table.contains_key("visitors")
+            && !before.as_ref().is_some_and(|it| it.contains_key("visitors"))
+        {
+            self.check_proxies_know_lists()?;
+        }
         if !matches!(kind, Kind::SITE | Kind::SETTINGS) || table.contains_key("hosts") {
             self.check_hosts(key, &table, before.as_ref());
         } else if let Some(hosts) = self.implied_hosts(kind, &name, text, before)? {
@@ -146,6 +153,21 @@ impl<'a> Reviewer<'a> {
             self.review.notes.extend(inherited);
         }
         Ok(text)
+    }
+
+    /// An older proxy closes only the path whose label names a set that it cannot read, and would serve the name's other paths.
+    fn check_proxies_know_lists(&self) -> Result<(), Invalid> {
+        let proxies = self.proposal.outcome(Kind::PROXY).into_values().flat_map(ProxyDefinition::parse);
+        let hosts: BTreeSet<String> = proxies.flat_map(|proxy| proxy.hosts).collect();
+        let older = self.here.view.members.iter().filter(|member| lacks_lists(member) && hosts.contains(&member.name));
+        let older = first_names(older.map(|member| &member.name));
+        if older.is_empty() {
+            return Ok(());
+        }
+        Err(Invalid::new(
+            "visitors",
+            format!("the proxy on {older} cannot enforce it in a set; upgrade that host first"),
+        ))
     }
 
     /// Refuses a command that would close a site by naming a set that does not exist. A cluster file only gets a warning.

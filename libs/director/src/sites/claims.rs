@@ -4,16 +4,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use overlay_control::api::Problem;
 use overlay_routes::names::{Names, is_host_name};
 use overlay_routes::site::ALL_HOSTS;
+use overlay_routing::definitions::Definitions as Store;
 use overlay_services::Catalogue;
 use overlay_services::catalogue::Member;
 use overlay_wire::service::HOSTS_META;
-use overlay_wire::service::claim::{SITE_META, SiteClaim};
+use overlay_wire::service::claim::{ClaimOptions, SITE_META, SiteClaim};
 
 use super::Surroundings;
 use super::definitions::{Definitions, Outline};
 use super::holders::{ByService, Claimant, Contests, Holder, Holders, MAX_CLAIMED};
+use super::kept_guards::KeptGuards;
 use super::paths::{ClaimedPath, Division, MAX_PATHS};
 use super::proxies::Proxy;
 
@@ -45,6 +48,13 @@ pub(super) struct Claims {
     /// The claims whose instances are not healthy yet.
     pub(super) starting: BTreeMap<String, Claim>,
     pub(super) refused: Vec<Refusal>,
+    /// The guards that labels have put on whole names, now or earlier.
+    pub(super) kept: BTreeMap<String, ClaimOptions>,
+    /// Those of these names that a defined site has, each with that site.
+    pub(super) displaced: BTreeMap<String, String>,
+    /// A warning for each name that keeps a guard which no running label asks for.
+    pub(super) kept_warnings: BTreeMap<String, Problem>,
+    pub(super) lacks_room_for_guards: bool,
 }
 
 /// Whether any instance claims a name.
@@ -66,18 +76,24 @@ pub(super) fn is_listed(hosts: &[String], host: &str, withheld: &BTreeSet<String
     hosts.iter().any(|listed| listed == host && !withheld.contains(host) || listed == ALL_HOSTS)
 }
 
-/// Judges all claims, and updates the holders.
+/// The defined site that beats a claim under a delegation. A wildcard does so unless the delegation is at least as narrow.
+pub(super) fn rival_site<'a>(defined: &Names<&'a String>, name: &str, pattern: &str) -> Option<&'a String> {
+    defined.find(name).copied().filter(|site| *site == name || site.len() > pattern.len())
+}
+
+/// Judges all claims, and updates the holders and the guards.
 pub(super) fn assign(
     holders: &mut Holders,
+    guards: &mut KeptGuards,
     definitions: &Definitions,
+    store: &Store,
     proxies: &[Proxy],
     here: &Surroundings<'_>,
 ) -> Claims {
-    let (delegated, mut defined, mut claims) = (definitions.delegated(), Names::default(), Claims::default());
-    definitions.sites.keys().for_each(|name| defined.insert(name, name));
-    // A defined wildcard beats the claims below it, unless their delegation is at least as narrow.
-    let rival_site =
-        |name: &str, pattern: &str| defined.find(name).filter(|site| **site == name || site.len() > pattern.len());
+    let delegated = definitions.delegated();
+    let defined = definitions.defined();
+    let rival_site = |name: &str, pattern: &str| rival_site(&defined, name, pattern);
+    let mut claims = Claims::default();
 
     let members = here.catalogue.services.values().flat_map(|service| &service.members);
     let claimants =
@@ -88,6 +104,7 @@ pub(super) fn assign(
     });
 
     let mut valid = Contests::new();
+    let mut displaced = Contests::new();
     for (claimant, at, name) in named {
         let member = claimant.member;
         let (service, host) = (member.instance.service.as_str(), &*member.node);
@@ -97,8 +114,14 @@ pub(super) fn assign(
                 [hosts, &[host.to_owned()]].concat().join(",")
             )
         };
-        let is_defined =
-            |site: &String| (format!("the site {site} is defined"), "remove the label, or that site".to_owned());
+        let mut is_defined = |site: &String| {
+            displaced.entry(name.to_owned()).or_default().entry(service).or_default().push(claimant);
+            let mut next = "remove the label, or that site".to_owned();
+            if !ClaimOptions::default().has_guards_of(&claimant.claim.options) {
+                next = format!("give the label's guards to that site, and then {next}");
+            }
+            (format!("the site {site} is defined"), next)
+        };
         let (why, next) = match delegated.find(name) {
             _ if at == MAX_NAMES => {
                 (format!("an instance can claim {MAX_NAMES} names"), "define a wildcard site".to_owned())
@@ -162,6 +185,9 @@ pub(super) fn assign(
             claims.starting.insert(name.clone(), claim(&Holder::new(service)));
         }
     }
+
+    valid.append(&mut displaced);
+    guards.apply(&valid, &mut claims, definitions, store, here);
     claims
 }
 

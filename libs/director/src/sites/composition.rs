@@ -23,7 +23,9 @@ pub(super) fn update(definitions: &mut Definitions, claims: &Claims, domain: &st
     let has_proxy_sets = proxies.clone().any(|(_, proxy)| !proxy.settings.is_empty());
 
     let defined = definitions.sites.iter().filter(|(_, site)| has_proxy_sets || !site.base.settings.is_empty());
-    let defined = defined.map(|(name, site)| (name, site, Vec::new()));
+    let defined = defined.filter(|(name, _)| !claims.displaced.contains_key(*name));
+    let displaced = claims.displaced.iter().filter_map(|(name, site)| Some((name, definitions.sites.get(site)?)));
+    let defined = defined.chain(displaced).map(|(name, site)| (name, site, Vec::new()));
     let claimed = claims.held.iter().chain(&claims.starting).filter_map(|(name, claim)| {
         let delegation = definitions.delegations.get(&claim.delegation)?;
         Some((name, delegation, parts(claim, delegation)))
@@ -33,16 +35,20 @@ pub(super) fn update(definitions: &mut Definitions, claims: &Claims, domain: &st
     for (name, definition, parts) in claimed.chain(defined) {
         let is_inner = is_below(name, domain);
         let base = definition.base.clone().with_sets_of(proxies.clone(), is_inner, &definitions.sets);
-        if parts.is_empty() && base.settings.is_empty() && definitions.sites.contains_key(name) {
+        let kept = claims.kept.get(name).filter(|kept| **kept != ClaimOptions::default());
+        if parts.is_empty() && base.settings.is_empty() && kept.is_none() && definitions.sites.contains_key(name) {
             continue;
         }
 
         let mut recipe = Recipe::new(name, base, parts, &definitions.sets);
         recipe.is_inner = is_inner;
+        if let Some(kept) = kept {
+            recipe.keep(kept, &definitions.sets);
+        }
 
         let known = definitions.composed.remove(name).filter(|known| known.recipe == recipe);
         let outline = known.unwrap_or_else(|| {
-            let outline = plain(&recipe).unwrap_or_else(|| Outline::compose(&recipe));
+            let outline = plain(&recipe).filter(|_| kept.is_none()).unwrap_or_else(|| Outline::compose(&recipe));
             Arc::new(Outline { recipe, own_targets: definition.targets.clone(), ..outline })
         });
         composed.insert(name.clone(), outline);

@@ -14,8 +14,8 @@ use overlay_routes::compose::{Base, Closure, Composed, INHERIT_KEY, Recipe, Sets
 use overlay_routes::mesh::{self, ServiceRules};
 use overlay_routes::names::Names;
 use overlay_routes::site::{self, Settings};
-use overlay_routes::values::Target;
-use overlay_routes::{Invalid, ProxyDefinition, Site, closed};
+use overlay_routes::values::{Range, Target};
+use overlay_routes::{Invalid, ProxyDefinition, Site, closed, guards};
 use overlay_routing::definitions::Definitions as Store;
 use overlay_wire::definition::{Key, Kind};
 
@@ -32,6 +32,10 @@ pub(super) struct Outline {
     pub(super) key_servers: BTreeSet<(String, u16)>,
     /// Whether any rule goes by the client's address.
     pub(super) checks_sources: bool,
+    /// The `sources` of all its rules.
+    pub(super) sources: Vec<Range>,
+    /// Whether it keeps any client out.
+    pub(super) has_guards: bool,
     /// The services that decide about its requests.
     pub(super) login_services: BTreeSet<String>,
     /// The protection of the widest rule that leads to each target.
@@ -63,7 +67,7 @@ impl Protection {
         let mut found = BTreeMap::new();
         for rule in rules {
             let has_rate = !rule.rate_limit.is_empty() || !site.settings.rate_limit.is_empty();
-            let is_site_guarded = site.settings.private || site.settings.client_ca.is_some();
+            let is_site_guarded = site.settings.is_hidden() || site.settings.client_ca.is_some();
             let protection = if rule.authenticates() || !rule.sources.is_empty() || is_site_guarded {
                 Self::Guarded
             } else if has_rate || rule.max_body.is_some() || rule.max_requests.is_some() {
@@ -132,6 +136,8 @@ impl Outline {
                 .rules
                 .iter()
                 .any(|rule| !rule.sources.is_empty() || !rule.deny_sources.is_empty() || !rule.skip_login.is_empty()),
+            sources: site.rules.iter().flat_map(|rule| rule.sources.clone()).collect(),
+            has_guards: guards::has_any(&site),
             login_services: logins.map(|login| login.to.service.clone()).collect(),
             protection: Protection::by_target(&site),
             settings: site.settings,
@@ -285,6 +291,13 @@ impl Definitions {
             }
         }
         named
+    }
+
+    /// The names of the sites, by the names that they cover.
+    pub(super) fn defined(&self) -> Names<&String> {
+        let mut names = Names::default();
+        self.sites.keys().for_each(|name| names.insert(name, name));
+        names
     }
 
     /// The delegations by the names that they cover.

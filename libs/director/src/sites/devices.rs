@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use overlay_control::api::{DeviceGroup, PoolInstance, RefusedDevice};
-use overlay_dataplane::policy::{DecidedBy, Inspection, LabelUse, SITE_PORTS};
+use overlay_dataplane::policy::{DecidedBy, Decision, Grounds, Inspection, LabelUse, SITE_PORTS};
 use overlay_dataplane::trace::policy_words;
 use overlay_dataplane::{End, Tables, Tuple};
 use overlay_routing::ownership::Owner;
@@ -21,13 +21,23 @@ use crate::host_addresses;
 /// The first dynamic port (RFC 6335), which stands for any client's.
 const CLIENT_PORT: u16 = 49_152;
 
-type Pools = BTreeMap<String, Vec<PoolInstance>>;
+pub(super) type Pools = BTreeMap<String, Vec<PoolInstance>>;
 
 /// Lists the devices that the proxy with these addresses keeps from some of a site's services.
 #[must_use]
 pub fn refused_devices(tables: &Tables, pools: &Pools, proxy: &[IpAddr]) -> Vec<RefusedDevice> {
+    refusals(by_name(tables), tables, pools, proxy)
+}
+
+/// The same for any clients, each with its name.
+pub(super) fn refusals<'a>(
+    clients: impl IntoIterator<Item = (&'a str, Client)>,
+    tables: &Tables,
+    pools: &Pools,
+    proxy: &[IpAddr],
+) -> Vec<RefusedDevice> {
     let mut refused = Vec::new();
-    for (name, device) in by_name(tables) {
+    for (name, device) in clients {
         for (service, instances) in pools {
             let mut serving = instances.iter().filter(|instance| instance.weight > 0).map(|instance| instance.address);
             let found = serving.find_map(|instance| Some((instance, device.check(tables, instance, proxy).err()?)));
@@ -85,12 +95,14 @@ pub(super) fn confirmed(proxies: &[Proxy], here: &Surroundings<'_>) -> BTreeMap<
 }
 
 #[derive(Default)]
-struct Client {
+pub(super) struct Client {
     addresses: Vec<IpAddr>,
     fingerprint: u64,
+    /// Whether a site's list has it, so that it needs no access of its own.
+    is_listed: bool,
 }
 
-enum Refusal {
+pub(super) enum Refusal {
     Family,
     Connection(Tuple, DecidedBy),
     Requests,
@@ -107,12 +119,23 @@ fn by_name(tables: &Tables) -> BTreeMap<&str, Client> {
 }
 
 impl Client {
-    fn check(&self, tables: &Tables, instance: SocketAddr, proxy: &[IpAddr]) -> Result<(), Refusal> {
-        let direct = call(&self.addresses, instance).ok_or(Refusal::Family)?;
+    pub(super) fn listed(address: IpAddr) -> Self {
+        Self { addresses: vec![address], is_listed: true, ..Self::default() }
+    }
+
+    pub(super) fn check(&self, tables: &Tables, instance: SocketAddr, proxy: &[IpAddr]) -> Result<(), Refusal> {
+        let direct = match call(&self.addresses, instance) {
+            Some(direct) => direct,
+            // The proxy changes the family, and rules that name both ends still have to match.
+            None if self.is_listed => {
+                Tuple { src: self.addresses[0], ..call(&[instance.ip()], instance).ok_or(Refusal::Family)? }
+            }
+            None => return Err(Refusal::Family),
+        };
         // This host ignores labels over its plain links, which a direct call may not use.
         let ends = (End::Member, End::Member);
         for decision in [tables.decide_again(&direct), tables.policy.decide(&direct, ends.0, ends.1)] {
-            if !decision.allows() {
+            if !(decision.allows() || self.is_listed && gives_way_to_a_list(decision)) {
                 return Err(Refusal::Connection(direct, decision.by));
             }
         }
@@ -140,6 +163,12 @@ impl Refusal {
             Self::Requests => "rules limit the device's requests, and the proxy's differ".to_owned(),
         }
     }
+}
+
+/// Whether a refusal only says that nothing has allowed the call.
+fn gives_way_to_a_list(refusal: Decision) -> bool {
+    let DecidedBy::Default(grounds) = refusal.by else { return false };
+    !matches!(grounds, Grounds::DeviceExpired | Grounds::DeviceUnreserved | Grounds::DeviceUnknownThere)
 }
 
 /// Returns the connection that the policy judges. One address stands for all of loopback, so one rule covers `localhost`.

@@ -42,7 +42,16 @@ impl LackingGuards {
     }
 }
 
-impl Texts<'_> {
+impl<'a> Texts<'a> {
+    /// Reads these proxies.
+    pub(super) fn new(
+        proxies: impl IntoIterator<Item = &'a str>,
+        text_of: &'a dyn Fn(&Key) -> Option<&'a str>,
+    ) -> Self {
+        let parse = |name| Some((name, ProxyDefinition::parse(text_of(&Key::new(Kind::PROXY, name))?).ok()?));
+        Self { proxies: proxies.into_iter().filter_map(parse).collect(), text_of }
+    }
+
     /// The definition that has the requests for a name: its own, or else the narrowest that covers it.
     pub(super) fn in_charge(&self, key: &Key) -> Option<(Key, Result<Site, Closure>)> {
         let (name, text) = (&key.name, (self.text_of)(key));
@@ -92,7 +101,7 @@ impl Texts<'_> {
         sites.filter_map(compare).take(MAX_LACKING).collect()
     }
 
-    fn first_defined(&self, mut keys: impl Iterator<Item = Key>) -> Option<Key> {
+    pub(super) fn first_defined(&self, mut keys: impl Iterator<Item = Key>) -> Option<Key> {
         keys.find(|key| (self.text_of)(key).is_some())
     }
 
@@ -116,7 +125,7 @@ impl Texts<'_> {
 }
 
 /// A name, and the wildcards that cover it, the narrowest first.
-fn covering(name: &str) -> impl Iterator<Item = String> {
+pub(super) fn covering(name: &str) -> impl Iterator<Item = String> {
     let wider = name.match_indices('.').map(|(at, _)| format!("*{}", &name[at..]));
     [name.to_owned()].into_iter().chain(wider).chain(["*".to_owned()])
 }

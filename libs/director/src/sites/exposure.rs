@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use overlay_control::api::{ChangeSource, Problem, ProxyRun};
 use overlay_control::{ApiError, Code, ProblemCode, first_names};
-use overlay_routes::compose::{Base, Closure, SETTINGS_KEY};
+use overlay_routes::compose::{Base, Closure, SETTINGS_KEY, SettingSet};
 use overlay_routes::proxy::Challenge;
 use overlay_routes::site::ALL_HOSTS;
 use overlay_routes::values::Range;
@@ -13,11 +13,11 @@ use overlay_routes::{ProxyDefinition, Site, guards};
 use overlay_routing::definitions::{Definitions as Store, Edit};
 use overlay_wire::definition::{Key, Kind};
 
-use super::Surroundings;
 use super::definitions::Definitions;
 use super::effective::Texts;
 use super::listeners::takes_containers;
 use super::proxies::Proxy;
+use super::{Surroundings, privacy};
 use crate::definitions::{Proposal, Review};
 
 const NAME_BALANCERS: &str = "list only the addresses of your load balancers";
@@ -111,11 +111,13 @@ fn dns_challenge_notes(old: Option<&ProxyDefinition>, new: &ProxyDefinition, her
 /// The warnings for the author of these edits.
 pub(super) fn notes(store: &Store, edits: &[Edit], here: &Surroundings<'_>) -> Vec<String> {
     let mut written = BTreeMap::new();
+    let mut on_trial = BTreeSet::new();
     for edit in edits {
         if let Edit::Write { key, content, .. } = edit
             && key.kind.is_http()
         {
             written.insert(key.clone(), content.text.as_deref());
+            on_trial.extend(content.trial.as_ref().map(|_| key));
         }
     }
 
@@ -126,7 +128,7 @@ pub(super) fn notes(store: &Store, edits: &[Edit], here: &Surroundings<'_>) -> V
         let keys = store.of_kind(kind).map(|entry| entry.key()).chain(written.keys());
         keys.filter(|key| key.kind == kind).map(|key| key.name.as_str()).collect()
     };
-    let (old_texts, new_texts) = (texts(names(Kind::PROXY), &before), texts(names(Kind::PROXY), &after));
+    let (old_texts, new_texts) = (Texts::new(names(Kind::PROXY), &before), Texts::new(names(Kind::PROXY), &after));
 
     let mut notes = Vec::new();
     let lacked = old_texts.lacking_guards(names(Kind::SITE).into_iter());
@@ -142,6 +144,12 @@ pub(super) fn notes(store: &Store, edits: &[Edit], here: &Surroundings<'_>) -> V
             let Some(new) = new else { continue };
             notes.extend(wide_trust(&new, here).into_iter().map(|why| format!("warning: {why}; {NAME_BALANCERS}")));
             notes.extend(dns_challenge_notes(old.as_ref(), &new, here));
+            notes.extend(privacy::local_domain_note(old.as_ref(), &new));
+            let added = new.settings.iter().filter(|set| old.as_ref().is_some_and(|old| !old.settings.contains(set)));
+            let added = first_names(added.filter(|_| on_trial.contains(key)));
+            if !added.is_empty() {
+                notes.push(format!("warning: unless you confirm it, the sites of {name} lose the set {added} again"));
+            }
             let dropped = old.iter().flat_map(|old| &old.settings).filter(|set| !new.settings.contains(set));
             notes.extend(dropped.map(|set| format!("warning: the sites of {name} no longer get the set {set}")));
             if old.is_some_and(|old| old.acme.is_some()) && new.acme.is_none() {
@@ -165,6 +173,7 @@ pub(super) fn notes(store: &Store, edits: &[Edit], here: &Surroundings<'_>) -> V
         };
         if new_key == *key {
             notes.extend(variable_warning(name, &new));
+            notes.extend(privacy::site_notes(name, &new, here));
         }
 
         let Some((old_key, old)) = old_texts.in_charge(key) else { continue };
@@ -187,6 +196,13 @@ pub(super) fn notes(store: &Store, edits: &[Edit], here: &Surroundings<'_>) -> V
         if !lost.is_empty() {
             notes.push(format!("warning: this removes protection from {name}{cause}: {}", first_names(lost)));
         }
+        let gained = guards::lost(&new, &old);
+        if on_trial.contains(key) && !gained.is_empty() {
+            notes.push(format!(
+                "warning: unless you confirm it, {name} loses this protection again: {}",
+                first_names(gained)
+            ));
+        }
         let is_kept = |host: &String| new.settings.hosts.iter().any(|kept| kept == host || kept == ALL_HOSTS);
         let dropped = first_names(old.settings.hosts.iter().filter(|host| !is_kept(host)));
         if !dropped.is_empty() && old_key.kind == Kind::DELEGATION && new_key.kind == Kind::DELEGATION {
@@ -206,7 +222,7 @@ pub(super) fn check_closures(proposal: &Proposal, review: &mut Review) {
 
     let mut proxies: BTreeSet<&str> = proposal.outcome(Kind::PROXY).into_keys().collect();
     proxies.extend(proposal.current.of_kind(Kind::PROXY).map(|entry| entry.key().name.as_str()));
-    let (old_texts, new_texts) = (texts(proxies.clone(), &before), texts(proxies, &after));
+    let (old_texts, new_texts) = (Texts::new(proxies.clone(), &before), Texts::new(proxies, &after));
     let with_sets = || new_texts.proxies.iter().filter(|(_, proxy)| !proxy.settings.is_empty());
 
     for kind in [Kind::SITE, Kind::DELEGATION] {
@@ -236,15 +252,14 @@ pub(super) fn check_closures(proposal: &Proposal, review: &mut Review) {
     }
 }
 
-fn texts<'a>(proxies: BTreeSet<&'a str>, text_of: &'a dyn Fn(&Key) -> Option<&'a str>) -> Texts<'a> {
-    let parse = |name| Some((name, ProxyDefinition::parse(text_of(&Key::new(Kind::PROXY, name))?).ok()?));
-    Texts { proxies: proxies.into_iter().filter_map(parse).collect(), text_of }
-}
-
 fn sharing_warning(key: &Key, before: Option<&str>, after: Option<&str>) -> Option<String> {
     let is_shared = |text: &str| Base::of_delegation(text).is_ok_and(|base| base.is_shared);
     let name = &key.name;
+    let is_hiding = |text| SettingSet::parse(name, text).is_ok_and(|set| set.into_site().settings.is_hidden());
     match (key.kind, before?, after) {
+        (Kind::SETTINGS, before, None) if is_hiding(before) => Some(format!(
+            "warning: paths that name the set {name} now refuse all requests, and the other paths of their names are no longer hidden"
+        )),
         (Kind::SETTINGS, _, None) => Some(format!("warning: sites that name the set {name} now refuse all requests")),
         (Kind::DELEGATION, before, Some(after)) if is_shared(after) && !is_shared(before) => {
             Some(format!("warning: with `share`, any container on its hosts can take a free path of {name}"))

@@ -69,6 +69,29 @@ pub(super) fn older_proxies(name: &str, claim: &Claim, serving: &[&Proxy], here:
     Some(Finding::of_claim(Some(claim), problem))
 }
 
+/// Names the hosts of proxies that cannot read a site's list.
+pub(super) fn proxies_without_lists(
+    name: &str,
+    outline: &Outline,
+    claim: Option<&Claim>,
+    serving: &[&Proxy],
+) -> Option<Finding> {
+    let hosts = serving.iter().flat_map(|proxy| &proxy.hosts).filter(|host| host.is_before_0_6);
+    let older = first_names(hosts.map(|host| &host.name));
+    if older.is_empty() || outline.settings.visitors.is_empty() {
+        return None;
+    }
+
+    let problem = Problem {
+        code: ProblemCode::SiteUnserved.into(),
+        what: format!("the proxy on {older} does not serve {name} as its list asks"),
+        why: "releases before 0.6.0 refuse the paths that have `visitors`, but may serve those of other labels"
+            .to_owned(),
+        next: format!("upgrade {older}, or run the proxy on other hosts"),
+    };
+    Some(Finding::of_claim(claim, problem))
+}
+
 /// Looks for instances that another proxy would guard, and this site does not.
 pub(super) fn unguarded(
     name: &str,

@@ -30,7 +30,7 @@ pub struct SiteInputs {
     /// This host's addresses outside the overlay.
     pub(crate) own_addresses: Vec<IpAddr>,
     pub(crate) has_heard_members: bool,
-    /// The packet path's tables, if this host's proxy has to confine devices, or calls loopback.
+    /// The packet path's tables, if this host's proxy has to judge devices or listed containers, or calls loopback.
     pub(crate) device_filter: Option<Arc<Snapshot>>,
     /// The addresses of the names in URLs.
     pub(crate) lookups: Arc<Lookups>,

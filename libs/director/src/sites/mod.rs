@@ -13,6 +13,7 @@ mod exposure;
 mod findings;
 mod holders;
 mod inputs;
+mod kept_guards;
 mod listeners;
 mod lookups;
 mod paths;
@@ -20,12 +21,14 @@ mod plan;
 mod planner;
 mod pools;
 mod presence;
+mod privacy;
 mod proxies;
 mod recovery;
 mod servers;
 #[cfg(test)]
 pub(crate) mod tests;
 mod urls;
+mod visitors;
 mod ways;
 mod weak_hashes;
 
@@ -55,6 +58,7 @@ pub use self::planner::{Checkpoint, PlannedSites, Planner, SavedSites};
 pub(crate) use self::pools::pool_of;
 pub use self::servers::trusted_servers;
 pub use self::urls::loopback_refusal;
+pub use self::visitors::add_clients;
 use crate::View;
 pub use crate::definitions::Verdict;
 

@@ -168,10 +168,9 @@ fn transport(options: &ClaimOptions) -> (bool, bool) {
 fn joint_options(claimants: &[&Claimant<'_>]) -> ClaimOptions {
     let mut joint = ClaimOptions::default();
     for options in claimants.iter().map(|claimant| &claimant.claim.options) {
-        joint.settings.extend(options.settings.iter().cloned());
+        joint.add_guards(options);
         joint.share.extend(options.share.iter().cloned());
         joint.except.extend(options.except.iter().cloned());
-        joint.is_private |= options.is_private;
         joint.timeout = joint.timeout.max(options.timeout);
         joint.fault = joint.fault.or_else(|| options.fault.clone());
     }

@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use overlay_control::api::{
-    CertificateState, Problem, ProxyTables, SiteDetail, SiteInfo, SiteList, SiteText, UpstreamFailure, pool_key,
+    CertificateState, PoolInstance, Problem, ProxyTables, SiteDetail, SiteInfo, SiteList, SiteText, UpstreamFailure,
+    pool_key,
 };
 use overlay_control::{ProblemCode, Timestamp, first_names};
 use overlay_routes::Invalid;
@@ -13,10 +14,11 @@ use overlay_routes::names::{Names, certificate_names, is_below};
 use overlay_routes::proxy::validated_name;
 use overlay_routes::site::{Source, Supply};
 use overlay_routes::values::Target;
-use overlay_wire::HostId;
 use overlay_wire::definition::Key;
 use overlay_wire::edge::Public;
 use overlay_wire::gossip::sites::Parts;
+use overlay_wire::service::visitor::Visitor;
+use overlay_wire::{HostId, Prefix};
 
 use super::claims::Claims;
 use super::definitions::{Definitions, MeshDefinitions, Outline};
@@ -26,7 +28,7 @@ use super::pools::{self, Pool, Scope};
 use super::proxies::Proxy;
 use super::urls::{UrlNeeds, UrlPools};
 use super::ways::{self, MAX_RULES, Ways};
-use super::{Surroundings, composition};
+use super::{Surroundings, composition, visitors};
 use crate::{ProxyFacts, PublicProxy, host_addresses};
 
 /// The most problems of one kind that `status` shows. `site list` has the rest.
@@ -83,6 +85,13 @@ struct Detail {
     certificates: BTreeMap<String, CertificateState>,
 }
 
+impl Detail {
+    fn published_names(&self) -> BTreeSet<String> {
+        let ordered = self.certificates.values().filter(|state| state.source == Source::Acme.name());
+        ordered.filter(|_| self.outline.settings.is_hidden()).map(|state| state.name.clone()).collect()
+    }
+}
+
 /// The certificates of each host's proxy, by source and name.
 type Held<'a> = BTreeMap<(&'a str, &'a str, &'a str), &'a CertificateState>;
 
@@ -119,6 +128,7 @@ impl Plan {
             let serving: Vec<&Proxy> = proxies.iter().filter(|proxy| proxy.serves(&outline.settings)).collect();
             let mut found = findings::closures(name, outline, claim);
             found.extend(claim.and_then(|claim| findings::older_proxies(name, claim, &serving, here)));
+            found.extend(findings::proxies_without_lists(name, outline, claim, &serving));
             let targets = outline.services(here);
             for target in &targets {
                 let key = pool_key(target, &scope.words());
@@ -159,8 +169,10 @@ impl Plan {
                 proxies: serving.iter().map(|proxy| proxy.name.clone()).collect(),
                 trial_until: definitions.trials.get(name).copied().map(Timestamp::from_unix_ms),
                 is_private: outline.settings.private,
+                visitors: outline.settings.visitors.iter().map(ToString::to_string).collect(),
                 ..SiteInfo::default()
             };
+            info.notes.extend(claims.kept_warnings.get(name).map(|kept| format!("{}; {}", kept.what, kept.next)));
             let is_served_here = own.is_some_and(|own| own.serves(&outline.settings));
             if claims.starting.contains_key(name) {
                 plan.add_waiting_claim(info, detail, is_served_here);
@@ -180,8 +192,8 @@ impl Plan {
             }
             plan.add_site(info, detail, &serving, is_served_here);
         }
-        plan.spare_public_names();
         plan.warnings = definitions.lacking_guards.iter().map(LackingGuards::problem).collect();
+        plan.warnings.extend(claims.kept_warnings.values().take(MAX_SHOWN).cloned());
         plan.add_rules(ways.rules(proxies, host));
         plan.tables.delegations = own.map(|own| acme_delegations(own, definitions, &plan.list)).unwrap_or_default();
         plan.add_faults(definitions, claims);
@@ -380,17 +392,37 @@ impl Plan {
         self.details.insert(&name, detail);
     }
 
-    /// Keeps a private wildcard from answering for the public sites below it, and for the overlay's own names.
-    fn spare_public_names(&mut self) {
-        let names = &mut self.facts.private_names;
-        let domains: Vec<String> = names.keys().filter_map(|name| Some(name.strip_prefix("*.")?.to_owned())).collect();
+    /// Adds the addresses of the sites with lists, and keeps a hidden wildcard from answering for the public sites below it and for
+    /// the overlay's own names.
+    pub(super) fn add_hidden_names(&mut self, pool: &[Prefix]) {
+        for detail in self.details.values().filter(|detail| !detail.outline.settings.visitors.is_empty()) {
+            let info = &self.list.sites[detail.at];
+            let addresses = visitors::addresses(&detail.outline.settings.visitors, &info.proxies, self, pool);
+            self.facts.listed_names.insert(info.name.clone(), addresses);
+        }
 
-        let public = self.list.sites.iter().filter(|site| !site.is_private).map(|site| &site.name);
-        for name in public.chain([&format!("*.{}", self.tables.domain)]) {
+        let hidden = self.facts.private_names.keys().chain(self.facts.listed_names.keys());
+        let domains: Vec<String> = hidden.filter_map(|name| Some(name.strip_prefix("*.")?.to_owned())).collect();
+        let public = self.list.sites.iter().filter(|site| !site.is_private && site.visitors.is_empty());
+        for name in public.map(|site| &site.name).chain([&format!("*.{}", self.tables.domain)]) {
             if domains.iter().any(|domain| is_below(name, domain)) {
-                names.insert(name.clone(), None);
+                self.facts.private_names.insert(name.clone(), None);
             }
         }
+    }
+
+    /// The lists of the sites that have one, each with those of the site's pools that this host's proxy has.
+    pub(super) fn lists(&self) -> impl Iterator<Item = (&[Visitor], Vec<&Vec<PoolInstance>>)> {
+        self.details.values().filter(|detail| !detail.outline.settings.visitors.is_empty()).map(|detail| {
+            let pools =
+                detail.targets.iter().filter_map(|target| self.tables.pools.get(&pool_key(target, &detail.scope)));
+            (&detail.outline.settings.visitors[..], pools.collect())
+        })
+    }
+
+    /// The settings of the sites that are served.
+    pub(super) fn settings(&self) -> impl Iterator<Item = (&SiteInfo, &Outline)> {
+        self.details.values().map(|detail| (&self.list.sites[detail.at], &*detail.outline))
     }
 
     fn add_rules(&mut self, rules: Vec<overlay_wire::policy::Rule>) {
@@ -407,6 +439,11 @@ impl Plan {
         let runs_proxy = self.tables.proxy.is_some();
         for (key, fault) in &definitions.faults {
             self.report_invalid(key, fault);
+        }
+        if claims.lacks_room_for_guards {
+            let what = "the guards of further labels end when their containers stop".to_owned();
+            let next = "`overlayctl site forget '*.DOMAIN'` drops those of containers that are gone".to_owned();
+            self.report(ProblemCode::SiteUnguarded, what, "this host keeps as many as it can".to_owned(), next);
         }
         for refusal in claims.refused {
             let what = format!(
@@ -473,6 +510,9 @@ impl Plan {
             refused_devices: Vec::new(),
             origins: detail.outline.origins.clone(),
             faults: detail.outline.targets.iter().filter_map(fault).collect(),
+            listed: BTreeSet::new(),
+            entrances: self.facts.listed_names.get(&info.name).and_then(|it| it.entrances.clone()).unwrap_or_default(),
+            published_names: detail.published_names(),
         })
     }
 
@@ -561,7 +601,10 @@ fn describe_certificate(info: &mut SiteInfo, detail: &mut Detail, serving: &[&Pr
             Source::Acme => {
                 certificate_names(name).filter_map(|name| find(source, &name)).min_by_key(|state| !is_valid(state))
             }
-            Source::Inner => find(source, ""),
+            Source::Inner => {
+                let local = proxy.definition.local_authority(name).filter(|_| !detail.is_inner);
+                local.and_then(|local| find(source, &local)).or_else(|| find(source, ""))
+            }
             Source::None => None,
         };
         if let Some(plain) = find(Source::None, name).filter(|_| source != Source::None) {

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::definitions::Definitions;
 use super::holders::Holders;
 use super::inputs::{SiteInputs, SiteNews};
+use super::kept_guards::KeptGuards;
 use super::lookups::Lookups;
 use super::plan::Plan;
 use super::presence::{Presence, Presences};
@@ -22,7 +23,7 @@ use super::proxies::{self, Proxy};
 use super::recovery::{Dependencies, Recovery};
 use super::urls::UrlPools;
 use super::ways::{SavedWay, Ways};
-use super::{Surroundings, claims, devices, exposure, listeners};
+use super::{Surroundings, claims, devices, exposure, listeners, privacy, visitors};
 use crate::ProxyFacts;
 use crate::definitions::{Proposal, Review};
 use crate::former_instances::FormerInstances;
@@ -36,6 +37,7 @@ const DOWNLOAD_POLL_MS: u64 = 1000;
 pub struct Planner {
     /// The holders of claimed names.
     pub holders: Holders,
+    guards: KeptGuards,
     definitions: Definitions,
     presences: Presences,
     importer: Importer,
@@ -61,6 +63,8 @@ pub struct SavedSites {
 #[serde(default)]
 pub struct Checkpoint {
     holders: Holders,
+    #[serde(skip_serializing_if = "KeptGuards::is_empty")]
+    guards: KeptGuards,
     /// The facts that were in force.
     pub facts: ProxyFacts,
     pub(crate) proxy: ProxyState,
@@ -94,8 +98,12 @@ impl Planner {
     /// Creates a planner that goes on from an earlier run.
     #[must_use]
     pub fn load(checkpoint: Checkpoint) -> Self {
-        let mut planner =
-            Self { holders: checkpoint.holders.clone(), ways: Ways::load(checkpoint.ways.clone()), ..Self::default() };
+        let mut planner = Self {
+            holders: checkpoint.holders.clone(),
+            guards: checkpoint.guards.clone(),
+            ways: Ways::load(checkpoint.ways.clone()),
+            ..Self::default()
+        };
         planner.remember(checkpoint);
         planner
     }
@@ -119,17 +127,22 @@ impl Planner {
         let imports = self.importer.poll_imports(&news.definitions, &news.older_authors, here.revoked, name_of, now_ms);
 
         let proxies = proxies::assemble(&self.definitions, &self.presences, &inputs.own_addresses, &here);
-        let claims = claims::assign(&mut self.holders, &self.definitions, &proxies, &here);
+        self.adopt_guards(&proxies, news, &here);
+        let claims =
+            claims::assign(&mut self.holders, &mut self.guards, &self.definitions, &news.definitions, &proxies, &here);
         let mut urls = UrlPools::new(inputs, &news.definitions, &proxies, &here);
         let mut plan = Plan::new((&mut self.definitions, &mut self.ways), &mut urls, &proxies, claims, &here);
         plan.urls = urls.needs;
         plan.facts.listeners =
             listeners::assemble(&proxies, &self.checkpoint.facts.listeners, &inputs.own_addresses, &here);
         plan.facts.confirmed_devices = devices::confirmed(&proxies, &here);
+        plan.add_hidden_names(&here.config.overlay.pool);
         if let Some(filter) = &inputs.device_filter {
+            plan.tables.listed = visitors::table(&plan, &filter.tables, here.view, here.endpoint);
             plan.tables.devices = devices::groups(&filter.tables, &plan.tables.pools, here.endpoint);
         }
         plan.problems.extend(exposure::problems(&self.definitions, &proxies, &here));
+        plan.warnings.extend(privacy::warnings(&self.definitions, &proxies, &here));
         plan.tables.former = self.former.update(&plan.tables.pools, here.catalogue, now_ms);
         plan.mesh = self.definitions.mesh.clone();
         plan.published = self.document(&proxies, &plan.urls.lookups, news, &here);
@@ -150,6 +163,12 @@ impl Planner {
         let here = inputs.surroundings(news, proposal.now_ms);
         let proxies = proxies::assemble(&self.definitions, &self.presences, &inputs.own_addresses, &here);
         UrlPools::new(inputs, &news.definitions, &proxies, &here).review(proposal, review);
+    }
+
+    /// Returns the edit that ends the guards which labels have left on a name, or on the names below a wildcard.
+    #[must_use]
+    pub fn forget_guards(&self, name: &str, store: &overlay_routing::definitions::Definitions) -> Review {
+        self.guards.forget(name, store)
     }
 
     /// Hands the contents of the file to `persist`. `own` is this host.
@@ -179,13 +198,28 @@ impl Planner {
         self.definitions.read(&news.definitions, here.now_ms);
     }
 
+    /// The record of a host that is away may be out of date, so it does not count.
+    fn adopt_guards(&mut self, proxies: &[Proxy], news: &SiteNews, here: &Surroundings<'_>) {
+        let of_proxies = proxies.iter().flat_map(|proxy| &proxy.hosts).filter_map(|host| host.id);
+        for host in of_proxies.chain(here.definers.iter().copied()) {
+            if here.view.member(host).is_some_and(|member| member.state.is_reachable())
+                && let Some(theirs) = self.presences.guards_of(host)
+            {
+                self.guards.adopt(theirs, &news.definitions);
+            }
+        }
+    }
+
     fn document(&self, proxies: &[Proxy], lookups: &Lookups, news: &SiteNews, here: &Surroundings<'_>) -> Parts {
         let mut document = older::mirrored(&news.definitions, news.mirror, here.own, here.now_ms);
 
         let mut hosts = proxies.iter().flat_map(|proxy| &proxy.hosts);
+        let guards = self.guards.to_publish();
         if let Some(own) = hosts.find(|host| host.id == Some(here.own)) {
-            let presence = Presence { holders: self.holders.contested(), ..own.presence.clone() };
+            let presence = Presence { holders: self.holders.contested(), guards, ..own.presence.clone() };
             presence.with_lookups(lookups).add_to(&mut document);
+        } else if here.definers.contains(&here.own) && !guards.is_empty() {
+            Presence { guards, ..Presence::default() }.add_to(&mut document);
         }
         sites::emit(&document)
     }
@@ -214,12 +248,14 @@ impl Planner {
             let mut presence = host.presence.clone();
             presence.state.failures.clear();
             presence.lookups.clear();
+            presence.guards = KeptGuards::default();
             presences.insert(member, presence);
         }
 
         let own_proxy = plan.tables.proxy.as_ref().map(|(name, _)| name);
         Checkpoint {
             holders: self.holders.clone(),
+            guards: self.guards.clone(),
             facts: plan.facts.clone(),
             proxy,
             presences,

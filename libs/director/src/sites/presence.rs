@@ -16,6 +16,7 @@ use overlay_wire::gossip::sites::{Entries, Subject, Version};
 use serde::{Deserialize, Serialize};
 
 use super::Surroundings;
+use super::kept_guards::KeptGuards;
 use super::lookups::Lookups;
 
 /// An endpoint has one address of each family.
@@ -39,6 +40,9 @@ pub(super) struct Presence {
     /// The addresses of the names in its sites' URLs, which other hosts only show.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) lookups: Lookups,
+    /// The guards of labels that no running instance shows. An administrator's host without a proxy publishes only these.
+    #[serde(skip_serializing_if = "KeptGuards::is_empty")]
+    pub(super) guards: KeptGuards,
 }
 
 impl Presence {
@@ -64,7 +68,7 @@ impl Presence {
 /// The presences of the members.
 #[derive(Debug, Default)]
 pub(super) struct Presences {
-    /// A text is parsed only once a proxy names its host, because any member can publish one.
+    /// A text is parsed only if a proxy names its host or that is an administrator's, because any member can publish one.
     published: BTreeMap<HostId, (String, OnceLock<Option<Presence>>)>,
     /// The presences in the last plan that was put in force.
     pub(super) remembered: BTreeMap<HostId, Presence>,
@@ -88,6 +92,12 @@ impl Presences {
 
     pub(super) fn forget_revoked(&mut self, here: &Surroundings<'_>) {
         self.published.retain(|host, _| !here.revoked.contains(host));
+    }
+
+    /// Returns the guards that a member publishes.
+    pub(super) fn guards_of(&self, member: HostId) -> Option<&KeptGuards> {
+        let (text, parsed) = self.published.get(&member)?;
+        Some(&parsed.get_or_init(|| serde_json::from_str(text).ok()).as_ref()?.guards)
     }
 
     /// Returns the newest presence of a member.

@@ -1,17 +1,20 @@
 //! The proxies, each with the state of its hosts.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use overlay_control::Timestamp;
 use overlay_control::api::{CertificateState, ProxyHost, ProxyInfo, ProxyPeer, ProxyRun, ProxyState};
 use overlay_routes::ProxyDefinition;
+use overlay_routes::proxy::LOCAL_AUTHORITY;
 use overlay_routes::site::{Settings, Source};
 use overlay_wire::HostId;
 
 use super::Surroundings;
 use super::definitions::Definitions;
 use super::presence::{MAX_ADDRESSES, Presence, Presences};
+use super::visitors::lacks_lists;
 
 /// The end of the year 9999, which is the latest date in a certificate (RFC 5280, 4.1.2.5).
 const LATEST_EXPIRY_S: u64 = 253_402_300_799;
@@ -30,6 +33,7 @@ pub(super) struct Host {
     pub(super) id: Option<HostId>,
     pub(super) run: ProxyRun,
     pub(super) presence: Presence,
+    pub(super) is_before_0_6: bool,
 }
 
 /// All proxies. A host that two of them name runs the first.
@@ -64,7 +68,8 @@ pub(super) fn assemble(
             (true, false) => ProxyRun::Stopped,
             (true, true) => ProxyRun::Running,
         };
-        Host { name: name.clone(), id, run, presence }
+        let is_before_0_6 = id.and_then(|id| here.view.member(id)).is_some_and(lacks_lists);
+        Host { name: name.clone(), id, run, presence, is_before_0_6 }
     };
     let mut taken = BTreeSet::new();
     let proxies = definitions.proxies.iter().map(|(name, parsed)| {
@@ -84,11 +89,11 @@ impl Proxy {
     }
 
     pub(super) fn info(&self) -> ProxyInfo {
-        let reported = self.hosts.iter().flat_map(|host| &host.presence.state.authority);
-        let certificates = reported.map(|pem| pem.split_inclusive("-----END CERTIFICATE-----\n"));
-        let authorities: BTreeSet<&str> = certificates.clone().filter_map(|mut both| both.next()).collect();
-        // Each host signs its own, and any of them vouches for the sites of all.
-        let local_authority = certificates.clone().find_map(|mut both| both.nth(1)).map(str::to_owned);
+        let authorities: BTreeSet<&str> = self.hosts.iter().filter_map(|host| host.roots().next()).collect();
+        // In the form of 0.5.0, each host signs its own, and any of them vouches for the sites of all.
+        let with_local = self.hosts.iter().filter(|host| host.roots().count() > 1);
+        let newest = with_local.min_by_key(|host| (host.is_before_0_6, Reverse(host.roots().count())));
+        let local_authority = newest.map(|host| host.roots().skip(1).collect());
         let sole_holders = self.hosts.iter().filter(|host| self.is_sole_holder(host));
 
         ProxyInfo {
@@ -100,7 +105,14 @@ impl Proxy {
             local_authority,
             key_holders: self.key_holders(),
             sole_key_holders: sole_holders.map(|host| host.name.clone()).collect(),
+            authority_holders: self.authority_holders(),
         }
+    }
+
+    fn authority_holders(&self) -> Vec<String> {
+        let all: BTreeSet<&String> = self.running().flat_map(Host::authorities).map(|it| &it.fingerprint).collect();
+        let holders = self.running().filter(|host| !all.is_empty() && host.authorities().count() == all.len());
+        holders.map(|host| host.name.clone()).collect()
     }
 
     fn key_holders(&self) -> Vec<HostId> {
@@ -129,6 +141,20 @@ impl Host {
     /// Whether it runs a release without the store of definitions.
     pub(super) fn is_older(&self, here: &Surroundings<'_>) -> bool {
         self.id.and_then(|id| here.view.member(id)).is_some_and(overlay_definitions::older::lacks_store)
+    }
+
+    /// The roots that clients install, in PEM. That of the inner authority comes first.
+    fn roots(&self) -> impl Iterator<Item = &str> {
+        self.presence.state.authority.iter().flat_map(|pem| pem.split_inclusive("-----END CERTIFICATE-----\n"))
+    }
+
+    fn authorities(&self) -> impl Iterator<Item = &CertificateState> {
+        self.shared().filter(|state| state.source == Source::Inner.name())
+    }
+
+    /// Whether it signs local names with the key of a root, as 0.5.0 does.
+    pub(super) fn has_old_local_authority(&self) -> bool {
+        self.roots().count() > 1 && !self.authorities().any(|state| state.name.starts_with(LOCAL_AUTHORITY))
     }
 
     fn info(&self) -> ProxyHost {
@@ -161,6 +187,7 @@ impl Host {
             key: state.key.clone(),
             certificates: self.shared().cloned().collect(),
             has_dns_provider: state.has_dns_provider,
+            needs_old_authority: self.is_before_0_6 || self.has_old_local_authority(),
         }
     }
 }

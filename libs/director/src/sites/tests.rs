@@ -2,6 +2,7 @@
 
 mod changes;
 mod guards;
+mod kept_guards;
 mod labels;
 mod older_releases;
 mod restarts;

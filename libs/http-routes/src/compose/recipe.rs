@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use overlay_wire::service::claim::{ClaimOptions, is_within};
 use overlay_wire::service::is_service_name;
+use overlay_wire::service::visitor::Visitor;
 
 use super::closure::Closure;
 use super::set::SettingSet;
@@ -82,16 +83,17 @@ impl Base {
         }
         let Ok(mut table) = site::table(&self.text) else { return self };
 
-        // `sources` open an inner name to outside clients, and a proxy's are meant to restrict.
-        let has_sources = |name: &String| matches!(all.get(name), Some(Ok(set)) if set.has_sources());
-        let is_open = rules(&table).chain([&table]).any(|rule| rule.contains_key("sources"))
-            || self.settings.iter().any(has_sources);
+        // `sources` and `visitors` open an inner name to outside clients, and a proxy's are meant to restrict.
+        let names_clients = |name: &String| matches!(all.get(name), Some(Ok(set)) if set.names_clients());
+        let is_open =
+            rules(&table).chain([&table]).any(|rule| rule.contains_key("sources") || rule.contains_key("visitors"))
+                || self.settings.iter().any(names_clients);
 
         let named = table.get("proxies").map(items);
         let serving = proxies.filter(|(name, _)| named.is_none_or(|named| named.iter().any(|it| it == name)));
         self.settings.extend(serving.flat_map(|(_, proxy)| proxy.settings.iter().cloned()));
 
-        if is_inner && !is_open && self.settings.iter().any(has_sources) {
+        if is_inner && !is_open && self.settings.iter().any(names_clients) {
             table.insert("private".to_owned(), true.into());
             self.text = site::text(table);
         }
@@ -123,6 +125,8 @@ pub struct Recipe {
     pub base: Base,
     /// Its claimed paths; none for a defined site.
     pub parts: Vec<Part>,
+    /// The guards of labels that have no part in it any more. They hold for all its paths.
+    kept: ClaimOptions,
     sets: Sets,
 }
 
@@ -132,7 +136,21 @@ impl Recipe {
     pub fn new(name: &str, base: Base, parts: Vec<Part>, all: &Sets) -> Self {
         let named = base.settings.iter().chain(parts.iter().flat_map(|part| &part.options.settings));
         let sets = named.filter_map(|name| Some((name.clone(), all.get(name)?.clone()))).collect();
-        Self { name: name.to_owned(), is_inner: false, base, parts, sets }
+        Self { name: name.to_owned(), is_inner: false, base, parts, kept: ClaimOptions::default(), sets }
+    }
+
+    /// Adds the guards of labels that have no part in it any more.
+    pub fn keep(&mut self, guards: &ClaimOptions, all: &Sets) {
+        self.kept.add_guards(guards);
+        self.sets.extend(guards.settings.iter().filter_map(|name| Some((name.clone(), all.get(name)?.clone()))));
+    }
+
+    pub(super) fn labels(&self) -> impl Iterator<Item = &ClaimOptions> {
+        self.parts.iter().map(|part| &part.options).chain([&self.kept])
+    }
+
+    pub(super) fn label_lists(&self) -> impl Iterator<Item = BTreeSet<Visitor>> {
+        self.labels().filter_map(|options| options.visitors.clone())
     }
 
     /// The sets that are named and can be read.
@@ -149,7 +167,9 @@ impl Recipe {
     }
 
     pub(super) fn applies_everywhere(&self, set: &str) -> bool {
-        self.base.settings.contains(set) || self.parts.iter().all(|part| part.options.settings.contains(set))
+        self.base.settings.contains(set)
+            || self.kept.settings.contains(set)
+            || self.parts.iter().all(|part| part.options.settings.contains(set))
     }
 
     /// The part with the longest prefix of a path.
@@ -159,7 +179,8 @@ impl Recipe {
 
     /// The sets that hold for a part, or for the paths without one.
     pub(super) fn settings_of<'a>(&'a self, part: Option<&'a Part>) -> BTreeSet<&'a String> {
-        self.base.settings.iter().chain(part.into_iter().flat_map(|part| &part.options.settings)).collect()
+        let of_part = part.into_iter().flat_map(|part| &part.options.settings);
+        self.base.settings.iter().chain(&self.kept.settings).chain(of_part).collect()
     }
 
     /// The prefixes at which a part begins or ends.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use overlay_wire::service::visitor::Visitor;
 use serde_json::{Value, json};
 
 use super::closure::Closure;
@@ -11,7 +12,7 @@ use crate::site::{self, DESTINATIONS, Site, Table, TlsVersion};
 use crate::values::{Invalid, Target};
 
 /// The keys of a whole site that a set may have.
-const SITE_KEYS: [&str; 5] = ["hosts", "private", "client_ca", "min_tls", "rule"];
+const SITE_KEYS: [&str; 6] = ["hosts", "private", "visitors", "client_ca", "min_tls", "rule"];
 /// The conditions that its rules may have.
 const CONDITIONS: [&str; 3] = ["name", "path", "exact"];
 
@@ -93,9 +94,20 @@ impl SettingSet {
         self.layer.targets()
     }
 
-    /// Whether any of its rules has `sources`.
-    pub(super) fn has_sources(&self) -> bool {
-        self.layer.site.rules.iter().any(|rule| !rule.sources.is_empty())
+    /// Whether it keeps some clients out.
+    #[must_use]
+    pub fn is_guard(&self) -> bool {
+        crate::guards::has_any(&self.layer.site)
+    }
+
+    pub(super) fn visitors(&self) -> Option<BTreeSet<Visitor>> {
+        let list = &self.layer.site.settings.visitors;
+        (!list.is_empty()).then(|| list.iter().cloned().collect())
+    }
+
+    /// Whether it has `sources` or `visitors`, which open an inner name.
+    pub(super) fn names_clients(&self) -> bool {
+        self.visitors().is_some() || self.layer.site.rules.iter().any(|rule| !rule.sources.is_empty())
     }
 
     /// Adds its demands on the TLS handshake, which hold for a whole name.

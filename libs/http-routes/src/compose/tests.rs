@@ -369,3 +369,30 @@ fn only_a_login_itself_or_the_site_lets_clients_skip_it() {
         assert!(rule.authenticates_client([192, 0, 2, 1].into()));
     }
 }
+
+#[test]
+fn label_narrows_a_list_and_never_widens_it() {
+    let sets = json!({ "phone": { "visitors": "device:phone" } });
+    let list_of = |base: &Value, claim: &str| {
+        let composed = compose(&recipe(base, &sets, &[claim]));
+        let list = composed.site.settings.visitors.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+        (list, composed.origins[0].closure.is_some())
+    };
+
+    let home = json!({ "visitors": ["192.168.1.0/24", "devices"] });
+    for (claim, list, is_closed) in [
+        ("strip=true", "192.168.1.0/24 devices", false),
+        ("visitors=0.0.0.0/0,net:shop", "192.168.1.0/24", false),
+        ("settings=phone visitors=devices", "device:phone", false),
+        ("visitors=net:shop", "192.168.1.0/24 devices", true),
+    ] {
+        assert_eq!(list_of(&home, claim), (list.to_owned(), is_closed), "{claim}");
+    }
+    assert_eq!(list_of(&json!({}), "visitors=devices"), ("devices".to_owned(), false));
+
+    for (base, is_private) in [(json!({}), true), (home, false)] {
+        let mut inner = recipe(&base, &sets, &["visitors=devices"]);
+        inner.is_inner = true;
+        assert_eq!(compose(&inner).site.settings.private, is_private, "only an administrator opens an inner name");
+    }
+}

@@ -10,13 +10,14 @@ use overlay_routes::site::Source;
 use super::{Report, state};
 use crate::board::problem;
 use crate::certificates::backoff::{Backoff, Fallback};
+use crate::certificates::inner::is_authority;
 use crate::certificates::limits::{Limit, Scope};
 use crate::certificates::public_pki::{self, Grade, WEEKLY_CERTIFICATES};
 use crate::certificates::requirements::{MAX_ORDERED, Requirements};
 use crate::certificates::store::Store;
 use crate::clock::unix_ms;
 use crate::tables::Tables;
-use crate::tls::certificate::{Certificate, INNER_AUTHORITY};
+use crate::tls::certificate::Certificate;
 
 /// A limit that ends sooner than this is no problem by itself.
 const MIN_REPORTED_WAIT_MS: u64 = 30_000;
@@ -113,7 +114,7 @@ impl OrderReport<'_> {
 
         let note = delay.map(|delay| delay.schedule()).or_else(|| self.origin_note(current.as_deref()?));
         let note = note.and_then(|text| report.note(text));
-        let source = if name == INNER_AUTHORITY { Source::Inner } else { Source::Acme };
+        let source = if is_authority(name) { Source::Inner } else { Source::Acme };
         report.certificates.push(CertificateState { failures, note, ..state(name, source, current.as_deref()) });
     }
 
@@ -129,7 +130,7 @@ impl OrderReport<'_> {
     fn origin_note(&self, certificate: &Certificate) -> Option<String> {
         let origin = &certificate.bundle.origin;
 
-        if certificate.bundle.name == INNER_AUTHORITY {
+        if is_authority(&certificate.bundle.name) {
             None
         } else if Grade::of(origin) == Grade::Staging {
             Some("its certificate is from a staging directory, which clients do not trust".to_owned())

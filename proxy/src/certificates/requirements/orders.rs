@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_routes::names::is_below;
 use overlay_routes::proxy::{Acme, Challenge};
+use overlay_routes::public_names::{is_public_name, ordered_wildcard, wildcard_for};
 use overlay_routes::site::Source;
 
 use super::{MAX_ORDERED, Requirement, Requirements, SiteFault};
@@ -14,7 +15,7 @@ use crate::certificates::backoff::{Backoff, DefinitionsHash, Fallback};
 use crate::certificates::error::ErrorKind;
 use crate::certificates::limits::Share;
 use crate::certificates::peers;
-use crate::certificates::public_pki::{self, WEEKLY_CERTIFICATES, registered_domain, wildcard_for};
+use crate::certificates::public_pki::{self, WEEKLY_CERTIFICATES, registered_domain};
 use crate::certificates::store::Store;
 use crate::clock::unix_ms;
 use crate::digest;
@@ -74,7 +75,7 @@ impl<'a> Planner<'a> {
             && wildcard_for(pattern).is_some_and(|wildcard| wildcard == pattern)
             && !is_below(pattern, &self.tables.domain)
             && !self.tables.settings.is_local(pattern)
-            && (!self.is_public || public_pki::is_public_name(pattern))
+            && (!self.is_public || is_public_name(pattern))
             && self.store.file_certificate(pattern).is_none_or(|file| file.valid_ms.end <= unix_ms())
     }
 
@@ -124,25 +125,26 @@ impl<'a> Planner<'a> {
     ) -> Result<(), SiteFault> {
         // The list of suffixes ages, so the administrator can overrule it.
         let is_forced = site.site.settings.certificate == Some(Source::Acme);
-        if self.is_public && !is_forced && !public_pki::is_public_name(&site.name) {
+        if self.is_public && !is_forced && !is_public_name(&site.name) {
             return Err(SiteFault::PrivateName);
         }
 
-        let is_private = site.site.settings.private;
+        let is_private = site.site.settings.is_hidden();
         if is_private && !self.has_wildcards && !is_forced {
             return Err(SiteFault::PrivateNeedsDns);
         }
 
-        let wildcard = wildcard_for(&site.name);
         if site.name.starts_with('*') {
-            return match wildcard {
+            return match wildcard_for(&site.name) {
                 None => Err(SiteFault::WildcardTooWide),
                 Some(_) if !self.has_wildcards => Err(SiteFault::WildcardNeedsDns),
                 Some(_) => require(requirements, &site.name, self.wildcard_requirement(share)),
             };
         }
 
-        let wildcard = wildcard.filter(|_| self.has_wildcards && !self.is_apex(&site.name));
+        let is_defined =
+            |pattern: &str| self.tables.delegations.contains_key(pattern) || self.tables.sites.get(pattern).is_some();
+        let wildcard = ordered_wildcard(&site.name, is_defined).filter(|_| self.has_wildcards);
         let definitions = DefinitionsHash(site.id ^ self.acme_hash);
         if let Some(wildcard) = &wildcard {
             require(requirements, wildcard, self.wildcard_requirement(share.clone()))?;
@@ -155,13 +157,6 @@ impl<'a> Planner<'a> {
         }
 
         require(requirements, &site.name, Requirement { definitions, share, instead_of: wildcard })
-    }
-
-    /// Whether a wildcard stands on a name. Its challenge then works for the name too, and the parent's may not.
-    fn is_apex(&self, name: &str) -> bool {
-        let is_defined =
-            |pattern: &str| self.tables.delegations.contains_key(pattern) || self.tables.sites.get(pattern).is_some();
-        is_defined(&format!("*.{name}")) && !wildcard_for(name).is_some_and(|parent| is_defined(&parent))
     }
 
     /// Whether a site's own certificate runs out while its wildcard still waits, perhaps for a limit that spares renewals.

@@ -209,6 +209,7 @@ pub(super) struct Host {
     /// Also its id and its fingerprint.
     pub(super) name: String,
     pub(super) state: ProxyRun,
+    pub(super) needs_old_authority: bool,
     pub(super) store: &'static Store,
     pub(super) reported: ProxyState,
     pub(super) problems: Vec<Problem>,
@@ -224,6 +225,7 @@ impl Host {
         Self {
             name,
             state: ProxyRun::Running,
+            needs_old_authority: false,
             store: Box::leak(Box::default()),
             reported: ProxyState::default(),
             problems: Vec::new(),
@@ -284,6 +286,7 @@ impl Host {
             id: self.name.clone(),
             key: self.reported.key.clone(),
             has_dns_provider: self.reported.has_dns_provider,
+            needs_old_authority: self.needs_old_authority,
             certificates,
         }
     }

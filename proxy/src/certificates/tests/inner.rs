@@ -12,7 +12,9 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 
 use super::cluster::{Cluster, Host};
 use super::{DAY, SITE, unix_s};
+use crate::certificates::inner;
 use crate::tls;
+use crate::tls::certificate::Certificate;
 
 const INNER_SITE: &str = "wiki.overlay.internal";
 
@@ -25,14 +27,23 @@ fn start(host_count: usize) -> Cluster {
 
 /// Whether a client that trusts an authority accepts a host's certificate for a name.
 fn is_trusted(host: &Host, name: &str, authority: &str) -> bool {
+    let root = CertificateDer::from_pem_slice(authority.as_bytes()).unwrap();
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(authority.as_bytes()).unwrap()).unwrap();
+    roots.add(root).unwrap();
+    verifies(&host.certificate(name).unwrap(), name, roots)
+}
+
+fn verifies(certificate: &Certificate, name: &str, roots: RootCertStore) -> bool {
     let verifier =
         WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::clone(&tls::PROVIDER)).build().unwrap();
-
-    let leaf = CertificateDer::from_pem_slice(host.chain(name).as_bytes()).unwrap();
+    let (leaf, intermediates) = certificate.key.cert.split_first().unwrap();
     let now = UnixTime::since_unix_epoch(Duration::from_secs(unix_s()));
-    verifier.verify_server_cert(&leaf, &[], &name.try_into().unwrap(), &[], now).is_ok()
+    verifier.verify_server_cert(leaf, intermediates, &name.try_into().unwrap(), &[], now).is_ok()
+}
+
+fn roots(host: &Host) -> Vec<String> {
+    let all = host.reported.authority.as_ref().unwrap();
+    all.split_inclusive("-----END CERTIFICATE-----\n").map(str::to_owned).collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -85,27 +96,88 @@ async fn name_outside_the_domain_is_reported_and_not_trusted() {
 
 #[tokio::test(start_paused = true)]
 async fn local_authority_of_one_host_vouches_for_the_listed_domains_on_all() {
-    let authorities = |cluster: &Cluster| -> Vec<String> {
-        let both = cluster.hosts[0].reported.authority.as_ref().unwrap();
-        both.split_inclusive("-----END CERTIFICATE-----\n").map(str::to_owned).collect()
-    };
-    let mut cluster = start(2);
+    for has_older_host in [false, true] {
+        let mut cluster = start(2);
+        cluster.hosts.iter_mut().for_each(|host| host.needs_old_authority = has_older_host);
+        cluster.local_domains = vec!["home"];
+        cluster.add_sites(["wiki.home", "wiki.lan"]);
+        cluster.run(10).await;
+
+        let [inner, local] = &roots(&cluster.hosts[0])[..] else { panic!("there is no local authority") };
+        assert!(cluster.hosts.iter().all(|host| is_trusted(host, "wiki.home", local)));
+        assert!(!is_trusted(&cluster.hosts[1], "wiki.home", inner));
+        assert_eq!(cluster.hosts[0].store.shared_certificate("local home").is_none(), has_older_host);
+
+        // An upgrade replaces nothing that clients have installed.
+        cluster.hosts.iter_mut().for_each(|host| host.needs_old_authority = false);
+        cluster.restart(0);
+        cluster.run(5).await;
+        assert_eq!(roots(&cluster.hosts[0])[1], *local);
+
+        // A client that has the old certificate is open to no further names, and keeps those that it had.
+        cluster.local_domains.push("lan");
+        cluster.run(10).await;
+        let host = &cluster.hosts[1];
+        assert!(is_trusted(host, "wiki.home", local) && is_trusted(host, INNER_SITE, inner));
+        assert!(!is_trusted(host, "wiki.lan", local));
+        assert!(is_trusted(host, "wiki.lan", roots(&cluster.hosts[0]).last().unwrap()));
+
+        // The manual's way to replace the old form.
+        cluster.local_domains.clear();
+        cluster.run(5).await;
+        cluster.local_domains.push("home");
+        cluster.run(10).await;
+        assert_eq!(is_trusted(&cluster.hosts[1], "wiki.home", local), !has_older_host);
+        assert!(cluster.hosts[1].store.shared_certificate("local home").is_some());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stolen_key_signs_no_other_name_for_a_client_that_ignores_the_limits_of_a_root() {
+    let mut cluster = start(1);
     cluster.local_domains = vec!["home"];
-    cluster.add_sites(["wiki.home", "wiki.lan"]);
     cluster.run(10).await;
 
-    let [inner, local] = &authorities(&cluster)[..] else { panic!("there is no local authority") };
-    assert!(cluster.hosts.iter().all(|host| is_trusted(host, "wiki.home", local)));
-    assert!(!is_trusted(&cluster.hosts[1], "wiki.home", inner));
+    let host = &cluster.hosts[0];
+    for (root, (authority, own)) in roots(host).iter().zip([("", INNER_SITE), ("local home", "wiki.home")]) {
+        let mut roots = RootCertStore::empty();
+        roots.add(CertificateDer::from_pem_slice(root.as_bytes()).unwrap()).unwrap();
+        roots.roots[0].name_constraints = None;
 
-    cluster.restart(0);
-    cluster.run(5).await;
-    assert_eq!(authorities(&cluster)[1], *local);
+        let authority = host.store.shared_certificate(authority).unwrap();
+        for name in [own, "bank.example"] {
+            let forged = inner::issue(&authority, name, false).unwrap();
+            assert_eq!(verifies(&forged, name, roots.clone()), name == own, "{name}");
+        }
+    }
+}
 
-    // A client that has the old certificate is open to no further names, and keeps those that it had.
-    cluster.local_domains.push("lan");
-    cluster.run(5).await;
-    let host = &cluster.hosts[1];
-    assert!(is_trusted(host, "wiki.home", local) && is_trusted(host, INNER_SITE, inner));
-    assert!(!is_trusted(host, "wiki.lan", local) && is_trusted(host, "wiki.lan", &authorities(&cluster)[1]));
+#[tokio::test(start_paused = true)]
+#[ignore = "needs the lab: cargo lab test"]
+async fn openssl_takes_only_server_certificates_from_a_local_authority() {
+    let mut cluster = start(1);
+    cluster.local_domains = vec!["home"];
+    cluster.run(10).await;
+
+    let directory = tempfile::tempdir().unwrap();
+    let bundle = &cluster.hosts[0].store.shared_certificate("local home").unwrap().bundle;
+    for (file, text) in [("root", &roots(&cluster.hosts[0])[1]), ("chain", &bundle.chain), ("key", &bundle.key)] {
+        std::fs::write(directory.path().join(file), text).unwrap();
+    }
+    for (name, purpose, passes) in [
+        ("DNS:wiki.home", "sslserver", true),
+        ("DNS:wiki.home", "sslclient", false),
+        ("DNS:wiki.home", "smimesign", false),
+        ("DNS:bank.example", "sslserver", false),
+        ("IP:192.0.2.1", "sslserver", false),
+        ("email:accounts@bank.example", "any", false),
+        ("URI:spiffe://bank.example/a", "sslserver", false),
+    ] {
+        let script = format!(
+            "openssl req -x509 -key key -CA chain -CAkey key -subj /O=leaf -config /dev/null -addext subjectAltName={name} -out leaf || exit 9
+             openssl verify -no_check_time -CAfile root -untrusted chain -purpose {purpose} leaf"
+        );
+        let output = std::process::Command::new("sh").args(["-c", &script]).current_dir(&directory).output().unwrap();
+        assert_eq!(output.status.code(), Some(if passes { 0 } else { 2 }), "{name} for {purpose}: {output:?}");
+    }
 }

@@ -51,12 +51,16 @@ fn choose_site<'a>(
     network: Network,
     host: &str,
 ) -> Result<&'a Arc<CompiledSite>, Reason> {
-    let is_stranger = network == Network::Host || context.client.is_behind_trusted_proxy();
-    let compiled = tables.site_for(host, is_stranger).ok_or(Reason::NoSite)?;
-    if compiled.is_inner && network == Network::Host && !compiled.has_public_rule() {
-        return Err(Reason::NoSite);
+    let found = tables.site_for(host, &context.site_client(network));
+    let found =
+        found.filter(|compiled| !compiled.is_inner || network == Network::Overlay || compiled.has_public_rule());
+
+    // A browser would use this connection for every reload, also once the name has an address in its tunnel.
+    let is_browser = context.caller.tls.is_some() && !context.client.is_behind_trusted_proxy();
+    if found.is_none() && network == Network::Host && is_browser {
+        context.caller.permit.end_connection();
     }
-    Ok(compiled)
+    found.ok_or(Reason::NoSite)
 }
 
 /// Refuses a TLS connection that was made for another site, and redirects plain HTTP to HTTPS.

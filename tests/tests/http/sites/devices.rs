@@ -1,9 +1,12 @@
 //! Devices at inner sites, and their names in the commands that explain.
 
+mod visitors;
+
 use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
 use overlay_control::api::call;
+use overlay_netns_harness::netns::View;
 use overlay_netns_harness::{Binaries, HostSpec, Lab, Topology, run_in};
 use overlay_tests::sites::{Backend, Message, connect};
 use overlay_tests::{Certified, Laptop, lab_name};
@@ -16,6 +19,7 @@ const DENIED: (u16, &str) = (403, "source_denied");
 /// Two members with the networks `shop` and `books`, and h3 for a laptop. Each network has a server on h2.
 struct Scene {
     servers: Vec<Backend>,
+    containers: Vec<View>,
     cluster: Certified,
 }
 
@@ -24,7 +28,7 @@ impl Scene {
         let lab = Lab::create(&lab_name(subject), Topology::Routed, &HostSpec::numbered(3), Binaries::for_tests()?)?;
         lab.start_daemon("h1")?;
         lab.start_daemon("h2")?;
-        let mut scene = Self { servers: Vec::new(), cluster: Certified { lab } };
+        let mut scene = Self { servers: Vec::new(), containers: Vec::new(), cluster: Certified { lab } };
         scene.cluster.init("h1")?;
         scene.cluster.join("h2", "h1")?;
 
@@ -39,6 +43,7 @@ impl Scene {
             let address = SocketAddr::new(link.addresses[0], 80);
             scene.servers.push(Backend::start(view.namespace(), address, name.to_owned())?);
             scene.ctl("h2", &format!("instance add {name} {address}"))?;
+            scene.containers.push(view);
         }
         Ok(scene)
     }

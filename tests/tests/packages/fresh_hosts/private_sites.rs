@@ -50,6 +50,15 @@ fn laptop_opens_a_private_site_without_a_warning_and_a_stranger_learns_nothing()
 
     fs::copy(&authority.root, laptop.path("/root/public.crt"))?;
     browse(&hosts, &laptop, "public", SITE).with_context(|| hosts.h1.sh("overlayctl status").unwrap_or_default())?;
+
+    // The list alone leads the laptop to a server on the host's loopback.
+    for machine in [&hosts.h1, &hosts.h2] {
+        machine.sh("mkdir -p /srv/home; echo hello >/srv/home/index.html; systemd-run busybox httpd -f -p 127.0.0.1:8123 -h /srv/home")?;
+    }
+    let said =
+        hosts.h1.sh(&format!("exec 2>&1; {}", Block::find(GUIDE, "sudo overlayctl site add home.")?.as_root()))?;
+    ensure!(said.contains("puts the name *.example.com into public logs"), "{said}");
+    browse(&hosts, &laptop, "public", "home.example.com")?;
     assert_eq!(authority.orders(), 1, "{}", authority.logged());
 
     for (machine, address) in [&hosts.h1, &hosts.h2].into_iter().zip(ADDRESSES) {
@@ -62,6 +71,9 @@ fn laptop_opens_a_private_site_without_a_warning_and_a_stranger_learns_nothing()
             assert!(answer.ends_with("404"), "{answer}");
         }
     }
+    ensure!(
+        hosts.h1.sh(&format!("overlayctl trace {OUTSIDE} https://{SITE}/ || true"))?.contains("denied: by visitors")
+    );
 
     run("sudo overlayctl proxy set edge --set local_domains")?;
     hosts.h1.until("overlayctl proxy ca --local", LIMIT)?;
@@ -73,7 +85,7 @@ fn laptop_opens_a_private_site_without_a_warning_and_a_stranger_learns_nothing()
 /// Puts the guide's label into README's compose file.
 fn add_label(steps: &mut [Step]) -> Result<()> {
     let lines = Page::load(GUIDE)?.blocks.into_iter().flat_map(|block| block.lines);
-    let label = lines.into_iter().find(|line| line.contains("service.private")).context("the guide has no label")?;
+    let label = lines.into_iter().find(|line| line.contains("service.visitors")).context("the guide has no label")?;
 
     for step in steps {
         if let Step::Append { text, .. } = step {
@@ -86,6 +98,8 @@ fn add_label(steps: &mut [Step]) -> Result<()> {
 /// Has Chromium trust an authority and load a site, with the laptop's network and resolver. A warning would take the place of the page.
 fn browse(hosts: &Hosts, laptop: &Machine, authority: &str, site: &str) -> Result<()> {
     laptop.until(&format!("curl -sSf -m 10 --cacert /root/{authority}.crt https://{site}/"), LIMIT)?;
+
+    hosts.h1.until(&format!("overlayctl trace device:laptop https://{site}/"), LIMIT)?;
 
     let home = tempfile::tempdir()?;
     fs::write(home.path().join("resolv.conf"), laptop.sh("cat /etc/resolv.conf")?)?;

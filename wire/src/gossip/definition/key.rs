@@ -41,6 +41,8 @@ impl Kind {
     pub const SETTINGS: Self = Self(13);
     /// The subnets and labels that a host gets when it is invited under a name.
     pub const HOST: Self = Self(14);
+    /// The guards that labels have left on a name. It has only removals, and each makes the hosts forget those guards.
+    pub const KEPT_GUARDS: Self = Self(15);
 
     /// The kinds of sites and the mesh.
     pub const HTTP: [Self; 6] =
@@ -81,6 +83,7 @@ impl Kind {
             Self::DEVICE => "device",
             Self::SETTINGS => "settings",
             Self::HOST => "host",
+            Self::KEPT_GUARDS => "guards",
             _ => "definition",
         }
     }

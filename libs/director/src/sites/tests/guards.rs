@@ -15,7 +15,7 @@ impl Cluster {
         Site::parse(name, &sites.iter().find(|site| site.name == name).unwrap().text).unwrap()
     }
 
-    fn notes(&mut self, subject: Subject, name: &str, text: &str) -> String {
+    pub(super) fn notes(&mut self, subject: Subject, name: &str, text: &str) -> String {
         let change = SiteDefinition { subject, name: name.into(), text: Some(text.into()) };
         let notes = self.review(change_set(vec![change], None).unwrap()).notes.concat();
         self.write(subject, name, text, None).unwrap();
@@ -85,4 +85,67 @@ fn private_names_get_into_the_dns_and_hide_no_public_site() {
     let names = cluster.plan().facts.private_names;
     let answered = Vec::from_iter(names.iter().map(|(name, proxies)| (name.as_str(), proxies.is_some())));
     assert_eq!(answered, [("*.lab.test", true), ("a.test", true), ("www.lab.test", false)]);
+}
+
+#[test]
+fn commands_say_what_becomes_public_and_whom_a_site_shuts_out() {
+    let mut cluster = Cluster::new();
+    let mut notes = |subject, name: &str, text: &str| {
+        let change = SiteDefinition { subject, name: name.into(), text: Some(text.into()) };
+        let request = change_set(vec![change], None).unwrap();
+        let proposal = Proposal::new(cluster.store.clone(), request, cluster.now_ms).unwrap();
+        cluster.plan().notes_on(&proposal).concat() + &cluster.notes(subject, name, text)
+    };
+
+    assert!(!notes(Subject::Site, "example.net", r#"{"to":"web","visitors":"devices"}"#).contains("public logs"));
+    for (subject, name, text, words) in [
+        (
+            Subject::Proxy,
+            "edge",
+            r#"{"hosts":["h1"],"acme":{"challenge":"dns-01"}}"#,
+            "the name example.net into public logs",
+        ),
+        (
+            Subject::Site,
+            "a.payroll.example.com",
+            r#"{"to":"web","private":true}"#,
+            "the name *.payroll.example.com into",
+        ),
+        (
+            Subject::Delegation,
+            "*.in.example.com",
+            r#"{"hosts":"all","visitors":"devices"}"#,
+            "the name *.in.example.com into",
+        ),
+        (Subject::Site, "a.test", r#"{"to":"web","private":true,"sources":"192.168.1.0/24"}"#, "get 404"),
+        (Subject::Site, "a.test", r#"{"to":"http://192.0.2.7","private":true}"#, "only if the policy lets it call"),
+        (
+            Subject::Site,
+            "a.test",
+            r#"{"to":"web","visitors":"device:typo"}"#,
+            "device:typo, which the cluster does not have",
+        ),
+        (
+            Subject::Proxy,
+            "edge",
+            r#"{"hosts":["h1"],"local_domains":["home","com"]}"#,
+            "warning: com is a public domain",
+        ),
+    ] {
+        let said = notes(subject, name, text);
+        assert!(said.contains(words), "{text}: {said}");
+    }
+
+    let change = SiteDefinition {
+        subject: Subject::Site,
+        name: "a.test".into(),
+        text: Some(r#"{"to":"web","private":true,"visitors":"device:typo"}"#.into()),
+    };
+    let on_trial = cluster.review(change_set(vec![change], Some(5000)).unwrap()).notes.concat();
+    assert!(on_trial.contains("unless you confirm it, a.test loses this protection again: `private`"), "{on_trial}");
+
+    let plan = cluster.plan();
+    let opened = |rule: &str| plan.opened_private_sites(&[rule.parse().unwrap()]).map(|problem| problem.what);
+    assert!(opened("allow tcp/443 from net:shop to proxy=edge").unwrap().ends_with("a.payroll.example.com"));
+    assert_eq!(opened("allow tcp/7443 from proxy=edge to proxy=edge"), None);
 }

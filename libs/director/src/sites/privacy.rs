@@ -1,0 +1,243 @@
+//! Warnings about hidden sites and the proxy's own authorities: what becomes public, whom a site shuts out, and what is lost in a move.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use overlay_control::api::Problem;
+use overlay_control::{ProblemCode, first_names};
+use overlay_dataplane::policy::SITE_PORTS;
+use overlay_routes::public_names::{is_public_name, ordered_name};
+use overlay_routes::site::{Settings, Source};
+use overlay_routes::values::Range;
+use overlay_routes::{ProxyDefinition, Site};
+use overlay_wire::definition::{Key, Kind};
+use overlay_wire::gossip::networks::DEFAULT_NETWORK;
+use overlay_wire::policy::{Action, Rule, Selector};
+use overlay_wire::service::visitor::Visitor;
+
+use super::Surroundings;
+use super::definitions::{Definitions, Outline};
+use super::effective::Texts;
+use super::plan::Plan;
+use super::proxies::Proxy;
+use super::visitors::lacks_lists;
+use crate::definitions::Proposal;
+
+/// The label of a proxy's endpoint.
+const PROXY_LABEL: &str = "proxy";
+
+/// The warnings about the proxies that every host shows.
+pub(super) fn warnings(definitions: &Definitions, proxies: &[Proxy], here: &Surroundings<'_>) -> Vec<Problem> {
+    let mut warnings = Vec::new();
+    for Proxy { name, hosts, .. } in proxies {
+        if hosts.iter().any(|host| host.has_old_local_authority()) {
+            warnings.push(Problem {
+                code: ProblemCode::OldAuthority.into(),
+                what: format!("the local authority of the proxy {name} has the form of 0.5.0"),
+                why: "Java and Android ignore its limits, so its key could vouch for any name there".to_owned(),
+                next: "replace it as docs/reference/proxy.md says, once all hosts of the proxy run 0.6.0".to_owned(),
+            });
+        }
+    }
+
+    // A proxy's settings make an inner name private on purpose.
+    let sites = definitions.sites.iter().chain(&definitions.composed).filter(|(_, site)| !site.recipe.is_inner);
+    let shut: BTreeSet<&String> =
+        sites.filter(|(_, site)| shuts_out(&site.settings, &site.sources, here)).map(|it| it.0).collect();
+    if !shut.is_empty() {
+        warnings.push(Problem {
+            code: ProblemCode::SitePrivacy.into(),
+            what: format!("`private` shuts out clients that the `sources` or `visitors` of {} name", first_names(shut)),
+            why: "a private site does not exist outside the overlay".to_owned(),
+            next: "use `visitors` alone, with those ranges and `devices`".to_owned(),
+        });
+    }
+    warnings
+}
+
+/// Whether a site is private although it names addresses outside the overlay.
+fn shuts_out(settings: &Settings, sources: &[Range], here: &Surroundings<'_>) -> bool {
+    let is_outside = |range| !here.config.overlay.pool.iter().any(|pool| pool.overlaps(range));
+    let has_only_outside_sources = !sources.is_empty() && sources.iter().all(|range| is_outside(&range.0));
+    let lists_outside = settings.visitors.iter().any(|it| matches!(it, Visitor::Range(range) if is_outside(range)));
+    settings.private && (has_only_outside_sources || lists_outside)
+}
+
+/// The warnings for the author of a site or a delegation.
+pub(super) fn site_notes(name: &str, site: &Site, here: &Surroundings<'_>) -> Vec<String> {
+    let settings = &site.settings;
+    let sources: Vec<Range> = site.rules.iter().flat_map(|rule| rule.sources.clone()).collect();
+    let needs_rules =
+        site.rules.iter().any(|rule| rule.forward_auth.is_some() || rule.to.0.iter().any(|(to, _)| to.is_url()));
+
+    let mut notes = Vec::new();
+    if shuts_out(settings, &sources, here) {
+        notes.push(format!(
+            "warning: {name} is private, so the addresses outside the overlay that it names get 404; \
+             to serve them and your devices, use `visitors` in place of `private` and `sources`"
+        ));
+    } else if settings.private && needs_rules {
+        notes.push(format!(
+            "warning: a device can open {name} only if the policy lets it call each server and login itself; \
+             with `visitors = \"devices\"` in place of `private`, it needs no rule"
+        ));
+    }
+
+    let older = first_names(here.view.members.iter().filter(|member| lacks_lists(member)).map(|member| &member.name));
+    if !settings.visitors.is_empty() && !older.is_empty() {
+        notes.push(format!(
+            "warning: the release on {older} does not know `visitors`, so a proxy there refuses all requests for {name}, \
+             and devices there get its outside address; upgrade it"
+        ));
+    }
+    let devices = &here.view.devices.by_name;
+    let unknown = first_names(
+        settings
+            .visitors
+            .iter()
+            .filter(|visitor| match visitor {
+                Visitor::Device(device) => !devices.contains_key(device),
+                Visitor::Network(network) => here.view.networks.prefixes(network).is_none(),
+                _ => false,
+            })
+            .map(ToString::to_string),
+    );
+    if !unknown.is_empty() {
+        notes.push(format!("the `visitors` of {name} have {unknown}, which the cluster does not have yet"));
+    }
+    notes
+}
+
+/// The warning about new local domains that public authorities sign too.
+pub(super) fn local_domain_note(old: Option<&ProxyDefinition>, new: &ProxyDefinition) -> Option<String> {
+    let added =
+        new.local_domains.iter().map(|domain| &domain.0).filter(|domain| !old.is_some_and(|old| old.is_local(domain)));
+    let public = first_names(added.filter(|domain| is_public_name(&format!("a.{domain}"))));
+    (!public.is_empty()).then(|| {
+        format!(
+            "warning: {public} is a public domain: its sites get certificates that only clients with the local authority trust, \
+             and that authority can vouch for every name in it"
+        )
+    })
+}
+
+impl Plan {
+    /// The notes on a proposal that depend on the sites and keys in use.
+    #[must_use]
+    pub fn notes_on(&self, proposal: &Proposal) -> Vec<String> {
+        let after = |key: &Key| match proposal.changes.get(key) {
+            Some(text) => text.as_deref(),
+            None => proposal.current.text(key, proposal.now_ms),
+        };
+        let before = |key: &Key| proposal.current.text(key, proposal.now_ms);
+        let old = Texts::new(proposal.current.of_kind(Kind::PROXY).map(|entry| entry.key().name.as_str()), &before);
+        let new = Texts::new(proposal.outcome(Kind::PROXY).into_keys(), &after);
+
+        let mut notes = self.publication_notes(proposal, &old, &new);
+        for proxy in self.list.proxies.iter().filter(|proxy| !proxy.authority_holders.is_empty()) {
+            let Some((name, moved)) = new.proxies.iter().find(|(name, _)| *name == proxy.name) else { continue };
+            if !proxy.authority_holders.iter().any(|holder| moved.hosts.contains(holder)) {
+                let holders = first_names(&proxy.authority_holders);
+                notes.push(format!(
+                    "warning: only {holders} has the keys of the authorities of {name}, so clients that trust them will fail; \
+                     to keep them, leave it among the hosts until another has fetched the keys, as `overlayctl proxy set` does"
+                ));
+            }
+        }
+        notes
+    }
+
+    /// Names what the certificates of hidden sites will put into public logs, or have put there.
+    fn publication_notes(&self, proposal: &Proposal, old: &Texts<'_>, new: &Texts<'_>) -> Vec<String> {
+        let ordered = |texts: &Texts<'_>, name: &str, settings: &Settings| -> BTreeSet<String> {
+            let keys = |pattern: &str| [Kind::SITE, Kind::DELEGATION].map(|kind| Key::new(kind, pattern));
+            let is_defined = |pattern: &str| texts.first_defined(keys(pattern).into_iter()).is_some();
+            let serving = texts
+                .proxies
+                .iter()
+                .filter(|(proxy, _)| settings.proxies.is_empty() || settings.proxies.iter().any(|it| it == proxy));
+            let serving = serving.filter(|_| settings.is_hidden());
+            serving
+                .filter_map(|(_, proxy)| ordered_name(name, settings, proxy, &self.tables.domain, is_defined))
+                .collect()
+        };
+        let ordered_for = |texts: &Texts<'_>, key: &Key| match texts.in_charge(key) {
+            Some((own, Ok(site))) if own == *key => ordered(texts, &key.name, &site.settings),
+            _ => BTreeSet::new(),
+        };
+
+        let mut keys: BTreeSet<Key> =
+            proposal.changes.keys().filter(|key| matches!(key.kind, Kind::SITE | Kind::DELEGATION)).cloned().collect();
+        let mut published: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
+        if proposal.changes.keys().any(|key| matches!(key.kind, Kind::PROXY | Kind::SETTINGS)) {
+            keys.extend(self.list.delegations.keys().map(|name| Key::new(Kind::DELEGATION, name)));
+            keys.extend(proposal.outcome(Kind::SITE).into_keys().map(|name| Key::new(Kind::SITE, name)));
+            // Labels may have hidden these.
+            for (info, outline) in
+                self.settings().filter(|(info, _)| info.certificate != Source::Files.name() || info.expires.is_none())
+            {
+                let name = info.name.as_str();
+                for certified in &ordered(new, name, &outline.settings) - &ordered(old, name, &outline.settings) {
+                    published.entry(certified).or_default().insert(name);
+                }
+            }
+        }
+
+        let mut notes = Vec::new();
+        for key in &keys {
+            let site = self.site(&key.name).filter(|site| site.info.name == key.name).unwrap_or_default();
+            let has_file =
+                site.certificates.values().any(|it| it.source == Source::Files.name() && it.expires.is_some());
+            let added = &ordered_for(new, key) - &ordered_for(old, key);
+            if !added.is_empty()
+                && site
+                    .certificates
+                    .values()
+                    .any(|it| it.source == Source::Acme.name() && it.name == key.name && it.expires.is_some())
+            {
+                notes.push(format!("{} has a certificate with its own name, which stays in the public logs", key.name));
+            }
+            for certified in added.into_iter().filter(|_| !has_file) {
+                published.entry(certified).or_default().insert(&key.name);
+            }
+        }
+
+        let note = |(certified, sites): (String, BTreeSet<&str>)| {
+            format!("the certificate for {} puts the name {certified} into public logs", first_names(sites))
+        };
+        notes.extend(published.into_iter().map(note));
+        notes
+    }
+
+    /// The warning about a policy that lets containers call a proxy, and so opens all its private sites to them.
+    #[must_use]
+    pub fn opened_private_sites(&self, rules: &[Rule]) -> Option<Problem> {
+        let is_proxy = |end: &Selector| matches!(end, Selector::Label { key, .. } if key == PROXY_LABEL);
+        let has_proxy = |end: &Selector| match end {
+            Selector::Network(name) => name == DEFAULT_NETWORK,
+            Selector::Prefix(prefix) => self.facts.addresses.iter().any(|address| prefix.contains(*address)),
+            end => is_proxy(end),
+        };
+        let place = rules.iter().position(|rule| {
+            let is_from_containers = !is_proxy(&rule.from)
+                && matches!(rule.from, Selector::Network(_) | Selector::Label { .. } | Selector::Service(_));
+            let has_port = rule.ports.is_empty()
+                || rule.ports.iter().any(|ports| SITE_PORTS.iter().any(|port| ports.contains(*port)));
+            rule.action == Action::Allow
+                && is_from_containers
+                && has_proxy(&rule.to)
+                && has_port
+                && rule.from != rule.to
+        })?;
+
+        let is_open = |(_, site): &(_, &Outline)| {
+            site.settings.private && site.settings.visitors.is_empty() && site.sources.is_empty()
+        };
+        let sites = first_names(self.settings().filter(is_open).map(|(info, _)| &info.name));
+        (!sites.is_empty()).then(|| Problem {
+            code: ProblemCode::SitePrivacy.into(),
+            what: format!("rule {} opens every private site to its sources: {sites}", place + 1),
+            why: "a container that may call a proxy's own address reaches all its private sites".to_owned(),
+            next: "name those containers in the `visitors` of the sites that they need, and remove the rule".to_owned(),
+        })
+    }
+}

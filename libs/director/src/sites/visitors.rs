@@ -1,0 +1,142 @@
+//! The lists of `visitors`: which devices and containers they name, what the policy still denies those, and how they find the proxy.
+//!
+//! A list adds no rule to the policy. Devices reach every proxy anyway, and containers its ports on its hosts, where no private site exists.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use overlay_control::api::{ListedClients, ProxyRun, SiteDetail};
+use overlay_dataplane::Tables;
+use overlay_routes::Site;
+use overlay_routing::gossip::MemberView;
+use overlay_wire::Prefix;
+use overlay_wire::gossip::Labels;
+use overlay_wire::policy::{Action, Selector, project};
+use overlay_wire::service::visitor::Visitor;
+
+use super::devices::{self, Client};
+use super::plan::Plan;
+use crate::proxy_facts::PUBLIC_PORTS;
+use crate::{ListedName, View};
+
+/// The devices and containers that lists can name.
+struct Population<'a> {
+    tables: &'a Tables,
+    view: &'a View,
+    containers: Vec<(IpAddr, &'a Labels)>,
+}
+
+impl<'a> Population<'a> {
+    /// The hosts' own addresses and those of the `proxies` stand for other clients, so they are no containers here.
+    fn new(tables: &'a Tables, view: &'a View, proxies: &[IpAddr]) -> Self {
+        let others: BTreeSet<&IpAddr> =
+            view.networks.hosts().iter().chain(proxies).chain(tables.policy.devices().keys()).collect();
+        let containers = view.identities.known().filter(|(address, _)| !others.contains(address));
+        Self { tables, view, containers: containers.map(|(address, labels)| (address, &**labels)).collect() }
+    }
+
+    fn members(&self, visitor: &Visitor) -> BTreeSet<IpAddr> {
+        let containers = |is_member: &dyn Fn(IpAddr, &Labels) -> bool| {
+            self.containers.iter().filter(|(address, labels)| is_member(*address, labels)).map(|it| it.0).collect()
+        };
+        match visitor {
+            Visitor::Range(range) => containers(&|address, _| range.contains(address)),
+            Visitor::Network(name) => {
+                let blocks = self.view.networks.prefixes(name).unwrap_or_default();
+                containers(&|address, _| blocks.iter().any(|block| block.contains(address)))
+            }
+            Visitor::Project(name, service) => {
+                let Some(Selector::Label { key, value }) = project::selector(name, service.as_deref()) else {
+                    return BTreeSet::new();
+                };
+                containers(&|_, labels| labels.get(&key) == Some(&value))
+            }
+            _ => {
+                let devices = self.tables.policy.devices().iter();
+                devices.filter(|(_, device)| visitor.has_device(&device.name)).map(|(address, _)| *address).collect()
+            }
+        }
+    }
+}
+
+/// Builds the table of this host's proxy, which has these addresses.
+pub(super) fn table(plan: &Plan, tables: &Tables, view: &View, proxy: &[IpAddr]) -> Option<ListedClients> {
+    let mut instances: BTreeMap<&Visitor, BTreeSet<SocketAddr>> = BTreeMap::new();
+    for (list, pools) in plan.lists() {
+        for visitor in list {
+            instances
+                .entry(visitor)
+                .or_default()
+                .extend(pools.iter().copied().flatten().map(|instance| instance.address));
+        }
+    }
+    if instances.is_empty() {
+        return None;
+    }
+
+    let population = Population::new(tables, view, &plan.facts.addresses);
+    let can_refuse =
+        tables.policy.rules().iter().any(|rule| rule.action != Action::Allow || rule.options.http.is_some());
+    let mut table = ListedClients::default();
+    for (visitor, instances) in instances {
+        let members = population.members(visitor);
+        for member in members.iter().filter(|member| can_refuse || tables.policy.device_name(**member).is_some()) {
+            let client = Client::listed(*member);
+            for instance in instances.iter().filter(|instance| client.check(tables, **instance, proxy).is_err()) {
+                table.denied.entry(*member).or_default().insert(*instance);
+            }
+        }
+        if !matches!(visitor, Visitor::Range(_)) {
+            table.members.insert(visitor.clone(), members);
+        }
+    }
+    Some(table)
+}
+
+/// Adds to a site who is on its list, and whom the proxies with these addresses keep from its services.
+pub fn add_clients(site: &mut SiteDetail, tables: &Tables, view: &View, proxies: &[IpAddr]) {
+    let settings = Site::parse(&site.info.name, &site.text).map(|site| site.settings).unwrap_or_default();
+    if settings.confines_devices() {
+        site.refused_devices = devices::refused_devices(tables, &site.pools, proxies);
+    }
+
+    let population = Population::new(tables, view, proxies);
+    let mut judged = BTreeSet::new();
+    for visitor in &settings.visitors {
+        let members = population.members(visitor);
+        if !matches!(visitor, Visitor::Range(_)) {
+            site.listed.extend(&members);
+        }
+        judged.extend(members);
+    }
+    let named = |address| (tables.policy.device_name(address).map_or("", |name| name), Client::listed(address));
+    site.refused_devices.extend(devices::refusals(judged.into_iter().map(named), tables, &site.pools, proxies));
+}
+
+/// Returns the addresses of a site that these proxies serve.
+pub(super) fn addresses(visitors: &[Visitor], proxies: &[String], plan: &Plan, pool: &[Prefix]) -> ListedName {
+    let hosts = plan.list.proxies.iter().filter(|proxy| proxies.contains(&proxy.name)).flat_map(|proxy| &proxy.hosts);
+    let own: Vec<IpAddr> =
+        hosts.filter(|host| host.state == ProxyRun::Running).flat_map(|host| host.addresses.clone()).collect();
+
+    let may_have_containers = visitors.iter().any(|visitor| match visitor {
+        Visitor::Range(range) => pool.iter().any(|pool| pool.overlaps(range)),
+        _ => matches!(visitor, Visitor::Network(_) | Visitor::Project(..)),
+    });
+    let listeners = plan.facts.listeners.iter().filter(|it| it.is_running && proxies.contains(&it.proxy));
+    let public = plan.facts.public.iter().filter(|it| it.is_served && proxies.contains(&it.name));
+    // A URL has no room for other ports. The proxy's own addresses are the last resort, since other networks need a rule for them.
+    let choices: [Vec<IpAddr>; 3] = [
+        listeners.filter(|it| it.ports == PUBLIC_PORTS).flat_map(|it| it.overlay.clone()).collect(),
+        public.flat_map(|it| it.public.addresses.clone()).collect(),
+        own.clone(),
+    ];
+    let entrances = choices.into_iter().find(|addresses| !addresses.is_empty()).unwrap_or_default();
+
+    ListedName { visitors: visitors.to_vec(), proxies: own, entrances: may_have_containers.then_some(entrances) }
+}
+
+/// Whether a member runs a release without lists. Those came with the same release as that line of the policy.
+pub(super) fn lacks_lists(member: &MemberView) -> bool {
+    member.lacks(overlay_wire::gossip::body::FEATURE_CLOSED_PORTS)
+}

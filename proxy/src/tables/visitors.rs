@@ -1,0 +1,80 @@
+//! Decides who is on a site's list of `visitors`. The daemon says which addresses its names stand for.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
+use overlay_control::api::ListedClients;
+use overlay_routes::Reason;
+use overlay_wire::service::visitor::Visitor;
+
+use super::site::RulePlan;
+use crate::request::Network;
+
+/// A client, as far as that decides which sites exist for it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SiteClient {
+    pub(crate) network: Network,
+    pub(crate) peer: IpAddr,
+    pub(crate) origin: Origin,
+}
+
+/// The sender of a connection's requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// The connection's peer itself.
+    Peer,
+    /// The client that a trusted proxy in front has named.
+    Forwarded(IpAddr),
+    /// A client that such a proxy will name once the handshake is over.
+    Unknown,
+}
+
+impl SiteClient {
+    /// Whether it is outside the overlay, or counts as such.
+    pub(crate) fn is_stranger(&self) -> bool {
+        self.network == Network::Host || self.origin != Origin::Peer
+    }
+
+    pub(crate) fn address(&self) -> IpAddr {
+        match self.origin {
+            Origin::Forwarded(address) => address,
+            Origin::Peer | Origin::Unknown => self.peer,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Listed {
+    clients: ListedClients,
+    /// The addresses of all entries.
+    named: BTreeSet<IpAddr>,
+    /// The instances that the daemon has judged. A pool gets a new one a moment before these tables are replaced.
+    judged: BTreeSet<SocketAddr>,
+}
+
+impl Listed {
+    pub(super) fn new(clients: ListedClients, instances: impl Iterator<Item = SocketAddr>) -> Self {
+        Self { named: clients.members.values().flatten().copied().collect(), judged: instances.collect(), clients }
+    }
+
+    /// Whether a list has a client. No range has a device, and no forwarded address makes a client a device or a container.
+    pub(super) fn has(&self, list: &[Visitor], client: &SiteClient, is_device: bool) -> bool {
+        list.iter().any(|visitor| match (visitor, client.origin) {
+            (Visitor::Range(_), Origin::Unknown) => true,
+            (Visitor::Range(range), _) => !is_device && range.contains(client.address()),
+            (named, Origin::Peer) => self.clients.members.get(named).is_some_and(|all| all.contains(&client.peer)),
+            (_, Origin::Forwarded(_) | Origin::Unknown) => false,
+        })
+    }
+
+    /// Refuses a client that the policy keeps from any instance of a rule.
+    pub(super) fn check(&self, peer: IpAddr, plan: &RulePlan) -> Result<(), Reason> {
+        let denied = self.clients.denied.get(&peer);
+        if denied.is_none() && !self.named.contains(&peer) {
+            return Ok(());
+        }
+        plan.check_instances(|instance| {
+            self.judged.contains(instance) && denied.is_none_or(|all| !all.contains(instance))
+        })
+    }
+}
