@@ -17,7 +17,7 @@ use super::member::Stale;
 use super::refusal::Refusal;
 use super::sandboxes::Sandboxes;
 use super::state::State;
-use super::turnstile::Turnstile;
+use super::turnstile::{Phase, Turnstile};
 use crate::daemon::timeouts::Timeouts;
 use crate::daemon::{BUDGET, Daemon};
 
@@ -152,6 +152,9 @@ impl Driver {
         match call {
             Call::Activate => {
                 self.turnstile.note_greeting();
+                if self.turnstile.phase() == Phase::Starting {
+                    self.finish_releases();
+                }
                 Ok(json!({ "Implements": ["NetworkDriver", "IpamDriver"] }))
             }
             // Swarm does not take plugins of this kind, so the scope is the host's; containers reach other hosts all the same.

@@ -221,21 +221,19 @@ impl Driver {
             eprintln!("pool {id} was asked for and never used; released");
             state.pools.change(&id, Pool::release_all)?;
         }
-        let all = state.pools.iter().flat_map(|(id, pool)| pool.addresses.iter().map(move |one| (id, pool, one)));
-        let unused: Vec<(String, IpAddr)> = all
-            .filter(|(_, pool, (address, given))| {
-                pool.network.is_some() && !given.fixed && is_old(given) && state.endpoint_of(**address).is_none()
-            })
-            .map(|(id, _, (address, _))| (id.clone(), *address))
-            .collect();
-        for (pool, address) in unused {
-            eprintln!("{address} was given and never used; released");
-            state.pools.change(&pool, |pool| {
-                pool.addresses.remove(&address);
-                pool.releasing.insert(address);
-            })?;
-        }
+        state.release_addresses_without_endpoint(is_old);
         Ok(())
+    }
+
+    /// Finishes what the former dockerd left half done. One that exits while it stops containers has dropped their endpoints, so
+    /// the next one never releases their addresses, and starts the containers before it answers any question.
+    pub(super) fn finish_releases(&self) {
+        let mut state = self.state.lock();
+        let left = state.endpoints.iter().filter(|(_, one)| !one.deleted && one.sandbox.is_none());
+        for id in left.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
+            self.forget_endpoint(&mut state, &id);
+        }
+        state.release_addresses_without_endpoint(|_| true);
     }
 
     /// Forgets networks and endpoints that dockerd removed while the plugin was unreachable. Returns whether dockerd
@@ -340,6 +338,25 @@ impl State {
     }
 }
 
+impl State {
+    fn release_addresses_without_endpoint(&mut self, is_overdue: impl Fn(&Given) -> bool) {
+        let all = self.pools.iter().flat_map(|(id, pool)| pool.addresses.iter().map(move |one| (id, pool, one)));
+        let unused: Vec<(String, IpAddr)> = all
+            .filter(|(_, pool, (address, given))| {
+                pool.network.is_some() && !given.fixed && is_overdue(given) && self.endpoint_of(**address).is_none()
+            })
+            .map(|(id, _, (address, _))| (id.clone(), *address))
+            .collect();
+        for (pool, address) in unused {
+            eprintln!("{address} belongs to no container; released");
+            self.pools.change_anyway(&pool, |pool| {
+                pool.addresses.remove(&address);
+                pool.releasing.insert(address);
+            });
+        }
+    }
+}
+
 fn is_old(given: &Given) -> bool {
     now_unix().saturating_sub(given.since) >= GRACE_PERIOD_S
 }
@@ -386,6 +403,36 @@ mod tests {
         for (id, _, is_kept) in networks {
             assert_eq!(driver.state.lock().network(id).is_some(), is_kept, "{id}");
         }
+    }
+
+    #[test]
+    fn new_dockerd_finds_the_addresses_free_that_the_former_one_did_not_release() {
+        let directory = tempfile::tempdir().unwrap();
+        let nobody = directory.path().join("nobody");
+        let driver = Driver::open(directory.path(), &nobody, Dockerd::at(&nobody)).unwrap();
+        let (gateway, running, left, dropped) = ("10.42.1.1", "10.42.1.2", "10.42.1.3", "10.42.1.4");
+        {
+            let mut state = driver.state.lock();
+            let given = |fixed: bool| json!({ "since": now_unix(), "fixed": fixed });
+            let addresses =
+                json!({ gateway: given(true), running: given(false), left: given(false), dropped: given(false) });
+            let pool = json!({ "prefix": "10.42.1.0/24", "network": "net", "addresses": addresses });
+            state.pools.put("pool", serde_json::from_value(pool).unwrap()).unwrap();
+            for (id, address, sandbox) in [("running", running, Some("/run/netns/a")), ("left", left, None)] {
+                let endpoint = json!({ "network": "net", "addresses": [address], "since": 0, "sandbox": sandbox });
+                state.endpoints.put(id, serde_json::from_value(endpoint).unwrap()).unwrap();
+            }
+        }
+        let released_by_a_greeting = || {
+            driver.answer("/Plugin.Activate", b"").unwrap();
+            let state = driver.state.lock();
+            state.pools.get("pool").unwrap().releasing.iter().map(IpAddr::to_string).collect::<Vec<_>>()
+        };
+
+        driver.turnstile.note_running();
+        assert!(released_by_a_greeting().is_empty(), "a running dockerd may be about to use them");
+        driver.turnstile.note_silence();
+        assert_eq!(released_by_a_greeting(), [left, dropped]);
     }
 
     #[test]

@@ -62,8 +62,7 @@ impl Driver {
             // A container that was started just as the plugin began to watch it has no pass.
             locked = self.locked(&held_back, silence, |_| false)?;
         }
-        let unclear = |all: &Vec<String>| eprintln!("a container is not recognised: {} may be starting", all.len());
-        let [container] = <[String; 1]>::try_from(locked).inspect_err(unclear).ok()?;
+        let container = only(locked)?;
         Some(User { identity: candidates.remove(&container)?, container })
     }
 
@@ -80,7 +79,7 @@ impl Driver {
     fn requester_from_roster(&self, network: &str, name: Option<&str>) -> Option<User> {
         let state = self.state.lock();
         let attached = state.attached(Some(network));
-        let mut possible = state.roster.iter().filter(|(id, member)| match name {
+        let possible = state.roster.iter().filter(|(id, member)| match name {
             Some(name) => {
                 // The containers of another engine may have the same names.
                 let engine = state.network(network).and_then(|network| network.engine.as_deref());
@@ -91,7 +90,7 @@ impl Driver {
                 member.networks.contains(network) && !attached.contains(id.as_str()) && !is_held_back
             }
         });
-        let (id, member) = possible.next().filter(|_| possible.next().is_none())?;
+        let (id, member) = only(possible.collect())?;
         Some(User { container: id.clone(), identity: member.identity.clone() })
     }
 
@@ -160,6 +159,11 @@ impl State {
         });
         unused.next().filter(|_| unused.next().is_none())?.cloned()
     }
+}
+
+fn only<T>(candidates: Vec<T>) -> Option<T> {
+    let unclear = |all: &Vec<T>| eprintln!("a container is not recognised: {} may be starting", all.len());
+    <[T; 1]>::try_from(candidates).inspect_err(unclear).ok().map(|[only]| only)
 }
 
 /// Writes a text inside a JSON string inside a URL.

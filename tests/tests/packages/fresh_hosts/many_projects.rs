@@ -132,13 +132,18 @@ fn forty_projects_keep_their_addresses_where_bridges_do_not() -> Result<()> {
          docker create --name app --network back {RUN}; docker network connect front app; docker start app"
     ))?;
 
-    let before = hosts.h1.sh(&format!("{ADDRESSES} | sort"))?;
-    hosts.h1.reboot()?;
-    let after = hosts.h1.until(&format!("{ADDRESSES} | sort"), LIMIT)?;
+    reboot_with_the_same_addresses(&mut hosts.h1)
+}
+
+fn reboot_with_the_same_addresses(host: &mut Machine) -> Result<()> {
+    let before = host.sh(&format!("{ADDRESSES} | sort"))?;
+    host.reboot()?;
+    let after = host.until(&format!("{ADDRESSES} | sort"), LIMIT)?;
     let moved: Vec<&str> =
         before.lines().filter(|link| !link.is_empty() && !after.lines().any(|now| now == *link)).collect();
-    ensure!(moved.is_empty(), "after a reboot, these are gone: {moved:#?}");
-    hosts.h1.until("overlayctl status --check", LIMIT).map(drop)
+    let journal = || host.sh("journalctl -b -u overlay-docker -o short-monotonic | cut -c1-250").unwrap_or_default();
+    ensure!(moved.is_empty(), "after a reboot, these are gone: {moved:#?}\n{}", journal());
+    host.until("overlayctl status --check", LIMIT).map(drop)
 }
 
 #[test]
