@@ -13,6 +13,8 @@ use crate::values::{Range, Target, read};
 
 /// The name of the rule that closes a site. It shows in `trace` and in the access log.
 pub const CLOSING_RULE: &str = "needs-a-newer-release";
+/// A list of visitors that has no client. Unlike `private`, it leaves the name's requests to no wider site.
+pub(crate) const NOBODY: &str = "0.0.0.0";
 /// The keys that a closed site keeps, because they say where it is served.
 const PLACEMENT_KEYS: [&str; 3] = ["hosts", "proxies", "ports"];
 
@@ -23,8 +25,11 @@ pub fn closed(text: &str) -> String {
     let mut closed = closed_table(&written);
 
     // A refusal would show strangers that the name exists.
-    if written.get("private").is_some_and(|value| value != false) || written.contains_key("visitors") {
+    if written.get("private").is_some_and(|value| value != false) {
         closed.insert("private".to_owned(), true.into());
+    }
+    if written.contains_key("visitors") {
+        closed.insert("visitors".to_owned(), NOBODY.into());
     }
     site::text(closed)
 }

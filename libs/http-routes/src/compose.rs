@@ -94,8 +94,7 @@ fn closed(recipe: &Recipe, closure: Closure) -> Composed {
     // Any of its lists keeps the name from strangers and from the public logs.
     let of_sets = recipe.usable_sets().filter_map(|(_, set)| set.visitors());
     if let Some(list) = of_sets.chain(recipe.label_lists()).next() {
-        let (key, value) = if list.is_empty() { ("private", json!(true)) } else { ("visitors", json!(list)) };
-        table.entry(key).or_insert(value);
+        table.entry("visitors").or_insert(if list.is_empty() { json!(crate::closed::NOBODY) } else { json!(list) });
     }
     table.extend(refusing_keys());
 
@@ -131,8 +130,11 @@ fn add_visitors(recipe: &Recipe, base: &Layer, table: &mut Table) -> Result<(), 
     }
     table.insert("visitors".to_owned(), json!(common));
 
-    // A list opens an inner name to its ranges and to devices of other networks, which a label may not do.
-    if recipe.is_inner && is_by_label {
+    // A list opens an inner name to its ranges, and lets devices of other networks past `sources`. A label may do neither.
+    let layers = recipe.usable_sets().map(|(_, set)| &set.layer).chain([base]);
+    let has_sources = layers.flat_map(|layer| &layer.site.rules).any(|rule| !rule.sources.is_empty());
+    let has_devices = common.iter().any(|visitor| matches!(visitor, Visitor::Devices | Visitor::Device(_)));
+    if is_by_label && (recipe.is_inner || has_sources && has_devices) {
         table.insert("private".to_owned(), true.into());
     }
     Ok(())

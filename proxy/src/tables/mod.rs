@@ -86,9 +86,11 @@ impl Tables {
     /// The site for a host. To a stranger, a private site does not exist, and a wider one takes its place. A client that is not on a
     /// site's list gets none, because the wider site may lead to the same application.
     pub(crate) fn site_for(&self, host: &str, client: &SiteClient) -> Option<&Arc<CompiledSite>> {
-        let compiled = self.sites.covering(host).find(|it| !it.site.settings.private || !client.is_stranger())?;
+        let is_hidden = |it: &CompiledSite| it.site.settings.private && client.is_stranger();
+        let compiled = self.sites.covering(host).find(|it| !is_hidden(it) || !it.site.settings.visitors.is_empty())?;
         let list = &compiled.site.settings.visitors;
-        (list.is_empty() || self.listed.has(list, client, self.devices.contains(client.peer))).then_some(compiled)
+        let is_listed = list.is_empty() || self.listed.has(list, client, self.devices.contains(client.peer));
+        (is_listed && !is_hidden(compiled)).then_some(compiled)
     }
 
     /// Refuses a device or a listed container that the policy keeps from a rule's instances.

@@ -73,6 +73,7 @@ pub(super) fn pass_private_sites(
         let parent = name.strip_prefix("*.").unwrap_or(name).split_once('.');
         let wider = parent.map_or("*".to_owned(), |(_, parent)| format!("*.{parent}"));
         detail = context.call(call::site::Show { name: wider }).ok().filter(|wider| wider.info.name != *name);
+        detail = detail.filter(|_| site.info.visitors.is_empty());
 
         let text = format!("{name} is private, so this client is answered as if it did not exist");
         let Some(wider) = &detail else {

@@ -183,8 +183,6 @@ impl Sites {
     pub(super) fn inputs(&self, host: &HostState) -> SiteInputs {
         let has_devices = !host.snapshot.tables.policy.devices().is_empty();
         let has_lists = !self.facts.listed_names.is_empty();
-        let needs_filter =
-            host.residents.contains_key(PROXY_NAME) && (has_devices || has_lists || self.plan.urls.has_loopback);
         SiteInputs {
             own: host.id,
             config: Arc::clone(&host.config),
@@ -194,7 +192,8 @@ impl Sites {
             endpoint: host.residents.get(PROXY_NAME).map(|proxy| proxy.addresses.clone()).unwrap_or_default(),
             own_addresses: host.own_addresses.clone(),
             has_heard_members: self.has_heard_members,
-            device_filter: needs_filter.then(|| Arc::clone(&host.snapshot)),
+            device_filter: host.residents.contains_key(PROXY_NAME).then(|| Arc::clone(&host.snapshot)),
+            follows_filter: has_devices || has_lists || self.plan.urls.has_loopback,
             lookups: Arc::clone(&self.lookups.results),
             daemon_ports: self.daemon_ports.clone(),
         }

@@ -85,7 +85,8 @@ pub(super) fn proxies_without_lists(
     let problem = Problem {
         code: ProblemCode::SiteUnserved.into(),
         what: format!("the proxy on {older} does not serve {name} as its list asks"),
-        why: "releases before 0.6.0 refuse the paths that have `visitors`, but may serve those of other labels"
+        why: "releases before 0.6.0 refuse the paths that have `visitors`, but may serve those of other labels, \
+              or leave a label's name to a wildcard site"
             .to_owned(),
         next: format!("upgrade {older}, or run the proxy on other hosts"),
     };

@@ -30,8 +30,10 @@ pub struct SiteInputs {
     /// This host's addresses outside the overlay.
     pub(crate) own_addresses: Vec<IpAddr>,
     pub(crate) has_heard_members: bool,
-    /// The packet path's tables, if this host's proxy has to judge devices or listed containers, or calls loopback.
+    /// The packet path's tables, if this host has a proxy.
     pub(crate) device_filter: Option<Arc<Snapshot>>,
+    /// Whether new tables need a new plan: the proxy judges devices or listed containers, or calls loopback.
+    pub(crate) follows_filter: bool,
     /// The addresses of the names in URLs.
     pub(crate) lookups: Arc<Lookups>,
     /// The TCP ports at which this daemon listens.
@@ -83,7 +85,8 @@ impl SiteInputs {
             && Arc::ptr_eq(&self.lookups, &other.lookups)
             && self.daemon_ports == other.daemon_ports
             && self.has_heard_members == other.has_heard_members
-            && self.device_filter.as_ref().map(Arc::as_ptr) == other.device_filter.as_ref().map(Arc::as_ptr)
+            && (!self.follows_filter && !other.follows_filter
+                || self.device_filter.as_ref().map(Arc::as_ptr) == other.device_filter.as_ref().map(Arc::as_ptr))
     }
 }
 

@@ -125,6 +125,7 @@ impl Cluster {
             own_addresses: Vec::new(),
             has_heard_members: !self.is_listening,
             device_filter: None,
+            follows_filter: false,
             lookups: Arc::clone(&self.lookups.results),
             daemon_ports: Vec::new(),
         }

@@ -390,6 +390,18 @@ fn label_narrows_a_list_and_never_widens_it() {
     }
     assert_eq!(list_of(&json!({}), "visitors=devices"), ("devices".to_owned(), false));
 
+    let mut disjoint = recipe(&json!({}), &sets, &["strip=true"]);
+    disjoint.parts[0].options.visitors = Some(BTreeSet::new());
+    let unreadable = Site::parse("a.test", &crate::closed::closed(r#"{"visitors":"later:kind"}"#)).unwrap();
+    for Site { settings, .. } in [compose(&disjoint).site, unreadable] {
+        assert!(!settings.private && !settings.visitors.is_empty(), "a wider site would get the requests");
+    }
+
+    for (claim, confines) in [("visitors=devices", true), ("visitors=10.1.0.0/16", false)] {
+        let site = compose(&recipe(&json!({ "sources": "10.0.0.0/8" }), &sets, &[claim])).site;
+        assert_eq!(site.settings.private, confines, "{claim}");
+    }
+
     for (base, is_private) in [(json!({}), true), (home, false)] {
         let mut inner = recipe(&base, &sets, &["visitors=devices"]);
         inner.is_inner = true;

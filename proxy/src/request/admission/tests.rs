@@ -52,6 +52,10 @@ async fn list_admits_its_visitors_to_its_own_site_and_nobody_to_a_wider_one() {
     proxy.apply();
     assert_eq!(inside(&proxy, PHONE).request("GET web", &[]).await.verdict(), (403, "source_denied"));
     assert!(!is_open(&mut tunnel).await);
+
+    let (mut proxy, _backend) = serve(Kind::Site, "visitors = 'devices'\nprivate = true");
+    proxy.define("*", "to = 'web'");
+    assert_eq!(proxy.request("GET web", &[]).await.verdict(), NO_SITE, "one more guard opens nothing");
 }
 
 #[tokio::test(start_paused = true)]

@@ -130,6 +130,7 @@ fn proxy_of_0_5_refuses_a_site_with_a_list() -> Result<()> {
     }
     let scene = Scene::start("svo")?;
     let lab = scene.lab();
+    lab.expect_problems(&["SITE_UNSERVED", "SITE_CLOSED", "SITE_INVALID"]);
     lab.install("h3", older)?;
     lab.start_daemon("h3")?;
     scene.cluster.join("h3", "h1")?;
