@@ -19,8 +19,8 @@ use crate::clients::Clients;
 use crate::clock::now_ms;
 use crate::filters::{Issuers, Passwords, SharedCache, injected_faults};
 use crate::observe::Observers;
-use crate::request::admission;
 use crate::tables::Tables;
+use crate::tables::admission;
 use crate::tickets::Tickets;
 use crate::tls::{RefusedClients, ServerSettings};
 use crate::upstream::Fetcher;
@@ -105,7 +105,7 @@ impl Shared {
 
         let before = self.tables.swap(Arc::clone(&tables));
         if tables.sites.values().next().is_some() {
-            admission::enforce(self, &before, &tables);
+            admission::enforce(&self.clients, &before, &tables);
         }
         self.updated_ms.store(now_ms(), Relaxed);
     }

@@ -16,8 +16,10 @@ use parking_lot::Mutex;
 use super::Clients;
 use super::roster::Roster;
 use crate::clock::now_ms;
-use crate::request::admission::Admission;
 use crate::signal::Signal;
+
+/// The facts that let a client into a site. Only the tables, which are built on this module, know their type.
+type Admission = Arc<dyn std::any::Any + Send + Sync>;
 
 /// The daemon's name for the clients that are not in the cluster.
 const OUTSIDE_CLIENT: &str = "outside";
@@ -83,7 +85,7 @@ pub(crate) struct ConnectionPermit {
     /// Whether it should end after the requests in flight, because it need not pass the proxy any more.
     pub(crate) is_ending: AtomicBool,
     /// The admission of its tunnel, or else of its last request to a site.
-    pub(crate) last_admission: Mutex<Option<Arc<Admission>>>,
+    pub(crate) last_admission: Mutex<Option<Admission>>,
     /// Raised when it has to give way.
     pub(crate) evicted: Signal,
 }
@@ -216,7 +218,7 @@ pub(crate) struct RequestPermit {
     /// The client that a trusted proxy in front has named.
     pub(crate) origin: OnceLock<IpAddr>,
     /// Set once it has passed the guards of a site.
-    pub(crate) admission: OnceLock<Arc<Admission>>,
+    pub(crate) admission: OnceLock<Admission>,
     /// The identity of its site; 0 while it has none.
     pub(crate) site_id: AtomicUsize,
     /// The same for the pool of its service.

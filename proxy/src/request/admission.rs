@@ -1,33 +1,16 @@
-//! Applies a site's new guards to the requests, tunnels and connections that it has let in already.
-//!
-//! Each of them keeps an [`Admission`], which is judged again whenever the tables change. A site that is removed cuts nothing.
+//! Records the [`Admission`] of what a site lets in, so that new guards can cut it.
 
 use std::sync::Arc;
 
-use hyper::{Method, Request, header};
-use overlay_routes::site::TlsVersion;
-use overlay_routes::{Reason, guards, normalise};
+use hyper::Method;
 use parking_lot::Mutex;
 
 use super::context::{RequestContext, Route};
-use super::mode::{Mode, Network};
+use super::mode::Mode;
 use crate::clients::{ConnectionPermit, RequestPermit};
 use crate::shared::Shared;
-use crate::tables::{CompiledSite, SiteClient, Tables};
-
-/// The facts that let a request, or a connection that is passed through, into a site.
-#[derive(Debug)]
-pub(crate) struct Admission {
-    client: SiteClient,
-    /// The host, followed by the path and query. It is a copy, because the request's own would keep the connection's buffer alive.
-    url: String,
-    host_bytes: usize,
-    method: Method,
-    /// The version of TLS, and the hash of the authorities that have vouched for the client.
-    tls: Option<(TlsVersion, Option<u64>)>,
-    /// The last version of the site that has admitted it, and the rule there.
-    rule: Mutex<(Arc<CompiledSite>, usize)>,
-}
+use crate::tables::admission::Admission;
+use crate::tables::{CompiledSite, SiteClient};
 
 /// Records a request that has passed its guards. `tables_id` is the address of the tables that have routed it.
 pub(super) fn of_request(context: &RequestContext<'_>, route: &Route, permit: &RequestPermit, tables_id: usize) {
@@ -41,8 +24,8 @@ pub(super) fn of_request(context: &RequestContext<'_>, route: &Route, permit: &R
         tls: context.caller.tls.as_ref().map(|tls| (tls.version, tls.client_auth)),
         rule: Mutex::new((Arc::clone(&route.compiled), route.rule_index)),
     });
-    *context.caller.permit.last_admission.lock() = Some(Arc::clone(&admission));
-    let admission = permit.admission.get_or_init(|| admission);
+    *context.caller.permit.last_admission.lock() = Some(Arc::<Admission>::clone(&admission));
+    permit.admission.get_or_init(|| Arc::<Admission>::clone(&admission));
 
     // Tables that have come since the routing have missed this request.
     let tables = context.shared.tables.load();
@@ -67,103 +50,12 @@ pub(crate) fn of_connection(
         tls: None,
         rule: Mutex::new((Arc::clone(compiled), 0)),
     });
-    *permit.last_admission.lock() = Some(Arc::clone(&admission));
+    *permit.last_admission.lock() = Some(Arc::<Admission>::clone(&admission));
 
     let tables = shared.tables.load();
     let is_outdated = tables.sites.get(&compiled.name).is_none_or(|now| now.id != compiled.id);
     if is_outdated && !admission.renew(&tables) {
         permit.evicted.raise();
-    }
-}
-
-/// Cuts everything that the new tables would refuse.
-pub(crate) fn enforce(shared: &Shared, before: &Tables, tables: &Tables) {
-    let is_newly_hidden = |compiled: &&Arc<CompiledSite>| {
-        compiled.site.settings.is_hidden() && before.sites.find(&compiled.name).is_some_and(|old| old.id != compiled.id)
-    };
-    let mut newly_hidden = Vec::new();
-    if !Arc::ptr_eq(&before.sites, &tables.sites) {
-        newly_hidden.extend(tables.sites.values().filter(is_newly_hidden));
-    }
-
-    for connection in shared.clients.open_connections() {
-        let Some(last) = connection.last_admission.lock().clone() else { continue };
-        let requests = connection.requests_in_flight();
-        for request in &requests {
-            if request.admission.get().is_some_and(|admission| !admission.renew(tables)) {
-                request.evict();
-            }
-        }
-
-        // A browser that keeps its connection would never ask for the name's new address. Over HTTP/2, it may use one for many names.
-        let has_lost = |site: &&Arc<CompiledSite>| {
-            is_shown(before, &site.name, &last.client) && !is_shown(tables, &site.name, &last.client)
-        };
-        if requests.is_empty() && !last.renew(tables) {
-            connection.evicted.raise();
-        } else if newly_hidden.iter().any(has_lost) {
-            connection.end_connection();
-        }
-    }
-}
-
-/// Whether a client gets the narrowest site that has a name.
-fn is_shown(tables: &Tables, name: &str, client: &SiteClient) -> bool {
-    tables.site_for(name, client).map(Arc::as_ptr) == tables.sites.find(name).map(Arc::as_ptr)
-}
-
-impl Admission {
-    /// Returns whether these tables would let it in too, and takes their rule if so.
-    fn renew(&self, tables: &Tables) -> bool {
-        let host = &self.url[..self.host_bytes];
-        let mut rule = self.rule.lock();
-        let Some(compiled) = tables.site_for(host, &self.client) else { return tables.sites.find(host).is_none() };
-
-        if compiled.id != rule.0.id {
-            if compiled.name != rule.0.name && !is_shown(tables, host, &self.client) {
-                return false;
-            }
-            let index = match self.route(&rule.0, rule.1, compiled, tables) {
-                Ok(index) => index,
-                Err(reason) => return reason == Reason::NoRule,
-            };
-            let asks_more =
-                guards::asks_more(&rule.0.site.rules[rule.1], &compiled.site.rules[index], self.client.address());
-            if asks_more || !self.passes(compiled, index) {
-                return false;
-            }
-            *rule = (Arc::clone(compiled), index);
-        }
-        tables.check_policy(compiled, &compiled.plans[rule.1], self.client.peer) != Err(Reason::SourceDenied)
-    }
-
-    /// Finds its rule in another site. Its headers are gone, so it keeps a rule that has matched them.
-    fn route(&self, old: &CompiledSite, index: usize, new: &CompiledSite, tables: &Tables) -> Result<usize, Reason> {
-        let old = &old.site.rules[index];
-        if !old.header.is_empty()
-            && let Some(twin) = guards::twin(old, &new.site)
-        {
-            return Ok(twin);
-        }
-
-        let (host, target) = self.url.split_at(self.host_bytes);
-        let request = Request::builder().method(&self.method).uri(target).header(header::HOST, host).body(());
-        let (mut head, ()) = request.map_err(|_| Reason::BadPath)?.into_parts();
-        // A client that sent no server name has the site `*`.
-        let Ok(mut checked) = normalise::for_site(&mut head) else { return new.site.find(&head) };
-        new.site.route(&mut head, &mut checked, tables.settings.normalise_paths)
-    }
-
-    fn passes(&self, compiled: &CompiledSite, index: usize) -> bool {
-        let rule = &compiled.site.rules[index];
-        let (version, client_auth) = self.tls.unzip();
-        let is_blocked = rule.respond.as_ref().is_some_and(|fixed| fixed.is_refusal());
-
-        !is_blocked
-            && rule.admits(self.client.address())
-            && (self.client.network == Network::Overlay || compiled.is_public(rule))
-            && compiled.client_auth_id().is_none_or(|id| client_auth == Some(Some(id)))
-            && version.is_none_or(|version| version >= compiled.site.settings.min_tls.unwrap_or_default())
     }
 }
 

@@ -1,5 +1,7 @@
 //! The three jobs that the proxy can do for a connection.
 
+pub(crate) use crate::tables::Network;
+
 /// The job that decides how a request is routed, and what an instance learns about the client.
 ///
 /// `MeshClient` identifies a client of the mesh. A connection has a [ticket](crate::tickets::Ticket), and each request
@@ -12,13 +14,4 @@ pub(crate) enum Mode<MeshClient> {
     Gateway { port: u16 },
     /// Carrying requests between services.
     Mesh(MeshClient),
-}
-
-/// The network through which a client has reached a site.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Network {
-    /// A port of the host, which anybody may reach.
-    Host,
-    /// The proxy's own overlay address.
-    Overlay,
 }

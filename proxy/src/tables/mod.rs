@@ -1,5 +1,6 @@
 //! The tables in force. They are immutable, and a request keeps the site with which it began.
 
+pub(crate) mod admission;
 mod compiler;
 mod devices;
 mod failure_report;
@@ -30,7 +31,7 @@ pub(crate) use gateway::GatewayCompiler;
 pub(crate) use listeners::{GatewayListener, Listeners, PortKey};
 pub(crate) use mesh::{Mesh, MeshCompiler};
 pub(crate) use site::{Backend, ClientAuth, CompiledSite, RulePlan};
-pub(crate) use visitors::{Listed, Origin, SiteClient};
+pub(crate) use visitors::{Listed, Network, Origin, SiteClient};
 
 #[derive(Debug, Default)]
 pub(crate) struct Tables {

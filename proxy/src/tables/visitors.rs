@@ -8,7 +8,15 @@ use overlay_routes::Reason;
 use overlay_wire::service::visitor::Visitor;
 
 use super::site::RulePlan;
-use crate::request::Network;
+
+/// The network through which a client has reached a site.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Network {
+    /// A port of the host, which anybody may reach.
+    Host,
+    /// The proxy's own overlay address.
+    Overlay,
+}
 
 /// A client, as far as that decides which sites exist for it.
 #[derive(Debug, Clone, Copy)]

@@ -82,6 +82,7 @@ const PURE: &[(&str, &[&str])] = &[
             "der",
             "http",
             "httpdate",
+            "psl",
             "regex-lite",
             "rustls-pki-types",
             "rustls-webpki",

@@ -18,7 +18,7 @@ use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
 use serde_json::Value;
 
 use super::definitions::Outline;
-use super::visitors::lacks_lists;
+use super::proxies::lacks_lists;
 use super::{KINDS, Surroundings, exposure, weak_hashes};
 use crate::definitions::{Proposal, Review, Verdict, end_trials};
 

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use overlay_control::api::Problem;
 use overlay_routes::names::{Names, is_host_name};
 use overlay_routes::site::ALL_HOSTS;
-use overlay_routing::definitions::Definitions as Store;
 use overlay_services::Catalogue;
 use overlay_services::catalogue::Member;
 use overlay_wire::service::HOSTS_META;
@@ -16,7 +15,6 @@ use overlay_wire::service::claim::{ClaimOptions, SITE_META, SiteClaim};
 use super::Surroundings;
 use super::definitions::{Definitions, Outline};
 use super::holders::{ByService, Claimant, Contests, Holder, Holders, MAX_CLAIMED};
-use super::kept_guards::KeptGuards;
 use super::paths::{ClaimedPath, Division, MAX_PATHS};
 use super::proxies::Proxy;
 
@@ -81,14 +79,13 @@ pub(super) fn rival_site<'a>(defined: &Names<&'a String>, name: &str, pattern: &
     defined.find(name).copied().filter(|site| *site == name || site.len() > pattern.len())
 }
 
-/// Judges all claims, and updates the holders and the guards.
+/// Judges all claims, and updates the holders. `add_guards` also gets the claims that a defined site has displaced.
 pub(super) fn assign(
     holders: &mut Holders,
-    guards: &mut KeptGuards,
     definitions: &Definitions,
-    store: &Store,
     proxies: &[Proxy],
     here: &Surroundings<'_>,
+    add_guards: impl FnOnce(&Contests<'_>, &mut Claims),
 ) -> Claims {
     let delegated = definitions.delegated();
     let defined = definitions.defined();
@@ -187,7 +184,7 @@ pub(super) fn assign(
     }
 
     valid.append(&mut displaced);
-    guards.apply(&valid, &mut claims, definitions, store, here);
+    add_guards(&valid, &mut claims);
     claims
 }
 

@@ -11,6 +11,7 @@ mod devices;
 mod effective;
 mod exposure;
 mod findings;
+mod guarding;
 mod holders;
 mod inputs;
 mod kept_guards;

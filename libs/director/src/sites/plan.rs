@@ -397,7 +397,8 @@ impl Plan {
     pub(super) fn add_hidden_names(&mut self, pool: &[Prefix]) {
         for detail in self.details.values().filter(|detail| !detail.outline.settings.visitors.is_empty()) {
             let info = &self.list.sites[detail.at];
-            let addresses = visitors::addresses(&detail.outline.settings.visitors, &info.proxies, self, pool);
+            let addresses =
+                visitors::addresses(&detail.outline.settings.visitors, &info.proxies, &self.list, &self.facts, pool);
             self.facts.listed_names.insert(info.name.clone(), addresses);
         }
 

@@ -128,8 +128,9 @@ impl Planner {
 
         let proxies = proxies::assemble(&self.definitions, &self.presences, &inputs.own_addresses, &here);
         self.adopt_guards(&proxies, news, &here);
-        let claims =
-            claims::assign(&mut self.holders, &mut self.guards, &self.definitions, &news.definitions, &proxies, &here);
+        let claims = claims::assign(&mut self.holders, &self.definitions, &proxies, &here, |labelled, claims| {
+            self.guards.apply(labelled, claims, &self.definitions, &news.definitions, &here);
+        });
         let mut urls = UrlPools::new(inputs, &news.definitions, &proxies, &here);
         let mut plan = Plan::new((&mut self.definitions, &mut self.ways), &mut urls, &proxies, claims, &here);
         plan.urls = urls.needs;
@@ -138,7 +139,7 @@ impl Planner {
         plan.facts.confirmed_devices = devices::confirmed(&proxies, &here);
         plan.add_hidden_names(&here.config.overlay.pool);
         if let Some(filter) = &inputs.device_filter {
-            plan.tables.listed = visitors::table(&plan, &filter.tables, here.view, here.endpoint);
+            plan.tables.listed = visitors::table(plan.lists(), &plan.facts, &filter.tables, here.view, here.endpoint);
             plan.tables.devices = devices::groups(&filter.tables, &plan.tables.pools, here.endpoint);
         }
         plan.problems.extend(exposure::problems(&self.definitions, &proxies, &here));

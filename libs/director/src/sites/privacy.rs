@@ -18,8 +18,7 @@ use super::Surroundings;
 use super::definitions::{Definitions, Outline};
 use super::effective::Texts;
 use super::plan::Plan;
-use super::proxies::Proxy;
-use super::visitors::lacks_lists;
+use super::proxies::{Proxy, lacks_lists};
 use crate::definitions::Proposal;
 
 /// The label of a proxy's endpoint.

@@ -9,12 +9,12 @@ use overlay_control::api::{CertificateState, ProxyHost, ProxyInfo, ProxyPeer, Pr
 use overlay_routes::ProxyDefinition;
 use overlay_routes::proxy::LOCAL_AUTHORITY;
 use overlay_routes::site::{Settings, Source};
+use overlay_routing::gossip::MemberView;
 use overlay_wire::HostId;
 
 use super::Surroundings;
 use super::definitions::Definitions;
 use super::presence::{MAX_ADDRESSES, Presence, Presences};
-use super::visitors::lacks_lists;
 
 /// The end of the year 9999, which is the latest date in a certificate (RFC 5280, 4.1.2.5).
 const LATEST_EXPIRY_S: u64 = 253_402_300_799;
@@ -190,4 +190,9 @@ impl Host {
             needs_old_authority: self.is_before_0_6 || self.has_old_local_authority(),
         }
     }
+}
+
+/// Whether a member runs a release without lists. Those came with the same release as that line of the policy.
+pub(super) fn lacks_lists(member: &MemberView) -> bool {
+    member.lacks(overlay_wire::gossip::body::FEATURE_CLOSED_PORTS)
 }

@@ -5,19 +5,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_control::api::{ListedClients, ProxyRun, SiteDetail};
+use overlay_control::api::{ListedClients, PoolInstance, ProxyRun, SiteDetail, SiteList};
 use overlay_dataplane::Tables;
 use overlay_routes::Site;
-use overlay_routing::gossip::MemberView;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::Labels;
 use overlay_wire::policy::{Action, Selector, project};
 use overlay_wire::service::visitor::Visitor;
 
 use super::devices::{self, Client};
-use super::plan::Plan;
 use crate::proxy_facts::PUBLIC_PORTS;
-use crate::{ListedName, View};
+use crate::{ListedName, ProxyFacts, View};
 
 /// The devices and containers that lists can name.
 struct Population<'a> {
@@ -60,9 +58,15 @@ impl<'a> Population<'a> {
 }
 
 /// Builds the table of this host's proxy, which has these addresses.
-pub(super) fn table(plan: &Plan, tables: &Tables, view: &View, proxy: &[IpAddr]) -> Option<ListedClients> {
+pub(super) fn table<'a>(
+    lists: impl Iterator<Item = (&'a [Visitor], Vec<&'a Vec<PoolInstance>>)>,
+    facts: &ProxyFacts,
+    tables: &Tables,
+    view: &View,
+    proxy: &[IpAddr],
+) -> Option<ListedClients> {
     let mut instances: BTreeMap<&Visitor, BTreeSet<SocketAddr>> = BTreeMap::new();
-    for (list, pools) in plan.lists() {
+    for (list, pools) in lists {
         for visitor in list {
             instances
                 .entry(visitor)
@@ -74,7 +78,7 @@ pub(super) fn table(plan: &Plan, tables: &Tables, view: &View, proxy: &[IpAddr])
         return None;
     }
 
-    let population = Population::new(tables, view, &plan.facts.addresses);
+    let population = Population::new(tables, view, &facts.addresses);
     let can_refuse =
         tables.policy.rules().iter().any(|rule| rule.action != Action::Allow || rule.options.http.is_some());
     let mut table = ListedClients::default();
@@ -114,8 +118,14 @@ pub fn add_clients(site: &mut SiteDetail, tables: &Tables, view: &View, proxies:
 }
 
 /// Returns the addresses of a site that these proxies serve.
-pub(super) fn addresses(visitors: &[Visitor], proxies: &[String], plan: &Plan, pool: &[Prefix]) -> ListedName {
-    let hosts = plan.list.proxies.iter().filter(|proxy| proxies.contains(&proxy.name)).flat_map(|proxy| &proxy.hosts);
+pub(super) fn addresses(
+    visitors: &[Visitor],
+    proxies: &[String],
+    list: &SiteList,
+    facts: &ProxyFacts,
+    pool: &[Prefix],
+) -> ListedName {
+    let hosts = list.proxies.iter().filter(|proxy| proxies.contains(&proxy.name)).flat_map(|proxy| &proxy.hosts);
     let own: Vec<IpAddr> =
         hosts.filter(|host| host.state == ProxyRun::Running).flat_map(|host| host.addresses.clone()).collect();
 
@@ -123,8 +133,8 @@ pub(super) fn addresses(visitors: &[Visitor], proxies: &[String], plan: &Plan, p
         Visitor::Range(range) => pool.iter().any(|pool| pool.overlaps(range)),
         _ => matches!(visitor, Visitor::Network(_) | Visitor::Project(..)),
     });
-    let listeners = plan.facts.listeners.iter().filter(|it| it.is_running && proxies.contains(&it.proxy));
-    let public = plan.facts.public.iter().filter(|it| it.is_served && proxies.contains(&it.name));
+    let listeners = facts.listeners.iter().filter(|it| it.is_running && proxies.contains(&it.proxy));
+    let public = facts.public.iter().filter(|it| it.is_served && proxies.contains(&it.name));
     // A URL has no room for other ports. The proxy's own addresses are the last resort, since other networks need a rule for them.
     let choices: [Vec<IpAddr>; 3] = [
         listeners.filter(|it| it.ports == PUBLIC_PORTS).flat_map(|it| it.overlay.clone()).collect(),
@@ -134,9 +144,4 @@ pub(super) fn addresses(visitors: &[Visitor], proxies: &[String], plan: &Plan, p
     let entrances = choices.into_iter().find(|addresses| !addresses.is_empty()).unwrap_or_default();
 
     ListedName { visitors: visitors.to_vec(), proxies: own, entrances: may_have_containers.then_some(entrances) }
-}
-
-/// Whether a member runs a release without lists. Those came with the same release as that line of the policy.
-pub(super) fn lacks_lists(member: &MemberView) -> bool {
-    member.lacks(overlay_wire::gossip::body::FEATURE_CLOSED_PORTS)
 }

@@ -98,7 +98,7 @@ fn command_that_removes_protection_says_so() -> Result<()> {
         ("site allow a.warn.test --hosts h3", "`sources`"),
         ("site allow b.warn.test --hosts h1 --set sources=10.0.0.0/8", "h2 may no longer"),
         ("site add c.warn.test --to nobody", "takes the place of the delegation"),
-        ("site set c.warn.test --set deny_sources=10.0.0.1 --confirm 1m", ""),
+        ("site set c.warn.test --set deny_sources=10.0.0.1 --confirm 1m", "unless you confirm it"),
         ("site rollback", "`deny_sources`"),
         ("site set c.warn.test --set sources=10.1.0.0/16", ""),
         ("site rm c.warn.test", "`sources`"),
