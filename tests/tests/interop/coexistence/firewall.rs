@@ -47,7 +47,7 @@ const RULES: [&str; 5] = [
 fn saved_ruleset_loads_without_our_devices_and_a_daemon_starts_over_it() {
     let Some(overlay) = start("cxsave", |cluster| cluster.rules = RULES.map(str::to_owned).to_vec()) else { return };
     let (lab, h1) = (&overlay.lab, overlay.lab.view("h1").unwrap());
-    lab.expect_problems(&["BRIDGE_UNFILTERED"]);
+    lab.expect_problems(&["BRIDGE_UNFILTERED", "FORWARD_DROPPED"]);
     let (first, bridged) = (overlay.container("h1c1"), lab.add_namespace("bridged").unwrap());
     sh(
         &h1,

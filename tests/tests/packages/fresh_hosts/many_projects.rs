@@ -179,8 +179,9 @@ fn addresses_outlast_a_full_disk_and_an_engine_without_its_disk() -> Result<()> 
     projects.note_addresses()?;
     h1.until("grep -q engine /var/lib/overlay-docker/networks/*.json", LIMIT)?;
 
-    h1.sh("! cat /dev/zero >/mnt/small/filler")?;
-    ensure!(h1.sh("docker restart p0-db").is_err(), "the control");
+    // The stop frees some room.
+    h1.sh("fill() { ! cat /dev/zero >>/mnt/small/filler; }; fill; docker stop p0-db; sleep 2; fill")?;
+    ensure!(h1.sh("docker start p0-db").is_err(), "the control");
     h1.sh("rm /mnt/small/filler; docker start p0-db")?;
     projects.note_addresses()?;
 
