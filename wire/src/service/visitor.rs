@@ -109,7 +109,7 @@ impl TryFrom<String> for Visitor {
 
     fn try_from(text: String) -> Result<Self, String> {
         let hint = if text.contains(',') { ", and several as [\"a\", \"b\"]" } else { "" };
-        text.parse().map_err(|error| format!("{:?} is no visitor: {error}{hint}", format!("{text:.64}")))
+        text.parse().map_err(|error| format!("{:?} is not a visitor: {error}{hint}", format!("{text:.64}")))
     }
 }
 

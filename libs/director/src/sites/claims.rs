@@ -53,6 +53,8 @@ pub(super) struct Claims {
     /// A warning for each name that keeps a guard which no running label asks for.
     pub(super) kept_warnings: BTreeMap<String, Problem>,
     pub(super) lacks_room_for_guards: bool,
+    /// The kept guards that do not fit into the document for other hosts.
+    pub(super) unpublished_guards: usize,
 }
 
 /// Whether any instance claims a name.

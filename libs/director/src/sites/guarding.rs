@@ -127,6 +127,7 @@ impl KeptGuards {
             add_to_claims(name, guards, claims, &owners);
         }
         claims.lacks_room_for_guards = room == 0;
+        claims.unpublished_guards = self.unpublished();
     }
 }
 

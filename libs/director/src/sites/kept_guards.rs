@@ -77,6 +77,11 @@ impl KeptGuards {
         published
     }
 
+    /// The number of guards that [`Self::to_publish`] has no room for.
+    pub(super) fn unpublished(&self) -> usize {
+        self.all().filter(|(_, guard)| !guard.is_in_use).count() - self.to_publish().all().count()
+    }
+
     /// Returns the edit that ends the guards of a name, or of all names below a wildcard, with what that opens.
     pub(super) fn forget(&self, pattern: &str, store: &Store) -> Review {
         let is_meant = |name: &str| {
@@ -134,4 +139,18 @@ pub(super) fn forgotten_at(store: &Store, name: &str) -> u64 {
     }
     let rank = |pattern| Some(store.current(&Key::new(Kind::KEPT_GUARDS, pattern))?.version().rank);
     covering(name).filter_map(rank).max().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn guards_beyond_the_document_are_counted() {
+        let guards =
+            |count| KeptGuards((0..count).map(|it| (format!("site{it}.test"), vec![Guard::default()])).collect());
+        assert_eq!(guards(100).unpublished(), 0);
+        let many = guards(MAX_GUARDS);
+        assert!(many.unpublished() > 0 && many.unpublished() + many.to_publish().all().count() == MAX_GUARDS);
+    }
 }

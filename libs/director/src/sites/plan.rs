@@ -441,10 +441,15 @@ impl Plan {
         for (key, fault) in &definitions.faults {
             self.report_invalid(key, fault);
         }
+        let forget = || "`overlayctl site forget '*.DOMAIN'` drops those of containers that are gone".to_owned();
         if claims.lacks_room_for_guards {
             let what = "the guards of further labels end when their containers stop".to_owned();
-            let next = "`overlayctl site forget '*.DOMAIN'` drops those of containers that are gone".to_owned();
-            self.report(ProblemCode::SiteUnguarded, what, "this host keeps as many as it can".to_owned(), next);
+            self.report(ProblemCode::SiteUnguarded, what, "this host keeps as many as it can".to_owned(), forget());
+        }
+        if claims.unpublished_guards > 0 {
+            let what =
+                format!("a new proxy host would not learn {} guards of stopped containers", claims.unpublished_guards);
+            self.report(ProblemCode::SiteUnguarded, what, "this host passes on as many as it can".to_owned(), forget());
         }
         for refusal in claims.refused {
             let what = format!(
