@@ -42,6 +42,7 @@ mod route;
 mod selftest;
 mod service;
 mod setup;
+mod shadow;
 mod site;
 mod status;
 mod tap;

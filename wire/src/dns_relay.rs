@@ -51,6 +51,53 @@ impl<'a> RelayedLink<'a> {
     }
 }
 
+/// What the relay does with a response of the daemon.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Handling {
+    /// It passes the response on, also if that is an outside server's failure.
+    PassOn,
+    /// It repeats the query, because the daemon cannot answer yet.
+    Repeat,
+    /// It asks the engine's resolver.
+    AskEngine,
+    /// The name must not leave the host, but the engine may know it as a neighbour's.
+    AskForNeighbour,
+}
+
+impl Handling {
+    /// The header's reserved bit (RFC 1035, section 4.1.1) tells apart the two meanings of a code. Older releases ignore it.
+    const MARK: u8 = 0x40;
+    const SERVFAIL: u8 = 2;
+    const REFUSED: u8 = 5;
+
+    /// Writes it into a response.
+    pub fn emit(self, response: &mut [u8]) {
+        let Some(flags) = response.get_mut(3) else { return };
+        let code = match (self, *flags & 15) {
+            // An outside server's refusal would be taken for the daemon's.
+            (Self::PassOn, Self::SERVFAIL | Self::REFUSED) => Self::MARK | Self::SERVFAIL,
+            (Self::PassOn, code) => code,
+            (Self::Repeat, _) => Self::SERVFAIL,
+            (Self::AskEngine, _) => Self::REFUSED,
+            (Self::AskForNeighbour, _) => Self::MARK | Self::REFUSED,
+        };
+        *flags = *flags & !(Self::MARK | 15) | code;
+    }
+
+    /// Reads it from a response, and removes its mark.
+    pub fn take(response: &mut [u8]) -> Self {
+        let Some(flags) = response.get_mut(3) else { return Self::Repeat };
+        let is_marked = *flags & Self::MARK != 0;
+        *flags &= !Self::MARK;
+        match (*flags & 15, is_marked) {
+            (Self::SERVFAIL, false) => Self::Repeat,
+            (Self::REFUSED, false) => Self::AskEngine,
+            (Self::REFUSED, true) => Self::AskForNeighbour,
+            _ => Self::PassOn,
+        }
+    }
+}
+
 /// Makes the datagram that tells the server of a response which a container has got elsewhere. The links follow the response.
 #[must_use]
 pub fn report(response: &[u8], links: &[u8]) -> Vec<u8> {
@@ -158,6 +205,22 @@ mod tests {
     use super::*;
 
     const QUERY: &[u8] = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0\x02db\0\0\x01\0\x01";
+
+    #[test]
+    fn outside_failure_is_not_taken_for_the_daemons_own_state() {
+        let read = |handling: Handling, code| {
+            let mut response = PlainQuery::parse(QUERY).unwrap().failure(code);
+            handling.emit(&mut response);
+            (Handling::take(&mut response), response[3])
+        };
+        assert_eq!(
+            [0, 2, 3, 5].map(|code| read(Handling::PassOn, code)),
+            [0, 2, 3, 2].map(|it| (Handling::PassOn, 0x80 | it))
+        );
+        for handling in [Handling::Repeat, Handling::AskEngine, Handling::AskForNeighbour] {
+            assert_eq!(read(handling, 0).0, handling);
+        }
+    }
 
     proptest! {
         #[test]

@@ -115,6 +115,13 @@ impl Prefix {
         self.covers(other) || other.covers(self)
     }
 
+    /// The longest prefix that covers both. If their families differ, it is all of this one's.
+    #[must_use]
+    pub fn widened_to(&self, other: &Self) -> Self {
+        let mut wider = (0..=self.len()).rev().filter_map(|len| Self::truncating(self.addr(), len).ok());
+        wider.find(|prefix| prefix.covers(other) || prefix.is_default_route()).unwrap_or(*self)
+    }
+
     /// Whether it is a default route, or one of the usual parts of one (`0.0.0.0/1`, `2000::/3`).
     #[must_use]
     pub fn is_default_route(&self) -> bool {

@@ -11,7 +11,7 @@ use super::duration;
 pub(crate) struct Trace {
     /// Who sends: an address, a container by its name, id or DNS name, a host, a device, or a pod or Service as NAMESPACE/NAME.
     pub(crate) from: String,
-    /// The receiver, or the URL of a request to a site, a service or a container.
+    /// The receiver, a domain, or the URL of a request to a site, a service or a container.
     pub(crate) to: String,
     /// With a URL: the request's method; default: GET.
     #[arg(long, short = 'X')]

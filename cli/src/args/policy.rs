@@ -62,23 +62,41 @@ pub(crate) enum Policy {
         #[arg(long, group = "action")]
         delete: bool,
     },
-    /// Print a policy that allows the recorded flows, and nothing else.
+    /// Print a policy that allows the recorded flows, and nothing else. Your own refusals stay.
     Suggest {
         /// Only for this compose project; the policy stays as it is for all other containers.
         #[arg(long, value_name = "NAME")]
         project: Option<String>,
+        /// Print the present file with only the lines added that it lacks: the shadow policy if one runs, or else the one in force.
+        #[arg(long, conflicts_with = "project")]
+        missing: bool,
     },
-    /// List the recorded flows that a file would have refused or newly allowed. Exits with 20 if it refuses one that worked.
+    /// List the recorded flows that a file would have refused or newly allowed. Exits with 20 if it refuses one that worked, and with 10 if that is unknown.
     Try {
         /// A file of rules; `-` for standard input.
         file: PathBuf,
+    },
+    /// Run a file beside the policy in force, refusing nothing. Without a file, list the flows that it would have refused; exits like `try`.
+    Shadow {
+        /// A file of rules; `-` for standard input. It replaces an earlier shadow policy and its findings.
+        #[arg(group = "action")]
+        file: Option<PathBuf>,
+        /// Put the shadow policy in force, and end it.
+        #[arg(long, group = "action")]
+        enforce: bool,
+        /// With --enforce: go back by itself after this time unless `policy confirm` comes before.
+        #[arg(long, value_name = "TIME", value_parser = lifetime, requires = "enforce", conflicts_with_all = ["file", "stop"])]
+        confirm: Option<Duration>,
+        /// End it, and remove its findings.
+        #[arg(long, group = "action")]
+        stop: bool,
     },
     /// Say what would happen to a packet and which rule decides.
     Test {
         /// The source: a container, pod, service, host, device or address.
         #[arg(value_parser = name_or_address)]
         from: NameOr<IpAddr>,
-        /// The destination. A service stands for one of its instances, so give the instance's port.
+        /// The destination, which may also be a domain. A service stands for one of its instances, so give the instance's port.
         #[arg(value_parser = name_or_address)]
         to: NameOr<IpAddr>,
         /// `tcp/443`, `udp/53`, `sctp/9000`, `icmp`, `icmpv6` or a protocol number.

@@ -75,7 +75,7 @@ pub(super) fn status(context: &mut Context<'_>) -> Outcome {
 /// Compares two policies, marking lines only in the first with `-` and lines only in the second with `+`.
 pub(super) fn diff(context: &mut Context<'_>, file: Option<PolicySet>) -> Outcome {
     let texts = *context.call(call::cluster_policy::Texts)?;
-    let PolicyTexts { revision, cluster, local } = texts;
+    let PolicyTexts { revision, cluster, local, .. } = texts;
     let (with, wanted) = match file {
         Some(policy) => ("file", policy),
         None => ("local", local),

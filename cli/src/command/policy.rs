@@ -5,15 +5,16 @@ use std::io::Read;
 use std::net::IpAddr;
 use std::path::Path;
 
-use overlay_control::api::{ApiError, Done, PolicyTest, PolicyView, TestVerdict, Verdict, call};
+use overlay_control::api::{ApiError, DomainTest, Done, PolicyTest, PolicyView, TestVerdict, Verdict, call};
 use overlay_control::codes::{Code, exit};
+use overlay_dataplane::policy::RecordedFilter;
 use overlay_dataplane::{CompiledPolicy, Warning};
 use overlay_wire::membership::MAX_POLICY_BYTES;
 use overlay_wire::membership::document::MAX_RULES_BYTES;
 use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySet, RequestCheck};
 
-use super::{Context, cluster_policy, flow, names, recording};
-use crate::args::Policy;
+use super::{Context, cluster_policy, flow, names, recording, shadow};
+use crate::args::{NameOr, Policy};
 use crate::output::{Failure, Outcome, Output};
 
 pub(super) fn run(context: &mut Context<'_>, verb: Policy) -> Outcome {
@@ -41,13 +42,28 @@ pub(super) fn run(context: &mut Context<'_>, verb: Policy) -> Outcome {
             cluster_policy::diff(context, policy)
         }
         Policy::Record { time, stop, delete } => recording::record(context, time, stop, delete),
-        Policy::Suggest { project } => recording::suggest(context, project.as_deref()),
+        Policy::Suggest { project, missing: false } => recording::suggest(context, project.as_deref()),
+        Policy::Suggest { missing: true, .. } => recording::suggest_missing(context),
         Policy::Try { file } => recording::try_policy(context, &read(&file)?.policy),
+        Policy::Shadow { file: Some(file), .. } => shadow::replace(context, Some(read(&file)?.text)),
+        Policy::Shadow { stop: true, .. } => shadow::replace(context, None),
+        Policy::Shadow { enforce: true, confirm, .. } => shadow::enforce(context, confirm),
+        Policy::Shadow { .. } => shadow::list(context),
         Policy::Test { from, to, protocol, source_port, local: _ } => {
             let sources = names::candidates(context, &from)?;
-            let destinations = names::candidates(context, &to)?;
-            let (from, to) = names::pair(context, &sources, &destinations)?;
-            test(context, packet(from, to, &protocol, source_port)?)
+            let verdict = match (names::candidates(context, &to), to) {
+                (Err(Failure::Api(unknown)), NameOr::Name(name))
+                    if name.contains('.') || name.starts_with("domain:") =>
+                {
+                    let source = sources.first().ok_or(unknown.clone())?.address;
+                    test_domain(context, packet(source, source, &protocol, source_port)?, name, unknown)?
+                }
+                (destinations, _) => {
+                    let (from, to) = names::pair(context, &sources, &destinations?)?;
+                    context.call(call::PolicyTest(packet(from, to, &protocol, source_port)?))?
+                }
+            };
+            show_verdict(context, &verdict)
         }
     }
 }
@@ -63,6 +79,7 @@ fn check(context: &mut Context<'_>, PolicyFile { policy, text, .. }: &PolicyFile
         Err(failure) => return Err(failure),
     };
     add_doubts(&mut notes, policy);
+    notes.extend(RecordedFilter::new(policy).open_dns_warnings());
     notes.extend(size_warning(text));
     let (output, rules) = (&mut *context.output, policy.rules.len());
     if output.json {
@@ -132,7 +149,8 @@ fn show(output: &mut Output, view: &PolicyView) -> Result<(), Failure> {
     output.line(&format!("default {} ({origin}, revision {})", view.policy.default, view.revision))?;
     for (index, rule) in view.policy.rules.iter().enumerate() {
         let hits = view.hits.get(index).map(|hits| format!("  # {hits} hits")).unwrap_or_default();
-        output.line(&format!("{:>3}  {rule}{hits}", index + 1))?;
+        let more = if view.in_kernel.contains(&(index as u32 + 1)) { ", and those in the kernel" } else { "" };
+        output.line(&format!("{:>3}  {rule}{hits}{more}", index + 1))?;
     }
     Ok(())
 }
@@ -205,14 +223,30 @@ fn packet(from: IpAddr, to: IpAddr, text: &str, source_port: u16) -> Result<Poli
     Ok(PolicyTest { from, to, protocol, port, source_port: has_ports.then_some(source_port) })
 }
 
-fn test(context: &mut Context<'_>, test: PolicyTest) -> Outcome {
-    let verdict = context.call(call::PolicyTest(test))?;
+/// Judges a packet as one to a domain. If that does not exist either, the name stays `unknown`.
+fn test_domain(
+    context: &mut Context<'_>,
+    packet: PolicyTest,
+    to: String,
+    unknown: ApiError,
+) -> Result<TestVerdict, Failure> {
+    let test =
+        DomainTest { from: packet.from.to_string(), to, protocol: packet.protocol, port: packet.port.unwrap_or(0) };
+    match context.call(call::DomainTest(test)) {
+        Err(Failure::Api(error)) if matches!(Code::from_name(&error.code), Some(Code::NotFound | Code::BadFrame)) => {
+            Err(unknown.into())
+        }
+        verdict => verdict,
+    }
+}
+
+fn show_verdict(context: &mut Context<'_>, verdict: &TestVerdict) -> Outcome {
     let code = if verdict.verdict == Verdict::Allow { exit::OK } else { exit::DENIED };
     if context.output.json {
-        context.output.object("policy-test", &verdict)?;
+        context.output.object("policy-test", verdict)?;
         return Ok(code);
     }
-    let TestVerdict { verdict, rule, reason, from_owner, to_owner, steps, checks } = &verdict;
+    let TestVerdict { verdict, rule, reason, from_owner, to_owner, steps, checks } = verdict;
     let word = match verdict {
         Verdict::Allow => "allow",
         Verdict::Deny => "deny",

@@ -2,10 +2,12 @@
 
 use std::time::{Duration, SystemTime};
 
-use overlay_control::api::{ApiError, RecordingAction, RecordingAnswer, RecordingRequest, call};
+use overlay_control::api::{ApiError, PeerKind, RecordingAction, RecordingAnswer, RecordingRequest, call};
 use overlay_control::codes::{Code, exit};
 use overlay_control::{Timestamp, first_names};
-use overlay_dataplane::history::{self, Effect, HostRecording, Replayed, Scope};
+use overlay_dataplane::history::{self, Effect, HostRecording, Replay, Replayed, Scope, Surroundings};
+use overlay_dataplane::policy::RecordedFilter;
+use overlay_wire::Prefix;
 use overlay_wire::membership::document::MAX_RULES_BYTES;
 use overlay_wire::policy::recorded::{Coverage, Fate, MAX_SECONDS};
 use overlay_wire::policy::{PolicySet, project};
@@ -87,28 +89,39 @@ fn losses(coverage: &Coverage) -> Vec<String> {
 }
 
 /// The recordings of all hosts.
-struct Fetched {
-    recordings: Vec<HostRecording>,
+pub(super) struct Fetched {
+    pub(super) recordings: Vec<HostRecording>,
     /// The hosts and times of which there is no record.
-    gaps: Vec<String>,
+    pub(super) gaps: Vec<String>,
     /// The hosts and times of which there is one.
-    summary: String,
+    pub(super) summary: String,
 }
 
-fn fetch(context: &mut Context<'_>) -> Result<Fetched, Failure> {
+/// Fetches the recordings, or with a revision the findings of that shadow policy.
+pub(super) fn fetch(context: &mut Context<'_>, shadow: Option<u64>) -> Result<Fetched, Failure> {
     let (mut open, mut recordings, mut gaps) = (Vec::new(), Vec::new(), Vec::new());
-    for RecordingAnswer { host, outcome } in ask_all(context, RecordingAction::Status)? {
+    let status = if shadow.is_some() { RecordingAction::ShadowStatus } else { RecordingAction::Status };
+    for RecordingAnswer { host, outcome } in ask_all(context, status)? {
         match outcome {
-            Ok(Some(recorded)) => open.push(HostRecording { host, recorded }),
-            Ok(None) => gaps.push(format!("No record of {host}: it has no recording")),
+            Ok(Some(recorded)) if recorded.coverage.shadow == shadow => open.push(HostRecording { host, recorded }),
+            Ok(_) if shadow.is_some() => {
+                gaps.push(format!("No record of {host}: the shadow policy has not reached it"))
+            }
+            Ok(_) => gaps.push(format!("No record of {host}: it has no recording")),
             Err(why) => gaps.push(format!("No record of {host}: {why}")),
         }
     }
 
     while !open.is_empty() {
         let asked = open.split_off(open.len().saturating_sub(HOSTS_AT_ONCE));
-        let next =
-            |it: &HostRecording| RecordingAction::Read { ends: it.recorded.ends.len(), flows: it.recorded.flows.len() };
+        let next = |it: &HostRecording| {
+            let (ends, flows) = (it.recorded.ends.len(), it.recorded.flows.len());
+            if shadow.is_some() {
+                RecordingAction::ShadowRead { ends, flows }
+            } else {
+                RecordingAction::Read { ends, flows }
+            }
+        };
         let hosts = asked.iter().map(|it| (it.host.clone(), next(it))).collect();
         let mut answers = context.call(call::Recording(RecordingRequest { hosts, others: None }))?;
         for mut recording in asked {
@@ -157,14 +170,15 @@ fn summarise(recordings: Vec<HostRecording>, mut gaps: Vec<String>) -> Result<Fe
     let has_ended = until <= Timestamp::from(SystemTime::now()).unix_ms() / 1000;
     let span =
         if has_ended { format!("from {} to {}", time(since), time(until)) } else { format!("since {}", time(since)) };
-    Ok(Fetched { summary: format!("the recording on {hosts} {span}"), recordings, gaps })
+    let subject = if coverages().any(|it| it.shadow.is_some()) { "shadow policy" } else { "recording" };
+    Ok(Fetched { summary: format!("the {subject} on {hosts} {span}"), recordings, gaps })
 }
 
 pub(super) fn suggest(context: &mut Context<'_>, project: Option<&str>) -> Outcome {
-    let Fetched { recordings, gaps, summary } = fetch(context)?;
+    let fetched = fetch(context, None)?;
     let current = current_text(context)?;
     let scope = match project {
-        Some(name) if !has_project(&recordings, name) => {
+        Some(name) if !has_project(&fetched.recordings, name) => {
             let (what, why) = (
                 format!("no flow of the project `{name}` is recorded"),
                 "no container with such a project has made or got a connection",
@@ -180,22 +194,30 @@ pub(super) fn suggest(context: &mut Context<'_>, project: Option<&str>) -> Outco
         Some(name) => Scope::Project { name, current: &current },
         None => Scope::Cluster,
     };
+    print_suggestion(context, fetched, scope, &current)
+}
 
-    let mut warnings = gaps;
+/// Completes the shadow policy from its findings, or else the policy in force from the recording.
+pub(super) fn suggest_missing(context: &mut Context<'_>) -> Outcome {
+    let (revision, current) = match super::shadow::running(context)? {
+        Some(shadow) => (Some(shadow.revision), shadow.text),
+        None => (None, current_text(context)?),
+    };
+    let fetched = fetch(context, revision)?;
+    print_suggestion(context, fetched, Scope::Missing, &current)
+}
+
+fn print_suggestion(context: &mut Context<'_>, fetched: Fetched, scope: Scope<'_>, current: &str) -> Outcome {
+    let Fetched { recordings, gaps: mut warnings, summary } = fetched;
     let rules = current.parse().map(|policy: PolicySet| policy.rules).unwrap_or_default();
-    let closing = rules.iter().find(|rule| rule.closes_published() && project.is_none());
-    warnings.extend(
-        closing.map(|_| "Published ports stay closed; `policy try` lists those that need your rules".to_owned()),
-    );
-    if rules.iter().any(|rule| rule.options.http.is_some()) {
-        warnings.push(
-            "The policy in force has rules with `http`, which the suggested rules override; put those first".to_owned(),
-        );
+    if matches!(scope, Scope::Cluster) && rules.iter().any(|rule| rule.closes_published()) {
+        warnings.push("Published ports stay closed; `policy try` lists those that need your rules".to_owned());
     }
     let notes =
         Vec::from_iter([format!("Suggested from {summary}")].iter().chain(&warnings).map(|note| format!("{note}.")));
-    let mut suggestion = history::suggest(&recordings, scope, &notes);
-    suggestion.text.extend(closing.map(|rule| format!("{rule}\n")));
+
+    let suggestion = history::suggest_in(&recordings, scope, &surroundings(context, current)?, &notes);
+    warnings.extend(suggestion.warnings);
     if suggestion.text.len() > MAX_RULES_BYTES {
         warnings.push(format!(
             "The file is over {} KiB, so `policy apply` will refuse it; join rules, or use --project",
@@ -210,8 +232,25 @@ pub(super) fn suggest(context: &mut Context<'_>, project: Option<&str>) -> Outco
         suggestion.text.lines().try_for_each(|line| context.output.line(line))?;
         context.output.flush()?;
         warnings.iter().for_each(|warning| context.output.warn(warning));
+        if matches!(scope, Scope::Missing) {
+            context.output.remark(&format!("rules added: {}", suggestion.allowed));
+        }
     }
     Ok(exit::OK)
+}
+
+fn surroundings(context: &mut Context<'_>, current: &str) -> Result<Surroundings, Failure> {
+    let status = context.call(call::Status)?;
+    let pool = context.call(call::AddressList)?.pool;
+    let members =
+        status.peers.iter().filter(|peer| peer.kind == PeerKind::Member).map(|peer| (&peer.name, &peer.subnets));
+
+    let mut hosts = Vec::new();
+    for (name, subnets) in members.chain([(&status.host.name, &status.host.prefixes)]) {
+        let own = subnets.iter().filter(|subnet| pool.iter().any(|range| range.covers(subnet)));
+        hosts.extend(own.map(Prefix::host_address).map(|address| (name.clone(), address)));
+    }
+    Ok(Surroundings { current: current.to_owned(), hosts, pool })
 }
 
 fn has_project(recordings: &[HostRecording], name: &str) -> bool {
@@ -229,14 +268,34 @@ fn current_text(context: &mut Context<'_>) -> Result<String, Failure> {
 }
 
 pub(super) fn try_policy(context: &mut Context<'_>, policy: &PolicySet) -> Outcome {
-    let Fetched { recordings, gaps, summary } = fetch(context)?;
-    let mut found = history::replay(&recordings, policy);
-    found.sort_by_key(|it| (it.effect, !it.fate.is_wanted()));
-    let breaks = found.iter().filter(|it| it.fate.is_wanted()).count();
+    let mut fetched = fetch(context, None)?;
+    let judges_queries = RecordedFilter::new(policy).policy().judges_queries();
+    let older = fetched.recordings.iter().filter(|it| judges_queries && !it.recorded.coverage.is_detailed);
+    fetched
+        .gaps
+        .extend(older.map(|it| format!("No full record of {}: release 0.5.0 does not record all lookups", it.host)));
+
+    let replay = history::replay_all(&fetched.recordings, policy);
+    report(context, "policy-try", replay, &fetched, "no recorded flow would be treated differently")
+}
+
+/// Lists the flows that a policy treats differently, and returns the exit code. `nothing` is said if there are none.
+pub(super) fn report(
+    context: &mut Context<'_>,
+    kind: &str,
+    replay: Replay,
+    fetched: &Fetched,
+    nothing: &str,
+) -> Outcome {
+    let Replay { mut changed, unknown } = replay;
+    changed.sort_by_key(|it| (it.effect, !it.fate.is_wanted()));
+    let breaks = changed.iter().filter(|it| it.fate.is_wanted()).count();
+    let is_known = unknown.is_empty() && fetched.gaps.is_empty();
 
     let (mut table, mut flows) = (Table::new(&["WOULD BE", "FROM", "TO", "TRAFFIC", "SEEN", "WHY"]), Vec::new());
-    for Replayed { effect, from, to, traffic, fate, count, why } in found {
-        let effect = if effect == Effect::Allowed { "allowed" } else { "refused" };
+    let changed = changed.into_iter().map(|it| (if it.effect == Effect::Allowed { "allowed" } else { "refused" }, it));
+    for (effect, flow) in changed.chain(unknown.into_iter().map(|it| ("unknown", it))) {
+        let Replayed { from, to, traffic, fate, count, why, .. } = flow;
         let seen = match fate {
             Fate::Needed => "set up".to_owned(),
             Fate::Unanswered => format!("{}, unanswered", count.max(1)),
@@ -250,12 +309,17 @@ pub(super) fn try_policy(context: &mut Context<'_>, policy: &PolicySet) -> Outco
     }
 
     if context.output.json {
-        context.output.object("policy-try", &json!({ "flows": flows, "gaps": gaps }))?;
+        context.output.object(kind, &json!({ "flows": flows, "gaps": fetched.gaps }))?;
     } else {
-        context.output.table(&table, "no recorded flow would be treated differently")?;
-        context.output.note(&format!("working flows that would be refused: {breaks}, by {summary}"))?;
+        context.output.table(&table, nothing)?;
+        let more = if is_known { "" } else { "; whether there are more is unknown" };
+        context.output.note(&format!("working flows that would be refused: {breaks}, by {}{more}", fetched.summary))?;
         context.output.flush()?;
-        gaps.iter().for_each(|gap| context.output.warn(gap));
+        fetched.gaps.iter().for_each(|gap| context.output.warn(gap));
     }
-    Ok(if breaks > 0 { exit::DENIED } else { exit::OK })
+    Ok(match breaks {
+        1.. => exit::DENIED,
+        0 if is_known => exit::OK,
+        0 => exit::DEGRADED,
+    })
 }

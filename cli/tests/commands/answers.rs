@@ -341,6 +341,7 @@ pub(crate) fn answer(request: &Request) -> Answer {
             }],
         }),
         Request::PolicyShow => Response::Policy(PolicyView {
+            in_kernel: Vec::new(),
             policy: "default deny\nallow tcp/443 from any to 10.42.1.0/24\nreject any from any to any log"
                 .parse()
                 .expect("a policy"),
@@ -407,6 +408,7 @@ pub(crate) fn answer(request: &Request) -> Answer {
         Request::Edge(_) => Response::Edge(edge()),
         Request::Dns(DnsRequest::Status) => Response::Dns(DnsStatus {
             has_domain_rules: false,
+            unjudged: Vec::new(),
             cluster_domain: None,
             enabled: true,
             domain: "overlay.internal".into(),
@@ -693,7 +695,9 @@ fn cluster_policy(request: &PolicyRequest) -> Response {
             ],
             history: vec![past(7, "applied from a file", Some(12)), past(6, "no policy of the cluster", None)],
         })),
+        PolicyRequest::Shadow { .. } => Response::Done { changed: true, notes: Vec::new() },
         PolicyRequest::Texts => Response::PolicyTexts(Box::new(PolicyTexts {
+            shadow: None,
             revision: 7,
             cluster: Some(
                 "default deny\nallow tcp/443 from any to 10.42.1.0/24\nallow udp/53 from any to any\n".into(),

@@ -91,6 +91,9 @@ impl Driver {
             _ => {}
         }
         self.links.traces.handle_event(event, &self.parts.director);
+        if let Some((host, bytes)) = self.links.queries.awaited_piece(event) {
+            self.gossip.refund_answer(host, bytes);
+        }
         if let Some((host, refusal)) = self.links.queries.handle_event(event, &self.parts.director) {
             self.gossip.send_query(host, refusal);
         }

@@ -82,6 +82,14 @@ impl Queries {
         None
     }
 
+    /// The member and the size of a piece that an open question still lacks.
+    pub(super) fn awaited_piece(&self, event: &GossipEvent) -> Option<(HostId, usize)> {
+        let GossipEvent::Query { host, message } = event else { return None };
+        let QueryPart::Piece { index, .. } = message.part else { return None };
+        let asked = self.asked.get(&message.nonce).filter(|asked| asked.host == *host)?;
+        asked.pieces.get(usize::from(index)).is_none_or(Option::is_none).then_some((*host, message.bytes.len()))
+    }
+
     fn handle_piece(&mut self, host: HostId, message: &QueryMessage) {
         let QueryPart::Piece { index, count } = message.part else { return };
         let Some(asked) = self.asked.get_mut(&message.nonce).filter(|asked| asked.host == host) else { return };

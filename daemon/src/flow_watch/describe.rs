@@ -1,20 +1,24 @@
-//! Describes flows for a recording: what selectors would see of their ends at this moment.
+//! Describes flows for a recording: what selectors would see of their ends at this moment. For the findings of a shadow policy, only
+//! the flows that its filter refuses are described.
 
 use std::cell::LazyCell;
-use std::collections::HashMap;
-use std::net::{IpAddr, SocketAddr};
+use std::collections::{HashMap, HashSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_dataplane::history::{Baseline, Described, Description};
-use overlay_dataplane::policy::LabelUse;
-use overlay_dataplane::{Route, Tables, Tuple};
+use overlay_dataplane::policy::gates::FlowAge;
+use overlay_dataplane::policy::{LabelUse, Lookup, Query, QueryVerdict, UNNAMED};
+use overlay_dataplane::{CompiledPolicy, DecidedBy, Decision, Route, Tables, Tuple};
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::ports;
 use overlay_plumbing::ports::table::{NAMES_PORT, SERVICES_PORT};
-use overlay_wire::policy::recorded::{RecordedEnd, Role};
+use overlay_wire::packet::protocol::{ICMP, TCP, UDP};
+use overlay_wire::policy::recorded::{Circumstance, RecordedEnd, Role};
 
 use super::naming::Naming;
+use crate::discovery::names::NotedLookup;
 
 /// The addresses at the start of a host's prefix that are its own, or that it masks clients with.
 const HOST_ADDRESSES: std::ops::RangeInclusive<u8> = 1..=3;
@@ -25,7 +29,11 @@ pub(super) type Instances = HashMap<IpAddr, Vec<String>>;
 pub(super) struct Describer<'a> {
     pub(super) tables: &'a Tables,
     pub(super) baseline: &'a Baseline,
+    pub(super) shadow: Option<&'a CompiledPolicy>,
     pub(super) naming: Naming<'a>,
+    /// The host's DNS servers.
+    pub(super) resolvers: &'a [SocketAddr],
+    pub(super) docker_containers: LazyCell<HashSet<IpAddr>, &'a dyn Fn() -> HashSet<IpAddr>>,
     pub(super) own_name: &'a str,
     /// The host's addresses outside the overlay.
     pub(super) own_addresses: &'a [IpAddr],
@@ -34,23 +42,103 @@ pub(super) struct Describer<'a> {
 }
 
 impl Describer<'_> {
-    pub(super) fn describe(&self, tuple: &Tuple) -> Described {
+    pub(super) fn describe(&self, tuple: &Tuple, age: FlowAge) -> Described {
         let (client, server) = (SocketAddr::new(tuple.src, tuple.src_port), SocketAddr::new(tuple.dst, tuple.dst_port));
         let called = self.naming.shared.translator.vip_of(tuple.protocol, client, server, Instant::now());
-        self.describe_call(tuple, called.map_or(tuple.dst, |called| called.ip()))
+        self.describe_call(tuple, called.map_or(tuple.dst, |called| called.ip()), age)
     }
 
     /// The same for a flow whose source has called another address.
-    pub(super) fn describe_call(&self, tuple: &Tuple, called: IpAddr) -> Described {
+    pub(super) fn describe_call(&self, tuple: &Tuple, called: IpAddr, age: FlowAge) -> Described {
+        let answers = self.tables.policy.learned_about(tuple.src, called);
+        let is_expired = answers.are_expired && age == FlowAge::New && self.tables.is_public(called);
+        let circumstance = self.resolver(tuple).or(is_expired.then_some(Circumstance::Expired));
+
+        let mut refused_by = None;
+        if let Some(shadow) = self.shadow {
+            let (ends, labels) = self.tables.classes_of(tuple, |it| self.is_own(it));
+            let decision = shadow.foresee(tuple, ends, labels, is_expired);
+            let leaves_names =
+                || matches!(shadow.judge_lookup(&self.links(tuple.src), UNNAMED), Lookup::Unconcerned | Lookup::Open);
+            if decision.allows() || circumstance == Some(Circumstance::HostResolver) && !leaves_names() {
+                return Described::Exempt;
+            } else if decision.missing().is_some() {
+                return Described::Unknown;
+            }
+            refused_by = rule_of(decision);
+        }
+        self.description(tuple, |description| {
+            let to = &mut description.ends[1];
+            (to.domains, to.aliases, to.circumstance) = (answers.asked, answers.aliases, circumstance);
+            description.refused_by = refused_by;
+        })
+    }
+
+    /// Describes a container's call to a published port, if the shadow policy refuses that sender. Rules see a stand-in otherwise.
+    pub(super) fn describe_masked(&self, flow: &ports::Flow) -> Option<(Described, Tuple)> {
+        let shadow =
+            self.shadow.filter(|it| it.is_stand_in(flow.seen_as) && self.own_labels.known.contains_key(&flow.from))?;
+        let masked = to_port(flow.seen_as, flow.answers.ip(), flow.protocol, flow.answers.port());
+        let refusal = shadow.foresee_masked(&masked, flow.from)?;
+        let tuple = Tuple { src: flow.from, ..masked };
+        Some((self.description(&tuple, |description| description.refused_by = rule_of(refusal)), tuple))
+    }
+
+    /// Describes a query as a flow to its name. The protocol is that of a rule which would only let the name resolve.
+    pub(super) fn describe_lookup(&self, lookup: &NotedLookup) -> Option<(Description, Tuple)> {
+        let NotedLookup { client, name, alias, is_for_addresses, .. } = lookup;
+        let mut refused_by = None;
+        if let Some(shadow) = self.shadow {
+            let addresses = &self.links(*client);
+            let query = Query { addresses, name, alias: alias.as_deref(), is_of_cluster: false, has_engine: false };
+            let QueryVerdict::Refuse(place) = shadow.judge_query(&query) else { return None };
+            refused_by = place;
+        }
+
+        let domains = vec![alias.as_ref().unwrap_or(name).clone()];
+        let ends = [
+            self.source(*client)?,
+            RecordedEnd { domains, ..RecordedEnd::at(Role::Name, Ipv4Addr::UNSPECIFIED.into()) },
+        ];
+        // `udp/53` would open the name's addresses as DNS servers.
+        let (protocol, port) = if *is_for_addresses { (ICMP, 0) } else { (UDP, NAMES_PORT) };
+        Some((
+            Description { ends, defaults: [true; 3], is_counted: true, refused_by },
+            to_port(*client, *client, protocol, port),
+        ))
+    }
+
+    /// Says whether a flow is a query of Docker's resolver, or may be one.
+    fn resolver(&self, tuple: &Tuple) -> Option<Circumstance> {
+        let is_query = tuple.dst_port == NAMES_PORT && [UDP, TCP].contains(&tuple.protocol);
+        (is_query && self.docker_containers.contains(&tuple.src)).then(|| {
+            let is_of_host = self.resolvers.iter().any(|server| server.ip() == tuple.dst);
+            if is_of_host { Circumstance::HostResolver } else { Circumstance::OwnResolver }
+        })
+    }
+
+    /// All addresses of one of this host's containers.
+    fn links(&self, address: IpAddr) -> Vec<IpAddr> {
+        self.naming.shared.learned.addresses_of(self.naming.zone.links_of(&address))
+    }
+
+    fn source(&self, address: IpAddr) -> Option<RecordedEnd> {
+        let others = self.links(address).into_iter().filter(|other| *other != address);
+        let mut siblings = Vec::from_iter(others.map(|other| (other, self.naming.zone.network_of(other).to_owned())));
+        siblings.sort_by(|one, other| one.1.cmp(&other.1));
+        let circumstance = self.tables.policy.is_stand_in(address).then_some(Circumstance::StandIn);
+        Some(RecordedEnd { siblings, circumstance, ..self.end(address)? })
+    }
+
+    /// Describes a flow's ends and defaults. `complete` adds the rest.
+    fn description(&self, tuple: &Tuple, complete: impl FnOnce(&mut Description)) -> Described {
         let Some((mut defaults, labels)) = self.baseline.judge(self.tables, tuple, |it| self.is_own(it)) else {
             return Described::Exempt;
         };
-        let (Some(mut from), Some(mut to)) = (self.end(tuple.src), self.end(tuple.dst)) else {
+        let (Some(mut from), Some(mut to)) = (self.source(tuple.src), self.end(tuple.dst)) else {
             return Described::Unknown;
         };
 
-        to.domains = self.tables.policy.asked_names(tuple.src, called);
-        to.domains.sort();
         if labels == LabelUse::Ignore {
             (from.labels, to.labels) = Default::default();
         }
@@ -64,7 +152,9 @@ impl Describer<'_> {
         }
 
         let is_counted = from.host.is_empty() || from.host == self.own_name;
-        Described::Known(Box::new(Description { ends: [from, to], defaults, is_counted }))
+        let mut description = Description { ends: [from, to], defaults, is_counted, refused_by: None };
+        complete(&mut description);
+        Described::Known(Box::new(description))
     }
 
     fn is_own(&self, address: IpAddr) -> bool {
@@ -131,6 +221,14 @@ impl Describer<'_> {
         } else {
             return None;
         };
-        Some(Tuple { src, dst: to.ip(), protocol: flow.protocol, src_port: 0, dst_port: to.port() })
+        Some(to_port(src, to.ip(), flow.protocol, to.port()))
     }
+}
+
+pub(super) fn to_port(src: IpAddr, dst: IpAddr, protocol: u8, dst_port: u16) -> Tuple {
+    Tuple { src, dst, protocol, src_port: 0, dst_port }
+}
+
+fn rule_of(decision: Decision) -> Option<u32> {
+    if let DecidedBy::Rule(place) = decision.by { Some(place) } else { None }
 }

@@ -25,6 +25,7 @@ pub(super) struct Seen {
     pub(super) count: u64,
     /// Of the source and the destination.
     pub(super) names: [Option<(Option<EndKind>, String)>; 2],
+    pub(super) projects: [Option<String>; 2],
     pub(super) service: Option<(Arc<str>, u16)>,
 }
 
@@ -35,6 +36,7 @@ pub(super) struct Record {
     pub(super) why: Arc<str>,
     pub(super) count: u64,
     pub(super) names: [Option<(Option<EndKind>, Arc<str>)>; 2],
+    pub(super) projects: [Option<Arc<str>>; 2],
     pub(super) service: Option<(Arc<str>, u16)>,
     pub(super) first_ms: u64,
     pub(super) last_ms: u64,
@@ -89,10 +91,20 @@ impl Log {
     }
 
     pub(super) fn insert(&mut self, seen: Seen, now_ms: u64) {
-        let Seen { tuple, verdict, why, count, names, service } = seen;
+        let Seen { tuple, verdict, why, count, names, projects, service } = seen;
+        let projects = projects.map(|project| Some(self.text(&project?)));
         let (why, names) = (self.text(&why), names.map(|name| name.map(|(kind, name)| (kind, self.text(&name)))));
-        let mut record =
-            Box::new(Record { tuple, verdict, why, count, names, service, first_ms: now_ms, last_ms: now_ms });
+        let mut record = Box::new(Record {
+            tuple,
+            verdict,
+            why,
+            count,
+            names,
+            projects,
+            service,
+            first_ms: now_ms,
+            last_ms: now_ms,
+        });
         self.last = (self.last + 1).max(now_ms * 1000);
         let Some((shelf, (_, room))) = self.shelves.iter_mut().zip(SHELVES).find(|(_, (its, _))| *its == verdict)
         else {
@@ -103,6 +115,7 @@ impl Log {
         if let Some(old) = earlier.and_then(|number| shelf.lines.remove(&number)) {
             (record.first_ms, record.count) = (old.first_ms, old.count + count);
             record.names.iter_mut().zip(old.names).for_each(|(name, old)| *name = name.take().or(old));
+            record.projects.iter_mut().zip(old.projects).for_each(|(own, old)| *own = own.take().or(old));
             record.service = record.service.take().or(old.service);
         }
         shelf.lines.insert(self.last, record);
@@ -181,7 +194,7 @@ mod tests {
         let (src, dst) = ([10, 42, 1, 4].into(), [10, 42, 2, 4].into());
         let names = [client.map(|name| (Some(EndKind::Container), name.to_owned())), None];
         let tuple = Tuple { src, dst, protocol: 6, src_port, dst_port };
-        Seen { tuple, verdict, why: "rule 1".to_owned(), count: 1, names, service: None }
+        Seen { tuple, verdict, why: "rule 1".to_owned(), count: 1, names, projects: [None, None], service: None }
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! Workers only fill their tables of sightings. Names and the words of rules are added here, on a blocking thread.
 
 mod describe;
+mod kept;
 mod log;
 mod naming;
 mod recorder;
@@ -10,7 +11,7 @@ mod recorder;
 use std::sync::Arc;
 
 use overlay_control::Timestamp;
-use overlay_control::api::{FlowLine, FlowVerdict, WatchCursor, WatchFilter};
+use overlay_control::api::{FlowLine, FlowVerdict, WatchCursor, WatchFilter, WatchedEnd};
 use overlay_dataplane::policy::gates::{FlowAge, Gates};
 use overlay_dataplane::policy::{DecidedBy, Grounds, Ruled, Sighting, SightingBatch};
 use overlay_dataplane::{Tables, Tuple, trace};
@@ -21,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use self::log::{Log, Record, Seen};
 use self::naming::Naming;
-pub(crate) use self::recorder::{RECORDING_FILE, Recorder};
+pub(crate) use self::recorder::{RECORDING_FILE, Recorder, SHADOW_FILE};
 use crate::discovery::names::{NameState, NotedLookup};
 use crate::process::clock::unix_ms;
 use crate::state::gossip_view::GossipView;
@@ -77,6 +78,7 @@ impl FlowWatch {
             why,
             count: count.into(),
             names: [naming.name(tuple.src), naming.name(tuple.dst).or_else(|| Naming::domain(tables, tuple))],
+            projects: [tuple.src, tuple.dst].map(|address| naming.project(address)),
             service: naming.service(tuple),
         };
         log.count_missed(lost, now_ms);
@@ -102,12 +104,16 @@ impl FlowWatch {
     /// Remembers the queries that the policy has refused, as flows to this host's DNS server.
     pub(crate) fn record_refusals(&self, lookups: &[NotedLookup], tables: &Tables) {
         let (naming, now_ms, mut log) = (self.naming(), unix_ms(), self.log.lock());
-        for NotedLookup { client, name, refused_by } in lookups {
+        for NotedLookup { client, name, refused_by, .. } in lookups {
             let (Some(by), Some(dst)) = (refused_by, tables.host_address(*client)) else { continue };
             let tuple = Tuple { src: *client, dst, protocol: UDP, src_port: 0, dst_port: NAMES_PORT };
             let names = [naming.name(*client), Some((None, format!("domain:{name}")))];
             let why = format!("DNS gives no answer for {name}; {by}");
-            log.insert(Seen { tuple, verdict: FlowVerdict::Denied, why, count: 1, names, service: None }, now_ms);
+            let projects = [naming.project(*client), None];
+            log.insert(
+                Seen { tuple, verdict: FlowVerdict::Denied, why, count: 1, names, projects, service: None },
+                now_ms,
+            );
         }
     }
 
@@ -161,9 +167,12 @@ fn rule_words(tables: &Tables, gates: Option<&Gates>, flow: &Sighting<Ruled>) ->
 
 fn line(record: &Record, naming: &Naming<'_>, now_ms: u64) -> FlowLine {
     let (tuple, is_recent) = (&record.tuple, now_ms.saturating_sub(record.last_ms) < LATE_NAME_MS);
-    let end = |address, port, name: &Option<_>| {
-        let name = name.as_ref().map(|(kind, name): &(_, Arc<str>)| (*kind, name.to_string()));
-        naming.end(address, (tuple.protocol, port), name.or_else(|| naming.name(address).filter(|_| is_recent)))
+    let end = |address, port, side: usize| {
+        let name = record.names[side].as_ref().map(|(kind, name)| (*kind, name.to_string()));
+        let end =
+            naming.end(address, (tuple.protocol, port), name.or_else(|| naming.name(address).filter(|_| is_recent)));
+        let project = record.projects[side].as_deref().map(str::to_owned);
+        WatchedEnd { project: project.or_else(|| naming.project(address).filter(|_| is_recent)), ..end }
     };
     FlowLine {
         time: Timestamp::from_unix_ms(record.last_ms),
@@ -173,8 +182,8 @@ fn line(record: &Record, naming: &Naming<'_>, now_ms: u64) -> FlowLine {
         verdict: record.verdict,
         why: record.why.to_string(),
         protocol: tuple.protocol,
-        source: end(tuple.src, tuple.src_port, &record.names[0]),
-        destination: end(tuple.dst, tuple.dst_port, &record.names[1]),
+        source: end(tuple.src, tuple.src_port, 0),
+        destination: end(tuple.dst, tuple.dst_port, 1),
         service: record.service.as_ref().map(|(name, port)| (name.to_string(), *port)),
     }
 }

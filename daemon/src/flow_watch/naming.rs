@@ -12,7 +12,7 @@ use overlay_routing::identities::Identities;
 use overlay_services::Zone;
 use overlay_wire::kubernetes::pod_of;
 use overlay_wire::packet::protocol::has_ports;
-use overlay_wire::policy::domain;
+use overlay_wire::policy::{domain, project};
 
 /// The names that this host knows at one moment.
 pub(super) struct Naming<'a> {
@@ -34,6 +34,14 @@ impl Naming<'_> {
             .or_else(|| Some((EndKind::Container, self.zone.container_at(address)?.to_owned())))
             .or_else(|| Some((EndKind::Host, self.zone.host_at(address)?.to_owned())))
             .map(|(kind, name)| (Some(kind), name))
+    }
+
+    /// The compose project of a container, with its service.
+    pub(super) fn project(&self, address: IpAddr) -> Option<String> {
+        let labels = self.identities.labels(address)?;
+        let name = labels.get(project::KEY)?;
+        let service = labels.get(&format!("{}.{name}", project::KEY));
+        Some(service.map_or_else(|| name.clone(), |service| format!("{name}/{service}")))
     }
 
     /// The name that the source has last looked up for the destination. It has no kind either.
@@ -61,6 +69,6 @@ impl Naming<'_> {
         let (kind, name) = name.unzip();
         let kind = kind.flatten();
         let network = (kind == Some(EndKind::Container)).then(|| self.zone.network_of(address).to_owned());
-        WatchedEnd { address, port: has_ports(protocol).then_some(port), name, kind, network }
+        WatchedEnd { address, port: has_ports(protocol).then_some(port), name, kind, network, project: None }
     }
 }

@@ -1,65 +1,56 @@
-//! This host's recording of flows, and `recording.json` in the state directory. Neither exists unless somebody has asked for it.
+//! This host's recording of flows, and the findings of the shadow policy, which are a recording of the flows that it would refuse.
 //!
-//! New kinds of flow are saved within seconds. Otherwise only the file's time moves on, and after a crash that says since when nothing
-//! was recorded.
+//! Neither exists, and nothing here runs, unless somebody has asked for it.
 
 use std::cell::LazyCell;
 use std::collections::HashSet;
-use std::io::{BufWriter, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::Instant;
 
 use overlay_control::api::{Problem, RecordingAction};
 use overlay_control::{ProblemCode, Timestamp};
-use overlay_dataplane::Tuple;
-use overlay_dataplane::history::{Baseline, Described, Description, Recording, SCAN_INTERVAL};
+use overlay_dataplane::history::{self, Baseline, Described, Description, HostRecording, Recording, SCAN_INTERVAL};
 use overlay_dataplane::policy::SightingBatch;
+use overlay_dataplane::policy::gates::FlowAge;
+use overlay_dataplane::{CompiledPolicy, Tuple};
 use overlay_plumbing::PlumbingHandle;
-use overlay_plumbing::ports::table::NAMES_PORT;
 use overlay_plumbing::ports::{Flow, visit_flows};
-use overlay_wire::packet::protocol::{TCP, UDP};
-use overlay_wire::policy::recorded::{ANY_PROTOCOL, Coverage, Fate, MAX_SECONDS, Recorded, RecordedEnd, Role};
+use overlay_routing::policy::stored;
+use overlay_wire::packet::protocol::TCP;
+use overlay_wire::policy::PolicySet;
+use overlay_wire::policy::recorded::{ANY_PROTOCOL, Fate, MAX_SECONDS, Recorded, RecordedEnd, Role};
 use overlay_wire::service::Probe;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 
 use super::FlowWatch;
-use super::describe::{Describer, Instances};
+use super::describe::{Describer, Instances, to_port};
+use super::kept::KeptRecording;
 use crate::discovery::names::NotedLookup;
 use crate::discovery::services::ServiceState;
 use crate::health::problem_board::{ProblemBoard, Reporter};
 use crate::process::clock::unix_now;
 use crate::sites::SiteState;
+use crate::state::definitions::{DefinitionState, Snapshot};
 use crate::state::settings::Settings;
 use crate::storage::StateDir;
 
 pub(crate) const RECORDING_FILE: &str = "recording.json";
-const VERSION: u32 = 1;
-const MAX_FILE_BYTES: u64 = 32 << 20;
-/// The interval at which the file is written if only its counts have changed.
-const SAVE_COUNTS_EVERY: Duration = Duration::from_secs(600);
-/// The pause after a save is this many times as long as the save.
-const PAUSE_FACTOR: u32 = 50;
-/// The flow table still has the connections of a shorter gap, in seconds.
-const HARMLESS_GAP: u64 = 10;
-const MAX_GAPS: usize = 32;
+pub(crate) const SHADOW_FILE: &str = "shadow-findings.json";
 /// The port at which the hosts of a proxy talk to each other.
 const PROXY_PEER_PORT: u16 = 7443;
-/// The most JSON of one flow, in bytes.
-const FLOW_BYTES: usize = 140;
-
-#[derive(Serialize, Deserialize)]
-struct Content<R> {
-    version: u32,
-    recorded: R,
-}
+/// The start of the name that the Docker plugin gives an endpoint.
+const DOCKER_ENDPOINT: &str = "docker-";
+/// The most findings that the status page gets.
+const MAX_SHOWN: usize = 200;
 
 #[derive(Debug)]
 pub(crate) struct Recorder {
+    pub(crate) definitions: Arc<DefinitionState>,
     pub(crate) flow_watch: Arc<FlowWatch>,
     pub(crate) directory: Arc<StateDir>,
     pub(crate) plumbing: PlumbingHandle,
@@ -75,49 +66,77 @@ pub(crate) struct Recorder {
 #[derive(Debug, Default)]
 pub(crate) struct State {
     is_loaded: bool,
-    recording: Option<Recording>,
-    /// The filter without rules, with the revision that it is of.
-    baseline: Option<(u64, Arc<Baseline>)>,
-    /// The coverage in the file, and when it was written.
-    saved: Option<(Coverage, Instant)>,
-    paused_until: Option<Instant>,
-    /// Why the last scan or save has failed.
-    faults: [Option<String>; 2],
+    recording: KeptRecording,
+    findings: KeptRecording,
+    filters: Option<Filters>,
+    /// The findings for the status page, and when they were listed. Every local user can ask for them.
+    shown: Option<(Instant, Value)>,
 }
 
+/// The filters that are derived from one revision of the tables.
+#[derive(Debug)]
+struct Filters {
+    revision: u64,
+    baseline: Baseline,
+    shadow: Option<CompiledPolicy>,
+}
+
+/// One of the two recordings.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    AllFlows,
+    Findings,
+}
+
+const PURPOSES: [Purpose; 2] = [Purpose::AllFlows, Purpose::Findings];
+
 impl State {
-    fn is_running(&self) -> bool {
-        self.recording.as_ref().is_some_and(|it| unix_now() < it.recorded().coverage.until)
+    fn kept(&mut self, purpose: Purpose) -> &mut KeptRecording {
+        if purpose == Purpose::AllFlows { &mut self.recording } else { &mut self.findings }
     }
 }
 
 impl Recorder {
-    /// Scans and saves while a recording runs, until `stop` is set.
+    /// Scans and saves while a recording or a shadow policy runs, until `stop` is set.
     pub(crate) async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
-        let (mut was_running, mut is_stopping) = (false, false);
+        let (mut was_running, mut is_stopping) = ([false; 2], false);
+        let mut definitions = self.definitions.latest.subscribe();
         loop {
+            let shadow = self.shadow_revision();
             let this = Arc::clone(&self);
-            was_running = spawn_blocking(move || this.step(was_running, is_stopping)).await.unwrap_or(false);
+            was_running = spawn_blocking(move || this.step(was_running, is_stopping)).await.unwrap_or_default();
             if is_stopping {
                 return;
             }
+            let is_other = |it: &Snapshot| stored::shadow(&it.definitions).map(|(revision, _)| revision) != shadow;
             tokio::select! {
                 _ = stop.changed() => is_stopping = true,
                 () = self.changed.notified() => {}
-                () = tokio::time::sleep(SCAN_INTERVAL), if was_running => {}
+                () = async { _ = definitions.wait_for(is_other).await } => {}
+                () = tokio::time::sleep(SCAN_INTERVAL), if was_running.contains(&true) => {}
             }
         }
     }
 
-    /// Returns whether the recording still runs.
-    fn step(&self, was_running: bool, is_stopping: bool) -> bool {
+    fn shadow_revision(&self) -> Option<u64> {
+        stored::shadow(&self.definitions.latest.borrow().definitions).map(|(revision, _)| revision)
+    }
+
+    /// Returns for each purpose whether its recording still runs.
+    fn step(&self, was_running: [bool; 2], is_stopping: bool) -> [bool; 2] {
         let mut state = self.lock();
-        let is_running = state.is_running();
-        self.flow_watch.packet_path.is_recording.store(is_running, Relaxed);
-        if is_running || was_running {
-            self.scan(&mut state);
+        let is_running = PURPOSES.map(|purpose| state.kept(purpose).is_running());
+        self.flow_watch.packet_path.is_recording.store(is_running.contains(&true), Relaxed);
+        for (purpose, (is_running, was_running)) in PURPOSES.into_iter().zip(is_running.into_iter().zip(was_running)) {
+            if is_running || was_running {
+                self.scan(&mut state, purpose);
+            }
+            state.kept(purpose).save(&self.directory, is_stopping || !is_running);
         }
-        self.save(&mut state, is_stopping || !is_running);
+
+        if !is_running.contains(&true) {
+            state.filters = None;
+        }
         self.problem_board.set(Reporter::Recording, problem(&state));
         is_running
     }
@@ -125,125 +144,116 @@ impl Recorder {
     /// Records the workers' sightings and the queries of containers. `lost` flows found no room on their way here. It blocks.
     pub(crate) fn handle_sightings(&self, batches: &[SightingBatch], lost: u64, lookups: &[NotedLookup]) {
         let mut state = self.lock();
-        if !state.is_running() {
-            return;
-        }
-        self.with_describer(&mut state, |recording, describer| {
-            recording.coverage_mut().missed += lost;
-            for batch in batches {
-                recording.handle_sightings(batch, |tuple| describer.describe(tuple), Instant::now());
+        for purpose in PURPOSES {
+            if !state.kept(purpose).is_running() {
+                continue;
             }
+            self.with_describer(&mut state, purpose, |recording, describer| {
+                recording.coverage_mut().missed += lost;
+                for batch in batches {
+                    recording.handle_sightings(batch, |tuple| describer.describe(tuple, FlowAge::New), Instant::now());
+                }
 
-            for NotedLookup { client, name, refused_by } in lookups {
-                let Some(from) = describer.end(*client) else { continue };
-                let to = RecordedEnd {
-                    domains: vec![name.clone()],
-                    ..RecordedEnd::at(Role::Name, Ipv4Addr::UNSPECIFIED.into())
-                };
-                let description = Description { ends: [from, to], defaults: [true; 3], is_counted: true };
-                let fate = if refused_by.is_some() { Fate::Refused } else { Fate::Answered };
-                recording.record(&description, &to_port(*client, *client, UDP, NAMES_PORT), (fate, 1), unix_now());
-            }
-        });
+                for lookup in lookups {
+                    let Some((description, tuple)) = describer.describe_lookup(lookup) else { continue };
+                    let fate = if lookup.refused_by.is_some() { Fate::Refused } else { Fate::Answered };
+                    recording.record(&description, &tuple, (fate, 1), unix_now());
+                }
+            });
+        }
     }
 
     /// Does what an administrator asks. A part that is read has at most `max_bytes` of JSON. It blocks.
     pub(crate) fn handle(&self, action: RecordingAction, max_bytes: usize) -> Result<Option<Recorded>, String> {
         let (mut state, now) = (self.lock(), unix_now());
-        if state.is_running() && matches!(action, RecordingAction::Status | RecordingAction::Stop) {
-            self.scan(&mut state);
+        let is_of_shadow = matches!(action, RecordingAction::ShadowStatus | RecordingAction::ShadowRead { .. });
+        let purpose = if is_of_shadow { Purpose::Findings } else { Purpose::AllFlows };
+        let wants_latest =
+            matches!(action, RecordingAction::Status | RecordingAction::ShadowStatus | RecordingAction::Stop);
+        if wants_latest && state.kept(purpose).is_running() {
+            self.scan(&mut state, purpose);
         }
+
+        let kept = state.kept(purpose);
         match action {
             RecordingAction::Start(seconds) => {
-                if !state.is_running() {
-                    let coverage = Coverage { since: now, ..Coverage::default() };
-                    state.recording = Some(Recording::resume(Recorded { coverage, ..Recorded::default() }));
+                if !kept.is_running() {
+                    kept.begin(now, None);
                 }
-                let coverage = state.recording.get_or_insert_default().coverage_mut();
-                coverage.until = now.saturating_add(seconds).min(coverage.since + MAX_SECONDS);
-                state.paused_until = None;
+                kept.set_end(|coverage| now.saturating_add(seconds).min(coverage.since + MAX_SECONDS));
+                self.flow_watch.packet_path.is_recording.store(true, Relaxed);
             }
-            RecordingAction::Stop => {
-                state.recording.iter_mut().map(Recording::coverage_mut).for_each(|it| it.until = it.until.min(now));
+            RecordingAction::Stop => kept.set_end(|coverage| coverage.until.min(now)),
+            RecordingAction::Delete => kept.delete(&self.directory)?,
+            RecordingAction::ShadowStatus if kept.is_running() && self.shadow_rules().is_none() => {
+                return Err("its release cannot read the shadow policy".to_owned());
             }
-            RecordingAction::Delete => {
-                self.directory.remove(RECORDING_FILE).map_err(|error| error.to_string())?;
-                *state = State { is_loaded: true, ..State::default() };
-            }
-            RecordingAction::Status => {}
-            RecordingAction::Read { ends, flows } => {
-                return Ok(state.recording.as_ref().map(|it| part_of(it.recorded(), (ends, flows), max_bytes)));
+            RecordingAction::Status | RecordingAction::ShadowStatus => {}
+            RecordingAction::Read { ends, flows } | RecordingAction::ShadowRead { ends, flows } => {
+                return Ok(kept.part(ends, flows, max_bytes));
             }
         }
 
         self.changed.notify_one();
-        let coverage = state.recording.as_ref().map(|it| it.recorded().coverage.clone());
-        Ok(coverage.map(|coverage| Recorded { coverage, ..Recorded::default() }))
+        Ok(kept.coverage().map(|coverage| Recorded { coverage: coverage.clone(), ..Recorded::default() }))
     }
 
-    /// Locks the state, which is read from the file at the first time.
+    /// The state of both, for the status page. It blocks.
+    pub(crate) fn summary(&self) -> Value {
+        let mut state = self.lock();
+        let is_running = state.recording.is_running();
+        let recording = state
+            .recording
+            .coverage()
+            .map(|it| json!({ "since": it.since, "until": it.until, "kinds": it.kinds, "is_running": is_running }));
+
+        state.shown.take_if(|(at, _)| at.elapsed() >= SCAN_INTERVAL);
+        let State { findings, shown, .. } = &mut *state;
+        let (_, shadow) = shown.get_or_insert_with(|| (Instant::now(), self.shown_findings(findings).into()));
+        json!({ "recording": recording, "shadow": shadow })
+    }
+
+    fn shown_findings(&self, findings: &KeptRecording) -> Option<Value> {
+        let recorded = findings.recording.as_ref()?.recorded().clone();
+        let (since, rules) = (recorded.coverage.since, self.shadow_rules()?);
+        let mut lines = history::findings(&[HostRecording { host: String::new(), recorded }], &rules);
+        lines.sort_by_key(|line| !line.fate.is_wanted());
+
+        let shown = lines.iter().take(MAX_SHOWN).map(|it| json!({ "from": it.from, "to": it.to, "traffic": it.traffic, "count": it.count.max(1), "why": it.why }));
+        let more = lines.len().saturating_sub(MAX_SHOWN);
+        Some(json!({ "since": since, "rules": rules.rules.len(), "findings": Vec::from_iter(shown), "more": more }))
+    }
+
+    fn shadow_rules(&self) -> Option<PolicySet> {
+        stored::shadow(&self.definitions.current())?.1.parse().ok()
+    }
+
+    /// Locks the state, which is read from the files at the first time. The findings are always those of the present shadow policy.
     fn lock(&self) -> parking_lot::MutexGuard<'_, State> {
         let mut state = self.state.lock();
         if !std::mem::replace(&mut state.is_loaded, true) {
-            match self.load() {
-                Ok(recording) => state.recording = recording,
-                Err(why) => state.faults[1] = Some(format!("{RECORDING_FILE} cannot be read: {why}")),
+            state.recording = KeptRecording::open(&self.directory, RECORDING_FILE);
+            state.findings = KeptRecording::open(&self.directory, SHADOW_FILE);
+        }
+
+        let revision = self.shadow_revision();
+        let is_left_over = revision.is_none() && state.findings.file_fault.is_some();
+        if state.findings.coverage().and_then(|it| it.shadow) != revision || is_left_over {
+            state.shown = None;
+            match revision {
+                Some(_) => state.findings.begin(u64::MAX, revision),
+                None => state.findings.file_fault = state.findings.delete(&self.directory).err(),
             }
         }
         state
     }
 
-    fn load(&self) -> Result<Option<Recording>, Box<dyn std::error::Error>> {
-        let Some(bytes) = self.directory.read(RECORDING_FILE, MAX_FILE_BYTES)? else { return Ok(None) };
-        let Content { version, mut recorded } = serde_json::from_slice::<Content<Recorded>>(&bytes)?;
-        if version != VERSION {
-            return Err(format!("it has format {version}, and this release reads format {VERSION}").into());
-        }
-
-        let written = std::fs::metadata(self.directory.file(RECORDING_FILE))?.modified()?.duration_since(UNIX_EPOCH)?;
-        let (gaps, gap) = (&mut recorded.coverage.gaps, (written.as_secs(), unix_now().min(recorded.coverage.until)));
-        if gap.0 + HARMLESS_GAP < gap.1 {
-            let start = if gaps.len() < MAX_GAPS { gap.0 } else { gaps.pop().map_or(gap.0, |last| last.0) };
-            gaps.push((start, gap.1));
-        }
-        Ok(Some(Recording::resume(recorded)))
-    }
-
-    fn save(&self, state: &mut State, is_last: bool) {
-        let (Some(recording), start) = (&state.recording, Instant::now()) else { return };
-        let recorded = recording.recorded();
-        let is_same = |saved: &Coverage| Coverage { missed: saved.missed, ..recorded.coverage.clone() } == *saved;
-        let saved_at = state.saved.as_ref().filter(|(saved, _)| is_same(saved)).map(|(_, at)| *at);
-        if saved_at.is_some_and(|at| !state.is_running() || !is_last && start < at + SAVE_COUNTS_EVERY) {
-            // If this fails, a later start only reports a longer gap.
-            let file = std::fs::File::open(self.directory.file(RECORDING_FILE));
-            let _ = file.and_then(|file| file.set_modified(SystemTime::now()));
-            return;
-        }
-        if !is_last && state.paused_until.is_some_and(|until| start < until) {
-            return;
-        }
-
-        let outcome = self.directory.replace_with(RECORDING_FILE, |file| {
-            let mut writer = BufWriter::new(file);
-            serde_json::to_writer(&mut writer, &Content { version: VERSION, recorded })?;
-            writer.flush()
-        });
-        state.saved = outcome.is_ok().then(|| (recorded.coverage.clone(), start));
-        state.paused_until = Some(start + start.elapsed() * PAUSE_FACTOR);
-        state.faults[1] = outcome.err().map(|error| format!("it cannot be saved: {error}"));
-    }
-
-    fn scan(&self, state: &mut State) {
+    fn scan(&self, state: &mut State, purpose: Purpose) {
         let mut fault = None;
-        self.with_describer(state, |recording, describer| {
+        self.with_describer(state, purpose, |recording, describer| {
             let now = unix_now();
-            recording.scan(
-                &self.flow_watch.packet_path.conntrack,
-                |tuple| describer.describe(tuple),
-                Instant::now(),
-                now,
-            );
+            let describe = |tuple: &Tuple| describer.describe(tuple, FlowAge::Established);
+            recording.scan(&self.flow_watch.packet_path.conntrack, describe, Instant::now(), now);
             let mut record = |described, tuple: &Tuple, fate| {
                 if let Described::Known(description) = described {
                     recording.record(&description, tuple, (fate, 0), now);
@@ -255,19 +265,22 @@ impl Recorder {
                 let visit = |flow: Flow| {
                     direct
                         .extend(describer.direct(&flow).filter(|_| flow.has_reply).map(|tuple| (tuple, flow.to.ip())));
+                    if let Some((described, tuple)) = describer.describe_masked(&flow).filter(|_| flow.has_reply) {
+                        record(described, &tuple, Fate::Answered);
+                    }
                 };
                 if let Err(error) = visit_flows(address.is_ipv4(), visit) {
                     fault = Some(format!("it lacks the flows between this host and its containers: {error}"));
                 }
             }
             for (tuple, called) in direct {
-                record(describer.describe_call(&tuple, called), &tuple, Fate::Answered);
+                record(describer.describe_call(&tuple, called, FlowAge::Established), &tuple, Fate::Answered);
             }
             for (described, tuple) in self.needs(describer) {
                 record(described, &tuple, Fate::Needed);
             }
         });
-        state.faults[0] = fault;
+        state.kept(purpose).scan_fault = fault;
     }
 
     /// The flows that this host's checks and proxy, and the cluster's devices, are set up to make.
@@ -301,21 +314,44 @@ impl Recorder {
         }
 
         // A certificate may be due only in two months.
-        let renewals = own_proxy.iter().filter_map(|own| {
+        let renewals = own_proxy.iter().filter(|_| describer.shadow.is_none()).filter_map(|own| {
             let ends = [describer.end(*own)?, RecordedEnd::at(Role::Anyone, Ipv4Addr::UNSPECIFIED.into())];
-            let description = Description { ends, defaults: [true, true, false], is_counted: true };
+            let description = Description { ends, defaults: [true, true, false], is_counted: true, refused_by: None };
             Some((Described::Known(Box::new(description)), to_port(*own, *own, TCP, 443)))
         });
-        tuples.into_iter().map(|tuple| (describer.describe_call(&tuple, tuple.dst), tuple)).chain(renewals).collect()
+        tuples
+            .into_iter()
+            .map(|tuple| (describer.describe_call(&tuple, tuple.dst, FlowAge::Established), tuple))
+            .chain(renewals)
+            .collect()
     }
 
-    fn with_describer(&self, state: &mut State, work: impl FnOnce(&mut Recording, &Describer<'_>)) {
-        let Some(recording) = &mut state.recording else { return };
+    fn with_describer(&self, state: &mut State, purpose: Purpose, work: impl FnOnce(&mut Recording, &Describer<'_>)) {
+        let State { recording, findings, filters, .. } = state;
+        let Some(recording) = &mut if purpose == Purpose::AllFlows { recording } else { findings }.recording else {
+            return;
+        };
         let snapshot = self.flow_watch.packet_path.shared.snapshot.load_full();
         let tables = &snapshot.tables;
-        state.baseline.take_if(|(revision, _)| *revision != tables.revision);
-        let (_, baseline) = state.baseline.get_or_insert_with(|| (tables.revision, Arc::new(Baseline::of(tables))));
+        // The director compiles a new shadow policy a moment after it has arrived.
+        if purpose == Purpose::Findings
+            && tables.policy.shadow().map(|it| it.revision) != recording.recorded().coverage.shadow
+        {
+            return;
+        }
+        filters.take_if(|filters| filters.revision != tables.revision);
+        let derive =
+            || Filters { revision: tables.revision, baseline: Baseline::of(tables), shadow: tables.shadow_filter() };
+        let Filters { baseline, shadow, .. } = &*filters.get_or_insert_with(derive);
 
+        let docker_containers = || {
+            let residents = self.plumbing.residents().borrow().clone();
+            residents
+                .iter()
+                .filter(|(name, _)| name.starts_with(DOCKER_ENDPOINT))
+                .flat_map(|(_, it)| it.addresses.clone())
+                .collect()
+        };
         let instances = || {
             let mut instances = Instances::new();
             for service in self.service_state.catalogue.load().catalogue.services.values() {
@@ -331,6 +367,9 @@ impl Recorder {
         let describer = Describer {
             tables,
             baseline,
+            shadow: shadow.as_ref().filter(|_| purpose == Purpose::Findings),
+            resolvers: &self.flow_watch.name_state.upstreams.servers(),
+            docker_containers: LazyCell::new(&docker_containers),
             naming: self.flow_watch.naming(),
             own_name: &config.node.name,
             own_addresses: &own_addresses,
@@ -339,10 +378,6 @@ impl Recorder {
         };
         work(recording, &describer);
     }
-}
-
-fn to_port(src: IpAddr, dst: IpAddr, protocol: u8, dst_port: u16) -> Tuple {
-    Tuple { src, dst, protocol, src_port: 0, dst_port }
 }
 
 /// The address that a check calls, unless it has a name for it.
@@ -354,55 +389,26 @@ fn target_of(probe: &Probe) -> Option<SocketAddr> {
     }
 }
 
-/// The part after the ends and flows that a reader has. Flows follow only once it has all ends.
-fn part_of(recorded: &Recorded, (ends, flows): (usize, usize), max_bytes: usize) -> Recorded {
-    let mut part = Recorded { coverage: recorded.coverage.clone(), ..Recorded::default() };
-    let mut bytes = serde_json::to_vec(&part).map_or(0, |text| text.len());
-    for end in recorded.ends.iter().skip(ends) {
-        bytes += serde_json::to_vec(end).map_or(0, |text| text.len() + 1);
-        if bytes > max_bytes && !part.ends.is_empty() {
-            return part;
-        }
-        part.ends.push(end.clone());
-    }
-    part.flows.extend(recorded.flows.iter().skip(flows).take(max_bytes.saturating_sub(bytes) / FLOW_BYTES));
-    part
-}
-
 fn problem(state: &State) -> Option<Problem> {
-    let full_since =
-        state.recording.as_ref().and_then(|it| it.recorded().coverage.full_since).filter(|_| state.is_running());
-    let full = full_since.map(|since| format!("it has been full since {}", Timestamp::from_unix_ms(since * 1000)));
-    Some(Problem {
+    let cause = |kept: &KeptRecording| {
+        let full_since = kept.coverage().and_then(|it| it.full_since).filter(|_| kept.is_running());
+        let full = full_since.map(|since| format!("it has been full since {}", Timestamp::from_unix_ms(since * 1000)));
+        kept.scan_fault.clone().or_else(|| kept.file_fault.clone()).or(full)
+    };
+    let problem = |what: &str, why, next: &str| Problem {
         code: ProblemCode::RecordingIncomplete.into(),
-        what: "the recording of flows is incomplete".to_owned(),
-        why: state.faults.iter().flatten().cloned().chain(full).next()?,
-        next: "check a suggested policy for missing rules; `overlayctl policy record --delete` removes the recording"
-            .to_owned(),
+        what: what.to_owned(),
+        why,
+        next: next.to_owned(),
+    };
+
+    let of_recording = cause(&state.recording).map(|why| {
+        let next =
+            "check a suggested policy for missing rules; `overlayctl policy record --delete` removes the recording";
+        problem("the recording of flows is incomplete", why, next)
+    });
+    of_recording.or_else(|| {
+        let next = "add the missing lines and start it again; `overlayctl policy shadow --stop` ends it";
+        Some(problem("the list of the shadow policy's findings is incomplete", cause(&state.findings)?, next))
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use overlay_wire::policy::recorded::RecordedFlow;
-
-    use super::*;
-
-    #[test]
-    fn parts_fit_their_room_and_add_up_to_the_whole() {
-        let ends = (0..=255).map(|last| RecordedEnd::at(Role::Server, [192, 0, 2, last].into())).collect();
-        let (fate, count) = (Fate::Unanswered, u64::MAX);
-        let flow =
-            |port| RecordedFlow { from: 255, to: u32::MAX, protocol: 132, port, fate, defaults: [false; 3], count };
-        let whole = Recorded { ends, flows: (65_000..=65_535).map(flow).collect(), ..Recorded::default() };
-
-        let mut read = Recorded::default();
-        while read != whole {
-            let part = part_of(&whole, (read.ends.len(), read.flows.len()), 2000);
-            assert!(serde_json::to_vec(&part).unwrap().len() <= 2000 && part != Recorded::default());
-            assert!(part.flows.is_empty() || read.ends.len() + part.ends.len() == whole.ends.len());
-            read.ends.extend(part.ends);
-            read.flows.extend(part.flows);
-        }
-    }
 }

@@ -20,15 +20,28 @@ pub(super) fn routes() -> Router<Arc<HttpState>> {
         .route("/v1/overlay/policies", get(in_force).put(apply).delete(drop_all))
         .route("/v1/overlay/policies/cluster", get(cluster))
         .route("/v1/overlay/policies/confirm", put(confirm))
+        .route("/v1/overlay/policies/learning", get(learning))
         .route("/v1/overlay/policies/test", post(test))
 }
 
-/// The rules in force on this host.
+/// The rules in force on this host, with their text as it was written.
 async fn in_force(State(http): State<Arc<HttpState>>) -> Answer {
-    match http.ask(Request::PolicyShow).await? {
-        ControlResponse::Policy(policy) => Ok(answer(StatusCode::OK, &policy)),
-        _ => Err(unexpected().into()),
+    let ControlResponse::Policy(view) = http.ask(Request::PolicyShow).await? else { return Err(unexpected().into()) };
+    let mut object = json!(view);
+    if view.cluster.is_some()
+        && let Ok(ControlResponse::PolicyTexts(texts)) = http.ask(Request::ClusterPolicy(PolicyRequest::Texts)).await
+        && view.cluster == Some(texts.revision)
+    {
+        object["text"] = texts.cluster.into();
     }
+    Ok(answer(StatusCode::OK, &object))
+}
+
+/// This host's recording, and its findings under the shadow policy.
+async fn learning(State(http): State<Arc<HttpState>>) -> Answer {
+    let recorder = Arc::clone(&http.parts.api.member_queries.recorder);
+    let summary = tokio::task::spawn_blocking(move || recorder.summary()).await.map_err(|_| unexpected())?;
+    Ok(answer(StatusCode::OK, &summary))
 }
 
 /// The cluster's newest revision, who has it, and those before it.

@@ -112,10 +112,10 @@ impl HistoryKeeper {
         let PacketPath { shared, conntrack, .. } = &*self.packet_path;
         let mut observer = self.history.observer.lock();
         let ((batches, lost), snapshot, now) = (shared.sightings.take(), shared.snapshot.load_full(), Instant::now());
-        let lookups = self.lookups.take();
+        let (lookups, lost_lookups) = self.lookups.take();
         self.flow_watch.record(&batches, lost, &snapshot.tables);
         self.flow_watch.record_refusals(&lookups, &snapshot.tables);
-        self.recorder.handle_sightings(&batches, lost, &lookups);
+        self.recorder.handle_sightings(&batches, lost + lost_lookups, &lookups);
         let Some(gates) = snapshot.tables.policy.gates() else {
             *observer = None;
             return false;

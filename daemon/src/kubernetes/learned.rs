@@ -10,13 +10,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_dataplane::learned::{LearnedAddress, LearnedFigures, LearnedTable, LocalPod, TrustedDns};
+use overlay_dataplane::learned::{LearnedAddress, LearnedFigures, LearnedTable, LocalPod, Renewal, TrustedDns};
 use overlay_plumbing::lease::OwnLabels;
 use overlay_services::kubernetes::Tables;
 use overlay_wire::HostId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 
+use crate::discovery::names::OwnLookups;
 use crate::health::events::EventLog;
 use crate::process::clock::beat;
 use crate::state::packet_path::PacketPath;
@@ -34,6 +36,8 @@ const MAX_BYTES: u64 = 96 << 20;
 
 /// How often the table's time advances, and the shortest pause between two saves.
 const TICK: Duration = Duration::from_secs(1);
+/// The most lookups that this host begins in that time to renew addresses.
+const RENEWALS_PER_TICK: usize = 16;
 /// How often the table is compared with the tracked flows.
 const SWEEP_EVERY: Duration = Duration::from_secs(15);
 /// How often the table is saved while answers only renew its entries. The grace after a TTL is much longer.
@@ -64,7 +68,7 @@ pub(crate) fn local_pods(leases: &OwnLabels) -> BTreeSet<LocalPod> {
     all.map(|(number, addresses)| LocalPod { id: number.to_string(), addresses: addresses.clone() }).collect()
 }
 
-/// The task that advances the table's time, sweeps it and saves it.
+/// The task that advances the table's time, renews its entries, sweeps it and saves it.
 pub(crate) struct LearnedTask {
     /// The table and the tracked flows.
     pub(crate) packet_path: Arc<PacketPath>,
@@ -72,6 +76,7 @@ pub(crate) struct LearnedTask {
     pub(crate) file: LearnedFile,
     /// Where a failure to save is logged.
     pub(crate) events: EventLog,
+    pub(crate) lookups: OwnLookups,
 }
 
 impl LearnedTask {
@@ -87,9 +92,24 @@ impl LearnedTask {
         }
     }
 
-    async fn keep_time(&self, table: &LearnedTable) {
+    async fn keep_time(&self, table: &Arc<LearnedTable>) {
+        let mut renewals = JoinSet::new();
         loop {
             table.handle_timeout(Instant::now());
+            while renewals.try_join_next().is_some() {}
+            let due = table.poll_renewals(
+                &self.packet_path.shared.snapshot.load().tables.policy,
+                RENEWALS_PER_TICK,
+                Instant::now(),
+            );
+            for Renewal { pod, name, is_ipv4 } in due {
+                let (table, lookups) = (Arc::clone(table), self.lookups.clone());
+                renewals.spawn(async move {
+                    let response = lookups.ask(*pod.addresses.first()?, &name, is_ipv4).await?;
+                    table.handle_renewal(&pod, &response, Instant::now());
+                    Some(())
+                });
+            }
             beat(TICK).await;
         }
     }

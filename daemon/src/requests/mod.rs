@@ -161,6 +161,11 @@ impl Backend for Api {
             Request::PolicyTest(test) => {
                 Ok(self.policy_requests.policy_test(&test, async |called| self.tracer.at_own_port(&called).await).await)
             }
+            Request::DomainTest(test) => {
+                let way = self.tracer.to_domain(&test).await?;
+                let (ends, first) = ([way.tuple.src, way.tuple.dst], vec![format!("dns: {}", way.query)]);
+                Ok(self.policy_requests.verdict(&way.tables, ends, &way.tuple, &way.steps, first))
+            }
             Request::Limit(request) => self.rates.limit(request).await,
             Request::Trace(request) => self.tracer.trace(&request).await,
             Request::Resolve { name } => self.tracer.resolve(&name).await.map(Response::ResolvedName),

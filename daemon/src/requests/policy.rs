@@ -7,23 +7,24 @@ pub(super) mod names_after;
 pub(super) mod policy_notes;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_config::OriginLayer;
 use overlay_control::api::{PolicyTest, PolicyView, Response, RuleMatch, TestVerdict, Verdict};
 use overlay_dataplane::trace::policy_words;
-use overlay_dataplane::{CompiledPolicy, DecidedBy, Decision, Outcome, Stage, Step, Tuple, explain};
+use overlay_dataplane::{CompiledPolicy, DecidedBy, Decision, Outcome, Stage, Step, Tables, Tuple, explain};
 use overlay_definitions::older;
 use overlay_director::rules::{Known, Names};
 use overlay_forwarder::underlay::route::route_to;
-use overlay_wire::policy::{Action, PolicySet, Rule};
+use overlay_wire::policy::{Action, PolicySet, Rule, Selector};
 
 use self::names_after::NamesAfter;
 use crate::changes::director_handle::DirectorHandle;
 use crate::discovery::services::ServiceState;
 use crate::requests::done;
 use crate::requests::lookup::label_lookup;
-use crate::requests::policy::policy_notes::older_hosts;
+use crate::requests::policy::policy_notes::{older_hosts, unknown_projects};
 use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::gossip_view::GossipView;
 use crate::state::packet_path::PacketPath;
@@ -60,8 +61,13 @@ impl PolicyRequests {
         let origin = if rules.layer == OriginLayer::Default { default } else { rules };
         let cluster = self.policy_state.state.load();
         let in_force = cluster.tracker.in_force().filter(|_| cluster.rules.is_some());
+        let policy = self.policy_state.in_force(&self.settings).as_ref().clone();
+        let snapshot = self.packet_path.shared.snapshot.load();
+        let is_own = |end: &Selector| matches!(end, Selector::Prefix(it) if it.is_host() && snapshot.tables.local.host.contains(&it.addr()));
+        let in_kernel = (1..).zip(&policy.rules).filter(|(_, rule)| is_own(&rule.from) || is_own(&rule.to));
         Response::Policy(PolicyView {
-            policy: self.policy_state.in_force(&self.settings).as_ref().clone(),
+            in_kernel: in_kernel.map(|(number, _)| number).collect(),
+            policy,
             revision: self.packet_path.revision(),
             origin: match origin.layer {
                 _ if in_force.is_some() => "cluster",
@@ -72,7 +78,7 @@ impl PolicyRequests {
             }
             .to_owned(),
             cluster: in_force.map(|rules| rules.revision),
-            hits: self.packet_path.shared.snapshot.load().tables.policy.hits(),
+            hits: snapshot.tables.policy.hits(),
         })
     }
 
@@ -103,6 +109,7 @@ impl PolicyRequests {
         let warnings = compiled.warnings().iter().map(ToString::to_string);
         warnings
             .chain(doubts.iter().map(ToString::to_string))
+            .chain(unknown_projects(policy, &view.identities))
             .chain(older_hosts(policy, &view.members))
             .chain(older::unenforceable(policy, &view.members))
             .chain(without_dns)
@@ -145,6 +152,18 @@ impl PolicyRequests {
             }
             None => {}
         }
+        self.verdict(&snapshot.tables, [test.from, test.to], &tuple, &steps, Vec::new())
+    }
+
+    /// The answer for the steps of a test between two addresses. `first` are steps in words that come before them.
+    pub(super) fn verdict(
+        &self,
+        tables: &Tables,
+        [from, to]: [IpAddr; 2],
+        tuple: &Tuple,
+        steps: &[Step],
+        first: Vec<String>,
+    ) -> Response {
         let last = steps.last();
         let verdict = match last.map(|step| step.outcome) {
             Some(Outcome::Pass) => Verdict::Allow,
@@ -154,7 +173,7 @@ impl PolicyRequests {
         let rule = last.and_then(|step| match step.decided_by {
             Some(DecidedBy::Rule(place)) => Some(RuleMatch {
                 number: place + 1,
-                rule: snapshot.tables.policy.rules().get(place as usize).map(ToString::to_string).unwrap_or_default(),
+                rule: tables.policy.rules().get(place as usize).map(ToString::to_string).unwrap_or_default(),
             }),
             _ => None,
         });
@@ -166,10 +185,13 @@ impl PolicyRequests {
             verdict,
             rule,
             reason: last.map(|step| step.detail.clone()).unwrap_or_default(),
-            from_owner: owner(test.from),
-            to_owner: owner(test.to),
-            steps: steps.iter().map(|step| format!("{}: {}", step.stage, step.detail)).collect(),
-            checks: if verdict == Verdict::Allow { snapshot.tables.request_checks(&tuple) } else { Vec::new() },
+            from_owner: owner(from),
+            to_owner: owner(to),
+            steps: first
+                .into_iter()
+                .chain(steps.iter().map(|step| format!("{}: {}", step.stage, step.detail)))
+                .collect(),
+            checks: if verdict == Verdict::Allow { tables.request_checks(tuple) } else { Vec::new() },
         })
     }
 }

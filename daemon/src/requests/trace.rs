@@ -2,6 +2,7 @@
 //! asked.
 
 mod answer;
+mod domain;
 mod edge;
 mod forwarding;
 mod gates;
@@ -101,7 +102,12 @@ impl Tracer {
         {
             label_lookup::search(&self.director, &self.gossip_view, labels).await;
         }
-        let (from, to) = self.ends(request, &leases).await?;
+        let (from, to) = match self.ends(request, &leases).await {
+            Err(error) if error.code == Code::NotFound.name() && self.is_domain(&request.to) => {
+                return self.trace_domain(request).await;
+            }
+            ends => ends?,
+        };
         let echo = if from.is_ipv4() { 1 } else { 58 };
         let protocol = match request.protocol {
             // `icmp` means ICMP or ICMPv6, depending on the address family.

@@ -154,7 +154,7 @@ impl Api {
         let flows = handler! { FlowRequests: containers, director, gossip_view, packet_path };
         let flow_watch = Arc::new(FlowWatch::new(gossip_view.clone(), name_state.clone(), packet_path.clone()));
         let recorder = handler! { Recorder:
-            flow_watch, plumbing, problem_board, service_state, settings, sites;
+            definitions, flow_watch, plumbing, problem_board, service_state, settings, sites;
             directory: Arc::clone(member_state.store.directory()), state: Default::default(), changed: Default::default()
         };
         let member_queries = handler! { MemberQueries:

@@ -168,7 +168,9 @@ async fn stop(process: &Process, running: Running, plumbing_thread: JoinHandle<(
         parts.sites.erase();
         parts.policy_state.names.erase();
         parts.mesh.erase();
-        let _ = parts.member_state.store.directory().remove(crate::flow_watch::RECORDING_FILE);
+        for file in [crate::flow_watch::RECORDING_FILE, crate::flow_watch::SHADOW_FILE] {
+            let _ = parts.member_state.store.directory().remove(file);
+        }
         for wanted in [PROXY_WANTED_FILE, MESH_WANTED_FILE] {
             let _ = std::fs::remove_file(parts.settings.config.load().paths.socket.with_file_name(wanted));
         }

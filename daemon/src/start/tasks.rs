@@ -14,7 +14,7 @@ use tokio::task;
 
 use super::Process;
 use super::threads::{STOP_WITHIN, Threads};
-use crate::discovery::names::{self, InternalClients, MoveReporter, NameParts};
+use crate::discovery::names::{self, InternalClients, MoveReporter, NameParts, OwnLookups};
 use crate::discovery::services::checks::CheckParts;
 use crate::discovery::services::{self, ServiceFlowFile};
 use crate::driver::Driver;
@@ -162,6 +162,7 @@ impl Running {
             packet_path: parts.packet_path.clone(),
             file: LearnedFile::new(directory, parts.host_facts.id),
             events: events.clone(),
+            lookups: OwnLookups::new(&parts.name_state, &parts.plumbing),
         };
         let moves = MoveReporter {
             events: events.clone(),

@@ -25,7 +25,7 @@ pub struct PacketPath {
     pub(crate) conntrack: Arc<Conntrack>,
     /// The kernel's fast path.
     pub(crate) offloader: Offloader,
-    /// Whether a recording of flows runs.
+    /// Whether a recording of flows or a shadow policy runs.
     pub(crate) is_recording: AtomicBool,
 }
 

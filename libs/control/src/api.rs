@@ -82,9 +82,9 @@ pub use mesh::{
 };
 pub use nat::{NatRequest, PortProtocol, PortSelector, PublishRequest, PublishedPort, UnknownProtocol};
 pub use network::{
-    DoctorMode, Event, Finding, FindingStatus, Flow, FlowSelector, KubernetesNames, PingProgress, PingReply,
-    PolicyTest, PolicyView, Refusal, RefusedBy, RouteAdded, RouteEntry, RouteRole, RouteWhy, RuleMatch, Severity,
-    TestVerdict, Verdict,
+    DoctorMode, DomainTest, Event, Finding, FindingStatus, Flow, FlowSelector, KubernetesNames, PingProgress,
+    PingReply, PolicyTest, PolicyView, Refusal, RefusedBy, RouteAdded, RouteEntry, RouteRole, RouteWhy, RuleMatch,
+    Severity, TestVerdict, Verdict,
 };
 pub use networks::{
     AddressState, IpamAddress, IpamFinding, IpamRequest, IpamResponse, IpamUsage, NetworkCreate, NetworkHost,
@@ -92,7 +92,7 @@ pub use networks::{
 };
 pub use policy::{
     ClusterPolicyStatus, PolicyHost, PolicyHostState, PolicyRequest, PolicyRevision, PolicyStage, PolicyTexts,
-    PolicyWritten,
+    PolicyWritten, ShadowPolicy,
 };
 pub use proxy::{
     CertificateState, DeviceGroup, FormerInstance, ListedClients, PROXY_NAME, PROXY_WANTED_FILE, PoolInstance,

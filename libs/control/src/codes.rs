@@ -22,7 +22,7 @@ pub mod exit {
     pub const TIMED_OUT: u8 = 7;
     /// This host is not a member of a cluster.
     pub const NOT_MEMBER: u8 = 8;
-    /// `status --check`: something is not as it should be, packets flow. `kubernetes policy try` and `container list`: the result is incomplete.
+    /// `status --check`: something is not as it should be, packets flow. `policy try`, `policy shadow`, `kubernetes policy try` and `container list`: the result is incomplete.
     pub const DEGRADED: u8 = 10;
     /// `status --check`: packets do not flow.
     pub const UNHEALTHY: u8 = 11;

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use overlay_wire::packet::{Headers, protocol};
+use overlay_wire::policy::Action;
 use overlay_wire::{Mtu, checksum};
 
 use crate::end::End;
@@ -164,6 +165,26 @@ pub(crate) fn domain_words(tables: &Tables, tuple: &Tuple) -> String {
 /// Describes the source of a decision.
 #[must_use]
 pub fn policy_words(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String {
+    let is_allowing =
+        |place: u32| tables.policy.rules().get(place as usize).is_some_and(|it| it.action == Action::Allow);
+    let may_be_refusal = !matches!(by, DecidedBy::Rule(place) if is_allowing(place));
+    let expiry = (may_be_refusal && tables.policy.has_domain_rules()).then(|| expiry_words(tables, tuple));
+    decider_words(tables, tuple, by) + &expiry.flatten().unwrap_or_default()
+}
+
+/// Says that a flow is refused only because the answer for its destination has expired.
+fn expiry_words(tables: &Tables, tuple: &Tuple) -> Option<String> {
+    let (ends, labels) = tables.ends_of(tuple);
+    let place = tables.policy.expired_rule(tuple, ends, labels)?;
+    let name = tables.policy.learned_about(tuple.src, tuple.dst).asked.into_iter().next()?;
+    let next = match tables.policy.rules().get(place as usize)?.options.renew {
+        true => "it is renewed only while DNS still gives this address",
+        false => "add `renew` to that rule for a client that looks it up only once",
+    };
+    Some(format!("; rule {} allows {name}, but its answer has expired: {next}", place + 1))
+}
+
+fn decider_words(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String {
     match by {
         DecidedBy::Rule(place) => match tables.policy.rules().get(place as usize) {
             Some(rule) => format!("rule {}: {rule}", place + 1),
@@ -175,7 +196,7 @@ pub fn policy_words(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String {
         DecidedBy::Labels { rule, of } => {
             let address = of.of(tuple);
             let host = owner_words(tables, tables.owner(address));
-            let rule = policy_words(tables, tuple, DecidedBy::Rule(rule));
+            let rule = decider_words(tables, tuple, DecidedBy::Rule(rule));
             format!(
                 "{rule}: the labels of {address}, {host}, are not known here; packets wait up to {} s for them, then they are \
                  denied",

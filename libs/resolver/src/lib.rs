@@ -1,4 +1,4 @@
-//! Looks up the addresses of host names.
+//! Looks up the addresses of host names, and has the DNS [`client`] that all our programs use.
 //!
 //! A program that is linked dynamically asks the C library, and so follows `/etc/nsswitch.conf`. A static program must not:
 //! the C library would load the host's NSS modules, which are built for another C library and can crash it. So a static
@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod client;
 mod exchange;
 mod files;
 mod stub;

@@ -48,12 +48,18 @@ fn is_refusal(error: &LookupError) -> bool {
 
 /// IPv4 addresses, then IPv6 addresses. One family is enough, because some servers fail on the other (RFC 4074).
 fn of_both_families(name: &Name<Vec<u8>>, settings: &Settings) -> Result<Vec<IpAddr>, LookupError> {
-    let (v4, v6) = std::thread::scope(|scope| {
-        let ask_v6 = || of_type(name, Rtype::AAAA, settings);
-        let thread = std::thread::Builder::new().name("lookup".to_owned()).spawn_scoped(scope, ask_v6);
-        let v4 = of_type(name, Rtype::A, settings);
-        (v4, thread.ok().and_then(|thread| thread.join().ok()).unwrap_or_else(ask_v6))
+    let ask = || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let both = async { tokio::join!(of_type(name, Rtype::A, settings), of_type(name, Rtype::AAAA, settings)) };
+        Ok(runtime.block_on(both))
+    };
+    // The calling thread may be in a runtime already, and cannot start a second.
+    let answers = std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().name("lookup".to_owned()).spawn_scoped(scope, ask)?;
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     });
+
+    let (v4, v6) = answers.map_err(LookupError::System)?;
     match (v4, v6) {
         (Ok(v4), Ok(v6)) => Ok([v4, v6].concat()),
         (Ok(found), Err(_)) | (Err(_), Ok(found)) if !found.is_empty() => Ok(found),
@@ -61,14 +67,14 @@ fn of_both_families(name: &Name<Vec<u8>>, settings: &Settings) -> Result<Vec<IpA
     }
 }
 
-/// Asks the servers in turn until one answers.
-fn of_type(name: &Name<Vec<u8>>, kind: Rtype, settings: &Settings) -> Result<Vec<IpAddr>, LookupError> {
-    let mut failure = LookupError::Unknown;
-    for server in std::iter::repeat_n(&settings.servers, settings.attempts).flatten() {
-        match exchange::ask(*server, name, kind, settings.timeout) {
-            Ok(found) => return Ok(found),
-            Err(cause) => failure = LookupError::Unanswered { server: server.ip(), cause },
+/// Asks the servers in turn. Only silence is a reason to ask them again.
+async fn of_type(name: &Name<Vec<u8>>, kind: Rtype, settings: &Settings) -> Result<Vec<IpAddr>, LookupError> {
+    let Some(last) = settings.servers.last() else { return Err(LookupError::Unknown) };
+    let mut attempts = 1;
+    loop {
+        match exchange::ask(&settings.servers, name, kind, settings.timeout).await {
+            Err(cause) if cause.kind() == io::ErrorKind::TimedOut && attempts < settings.attempts => attempts += 1,
+            outcome => return outcome.map_err(|cause| LookupError::Unanswered { server: last.ip(), cause }),
         }
     }
-    Err(failure)
 }

@@ -17,15 +17,8 @@ impl Question {
     /// Returns a query for the IPv4 address of the name's first label in a domain, which may be empty.
     #[must_use]
     pub fn searched_in(&self, domain: &str) -> Option<Vec<u8>> {
-        const HEADER: [u8; HEADER_BYTES] = [0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
-        const ROOT_A_IN: [u8; 5] = [0, 0, 1, 0, 1];
-        let mut query = [&HEADER[..], self.0.get(..=usize::from(*self.0.first()?))?].concat();
-        for label in domain.split('.').filter(|label| !label.is_empty()) {
-            query.push(u8::try_from(label.len()).ok()?);
-            query.extend(label.bytes());
-        }
-        query.extend(ROOT_A_IN);
-        Some(query)
+        let first = self.0.get(1..=usize::from(*self.0.first()?))?;
+        query_of(0, [first].into_iter().chain(domain.split('.').map(str::as_bytes)), A)
     }
 
     /// Whether the name is a domain, or lies below it.
@@ -62,6 +55,25 @@ impl Question {
     }
 }
 
+/// Returns a query for a name's IPv4 addresses, or else those of IPv6.
+#[must_use]
+pub fn address_query(id: u16, name: &str, is_ipv4: bool) -> Option<Vec<u8>> {
+    query_of(id, name.split('.').map(str::as_bytes), if is_ipv4 { A } else { AAAA })
+}
+
+fn query_of<'a>(id: u16, labels: impl Iterator<Item = &'a [u8]>, record_type: u8) -> Option<Vec<u8>> {
+    let mut query = with_id(&[0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0], id);
+    for label in labels.filter(|label| !label.is_empty()) {
+        query.push(u8::try_from(label.len()).ok()?);
+        query.extend(label);
+    }
+    query.extend([0, 0, record_type, 0, 1]);
+    Some(query)
+}
+
+/// The types of address records.
+const A: u8 = 1;
+const AAAA: u8 = 28;
 /// The length of a message's header, in bytes (RFC 1035, section 4.1.1).
 const HEADER_BYTES: usize = 12;
 /// The bits that make a length byte a pointer (RFC 1035, section 4.1.4).

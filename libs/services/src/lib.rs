@@ -34,7 +34,8 @@ pub use addresses::Addresses;
 pub use answer::{Answered, Asker, MAX_TCP_BYTES, Transport, answer, answer_from_other_networks, failure, relayed_for};
 pub use catalogue::Catalogue;
 pub use forward::{
-    NAME_BITS_BYTES, Question, as_asked, essence, is_answer, is_spelled_alike, question, with_case, with_id,
+    NAME_BITS_BYTES, Question, address_query, as_asked, essence, is_answer, is_spelled_alike, question, with_case,
+    with_id,
 };
 pub use service_names::{Record, Target};
 pub use watch::{Part, Watched};

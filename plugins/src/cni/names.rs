@@ -120,6 +120,7 @@ mod tests {
     fn configuration_decides_what_a_container_is_told() {
         let mut status = DnsStatus {
             has_domain_rules: false,
+            unjudged: Vec::new(),
             cluster_domain: None,
             enabled: true,
             domain: "overlay.internal".into(),

@@ -101,7 +101,7 @@ impl Driver {
     fn learn_dns_server(&self) -> Result<DnsStatus, ControlError> {
         let status = self.daemon(&Deadline::for_attempt())?.relay_status();
         if let Ok(status) = &status {
-            self.sandboxes.overlay.has_domain_rules.store(status.has_domain_rules, Relaxed);
+            *self.sandboxes.overlay.unjudged.lock() = status.has_domain_rules.then(|| status.unjudged.clone());
         }
         *self.sandboxes.overlay.server.lock() = match &status {
             Ok(status) => status.servers.first().copied().map_or(Server::Off, Server::At),

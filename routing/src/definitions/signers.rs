@@ -33,7 +33,7 @@ impl Signers {
     }
 
     pub(crate) fn may_sign(&self, host: HostId, kind: Kind) -> bool {
-        let needs_certificate = matches!(kind, Kind::POLICY | Kind::GRANT | Kind::DEVICE);
+        let needs_certificate = matches!(kind, Kind::POLICY | Kind::SHADOW_POLICY | Kind::GRANT | Kind::DEVICE);
         self.0.get(&host).is_some_and(|signer| signer.scope == Scope::Certified || !needs_certificate)
     }
 

@@ -21,6 +21,19 @@ pub fn key() -> Key {
     Key::new(Kind::POLICY, "")
 }
 
+/// Returns the shadow policy's key.
+#[must_use]
+pub fn shadow_key() -> Key {
+    Key::new(Kind::SHADOW_POLICY, "")
+}
+
+/// Returns the shadow policy's revision, which is the time of its writing in Unix milliseconds, and its text.
+#[must_use]
+pub fn shadow(definitions: &Definitions) -> Option<(u64, &str)> {
+    let version = definitions.current(&shadow_key())?.version();
+    Some((version.rank, version.content.text.as_deref()?))
+}
+
 /// Returns the hash that distinguishes documents with the same revision.
 #[must_use]
 pub fn policy_hash(document: &str) -> [u8; 32] {

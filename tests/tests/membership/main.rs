@@ -17,6 +17,7 @@ mod membership_figures;
 mod odd_machines;
 mod reach;
 mod setup;
+mod shadow_policy;
 mod sim;
 mod startup;
 mod take_over;

@@ -94,7 +94,7 @@ const PURE: &[(&str, &[&str])] = &[
         ],
     ),
     ("formats", &["overlay-wire", "serde", "thiserror"]),
-    ("dataplane", &["overlay-wire", "overlay-routing", "domain", "thiserror", "siphasher", "parking_lot"]),
+    ("dataplane", &["overlay-wire", "overlay-routing", "domain", "psl", "thiserror", "siphasher", "parking_lot"]),
     (
         "services",
         &["overlay-wire", "domain", "serde", "serde_json", "thiserror", "siphasher", "rand_core", "rand_chacha"],

@@ -13,7 +13,8 @@ pub fn is_name(text: &str) -> bool {
 }
 
 /// Reads a pattern in any case, with or without a final dot.
-pub(super) fn parse(text: &str) -> Option<String> {
+#[must_use]
+pub fn parse(text: &str) -> Option<String> {
     let pattern = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
     (pattern == "*" || is_name(pattern.strip_prefix("*.").unwrap_or(&pattern))).then_some(pattern)
 }

@@ -1,7 +1,7 @@
 //! The packet-filter language: one rule per line, the same in TOML, on the command line and over the control socket.
 //!
 //! ```text
-//! allow|deny|reject PROTOCOL[/PORT[-PORT][,PORT…]] from SELECTOR to SELECTOR [http METHODS [PATHS]] [log] [count] [audit] [name NAME]
+//! allow|deny|reject PROTOCOL[/PORT[-PORT][,PORT…]] from SELECTOR to SELECTOR [http METHODS [PATHS]] [log] [count] [audit] [name NAME] [renew]
 //! ```
 //!
 //! `PROTOCOL` is `any`, `tcp`, `udp`, `icmp`, `icmpv6` or a number; `SELECTOR` is `any`, a prefix or address,
@@ -219,6 +219,8 @@ pub struct RuleOptions {
     pub name: Option<String>,
     /// The HTTP requests to which the rule is limited.
     pub http: Option<Box<Requests>>,
+    /// Keep a domain's addresses open while they are in use, for clients that look a name up only once.
+    pub renew: bool,
 }
 
 /// Whether `text` may be a host, service or rule name: letters, digits, `.`, `_`, `-`, first a letter or digit.

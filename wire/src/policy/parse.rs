@@ -16,7 +16,7 @@ const SELECTOR: &str = "any, a prefix, an address, label=value, host:NAME, net:N
 const DOMAIN: &str = "domain:NAME, domain:*.NAME or domain:*, with letters, digits, dot, dash and underscore";
 const PROJECT: &str = "project:NAME or project:NAME/SERVICE, where a project with a service has up to 47 characters";
 const PROTOCOL: &str = "any, tcp, udp, icmp, icmpv6 or a protocol number from 0 to 255";
-const OPTION: &str = "http METHODS, log, count, audit, name NAME or the end of the rule";
+const OPTION: &str = "http METHODS, log, count, audit, name NAME, renew or the end of the rule";
 
 /// Why a rule was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -142,6 +142,9 @@ impl FromStr for Rule {
         if matches!(to, Selector::Domain(_)) && options.http.is_some() {
             let expected = "no `http`, because requests to a domain pass no proxy";
             return Err(RuleError::Unexpected { position: 6, found: excerpt(&to.to_string()), expected });
+        }
+        if options.renew && (action != Action::Allow || !matches!(to, Selector::Domain(_))) {
+            return Err(words.unexpected("renew", "it only in a rule that allows a domain"));
         }
         if let (Selector::Prefix(a), Selector::Prefix(b)) = (&from, &to)
             && a.is_ipv4() != b.is_ipv4()
@@ -285,6 +288,9 @@ fn options(words: &mut Words<'_>, has_tcp_ports: bool) -> Result<RuleOptions, Ru
         words.position += 1;
         let position = words.position;
         let (flag, found) = match word {
+            // It is published as a comment, so that older hosts read the rest.
+            _ if options.renew => return Err(words.unexpected(word, "the end of the rule, because `renew` comes last")),
+            "renew" => (&mut options.renew, "renew"),
             "log" => (&mut options.log, "log"),
             "count" => (&mut options.count, "count"),
             "audit" => (&mut options.audit, "audit"),

@@ -71,10 +71,8 @@ impl fmt::Display for Rule {
                 write!(f, " {word}")?;
             }
         }
-        match &self.options.name {
-            Some(name) => write!(f, " name {name}"),
-            None => Ok(()),
-        }
+        self.options.name.iter().try_for_each(|name| write!(f, " name {name}"))?;
+        f.write_str(if self.options.renew { " renew" } else { "" })
     }
 }
 

@@ -6,6 +6,8 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::DefaultPolicy;
+use crate::Prefix;
+use crate::kubernetes::policy::Pod;
 
 type Labels = BTreeMap<String, String>;
 
@@ -59,14 +61,67 @@ pub struct RecordedEnd {
     /// The names that the source had looked up for it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub domains: Vec<String>,
+    /// The aliases through which those names led to it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aliases: Vec<String>,
+    /// A container's further links on this host, each with its network. Together they decide which names it may look up.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub siblings: Vec<(IpAddr, String)>,
+    /// Anything else that bears on its flows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub circumstance: Option<Circumstance>,
+    /// In the history of a Kubernetes node, its pods and the labels of their namespace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod: Option<Box<(Pod, Labels)>>,
+}
+
+/// A fact about an end that no selector names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Circumstance {
+    /// The source called it after the answers for its names had expired.
+    Expired,
+    /// It is one of the host's DNS servers, which Docker's resolver has asked from the container's address.
+    HostResolver,
+    /// It is another DNS server that a Docker container has asked, as when it is named in `dns:`.
+    OwnResolver,
+    /// It stands in for containers that call a published port.
+    StandIn,
+    /// A fact of a later release.
+    #[serde(other)]
+    Other,
 }
 
 impl RecordedEnd {
     /// An end of which nothing more is known.
     #[must_use]
     pub fn at(role: Role, address: IpAddr) -> Self {
-        let (name, host, network, labels, services, domains) = Default::default();
-        Self { role, address, name, host, network, labels, services, domains }
+        let (name, host, network, labels, services, domains, aliases, siblings) = Default::default();
+        Self {
+            role,
+            address,
+            name,
+            host,
+            network,
+            labels,
+            services,
+            domains,
+            aliases,
+            siblings,
+            circumstance: None,
+            pod: None,
+        }
+    }
+
+    /// Whether it may stand for several addresses.
+    #[must_use]
+    pub fn is_one_of_many(&self) -> bool {
+        match self.role {
+            Role::Container => !self.labels.is_empty() || !self.services.is_empty() || self.pod.is_some(),
+            Role::Server => !self.domains.is_empty(),
+            Role::Anyone | Role::Name => true,
+            Role::Host | Role::Device | Role::Machine => false,
+        }
     }
 }
 
@@ -109,9 +164,21 @@ pub struct RecordedFlow {
     pub defaults: [bool; 3],
     /// The connections that were counted. One between two hosts counts at its source.
     pub count: u64,
+    /// The addresses of its source and its destination, unless they are those of its ends. Many pairs are joined into prefixes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub between: Option<[Prefix; 2]>,
+    /// Among the findings of a shadow policy, the place of the rule that would refuse it; absent for the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refused_by: Option<u32>,
 }
 
 impl RecordedFlow {
+    /// A kind of flow between the first ends, which has not been counted and which no default passes.
+    #[must_use]
+    pub fn new(protocol: u8, port: u16, fate: Fate) -> Self {
+        Self { from: 0, to: 0, protocol, port, fate, defaults: [false; 3], count: 0, between: None, refused_by: None }
+    }
+
     /// Whether it passes without a rule.
     #[must_use]
     pub fn passes_under(&self, default: DefaultPolicy) -> bool {
@@ -137,6 +204,12 @@ pub struct Coverage {
     pub missed: u64,
     /// The kinds of flow that it has.
     pub kinds: usize,
+    /// Whether it has all lookups, aliases and addresses. Those that release 0.5.0 has begun or continued do not.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_detailed: bool,
+    /// For the findings of a shadow policy, its revision.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shadow: Option<u64>,
 }
 
 /// A recording, or a part of one that continues an earlier part.

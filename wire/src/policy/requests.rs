@@ -7,6 +7,7 @@
 //! Older hosts cannot read the clause, and would keep an earlier policy. So a published rule stands in a comment, after a plain rule
 //! that refuses its connections.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 
@@ -18,6 +19,9 @@ use super::{Action, Rule, RuleOptions, Selector, excerpt};
 const MAX_LISTED: usize = 32;
 /// The start of the comment that has a published rule.
 const MARKER: &str = "#requests: ";
+/// The option `renew`, and its published form. Release 0.5.0 then enforces the rule without it.
+const RENEW: &str = "renew";
+const RENEW_AS_COMMENT: &str = "#+renew";
 /// The name of the rule that older hosts enforce instead.
 const STAND_IN_NAME: &str = "needs-upgrade";
 pub(super) const METHODS: &str = "any, or up to 32 methods in upper case, as in GET,HEAD";
@@ -179,16 +183,29 @@ fn stand_in_for(line: &str) -> Option<String> {
     rule.options.http.is_some().then(|| stand_in(&rule))
 }
 
+/// Replaces the last word of a rule that has `renew`.
+fn with_renewal_as<'a>(line: &'a str, present: &str, wanted: &str) -> Cow<'a, str> {
+    let has_renewal = |(before, after): &(&str, &str)| {
+        let is_last = after.trim_start().is_empty() || after.trim_start().starts_with('#');
+        is_last && format!("{before}{RENEW}").parse().is_ok_and(|rule: Rule| rule.options.renew)
+    };
+    let mut splits = line.match_indices(present).map(|(at, _)| (&line[..at], &line[at + present.len()..]));
+    splits.find(has_renewal).map_or(line.into(), |(before, after)| format!("{before}{wanted}{after}").into())
+}
+
 /// A line as it was written, from its published form.
-pub(super) fn written_line(line: &str) -> &str {
+pub(super) fn written_line(line: &str) -> Cow<'_, str> {
     let parts = line.split_once(MARKER).filter(|(before, rest)| stand_in_for(rest).is_some_and(|it| it == *before));
-    parts.map_or(line, |(_, written)| written)
+    with_renewal_as(parts.map_or(line, |(_, written)| written), RENEW_AS_COMMENT, RENEW)
 }
 
 /// A policy's text in the form that hosts of every release can read.
 #[must_use]
 pub fn published_text(text: &str) -> String {
-    let publish = |line: &str| stand_in_for(line).map_or_else(|| line.to_owned(), |it| format!("{it}{MARKER}{line}"));
+    let publish = |line: &str| {
+        let line = with_renewal_as(line, RENEW, RENEW_AS_COMMENT);
+        stand_in_for(&line).map_or_else(|| line.to_string(), |it| format!("{it}{MARKER}{line}"))
+    };
     text.split_inclusive('\n').map(publish).collect()
 }
 
@@ -253,6 +270,23 @@ mod tests {
         let older = Vec::from_iter(published.lines().map(|line| line.split(['#']).next().unwrap()));
         let refusal = |what| format!("reject {what} to any name needs-upgrade ");
         assert_eq!(older, ["", &refusal("tcp/80 from any"), &refusal("udp from a=b"), &refusal("any from any")]);
+    }
+
+    #[test]
+    fn renewal_is_a_comment_to_release_0_5() {
+        let text = "allow tcp/443 from a=b to domain:renew.test name renew  renew # renew\n\
+                    allow tcp/443 from a=b to domain:a.test name renew\n\
+                    allow tcp/443 from a=b to any #+renew\n";
+        let published = published_text(text);
+        assert_eq!((written_text(&published), published.parse::<PolicySet>()), (text.to_owned(), text.parse()));
+        assert!(published.contains("renew.test name renew  #+renew # renew\n"), "{published}");
+
+        let rules = text.parse::<PolicySet>().unwrap().rules;
+        assert_eq!(Vec::from_iter(rules.iter().map(|rule| rule.options.renew)), [true, false, false]);
+        for end in ["any renew", "domain:a.test renew log", "domain:a.test renew renew"] {
+            assert!(format!("allow tcp from any to {end}").parse::<Rule>().is_err(), "{end}");
+        }
+        assert!("deny tcp from any to domain:a.test renew".parse::<Rule>().is_err());
     }
 
     #[test]

@@ -105,7 +105,8 @@ impl FromStr for PolicySet {
         let mut rules = Vec::new();
         for (index, line) in text.lines().enumerate() {
             let line_number = index + 1;
-            let line = super::requests::written_line(line).split('#').next().unwrap_or("").trim();
+            let written = super::requests::written_line(line);
+            let line = written.split('#').next().unwrap_or("").trim();
             if line.is_empty() {
                 continue;
             }

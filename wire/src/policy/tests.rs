@@ -136,7 +136,7 @@ prop_compose! {
         } else {
             Vec::new()
         };
-        Rule { action, protocol, ports, from, to, options: RuleOptions { log, count, audit, name, http: None } }
+        Rule { action, protocol, ports, from, to, options: RuleOptions { log, count, audit, name, ..RuleOptions::default() } }
     }
 }
 

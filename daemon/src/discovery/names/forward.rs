@@ -9,22 +9,20 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use overlay_resolver::client::{self, NEXT_SERVER_AFTER, SERVER_TIMEOUT};
 use overlay_services::{
-    NAME_BITS_BYTES, Question, as_asked, essence, failure, is_answer, is_spelled_alike, question, with_case, with_id,
+    NAME_BITS_BYTES, Question, as_asked, essence, is_answer, is_spelled_alike, question, with_case, with_id,
 };
 use overlay_wire::codec::put_ip;
 use rand_core::{OsRng, RngCore as _};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
 use super::NameParts;
 use super::flight::{Flights, Seat};
 use super::limit::Limiter;
+use super::own_lookups::engine_servers;
 use crate::net::quota::Quota;
 
-/// Timeout per server. Three of them stay below the four seconds after which clients give up.
-const SERVER_TIMEOUT: Duration = Duration::from_millis(1200);
 /// Timeout per query, including the wait for its turn.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for finding out whether the outside has a container's name too. The Docker plugin waits a second.
@@ -35,8 +33,6 @@ const FOLDING: Duration = Duration::from_secs(24 * 3600);
 const CERTAIN: u32 = 3;
 /// The most case-folding servers that are remembered.
 const MAX_FOLDING: usize = 64;
-/// The largest answer in a datagram, in bytes.
-const MAX_DATAGRAM: usize = 65_535;
 /// Concurrent forwarded queries.
 pub(super) const MAX_FORWARDED: usize = 1000;
 /// DNS response code: the server refuses (RFC 1035).
@@ -45,8 +41,6 @@ pub(super) const REFUSED: u8 = 5;
 pub(super) const NXDOMAIN: u8 = 3;
 /// DNS response code: the server failed (RFC 1035).
 pub(super) const SERVFAIL: u8 = 2;
-/// The truncation bit, in the third byte of a message.
-const TRUNCATED: u8 = 2;
 
 /// The state that all forwarded queries share.
 pub(super) struct Forwarding {
@@ -79,12 +73,25 @@ struct Folds {
     since: Option<Instant>,
 }
 
-/// Forwards a query, or waits for an identical one in flight, and returns the response. A client over its quota or rate gets SERVFAIL,
-/// because resolvers retry soon after that, but late or never after REFUSED.
-pub(super) async fn ask(state: &Forwarding, query: &[u8], client: IpAddr, way: Way) -> Option<Vec<u8>> {
+/// The reason why a query has no response.
+pub(super) enum Unanswered {
+    /// Its client is over its quota or rate.
+    OverLimit,
+    /// No server has responded in time.
+    Silence,
+}
+
+/// Forwards a query for `asked`, or waits for an identical one in flight, and returns the response.
+pub(super) async fn ask(
+    state: &Forwarding,
+    asked: &Question,
+    query: &[u8],
+    client: IpAddr,
+    way: Way,
+) -> Result<Vec<u8>, Unanswered> {
     let counters = &state.parts.counters;
-    let (_, asked) = question(query)?;
-    let servers = state.parts.upstreams.servers_for(&asked, &state.parts.internal_clients.own_servers(client));
+    let servers =
+        state.parts.upstreams.servers_for(asked, &engine_servers(&state.parts.internal_clients.plumbing, client));
     // Clients with different servers must not get each other's responses.
     let mut essence = [&essence(query)[..], &[u8::from(way == Way::Connection)]].concat();
     servers.iter().for_each(|server| put_ip(&mut essence, server.ip()));
@@ -93,17 +100,17 @@ pub(super) async fn ask(state: &Forwarding, query: &[u8], client: IpAddr, way: W
     let may_ask = |seat: &Seat<'_>| !seat.is_first || state.limiter.borrow_mut().take(client, Instant::now());
     let Some(seat) = seat.filter(may_ask) else {
         counters.refused.fetch_add(1, Ordering::Relaxed);
-        return failure(query, SERVFAIL);
+        return Err(Unanswered::OverLimit);
     };
     counters.forwarded.fetch_add(1, Ordering::Relaxed);
     let work = seat.answer.get_or_init(|| async {
         let _turn = seat.turn.lock().await;
-        ask_all(state, &servers, &asked, query, way).await
+        client::ask_in_turn(&servers, SERVER_TIMEOUT, |server| ask_one(state, server, asked, query, way)).await.ok()
     });
     let answer = timeout(QUERY_TIMEOUT, work).await.ok().and_then(|answer| Some(as_asked(answer.as_deref()?, query)));
-    answer.or_else(|| {
+    answer.ok_or_else(|| {
         counters.failed.fetch_add(1, Ordering::Relaxed);
-        failure(query, SERVFAIL)
+        Unanswered::Silence
     })
 }
 
@@ -112,8 +119,8 @@ pub(super) async fn exists_outside(state: &Forwarding, asked: &Question, client:
     let search = async {
         let domains = state.parts.upstreams.search_domains();
         for query in domains.iter().map(String::as_str).chain([""]).filter_map(|domain| asked.searched_in(domain)) {
-            let response = ask(state, &query, client, Way::Datagram).await.unwrap_or_default();
-            if is_success(&response) && response.get(6..8) != Some(&[0, 0]) {
+            let Some((_, searched)) = question(&query) else { continue };
+            if ask(state, &searched, &query, client, Way::Datagram).await.is_ok_and(|response| has_records(&response)) {
                 return true;
             }
         }
@@ -127,33 +134,13 @@ pub(super) fn is_success(response: &[u8]) -> bool {
     response.get(3).is_some_and(|flags| flags & 15 == 0)
 }
 
-async fn ask_all(
-    state: &Forwarding,
-    servers: &[SocketAddr],
-    asked: &Question,
-    query: &[u8],
-    way: Way,
-) -> Option<Vec<u8>> {
-    let mut refusal = None;
-    for &server in servers {
-        // Like the C library, skip a server that is unreachable, times out or refuses.
-        let Some(answer) = ask_one(state, server, asked, query, way).await else { continue };
-        if !refuses(&answer) {
-            return Some(answer);
-        }
-        refusal.get_or_insert(answer);
-    }
-    refusal
+/// Whether a response has any record in its answer.
+pub(super) fn has_records(response: &[u8]) -> bool {
+    is_success(response) && response.get(6..8) != Some(&[0, 0])
 }
 
-/// Whether the response code is a reason to try the next server.
-fn refuses(answer: &[u8]) -> bool {
-    const NOTIMP: u8 = 4;
-    answer.get(3).is_some_and(|flags| [SERVFAIL, NOTIMP, REFUSED].contains(&(flags & 15)))
-}
-
-/// Queries one server; `None` without a valid response in time.
-async fn ask_one(state: &Forwarding, to: SocketAddr, asked: &Question, query: &[u8], way: Way) -> Option<Vec<u8>> {
+/// Queries one server.
+async fn ask_one(state: &Forwarding, to: SocketAddr, asked: &Question, query: &[u8], way: Way) -> io::Result<Vec<u8>> {
     let server = to.ip();
     let id = (OsRng.next_u32() >> 16) as u16;
     let folds = state.folds(server);
@@ -162,26 +149,44 @@ async fn ask_one(state: &Forwarding, to: SocketAddr, asked: &Question, query: &[
         OsRng.fill_bytes(&mut dice);
     }
     let own = with_case(&with_id(query, id), &dice);
-    let misspelled = Cell::new(false);
+    let spelling = Spelling { state, server, is_wrong: Cell::new(false) };
     let is_wanted = |bytes: &[u8]| {
         let is_right = folds || is_spelled_alike(bytes, &own);
         let is_answer = is_answer(bytes, id, asked);
-        misspelled.set(misspelled.get() || (is_answer && !is_right));
+        spelling.is_wrong.set(spelling.is_wrong.get() || (is_answer && !is_right));
         is_answer && is_right
     };
-    let answer = timeout(SERVER_TIMEOUT, by_datagram(to, &own, is_wanted)).await.ok().and_then(Result::ok);
-    match &answer {
-        Some(_) => state.note_spelled(server),
-        None if misspelled.get() => state.note_misspelled(server),
-        None => {}
+
+    let exchange = async {
+        match way {
+            Way::Datagram => client::over_udp(to, &own, is_wanted).await,
+            Way::Connection => client::exchange(to, &own, is_wanted).await,
+        }
+    };
+    // A server that has answered in the wrong case is not slow, so it does not get the whole time.
+    let given_up = async {
+        tokio::time::sleep(NEXT_SERVER_AFTER).await;
+        if spelling.is_wrong.get() { Err(io::ErrorKind::TimedOut.into()) } else { std::future::pending().await }
+    };
+    let response = tokio::select! { response = exchange => response, response = given_up => response }?;
+    spelling.is_wrong.set(false);
+    state.note_spelled(server);
+    Ok(response)
+}
+
+/// Notes a server that has answered only in the wrong case, however the wait for it ends.
+struct Spelling<'a> {
+    state: &'a Forwarding,
+    server: IpAddr,
+    is_wrong: Cell<bool>,
+}
+
+impl Drop for Spelling<'_> {
+    fn drop(&mut self) {
+        if self.is_wrong.get() {
+            self.state.note_misspelled(self.server);
+        }
     }
-    let answer = answer?;
-    let is_truncated = answer.get(2).is_some_and(|flags| flags & TRUNCATED != 0);
-    if is_truncated && way == Way::Connection {
-        let whole = timeout(SERVER_TIMEOUT, by_connection(to, &own)).await.ok()?.ok()?;
-        return is_wanted(&whole).then_some(whole);
-    }
-    Some(answer)
 }
 
 impl Forwarding {
@@ -219,31 +224,4 @@ impl Forwarding {
             *folds = Folds { times: 0, since: Some(Instant::now()) };
         }
     }
-}
-
-async fn by_datagram(to: SocketAddr, query: &[u8], is_wanted: impl Fn(&[u8]) -> bool) -> io::Result<Vec<u8>> {
-    let any = if to.is_ipv4() { IpAddr::from([0; 4]) } else { IpAddr::from([0; 16]) };
-    // The kernel chooses the port at random, and takes datagrams of the connected server only.
-    let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
-    socket.connect(to).await?;
-    socket.send(query).await?;
-    let mut buffer = vec![0; MAX_DATAGRAM];
-    loop {
-        let length = socket.recv(&mut buffer).await?;
-        // Ignore a wrong response: the right one may still come.
-        if is_wanted(&buffer[..length]) {
-            buffer.truncate(length);
-            return Ok(buffer);
-        }
-    }
-}
-
-async fn by_connection(to: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
-    let mut stream = TcpStream::connect(to).await?;
-    let length = u16::try_from(query.len()).map_err(io::Error::other)?;
-    stream.write_all(&[&length.to_be_bytes()[..], query].concat()).await?;
-    let length = stream.read_u16().await?;
-    let mut answer = vec![0; length.into()];
-    stream.read_exact(&mut answer).await?;
-    Ok(answer)
 }

@@ -23,13 +23,6 @@ impl InternalClients {
         &self.packet_path.shared
     }
 
-    /// The upstream servers that a client's engine has chosen for it.
-    pub(super) fn own_servers(&self, client: IpAddr) -> Vec<IpAddr> {
-        let residents = self.plumbing.residents().borrow().clone();
-        let own = residents.values().find(|link| !link.dns_servers.is_empty() && link.addresses.contains(&client));
-        own.map(|link| link.dns_servers.clone()).unwrap_or_default()
-    }
-
     /// Whether a client is in a block of an internal network, or its engine asked for an internal lease.
     pub(super) fn contains(&self, client: IpAddr) -> bool {
         let view = self.gossip_view.view.load();

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// The most that wait to be taken. Further ones are left out.
+/// The most that wait to be taken. Further ones are only counted.
 const MAX_WAITING: usize = 1024;
 
 /// One query.
@@ -13,26 +13,34 @@ const MAX_WAITING: usize = 1024;
 pub(crate) struct NotedLookup {
     pub(crate) client: IpAddr,
     pub(crate) name: String,
-    /// The rule or default that has refused it. Otherwise it has got records that lead to no flow by themselves, such as SRV.
+    /// The name that has led the client to this one.
+    pub(crate) alias: Option<String>,
+    /// Whether it has asked for addresses, which a rule with the name opens.
+    pub(crate) is_for_addresses: bool,
+    /// The rule or default that has refused it. Otherwise it has got some records.
     pub(crate) refused_by: Option<String>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Lookups {
-    waiting: Mutex<Vec<NotedLookup>>,
+    /// With the number of those that found no room.
+    waiting: Mutex<(Vec<NotedLookup>, u64)>,
     pub(crate) arrival: Notify,
 }
 
 impl Lookups {
     pub(super) fn note(&self, lookup: NotedLookup) {
-        let mut waiting = self.waiting.lock();
+        let (waiting, missed) = &mut *self.waiting.lock();
         if waiting.len() < MAX_WAITING {
             waiting.push(lookup);
+        } else {
+            *missed += 1;
         }
         self.arrival.notify_one();
     }
 
-    pub(crate) fn take(&self) -> Vec<NotedLookup> {
+    /// Returns the queries, and the number of those that are missing.
+    pub(crate) fn take(&self) -> (Vec<NotedLookup>, u64) {
         std::mem::take(&mut self.waiting.lock())
     }
 }

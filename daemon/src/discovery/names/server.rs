@@ -8,20 +8,18 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use overlay_dataplane::policy::Lookup;
-use overlay_services::{
-    Answered, Asker, Transport, answer, answer_from_other_networks, failure, question, relayed_for,
-};
-use overlay_wire::dns_relay::{PlainQuery, parse_report};
+use overlay_services::{Answered, Asker, Transport, answer, relayed_for};
+use overlay_wire::dns_relay::{Handling, parse_report};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::forward::{Forwarding, NXDOMAIN, REFUSED, SERVFAIL, Way, is_success};
+use super::NameParts;
+use super::forward::{REFUSED, SERVFAIL, is_success};
+use super::outside::{Outside, OutsideQuery};
 use super::sockets::Sockets;
 use super::warm_up::{WarmUp, is_warmed_up};
-use super::{NameParts, NotedLookup, forward};
 use crate::net::quota::Quota;
 use crate::process::halt::{Halt, halted};
 
@@ -41,13 +39,10 @@ const PARTIAL: Duration = Duration::from_secs(10);
 /// Pause after a socket error, so that the loop never spins.
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
-/// The types of records that say nothing beyond a flow to an address: A, PTR, AAAA, SVCB and HTTPS.
-const ADDRESS_TYPES: [u16; 5] = [1, 12, 28, 64, 65];
-
 /// State shared by the tasks of the DNS thread.
 struct State {
     parts: NameParts,
-    forwarding: Forwarding,
+    outside: Outside,
     connections: Quota<IpAddr>,
     beginnings: Beginnings,
     warm_up: WarmUp,
@@ -71,7 +66,7 @@ impl Beginnings {
 /// Serves until it is halted.
 pub(super) async fn serve(sockets: Sockets, parts: NameParts, halt: watch::Receiver<Halt>) -> io::Result<()> {
     let state = Rc::new(State {
-        forwarding: Forwarding::new(parts.clone()),
+        outside: Outside::new(parts.clone()),
         parts,
         connections: Quota::new(MAX_CONNECTIONS, MAX_OF_ONE),
         beginnings: Beginnings::default(),
@@ -123,48 +118,26 @@ impl State {
         let counters = &self.parts.counters;
         match answer(&self.parts.zone.load(), query, Asker { address: client, transport }, self.beginnings.draw()) {
             Answered::Denial(_) if !self.warm_up.is_over() => Disposition::Later,
-            Answered::Reply(bytes) | Answered::Denial(bytes) => {
+            Answered::Reply(mut bytes) | Answered::Denial(mut bytes) => {
                 count(&counters.answered);
+                // After a refusal, as of another class, the plugin would have Docker's resolver send the name out.
+                if bytes.get(3).is_some_and(|flags| flags & 15 == REFUSED)
+                    && relayed_for(&self.parts.zone.load(), query, client)
+                        .is_some_and(|it| self.outside.is_confined(it))
+                {
+                    Handling::PassOn.emit(&mut bytes);
+                }
                 Disposition::Reply(bytes)
             }
             Answered::Nothing => {
                 match parse_report(query).filter(|_| self.parts.addresses.contains(&client)) {
-                    Some((response, container)) => self.handle_report(response, container),
+                    Some((response, container)) => self.outside.handle_report(response, container),
                     None => count(&counters.malformed),
                 }
                 Disposition::Nothing
             }
             Answered::Elsewhere => Disposition::Outside,
         }
-    }
-
-    /// All addresses of the container that has this one; none for any other client.
-    fn container_addresses(&self, client: IpAddr) -> Vec<IpAddr> {
-        self.parts.internal_clients.shared().learned.addresses_of(self.parts.zone.load().links_of(&client))
-    }
-
-    /// Learns from an answer of Docker's resolver, which must open nothing.
-    fn handle_report(&self, response: &[u8], container: IpAddr) {
-        let (shared, addresses) = (self.parts.internal_clients.shared(), self.container_addresses(container));
-        let policy = &shared.snapshot.load().tables.policy;
-        let is_harmless = |name: &str| policy.judge_lookup(&addresses, name) < Lookup::Watched;
-        shared.learned.handle_report(&addresses, response, is_harmless, Instant::now());
-        if let Some((_, asked)) = question(response).filter(|(_, it)| !ADDRESS_TYPES.contains(&it.record_type())) {
-            self.parts.lookups.note(NotedLookup { client: container, name: asked.name(), refused_by: None });
-        }
-    }
-
-    fn has_domain_rules(&self) -> bool {
-        self.parts.internal_clients.shared().snapshot.load().tables.policy.has_domain_rules()
-    }
-
-    /// Notes a query that the rule at this place, or else the default, refuses.
-    fn note_refusal(&self, client: IpAddr, name: String, place: Option<u32>) {
-        let policy = &self.parts.internal_clients.shared().snapshot.load().tables.policy;
-        let rule = place.and_then(|place| Some(format!("rule {}: {}", place + 1, policy.rules().get(place as usize)?)));
-        let refused_by = Some(rule.unwrap_or_else(|| "default deny: no rule allows it".to_owned()));
-        count(&self.parts.counters.refused);
-        self.parts.lookups.note(NotedLookup { client, name, refused_by });
     }
 
     /// Waits or forwards as needed, and returns the response, if any.
@@ -175,22 +148,30 @@ impl State {
         client: IpAddr,
         transport: Transport,
     ) -> Option<Vec<u8>> {
-        let asker = Asker { address: client, transport };
+        match disposition {
+            Disposition::Reply(bytes) => return Some(bytes),
+            Disposition::Nothing => return None,
+            Disposition::Outside | Disposition::Later => {}
+        }
+        let parsed = OutsideQuery::parse(&self.parts, query, Asker { address: client, transport });
+        let outside =
+            async || self.outside.answer(parsed.as_ref()?, self.beginnings.draw(), self.warm_up.is_over()).await;
+
         let mut of_outside = None;
-        if !self.warm_up.is_over() && matches!(disposition, Disposition::Later | Disposition::Outside) {
-            let zone = self.parts.zone.load_full();
+        if let Some(parsed) = parsed.as_ref().filter(|_| !self.warm_up.is_over()) {
             // The Docker plugin repeats its query, and asks Docker's resolver meanwhile.
-            let relayed = relayed_for(&zone, query, client);
-            if relayed.is_some() && !self.has_domain_rules() {
-                return failure(query, SERVFAIL);
+            let is_judged =
+                || self.parts.internal_clients.shared().snapshot.load().tables.policy.judges_queries_of(parsed.client);
+            if parsed.is_relayed && !is_judged() {
+                return parsed.failure(SERVFAIL, Handling::Repeat);
             }
             // A container's query may be for a short name that has not arrived yet. Only a name that the outside knows does not wait.
             if let Disposition::Outside = disposition {
-                if !zone.has_short_names(relayed.unwrap_or(client)) {
-                    return self.outside(query, asker).await;
+                if !self.parts.zone.load().has_short_names(parsed.client) {
+                    return outside().await;
                 }
-                if !question(query)?.1.is_bare() {
-                    of_outside = self.outside(query, asker).await;
+                if !parsed.question.is_bare() {
+                    of_outside = outside().await;
                 }
                 if of_outside.as_deref().is_some_and(is_success) {
                     return of_outside;
@@ -208,74 +189,8 @@ impl State {
         match disposition {
             Disposition::Reply(bytes) => Some(bytes),
             Disposition::Outside if of_outside.is_some() => of_outside,
-            Disposition::Outside => self.outside(query, asker).await,
+            Disposition::Outside => outside().await,
             Disposition::Later | Disposition::Nothing => None,
-        }
-    }
-
-    /// Answers a query for a name that is neither in the domain nor in the client's networks.
-    async fn outside(&self, query: &[u8], asker: Asker) -> Option<Vec<u8>> {
-        let NameParts { zone, upstreams, internal_clients, counters, .. } = &self.parts;
-        let (_, asked) = question(query)?;
-        let relayed = relayed_for(&zone.load(), query, asker.address);
-        let client = relayed.unwrap_or(asker.address);
-        // Forwarding a query from one of our upstream servers would make a loop.
-        let is_loop = upstreams.servers().iter().any(|server| server.ip() == client);
-        let may_forward = !is_loop && !internal_clients.contains(client);
-        let is_of_cluster = upstreams.cluster_server(&asked).is_some();
-        let (shared, addresses, name) = (internal_clients.shared(), self.container_addresses(client), asked.name());
-        let lookup = match shared.snapshot.load().tables.policy.judge_lookup(&addresses, &name) {
-            // Neither leaves the cluster's or Docker's own names: no stranger's server gets a single label.
-            Lookup::Refused(_) if is_of_cluster || relayed.is_some() && asked.is_bare() => Lookup::Unconcerned,
-            lookup => lookup,
-        };
-        let is_refused = matches!(lookup, Lookup::Refused(_) | Lookup::Undecided);
-
-        if asked.is_bare()
-            && let Some(response) = self.in_other_networks(query, asker, client)
-            && !(may_forward && !is_refused && forward::exists_outside(&self.forwarding, &asked, client).await)
-        {
-            count(&counters.answered);
-            return Some(response);
-        }
-        match lookup {
-            Lookup::Undecided => return failure(query, SERVFAIL),
-            // After REFUSED, some resolvers give up on the rest of their search list, and others try the next server.
-            Lookup::Refused(place) => {
-                self.note_refusal(client, name, place);
-                return failure(query, NXDOMAIN);
-            }
-            Lookup::Unconcerned | Lookup::Open | Lookup::Watched => {}
-        }
-
-        // Docker's resolver has the container's own servers for these. The plugin would wait for the end of the warm-up to ask it.
-        if relayed.is_some() && !is_of_cluster && lookup != Lookup::Watched && self.warm_up.is_over() {
-            return failure(query, REFUSED);
-        }
-        if !may_forward {
-            count(&counters.refused);
-            return failure(query, REFUSED);
-        }
-        let way = if asker.transport == Transport::Tcp { Way::Connection } else { Way::Datagram };
-        let own = relayed.and_then(|_| PlainQuery::parse(query)).map(|plain| plain.with_options(&[]));
-        let response = forward::ask(&self.forwarding, own.as_deref().unwrap_or(query), client, way).await?;
-
-        shared.learned.handle_answer(&addresses, &response, Instant::now());
-        let has_records = is_success(&response) && response.get(6..8) != Some(&[0, 0]);
-        if has_records && !addresses.is_empty() && !ADDRESS_TYPES.contains(&asked.record_type()) {
-            self.parts.lookups.note(NotedLookup { client, name, refused_by: None });
-        }
-        Some(response)
-    }
-
-    /// The response with the containers of other networks that a rule lets the client reach.
-    fn in_other_networks(&self, query: &[u8], asker: Asker, client: IpAddr) -> Option<Vec<u8>> {
-        let zone = Some(self.parts.zone.load()).filter(|zone| zone.has_short_names(client))?;
-        let snapshot = self.parts.internal_clients.shared().snapshot.load();
-        let may_reach = |from, to| snapshot.tables.policy.has_rule_allowing(from, to);
-        match answer_from_other_networks(&zone, query, asker, self.beginnings.draw(), &may_reach) {
-            Answered::Reply(response) => Some(response),
-            Answered::Denial(_) | Answered::Elsewhere | Answered::Nothing => None,
         }
     }
 }
@@ -388,7 +303,7 @@ mod tests {
 
     #[test]
     fn forwarded_query_after_the_thousandth_has_no_place() {
-        let slots = Quota::fair(forward::MAX_FORWARDED);
+        let slots = Quota::fair(super::super::forward::MAX_FORWARDED);
         let pending: Vec<_> = (0..1001).filter_map(|client| slots.take(client)).collect();
         assert_eq!(pending.len(), 1000);
     }

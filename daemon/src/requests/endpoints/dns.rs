@@ -54,6 +54,10 @@ impl DnsRequests {
         let is_served =
             |address: &&IpAddr| self.name_state.served_at.get().is_none_or(|served| served.contains(address));
         let enabled = self.problem_board.of(&[Reporter::Names]).is_empty() && config.dns.enabled;
+        let policy = &self.packet_path.shared.snapshot.load_full().tables.policy;
+        let containers_here = self.plumbing.labels().borrow().clone();
+        let unjudged =
+            containers_here.known.keys().filter(|it| policy.judges_queries() && !policy.judges_queries_of(**it));
         DnsStatus {
             enabled,
             domain: config.dns.domain.clone(),
@@ -65,7 +69,8 @@ impl DnsRequests {
             answered: counters.answered.load(Relaxed),
             forwarded: counters.forwarded.load(Relaxed),
             refused: counters.refused.load(Relaxed),
-            has_domain_rules: self.packet_path.shared.snapshot.load().tables.policy.has_domain_rules(),
+            has_domain_rules: policy.judges_queries(),
+            unjudged: unjudged.copied().collect(),
         }
     }
 }

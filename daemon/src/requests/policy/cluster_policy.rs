@@ -8,7 +8,7 @@ use overlay_config::Role;
 use overlay_control::ProblemCode;
 use overlay_control::api::{
     ClusterPolicyStatus, PolicyHost, PolicyHostState, PolicyRequest, PolicyRevision, PolicyStage, PolicyTexts,
-    PolicyWritten, Problem, Response,
+    PolicyWritten, Problem, Response, ShadowPolicy,
 };
 use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::older;
@@ -17,11 +17,11 @@ use overlay_director::{
     Now, PeerTable, PolicyChange, PolicyEdit, describe_origin, end_policy_trial, no_policy_right, plain_policy,
     policy_edit, review_policy,
 };
-use overlay_routing::definitions::{Definitions, Entry};
+use overlay_routing::definitions::{Definitions, Edit, Entry};
 use overlay_routing::gossip::{MemberState, MemberView};
 use overlay_routing::policy::{PastPolicy, read_rules, stored};
 use overlay_wire::HostId;
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{Content, Key, Kind};
 use overlay_wire::membership::document::MAX_TRIAL_SECS;
 use overlay_wire::membership::{PolicyDocument, PolicyOutcome};
 use overlay_wire::policy::{DefaultPolicy, PolicyFile, PolicyFileError, PolicySet, published_text, written_text};
@@ -65,6 +65,16 @@ fn check_trial(confirm_s: Option<u32>) -> Result<(), ApiError> {
     }
 }
 
+fn parse(text: &str) -> Result<PolicyFile, ApiError> {
+    text.parse().map_err(|error: PolicyFileError| {
+        let next = match error {
+            PolicyFileError::Line(_) => "correct the line named",
+            PolicyFileError::Empty => "write rules or a `default` line; revision 0 ends the cluster's policy",
+        };
+        ApiError::new(Code::Policy, "nothing was changed", error.to_string(), next)
+    })
+}
+
 /// The warning for a file without a `default` line, if the previous default was stricter.
 fn widened(before: DefaultPolicy) -> Option<String> {
     let is_wider = before == DefaultPolicy::Deny;
@@ -91,15 +101,7 @@ impl ClusterPolicyRequests {
         match request {
             PolicyRequest::Apply { text, confirm_s } => {
                 check_trial(confirm_s)?;
-                let PolicyFile { policy, text, has_default } = text.parse().map_err(|error: PolicyFileError| {
-                    let next = match error {
-                        PolicyFileError::Line(_) => "correct the line named",
-                        PolicyFileError::Empty => {
-                            "write rules or a `default` line; revision 0 ends the cluster's policy"
-                        }
-                    };
-                    ApiError::new(Code::Policy, "nothing was changed", error.to_string(), next)
-                })?;
+                let PolicyFile { policy, text, has_default } = parse(&text)?;
                 self.check_members(&policy)?;
                 let mut notes = self.policy_requests.policy_warnings(&policy);
                 notes.extend(widened(self.policy_state.in_force(&self.settings).default).filter(|_| !has_default));
@@ -119,9 +121,28 @@ impl ClusterPolicyRequests {
                     revision: state.tracker.newest().map_or(0, |newest| newest.revision),
                     cluster: state.tracker.document().and_then(|document| document.rules.as_deref()).map(written_text),
                     local: self.settings.config.load().policy.as_ref().clone(),
+                    shadow: stored::shadow(&self.writer.current())
+                        .map(|(revision, text)| ShadowPolicy { revision, text: text.to_owned() }),
                 })))
             }
+            PolicyRequest::Shadow { text } => self.write_shadow(text.as_deref().map(parse).transpose()?).await,
         }
+    }
+
+    /// Starts, replaces or ends the shadow policy. The same text keeps its findings.
+    async fn write_shadow(&self, file: Option<PolicyFile>) -> Result<Response, ApiError> {
+        let transaction = self.writer.begin().await?;
+        let notes = file.as_ref().map(|file| self.policy_requests.policy_warnings(&file.policy)).unwrap_or_default();
+        let text = file.map(|file| file.text);
+        if stored::shadow(&transaction.current).map(|(_, text)| text) == text.as_deref() {
+            return Ok(Response::Done { changed: false, notes });
+        }
+
+        let key = stored::shadow_key();
+        let base = transaction.current.current(&key).map(|entry| entry.id());
+        let edits = vec![Edit::Write { key, base, content: Content { text, trial: None } }];
+        let report = self.writer.commit(transaction, &[], Review { edits, notes, ..Review::default() }).await?;
+        Ok(Response::Done { changed: true, notes: report.notes })
     }
 
     fn check_role(&self) -> Result<(), ApiError> {

@@ -1,11 +1,12 @@
 //! The consequences of a new policy that its author may not expect.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
 use overlay_control::first_names;
 use overlay_routing::gossip::MemberView;
+use overlay_routing::identities::Identities;
 use overlay_wire::gossip::body::FEATURE_MESH;
-use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, Rule, RuleOptions};
+use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, Rule, RuleOptions, Selector, project};
 
 /// Names the members whose release rejects whole connections in place of some requests.
 pub(crate) fn older_hosts(policy: &PolicySet, members: &[MemberView]) -> Option<String> {
@@ -18,6 +19,22 @@ pub(crate) fn older_hosts(policy: &PolicySet, members: &[MemberView]) -> Option<
             "{older} will refuse every connection that a rule with `http` covers{when}; upgrade to 0.3.0 or later first"
         )
     })
+}
+
+/// Warns of the projects and their services that no container has. They may be misspelled, or only stopped.
+pub(crate) fn unknown_projects(policy: &PolicySet, identities: &Identities) -> Vec<String> {
+    let known =
+        identities.known().flat_map(|(_, labels)| labels.iter()).filter(|(key, _)| key.starts_with(project::KEY));
+    let mut seen = HashSet::<_>::from_iter(known);
+
+    let ends = (1..).zip(&policy.rules).flat_map(|(number, rule)| [(number, &rule.from), (number, &rule.to)]);
+    let unknown = ends.filter(|(_, end)| match end {
+        Selector::Label { key, value } => project::named_by(end).is_some() && seen.insert((key, value)),
+        _ => false,
+    });
+    unknown
+        .map(|(number, end)| format!("rule {number}: no container of `{end}` runs, so the rule matches nothing now"))
+        .collect()
 }
 
 /// Names the protection that ends when one policy replaces another.

@@ -43,6 +43,11 @@ const MAX_ANSWER: usize = MAX_PIECES * MAX_PIECE_BYTES;
 const SURE_ROOM: usize = MAX_ANSWER - MAX_PIECE_BYTES;
 /// The JSON of lines that is tried first. It usually shrinks to a tenth.
 const USUAL_ROOM: usize = 48 << 10;
+/// The same for a part of a recording, which has very many lines that are alike.
+const LARGE_ROOM: usize = 384 << 10;
+/// Gossip refunds the answers that it has asked for. So one of a recording counts as this many times smaller, and stays within the
+/// rate of a relay.
+const RECORDING_DISCOUNT: usize = 12;
 /// The bytes a second that queries exchange with one member, and how far they may run ahead of that. Gossip accepts four times as
 /// much from a member, and beyond that it drops probes too.
 const BYTES_PER_SECOND: f64 = 16_384.0;
@@ -65,6 +70,8 @@ pub(crate) enum Question {
     FailingChecks,
     /// The answer is an optional [`Recorded`].
     Recording(RecordingAction),
+    /// The same with as large a part as fits. Hosts before 0.6.0 do not know it.
+    LargeRecording(RecordingAction),
     /// The answer is a [`SiteCounters`].
     SiteCounters,
     /// An issuer promotes this host. The answer is a `Result<(), ApiError>`.
@@ -134,14 +141,19 @@ impl MemberQueries {
         if member.lacks(FEATURE_QUERIES) {
             return Err("it runs an older release".to_owned());
         }
+        let discount = if matches!(question, Question::Recording(_) | Question::LargeRecording(_)) {
+            RECORDING_DISCOUNT
+        } else {
+            1
+        };
         let question = json(question);
         for _ in 0..TRIES {
             tokio::time::sleep(self.pace.charge(member.host, question.len() + OVERHEAD, Instant::now())).await;
             let (done, answer) = oneshot::channel();
             let _ = self.director.changes.send(Change::AskQuery(member.host, question.clone(), done)).await;
             if let Ok(Ok(bytes)) = tokio::time::timeout(ANSWER, answer).await {
-                self.pace.charge(member.host, bytes.len(), Instant::now());
-                let text = DeflateDecoder::new(&bytes[..]).take((USUAL_ROOM + MAX_PIECE_BYTES) as u64);
+                self.pace.charge(member.host, bytes.len() / discount, Instant::now());
+                let text = DeflateDecoder::new(&bytes[..]).take((LARGE_ROOM + MAX_PIECE_BYTES) as u64);
                 let answer: Result<T, String> = serde_json::from_reader(std::io::BufReader::new(text))
                     .map_err(|error| format!("its answer cannot be read: {error}"))?;
                 return answer.map_err(|why| why.chars().take(MAX_OUTPUT).collect());
@@ -206,10 +218,9 @@ impl MemberQueries {
 
         let may_change =
             |member: &MemberView| member.authority.certificate().is_none() || member.authority.has(Rights::POLICY);
-        if matches!(
-            question,
-            Question::Recording(RecordingAction::Start(_) | RecordingAction::Stop | RecordingAction::Delete)
-        ) && !self.gossip_view.view.load().member(host).is_some_and(may_change)
+        if let Question::Recording(action) | Question::LargeRecording(action) = question
+            && matches!(action, RecordingAction::Start(_) | RecordingAction::Stop | RecordingAction::Delete)
+            && !self.gossip_view.view.load().member(host).is_some_and(may_change)
         {
             return Err(refusal("this host lacks the right to change the policy"));
         }
@@ -224,13 +235,8 @@ impl MemberQueries {
                     }
                     deflated(&this.own_page(request, SURE_ROOM).await, Compression::none())
                 }
-                Question::Recording(action) => {
-                    let answer = deflated(&this.own_recording(action, USUAL_ROOM).await, Compression::fast());
-                    if answer.len() <= MAX_ANSWER {
-                        return answer;
-                    }
-                    deflated(&this.own_recording(action, SURE_ROOM).await, Compression::none())
-                }
+                Question::Recording(action) => this.recording_answer(action, USUAL_ROOM).await,
+                Question::LargeRecording(action) => this.recording_answer(action, LARGE_ROOM).await,
                 Question::AcceptAuthority(piece) => {
                     let outcome = this.member_state.change_rights(|reply| RightsWork::Accept(host, piece, reply)).await;
                     deflated(&Ok::<_, ()>(outcome), Compression::none())
@@ -242,6 +248,21 @@ impl MemberQueries {
                 }
             }
         }))
+    }
+
+    /// A deflated answer with up to `room` bytes of JSON, or as many as fit. It is made on a blocking thread.
+    async fn recording_answer(&self, action: RecordingAction, room: usize) -> Vec<u8> {
+        let answer = self.with_recorder(action, move |recorder| {
+            let mut room = room;
+            loop {
+                let answer = deflated(&recorder.handle(action, room), Compression::new(3));
+                if answer.len() <= MAX_ANSWER || room <= SURE_ROOM / 2 {
+                    return answer;
+                }
+                room = room / 10 * 9 * MAX_ANSWER / answer.len();
+            }
+        });
+        answer.await.unwrap_or_else(|why| deflated(&Err::<(), _>(why), Compression::none()))
     }
 
     async fn resign(&self, asker: HostId) -> Result<Vec<Prefix>, ApiError> {
@@ -259,11 +280,20 @@ impl MemberQueries {
         action: RecordingAction,
         max_bytes: usize,
     ) -> Result<Option<Recorded>, String> {
-        if matches!(action, RecordingAction::Status | RecordingAction::Stop) {
+        self.with_recorder(action, move |recorder| recorder.handle(action, max_bytes)).await?
+    }
+
+    /// Works on a blocking thread, once the sightings that an action needs have arrived.
+    async fn with_recorder<T: Send + 'static>(
+        &self,
+        action: RecordingAction,
+        work: impl FnOnce(&Recorder) -> T + Send + 'static,
+    ) -> Result<T, String> {
+        if matches!(action, RecordingAction::Status | RecordingAction::ShadowStatus | RecordingAction::Stop) {
             tokio::time::sleep(2 * SIGHTING_DELAY).await;
         }
         let recorder = Arc::clone(&self.recorder);
-        tokio::task::spawn_blocking(move || recorder.handle(action, max_bytes)).await.map_err(|_| "it is stopping")?
+        tokio::task::spawn_blocking(move || work(&recorder)).await.map_err(|_| "it is stopping".to_owned())
     }
 
     /// A page of this host's own flows.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use futures_util::StreamExt as _;
 use overlay_control::api::{RecordingAnswer, RecordingRequest};
+use overlay_wire::gossip::body::FEATURE_CLOSED_PORTS;
 
 use crate::requests::traffic::queries::{MemberQueries, Question};
 
@@ -23,7 +24,11 @@ pub(crate) async fn ask(queries: &MemberQueries, own: &str, request: RecordingRe
     let answers = futures_util::stream::iter(actions).map(|(host, action)| async move {
         let outcome = match members.get(host.as_str()) {
             _ if host == own => queries.own_recording(action, OWN_ROOM).await,
-            Some(member) => queries.ask(member, &Question::Recording(action)).await,
+            // That feature came with 0.6.0 too.
+            Some(member) if member.lacks(FEATURE_CLOSED_PORTS) => {
+                queries.ask(member, &Question::Recording(action)).await
+            }
+            Some(member) => queries.ask(member, &Question::LargeRecording(action)).await,
             None => Err("it is no longer a member".to_owned()),
         };
         RecordingAnswer { host, outcome }

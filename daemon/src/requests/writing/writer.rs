@@ -184,7 +184,13 @@ impl DefinitionWriter {
         if changed.iter().any(|key| {
             !matches!(
                 key.kind,
-                Kind::POLICY | Kind::NETWORK | Kind::GRANT | Kind::DEVICE | Kind::HOST | Kind::KEPT_GUARDS
+                Kind::POLICY
+                    | Kind::NETWORK
+                    | Kind::GRANT
+                    | Kind::DEVICE
+                    | Kind::HOST
+                    | Kind::KEPT_GUARDS
+                    | Kind::SHADOW_POLICY
             )
         }) {
             check_clocks(&self.prober.ask_clocks().await)

@@ -57,9 +57,12 @@ pub struct DnsStatus {
     pub forwarded: u64,
     /// Queries refused since the start, because of their rate, their sender, or too many concurrent queries.
     pub refused: u64,
-    /// Whether rules about domains are in force, so that no query of a container may get round this server.
+    /// Whether the policy judges queries, so that no query of a container may get round this server.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_domain_rules: bool,
+    /// The addresses of this host's containers whose queries may, because the policy refuses none of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unjudged: Vec<IpAddr>,
 }
 
 impl DnsStatus {

@@ -126,6 +126,22 @@ pub struct PolicyView {
     pub cluster: Option<u64>,
     /// Hits per rule, in the order of the rules; empty when not counted.
     pub hits: Vec<u64>,
+    /// The numbers of the rules, from 1, that name an address of this host. Their hits in the kernel are not in `hits`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub in_kernel: Vec<u32>,
+}
+
+/// A connection to a domain, which is to be judged.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DomainTest {
+    /// A container of this host, by any name that a trace accepts.
+    pub from: String,
+    /// The name. With `domain:` before it, it need not exist.
+    pub to: String,
+    /// The protocol number.
+    pub protocol: u8,
+    /// The destination port, or 0.
+    pub port: u16,
 }
 
 /// A packet to be judged.

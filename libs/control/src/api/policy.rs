@@ -3,6 +3,7 @@
 use overlay_wire::policy::PolicySet;
 use serde::{Deserialize, Serialize};
 
+use super::answer::Done;
 use super::request_table::requests;
 use crate::time::Timestamp;
 
@@ -31,6 +32,11 @@ requests! {
         Status => changes: false; answer: Box<ClusterPolicyStatus>,
         /// The texts to compare.
         Texts => changes: false; answer: Box<PolicyTexts>,
+        /// Runs rules beside those in force on all hosts, in place of an earlier shadow policy. They refuse nothing.
+        Shadow {
+            /// The rules, as they were written; absent: the shadow policy ends.
+            text: Option<String>,
+        } => changes: true; answer: Done,
     }
 }
 
@@ -153,4 +159,16 @@ pub struct PolicyTexts {
     pub cluster: Option<String>,
     /// The policy in this host's configuration, in force or not.
     pub local: PolicySet,
+    /// The shadow policy, if one runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shadow: Option<ShadowPolicy>,
+}
+
+/// A policy that runs beside the one in force.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShadowPolicy {
+    /// The time of its writing, in Unix milliseconds.
+    pub revision: u64,
+    /// Its rules as they were written.
+    pub text: String,
 }

@@ -31,6 +31,15 @@ pub enum RecordingAction {
         /// The flows that the reader has.
         flows: usize,
     },
+    /// Like `Status`, for the flows that the shadow policy would refuse.
+    ShadowStatus,
+    /// Like `Read`, for those flows.
+    ShadowRead {
+        /// The ends that the reader has.
+        ends: usize,
+        /// The flows that the reader has.
+        flows: usize,
+    },
 }
 
 /// One host's answer.

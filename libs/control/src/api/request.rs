@@ -140,6 +140,8 @@ requests! {
         ClusterPolicy(request: PolicyRequest) => changes: request.is_change(),
         /// Judges a packet.
         PolicyTest(request: crate::api::PolicyTest) => changes: false; answer: TestVerdict as Verdict,
+        /// Judges a container's query for a domain, and its connection to the answer.
+        DomainTest(request: crate::api::DomainTest) => changes: false; answer: TestVerdict,
         /// The path of a packet, on this host and on the other.
         Trace(request: TraceRequest) => changes: request.send; answer: Box<Trace> as Trace,
         /// The addresses behind a name that a trace would accept.

@@ -111,6 +111,9 @@ pub struct WatchedEnd {
     /// The network of a container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
+    /// The compose project of a container, as `PROJECT/SERVICE` or `PROJECT`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
 }
 
 /// Flows or packets that differ only in their source ports, and had the same fate on one host.

@@ -1,19 +1,18 @@
 //! The ends of a remembered flow. The pods of one workload are one [`Profile`] as long as policies cannot tell them apart.
 
-use std::collections::BTreeMap;
 use std::fmt;
-use std::hash::{Hash, Hasher};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_wire::kubernetes::policy::{ObjectLabels, Pod, PolicyProtocol};
 use overlay_wire::policy::Protocol;
-use siphasher::sip::SipHasher13;
+use overlay_wire::policy::recorded::{RecordedEnd, Role};
 
+use super::table::fingerprint;
 use crate::policy::gates::{Gates, Holder};
 
-/// The approximate memory overhead of a label or port, without its text.
-const ITEM_BYTES: usize = 64;
+/// The host of this node's own pods.
+const OWN_NODE: &str = ".";
 
 /// Pods as they were when a flow was seen.
 #[derive(Debug)]
@@ -23,8 +22,6 @@ pub struct Profile {
     /// Their common properties. A generated name becomes a pattern such as `web-*`.
     pub pod: Pod,
     pub(super) namespace_labels: Arc<ObjectLabels>,
-    /// Its approximate size in memory.
-    pub(super) bytes: usize,
 }
 
 /// One end of a remembered flow.
@@ -78,6 +75,19 @@ impl Side {
     pub(super) fn namespace(&self) -> &str {
         self.profile().map_or("", |profile| &profile.pod.namespace)
     }
+
+    pub(super) fn of(end: &RecordedEnd) -> Self {
+        let profile = end.pod.as_deref().map(|facts @ (pod, namespace_labels)| {
+            let namespace_labels = Arc::new(namespace_labels.clone());
+            Arc::new(Profile { id: fingerprint(facts), pod: pod.clone(), namespace_labels })
+        });
+        match profile {
+            Some(profile) if is_own_pod(end) => Self::OwnPod(profile),
+            Some(profile) => Self::OtherPod(profile),
+            None if is_unknown_pod(end) => Self::Unknown(end.address),
+            None => Self::Address(end.address),
+        }
+    }
 }
 
 impl fmt::Display for Side {
@@ -89,47 +99,28 @@ impl fmt::Display for Side {
     }
 }
 
-/// The profiles in use, so that each is kept once.
-#[derive(Debug, Default)]
-pub(super) struct Profiles(BTreeMap<u64, Arc<Profile>>);
+/// Describes an address by the first of `gates` that knows its pod. `None` if it is exempt from policies.
+pub(super) fn describe(gates: [&Gates; 2], address: IpAddr) -> Option<RecordedEnd> {
+    let knowing = gates.into_iter().find(|gates| gates.pod(address).is_some()).unwrap_or(gates[0]);
+    let (pod, namespace_labels, host) = match knowing.holder(address) {
+        Holder::OwnPod(pod, namespace_labels) => (pod, namespace_labels, OWN_NODE),
+        Holder::OtherPod(pod, namespace_labels) => (pod, namespace_labels, ""),
+        Holder::Unknown => return Some(RecordedEnd::at(Role::Container, address)),
+        Holder::Address => return Some(RecordedEnd::at(Role::Machine, address)),
+        Holder::Exempt => return None,
+    };
 
-impl Profiles {
-    /// Classifies an address by the first of `gates` that knows its pod. `None` if it is exempt from policies.
-    pub(super) fn side(&mut self, gates: [&Gates; 2], address: IpAddr) -> Option<Side> {
-        let knowing = gates.into_iter().find(|gates| gates.pod(address).is_some()).unwrap_or(gates[0]);
-        match knowing.holder(address) {
-            Holder::OwnPod(pod, namespace) => Some(Side::OwnPod(self.profile(pod, namespace))),
-            Holder::OtherPod(pod, namespace) => Some(Side::OtherPod(self.profile(pod, namespace))),
-            Holder::Unknown => Some(Side::Unknown(address)),
-            Holder::Address => Some(Side::Address(address)),
-            Holder::Exempt => None,
-        }
-    }
-
-    /// Forgets the profiles that no flow has.
-    pub(super) fn prune(&mut self) {
-        self.0.retain(|_, profile| Arc::strong_count(profile) > 1);
-    }
-
-    fn profile(&mut self, pod: &Pod, namespace_labels: &Arc<ObjectLabels>) -> Arc<Profile> {
-        let stem = workload_stem(pod);
-        let id = fingerprint(&(&pod.namespace, stem.ok_or(&pod.name), &pod.labels, &pod.ports, namespace_labels));
-        let profile = self.0.entry(id).or_insert_with(|| {
-            let labels = pod.labels.iter().chain(namespace_labels.iter()).map(|(key, value)| key.len() + value.len());
-            let texts = labels.chain(pod.ports.iter().map(|port| port.name.len()));
-            let bytes = texts.chain([pod.namespace.len(), pod.name.len()]).map(|len| len + ITEM_BYTES).sum();
-            let name = stem.map_or_else(|| pod.name.clone(), |stem| format!("{stem}-*"));
-            let namespace_labels = Arc::clone(namespace_labels);
-            Arc::new(Profile { id, pod: Pod { name, ..pod.clone() }, namespace_labels, bytes })
-        });
-        Arc::clone(profile)
-    }
+    let name = workload_stem(pod).map_or_else(|| pod.name.clone(), |stem| format!("{stem}-*"));
+    let pod = Some(Box::new((Pod { name, ..pod.clone() }, ObjectLabels::clone(namespace_labels))));
+    Some(RecordedEnd { pod, host: host.to_owned(), ..RecordedEnd::at(Role::Container, address) })
 }
 
-pub(super) fn fingerprint(value: &impl Hash) -> u64 {
-    let mut hasher = SipHasher13::new();
-    value.hash(&mut hasher);
-    hasher.finish()
+pub(super) fn is_own_pod(end: &RecordedEnd) -> bool {
+    end.host == OWN_NODE
+}
+
+pub(super) fn is_unknown_pod(end: &RecordedEnd) -> bool {
+    end.role == Role::Container && end.pod.is_none()
 }
 
 /// The start of a pod's name that it shares with the rest of its workload, going by the labels that Kubernetes' controllers set.

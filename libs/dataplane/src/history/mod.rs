@@ -1,18 +1,22 @@
 //! The flows that a host has seen, and the verdicts of other policies on them.
 //!
-//! On a Kubernetes node, the [`Observer`] gets the workers' sightings and looks through the flow table for long connections. It keeps them in a bounded
-//! store, with the pods at both ends as they were, and reports the flows that only pass because a policy is on audit.
-//! [`try_policies`] judges what it remembers under other policies.
+//! All histories keep the workers' sightings in one kind of table. None of this runs on the packet path.
 //!
-//! On request, any host keeps a [`Recording`] of the same sightings for days. [`suggest`] makes rules of it, and [`replay`] judges it
-//! under others. None of this runs on the packet path.
+//! - On request, any host keeps a [`Recording`] for days, and another of the flows that a shadow policy would refuse. [`suggest`]
+//!   makes rules of them, and [`replay`] shows them to the filter of another policy.
+//! - On a Kubernetes node, the [`Observer`] always keeps the last hour, with the pods at both ends as they were, and reports the flows
+//!   that only pass because a policy is on audit. [`try_policies`] shows them to the gates of other policies.
 
 mod audit;
 mod ends;
+mod naming;
+#[cfg(test)]
+mod properties;
 mod recording;
 mod replay;
 mod store;
 mod suggest;
+mod table;
 #[cfg(test)]
 mod tests;
 mod trial;
@@ -25,10 +29,11 @@ use std::time::{Duration, Instant};
 
 pub use audit::AuditLine;
 pub use ends::{Profile, Side, traffic_words};
+pub use naming::HostRecording;
 pub use recording::{Baseline, Described, Description, Recording, SCAN_INTERVAL};
-pub use replay::{Replayed, replay};
+pub use replay::{Replay, Replayed, findings, replay, replay_all};
 pub use store::{Remembered, WINDOW};
-pub use suggest::{HostRecording, Scope, Suggestion, suggest};
+pub use suggest::{Scope, Suggestion, Surroundings, suggest, suggest_in};
 pub use trial::{Effect, Finding, Trial, try_policies};
 
 use crate::conntrack::{Conntrack, FlowSnapshot};

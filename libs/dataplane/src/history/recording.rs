@@ -1,17 +1,20 @@
 //! The kinds of flow that a host has seen since somebody asked for a recording, in bounded memory.
 //!
 //! A sighting says that a flow has begun, and is described at once, because its container may soon be gone. Only the flow table says
-//! whether it was answered, so the sighting waits for the next scan. Nothing is ever evicted, and readers can page by position.
+//! whether it was answered, so the sighting waits for the next scan. Nothing is ever evicted.
 
+use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use overlay_wire::Prefix;
 use overlay_wire::policy::DefaultPolicy;
-use overlay_wire::policy::recorded::{Coverage, Fate, Recorded, RecordedEnd, RecordedFlow, Role};
+use overlay_wire::policy::recorded::{Circumstance, Coverage, Fate, Recorded, RecordedEnd, RecordedFlow};
 
-use super::ends::fingerprint;
+use super::table::{FlowTable, Row};
 use crate::conntrack::Conntrack;
+use crate::end::End;
 use crate::explain::direct;
 use crate::policy::domains::is_public;
 use crate::policy::{CompiledPolicy, DecidedBy, Grounds, LabelUse, SightingBatch, Tuple};
@@ -25,9 +28,8 @@ const MAX_END_BYTES: usize = 12 << 20;
 const FAILURES_PART: usize = 4;
 /// The most kinds of one source, so that a container that scans fills only its own share.
 const MAX_OF_SOURCE: usize = 16_384;
-/// The approximate memory of an end and of each of its texts, without the text itself.
-const END_BYTES: usize = 200;
-const TEXT_BYTES: usize = 64;
+/// The most rows of one kind of flow.
+const MAX_PAIRS: u8 = 16;
 /// The most sightings that wait for a scan.
 const MAX_PENDING: usize = 8192;
 /// The time after which a flow counts as unanswered. A later answer is still recorded.
@@ -44,6 +46,8 @@ pub struct Description {
     pub defaults: [bool; 3],
     /// Whether this host counts its connections.
     pub is_counted: bool,
+    /// For a finding of the shadow policy, the place of the rule that would refuse it.
+    pub refused_by: Option<u32>,
 }
 
 /// The outcome of describing a flow.
@@ -75,8 +79,7 @@ impl Baseline {
         tuple: &Tuple,
         is_own: impl Fn(IpAddr) -> bool,
     ) -> Option<([bool; 3], LabelUse)> {
-        let ((from, to), labels) =
-            direct(tables, tuple, is_own).map_or_else(|| tables.ends_of(tuple), |ends| (ends, LabelUse::Count));
+        let ((from, to), labels) = tables.classes_of(tuple, is_own);
         let decisions = self.0.each_ref().map(|policy| policy.decide_with(tuple, from, to, labels));
         let is_exempt = matches!(
             decisions[0].by,
@@ -89,6 +92,11 @@ impl Baseline {
 }
 
 impl Tables {
+    /// The classes of a flow's ends, and whether their labels count. `is_own` tells this host's addresses outside the overlay.
+    pub fn classes_of(&self, tuple: &Tuple, is_own: impl Fn(IpAddr) -> bool) -> ((End, End), LabelUse) {
+        direct(self, tuple, is_own).map_or_else(|| self.ends_of(tuple), |ends| (ends, LabelUse::Count))
+    }
+
     /// Whether a rule about a domain can open an address.
     #[must_use]
     pub fn is_public(&self, address: IpAddr) -> bool {
@@ -99,12 +107,7 @@ impl Tables {
 /// A host's recording.
 #[derive(Debug, Default)]
 pub struct Recording {
-    recorded: Recorded,
-    /// The places of ends, by the fingerprint of what tells them apart.
-    end_places: HashMap<u64, u32>,
-    /// The places of flows, whose counts are 0 here.
-    flow_places: HashMap<RecordedFlow, u32>,
-    end_bytes: usize,
+    table: FlowTable,
     /// The numbers of wanted flows and of others: in all, and by source.
     totals: [usize; 2],
     by_source: HashMap<u32, [usize; 2]>,
@@ -128,7 +131,7 @@ impl Recording {
     #[must_use]
     pub fn resume(Recorded { coverage, ends, flows }: Recorded) -> Self {
         let mut recording = Self::default();
-        recording.recorded.coverage = Coverage { kinds: 0, ..coverage };
+        recording.table.recorded.coverage = Coverage { kinds: 0, ..coverage };
         for flow in flows {
             if let (Some(from), Some(to)) = (ends.get(flow.from as usize), ends.get(flow.to as usize)) {
                 let _ = recording.insert([from, to], flow);
@@ -140,34 +143,45 @@ impl Recording {
     /// All that it has.
     #[must_use]
     pub fn recorded(&self) -> &Recorded {
-        &self.recorded
+        &self.table.recorded
     }
 
     /// Its times and losses.
     pub fn coverage_mut(&mut self) -> &mut Coverage {
-        &mut self.recorded.coverage
+        &mut self.table.recorded.coverage
     }
 
     /// Notes the flows that a worker has seen begin.
     pub fn handle_sightings(&mut self, batch: &SightingBatch, describe: impl Fn(&Tuple) -> Described, now: Instant) {
-        self.recorded.coverage.missed += batch.missed;
+        self.table.recorded.coverage.missed += batch.missed;
         for sighting in &batch.sightings {
             let key = (kind_of(&sighting.tuple), !sighting.fate.decision.allows());
             if self.pending.len() >= MAX_PENDING && !self.pending.contains_key(&key) {
                 // The scan still finds it if it is answered.
-                self.recorded.coverage.lacks_failures = true;
+                self.table.recorded.coverage.lacks_failures = true;
                 continue;
             }
-            let new = || Pending { described: describe(&sighting.tuple), count: 0, since: now };
-            self.pending.entry(key).or_insert_with(new).count += u64::from(sighting.count);
+            let pending = match self.pending.entry(key) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(free) => match describe(&sighting.tuple) {
+                    Described::Exempt => continue,
+                    described => free.insert(Pending { described, count: 0, since: now }),
+                },
+            };
+            pending.count += u64::from(sighting.count);
         }
     }
 
     /// Records the answered flows of the table, and then the sightings that have had no answer.
     pub fn scan(&mut self, conntrack: &Conntrack, describe: impl Fn(&Tuple) -> Described, now: Instant, unix_now: u64) {
+        let coverage = &self.table.recorded.coverage;
+        // A shadow policy judges a flow when it begins. Only one that is older than the policy has had no sighting.
+        let sighted_within = coverage.shadow.map(|_| Duration::from_secs(unix_now.saturating_sub(coverage.since + 2)));
         let mut seen = HashSet::new();
         conntrack.visit_flows(now, |flow| {
-            if !flow.is_answered || flow.idle > MAX_IDLE || !seen.insert(kind_of(&flow.tuple)) {
+            let has_passed = sighted_within.is_some_and(|age| flow.age < age)
+                && !self.pending.contains_key(&(kind_of(&flow.tuple), false));
+            if has_passed || !flow.is_answered || flow.idle > MAX_IDLE || !seen.insert(kind_of(&flow.tuple)) {
                 return;
             }
             let pending = self.pending.remove(&(kind_of(&flow.tuple), false));
@@ -176,7 +190,7 @@ impl Recording {
                 Described::Known(description) => {
                     self.record(&description, &flow.tuple, (Fate::Answered, count), unix_now)
                 }
-                Described::Unknown => self.recorded.coverage.missed += count,
+                Described::Unknown => self.table.recorded.coverage.missed += count,
                 Described::Exempt => {}
             }
         });
@@ -192,14 +206,18 @@ impl Recording {
 
     /// Records a flow with its fate and the number of its new connections.
     pub fn record(&mut self, description: &Description, tuple: &Tuple, (fate, count): (Fate, u64), unix_now: u64) {
-        let Description { ends, defaults, is_counted } = description;
-        let (protocol, port, count) = (tuple.protocol, tuple.dst_port, if *is_counted { count } else { 0 });
-        let flow = RecordedFlow { from: 0, to: 0, protocol, port, fate, defaults: *defaults, count };
+        let Description { ends, defaults, is_counted, refused_by } = description;
+        let flow = RecordedFlow {
+            defaults: *defaults,
+            count: if *is_counted { count } else { 0 },
+            refused_by: *refused_by,
+            ..RecordedFlow::new(tuple.protocol, tuple.dst_port, fate)
+        };
         if self.insert(ends.each_ref(), flow).is_some() {
             return;
         }
 
-        let coverage = &mut self.recorded.coverage;
+        let coverage = &mut self.table.recorded.coverage;
         if fate.is_wanted() {
             coverage.full_since.get_or_insert(unix_now);
         } else {
@@ -210,50 +228,22 @@ impl Recording {
     /// Returns `None` if there is no room.
     fn insert(&mut self, [from, to]: [&RecordedEnd; 2], flow: RecordedFlow) -> Option<()> {
         let (class, part) = if flow.fate.is_wanted() { (0, 1) } else { (1, FAILURES_PART) };
-        let from = self.place_of(from, MAX_END_BYTES / part)?;
+        let between = flow.between.unwrap_or([from, to].map(|end| Prefix::host(end.address)));
+        let from = self.table.place_of(from, MAX_END_BYTES / part)?;
         let of_source = self.by_source.get(&from).map_or(0, |counts| counts[class]);
         let has_room = of_source < MAX_OF_SOURCE / part
             && self.totals[class] < MAX_FLOWS / part
-            && self.recorded.flows.len() < MAX_FLOWS;
-        let to = self.place_of(to, if has_room { MAX_END_BYTES / part } else { 0 })?;
+            && self.table.recorded.flows.len() < MAX_FLOWS;
+        let to = self.table.place_of(to, if has_room { MAX_END_BYTES / part } else { 0 })?;
 
-        let key = RecordedFlow { from, to, count: 0, ..flow };
-        if let Some(known) = self.flow_places.get(&key).and_then(|at| self.recorded.flows.get_mut(*at as usize)) {
-            known.count = known.count.saturating_add(flow.count);
-            return Some(());
-        }
-        has_room.then(|| {
-            self.flow_places.insert(key, self.recorded.flows.len() as u32);
-            self.recorded.flows.push(RecordedFlow { from, to, ..flow });
+        let row =
+            self.table.insert(RecordedFlow { from, to, ..flow }, between, if has_room { MAX_PAIRS } else { 0 })?;
+        if !matches!(row, Row::Known(_)) {
             self.by_source.entry(from).or_default()[class] += 1;
             self.totals[class] += 1;
-            self.recorded.coverage.kinds += 1;
-        })
-    }
-
-    /// The place of an end. A new one is added if all ends then have at most `max_bytes`.
-    fn place_of(&mut self, end: &RecordedEnd, max_bytes: usize) -> Option<u32> {
-        let RecordedEnd { role, address, name, host, network, labels, services, domains } = end;
-        let is_one_of_many = match role {
-            Role::Container => !labels.is_empty() || !services.is_empty(),
-            Role::Server => !domains.is_empty(),
-            Role::Anyone | Role::Name => true,
-            Role::Host | Role::Device | Role::Machine => false,
-        };
-        let (family, address) = (address.is_ipv4(), (!is_one_of_many).then_some(address));
-        let device = (*role == Role::Device).then_some(name);
-        let id = fingerprint(&(role, family, address, device, host, network, labels, services, domains));
-        if let Some(place) = self.end_places.get(&id) {
-            return Some(*place);
+            self.table.recorded.coverage.kinds += 1;
         }
-
-        let texts = labels.keys().chain(labels.values()).chain(services).chain(domains).chain([name, host, network]);
-        let bytes = END_BYTES + texts.filter(|it| !it.is_empty()).map(|text| TEXT_BYTES + text.len()).sum::<usize>();
-        (self.end_bytes + bytes <= max_bytes).then(|| {
-            self.end_bytes += bytes;
-            self.recorded.ends.push(end.clone());
-            *self.end_places.entry(id).or_insert(self.recorded.ends.len() as u32 - 1)
-        })
+        Some(())
     }
 }
 
@@ -263,6 +253,8 @@ impl Described {
         let facts = |it: &Description| it.ends.iter().map(|end| end.services.len() + end.domains.len()).sum::<usize>();
         match (&self, &earlier) {
             (Self::Unknown, _) => earlier,
+            // Only a sighting can tell that the flow was opened too late.
+            (_, Self::Known(before)) if before.ends[1].circumstance == Some(Circumstance::Expired) => earlier,
             (Self::Known(now), Self::Known(before)) if facts(now) < facts(before) => earlier,
             _ => self,
         }

@@ -1,16 +1,14 @@
-//! Judges recorded flows under another policy.
-//!
-//! Their addresses may be other containers' by now, so selectors are matched against the recorded ends. Where no rule matches, the
-//! recording has the filter's own verdict.
+//! Lists the recorded flows that another policy treats differently. The filter decides; this only asks it, and words its answers.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use overlay_wire::policy::recorded::{ANY_PROTOCOL, Fate, RecordedEnd, RecordedFlow, Role};
-use overlay_wire::policy::{Action, PolicySet, Rule, Selector, domain};
+use overlay_wire::Prefix;
+use overlay_wire::policy::PolicySet;
+use overlay_wire::policy::recorded::{ANY_PROTOCOL, Circumstance, Fate, RecordedEnd, RecordedFlow, Role};
 
-use super::suggest::{HostRecording, Namer};
+use super::naming::{HostRecording, Namer};
 use super::{Effect, traffic_words};
-use crate::policy::Lookup;
+use crate::policy::{DecidedBy, FilteredEnd, FlowEnd, Lookup, RecordedFilter, UNNAMED};
 
 /// Flows that another policy treats differently.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,46 +29,224 @@ pub struct Replayed {
     pub why: String,
 }
 
+/// The outcome of a replay.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Replay {
+    /// The flows that the policy would have refused, and then those that it would newly have allowed.
+    pub changed: Vec<Replayed>,
+    /// The flows whose verdict depends on a fact that the recording lacks, each with the effect that it may have.
+    pub unknown: Vec<Replayed>,
+}
+
 /// Lists the flows that a policy would have refused, and then those that it would newly have allowed.
 #[must_use]
 pub fn replay(recordings: &[HostRecording], policy: &PolicySet) -> Vec<Replayed> {
-    let (judge, namer) = (Judge::new(policy), Namer::new(recordings));
-    let mut found = BTreeMap::<_, (Fate, u64, String)>::new();
+    replay_all(recordings, policy).changed
+}
+
+/// The same, with the flows of which that is not known.
+#[must_use]
+pub fn replay_all(recordings: &[HostRecording], policy: &PolicySet) -> Replay {
+    let (filter, namer) = (RecordedFilter::new(policy), Namer::new(recordings));
+    let (mut changed, mut unknown) = (Lines::default(), Lines::default());
     for recording in recordings {
-        let mut by_source: HashMap<u32, Vec<u32>> = HashMap::new();
+        let mut judge = Judge::new(&filter, recording);
         let names = Vec::from_iter(recording.recorded.ends.iter().map(|end| shown(end, &namer)));
         for (flow, ends) in recording.flows() {
-            let rules = by_source.entry(flow.from).or_insert_with(|| judge.rules_from(ends[0]));
-            let domains = ends[1].domains.iter().map(|name| Some(name.as_str()));
-            for name in domains.chain(ends[1].domains.is_empty().then_some(None)) {
-                let (passes, by) = judge.decide(rules, flow, ends, name);
-                let effect = match (flow.fate, passes) {
-                    (Fate::Refused, true) => Effect::Allowed,
-                    (Fate::Refused, false) | (_, true) => continue,
-                    (_, false) => Effect::Forbidden,
-                };
+            let effect = if flow.fate == Fate::Refused { Effect::Allowed } else { Effect::Forbidden };
+            let verdict = judge.decide(flow, ends);
+            let lines = match (verdict, effect) {
+                (Verdict::Unknown(_), _) => &mut unknown,
+                (Verdict::Passes(_), Effect::Allowed) => &mut changed,
+                (Verdict::Refused(_) | Verdict::Unanswered(_), Effect::Forbidden) => &mut changed,
+                _ => continue,
+            };
+            lines.insert(effect, flow, ends[1], &names, || verdict.words(policy, ends[1]));
+        }
+    }
+    Replay { changed: changed.into_sorted(), unknown: unknown.into_sorted() }
+}
 
-                let to = name.map_or_else(|| names[flow.to as usize].clone(), |name| format!("domain:{name}"));
-                let key = (effect, names[flow.from as usize].clone(), to, traffic(flow, ends[1]));
-                let (fate, count, _) = found.entry(key).or_insert_with(|| (flow.fate, 0, judge.words(by)));
-                (*fate, *count) = (flow.fate.min(*fate), count.saturating_add(flow.count));
+/// Lists the findings that hosts have recorded under a shadow policy.
+#[must_use]
+pub fn findings(recordings: &[HostRecording], shadow: &PolicySet) -> Vec<Replayed> {
+    let (namer, mut lines) = (Namer::new(recordings), Lines::default());
+    for recording in recordings {
+        let names = Vec::from_iter(recording.recorded.ends.iter().map(|end| shown(end, &namer)));
+        for (flow, [_, to]) in recording.flows().filter(|(flow, _)| flow.fate != Fate::Refused) {
+            let verdict = if to.role == Role::Name { Verdict::Unanswered } else { Verdict::Refused };
+            lines.insert(Effect::Forbidden, flow, to, &names, || verdict(flow.refused_by).words(shadow, to));
+        }
+    }
+    lines.into_sorted()
+}
+
+/// The fate of a recorded flow. A number is the place of the deciding rule; without one, the default decides.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Verdict {
+    Passes(Option<u32>),
+    Refused(Option<u32>),
+    /// The query that comes before it gets no answer.
+    Unanswered(Option<u32>),
+    Unknown(Lack),
+    /// Docker's resolver would not make it.
+    Unneeded,
+}
+
+/// A fact that a recording lacks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Lack {
+    /// Whether the rule at this place matches.
+    Match(u32),
+    /// Whether a rule refuses the query of one of many containers.
+    Query,
+    /// Whether the host's servers know the names that the container's own has answered.
+    Resolver,
+}
+
+impl Verdict {
+    fn words(self, policy: &PolicySet, to: &RecordedEnd) -> String {
+        let rule = |place: u32| Some(format!("rule {}: {}", place + 1, policy.rules.get(place as usize)?));
+        let decider =
+            |place: Option<u32>| place.and_then(rule).unwrap_or_else(|| format!("default {}", policy.default));
+        match self {
+            Self::Refused(place) if to.circumstance == Some(Circumstance::Expired) => {
+                format!("{}; it was called after its answer had expired, which needs `renew`", decider(place))
             }
+            Self::Passes(place) | Self::Refused(place) => decider(place),
+            Self::Unanswered(place) => format!("no answer from DNS; {}", decider(place)),
+            Self::Unknown(Lack::Match(place)) => {
+                format!("the recording lacks an address, alias or sender for {}", decider(Some(place)))
+            }
+            Self::Unknown(Lack::Query) => "the recording lacks the address that has asked".to_owned(),
+            Self::Unknown(Lack::Resolver) => {
+                "the container has its own DNS server, and under a rule with this name the host's would answer"
+                    .to_owned()
+            }
+            Self::Unneeded => String::new(),
+        }
+    }
+}
+
+/// Shows the filter the flows of one recording.
+pub(super) struct Judge<'a> {
+    filter: &'a RecordedFilter,
+    is_detailed: bool,
+    /// The containers for which Docker's resolver asks a server that is not the host's.
+    with_own_resolver: HashSet<(&'a String, &'a BTreeMap<String, String>)>,
+    ends: HashMap<(u32, FlowEnd, Prefix), FilteredEnd<'a>>,
+}
+
+impl<'a> Judge<'a> {
+    pub(super) fn new(filter: &'a RecordedFilter, recording: &'a HostRecording) -> Self {
+        let sources = |is_meant: fn(&RecordedEnd) -> bool| {
+            let flows = recording.flows().filter(|(flow, [_, to])| flow.fate == Fate::Answered && is_meant(to));
+            HashSet::<_>::from_iter(flows.map(|(_, [from, _])| container_key(from)))
+        };
+        // One whose names come from the host's servers, or that gets none from Docker, asks the other server by itself.
+        let mut with_own_resolver = sources(|to| to.circumstance == Some(Circumstance::OwnResolver));
+        let with_host_resolver = sources(|to| to.circumstance == Some(Circumstance::HostResolver));
+        let with_names = sources(|to| !to.domains.is_empty());
+        with_own_resolver.retain(|key| with_names.contains(key) && !with_host_resolver.contains(key));
+
+        Self { filter, is_detailed: recording.recorded.coverage.is_detailed, with_own_resolver, ends: HashMap::new() }
+    }
+
+    pub(super) fn has_own_resolver(&self, container: &RecordedEnd) -> bool {
+        self.with_own_resolver.contains(&container_key(container))
+    }
+
+    pub(super) fn decide(&mut self, flow: &RecordedFlow, [from, to]: [&'a RecordedEnd; 2]) -> Verdict {
+        let (filter, is_detailed, has_own_resolver) = (self.filter, self.is_detailed, self.has_own_resolver(from));
+        let span = |end: &RecordedEnd| match is_detailed || !end.is_one_of_many() {
+            true => Prefix::host(end.address),
+            false => Prefix::truncating(end.address, 0).unwrap_or(Prefix::host(end.address)),
+        };
+        let [from_span, to_span] = flow.between.unwrap_or([from, to].map(span));
+        let aliases = is_detailed.then_some(&to.aliases[..]);
+        let keys = [(flow.from, FlowEnd::Source, from_span), (flow.to, FlowEnd::Destination, to_span)];
+        for (key @ (_, side, span), end) in keys.into_iter().zip([from, to]) {
+            self.ends.entry(key).or_insert_with(|| filter.end(end, side, span, aliases));
+        }
+        let [source, destination] = keys.map(|key| &self.ends[&key]);
+
+        let is_of_engine = match to.circumstance {
+            Some(Circumstance::HostResolver) => true,
+            Some(Circumstance::OwnResolver) => has_own_resolver,
+            _ => false,
+        };
+        if is_of_engine && matches!(filter.judge_lookup(source, UNNAMED), Lookup::Refused(_) | Lookup::Watched) {
+            return Verdict::Unneeded;
+        }
+
+        // A detailed recording has each query as a flow of its own, so a connection needs only one of its names.
+        let lookups = Vec::from_iter(to.domains.iter().map(|name| filter.judge_lookup(source, name)));
+        let is_refused = |lookup: &&Lookup| matches!(lookup, Lookup::Refused(_));
+        let refusals = lookups.iter().filter(is_refused).count();
+        if let Some(Lookup::Refused(place)) = lookups.iter().find(is_refused)
+            && (refusals == lookups.len() || !is_detailed)
+        {
+            return Verdict::Unanswered(*place);
+        }
+
+        let decision = if refusals == 0 {
+            filter.decide(flow, source, destination)
+        } else {
+            let answered = to.domains.iter().zip(&lookups).filter(|(_, lookup)| !is_refused(lookup));
+            let to = RecordedEnd { domains: answered.map(|(name, _)| name.clone()).collect(), ..to.clone() };
+            filter.decide(flow, source, &filter.end(&to, FlowEnd::Destination, to_span, aliases))
+        };
+        let place = if let DecidedBy::Rule(place) = decision.by { Some(place) } else { None };
+        match decision.by {
+            DecidedBy::Labels { rule, .. } if to.role != Role::Name => Verdict::Unknown(Lack::Match(rule)),
+            _ if !decision.allows() && to.role != Role::Name => Verdict::Refused(place),
+            _ if lookups.contains(&Lookup::Undecided) => Verdict::Unknown(Lack::Query),
+            _ if has_own_resolver && lookups.contains(&Lookup::Watched) => Verdict::Unknown(Lack::Resolver),
+            _ => Verdict::Passes(place.filter(|_| to.role != Role::Name)),
+        }
+    }
+}
+
+/// Stands for a container and its replicas, in both families.
+fn container_key(end: &RecordedEnd) -> (&String, &BTreeMap<String, String>) {
+    (if end.is_one_of_many() { &end.network } else { &end.name }, &end.labels)
+}
+
+/// The lines of a list, by their effect, source, destination and traffic.
+#[derive(Default)]
+struct Lines(BTreeMap<(Effect, String, String, String), Replayed>);
+
+impl Lines {
+    /// Adds a flow under each name of its destination. `names` are those of its recording's ends.
+    fn insert(
+        &mut self,
+        effect: Effect,
+        flow: &RecordedFlow,
+        end: &RecordedEnd,
+        names: &[String],
+        why: impl Fn() -> String,
+    ) {
+        let domains = end.domains.iter().map(|name| format!("domain:{name}"));
+        for to in domains.chain(end.domains.is_empty().then(|| names[flow.to as usize].clone())) {
+            let (from, traffic) = (names[flow.from as usize].clone(), traffic(flow, end));
+            let key = (effect, from.clone(), to.clone(), traffic.clone());
+            let new = || Replayed { effect, from, to, traffic, fate: flow.fate, count: 0, why: why() };
+            let line = self.0.entry(key).or_insert_with(new);
+            (line.fate, line.count) = (flow.fate.min(line.fate), line.count.saturating_add(flow.count));
         }
     }
 
-    let lines = found.into_iter();
-    lines
-        .map(|((effect, from, to, traffic), (fate, count, why))| Replayed {
-            effect,
-            from,
-            to,
-            traffic,
-            fate,
-            count,
-            why,
-        })
-        .collect()
+    /// A query is listed only if no connection to its name is.
+    fn into_sorted(self) -> Vec<Replayed> {
+        let pair = |line: &Replayed| (line.effect, line.from.clone(), line.to.clone());
+        let connections = self.0.values().filter(|line| line.traffic != QUERY && line.fate != Fate::Unanswered);
+        let connections = BTreeSet::from_iter(connections.map(pair));
+        self.0.into_values().filter(|line| line.traffic != QUERY || !connections.contains(&pair(line))).collect()
+    }
 }
+
+/// The traffic of a query.
+const QUERY: &str = "dns";
 
 fn shown(end: &RecordedEnd, namer: &Namer<'_>) -> String {
     match (end.role, namer.selector(end)) {
@@ -82,124 +258,8 @@ fn shown(end: &RecordedEnd, namer: &Namer<'_>) -> String {
 
 fn traffic(flow: &RecordedFlow, to: &RecordedEnd) -> String {
     match flow.protocol {
-        _ if to.role == Role::Name => "dns".to_owned(),
+        _ if to.role == Role::Name => QUERY.to_owned(),
         ANY_PROTOCOL => "any".to_owned(),
         protocol => traffic_words(protocol, flow.port),
-    }
-}
-
-/// What decides a flow.
-#[derive(Clone, Copy)]
-enum By {
-    /// The rule at this place, or else the default.
-    Filter(Option<u32>),
-    /// The same for the query that comes before it.
-    Dns(Option<u32>),
-}
-
-struct Judge<'a> {
-    policy: &'a PolicySet,
-    /// The places of the rules, by their source. Those with a prefix are under `any`.
-    by_source: HashMap<&'a Selector, Vec<u32>>,
-    /// The place of the line `published closed`.
-    closing_rule: Option<u32>,
-}
-
-impl<'a> Judge<'a> {
-    fn new(policy: &'a PolicySet) -> Self {
-        let mut by_source: HashMap<_, Vec<u32>> = HashMap::new();
-        for (place, rule) in (0..).zip(&policy.rules) {
-            let source = if let Selector::Prefix(_) = rule.from { &Selector::Any } else { &rule.from };
-            by_source.entry(source).or_default().push(place);
-        }
-        let closing_rule = (0..).zip(&policy.rules).find(|(_, rule)| rule.closes_published()).map(|(place, _)| place);
-        Self { policy, by_source, closing_rule }
-    }
-
-    fn rule(&self, place: u32) -> &'a Rule {
-        &self.policy.rules[place as usize]
-    }
-
-    /// The places of the rules that select a source.
-    fn rules_from(&self, end: &RecordedEnd) -> Vec<u32> {
-        let labels = end.labels.iter().map(|(key, value)| Selector::Label { key: key.clone(), value: value.clone() });
-        let names = [
-            Selector::Host(end.host.clone()),
-            Selector::Network(end.network.clone()),
-            Selector::Device(end.name.clone()),
-        ];
-        let selectors =
-            labels.chain(end.services.iter().cloned().map(Selector::Service)).chain(names).chain([Selector::Any]);
-
-        let places = selectors.filter_map(|selector| self.by_source.get(&selector)).flatten().copied();
-        Vec::from_iter(BTreeSet::from_iter(places.filter(|place| selects(&self.rule(*place).from, end))))
-    }
-
-    /// Whether a flow passes, if its source has looked its destination up under `name`.
-    fn decide(
-        &self,
-        places: &[u32],
-        flow: &RecordedFlow,
-        [from, to]: [&RecordedEnd; 2],
-        name: Option<&str>,
-    ) -> (bool, By) {
-        let rules = || places.iter().map(|place| (*place, self.rule(*place)));
-        if let Some(name) = name {
-            let has_allowed_domains =
-                rules().any(|(_, rule)| rule.action == Action::Allow && matches!(rule.to, Selector::Domain(_)));
-            if let Lookup::Refused(place) = Lookup::judge(name, rules(), self.policy.default, has_allowed_domains) {
-                return (false, By::Dns(place));
-            }
-        }
-
-        let closed_by = self.closing_rule.filter(|_| from.role == Role::Anyone);
-        let by_default = to.role == Role::Name || closed_by.is_none() && flow.passes_under(self.policy.default);
-        let matches = |rule: &Rule| {
-            let is_destination = match &rule.to {
-                Selector::Domain(pattern) => {
-                    let may_match = to.role == Role::Server || to.role == Role::Machine && rule.action != Action::Allow;
-                    may_match && name.is_some_and(|name| domain::covers(pattern, name))
-                }
-                selector => selects(selector, to),
-            };
-            // A broad allowance gives a device nothing.
-            let widens = |selector: &Selector, end: &RecordedEnd| {
-                end.role == Role::Device
-                    && !matches!(selector, Selector::Device(_))
-                    && rule.action == Action::Allow
-                    && !by_default
-            };
-            is_destination
-                && !rule.leaves_connections()
-                && rule.protocol.matches(flow.protocol)
-                && (rule.ports.is_empty() || rule.ports.iter().any(|range| range.contains(flow.port)))
-                && !widens(&rule.from, from)
-                && !widens(&rule.to, to)
-        };
-        match rules().find(|(_, rule)| to.role != Role::Name && matches(rule)) {
-            Some((place, rule)) => (rule.action == Action::Allow, By::Filter(Some(place))),
-            None => (by_default, By::Filter(closed_by)),
-        }
-    }
-
-    fn words(&self, by: By) -> String {
-        let (By::Filter(place) | By::Dns(place)) = by;
-        let rule = |place| format!("rule {}: {}", place + 1, self.rule(place));
-        let words = place.map_or_else(|| format!("default {}", self.policy.default), rule);
-        if let By::Dns(_) = by { format!("no answer from DNS; {words}") } else { words }
-    }
-}
-
-/// Whether a selector other than a domain matches an end.
-fn selects(selector: &Selector, end: &RecordedEnd) -> bool {
-    match selector {
-        Selector::Any => true,
-        Selector::Prefix(prefix) => prefix.contains(end.address),
-        Selector::Device(name) => end.role == Role::Device && *name == end.name,
-        Selector::Label { key, value } => end.labels.get(key) == Some(value),
-        Selector::Host(name) => *name == end.host,
-        Selector::Network(name) => *name == end.network,
-        Selector::Service(name) => end.services.contains(name),
-        Selector::Domain(_) | Selector::Published => false,
     }
 }

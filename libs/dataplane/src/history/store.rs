@@ -1,14 +1,18 @@
-//! An hour of flows in bounded memory. Only flows with a pod of this node at one end are kept.
+//! The last hour of a node: a [`FlowTable`] whose rows expire. Only flows with a pod of this node at one end are kept.
 //!
 //! When the store is full, the namespace with the most entries loses some, and within it the source with the most, the oldest
 //! first. So a pod that scans, or a crowd of outside clients, pushes out only its own history.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use super::ends::{Profiles, Side, SideKey, fingerprint};
+use overlay_wire::Prefix;
+use overlay_wire::policy::recorded::{Fate, RecordedEnd, RecordedFlow};
+
+use super::ends::{Side, describe, is_own_pod, is_unknown_pod};
+use super::table::{FlowTable, Row, bytes_of, kind_of};
 use super::turns::take_turns;
 use crate::policy::gates::{FlowAge, Gates};
 use crate::policy::{Decider, Tuple};
@@ -18,9 +22,9 @@ pub const WINDOW: Duration = Duration::from_secs(3600);
 /// The total weight of all entries. An entry weighs one, and one more for every [`WEIGHT_BYTES`] of labels and names.
 pub(super) const CAPACITY: usize = 16_384;
 /// Bytes of labels and names per unit of weight. Ordinary pods need less.
-const WEIGHT_BYTES: usize = 4096;
-/// Address pairs per entry, kept for `ipBlock`. A further pair replaces the oldest and inherits its count.
-const MAX_PAIRS: usize = 4;
+const WEIGHT_BYTES: usize = 8192;
+/// Address pairs per entry, kept for `ipBlock`. A further pair replaces the last and inherits its count.
+const MAX_PAIRS: u8 = 4;
 /// The most domain names of one destination.
 const MAX_NAMES: usize = 16;
 /// The time in which a newly known pod is still matched to a flow. Addresses have a cooldown of 60 s.
@@ -59,37 +63,20 @@ pub(super) enum Count {
 #[derive(Debug)]
 pub(super) struct Store {
     start: Instant,
-    entries: BTreeMap<Key, Entry>,
+    table: FlowTable,
+    /// For each of the table's rows; `None` once it has been moved to a row with a known pod.
+    uses: Vec<Option<RowUse>>,
     weight: usize,
-    profiles: Profiles,
-    /// The recent entries with an unknown pod.
-    unresolved: BTreeSet<Key>,
+    /// The recent rows with an unknown pod.
+    unresolved: BTreeSet<usize>,
     missed: Tally,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Key {
-    from: SideKey,
-    to: SideKey,
-    is_ipv4: bool,
-    protocol: u8,
-    port: u16,
-    /// A hash of the domain names.
-    names: u64,
-    decider: Decider,
-}
-
+/// The connections of one row.
 #[derive(Debug)]
-struct Entry {
-    from: Side,
-    to: Side,
-    names: Vec<String>,
-    pairs: Vec<Pair>,
-}
-
-#[derive(Debug)]
-struct Pair {
-    addresses: (IpAddr, IpAddr),
+struct RowUse {
+    /// The latest pair of addresses.
+    addresses: [IpAddr; 2],
     last_seen: Instant,
     opened: Tally,
     /// The last scan that found connections older than the window, and how many it found.
@@ -98,29 +85,34 @@ struct Pair {
 
 impl Store {
     pub(super) fn new(start: Instant) -> Self {
-        let (entries, profiles, unresolved, missed) = Default::default();
-        Self { start, entries, weight: 0, profiles, unresolved, missed }
+        let (table, uses, unresolved, missed) = Default::default();
+        Self { start, table, uses, weight: 0, unresolved, missed }
     }
 
     /// Notes a flow. Its pods are looked up in the gates in force, and then in earlier ones.
     pub(super) fn insert(&mut self, gates: [&Gates; 2], tuple: &Tuple, decider: Decider, count: Count, now: Instant) {
-        let Some(from) = self.profiles.side(gates, tuple.src) else { return };
-        let Some(to) = self.profiles.side(gates, tuple.dst) else { return };
-        if !from.is_own() && !to.is_own() {
+        let (Some(from), Some(mut to)) = (describe(gates, tuple.src), describe(gates, tuple.dst)) else { return };
+        if is_own_pod(&from) {
+            to.domains = learned_names(gates[0], tuple, count);
+        } else if !is_own_pod(&to) {
             return;
         }
-        let names = if from.is_own() { learned_names(gates[0], tuple, count) } else { Vec::new() };
-        let (is_ipv4, protocol, port) = (tuple.src.is_ipv4(), tuple.protocol, tuple.dst_port);
-        let key = Key { from: from.key(), to: to.key(), is_ipv4, protocol, port, names: fingerprint(&names), decider };
-        let addresses = (tuple.src, tuple.dst);
-        let mut pair = Pair { addresses, last_seen: now, opened: Tally::default(), unsighted: (now, 0) };
+
+        let addresses = [tuple.src, tuple.dst];
+        let mut used = RowUse { addresses, last_seen: now, opened: Tally::default(), unsighted: (now, 0) };
         match count {
-            Count::Opened(connections) => pair.opened.add(self.period(now), connections),
+            Count::Opened(connections) => used.opened.add(self.period(now), connections),
             Count::Alive { idle, unsighted } => {
-                (pair.last_seen, pair.unsighted.1) = (now.checked_sub(idle).unwrap_or(now), unsighted);
+                (used.last_seen, used.unsighted.1) = (now.checked_sub(idle).unwrap_or(now), unsighted);
             }
         }
-        self.merge(key, Entry { from, to, names, pairs: vec![pair] });
+        // The gates have the say on exactly those flows that the overlay's own rules leave open.
+        let defaults = [decider == Decider::Gates; 3];
+        self.add(
+            [&from, &to],
+            RecordedFlow { defaults, ..RecordedFlow::new(tuple.protocol, tuple.dst_port, Fate::Answered) },
+            used,
+        );
         self.make_room(now);
     }
 
@@ -135,17 +127,26 @@ impl Store {
 
     /// Fills in the pods that have become known, and gives up on those that stay unknown.
     pub(super) fn resolve(&mut self, gates: &Gates, now: Instant) {
-        for key in std::mem::take(&mut self.unresolved) {
-            let is_recent = |entry: &&Entry| now.saturating_duration_since(entry.last_seen()) < RESOLVE_WITHIN;
-            let Some(address) = self.entries.get(&key).filter(is_recent).and_then(|_| key.unknown()) else { continue };
-            let side = self.profiles.side([gates, gates], address).filter(|side| !matches!(side, Side::Unknown(_)));
-            let Some(side) = side else {
-                self.unresolved.insert(key);
+        for place in std::mem::take(&mut self.unresolved) {
+            if self.uses[place]
+                .as_ref()
+                .is_none_or(|used| now.saturating_duration_since(used.last_seen) >= RESOLVE_WITHIN)
+            {
+                continue;
+            }
+
+            let row = self.table.recorded.flows[place];
+            let ends = self.table.ends(&row);
+            let side = usize::from(!is_unknown_pod(ends[0]));
+            let Some(known) = describe([gates, gates], ends[side].address).filter(|end| !is_unknown_pod(end)) else {
+                self.unresolved.insert(place);
                 continue;
             };
-            let Some(mut entry) = self.remove(&key) else { continue };
-            *(if entry.from.is_own() { &mut entry.to } else { &mut entry.from }) = side;
-            self.merge(Key { from: entry.from.key(), to: entry.to.key(), ..key }, entry);
+            let mut ends = ends.map(RecordedEnd::clone);
+            ends[side] = RecordedEnd { domains: std::mem::take(&mut ends[side].domains), ..known };
+            if let Some(used) = self.uses[place].take() {
+                self.add(ends.each_ref(), row, used);
+            }
         }
         self.make_room(now);
     }
@@ -156,31 +157,31 @@ impl Store {
 
     /// The addresses of unknown pods in recent flows, interleaved by source. There may be duplicates.
     pub(super) fn unknown(&self) -> impl Iterator<Item = IpAddr> {
-        take_turns(self.unresolved.iter().collect(), |key| (key.from, 1)).into_iter().filter_map(Key::unknown)
+        let rows = self.unresolved.iter().map(|place| &self.table.recorded.flows[*place]);
+        let ends = take_turns(rows.collect(), |row| (row.from, 1)).into_iter().flat_map(|row| self.table.ends(row));
+        ends.filter(|end| is_unknown_pod(end)).map(|end| end.address)
     }
 
     /// Removes entries older than the window.
     pub(super) fn expire(&mut self, now: Instant) {
-        self.entries.retain(|_, entry| {
-            entry.pairs.retain(|pair| now.saturating_duration_since(pair.last_seen) < WINDOW);
-            !entry.pairs.is_empty()
-        });
-        self.weight = self.entries.values().map(Entry::weight).sum();
-        self.profiles.prune();
+        let stays = |used: &RowUse| now.saturating_duration_since(used.last_seen) < WINDOW;
+        if !self.uses.iter().all(|used| used.as_ref().is_some_and(stays)) {
+            self.retain(|_, used| stays(used));
+        }
     }
 
     pub(super) fn recall(&self, now: Instant) -> Vec<Remembered> {
-        let pairs = self.entries.iter().flat_map(|(key, entry)| entry.pairs.iter().map(move |pair| (key, entry, pair)));
-        let remembered = pairs.map(|(key, entry, pair)| {
-            let (src, dst) = pair.addresses;
+        let sides = Vec::from_iter(self.table.recorded.ends.iter().map(Side::of));
+        let remembered = self.rows().map(|(row, used)| {
+            let [src, dst] = used.addresses;
             Remembered {
-                from: entry.from.clone(),
-                to: entry.to.clone(),
-                tuple: Tuple { src, dst, protocol: key.protocol, src_port: 0, dst_port: key.port },
-                names: entry.names.clone(),
-                decider: key.decider,
-                connections: pair.connections(self.period(now), now),
-                idle: now.saturating_duration_since(pair.last_seen),
+                from: sides[row.from as usize].clone(),
+                to: sides[row.to as usize].clone(),
+                tuple: Tuple { src, dst, protocol: row.protocol, src_port: 0, dst_port: row.port },
+                names: self.table.ends(row)[1].domains.clone(),
+                decider: if row.defaults[0] { Decider::Gates } else { Decider::Rules },
+                connections: used.connections(self.period(now), now),
+                idle: now.saturating_duration_since(used.last_seen),
             }
         });
         remembered.filter(|flow| flow.idle < WINDOW).collect()
@@ -190,21 +191,37 @@ impl Store {
         (now.saturating_duration_since(self.start).as_secs() / (WINDOW.as_secs() / PERIODS as u64)) as u32
     }
 
-    fn merge(&mut self, key: Key, entry: Entry) {
-        if key.unknown().is_some() {
-            self.unresolved.insert(key);
+    fn rows(&self) -> impl Iterator<Item = (&RecordedFlow, &RowUse)> {
+        self.table.recorded.flows.iter().zip(&self.uses).filter_map(|(row, used)| Some((row, used.as_ref()?)))
+    }
+
+    fn add(&mut self, ends: [&RecordedEnd; 2], flow: RecordedFlow, used: RowUse) {
+        let [Some(from), Some(to)] = ends.map(|end| self.table.place_of(end, usize::MAX)) else { return };
+        let between = used.addresses.map(Prefix::host);
+        let Some(row) = self.table.insert(RecordedFlow { from, to, ..flow }, between, MAX_PAIRS) else { return };
+        if let Row::NewKind(_) = row {
+            self.weight += weight(ends);
         }
-        if let Some(known) = self.entries.get_mut(&key) {
-            entry.pairs.into_iter().for_each(|pair| known.add(pair));
-        } else {
-            self.weight += entry.weight();
-            self.entries.insert(key, entry);
+        if ends.into_iter().any(is_unknown_pod) {
+            self.unresolved.insert(row.place());
+        }
+
+        self.uses.resize_with(self.table.recorded.flows.len(), || None);
+        match &mut self.uses[row.place()] {
+            Some(known) => known.add(&used),
+            free => *free = Some(used),
         }
     }
 
-    fn remove(&mut self, key: &Key) -> Option<Entry> {
-        self.unresolved.remove(key);
-        self.entries.remove(key).inspect(|entry| self.weight -= entry.weight())
+    /// Builds the table again from the rows that stay.
+    fn retain(&mut self, mut stays: impl FnMut(&RecordedFlow, &RowUse) -> bool) {
+        let (table, uses) = (std::mem::take(&mut self.table), std::mem::take(&mut self.uses));
+        (self.weight, self.unresolved) = Default::default();
+        for (row, used) in table.recorded.flows.iter().zip(uses) {
+            if let Some(used) = used.filter(|used| stays(row, used)) {
+                self.add(table.ends(row), *row, used);
+            }
+        }
     }
 
     /// Frees an eighth of a store that is too full, so that the sorting is seldom needed.
@@ -213,61 +230,47 @@ impl Store {
             return;
         }
         self.expire(now);
-        let mut order: Vec<_> = self.entries.iter().collect();
-        order.sort_by_cached_key(|(_, entry)| Reverse(entry.last_seen()));
-        let order = take_turns(order, |&(key, entry)| (key.from, entry.weight()));
-        let order = take_turns(order, |&(_, entry)| (entry.from.namespace(), entry.weight()));
-        let mut kept = 0;
-        let surplus = order.into_iter().skip_while(|(_, entry)| {
-            kept += entry.weight();
-            kept <= CAPACITY - CAPACITY / 8
+
+        let mut order = Vec::from_iter(self.rows());
+        order.sort_by_key(|(_, used)| Reverse(used.last_seen));
+        let mut seen = HashSet::new();
+        order.retain(|(row, _)| seen.insert(kind_of(row)));
+        let weight = |row| weight(self.table.ends(row));
+        let namespace = |row| self.table.ends(row)[0].pod.as_ref().map(|it| &it.0.namespace);
+        let order = take_turns(order, |&(row, _)| (row.from, weight(row)));
+        let order = take_turns(order, |&(row, _)| (namespace(row), weight(row)));
+
+        let mut total = 0;
+        let kept = order.into_iter().take_while(|(row, _)| {
+            total += weight(row);
+            total <= CAPACITY - CAPACITY / 8
         });
-        let (surplus, period): (Vec<Key>, _) = (surplus.map(|(key, _)| *key).collect(), self.period(now));
-        let pairs = surplus.iter().filter_map(|key| self.remove(key)).flat_map(|entry| entry.pairs);
-        let lost = pairs.map(|pair| pair.connections(period, now)).sum();
+        let kept = HashSet::<u64>::from_iter(kept.map(|(row, _)| kind_of(row)));
+        let (period, mut lost) = (self.period(now), 0);
+        self.retain(|row, used| {
+            let stays = kept.contains(&kind_of(row));
+            lost += if stays { 0 } else { used.connections(period, now) };
+            stays
+        });
         self.count_missed(lost, now);
-        self.profiles.prune();
     }
 }
 
-impl Key {
-    fn unknown(&self) -> Option<IpAddr> {
-        match (self.from, self.to) {
-            (SideKey::Unknown(address), _) | (_, SideKey::Unknown(address)) => Some(address),
-            _ => None,
+fn weight(ends: [&RecordedEnd; 2]) -> usize {
+    1 + ends.into_iter().map(bytes_of).sum::<usize>() / WEIGHT_BYTES
+}
+
+impl RowUse {
+    fn add(&mut self, other: &Self) {
+        (self.addresses, self.last_seen) = (other.addresses, self.last_seen.max(other.last_seen));
+        self.opened.merge(&other.opened);
+        if other.unsighted.0 == self.unsighted.0 {
+            self.unsighted.1 = self.unsighted.1.saturating_add(other.unsighted.1);
+        } else if other.unsighted.1 > 0 {
+            self.unsighted = other.unsighted;
         }
     }
-}
 
-impl Entry {
-    fn weight(&self) -> usize {
-        let profiles = [&self.from, &self.to].into_iter().filter_map(Side::profile).map(|profile| profile.bytes);
-        1 + profiles.chain(self.names.iter().map(String::len)).sum::<usize>() / WEIGHT_BYTES
-    }
-
-    fn last_seen(&self) -> Instant {
-        self.pairs.iter().map(|pair| pair.last_seen).max().expect("an entry without pairs is removed")
-    }
-
-    fn add(&mut self, pair: Pair) {
-        let oldest = || (0..self.pairs.len()).min_by_key(|place| self.pairs[*place].last_seen);
-        let same = self.pairs.iter().position(|known| known.addresses == pair.addresses);
-        let Some(place) = same.or_else(|| oldest().filter(|_| self.pairs.len() >= MAX_PAIRS)) else {
-            self.pairs.push(pair);
-            return;
-        };
-        let known = &mut self.pairs[place];
-        (known.addresses, known.last_seen) = (pair.addresses, known.last_seen.max(pair.last_seen));
-        known.opened.merge(&pair.opened);
-        if pair.unsighted.0 == known.unsighted.0 {
-            known.unsighted.1 = known.unsighted.1.saturating_add(pair.unsighted.1);
-        } else if pair.unsighted.1 > 0 {
-            known.unsighted = pair.unsighted;
-        }
-    }
-}
-
-impl Pair {
     fn connections(&self, period: u32, now: Instant) -> u64 {
         let (scanned, count) = self.unsighted;
         let unsighted = if now.saturating_duration_since(scanned) < WINDOW { count } else { 0 };

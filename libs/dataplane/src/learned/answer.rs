@@ -26,6 +26,8 @@ pub(super) struct Answer {
     /// The question's name.
     pub(super) asked: Option<String>,
     pub(super) addresses: Vec<(IpAddr, u32)>,
+    /// The longest TTL of a CNAME record.
+    pub(super) alias_ttl: u32,
 }
 
 type Name<'a> = ParsedName<&'a [u8]>;
@@ -65,7 +67,13 @@ impl Answer {
         for _ in 0..=MAX_ALIASES {
             let Some((_, target, ttl)) = aliases.iter().find(|(owner, ..)| *owner == last) else {
                 let own = addresses.iter().filter(|(owner, ..)| *owner == last);
-                return Some(Self { names, asked, addresses: own.map(|(_, address, ttl)| (*address, *ttl)).collect() });
+                let addresses = own.map(|(_, address, ttl)| (*address, *ttl)).collect();
+                return Some(Self {
+                    names,
+                    asked,
+                    addresses,
+                    alias_ttl: aliases.iter().map(|it| it.2).max().unwrap_or(0),
+                });
             };
             names.iter_mut().for_each(|(_, lowest)| *lowest = (*lowest).min(*ttl));
             last = *target;

@@ -26,11 +26,11 @@ use parking_lot::{Mutex, RwLock};
 pub use pod_names::{GRACE, LearnedAddress, RETENTION};
 
 use crate::conntrack::Conntrack;
-use crate::policy::CompiledPolicy;
 use crate::policy::domains::DomainIndex;
 use crate::policy::gates::{FlowAge, LearnedNames, Policies};
+use crate::policy::{Answers, CompiledPolicy};
 use answer::Answer;
-use pod_names::{Bounds, PodNames, Seconds};
+use pod_names::{Bounds, PodNames, Provenance, Seconds};
 use reassembly::Reassembly;
 
 /// The most pairs of a name and an address in the table. They take about 25 MB, or 60 MB with the longest names.
@@ -38,8 +38,6 @@ pub const MAX_ENTRIES: usize = 131_072;
 /// The most pairs of one pod. A node with more than 32 pods divides [`MAX_ENTRIES`] evenly.
 pub const MAX_POD_ENTRIES: usize = 4096;
 const UDP_HEADER_BYTES: usize = 8;
-/// The cap on the TTLs of a reported answer, in seconds.
-const MAX_REPORTED_TTL: u32 = 300;
 
 /// The cluster's DNS.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -68,6 +66,17 @@ pub struct Delivery<'a> {
     pub packet: &'a [u8],
     /// The payload of each segment of a super-packet, in bytes.
     pub segment_bytes: Option<usize>,
+}
+
+/// A name that this host is to look up again for a container.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Renewal {
+    /// The container.
+    pub pod: LocalPod,
+    /// The name.
+    pub name: Arc<str>,
+    /// Whether its IPv4 addresses are wanted, or else those of IPv6.
+    pub is_ipv4: bool,
 }
 
 /// The table's size and counters.
@@ -162,19 +171,61 @@ impl LearnedTable {
     /// Learns from an answer of this host's DNS server to the container with these addresses.
     pub fn handle_answer(&self, addresses: &[IpAddr], message: &[u8], now: Instant) {
         if let Some(answer) = Answer::parse(message) {
-            self.insert(addresses, &answer, now);
+            self.insert(addresses, &answer, Provenance::Trusted, now);
         }
+    }
+
+    /// The same for the target of an alias, whose addresses are then those of the alias too.
+    pub fn handle_answer_for(&self, addresses: &[IpAddr], message: &[u8], alias: &str, now: Instant) {
+        let Some(mut answer) = Answer::parse(message) else { return };
+        answer.names.insert(0, (alias.to_owned(), u32::MAX));
+        answer.asked = Some(alias.to_owned());
+        // The alias counts only as long as its own answer does, so this does not prolong it.
+        self.insert(addresses, &answer, Provenance::Derived, now);
+    }
+
+    /// The name that the container with these addresses was told to be an alias of `target`.
+    #[must_use]
+    pub fn alias_of(&self, addresses: &[IpAddr], target: &str) -> Option<String> {
+        let scope = self.scope.read();
+        let mut shards = addresses.iter().filter_map(|address| scope.by_address.get(address));
+        shards.find_map(|shard| shard.lock().names.alias_of(target, self.now.load(Relaxed)))
+    }
+
+    /// The lookups that are due: at most one for each container, and `most` in all. Call it every second.
+    #[must_use]
+    pub fn poll_renewals(&self, policy: &CompiledPolicy, most: usize, now: Instant) -> Vec<Renewal> {
+        let now = self.advance(now);
+        let mut shards = if policy.has_domain_rules() { self.shards() } else { Vec::new() };
+        // Containers take turns at being first, so that one with many names holds up no other.
+        let first = (now as usize).wrapping_mul(most) % shards.len().max(1);
+        shards.rotate_left(first);
+
+        let due = shards.into_iter().filter_map(|(pod, shard)| {
+            let allowance = |name: &str| pod.addresses.iter().filter_map(|own| policy.allowance(*own, name)).max();
+            let (name, address) = shard.lock().names.poll_renewal(allowance, now)?;
+            Some(Renewal { pod, name, is_ipv4: address.is_ipv4() })
+        });
+        due.take(most).collect()
+    }
+
+    /// Extends the entries that the answer to a renewal confirms. It opens no other address.
+    pub fn handle_renewal(&self, pod: &LocalPod, message: &[u8], now: Instant) {
+        let (now, scope) = (self.advance(now), self.scope.read());
+        let Some((answer, shard)) = Answer::parse(message).zip(scope.pods.get(pod)) else { return };
+        let names = &mut shard.lock().names;
+        self.learned
+            .fetch_add(names.insert(&names.known_part(answer), Provenance::Derived, scope.bounds(), now), Relaxed);
     }
 
     /// The same for an answer that the container has got elsewhere. It could have forged that, so only the `harmless` names count.
     pub fn handle_report(&self, addresses: &[IpAddr], message: &[u8], harmless: impl Fn(&str) -> bool, now: Instant) {
         let Some(mut answer) = Answer::parse(message) else { return };
         answer.names.retain(|(name, _)| harmless(name));
-        answer.addresses.iter_mut().for_each(|(_, ttl)| *ttl = MAX_REPORTED_TTL.min(*ttl));
-        self.insert(addresses, &answer, now);
+        self.insert(addresses, &answer, Provenance::Reported, now);
     }
 
-    fn insert(&self, addresses: &[IpAddr], answer: &Answer, now: Instant) {
+    fn insert(&self, addresses: &[IpAddr], answer: &Answer, provenance: Provenance, now: Instant) {
         if answer.names.is_empty() {
             return;
         }
@@ -183,7 +234,7 @@ impl LearnedTable {
         let is_first = |address: &&IpAddr| scope.siblings.get(address).is_some_and(|all| all.first() == Some(address));
         for shard in addresses.iter().filter(is_first).filter_map(|address| scope.by_address.get(address)) {
             let names = &mut shard.lock().names;
-            self.learned.fetch_add(names.insert(answer, scope.bounds(), now), Relaxed);
+            self.learned.fetch_add(names.insert(answer, provenance, scope.bounds(), now), Relaxed);
             self.evicted.fetch_add(names.take_evicted(), Relaxed);
         }
     }
@@ -240,7 +291,7 @@ impl LearnedTable {
         let mut learn = |message: &[u8]| {
             let Some(mut answer) = Answer::parse(message) else { return };
             answer.addresses.retain(|(address, _)| !scope.dns.service_ranges.iter().any(|it| it.contains(*address)));
-            self.learned.fetch_add(names.insert(&answer, scope.bounds(), now), Relaxed);
+            self.learned.fetch_add(names.insert(&answer, Provenance::Trusted, scope.bounds(), now), Relaxed);
             self.evicted.fetch_add(names.take_evicted(), Relaxed);
         };
         match headers.transport {
@@ -339,6 +390,11 @@ impl LearnedNames for LearnedTable {
         let asked = |shard: &Arc<Mutex<Shard>>| shard.lock().names.asked(address, self.now.load(Relaxed));
         self.scope.read().by_address.get(&pod).map_or_else(Vec::new, asked)
     }
+
+    fn answers(&self, pod: IpAddr, address: IpAddr) -> Answers {
+        let answers = |shard: &Arc<Mutex<Shard>>| shard.lock().names.answers(address, self.now.load(Relaxed));
+        self.scope.read().by_address.get(&pod).map(answers).unwrap_or_default()
+    }
 }
 
 impl Scope {
@@ -356,4 +412,10 @@ fn port_range(dns: &TrustedDns) -> u32 {
 
 fn seconds(time: Duration) -> Seconds {
     Seconds::try_from(time.as_secs()).unwrap_or(Seconds::MAX)
+}
+
+/// The addresses in a DNS response, for the name in its question.
+#[must_use]
+pub fn addresses_in(message: &[u8]) -> Vec<IpAddr> {
+    Answer::parse(message).into_iter().flat_map(|answer| answer.addresses).map(|(address, _)| address).collect()
 }

@@ -1,12 +1,13 @@
 //! The addresses that one pod has learned, with their lifetimes and order of eviction.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::answer::{Answer, is_name};
-use crate::policy::domains::DomainIndex;
+use crate::policy::Answers;
+use crate::policy::domains::{Allowance, DomainIndex};
 use crate::policy::gates::{FlowAge, Policies};
 
 /// How long after its TTL an answer still allows new connections. Clients cache answers without regard to the TTL.
@@ -23,6 +24,27 @@ const MAX_ASKED: usize = 16;
 const LATEST_ANSWERS: u64 = 8;
 /// The divisor for the share that one eviction frees. Batching spreads the cost over many answers.
 const EVICTED_PART: usize = 8;
+
+/// The longest time for which a reported answer counts before this host has looked the name up itself.
+const MAX_REPORTED_TTL: Seconds = 300;
+/// An address is renewed until this long after its last flow, so that a nightly job still finds it open.
+const RENEWED_FOR: Seconds = 25 * 3600;
+/// The time before its end at which an entry is renewed, and the pause between two attempts.
+const RENEWAL_LEAD: Seconds = 120;
+const RENEWAL_PAUSE: Seconds = 30;
+/// The most targets of aliases that are remembered.
+const MAX_TARGETS: usize = 128;
+
+/// The way by which an answer has come.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Provenance {
+    /// From a server that is trusted.
+    Trusted,
+    /// From the container, which could have forged it.
+    Reported,
+    /// From a trusted server too, but only to follow up an earlier answer: a renewal, or the target of an alias.
+    Derived,
+}
 
 /// A reading of the table's clock.
 pub(super) type Seconds = u32;
@@ -53,13 +75,27 @@ pub(super) struct PodNames {
     /// The number of the latest answer.
     answers: u64,
     evicted: u64,
+    /// The latest aliases in trusted answers, the newest last.
+    targets: VecDeque<Target>,
+}
+
+/// A name to which an alias has led.
+#[derive(Debug)]
+struct Target {
+    name: String,
+    /// The name that the pod had asked for.
+    asked: String,
+    expires: Seconds,
 }
 
 #[derive(Debug)]
 struct Entry {
     name: Arc<str>,
     expires: Seconds,
+    /// The end that the TTL of a reported answer gives. A lookup of this host's own must confirm the time after `expires`.
+    promised: Seconds,
     used_until: Seconds,
+    next_renewal: Seconds,
     /// Whether the pod has asked for this name, and has not only been led through it.
     is_asked: bool,
     /// The number of the latest answer that contained it.
@@ -94,7 +130,10 @@ impl PodNames {
     }
 
     /// Gives each name of an answer all its addresses. Returns how many entries were new or had expired.
-    pub(super) fn insert(&mut self, answer: &Answer, bounds: Bounds<'_>, now: Seconds) -> u64 {
+    pub(super) fn insert(&mut self, answer: &Answer, provenance: Provenance, bounds: Bounds<'_>, now: Seconds) -> u64 {
+        if provenance == Provenance::Trusted && bounds.rules.is_some() {
+            self.note_targets(answer, now);
+        }
         if answer.addresses.is_empty() {
             return 0;
         }
@@ -103,17 +142,21 @@ impl PodNames {
         for (name, chain_ttl) in &answer.names {
             let (mut shared, is_asked) = (None, answer.asked.as_ref() == Some(name));
             for (address, ttl) in &answer.addresses {
-                let expires = now.saturating_add(*ttl.min(chain_ttl)).saturating_add(GRACE.as_secs() as Seconds);
+                let ttl = *ttl.min(chain_ttl);
+                let end = |ttl| now.saturating_add(ttl).saturating_add(GRACE.as_secs() as Seconds);
+                let expires = end(if provenance == Provenance::Reported { ttl.min(MAX_REPORTED_TTL) } else { ttl });
+                let promised = if provenance == Provenance::Reported { end(ttl) } else { 0 };
                 let entries = self.by_address.entry(*address).or_insert_with(|| Vec::with_capacity(1));
                 if let Some(entry) = entries.iter_mut().find(|entry| *entry.name == **name) {
                     learned += u64::from(entry.expires < now);
                     // Another process of the pod may still hold the earlier answer.
                     (entry.expires, entry.answer) = (entry.expires.max(expires), self.answers);
+                    entry.promised = entry.promised.max(promised);
                     entry.is_asked |= is_asked;
                     continue;
                 }
                 let name = Arc::clone(shared.get_or_insert_with(|| Arc::from(name.as_str())));
-                entries.push(Entry { name, expires, used_until: 0, is_asked, answer: self.answers });
+                entries.push(Entry { promised, is_asked, answer: self.answers, ..Entry::new(name, expires) });
                 (self.len, learned) = (self.len + 1, learned + 1);
                 if entries.len() > MAX_NAMES {
                     entries.sort_by_cached_key(|entry| entry.worth(bounds, self.answers, now));
@@ -129,13 +172,86 @@ impl PodNames {
     /// Calls `visit` with the names of an address that count for a flow of this age.
     pub(super) fn visit(&mut self, address: IpAddr, age: FlowAge, now: Seconds, visit: &mut dyn FnMut(&str)) {
         for entry in self.by_address.get_mut(&address).into_iter().flatten() {
-            match age {
-                FlowAge::New if entry.expires < now => continue,
-                // The flow must not lose its entry before the next sweep finds it.
-                FlowAge::New => entry.used_until = now.saturating_add(USED_FOR),
-                FlowAge::Established => {}
+            // A flow must not lose its entry before the next sweep finds it, and one that comes too late has it renewed.
+            if age == FlowAge::New {
+                entry.used_until = now.saturating_add(USED_FOR);
             }
-            visit(&entry.name);
+            if age == FlowAge::Established || now <= entry.expires {
+                visit(&entry.name);
+            }
+        }
+    }
+
+    /// The answers for an address that are in force, or else the expired ones.
+    pub(super) fn answers(&self, address: IpAddr, now: Seconds) -> Answers {
+        let entries = self.by_address.get(&address).map_or(&[][..], Vec::as_slice);
+        let is_in_force = |entry: &Entry| now <= entry.expires.max(entry.promised);
+        let are_expired = !entries.is_empty() && !entries.iter().any(is_in_force);
+        let names = |is_asked| {
+            let counting = entries.iter().filter(|it| it.is_asked == is_asked && (are_expired || is_in_force(it)));
+            let mut counting = Vec::from_iter(counting);
+            counting.sort_by_key(|entry| std::cmp::Reverse(entry.answer));
+            let mut names = Vec::from_iter(counting.into_iter().take(MAX_ASKED).map(|entry| entry.name.to_string()));
+            names.sort();
+            names
+        };
+        Answers { asked: names(true), aliases: names(false), are_expired }
+    }
+
+    /// The name that the pod was last told to be an alias of `target`.
+    pub(super) fn alias_of(&self, target: &str, now: Seconds) -> Option<String> {
+        self.targets.iter().rfind(|it| it.name == target && now <= it.expires).map(|it| it.asked.clone())
+    }
+
+    /// The name to look up next, with an address of the family to ask for. Its entries are not due again for a while.
+    pub(super) fn poll_renewal(
+        &mut self,
+        allowance: impl Fn(&str) -> Option<Allowance>,
+        now: Seconds,
+    ) -> Option<(Arc<str>, IpAddr)> {
+        let is_due = |address: &IpAddr, entries: &[Entry], entry: &Entry| {
+            let is_ending = entry.expires <= now.saturating_add(RENEWAL_LEAD) && entry.next_renewal <= now;
+            // Once it has expired, only a new attempt of the pod is worth a lookup.
+            if !entry.is_asked || !is_ending || entry.expires < now && !entry.is_used(now) {
+                return None;
+            }
+            let is_in_use = entry.used_until > 0 && now < entry.used_until.saturating_add(RENEWED_FOR);
+            let is_cut_short = entry.expires < entry.promised && now <= entry.promised;
+            if !is_in_use && !is_cut_short {
+                return None;
+            }
+
+            let aliases = entries.iter().filter(|it| !it.is_asked).chain([entry]);
+            let allowance = aliases.filter_map(|it| allowance(&it.name)).max()?;
+            (is_cut_short || allowance == Allowance::WhileInUse).then(|| (Arc::clone(&entry.name), *address))
+        };
+        let mut all = self.by_address.iter();
+        let (name, address) =
+            all.find_map(|(address, entries)| entries.iter().find_map(|it| is_due(address, entries, it)))?;
+
+        let of_family = self.by_address.iter_mut().filter(|(other, _)| other.is_ipv4() == address.is_ipv4());
+        for entry in of_family.flat_map(|(_, entries)| entries).filter(|entry| entry.name == name) {
+            entry.next_renewal = now.saturating_add(RENEWAL_PAUSE);
+        }
+        Some((name, address))
+    }
+
+    /// Keeps only those addresses of a renewal that the pod has got for its name. The others stay closed.
+    pub(super) fn known_part(&self, mut answer: Answer) -> Answer {
+        let has_name = |entries: &Vec<Entry>| entries.iter().any(|it| Some(&*it.name) == answer.asked.as_deref());
+        answer.addresses.retain(|(address, _)| self.by_address.get(address).is_some_and(has_name));
+        answer
+    }
+
+    fn note_targets(&mut self, answer: &Answer, now: Seconds) {
+        let Some(asked) = &answer.asked else { return };
+        let expires = now.saturating_add(answer.alias_ttl).saturating_add(GRACE.as_secs() as Seconds);
+        for (name, _) in answer.names.iter().filter(|(name, _)| name != asked) {
+            self.targets.retain(|known| known.name != *name);
+            if self.targets.len() == MAX_TARGETS {
+                self.targets.pop_front();
+            }
+            self.targets.push_back(Target { name: name.clone(), asked: asked.clone(), expires });
         }
     }
 
@@ -156,7 +272,11 @@ impl PodNames {
 
     /// Removes the unused entries whose retention is over, and those beyond a share that has shrunk.
     pub(super) fn expire(&mut self, bounds: Bounds<'_>, now: Seconds) {
-        self.retain(|entry| entry.is_used(now) || now <= entry.expires.saturating_add(RETENTION.as_secs() as Seconds));
+        let is_kept =
+            |entry: &Entry| now <= entry.expires.max(entry.promised).saturating_add(RETENTION.as_secs() as Seconds);
+        // Its client may call it at any time, without asking again.
+        let is_renewable = |entry: &Entry| bounds.rules.is_some_and(|rules| rules.renews(&entry.name));
+        self.retain(|entry| entry.is_used(now) || is_kept(entry) || is_renewable(entry));
         self.evict(bounds, now);
     }
 
@@ -180,7 +300,7 @@ impl PodNames {
             } else if entries.len() < MAX_NAMES {
                 // A name is saved before its aliases.
                 let is_asked = entries.is_empty();
-                entries.push(Entry { name, expires: expires_s, used_until: 0, is_asked, answer: 0 });
+                entries.push(Entry { is_asked, ..Entry::new(name, expires_s) });
                 self.len += 1;
             }
         }
@@ -214,6 +334,10 @@ impl PodNames {
 }
 
 impl Entry {
+    fn new(name: Arc<str>, expires: Seconds) -> Self {
+        Self { name, expires, promised: 0, used_until: 0, next_renewal: 0, is_asked: false, answer: 0 }
+    }
+
     fn is_used(&self, now: Seconds) -> bool {
         now < self.used_until
     }

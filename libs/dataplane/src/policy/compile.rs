@@ -11,6 +11,7 @@ use super::bits::RuleBits;
 use super::domains::DomainIndex;
 use super::labels::LabelIndex;
 use super::matcher::{AddressIndex, Matcher, PortIndex, TrafficIndex};
+use super::queries::QueryIndex;
 use super::selector::{Addresses, is_suspended, resolve};
 use super::{HostResolver, Warning};
 
@@ -97,6 +98,7 @@ pub(super) fn compile(rules: &[Rule], hosts: &impl HostResolver) -> (Matcher, Ve
         traffic: traffic(&live).into(),
         labels: LabelIndex::new(rules, hosts.identities()),
         domains: DomainIndex::new(live.iter().map(|it| (it.number, it.rule))).map(Arc::new),
+        queries: QueryIndex::new(live.iter().map(|it| it.number), rules).map(Arc::new),
     };
     (matcher, warnings)
 }

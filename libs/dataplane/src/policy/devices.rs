@@ -81,7 +81,19 @@ pub(super) struct DeviceFlow<'a> {
     pub(super) by_default: Decision,
 }
 
-impl DeviceFlow<'_> {
+impl<'a> DeviceFlow<'a> {
+    /// The flow of a recording, which has the default's decision. `are_devices` is about its source and its destination.
+    pub(super) fn recorded(rules: &'a [Rule], are_devices: [bool; 2], by_default: Decision) -> Option<Self> {
+        let [is_from_device, is_to_device] = are_devices;
+        (is_from_device || is_to_device).then_some(Self {
+            rules,
+            is_from_device,
+            is_to_device,
+            fixed: None,
+            by_default,
+        })
+    }
+
     /// Whether a rule that matches the flow's addresses is meant for it.
     pub(super) fn obeys(&self, number: u32) -> bool {
         let Some(rule) = self.rules.get(number as usize) else { return false };

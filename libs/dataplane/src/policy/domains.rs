@@ -1,4 +1,4 @@
-//! Rules about domains: the flows that they match, and the queries that a container gets an answer to.
+//! Rules about domains, and the flows that they match.
 //!
 //! Only a container's own host knows which addresses DNS has given it. The host through which it leaves the cluster takes its word.
 
@@ -8,21 +8,20 @@ use std::sync::Arc;
 
 use overlay_routing::fib::Fib;
 use overlay_routing::gossip::is_private;
-use overlay_wire::policy::{Action, DefaultPolicy, Protocol, Rule, Selector, domain};
+use overlay_wire::policy::{Action, Rule, Selector};
 
 use super::bits::RuleBits;
-use super::learned_names::{FlowAge, LearnedNames};
-use super::{CompiledPolicy, Tuple};
+use super::learned_names::{Answers, FlowAge, LearnedNames};
+use super::{CompiledPolicy, DecidedBy, Decision, LabelUse, Tuple};
 use crate::end::{End, Route};
 
-/// The rules that have a domain, and those others that bear on a query.
+/// The rules that have a domain.
 #[derive(Debug, Default)]
 pub(crate) struct DomainIndex {
     /// By pattern, without its `*`.
     by_pattern: HashMap<String, Vec<u32>>,
-    allowing: RuleBits,
-    /// The rules whose destination is the whole outside.
-    wide: RuleBits,
+    pub(super) allowing: RuleBits,
+    renewing: RuleBits,
 }
 
 /// What the filter needs to know beside the rules.
@@ -33,53 +32,11 @@ pub(super) struct DomainFacts {
     owners: Fib<Route>,
 }
 
-/// The policy's say on a query. Of a container's addresses, the one with the greatest counts.
+/// For how long a rule keeps the addresses of a name open.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Lookup {
-    /// No rule about a domain concerns the container.
-    Unconcerned,
-    /// It gets no answer, because of the rule at this place, or else because of the default.
-    Refused(Option<u32>),
-    /// It may reach the outside, and no rule has this name.
-    Open,
-    /// A rule has this name, so the answer must be one that this host has got itself.
-    Watched,
-    /// Its labels are not known yet.
-    Undecided,
-}
-
-impl Lookup {
-    /// Judges a name by the rules that match the container, in their order. It may leave out those that cannot bear on the name.
-    pub(crate) fn judge<'a>(
-        name: &str,
-        rules: impl Iterator<Item = (u32, &'a Rule)>,
-        default: DefaultPolicy,
-        has_allowed_domains: bool,
-    ) -> Self {
-        let closed = |by| if has_allowed_domains { Self::Refused(by) } else { Self::Unconcerned };
-        let (mut is_open, mut is_named) = (false, false);
-        for (place, rule) in rules {
-            let closes = !is_open && rule.action != Action::Allow && rule.protocol == Protocol::Any;
-            match &rule.to {
-                Selector::Domain(pattern) if !domain::covers(pattern, name) => {}
-                Selector::Domain(_) if closes => return Self::Refused(Some(place)),
-                Selector::Domain(_) if rule.action == Action::Allow => return Self::Watched,
-                Selector::Domain(pattern) => is_named |= pattern != "*",
-                Selector::Any if closes => return closed(Some(place)),
-                to => is_open |= is_wide(to) && rule.action == Action::Allow && rule.options.http.is_none(),
-            }
-        }
-
-        match is_open || default != DefaultPolicy::Deny {
-            true if is_named => Self::Watched,
-            true => Self::Open,
-            false => closed(None),
-        }
-    }
-}
-
-fn is_wide(end: &Selector) -> bool {
-    matches!(end, Selector::Any) || matches!(end, Selector::Prefix(prefix) if prefix.is_default_route())
+pub(crate) enum Allowance {
+    ForTtl,
+    WhileInUse,
 }
 
 /// Whether an answer may open an address: it is outside the cluster, and neither private nor link-local.
@@ -101,24 +58,33 @@ pub(crate) fn is_public(owners: &Fib<Route>, address: IpAddr) -> bool {
 impl DomainIndex {
     /// Indexes these rules, which come in their order; `None` if none has a domain.
     pub(super) fn new<'a>(rules: impl Iterator<Item = (u32, &'a Rule)>) -> Option<Self> {
-        let (mut by_pattern, mut allowing, mut wide) = (HashMap::<_, Vec<_>>::new(), Vec::new(), Vec::new());
+        let (mut by_pattern, mut allowing, mut renewing) = (HashMap::<_, Vec<_>>::new(), Vec::new(), Vec::new());
         for (place, rule) in rules {
             if let Selector::Domain(pattern) = &rule.to {
                 by_pattern.entry(pattern.trim_start_matches('*').to_owned()).or_default().push(place);
                 allowing.extend((rule.action == Action::Allow).then_some(place));
-            } else if is_wide(&rule.to) {
-                wide.push(place);
+                renewing.extend(rule.options.renew.then_some(place));
             }
         }
 
-        let (allowing, wide) = (RuleBits::from_sorted(&allowing), RuleBits::from_sorted(&wide));
-        (!by_pattern.is_empty()).then_some(Self { by_pattern, allowing, wide })
+        let (allowing, renewing) = (RuleBits::from_sorted(&allowing), RuleBits::from_sorted(&renewing));
+        (!by_pattern.is_empty()).then_some(Self { by_pattern, allowing, renewing })
     }
 
     /// The rules whose pattern covers a name.
-    fn covering<'a>(&'a self, name: &'a str) -> impl Iterator<Item = u32> {
+    pub(super) fn covering<'a>(&'a self, name: &'a str) -> impl Iterator<Item = u32> {
         let suffixes = name.match_indices('.').map(|(at, _)| &name[at..]).chain([name, ""]);
         suffixes.filter_map(|suffix| self.by_pattern.get(suffix)).flatten().copied()
+    }
+
+    /// The rules that match a destination with this name. Only a public address can be opened by one.
+    pub(super) fn matching<'a>(&'a self, name: &'a str, is_public: bool) -> impl Iterator<Item = u32> {
+        self.covering(name).filter(move |place| is_public || !self.allowing.contains(*place))
+    }
+
+    /// Whether a rule asks for the addresses of this name to be renewed.
+    pub(crate) fn renews(&self, name: &str) -> bool {
+        self.covering(name).any(|place| self.renewing.contains(place))
     }
 
     /// Whether a rule allows something by this name.
@@ -178,25 +144,51 @@ impl CompiledPolicy {
         }
         let mut places = Vec::new();
         learned.as_ref()?.visit(tuple.src, tuple.dst, age, &mut |name| {
-            places.extend(index.covering(name).filter(|place| may_open || !index.allowing.contains(*place)));
+            places.extend(index.matching(name, may_open));
         });
         Some(RuleBits::from_unsorted(places))
     }
 
-    /// Judges the query of a container with these addresses. The name is in lower case, without a final dot.
-    #[must_use]
-    pub fn judge_lookup(&self, addresses: &[IpAddr], name: &str) -> Lookup {
-        let Some(index) = &self.matcher.domains else { return Lookup::Unconcerned };
-        let covering = RuleBits::from_unsorted(index.covering(name).collect());
+    /// For how long the rules allow a container of this host the addresses of a name, if they do.
+    pub(crate) fn allowance(&self, container: IpAddr, name: &str) -> Option<Allowance> {
+        let covering = RuleBits::from_unsorted(self.matcher.domains.as_ref()?.covering(name).collect());
+        let rules =
+            self.matcher.source(container).among([&covering; 2]).filter_map(|it| self.set.rules.get(it as usize));
+        let allowing = rules.filter(|rule| rule.action == Action::Allow);
+        allowing.map(|rule| if rule.options.renew { Allowance::WhileInUse } else { Allowance::ForTtl }).max()
+    }
 
-        let judge = |address: &IpAddr| {
-            let Some(source) = self.matcher.source(*address) else { return Lookup::Undecided };
-            let rules = source.among([&covering, &index.wide]);
-            let rules = rules.filter_map(|place| Some((place, self.set.rules.get(place as usize)?)));
-            let has_allowed_domains = source.among([&index.allowing; 2]).next().is_some();
-            Lookup::judge(name, rules, self.set.default, has_allowed_domains)
+    /// The rule that would allow a refused flow, had the answer for its destination not expired.
+    pub(crate) fn expired_rule(&self, tuple: &Tuple, ends: (End, End), labels: LabelUse) -> Option<u32> {
+        let index = self.matcher.domains.as_ref()?;
+        let DecidedBy::Rule(place) = self.decide_aged(tuple, ends, labels, FlowAge::Established).by else {
+            return None;
         };
-        addresses.iter().map(judge).max().unwrap_or(Lookup::Unconcerned)
+        (index.allowing.contains(place) && !self.decide_with(tuple, ends.0, ends.1, labels).allows()).then_some(place)
+    }
+
+    /// The decision of a policy that is not in force, and for which no answer has been renewed. `decide` judges the flow at an age.
+    pub(super) fn as_if_renewed(&self, is_expired: bool, decide: impl Fn(FlowAge) -> Decision) -> Decision {
+        let as_new = decide(FlowAge::New);
+        let Some(index) = self.matcher.domains.as_ref().filter(|_| !as_new.allows()) else { return as_new };
+
+        let with_old_answers = decide(FlowAge::Established);
+        let lasting = if is_expired { &index.renewing } else { &index.allowing };
+        if matches!(with_old_answers.by, DecidedBy::Rule(place) if lasting.contains(place)) {
+            with_old_answers
+        } else {
+            as_new
+        }
+    }
+
+    /// All that a container of this host has learned about an address.
+    #[must_use]
+    pub fn learned_about(&self, container: IpAddr, address: IpAddr) -> Answers {
+        self.domain_facts.learned.as_ref().map(|learned| learned.answers(container, address)).unwrap_or_default()
+    }
+
+    pub(super) fn learned(&self) -> Option<Arc<dyn LearnedNames>> {
+        self.domain_facts.learned.clone()
     }
 }
 

@@ -100,7 +100,7 @@ impl LabelIndex {
             let class = match self.class_of.lookup(address) {
                 Some((class, Some(before))) if before == labels => class,
                 _ => by_labels.entry(labels).or_insert_with(|| {
-                    let class = LabelClass { from: rules.from.met(labels), to: rules.to.met(labels), is_known: true };
+                    let class = self.class_with(labels);
                     let class = classes.get(&class).cloned().unwrap_or_else(|| Arc::new(class));
                     classes.insert(Arc::clone(&class));
                     class
@@ -109,6 +109,16 @@ impl LabelIndex {
             places.push((Prefix::host(address), (Arc::clone(class), Some(Arc::clone(labels)))));
         }
         Self { rules: self.rules.clone(), class_of: Fib::build(places) }
+    }
+
+    /// The class that an address with these labels would have.
+    pub(super) fn class_with(&self, labels: &Labels) -> LabelClass {
+        let class = |rules: &Arc<LabelRules>| LabelClass {
+            from: rules.from.met(labels),
+            to: rules.to.met(labels),
+            is_known: true,
+        };
+        self.rules.as_ref().map_or_else(|| WITHOUT.clone(), class)
     }
 
     /// Whether no rule uses labels.

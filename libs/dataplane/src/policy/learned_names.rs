@@ -12,6 +12,17 @@ pub enum FlowAge {
     Established,
 }
 
+/// The answers that have led a pod to one address.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Answers {
+    /// The names that it has asked for, sorted.
+    pub asked: Vec<String>,
+    /// Their aliases, sorted.
+    pub aliases: Vec<String>,
+    /// Whether there are some, and all have expired.
+    pub are_expired: bool,
+}
+
 /// A lookup of the domain names under which a pod has learned an address.
 pub trait LearnedNames: fmt::Debug + Send + Sync {
     /// Calls `visit` with each name, in lower case and without a final dot. `pod` is any of the pod's addresses.
@@ -21,5 +32,10 @@ pub trait LearnedNames: fmt::Debug + Send + Sync {
     fn asked(&self, pod: IpAddr, address: IpAddr) -> Vec<String> {
         let _ = (pod, address);
         Vec::new()
+    }
+
+    /// The answers that count for a flow which is being opened: those in force, or else the expired ones.
+    fn answers(&self, pod: IpAddr, address: IpAddr) -> Answers {
+        Answers { asked: self.asked(pod, address), ..Answers::default() }
     }
 }

@@ -9,6 +9,7 @@ use super::bits::{RuleBits, Union, lowest_common};
 use super::devices::DeviceFlow;
 use super::domains::DomainIndex;
 use super::labels::{LabelClass, LabelIndex, LabelUse, WITHOUT};
+use super::queries::QueryIndex;
 use super::{FlowEnd, Tuple};
 
 #[derive(Clone, Debug, Default)]
@@ -19,25 +20,35 @@ pub(super) struct Matcher {
     pub(super) labels: LabelIndex,
     /// `None` if no rule has a domain.
     pub(super) domains: Option<Arc<DomainIndex>>,
+    /// `None` if no rule can refuse a query.
+    pub(super) queries: Option<Arc<QueryIndex>>,
 }
 
-/// The rules that match one source.
+/// The rules that match one end of a flow, and those that might.
 #[derive(Clone, Copy)]
-pub(super) struct Source<'a>(Union<'a>);
+pub(super) struct EndRules<'a> {
+    all: Union<'a>,
+    /// Those of them that depend on something that is not known.
+    uncertain: &'a RuleBits,
+}
 
-impl<'a> Source<'a> {
+impl<'a> EndRules<'a> {
     /// Those that are also in either of two sets, ascending.
     pub(super) fn among(self, [one, other]: [&'a RuleBits; 2]) -> impl Iterator<Item = u32> {
-        let sets = [self.0, self.0, Union(one, other, &NONE)];
+        let sets = [self.all, self.all, Union(one, other, &NONE)];
         std::iter::successors(lowest_common(&sets, 0), move |rule| lowest_common(&sets, rule + 1))
+    }
+
+    pub(super) fn is_uncertain(self, rule: u32) -> bool {
+        self.uncertain.contains(rule)
     }
 }
 
 /// The rules that match a flow, and those that might.
 pub(super) struct Matches<'a> {
     sets: [Union<'a>; 3],
-    source: &'a LabelClass,
-    destination: &'a LabelClass,
+    /// The rules that only might match the source, and the destination.
+    uncertain: [&'a RuleBits; 2],
     device_flow: Option<&'a DeviceFlow<'a>>,
 }
 
@@ -77,20 +88,21 @@ static NONE: RuleBits = RuleBits::EMPTY;
 impl Matcher {
     /// The same indexes with other labels.
     pub(super) fn with_labels(&self, labels: LabelIndex) -> Self {
-        let Self { sources, destinations, traffic, domains, .. } = self;
+        let Self { sources, destinations, traffic, domains, queries, .. } = self;
         Self {
             sources: Arc::clone(sources),
             destinations: Arc::clone(destinations),
             traffic: Arc::clone(traffic),
             labels,
             domains: domains.clone(),
+            queries: queries.clone(),
         }
     }
 
-    /// The rules that match a source; `None` while its labels are unknown.
-    pub(super) fn source(&self, address: IpAddr) -> Option<Source<'_>> {
+    /// The rules that match a source.
+    pub(super) fn source(&self, address: IpAddr) -> EndRules<'_> {
         let class = self.labels.class(address);
-        class.is_known.then(|| Source(self.sources.lookup(address, &class.from)))
+        self.sources.lookup(address, &class.from, class.uncertain(&class.from))
     }
 
     #[inline]
@@ -100,12 +112,23 @@ impl Matcher {
         } else {
             (self.labels.class(tuple.src), self.labels.class(tuple.dst))
         };
-        let sets = [
-            self.sources.lookup(tuple.src, &source.from),
-            self.destinations.lookup(tuple.dst, &destination.to),
-            self.traffic.lookup(tuple.protocol, tuple.dst_port),
-        ];
-        Matches { sets, source, destination, device_flow: None }
+        let from = self.sources.lookup(tuple.src, &source.from, source.uncertain(&source.from));
+        let to = self.destinations.lookup(tuple.dst, &destination.to, destination.uncertain(&destination.to));
+        self.between(from, to, tuple.protocol, tuple.dst_port)
+    }
+
+    /// The rules that match some traffic between two ends.
+    #[inline]
+    pub(super) fn between<'a>(&'a self, from: EndRules<'a>, to: EndRules<'a>, protocol: u8, port: u16) -> Matches<'a> {
+        let sets = [from.all, to.all, self.traffic.lookup(protocol, port)];
+        Matches { sets, uncertain: [from.uncertain, to.uncertain], device_flow: None }
+    }
+}
+
+impl LabelClass {
+    #[inline]
+    fn uncertain<'a>(&self, rules: &'a RuleBits) -> &'a RuleBits {
+        if self.is_known { &NONE } else { rules }
     }
 }
 
@@ -146,18 +169,25 @@ impl<'a> Matches<'a> {
     /// If a rule is only a possible match, returns the end whose unknown labels it depends on.
     #[inline]
     pub(super) fn unknown(&self, rule: u32) -> Option<FlowEnd> {
-        if !self.source.is_known && self.source.from.contains(rule) {
+        let [source, destination] = self.uncertain;
+        if source.contains(rule) {
             return Some(FlowEnd::Source);
         }
-        (!self.destination.is_known && self.destination.to.contains(rule)).then_some(FlowEnd::Destination)
+        destination.contains(rule).then_some(FlowEnd::Destination)
     }
 }
 
 impl AddressIndex {
+    /// The rules that match an address, together with those that match it by its labels.
     #[inline]
-    fn lookup<'a>(&'a self, address: IpAddr, by_labels: &'a RuleBits) -> Union<'a> {
+    pub(super) fn lookup<'a>(
+        &'a self,
+        address: IpAddr,
+        by_labels: &'a RuleBits,
+        uncertain: &'a RuleBits,
+    ) -> EndRules<'a> {
         let class = self.class_of.lookup(address).and_then(|class| self.classes.get(*class as usize));
-        Union(&self.any, class.unwrap_or(&NONE), by_labels)
+        EndRules { all: Union(&self.any, class.unwrap_or(&NONE), by_labels), uncertain }
     }
 }
 

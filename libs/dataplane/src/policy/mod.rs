@@ -19,11 +19,14 @@ mod networks;
 mod node;
 mod proxies;
 mod published;
+mod queries;
 mod record;
+mod recorded;
 mod requests;
 mod selector;
 mod senders;
 mod served;
+mod shadow;
 mod sightings;
 #[cfg(test)]
 mod tests;
@@ -43,23 +46,26 @@ use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Rule, Se
 
 pub use default::Grounds;
 pub use devices::{DeviceAccess, DeviceTable, SITE_PORTS};
-pub use domains::Lookup;
 pub use host::{Guarded, HostPolicy, HostWay};
 pub use host_rule::HostRule;
 pub use labels::LabelUse;
+pub use learned_names::Answers;
 pub use node::Node;
 pub use proxies::{ProxyPort, ProxyPorts};
 pub use published::{Opening, Published};
+pub use queries::{Lookup, Query, QueryVerdict, UNNAMED};
+pub use recorded::{FilteredEnd, RecordedFilter};
 pub use requests::Inspection;
 pub use selector::Addresses;
 pub use senders::{Destination, SenderRule, SenderRules};
 pub use served::Served;
+pub use shadow::Shadow;
 pub use sightings::{Decider, Ruled, SIGHTING_DELAY, Sighting, SightingBatch};
 
 use crate::end::End;
 use crate::reason::DropReason;
 use gates::{FlowAge, Gates, Ruling};
-use matcher::Matcher;
+use matcher::{Matcher, Matches};
 use networks::NetworkIndex;
 pub use record::RuleEvent;
 pub(crate) use record::RuleLog;
@@ -314,6 +320,7 @@ pub struct CompiledPolicy {
     guarded_ports: Vec<PortRange>,
     /// Whether a NetworkPolicy limits requests.
     has_request_gates: bool,
+    shadow: Option<Arc<Shadow>>,
 }
 
 impl CompiledPolicy {
@@ -590,10 +597,6 @@ impl CompiledPolicy {
             return decision;
         }
         let by_default = || device_flow.map_or_else(|| self.by_default(tuple, from, to), |flow| flow.by_default);
-        let decision_of = |rule: Option<u32>| match rule {
-            Some(rule) => Decision { action: self.action(rule), by: DecidedBy::Rule(rule) },
-            None => self.stopped_at_gate(tuple, age).unwrap_or_else(by_default),
-        };
         let is_echo = matches!(tuple.protocol, protocol::ICMP | protocol::ICMPV6);
         if is_echo && self.hosts.contains(&tuple.src) && self.hosts.contains(&tuple.dst) {
             return Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Hosts) };
@@ -607,10 +610,20 @@ impl CompiledPolicy {
         let by_domain = self.domain_rules(tuple, (from, to), age);
         let matches =
             self.matcher.lookup(tuple, labels).for_devices(device_flow.as_ref()).with_domains(by_domain.as_ref());
+        self.first_decision(&matches, || self.stopped_at_gate(tuple, age).unwrap_or_else(by_default))
+    }
+
+    /// The decision of the first rule that matches, unless one before it might match and would decide otherwise.
+    #[inline]
+    fn first_decision(&self, matches: &Matches<'_>, without_rule: impl Fn() -> Decision) -> Decision {
+        let decision_of = |rule: Option<u32>| match rule {
+            Some(rule) => Decision { action: self.action(rule), by: DecidedBy::Rule(rule) },
+            None => without_rule(),
+        };
         let mut next = 0;
         let mut open: Option<(Decision, Action)> = None;
         for _ in 0..MAX_OPEN_RULES {
-            let found = self.first_deciding(&matches, next);
+            let found = self.first_deciding(matches, next);
             let Some((rule, of)) = found.and_then(|rule| Some((rule, matches.unknown(rule)?))) else {
                 let decision = decision_of(found);
                 // The unknown labels do not matter if the possible matches have the same action as what follows them.
@@ -628,6 +641,11 @@ impl CompiledPolicy {
             next = rule + 1;
         }
         open.map_or_else(|| decision_of(None), |(unknown, _)| unknown)
+    }
+
+    /// The refusal by the line `published closed`, if the policy has it.
+    fn closing_refusal(&self) -> Option<Decision> {
+        self.closing_rule.map(|rule| Decision { action: Action::Deny, by: DecidedBy::Rule(rule) })
     }
 
     fn action(&self, rule: u32) -> Action {

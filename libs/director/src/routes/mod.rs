@@ -2,6 +2,7 @@
 
 mod builder;
 mod flannel;
+mod shadow;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -25,6 +26,7 @@ use overlay_wire::relay::RelayHeader;
 
 pub use self::builder::foreign_address;
 use self::builder::{Built, MemberInput};
+use self::shadow::ShadowFeed;
 use crate::devices::{DeviceFeed, filter_table};
 use crate::kubernetes::Kubernetes;
 use crate::memory::Memory;
@@ -44,6 +46,7 @@ pub(crate) struct Routes {
     pub(crate) view: Arc<View>,
     pub(crate) memory: Memory,
     devices: DeviceFeed,
+    shadow: ShadowFeed,
     /// The new endpoints of members that have moved.
     moved: BTreeMap<HostId, SocketAddr>,
 }
@@ -57,7 +60,9 @@ impl Routes {
             GossipEvent::EndpointChanged { host, endpoint } => _ = self.moved.insert(*host, *endpoint),
             GossipEvent::MemberRevoked { .. } => turn.agenda.hurry(),
             // The removal of a device must not wait for the budget.
-            GossipEvent::DefinitionsChanged if self.devices.is_outdated(turn) => turn.agenda.mark(&[Step::Routes]),
+            GossipEvent::DefinitionsChanged if self.devices.is_outdated(turn) || self.shadow.is_outdated(turn) => {
+                turn.agenda.mark(&[Step::Routes])
+            }
             GossipEvent::RecordChanged { key }
                 if key.kind == RecordKind::NAMES && self.memory.depends_on(key.owner) =>
             {
@@ -97,8 +102,10 @@ impl Routes {
         let names = names.with_devices(Arc::clone(&devices));
         let device_table = filter_table(&devices, turn, &members, policy, &names);
         let before = &self.snapshot.tables.policy;
+        let shadow = self.shadow.compile(gossip, &turn.inputs.proxies.rules, before.shadow(), services, &names);
         let filter = before.recompile(policy, &names).with_published(published).with_served(served);
         snapshot.tables.policy = filter
+            .with_shadow(shadow)
             .with_node(node)
             .with_networks(&networks)
             .with_hosts(hosts)

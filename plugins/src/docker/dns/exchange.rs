@@ -1,18 +1,16 @@
-//! Sends queries to a DNS server of this host, and waits for their responses. Callers set the time limits.
+//! Sends many queries to a DNS server of this host over one socket. Every response has a header, and callers set the time limits.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::sync::Arc;
 
+use overlay_resolver::client::HEADER_BYTES;
 use parking_lot::Mutex;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::UdpSocket;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-/// The size of a message's header. Every response that is returned has one.
-const HEADER_BYTES: usize = 12;
 /// The most queries in flight on one socket: half of all ids, so that a free one is soon found.
 const MAX_PENDING: usize = 1 << 15;
 
@@ -85,22 +83,4 @@ async fn read_responses(socket: Arc<UdpSocket>, pending: Arc<Pending>) {
             let _ = sender.send(buffer.clone());
         }
     }
-}
-
-/// Asks over a connection.
-pub(super) async fn ask_over(mut stream: TcpStream, query: &[u8]) -> Option<Vec<u8>> {
-    write_message(&mut stream, query).await?;
-    read_message(&mut stream).await
-}
-
-/// Reads a message with its length before it (RFC 1035, section 4.2.2).
-pub(super) async fn read_message(stream: &mut TcpStream) -> Option<Vec<u8>> {
-    let mut message = vec![0; stream.read_u16().await.ok()?.into()];
-    stream.read_exact(&mut message).await.ok()?;
-    (message.len() >= HEADER_BYTES).then_some(message)
-}
-
-pub(super) async fn write_message(stream: &mut TcpStream, message: &[u8]) -> Option<()> {
-    let length = u16::try_from(message.len()).ok()?;
-    stream.write_all(&[&length.to_be_bytes(), message].concat()).await.ok()
 }

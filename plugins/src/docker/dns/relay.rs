@@ -3,7 +3,7 @@
 //! The daemon is asked first, and refuses the names that it does not have. While it is away or has just started, Docker's positive answers
 //! are passed on, and no name is denied.
 //!
-//! With rules about domains, Docker's resolver gets only the queries that the daemon has left to it, because it would pass them on.
+//! Where the policy judges a container's queries, Docker's resolver gets only the queries that the daemon has left to it, because it would pass them on.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -11,15 +11,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use overlay_resolver::client::{is_truncated, over_stream, read_message, write_message};
 use overlay_wire::Prefix;
-use overlay_wire::dns_relay::{self, PlainQuery};
+use overlay_wire::dns_relay::{self, Handling, PlainQuery, RelayedLink};
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::{Notify, OnceCell, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::exchange::{DatagramClient, ask_over, read_message, write_message};
+use super::exchange::DatagramClient;
 use super::listeners::Listeners;
 use super::recent::{FRESH, RecentAnswers};
 use super::redirect::{self, EXEMPT, RESOLVER};
@@ -34,7 +37,7 @@ const MAX_CONNECTIONS: usize = 64;
 const MAX_AT_DOCKER: usize = 1024;
 /// The largest query in a datagram, in bytes.
 const MAX_QUERY_BYTES: usize = 4096;
-/// How long the daemon may take before it counts as away.
+/// How long the daemon may take before it is asked again. It may be waiting for an outside server, which it does not ask twice.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a query waits for a daemon that is away or starting. Clients give up after five seconds.
 const DAEMON_WAIT: Duration = Duration::from_millis(4500);
@@ -49,9 +52,8 @@ const DOCKER_TTL: u32 = 600;
 /// Response codes, flags of the third byte, and record types (RFC 1035).
 const NOERROR: u8 = 0;
 const SERVFAIL: u8 = 2;
-const REFUSED: u8 = 5;
+const NXDOMAIN: u8 = 3;
 const AUTHORITATIVE: u8 = 4;
-const TRUNCATED: u8 = 2;
 const A: u16 = 1;
 const PTR: u16 = 12;
 
@@ -72,8 +74,8 @@ pub(in crate::docker) struct Overlay {
     pub(in crate::docker) server: Mutex<Server>,
     /// The time until which Docker may know local names that the daemon does not.
     pub(in crate::docker) lags_until: Mutex<Option<Instant>>,
-    /// Whether the policy has rules about domains.
-    pub(in crate::docker) has_domain_rules: AtomicBool,
+    /// If the policy judges queries, the addresses of the containers whose queries it does not.
+    pub(in crate::docker) unjudged: Mutex<Option<Vec<IpAddr>>>,
     client: Mutex<Option<Arc<DatagramClient>>>,
     is_silent: AtomicBool,
 }
@@ -185,16 +187,16 @@ impl Relay {
     async fn converse(self: Arc<Self>, mut stream: TcpStream) -> Option<()> {
         stream.set_nodelay(true).ok()?;
         loop {
-            let query = timeout(DOCKER_TIMEOUT, read_message(&mut stream)).await.ok()??;
+            let query = timeout(DOCKER_TIMEOUT, read_message(&mut stream)).await.ok()?.ok()?;
             let response = self.resolve(&query, Transport::Tcp).await?;
-            timeout(DOCKER_TIMEOUT, write_message(&mut stream, &response)).await.ok()??;
+            timeout(DOCKER_TIMEOUT, write_message(&mut stream, &response)).await.ok()?.ok()?;
         }
     }
 
     async fn resolve(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let of_docker = OnceCell::new();
         let docker = || async { of_docker.get_or_init(|| self.ask_docker(query, transport)).await.clone() };
-        let is_guarded = self.overlay.has_domain_rules.load(Relaxed);
+        let is_guarded = self.is_guarded();
         let plain = match PlainQuery::parse(query) {
             Some(plain) => plain,
             None if is_guarded => return None,
@@ -212,8 +214,14 @@ impl Relay {
             answered = timeout(DAEMON_WAIT, self.overlay.ask(&relayed, transport, &delayed)) => answered,
             Some(response) = meanwhile, if !is_guarded => return Some(response),
         };
-        let Ok(of_daemon) = of_daemon else { return Some(plain.failure(SERVFAIL)) };
-        let Some(mut response) = of_daemon else { return docker().await.inspect(|it| self.report(&plain, it)) };
+        let mut response = match of_daemon {
+            Ok((Handling::PassOn, response)) => response,
+            Ok((Handling::AskEngine, _)) => return docker().await.inspect(|it| self.report(&plain, it)),
+            // Docker would pass a name that it does not know on to the outside. Beside the overlay, it filters nothing anyway.
+            Ok((Handling::AskForNeighbour, _)) if self.has_other_networks() => return docker().await,
+            Ok((Handling::AskForNeighbour, _)) => return Some(plain.failure(NXDOMAIN)),
+            Ok((Handling::Repeat, _)) | Err(_) => return Some(plain.failure(SERVFAIL)),
+        };
 
         // A neighbour that only Docker knows comes before a container of another host.
         let is_short_name = response[2] & AUTHORITATIVE == 0;
@@ -232,6 +240,15 @@ impl Relay {
             self.recent.lock().insert(query, &response, Instant::now());
         }
         Some(response)
+    }
+
+    /// Whether no query of this container may get round the daemon. A new container counts as guarded until the daemon says otherwise.
+    fn is_guarded(&self) -> bool {
+        self.overlay.unjudged.lock().as_ref().is_some_and(|unjudged| {
+            let links = self.asker.links.lock();
+            let links = RelayedLink::parse_all(&links).unwrap_or_default();
+            links.is_empty() || links.iter().any(|link| !unjudged.contains(&link.address))
+        })
     }
 
     /// Tells the daemon of Docker's answer, so that it can name the container's connections.
@@ -276,7 +293,7 @@ impl Relay {
             let socket = self.asker.namespace.enter(TcpSocket::new_v4).flatten().ok()?;
             redirect::mark(&socket).ok()?;
             socket.bind((EXEMPT, 0).into()).ok()?;
-            ask_over(socket.connect(RESOLVER.into()).await.ok()?, query).await
+            over_stream(socket.connect(RESOLVER.into()).await.ok()?, query, |_| true).await.ok()
         };
         timeout(DOCKER_TIMEOUT, exchange).await.ok()?
     }
@@ -287,42 +304,48 @@ impl Overlay {
         self.lags_until.lock().is_some_and(|until| Instant::now() < until)
     }
 
-    /// Asks until the daemon is sure; `None` if the name is not one of its own. `delayed` is notified if that takes a while.
-    async fn ask(&self, query: &[u8], transport: Transport, delayed: &Notify) -> Option<Vec<u8>> {
+    /// Asks until the daemon is sure. `delayed` is notified if that takes a while.
+    async fn ask(&self, query: &[u8], transport: Transport, delayed: &Notify) -> (Handling, Vec<u8>) {
         if self.is_silent.load(Relaxed) {
             delayed.notify_one();
         }
+        // An earlier attempt goes on beside the next, because its answer may only be slow.
+        let mut attempts = FuturesUnordered::new();
         loop {
             let server = *self.server.lock();
-            let response = match server {
-                Server::Off => return None,
-                Server::Unknown => None,
+            match server {
+                Server::Off => return (Handling::AskEngine, Vec::new()),
+                Server::Unknown => {}
                 Server::At(address) => {
-                    timeout(DAEMON_TIMEOUT, self.ask_once((address, RESOLVER.port()).into(), query, transport))
-                        .await
-                        .ok()
-                        .flatten()
+                    attempts.push(self.ask_once((address, RESOLVER.port()).into(), query, transport))
                 }
-            };
+            }
+
+            let ended = timeout(DAEMON_TIMEOUT, attempts.next()).await;
+            let has_waited = ended.is_err();
+            let response = ended.ok().flatten().flatten();
             self.is_silent.store(response.is_none(), Relaxed);
-            match response.as_deref().map(code) {
-                Some(REFUSED) => return None,
-                Some(SERVFAIL) => {}
-                Some(_) => return response,
+            match response.map(|mut response| (Handling::take(&mut response), response)) {
+                Some((Handling::Repeat, _)) => {}
+                // The name may be that of a container which has just started.
+                Some((Handling::AskForNeighbour, _)) if self.lags() => {}
+                Some(answered) => return answered,
                 // The kernel would go on leading this socket to the port of the daemon's last run.
                 None => *self.client.lock() = None,
             }
             delayed.notify_one();
-            sleep(RETRY_INTERVAL).await;
+            if !has_waited {
+                sleep(RETRY_INTERVAL).await;
+            }
         }
     }
 
     async fn ask_once(&self, server: SocketAddr, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let response = self.client(server).ok()?.ask(query).await?;
-        if transport == Transport::Udp || response[2] & TRUNCATED == 0 {
+        if transport == Transport::Udp || !is_truncated(&response) {
             return Some(response);
         }
-        ask_over(TcpStream::connect(server).await.ok()?, query).await
+        over_stream(TcpStream::connect(server).await.ok()?, query, |_| true).await.ok()
     }
 
     fn client(&self, server: SocketAddr) -> io::Result<Arc<DatagramClient>> {

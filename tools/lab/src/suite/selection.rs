@@ -31,7 +31,7 @@ const CLOSEST: &[(&str, &str)] = &[
     ("daemon/src/driver/traces", "tests/trace"),
     ("daemon/src/discovery/", "tests/names tests/services tests/discovery"),
     ("daemon/src/edge/", "tests/edge"),
-    ("daemon/src/flow_watch/", "tests/flow_watch tests/page"),
+    ("daemon/src/flow_watch/", "tests/flow_watch tests/page tests/shadow_policy"),
     ("daemon/src/state/fast_path", "tests/fast_path"),
     ("daemon/src/health/", "tests/doctor tests/metrics"),
     ("daemon/src/http_api/", "tests/page tests/discovery"),

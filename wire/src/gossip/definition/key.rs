@@ -43,6 +43,8 @@ impl Kind {
     pub const HOST: Self = Self(14);
     /// The guards that labels have left on a name. It has only removals, and each makes the hosts forget those guards.
     pub const KEPT_GUARDS: Self = Self(15);
+    /// A policy that runs beside the one in force, and refuses nothing. Its name is empty.
+    pub const SHADOW_POLICY: Self = Self(16);
 
     /// The kinds of sites and the mesh.
     pub const HTTP: [Self; 6] =
@@ -84,6 +86,7 @@ impl Kind {
             Self::SETTINGS => "settings",
             Self::HOST => "host",
             Self::KEPT_GUARDS => "guards",
+            Self::SHADOW_POLICY => "shadow",
             _ => "definition",
         }
     }
@@ -146,6 +149,7 @@ impl fmt::Display for Key {
         let name = &self.name;
         match self.kind {
             Kind::POLICY => write!(f, "the policy"),
+            Kind::SHADOW_POLICY => write!(f, "the shadow policy"),
             Kind::MESH => write!(f, "the mesh's configuration"),
             Kind::PUBLIC_ADDRESS => write!(f, "the public address of {name}"),
             Kind::EGRESS => write!(f, "the egress rule {name}"),

@@ -1,12 +1,15 @@
 //! What a recording keeps of real flows, and what it does when it is full.
 
 use super::*;
+use overlay_wire::policy::recorded::Role;
+
+use crate::history::{HostRecording, replay_all};
 use crate::policy::SIGHTING_DELAY;
 use crate::testing::{SYN, World, ip, segment};
 
 fn describe(tuple: &Tuple) -> Described {
     let ends = [tuple.src, tuple.dst].map(|address| RecordedEnd::at(Role::Machine, address));
-    Described::Known(Box::new(Description { ends, defaults: [true, true, false], is_counted: true }))
+    Described::Known(Box::new(Description { ends, defaults: [true, true, false], is_counted: true, refused_by: None }))
 }
 
 fn record(recording: &mut Recording, source: &str, port: u16, fate: Fate) {
@@ -50,4 +53,39 @@ fn scan_of_one_container_leaves_room_for_all_others_and_a_full_recording_says_so
     }
     let coverage = &recording.recorded().coverage;
     assert_eq!((coverage.kinds, coverage.full_since), (MAX_FLOWS, Some(7)));
+}
+
+#[test]
+fn kind_keeps_its_first_addresses_and_covers_the_rest() {
+    let mut recording = Recording::default();
+    for last in 100..140 {
+        let tuple = Tuple {
+            src: IpAddr::from([192, 0, 2, last]),
+            dst: ip("10.42.1.5"),
+            protocol: 6,
+            src_port: 0,
+            dst_port: 80,
+        };
+        let ends = [RecordedEnd::at(Role::Anyone, tuple.src), RecordedEnd::at(Role::Container, tuple.dst)];
+        recording.record(
+            &Description { ends, defaults: [true; 3], is_counted: true, refused_by: None },
+            &tuple,
+            (Fate::Answered, 1),
+            7,
+        );
+    }
+    recording.coverage_mut().is_detailed = true;
+    let recorded = recording.recorded().clone();
+    assert_eq!((recorded.ends.len(), recorded.flows.len()), (2, 16));
+    assert_eq!(Recording::resume(recorded.clone()).recorded(), &recorded);
+
+    let recordings = [HostRecording { host: "h1".to_owned(), recorded }];
+    let outcome = |banned: &str| {
+        let replay = replay_all(&recordings, &format!("deny tcp/80 from {banned} to any").parse().unwrap());
+        [replay.changed, replay.unknown].map(|lines| lines.iter().map(|line| line.count).sum::<u64>())
+    };
+    assert_eq!(outcome("192.0.2.102"), [1, 25]);
+    assert_eq!(outcome("192.0.2.130"), [0, 25]);
+    assert_eq!(outcome("192.0.2.0/24"), [40, 0]);
+    assert_eq!(outcome("198.51.100.1"), [0, 0]);
 }

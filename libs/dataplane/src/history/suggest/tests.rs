@@ -1,10 +1,10 @@
 //! Suggested files, and the replay of their recordings.
 
-use overlay_wire::policy::PolicySet;
+use overlay_wire::policy::recorded::Recorded;
 use proptest::prelude::*;
 
 use super::*;
-use crate::history::{Effect, replay};
+use crate::history::{Effect, replay, replay_all};
 use crate::testing::ip;
 
 fn container(labels: &[(&str, &str)]) -> RecordedEnd {
@@ -23,9 +23,16 @@ fn outside(role: Role, address: &str, domains: &[&str]) -> RecordedEnd {
 /// The recording of TCP flows. Those from anyone lead to a published port.
 fn recording(flows: Vec<(RecordedEnd, RecordedEnd, u16, Fate)>) -> [HostRecording; 1] {
     let mut recorded = Recorded::default();
+    recorded.coverage.is_detailed = true;
     for (source, destination, port, fate) in flows {
         let (from, defaults) = (recorded.ends.len() as u32, [true, true, source.role == Role::Anyone]);
-        recorded.flows.push(RecordedFlow { from, to: from + 1, protocol: 6, port, fate, defaults, count: 1 });
+        recorded.flows.push(RecordedFlow {
+            from,
+            to: from + 1,
+            defaults,
+            count: 1,
+            ..RecordedFlow::new(6, port, fate)
+        });
         recorded.ends.extend([source, destination]);
     }
     [HostRecording { host: "h1".to_owned(), recorded }]
@@ -61,7 +68,7 @@ fn file_allows_what_was_answered_by_names_that_outlast_containers() {
         [
             "allow tcp/80 from 10.42.1.1/32 to project:shop/web",
             "allow tcp/445 from project:shop/web to 192.168.1.9/32",
-            "allow tcp/443 from project:shop/web to domain:api.pay.test",
+            "allow tcp/443 from project:shop/web to domain:api.pay.test renew",
             "allow tcp/445 from project:shop/web to domain:nas.lan",
             "allow tcp/5432-5433 from project:shop/web to project:shop/db",
             "allow tcp/6379 from team=data to net:front",
@@ -82,7 +89,12 @@ fn file_for_a_project_keeps_the_rest_and_replaces_its_own_earlier_part() {
     let current = "# ours\nreject tcp/23 from any to any\ndefault members\n";
     let text = suggested(current);
 
-    assert!(text.ends_with(current) && !text.contains("team=data"), "{text}");
+    assert!(
+        text.starts_with("# ours\nreject tcp/23 from any to any\n")
+            && text.ends_with("\ndefault members\n")
+            && !text.contains("team=data"),
+        "{text}"
+    );
     assert!(text.contains("allow tcp/80 from any to project:shop/web\n"), "the published port stays open");
     assert_eq!(suggested(&text), text);
     assert!(replay(&recording(shop()), &text.parse().unwrap()).iter().all(|it| it.fate == Fate::Unanswered));
@@ -111,6 +123,177 @@ fn scattered_ports_still_make_one_rule() {
     let recordings = recording(flows);
     let policy: PolicySet = suggest(&recordings, Scope::Cluster, &[]).text.parse().unwrap();
     assert_eq!((policy.rules.len(), replay(&recordings, &policy)), (2, Vec::new()));
+}
+
+fn around(current: &str) -> Surroundings {
+    let hosts = [("h1", "10.42.1.1"), ("h2", "10.42.2.1")].map(|(name, address)| (name.to_owned(), ip(address)));
+    Surroundings { current: current.to_owned(), hosts: hosts.to_vec(), pool: vec!["10.42.0.0/16".parse().unwrap()] }
+}
+
+/// The suggestions for the cluster and for the project `shop`.
+fn in_both_scopes(recordings: &[HostRecording], current: &str) -> [Suggestion; 2] {
+    [Scope::Cluster, Scope::Project { name: "shop", current }]
+        .map(|scope| suggest_in(recordings, scope, &around(current), &[]))
+}
+
+/// Whether a file lets a flow pass that the default would.
+fn passes(text: &str, from: &RecordedEnd, to: &RecordedEnd, port: u16) -> bool {
+    replay_all(&recording(vec![(from.clone(), to.clone(), port, Fate::Answered)]), &text.parse().unwrap())
+        == Default::default()
+}
+
+fn with(circumstance: Circumstance, end: RecordedEnd) -> RecordedEnd {
+    RecordedEnd { circumstance: Some(circumstance), ..end }
+}
+
+#[test]
+fn refusals_and_the_exceptions_in_use_stay_in_front_with_their_comments() {
+    let (agent, web) = (container(&[("role", "agent")]), of_project("shop", "web"));
+    let github = outside(Role::Server, "198.51.100.20", &["github.test"]);
+    let recordings = recording([shop(), vec![(agent.clone(), github.clone(), 443, Fate::Answered)]].concat());
+    let current = "allow tcp/443 from role=agent to domain:github.test\n# The sandbox\ndeny any from role=agent to any\n\
+                   deny tcp/80 from 192.0.2.103 to project:shop/web # spam\nallow tcp/22 from any to any\ndefault members\n";
+
+    for Suggestion { text, .. } in in_both_scopes(&recordings, current) {
+        assert!(text.starts_with(current.split("allow tcp/22").next().unwrap()), "{text}");
+        assert!(
+            passes(&text, &agent, &github, 443) && passes(&text, &outside(Role::Anyone, "192.0.2.102", &[]), &web, 80)
+        );
+        assert!(!passes(&text, &outside(Role::Anyone, "192.0.2.103", &[]), &web, 80), "{text}");
+        for other in [&agent, &of_project("blog", "web")] {
+            assert!(!passes(&text, other, &web, 80) && !passes(&text, other, &web, 22), "{text}");
+        }
+        assert!(in_both_scopes(&recordings, &text).iter().any(|again| again.text == text), "{text}");
+    }
+}
+
+#[test]
+fn device_gets_no_rule_that_outlasts_its_networks() {
+    let laptop = RecordedEnd { name: "laptop".to_owned(), ..RecordedEnd::at(Role::Device, ip("10.42.1.250")) };
+    let mut recordings = recording(vec![(laptop, of_project("shop", "db"), 5432, Fate::Answered)]);
+    recordings[0].recorded.flows[0].defaults = [true; 3];
+    for Suggestion { text, .. } in in_both_scopes(&recordings, "default members") {
+        let mut later = recordings.clone();
+        assert_eq!(replay(&later, &text.parse().unwrap()), [], "{text}");
+        later[0].recorded.flows[0].defaults = [false; 3];
+        assert_eq!(replay(&later, &text.parse().unwrap()).len(), 1, "{text}");
+
+        let heir = RecordedEnd { network: "default".to_owned(), ..RecordedEnd::at(Role::Container, ip("10.42.1.250")) };
+        assert!(!passes(&text, &heir, &of_project("shop", "db"), 5432), "{text}");
+    }
+}
+
+#[test]
+fn queries_of_dockers_resolver_get_no_rule_and_another_resolver_makes_the_verdict_unknown() {
+    let web = of_project("shop", "web");
+    let recorded = |circumstance| {
+        let resolver = with(circumstance, outside(Role::Server, "192.0.2.254", &[]));
+        let server = outside(Role::Server, "198.51.100.7", &["git.test"]);
+        recording(vec![(web.clone(), resolver, 53, Fate::Answered), (web.clone(), server, 443, Fate::Answered)])
+    };
+    for (circumstance, doubts) in [(Circumstance::HostResolver, 0), (Circumstance::OwnResolver, 1)] {
+        for Suggestion { text, warnings, .. } in in_both_scopes(&recorded(circumstance), "default members") {
+            let replay = replay_all(&recorded(circumstance), &text.parse().unwrap());
+            assert!(!text.contains("192.0.2.254") && replay.changed.is_empty(), "{text}");
+            assert_eq!((replay.unknown.len(), warnings.len()), (doubts, doubts), "{text}");
+        }
+    }
+
+    // Without a rule about a domain, Docker's resolver must still get through.
+    let by_address = "allow tcp/443 from any to any\ndefault deny".parse().unwrap();
+    assert_eq!(replay(&recorded(Circumstance::HostResolver), &by_address)[0].traffic, "tcp/53");
+}
+
+#[test]
+fn replay_knows_aliases_lookups_and_expired_answers_or_says_that_it_does_not() {
+    let web = of_project("shop", "web");
+    let server =
+        RecordedEnd { aliases: vec!["b.cdn.test".to_owned()], ..outside(Role::Server, "198.51.100.7", &["a.test"]) };
+    assert!(!passes("deny any from any to domain:b.cdn.test", &web, &server, 443));
+    assert!(passes("deny any from any to domain:c.cdn.test", &web, &server, 443));
+
+    let mut older =
+        recording(vec![(web.clone(), outside(Role::Server, "198.51.100.7", &["a.test"]), 443, Fate::Answered)]);
+    older[0].recorded.coverage.is_detailed = false;
+    for rule in ["deny any from any to domain:c.cdn.test", "deny tcp from 10.42.1.99 to any"] {
+        assert_eq!(replay_all(&older, &rule.parse().unwrap()).unknown.len(), 1, "{rule}");
+    }
+
+    let (late, allowed) =
+        (with(Circumstance::Expired, server), "default deny\nallow tcp/443 from any to domain:a.test");
+    assert!(!passes(allowed, &web, &late, 443) && passes(&format!("{allowed} renew"), &web, &late, 443));
+
+    let name = outside(Role::Name, "0.0.0.0", &["2.0.0.127.list.test"]);
+    assert!(!passes(allowed, &web, &name, 53));
+    let text = suggest(&recording(vec![(web.clone(), name.clone(), 53, Fate::Answered)]), Scope::Cluster, &[]).text;
+    assert!(passes(&text, &web, &name, 53), "{text}");
+}
+
+#[test]
+fn names_at_one_address_keep_their_own_ports() {
+    let call =
+        |names, port| (of_project("shop", "web"), outside(Role::Server, "198.51.100.7", names), port, Fate::Answered);
+    let both = &["a.test", "mail.test"][..];
+    let recordings = recording(vec![call(&both[..1], 443), call(both, 587), call(both, 443)]);
+    let exact = "allow tcp/443 from any to domain:a.test\nallow tcp/587 from any to domain:mail.test\ndefault deny";
+    assert_eq!(replay_all(&recordings, &exact.parse().unwrap()), Default::default());
+    assert!(
+        suggest(&recordings, Scope::Cluster, &[])
+            .text
+            .contains("allow tcp/443 from project:shop/web to domain:a.test renew\n")
+    );
+}
+
+#[test]
+fn many_names_get_a_wildcard_a_crawler_a_warning_and_a_check_all_hosts() {
+    let call = |service, name: String| {
+        (of_project("shop", service), outside(Role::Server, "198.51.100.7", &[&name]), 443, Fate::Answered)
+    };
+    let videos = (0..20).map(|it| call("player", format!("rr{it}---sn.video.example")));
+    let crawled = (0..150).map(|it| call("crawler", format!("site{it}.example")));
+    let recordings = recording(videos.chain(crawled).chain(shop()).collect());
+
+    let [Suggestion { text, warnings, .. }, _] = in_both_scopes(&recordings, "default members");
+    assert_eq!(text.matches("shop/player to").count(), 1, "{text}");
+    assert!(text.contains("allow tcp/443 from project:shop/player to domain:*.video.example renew\n"));
+    assert!(
+        matches!(&warnings[..], [it] if it.starts_with("project:shop/crawler has called 150 unrelated servers")),
+        "{warnings:?}"
+    );
+    assert!(
+        text.contains("allow tcp/80 from 10.42.2.1/32 to project:shop/web\n") && !text.contains("domain:*.example")
+    );
+}
+
+#[test]
+fn missing_lines_are_added_to_the_file_and_outrank_none_of_its_refusals() {
+    let nightly =
+        |name, port| (of_project("shop", "db"), outside(Role::Server, "198.51.100.30", &[name]), port, Fate::Refused);
+    let stranger = (outside(Role::Server, "203.0.113.9", &[]), of_project("shop", "db"), 22, Fate::Refused);
+    let later = recording(vec![nightly("backup.test", 443), nightly("mail.test", 25), stranger]);
+
+    for Suggestion { text: current, .. } in
+        in_both_scopes(&recording(shop()), "# No mail\ndeny tcp/25 from any to any\n")
+    {
+        let missing = |recordings, current| suggest_in(recordings, Scope::Missing, &around(current), &[]);
+        let Suggestion { text, allowed, .. } = missing(&later, &current);
+        let added = Vec::from_iter(rules(&text).into_iter().filter(|rule| !rules(&current).contains(rule)));
+        assert_eq!((added, allowed), (vec!["allow tcp/443 from project:shop/db to domain:backup.test renew"], 1));
+        assert!(current.lines().all(|line| text.lines().any(|it| it == line)), "{text}");
+        assert!(
+            text.contains("# Left out, because the rule `deny tcp/25 from any to any` refuses them.\n#   tcp/25 from"),
+            "{text}"
+        );
+        assert_eq!(
+            Vec::from_iter(replay(&later, &text.parse().unwrap()).into_iter().map(|it| it.to)),
+            ["domain:backup.test"]
+        );
+
+        // A refusal behind the closing lines keeps its rank too.
+        let appended = format!("{current}deny tcp/443 from any to 198.51.100.30\n");
+        assert_eq!(missing(&later, &appended).allowed, 0);
+        assert_eq!(missing(&[], &current).text, current);
+    }
 }
 
 proptest! {

@@ -5,13 +5,15 @@ use std::time::{Duration, Instant};
 use super::*;
 use crate::Tables;
 use crate::learned::tests::response;
-use crate::learned::{GRACE, LearnedTable, LocalPod};
-use crate::testing::{ip, tables};
+use crate::learned::{GRACE, LearnedTable, LocalPod, Renewal};
+use crate::policy::Lookup;
+use crate::testing::{World, ip, tables};
 
 const WEB: [&str; 2] = ["10.42.1.5", "fd42:0:0:1::5"];
 const BATCH: &str = "10.42.1.6";
 const SERVER: &str = "198.51.100.7";
 const SANDBOX: &str = "allow tcp/443 from role=web to domain:*.shop.test\ndefault deny";
+const RENEWING: &str = "allow tcp/443 from role=web to domain:*.shop.test renew\ndefault deny";
 
 struct Host {
     tables: Tables,
@@ -71,6 +73,81 @@ fn open_connection_outlasts_the_answer() {
     host.answer("api.shop.test", SERVER);
     host.learned.handle_timeout(host.start + GRACE + Duration::from_secs(5));
     assert!(!host.allows(WEB[0], SERVER, 443) && host.tables.decide_again(&to(WEB[0], SERVER, 443)).allows());
+}
+
+impl Host {
+    /// Lets time pass, and answers the renewals that are due with one address. Returns their number.
+    fn renew(&mut self, seconds: u64, address: &str) -> usize {
+        self.start += Duration::from_secs(seconds);
+        self.learned.set_rules(&self.tables.policy);
+        self.learned.sweep(World::new("default deny").engine.conntrack(), self.start);
+        let due = self.learned.poll_renewals(&self.tables.policy, 16, self.start);
+        for Renewal { pod, name, .. } in &due {
+            self.learned.handle_renewal(pod, &response(name, &[(name, 5, address)]), self.start);
+        }
+        due.len()
+    }
+
+    fn why_not(&self) -> String {
+        let tuple = to(WEB[0], SERVER, 443);
+        crate::trace::policy_words(&self.tables, &tuple, self.tables.decide_new(&tuple).by)
+    }
+}
+
+#[test]
+fn address_in_use_is_renewed_only_on_request_and_only_while_dns_gives_it() {
+    for (rules, renewals) in [(SANDBOX, 0), (RENEWING, 1)] {
+        let mut host = Host::new(rules);
+        host.answer("api.shop.test", SERVER);
+        assert!(host.allows(WEB[0], SERVER, 443));
+        assert_eq!([host.renew(100, SERVER), host.renew(100, SERVER), host.renew(1, SERVER)], [0, renewals, 0]);
+        host.renew(150, SERVER);
+        assert_eq!(host.allows(WEB[0], SERVER, 443), renewals == 1);
+        assert_eq!(host.why_not().contains("api.shop.test, but its answer has expired: add `renew`"), renewals == 0);
+    }
+
+    let mut host = Host::new(RENEWING);
+    host.answer("api.shop.test", SERVER);
+    host.allows(WEB[0], SERVER, 443);
+    assert_eq!([host.renew(200, "198.51.100.8"), host.renew(110, "198.51.100.8")], [1, 0]);
+    assert!(!host.allows(WEB[0], SERVER, 443) && !host.allows(WEB[0], "198.51.100.8", 443));
+    assert!(host.why_not().contains("only while DNS still gives this address"), "{}", host.why_not());
+}
+
+#[test]
+fn unused_address_costs_no_lookup_until_its_client_calls_it() {
+    let mut host = Host::new(RENEWING);
+    host.answer("api.shop.test", SERVER);
+    assert_eq!([host.renew(200, SERVER), host.renew(7 * 86_400, SERVER)], [0, 0]);
+    assert!(!host.allows(WEB[0], SERVER, 443));
+    assert_eq!(host.renew(1, SERVER), 1);
+    assert!(host.allows(WEB[0], SERVER, 443));
+}
+
+#[test]
+fn answer_from_before_the_rule_lasts_its_ttl_if_dns_confirms_it() {
+    for (confirmed, is_open) in [(SERVER, true), ("198.51.100.8", false)] {
+        let mut host = Host::new(SANDBOX);
+        let reported = response("api.shop.test", &[("api.shop.test", 3600, SERVER)]);
+        host.learned.handle_report(&WEB.map(ip), &reported, |_| true, host.start);
+        (0..35).for_each(|_| _ = host.renew(100, confirmed));
+        assert_eq!(host.allows(WEB[0], SERVER, 443), is_open);
+        (0..8).for_each(|_| _ = host.renew(100, confirmed));
+        assert!(!host.allows(WEB[0], SERVER, 443));
+    }
+}
+
+#[test]
+fn answer_for_the_target_of_an_alias_opens_its_address_under_that_alias() {
+    let host = Host::new(SANDBOX);
+    host.learned.set_rules(&host.tables.policy);
+    host.answer("api.shop.test", SERVER);
+    let alias = host.learned.alias_of(&WEB.map(ip), "edge.cdn.test").unwrap();
+    assert_eq!(host.learned.alias_of(&[ip(BATCH)], "edge.cdn.test"), None);
+
+    let again = response("edge.cdn.test", &[("edge.cdn.test", 1, "198.51.100.8")]);
+    host.learned.handle_answer_for(&WEB.map(ip), &again, &alias, host.start);
+    assert!(host.allows(WEB[0], "198.51.100.8", 443));
 }
 
 #[test]

@@ -407,7 +407,7 @@ fn selector() -> impl Strategy<Value = Selector> {
 
 fn options() -> impl Strategy<Value = RuleOptions> {
     (any::<bool>(), any::<bool>(), any::<bool>(), prop_oneof![Just(None), Just(Some("web.1".to_owned()))])
-        .prop_map(|(log, count, audit, name)| RuleOptions { log, count, audit, name, http: None })
+        .prop_map(|(log, count, audit, name)| RuleOptions { log, count, audit, name, ..RuleOptions::default() })
 }
 
 prop_compose! {

@@ -1,7 +1,8 @@
 """The internet: two DNS servers, and a web server at every address of 198.18.0.0/15 and 2001:db8:f::/48.
 
 A name below `example` is an alias whose target has a new address in each answer, for one second. `10-0-0-1.at.api.example` has
-the address that it spells. Every question is printed.
+the address that it spells. `fail.api.example` gets SERVFAIL, and `slow.api.example` its answer after two seconds. Every question is
+printed.
 """
 
 import http.server
@@ -28,6 +29,9 @@ def answer(query):
     name, (kind,) = ".".join(labels), struct.unpack_from("!H", query, at + 1)
     print("asked for", name, flush=True)
 
+    if name.startswith("fail."):
+        return query[:2] + struct.pack("!HHHHH", 0x8182, 1, 0, 0, 0) + query[12 : at + 5]
+
     exists = name.endswith(".example") and not name.endswith(".lan.example") and not name.startswith("_")
     records = []
     if exists and name.endswith(".at.api.example"):
@@ -44,7 +48,10 @@ def serve_names(address):
     server.bind((address, 53))
     while True:
         query, client = server.recvfrom(4096)
-        server.sendto(answer(query), client)
+        if query[12:17].lower() == b"\x04slow":
+            threading.Timer(2, server.sendto, (answer(query), client)).start()
+        else:
+            server.sendto(answer(query), client)
 
 
 class Server(http.server.ThreadingHTTPServer):

@@ -1,6 +1,7 @@
 //! Rules that are made from a recording, and rules about domains. The lab's switch plays the internet.
 
 use anyhow::Result;
+use overlay_dataplane::learned::GRACE;
 use overlay_netns_harness::machine::Machine;
 use overlay_netns_harness::run_in;
 use overlay_tests::can_use;
@@ -8,7 +9,7 @@ use overlay_tests::page::Block;
 use overlay_tests::sites::Helper;
 use tempfile::TempDir;
 
-use super::{Driver, FILES, Hosts, sh, start, until};
+use super::{Driver, FILES, Hosts, LIMIT, sh, start, until};
 
 const GUIDE: &str = "docs/guide/lock-down.md";
 const CLIENT: &str = "python3 /work/client.py";
@@ -23,7 +24,12 @@ struct World {
 }
 
 fn start_world(subject: &str) -> Result<Option<World>> {
-    let tools = [("command -v curl", "curl"), ("ls /usr/share/python-wheels/pip-*", "python3-venv")];
+    let tools = [
+        ("command -v curl", "curl"),
+        ("ls /usr/share/python-wheels/pip-*", "python3-venv"),
+        ("command -v dig", "bind9-dnsutils"),
+        ("test -x /usr/sbin/nginx", "nginx-light"),
+    ];
     if !can_use(subject, &tools) {
         return Ok(None);
     }
@@ -115,9 +121,9 @@ fn suggested_rules_let_a_project_work_and_close_all_else() -> Result<()> {
     println!("{}\n{file}", sh(h1, "overlayctl policy record"));
     let rules = Vec::from_iter(file.lines().filter(|line| !line.is_empty() && !line.starts_with('#')));
     let expected = [
-        "allow tcp/80 from project:shop/app to domain:deb.example",
-        "allow tcp/80 from project:shop/app to domain:pay.api.example",
-        "allow tcp/80 from project:shop/app to domain:pypi.example",
+        "allow tcp/80 from project:shop/app to domain:deb.example renew",
+        "allow tcp/80 from project:shop/app to domain:pay.api.example renew",
+        "allow tcp/80 from project:shop/app to domain:pypi.example renew",
         "allow tcp/6379 from project:shop/app to project:shop/db",
         "allow tcp/8080 from project:shop/web to project:shop/app",
         "deny any from any to domain:*",
@@ -134,7 +140,22 @@ fn suggested_rules_let_a_project_work_and_close_all_else() -> Result<()> {
     from_guide(h1, "sudo overlayctl policy try");
     sh(h1, "overlayctl policy record --stop");
     assert!(scan(machines).contains(&"web db 9000".to_owned()));
-    from_guide(h1, "sudo overlayctl policy apply rules.txt");
+
+    // The shadow policy finds the job that the recording has missed.
+    let nightly = format!("docker exec shop-db-1 {CURL} http://backup.example");
+    println!("{}", from_guide(h1, "sudo overlayctl policy shadow rules.txt"));
+    work(&world);
+    let found = until(h1, &format!("{nightly}; overlayctl policy shadow >/srv/found || grep tcp/80 /srv/found"));
+    println!("{}", sh(h1, "cat /srv/found"));
+    assert!(found.lines().count() == 1 && found.contains("domain:backup.example"), "{found}");
+    println!("{}", from_guide(h1, "sudo overlayctl policy suggest --missing"));
+    work(&world);
+    println!("{}", until(h1, &format!("{nightly}; overlayctl policy shadow")));
+    from_guide(h1, "sudo overlayctl policy shadow --enforce");
+    sh(h1, &nightly);
+    // The host's resolver is closed to a container that asks it directly.
+    sh(h2, "! docker exec shop-app-1 dig +time=1 +tries=1 @198.18.0.53 secret.example");
+    assert!(!world.internet.logged().contains("secret"));
 
     for _ in 0..2 {
         work(&world);
@@ -147,8 +168,8 @@ fn suggested_rules_let_a_project_work_and_close_all_else() -> Result<()> {
     from_guide(h1, "sudo overlayctl policy suggest --project");
     sh(h1, "overlayctl policy apply /srv/rules.txt; overlayctl policy show | grep tcp/25");
     work(&world);
-    // The rule for the published port admits anybody.
-    assert_eq!(Vec::from_iter(scan(machines).into_iter().filter(|it| !it.ends_with("web 80"))), OPEN);
+    println!("{}", sh(h1, "cat /srv/rules.txt"));
+    assert!(scan(machines).iter().all(|open| OPEN.contains(&open.as_str())), "{:?}", scan(machines));
     sh(h1, &format!("docker run --rm --network shop_default -v /usr:/usr:ro box {CURL} http://www.example"));
 
     sh(h1, "overlayctl policy record --delete");
@@ -183,6 +204,36 @@ fn sandbox_reaches_its_domains_and_finds_no_way_round() -> Result<()> {
     assert!(!world.internet.logged().contains("secret"));
     sh(h1, &inside("resolve-musl app"));
     sh(h1, &format!("docker exec shop-web-1 {CURL} http://www.example"));
+
+    for query in
+        ["secret-label", "secret.example CH TXT", "secret.example AXFR", "secret.dns.podman", "+tcp secret.example TXT"]
+    {
+        h1.output(&inside(&format!("dig +tries=1 {query}")))?;
+    }
+    assert!(!world.internet.logged().contains("secret"));
+    assert!(sh(h1, &inside("dig +short edge.cdn.example")).starts_with("198.18."), "the target of an allowed alias");
+
+    // A failure costs as many queries as with Docker's resolver, and a slow answer is waited for.
+    for (container, name) in [("agent", "fail.api.example"), ("shop-web-1", "fail.other.example")] {
+        assert!(sh(h1, &format!("docker exec {container} dig +tries=1 {name}")).contains("SERVFAIL"));
+        assert_eq!(world.internet.logged().matches(name).count(), 1, "{name}");
+    }
+    assert!(sh(h1, &inside("dig +short +tries=1 slow.api.example")).contains("198.18."));
+    assert_eq!(world.internet.logged().matches("slow.api.example").count(), 1);
+
+    for (command, code, words) in [
+        ("trace agent pay.api.example --port 80", 0, "rule 1"),
+        ("trace agent secret.example --port 80", 20, "DNS gives no answer for secret.example; rule 2"),
+        ("policy test agent domain:pay.api.example tcp/80", 0, "allow by rule 1"),
+        ("policy test agent pay.api.example tcp/22", 20, "deny by rule 2"),
+        ("policy test agent domain:192-168-7-7.at.api.example tcp/80", 20, "not public"),
+    ] {
+        let output = h1.output(&format!("overlayctl {command}"))?;
+        let said = String::from_utf8_lossy(&output.stdout);
+        println!("{said}");
+        assert!(output.status.code() == Some(code) && said.contains(words), "{command}: {output:?}");
+    }
+    assert!(!world.internet.logged().contains("secret"));
 
     // Answers that point inwards, and those that another container got.
     let db = addresses(h1, "shop-db-1");
@@ -227,9 +278,47 @@ fn sandbox_reaches_its_domains_and_finds_no_way_round() -> Result<()> {
     assert!(h1.sh(&format!("ip netns exec plain {CURL} http://secret.example")).is_err());
     assert!(!world.internet.logged().contains("secret"));
 
+    // Without its last `allow`, the sandbox gets no way out either.
+    sh(h1, "sed -i 1d /srv/rules.txt; overlayctl policy apply /srv/rules.txt");
+    assert!(h1.sh(&inside("resolve-musl secret.example")).is_err());
+    assert!(!world.internet.logged().contains("secret"));
+    sh(h1, &format!("docker exec shop-web-1 {CURL} http://www.example"));
+    sh(
+        h1,
+        "echo 'allow tcp/80 from role=agent to domain:a.example' >>/srv/rules.txt; overlayctl policy apply /srv/rules.txt",
+    );
+
     sh(h1, "docker network create side; docker network connect side agent");
     until(h1, "overlayctl --json status | grep UNFILTERED_LINK");
     sh(h1, "docker network disconnect side agent");
     until(h1, "! overlayctl --json status | grep UNFILTERED_LINK");
+    Ok(())
+}
+
+/// It takes six minutes, because an answer lasts for five.
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn nginx_outlasts_its_answer_under_the_suggested_rule() -> Result<()> {
+    let Some(world) = start_world("prngx")? else { return Ok(()) };
+    let [h1, _] = &world.hosts.machines;
+    sh(h1, "docker network create -d overlayd --ipam-driver overlayd front; overlayctl policy record 1h");
+    let run = "docker run -d --network front -v /usr:/usr:ro -v /srv/firewall:/work:ro";
+    let call = |name: &str| format!("docker exec {name} curl -fsS -m 9 -o /dev/null http://127.0.0.1");
+    for name in ["kept", "control"] {
+        sh(h1, &format!("{run} --name {name} --label role={name} box /usr/sbin/nginx -e stderr -c /work/nginx.conf"));
+        until(h1, &call(name));
+    }
+
+    until(h1, "overlayctl policy suggest >/srv/rules.txt; grep 'tcp/80 from role=control .* renew' /srv/rules.txt");
+    sh(h1, "sed -i '/role=control/s/ renew//' /srv/rules.txt; overlayctl policy apply /srv/rules.txt");
+    // A failure of the first ends the wait too, and shows below.
+    h1.until(&format!("sleep 5; ! {} || ! {}", call("kept"), call("control")), GRACE + LIMIT)?;
+    sh(h1, &format!("! {}; {}", call("control"), call("kept")));
+
+    let expired = "its answer has expired: add `renew`";
+    assert!(sh(h1, "overlayctl flow watch --once --since 5m --verdict denied").contains(expired));
+    assert!(sh(h1, "overlayctl trace control 198.19.0.9 --port 80 || true").contains(expired));
+    sh(h1, "overlayctl policy suggest --missing >/srv/more.txt; overlayctl policy apply /srv/more.txt");
+    until(h1, &call("control"));
     Ok(())
 }

@@ -1,0 +1,78 @@
+//! `overlayctl policy shadow`. Each host judges its own flows under the candidate, and this collects their findings.
+
+use std::time::Duration;
+
+use overlay_control::api::{ApiError, Done, ShadowPolicy, call};
+use overlay_control::codes::{Code, exit};
+use overlay_dataplane::history::{self, Replay};
+use overlay_wire::policy::PolicySet;
+
+use super::recording::{self, Fetched};
+use super::{Context, cluster_policy};
+use crate::output::{Failure, Outcome};
+
+/// The shadow policy. A cluster without certificates can have none.
+pub(super) fn running(context: &mut Context<'_>) -> Result<Option<ShadowPolicy>, Failure> {
+    match context.call(call::cluster_policy::Texts) {
+        Err(Failure::Api(error)) if Code::from_name(&error.code) == Some(Code::Unsupported) => Ok(None),
+        texts => Ok(texts?.shadow),
+    }
+}
+
+/// Starts a shadow policy, or without a text ends it.
+pub(super) fn replace(context: &mut Context<'_>, text: Option<String>) -> Outcome {
+    let is_starting = text.is_some();
+    let Done { changed, notes } = context.call(call::cluster_policy::Shadow { text })?;
+    if context.output.json {
+        context.output.object("change", &serde_json::json!({ "changed": changed, "notes": notes }))?;
+        return Ok(exit::OK);
+    }
+
+    context.output.note(match (is_starting, changed) {
+        (true, true) => "the shadow policy runs, and refuses nothing; `overlayctl policy shadow` lists what it would",
+        (true, false) => "unchanged: this shadow policy runs already",
+        (false, true) => "the shadow policy has ended",
+        (false, false) => "unchanged: no shadow policy runs",
+    })?;
+    notes.iter().try_for_each(|note| context.output.note(&format!("  {note}")))?;
+    Ok(exit::OK)
+}
+
+pub(super) fn list(context: &mut Context<'_>) -> Outcome {
+    let (_, fetched, replay) = findings(context)?;
+    recording::report(context, "policy-shadow", replay, &fetched, "no flow would have been refused")
+}
+
+pub(super) fn enforce(context: &mut Context<'_>, confirm: Option<Duration>) -> Outcome {
+    let (shadow, fetched, replay) = findings(context)?;
+    let code = cluster_policy::apply(context, shadow.text, confirm)?;
+    context.call(call::cluster_policy::Shadow { text: None })?;
+
+    context.output.flush()?;
+    let breaks = replay.changed.iter().filter(|flow| flow.fate.is_wanted()).count();
+    if breaks > 0 {
+        context.output.warn(&format!("working flows that are refused from now on: {breaks}"));
+    }
+    fetched.gaps.iter().for_each(|gap| context.output.warn(gap));
+    Ok(code)
+}
+
+fn findings(context: &mut Context<'_>) -> Result<(ShadowPolicy, Fetched, Replay), Failure> {
+    let none = || {
+        ApiError::new(
+            Code::NotFound,
+            "no shadow policy runs",
+            "none was started, or it has ended",
+            "run `overlayctl policy shadow FILE`",
+        )
+    };
+    let shadow = running(context)?.ok_or_else(none)?;
+    let rules = shadow.text.parse::<PolicySet>().map_err(|error| {
+        let next = "use the overlayctl of the release of the host that started it";
+        ApiError::new(Code::Policy, "the shadow policy cannot be read", error.to_string(), next)
+    })?;
+
+    let fetched = recording::fetch(context, Some(shadow.revision))?;
+    let replay = Replay { changed: history::findings(&fetched.recordings, &rules), unknown: Vec::new() };
+    Ok((shadow, fetched, replay))
+}

@@ -1,0 +1,187 @@
+//! A query for a name that is not the overlay's. The policy decides its fate, and this carries that out.
+
+use std::net::IpAddr;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
+
+use overlay_dataplane::CompiledPolicy;
+use overlay_dataplane::policy::{Lookup, Query, QueryVerdict, UNNAMED};
+use overlay_services::{
+    Answered, Asker, Question, Transport, answer_from_other_networks, failure, question, relayed_for,
+};
+use overlay_wire::dns_relay::{Handling, PlainQuery};
+
+use super::forward::{self, Forwarding, NXDOMAIN, REFUSED, SERVFAIL, Unanswered, Way, has_records};
+use super::{NameParts, NotedLookup};
+
+/// The types of records that give addresses: A, AAAA, SVCB and HTTPS.
+const ADDRESS_TYPES: [u16; 4] = [1, 28, 64, 65];
+
+/// A query, with all that is read of it.
+pub(super) struct OutsideQuery<'a> {
+    bytes: &'a [u8],
+    pub(super) question: Question,
+    asker: Asker,
+    /// The container or other client that wants the answer.
+    pub(super) client: IpAddr,
+    /// Whether the Docker plugin asks on its behalf.
+    pub(super) is_relayed: bool,
+}
+
+impl<'a> OutsideQuery<'a> {
+    pub(super) fn parse(parts: &NameParts, bytes: &'a [u8], asker: Asker) -> Option<Self> {
+        let (_, question) = question(bytes)?;
+        let relayed = relayed_for(&parts.zone.load(), bytes, asker.address);
+        Some(Self { bytes, question, asker, client: relayed.unwrap_or(asker.address), is_relayed: relayed.is_some() })
+    }
+
+    /// A response with only a code, which the plugin handles as it is told.
+    pub(super) fn failure(&self, code: u8, handling: Handling) -> Option<Vec<u8>> {
+        failure(self.bytes, code).map(|response| self.marked(response, handling))
+    }
+
+    fn marked(&self, mut response: Vec<u8>, handling: Handling) -> Vec<u8> {
+        if self.is_relayed {
+            handling.emit(&mut response);
+        }
+        response
+    }
+}
+
+pub(super) struct Outside {
+    parts: NameParts,
+    forwarding: Forwarding,
+}
+
+impl Outside {
+    pub(super) fn new(parts: NameParts) -> Self {
+        Self { forwarding: Forwarding::new(parts.clone()), parts }
+    }
+
+    /// Answers a query. `turn` rotates the order of addresses. Docker's resolver is left nothing before the warm-up is over, because
+    /// the plugin would wait for that.
+    pub(super) async fn answer(&self, query: &OutsideQuery<'_>, turn: usize, is_warmed_up: bool) -> Option<Vec<u8>> {
+        let NameParts { upstreams, internal_clients, counters, .. } = &self.parts;
+        let OutsideQuery { question, client, .. } = query;
+        let shared = internal_clients.shared();
+        let (addresses, name) = (self.container_addresses(*client), question.name());
+        let alias = shared.learned.alias_of(&addresses, &name);
+        let verdict = shared.snapshot.load().tables.policy.judge_query(&Query {
+            addresses: &addresses,
+            name: &name,
+            alias: alias.as_deref(),
+            is_of_cluster: upstreams.cluster_server(question).is_some(),
+            has_engine: query.is_relayed && is_warmed_up,
+        });
+
+        // Forwarding a query from one of our upstream servers would make a loop.
+        let is_loop = upstreams.servers().iter().any(|server| server.ip() == *client);
+        let may_forward = !is_loop && !internal_clients.contains(*client);
+        let may_search = may_forward && matches!(verdict, QueryVerdict::Forward | QueryVerdict::LeaveToEngine);
+        if question.is_bare()
+            && let Some(response) = self.in_other_networks(query, turn)
+            && !(may_search && forward::exists_outside(&self.forwarding, question, *client).await)
+        {
+            counters.answered.fetch_add(1, Relaxed);
+            return Some(response);
+        }
+
+        let is_for_addresses = ADDRESS_TYPES.contains(&question.record_type());
+        let mut noted = NotedLookup { client: *client, name, alias, is_for_addresses, refused_by: None };
+        match verdict {
+            QueryVerdict::Undecided => query.failure(SERVFAIL, Handling::Repeat),
+            QueryVerdict::Refuse(place) => {
+                counters.refused.fetch_add(1, Relaxed);
+                noted.refused_by = Some(refusal_words(&shared.snapshot.load().tables.policy, place));
+                self.parts.lookups.note(noted);
+                // After REFUSED, some resolvers give up on the rest of their search list, and others try the next server.
+                query.failure(NXDOMAIN, if question.is_bare() { Handling::AskForNeighbour } else { Handling::PassOn })
+            }
+            QueryVerdict::LeaveToEngine => query.failure(REFUSED, Handling::AskEngine),
+            QueryVerdict::Forward if !may_forward => {
+                counters.refused.fetch_add(1, Relaxed);
+                query.failure(REFUSED, Handling::AskEngine)
+            }
+            QueryVerdict::Forward => self.forward(query, &addresses, noted).await,
+        }
+    }
+
+    async fn forward(&self, query: &OutsideQuery<'_>, addresses: &[IpAddr], noted: NotedLookup) -> Option<Vec<u8>> {
+        let way = if query.asker.transport == Transport::Tcp { Way::Connection } else { Way::Datagram };
+        let without_links = PlainQuery::parse(query.bytes).filter(|_| query.is_relayed).map(|it| it.with_options(&[]));
+        let bytes = without_links.as_deref().unwrap_or(query.bytes);
+        // Resolvers try again soon after SERVFAIL, but late or never after REFUSED.
+        let response = match forward::ask(&self.forwarding, &query.question, bytes, query.client, way).await {
+            Ok(response) => response,
+            Err(Unanswered::OverLimit) => return query.failure(SERVFAIL, Handling::Repeat),
+            Err(Unanswered::Silence) => return query.failure(SERVFAIL, Handling::PassOn),
+        };
+
+        let learned = &self.parts.internal_clients.shared().learned;
+        learned.handle_answer(addresses, &response, Instant::now());
+        if let Some(alias) = &noted.alias {
+            learned.handle_answer_for(addresses, &response, alias, Instant::now());
+        }
+        if has_records(&response) && !addresses.is_empty() {
+            self.note_answered(noted);
+        }
+        Some(query.marked(response, Handling::PassOn))
+    }
+
+    /// Learns from an answer of Docker's resolver, which must open nothing.
+    pub(super) fn handle_report(&self, response: &[u8], client: IpAddr) {
+        let (shared, addresses) = (self.parts.internal_clients.shared(), self.container_addresses(client));
+        let policy = &shared.snapshot.load().tables.policy;
+        let is_harmless = |name: &str| policy.judge_lookup(&addresses, name) < Lookup::Watched;
+        shared.learned.handle_report(&addresses, response, is_harmless, Instant::now());
+
+        // Docker answers a single label by itself, for a neighbour.
+        if let Some((_, asked)) = question(response).filter(|(_, asked)| !asked.is_bare()) {
+            let is_for_addresses = ADDRESS_TYPES.contains(&asked.record_type());
+            self.note_answered(NotedLookup {
+                client,
+                name: asked.name(),
+                alias: None,
+                is_for_addresses,
+                refused_by: None,
+            });
+        }
+    }
+
+    /// Whether the policy refuses a client the names that no rule has, or may do so.
+    pub(super) fn is_confined(&self, client: IpAddr) -> bool {
+        let policy = &self.parts.internal_clients.shared().snapshot.load().tables.policy;
+        matches!(
+            policy.judge_lookup(&self.container_addresses(client), UNNAMED),
+            Lookup::Refused(_) | Lookup::Undecided
+        )
+    }
+
+    fn note_answered(&self, lookup: NotedLookup) {
+        if self.parts.internal_clients.packet_path.is_recording.load(Relaxed) {
+            self.parts.lookups.note(lookup);
+        }
+    }
+
+    /// All addresses of the container that has this one; none for any other client.
+    fn container_addresses(&self, client: IpAddr) -> Vec<IpAddr> {
+        self.parts.internal_clients.shared().learned.addresses_of(self.parts.zone.load().links_of(&client))
+    }
+
+    /// The response with the containers of other networks that a rule lets the client reach.
+    fn in_other_networks(&self, query: &OutsideQuery<'_>, turn: usize) -> Option<Vec<u8>> {
+        let zone = Some(self.parts.zone.load()).filter(|zone| zone.has_short_names(query.client))?;
+        let snapshot = self.parts.internal_clients.shared().snapshot.load();
+        let may_reach = |from, to| snapshot.tables.policy.has_rule_allowing(from, to);
+        match answer_from_other_networks(&zone, query.bytes, query.asker, turn, &may_reach) {
+            Answered::Reply(response) => Some(response),
+            Answered::Denial(_) | Answered::Elsewhere | Answered::Nothing => None,
+        }
+    }
+}
+
+/// Names the rule at this place, or else the default, that refuses a query.
+pub(crate) fn refusal_words(policy: &CompiledPolicy, place: Option<u32>) -> String {
+    let rule = place.and_then(|place| Some(format!("rule {}: {}", place + 1, policy.rules().get(place as usize)?)));
+    rule.unwrap_or_else(|| "default deny: no rule allows it".to_owned())
+}

@@ -1,0 +1,45 @@
+//! The lookups that this host makes by itself on behalf of a container: to renew an address, or for `trace`.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_plumbing::PlumbingHandle;
+use overlay_resolver::client::{self, SERVER_TIMEOUT};
+use overlay_services::{address_query, is_answer, question};
+use rand_core::{OsRng, RngCore as _};
+
+use super::{NameState, Upstreams};
+
+#[derive(Debug, Clone)]
+pub(crate) struct OwnLookups {
+    upstreams: Arc<Upstreams>,
+    plumbing: PlumbingHandle,
+}
+
+impl OwnLookups {
+    pub(crate) fn new(name_state: &NameState, plumbing: &PlumbingHandle) -> Self {
+        Self { upstreams: Arc::clone(&name_state.upstreams), plumbing: plumbing.clone() }
+    }
+
+    /// Whether a name is one of a Kubernetes cluster.
+    pub(crate) fn is_of_cluster(&self, name: &str) -> bool {
+        let asked = address_query(0, name, true).and_then(|query| question(&query));
+        asked.is_some_and(|(_, asked)| self.upstreams.cluster_server(&asked).is_some())
+    }
+
+    /// Asks the servers that would answer a container for the addresses of one family.
+    pub(crate) async fn ask(&self, container: IpAddr, name: &str, is_ipv4: bool) -> Option<Vec<u8>> {
+        let query = address_query(OsRng.next_u32() as u16, name, is_ipv4)?;
+        let (id, asked) = question(&query)?;
+        let servers = self.upstreams.servers_for(&asked, &engine_servers(&self.plumbing, container));
+        let ask = |server| client::exchange(server, &query, |response| is_answer(response, id, &asked));
+        client::ask_in_turn(&servers, SERVER_TIMEOUT, ask).await.ok()
+    }
+}
+
+/// The upstream servers that a client's engine has chosen for it.
+pub(super) fn engine_servers(plumbing: &PlumbingHandle, client: IpAddr) -> Vec<IpAddr> {
+    let residents = plumbing.residents().borrow().clone();
+    let own = residents.values().find(|link| !link.dns_servers.is_empty() && link.addresses.contains(&client));
+    own.map(|link| link.dns_servers.clone()).unwrap_or_default()
+}

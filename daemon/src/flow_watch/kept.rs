@@ -1,0 +1,177 @@
+//! A recording with its file in the state directory.
+//!
+//! New kinds of flow are saved within seconds. Otherwise only the file's time moves on, and after a crash that says since when nothing
+//! was recorded.
+
+use std::io::{BufWriter, Write as _};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use overlay_dataplane::history::Recording;
+use overlay_wire::policy::recorded::{Coverage, Recorded, RecordedFlow};
+use serde::{Deserialize, Serialize};
+
+use crate::process::clock::unix_now;
+use crate::storage::StateDir;
+
+const VERSION: u32 = 1;
+const MAX_FILE_BYTES: u64 = 64 << 20;
+/// The interval at which the file is written if only its counts have changed.
+const SAVE_COUNTS_EVERY: Duration = Duration::from_secs(600);
+/// The pause after a save is this many times as long as the save.
+const PAUSE_FACTOR: u32 = 50;
+/// The flow table still has the connections of a shorter gap, in seconds.
+const HARMLESS_GAP: u64 = 10;
+const MAX_GAPS: usize = 32;
+/// The most JSON of one flow, in bytes: with its addresses and rule, and without.
+const FLOW_BYTES: usize = 280;
+const PLAIN_FLOW_BYTES: usize = 140;
+
+#[derive(Serialize, Deserialize)]
+struct Content<R> {
+    version: u32,
+    recorded: R,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct KeptRecording {
+    file: &'static str,
+    pub(super) recording: Option<Recording>,
+    /// The coverage in the file, and when it was written.
+    saved: Option<(Coverage, Instant)>,
+    paused_until: Option<Instant>,
+    pub(super) scan_fault: Option<String>,
+    pub(super) file_fault: Option<String>,
+}
+
+impl KeptRecording {
+    pub(super) fn open(directory: &StateDir, file: &'static str) -> Self {
+        let mut kept = Self { file, ..Self::default() };
+        match load(directory, file) {
+            Ok(recording) => kept.recording = recording,
+            Err(why) => kept.file_fault = Some(format!("{file} cannot be read: {why}")),
+        }
+        kept
+    }
+
+    pub(super) fn coverage(&self) -> Option<&Coverage> {
+        self.recording.as_ref().map(|it| &it.recorded().coverage)
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.coverage().is_some_and(|it| unix_now() < it.until)
+    }
+
+    /// Replaces the recording with an empty one.
+    pub(super) fn begin(&mut self, until: u64, shadow: Option<u64>) {
+        let coverage = Coverage { since: unix_now(), until, is_detailed: true, shadow, ..Coverage::default() };
+        let recording = Some(Recording::resume(Recorded { coverage, ..Recorded::default() }));
+        *self = Self { file: self.file, recording, ..Self::default() };
+    }
+
+    /// Moves the end of the recording.
+    pub(super) fn set_end(&mut self, until: impl FnOnce(&Coverage) -> u64) {
+        if let Some(coverage) = self.recording.as_mut().map(Recording::coverage_mut) {
+            coverage.until = until(coverage);
+            self.paused_until = None;
+        }
+    }
+
+    pub(super) fn delete(&mut self, directory: &StateDir) -> Result<(), String> {
+        directory.remove(self.file).map_err(|error| error.to_string())?;
+        *self = Self { file: self.file, ..Self::default() };
+        Ok(())
+    }
+
+    /// The part after the ends and flows that a reader has, in at most `max_bytes` of JSON.
+    pub(super) fn part(&self, ends: usize, flows: usize, max_bytes: usize) -> Option<Recorded> {
+        self.recording.as_ref().map(|it| part_of(it.recorded(), (ends, flows), max_bytes))
+    }
+
+    pub(super) fn save(&mut self, directory: &StateDir, is_last: bool) {
+        let (Some(recording), start) = (&self.recording, Instant::now()) else { return };
+        let recorded = recording.recorded();
+        let is_same = |saved: &Coverage| Coverage { missed: saved.missed, ..recorded.coverage.clone() } == *saved;
+        let saved_at = self.saved.as_ref().filter(|(saved, _)| is_same(saved)).map(|(_, at)| *at);
+        if saved_at.is_some_and(|at| !self.is_running() || !is_last && start < at + SAVE_COUNTS_EVERY) {
+            // If this fails, a later start only reports a longer gap.
+            let file = std::fs::File::open(directory.file(self.file));
+            let _ = file.and_then(|file| file.set_modified(SystemTime::now()));
+            return;
+        }
+        if !is_last && self.paused_until.is_some_and(|until| start < until) {
+            return;
+        }
+
+        let outcome = directory.replace_with(self.file, |file| {
+            let mut writer = BufWriter::new(file);
+            serde_json::to_writer(&mut writer, &Content { version: VERSION, recorded })?;
+            writer.flush()
+        });
+        self.saved = outcome.is_ok().then(|| (recorded.coverage.clone(), start));
+        self.paused_until = Some(start + start.elapsed() * PAUSE_FACTOR);
+        self.file_fault = outcome.err().map(|error| format!("it cannot be saved: {error}"));
+    }
+}
+
+fn load(directory: &StateDir, file: &str) -> Result<Option<Recording>, Box<dyn std::error::Error>> {
+    let Some(bytes) = directory.read(file, MAX_FILE_BYTES)? else { return Ok(None) };
+    let Content { version, mut recorded } = serde_json::from_slice::<Content<Recorded>>(&bytes)?;
+    if version != VERSION {
+        return Err(format!("it has format {version}, and this release reads format {VERSION}").into());
+    }
+
+    let written = std::fs::metadata(directory.file(file))?.modified()?.duration_since(UNIX_EPOCH)?;
+    let (gaps, gap) = (&mut recorded.coverage.gaps, (written.as_secs(), unix_now().min(recorded.coverage.until)));
+    if gap.0 + HARMLESS_GAP < gap.1 {
+        let start = if gaps.len() < MAX_GAPS { gap.0 } else { gaps.pop().map_or(gap.0, |last| last.0) };
+        gaps.push((start, gap.1));
+    }
+    Ok(Some(Recording::resume(recorded)))
+}
+
+/// The part after the ends and flows that a reader has. Flows follow only once it has all ends.
+fn part_of(recorded: &Recorded, (ends, flows): (usize, usize), max_bytes: usize) -> Recorded {
+    let mut part = Recorded { coverage: recorded.coverage.clone(), ..Recorded::default() };
+    let mut bytes = serde_json::to_vec(&part).map_or(0, |text| text.len());
+    for end in recorded.ends.iter().skip(ends) {
+        bytes += serde_json::to_vec(end).map_or(0, |text| text.len() + 1);
+        if bytes > max_bytes && !part.ends.is_empty() {
+            return part;
+        }
+        part.ends.push(end.clone());
+    }
+    let fits = |flow: &&RecordedFlow| {
+        bytes += if flow.between.is_some() || flow.refused_by.is_some() { FLOW_BYTES } else { PLAIN_FLOW_BYTES };
+        bytes <= max_bytes
+    };
+    part.flows.extend(recorded.flows.iter().skip(flows).take_while(fits));
+    part
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_wire::policy::recorded::{Fate, RecordedEnd, Role};
+
+    use super::*;
+
+    #[test]
+    fn parts_fit_their_room_and_add_up_to_the_whole() {
+        let ends = (0..=255).map(|last| RecordedEnd::at(Role::Server, [192, 0, 2, last].into())).collect();
+        let (fate, count) = (Fate::Unanswered, u64::MAX);
+        let longest = "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff/128".parse().unwrap();
+        let flow = |port| {
+            let (between, refused_by) = (port % 2 == 0).then_some(([longest; 2], u32::MAX)).unzip();
+            RecordedFlow { from: 255, to: u32::MAX, count, between, refused_by, ..RecordedFlow::new(132, port, fate) }
+        };
+        let whole = Recorded { ends, flows: (65_000..=65_535).map(flow).collect(), ..Recorded::default() };
+
+        let mut read = Recorded::default();
+        while read != whole {
+            let part = part_of(&whole, (read.ends.len(), read.flows.len()), 2000);
+            assert!(serde_json::to_vec(&part).unwrap().len() <= 2000 && part != Recorded::default());
+            assert!(part.flows.is_empty() || read.ends.len() + part.ends.len() == whole.ends.len());
+            read.ends.extend(part.ends);
+            read.flows.extend(part.flows);
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Names the ends of recordings in the words of rules.
+//!
+//! Recordings come from other hosts, and their names from containers and DNS. So a selector is used only if its text reads back as
+//! itself.
+
+use std::collections::{BTreeSet, HashMap};
+
+use overlay_wire::Prefix;
+use overlay_wire::policy::recorded::{Recorded, RecordedEnd, RecordedFlow, Role};
+use overlay_wire::policy::{Action, Protocol, Rule, RuleOptions, Selector, domain, project};
+
+/// The keys that usually say what a container is for, the most telling first.
+const TELLING_KEYS: [&str; 7] = ["proxy", "role", "app", "app.kubernetes.io/name", "component", "name", "tier"];
+/// A value with this many hexadecimal digits in a row is taken for an id, which the next container will not have.
+const ID_DIGITS: usize = 8;
+
+/// The recording of one host.
+#[derive(Debug, Clone)]
+pub struct HostRecording {
+    /// The host's name.
+    pub host: String,
+    /// Its flows.
+    pub recorded: Recorded,
+}
+
+impl HostRecording {
+    /// Each flow with its two ends.
+    pub(super) fn flows(&self) -> impl Iterator<Item = (&RecordedFlow, [&RecordedEnd; 2])> {
+        let end = |place: u32| self.recorded.ends.get(place as usize);
+        self.recorded.flows.iter().filter_map(move |flow| Some((flow, [end(flow.from)?, end(flow.to)?])))
+    }
+}
+
+/// Chooses the selector for an end.
+pub(super) struct Namer<'a> {
+    /// The number of different sets of labels that have each label.
+    carriers: HashMap<(&'a String, &'a String), usize>,
+}
+
+impl<'a> Namer<'a> {
+    pub(super) fn new(recordings: &'a [HostRecording]) -> Self {
+        let ends = recordings.iter().flat_map(|recording| &recording.recorded.ends);
+        let mut carriers = HashMap::new();
+        for label in BTreeSet::from_iter(ends.map(|end| &end.labels)).into_iter().flatten() {
+            *carriers.entry(label).or_default() += 1;
+        }
+        Self { carriers }
+    }
+
+    /// The text of the narrowest selector that still fits after a container was created again. A server's domains need none.
+    pub(super) fn selector(&self, end: &RecordedEnd) -> Option<String> {
+        let candidates = match end.role {
+            Role::Container => self.of_container(end),
+            Role::Server if end.domains.iter().any(|name| domain::is_name(name)) => Vec::new(),
+            Role::Host | Role::Machine | Role::Server => vec![Selector::Prefix(Prefix::host(end.address))],
+            Role::Device => vec![Selector::Device(end.name.clone())],
+            Role::Anyone => vec![Selector::Any],
+            Role::Name => Vec::new(),
+        };
+        candidates.into_iter().find(reads_back).map(|selector| selector.to_string())
+    }
+
+    fn of_container(&self, end: &RecordedEnd) -> Vec<Selector> {
+        let label = |key: &str| Some(Selector::Label { key: key.to_owned(), value: end.labels.get(key)?.clone() });
+        let of_service = end.labels.get(project::KEY).and_then(|name| label(&format!("{}.{name}", project::KEY)));
+
+        let is_id = |value: &str| value.split(|c: char| !c.is_ascii_hexdigit()).any(|run| run.len() >= ID_DIGITS);
+        let mut others = Vec::from_iter(end.labels.iter().filter(|(_, value)| !is_id(value)));
+        others.sort_by_key(|label| self.carriers.get(label));
+
+        let named = of_service.into_iter().chain([project::KEY].into_iter().chain(TELLING_KEYS).filter_map(label));
+        named
+            .chain(end.services.iter().cloned().map(Selector::Service))
+            .chain(others.into_iter().filter_map(|(key, _)| label(key)))
+            .chain([Selector::Network(end.network.clone())])
+            .collect()
+    }
+}
+
+fn reads_back(selector: &Selector) -> bool {
+    let (from, to, options) = (selector.clone(), Selector::Any, RuleOptions::default());
+    let rule = Rule { action: Action::Allow, protocol: Protocol::Any, ports: Vec::new(), from, to, options };
+    rule.to_string().parse() == Ok(rule)
+}

@@ -1,0 +1,193 @@
+//! The present file as lines, and the place in it for suggested ones.
+
+use std::collections::BTreeSet;
+
+use overlay_wire::Prefix;
+use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, Protocol, Rule, RuleOptions, Selector, project};
+
+use super::Scope;
+
+const BEGIN: &str = "# Begin of project ";
+const END: &str = "# End of project ";
+const NO_ANSWERS: &str = "# Other outside names get no answer, because DNS is a way out too.";
+
+/// The author of a line.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Ownership {
+    User,
+    /// An earlier suggestion has written it to close DNS for all containers.
+    ClosesCluster,
+    /// An earlier suggestion has written it to close a project.
+    ClosesProject,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Line {
+    text: String,
+    rule: Option<Rule>,
+    /// The project whose suggested part it is in.
+    project: Option<String>,
+    pub(super) ownership: Ownership,
+}
+
+impl Line {
+    /// Whether it is a rule that refuses connections or requests.
+    pub(super) fn restricts(&self) -> bool {
+        self.rule.as_ref().is_some_and(|rule| rule.action != Action::Allow || rule.options.http.is_some())
+    }
+
+    pub(super) fn closes_published(&self) -> bool {
+        self.rule.as_ref().is_some_and(Rule::closes_published)
+    }
+
+    fn is_comment(&self) -> bool {
+        self.text.trim_start().starts_with('#') && !self.text.starts_with(BEGIN) && !self.text.starts_with(END)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct File {
+    lines: Vec<Line>,
+    default: DefaultPolicy,
+}
+
+impl File {
+    pub(super) fn parse(text: &str, pool: &[Prefix]) -> Self {
+        let default = text.parse::<PolicySet>().unwrap_or_default().default;
+        let (mut lines, mut project) = (Vec::new(), None);
+        for line in text.lines() {
+            if let Some(name) = line.strip_prefix(BEGIN).filter(|name| text.contains(&format!("{END}{name}\n"))) {
+                project = Some(name.to_owned());
+            }
+            let rule = line.parse::<PolicySet>().ok().and_then(|mut set| set.rules.pop());
+            let ownership =
+                rule.as_ref().map_or(Ownership::User, |it| ownership(it, project.as_deref(), default, pool));
+            lines.push(Line { text: line.to_owned(), rule, project: project.clone(), ownership });
+            project.take_if(|_| line.starts_with(END));
+        }
+        Self { lines, default }
+    }
+
+    /// The policy that has only some lines. `is_in` gets each with its place.
+    pub(super) fn policy(&self, is_in: impl Fn(usize, &Line) -> bool) -> PolicySet {
+        let lines = self.lines.iter().enumerate().filter(|(place, line)| is_in(*place, line));
+        PolicySet { default: self.default, rules: lines.filter_map(|(_, line)| line.rule.clone()).collect() }
+    }
+
+    /// Removes the lines that a suggestion replaces, and returns the place for its own. `exceptions` count rules, not lines.
+    pub(super) fn make_room(&mut self, scope: Scope<'_>, exceptions: &BTreeSet<usize>) -> usize {
+        let rules = self.lines.iter().enumerate().filter(|(_, line)| line.rule.is_some()).enumerate();
+        let exceptions =
+            BTreeSet::from_iter(rules.filter(|(rule, _)| exceptions.contains(rule)).map(|(_, (at, _))| at));
+        let is_refusal = |line: &Line| line.ownership == Ownership::User && line.restricts();
+
+        match scope {
+            Scope::Cluster => {
+                let stays = |at, line: &Line| line.restricts() || exceptions.contains(&at);
+                self.retain(|_| true, |at, line| line.ownership != Ownership::ClosesCluster && stays(at, line));
+                self.lines.len()
+            }
+            Scope::Project { name, .. } => {
+                let is_own = |line: &Line| line.project.as_deref() == Some(name);
+                let former = self.lines.iter().position(is_own).unwrap_or(0);
+                // With published ports closed, the user's rules that open some must still come first.
+                let has_closed_ports = self.lines.iter().any(Line::closes_published);
+                let opens_port =
+                    |at, line: &Line| has_closed_ports && line.project.is_none() && exceptions.contains(&at);
+
+                let former_places = self.retain(is_own, |_, line| is_refusal(line));
+                let comes_first =
+                    |(line, at): (&Line, usize)| opens_port(at, line) || is_refusal(line) && !line.closes_published();
+                self.after(self.lines.iter().zip(former_places).rposition(comes_first)).max(former)
+            }
+            Scope::Missing => {
+                let first =
+                    self.after(self.lines.iter().rposition(|line| is_refusal(line) && !line.closes_published()));
+                let closing = (first..self.lines.len()).find(|at| self.lines[*at].ownership != Ownership::User);
+                let last_rule = self.lines.iter().rposition(|line| line.rule.is_some());
+                closing.map_or_else(|| self.after(last_rule), |at| self.before(at)).max(first)
+            }
+        }
+    }
+
+    /// The text with the suggested lines at a place, and with those that close the scope.
+    pub(super) fn insert(&self, place: usize, suggested: &str, scope: Scope<'_>) -> String {
+        let join = |lines: &[Line]| String::from_iter(lines.iter().flat_map(|line| [&line.text, "\n"]));
+        let (above, below) = (join(&self.lines[..place]), join(&self.lines[place..]));
+        let closing = closing_lines(scope);
+        let own = match scope {
+            Scope::Missing if suggested.is_empty() => return above + &below,
+            Scope::Missing => suggested.to_owned(),
+            Scope::Cluster => format!("{suggested}\n{NO_ANSWERS}\n{closing}default deny\n"),
+            Scope::Project { name, .. } => format!("{BEGIN}{name}\n{suggested}\n{NO_ANSWERS}\n{closing}{END}{name}\n"),
+        };
+        let parts = [&above, &own, &below].map(|part| part.trim_matches('\n'));
+        Vec::from_iter(parts.into_iter().filter(|part| !part.is_empty())).join("\n\n") + "\n"
+    }
+
+    /// Of the lines that are `replaced`, keeps only the rules that stay, with the comments above them. Returns the former places.
+    fn retain(&mut self, replaced: impl Fn(&Line) -> bool, stays: impl Fn(usize, &Line) -> bool) -> Vec<usize> {
+        let mut kept = Vec::new();
+        let mut is_above_kept = false;
+        for (at, line) in self.lines.iter_mut().enumerate().rev() {
+            is_above_kept = line.rule.is_some() && stays(at, line) || is_above_kept && line.is_comment();
+            if !replaced(line) {
+                kept.push(at);
+            } else if is_above_kept {
+                line.project = None;
+                kept.push(at);
+            }
+        }
+        kept.reverse();
+        self.lines = kept.iter().map(|at| self.lines[*at].clone()).collect();
+        kept
+    }
+
+    /// The place after a line, and after the project's part that it is in.
+    fn after(&self, line: Option<usize>) -> usize {
+        let Some(at) = line else { return 0 };
+        let project = &self.lines[at].project;
+        at + 1 + self.lines[at + 1..].iter().take_while(|line| project.is_some() && line.project == *project).count()
+    }
+
+    /// The place before a line's comments, and before the project's part that it is in.
+    fn before(&self, at: usize) -> usize {
+        let project = &self.lines[at].project;
+        let belongs = |line: &&Line| if project.is_some() { line.project == *project } else { line.is_comment() };
+        at - self.lines[..at].iter().rev().take_while(belongs).count()
+    }
+}
+
+/// The rules that refuse all else.
+pub(super) fn closing_lines(scope: Scope<'_>) -> String {
+    match scope {
+        Scope::Cluster => "deny any from any to domain:*\n".to_owned(),
+        Scope::Project { name, .. } => format!(
+            "deny any from project:{name} to domain:*\ndeny any from project:{name} to any\ndeny any from any to project:{name}\n"
+        ),
+        Scope::Missing => String::new(),
+    }
+}
+
+fn ownership(rule: &Rule, project: Option<&str>, default: DefaultPolicy, pool: &[Prefix]) -> Ownership {
+    if rule.action != Action::Deny || rule.protocol != Protocol::Any || rule.options != RuleOptions::default() {
+        return Ownership::User;
+    }
+
+    let is_project = |end: &Selector| project.is_some() && project::named_by(end) == project.map(|name| (name, None));
+    let is_everybody = |end: &Selector| match end {
+        Selector::Domain(pattern) => pattern == "*",
+        Selector::Network(name) => name == "default",
+        Selector::Prefix(prefix) => pool.contains(prefix),
+        _ => *end == Selector::Any,
+    };
+    match (&rule.from, &rule.to) {
+        (Selector::Any, to @ Selector::Domain(_)) if is_everybody(to) && default == DefaultPolicy::Deny => {
+            Ownership::ClosesCluster
+        }
+        (from, to) if is_project(from) && is_everybody(to) || is_everybody(from) && is_project(to) => {
+            Ownership::ClosesProject
+        }
+        _ => Ownership::User,
+    }
+}

@@ -1,0 +1,297 @@
+//! The suggested lines, from the flows that need them to their text. A comment has only harmless characters.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+
+use overlay_wire::Prefix;
+use overlay_wire::policy::recorded::{ANY_PROTOCOL, Fate, RecordedEnd, RecordedFlow, Role};
+use overlay_wire::policy::{DefaultPolicy, MAX_PORT_RANGES, PortRange, Protocol, domain};
+
+use super::Scope;
+use super::wildcards;
+use crate::history::traffic_words;
+
+pub(super) const UNANSWERED: &str = "nobody answered. One-way traffic such as syslog needs a rule of your own.";
+/// The most flows that the file lists for one reason to leave them out.
+const MAX_LEFT_OUT: usize = 20;
+/// A source that has called more unrelated servers than this will call others tomorrow.
+const MAX_UNRELATED: usize = 40;
+
+/// The ports of each protocol between two selectors, which are given by their texts.
+type Pairs = BTreeMap<(String, String, Protocol), BTreeSet<u16>>;
+
+/// A source, with a protocol and a port that it calls.
+type Call = (String, Protocol, u16);
+
+#[derive(Default)]
+pub(super) struct Lines {
+    pairs: Pairs,
+    /// The names of each server that was called. Any one of them opens it.
+    servers: BTreeMap<Call, BTreeSet<Vec<String>>>,
+    /// The names that each source needs an answer for, with the traffic of a rule that has no other purpose.
+    lookups: BTreeMap<String, BTreeMap<String, Call>>,
+    /// The pairs of a source and a domain that is to be renewed.
+    renewed: BTreeSet<(String, String)>,
+    /// The public addresses that each source has called without a name.
+    literals: BTreeMap<String, BTreeSet<String>>,
+    /// In a project's part: the flows from devices, and those to published ports. Their rules must not widen the default.
+    of_devices: Pairs,
+    published: Pairs,
+    remarks: BTreeMap<String, String>,
+    warnings: BTreeSet<String>,
+    /// By reason, the flows that get no rule.
+    left_out: BTreeMap<String, BTreeSet<(Call, String)>>,
+}
+
+impl Lines {
+    /// Allows a flow. `destination` is its selector, unless its names stand for it.
+    pub(super) fn insert(
+        &mut self,
+        flow: &RecordedFlow,
+        [from, to]: [&RecordedEnd; 2],
+        source: &str,
+        destination: Option<&str>,
+        scope: Scope<'_>,
+    ) {
+        let protocol = protocol_of(flow);
+        let call = (source.to_owned(), protocol, flow.port);
+        let names = Vec::from_iter(to.domains.iter().filter(|name| domain::is_name(name)).cloned());
+        if to.role == Role::Name && flow.fate == Fate::Refused {
+            self.warn(
+                "A refused query shows no port, so `icmp` only lets its name resolve; a shadow policy shows both."
+                    .to_owned(),
+            );
+        }
+        // A name needs a rule even if that does not open the address, or the query would get no answer.
+        for name in &names {
+            let lookups = self.lookups.entry(source.to_owned()).or_default();
+            if to.role != Role::Name || !lookups.contains_key(name) {
+                lookups.insert(name.clone(), call.clone());
+            }
+        }
+        if to.role == Role::Server && !names.is_empty() {
+            self.servers.entry(call).or_default().insert(names);
+        }
+
+        let is_open = flow.passes_under(DefaultPolicy::Deny);
+        let Some(destination) = destination.filter(|_| !is_open || !matches!(scope, Scope::Cluster)) else { return };
+        if to.role == Role::Server {
+            self.literals.entry(source.to_owned()).or_default().insert(destination.to_owned());
+        }
+        let (pairs, selector) = match (from.role, scope) {
+            (Role::Device, Scope::Project { .. }) if is_open => {
+                (&mut self.of_devices, Prefix::host(from.address).to_string())
+            }
+            (Role::Anyone, Scope::Project { .. }) => (&mut self.published, source.to_owned()),
+            _ => (&mut self.pairs, source.to_owned()),
+        };
+        pairs.entry((selector.clone(), destination.to_owned(), protocol)).or_default().insert(flow.port);
+        self.remarks.extend(remark(from, selector).into_iter().chain(remark(to, destination.to_owned())));
+    }
+
+    /// Lists a flow in a comment.
+    pub(super) fn leave_out(
+        &mut self,
+        reason: String,
+        flow: &RecordedFlow,
+        source: &str,
+        to: &RecordedEnd,
+        destination: Option<&str>,
+    ) {
+        let names = to.domains.iter().map(|name| format!("domain:{name}"));
+        let call =
+            (source.to_owned(), if to.role == Role::Name { Protocol::Any } else { protocol_of(flow) }, flow.port);
+        let flows = names.chain(destination.map(str::to_owned)).map(|to| (call.clone(), to));
+        self.left_out.entry(reason).or_default().extend(flows);
+    }
+
+    pub(super) fn has_left_out(&self) -> bool {
+        !self.left_out.is_empty()
+    }
+
+    pub(super) fn warn(&mut self, warning: String) {
+        self.warnings.insert(warning);
+    }
+
+    /// Turns the names into rules, with wildcards where there are many. Returns the warnings.
+    pub(super) fn generalise(&mut self) -> Vec<String> {
+        let mut answered = BTreeMap::new();
+        self.renewed = self.allow_names(choose_names(&self.servers), &mut answered);
+        self.allow_names(self.remaining_lookups(&answered), &mut answered);
+
+        for source in BTreeSet::from_iter(answered.keys().chain(self.literals.keys())) {
+            let domains = BTreeSet::from_iter(
+                answered.get(source).into_iter().flatten().map(|it| wildcards::registered(it).unwrap_or(it)),
+            );
+            let count = domains.len() + self.literals.get(source).map_or(0, BTreeSet::len);
+            if count > MAX_UNRELATED {
+                self.warnings.insert(format!(
+                    "{source} has called {count} unrelated servers, so no list will hold. `allow tcp/443 from {source} to domain:*` \
+                     lets it reach all public ones."
+                ));
+            }
+        }
+        self.warnings.iter().cloned().collect()
+    }
+
+    /// Adds the rules for some names, and notes each source's patterns in `answered`. Returns the selectors of those rules.
+    fn allow_names(
+        &mut self,
+        named: BTreeMap<Call, BTreeSet<String>>,
+        answered: &mut BTreeMap<String, BTreeSet<String>>,
+    ) -> BTreeSet<(String, String)> {
+        let mut selectors = BTreeSet::new();
+        for ((source, protocol, port), names) in named {
+            for (pattern, count) in wildcards::patterns(&names) {
+                let to = format!("domain:{pattern}");
+                if count > 1 {
+                    self.remarks
+                        .insert(to.clone(), format!("stands for {count} names, and allows all others there too"));
+                }
+                self.pairs.entry((source.clone(), to.clone(), protocol)).or_default().insert(port);
+                answered.entry(source.clone()).or_default().insert(pattern);
+                selectors.insert((source.clone(), to));
+            }
+        }
+        selectors
+    }
+
+    /// The names that none of a source's patterns covers.
+    fn remaining_lookups(&self, patterns: &BTreeMap<String, BTreeSet<String>>) -> BTreeMap<Call, BTreeSet<String>> {
+        let mut remaining = BTreeMap::<_, BTreeSet<_>>::new();
+        for (source, lookups) in &self.lookups {
+            let has = |pattern: &str| patterns.get(source).is_some_and(|own| own.contains(pattern));
+            let is_covered =
+                |name: &str| has(name) || name.match_indices('.').any(|(at, _)| has(&format!("*{}", &name[at..])));
+            for (name, call) in lookups.iter().filter(|(name, _)| !is_covered(name)) {
+                remaining.entry(call.clone()).or_default().insert(name.clone());
+            }
+        }
+        remaining
+    }
+
+    /// Writes the remarks, the rules and the flows that are left out. Returns the number of rules that allow something.
+    pub(super) fn write(&self, text: &mut String, scope: Scope<'_>, pool: &[Prefix]) -> usize {
+        self.remarks.iter().for_each(|(selector, remark)| comment(text, &format!("{selector} {remark}.")));
+        let mut source = "";
+        for (key @ (from, ..), ports) in &self.pairs {
+            if std::mem::replace(&mut source, from) != from {
+                let _ = write!(text, "\n# From {from}\n");
+            }
+            self.write_rule(text, key, ports);
+        }
+
+        if let Scope::Project { name, .. } = scope {
+            if !self.of_devices.is_empty() {
+                text.push_str(
+                    "\n# A rule with a device's address holds only for as long as the device has that network.\n",
+                );
+                let _ = writeln!(text, "deny any from net:default to project:{name}");
+                self.of_devices.iter().for_each(|(key, ports)| self.write_rule(text, key, ports));
+            }
+            if !self.published.is_empty() {
+                text.push_str("\n# Published ports stay open to the outside, but not to other containers.\n");
+                text.extend(pool.iter().map(|range| format!("deny any from {range} to project:{name}\n")));
+                self.published.iter().for_each(|(key, ports)| self.write_rule(text, key, ports));
+            }
+        }
+
+        self.write_left_out(text);
+        self.pairs.len() + self.of_devices.len() + self.published.len()
+    }
+
+    fn write_rule(&self, text: &mut String, (from, to, protocol): &(String, String, Protocol), ports: &BTreeSet<u16>) {
+        let ranges = if protocol.has_ports() { ranges_of(ports) } else { Vec::new() };
+        // Without its ports the rule would allow all of them.
+        if protocol.has_ports() && ranges.is_empty() {
+            return;
+        }
+
+        let list = String::from_iter(
+            ranges.iter().enumerate().map(|(at, it)| format!("{}{it}", if at == 0 { '/' } else { ',' })),
+        );
+        let renew = if self.renewed.contains(&(from.clone(), to.clone())) { " renew" } else { "" };
+        let _ = writeln!(text, "allow {protocol}{list} from {from} to {to}{renew}");
+    }
+
+    fn write_left_out(&self, text: &mut String) {
+        for (reason, flows) in &self.left_out {
+            let has_rule = |((from, protocol, port), to): &&(Call, String)| {
+                self.pairs.get(&(from.clone(), to.clone(), *protocol)).is_some_and(|ports| ports.contains(port))
+            };
+            let flows = Vec::from_iter(flows.iter().filter(|flow| reason != UNANSWERED || !has_rule(flow)));
+            if !flows.is_empty() {
+                text.push('\n');
+                comment(text, &format!("Left out, because {reason}"));
+            }
+            for ((from, protocol, port), to) in flows.iter().take(MAX_LEFT_OUT) {
+                let traffic = if let Protocol::Number(number) = protocol {
+                    traffic_words(*number, *port)
+                } else {
+                    "any".to_owned()
+                };
+                comment(text, &format!("  {traffic} from {from} to {to}"));
+            }
+            if flows.len() > MAX_LEFT_OUT {
+                comment(text, &format!("  and {} more", flows.len() - MAX_LEFT_OUT));
+            }
+        }
+    }
+}
+
+/// Gives each call the names that it needs. Where several names lead to one address, the calls that were seen with only one of them
+/// tell which is which.
+fn choose_names(servers: &BTreeMap<Call, BTreeSet<Vec<String>>>) -> BTreeMap<Call, BTreeSet<String>> {
+    let mut calls =
+        Vec::from_iter(servers.iter().flat_map(|(call, servers)| servers.iter().map(move |names| (call, names))));
+    calls.sort_by_key(|(_, names)| names.len());
+
+    let mut chosen = BTreeMap::<Call, BTreeSet<String>>::new();
+    let mut explained = BTreeSet::new();
+    for (call @ (source, ..), names) in calls {
+        let own = chosen.entry(call.clone()).or_default();
+        let others = Vec::from_iter(names.iter().filter(|name| !explained.contains(&(source, *name))));
+        if let [name] = &names[..] {
+            explained.insert((source, name));
+            own.insert(name.clone());
+        } else if !others.is_empty() {
+            own.extend(others.into_iter().cloned());
+        } else if !names.iter().any(|name| own.contains(name)) {
+            own.extend(names.iter().cloned());
+        }
+    }
+    chosen
+}
+
+fn protocol_of(flow: &RecordedFlow) -> Protocol {
+    if flow.protocol == ANY_PROTOCOL { Protocol::Any } else { Protocol::Number(flow.protocol) }
+}
+
+pub(super) fn comment(text: &mut String, words: &str) {
+    let harmless = words.chars().map(|c| if c == ' ' || c.is_ascii_graphic() && c != '#' { c } else { '?' });
+    let _ = writeln!(text, "# {}", String::from_iter(harmless.take(400)));
+}
+
+/// Explains a selector that is not the name of its end.
+fn remark(end: &RecordedEnd, selector: String) -> Option<(String, String)> {
+    let remark = match end.role {
+        Role::Host => format!("is the host {}", end.name),
+        Role::Device if !selector.starts_with("device:") => format!("is device:{}", end.name),
+        Role::Container if selector.starts_with("net:") => {
+            "stands for containers with no project, service or label; label them for narrower rules".to_owned()
+        }
+        _ => return None,
+    };
+    Some((selector, remark))
+}
+
+/// The ranges that cover these ports. If a rule cannot have so many, the narrowest gaps are closed.
+fn ranges_of(ports: &BTreeSet<u16>) -> Vec<PortRange> {
+    let ports = Vec::from_iter(ports.iter().copied().filter(|port| *port != 0));
+    let mut gaps = Vec::from_iter(ports.windows(2).map(|pair| pair[1] - pair[0]));
+    gaps.sort_unstable_by(|one, other| other.cmp(one));
+    let widest_closed = gaps.get(MAX_PORT_RANGES - 1).copied().unwrap_or(1);
+
+    let runs = ports.chunk_by(|one, next| next - one <= widest_closed);
+    runs.filter_map(|run| PortRange::new(*run.first()?, *run.last()?)).collect()
+}

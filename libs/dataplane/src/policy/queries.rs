@@ -1,0 +1,226 @@
+//! The decision on a container's DNS query for an outside name. The server, `trace`, `policy test` and `policy try` all ask here.
+//!
+//! A query is a way out, so a container that may reach only some domains, or nothing at all, gets no other answers. One that rules
+//! allow some addresses keeps its answers, because it may know those addresses by name.
+
+use std::net::IpAddr;
+
+use overlay_wire::policy::{Action, DefaultPolicy, Protocol, Rule, Selector};
+
+use super::CompiledPolicy;
+use super::bits::RuleBits;
+use super::matcher::EndRules;
+
+/// Stands for the names that no rule has.
+pub const UNNAMED: &str = "";
+/// The label of a proxy, whose sites are called by outside names.
+const PROXY_KEY: &str = "proxy";
+
+/// A query for a name that is not the overlay's.
+#[derive(Clone, Copy, Debug)]
+pub struct Query<'a> {
+    /// All addresses of the container that asks; none for any other client.
+    pub addresses: &'a [IpAddr],
+    /// The name, in lower case and without a final dot.
+    pub name: &'a str,
+    /// The name that the container was told to be an alias of this one. Recursive resolvers ask for the target again.
+    pub alias: Option<&'a str>,
+    /// Whether the name is of a Kubernetes cluster, whose DNS is no stranger.
+    pub is_of_cluster: bool,
+    /// Whether Docker's resolver stands behind the query, with the container's own servers.
+    pub has_engine: bool,
+}
+
+/// The fate of a query.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum QueryVerdict {
+    /// This host asks its own servers.
+    Forward,
+    /// Docker's resolver asks the container's.
+    LeaveToEngine,
+    /// It gets no answer, because of the rule at this place, or else because of the default.
+    Refuse(Option<u32>),
+    /// The container's labels are not known yet.
+    Undecided,
+}
+
+/// The policy's say on a query. Of a container's addresses, the one with the greatest counts.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Lookup {
+    /// No rule about a domain concerns the container.
+    Unconcerned,
+    /// It gets no answer, because of the rule at this place, or else because of the default.
+    Refused(Option<u32>),
+    /// It may reach the outside, and no rule has this name.
+    Open,
+    /// A rule has this name, so the answer must be one that this host has got itself.
+    Watched,
+    /// Its labels are not known yet.
+    Undecided,
+}
+
+impl Lookup {
+    /// The fate of the query that this was said of.
+    #[must_use]
+    pub fn verdict(self, query: &Query<'_>) -> QueryVerdict {
+        match self {
+            Self::Undecided => QueryVerdict::Undecided,
+            _ if query.is_of_cluster => QueryVerdict::Forward,
+            Self::Refused(place) => QueryVerdict::Refuse(place),
+            Self::Unconcerned | Self::Open if query.has_engine => QueryVerdict::LeaveToEngine,
+            Self::Unconcerned | Self::Open | Self::Watched => QueryVerdict::Forward,
+        }
+    }
+}
+
+/// The rules without a domain that bear on a query.
+#[derive(Debug)]
+pub(super) struct QueryIndex(RuleBits);
+
+impl QueryIndex {
+    /// Indexes the rules at these places; `None` if none of them can refuse a query.
+    pub(super) fn new(places: impl Iterator<Item = u32>, rules: &[Rule]) -> Option<Self> {
+        let (mut bearing, mut may_refuse) = (Vec::new(), false);
+        for (place, rule) in places.filter_map(|place| Some((place, rules.get(place as usize)?))) {
+            let closes = refuses_all(rule) && is_wide(&rule.to);
+            may_refuse |= closes || matches!(rule.to, Selector::Domain(_));
+            if closes || rule.action == Action::Allow && may_have_outside_name(&rule.to) {
+                bearing.push(place);
+            }
+        }
+        may_refuse.then(|| Self(RuleBits::from_sorted(&bearing)))
+    }
+}
+
+/// The say of the rules on one of a container's addresses.
+#[derive(Clone, Copy)]
+struct Say {
+    lookup: Lookup,
+    /// The rule that closes the whole outside to it.
+    closed_by: Option<u32>,
+    /// Whether a rule before that one allows something which may have an outside name.
+    may_need_names: bool,
+}
+
+impl CompiledPolicy {
+    /// Whether any rule can refuse a query.
+    #[must_use]
+    pub fn judges_queries(&self) -> bool {
+        self.matcher.queries.is_some()
+    }
+
+    /// Whether the rules may refuse a query of the container with this address, or need to see its answer.
+    #[must_use]
+    pub fn judges_queries_of(&self, address: IpAddr) -> bool {
+        self.has_domain_rules() || !matches!(self.judge_lookup(&[address], UNNAMED), Lookup::Unconcerned | Lookup::Open)
+    }
+
+    /// Decides a query.
+    #[must_use]
+    pub fn judge_query(&self, query: &Query<'_>) -> QueryVerdict {
+        let sources = Vec::from_iter(query.addresses.iter().map(|address| (*address, self.matcher.source(*address))));
+        let by_itself = self.judge_names(&sources, &[query.name]);
+        let lookup = match query.alias {
+            Some(alias) if self.judge_names(&sources, &[alias]) == Lookup::Watched => {
+                self.judge_names(&sources, &[query.name, alias]).max(by_itself)
+            }
+            _ => by_itself,
+        };
+        lookup.verdict(query)
+    }
+
+    /// Judges the query of a container with these addresses. The name is in lower case, without a final dot.
+    #[must_use]
+    pub fn judge_lookup(&self, addresses: &[IpAddr], name: &str) -> Lookup {
+        let sources = Vec::from_iter(addresses.iter().map(|address| (*address, self.matcher.source(*address))));
+        self.judge_names(&sources, &[name])
+    }
+
+    /// Judges a query by the first rule that has any of its names. `sources` are the container's addresses, each with its rules.
+    pub(super) fn judge_names(&self, sources: &[(IpAddr, EndRules<'_>)], names: &[&str]) -> Lookup {
+        let Some(QueryIndex(bearing)) = self.matcher.queries.as_deref() else { return Lookup::Unconcerned };
+        let domains = self.matcher.domains.iter();
+        let covering = domains.flat_map(|index| names.iter().flat_map(|name| index.covering(name)));
+        let covering = RuleBits::from_unsorted(covering.collect());
+
+        let says =
+            Vec::from_iter(sources.iter().map(|(address, rules)| self.say(*address, *rules, [&covering, bearing])));
+        let lookup = says.iter().map(|say| say.lookup).max().unwrap_or(Lookup::Unconcerned);
+        match says.iter().find_map(|say| say.closed_by) {
+            Some(place) if lookup == Lookup::Unconcerned && !says.iter().any(|say| say.may_need_names) => {
+                Lookup::Refused(Some(place))
+            }
+            _ => lookup,
+        }
+    }
+
+    /// Goes through those of an address's rules that are in either set.
+    fn say(&self, address: IpAddr, source: EndRules<'_>, relevant: [&RuleBits; 2]) -> Say {
+        let mut say = Say { lookup: Lookup::Undecided, closed_by: None, may_need_names: false };
+        let allowing = self.matcher.domains.as_ref().map(|index| &index.allowing);
+        let allowed_domains = || allowing.into_iter().flat_map(|rules| source.among([rules; 2]));
+        if source.among(relevant).chain(allowed_domains()).any(|place| source.is_uncertain(place)) {
+            return say;
+        }
+
+        let has_allowed_domains = allowed_domains().next().is_some();
+        let (mut is_open, mut is_named) = (false, false);
+        for (place, rule) in source.among(relevant).filter_map(|it| Some((it, self.set.rules.get(it as usize)?))) {
+            let closes = !is_open && refuses_all(rule);
+            // Up to release 0.5.0 a default route closed nothing, and containers that need their names keep them.
+            let closes_outside = match &rule.to {
+                Selector::Prefix(route) => closes && route.is_ipv4() == address.is_ipv4() && !say.may_need_names,
+                _ => closes,
+            };
+            match &rule.to {
+                Selector::Domain(_) if closes => return Say { lookup: Lookup::Refused(Some(place)), ..say },
+                _ if say.closed_by.is_some() => {}
+                Selector::Domain(_) if rule.action == Action::Allow => return Say { lookup: Lookup::Watched, ..say },
+                Selector::Domain(pattern) => is_named |= pattern != "*",
+                _ if closes_outside && has_allowed_domains => {
+                    return Say { lookup: Lookup::Refused(Some(place)), ..say };
+                }
+                _ if closes_outside => say.closed_by = Some(place),
+                to if rule.action == Action::Allow => {
+                    say.may_need_names = true;
+                    is_open |= is_wide(to) && rule.options.http.is_none();
+                }
+                _ => {}
+            }
+        }
+
+        let reaches_outside = is_open || say.closed_by.is_none() && self.set.default != DefaultPolicy::Deny;
+        say.lookup = match reaches_outside {
+            true if is_named => Lookup::Watched,
+            true => Lookup::Open,
+            false if has_allowed_domains => Lookup::Refused(None),
+            false => Lookup::Unconcerned,
+        };
+        say
+    }
+}
+
+pub(super) fn refuses_all(rule: &Rule) -> bool {
+    rule.action != Action::Allow && rule.protocol == Protocol::Any
+}
+
+/// Whether a selector has the whole outside, of one family at least.
+pub(super) fn is_wide(end: &Selector) -> bool {
+    matches!(end, Selector::Any) || matches!(end, Selector::Prefix(prefix) if prefix.is_default_route())
+}
+
+/// Whether a client may know a destination by a name of the outside. Containers, services and devices have the overlay's.
+fn may_have_outside_name(end: &Selector) -> bool {
+    match end {
+        Selector::Any | Selector::Prefix(_) | Selector::Host(_) => true,
+        Selector::Label { key, .. } => key == PROXY_KEY,
+        Selector::Network(_)
+        | Selector::Service(_)
+        | Selector::Device(_)
+        | Selector::Domain(_)
+        | Selector::Published => false,
+    }
+}
+
+#[cfg(test)]
+mod tests;

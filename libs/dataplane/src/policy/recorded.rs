@@ -1,0 +1,253 @@
+//! Shows the filter the flows of a recording.
+//!
+//! A recorded address may be another container's by now. So each name in the rules is compiled as a label, and an end carries the
+//! names that it had. The indexes and the choice of the deciding rule are those of the packet path, and where no rule matches, the
+//! recording has the filter's own verdict. A rule that depends on a fact which the recording lacks is a possible match, as it is
+//! for a packet whose labels are unknown.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_routing::identities::Identities;
+use overlay_wire::Prefix;
+use overlay_wire::gossip::Labels;
+use overlay_wire::policy::recorded::{Circumstance, RecordedEnd, RecordedFlow, Role};
+use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, Rule, Selector, project};
+
+use super::bits::RuleBits;
+use super::devices::DeviceFlow;
+use super::learned_names::FlowAge;
+use super::matcher::EndRules;
+use super::queries::{Lookup, QueryIndex, UNNAMED, is_wide, refuses_all};
+use super::{CompiledPolicy, DecidedBy, Decision, FlowEnd, Grounds, HostResolver};
+
+/// The keys of the labels that stand for names. No real key has a colon.
+const HOST: &str = "host:";
+const NETWORK: &str = "net:";
+const DEVICE: &str = "device:";
+const SERVICE: &str = "service:";
+
+/// A policy, ready for recorded flows.
+#[derive(Debug)]
+pub struct RecordedFilter {
+    policy: CompiledPolicy,
+    /// The prefixes that rules have for their sources, and for their destinations, each with the rule's place.
+    prefixes: [Vec<(u32, Prefix)>; 2],
+}
+
+/// One end of recorded flows, as the filter sees it.
+#[derive(Debug)]
+pub struct FilteredEnd<'a> {
+    end: &'a RecordedEnd,
+    address: IpAddr,
+    /// The rules that match it by a name or a label, or might match.
+    named: RuleBits,
+    uncertain: RuleBits,
+    /// The same as `named` with the rules that match its domains.
+    with_domains: RuleBits,
+}
+
+/// Resolves no name, so that only labels and prefixes are compiled.
+struct OnlyLabels(Identities);
+
+impl HostResolver for OnlyLabels {
+    fn prefixes(&self, _name: &str) -> Option<Vec<Prefix>> {
+        None
+    }
+
+    fn identities(&self) -> Option<&Identities> {
+        Some(&self.0)
+    }
+}
+
+impl RecordedFilter {
+    /// Compiles a policy.
+    #[must_use]
+    pub fn new(set: &PolicySet) -> Self {
+        let labelled = |rule: &Rule| Rule { from: as_label(&rule.from), to: as_label(&rule.to), ..rule.clone() };
+        let with_labels = PolicySet { default: set.default, rules: set.rules.iter().map(labelled).collect() };
+        let mut policy = CompiledPolicy::compile(&with_labels, &OnlyLabels(Identities::default()));
+        // Devices and queries go by the kinds of the selectors as they were written.
+        policy.set = Arc::new(set.clone());
+        policy.matcher.queries = QueryIndex::new(0..set.rules.len() as u32, &set.rules).map(Arc::new);
+
+        let prefixes = |end: fn(&Rule) -> &Selector| {
+            let numbered = (0..).zip(&set.rules);
+            numbered
+                .filter_map(
+                    |(place, rule)| if let Selector::Prefix(it) = end(rule) { Some((place, *it)) } else { None },
+                )
+                .collect()
+        };
+        Self { policy, prefixes: [prefixes(|rule| &rule.from), prefixes(|rule| &rule.to)] }
+    }
+
+    /// The compiled rules.
+    #[must_use]
+    pub fn policy(&self) -> &CompiledPolicy {
+        &self.policy
+    }
+
+    /// Looks up an end whose address was somewhere in `span`. If its aliases are not known, any refused domain may be one.
+    #[must_use]
+    pub fn end<'a>(
+        &self,
+        end: &'a RecordedEnd,
+        side: FlowEnd,
+        span: Prefix,
+        aliases: Option<&[String]>,
+    ) -> FilteredEnd<'a> {
+        let prefixes = self.prefixes[usize::from(side == FlowEnd::Destination)].iter().filter(|_| !span.is_host());
+        let partial = prefixes.filter(|(_, prefix)| prefix.overlaps(&span) && !prefix.covers(&span));
+        let mut uncertain = Vec::from_iter(partial.map(|(place, _)| *place));
+        let mut named = self.named_rules(end, &end.network, side);
+
+        let mut by_domain = Vec::new();
+        if let Some(index) = self.policy.domain_index().filter(|_| matches!(end.role, Role::Server | Role::Machine)) {
+            let names = end.domains.iter().chain(aliases.into_iter().flatten());
+            by_domain.extend(names.flat_map(|name| index.matching(name, end.role == Role::Server)));
+        }
+        let refusals = (0..).zip(self.policy.rules()).filter(|(_, rule)| rule.action != Action::Allow);
+        if aliases.is_none() && !end.domains.is_empty() {
+            let may_be_alias =
+                refusals.filter(|(place, rule)| matches!(rule.to, Selector::Domain(_)) && !by_domain.contains(place));
+            uncertain.extend(may_be_alias.map(|(place, _)| place));
+        } else if end.circumstance == Some(Circumstance::StandIn) {
+            // The kernel applies refusals to the real sender, which is not recorded.
+            uncertain.extend(refusals.filter(|(_, rule)| rule.from != Selector::Any).map(|(place, _)| place));
+        }
+
+        named.extend(&uncertain);
+        let with_domains = RuleBits::from_unsorted([&named[..], &by_domain].concat());
+        let (named, uncertain) = (RuleBits::from_unsorted(named), RuleBits::from_unsorted(uncertain));
+        FilteredEnd { end, address: span.addr(), named, uncertain, with_domains }
+    }
+
+    /// Decides a flow. If the decision is by [`DecidedBy::Labels`], it depends on a fact that the recording lacks.
+    #[must_use]
+    pub fn decide(&self, flow: &RecordedFlow, from: &FilteredEnd<'_>, to: &FilteredEnd<'_>) -> Decision {
+        let (policy, matcher) = (&self.policy, &self.policy.matcher);
+        let by_default = self.by_default(flow, from.end);
+        let are_devices = [from, to].map(|it| it.end.role == Role::Device);
+        let device_flow = DeviceFlow::recorded(policy.rules(), are_devices, by_default);
+
+        let is_expired = to.end.circumstance == Some(Circumstance::Expired);
+        policy.as_if_renewed(is_expired, |age| {
+            let named = if is_expired && age == FlowAge::New { &to.named } else { &to.with_domains };
+            let destination = matcher.destinations.lookup(to.address, named, &to.uncertain);
+            let matches = matcher.between(self.source(from), destination, flow.protocol, flow.port);
+            policy.first_decision(&matches.for_devices(device_flow.as_ref()), || by_default)
+        })
+    }
+
+    /// Judges a query of a recorded container.
+    #[must_use]
+    pub fn judge_lookup(&self, from: &FilteredEnd<'_>, name: &str) -> Lookup {
+        if !self.policy.judges_queries() {
+            return Lookup::Unconcerned;
+        }
+
+        let named = |network| RuleBits::from_unsorted(self.named_rules(from.end, network, FlowEnd::Source));
+        let siblings = Vec::from_iter(from.end.siblings.iter().map(|(address, network)| (*address, named(network))));
+        let of_siblings = siblings
+            .iter()
+            .map(|(address, named)| (*address, self.policy.matcher.sources.lookup(*address, named, &from.uncertain)));
+        self.policy.judge_names(&Vec::from_iter(of_siblings.chain([(from.address, self.source(from))])), &[name])
+    }
+
+    /// Warns of the containers that are confined, but may still send any query out. Each warning names the line that closes DNS.
+    #[must_use]
+    pub fn open_dns_warnings(&self) -> Vec<String> {
+        let rules = self.policy.rules();
+        let is_closed = self.policy.default_policy() == DefaultPolicy::Deny;
+        let confines = |rule: &&Rule| {
+            refuses_all(rule) && is_wide(&rule.to) || is_closed && matches!(rule.to, Selector::Domain(_))
+        };
+        let mut sources = Vec::from_iter(rules.iter().filter(confines).map(|rule| &rule.from));
+        sources.extend(is_closed.then_some(&Selector::Any));
+        sources.sort_by_cached_key(ToString::to_string);
+        sources.dedup();
+
+        let warning = |source: &Selector| {
+            let end = container_of(source)?;
+            let end = self.end(&end, FlowEnd::Source, Prefix::host(end.address), None);
+            let is_own = |rule: &&Rule| rule.action == Action::Allow && [source, &Selector::Any].contains(&&rule.from);
+            let place = match self.judge_lookup(&end, UNNAMED) {
+                Lookup::Unconcerned => "at the end".to_owned(),
+                // One that may reach the outside, and has no domains, is not meant to be confined to any names.
+                Lookup::Open if rules.iter().filter(is_own).any(|rule| matches!(rule.to, Selector::Domain(_))) => {
+                    let opening = rules.iter().position(|rule| is_own(&rule) && is_wide(&rule.to));
+                    opening.map_or("after its domains".to_owned(), |it| {
+                        format!("after its domains and before rule {}", it + 1)
+                    })
+                }
+                _ => return None,
+            };
+            let who = if *source == Selector::Any { "containers".to_owned() } else { source.to_string() };
+            Some(format!(
+                "{who} can still send data out in DNS queries; `deny any from {source} to domain:*` {place} closes that"
+            ))
+        };
+        sources.into_iter().filter_map(warning).collect()
+    }
+
+    fn source<'a>(&'a self, from: &'a FilteredEnd<'_>) -> EndRules<'a> {
+        self.policy.matcher.sources.lookup(from.address, &from.named, &from.uncertain)
+    }
+
+    /// The rules that match an end by its labels and names.
+    fn named_rules(&self, end: &RecordedEnd, network: &str, side: FlowEnd) -> Vec<u32> {
+        let mut labels: Labels = end.labels.clone();
+        let device = (end.role == Role::Device).then_some((DEVICE, end.name.as_str()));
+        let services = end.services.iter().map(|name| (SERVICE, name.as_str()));
+        for (kind, name) in [(HOST, end.host.as_str()), (NETWORK, network)].into_iter().chain(device).chain(services) {
+            labels.insert(format!("{kind}{name}"), String::new());
+        }
+
+        let class = self.policy.matcher.labels.class_with(&labels);
+        if side == FlowEnd::Source { class.from } else { class.to }.iter().collect()
+    }
+
+    fn by_default(&self, flow: &RecordedFlow, from: &RecordedEnd) -> Decision {
+        match self.policy.closing_rule {
+            Some(rule) if from.circumstance == Some(Circumstance::StandIn) => {
+                Decision { action: Action::Deny, by: DecidedBy::Labels { rule, of: FlowEnd::Source } }
+            }
+            Some(rule) if from.role == Role::Anyone => Decision { action: Action::Deny, by: DecidedBy::Rule(rule) },
+            _ if flow.passes_under(self.policy.default_policy()) => {
+                Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Open) }
+            }
+            _ => Decision { action: Action::Deny, by: DecidedBy::Default(Grounds::Deny) },
+        }
+    }
+}
+
+fn as_label(selector: &Selector) -> Selector {
+    let (kind, name) = match selector {
+        Selector::Host(name) => (HOST, name),
+        Selector::Network(name) => (NETWORK, name),
+        Selector::Service(name) => (SERVICE, name),
+        Selector::Device(name) => (DEVICE, name),
+        other => return other.clone(),
+    };
+    Selector::Label { key: format!("{kind}{name}"), value: String::new() }
+}
+
+/// A container that a selector matches, and as few others as possible do.
+fn container_of(selector: &Selector) -> Option<RecordedEnd> {
+    let mut end = RecordedEnd::at(Role::Container, IpAddr::from([0; 4]));
+    match selector {
+        Selector::Any => {}
+        Selector::Prefix(prefix) => end.address = prefix.addr(),
+        Selector::Label { key, value } => {
+            let project = project::named_by(selector);
+            end.labels.extend(project.map(|(name, _)| (project::KEY.to_owned(), name.to_owned())));
+            end.labels.insert(key.clone(), value.clone());
+        }
+        Selector::Host(name) => end.host.clone_from(name),
+        Selector::Network(name) => end.network.clone_from(name),
+        Selector::Service(name) => end.services.push(name.clone()),
+        Selector::Device(_) | Selector::Domain(_) | Selector::Published => return None,
+    }
+    Some(end)
+}

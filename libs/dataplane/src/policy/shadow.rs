@@ -1,0 +1,67 @@
+//! A candidate that is compiled beside the policy in force. The packet path never asks it; its sightings are judged afterwards.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use super::{CompiledPolicy, DecidedBy, Decision, LabelUse, Tuple};
+use crate::end::End;
+use crate::tables::Tables;
+
+/// The shadow policy.
+#[derive(Clone, Debug)]
+pub struct Shadow {
+    /// Its revision.
+    pub revision: u64,
+    /// Its rules, with the ports that registrations would open under them.
+    pub policy: CompiledPolicy,
+}
+
+impl CompiledPolicy {
+    /// The policy with a candidate beside it.
+    #[must_use]
+    pub fn with_shadow(self, shadow: Option<Shadow>) -> Self {
+        Self { shadow: shadow.map(Arc::new), ..self }
+    }
+
+    /// The candidate.
+    #[must_use]
+    pub fn shadow(&self) -> Option<&Shadow> {
+        self.shadow.as_deref()
+    }
+
+    /// Decides a flow as if this policy had been in force. `is_expired` says that it was opened after its DNS answers had expired.
+    #[must_use]
+    pub fn foresee(&self, tuple: &Tuple, ends: (End, End), labels: LabelUse, is_expired: bool) -> Decision {
+        self.as_if_renewed(is_expired, |age| self.decide_aged(tuple, ends, labels, age))
+    }
+
+    /// The refusal of a container's call to a published port, which the target sees as `masked`.
+    #[must_use]
+    pub fn foresee_masked(&self, masked: &Tuple, sender: IpAddr) -> Option<Decision> {
+        let of_stand_in = self.decide(masked, End::Member, End::Member);
+        let of_sender = self.decide(&Tuple { src: sender, ..*masked }, End::Member, End::Member);
+        match of_sender.by {
+            DecidedBy::Rule(_) => (!of_sender.allows() && !of_stand_in.by.precedes(of_sender.by)).then_some(of_sender),
+            _ if matches!(of_stand_in.by, DecidedBy::Rule(_)) => None,
+            _ => self.closing_refusal(),
+        }
+    }
+
+    /// Whether an address stands in for containers that call a published port.
+    #[must_use]
+    pub fn is_stand_in(&self, address: IpAddr) -> bool {
+        self.published.stands_in(address)
+    }
+}
+
+impl Tables {
+    /// The filter that this host would have under the shadow policy.
+    #[must_use]
+    pub fn shadow_filter(&self) -> Option<CompiledPolicy> {
+        let CompiledPolicy { set, matcher, closing_rule, served, named_allows, guarded_ports, .. } =
+            self.policy.shadow()?.policy.clone();
+        let filter =
+            CompiledPolicy { set, matcher, closing_rule, served, named_allows, guarded_ports, ..self.policy.clone() };
+        Some(filter.with_shadow(None).with_learned(self.policy.learned(), &self.owners))
+    }
+}

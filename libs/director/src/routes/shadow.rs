@@ -1,0 +1,49 @@
+//! Compiles the shadow policy with the same names as the one in force.
+
+use std::sync::Arc;
+
+use overlay_dataplane::policy::Shadow;
+use overlay_dataplane::{CompiledPolicy, Served};
+use overlay_routing::gossip::Gossip;
+use overlay_routing::policy::stored;
+use overlay_wire::policy::{PolicySet, Rule};
+
+use crate::proxy_facts::Extended;
+use crate::rules::Names;
+use crate::services::Services;
+use crate::turn::Turn;
+
+#[derive(Debug, Default)]
+pub(super) struct ShadowFeed {
+    revision: Option<u64>,
+    /// `None` too if this release cannot read them. The host's findings then say so.
+    rules: Option<Arc<PolicySet>>,
+    extended: Extended,
+}
+
+impl ShadowFeed {
+    pub(super) fn is_outdated(&self, turn: &Turn<'_>) -> bool {
+        stored::shadow(turn.gossip.definitions()).map(|(revision, _)| revision) != self.revision
+    }
+
+    pub(super) fn compile(
+        &mut self,
+        gossip: &Gossip,
+        proxy_rules: &[Rule],
+        before: Option<&Shadow>,
+        services: &Services,
+        names: &Names<'_>,
+    ) -> Option<Shadow> {
+        let Some((revision, text)) = stored::shadow(gossip.definitions()) else {
+            *self = Self::default();
+            return None;
+        };
+        if self.revision.replace(revision) != Some(revision) {
+            self.rules = text.parse().ok().map(Arc::new);
+        }
+
+        let set = self.extended.of(self.rules.clone()?, proxy_rules);
+        let policy = before.map_or(&CompiledPolicy::default(), |it| &it.policy).recompile(&set, names);
+        Some(Shadow { revision, policy: policy.with_served(Served::new(services.served.clone(), &set, names)) })
+    }
+}
