@@ -254,6 +254,50 @@ fn calls_between_instances_form_a_chain_of_services() {
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
+fn five_projects_get_a_frame_each_and_names_fit_their_boxes() {
+    let Some(overlay) = overlay() else { return };
+    let browser = open(&overlay.lab, "b12");
+    browser.resize(1280);
+    browser.run(include_str!("projects.js"));
+
+    visit(&browser, "map");
+    until(&browser, "#map", &["80 visitors", "laptop", "pypi.example", "1 of 1 healthy"]);
+    let map = browser.run(include_str!("frames.js"));
+    assert_eq!(map["count"], 5);
+    assert_eq!(map["frames"]["shop"], "api cache db queue web worker");
+    assert_eq!(map["frames"]["blog"], "cron db nginx wordpress");
+    assert_eq!(map["overflowing"], json!([]));
+
+    visit(&browser, "map?q=blog");
+    until(&browser, "#map", &["wordpress"]);
+    let map = browser.run(include_str!("frames.js"));
+    assert_eq!(map["frames"], json!({ "blog": "cron db nginx wordpress", "shop": "db" }));
+    assert_eq!(browser.complaints(), [""; 0]);
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
+fn recording_and_shadow_policy_are_mentioned_and_rules_keep_their_comments() {
+    let Some(overlay) = overlay() else { return };
+    let browser = open(&overlay.lab, "b13");
+    browser.resize(1280);
+    until(&browser, "#live", &["Live"]);
+    assert_eq!(browser.text("#learning"), "");
+
+    browser.run(include_str!("projects.js"));
+    for view in ["map", "", "policy"] {
+        visit(&browser, view);
+        until(&browser, "#learning", &["A recording is running", "A shadow policy is running", "5 findings"]);
+    }
+    until(&browser, "#findings", &["project:shop/web", "domain:pypi.example", "rule 7", "3 more"]);
+    until(&browser, "#rules tbody tr:nth-child(1)", &["# Health checks", "not counted"]);
+    until(&browser, "#rules tbody tr:nth-child(2)", &["# Orders <img src=x>", "tcp/5432", "1,200"]);
+    until(&browser, "#rules tbody tr:nth-child(3)", &["at least 7"]);
+    assert_eq!(browser.complaints(), [""; 0]);
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn rates_of_several_hosts_add_up() {
     let Some(overlay) = overlay() else { return };
     let browser = open(&overlay.lab, "b11");

@@ -52,7 +52,7 @@
  */
 
 /**
- * @typedef {{ address: string, port?: number, name?: string, kind?: string }} End
+ * @typedef {{ address: string, port?: number, name?: string, kind?: string, project?: string }} End
  * @typedef {{
  *   host: string, time: string, first: string, count: number, verdict: string, why: string, protocol: number,
  *   source: End, destination: End, service?: [string, number],
@@ -73,6 +73,16 @@
  */
 
 /**
+ * @typedef {{
+ *   default: string, rules: string[], hits: number[], origin: string, cluster?: number, text?: string, in_kernel?: number[],
+ * }} Policy
+ * @typedef {{ since: number, until: number, kinds: number, is_running: boolean }} Recording
+ * @typedef {{ from: string, to: string, traffic: string, count: number, why: string }} Finding
+ * @typedef {{ since: number, rules: number, findings: Finding[], more: number }} Shadow
+ * @typedef {{ recording?: ?Recording, shadow?: ?Shadow }} Learning
+ */
+
+/**
  * @typedef {object} Data The responses that the current view has asked for.
  * @property {Status} status
  * @property {Service[]} [services]
@@ -83,7 +93,8 @@
  * @property {{ id: string, output: string }[]} [checks]
  * @property {{ pairs: MeshPair[], wait_bounds_ms: number[] }} [mesh]
  * @property {{ flows: Flow[], more: boolean }} [flows]
- * @property {{ default: string, rules: string[], hits: number[], origin: string, cluster?: number }} [policy]
+ * @property {Policy} [policy]
+ * @property {Learning} [learning]
  * @property {{ name: string, internal: boolean, hosts: string[], notes: string[] }[]} [networks]
  * @property {{ devices: { name: string, host: string, state: string, networks: string[], addresses: string[], expires?: string }[] }} [devices]
  * @property {{

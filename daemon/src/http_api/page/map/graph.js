@@ -6,7 +6,13 @@ import { withPort } from '../ui/format.js';
 /** @import { Data, End, Line } from '../data/types.js' */
 
 /**
- * @typedef {{ id: string, kind: string, name: string }} Box
+ * @typedef {object} Box
+ * @property {string} id
+ * @property {string} kind
+ * @property {string} name
+ * @property {string} [project] The compose project that it belongs to.
+ * @property {string[]} [aliases] The names of its containers and compose services, for the filter.
+ *
  * @typedef {'allowed' | 'denied' | 'route'} CallKind A route comes from a site's definition, and the others from flows.
  * @typedef {{ from: Box, to: Box, kind: CallKind, ports: Set<string>, line?: Line }} Call
  */
@@ -29,12 +35,39 @@ export const serviceOfTarget = (target) => (target.includes('/') ? null : target
  * The box that an end shares with its replicas.
  * @param {End} end
  */
-function groupOf({ name, kind, address }) {
+function groupOf({ name, kind, address, project }) {
+  if (project?.includes('/')) return boxOf('compose', project);
   if (!name) return boxOf('address', address);
   if (kind === 'pod') return boxOf(kind, name.replace(POD_SUFFIX, ''));
   if (kind === 'container') return boxOf(kind, name.replace(REPLICA_SUFFIX, ''));
   if (!kind && name.startsWith('domain:')) return boxOf('domain', name.slice('domain:'.length));
   return kind ? boxOf(kind, name) : boxOf('device', name.replace(/^device:/, ''));
+}
+
+/**
+ * Completes the lines of hosts that name a container but not its project, from the lines that have both.
+ * @param {Line[]} lines
+ * @returns {Line[]}
+ */
+function withProjects(lines) {
+  const known = lines.flatMap((line) => [line.source, line.destination]).filter(({ name, project }) => name && project);
+  const projects = new Map(known.map(({ name, project }) => [name, project]));
+  /** @param {End} end */
+  const complete = (end) => (end.kind === 'container' ? { ...end, project: end.project ?? projects.get(end.name) } : end);
+
+  return lines.map((line) => ({ ...line, source: complete(line.source), destination: complete(line.destination) }));
+}
+
+/**
+ * Adds the project and the aliases to a box. A service with instances in several projects belongs to none.
+ * @param {Box} box
+ * @param {End[]} ends
+ * @returns {Box}
+ */
+function withMembers(box, ends) {
+  const projects = new Set(ends.flatMap(({ project }) => project?.split('/')[0] ?? []));
+  const aliases = new Set(ends.flatMap(({ name, project }) => (project ? [project, name ?? ''] : [])));
+  return { ...box, project: projects.size === 1 ? [...projects][0] : undefined, aliases: [...aliases] };
 }
 
 /**
@@ -44,7 +77,7 @@ function groupOf({ name, kind, address }) {
  * @returns {(end: End, port?: number) => Box}
  */
 function boxFinder(lines, { status, services = [] }) {
-  /** @type {Map<string, Box>} By address and port, by address, and by a container's name. */
+  /** @type {Map<string, Box>} By address and port, by address, by a container's name, and by a compose service's box. */
   const owners = new Map();
   /** @type {(box: Box, address: string, port?: number) => void} */
   const claim = (box, address, port) => {
@@ -64,26 +97,42 @@ function boxFinder(lines, { status, services = [] }) {
   for (const { service, destination } of lines) {
     if (service) claim(boxOf('service', service[0]), destination.address, destination.port);
   }
-  // A container is registered at one address, and may call from its other one.
-  for (const { name, address } of lines.flatMap((line) => [line.source, line.destination])) {
-    const owner = owners.get(address);
-    if (name && owner) owners.set(name, owner);
+
+  // Addresses are reused, so a registration says nothing about an earlier holder from another compose service.
+  const ends = lines.flatMap((line) => [line.source, line.destination]);
+  const holders = new Map(ends.filter(({ name, project }) => name || project).map(({ address, project }) => [address, project]));
+  /** @param {End} end */
+  const hasLostAddress = ({ address, project }) => Boolean(project) && project !== holders.get(address);
+
+  for (const end of ends) {
+    const owner = owners.get(end.address);
+    if (!owner || hasLostAddress(end)) continue;
+
+    // A container is registered at one address, and may call from its other one.
+    if (end.name) owners.set(end.name, owner);
+    // The containers of `compose run` are not registered, but share the box of those that are.
+    if (end.project?.includes('/')) owners.set(groupOf(end).id, owner);
   }
 
   return (end, port) => {
+    const group = groupOf(end);
+    if (hasLostAddress(end)) return owners.get(group.id) ?? group;
+
     const listener = port ? owners.get(withPort(end.address, port)) : undefined;
     // A host runs more than the services that it has registered.
     const owner = end.kind === 'host' ? undefined : owners.get(end.address) ?? owners.get(end.name ?? '');
-    return listener ?? owner ?? groupOf(end);
+    return listener ?? owner ?? owners.get(group.id) ?? group;
   };
 }
 
 /**
  * All calls, in a stable order, with denied ones first and those of bare addresses last.
- * @param {Line[]} lines
+ * @param {Line[]} reported The oldest comes first.
  * @param {Data} data
+ * @returns {Call[]}
  */
-export function callsOf(lines, data) {
+export function callsOf(reported, data) {
+  const lines = withProjects(reported);
   const findBox = boxFinder(lines, data);
   /** @type {Map<string, Call>} */
   const calls = new Map();
@@ -106,6 +155,16 @@ export function callsOf(lines, data) {
     }
   }
 
+  /** @type {Map<string, End[]>} The ends that have a project, by their box. */
+  const members = new Map();
+  /** @type {(box: Box, end: End) => void} */
+  const addMember = ({ id }, end) => {
+    const ends = members.get(id) ?? [];
+    if (end.project && !ends.some(({ name, project }) => name === end.name && project === end.project)) {
+      members.set(id, [...ends, end]);
+    }
+  };
+
   for (const line of lines) {
     const { source, destination, service, verdict } = line;
     if (verdict !== 'allowed' && verdict !== 'denied') continue;
@@ -113,10 +172,17 @@ export function callsOf(lines, data) {
 
     const from = findBox(source);
     const to = service ? boxOf('service', service[0]) : findBox(destination, destination.port);
+    addMember(from, source);
+    addMember(to, destination);
+
     const repeatsRoute = from.kind === 'proxy' && verdict === 'allowed' && routed.has(to.id);
     if (!repeatsRoute) add(from, to, verdict, line);
   }
-  return [...calls].sort(([a], [b]) => (a < b ? -1 : 1)).map(([, call]) => call);
+
+  /** @param {Box} box */
+  const complete = (box) => withMembers(box, members.get(box.id) ?? []);
+  const sorted = [...calls].sort(([a], [b]) => (a < b ? -1 : 1));
+  return sorted.map(([, call]) => ({ ...call, from: complete(call.from), to: complete(call.to) }));
 }
 
 /**

@@ -12,7 +12,7 @@ import { total } from '../ui/format.js';
  * @property {Slot[]} before
  * @property {Slot[]} after
  *
- * @typedef {{ slots: Slot[], paths: Map<Call, Slot[]>, layers: number, breadth: number }} Layout
+ * @typedef {{ slots: Slot[], paths: Map<Call, Slot[]>, layers: number, breadth: number, project?: string }} Layout
  */
 
 /** The room for a crossing line, as a share of a box's. */
@@ -20,7 +20,10 @@ const LINE_BREADTH = 0.3;
 const SWEEPS = 4;
 
 /** @param {Slot} slot */
-const breadthOf = (slot) => (slot.box ? 1 : LINE_BREADTH);
+export const breadthOf = (slot) => (slot.box ? 1 : LINE_BREADTH);
+
+/** @type {(layer: number, box?: Box) => Slot} */
+const slotIn = (layer, box) => ({ box, layer, position: 0, before: [], after: [] });
 
 /**
  * Splits calls into groups that share no box, the largest first.
@@ -69,7 +72,7 @@ function assignLayers(calls) {
   for (const box of callersFirst(calls)) {
     const callers = calls.filter(({ from, to }) => to.id === box.id && slots[from.id]);
     const layer = Math.max(0, ...callers.map(({ from }) => slots[from.id].layer + 1));
-    slots[box.id] = { box, layer, position: 0, before: [], after: [] };
+    slots[box.id] = slotIn(layer, box);
   }
 
   // A mere client moves up to the first box that it calls. Sites stay at the start.
@@ -78,6 +81,32 @@ function assignLayers(calls) {
     slot.layer = Math.min(...calls.filter(({ from }) => from.id === id).map(({ to }) => slots[to.id].layer)) - 1;
   }
   return slots;
+}
+
+/**
+ * Finds the slots at both ends of each call. A project's boxes get layers of their own, so that a frame fits around them.
+ * Its callers come before those layers, and the boxes that it calls after them. A box that is both gets two slots.
+ * @param {Call[]} calls
+ * @param {string} [project]
+ * @returns {[Slot, Slot][]}
+ */
+function placeEnds(calls, project) {
+  /** @param {Box} box */
+  const isInside = (box) => !project || box.project === project;
+  const inside = assignLayers(calls.filter(({ from, to }) => isInside(from) && isInside(to)));
+
+  const first = calls.every(({ from }) => isInside(from)) ? 0 : 1;
+  for (const slot of Object.values(inside)) slot.layer += first;
+  const last = Math.max(first, ...Object.values(inside).map(({ layer }) => layer));
+
+  /** @type {Record<string, Slot>} */
+  const outside = {};
+  /** @type {(box: Box, outerLayer: number) => Slot} */
+  const place = (box, outerLayer) => {
+    if (isInside(box)) return (inside[box.id] ??= slotIn(first, box));
+    return (outside[`${outerLayer} ${box.id}`] ??= slotIn(outerLayer, box));
+  };
+  return calls.map(({ from, to }) => [place(from, 0), place(to, last + 1)]);
 }
 
 /**
@@ -92,7 +121,7 @@ function connect(from, to) {
   const path = [from];
   for (let layer = from.layer + 1; layer <= to.layer; layer += 1) {
     const previous = path[path.length - 1];
-    const slot = layer === to.layer ? to : { layer, position: 0, before: [], after: [] };
+    const slot = layer === to.layer ? to : slotIn(layer);
     previous.after.push(slot);
     slot.before.push(previous);
     path.push(slot);
@@ -125,12 +154,13 @@ function align(layer, side, breadth) {
 
 /**
  * @param {Call[]} calls None may lead from a box to itself.
+ * @param {string} [project] The project to frame. Each call must have an end in it.
  * @returns {Layout}
  */
-export function layOut(calls) {
-  const boxes = assignLayers(calls);
-  const paths = new Map(calls.map((call) => [call, connect(boxes[call.from.id], boxes[call.to.id])]));
-  const slots = [...new Set([...Object.values(boxes), ...[...paths.values()].flat()])];
+export function layOut(calls, project) {
+  const ends = placeEnds(calls, project);
+  const paths = new Map(calls.map((call, index) => [call, connect(...ends[index])]));
+  const slots = [...new Set([...ends.flat(), ...[...paths.values()].flat()])];
 
   const length = Math.max(...slots.map(({ layer }) => layer)) + 1;
   const layers = Array.from({ length }, (_, index) => slots.filter(({ layer }) => layer === index));
@@ -140,5 +170,5 @@ export function layOut(calls) {
     for (const layer of layers) align(layer, 'before', breadth);
     for (const layer of layers.toReversed()) align(layer, 'after', breadth);
   }
-  return { slots: layers.flat(), paths, layers: length, breadth };
+  return { slots: layers.flat(), paths, layers: length, breadth, project };
 }

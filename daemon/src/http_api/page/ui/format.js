@@ -17,6 +17,10 @@ export const many = (number, noun) => `${count(number)} ${noun}${number === 1 ? 
 /** @param {Date} date */
 export const clock = (date) => date.toLocaleTimeString('en-GB');
 
+/** @param {number} seconds Unix time. */
+export const dayAndTime = (seconds) =>
+  new Date(seconds * 1000).toLocaleString('en-GB', { day: 'numeric', month: 'short', hour: '2-digit', minute: '2-digit' });
+
 /** @type {(address: string, port: number) => string} */
 export const withPort = (address, port) => (address.includes(':') ? `[${address}]:${port}` : `${address}:${port}`);
 

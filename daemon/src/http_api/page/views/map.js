@@ -5,9 +5,11 @@ import { followFlows, recent } from '../data/recent.js';
 import { drawLayout } from '../map/drawing.js';
 import { callsOf, chainsThrough } from '../map/graph.js';
 import { connectedGroups, layOut } from '../map/layout.js';
+import { VISITORS, byProject, mergeVisitors } from '../map/projects.js';
 import { flowGaps, flowScope } from '../ui/coverage.js';
 import { make } from '../ui/dom.js';
 import { count, firstNames } from '../ui/format.js';
+import { learningNotices } from '../ui/learning.js';
 import { filterWords, fitsFilter, hrefOf } from '../ui/route.js';
 import { filterBox, heading, hint, link, linkTo, table, tinted } from '../ui/widgets.js';
 import { traceLink } from './trace.js';
@@ -15,8 +17,10 @@ import { traceLink } from './trace.js';
 /** @import { Data, View } from '../data/types.js' */
 /** @import { Box, Call } from '../map/graph.js' */
 
+/** Arrows for each project, and for the rest of the map. */
 const MAX_DRAWN = 60;
 const VIEW_OF_KIND = new Map([['site', 'sites'], ['service', 'services'], ['host', 'hosts']]);
+const KIND_NAMES = new Map([['compose', 'compose service']]);
 const CALL_NAMES = { allowed: 'allowed', denied: 'denied', route: 'route of a site' };
 
 /**
@@ -28,7 +32,7 @@ function describe(box, { services, status }) {
   if (service) return { level: levelOfService(service), detail: healthOfService(service) };
 
   const site = box.kind === 'site' && status.sites?.sites.find(({ name }) => name === box.name);
-  return { level: site ? levelOfSite(site) : undefined, detail: box.kind };
+  return { level: site ? levelOfSite(site) : undefined, detail: KIND_NAMES.get(box.kind) ?? box.kind };
 }
 
 /** @param {Box} box */
@@ -53,25 +57,42 @@ function callTable(calls) {
 
 /** @type {View} */
 export const mapView = {
-  needs: () => ({ services: 'services' }),
+  needs: () => ({ services: 'services', learning: 'policies/learning' }),
   follow: followFlows,
 
   draw(data, route) {
     const focus = route.query.get('focus');
     let calls = callsOf([...recent.lines.values()], data);
-    if (focus) calls = chainsThrough(calls, ({ id }) => id === focus);
-    if (filterWords(route).length) calls = chainsThrough(calls, ({ name }) => fitsFilter(route, name));
+    const showsVisitors = focus === VISITORS.id;
+    if (showsVisitors) calls = calls.filter(({ from }) => from.kind === 'address');
+    else if (focus) calls = chainsThrough(calls, ({ id }) => id === focus);
+    if (filterWords(route).length) calls = chainsThrough(calls, ({ name, aliases = [] }) => fitsFilter(route, name, ...aliases));
 
     const drawable = calls.filter(({ from, to }) => from.id !== to.id);
-    const chains = connectedGroups(drawable.slice(0, MAX_DRAWN)).map((group) =>
-      drawLayout(layOut(group), (box) => ({ ...describe(box, data), isChosen: box.id === focus })));
+    const { projects, rest } = byProject(drawable);
+    /** @type {Set<Call>} */
+    const omitted = new Set();
+    /** @param {Call[]} group */
+    const limited = (group) => {
+      for (const call of group.slice(MAX_DRAWN)) omitted.add(call);
+      return group.slice(0, MAX_DRAWN);
+    };
+    /** @param {Box} box */
+    const labelOf = (box) => ({ ...describe(box, data), isChosen: box.id === focus });
+
+    const framed = projects.map(([project, group]) => {
+      const layout = layOut(limited(showsVisitors ? group : mergeVisitors(group)), project);
+      return make('div.project', { 'data-key': project }, drawLayout(layout, labelOf));
+    });
+    const chains = connectedGroups(limited(rest)).map((group) => drawLayout(layOut(group), labelOf));
     const legend = Object.entries(CALL_NAMES).map(([kind, name]) => make(`span.${kind}`, null, name));
 
     return [
-      heading('Map', [flowScope(data.status), focus && [' · ', link(hrefOf('map'), 'Show all chains')]], filterBox(route, 'Filter by name')),
-      chains.length > 0 && [make('div.card.scroll', { id: 'map', 'data-key': 'map' }, chains), make('p.legend', null, legend)],
+      heading('Map', [flowScope(data.status), focus && [' · ', link(hrefOf('map'), 'Show all chains')]], filterBox(route, 'Filter by name or project')),
+      learningNotices(data.learning),
+      drawable.length > 0 && [make('div.card.scroll', { id: 'map', 'data-key': 'map' }, framed, chains), make('p.legend', null, legend)],
       !calls.length && hint('There are no connections to show.'),
-      drawable.length > MAX_DRAWN && hint(`${count(drawable.length - MAX_DRAWN)} more are not drawn. Choose a box, or use the filter.`),
+      omitted.size > 0 && hint(`${count(omitted.size)} more are not drawn. Choose a box, or use the filter.`),
       flowGaps(),
       calls.length > 0 && make('details', { id: 'calls', 'data-key': 'calls', open: Boolean(focus) },
         make('summary', null, 'Ports and verdicts'),

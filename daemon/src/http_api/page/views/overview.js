@@ -4,6 +4,7 @@ import { healthOfService, levelOfService, troubleFirst } from '../data/health.js
 import { followRequests } from '../data/requests.js';
 import { make } from '../ui/dom.js';
 import { commas, count } from '../ui/format.js';
+import { learningNotices } from '../ui/learning.js';
 import { hrefOf } from '../ui/route.js';
 import { hint, link, linkTo, marked, narrowWindow, section, table, tinted } from '../ui/widgets.js';
 import { hostSummary, hostsOf } from './hosts.js';
@@ -80,11 +81,12 @@ function drawServices(services) {
 
 /** @type {View} */
 export const overviewView = {
-  needs: () => ({ services: 'services' }),
+  needs: () => ({ services: 'services', learning: 'policies/learning' }),
   follow: followRequests,
-  draw: ({ status, services = [] }) => [
+  draw: ({ status, services = [], learning }) => [
     make('h1.unseen', null, 'Overview'),
     drawProblems(status),
+    learningNotices(learning),
     make('div.columns', null, drawHosts(status), drawSites(status)),
     services.length > 0 && drawServices(services),
   ],
