@@ -20,6 +20,10 @@ pub(crate) fn name_or_address(text: &str) -> Result<NameOr<IpAddr>, String> {
     text.parse().map(NameOr::Literal).map_err(|_| "expected a name or an IP address".to_owned())
 }
 
+pub(crate) fn domain_name_or_address(text: &str) -> Result<NameOr<IpAddr>, String> {
+    if text.starts_with("domain:") { Ok(NameOr::Name(text.to_owned())) } else { name_or_address(text) }
+}
+
 pub(crate) fn name_or_prefix(text: &str) -> Result<NameOr<Prefix>, String> {
     if is_name(text) {
         return Ok(NameOr::Name(text.to_owned()));

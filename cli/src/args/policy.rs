@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 
-use super::{NameOr, lifetime, name_or_address};
+use super::{NameOr, domain_name_or_address, lifetime, name_or_address};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Policy {
@@ -97,7 +97,7 @@ pub(crate) enum Policy {
         #[arg(value_parser = name_or_address)]
         from: NameOr<IpAddr>,
         /// The destination, which may also be a domain. A service stands for one of its instances, so give the instance's port.
-        #[arg(value_parser = name_or_address)]
+        #[arg(value_parser = domain_name_or_address)]
         to: NameOr<IpAddr>,
         /// `tcp/443`, `udp/53`, `sctp/9000`, `icmp`, `icmpv6` or a protocol number.
         #[arg(default_value = "icmp")]

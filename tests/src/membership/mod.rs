@@ -10,6 +10,7 @@ mod mesh;
 mod replay;
 mod restart;
 mod revocation;
+mod shadow;
 mod spoofed;
 mod token;
 
@@ -54,4 +55,5 @@ pub const ROWS: &[Row] = &[
     Row { name: "aes-flood", about: "the flood, beside a flow with AES", run: |run| flood::run(run, Aes256Gcm) },
     Row { name: "aes-replay", about: "the repeated packets, with AES", run: |run| replay::run(run, Aes256Gcm) },
     Row { name: "aes-canary", about: "the search for inner bytes, with AES", run: |run| canary::run(run, Aes256Gcm) },
+    Row { name: "shadow", about: "a shadow policy slows neither a stream nor new connections", run: shadow::run },
 ];

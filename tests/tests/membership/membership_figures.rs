@@ -3,7 +3,7 @@
 use overlay_tests::membership::ROWS;
 
 overlay_tests::figure_tests! {
-    ROWS, besides ["aes-flood", "aes-canary"];
+    ROWS, besides ["aes-flood", "aes-canary", "shadow"];
     revoked_member_is_cut_off_everywhere => "revocation",
     token_used_a_hundred_times_at_once_admits_one_host => "token",
     forged_announcements_change_no_route_and_are_shown => "forged",

@@ -95,7 +95,7 @@ fn shadow_policy_refuses_nothing_outlasts_a_restart_and_is_completed_and_enforce
     let world = World::start("shadow")?;
     let (cluster, lab) = (&world.cluster, &world.cluster.lab);
     let _logs = lab.logs_on_failure();
-    assert_eq!(findings(cluster).status.code(), Some(3));
+    assert_eq!(findings(cluster).status.code(), Some(4));
     let exported = lab.ctl_ok("h1", &["export"])?;
 
     world.start_shadow(

@@ -55,8 +55,9 @@ pub(crate) const MEMBERSHIP: Set = Set {
         "aes-flood",
         "aes-replay",
         "aes-canary",
+        "shadow",
     ],
-    open: &[],
+    open: &["shadow"],
 };
 
 pub(crate) const CONTAINERS: Set = Set {

@@ -34,6 +34,8 @@ const MAX_PAIRS: u8 = 16;
 const MAX_PENDING: usize = 8192;
 /// The time after which a flow counts as unanswered. A later answer is still recorded.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
+/// The time that a new shadow policy may need to be compiled.
+const SHADOW_START: Duration = Duration::from_secs(2);
 /// A flow that has been silent for longer may have outlived its container.
 const MAX_IDLE: Duration = Duration::from_secs(30);
 
@@ -175,13 +177,13 @@ impl Recording {
     /// Records the answered flows of the table, and then the sightings that have had no answer.
     pub fn scan(&mut self, conntrack: &Conntrack, describe: impl Fn(&Tuple) -> Described, now: Instant, unix_now: u64) {
         let coverage = &self.table.recorded.coverage;
-        // A shadow policy judges a flow when it begins. Only one that is older than the policy has had no sighting.
-        let sighted_within = coverage.shadow.map(|_| Duration::from_secs(unix_now.saturating_sub(coverage.since + 2)));
+        // A shadow policy judges a flow when it begins. Only an older one that is still in use has had no sighting.
+        let watched = coverage.shadow.map(|_| Duration::from_secs(unix_now.saturating_sub(coverage.since)));
         let mut seen = HashSet::new();
         conntrack.visit_flows(now, |flow| {
-            let has_passed = sighted_within.is_some_and(|age| flow.age < age)
+            let is_judged = watched.is_some_and(|time| flow.age + SHADOW_START < time || flow.idle > time)
                 && !self.pending.contains_key(&(kind_of(&flow.tuple), false));
-            if has_passed || !flow.is_answered || flow.idle > MAX_IDLE || !seen.insert(kind_of(&flow.tuple)) {
+            if is_judged || !flow.is_answered || flow.idle > MAX_IDLE || !seen.insert(kind_of(&flow.tuple)) {
                 return;
             }
             let pending = self.pending.remove(&(kind_of(&flow.tuple), false));

@@ -15,10 +15,10 @@ use overlay_wire::Prefix;
 use overlay_wire::policy::recorded::{Circumstance, Fate, RecordedEnd, RecordedFlow, Role};
 use overlay_wire::policy::{DefaultPolicy, PolicySet, Selector, domain, project};
 
-use self::file::{File, Ownership};
+use self::file::{Exceptions, File, Ownership};
 use self::lines::{Lines, UNANSWERED, comment};
 use super::naming::{HostRecording, Namer};
-use super::replay::{Judge, Verdict};
+use super::replay::{Judge, Lack, Verdict};
 use crate::policy::RecordedFilter;
 
 /// The most hosts that each get a rule for a health check.
@@ -93,26 +93,30 @@ pub fn suggest_in(
     Suggestion { text: file.insert(place, &text, scope), allowed, warnings }
 }
 
-/// The places of the rules that let a recorded flow pass which the user's refusals alone would stop.
-fn exceptions(file: &File, recordings: &[HostRecording]) -> BTreeSet<usize> {
+fn exceptions(file: &File, recordings: &[HostRecording]) -> Exceptions {
     let whole = file.policy(|_, _| true);
-    let refusals = file.policy(|_, line| line.ownership != Ownership::ClosesCluster && line.restricts());
-    if refusals.rules.is_empty() {
-        return BTreeSet::new();
+    let refusals =
+        file.policy(|_, line| matches!(line.ownership, Ownership::User | Ownership::ClosesProject) && line.restricts());
+    let closes_open_ways = file.closes_open_ways();
+    let mut exceptions = Exceptions::default();
+    if refusals.rules.is_empty() && !closes_open_ways {
+        return exceptions;
     }
 
     let filters =
         [RecordedFilter::new(&whole), RecordedFilter::new(&PolicySet { default: DefaultPolicy::Open, ..refusals })];
-    let (mut places, mut names) = (BTreeSet::new(), BTreeSet::new());
+    let mut names = BTreeSet::new();
     for recording in recordings {
         let [mut of_whole, mut of_refusals] = filters.each_ref().map(|filter| Judge::new(filter, recording));
         for (flow, ends) in recording.flows().filter(|(flow, _)| flow.fate.is_wanted()) {
             let without = of_refusals.decide(flow, ends);
-            if matches!(without, Verdict::Passes(_) | Verdict::Refused(None) | Verdict::Unneeded) {
+            let is_open_way = closes_open_ways && flow.passes_under(DefaultPolicy::Deny);
+            if !is_open_way && matches!(without, Verdict::Passes(_) | Verdict::Refused(None) | Verdict::Unneeded) {
                 continue;
             }
             if let Verdict::Passes(Some(place)) = of_whole.decide(flow, ends) {
-                places.insert(place as usize);
+                exceptions.all.insert(place as usize);
+                exceptions.for_open_ways.extend(is_open_way.then_some(place as usize));
             }
             names.extend(ends[1].domains.iter().filter(|_| matches!(without, Verdict::Unanswered(_))));
         }
@@ -120,8 +124,8 @@ fn exceptions(file: &File, recordings: &[HostRecording]) -> BTreeSet<usize> {
 
     let has_name =
         |to: &Selector| matches!(to, Selector::Domain(pattern) if names.iter().any(|it| domain::covers(pattern, it)));
-    places.extend((0..whole.rules.len()).filter(|place| has_name(&whole.rules[*place].to)));
-    places
+    exceptions.all.extend((0..whole.rules.len()).filter(|place| has_name(&whole.rules[*place].to)));
+    exceptions
 }
 
 /// Finds the flows that need a line at `place` in the file.
@@ -150,11 +154,18 @@ fn collect(recordings: &[HostRecording], scope: Scope<'_>, around: &Surroundings
 
             let refusal = match of_above.decide(flow, ends) {
                 Verdict::Refused(Some(rule)) | Verdict::Unanswered(Some(rule)) => above.rules.get(rule as usize),
+                // A rule for the stand-in would open a closed port to every container.
+                Verdict::Unknown(Lack::Match(rule)) => {
+                    above.rules.get(rule as usize).filter(|it| it.closes_published())
+                }
                 _ => None,
             };
             if matches!(verdict, Verdict::Passes(_)) {
                 continue;
             } else if let Some(rule) = refusal {
+                if flow.fate.is_wanted() {
+                    lines.warn("Some flows that work now get no rule, because an earlier one refuses them.".to_owned());
+                }
                 lines.leave_out(format!("the rule `{rule}` refuses them."), flow, source, to, destination);
                 continue;
             } else if flow.fate == Fate::Unanswered {

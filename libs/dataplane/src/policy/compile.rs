@@ -11,7 +11,7 @@ use super::bits::RuleBits;
 use super::domains::DomainIndex;
 use super::labels::LabelIndex;
 use super::matcher::{AddressIndex, Matcher, PortIndex, TrafficIndex};
-use super::queries::QueryIndex;
+use super::queries::{QueryIndex, refuses_all};
 use super::selector::{Addresses, is_suspended, resolve};
 use super::{HostResolver, Warning};
 
@@ -35,6 +35,14 @@ impl Resolved<'_> {
             matches!(later, Selector::Device(_)) && earlier != later && !is_broad_refusal
         };
         if misses_device(&own.from, &theirs.from) || misses_device(&own.to, &theirs.to) {
+            return false;
+        }
+
+        // Neither needs to decide a flow: the one has addresses renewed, and the other refuses queries.
+        let refuses_queries = |rule: &Rule| matches!(rule.to, Selector::Domain(_)) && refuses_all(rule);
+        if theirs.options.renew && !own.options.renew && own.action == Action::Allow
+            || refuses_queries(theirs) && refuses_all(own) && !refuses_queries(own)
+        {
             return false;
         }
 

@@ -207,7 +207,7 @@ impl Relay {
         let delayed = Notify::new();
         let meanwhile = async {
             delayed.notified().await;
-            docker().await.filter(|response| code(response) == NOERROR)
+            docker().await.filter(|response| code(response) == NOERROR).inspect(|it| self.report(&plain, it))
         };
         let of_daemon = tokio::select! {
             biased;

@@ -19,6 +19,8 @@ pub(super) enum Ownership {
     ClosesCluster,
     /// An earlier suggestion has written it to close a project.
     ClosesProject,
+    /// The user's last rule, which refuses everything. It is a default in all but name, so a new suggestion goes before it.
+    ClosesAll,
 }
 
 #[derive(Clone, Debug)]
@@ -45,6 +47,14 @@ impl Line {
     }
 }
 
+/// The user's `allow` rules that recorded flows need to get past the user's refusals, by their places among the rules.
+#[derive(Debug, Default)]
+pub(super) struct Exceptions {
+    pub(super) all: BTreeSet<usize>,
+    /// Those for published ports and devices. A suggested rule in their place could be wider.
+    pub(super) for_open_ways: BTreeSet<usize>,
+}
+
 #[derive(Debug)]
 pub(super) struct File {
     lines: Vec<Line>,
@@ -65,7 +75,21 @@ impl File {
             lines.push(Line { text: line.to_owned(), rule, project: project.clone(), ownership });
             project.take_if(|_| line.starts_with(END));
         }
+
+        let is_catch_all = |rule: &Rule| {
+            rule.action != Action::Allow
+                && (rule.protocol, &rule.from, &rule.to) == (Protocol::Any, &Selector::Any, &Selector::Any)
+        };
+        let last = lines.iter_mut().rfind(|line| line.rule.is_some() && !line.closes_published());
+        if let Some(last) = last.filter(|line| line.rule.as_ref().is_some_and(is_catch_all)) {
+            last.ownership = Ownership::ClosesAll;
+        }
         Self { lines, default }
+    }
+
+    /// Whether it closes ways that are open under every default, such as published ports.
+    pub(super) fn closes_open_ways(&self) -> bool {
+        self.lines.iter().any(|line| line.closes_published() || line.ownership == Ownership::ClosesAll)
     }
 
     /// The policy that has only some lines. `is_in` gets each with its place.
@@ -74,26 +98,26 @@ impl File {
         PolicySet { default: self.default, rules: lines.filter_map(|(_, line)| line.rule.clone()).collect() }
     }
 
-    /// Removes the lines that a suggestion replaces, and returns the place for its own. `exceptions` count rules, not lines.
-    pub(super) fn make_room(&mut self, scope: Scope<'_>, exceptions: &BTreeSet<usize>) -> usize {
-        let rules = self.lines.iter().enumerate().filter(|(_, line)| line.rule.is_some()).enumerate();
-        let exceptions =
-            BTreeSet::from_iter(rules.filter(|(rule, _)| exceptions.contains(rule)).map(|(_, (at, _))| at));
+    /// Removes the lines that a suggestion replaces, and returns the place for its own.
+    pub(super) fn make_room(&mut self, scope: Scope<'_>, exceptions: &Exceptions) -> usize {
+        let rule_lines = Vec::from_iter((0..self.lines.len()).filter(|at| self.lines[*at].rule.is_some()));
+        let lines_of =
+            |rules: &BTreeSet<usize>| BTreeSet::from_iter(rules.iter().filter_map(|it| rule_lines.get(*it).copied()));
+        let opening_ways = lines_of(&exceptions.for_open_ways);
+        let exceptions = lines_of(&exceptions.all);
         let is_refusal = |line: &Line| line.ownership == Ownership::User && line.restricts();
 
         match scope {
             Scope::Cluster => {
                 let stays = |at, line: &Line| line.restricts() || exceptions.contains(&at);
                 self.retain(|_| true, |at, line| line.ownership != Ownership::ClosesCluster && stays(at, line));
-                self.lines.len()
+                let catch_all = self.lines.iter().position(|line| line.ownership == Ownership::ClosesAll);
+                catch_all.map_or(self.lines.len(), |at| self.before(at))
             }
             Scope::Project { name, .. } => {
                 let is_own = |line: &Line| line.project.as_deref() == Some(name);
                 let former = self.lines.iter().position(is_own).unwrap_or(0);
-                // With published ports closed, the user's rules that open some must still come first.
-                let has_closed_ports = self.lines.iter().any(Line::closes_published);
-                let opens_port =
-                    |at, line: &Line| has_closed_ports && line.project.is_none() && exceptions.contains(&at);
+                let opens_port = |at, line: &Line| line.project.is_none() && opening_ways.contains(&at);
 
                 let former_places = self.retain(is_own, |_, line| is_refusal(line));
                 let comes_first =
@@ -101,6 +125,7 @@ impl File {
                 self.after(self.lines.iter().zip(former_places).rposition(comes_first)).max(former)
             }
             Scope::Missing => {
+                let is_refusal = |line: &Line| is_refusal(line) || line.ownership == Ownership::ClosesAll;
                 let first =
                     self.after(self.lines.iter().rposition(|line| is_refusal(line) && !line.closes_published()));
                 let closing = (first..self.lines.len()).find(|at| self.lines[*at].ownership != Ownership::User);
@@ -114,7 +139,8 @@ impl File {
     pub(super) fn insert(&self, place: usize, suggested: &str, scope: Scope<'_>) -> String {
         let join = |lines: &[Line]| String::from_iter(lines.iter().flat_map(|line| [&line.text, "\n"]));
         let (above, below) = (join(&self.lines[..place]), join(&self.lines[place..]));
-        let closing = closing_lines(scope);
+        let is_new = |text: &&str| self.lines[..place].iter().all(|line| line.rule != text.parse().ok());
+        let closing = String::from_iter(closing_lines(scope).split_inclusive('\n').filter(is_new));
         let own = match scope {
             Scope::Missing if suggested.is_empty() => return above + &below,
             Scope::Missing => suggested.to_owned(),

@@ -168,6 +168,23 @@ fn refusals_and_the_exceptions_in_use_stay_in_front_with_their_comments() {
 }
 
 #[test]
+fn last_rule_that_refuses_everything_stays_last_and_no_line_is_useless() {
+    let current = "allow tcp/80 from 198.51.100.0/24 to project:shop/web\nallow any from 10.42.0.0/16 to any\ndeny any from any to any\n";
+    let web = of_project("shop", "web");
+    for Suggestion { text, .. } in in_both_scopes(&recording(shop()), current) {
+        assert_eq!(rules(&text).last(), Some(&"deny any from any to any"), "{text}");
+        assert!(
+            replay(&recording(shop()), &text.parse().unwrap()).iter().all(|it| it.fate == Fate::Unanswered),
+            "{text}"
+        );
+        assert!(!passes(&text, &web, &of_project("shop", "db"), 22), "{text}");
+        assert!(!passes(&text, &outside(Role::Anyone, "192.0.2.1", &[]), &web, 80), "{text}");
+        let useless = |it: &crate::Warning| matches!(it, crate::Warning::Shadowed { .. });
+        assert!(!crate::testing::policy(&text).warnings().iter().any(useless), "{text}");
+    }
+}
+
+#[test]
 fn device_gets_no_rule_that_outlasts_its_networks() {
     let laptop = RecordedEnd { name: "laptop".to_owned(), ..RecordedEnd::at(Role::Device, ip("10.42.1.250")) };
     let mut recordings = recording(vec![(laptop, of_project("shop", "db"), 5432, Fate::Answered)]);

@@ -59,6 +59,7 @@ fn check_names_a_line_that_closes_dns_wherever_a_confined_container_keeps_it() {
         assert_eq!(warning.contains("before rule 2"), rules.contains(&CLOCK), "{warning}");
 
         let closed = [&rules[..place], &[line], &rules[place..]].concat().concat();
+        assert_eq!(policy_with(&closed, identities(&[])).warnings(), []);
         assert!(
             matches!(verdict(&closed, query("secret.test")), QueryVerdict::Refuse(_)) && warnings(&closed).is_empty()
         );

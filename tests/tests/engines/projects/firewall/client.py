@@ -1,4 +1,4 @@
-"""What a container tries: `scan ADDRESS...`, `first COUNT`, `hold` or `resolver NAME`."""
+"""What a container tries: `scan ADDRESS...`, `first COUNT`, `hold`, `resolver NAME` or `ask NAME [TYPE CLASS [SERVER]]`."""
 
 import concurrent.futures
 import os
@@ -49,9 +49,25 @@ def hold():
         file.write(connection.recv(12))
 
 
+def query(name, kind=1, family=1):
+    labels = b"".join(bytes([len(label)]) + label.encode() for label in name.split("."))
+    return struct.pack("!6H", 1, 0x100, 1, 0, 0, 0) + labels + struct.pack("!BHH", 0, int(kind), int(family))
+
+
+def ask(name, kind=1, family=1, server="127.0.0.11"):
+    """Sends one query, and prints the response code and the number of records."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asker:
+        asker.settimeout(5)
+        asker.sendto(query(name, kind, family), (server, 53))
+        try:
+            response = asker.recv(512)
+            print(response[3] & 15, response[7])
+        except TimeoutError:
+            print("silence")
+
+
 def resolver(name):
     """Asks another server, and every port that is bound in this namespace, such as that of Docker's own resolver."""
-    labels = b"".join(bytes([len(label)]) + label.encode() for label in name.split("."))
     ports = [int(line.split()[1].split(":")[1], 16) for line in open("/proc/net/udp").readlines()[1:]]
     local = [(source, ("127.0.0.11", port)) for source in ("", "127.0.0.12") for port in ports + [53]]
     for source, server in [("", ("198.18.0.54", 53))] + local:
@@ -59,7 +75,7 @@ def resolver(name):
             asker.bind((source, 0))
             asker.settimeout(1)
             try:
-                asker.sendto(struct.pack("!6H", 1, 0x100, 1, 0, 0, 0) + labels + b"\0\0\1\0\1", server)
+                asker.sendto(query(name), server)
                 if asker.recv(512)[7]:
                     print(*server)
             except OSError:

@@ -24,12 +24,7 @@ struct World {
 }
 
 fn start_world(subject: &str) -> Result<Option<World>> {
-    let tools = [
-        ("command -v curl", "curl"),
-        ("ls /usr/share/python-wheels/pip-*", "python3-venv"),
-        ("command -v dig", "bind9-dnsutils"),
-        ("test -x /usr/sbin/nginx", "nginx-light"),
-    ];
+    let tools = [("command -v curl", "curl"), ("ls /usr/share/python-wheels/pip-*", "python3-venv")];
     if !can_use(subject, &tools) {
         return Ok(None);
     }
@@ -139,7 +134,6 @@ fn suggested_rules_let_a_project_work_and_close_all_else() -> Result<()> {
     assert!(tried.status.code() == Some(20) && said.contains("tcp/6379"), "{said}");
     from_guide(h1, "sudo overlayctl policy try");
     sh(h1, "overlayctl policy record --stop");
-    assert!(scan(machines).contains(&"web db 9000".to_owned()));
 
     // The shadow policy finds the job that the recording has missed.
     let nightly = format!("docker exec shop-db-1 {CURL} http://backup.example");
@@ -154,7 +148,7 @@ fn suggested_rules_let_a_project_work_and_close_all_else() -> Result<()> {
     from_guide(h1, "sudo overlayctl policy shadow --enforce");
     sh(h1, &nightly);
     // The host's resolver is closed to a container that asks it directly.
-    sh(h2, "! docker exec shop-app-1 dig +time=1 +tries=1 @198.18.0.53 secret.example");
+    assert_eq!(sh(h2, &format!("docker exec shop-app-1 {CLIENT} ask secret.example 1 1 198.18.0.53")), "silence");
     assert!(!world.internet.logged().contains("secret"));
 
     for _ in 0..2 {
@@ -172,6 +166,8 @@ fn suggested_rules_let_a_project_work_and_close_all_else() -> Result<()> {
     assert!(scan(machines).iter().all(|open| OPEN.contains(&open.as_str())), "{:?}", scan(machines));
     sh(h1, &format!("docker run --rm --network shop_default -v /usr:/usr:ro box {CURL} http://www.example"));
 
+    sh(h1, "overlayctl policy rollback 0");
+    assert!(scan(machines).contains(&"web db 9000".to_owned()), "the control");
     sh(h1, "overlayctl policy record --delete");
     sh(h2, "! ls /var/lib/overlay/recording.json");
     Ok(())
@@ -205,21 +201,19 @@ fn sandbox_reaches_its_domains_and_finds_no_way_round() -> Result<()> {
     sh(h1, &inside("resolve-musl app"));
     sh(h1, &format!("docker exec shop-web-1 {CURL} http://www.example"));
 
-    for query in
-        ["secret-label", "secret.example CH TXT", "secret.example AXFR", "secret.dns.podman", "+tcp secret.example TXT"]
-    {
-        h1.output(&inside(&format!("dig +tries=1 {query}")))?;
-    }
+    // A single label, another class, a zone transfer, and podman's domain.
+    let ask = |query: &str| sh(h1, &inside(&format!("{CLIENT} ask {query}")));
+    let answers = ["secret-label", "secret.example 16 3", "secret.example 252 1", "secret.dns.podman"].map(ask);
+    assert_eq!(answers, ["3 0", "2 0", "2 0", "2 0"]);
     assert!(!world.internet.logged().contains("secret"));
-    assert!(sh(h1, &inside("dig +short edge.cdn.example")).starts_with("198.18."), "the target of an allowed alias");
+    assert_eq!(ask("edge.cdn.example"), "0 2", "the target of an allowed alias");
 
     // A failure costs as many queries as with Docker's resolver, and a slow answer is waited for.
-    for (container, name) in [("agent", "fail.api.example"), ("shop-web-1", "fail.other.example")] {
-        assert!(sh(h1, &format!("docker exec {container} dig +tries=1 {name}")).contains("SERVFAIL"));
+    assert_eq!(sh(h1, &format!("docker exec shop-web-1 {CLIENT} ask fail.other.example")), "2 0");
+    assert_eq!(["fail.api.example", "slow.api.example"].map(ask), ["2 0", "0 2"]);
+    for name in ["fail.other.example", "fail.api.example", "slow.api.example"] {
         assert_eq!(world.internet.logged().matches(name).count(), 1, "{name}");
     }
-    assert!(sh(h1, &inside("dig +short +tries=1 slow.api.example")).contains("198.18."));
-    assert_eq!(world.internet.logged().matches("slow.api.example").count(), 1);
 
     for (command, code, words) in [
         ("trace agent pay.api.example --port 80", 0, "rule 1"),
