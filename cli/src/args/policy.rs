@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use clap::Subcommand;
 
-use super::{NameOr, domain_name_or_address, lifetime, name_or_address};
+use super::name::domain_name_or_address;
+use super::{NameOr, lifetime, name_or_address};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Policy {

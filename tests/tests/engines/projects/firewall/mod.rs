@@ -279,7 +279,7 @@ fn sandbox_reaches_its_domains_and_finds_no_way_round() -> Result<()> {
     sh(h1, &format!("docker exec shop-web-1 {CURL} http://www.example"));
     sh(
         h1,
-        "echo 'allow tcp/80 from role=agent to domain:a.example' >>/srv/rules.txt; overlayctl policy apply /srv/rules.txt",
+        "echo 'allow tcp/80 from role=agent to domain:a.example' >/srv/rules.txt; overlayctl policy apply /srv/rules.txt",
     );
 
     sh(h1, "docker network create side; docker network connect side agent");
