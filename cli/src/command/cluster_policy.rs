@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use overlay_control::Call;
 use overlay_control::api::{
-    ApiError, ClusterPolicyStatus, PolicyHost, PolicyHostState, PolicyStage, PolicyTexts, PolicyWritten, call,
+    ApiError, ClusterPolicyStatus, PolicyHost, PolicyHostState, PolicyStage, PolicyTexts, PolicyWritten, ShadowPolicy,
+    call,
 };
 use overlay_control::codes::{Code, exit};
 use overlay_wire::policy::PolicySet;
@@ -105,6 +106,14 @@ pub(super) fn diff(context: &mut Context<'_>, file: Option<PolicySet>) -> Outcom
     context.output.line(&format!("+++ {other}"))?;
     changes.iter().try_for_each(|line| context.output.line(&line.to_string()))?;
     Ok(exit::OK)
+}
+
+/// The shadow policy. A cluster without certificates can have none.
+pub(super) fn shadow(context: &mut Context<'_>) -> Result<Option<ShadowPolicy>, Failure> {
+    match context.call(call::cluster_policy::Texts) {
+        Err(Failure::Api(error)) if Code::from_name(&error.code) == Some(Code::Unsupported) => Ok(None),
+        texts => Ok(texts?.shadow),
+    }
 }
 
 fn seconds(span: Duration) -> u32 {

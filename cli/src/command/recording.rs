@@ -199,7 +199,7 @@ pub(super) fn suggest(context: &mut Context<'_>, project: Option<&str>) -> Outco
 
 /// Completes the shadow policy from its findings, or else the policy in force from the recording.
 pub(super) fn suggest_missing(context: &mut Context<'_>) -> Outcome {
-    let (revision, current) = match super::shadow::running(context)? {
+    let (revision, current) = match super::cluster_policy::shadow(context)? {
         Some(shadow) => (Some(shadow.revision), shadow.text),
         None => (None, current_text(context)?),
     };

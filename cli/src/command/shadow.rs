@@ -11,14 +11,6 @@ use super::recording::{self, Fetched};
 use super::{Context, cluster_policy};
 use crate::output::{Failure, Outcome};
 
-/// The shadow policy. A cluster without certificates can have none.
-pub(super) fn running(context: &mut Context<'_>) -> Result<Option<ShadowPolicy>, Failure> {
-    match context.call(call::cluster_policy::Texts) {
-        Err(Failure::Api(error)) if Code::from_name(&error.code) == Some(Code::Unsupported) => Ok(None),
-        texts => Ok(texts?.shadow),
-    }
-}
-
 /// Starts a shadow policy, or without a text ends it.
 pub(super) fn replace(context: &mut Context<'_>, text: Option<String>) -> Outcome {
     let is_starting = text.is_some();
@@ -66,7 +58,7 @@ fn findings(context: &mut Context<'_>) -> Result<(ShadowPolicy, Fetched, Replay)
             "run `overlayctl policy shadow FILE`",
         )
     };
-    let shadow = running(context)?.ok_or_else(none)?;
+    let shadow = cluster_policy::shadow(context)?.ok_or_else(none)?;
     let rules = shadow.text.parse::<PolicySet>().map_err(|error| {
         let next = "use the overlayctl of the release of the host that started it";
         ApiError::new(Code::Policy, "the shadow policy cannot be read", error.to_string(), next)

@@ -340,8 +340,11 @@ impl Recorder {
             return;
         }
         filters.take_if(|filters| filters.revision != tables.revision);
-        let derive =
-            || Filters { revision: tables.revision, baseline: Baseline::of(tables), shadow: tables.shadow_filter() };
+        let derive = || Filters {
+            revision: tables.revision,
+            baseline: Baseline::of(tables),
+            shadow: tables.policy.shadow_filter(&tables.owners),
+        };
         let Filters { baseline, shadow, .. } = &*filters.get_or_insert_with(derive);
 
         let docker_containers = || {

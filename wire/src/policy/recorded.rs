@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 
 use super::DefaultPolicy;
 use crate::Prefix;
-use crate::kubernetes::policy::Pod;
 
 type Labels = BTreeMap<String, String>;
 
@@ -70,9 +69,24 @@ pub struct RecordedEnd {
     /// Anything else that bears on its flows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub circumstance: Option<Circumstance>,
-    /// In the history of a Kubernetes node, its pods and the labels of their namespace.
+    /// In the history of a Kubernetes node, the pods that it stands for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pod: Option<Box<(Pod, Labels)>>,
+    pub pod: Option<Box<RecordedPod>>,
+}
+
+/// The properties of some pods that network policies can use.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct RecordedPod {
+    /// Their namespace.
+    pub namespace: String,
+    /// Its labels.
+    pub namespace_labels: Labels,
+    /// Their name, or a pattern such as `web-*`.
+    pub name: String,
+    /// Their labels.
+    pub labels: Labels,
+    /// Their named ports, each with its protocol's number and its own.
+    pub ports: Vec<(String, u8, u16)>,
 }
 
 /// A fact about an end that no selector names.

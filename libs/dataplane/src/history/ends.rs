@@ -4,9 +4,9 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_wire::kubernetes::policy::{ObjectLabels, Pod, PolicyProtocol};
+use overlay_wire::kubernetes::policy::{NamedPort, ObjectLabels, Pod, PolicyProtocol};
 use overlay_wire::policy::Protocol;
-use overlay_wire::policy::recorded::{RecordedEnd, Role};
+use overlay_wire::policy::recorded::{RecordedEnd, RecordedPod, Role};
 
 use super::table::fingerprint;
 use crate::policy::gates::{Gates, Holder};
@@ -77,9 +77,12 @@ impl Side {
     }
 
     pub(super) fn of(end: &RecordedEnd) -> Self {
-        let profile = end.pod.as_deref().map(|facts @ (pod, namespace_labels)| {
-            let namespace_labels = Arc::new(namespace_labels.clone());
-            Arc::new(Profile { id: fingerprint(facts), pod: pod.clone(), namespace_labels })
+        let profile = end.pod.as_deref().map(|recorded| {
+            let RecordedPod { namespace, namespace_labels, name, labels, ports } = recorded.clone();
+            let named =
+                |(name, number, port)| Some(NamedPort { name, protocol: PolicyProtocol::from_number(number)?, port });
+            let pod = Pod { namespace, name, labels, ports: ports.into_iter().filter_map(named).collect() };
+            Arc::new(Profile { id: fingerprint(recorded), pod, namespace_labels: Arc::new(namespace_labels) })
         });
         match profile {
             Some(profile) if is_own_pod(end) => Self::OwnPod(profile),
@@ -110,8 +113,13 @@ pub(super) fn describe(gates: [&Gates; 2], address: IpAddr) -> Option<RecordedEn
         Holder::Exempt => return None,
     };
 
-    let name = workload_stem(pod).map_or_else(|| pod.name.clone(), |stem| format!("{stem}-*"));
-    let pod = Some(Box::new((Pod { name, ..pod.clone() }, ObjectLabels::clone(namespace_labels))));
+    let pod = Some(Box::new(RecordedPod {
+        namespace: pod.namespace.clone(),
+        namespace_labels: ObjectLabels::clone(namespace_labels),
+        name: workload_stem(pod).map_or_else(|| pod.name.clone(), |stem| format!("{stem}-*")),
+        labels: pod.labels.clone(),
+        ports: pod.ports.iter().map(|it| (it.name.clone(), it.protocol.number(), it.port)).collect(),
+    }));
     Some(RecordedEnd { pod, host: host.to_owned(), ..RecordedEnd::at(Role::Container, address) })
 }
 

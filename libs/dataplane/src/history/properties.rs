@@ -177,7 +177,7 @@ proptest! {
         let (mut enforcing, mut open) = (host(&policy), host(&PolicySet { default: DefaultPolicy::Open, rules: Vec::new() }));
         let candidate = Shadow { revision: 1, policy: policy_with(&policy.to_string(), identities(&CONTAINERS)) };
         open.tables.policy = open.tables.policy.with_shadow(Some(candidate));
-        let shadow = open.tables.shadow_filter().unwrap();
+        let shadow = open.tables.policy.shadow_filter(&open.tables.owners).unwrap();
 
         for (tuple, name) in calls() {
             let real = works(&mut enforcing, &tuple, name);

@@ -236,7 +236,7 @@ impl Store {
         let mut seen = HashSet::new();
         order.retain(|(row, _)| seen.insert(kind_of(row)));
         let weight = |row| weight(self.table.ends(row));
-        let namespace = |row| self.table.ends(row)[0].pod.as_ref().map(|it| &it.0.namespace);
+        let namespace = |row| self.table.ends(row)[0].pod.as_ref().map(|it| &it.namespace);
         let order = take_turns(order, |&(row, _)| (row.from, weight(row)));
         let order = take_turns(order, |&(row, _)| (namespace(row), weight(row)));
 

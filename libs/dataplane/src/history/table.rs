@@ -105,9 +105,9 @@ pub(super) fn kind_of(flow: &RecordedFlow) -> u64 {
 
 /// The approximate memory of an end.
 pub(super) fn bytes_of(end: &RecordedEnd) -> usize {
-    let of_pod = end.pod.iter().flat_map(|it| it.0.labels.iter().chain(&it.1));
+    let of_pod = end.pod.iter().flat_map(|it| it.labels.iter().chain(&it.namespace_labels));
     let labels = end.labels.iter().chain(of_pod).flat_map(|(key, value)| [key, value]);
-    let ports = end.pod.iter().flat_map(|it| &it.0.ports).map(|port| &port.name);
+    let ports = end.pod.iter().flat_map(|it| &it.ports).map(|(name, ..)| name);
     let siblings = end.siblings.iter().map(|(_, network)| network);
     let names = end.services.iter().chain(&end.domains).chain(&end.aliases).chain([&end.name, &end.host, &end.network]);
 

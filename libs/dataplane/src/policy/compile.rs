@@ -11,7 +11,7 @@ use super::bits::RuleBits;
 use super::domains::DomainIndex;
 use super::labels::LabelIndex;
 use super::matcher::{AddressIndex, Matcher, PortIndex, TrafficIndex};
-use super::queries::{QueryIndex, refuses_all};
+use super::queries::{bearing_rules, refuses_all};
 use super::selector::{Addresses, is_suspended, resolve};
 use super::{HostResolver, Warning};
 
@@ -106,7 +106,7 @@ pub(super) fn compile(rules: &[Rule], hosts: &impl HostResolver) -> (Matcher, Ve
         traffic: traffic(&live).into(),
         labels: LabelIndex::new(rules, hosts.identities()),
         domains: DomainIndex::new(live.iter().map(|it| (it.number, it.rule))).map(Arc::new),
-        queries: QueryIndex::new(live.iter().map(|it| it.number), rules).map(Arc::new),
+        queries: bearing_rules(live.iter().map(|it| it.number), rules),
     };
     (matcher, warnings)
 }

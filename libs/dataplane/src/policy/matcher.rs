@@ -9,7 +9,6 @@ use super::bits::{RuleBits, Union, lowest_common};
 use super::devices::DeviceFlow;
 use super::domains::DomainIndex;
 use super::labels::{LabelClass, LabelIndex, LabelUse, WITHOUT};
-use super::queries::QueryIndex;
 use super::{FlowEnd, Tuple};
 
 #[derive(Clone, Debug, Default)]
@@ -20,8 +19,8 @@ pub(super) struct Matcher {
     pub(super) labels: LabelIndex,
     /// `None` if no rule has a domain.
     pub(super) domains: Option<Arc<DomainIndex>>,
-    /// `None` if no rule can refuse a query.
-    pub(super) queries: Option<Arc<QueryIndex>>,
+    /// The rules that bear on every query; `None` if no rule can refuse one.
+    pub(super) queries: Option<Arc<RuleBits>>,
 }
 
 /// The rules that match one end of a flow, and those that might.

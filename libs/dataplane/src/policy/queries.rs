@@ -4,6 +4,7 @@
 //! allow some addresses keeps its answers, because it may know those addresses by name.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use overlay_wire::policy::{Action, DefaultPolicy, Protocol, Rule, Selector};
 
@@ -73,23 +74,17 @@ impl Lookup {
     }
 }
 
-/// The rules without a domain that bear on a query.
-#[derive(Debug)]
-pub(super) struct QueryIndex(RuleBits);
-
-impl QueryIndex {
-    /// Indexes the rules at these places; `None` if none of them can refuse a query.
-    pub(super) fn new(places: impl Iterator<Item = u32>, rules: &[Rule]) -> Option<Self> {
-        let (mut bearing, mut may_refuse) = (Vec::new(), false);
-        for (place, rule) in places.filter_map(|place| Some((place, rules.get(place as usize)?))) {
-            let closes = refuses_all(rule) && is_wide(&rule.to);
-            may_refuse |= closes || matches!(rule.to, Selector::Domain(_));
-            if closes || rule.action == Action::Allow && may_have_outside_name(&rule.to) {
-                bearing.push(place);
-            }
+/// Those of the rules at these places that bear on every query; `None` if no rule can refuse one.
+pub(super) fn bearing_rules(places: impl Iterator<Item = u32>, rules: &[Rule]) -> Option<Arc<RuleBits>> {
+    let (mut bearing, mut may_refuse) = (Vec::new(), false);
+    for (place, rule) in places.filter_map(|place| Some((place, rules.get(place as usize)?))) {
+        let closes = refuses_all(rule) && is_wide(&rule.to);
+        may_refuse |= closes || matches!(rule.to, Selector::Domain(_));
+        if closes || rule.action == Action::Allow && may_have_outside_name(&rule.to) {
+            bearing.push(place);
         }
-        may_refuse.then(|| Self(RuleBits::from_sorted(&bearing)))
     }
+    may_refuse.then(|| Arc::new(RuleBits::from_sorted(&bearing)))
 }
 
 /// The say of the rules on one of a container's addresses.
@@ -138,7 +133,7 @@ impl CompiledPolicy {
 
     /// Judges a query by the first rule that has any of its names. `sources` are the container's addresses, each with its rules.
     pub(super) fn judge_names(&self, sources: &[(IpAddr, EndRules<'_>)], names: &[&str]) -> Lookup {
-        let Some(QueryIndex(bearing)) = self.matcher.queries.as_deref() else { return Lookup::Unconcerned };
+        let Some(bearing) = self.matcher.queries.as_deref() else { return Lookup::Unconcerned };
         let domains = self.matcher.domains.iter();
         let covering = domains.flat_map(|index| names.iter().flat_map(|name| index.covering(name)));
         let covering = RuleBits::from_unsorted(covering.collect());

@@ -3,9 +3,10 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use overlay_routing::fib::Fib;
+
 use super::{CompiledPolicy, DecidedBy, Decision, LabelUse, Tuple};
-use crate::end::End;
-use crate::tables::Tables;
+use crate::end::{End, Route};
 
 /// The shadow policy.
 #[derive(Clone, Debug)]
@@ -52,16 +53,13 @@ impl CompiledPolicy {
     pub fn is_stand_in(&self, address: IpAddr) -> bool {
         self.published.stands_in(address)
     }
-}
 
-impl Tables {
     /// The filter that this host would have under the shadow policy.
     #[must_use]
-    pub fn shadow_filter(&self) -> Option<CompiledPolicy> {
+    pub fn shadow_filter(&self, owners: &Fib<Route>) -> Option<CompiledPolicy> {
         let CompiledPolicy { set, matcher, closing_rule, served, named_allows, guarded_ports, .. } =
-            self.policy.shadow()?.policy.clone();
-        let filter =
-            CompiledPolicy { set, matcher, closing_rule, served, named_allows, guarded_ports, ..self.policy.clone() };
-        Some(filter.with_shadow(None).with_learned(self.policy.learned(), &self.owners))
+            self.shadow()?.policy.clone();
+        let filter = CompiledPolicy { set, matcher, closing_rule, served, named_allows, guarded_ports, ..self.clone() };
+        Some(filter.with_shadow(None).with_learned(self.learned(), owners))
     }
 }

@@ -34,7 +34,7 @@ const ALLOWED: &[(&str, &[&[&str]])] = &[
     ("plumbing", &[BASE, &["netlink"]]),
     ("director", &[BASE, &["definitions", "forwarder", "plumbing"]]),
     ("daemon", &[BASE, STANDALONE, &["definitions", "forwarder", "plumbing", "director"]]),
-    ("plugins", &[BASE, &["netlink"]]),
+    ("plugins", &[BASE, &["netlink", "resolver"]]),
     ("proxy", &[BASE, STANDALONE, &["monitoring"]]),
     ("kubernetes", &[BASE, &["plugins", "monitoring"]]),
     ("cli", &[BASE, STANDALONE, &["definitions", "plugins"]]),
