@@ -112,6 +112,8 @@ fn state_of_0_5_is_opened_with_its_recording_and_local_authority() {
     let Some(Certified { lab, .. }) = &restore_with_store("cdc7ad1a", "2027-01-04 05:00:00") else { return };
     for (file, words) in [("suggested-rules.txt", "policy suggest"), ("local-authority.crt", "proxy ca --local")] {
         let printed = lab.ctl_ok("h1", &Vec::from_iter(words.split(' '))).unwrap();
+        // That release dropped the user's own refusal from a suggestion.
+        let printed = printed.strip_prefix("reject tcp/5002 from any to any name closed\n\n").unwrap_or(&printed);
         assert_eq!(printed, fs::read_to_string(Path::new(FIXTURES).join("cdc7ad1a").join(file)).unwrap());
     }
 }

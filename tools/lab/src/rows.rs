@@ -267,7 +267,7 @@ mod tests {
         assert!(gaps(&MEMBERSHIP, &serde_json::json!({ "rows": rows })).is_empty());
         rows[0] = row(names[0], false, 100);
         rows[1] = row(names[1], true, 50);
-        rows.pop();
+        rows.truncate(12);
         let gaps = gaps(&MEMBERSHIP, &serde_json::json!({ "rows": rows }));
         assert_eq!(gaps.len(), 3);
         assert!(gaps[0].contains(names[0]) && gaps[1].contains(names[1]) && gaps[2].contains(names[12]), "{gaps:?}");

@@ -72,7 +72,7 @@ fn errors_name_the_word_and_what_was_expected() {
         ),
         (
             "allow tcp from any to any fast",
-            "word 7: found `fast`, expected http METHODS, log, count, audit, name NAME or the end of the rule",
+            "word 7: found `fast`, expected http METHODS, log, count, audit, name NAME, renew or the end of the rule",
         ),
         (
             "allow tcp from 10.0.0.0/8 to fd42::/48",
