@@ -38,6 +38,11 @@ impl Resolved<'_> {
             return false;
         }
 
+        // A single address may be a device's, which no network has.
+        if matches!((&own.from, &theirs.from), (Selector::Network(_), Selector::Prefix(one)) if one.is_host()) {
+            return false;
+        }
+
         // Neither needs to decide a flow: the one has addresses renewed, and the other refuses queries.
         let refuses_queries = |rule: &Rule| matches!(rule.to, Selector::Domain(_)) && refuses_all(rule);
         if theirs.options.renew && !own.options.renew && own.action == Action::Allow
