@@ -277,10 +277,8 @@ fn sandbox_reaches_its_domains_and_finds_no_way_round() -> Result<()> {
     assert!(h1.sh(&inside("resolve-musl secret.example")).is_err());
     assert!(!world.internet.logged().contains("secret"));
     sh(h1, &format!("docker exec shop-web-1 {CURL} http://www.example"));
-    sh(
-        h1,
-        "echo 'allow tcp/80 from role=agent to domain:a.example' >/srv/rules.txt; overlayctl policy apply /srv/rules.txt",
-    );
+    sh(h1, "sed -i '1i allow tcp/80 from role=agent to domain:a.example' /srv/rules.txt");
+    sh(h1, "overlayctl policy apply /srv/rules.txt");
 
     sh(h1, "docker network create side; docker network connect side agent");
     until(h1, "overlayctl --json status | grep UNFILTERED_LINK");
