@@ -116,6 +116,7 @@ fn exceptions(file: &File, recordings: &[HostRecording]) -> Exceptions {
             }
             if let Verdict::Passes(Some(place)) = of_whole.decide(flow, ends) {
                 exceptions.all.insert(place as usize);
+                exceptions.ports.entry(place as usize).or_default().insert(flow.port);
                 exceptions.for_open_ways.extend(is_open_way.then_some(place as usize));
             }
             names.extend(ends[1].domains.iter().filter(|_| matches!(without, Verdict::Unanswered(_))));

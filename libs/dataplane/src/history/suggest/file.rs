@@ -1,12 +1,14 @@
 //! The present file as lines, and the place in it for suggested ones.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, Protocol, Rule, RuleOptions, Selector, project};
 
 use super::Scope;
 
+/// The most ports that are listed in place of those of a kept `allow`.
+const MAX_NARROWED_PORTS: usize = 16;
 const BEGIN: &str = "# Begin of project ";
 const END: &str = "# End of project ";
 const NO_ANSWERS: &str = "# Other outside names get no answer, because DNS is a way out too.";
@@ -42,6 +44,21 @@ impl Line {
         self.rule.as_ref().is_some_and(Rule::closes_published)
     }
 
+    /// Leaves a plain `allow` for TCP or UDP only the ports that were used. The rest of its text stays.
+    fn narrow(&mut self, used: &BTreeSet<u16>) -> Option<()> {
+        let rule = self.rule.as_ref().filter(|rule| rule.protocol.has_ports() && !self.restricts())?;
+        let listed: usize = rule.ports.iter().map(|range| (range.first()..=range.last()).len()).sum();
+        if listed == used.len() || used.len() > MAX_NARROWED_PORTS {
+            return None;
+        }
+        let traffic = self.text.split_whitespace().nth(1)?;
+        let ports = Vec::from_iter(used.iter().map(u16::to_string)).join(",");
+        let text = self.text.replacen(traffic, &format!("{}/{ports}", traffic.split('/').next()?), 1);
+        self.rule = Some(text.parse::<PolicySet>().ok()?.rules.pop()?);
+        self.text = text;
+        Some(())
+    }
+
     fn is_comment(&self) -> bool {
         self.text.trim_start().starts_with('#') && !self.text.starts_with(BEGIN) && !self.text.starts_with(END)
     }
@@ -53,6 +70,8 @@ pub(super) struct Exceptions {
     pub(super) all: BTreeSet<usize>,
     /// Those for published ports and devices. A suggested rule in their place could be wider.
     pub(super) for_open_ways: BTreeSet<usize>,
+    /// The ports of the flows that need each.
+    pub(super) ports: BTreeMap<usize, BTreeSet<u16>>,
 }
 
 #[derive(Debug)]
@@ -104,11 +123,15 @@ impl File {
         let lines_of =
             |rules: &BTreeSet<usize>| BTreeSet::from_iter(rules.iter().filter_map(|it| rule_lines.get(*it).copied()));
         let opening_ways = lines_of(&exceptions.for_open_ways);
+        let used_ports = &exceptions.ports;
         let exceptions = lines_of(&exceptions.all);
         let is_refusal = |line: &Line| line.ownership == Ownership::User && line.restricts();
 
         match scope {
             Scope::Cluster => {
+                for (at, used) in used_ports.iter().filter_map(|(rule, used)| Some((*rule_lines.get(*rule)?, used))) {
+                    self.lines[at].narrow(used);
+                }
                 let stays = |at, line: &Line| line.restricts() || exceptions.contains(&at);
                 self.retain(|_| true, |at, line| line.ownership != Ownership::ClosesCluster && stays(at, line));
                 let catch_all = self.lines.iter().position(|line| line.ownership == Ownership::ClosesAll);

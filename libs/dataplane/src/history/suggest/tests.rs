@@ -117,6 +117,18 @@ fn replay_lists_what_is_refused_and_newly_allowed_with_the_reason() {
 }
 
 #[test]
+fn allow_before_a_refusal_keeps_only_the_ports_that_were_used() {
+    let refusal = "reject any from any to project:shop/db";
+    for traffic in ["tcp/5000-6000,6379", "tcp"] {
+        let current = format!("allow {traffic} from project:shop/web to project:shop/db # ours\n{refusal}\n");
+        let around = Surroundings { current, ..Surroundings::default() };
+        let text = suggest_in(&recording(shop()), Scope::Cluster, &around, &[]).text;
+        let narrowed = "allow tcp/5432,5433 from project:shop/web to project:shop/db # ours";
+        assert_eq!(rules(&text)[..2], [narrowed, refusal]);
+    }
+}
+
+#[test]
 fn scattered_ports_still_make_one_rule() {
     let flows =
         (1..500).map(|it| (container(&[]), container(&[]), it * 7 + (it % 5) * (it % 5) % 5, Fate::Answered)).collect();
