@@ -12,6 +12,7 @@ pub mod fib;
 pub mod gossip;
 pub mod identities;
 pub mod identity;
+mod mark;
 pub mod membership;
 pub mod networks;
 pub mod ownership;

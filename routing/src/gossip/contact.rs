@@ -1,7 +1,7 @@
 //! First contact: INTRODUCE and its answer, also after a restart of either end.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -25,6 +25,7 @@ use super::transport::Transport;
 use super::view::GossipEvent;
 use crate::crypto::{AckTranscript, IntroduceKeys, Sealed, diffie_hellman, introduce_signed_bytes, seal};
 use crate::identity::IdentityPublic;
+use crate::mark::{Mark, mark_nonce};
 
 /// With this many members down, sealed probes replace three of every four first contacts.
 const PROBE_CROWD: u32 = 16;
@@ -92,15 +93,38 @@ impl Contacts {
         self.reunion.seek_others(transport, now);
     }
 
-    /// Whether the rate limit for strangers lets a datagram pass. Each stream counts as a source of its own.
+    /// Whether the rate limit for strangers lets a datagram pass.
     pub(super) fn allow_stranger(&mut self, from: SocketAddr, now: Instant) -> bool {
-        let source = StreamId::at(from).map_or(from.ip(), |stream| Ipv4Addr::from(u32::from(stream.0)).into());
-        self.limiter.allow(source, SourceKind::Stranger, now)
+        self.limiter.allow(source_of(from), SourceKind::Stranger, now)
+    }
+
+    /// Whether the rate limit lets a stream's first message pass.
+    pub(super) fn allow_hello(&mut self, from: SocketAddr, now: Instant) -> bool {
+        self.limiter.allow(source_of(from), SourceKind::Hello, now)
+    }
+
+    /// Whether a header is marked for `recipient`, and the rate limit for marked datagrams lets it pass.
+    pub(super) fn allow_marked(
+        &mut self,
+        from: SocketAddr,
+        recipient: &IdentityPublic,
+        header: &[u8],
+        now: Instant,
+    ) -> bool {
+        Mark::verify(recipient, header).is_some_and(|mark| self.limiter.allow_marked(source_of(from), mark, now))
     }
 
     /// Whether the rate limit lets an INTRODUCE pass.
-    pub(super) fn allow_introduce(&mut self, transport: &Transport, from: SocketAddr, now: Instant) -> bool {
-        if transport.is_member_address(from) {
+    pub(super) fn allow_introduce(
+        &mut self,
+        transport: &Transport,
+        from: SocketAddr,
+        header: &[u8],
+        now: Instant,
+    ) -> bool {
+        if self.allow_marked(from, &self.local.identity.public(), header, now) {
+            true
+        } else if transport.is_member_address(from) {
             self.limiter.allow(from.ip(), SourceKind::Member, now)
         } else {
             self.allow_stranger(from, now)
@@ -166,6 +190,7 @@ impl Contacts {
         content.signature = self.local.identity.sign(&signed);
         let mut nonce = [0; 24];
         transport.rng.fill_bytes(&mut nonce);
+        mark_nonce(&peer.member.identity, &mut nonce, |nonce| introduce_header(&ephemeral, nonce));
         let key = keys.introduce_key(&self.local.cluster, host, &ephemeral);
         let datagram = seal(&key, &nonce, introduce_header(&ephemeral, &nonce), &content.encode());
         let tag = keys.tag(&ephemeral);
@@ -316,6 +341,11 @@ impl Introducer {
         transport.outbox.counters.received += 1;
         true
     }
+}
+
+/// The address that a datagram is charged to. Each stream counts as a source of its own.
+fn source_of(from: SocketAddr) -> IpAddr {
+    StreamId::at(from).map_or(from.ip(), |stream| Ipv4Addr::from(u32::from(stream.0)).into())
 }
 
 fn certificate_key(host: HostId) -> RecordKey {

@@ -21,7 +21,7 @@ use super::transport::Transport;
 
 /// The most requests that await an answer, and the most halves that await their other.
 const MAX_WAITING: usize = 256;
-/// The requests that are passed on. They must leave room in this host's budget at the issuer.
+/// The requests that are passed on from each budget. Together they must leave room in this host's budget at the issuer.
 const PASS_RATE: Rate = Rate { per_second: 16, burst: 32 };
 /// How long either may wait.
 const WAIT: Duration = Duration::from_secs(10);
@@ -33,7 +33,14 @@ pub(super) struct JoinDesk {
     /// The requests that were passed on, by issuer and ticket.
     passed: BTreeMap<(HostId, u64), (JoinOrigin, Instant)>,
     halves: BTreeMap<(HostId, u64), (Half, Instant)>,
-    passes: Option<Bucket>,
+    passes: BTreeMap<JoinBudget, Bucket>,
+}
+
+/// The budget that a request was charged to. A token's id travels in clear, so junk can have one too.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum JoinBudget {
+    Marked,
+    Unmarked,
 }
 
 impl JoinDesk {
@@ -49,10 +56,12 @@ impl JoinDesk {
         &mut self,
         transport: &mut Transport,
         issuer: HostId,
-        (origin, datagram): (JoinOrigin, &[u8]),
+        origin: JoinOrigin,
+        datagram: &[u8],
+        budget: JoinBudget,
         now: Instant,
     ) {
-        if !self.passes.get_or_insert_with(|| Bucket::full(PASS_RATE, now)).take(PASS_RATE, 1, now) {
+        if !self.passes.entry(budget).or_insert_with(|| Bucket::full(PASS_RATE, now)).take(PASS_RATE, 1, now) {
             transport.outbox.counters.rate_limited += 1;
             return;
         }

@@ -9,17 +9,33 @@ pub(super) use overlay_wire::bucket::{Rate, TokenBucket as Bucket};
 use overlay_wire::prefix::{mask, to_bits};
 
 use super::MAX_MEMBERS;
+use crate::mark::Mark;
 
 /// The most sources remembered at once.
 const MAX_SOURCES: usize = 1024;
+/// The datagrams that one mark pays for. A joiner repeats its request, and sends it to up to four addresses.
+const USES_PER_MARK: u8 = 16;
+/// The marks in each of the two generations that are remembered.
+const MARKS_PER_GENERATION: usize = 8192;
 
 /// Budgets for first contacts, each of which costs a key agreement and two signature verifications to check.
 ///
 /// Sources that are endpoints of members have budgets of their own, so that a flood from elsewhere cannot starve them.
+/// So have marked datagrams, which junk cannot imitate, and the greetings on streams, which name a member.
 #[derive(Debug)]
 pub(super) struct ContactLimiter {
     strangers: Sources,
     members: Sources,
+    marked: Sources,
+    hellos: Sources,
+    mark_uses: MarkUses,
+}
+
+/// The uses of recent marks. Without them, copies of one captured datagram could use up the budget of all marked ones.
+#[derive(Debug, Default)]
+struct MarkUses {
+    newer: BTreeMap<Mark, u8>,
+    older: BTreeMap<Mark, u8>,
 }
 
 /// The budgets for one kind of source: one per source, and a shared one.
@@ -39,44 +55,79 @@ const COMMON: Rate = Rate { per_second: 400, burst: 400 };
 /// The shortest time between two sweeps of all sources. A source's bucket takes this long to recover from one contact.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(1000 / PER_SOURCE.per_second);
 
-/// Whether a source is the endpoint of a member.
+/// The budget that a source is charged to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SourceKind {
+    /// The endpoint of a member.
     Member,
+    /// A stream whose caller has named a member.
+    Hello,
     Stranger,
 }
 
 impl ContactLimiter {
     pub(super) fn new(now: Instant) -> Self {
-        Self { strangers: Sources::new(now), members: Sources::new(now) }
+        Self {
+            strangers: Sources::new(now),
+            members: Sources::new(now),
+            marked: Sources::new(now),
+            hellos: Sources::new(now),
+            mark_uses: MarkUses::default(),
+        }
+    }
+
+    /// Whether the budget for marked datagrams pays for this one.
+    pub(super) fn allow_marked(&mut self, ip: IpAddr, mark: Mark, now: Instant) -> bool {
+        let uses = self.mark_uses.get(mark);
+        let is_allowed = uses < USES_PER_MARK && self.marked.take_both(source_key(ip, 64), now);
+        if is_allowed {
+            self.mark_uses.set(mark, uses + 1);
+        }
+        is_allowed
     }
 
     /// Whether a first contact from `ip` may be checked.
     pub(super) fn allow(&mut self, ip: IpAddr, kind: SourceKind, now: Instant) -> bool {
         // A stranger may control a whole /64, whereas many members can share one.
-        let known = match (ip.is_ipv4(), kind) {
-            (true, _) => mask(32),
-            (false, SourceKind::Stranger) => mask(64),
-            (false, SourceKind::Member) => mask(128),
-        };
-        let source = to_bits(ip) & known | u128::from(ip.is_ipv4());
         match kind {
             SourceKind::Member => {
-                self.members.take(source, now).unwrap_or(false) || self.members.common.take(COMMON, 1, now)
+                let own = self.members.take(source_key(ip, 128), now);
+                own.unwrap_or(false) || self.members.common.take(COMMON, 1, now)
             }
-            // Check the shared budget first, so that sources it rejects are never tracked, however many are forged.
-            SourceKind::Stranger => {
-                self.strangers.common.has(COMMON, 1, now)
-                    && self.strangers.take(source, now).unwrap_or(true)
-                    && self.strangers.common.take(COMMON, 1, now)
-            }
+            SourceKind::Hello => self.hellos.take_both(source_key(ip, 64), now),
+            SourceKind::Stranger => self.strangers.take_both(source_key(ip, 64), now),
         }
+    }
+}
+
+/// The key of a source's budget: an IPv4 address, or the first bits of an IPv6 address.
+fn source_key(ip: IpAddr, ipv6_bits: u8) -> u128 {
+    let known = if ip.is_ipv4() { mask(32) } else { mask(ipv6_bits) };
+    to_bits(ip) & known | u128::from(ip.is_ipv4())
+}
+
+impl MarkUses {
+    fn get(&self, mark: Mark) -> u8 {
+        self.newer.get(&mark).or_else(|| self.older.get(&mark)).copied().unwrap_or(0)
+    }
+
+    fn set(&mut self, mark: Mark, uses: u8) {
+        if self.newer.len() >= MARKS_PER_GENERATION {
+            self.older = std::mem::take(&mut self.newer);
+        }
+        self.newer.insert(mark, uses);
     }
 }
 
 impl Sources {
     fn new(now: Instant) -> Self {
         Self { common: Bucket::full(COMMON, now), each: BTreeMap::new(), next_sweep: now }
+    }
+
+    /// Charges the source's budget and the shared one, if both have room.
+    fn take_both(&mut self, source: u128, now: Instant) -> bool {
+        // Check the shared budget first, so that sources it rejects are never tracked, however many are forged.
+        self.common.has(COMMON, 1, now) && self.take(source, now).unwrap_or(true) && self.common.take(COMMON, 1, now)
     }
 
     /// Whether a source has budget left; `None` if too many other sources are active to track it.

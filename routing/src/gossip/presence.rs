@@ -20,6 +20,7 @@ use super::transport::Transport;
 use super::view::GossipEvent;
 use crate::crypto::{IntroduceKeys, Key, Sealed, introduce_signed_bytes, seal};
 use crate::identity::{IdentityKey, IdentityPublic};
+use crate::mark::mark_nonce;
 
 /// The most questions whose answers a member waits for.
 const MAX_PASSED_ON: usize = 64;
@@ -85,7 +86,7 @@ impl PresenceCheck {
             let mut question = PresenceQuestion { identity: *own.as_bytes(), boot_epoch, enclosed, signature: [0; 64] };
             question.signature =
                 identity.sign(&introduce_signed_bytes(&cluster, host, &ephemeral, &question.unsigned_bytes()));
-            let datagram = seal_with(&key, &ephemeral, &question.encode(), &mut rng);
+            let datagram = seal_with(&key, &recipient, &ephemeral, &question.encode(), &mut rng);
             keys.insert(ephemeral, (key, recipient));
             Some(datagram)
         };
@@ -213,14 +214,21 @@ impl PresenceResponder {
                 PresenceAnswer::Running(store.host_body(host).and_then(|body| body.endpoints.first().copied()))
             }
         };
-        let datagram = seal_with(&key, &ephemeral, &answer.encode(), &mut transport.rng);
+        let datagram = seal_with(&key, &identity, &ephemeral, &answer.encode(), &mut transport.rng);
         transport.answer_raw(from, datagram);
         Some(())
     }
 }
 
-fn seal_with(key: &Key, ephemeral: &[u8; 32], content: &[u8], rng: &mut ChaCha20Rng) -> Vec<u8> {
+fn seal_with(
+    key: &Key,
+    recipient: &IdentityPublic,
+    ephemeral: &[u8; 32],
+    content: &[u8],
+    rng: &mut ChaCha20Rng,
+) -> Vec<u8> {
     let mut nonce = [0; 24];
     rng.fill_bytes(&mut nonce);
+    mark_nonce(recipient, &mut nonce, |nonce| introduce_header(ephemeral, nonce));
     seal(key, &nonce, introduce_header(ephemeral, &nonce), content)
 }

@@ -10,6 +10,7 @@ mod ephemeral;
 mod forgery;
 mod identities;
 mod issuers;
+mod junk;
 mod large;
 mod networks;
 mod own_addresses;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use overlay_wire::HostId;
 use overlay_wire::gossip::body::MAX_NAME_BYTES;
 use overlay_wire::gossip::codec::is_name;
-use overlay_wire::gossip::envelope::Envelope;
+use overlay_wire::gossip::envelope::{Envelope, join_header};
 use overlay_wire::membership::{Admission, JoinAnswer, JoinContent, JoinRefusal, Rights};
 use rand_chacha::ChaCha20Rng;
 use rand_core::{RngCore as _, SeedableRng as _};
@@ -19,6 +19,7 @@ use super::{Token, ca_id, verify_certificate};
 use crate::cluster::cluster_id;
 use crate::crypto::Sealed;
 use crate::identity::{IdentityKey, IdentityPublic};
+use crate::mark::mark_nonce;
 use crate::transmit::Transmit;
 
 /// How a join ended.
@@ -88,6 +89,7 @@ impl Joiner {
         let mut nonce = [0; 24];
         rng.fill_bytes(&mut nonce);
         let ephemeral = PublicKey::from(&secret).to_bytes();
+        mark_nonce(&token.issuer, &mut nonce, |nonce| join_header(&ephemeral, &token.id.0, nonce));
         let keys = JoinKeys::new(&secret, &token.issuer.to_x25519()).ok_or(JoinerError::Issuer)?;
         let secret_digest = token.secret_digest();
         let mut joiner = Self {

@@ -188,7 +188,7 @@ impl Gossip {
 
     /// Verifies an INTRODUCE and answers it. An invalid one is silently dropped.
     fn handle_introduce(&mut self, from: SocketAddr, ephemeral: &[u8; 32], sealed: &Sealed<'_>, now: Instant) {
-        if !self.contacts.allow_introduce(&self.transport, from, now) {
+        if !self.contacts.allow_introduce(&self.transport, from, sealed.header, now) {
             self.transport.outbox.counters.rate_limited += 1;
             return;
         }

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::body::FEATURE_BYPASS;
-use overlay_wire::gossip::envelope::{Envelope, MAX_DATAGRAM_BYTES, SEALED};
+use overlay_wire::gossip::envelope::{Envelope, JOIN_HEADER_BYTES, MAX_DATAGRAM_BYTES, SEALED};
 use overlay_wire::gossip::reach::{ReachBody, ReachMessage};
 use overlay_wire::gossip::{RecordKey, RecordKind};
 use overlay_wire::membership::SignedCertificate;
@@ -14,6 +14,7 @@ use overlay_wire::relay::{Leg, RelayHeader, ShortId, StreamId, parse_hello};
 use crate::crypto::Sealed;
 use crate::gossip::bypass_state::{Bypass, Path};
 use crate::gossip::join_origin::{JoinOrigin, Way};
+use crate::gossip::joins::JoinBudget;
 use crate::gossip::reflexive::is_reachable_from_elsewhere;
 use crate::gossip::relaying::{RelaySettings, StreamTarget};
 use crate::gossip::view::GossipEvent;
@@ -112,7 +113,7 @@ impl Gossip {
         let counters = &mut self.transport.outbox.counters;
         match (StreamId::at(from), parse_hello(message)) {
             (Some(_), Ok(host)) if !self.transport.peers.contains_key(&host) => counters.unknown_sender += 1,
-            (Some(_), Ok(_)) if !self.contacts.allow_stranger(from, now) => counters.rate_limited += 1,
+            (Some(_), Ok(_)) if !self.contacts.allow_hello(from, now) => counters.rate_limited += 1,
             (Some(_), Ok(host)) => self.contacts.introduce_at(&mut self.transport, &self.store, host, &[from], now),
             _ => counters.malformed += 1,
         }
@@ -122,18 +123,30 @@ impl Gossip {
     pub(super) fn handle_join(&mut self, origin: JoinOrigin, token: &[u8; 8], datagram: &[u8], now: Instant) {
         let is_own = self.transport.relaying.tokens.contains(token) || matches!(origin.way, Way::Through(..));
         let elsewhere = self.joins.issuer_of(&self.transport, token).filter(|_| !is_own);
-        if elsewhere.is_none()
-            && (!self.issuer.is_issuer() || self.issuer.is_clock_doubted(&self.trust, &self.transport.peers, now))
-        {
+        let issues = self.issuer.is_issuer() && !self.issuer.is_clock_doubted(&self.trust, &self.transport.peers, now);
+        if elsewhere.is_none() && !issues {
             self.transport.outbox.counters.unknown_sender += 1;
-        } else if !self.contacts.allow_stranger(origin.address, now) {
-            self.transport.outbox.counters.rate_limited += 1;
+            return;
+        }
+
+        let other_issuer = elsewhere.and_then(|host| self.transport.peers.get(&host));
+        let recipient = other_issuer.map_or_else(|| self.local.identity.public(), |peer| peer.member.identity);
+        let header = datagram.get(..JOIN_HEADER_BYTES).unwrap_or_default();
+        let budget = if self.contacts.allow_marked(origin.address, &recipient, header, now) {
+            JoinBudget::Marked
+        } else if self.contacts.allow_stranger(origin.address, now) {
+            JoinBudget::Unmarked
         } else {
-            elsewhere.inspect(|issuer| self.joins.pass(&mut self.transport, *issuer, (origin, datagram), now));
-            // Issuers that were made from one backup share tokens.
-            if self.issuer.is_issuer() && !self.issuer.is_clock_doubted(&self.trust, &self.transport.peers, now) {
-                self.transport.outbox.emit(GossipEvent::JoinReceived { from: origin, datagram: datagram.to_vec() });
-            }
+            self.transport.outbox.counters.rate_limited += 1;
+            return;
+        };
+
+        if let Some(issuer) = elsewhere {
+            self.joins.pass(&mut self.transport, issuer, origin, datagram, budget, now);
+        }
+        // Issuers that were made from one backup share tokens.
+        if issues {
+            self.transport.outbox.emit(GossipEvent::JoinReceived { from: origin, datagram: datagram.to_vec() });
         }
     }
 

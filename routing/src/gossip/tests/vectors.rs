@@ -21,6 +21,7 @@ use crate::crypto::{AckTranscript, Direction, IntroduceKeys, introduce_signed_by
 use crate::gossip::cluster_id;
 use crate::gossip::store::record_hash;
 use crate::identity::IdentityKey;
+use crate::mark::mark_nonce;
 use crate::membership::join_keys::{JoinKeys, JoinTranscript, join_signed_bytes};
 use crate::membership::{CaKey, Token};
 
@@ -134,6 +135,10 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
     vectors.push(("INTRODUCE-ACK key", key.to_vec()));
     vectors.push(("INTRODUCE-ACK", seal(&key, &nonce, header, &ack.encode())));
     vectors.extend(membership_vectors(&a, &b, &cluster));
+
+    let mut marked = nonce;
+    mark_nonce(&b.public(), &mut marked, |nonce| introduce_header(&ephemeral, nonce));
+    vectors.push(("INTRODUCE nonce with its mark", marked.to_vec()));
     vectors
 }
 
