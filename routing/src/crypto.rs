@@ -9,6 +9,7 @@ use blake2::digest::Mac as _;
 use chacha20poly1305::aead::{Aead as _, KeyInit, Payload};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use overlay_wire::HostId;
+use overlay_wire::gossip::key_proof::KeyProof;
 use x25519_dalek::{PublicKey, SharedSecret, StaticSecret};
 use zeroize::Zeroizing;
 
@@ -19,6 +20,7 @@ pub(crate) const INTRODUCE_DOMAIN: &[u8] = b"overlay introduce v1\0";
 pub(crate) const INTRODUCE_TAG_DOMAIN: &[u8] = b"overlay introduce tag v1\0";
 pub(crate) const INTRODUCE_ACK_DOMAIN: &[u8] = b"overlay introduce-ack v1\0";
 pub(crate) const INTRODUCE_SIGNATURE_DOMAIN: &[u8] = b"overlay introduce signature v1\0";
+const KEY_PROOF_DOMAIN: &[u8] = b"overlay wireguard proof v1\0";
 
 /// A 32-byte symmetric key, wiped when dropped.
 pub(crate) type Key = Zeroizing<[u8; 32]>;
@@ -53,6 +55,12 @@ impl Direction<'_> {
     fn derive(&self, domain: &[u8], shared: &SharedSecret) -> Key {
         kdf(shared.as_bytes(), &[domain, self.cluster, &self.from.0, &self.to.0, &self.from_box, &self.to_box])
     }
+}
+
+/// The proof that `from` gives `to`, from the secret that their WireGuard keys share. It is of no use between any other two hosts.
+pub(crate) fn key_proof(shared: &SharedSecret, cluster: &[u8; 32], from: HostId, to: HostId) -> KeyProof {
+    let mac = kdf(shared.as_bytes(), &[KEY_PROOF_DOMAIN, cluster, &from.0, &to.0]);
+    std::array::from_fn(|at| mac[at])
 }
 
 /// The keys of one first contact.

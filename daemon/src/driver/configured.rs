@@ -9,8 +9,8 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::RouteAnnouncement;
 use overlay_wire::gossip::body::{
     FEATURE_AES, FEATURE_BYPASS, FEATURE_CLOCK, FEATURE_CLOSED_PORTS, FEATURE_COPIES, FEATURE_DEFINITIONS,
-    FEATURE_DOCUMENTS, FEATURE_EDGE, FEATURE_LABEL_REQUESTS, FEATURE_MESH, FEATURE_ON_FAIL, FEATURE_PATHS,
-    FEATURE_PODS, FEATURE_QUERIES, FEATURE_RELAYS, FEATURE_SHARING, FEATURE_TRACE, FEATURE_TRIALS,
+    FEATURE_DOCUMENTS, FEATURE_EDGE, FEATURE_KEY_PROOFS, FEATURE_LABEL_REQUESTS, FEATURE_MESH, FEATURE_ON_FAIL,
+    FEATURE_PATHS, FEATURE_PODS, FEATURE_QUERIES, FEATURE_RELAYS, FEATURE_SHARING, FEATURE_TRACE, FEATURE_TRIALS,
     FEATURE_UNFINISHED_UDP, FEATURE_USES_RELAYS,
 };
 
@@ -77,6 +77,7 @@ pub(crate) fn own_host(host_facts: &HostFacts, config: &Config, endpoints: &[Soc
             | FEATURE_TRIALS
             | FEATURE_CLOSED_PORTS
             | FEATURE_BYPASS
+            | FEATURE_KEY_PROOFS
             | if offers_aes(config) { FEATURE_AES } else { 0 }
             | if config.relay.uses { FEATURE_USES_RELAYS } else { 0 }
             | if config.relay.serve { FEATURE_RELAYS } else { 0 }

@@ -538,6 +538,7 @@ fn gossip(
         None => Gossip::new(gossip_config, seed, now, inputs.boot_epoch),
     };
     let mut gossip = gossip.map_err(refused)?;
+    gossip.set_wireguard_secret(parts.host_facts.keys.secret());
     // Loading the membership withdraws the saved records that this run has not published.
     publish_names(&mut gossip, &config, now);
     if let Some(membership) = inputs.keeper.borrow().as_ref() {

@@ -30,6 +30,7 @@ mod documents;
 mod issuers;
 mod join_origin;
 mod joins;
+mod key_proofs;
 mod labels;
 mod lapsed_grants;
 mod limiter;

@@ -1,7 +1,6 @@
 //! The sealed channel to one member: keys derived from both box keys, the send sequence and the replay window.
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::Message;
 use overlay_wire::gossip::envelope::{Content, MAX_MESSAGE_BYTES, sealed_header};
 use rand_chacha::ChaCha20Rng;
 use rand_core::RngCore as _;
@@ -143,15 +142,13 @@ impl Pair {
         self.sequence
     }
 
-    /// Seals a message; `None` when it is too large for a datagram.
-    pub(super) fn seal(&mut self, message: &Message, own_epoch: u64, rng: &mut ChaCha20Rng) -> Option<Vec<u8>> {
-        let mut bytes = Vec::new();
-        message.encode(&mut bytes);
+    /// Seals an encoded message; `None` when it is too large for a datagram.
+    pub(super) fn seal(&mut self, bytes: &[u8], own_epoch: u64, rng: &mut ChaCha20Rng) -> Option<Vec<u8>> {
         if bytes.len() > MAX_MESSAGE_BYTES {
             return None;
         }
         self.sequence += 1;
-        let content = Content { boot_epoch: own_epoch, sequence: self.sequence, message: &bytes }.encode();
+        let content = Content { boot_epoch: own_epoch, sequence: self.sequence, message: bytes }.encode();
         let mut nonce = [0; 24];
         rng.fill_bytes(&mut nonce);
         Some(seal(&self.send_key, &nonce, sealed_header(&self.send_tag, &nonce), &content))

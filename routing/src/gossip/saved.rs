@@ -99,6 +99,9 @@ pub(super) struct SavedMember {
     pub(super) plain_heard: PlainStatus,
     #[serde(with = "SavedPlain")]
     pub(super) plain_theirs: PlainStatus,
+    /// The WireGuard key that it has proven to hold.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) proven_key: Option<[u8; 32]>,
     pub(super) label_version: u64,
     /// The labels that it has sent by subscription.
     pub(super) labels: BTreeMap<IpAddr, Labels>,

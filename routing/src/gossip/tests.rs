@@ -11,6 +11,7 @@ mod forgery;
 mod identities;
 mod issuers;
 mod junk;
+mod key_proofs;
 mod large;
 mod networks;
 mod own_addresses;

@@ -8,13 +8,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
+use overlay_wire::gossip::body::FEATURE_KEY_PROOFS;
 use overlay_wire::gossip::envelope::MAX_MESSAGE_BYTES;
-use overlay_wire::gossip::{HostBody, Message, PlainStatus, Record};
+use overlay_wire::gossip::{HostBody, Message, PlainStatus, Record, key_proof};
 use overlay_wire::relay::{Leg, RelayHeader, ShortId};
 use rand_chacha::ChaCha20Rng;
 use rand_core::RngCore as _;
 
 use super::bypass_state::{Bypass, Path};
+use super::key_proofs::WireguardKeys;
 use super::local::LocalHost;
 use super::outbox::Outbox;
 use super::pair::{Ended, OpenError, Opened, OwnSide, Pair};
@@ -39,6 +41,7 @@ pub(super) struct Transport {
     pub(super) rng: ChaCha20Rng,
     pub(super) outbox: Outbox,
     pub(super) relaying: Relaying,
+    pub(super) wireguard_keys: WireguardKeys,
     local: Arc<LocalHost>,
     /// Receive tags of all pairs.
     tags: BTreeMap<[u8; 8], HostId>,
@@ -46,7 +49,6 @@ pub(super) struct Transport {
     ended_at: u64,
     /// The replay state of removed members.
     ended: BTreeMap<HostId, Ended>,
-    wireguard_keys: BTreeMap<HostId, [u8; 32]>,
     /// All known member addresses as of the last change to routes or members.
     endpoints: BTreeSet<SocketAddr>,
     /// The addresses that members have moved to since then, at most one per member.
@@ -62,11 +64,11 @@ impl Transport {
             rng,
             outbox: Outbox::default(),
             relaying: Relaying::default(),
+            wireguard_keys: WireguardKeys::default(),
             local,
             tags: BTreeMap::new(),
             ended_at: 0,
             ended: BTreeMap::new(),
-            wireguard_keys: BTreeMap::new(),
             endpoints: BTreeSet::new(),
             moved: BTreeMap::new(),
             arrived_at: None,
@@ -114,10 +116,16 @@ impl Transport {
             Err(OpenError::Unauthenticated) => &mut self.outbox.counters.unauthenticated,
             Err(OpenError::Replayed) => &mut self.outbox.counters.replayed,
         } += 1;
-        let Some(opened) = opened.ok().filter(|_| is_taken) else {
+        let Some(mut opened) = opened.ok().filter(|_| is_taken) else {
             peer.rejected.take(REJECTED_RATE, 1, now);
             return None;
         };
+        if let Some((proof, message)) = key_proof::split(&opened.message) {
+            if self.wireguard_keys.handle_proof(&self.local, host, proof) {
+                self.outbox.emit(GossipEvent::WireguardKeyProven { host });
+            }
+            opened.message = message.to_vec();
+        }
         Some((host, opened))
     }
 
@@ -161,7 +169,16 @@ impl Transport {
     }
 
     fn seal(&mut self, host: HostId, message: &Message) -> Option<Vec<u8>> {
-        self.peers.get_mut(&host)?.pair.as_mut()?.seal(message, self.local.boot_epoch, &mut self.rng)
+        let peer = self.peers.get_mut(&host)?;
+        let mut bytes = Vec::new();
+        if matches!(message, Message::Probe { .. } | Message::Ack { .. })
+            && peer.features & FEATURE_KEY_PROOFS != 0
+            && let Some(proof) = self.wireguard_keys.proof_for(&self.local, host)
+        {
+            key_proof::encode(&proof, &mut bytes);
+        }
+        message.encode(&mut bytes);
+        peer.pair.as_mut()?.seal(&bytes, self.local.boot_epoch, &mut self.rng)
     }
 
     /// The way to a member that may relay for this host.
@@ -385,11 +402,7 @@ impl Transport {
             // It withdrew its HOST record or published an invalid key, so nothing can be sealed for it any more.
             self.member_down(host, DownReason::NoAnswer, now);
         }
-        if !same_channel || self.wireguard_keys.get(&host).copied() != wireguard_key {
-            match wireguard_key {
-                Some(key) => self.wireguard_keys.insert(host, key),
-                None => self.wireguard_keys.remove(&host),
-            };
+        if self.wireguard_keys.set(host, wireguard_key) || !same_channel {
             self.outbox.emit(GossipEvent::KeysChanged { host });
         }
     }
@@ -415,7 +428,7 @@ impl Transport {
         peer.pair = Some(pair);
         peer.endpoint = Some(address);
         peer.validated_source = Some(address);
-        self.wireguard_keys.insert(other.host, wireguard_key);
+        self.wireguard_keys.set(other.host, Some(wireguard_key));
         self.moved.insert(address, other.host);
     }
 
@@ -432,7 +445,7 @@ impl Transport {
             }
             self.ended.insert(host, pair.end(peer.contact.newest_seen));
         }
-        self.wireguard_keys.remove(&host);
+        self.wireguard_keys.set(host, None);
     }
 
     /// The newest (boot epoch, counter) of an INTRODUCE from a member before it was removed.

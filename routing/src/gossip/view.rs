@@ -150,6 +150,11 @@ pub enum GossipEvent {
         /// The member.
         host: HostId,
     },
+    /// A member has proven that it holds its WireGuard key: [`super::Gossip::has_proven_key`].
+    WireguardKeyProven {
+        /// The member.
+        host: HostId,
+    },
     /// A member is reached at another address.
     EndpointChanged {
         /// The member.

@@ -1,7 +1,8 @@
 //! Chooses the holder of a WireGuard key that several peers claim.
 //!
 //! A member's record does not prove that the member owns the key in it. If every claim counted, members could cut each other off
-//! by publishing each other's keys. So one peer holds each key, and the others get no tunnel.
+//! by publishing each other's keys. So one peer holds each key, and the others get no tunnel. Members prove their keys in gossip,
+//! except those of older releases.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -27,13 +28,24 @@ impl<'a> KeyHolders<'a> {
         foreign: impl IntoIterator<Item = (&'a str, WireguardKey)>,
         members: impl IntoIterator<Item = (&'a MemberView, Option<WireguardKey>)>,
     ) -> Self {
+        Self::with_proofs(foreign, members, |_| false)
+    }
+
+    /// Like [`Self::new`], but a member that has proven its key beats those that have not.
+    #[must_use]
+    pub fn with_proofs(
+        foreign: impl IntoIterator<Item = (&'a str, WireguardKey)>,
+        members: impl IntoIterator<Item = (&'a MemberView, Option<WireguardKey>)>,
+        is_proven: impl Fn(HostId) -> bool,
+    ) -> Self {
         let mut holders = Self::default();
         for (name, key) in foreign {
             holders.insert(key, Claim::foreign(name));
         }
         for (view, tunnel_key) in members {
             let Some(key) = view.host_record.as_ref().map(|record| record.wireguard_key) else { continue };
-            holders.insert(key, Claim { has_tunnel: tunnel_key == Some(key), ..Claim::member(view) });
+            let has_tunnel = tunnel_key == Some(key);
+            holders.insert(key, Claim { is_proven: is_proven(view.host), has_tunnel, ..Claim::member(view) });
         }
         holders
     }
@@ -59,6 +71,8 @@ struct Claim<'a> {
     name: &'a str,
     /// `None` for a foreign peer, whose key comes from this host's configuration.
     host: Option<HostId>,
+    /// It has proven that it holds the key.
+    is_proven: bool,
     /// This host's tunnel to it already uses the key.
     has_tunnel: bool,
     /// It announced that it is stopping.
@@ -69,7 +83,7 @@ struct Claim<'a> {
 
 impl<'a> Claim<'a> {
     fn foreign(name: &'a str) -> Self {
-        Self { name, host: None, has_tunnel: true, has_left: false, address: None }
+        Self { name, host: None, is_proven: false, has_tunnel: true, has_left: false, address: None }
     }
 
     fn member(view: &'a MemberView) -> Self {
@@ -77,17 +91,20 @@ impl<'a> Claim<'a> {
         // An address is only a claim until the member has answered there.
         let address = if has_left { view.endpoint } else { view.validated_source };
         let address = address.map(|address| address.ip());
-        Self { name: &view.name, host: Some(view.host), has_tunnel: false, has_left, address }
+        Self { name: &view.name, host: Some(view.host), is_proven: false, has_tunnel: false, has_left, address }
     }
 
-    /// Foreign peers come first, then the member whose tunnel has the key, then the lower host id. A member that left loses its key
-    /// to a member at its address: that is the same host, which has joined again.
+    /// Foreign peers come first, then a member with a proof, then the member whose tunnel has the key, then the lower host id. Unless a
+    /// proof decides, a member that left loses its key to a member at its address: that is the same host, which has joined again.
     fn wins_over(&self, other: &Self) -> bool {
         let replaces = |next: &Self, last: &Self| {
             last.has_left && !next.has_left && next.address.is_some() && next.address == last.address
         };
         if self.host.is_none() || other.host.is_none() {
             return self.host.is_none();
+        }
+        if self.is_proven != other.is_proven {
+            return self.is_proven;
         }
         match (replaces(self, other), replaces(other, self)) {
             (false, false) => (self.has_tunnel, Reverse(self.host)) > (other.has_tunnel, Reverse(other.host)),
@@ -104,7 +121,7 @@ mod tests {
 
     fn member(name: &str, id: u8) -> Claim<'_> {
         let address = Some(IpAddr::from([192, 0, 2, id]));
-        Claim { name, host: Some(HostId([id; 16])), has_tunnel: false, has_left: false, address }
+        Claim { name, host: Some(HostId([id; 16])), is_proven: false, has_tunnel: false, has_left: false, address }
     }
 
     /// The key's holder, which must not depend on the order of the claims.
@@ -134,6 +151,15 @@ mod tests {
     fn without_a_tunnel_the_lower_host_has_the_key_and_foreign_peers_come_first() {
         assert_eq!(holder(member("high", 2), member("low", 1)), "low");
         assert_eq!(holder(Claim { has_tunnel: true, ..member("low", 1) }, Claim::foreign("router")), "router");
+    }
+
+    #[test]
+    fn proof_beats_a_tunnel_a_lower_id_and_a_shared_address() {
+        let victim = Claim { is_proven: true, has_left: true, ..member("victim", 2) };
+        let thief = Claim { has_tunnel: true, address: victim.address, ..member("thief", 1) };
+        assert_eq!(holder(victim, thief), "victim");
+        assert_eq!(holder(victim, Claim { is_proven: true, name: "again", ..thief }), "again");
+        assert_eq!(holder(victim, Claim::foreign("router")), "router");
     }
 
     #[test]

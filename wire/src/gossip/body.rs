@@ -66,6 +66,8 @@ pub const FEATURE_DEFINITIONS: u64 = 524_288;
 pub const FEATURE_TRIALS: u64 = 1_048_576;
 /// Feature bit: the host reads the policy line `published closed`.
 pub const FEATURE_CLOSED_PORTS: u64 = 2_097_152;
+/// Feature bit: the host reads the proof of a WireGuard key in front of a message.
+pub const FEATURE_KEY_PROOFS: u64 = 8_388_608;
 
 /// The body of a HOST record, in which a host describes itself.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -361,6 +361,7 @@ impl Message {
             25 => Self::Reach(ReachMessage::decode(&mut reader)?),
             26 => Self::Query(QueryMessage::decode(&mut reader)?),
             27 => Self::Definitions(DefinitionMessage::decode(&mut reader)?),
+            // 28 is taken by `key_proof`.
             kind => return Err(DecodeError::UnknownMessage(kind)),
         };
         reader.finish()?;

@@ -9,6 +9,7 @@ pub mod edge;
 pub mod endpoint_names;
 pub mod envelope;
 pub mod identities;
+pub mod key_proof;
 pub mod label_message;
 pub mod message;
 pub mod names;

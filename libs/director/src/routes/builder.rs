@@ -19,7 +19,7 @@ use overlay_forwarder::wireguard::is_low_order;
 use overlay_plumbing::LearnedRoutes;
 use overlay_plumbing::protected::ProtectedNetworks;
 use overlay_routing::fib::Fib;
-use overlay_routing::gossip::MemberView;
+use overlay_routing::gossip::{Gossip, MemberView};
 use overlay_routing::ownership::Owner;
 use overlay_routing::peering::{KeyHolders, Negotiation, PlainRules, Underlay};
 use overlay_routing::rib::Rib;
@@ -80,7 +80,7 @@ pub(super) fn build(
         host,
         out: turn.out,
         config,
-        holders: key_holders(host.peers(), config, members),
+        holders: key_holders(host.peers(), turn.gossip, config, members),
         plain_rules: PlainRules::new(underlay, validated_sources.map(|source| source.ip())),
         paths: HashMap::new(),
         infos: HashMap::new(),
@@ -112,14 +112,20 @@ pub(super) fn build(
     built
 }
 
-/// Decides who holds each WireGuard key, given the tunnels that exist now.
-fn key_holders<'a>(peer_table: &PeerTable, config: &'a Config, members: &[MemberInput<'a>]) -> KeyHolders<'a> {
+/// Decides who holds each WireGuard key, given the proofs and the tunnels that exist now.
+fn key_holders<'a>(
+    peer_table: &PeerTable,
+    gossip: &Gossip,
+    config: &'a Config,
+    members: &[MemberInput<'a>],
+) -> KeyHolders<'a> {
     let foreign = config.peers.iter().filter_map(|peer| match &peer.kind {
         ForeignKind::Wireguard { public_key, .. } => Some((peer.name.as_str(), public_key.0)),
         ForeignKind::Gre { .. } | ForeignKind::Ipip { .. } => None,
     });
     let tunnel_key = |host| peer_table.member(host).and_then(|peer| peer.state.lock().public_key);
-    KeyHolders::new(foreign, members.iter().map(|member| (member.view, tunnel_key(member.view.host))))
+    let members = members.iter().map(|member| (member.view, tunnel_key(member.view.host)));
+    KeyHolders::with_proofs(foreign, members, |host| gossip.has_proven_key(host))
 }
 
 /// Runs are spoiled by this host's kernel or card, so paths that were not probed follow the majority of those that were. One member

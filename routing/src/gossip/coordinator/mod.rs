@@ -10,6 +10,7 @@ mod edge;
 mod endpoint_names;
 mod in_memory;
 mod inbound;
+mod keys;
 mod labels;
 mod members;
 mod pods;

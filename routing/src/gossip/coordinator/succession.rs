@@ -172,12 +172,14 @@ impl Gossip {
             plain_ours: peer.plain_ours,
             plain_heard: peer.plain_heard,
             plain_theirs: peer.plain_theirs,
+            proven_key: self.transport.wireguard_keys.proven(peer.host),
             label_version: peer.labels.version(),
             labels: labels.map(|(address, labels)| (address, (**labels).clone())).collect(),
         }
     }
 
     fn load_member(&mut self, saved: &SavedMember, now: Instant) {
+        self.transport.wireguard_keys.assume_proven(saved.host, saved.proven_key);
         let leads = self.local.host < saved.host;
         let Some(peer) = self.transport.peers.get_mut(&saved.host) else { return };
         // Its next probe verifies a suspect again.

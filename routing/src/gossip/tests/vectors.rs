@@ -17,7 +17,7 @@ use overlay_wire::{Encapsulation, Mtu};
 use x25519_dalek::{PublicKey, StaticSecret};
 
 use super::sim::prefix;
-use crate::crypto::{AckTranscript, Direction, IntroduceKeys, introduce_signed_bytes, seal};
+use crate::crypto::{AckTranscript, Direction, IntroduceKeys, introduce_signed_bytes, key_proof, seal};
 use crate::gossip::cluster_id;
 use crate::gossip::store::record_hash;
 use crate::identity::IdentityKey;
@@ -139,6 +139,8 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
     let mut marked = nonce;
     mark_nonce(&b.public(), &mut marked, |nonce| introduce_header(&ephemeral, nonce));
     vectors.push(("INTRODUCE nonce with its mark", marked.to_vec()));
+    let shared = StaticSecret::from([0x7a; 32]).diffie_hellman(&PublicKey::from(&StaticSecret::from([0x7b; 32])));
+    vectors.push(("A to B key proof", key_proof(&shared, &cluster, a.host_id(), b.host_id()).to_vec()));
     vectors
 }
 
