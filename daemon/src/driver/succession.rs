@@ -48,6 +48,7 @@ impl Succession {
 
 impl Driver {
     pub(super) fn save(&mut self, occasion: Occasion) -> SavedDriver {
+        self.gossip.hold_box_key(Instant::now());
         match occasion {
             Occasion::First => self.io.succession.sent = SentRecords::default(),
             Occasion::Update => {}

@@ -249,8 +249,9 @@ impl Contacts {
     /// The same with another record: that of the authority which has removed the sender.
     pub(super) fn answer_with(&self, transport: &mut Transport, introducer: &Introducer, record: Record) {
         let &Introducer { host, from: to, ref ephemeral, nonce, ref keys, .. } = introducer;
-        let Some(box_shared) = diffie_hellman(&self.local.box_secret, &PublicKey::from(*ephemeral)) else { return };
-        let box_key = self.local.box_public.to_bytes();
+        let own = &transport.box_keys.current;
+        let Some(box_shared) = diffie_hellman(&own.secret, &PublicKey::from(*ephemeral)) else { return };
+        let box_key = own.public;
         let transcript = AckTranscript {
             cluster: &self.local.cluster,
             initiator: host,

@@ -14,6 +14,7 @@ use rand_core::RngCore as _;
 use super::bypass_state::Path;
 use super::peer::{HELP_RATE, Outcomes, ProbeStage, Verification};
 use super::peers::Peers;
+use super::replacement;
 use super::transport::Transport;
 use super::view::{DownReason, GossipEvent, MemberState};
 
@@ -369,6 +370,11 @@ pub(super) fn forgive_all(peers: &mut Peers, now: Instant) {
 
 /// Notes the plain status that came with a probe or its answer.
 pub(super) fn note_plain(transport: &mut Transport, host: HostId, plain: PlainStatus) {
+    // An older member withdraws its status for a moment when this host's box key changes, with plain packets still under way.
+    let is_paused = transport.peers.get(&host).is_some_and(|peer| replacement::pauses_plain(transport, peer));
+    if is_paused && plain == PlainStatus::Unknown {
+        return;
+    }
     let Some(peer) = transport.peers.get_mut(&host) else { return };
     if peer.plain_theirs != plain {
         peer.plain_theirs = plain;

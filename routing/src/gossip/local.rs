@@ -1,8 +1,7 @@
-//! The keys and ids of this host. They do not change during a run, so all parts of gossip share them.
+//! The identity and ids of this host. They do not change during a run, so all parts of gossip share them.
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
-use x25519_dalek::{PublicKey, StaticSecret};
 
 use crate::definitions::SigningKey;
 use crate::identity::IdentityKey;
@@ -12,14 +11,11 @@ pub(super) struct LocalHost {
     pub(super) host: HostId,
     pub(super) cluster: [u8; 32],
     pub(super) boot_epoch: u64,
-    pub(super) box_secret: StaticSecret,
-    pub(super) box_public: PublicKey,
 }
 
 impl LocalHost {
-    pub(super) fn new(identity: IdentityKey, cluster: [u8; 32], boot_epoch: u64, box_secret: StaticSecret) -> Self {
-        let box_public = PublicKey::from(&box_secret);
-        Self { host: identity.host_id(), identity, cluster, boot_epoch, box_secret, box_public }
+    pub(super) fn new(identity: IdentityKey, cluster: [u8; 32], boot_epoch: u64) -> Self {
+        Self { host: identity.host_id(), identity, cluster, boot_epoch }
     }
 
     /// The key of this host's first record of a kind.

@@ -19,6 +19,7 @@ use rand_core::SeedableRng as _;
 use x25519_dalek::StaticSecret;
 
 mod absences;
+mod box_keys;
 mod bypass;
 mod bypass_state;
 mod check;
@@ -55,6 +56,7 @@ mod reissued;
 mod relaying;
 mod remainders;
 mod renewal;
+mod replacement;
 mod replication;
 mod reunion;
 mod saved;
@@ -94,6 +96,7 @@ pub use saved::{SavedGossip, SentRecords};
 pub use services::{DEFINING_RIGHT, ReceivedServices, SERVICES_LABEL, VIRTUAL_HOST_KEYS, ungranted_name};
 pub use view::{Authority, DownReason, GossipCounters, GossipEvent, MemberState, MemberView, Sharing, Standing};
 
+use box_keys::BoxKeys;
 use check::Questions;
 use contact::Contacts;
 use detect::Detector;
@@ -180,16 +183,18 @@ impl Gossip {
         now: Instant,
         prepare: impl FnOnce(&mut Self),
     ) -> Result<Self, GossipError> {
-        let local = Arc::new(LocalHost::new(config.identity, config.cluster, boot_epoch, box_secret));
+        let local = Arc::new(LocalHost::new(config.identity, config.cluster, boot_epoch));
+        let box_keys = BoxKeys::new(box_secret, now);
+        let box_key = box_keys.current.public;
         let mut gossip = Self {
-            transport: Transport::new(Arc::clone(&local), rng),
+            transport: Transport::new(Arc::clone(&local), box_keys, rng),
             store: Store::default(),
             contacts: Contacts::new(Arc::clone(&local), now),
             detector: Detector::new(local.host),
             questions: Questions::default(),
             reflexive: Reflexive::default(),
             links: Vec::new(),
-            publisher: Publisher::new(Arc::clone(&local), config.own),
+            publisher: Publisher::new(Arc::clone(&local), config.own, box_key),
             shards: BTreeMap::new(),
             documents: Documents::new(now),
             replication: Replication::new(Arc::clone(&local), now),

@@ -412,7 +412,7 @@ impl Peer {
 
     pub(super) fn gre_keys(&self, now: Instant) -> Option<(u32, Option<u32>)> {
         let previous = self.previous_gre_key.filter(|(_, until)| now < *until).map(|(key, _)| key);
-        self.pair.as_ref().map(|pair| (pair.gre_key(), previous))
+        self.pair.as_ref().map(|pair| (pair.gre_key(), pair.other_gre_key().or(previous)))
     }
 }
 

@@ -28,6 +28,7 @@ const RECLAIM_GAP: Duration = Duration::from_secs(10);
 pub(super) struct Publisher {
     local: Arc<LocalHost>,
     own: OwnHost,
+    box_key: [u8; 32],
     announced: Vec<RouteAnnouncement>,
     /// Records of ours that were signed in this run.
     published_here: BTreeSet<RecordKey>,
@@ -46,11 +47,12 @@ pub(super) enum Returned {
 }
 
 impl Publisher {
-    pub(super) fn new(local: Arc<LocalHost>, own: OwnHost) -> Self {
+    pub(super) fn new(local: Arc<LocalHost>, own: OwnHost, box_key: [u8; 32]) -> Self {
         Self {
             next_version: local.boot_epoch.max(1),
             local,
             own,
+            box_key,
             announced: Vec::new(),
             published_here: BTreeSet::new(),
             reclaimed: BTreeMap::new(),
@@ -78,6 +80,10 @@ impl Publisher {
 
     pub(super) fn set_own(&mut self, own: OwnHost) {
         self.own = own;
+    }
+
+    pub(super) fn set_box_key(&mut self, box_key: [u8; 32]) {
+        self.box_key = box_key;
     }
 
     pub(super) fn announced(&self) -> &[RouteAnnouncement] {
@@ -133,7 +139,7 @@ impl Publisher {
         let body = HostBody {
             name: own.name.clone(),
             boot_epoch: self.local.boot_epoch,
-            box_key: self.local.box_public.to_bytes(),
+            box_key: self.box_key,
             wireguard_key: own.wireguard_key,
             encapsulation: own.encapsulation,
             mtu: own.mtu,
@@ -212,7 +218,7 @@ impl Publisher {
         if let Ok(body) = HostBody::decode(&record.body)
             && key.kind == RecordKind::HOST
             && body.boot_epoch >= self.local.boot_epoch
-            && body.box_key != self.local.box_public.to_bytes()
+            && body.box_key != self.box_key
         {
             outbox.emit(GossipEvent::OwnIdentityElsewhere { boot_epoch: body.boot_epoch });
         }

@@ -25,6 +25,9 @@ const VERSION_LEAD: u64 = 1 << 10;
 pub struct SavedGossip {
     pub(super) boot_epoch: u64,
     pub(super) box_secret: [u8; 32],
+    /// The age of the box key. Releases before 0.6.0 do not save it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) box_key_age: Option<Duration>,
     pub(super) next_version: u64,
     /// The highest sequence number of any channel.
     pub(super) sequence: u64,
@@ -81,6 +84,9 @@ pub(super) struct SavedMember {
     pub(super) frozen: BTreeSet<Prefix>,
     /// The boot epoch of its channel, and the highest sequence number accepted there.
     pub(super) accepted: Option<(u64, u64)>,
+    /// The box key that it has just replaced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) former_box_key: Option<[u8; 32]>,
     pub(super) newest_contact: Option<(u64, u64)>,
     pub(super) endpoint: Option<SocketAddr>,
     pub(super) source: Option<IpAddr>,

@@ -21,6 +21,7 @@ mod policy;
 mod presence;
 mod probing;
 mod relays;
+mod replacement;
 mod services;
 mod shares;
 mod sim;

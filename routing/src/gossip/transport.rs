@@ -8,18 +8,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::body::FEATURE_KEY_PROOFS;
+use overlay_wire::gossip::body::{FEATURE_KEY_PROOFS, FEATURE_KEY_REPLACEMENT};
 use overlay_wire::gossip::envelope::MAX_MESSAGE_BYTES;
 use overlay_wire::gossip::{HostBody, Message, PlainStatus, Record, key_proof};
 use overlay_wire::relay::{Leg, RelayHeader, ShortId};
 use rand_chacha::ChaCha20Rng;
 use rand_core::RngCore as _;
 
+use super::box_keys::{BoxKeys, OVERLAP, Stage};
 use super::bypass_state::{Bypass, Path};
 use super::key_proofs::WireguardKeys;
 use super::local::LocalHost;
 use super::outbox::Outbox;
-use super::pair::{Ended, OpenError, Opened, OwnSide, Pair};
+use super::pair::{Ended, OpenError, Opened, Pair, PairKeys};
 use super::peer::{
     GRE_KEY_OVERLAP, LabelExchange, MEMBER_RATE, Peer, Probe, ProbeStage, REJECTED_RATE, RELAYED_RATE, Verification,
 };
@@ -41,6 +42,7 @@ pub(super) struct Transport {
     pub(super) rng: ChaCha20Rng,
     pub(super) outbox: Outbox,
     pub(super) relaying: Relaying,
+    pub(super) box_keys: BoxKeys,
     pub(super) wireguard_keys: WireguardKeys,
     local: Arc<LocalHost>,
     /// Receive tags of all pairs.
@@ -58,12 +60,13 @@ pub(super) struct Transport {
 }
 
 impl Transport {
-    pub(super) fn new(local: Arc<LocalHost>, rng: ChaCha20Rng) -> Self {
+    pub(super) fn new(local: Arc<LocalHost>, box_keys: BoxKeys, rng: ChaCha20Rng) -> Self {
         Self {
             peers: Peers::default(),
             rng,
             outbox: Outbox::default(),
             relaying: Relaying::default(),
+            box_keys,
             wireguard_keys: WireguardKeys::default(),
             local,
             tags: BTreeMap::new(),
@@ -108,7 +111,7 @@ impl Transport {
             return None;
         }
         let pair = peer.pair.as_mut()?;
-        let opened = pair.open(sealed);
+        let opened = pair.open(tag, sealed, now);
         let is_taken = opened.is_ok() && peer.bucket.take(MEMBER_RATE, sealed.len() as u64, now);
         *match &opened {
             Ok(_) if is_taken => &mut self.outbox.counters.received,
@@ -359,15 +362,44 @@ impl Transport {
         self.endpoints.len() + self.moved.len()
     }
 
-    /// Rederives the channel to a member when its HOST record has a new box key.
+    /// Changes the keys of a member's channel, and keeps the index of tags in step.
+    pub(super) fn change_pair<T>(
+        &mut self,
+        host: HostId,
+        change: impl FnOnce(&mut Pair, &LocalHost, &BoxKeys) -> T,
+    ) -> Option<T> {
+        let pair = self.peers.get_mut(&host)?.pair.as_mut()?;
+        pair.receive_tags().for_each(|tag| _ = self.tags.remove(&tag));
+        let result = change(pair, &self.local, &self.box_keys);
+        self.tags.extend(pair.receive_tags().map(|tag| (tag, host)));
+        Some(result)
+    }
+
+    /// Changes to the box key in a member's HOST record if the same run has replaced it. Returns whether it has.
+    pub(super) fn follow_replacement(&mut self, host: HostId, body: Option<&HostBody>, now: Instant) -> bool {
+        let Some(body) = body.filter(|_| self.relaying.has(FEATURE_KEY_REPLACEMENT)) else { return false };
+        let pair = self.peers.get(&host).and_then(|peer| peer.pair.as_ref());
+        if !pair
+            .is_some_and(|pair| pair.their_epoch() == body.boot_epoch && !pair.is_for(&body.box_key, body.boot_epoch))
+        {
+            return false;
+        }
+
+        let followed =
+            self.change_pair(host, |pair, local, own| pair.follow(local, own, host, body.box_key, now + OVERLAP));
+        self.outbox.emit(GossipEvent::ChannelsChanged);
+        followed.flatten().is_some()
+    }
+
+    /// Accepts a box key that a member has just replaced, as a predecessor did.
+    pub(super) fn accept_former_box(&mut self, host: HostId, their_box: [u8; 32], now: Instant) {
+        if let Some(keys) = PairKeys::new(&self.local, &self.box_keys.current, host, their_box) {
+            self.change_pair(host, |pair, _, _| pair.keep_former(keys, now + OVERLAP));
+        }
+    }
+
+    /// Rederives the channel to a member when its HOST record is of a new run.
     pub(super) fn renew_pair(&mut self, host: HostId, body: Option<HostBody>, now: Instant) {
-        let own = OwnSide {
-            cluster: &self.local.cluster,
-            host: self.local.host,
-            secret: &self.local.box_secret,
-            public: &self.local.box_public,
-            ended_at: self.ended_at,
-        };
         let Some(peer) = self.peers.get_mut(&host) else { return };
         let wireguard_key = body.as_ref().map(|body| body.wireguard_key);
         peer.features = body.as_ref().map_or(0, |body| body.features);
@@ -377,7 +409,7 @@ impl Transport {
         };
         if !same_channel {
             if let Some(old) = peer.pair.take() {
-                self.tags.remove(&old.receive_tag());
+                old.receive_tags().for_each(|tag| _ = self.tags.remove(&tag));
                 self.ended_at = self.ended_at.max(old.sequence());
                 peer.previous_gre_key = Some((old.gre_key(), now + GRE_KEY_OVERLAP));
             }
@@ -386,11 +418,15 @@ impl Transport {
             // A run with fresh keys has heard nothing from us yet, nor we from it.
             (peer.plain_heard, peer.plain_theirs) = (PlainStatus::Unknown, PlainStatus::Unknown);
             let ended = self.ended.get(&host);
-            peer.pair = body
-                .and_then(|body| Pair::new(&own, host, body.box_key, body.boot_epoch))
-                .map(|pair| pair.resume(ended));
-            if let Some(pair) = &peer.pair {
-                self.tags.insert(pair.receive_tag(), host);
+            peer.pair = body.and_then(|body| {
+                let keys = PairKeys::new(&self.local, &self.box_keys.current, host, body.box_key)?;
+                Some(Pair::new(keys, body.boot_epoch, self.ended_at).resume(ended))
+            });
+            if let Some(pair) = &mut peer.pair {
+                if let Stage::Preparing { next, .. } = &self.box_keys.stage {
+                    pair.set_next(&self.local, Some(next), host);
+                }
+                self.tags.extend(pair.receive_tags().map(|tag| (tag, host)));
             }
             peer.probe = None;
             if !peer.state.is_reachable() {
@@ -410,26 +446,22 @@ impl Transport {
     /// Sets up the channel to another state machine of this process, which is at `address`.
     pub(super) fn connect_in_memory(
         &mut self,
-        other: &LocalHost,
+        other: &Self,
         wireguard_key: [u8; 32],
         address: SocketAddr,
         shared: &x25519_dalek::SharedSecret,
     ) {
-        let own = OwnSide {
-            cluster: &self.local.cluster,
-            host: self.local.host,
-            secret: &self.local.box_secret,
-            public: &self.local.box_public,
-            ended_at: self.ended_at,
-        };
-        let pair = Pair::from_shared(&own, other.host, other.box_public.to_bytes(), other.boot_epoch, shared);
-        let Some(peer) = self.peers.get_mut(&other.host) else { return };
-        self.tags.insert(pair.receive_tag(), other.host);
+        let host = other.host();
+        let their_box = other.box_keys.current.public;
+        let keys = PairKeys::from_shared(&self.local, self.box_keys.current.public, host, their_box, shared);
+        let pair = Pair::new(keys, other.local.boot_epoch, self.ended_at);
+        let Some(peer) = self.peers.get_mut(&host) else { return };
+        self.tags.extend(pair.receive_tags().map(|tag| (tag, host)));
         peer.pair = Some(pair);
         peer.endpoint = Some(address);
         peer.validated_source = Some(address);
-        self.wireguard_keys.set(other.host, Some(wireguard_key));
-        self.moved.insert(address, other.host);
+        self.wireguard_keys.set(host, Some(wireguard_key));
+        self.moved.insert(address, host);
     }
 
     /// Removes a member and its channel, but keeps what protects against replays.
@@ -437,7 +469,7 @@ impl Transport {
         if let Some(peer) = self.peers.remove(&host)
             && let Some(pair) = peer.pair
         {
-            self.tags.remove(&pair.receive_tag());
+            pair.receive_tags().for_each(|tag| _ = self.tags.remove(&tag));
             self.ended_at = self.ended_at.max(pair.sequence());
             // It may be added again in this run, and its old datagrams must not be accepted a second time.
             if self.ended.len() >= MAX_MEMBERS {

@@ -150,6 +150,9 @@ pub enum GossipEvent {
         /// The member.
         host: HostId,
     },
+    /// The replacement of a box key has advanced, here or at a member. This changes [`super::Gossip::gre_keys`],
+    /// [`super::Gossip::relay_table`] and [`MemberView::plain_heard`].
+    ChannelsChanged,
     /// A member has proven that it holds its WireGuard key: [`super::Gossip::has_proven_key`].
     WireguardKeyProven {
         /// The member.
@@ -402,7 +405,8 @@ pub struct MemberView {
     pub last_heard: Option<Instant>,
     /// Its willingness to carry our packets unencrypted.
     pub plain: PlainStatus,
-    /// Our willingness to carry its packets unencrypted, as it last heard it.
+    /// Our willingness to carry its packets unencrypted, as it last heard it. It is unknown while a replacement of the box key
+    /// may make the member forget it.
     pub plain_heard: PlainStatus,
     /// Its HOST record, or `None` until that arrives. In each family, the prefix that holds its own address comes
     /// first.

@@ -68,6 +68,8 @@ pub const FEATURE_TRIALS: u64 = 1_048_576;
 pub const FEATURE_CLOSED_PORTS: u64 = 2_097_152;
 /// Feature bit: the host reads the proof of a WireGuard key in front of a message.
 pub const FEATURE_KEY_PROOFS: u64 = 8_388_608;
+/// Feature bit: the host replaces its box key during a run, and does not take a member's new box key for a restart.
+pub const FEATURE_KEY_REPLACEMENT: u64 = 16_777_216;
 
 /// The body of a HOST record, in which a host describes itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -76,7 +78,7 @@ pub struct HostBody {
     pub name: String,
     /// Increases with every start of the daemon.
     pub boot_epoch: u64,
-    /// The X25519 key that seals gossip in this run.
+    /// The X25519 key that seals gossip. A host may replace it during a run.
     pub box_key: [u8; 32],
     /// The X25519 WireGuard key of this run.
     pub wireguard_key: [u8; 32],

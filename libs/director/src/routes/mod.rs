@@ -195,6 +195,7 @@ fn matters(event: &GossipEvent) -> bool {
         | GossipEvent::MemberDegraded { .. }
         | GossipEvent::MemberDown { .. }
         | GossipEvent::KeysChanged { .. }
+        | GossipEvent::ChannelsChanged
         | GossipEvent::WireguardKeyProven { .. }
         | GossipEvent::EndpointChanged { .. }
         | GossipEvent::OwnAddressChanged { .. }

@@ -37,8 +37,9 @@ impl Gossip {
         self.replication.replica.generation()
     }
 
-    /// Sets the wall clock by which trials are shown, in Unix milliseconds. Call it at the start, and whenever it may have jumped.
+    /// Sets the wall clock by which trials are shown and the box key ages, in Unix milliseconds. Call it at the start, and whenever it may have jumped.
     pub fn set_wall_clock(&mut self, now_ms: u64, now: Instant) {
+        self.transport.box_keys.set_wall_clock(now_ms, now);
         self.replication.trials.set_wall_clock(now_ms, now);
         if self.replication.trials.is_due(&self.replication.replica, now) {
             self.advance_replication(now);

@@ -32,7 +32,8 @@ impl Gossip {
         if !known || self.local.cluster != other.local.cluster {
             return;
         }
-        let Some(shared) = diffie_hellman(&self.local.box_secret, &other.local.box_public) else { return };
+        let their_box = other.transport.box_keys.current.public.into();
+        let Some(shared) = diffie_hellman(&self.transport.box_keys.current.secret, &their_box) else { return };
         self.take_over(other, other_address, &shared, round_trip, now);
         other.take_over(self, address, &shared, round_trip, now);
     }
@@ -63,7 +64,7 @@ impl Gossip {
         now: Instant,
     ) {
         let host = other.local.host;
-        self.transport.connect_in_memory(&other.local, other.publisher.own().wireguard_key, address, shared);
+        self.transport.connect_in_memory(&other.transport, other.publisher.own().wireguard_key, address, shared);
         self.verdicts.assume_aware(&mut self.transport, host, now);
         let Some(peer) = self.transport.peers.get_mut(&host) else { return };
         peer.state = MemberState::Up;

@@ -61,6 +61,7 @@ impl Gossip {
 
     pub(super) fn handle_sealed(&mut self, from: Path, tag: [u8; 8], sealed: &Sealed<'_>, now: Instant) {
         let Some((host, opened)) = self.transport.open(tag, sealed, now) else { return };
+        self.follow_older_member(host, now);
         let message = Message::decode(&opened.message);
         if let Path::Direct(from) = from {
             self.transport.heard_from(host, from, now);

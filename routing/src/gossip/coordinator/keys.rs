@@ -1,8 +1,15 @@
-//! The driver's interface to this host's keys, and to the proofs of the members' keys.
+//! The proofs of WireGuard keys, and the steps in replacing this host's box key.
+
+use std::time::Instant;
 
 use overlay_wire::HostId;
+use overlay_wire::gossip::RecordKind;
 
-use crate::gossip::Gossip;
+use crate::gossip::box_keys::{OVERLAP, Stage};
+use crate::gossip::pair::Pair;
+use crate::gossip::peer::Peer;
+use crate::gossip::replacement::{self, SETTLE};
+use crate::gossip::{Gossip, GossipEvent};
 
 impl Gossip {
     /// Sets the secret of this host's WireGuard key. Without it, this host neither proves its own key nor checks the members' proofs.
@@ -14,5 +21,75 @@ impl Gossip {
     #[must_use]
     pub fn has_proven_key(&self, member: HostId) -> bool {
         self.transport.wireguard_keys.proven(member).is_some()
+    }
+
+    /// Keeps the present box key for two minutes, because a successor has only that one. Call it before each [`Self::save`].
+    pub fn hold_box_key(&mut self, now: Instant) {
+        self.transport.box_keys.hold(now);
+        match self.transport.box_keys.stage {
+            Stage::Steady => {}
+            Stage::Preparing { .. } => replacement::end(&mut self.transport, now),
+            Stage::Overlap { until, .. } => self.end_overlap(until, now),
+        }
+    }
+
+    /// Advances the replacement of the box key.
+    pub(super) fn box_key_tick(&mut self, now: Instant) {
+        match self.transport.box_keys.stage {
+            Stage::Steady => replacement::prepare_if_due(&mut self.transport, now),
+            Stage::Preparing { until, .. } if until <= now => self.publish_box_key(now),
+            Stage::Preparing { .. } => {}
+            Stage::Overlap { until, .. } if until <= now => self.end_overlap(until, now),
+            Stage::Overlap { until, .. } => {
+                let has_settled = |pair: &Pair| pair.confirmed().is_some_and(|at| at + SETTLE <= now);
+                let settled = replacement::members_with(&self.transport, has_settled);
+                self.switch_box_key(&settled, until, now);
+                self.announce_box_key(now);
+            }
+        }
+        replacement::remove_expired_keys(&mut self.transport, now);
+    }
+
+    /// Changes to the new box key at once if an older member has begun to use it.
+    pub(super) fn follow_older_member(&mut self, host: HostId, now: Instant) {
+        let Stage::Overlap { until, .. } = self.transport.box_keys.stage else { return };
+        let Some(peer) = self.transport.peers.get(&host) else { return };
+        if peer.mistakes_replacement() && peer.pair.as_ref().and_then(Pair::confirmed).is_some() {
+            self.switch_box_key(&[host], until, now);
+        }
+    }
+
+    fn publish_box_key(&mut self, now: Instant) {
+        self.transport.box_keys.begin_overlap(now + OVERLAP, now);
+        self.publisher.set_box_key(self.transport.box_keys.current.public);
+        self.publish_host(now);
+        self.announce_box_key(now);
+    }
+
+    fn announce_box_key(&mut self, now: Instant) {
+        if let Some(record) = self.store.get(&self.local.key(RecordKind::HOST)) {
+            replacement::announce(&mut self.transport, record, now);
+        }
+    }
+
+    /// Changes to the new box key for the remaining members. They learn it from a first contact, or from other members.
+    fn end_overlap(&mut self, until: Instant, now: Instant) {
+        let remaining = replacement::members_with(&self.transport, Pair::has_next);
+        self.switch_box_key(&remaining, until, now);
+        replacement::end(&mut self.transport, now);
+    }
+
+    fn switch_box_key(&mut self, members: &[HostId], until: Instant, now: Instant) {
+        for &host in members {
+            replacement::switch(&mut self.transport, host, until);
+            // The requests are repeated until they are answered, which the member can do only after it has forgotten the earlier ones.
+            if self.transport.peers.get(&host).is_some_and(Peer::mistakes_replacement) {
+                self.subscribe_again(host, now);
+                self.pods.confirm(&mut self.transport, &self.store, host, now);
+            }
+        }
+        if !members.is_empty() {
+            self.transport.outbox.emit(GossipEvent::ChannelsChanged);
+        }
     }
 }

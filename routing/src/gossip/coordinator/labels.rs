@@ -156,6 +156,11 @@ impl Gossip {
     /// Starts over with a member that has restarted. Its labels stay in force until it has answered, so no flow has to wait.
     pub(super) fn renew_subscriptions(&mut self, host: HostId, now: Instant) {
         self.subscriptions.forget(host);
+        self.subscribe_again(host, now);
+    }
+
+    /// Asks a member again for all labels that it has sent by subscription.
+    pub(super) fn subscribe_again(&mut self, host: HostId, now: Instant) {
         let addresses: Vec<IpAddr> = self.tables.labels.received_from(host).map(|(address, _)| address).collect();
         if sharing::has_feature(&self.store, host) == Some(true) {
             self.subscriptions.request(&mut self.transport, self.tables.labels.own(), host, &addresses, now);

@@ -131,11 +131,14 @@ impl Gossip {
         if !self.merge(record) {
             return;
         }
+        let mut is_same_run = false;
         if is_host {
-            self.transport.renew_pair(key.owner, self.store.host_body(key.owner), now);
+            let body = self.store.host_body(key.owner);
+            is_same_run = self.transport.follow_replacement(key.owner, body.as_ref(), now);
+            self.transport.renew_pair(key.owner, body, now);
             membership::seek_newcomer(&mut self.transport.peers, key.owner, now);
         }
-        if run_before.is_some() && run_before != run(&self.store) {
+        if !is_same_run && run_before.is_some() && run_before != run(&self.store) {
             self.renew_subscriptions(key.owner, now);
             self.pods.handle_restart(&mut self.transport, &self.store, key.owner, now);
         }

@@ -68,11 +68,11 @@ impl Gossip {
         for peer in self.transport.peers.values() {
             let (Some(pair), neighbour) = (&peer.pair, relaying.neighbour(peer)) else { continue };
             if relaying.serves() && neighbour.hop.is_some() {
-                table.by_tag.insert(pair.receive_tag(), neighbour);
+                table.by_tag.extend(pair.receive_tags().map(|tag| (tag, neighbour)));
                 table.by_id.insert(ShortId::of(peer.host), neighbour);
             }
             if relaying.may_use(peer) {
-                table.answer_tags.insert(pair.receive_tag(), pair.send_tag());
+                table.answer_tags.extend(pair.receive_tags().map(|tag| (tag, pair.send_tag())));
             }
         }
         table

@@ -9,10 +9,10 @@ use overlay_wire::gossip::message::DIGEST_BUCKETS;
 use overlay_wire::gossip::{HostBody, Record, RecordKey, RouteAnnouncement, RouteVerdict};
 use overlay_wire::{HostId, Prefix};
 
-use crate::gossip::Gossip;
 use crate::gossip::config::OwnHost;
 use crate::gossip::peer::Peer;
 use crate::gossip::view::{GossipCounters, MemberState, MemberView};
+use crate::gossip::{Gossip, replacement};
 use crate::rib::Rib;
 
 impl Gossip {
@@ -97,7 +97,7 @@ impl Gossip {
         self.verdicts.announced_verdicts(&self.transport.peers)
     }
 
-    /// The GRE key shared with a member, and the previous one for 5 s after a change.
+    /// The GRE key shared with a member, and another that is accepted from it around a change.
     #[must_use]
     pub fn gre_keys(&self, member: HostId, now: Instant) -> Option<(u32, Option<u32>)> {
         self.transport.peers.get(&member)?.gre_keys(now)
@@ -141,7 +141,7 @@ impl Gossip {
             loss_percent: peer.outcomes.loss_percent(),
             last_heard: peer.last_heard,
             plain: peer.plain_theirs,
-            plain_heard: peer.plain_heard,
+            plain_heard: replacement::plain_heard(&self.transport, peer),
             host_record: record.map(HostBody::own_first),
             authority: peer.authority.clone(),
             standing: peer.standing,

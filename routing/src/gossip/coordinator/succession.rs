@@ -24,7 +24,8 @@ use crate::gossip::view::{MemberState, Sharing, Standing};
 use crate::gossip::{Gossip, punch};
 
 impl Gossip {
-    /// Saves this run for a successor. Records and documents that `sent` already has are left out.
+    /// Saves this run for a successor. Records and documents that `sent` already has are left out. Call
+    /// [`Self::hold_box_key`] first.
     pub fn save(&self, sent: &mut SentRecords, now: Instant) -> SavedGossip {
         let generation = self.definitions_generation();
         let has_news = generation > sent.definitions_generation.max(self.replication.receipts.saved);
@@ -46,7 +47,8 @@ impl Gossip {
         };
         SavedGossip {
             boot_epoch: self.local.boot_epoch,
-            box_secret: self.local.box_secret.to_bytes(),
+            box_secret: self.transport.box_keys.current.secret.to_bytes(),
+            box_key_age: Some(self.transport.box_keys.age(now)),
             next_version: self.publisher.next_version(),
             sequence: self.transport.highest_sequence(),
             introduce_counter: self.contacts.introduce_counter,
@@ -72,6 +74,7 @@ impl Gossip {
         saved: &SavedGossip,
     ) -> Result<Self, GossipError> {
         Self::start(config, (saved.boot_epoch, saved.box_secret.into()), ChaCha20Rng::from_seed(seed), now, |gossip| {
+            gossip.transport.box_keys.inherit_age(saved.box_key_age, now);
             gossip.publisher.continue_from(saved.first_version());
             gossip.transport.continue_from(saved.sequence.saturating_add(LEAD));
             gossip.contacts.introduce_counter = saved.introduce_counter.saturating_add(LEAD);
@@ -159,6 +162,7 @@ impl Gossip {
             down_reason: peer.down_reason,
             frozen: peer.frozen.clone(),
             accepted: peer.pair.as_ref().map(|pair| pair.accepted()),
+            former_box_key: peer.pair.as_ref().and_then(|pair| pair.their_former_box()),
             newest_contact: peer.contact.newest_seen,
             endpoint: peer.endpoint,
             source: peer.source,
@@ -180,6 +184,9 @@ impl Gossip {
 
     fn load_member(&mut self, saved: &SavedMember, now: Instant) {
         self.transport.wireguard_keys.assume_proven(saved.host, saved.proven_key);
+        if let Some(their_box) = saved.former_box_key {
+            self.transport.accept_former_box(saved.host, their_box, now);
+        }
         let leads = self.local.host < saved.host;
         let Some(peer) = self.transport.peers.get_mut(&saved.host) else { return };
         // Its next probe verifies a suspect again.

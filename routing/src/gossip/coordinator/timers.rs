@@ -83,6 +83,7 @@ impl Gossip {
     /// One protocol period.
     fn tick(&mut self, now: Instant) {
         self.next_tick = now + TICK;
+        self.box_key_tick(now);
         self.contacts.count_awaited(&self.transport.peers);
         self.detector.probe_tick(&mut self.transport, now);
         spread::digest_tick(&mut self.transport, &self.store);

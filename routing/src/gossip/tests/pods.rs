@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_wire::gossip::body::FEATURE_PODS;
+use overlay_wire::gossip::body::{FEATURE_KEY_REPLACEMENT, FEATURE_PODS};
 use overlay_wire::gossip::pod_message::{Occasion, Piece};
 use overlay_wire::gossip::pods::{MAX_POD_BYTES, PodRecordHead, encode_occupant};
 use overlay_wire::gossip::{Message, PodMessage, RecordKind};
@@ -14,6 +14,7 @@ use overlay_wire::kubernetes::policy::{NamedPort, Occupant, Pod, PolicyProtocol}
 use overlay_wire::membership::{Certificate, Serial};
 
 use super::certified::{SECOND, all_know_all, announce, bare, ca, certify, issuer, membership, revoke, said};
+use super::replacement::{DAY, age, box_key};
 use super::sim::{Sim, address, key, own_host, prefix};
 use crate::gossip::peer::ANSWER_RATE;
 use crate::gossip::{Gossip, GossipEvent, OwnHost, cluster_id};
@@ -454,4 +455,22 @@ fn node_that_floods_requests_gets_its_budget_and_delays_nobody() {
     assert!((budget / 2..budget * 11 / 10).contains(&bytes), "{bytes} bytes");
     ask(&mut sim, ASKER, &[5]);
     expect(&mut sim, AT_ONCE, &[(5, pod("a"))]);
+}
+
+#[test]
+fn subscription_outlasts_a_new_box_key_of_the_asker() {
+    // Without the feature, the owner takes the new key for a restart.
+    for owner_features in [FEATURE_PODS, FEATURE_PODS | FEATURE_KEY_REPLACEMENT] {
+        let mut sim = subscribed(1);
+        for (index, features) in [(OWNER, owner_features), (ASKER, FEATURE_PODS | FEATURE_KEY_REPLACEMENT)] {
+            sim.nodes[index].gossip.set_own_host(OwnHost { features, ..own_host(index) }, sim.now).unwrap();
+        }
+        let before = box_key(&sim, ASKER, OWNER);
+        age(&mut sim, ASKER, DAY);
+        sim.run_until(SECOND * 10, |sim| box_key(sim, ASKER, OWNER) != before);
+        sim.run_for(AT_ONCE);
+
+        publish(&mut sim, &[(5, pod("c"))]);
+        expect(&mut sim, AT_ONCE, &[(5, pod("c"))]);
+    }
 }

@@ -212,6 +212,7 @@ impl Sim {
         let config = GossipConfig { identity, cluster: self.cluster, own, members, foreign };
         let (mut sent, mut seed) = (SentRecords::default(), [0; 32]);
         self.rng.fill_bytes(&mut seed);
+        self.nodes[index].gossip.hold_box_key(self.now);
         let first = self.nodes[index].gossip.save(&mut sent, self.now);
         self.nodes[index].epoch = first.first_version().div_ceil(1000);
         let mut successor = Gossip::succeed(config, seed, self.now, &first).expect("a valid configuration");

@@ -1,0 +1,133 @@
+//! Replaces this host's box key without losing a packet. GRE keys and relays' tags derive from it, so workers must accept new ones
+//! before any sender uses them.
+//!
+//! 1. This host accepts the next key for [`SETTLE`], and then publishes it in its HOST record.
+//! 2. A member seals with the new key as soon as it has the record, and accepts the former one during an overlap.
+//! 3. This host changes over [`SETTLE`] after the member has, and wipes the former secret when the overlap ends.
+//!
+//! An older release takes the record for a restart. It drops the former keys at once, refuses plain packets until it has probed this
+//! host, and forgets its subscriptions. So this host sends it no plain packets meanwhile, changes over at once, and subscribes again.
+
+use std::time::{Duration, Instant};
+
+use overlay_wire::HostId;
+use overlay_wire::gossip::body::{FEATURE_BYPASS, FEATURE_KEY_REPLACEMENT};
+use overlay_wire::gossip::{Message, PlainStatus, Record};
+use rand_chacha::ChaCha20Rng;
+use rand_core::{RngCore as _, SeedableRng as _};
+use x25519_dalek::StaticSecret;
+use zeroize::Zeroizing;
+
+use super::box_keys::{BoxKey, Stage};
+use super::bypass_state::Bypass;
+use super::pair::Pair;
+use super::peer::Peer;
+use super::transport::Transport;
+use super::view::GossipEvent;
+
+/// The time that a host gets to put new keys in force for its workers. Large clusters rebuild their tables in batches.
+pub(super) const SETTLE: Duration = Duration::from_secs(3);
+
+impl Peer {
+    /// Whether it takes a new box key for a restart.
+    pub(super) fn mistakes_replacement(&self) -> bool {
+        self.features & FEATURE_KEY_REPLACEMENT == 0
+    }
+
+    /// Whether it has just replaced its own box key.
+    fn is_in_overlap(&self) -> bool {
+        self.pair.as_ref().and_then(Pair::their_former_box).is_some()
+    }
+}
+
+/// Whether packets to a member must take WireGuard for now. Two replacements at once make more GRE keys than workers accept.
+pub(super) fn pauses_plain(transport: &Transport, peer: &Peer) -> bool {
+    transport.box_keys.is_replacing() && (peer.mistakes_replacement() || peer.is_in_overlap())
+}
+
+/// The plain status that a member can be relied on to have heard.
+pub(super) fn plain_heard(transport: &Transport, peer: &Peer) -> PlainStatus {
+    if pauses_plain(transport, peer) { PlainStatus::Unknown } else { peer.plain_heard }
+}
+
+/// Makes the next key and accepts it, if the current one is due and the moment is good.
+pub(super) fn prepare_if_due(transport: &mut Transport, now: Instant) {
+    let is_due = transport.relaying.has(FEATURE_KEY_REPLACEMENT) && transport.box_keys.is_due(now);
+    if !is_due || (would_lose_packets(transport) && !transport.box_keys.is_overdue(now)) {
+        return;
+    }
+
+    // The generator's seed would yield the former secret again, so it is replaced too.
+    let mut seed = Zeroizing::new([0; 32]);
+    transport.rng.fill_bytes(seed.as_mut());
+    transport.rng = ChaCha20Rng::from_seed(*seed);
+    let next = BoxKey::new(StaticSecret::random_from_rng(&mut transport.rng));
+
+    for host in members_with(transport, |_| true) {
+        transport.change_pair(host, |pair, local, _| pair.set_next(local, Some(&next), host));
+    }
+    transport.box_keys.stage = Stage::Preparing { next, until: now + SETTLE };
+    transport.outbox.emit(GossipEvent::ChannelsChanged);
+}
+
+/// Whether an older member may be at either end of a hop to a relay, or a member's new GRE key is still being put in force. An older
+/// member closes such a hop for a round trip, and nothing that this host sends can prevent that.
+fn would_lose_packets(transport: &Transport) -> bool {
+    let reachable = || transport.peers.values().filter(|peer| peer.state.is_reachable());
+    let is_relayed = |peer: &Peer| peer.reach.is_relayed || matches!(peer.bypass.current(), Some(Bypass::Relay(_)));
+    let is_older = |peer: &Peer| peer.mistakes_replacement() && peer.features & FEATURE_BYPASS != 0;
+    let is_plain = |peer: &Peer| matches!(peer.plain_theirs, PlainStatus::Gre | PlainStatus::Ipip);
+    (reachable().any(is_relayed) && reachable().any(is_older))
+        || reachable().any(|peer| is_plain(peer) && peer.is_in_overlap())
+}
+
+/// Sends the new HOST record to the members that do not use its key yet, with a probe whose answer shows that they do.
+pub(super) fn announce(transport: &mut Transport, record: &Record, now: Instant) {
+    let message = Message::Records(vec![record.clone()]);
+    for host in members_with(transport, |pair| pair.has_next() && pair.confirmed().is_none()) {
+        let Some(peer) = transport.peers.get(&host).filter(|peer| peer.state.is_reachable()) else { continue };
+        let is_probed = peer.probe.is_some();
+        transport.send(host, &message);
+        if !is_probed {
+            transport.start_probe(host, now);
+        }
+    }
+}
+
+/// Seals with the new key for a member from now on, and accepts the former one until `until`.
+pub(super) fn switch(transport: &mut Transport, host: HostId, until: Instant) {
+    let Some(peer) = transport.peers.get_mut(&host) else { return };
+    if peer.pair.as_ref().and_then(Pair::confirmed).is_none() {
+        // It may not know the new GRE key, so plain packets wait until it has answered a probe.
+        peer.plain_heard = PlainStatus::Unknown;
+    } else if peer.mistakes_replacement() {
+        // It could not read the probe that is under way.
+        peer.probe = None;
+    }
+    transport.change_pair(host, |pair, _, _| pair.switch_to_next(until));
+}
+
+/// Gives up a key that was not published, or wipes the former one.
+pub(super) fn end(transport: &mut Transport, now: Instant) {
+    for host in members_with(transport, Pair::has_next) {
+        transport.change_pair(host, |pair, local, _| pair.set_next(local, None, host));
+    }
+    transport.box_keys.stage = Stage::Steady;
+    remove_expired_keys(transport, now);
+    transport.outbox.emit(GossipEvent::ChannelsChanged);
+}
+
+pub(super) fn remove_expired_keys(transport: &mut Transport, now: Instant) {
+    let hosts = members_with(transport, |pair| pair.has_expired_keys(now));
+    if !hosts.is_empty() {
+        transport.outbox.emit(GossipEvent::ChannelsChanged);
+    }
+    for host in hosts {
+        transport.change_pair(host, |pair, _, _| pair.remove_expired_keys(now));
+    }
+}
+
+/// The members whose channel meets a condition.
+pub(super) fn members_with(transport: &Transport, condition: impl Fn(&Pair) -> bool) -> Vec<HostId> {
+    transport.peers.values().filter(|peer| peer.pair.as_ref().is_some_and(&condition)).map(|peer| peer.host).collect()
+}
