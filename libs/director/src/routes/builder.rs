@@ -49,6 +49,8 @@ pub(super) struct MemberInput<'a> {
     pub(super) encapsulation: Option<Encapsulation>,
     /// The GRE key shared with it, and the previous one.
     pub(super) gre: Option<(u32, Option<u32>)>,
+    /// Whether it may refuse plain packets at any moment, because this host replaces its box key.
+    pub(super) is_plain_paused: bool,
     /// Its relay or stream.
     pub(super) bypass: Option<Way>,
 }
@@ -201,8 +203,10 @@ impl Builder<'_> {
         self.owners.insert(Owner::Member(view.host), peer.index);
         let takes_unfinished_udp =
             view.host_record.as_ref().is_some_and(|record| record.features & FEATURE_UNFINISHED_UDP != 0);
-        let awaits_plain =
-            plain.is_none() && view.bypass.is_none() && ![choice.status, view.plain].contains(&PlainStatus::Refused);
+        let awaits_plain = plain.is_none()
+            && !input.is_plain_paused
+            && view.bypass.is_none()
+            && ![choice.status, view.plain].contains(&PlainStatus::Refused);
         let path = PathPeer {
             encapsulation,
             accepts_plain,

@@ -172,7 +172,8 @@ fn member_inputs<'a>(turn: &Turn<'_>, members: &'a [MemberView]) -> Vec<MemberIn
             header: header.map(|header| header.emit()),
         };
         let (gre, bypass) = (turn.gossip.gre_keys(view.host, turn.now), turn.gossip.bypass_route(view.host).map(way));
-        Some(MemberInput { view, source, encapsulation, gre, bypass })
+        let is_plain_paused = turn.gossip.pauses_plain(view.host);
+        Some(MemberInput { view, source, encapsulation, gre, is_plain_paused, bypass })
     };
     members.iter().filter_map(input).collect()
 }

@@ -23,6 +23,12 @@ impl Gossip {
         self.transport.wireguard_keys.proven(member).is_some()
     }
 
+    /// Whether packets to a member must take WireGuard while the box key is replaced, even those of flows in the kernel.
+    #[must_use]
+    pub fn pauses_plain(&self, member: HostId) -> bool {
+        self.transport.peers.get(&member).is_some_and(|peer| replacement::pauses_plain(&self.transport, peer))
+    }
+
     /// Keeps the present box key for two minutes, because a successor has only that one. Call it before each [`Self::save`].
     pub fn hold_box_key(&mut self, now: Instant) {
         self.transport.box_keys.hold(now);
