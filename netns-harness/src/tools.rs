@@ -59,6 +59,7 @@ pub const OLDER_RELEASES: &[Download] = &[
     Download {
         name: older::LAST_RELEASE,
         users: &[
+            "box_key::daily_replacement",
             "sites::devices::visitors::proxy_of_0_5",
             "fresh_hosts::kinds::upgraded_",
             "fresh_hosts::lived_in::upgrade_",

@@ -47,7 +47,7 @@ pub use impostor::{Impostor, kept_membership, kept_records, policy_pieces};
 pub use lan::Lan;
 pub use outer::{ECN_COMBINED, Outer, wireguard_kind};
 pub use overlay::Overlay;
-pub use shared::{SharedLab, can_have, can_make_namespaces, can_use, lab_name, tool, with_clock};
+pub use shared::{SharedLab, can_have, can_make_namespaces, can_use, lab_name, tool, with_clock, with_clock_from};
 pub use snapshot::{Snapshot, allocated_kib, resident_kib};
 pub use traffic::{
     Capture, Conversation, Echo, Found, bind_device, has_arrived, hold_much, raw_sender, raw_sender_v6, udp_socket,

@@ -43,6 +43,13 @@ pub fn with_clock(time: &str) -> [&str; 4] {
     ["sh", "-c", script, time]
 }
 
+/// Like [`with_clock`], but the offset is in a file of the host, and may change while the program runs.
+pub fn with_clock_from(path: &str) -> [&str; 4] {
+    let script = r#"mount -t tmpfs none /dev/shm && library=$(ls /usr/lib/*/faketime/libfaketimeMT.so.1) &&
+        exec env LD_PRELOAD="$library" FAKETIME_TIMESTAMP_FILE="$0" FAKETIME_NO_CACHE=1 DONT_FAKE_MONOTONIC=1 "$@""#;
+    ["sh", "-c", script, path]
+}
+
 /// Returns something that a test needs, or skips the test if it cannot be had.
 pub fn can_have<T>(test: &str, needed: Result<T>) -> Option<T> {
     needed.map_err(|error| skip(test, &format!("{error:#}"))).ok()

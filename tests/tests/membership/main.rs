@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 mod authority;
+mod box_key;
 mod cluster_file;
 mod cluster_policy;
 mod copies;
