@@ -52,7 +52,7 @@ pub(crate) use flow::{FlowWatch, VerdictWord};
 pub(crate) use groups::GROUPS;
 pub(crate) use kubernetes::{ClusterCheck, Kubernetes, KubernetesPolicy, PolicyTry, Removal};
 pub(crate) use limit::{Limit, LimitDirection};
-pub(crate) use membership::{Ca, Cert, Init, Invite, Join, Leave, Node, NodeAdd, Token};
+pub(crate) use membership::{Ca, Cert, Init, Invite, Join, Leave, NewRecoveryKey, Node, NodeAdd, Recover, Token};
 pub(crate) use mesh::{HttpWords, Mesh};
 pub(crate) use name::{NameOr, is_name, name_or_address, name_or_prefix};
 pub(crate) use network::{Ipam, Network};

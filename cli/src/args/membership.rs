@@ -1,9 +1,11 @@
 //! The commands of membership.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::Subcommand;
+use overlay_control::Timestamp;
+use overlay_wire::membership::CaId;
 use overlay_wire::policy::DefaultPolicy;
 use overlay_wire::{Encapsulation, Prefix};
 
@@ -272,4 +274,64 @@ pub(crate) enum Ca {
         #[arg(long, requires = "finish")]
         force: bool,
     },
+    /// Write a new recovery key to a file, encrypted with a passphrase, and announce it from this issuer. No daemon sees the key.
+    RecoveryKey(NewRecoveryKey),
+    /// Pin a recovery key on this host, in place of the one that it has.
+    Pin {
+        /// The fingerprint that `ca recovery-key` printed.
+        fingerprint: CaId,
+    },
+    /// Replace a stolen authority with the recovery key. This host becomes the only issuer.
+    Recover(Recover),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct NewRecoveryKey {
+    /// The file; an existing one is never overwritten.
+    pub(crate) file: PathBuf,
+    #[command(flatten)]
+    pub(crate) passphrase: Passphrase,
+    /// The file of the present recovery key, which hands over to the new one on all hosts.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) replace: Option<PathBuf>,
+    /// A file of mode 0600 with that key's passphrase; default: ask on the terminal.
+    #[arg(long, value_name = "PATH", requires = "replace")]
+    pub(crate) old_passphrase_file: Option<PathBuf>,
+    /// Make a key although the present one is not at hand. Each other host then needs `ca pin`.
+    #[arg(long, conflicts_with = "replace")]
+    pub(crate) force: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Recover {
+    /// The file that `ca recovery-key` wrote.
+    pub(crate) file: PathBuf,
+    /// A time before the theft, such as 3d or 2026-01-31T12:00:00Z. Later admissions and revocations are undone.
+    #[arg(long, value_name = "TIME", value_parser = past_time)]
+    pub(crate) since: Timestamp,
+    /// Keep these hosts although they were issuers or joined later; names or ids.
+    #[arg(long, value_name = "HOST", value_delimiter = ',')]
+    pub(crate) keep: Vec<String>,
+    /// Revoke these hosts too; names or ids.
+    #[arg(long, value_name = "HOST", value_delimiter = ',')]
+    pub(crate) without: Vec<String>,
+    /// Show which hosts would be kept, and change nothing.
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    #[command(flatten)]
+    pub(crate) passphrase: Passphrase,
+}
+
+/// Parses a time as our commands print it, or an age.
+fn past_time(text: &str) -> Result<Timestamp, String> {
+    let now = SystemTime::now();
+    let time = match text.parse().or_else(|_| text.replace('Z', ".000Z").parse()) {
+        Ok(time) => time,
+        Err(_) => {
+            let age =
+                lifetime(text).map_err(|_| "expected an age such as 3d, or a time such as 2026-01-31T12:00:00Z")?;
+            Timestamp::from(now - age)
+        }
+    };
+    if time <= Timestamp::from(now) { Ok(time) } else { Err("that time has not come yet; it is in UTC".to_owned()) }
 }

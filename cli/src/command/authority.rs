@@ -1,5 +1,7 @@
 //! `overlayctl cert` and `ca`.
 
+mod recovery;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
@@ -75,15 +77,11 @@ pub(super) fn ca(context: &mut Context<'_>, verb: Ca) -> Outcome {
             // Ask before creating the file, so that aborting at the prompt leaves nothing behind.
             let passphrase = passphrase::read(passphrase.path.as_deref(), Use::New)?;
             // Create the file before asking the daemon, because an export takes its half of the pool permanently.
-            let mut out = create(&file)?;
+            let out = create(&file)?;
             let Export { file: export, room } = context
                 .membership(call::membership::CaExport { passphrase })
                 .map_err(|failure| undone(&file, failure))?;
-            let written = out.write_all(export.reveal().as_bytes()).and_then(|()| out.write_all(b"\n"));
-            if let Err(error) = written.and_then(|()| out.sync_all()) {
-                // A partial backup would look like a complete one.
-                return Err(undone(&file, cannot_write(&file, &error).into()));
-            }
+            write_whole(out, &file, export.reveal())?;
             if context.output.json {
                 context.output.object("ca-export", &serde_json::json!({ "file": file, "room": room }))?;
             } else {
@@ -106,6 +104,11 @@ pub(super) fn ca(context: &mut Context<'_>, verb: Ca) -> Outcome {
             let request = call::membership::CaImport { export, passphrase };
             context.change_membership(request, "this host is an issuer now")
         }
+        Ca::RecoveryKey(words) => recovery::new_key(context, &words),
+        Ca::Pin { fingerprint } => {
+            context.change_membership(call::membership::RecoveryKeyPin { key: fingerprint }, "the key is pinned")
+        }
+        Ca::Recover(words) => recovery::recover(context, words),
         Ca::Rotate { finish, force } => {
             let done = if finish { "the old key is retired" } else { "the authority has a new key" };
             context.change_membership(call::membership::CaRotate { finish, force }, done)
@@ -155,6 +158,12 @@ fn create(path: &Path) -> Result<File, Failure> {
         // Some file systems cannot preallocate space.
         _ => Ok(file),
     }
+}
+
+/// Writes a line to disk. A file that lacks a part is removed, because it would look like a complete one.
+fn write_whole(mut out: File, path: &Path, line: &str) -> Result<(), Failure> {
+    let written = out.write_all(line.as_bytes()).and_then(|()| out.write_all(b"\n")).and_then(|()| out.sync_all());
+    written.map_err(|error| undone(path, cannot_write(path, &error).into()))
 }
 
 /// Removes the file of an export that failed or is incomplete.

@@ -121,6 +121,9 @@ fn overview(output: &mut Output, status: &Status) -> Result<(), Failure> {
     if let Some(mesh) = &status.mesh {
         field(output, "mesh", &super::mesh::summary(mesh))?;
     }
+    if let Some(key) = status.recovery_key {
+        field(output, "recovery", &format!("key {key}"))?;
+    }
     output.line("")?;
     let mut table = peer_table(&status.peers);
     DETAILS.iter().for_each(|column| table.remove_column(column));

@@ -140,6 +140,7 @@ fn version() -> VersionInfo {
 
 fn status() -> Status {
     Status {
+        recovery_key: None,
         health: Health::Degraded,
         ready: true,
         daemon: version(),

@@ -162,6 +162,13 @@ section! {
             manual: "Underlay ranges that may carry unencrypted packets. Both ends must be inside them. Without it, no \
                 GRE or IPIP socket is opened.",
         }
+        /// Whether members with expired certificates lose their traffic.
+        cut_off_expired: bool {
+            format: Boolean,
+            default: false, // a wrong clock or an absent issuer would take the network down
+            applies: Live,
+            manual: "[Cut off](membership.md#certificates) members whose certificates have expired by this host's clock.",
+        }
         /// Whether to use super-packets (virtio-net headers, segmentation offloads) on the TUN.
         offload: bool {
             format: Boolean,

@@ -10,11 +10,11 @@ use overlay_director::Input;
 use overlay_director::coordinator::Publication;
 pub use overlay_director::sites::SiteNews;
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
-use overlay_routing::gossip::{Introduction, MemberView};
+use overlay_routing::gossip::{Introduction, MemberView, PastMember};
 use overlay_wire::HostId;
 use overlay_wire::definition::Key;
 use overlay_wire::gossip::{Labels, QueryMessage, Record, TraceAnswer, TracedPacket};
-use overlay_wire::membership::{IssuerBody, Regrant, SignedCertificate};
+use overlay_wire::membership::{CaId, IssuerBody, Regrant, SignedCertificate};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::changes::asking::{MemberAnswer, Question};
@@ -135,6 +135,10 @@ pub enum MembershipChange {
     AnswerJoin(overlay_routing::gossip::JoinOrigin, Vec<u8>, Option<Box<SignedCertificate>>),
     /// Put a member's changed certificate in force.
     Reissued(Box<SignedCertificate>),
+    /// Get the hosts that have been members since a Unix time, or the time at which the history begins. Changes nothing.
+    MembersSince(u64, oneshot::Sender<Result<Vec<PastMember>, Option<u64>>>),
+    /// Change the recovery key, or follow it. The reply numbers the change, for waiting until it is saved.
+    Recovery(Box<RecoveryChange>, oneshot::Sender<u64>),
     /// Ask another issuer to change a member's grants.
     RequestRegrant {
         /// The change.
@@ -144,6 +148,17 @@ pub enum MembershipChange {
         /// Receives whether there was an issuer to ask.
         sent: oneshot::Sender<bool>,
     },
+}
+
+/// A change that concerns the recovery key. Its parts are applied in this order, and saved together.
+#[derive(Debug, Default)]
+pub struct RecoveryChange {
+    /// The key to pin.
+    pub pin: Option<CaId>,
+    /// Statements of the recovery key, and records of a recovered authority.
+    pub records: Vec<Record>,
+    /// After a recovery: this host's new certificate, and the members that are kept.
+    pub recovered: Option<(SignedCertificate, Vec<Introduction>)>,
 }
 
 /// A handle for sending requests to the director.

@@ -12,7 +12,7 @@ use overlay_forwarder::peers::PeerKind;
 use overlay_forwarder::shared::WorkerEvent;
 use tokio::sync::oneshot;
 
-use super::{Driver, announcements, endpoints, foreign_prefixes, own_host, static_members};
+use super::{Driver, announcements, endpoints, expired_members, foreign_prefixes, own_host, static_members};
 use crate::changes::asking::{MemberAnswer, Question};
 use crate::changes::director_handle::{Change, SiteNews};
 use crate::process::clock::unix_ms;
@@ -177,6 +177,7 @@ impl Driver {
             return Err(refused(error));
         }
         self.gossip.set_foreign(foreign_prefixes(&next), now);
+        self.gossip.set_expired_members(expired_members(&next), now);
         self.parts.gossip_view.own_endpoints.store(Arc::new(endpoints));
         if next.log.level != old.log.level {
             crate::process::logging::set_level(next.log.level);

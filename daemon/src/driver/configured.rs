@@ -3,15 +3,15 @@
 use std::net::SocketAddr;
 
 use overlay_config::Config;
-use overlay_routing::gossip::{ForeignPrefixes, OwnHost, StaticMember};
+use overlay_routing::gossip::{ExpiredMembers, ForeignPrefixes, OwnHost, StaticMember};
 use overlay_routing::identity::IdentityPublic;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::RouteAnnouncement;
 use overlay_wire::gossip::body::{
     FEATURE_AES, FEATURE_BYPASS, FEATURE_CLOCK, FEATURE_CLOSED_PORTS, FEATURE_COPIES, FEATURE_DEFINITIONS,
     FEATURE_DOCUMENTS, FEATURE_EDGE, FEATURE_KEY_PROOFS, FEATURE_KEY_REPLACEMENT, FEATURE_LABEL_REQUESTS, FEATURE_MESH,
-    FEATURE_ON_FAIL, FEATURE_PATHS, FEATURE_PODS, FEATURE_QUERIES, FEATURE_RELAYS, FEATURE_SHARING, FEATURE_TRACE,
-    FEATURE_TRIALS, FEATURE_UNFINISHED_UDP, FEATURE_USES_RELAYS,
+    FEATURE_ON_FAIL, FEATURE_PATHS, FEATURE_PODS, FEATURE_QUERIES, FEATURE_RECOVERY, FEATURE_RELAYS, FEATURE_SHARING,
+    FEATURE_TRACE, FEATURE_TRIALS, FEATURE_UNFINISHED_UDP, FEATURE_USES_RELAYS,
 };
 
 use crate::state::host_facts::{HostFacts, offers_aes};
@@ -52,6 +52,11 @@ pub(crate) fn announcements(config: &Config) -> Vec<RouteAnnouncement> {
     prefixes.into_iter().map(|prefix| RouteAnnouncement { prefix, metric: 0 }).collect()
 }
 
+#[must_use]
+pub(crate) fn expired_members(config: &Config) -> ExpiredMembers {
+    if config.overlay.cut_off_expired { ExpiredMembers::CutOff } else { ExpiredMembers::KeepTraffic }
+}
+
 /// This host's own record.
 #[must_use]
 pub(crate) fn own_host(host_facts: &HostFacts, config: &Config, endpoints: &[SocketAddr]) -> OwnHost {
@@ -75,6 +80,7 @@ pub(crate) fn own_host(host_facts: &HostFacts, config: &Config, endpoints: &[Soc
             | FEATURE_QUERIES
             | FEATURE_DEFINITIONS
             | FEATURE_TRIALS
+            | FEATURE_RECOVERY
             | FEATURE_CLOSED_PORTS
             | FEATURE_BYPASS
             | FEATURE_KEY_PROOFS

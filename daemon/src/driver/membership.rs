@@ -18,8 +18,8 @@ use overlay_wire::membership::SignedCertificate;
 use tokio::sync::{mpsc, watch};
 
 use super::DriverParts;
-use crate::changes::director_handle::MembershipChange;
-use crate::membership::{Bytes, MembershipState, SavedMembership, Work};
+use crate::changes::director_handle::{MembershipChange, RecoveryChange};
+use crate::membership::{Bytes, MembershipState, SavedMembership, SavedPeer, Work};
 use crate::process::clock::unix_now;
 
 /// The shortest pause between two saves of what gossip has learned.
@@ -100,12 +100,16 @@ pub(crate) struct MembershipLink {
     address_saves: TokenBucket,
     /// The short-lived member whose removal was the last event.
     removed: Option<HostId>,
+    /// The members that a recovery on this host has kept. Until they show their new certificates, no record has them.
+    recovered_peers: Option<Vec<SavedPeer>>,
+    recovery_changes: u64,
 }
 
 impl MembershipLink {
     pub(crate) fn new(work: mpsc::Sender<Work>, keeper: watch::Sender<Option<SavedMembership>>) -> Self {
         let now = Instant::now();
         let address_saves = TokenBucket::full(ADDRESS_SAVES, now);
+        let recovery_changes = keeper.borrow().as_ref().map_or(0, |saved| saved.recovery_changes);
         Self {
             work,
             keeper,
@@ -114,6 +118,8 @@ impl MembershipLink {
             next_save: now,
             address_saves,
             removed: None,
+            recovered_peers: None,
+            recovery_changes,
         }
     }
 
@@ -139,6 +145,11 @@ impl MembershipLink {
             MembershipChange::Introduce(introduction) => gossip.introduce(*introduction, now),
             MembershipChange::RenewNow => gossip.renew_certificate(now),
             MembershipChange::Reissued(certificate) => gossip.publish_reissued(&certificate, now),
+            MembershipChange::Recovery(change, done) => _ = done.send(self.apply_recovery(*change, parts, gossip)),
+            MembershipChange::MembersSince(since, answer) => {
+                let _ = answer.send(gossip.members_since(since));
+                return false;
+            }
             MembershipChange::Hear(answer) => {
                 let _ = answer.send(gossip.heard());
                 return false;
@@ -168,6 +179,32 @@ impl MembershipLink {
         true
     }
 
+    /// Returns the number of the change.
+    fn apply_recovery(&mut self, change: RecoveryChange, parts: &DriverParts, gossip: &mut Gossip) -> u64 {
+        let now = Instant::now();
+        if let Some(key) = change.pin {
+            gossip.pin_recovery_key(key, now);
+        }
+        gossip.publish_authority(change.records, now);
+
+        if let Some((certificate, kept)) = change.recovered {
+            if let Err(error) = gossip.set_certificate(certificate, now) {
+                parts.events.warn("certificate-refused", None, error.to_string());
+            }
+            gossip.set_issuer(true);
+            let to_save = |member: &Introduction| SavedPeer {
+                certificate: Bytes(member.certificate.to_bytes()),
+                endpoints: member.endpoints.clone(),
+            };
+            self.recovered_peers = Some(kept.iter().map(to_save).collect());
+            gossip.introduce_all(kept, now);
+        }
+
+        publish(&parts.member_state, gossip);
+        self.recovery_changes += 1;
+        self.recovery_changes
+    }
+
     pub(super) fn handle_event(&mut self, event: &GossipEvent, parts: &DriverParts, gossip: &Gossip) {
         // `status` learns of it through the save.
         self.must_save |= matches!(event, GossipEvent::ClockSuspected { .. });
@@ -192,7 +229,8 @@ impl MembershipLink {
                 self.must_save = true;
             }
             GossipEvent::MemberRevoked { host } => {
-                events.warn("member-revoked", Some(&name(host)), "an authority revoked it: its sessions and flows are cut");
+                let cause = if gossip.revoked().contains(host) { "an authority revoked it" } else { "its certificate's key has ended" };
+                events.warn("member-revoked", Some(&name(host)), format!("{cause}: its sessions and flows are cut"));
                 self.must_save = true;
             }
             GossipEvent::OwnIdentityRevoked => {
@@ -204,7 +242,21 @@ impl MembershipLink {
                 );
                 self.must_save = true;
             }
-            GossipEvent::TrustChanged => self.must_save = true,
+            GossipEvent::TrustChanged => {
+                parts.member_state.issuer_news.send_modify(|_| ());
+                self.must_save = true;
+            }
+            GossipEvent::RecoveryKeyPinned { key } => {
+                events.warn("recovery-key-pinned", Some(&key.to_string()), "its holder can replace the authority");
+                self.must_save = true;
+            }
+            GossipEvent::AuthorityRecovered { authority } => {
+                let cause = "the recovery key has replaced the authority; members return with new certificates";
+                events.warn("authority-recovered", Some(&authority.to_string()), cause);
+            }
+            GossipEvent::ExpiredMemberCutOff { host } => {
+                events.warn("member-expired", Some(&name(host)), "its certificate has expired: its flows are cut");
+            }
             GossipEvent::JoinReceived { from, datagram } => {
                 // A full queue is the limit on what joiners can ask; they ask again.
                 let _ = self.work.try_send(Work::Join { from: *from, datagram: datagram.clone() });
@@ -259,7 +311,7 @@ impl MembershipLink {
         self.has_unsaved_changes.then_some(self.next_save)
     }
 
-    fn save(&self, parts: &DriverParts, gossip: &Gossip) {
+    fn save(&mut self, parts: &DriverParts, gossip: &Gossip) {
         // A host without a certificate has nothing to save.
         let Some(mut saved) = self.keeper.borrow().clone() else { return };
         saved.authorities = gossip.trusted().iter().map(|key| overlay_config::PublicKey(*key.as_bytes())).collect();
@@ -267,15 +319,19 @@ impl MembershipLink {
             saved.certificate = Bytes(certificate.to_bytes());
         }
         saved.records = records_to_save(gossip, &saved.records);
+        if let Some(peers) = self.recovered_peers.take() {
+            saved.peers = peers;
+        }
+        saved.recovery_changes = self.recovery_changes;
         saved.cluster_policy = parts.policy_state.state.load().tracker.save();
         publish(&parts.member_state, gossip);
         self.keeper.send_if_modified(|newest| newest.replace(saved) != *newest);
     }
 }
 
-/// Cuts the flows of a revoked member. Its session has gone with the rebuild.
+/// Cuts the flows of a revoked or expired member. Its routes have gone with the rebuild.
 pub(super) fn cut_revoked(event: &GossipEvent, parts: &DriverParts) {
-    if let GossipEvent::MemberRevoked { host } = event {
+    if let GossipEvent::MemberRevoked { host } | GossipEvent::ExpiredMemberCutOff { host } = event {
         cut_flows(*host, parts);
     }
 }
@@ -293,6 +349,7 @@ pub(crate) fn publish(member_state: &MembershipState, gossip: &Gossip) {
     member_state.own_certificate.store(gossip.certificate().cloned().map(Arc::new));
     member_state.trusted.store(Arc::new(gossip.trusted().to_vec()));
     member_state.revoked.store(Arc::new(gossip.revoked().clone()));
+    member_state.authority.store(Arc::new(gossip.authority_view()));
     member_state.is_removed.store(gossip.is_own_removed(), std::sync::atomic::Ordering::Relaxed);
     member_state.is_clock_suspect.store(gossip.is_clock_suspect(), std::sync::atomic::Ordering::Relaxed);
 }

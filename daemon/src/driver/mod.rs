@@ -31,7 +31,7 @@ use overlay_routing::gossip::Gossip;
 use overlay_services::Watched;
 use tokio::sync::{mpsc, oneshot, watch};
 
-pub(crate) use self::configured::{announcements, foreign_prefixes, own_host, static_members};
+pub(crate) use self::configured::{announcements, expired_members, foreign_prefixes, own_host, static_members};
 pub(crate) use self::endpoints::{ANYWHERE, own_endpoints, publish_names};
 pub(crate) use self::host::DriverParts;
 pub(crate) use self::membership::{MembershipLink, enter, publish};

@@ -9,6 +9,7 @@ mod follow;
 mod keys;
 mod lent;
 mod reasons;
+mod recovery;
 mod rights;
 
 use std::cmp::Reverse;
@@ -505,6 +506,7 @@ impl IssuerTask {
             IssuerRequest::GrantName(host) => self.grant_name(host).await,
             IssuerRequest::Rotate => self.rotate().await,
             IssuerRequest::FinishRotation(unrenewed) => self.finish_rotation(unrenewed).await,
+            IssuerRequest::Recover(order) => self.recover(*order).await,
             IssuerRequest::Regrant(asker, request) => {
                 self.regrant(asker, request).await?;
                 Ok(done("the certificate is reissued"))

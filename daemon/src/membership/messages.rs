@@ -5,6 +5,8 @@ use std::sync::Arc;
 use overlay_control::ApiError;
 use overlay_control::api::{CustodyRequest, InviteRequest, Problem, Response, SecretText};
 use overlay_director::revocation::Reason;
+use overlay_routing::membership::{CaKey, RecoveryPlan};
+use overlay_wire::gossip::Record;
 use overlay_wire::membership::{Regrant, Rights, SignedCertificate, TokenId};
 use overlay_wire::{HostId, Prefix};
 use serde::{Deserialize, Serialize};
@@ -53,12 +55,24 @@ pub(crate) enum IssuerRequest {
     Rotate,
     /// Retire the previous key.
     FinishRotation(Unrenewed),
+    /// Become the issuer of a recovered authority.
+    Recover(Box<RecoveryOrder>),
     /// Change a member's grants at the request of a host.
     Regrant(HostId, Regrant),
     /// Give a member the rights that go by its name.
     GrantName(HostId),
     /// A request of the issuer's pod.
     Custody(CustodyRequest),
+}
+
+/// A recovery whose statement has been verified.
+#[derive(Debug)]
+pub(crate) struct RecoveryOrder {
+    pub(crate) authority: CaKey,
+    pub(crate) statement: Record,
+    pub(crate) plan: RecoveryPlan,
+    /// The new authority's list of revoked ids.
+    pub(crate) revoked: Vec<HostId>,
 }
 
 /// The treatment of hosts that still depend on the old key when a rotation finishes.

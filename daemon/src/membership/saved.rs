@@ -73,6 +73,9 @@ pub(crate) struct SavedMembership {
     /// Saved in a file of its own, because older releases refuse unknown fields here.
     #[serde(skip)]
     pub(crate) stream: Option<SavedStream>,
+    /// Counts this run's changes of the recovery key and its recoveries, so that a command can wait until its own is on disk.
+    #[serde(skip)]
+    pub(crate) recovery_changes: u64,
 }
 
 /// The stream over which this host has joined.
@@ -112,6 +115,7 @@ impl SavedMembership {
             has_backup: false,
             cluster_policy: SavedPolicy::default(),
             stream: None,
+            recovery_changes: 0,
         }
     }
 

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use overlay_config::Config;
-use overlay_control::ApiError;
+use overlay_control::{ApiError, Code};
+use overlay_routing::gossip::AuthorityView;
 use overlay_routing::identity::IdentityPublic;
 use overlay_wire::membership::{Regrant, SignedCertificate};
 use overlay_wire::{HostId, Prefix};
@@ -13,8 +15,12 @@ use tokio::sync::{Mutex, broadcast, mpsc, oneshot, watch};
 
 use super::messages::{Reply, RightsWork};
 use super::{IssuerView, Store, Work, custody};
+use crate::changes::director_handle::{Change, DirectorHandle, MembershipChange, RecoveryChange};
 use crate::process::errors::ended;
 use crate::state::gossip_view::GossipView;
+
+const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
+const SAVE_POLL: Duration = Duration::from_millis(20);
 
 /// This host's certificate, trusted keys and issuer.
 #[derive(Debug)]
@@ -24,6 +30,8 @@ pub(crate) struct MembershipState {
     pub(crate) trusted: ArcSwap<Vec<IdentityPublic>>,
     /// Every host known to be revoked.
     pub(crate) revoked: ArcSwap<BTreeSet<HostId>>,
+    /// Rival keys, and the recovery key.
+    pub(crate) authority: ArcSwap<AuthorityView>,
     /// Whether this host's clock must be wrong.
     pub(crate) is_clock_suspect: AtomicBool,
     /// Whether this host is short-lived and was removed.
@@ -65,6 +73,26 @@ impl MembershipState {
         let (reply, outcome) = oneshot::channel();
         self.work.send(Work::Rights(step(reply))).await.map_err(|_| ended("issuer"))?;
         outcome.await.map_err(|_| ended("issuer"))?
+    }
+
+    /// Has gossip apply a change about recovery, and waits until it is on disk.
+    pub(crate) async fn change_recovery(
+        &self,
+        director: &DirectorHandle,
+        change: RecoveryChange,
+    ) -> Result<(), ApiError> {
+        let number =
+            director.call(|done| Change::Membership(MembershipChange::Recovery(Box::new(change), done))).await?;
+        let saved = async {
+            while self.store.saved_recovery_changes() < number {
+                tokio::time::sleep(SAVE_POLL).await;
+            }
+        };
+        tokio::time::timeout(SAVE_TIMEOUT, saved).await.map_err(|_| {
+            let why = "this host's membership could not be written in time, so a restart would undo it here";
+            let next = "see `overlayctl status --problems`; the daemon keeps trying";
+            ApiError::new(Code::Timeout, "the change is in force, but not saved", why, next)
+        })
     }
 
     /// Gives up this node's membership for one with these subnets, and sends the daemon to standby.

@@ -90,6 +90,11 @@ impl Store {
         newest.is_some_and(|newest| (newest.revision, &newest.hash) == (revision, hash))
     }
 
+    /// The number of this run's changes about recovery that would outlive a restart.
+    pub(crate) fn saved_recovery_changes(&self) -> u64 {
+        self.0.membership.lock().1.as_ref().map_or(0, |saved| saved.recovery_changes)
+    }
+
     /// The configuration layer of the membership.
     pub(crate) fn layer(&self) -> Option<MembershipLayer> {
         self.layer_of(self.0.membership.lock().1.as_ref()?)

@@ -9,3 +9,4 @@ mod other_links;
 pub(super) mod proxy_metrics;
 mod slow_disk;
 pub(super) mod status;
+mod trust;

@@ -2,6 +2,7 @@
 
 pub(super) mod hosts;
 mod promotion;
+mod recovery;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -96,6 +97,12 @@ impl MembershipRequests {
             MembershipRequest::CaImport { export, passphrase } => {
                 self.ask_issuer(IssuerRequest::Import(decode_export(&export)?, passphrase)).await
             }
+            MembershipRequest::RecoveryKeyShow => self.recovery_key(),
+            MembershipRequest::RecoveryKeyPin { key } => self.pin_recovery_key(key).await,
+            MembershipRequest::RecoveryKeyAnnounce { statement, replacement } => {
+                self.announce_recovery_key(&statement, replacement.as_deref()).await
+            }
+            MembershipRequest::CaRecover(request) => self.recover(request).await,
             MembershipRequest::CaRotate { finish: false, .. } => self.ask_issuer(IssuerRequest::Rotate).await,
             MembershipRequest::CaRotate { finish: true, force } => {
                 let unrenewed = if force { Unrenewed::CutOff } else { Unrenewed::Refuse };

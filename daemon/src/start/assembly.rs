@@ -44,8 +44,8 @@ use crate::changes::director_handle::Change;
 use crate::changes::saved_driver::SavedDriver;
 use crate::discovery::services::{Registry, ServiceFlowFile};
 use crate::driver::{
-    ANYWHERE, Driver, DriverParts, Links, MembershipLink, Queries, Traces, announcements, enter, foreign_prefixes,
-    own_endpoints, own_host, publish, publish_names, static_members,
+    ANYWHERE, Driver, DriverParts, Links, MembershipLink, Queries, Traces, announcements, enter, expired_members,
+    foreign_prefixes, own_endpoints, own_host, publish, publish_names, static_members,
 };
 use crate::edge::EdgeState;
 use crate::health::events::EventLog;
@@ -541,6 +541,7 @@ fn gossip(
     gossip.set_wireguard_secret(parts.host_facts.keys.secret());
     // Loading the membership withdraws the saved records that this run has not published.
     publish_names(&mut gossip, &config, now);
+    gossip.set_expired_members(expired_members(&config), now);
     if let Some(membership) = inputs.keeper.borrow().as_ref() {
         enter(&mut gossip, membership, is_issuer, now)?;
         publish(&parts.member_state, &gossip);

@@ -124,6 +124,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
             own_certificate: Default::default(),
             trusted: Default::default(),
             revoked: Default::default(),
+            authority: Default::default(),
             is_clock_suspect: Default::default(),
             is_removed: Default::default(),
             issuer: Default::default(),

@@ -26,6 +26,7 @@ mod networks;
 mod policy;
 mod proxy;
 mod recording;
+mod recovery;
 mod request;
 mod request_log;
 mod request_table;
@@ -100,6 +101,7 @@ pub use proxy::{
     STREAM_NAME, SiteFigure, SiteText, UpstreamFailure, WAIT_BOUNDS_MS, pool_key,
 };
 pub use recording::{RecordingAction, RecordingAnswer, RecordingRequest};
+pub use recovery::{RecoverRequest, RecoveredAuthority, Recovery, RecoveryHost, RecoveryKeyInfo};
 pub use request::{Answer, ConfigText, EncapsulationSetting, Request, Response};
 pub use request_log::RequestLog;
 pub use request_table::Row;

@@ -85,6 +85,10 @@ problem_codes! {
     ArpIgnore "ARP_IGNORE" Host MayStop
         "Not IPv4 from local containers."
         "Run the command shown.";
+    AuthorityRival "AUTHORITY_RIVAL" Host Flows
+        "Yes, but the authority's key has two successors, and both are trusted."
+        "[Finish one rotation](membership.md#rotating-with-several-issuers). If you did not begin both, \
+         [recover the authority](../guide/operations.md#recover-a-stolen-authority).";
     BridgeUnfiltered "BRIDGE_UNFILTERED" Host Flows
         "Yes, but unfiltered within that bridge."
         "Nothing, if intended.";
@@ -240,6 +244,9 @@ problem_codes! {
     LabelsUnknown "LABELS_UNKNOWN" Host MayStop
         "Not where a rule needs the labels of the named containers."
         "Create them again.";
+    MemberExpired "MEMBER_EXPIRED" Host MayStop
+        "Not with that member: `overlay.cut_off_expired` is set, and its certificate has expired."
+        "Check this host's clock. Start an issuer, or remove the member with `overlayctl node rm`.";
     MemberTooOld "MEMBER_TOO_OLD" Host Flows
         "Yes, but the named hosts lack some of this host's names, labels or services."
         "Upgrade them.";
@@ -318,6 +325,9 @@ problem_codes! {
     RecordsMissing "RECORDS_MISSING" Host MayStop
         "Not to some containers or instances of the named hosts."
         "Run the command shown.";
+    RecoveryKeyRival "RECOVERY_KEY_RIVAL" Host Flows
+        "Yes, but an issuer announces another recovery key than this host has pinned."
+        "[Pin the right one](membership.md#the-recovery-key) with `overlayctl ca pin`.";
     RelayListen "RELAY_LISTEN" Host Flows
         "Yes, but hosts without UDP cannot connect here."
         "Free the port or [allow it](../guide/relays.md#networks-without-udp), then restart.";

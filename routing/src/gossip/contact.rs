@@ -10,6 +10,7 @@ use overlay_wire::gossip::envelope::{IntroduceAckContent, IntroduceContent, intr
 use overlay_wire::gossip::presence::PresenceQuestion;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 use overlay_wire::relay::StreamId;
+use rand_chacha::ChaCha20Rng;
 use rand_core::RngCore as _;
 use x25519_dalek::{PublicKey, StaticSecret};
 
@@ -51,6 +52,8 @@ pub(super) struct Contacts {
 pub(super) enum FirstContact {
     Introduce(Box<(Introducer, IntroduceContent)>),
     Question(Box<OpenedQuestion>),
+    /// An INTRODUCE that has an unverified statement of the recovery key in place of a certificate.
+    Notice(Box<Record>),
 }
 
 /// An INTRODUCE whose signature was verified.
@@ -172,35 +175,70 @@ impl Contacts {
         now: Instant,
     ) {
         let Some(peer) = transport.peers.get_mut(&host).filter(|_| !addresses.is_empty()) else { return };
-        let secret = StaticSecret::random_from_rng(&mut transport.rng);
-        let ephemeral = PublicKey::from(&secret).to_bytes();
-        let Some(keys) = IntroduceKeys::new(&secret, &peer.member.identity.to_x25519()) else { return };
-        let Some(record) = store.get(&record_key(self.local.host)).cloned() else { return };
-        self.introduce_counter += 1;
-        let mut content = IntroduceContent {
-            identity: *self.local.identity.public().as_bytes(),
-            boot_epoch: self.local.boot_epoch,
-            counter: self.introduce_counter,
-            nonce: transport.rng.next_u64(),
-            record,
-            certificate: store.get(&certificate_key(self.local.host)).filter(|held| !held.is_withdrawal()).cloned(),
-            signature: [0; 64],
+        let identity = peer.member.identity;
+        let certificate = store.get(&certificate_key(self.local.host)).filter(|held| !held.is_withdrawal());
+        let Some((datagram, pending)) = self.seal_introduce(&mut transport.rng, store, &identity, certificate, now)
+        else {
+            return;
         };
-        let signed = introduce_signed_bytes(&self.local.cluster, host, &ephemeral, &content.unsigned_bytes());
-        content.signature = self.local.identity.sign(&signed);
-        let mut nonce = [0; 24];
-        transport.rng.fill_bytes(&mut nonce);
-        mark_nonce(&peer.member.identity, &mut nonce, |nonce| introduce_header(&ephemeral, nonce));
-        let key = keys.introduce_key(&self.local.cluster, host, &ephemeral);
-        let datagram = seal(&key, &nonce, introduce_header(&ephemeral, &nonce), &content.encode());
-        let tag = keys.tag(&ephemeral);
-        peer.remember_contact(PendingContact { tag, nonce: content.nonce, secret, ephemeral, keys, sent: now });
+        let tag = pending.tag;
+        peer.remember_contact(pending);
         self.tags.insert(tag, host);
         if self.tags.len() > MAX_PENDING_CONTACTS * transport.peers.len() {
             let peers = &transport.peers;
             self.tags.retain(|tag, host| peers.get(host).is_some_and(|peer| peer.awaits_contact(tag).is_some()));
         }
         addresses.iter().for_each(|to| transport.send_raw(host, *to, datagram.clone()));
+    }
+
+    /// Sends an INTRODUCE that awaits no answer, so its recipient need not be a member. `record` takes the certificate's place.
+    pub(super) fn send_one_way(
+        &mut self,
+        transport: &mut Transport,
+        store: &Store,
+        recipient: &IdentityPublic,
+        addresses: &[SocketAddr],
+        record: Option<&Record>,
+        now: Instant,
+    ) {
+        if let Some((datagram, _)) = self.seal_introduce(&mut transport.rng, store, recipient, record, now) {
+            addresses.iter().for_each(|to| transport.send_raw(recipient.host_id(), *to, datagram.clone()));
+        }
+    }
+
+    fn seal_introduce(
+        &mut self,
+        rng: &mut ChaCha20Rng,
+        store: &Store,
+        recipient: &IdentityPublic,
+        certificate: Option<&Record>,
+        now: Instant,
+    ) -> Option<(Vec<u8>, PendingContact)> {
+        let host = recipient.host_id();
+        let secret = StaticSecret::random_from_rng(&mut *rng);
+        let ephemeral = PublicKey::from(&secret).to_bytes();
+        let keys = IntroduceKeys::new(&secret, &recipient.to_x25519())?;
+        let record = store.get(&record_key(self.local.host))?.clone();
+        self.introduce_counter += 1;
+        let mut content = IntroduceContent {
+            identity: *self.local.identity.public().as_bytes(),
+            boot_epoch: self.local.boot_epoch,
+            counter: self.introduce_counter,
+            nonce: rng.next_u64(),
+            record,
+            certificate: certificate.cloned(),
+            signature: [0; 64],
+        };
+        let signed = introduce_signed_bytes(&self.local.cluster, host, &ephemeral, &content.unsigned_bytes());
+        content.signature = self.local.identity.sign(&signed);
+
+        let mut nonce = [0; 24];
+        rng.fill_bytes(&mut nonce);
+        mark_nonce(recipient, &mut nonce, |nonce| introduce_header(&ephemeral, nonce));
+        let key = keys.introduce_key(&self.local.cluster, host, &ephemeral);
+        let datagram = seal(&key, &nonce, introduce_header(&ephemeral, &nonce), &content.encode());
+        let tag = keys.tag(&ephemeral);
+        Some((datagram, PendingContact { tag, nonce: content.nonce, secret, ephemeral, keys, sent: now }))
     }
 
     /// Opens an INTRODUCE and verifies its signature. The sender must be a member or present a certificate.
@@ -223,7 +261,11 @@ impl Contacts {
                 key,
             })));
         }
-        let content = IntroduceContent::decode(&bytes).ok()?;
+        let mut content = IntroduceContent::decode(&bytes).ok()?;
+        // The sender does not matter, and a thief may have revoked it.
+        if let Some(statement) = content.certificate.take_if(|record| record.key.kind == RecordKind::AUTHORITY) {
+            return Some(FirstContact::Notice(Box::new(statement)));
+        }
         let identity = IdentityPublic::from_bytes(&content.identity).ok()?;
         let host = identity.host_id();
         let is_member = peers.get(&host).is_some_and(|peer| peer.member.identity == identity);

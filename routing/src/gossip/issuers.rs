@@ -156,12 +156,11 @@ pub(super) fn heard(sources: Sources<'_>) -> ClusterState {
     let Sources { host, peers, store, trust, .. } = sources;
     let of_peers = peers.values().filter_map(|peer| Some((peer.host, peer.authority.certificate()?)));
     let own = trust.certificate().map(|held| (host, held));
-    let of_authorities = trust.authorities().flat_map(|owner| store.of_kind(owner, RecordKind::AUTHORITY));
     ClusterState {
         host: Some(host),
         certificates: of_peers.chain(own).map(|(host, held)| (host, held.clone())).collect(),
         outdated: trust.outdated_certificates(store).collect(),
-        authority: of_authorities.cloned().collect(),
+        authority: trust.authority_records(store),
         own: issuer_record(store, host),
         issuers: other_issuers(peers, store).collect(),
     }

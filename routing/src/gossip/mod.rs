@@ -76,6 +76,7 @@ mod verdicts;
 mod view;
 
 pub use crate::cluster::{MAX_MEMBERS, cluster_id};
+pub use crate::past_member::{LastContact, PastMember};
 pub use crate::policy::ClusterPolicy;
 pub use crate::rib::ForeignPrefixes;
 pub use crate::transmit::Transmit;
@@ -94,11 +95,15 @@ pub use relaying::{RelaySettings, StreamTarget};
 pub use replication::{Delivery, Mirror};
 pub use saved::{SavedGossip, SentRecords};
 pub use services::{DEFINING_RIGHT, ReceivedServices, SERVICES_LABEL, VIRTUAL_HOST_KEYS, ungranted_name};
-pub use view::{Authority, DownReason, GossipCounters, GossipEvent, MemberState, MemberView, Sharing, Standing};
+pub use trust::ExpiredMembers;
+pub use view::{
+    Authority, AuthorityView, DownReason, GossipCounters, GossipEvent, MemberState, MemberView, Sharing, Standing,
+};
 
 use box_keys::BoxKeys;
 use check::Questions;
 use contact::Contacts;
+use coordinator::FormerMemberCalls;
 use detect::Detector;
 use documents::Documents;
 use issuers::IssuerRole;
@@ -149,6 +154,7 @@ pub struct Gossip {
     verdicts: VerdictPoller,
     trust: Trust,
     renewal: Renewal,
+    former_member_calls: FormerMemberCalls,
     issuer: IssuerRole,
     joins: JoinDesk,
     policy: CurrentPolicy,
@@ -202,6 +208,7 @@ impl Gossip {
             verdicts: VerdictPoller::new(now),
             trust: Trust::new(Arc::clone(&local)),
             renewal: Renewal::default(),
+            former_member_calls: FormerMemberCalls::default(),
             issuer: IssuerRole::new(),
             joins: JoinDesk::default(),
             policy: CurrentPolicy::default(),

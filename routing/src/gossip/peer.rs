@@ -20,6 +20,7 @@ use super::pair::Pair;
 use super::path_state::Paths;
 use super::view::{Authority, DownReason, MemberState, Standing};
 use crate::crypto::IntroduceKeys;
+use crate::past_member::LastContact;
 
 /// Datagram bytes accepted from one member.
 pub(super) const MEMBER_RATE: Rate = Rate { per_second: 64 * 1024, burst: 256 * 1024 };
@@ -57,6 +58,8 @@ pub(super) struct Peer {
     pub(super) standing: Standing,
     /// The pool prefixes that it may keep announcing while its certificate is outside its validity period.
     pub(super) frozen: BTreeSet<Prefix>,
+    /// Whether its certificate has expired, and this host cuts such members off.
+    pub(super) is_cut_off: bool,
     pub(super) host: HostId,
     pub(super) state: MemberState,
     pub(super) since: Instant,
@@ -236,6 +239,7 @@ impl Peer {
             authority,
             standing: Standing::Full,
             frozen: BTreeSet::new(),
+            is_cut_off: false,
             host: member.host_id(),
             member,
             state: MemberState::New,
@@ -307,6 +311,10 @@ impl Peer {
             }
         }
         all
+    }
+
+    pub(super) fn last_contact(&self) -> LastContact {
+        LastContact { endpoints: self.candidates(), features: self.features }
     }
 
     /// Adds addresses at which it may be found, dropping the oldest if there are too many.

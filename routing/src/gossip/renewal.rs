@@ -48,7 +48,8 @@ impl Renewal {
         if let Some(early) = self.early.take_if(|early| early.certificate.not_before <= unix) {
             return Some(early);
         }
-        let is_needed = unix >= held.certificate.renewal_due() || trust.standing() == Standing::NotYet;
+        let is_needed =
+            unix >= held.certificate.renewal_due() || trust.standing() == Standing::NotYet || trust.is_own_retired();
         let is_due = self.forced || (is_needed && !issuer_role.is_clock_doubted(trust, &transport.peers, now));
         if !is_due || trust.is_own_revoked() || self.next.is_some_and(|at| at > now) {
             return None;
@@ -97,8 +98,9 @@ impl Renewal {
         let held = trust.certificate()?;
         let has_begun = trust.has_begun(&certificate, now);
         let ends_later = certificate.certificate.not_after >= held.certificate.not_after;
-        let is_better = (ends_later || (has_begun && !trust.has_begun(held, now)))
+        let is_newer = (ends_later || (has_begun && !trust.has_begun(held, now)))
             && certificate.certificate.serial != held.certificate.serial;
+        let is_better = is_newer || trust.is_own_retired();
         let is_ours = trust.check_own(&certificate, trust.trusted()).is_ok();
         // An issuer that lacks the new key of a rotation signs with the one that will be retired. If nobody else has
         // answered by the last sixth of the validity period, the new key may be lost, and any certificate is better

@@ -34,6 +34,9 @@ pub struct SavedGossip {
     pub(super) introduce_counter: u64,
     /// Records as on the wire, one after another.
     pub(super) records: Blob,
+    /// The final decisions about trust, in the same form.
+    #[serde(default)]
+    pub(super) decisions: Blob,
     pub(super) documents: Vec<SavedDocument>,
     /// The definitions, if they are newer than their file and than those sent before.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -155,6 +158,7 @@ pub(super) struct SavedNode {
 }
 
 /// Bytes, written as base64.
+#[derive(Default)]
 pub(super) struct Blob(pub(super) Vec<u8>);
 
 impl Serialize for Blob {

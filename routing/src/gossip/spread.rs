@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use overlay_wire::HostId;
 use overlay_wire::gossip::message::{DIGEST_BUCKETS, MAX_VERSION_ENTRIES, MAX_WANTED, VersionEntry};
 use overlay_wire::gossip::{Message, Record, RecordKey, RecordKind};
+use overlay_wire::membership::authority::KEYS_SHARD;
 use rand_core::RngCore as _;
 
 use super::TICK;
@@ -234,6 +235,14 @@ pub(super) fn handle_versions(
     let Some(peer) = transport.peers.get_mut(&host) else { return };
     let offered = newer_here.into_iter().filter(|entry| peer.offers.may_offer(entry, now)).take(MAX_OFFERED);
     let offered: Vec<RecordKey> = offered.map(|entry| entry.key).collect();
+    // The newest version of a key's statement may hide an earlier one, which the member needs to trust or retire a successor.
+    let is_statement = |entry: &&VersionEntry| entry.key.kind == RecordKind::AUTHORITY && entry.key.shard == KEYS_SHARD;
+    if peer.is_proven() && ours.iter().filter(is_statement).any(|entry| find(theirs, &entry.key) != Some(stamp(entry)))
+    {
+        let mut statements: Vec<Record> = trust.statements().cloned().collect();
+        statements.retain(|record| peer.answers.take(ANSWER_RATE, record.encoded_len() as u64, now));
+        record_messages(statements).iter().for_each(|message| transport.send(host, message));
+    }
     if !offered.is_empty() {
         handle_want(transport, store, host, &offered, now);
     }

@@ -8,6 +8,7 @@ use std::ops::Bound;
 
 use blake2::{Blake2s256, Digest};
 use overlay_wire::HostId;
+use overlay_wire::codec::Reader;
 use overlay_wire::gossip::edge::Table;
 use overlay_wire::gossip::message::{DIGEST_BUCKETS, VersionEntry};
 use overlay_wire::gossip::{HostBody, Record, RecordKey, RecordKind};
@@ -173,12 +174,6 @@ impl Store {
         keys.iter().for_each(|key| self.remove(key));
     }
 
-    /// Forgets the records of an owner that do not satisfy a condition.
-    pub(super) fn retain_of(&mut self, owner: HostId, keep: impl Fn(&RecordKey) -> bool) {
-        let keys: Vec<RecordKey> = self.of_owner(owner).map(|record| record.key).filter(|key| !keep(key)).collect();
-        keys.iter().for_each(|key| self.remove(key));
-    }
-
     pub(super) fn digest(&self) -> &[u64; DIGEST_BUCKETS] {
         &self.buckets
     }
@@ -204,7 +199,7 @@ impl Store {
         entries.range((low, high)).map(entry).collect()
     }
 
-    fn remove(&mut self, key: &RecordKey) {
+    pub(super) fn remove(&mut self, key: &RecordKey) {
         if let Some(held) = self.records.remove(key) {
             let bucket = self.toggle(key, held.record.version, &held.hash);
             self.entries[bucket].remove(key);
@@ -222,6 +217,19 @@ impl Store {
         self.buckets[bucket] ^= short_hash(&entry);
         bucket
     }
+}
+
+/// Encodes records one after another.
+pub(super) fn encode_records<'a>(records: impl IntoIterator<Item = &'a Record>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    records.into_iter().for_each(|record| record.encode(&mut bytes));
+    bytes
+}
+
+/// Reads such a sequence, up to the first record that does not decode.
+pub(super) fn decode_records(bytes: &[u8]) -> Vec<Record> {
+    let mut reader = Reader::new(bytes);
+    std::iter::from_fn(|| Record::decode(&mut reader).ok()).collect()
 }
 
 /// The hash that distinguishes records with the same version: BLAKE2s-256 over the encoded record.
@@ -316,7 +324,7 @@ mod tests {
         let mut store = store(&(0..1000).map(|at| record(at as u8 % 5, at / 5, u64::from(at) + 1)).collect::<Vec<_>>());
         store.merge(record(1, 7, 5000));
         store.remove_owner(HostId([2; 16]));
-        store.retain_of(HostId([3; 16]), |key| key.shard > 100);
+        (0..=100).for_each(|shard| store.remove(&record(3, shard, 0).key));
         let of_records = |bucket: u8| -> Vec<VersionEntry> {
             let of_bucket = store.records.iter().filter(|(key, _)| bucket_of(key) == bucket);
             let entry = |(key, held): (&RecordKey, &Stored)| VersionEntry {

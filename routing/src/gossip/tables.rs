@@ -189,6 +189,9 @@ impl Tables {
                     _ => {}
                 }
             }
+            if peer.is_cut_off {
+                claims.clear();
+            }
             MemberClaims {
                 host: peer.host,
                 name: peer.member.name.clone(),

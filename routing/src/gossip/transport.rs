@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use overlay_wire::HostId;
 use overlay_wire::gossip::body::{FEATURE_KEY_PROOFS, FEATURE_KEY_REPLACEMENT};
 use overlay_wire::gossip::envelope::MAX_MESSAGE_BYTES;
-use overlay_wire::gossip::{HostBody, Message, PlainStatus, Record, key_proof};
+use overlay_wire::gossip::{HostBody, Message, PlainStatus, Record, RecordKind, key_proof};
 use overlay_wire::relay::{Leg, RelayHeader, ShortId};
 use rand_chacha::ChaCha20Rng;
 use rand_core::RngCore as _;
@@ -173,6 +173,9 @@ impl Transport {
 
     fn seal(&mut self, host: HostId, message: &Message) -> Option<Vec<u8>> {
         let peer = self.peers.get_mut(&host)?;
+        let reduced = if peer.is_cut_off { Some(needed_to_renew(message)?) } else { None };
+        let message = reduced.as_ref().unwrap_or(message);
+
         let mut bytes = Vec::new();
         if matches!(message, Message::Probe { .. } | Message::Ack { .. })
             && peer.features & FEATURE_KEY_PROOFS != 0
@@ -483,6 +486,31 @@ impl Transport {
     /// The newest (boot epoch, counter) of an INTRODUCE from a member before it was removed.
     pub(super) fn newest_before_removal(&self, host: HostId) -> Option<(u64, u64)> {
         self.ended.get(&host)?.newest_seen
+    }
+}
+
+/// The part of a message that an expired member needs to find an issuer and get a new certificate.
+fn needed_to_renew(message: &Message) -> Option<Message> {
+    const KINDS: [RecordKind; 5] =
+        [RecordKind::AUTHORITY, RecordKind::CERTIFICATE, RecordKind::HOST, RecordKind::REACH, RecordKind::RECOVERY];
+    match message {
+        Message::Records(records) => {
+            let needed: Vec<Record> =
+                records.iter().filter(|record| KINDS.contains(&record.key.kind)).cloned().collect();
+            (!needed.is_empty()).then_some(Message::Records(needed))
+        }
+        Message::Probe { .. }
+        | Message::Ack { .. }
+        | Message::IndirectAck { .. }
+        | Message::PathProbe { .. }
+        | Message::PathAck { .. }
+        | Message::Digest(_)
+        | Message::Versions { .. }
+        | Message::Want(_)
+        | Message::CertificateRequest { .. }
+        | Message::Certificate { .. }
+        | Message::Leave => Some(message.clone()),
+        _ => None,
     }
 }
 

@@ -1,7 +1,11 @@
 //! Which authorities are trusted, which hosts are revoked, and which certificates are currently valid.
 //!
-//! Trust is a pure fold over the pinned keys and the authorities' own statements. An authority names its successor, and
-//! from then on both are trusted; only a successor can retire its predecessors. The sets of revoked and of removed hosts only grow.
+//! Keys and revocations are [final decisions](decisions). A certificate's standing follows the clock, and is judged anew each second.
+
+mod decisions;
+mod history;
+mod lineage;
+mod recovery_pin;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,23 +15,24 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 use overlay_wire::membership::authority::KEYS_SHARD;
 use overlay_wire::membership::certificate::decode_certificate_body;
-use overlay_wire::membership::{AuthorityBody, CaId, Rights, SerialRanges, SignedCertificate};
+use overlay_wire::membership::{AuthorityBody, CaId, Rights, SignedCertificate};
 
 use super::config::GossipError;
 use super::local::LocalHost;
 use super::outbox::Outbox;
 use super::peer::Peer;
 use super::peers::Peers;
-use super::store::Store;
+use super::store::{Store, record_hash};
 use super::transport::{Transport, record_messages};
 use super::view::{Authority, GossipEvent, MemberState, Standing};
 use crate::identity::IdentityPublic;
-use crate::membership::{CertificateError, ca_id, is_older, supersedes, verify_certificate};
+use crate::membership::{CertificateError, is_older, is_signed_by, supersedes, verify_certificate};
 use crate::ownership::Owner;
 use crate::rib::Rib;
+use decisions::Decisions;
+use history::History;
+pub(super) use recovery_pin::{PinUpdate, RecoveryPin};
 
-/// The most authorities in one chain of successors.
-const MAX_CHAIN: usize = 16;
 /// The time after a start within which all running members answer.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
 /// Datagrams of authority records handed over to a member that came up; a digest exchange brings the rest.
@@ -41,17 +46,23 @@ pub(super) enum Reissued {
     Own(Box<SignedCertificate>),
 }
 
+/// The treatment of members whose certificates have expired.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum ExpiredMembers {
+    /// They lose their rights, and keep their traffic.
+    #[default]
+    KeepTraffic,
+    /// They also lose their prefixes, and are sent only what they need to renew. This holds even if the clock is suspect.
+    CutOff,
+}
+
 /// The state machine's knowledge of authorities.
 pub(super) struct Trust {
     local: Arc<LocalHost>,
-    pinned: Vec<IdentityPublic>,
-    /// Derived: the authorities whose certificates and revocations are accepted.
-    trusted: Vec<IdentityPublic>,
-    /// Derived: the authorities that a trusted one has succeeded. Only their statement about keys is kept.
-    retired: BTreeSet<CaId>,
-    revoked: BTreeSet<HostId>,
-    /// The short-lived hosts that were removed.
-    removed: SerialRanges,
+    decisions: Decisions,
+    /// Whether keys or revocations have changed since the last [`Self::refresh`].
+    has_changed: bool,
+    pub(super) expired_members: ExpiredMembers,
     /// The wall clock as last set, and when that was.
     unix: Option<(u64, Instant)>,
     certificate: Option<SignedCertificate>,
@@ -67,11 +78,9 @@ impl Trust {
     pub(super) fn new(local: Arc<LocalHost>) -> Self {
         Self {
             local,
-            pinned: Vec::new(),
-            trusted: Vec::new(),
-            retired: BTreeSet::new(),
-            revoked: BTreeSet::new(),
-            removed: SerialRanges::default(),
+            decisions: Decisions::default(),
+            has_changed: false,
+            expired_members: ExpiredMembers::default(),
             unix: None,
             certificate: None,
             standing: Standing::default(),
@@ -82,16 +91,30 @@ impl Trust {
     }
 
     pub(super) fn trusted(&self) -> &[IdentityPublic] {
-        &self.trusted
+        self.decisions.lineage.trusted()
+    }
+
+    /// The successors that compete to replace a key.
+    pub(super) fn rivals(&self) -> Vec<CaId> {
+        self.decisions.lineage.rivals()
+    }
+
+    /// All statements about keys, including those that a newer version has replaced in the store.
+    pub(super) fn statements(&self) -> impl Iterator<Item = &Record> {
+        self.decisions.lineage.statements()
+    }
+
+    pub(super) fn recovery(&self) -> &RecoveryPin {
+        &self.decisions.recovery
     }
 
     pub(super) fn revoked(&self) -> &BTreeSet<HostId> {
-        &self.revoked
+        &self.decisions.revoked
     }
 
     /// Whether a certificate is of a short-lived host that was removed.
     pub(super) fn is_removed(&self, signed: &SignedCertificate) -> bool {
-        self.removed.removes(&signed.certificate)
+        self.decisions.removed.removes(&signed.certificate)
     }
 
     /// The record that tells a short-lived host of its removal.
@@ -123,13 +146,66 @@ impl Trust {
         self.own_revoked
     }
 
-    pub(super) fn set_certificate(&mut self, certificate: Option<SignedCertificate>) {
-        self.certificate = certificate;
+    /// Whether the key that signed this host's certificate is no longer trusted.
+    pub(super) fn is_own_retired(&self) -> bool {
+        self.certificate.as_ref().is_some_and(|own| self.key_of(own.certificate.ca.as_owner()).is_none())
     }
 
-    /// Replaces the keys from which trust starts; [`Self::refresh`] must follow.
-    pub(super) fn pin(&mut self, keys: Vec<IdentityPublic>) {
-        self.pinned = keys;
+    pub(super) fn set_certificate(&mut self, certificate: SignedCertificate, now: Instant) {
+        if let Some(before) = self.certificate.take() {
+            self.note_certificate(self.local.host, &before, &certificate, now);
+        }
+        self.certificate = Some(certificate);
+    }
+
+    /// Starts from a saved membership; [`Self::refresh`] must follow.
+    ///
+    /// # Errors
+    /// When the certificate is not this host's. Nothing changes in that case.
+    pub(super) fn start(
+        &mut self,
+        trusted: Vec<IdentityPublic>,
+        certificate: Option<SignedCertificate>,
+        remembered: &[Record],
+    ) -> Result<(), GossipError> {
+        let saved = Decisions::from_records(remembered, self.local.host);
+        if let Some(certificate) = &certificate {
+            // A host whose certificate has been retired under it must still start, or it could not follow a recovery.
+            let was_verified =
+                saved.is_some() && certificate.certificate.identity == *self.local.identity.public().as_bytes();
+            if !was_verified {
+                self.check_own(certificate, &trusted)?;
+            }
+        }
+
+        match saved {
+            Some(saved) => self.decisions = saved,
+            None => self.decisions.lineage.pin(trusted),
+        }
+        self.certificate = certificate;
+        self.has_changed = true;
+        Ok(())
+    }
+
+    /// The final decisions, as records to save.
+    pub(super) fn save(&self) -> Vec<Record> {
+        if self.trusted().is_empty() { Vec::new() } else { self.decisions.to_records(self.local.host) }
+    }
+
+    /// Replaces the decisions by saved ones, if there are any; [`Self::refresh`] must follow.
+    pub(super) fn load(&mut self, records: &[Record]) {
+        if let Some(saved) = Decisions::from_records(records, self.local.host) {
+            self.decisions = saved;
+            self.own_revoked &= self.revoked().contains(&self.local.host);
+            self.has_changed = true;
+        }
+    }
+
+    /// Replaces only the history. Loading saved members looks like their admission, and this takes that back.
+    pub(super) fn load_history(&mut self, records: &[Record]) {
+        if let Some(history) = Decisions::from_records(records, self.local.host).and_then(|saved| saved.history) {
+            self.decisions.history = Some(history);
+        }
     }
 
     pub(super) fn set_unix_time(&mut self, unix: u64, now: Instant) {
@@ -155,23 +231,20 @@ impl Trust {
         }
     }
 
-    fn is_authority(&self, owner: HostId) -> bool {
-        self.retired.contains(&CaId(owner.0)) || self.key_of(owner).is_some()
-    }
-
     /// The owner ids of authority records.
-    pub(super) fn authorities(&self) -> impl Iterator<Item = HostId> {
-        let trusted = self.trusted.iter().map(|key| ca_id(key).as_owner());
-        trusted.chain(self.retired.iter().map(|id| id.as_owner()))
+    pub(super) fn authorities(&self) -> impl Iterator<Item = HostId> + use<> {
+        let mut line = Vec::from_iter(self.decisions.lineage.line());
+        line.sort_by_key(|id| self.key_of(id.as_owner()).is_none());
+        line.into_iter().map(|id| id.as_owner())
     }
 
     pub(super) fn key_of(&self, owner: HostId) -> Option<IdentityPublic> {
-        self.trusted.iter().find(|key| ca_id(key).as_owner() == owner).copied()
+        self.decisions.lineage.key_of(CaId(owner.0))
     }
 
     /// Verifies a certificate against the trusted authorities and returns its holder.
     pub(super) fn verify(&self, certificate: &SignedCertificate) -> Result<IdentityPublic, CertificateError> {
-        verify_certificate(certificate, &self.local.cluster, &self.trusted)
+        verify_certificate(certificate, &self.local.cluster, self.trusted())
     }
 
     /// Checks that a certificate is this host's and was signed by one of `trusted`.
@@ -184,67 +257,115 @@ impl Trust {
         if identity == self.local.identity.public() { Ok(()) } else { Err(GossipError::ForeignCertificate) }
     }
 
-    /// Whether a trusted authority signed an AUTHORITY record.
-    pub(super) fn is_genuine_authority(&self, record: &Record) -> bool {
-        let Ok(body) = AuthorityBody::decode(&record.body) else { return false };
-        if !body.fits_shard(record.key.shard) {
-            return false;
-        }
-        let owner = record.key.owner;
-        let key = match (self.key_of(owner), &body) {
-            (Some(key), AuthorityBody::Keys { key: said, .. }) if key.as_bytes() == said => key,
-            (Some(key), AuthorityBody::Revoked(_) | AuthorityBody::Removed(_)) => key,
-            // A retired authority can only point hosts with no newer information to its successor.
-            (None, AuthorityBody::Keys { key: said, .. }) if self.retired.contains(&CaId(owner.0)) => {
-                match IdentityPublic::from_bytes(said) {
-                    Ok(key) if ca_id(&key).as_owner() == owner => key,
-                    _ => return false,
-                }
-            }
-            _ => return false,
-        };
-        key.verify(&record.signed_bytes(&self.local.cluster), &record.signature).is_ok()
+    /// Accepts a key's statement about other keys, if it is new and genuine; [`Self::refresh`] must follow.
+    pub(super) fn handle_statement(&mut self, record: Record) -> bool {
+        let is_accepted = self.decisions.lineage.handle_statement(record, &self.local.cluster);
+        self.has_changed |= is_accepted;
+        is_accepted
     }
 
-    /// Derives trust and revocations from the stored records. Returns whether they changed.
-    pub(super) fn refresh(&mut self, store: &mut Store) -> bool {
-        let mut statements = BTreeMap::new();
-        let mut revoked: Vec<(HostId, Vec<HostId>)> = Vec::new();
-        let mut removed = Vec::new();
-        for record in store.iter().filter(|record| record.key.kind == RecordKind::AUTHORITY) {
-            match AuthorityBody::decode(&record.body) {
-                Ok(AuthorityBody::Keys { successor, retired, .. }) => {
-                    let successor = successor.and_then(|key| IdentityPublic::from_bytes(&key).ok());
-                    statements.insert(CaId(record.key.owner.0), (successor, retired));
-                }
-                Ok(AuthorityBody::Revoked(hosts)) => revoked.push((record.key.owner, hosts)),
-                Ok(AuthorityBody::Removed(ranges)) => removed.push((record.key.owner, ranges)),
-                Err(_) => {}
+    /// Accepts revocations or removals that a trusted key signed, also from a record that was replaced since.
+    pub(super) fn handle_exclusions(&mut self, record: &Record) -> bool {
+        let Ok(body) = AuthorityBody::decode(&record.body) else { return false };
+        let is_genuine = body.fits_shard(record.key.shard)
+            && self.decisions.has_room_for(&body)
+            && self.key_of(record.key.owner).is_some_and(|key| is_signed_by(record, &key, &self.local.cluster));
+        self.has_changed |= is_genuine && self.decisions.add(body);
+        is_genuine
+    }
+
+    /// Pins a recovery key at an administrator's request.
+    pub(super) fn pin_recovery_key(&mut self, key: CaId, now: Instant) {
+        self.decisions.recovery.pin(key);
+        self.begin_history(now);
+    }
+
+    /// Pins the recovery key that an issuer announces, if its statements are genuine.
+    pub(super) fn pin_first_recovery_key(&mut self, announced: Vec<Record>, now: Instant) {
+        self.decisions.recovery.pin_first(announced, &self.local.cluster);
+        self.begin_history(now);
+    }
+
+    /// Accepts a new statement of the pinned recovery key; [`Self::refresh`] must follow.
+    pub(super) fn handle_recovery(&mut self, record: Record, store: &Store) -> Option<PinUpdate> {
+        let update = self.decisions.recovery.handle_statement(record, &self.local.cluster)?;
+        self.has_changed = true;
+        let PinUpdate::Recovered(root) = update else { return Some(update) };
+
+        self.decisions.lineage.recover(root, &self.local.cluster);
+        self.decisions.revoked.clear();
+        self.decisions.removed = Default::default();
+        self.own_revoked = false;
+        self.reissued.clear();
+        // There are such records only if this host trusted the recovered key before it pinned the recovery key.
+        for owner in self.authorities() {
+            for record in store.of_kind(owner, RecordKind::AUTHORITY) {
+                self.handle_exclusions(record);
             }
         }
-        let (trusted, retired) = fold(&self.pinned, &statements);
-        let before = self.revoked.len();
-        let is_trusted = |owner: HostId| trusted.iter().any(|key| ca_id(key).as_owner() == owner);
-        self.revoked.extend(revoked.into_iter().filter(|(owner, _)| is_trusted(*owner)).flat_map(|(_, hosts)| hosts));
+        Some(update)
+    }
 
-        removed.retain(|(owner, ranges)| is_trusted(*owner) && !self.removed.covers(ranges));
-        removed.iter().for_each(|(_, ranges)| self.removed.merge(ranges));
+    fn begin_history(&mut self, now: Instant) {
+        if self.recovery().key().is_some() && self.decisions.history.is_none() {
+            self.decisions.history = Some(History::new(self.unix_now(now).unwrap_or(0)));
+        }
+    }
+
+    pub(super) fn history(&self) -> Option<&History> {
+        self.decisions.history.as_ref()
+    }
+
+    /// Enters a change in the history, if one is kept. `note` gets the time.
+    fn note(&mut self, now: Instant, note: impl FnOnce(&mut History, u64)) {
+        let unix = self.unix_now(now).unwrap_or(0);
+        if let Some(history) = &mut self.decisions.history {
+            note(history, unix);
+        }
+    }
+
+    pub(super) fn note_admission(&mut self, host: HostId, now: Instant) {
+        self.note(now, |history, at| history.note_admission(host, at));
+    }
+
+    pub(super) fn note_certificate(
+        &mut self,
+        host: HostId,
+        before: &SignedCertificate,
+        new: &SignedCertificate,
+        now: Instant,
+    ) {
+        self.note(now, |history, at| history.note_certificate(host, before, &new.certificate, at));
+    }
+
+    /// Brings the stored authority records in line with the decisions. Returns the statements that are new in the store, or `None`
+    /// if no decision has changed.
+    pub(super) fn refresh(&mut self, store: &mut Store) -> Option<Vec<RecordKey>> {
         // For this host itself, a removal is like a revocation.
         if self.certificate.as_ref().is_some_and(|own| self.is_removed(own)) {
-            self.revoked.insert(self.local.host);
+            self.has_changed |= self.decisions.revoked.insert(self.local.host);
+        }
+        if !std::mem::take(&mut self.has_changed) {
+            return None;
         }
 
-        let changed =
-            before != self.revoked.len() || !removed.is_empty() || trusted != self.trusted || retired != self.retired;
-        if !changed {
-            return false;
+        let is_obsolete = |record: &&Record| match record.key.shard {
+            KEYS_SHARD => !self.statements().any(|statement| statement == *record),
+            _ => self.key_of(record.key.owner).is_none(),
+        };
+        let of_authorities = store.iter().filter(|record| record.key.kind == RecordKind::AUTHORITY);
+        let obsolete: Vec<RecordKey> = of_authorities.filter(is_obsolete).map(|record| record.key).collect();
+        obsolete.iter().for_each(|key| store.remove(key));
+
+        let mut stored = Vec::new();
+        let rank = |record: &Record| (record.version, record_hash(record));
+        for statement in self.statements() {
+            if store.get(&statement.key).is_none_or(|held| rank(held) < rank(statement)) {
+                store.merge(statement.clone());
+                stored.push(statement.key);
+            }
         }
-        for ca in &retired {
-            let owner = ca.as_owner();
-            store.retain_of(owner, |key| key.shard == KEYS_SHARD);
-        }
-        (self.trusted, self.retired) = (trusted, retired);
-        true
+        Some(stored)
     }
 
     /// The members that are revoked or removed, or whose authority is no longer trusted.
@@ -256,20 +377,27 @@ impl Trust {
                     self.key_of(held.certificate.ca.as_owner()).is_none() || self.is_removed(held)
                 }
             };
-            by_authority || self.revoked.contains(&host)
+            by_authority || self.revoked().contains(&host)
         };
 
         peers.values().filter(|peer| is_out(peer.host, &peer.authority)).map(|peer| peer.host).collect()
     }
 
-    /// Forgets the reissued certificate of an excluded member.
-    pub(super) fn forget(&mut self, host: HostId) {
-        self.reissued.remove(&host);
+    /// Notes that a member is excluded. A short-lived host that was removed leaves no history.
+    pub(super) fn note_exclusion(&mut self, peer: &Peer, now: Instant) {
+        self.reissued.remove(&peer.host);
+        match peer.authority.certificate() {
+            Some(held) if self.is_removed(held) => self.note(now, |history, _| history.forget(peer.host)),
+            Some(held) => {
+                self.note(now, |history, at| history.note_departure(peer.host, held.clone(), peer.last_contact(), at));
+            }
+            None => {}
+        }
     }
 
     /// Reports, once, that this host has been revoked.
     pub(super) fn report_own_revocation(&mut self, outbox: &mut Outbox) {
-        if !self.own_revoked && self.revoked.contains(&self.local.host) {
+        if !self.own_revoked && self.revoked().contains(&self.local.host) {
             self.own_revoked = true;
             outbox.emit(GossipEvent::OwnIdentityRevoked);
         }
@@ -277,12 +405,15 @@ impl Trust {
 
     /// Sends the authority records to a member that has come up, before anything else.
     pub(super) fn hand_over_authority(&self, transport: &mut Transport, store: &Store, host: HostId) {
-        let of_authority = |record: &&Record| record.key.kind == RecordKind::AUTHORITY;
-        // Look up by owner: scanning all members' records would dominate the cost when many come back at once.
-        let of_owners = self.authorities().flat_map(|owner| store.of_owner(owner));
-        let records: Vec<Record> = of_owners.filter(of_authority).cloned().collect();
-        let messages = record_messages(records);
+        let messages = record_messages(self.authority_records(store));
         messages.iter().take(MAX_HANDED_OVER).for_each(|message| transport.send(host, message));
+    }
+
+    /// All statements about keys, and then the revocations and removals.
+    pub(super) fn authority_records(&self, store: &Store) -> Vec<Record> {
+        // Look up by owner: scanning all members' records would dominate the cost when many come back at once.
+        let stored = self.authorities().flat_map(|owner| store.of_kind(owner, RecordKind::AUTHORITY));
+        self.statements().chain(stored.filter(|record| record.key.shard != KEYS_SHARD)).cloned().collect()
     }
 
     /// Checks every certificate against the wall clock. Returns whether any standing changed.
@@ -306,14 +437,29 @@ impl Trust {
         let ended = standings.iter().filter(|(host, standing)| *standing != Standing::Full && !is_gone(host)).count();
         // If most certificates seem to have ended, it is more likely that this host's clock is wrong.
         let suspect = ended > valid;
-        if suspect {
-            standings.iter_mut().for_each(|(_, standing)| *standing = Standing::Full);
+        let cuts_off = |host: HostId, standing: Standing| {
+            self.expired_members == ExpiredMembers::CutOff && standing == Standing::Expired && host != self.local.host
+        };
+        let mut changed = false;
+        for (host, standing) in &mut standings {
+            let is_cut_off = cuts_off(*host, *standing);
+            if suspect && !is_cut_off {
+                *standing = Standing::Full;
+            }
+            if peers.get(host).is_some_and(|peer| peer.is_cut_off != is_cut_off)
+                && let Some(peer) = peers.get_mut(host)
+            {
+                peer.is_cut_off = is_cut_off;
+                changed = true;
+                if is_cut_off {
+                    outbox.emit(GossipEvent::ExpiredMemberCutOff { host: *host });
+                }
+            }
         }
         if suspect != self.clock_suspect {
             self.clock_suspect = suspect;
             outbox.emit(GossipEvent::ClockSuspected { suspected: suspect });
         }
-        let mut changed = false;
         for (host, standing) in standings {
             let before = if host == self.local.host {
                 std::mem::replace(&mut self.standing, standing)
@@ -339,11 +485,11 @@ impl Trust {
     /// Whether a record that another member offers is worth asking for.
     pub(super) fn is_wanted(&self, peers: &Peers, key: &RecordKey) -> bool {
         let is_newcomer =
-            key.kind == RecordKind::CERTIFICATE && !self.trusted.is_empty() && !self.revoked.contains(&key.owner);
+            key.kind == RecordKind::CERTIFICATE && !self.trusted().is_empty() && !self.revoked().contains(&key.owner);
         let is_known = key.owner == self.local.host || peers.contains_key(&key.owner);
         if key.kind == RecordKind::AUTHORITY {
             let is_live = self.key_of(key.owner).is_some();
-            return is_live || (key.shard == KEYS_SHARD && self.is_authority(key.owner));
+            return is_live || (key.shard == KEYS_SHARD && self.authorities().any(|owner| owner == key.owner));
         }
         is_known || is_newcomer
     }
@@ -361,7 +507,9 @@ impl Trust {
     /// Whether a member or this host may write the cluster's policy now.
     pub(super) fn may_write_policy(&self, peers: &Peers, host: HostId) -> bool {
         let certificate = if host == self.local.host {
-            self.certificate.as_ref().filter(|_| self.standing == Standing::Full && !self.own_revoked)
+            self.certificate
+                .as_ref()
+                .filter(|_| self.standing == Standing::Full && !self.own_revoked && !self.is_own_retired())
         } else {
             peers.get(&host).filter(|peer| peer.standing == Standing::Full).and_then(|peer| match &peer.authority {
                 Authority::Certificate(held) => Some(&**held),
@@ -401,7 +549,7 @@ impl Trust {
                 _ => false,
             };
             !is_older
-                && verify_certificate(&certificate, &self.local.cluster, &self.trusted) == Ok(peer.member.identity)
+                && verify_certificate(&certificate, &self.local.cluster, self.trusted()) == Ok(peer.member.identity)
         })
     }
 
@@ -450,44 +598,4 @@ impl Trust {
         };
         self.reissued.get(&host).filter(counts).cloned().unwrap_or(shown)
     }
-}
-
-/// Folds pinned keys and statements about keys into (trusted, retired).
-pub(super) fn fold(
-    pinned: &[IdentityPublic],
-    statements: &BTreeMap<CaId, (Option<IdentityPublic>, Vec<CaId>)>,
-) -> (Vec<IdentityPublic>, BTreeSet<CaId>) {
-    let mut chain: Vec<IdentityPublic> = Vec::new();
-    let mut open: Vec<IdentityPublic> = pinned.to_vec();
-    while let Some(key) = open.pop() {
-        if chain.len() >= MAX_CHAIN || chain.contains(&key) {
-            continue;
-        }
-        chain.push(key);
-        open.extend(statements.get(&ca_id(&key)).and_then(|(successor, _)| *successor));
-    }
-    // An authority may be retired by any of its direct or indirect successors.
-    let follows = |from: CaId, to: CaId| {
-        let mut at = from;
-        for _ in 0..MAX_CHAIN {
-            match statements.get(&at).and_then(|(successor, _)| *successor) {
-                Some(next) if ca_id(&next) == to => return true,
-                Some(next) => at = ca_id(&next),
-                None => return false,
-            }
-        }
-        false
-    };
-    let retires = |by: CaId, whom: CaId| statements.get(&by).is_some_and(|(_, retired)| retired.contains(&whom));
-    let ids: Vec<CaId> = chain.iter().map(ca_id).collect();
-    let is_retired = |id: CaId| ids.iter().any(|by| *by != id && retires(*by, id) && follows(id, *by));
-    let mut trusted: Vec<IdentityPublic> = chain.iter().filter(|key| !is_retired(ca_id(key))).copied().collect();
-    trusted.sort_by_key(ca_id);
-    let live: BTreeSet<CaId> = trusted.iter().map(ca_id).collect();
-    let mut retired: BTreeSet<CaId> = ids.into_iter().filter(|id| !live.contains(id)).collect();
-    for id in &live {
-        let of = statements.get(id).map(|(_, retired)| retired.as_slice()).unwrap_or_default();
-        retired.extend(of.iter().filter(|id| !live.contains(id)));
-    }
-    (trusted, retired)
 }

@@ -4,8 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::{HostBody, PlainStatus, QueryMessage, RecordKey, TraceAnswer, TracedPacket};
-use overlay_wire::membership::{Regrant, Rights, SignedCertificate};
+use overlay_wire::gossip::{HostBody, PlainStatus, QueryMessage, Record, RecordKey, TraceAnswer, TracedPacket};
+use overlay_wire::membership::{CaId, Regrant, Rights, SignedCertificate};
 use serde::{Deserialize, Serialize};
 
 use super::bypass_state::Bypass;
@@ -106,6 +106,19 @@ pub enum Standing {
     Expired,
     /// Its certificate is not valid yet; treated as expired.
     NotYet,
+}
+
+/// The state of the authority's keys and of the recovery key, as this host sees it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AuthorityView {
+    /// The successors that compete to replace a key. All are trusted until one of them retires it.
+    pub rival_keys: Vec<CaId>,
+    /// The pinned recovery key.
+    pub recovery_key: Option<CaId>,
+    /// That key's newest statement.
+    pub recovery_statement: Option<Record>,
+    /// The issuers that announce another recovery key, each with that key.
+    pub rival_recovery_keys: Vec<(HostId, CaId)>,
 }
 
 /// How other members learn about this host's containers.
@@ -284,6 +297,21 @@ pub enum GossipEvent {
     },
     /// Authority records changed: store [`super::Gossip::records_to_save`] and [`super::Gossip::trusted`].
     TrustChanged,
+    /// This host has pinned a recovery key: its first, or a replacement. Save as after [`Self::TrustChanged`].
+    RecoveryKeyPinned {
+        /// The key.
+        key: CaId,
+    },
+    /// The recovery key has replaced the authority. All members are excluded, and return with new certificates.
+    AuthorityRecovered {
+        /// The new authority.
+        authority: CaId,
+    },
+    /// A member was cut off because its certificate has expired. Close its flows.
+    ExpiredMemberCutOff {
+        /// The member.
+        host: HostId,
+    },
     /// A host asks to join; pass it to [`crate::membership::Issuer::handle_join`]. It has already passed the rate
     /// limit.
     JoinReceived {

@@ -144,6 +144,13 @@ pub fn verify_certificate(
     IdentityPublic::from_bytes(&signed.certificate.identity).map_err(|_| CertificateError::Identity)
 }
 
+/// Whether an AUTHORITY record belongs to a key and bears its signature.
+pub(crate) fn is_signed_by(record: &Record, key: &IdentityPublic, cluster: &[u8; 32]) -> bool {
+    record.key.kind == RecordKind::AUTHORITY
+        && record.key.owner == ca_id(key).as_owner()
+        && key.verify(&record.signed_bytes(cluster), &record.signature).is_ok()
+}
+
 /// The host that a certificate is for; `None` if its identity is not a valid key.
 #[must_use]
 pub(crate) fn subject(certificate: &Certificate) -> Option<HostId> {

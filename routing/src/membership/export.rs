@@ -69,24 +69,10 @@ impl Issuer {
     /// # Errors
     /// When there is nothing left to split, or the passphrase or cost is not usable.
     pub fn export(&self, passphrase: &[u8], cost: KdfCost, random: &[u8; 40]) -> Result<Pending<Vec<u8>>, ExportError> {
-        if passphrase.len() < MIN_PASSPHRASE {
-            return Err(ExportError::Passphrase);
-        }
         let mut next = self.next(0);
         let exported = split_off(&mut next)?;
         next.exports = next.exports.saturating_add(1);
-
-        let mut file = MAGIC.to_vec();
-        file.push(FORMAT);
-        file.extend_from_slice(&cost.memory_kib.to_be_bytes());
-        file.extend_from_slice(&cost.passes.to_be_bytes());
-        file.extend_from_slice(random);
-        let (salt, nonce) = random.split_at(16);
-        let key = derive(passphrase, salt, cost)?;
-        let cipher = XChaCha20Poly1305::new((&*key).into());
-        let payload = Payload { msg: &exported.encode(), aad: &file };
-        let sealed = cipher.encrypt(XNonce::from_slice(nonce), payload).map_err(|_| ExportError::Sealed)?;
-        file.extend_from_slice(&sealed);
+        let file = seal_file(MAGIC, &exported.encode(), passphrase, cost, random)?;
         Ok(Pending::new(next, file))
     }
 
@@ -148,25 +134,7 @@ impl Issuer {
     /// # Errors
     /// When the passphrase is wrong or the file is damaged.
     pub fn import(file: &[u8], passphrase: &[u8]) -> Result<Self, ExportError> {
-        let (header, sealed) = file.split_at_checked(HEADER_BYTES).ok_or(ExportError::Malformed)?;
-        let mut reader = Reader::new(header);
-        let malformed = |_| ExportError::Malformed;
-        if reader.array::<4>("magic").map_err(malformed)? != *MAGIC {
-            return Err(ExportError::Malformed);
-        }
-        let format = reader.u8("format").map_err(malformed)?;
-        if format != FORMAT {
-            return Err(ExportError::Format(format));
-        }
-        let memory_kib = reader.u32("memory").map_err(malformed)?;
-        let passes = reader.u32("passes").map_err(malformed)?;
-        let salt: [u8; 16] = reader.array("salt").map_err(malformed)?;
-        let nonce: [u8; 24] = reader.array("nonce").map_err(malformed)?;
-        let key = derive(passphrase, &salt, KdfCost { memory_kib, passes })?;
-        let cipher = XChaCha20Poly1305::new((&*key).into());
-        let payload = Payload { msg: sealed, aad: header };
-        let state = cipher.decrypt(XNonce::from_slice(&nonce), payload).map_err(|_| ExportError::Sealed)?;
-        let state = Zeroizing::new(state);
+        let state = open_file(MAGIC, file, passphrase)?;
         Self::restore(&state).map_err(|error| match error {
             StateError::Newer(format) => ExportError::Format(format),
             StateError::Damaged => ExportError::Malformed,
@@ -199,6 +167,52 @@ fn split_off(next: &mut State) -> Result<State, IssuerError> {
         exports: 0,
         ..next.clone()
     })
+}
+
+/// Seals a secret with a passphrase. `magic` says what kind of secret it is.
+pub(super) fn seal_file(
+    magic: &[u8; 4],
+    secret: &[u8],
+    passphrase: &[u8],
+    cost: KdfCost,
+    random: &[u8; 40],
+) -> Result<Vec<u8>, ExportError> {
+    if passphrase.len() < MIN_PASSPHRASE {
+        return Err(ExportError::Passphrase);
+    }
+    let mut file = magic.to_vec();
+    file.push(FORMAT);
+    file.extend_from_slice(&cost.memory_kib.to_be_bytes());
+    file.extend_from_slice(&cost.passes.to_be_bytes());
+    file.extend_from_slice(random);
+    let (salt, nonce) = random.split_at(16);
+    let key = derive(passphrase, salt, cost)?;
+    let cipher = XChaCha20Poly1305::new((&*key).into());
+    let payload = Payload { msg: secret, aad: &file };
+    let sealed = cipher.encrypt(XNonce::from_slice(nonce), payload).map_err(|_| ExportError::Sealed)?;
+    file.extend_from_slice(&sealed);
+    Ok(file)
+}
+
+pub(super) fn open_file(magic: &[u8; 4], file: &[u8], passphrase: &[u8]) -> Result<Zeroizing<Vec<u8>>, ExportError> {
+    let (header, sealed) = file.split_at_checked(HEADER_BYTES).ok_or(ExportError::Malformed)?;
+    let mut reader = Reader::new(header);
+    let malformed = |_| ExportError::Malformed;
+    if reader.array::<4>("magic").map_err(malformed)? != *magic {
+        return Err(ExportError::Malformed);
+    }
+    let format = reader.u8("format").map_err(malformed)?;
+    if format != FORMAT {
+        return Err(ExportError::Format(format));
+    }
+    let memory_kib = reader.u32("memory").map_err(malformed)?;
+    let passes = reader.u32("passes").map_err(malformed)?;
+    let salt: [u8; 16] = reader.array("salt").map_err(malformed)?;
+    let nonce: [u8; 24] = reader.array("nonce").map_err(malformed)?;
+    let key = derive(passphrase, &salt, KdfCost { memory_kib, passes })?;
+    let cipher = XChaCha20Poly1305::new((&*key).into());
+    let payload = Payload { msg: sealed, aad: header };
+    cipher.decrypt(XNonce::from_slice(&nonce), payload).map(Zeroizing::new).map_err(|_| ExportError::Sealed)
 }
 
 fn derive(passphrase: &[u8], salt: &[u8], cost: KdfCost) -> Result<Zeroizing<[u8; 32]>, ExportError> {

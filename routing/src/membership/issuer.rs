@@ -10,6 +10,7 @@ mod heard;
 mod join;
 mod ledger;
 mod nodes;
+mod recovery;
 mod renewal;
 
 use std::collections::{BTreeMap, BTreeSet};

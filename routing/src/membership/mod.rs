@@ -13,6 +13,7 @@ mod issuer;
 pub(crate) mod join_keys;
 mod joiner;
 mod quota;
+mod recovery;
 mod slice;
 mod state;
 #[cfg(test)]
@@ -20,7 +21,7 @@ mod tests;
 mod token;
 
 pub use ca::{CaKey, CertificateError, ca_id, verify_certificate};
-pub(crate) use ca::{is_older, supersedes};
+pub(crate) use ca::{is_older, is_signed_by, supersedes};
 pub use export::{ExportError, KdfCost};
 pub use grant_table::{CertificateSigner, GrantDifference, GrantName, GrantObstacle, GrantPlan, GrantTable, Remedy};
 pub use grants::{GrantRefusal, Taken, grants_after};
@@ -30,6 +31,7 @@ pub use issuer::{
 };
 pub use joiner::{JoinEvent, Joiner, JoinerError};
 pub use quota::Quota;
+pub use recovery::{RecoveryError, RecoveryKey, RecoveryPlan};
 pub use slice::{Family, Slice};
 pub use state::{IssuerConfig, StateError, TokenRequest};
 pub use token::{Token, TokenError};

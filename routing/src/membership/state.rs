@@ -15,13 +15,12 @@ use overlay_wire::{HostId, Prefix};
 use zeroize::Zeroizing;
 
 use super::Slice;
+use crate::lists::{list, put_list};
 
 const MAGIC: &[u8; 4] = b"OVIS";
 const FORMAT: u8 = 1;
 const CHECKSUM_DOMAIN: &[u8] = b"overlay issuer state v1\0";
 const CHECKSUM_BYTES: usize = 32;
-/// The most entries of any list in a stored state.
-const MAX_LIST: usize = 1 << 20;
 
 /// The parameters of a new cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -218,22 +217,6 @@ impl State {
 
 fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
     Blake2s256::new().chain_update(CHECKSUM_DOMAIN).chain_update(bytes).finalize().into()
-}
-
-fn put_list<T>(out: &mut Vec<u8>, items: impl ExactSizeIterator<Item = T>, put: impl Fn(&mut Vec<u8>, T)) {
-    out.extend_from_slice(&(items.len() as u32).to_be_bytes());
-    items.for_each(|item| put(out, item));
-}
-
-fn list<'a, T>(
-    reader: &mut Reader<'a>,
-    take: impl Fn(&mut Reader<'a>) -> Result<T, DecodeError>,
-) -> Result<Vec<T>, DecodeError> {
-    let count = reader.u32("list length")? as usize;
-    if count > MAX_LIST {
-        return Err(DecodeError::TooLong { field: "list", max: MAX_LIST });
-    }
-    (0..count).map(|_| take(reader)).collect()
 }
 
 fn put_token(out: &mut Vec<u8>, (id, entry): (&TokenId, &Entry)) {

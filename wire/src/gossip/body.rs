@@ -66,6 +66,8 @@ pub const FEATURE_DEFINITIONS: u64 = 524_288;
 pub const FEATURE_TRIALS: u64 = 1_048_576;
 /// Feature bit: the host reads the policy line `published closed`.
 pub const FEATURE_CLOSED_PORTS: u64 = 2_097_152;
+/// Feature bit: the host pins a recovery key, and follows a recovery of the authority.
+pub const FEATURE_RECOVERY: u64 = 4_194_304;
 /// Feature bit: the host reads the proof of a WireGuard key in front of a message.
 pub const FEATURE_KEY_PROOFS: u64 = 8_388_608;
 /// Feature bit: the host replaces its box key during a run, and does not take a member's new box key for a restart.

@@ -68,6 +68,10 @@ impl RecordKind {
     pub const DOTTED_NAMES: Self = Self(22);
     /// The DNS names at which the host is reached: see [`super::endpoint_names`].
     pub const ENDPOINT_NAMES: Self = Self(23);
+    /// The recovery key that an issuer has pinned. The body is a sequence of records which that key and its predecessors signed.
+    pub const RECOVERY: Self = Self(24);
+    /// A host's final decisions about trust. These records are unsigned and never sent: they are only saved with the others.
+    pub const DECISIONS: Self = Self(25);
 }
 
 /// Identifies a record. Versions with the same key replace each other.

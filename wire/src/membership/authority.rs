@@ -37,6 +37,13 @@ pub enum AuthorityBody {
     Revoked(Vec<HostId>),
     /// Short-lived hosts that were removed; 1 to 32 ranges.
     Removed(SerialRanges),
+    /// A recovery key's statement about the authority. Each new version that names one replaces all trust.
+    Recovery {
+        /// The recovery key; its hash is the owner of the record.
+        key: [u8; 32],
+        /// The authority's key after the last recovery; `None` before the first.
+        authority: Option<[u8; 32]>,
+    },
 }
 
 impl AuthorityBody {
@@ -50,13 +57,7 @@ impl AuthorityBody {
             Self::Keys { key, successor, retired } => {
                 out.push(1);
                 out.extend_from_slice(key);
-                match successor {
-                    Some(key) => {
-                        out.push(1);
-                        out.extend_from_slice(key);
-                    }
-                    None => out.push(0),
-                }
+                put_optional_key(&mut out, successor.as_ref());
                 out.push(retired.len().min(255) as u8);
                 retired.iter().for_each(|ca| out.extend_from_slice(&ca.0));
             }
@@ -68,6 +69,11 @@ impl AuthorityBody {
             Self::Removed(ranges) => {
                 out.push(3);
                 ranges.encode(&mut out);
+            }
+            Self::Recovery { key, authority } => {
+                out.push(4);
+                out.extend_from_slice(key);
+                put_optional_key(&mut out, authority.as_ref());
             }
         }
         Self::decode(&out)?;
@@ -87,11 +93,7 @@ impl AuthorityBody {
         let value = match reader.u8("statement")? {
             1 => {
                 let key = reader.array("authority key")?;
-                let successor = match reader.u8("successor")? {
-                    0 => None,
-                    1 => Some(reader.array("successor key")?),
-                    _ => return Err(DecodeError::Value { field: "successor" }),
-                };
+                let successor = optional_key(&mut reader, "successor")?;
                 let mut retired = Vec::new();
                 for _ in 0..reader.count("retired authorities", MAX_RETIRED)? {
                     let ca = CaId(reader.array("retired authority")?);
@@ -118,6 +120,10 @@ impl AuthorityBody {
                 Self::Revoked(hosts)
             }
             3 => Self::Removed(SerialRanges::decode(&mut reader)?),
+            4 => Self::Recovery {
+                key: reader.array("recovery key")?,
+                authority: optional_key(&mut reader, "authority")?,
+            },
             _ => return Err(DecodeError::Value { field: "statement" }),
         };
         reader.finish()?;
@@ -128,9 +134,22 @@ impl AuthorityBody {
     #[must_use]
     pub fn fits_shard(&self, shard: u16) -> bool {
         match self {
-            Self::Keys { .. } => shard == KEYS_SHARD,
+            Self::Keys { .. } | Self::Recovery { .. } => shard == KEYS_SHARD,
             Self::Revoked(_) => shard & 0xff != 0,
             Self::Removed(_) => shard & 0xff >= FIRST_RANGE_CHUNK.into(),
         }
+    }
+}
+
+fn put_optional_key(out: &mut Vec<u8>, key: Option<&[u8; 32]>) {
+    out.push(key.is_some().into());
+    out.extend(key.into_iter().flatten());
+}
+
+fn optional_key(reader: &mut Reader<'_>, field: &'static str) -> Result<Option<[u8; 32]>, DecodeError> {
+    match reader.u8(field)? {
+        0 => Ok(None),
+        1 => reader.array(field).map(Some),
+        _ => Err(DecodeError::Value { field }),
     }
 }

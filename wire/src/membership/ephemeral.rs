@@ -76,7 +76,8 @@ impl SerialRanges {
         self.0.get(at).is_some_and(|range| range.0 <= first)
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    /// Appends a set that fits one record.
+    pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.0.len().min(255) as u8);
         for (first, last) in &self.0 {
             out.extend_from_slice(&first.to_be_bytes());
@@ -84,7 +85,11 @@ impl SerialRanges {
         }
     }
 
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    /// Reads such a set.
+    ///
+    /// # Errors
+    /// When it is empty, too large or out of order.
+    pub fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let field = "removed serials";
         let mut ranges: Vec<(u64, u64)> = Vec::new();
         for _ in 0..reader.count(field, RANGES_PER_RECORD)? {

@@ -88,8 +88,8 @@ impl IssuerTask {
         if let Some(host) = importers.difference(&self.silent_among(importers.clone()).await).next() {
             return Err(imported_by(&self.gossip_view.name_of(*host, &self.peer_table)));
         }
-        if let Some(old) = &self.issuer {
-            // Revocations made with the old key carry over. The next change saves them.
+        if let Some(old) = self.issuer.as_ref().filter(|old| issuer.continues(old)) {
+            // Revocations made with the old key carry over, unless a recovery has overruled them. The next change saves them.
             let pending = issuer.revoke_all(old.revoked()).map_err(|error| refused(&error))?;
             issuer.commit(pending).map_err(not_committed)?;
         }
@@ -135,7 +135,11 @@ impl IssuerTask {
         let pending = self.trusted_issuer()?.finish_rotation(&self.revoked()).map_err(|error| refused(&error))?;
         let records = self.commit(pending).await?;
         self.send_to_director(MembershipChange::PublishAuthority(records)).await;
-        Ok(done("the old key is retired"))
+        let mut notes = vec!["the old key is retired".to_owned()];
+        // A thief who has announced a recovery key outlasts the rotation.
+        let recovery_key = self.member_state.authority.load().recovery_key;
+        notes.extend(recovery_key.map(|key| format!("the recovery key {key} can still replace the authority")));
+        Ok(Response::Done { changed: true, notes })
     }
 
     /// Fails while any host has a certificate of the old key only.

@@ -32,7 +32,7 @@ use crate::membership::MembershipState;
 use crate::mesh::MeshState;
 use crate::requests::endpoints::networks;
 use crate::requests::health::firewalls::{Closure, FirewallReader};
-use crate::requests::health::{fallbacks, slow_disk};
+use crate::requests::health::{fallbacks, slow_disk, trust};
 use crate::requests::peers::{bypasses, cipher, no_path};
 
 use crate::process::clock::{EARLIEST_UNIX, unix_ms};
@@ -118,6 +118,11 @@ impl StatusReport {
             });
         }
         problems.extend(self.member_state.issuer.load().iter().flat_map(|issuer| issuer.problems.clone()));
+        problems.extend(trust::problems(
+            &self.member_state,
+            &self.gossip_view.view.load().members,
+            &self.settings.config.load(),
+        ));
         problems.extend(self.member_requests.grant_problems());
         problems.extend(self.cluster_requests.policy_problems());
         problems.extend(networks::problems(&self.gossip_view, &self.name_state, &self.settings));
@@ -295,6 +300,7 @@ impl StatusReport {
             edge: self.edge.report.load().addresses.clone(),
             sites: self.sites.plan.load().summary().map(|list| SiteList { blocked_ports, ..list }),
             mesh: self.mesh.summary(&self.coordinator),
+            recovery_key: self.member_state.authority.load().recovery_key,
             ready: self.missing().is_empty(),
             daemon: self.version(),
             host: HostInfo {

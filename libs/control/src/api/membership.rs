@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use overlay_config::PublicKey;
+use overlay_wire::membership::CaId;
 use overlay_wire::policy::DefaultPolicy;
 use overlay_wire::{Encapsulation, HostId, Prefix};
 use serde::{Deserialize, Serialize};
@@ -10,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::ApiError;
 use super::answer::Done;
 use super::custody::{CustodyRequest, CustodyResponse};
+use super::recovery::{RecoverRequest, Recovery, RecoveryKeyInfo};
 use super::request_table::requests;
 use super::secret::SecretText;
 use crate::codes::Code;
@@ -197,6 +199,22 @@ requests! {
             #[serde(default)]
             force: bool,
         } => changes: true; answer: Done,
+        /// The pinned recovery key.
+        RecoveryKeyShow => changes: false; answer: RecoveryKeyInfo,
+        /// Pins a recovery key on this host, in place of any other.
+        RecoveryKeyPin {
+            /// Its fingerprint.
+            key: CaId,
+        } => changes: true; answer: Done,
+        /// Pins a new recovery key on this issuer, which then announces it.
+        RecoveryKeyAnnounce {
+            /// The new key's first statement: an encoded record.
+            statement: Vec<u8>,
+            /// The statement by which the pinned key names it. Without one, hosts that have pinned a key keep theirs.
+            replacement: Option<Vec<u8>>,
+        } => changes: true; answer: Done,
+        /// Replaces the authority, and makes this host its issuer.
+        CaRecover(request: RecoverRequest) => changes: true; answer: Recovery,
         /// A request about the membership of a Kubernetes cluster.
         Custody(request: CustodyRequest) => changes: true; answer: CustodyResponse,
     }
@@ -206,7 +224,7 @@ impl MembershipRequest {
     /// Whether the answer may take longer than others: other hosts are asked or waited for, or a passphrase is stretched.
     #[must_use]
     pub fn is_slow(&self) -> bool {
-        !matches!(self, Self::CertList)
+        !matches!(self, Self::CertList | Self::RecoveryKeyShow)
     }
 }
 
@@ -380,6 +398,10 @@ pub enum MembershipResponse {
     Certificates(Vec<CertificateInfo>),
     /// The authority's key.
     Export(Export),
+    /// The recovery key.
+    RecoveryKey(RecoveryKeyInfo),
+    /// The effect of a recovery.
+    Recovery(Recovery),
     /// An answer about the membership of a Kubernetes cluster.
     Custody(CustodyResponse),
 }

@@ -34,6 +34,7 @@ use super::networks::{IpamAddress, IpamFinding, IpamRequest, IpamResponse, IpamU
 use super::policy::{ClusterPolicyStatus, PolicyRequest, PolicyTexts, PolicyWritten};
 use super::proxy::{ProxyRequest, ProxyTables, SiteFigure};
 use super::recording::{RecordingAnswer, RecordingRequest};
+use super::recovery::{Recovery, RecoveryKeyInfo};
 use super::request_table::{Row, requests};
 use super::resolve::ResolvedName;
 use super::service::{CheckInfo, Choice, ServiceInfo, ServiceRequest, ServiceResponse};
@@ -380,6 +381,8 @@ requests!(@answer Invitation, MembershipResponse::Invitation(answer) => answer);
 requests!(@answer Vec<TokenInfo>, MembershipResponse::Tokens(answer) => answer);
 requests!(@answer Vec<CertificateInfo>, MembershipResponse::Certificates(answer) => answer);
 requests!(@answer Export, MembershipResponse::Export(answer) => answer);
+requests!(@answer RecoveryKeyInfo, MembershipResponse::RecoveryKey(answer) => answer);
+requests!(@answer Recovery, MembershipResponse::Recovery(answer) => answer);
 requests!(@answer CustodyResponse, MembershipResponse::Custody(answer) => answer);
 requests!(@answer Vec<IpamUsage>, IpamResponse::Usage(answer) => answer);
 requests!(@answer Vec<IpamAddress>, IpamResponse::Addresses(answer) => answer);

@@ -278,4 +278,7 @@ pub struct Status {
     /// The mesh; absent while this host needs no mesh proxy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mesh: Option<super::MeshStatus>,
+    /// The fingerprint of the recovery key that this host has pinned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery_key: Option<overlay_wire::membership::CaId>,
 }

@@ -216,8 +216,11 @@ fn matters(event: &GossipEvent) -> bool {
         | GossipEvent::EphemeralRemoved { .. }
         | GossipEvent::StandingChanged { .. }
         | GossipEvent::CertificateRenewed { .. }
+        | GossipEvent::ExpiredMemberCutOff { .. }
         | GossipEvent::TrustChanged => true,
         GossipEvent::Equivocation { .. }
+        | GossipEvent::RecoveryKeyPinned { .. }
+        | GossipEvent::AuthorityRecovered { .. }
         | GossipEvent::LabelsRefused { .. }
         | GossipEvent::SharingChanged(_)
         | GossipEvent::PodsChanged

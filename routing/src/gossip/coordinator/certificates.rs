@@ -13,7 +13,7 @@ use crate::gossip::config::GossipError;
 use crate::gossip::documents::document_key;
 use crate::gossip::membership::{Introduction, Membership};
 use crate::gossip::renewal::Renewal;
-use crate::gossip::trust::Reissued;
+use crate::gossip::trust::{ExpiredMembers, Reissued};
 use crate::gossip::view::{GossipEvent, Standing};
 use crate::gossip::{Gossip, issuers, membership, reissued, sources};
 use crate::identity::IdentityPublic;
@@ -26,13 +26,9 @@ impl Gossip {
     /// When the certificate belongs to another host or comes from an untrusted authority, or the HOST record is too
     /// large to fit alongside it. Nothing changes in that case.
     pub fn set_membership(&mut self, membership: Membership, now: Instant) -> Result<(), GossipError> {
-        if let Some(certificate) = &membership.certificate {
-            self.trust.check_own(certificate, &membership.trusted)?;
-        }
         let body = self.publisher.host_body(self.publisher.own(), &self.reflexive, membership.certificate.as_ref())?;
-        self.trust.set_certificate(membership.certificate);
+        self.trust.start(membership.trusted, membership.certificate, &membership.remembered)?;
         self.trust.set_unix_time(membership.unix_now, now);
-        self.trust.pin(membership.trusted);
         self.issuer.set_issuer(membership.is_issuer);
         // The founder of a cluster has nobody to wait for.
         if !membership.remembered.is_empty() || !membership.introductions.is_empty() {
@@ -41,13 +37,14 @@ impl Gossip {
         self.publish(self.local.key(RecordKind::HOST), body, now);
         self.publish_certificate(now);
         self.refresh_trust(now);
-        self.remember(membership.remembered, now);
+        self.remember(membership.remembered.clone(), now);
         if let Some(policy) = &membership.policy {
             self.import_policy(policy);
         }
         for introduction in membership.introductions {
             self.introduce_member(introduction, now);
         }
+        self.trust.load_history(&membership.remembered);
         self.transport.refresh_endpoints();
         self.refresh_standings(now);
         self.refresh_policy();
@@ -58,14 +55,21 @@ impl Gossip {
     /// Adds a member that is known by other means, or new addresses for one that does not answer. A certificate that no
     /// trusted authority has signed is ignored.
     pub fn introduce(&mut self, introduction: Introduction, now: Instant) {
-        let Ok(identity) = self.trust.verify(&introduction.certificate) else { return };
-        match self.transport.peers.get_mut(&identity.host_id()) {
-            Some(peer) if peer.state.is_reachable() => return,
-            Some(peer) => {
-                peer.add_hints(introduction.endpoints);
-                peer.seek(now);
+        self.introduce_all(vec![introduction], now);
+    }
+
+    /// The same for many members at once.
+    pub fn introduce_all(&mut self, introductions: Vec<Introduction>, now: Instant) {
+        for introduction in introductions {
+            let Ok(identity) = self.trust.verify(&introduction.certificate) else { continue };
+            match self.transport.peers.get_mut(&identity.host_id()) {
+                Some(peer) if peer.state.is_reachable() => {}
+                Some(peer) => {
+                    peer.add_hints(introduction.endpoints);
+                    peer.seek(now);
+                }
+                None => self.introduce_member(introduction, now),
             }
-            None => self.introduce_member(introduction, now),
         }
         self.transport.refresh_endpoints();
         self.rebuild_tables();
@@ -99,11 +103,18 @@ impl Gossip {
         self.trust.check_own(&certificate, self.trust.trusted())?;
         // The HOST record must fit into a first contact together with the certificate.
         self.publisher.host_body(self.publisher.own(), &self.reflexive, Some(&certificate))?;
-        self.trust.set_certificate(Some(certificate));
+        self.trust.set_certificate(certificate, now);
         self.publish_certificate(now);
         self.refresh_standings(now);
         self.rebuild_tables();
         Ok(())
+    }
+
+    /// Sets the treatment of members whose certificates have expired.
+    pub fn set_expired_members(&mut self, treatment: ExpiredMembers, now: Instant) {
+        self.trust.expired_members = treatment;
+        self.refresh_standings(now);
+        self.rebuild_tables();
     }
 
     /// Sets whether this host holds the authority's key. If it does, JOINs and certificate requests are reported as
@@ -170,8 +181,8 @@ impl Gossip {
         self.trust.certificate().is_some_and(|own| self.trust.is_removed(own))
     }
 
-    /// The records to save for the next start: HOST records and those about authorities, issuers, certificates and the
-    /// policy.
+    /// The records to save for the next start: HOST records, those about authorities, issuers, certificates and the
+    /// policy, and this host's final decisions about trust.
     #[must_use]
     pub fn records_to_save(&self) -> Vec<Record> {
         let kept = [
@@ -182,6 +193,7 @@ impl Gossip {
             RecordKind::ISSUER,
             RecordKind::REISSUED,
             RecordKind::ENDPOINT_NAMES,
+            RecordKind::RECOVERY,
         ];
         // A host without UDP must know the listeners before it hears any member.
         let listens = |host| self.transport.peers.get(&host).is_some_and(|peer| peer.reach.stream_port != 0);
@@ -190,7 +202,7 @@ impl Gossip {
                 || key == document_key(key.owner, RecordKind::POLICY)
                 || key.kind == RecordKind::REACH && listens(key.owner)
         };
-        self.store.iter().filter(|record| is_kept(record.key)).cloned().collect()
+        self.store.iter().filter(|record| is_kept(record.key)).cloned().chain(self.trust.save()).collect()
     }
 
     /// The configured members that also hold a certificate, which this host ignores because their configuration entry

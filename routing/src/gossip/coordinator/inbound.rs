@@ -196,6 +196,7 @@ impl Gossip {
         let opened = self.contacts.open_introduce(&self.transport.peers, self.trust.revoked(), from, ephemeral, sealed);
         let (introducer, content) = match opened {
             Some(FirstContact::Introduce(introduce)) => *introduce,
+            Some(FirstContact::Notice(statement)) => return self.accept_recovery(*statement, now),
             Some(FirstContact::Question(question)) => {
                 let answered =
                     self.contacts.presence.answer(&mut self.transport, &self.store, &self.local, *question, now);

@@ -39,7 +39,7 @@ impl Gossip {
         let gone: Vec<HostId> = self.transport.peers.values().filter(is_gone).map(|peer| peer.host).collect();
         // A host that also has a certificate remains a member.
         for host in gone {
-            if !self.fall_back_to_certificate(host) {
+            if !self.fall_back_to_certificate(host, now) {
                 self.remove_member(host);
             }
         }
@@ -53,6 +53,7 @@ impl Gossip {
                     peer.member = member;
                     peer.authority = Authority::Static;
                     peer.standing = Standing::Full;
+                    peer.is_cut_off = false;
                     if moved && !peer.state.is_reachable() {
                         peer.seek(now);
                     }
@@ -131,6 +132,7 @@ impl Gossip {
         let mut peer = Peer::new(member, Authority::Certificate(Box::new(certificate)), now, now);
         peer.add_hints(hints);
         self.transport.peers.insert(host, peer);
+        self.trust.note_admission(host, now);
         self.transport.outbox.emit(GossipEvent::MemberAdded { host });
         self.refresh_standings(now);
         self.tables.invalidate();
@@ -147,6 +149,7 @@ impl Gossip {
     /// Loads the records of an earlier run: authorities first, then members, then the rest. HOST records only supply
     /// addresses.
     pub(super) fn remember(&mut self, mut records: Vec<Record>, now: Instant) {
+        records.retain(|record| record.key.kind != RecordKind::DECISIONS);
         records.sort_by_key(|record| (urgency(record.key), record.key));
         // A successor may be sorted before the authority that names it, so each authority needs one round.
         let of_authority = records.iter().filter(|record| record.key.kind == RecordKind::AUTHORITY);
@@ -173,11 +176,13 @@ impl Gossip {
                 let is_certified =
                     self.transport.peers.get(&key.owner).is_some_and(|peer| peer.authority != Authority::Static);
                 if is_certified {
-                    self.fall_back_to_certificate(key.owner);
+                    self.fall_back_to_certificate(key.owner, now);
                     self.refresh_standings(now);
                     self.refresh_policy();
+                    self.read_recovery_announcement(key.owner, now);
                 }
             }
+            RecordKind::RECOVERY => self.read_recovery_announcement(key.owner, now),
             RecordKind::POLICY => self.refresh_policy(),
             // The member may have gone back to an older release.
             RecordKind::HOST if self.has_policy_right(key.owner) => self.refresh_policy(),
@@ -189,27 +194,34 @@ impl Gossip {
     }
 
     /// Bases a membership on the certificate in the member's record. Returns `false` when there is no valid one.
-    fn fall_back_to_certificate(&mut self, host: HostId) -> bool {
-        let counts = membership::fall_back_to_certificate(&mut self.transport.peers, &self.store, &self.trust, host);
-        if counts {
-            self.tables.invalidate();
+    fn fall_back_to_certificate(&mut self, host: HostId, now: Instant) -> bool {
+        let before = self.trust.certificate_of(&self.transport.peers, host).cloned();
+        if !membership::fall_back_to_certificate(&mut self.transport.peers, &self.store, &self.trust, host) {
+            return false;
         }
-        counts
+        let new = self.transport.peers.get(&host).and_then(|peer| peer.authority.certificate());
+        if let Some((before, new)) = before.zip(new) {
+            self.trust.note_certificate(host, &before, new, now);
+        }
+        self.tables.invalidate();
+        true
     }
 
-    /// Derives trust and revocations from the stored records, and removes the members that they exclude.
+    /// Puts new decisions about trust in force: spreads their statements, and removes the members that they exclude.
     pub(super) fn refresh_trust(&mut self, now: Instant) {
-        if !self.trust.refresh(&mut self.store) {
-            return;
+        let Some(statements) = self.trust.refresh(&mut self.store) else { return };
+        for key in statements {
+            self.spread(key, now);
         }
         for host in self.trust.excluded_members(&self.transport.peers) {
+            let Some(peer) = self.transport.peers.get(&host) else { continue };
             // Remove its routes immediately, however large the cluster is.
             self.tables.skip_pause(now);
-            if self.trust.certificate_of(&self.transport.peers, host).is_some_and(|held| self.trust.is_removed(held)) {
+            if peer.authority.certificate().is_some_and(|held| self.trust.is_removed(held)) {
                 self.transport.outbox.emit(GossipEvent::EphemeralRemoved { host });
             }
+            self.trust.note_exclusion(peer, now);
             self.remove_member(host);
-            self.trust.forget(host);
             self.transport.outbox.emit(GossipEvent::MemberRevoked { host });
         }
         self.transport.refresh_endpoints();

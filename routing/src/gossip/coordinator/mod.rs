@@ -17,9 +17,11 @@ mod pods;
 mod policy;
 mod reachability;
 mod records;
+mod recovery;
 mod relays;
 mod report;
 mod succession;
 mod timers;
 
 pub use documents::Shortfalls;
+pub(super) use recovery::FormerMemberCalls;

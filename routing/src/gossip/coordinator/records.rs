@@ -3,6 +3,8 @@
 use std::time::{Duration, Instant};
 
 use overlay_wire::gossip::{Record, RecordKey, RecordKind, RouteAnnouncement};
+use overlay_wire::membership::CaId;
+use overlay_wire::membership::authority::KEYS_SHARD;
 
 use crate::gossip::config::{GossipError, OwnHost};
 use crate::gossip::documents::document_key;
@@ -147,23 +149,31 @@ impl Gossip {
         self.spread(key, now);
     }
 
-    /// Accepts an authority record if a trusted authority signed it.
+    /// Accepts a record of an authority or of the recovery key. Even one that the store does not keep may settle something for good.
     pub(super) fn accept_authority(&mut self, record: Record, now: Instant) {
-        match self.store.freshness(&record) {
-            Freshness::Newer => {}
-            Freshness::Same => return self.spreader.pushed_by_others(&record.key),
-            Freshness::Older => return,
-        }
-        if !self.trust.is_genuine_authority(&record) {
-            self.transport.outbox.counters.records_refused += 1;
-            return;
-        }
         let key = record.key;
-        if !self.merge(record) {
-            return;
+        if self.trust.recovery().has_pinned(CaId(key.owner.0)) {
+            return self.accept_recovery(record, now);
         }
-        self.spread(key, now);
-        self.refresh_trust(now);
+        let freshness = self.store.freshness(&record);
+        if freshness == Freshness::Same {
+            return self.spreader.pushed_by_others(&key);
+        }
+
+        let is_accepted = if key.shard == KEYS_SHARD {
+            self.trust.handle_statement(record)
+        } else {
+            let is_genuine = self.trust.handle_exclusions(&record);
+            if is_genuine && self.merge(record) {
+                self.spread(key, now);
+            }
+            is_genuine
+        };
+        if is_accepted {
+            self.refresh_trust(now);
+        } else if freshness == Freshness::Newer {
+            self.transport.outbox.counters.records_refused += 1;
+        }
     }
 
     /// Merges a verified record and reports an equivocation. Returns whether the record was stored.

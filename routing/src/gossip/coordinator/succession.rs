@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use overlay_wire::gossip::codec::Reader;
 use overlay_wire::gossip::document::Shards;
 use overlay_wire::gossip::pieces::Placed;
 use overlay_wire::gossip::{IdentitiesBody, NamesBody, Record, RecordKind};
@@ -20,6 +19,7 @@ use crate::gossip::documents::document_key;
 use crate::gossip::peer::{Outcomes, Peer};
 use crate::gossip::reflexive::Reflexive;
 use crate::gossip::saved::{Blob, LEAD, SavedDocument, SavedGossip, SavedMember, SentRecords, before};
+use crate::gossip::store::{decode_records, encode_records};
 use crate::gossip::view::{MemberState, Sharing, Standing};
 use crate::gossip::{Gossip, punch};
 
@@ -53,6 +53,7 @@ impl Gossip {
             sequence: self.transport.highest_sequence(),
             introduce_counter: self.contacts.introduce_counter,
             records: Blob(records),
+            decisions: Blob(encode_records(&self.trust.save())),
             definitions: has_news.then(|| Blob(self.definitions().encode(&self.local.cluster))),
             documents: self.store.documents().filter_map(document).collect(),
             members: self.transport.peers.values().map(|peer| self.save_member(peer, now)).collect(),
@@ -89,11 +90,15 @@ impl Gossip {
 
     /// Takes in what the predecessor has saved. Changes of members cause no events, so rebuild whatever depends on them.
     pub fn load(&mut self, saved: SavedGossip, now: Instant) {
-        let mut reader = Reader::new(&saved.records.0);
-        let records = std::iter::from_fn(|| Record::decode(&mut reader).ok());
+        let decisions = decode_records(&saved.decisions.0);
+        self.trust.load(&decisions);
+        self.refresh_trust(now);
+
+        let records = decode_records(&saved.records.0).into_iter();
         let (own, others): (Vec<_>, Vec<_>) = records.partition(|record| record.key.owner == self.local.host);
         let hosts: Vec<Record> = others.iter().filter(|record| record.key.kind == RecordKind::HOST).cloned().collect();
         self.remember(others, now);
+        self.trust.load_history(&decisions);
         hosts.into_iter().for_each(|record| self.accept_record(record, now));
         own.into_iter().for_each(|record| self.publisher.adopt(&mut self.store, record));
         for SavedDocument { owner, kind, first, bodies } in saved.documents {

@@ -31,6 +31,7 @@ impl Gossip {
                 self.transport.start_probe(host, now);
             }
             if self.transport.peers.get(&host).is_some_and(|peer| due(peer.contact.next)) {
+                self.send_recovery_notices(host, now);
                 self.contacts.send_introduce(&mut self.transport, &self.store, host, now);
             }
             if self.transport.peers.get(&host).is_some_and(|peer| due(peer.bypass.next_seek)) {
@@ -94,6 +95,7 @@ impl Gossip {
         self.move_displaced_to_documents(now);
         self.pods.tick(&mut self.transport, now);
         self.renewal_tick(now);
+        self.recovery_tick(now);
         self.issuer.catch_up_tick(&self.transport.peers, now);
         self.refresh_reflexive(now);
         self.relays_tick(now);

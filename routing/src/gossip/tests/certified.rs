@@ -11,7 +11,6 @@ use crate::gossip::{
     Authority, ClusterPolicy, Gossip, GossipConfig, GossipError, GossipEvent, Introduction, MemberState, Membership,
     Standing, cluster_id,
 };
-use crate::identity::IdentityPublic;
 use crate::membership::{CaKey, Issuer, IssuerConfig};
 use crate::ownership::Owner;
 
@@ -532,32 +531,6 @@ fn authority_rotates_and_the_old_key_counts_no_more() {
     late.publish_authority(sim.nodes[0].gossip.records_to_save(), sim.now);
     assert!(only_new(&late));
     assert!(late.member(key(0).host_id()).is_some() && late.member(key(3).host_id()).is_none());
-}
-
-#[test]
-fn retirement_counts_only_from_a_successor() {
-    use super::super::trust::fold;
-    use crate::membership::ca_id;
-    let keys: Vec<IdentityPublic> = (1..=4).map(|n| ca(n).public()).collect();
-    let id = |n: usize| ca_id(&keys[n]);
-    let state = |list: &[(usize, Option<usize>, &[usize])]| {
-        list.iter()
-            .map(|(of, next, out)| (id(*of), (next.map(|n| keys[n]), out.iter().map(|n| id(*n)).collect())))
-            .collect()
-    };
-    let trusted = |pinned: &[usize], list: &[(usize, Option<usize>, &[usize])]| {
-        let pinned: Vec<_> = pinned.iter().map(|n| keys[*n]).collect();
-        let (trusted, _) = fold(&pinned, &state(list));
-        (0..4).filter(|n| trusted.contains(&keys[*n])).collect::<Vec<_>>()
-    };
-    assert_eq!(trusted(&[0], &[]), [0]);
-    assert_eq!(trusted(&[0], &[(0, Some(1), &[])]), [0, 1]);
-    assert_eq!(trusted(&[0], &[(0, Some(1), &[]), (1, None, &[0])]), [1]);
-    assert_eq!(trusted(&[0], &[(0, Some(1), &[]), (1, Some(2), &[0]), (2, None, &[0, 1])]), [2]);
-    // The old key cannot retire the new one, an outsider cannot retire any key, and a cycle does not cause a hang.
-    assert_eq!(trusted(&[0], &[(0, Some(1), &[1])]), [0, 1]);
-    assert_eq!(trusted(&[0, 3], &[(3, None, &[0])]), [0, 3]);
-    assert_eq!(trusted(&[0], &[(0, Some(1), &[]), (1, Some(0), &[])]), [0, 1]);
 }
 
 #[test]

@@ -71,11 +71,23 @@ impl Issuer {
 
     /// Whether another issuer has replaced the authority's key, that is, whether `trusted` (all keys trusted in the
     /// cluster) contains one that this issuer never had. Its signatures are then valid only until that rotation
-    /// finishes.
+    /// finishes. A rival in this issuer's own rotation does not count.
     #[must_use]
     pub fn is_followed(&self, trusted: &[IdentityPublic]) -> bool {
         let own = self.trusted();
-        trusted.iter().any(|key| !own.contains(key) && !self.state().retired.contains(&ca_id(key)))
+        let is_rival = |key: &IdentityPublic| {
+            let of_previous = self.previous.iter().flat_map(|previous| self.heard.said_by(previous.id()));
+            of_previous.filter_map(successor_in).any(|successor| successor == *key.as_bytes())
+        };
+        trusted.iter().any(|key| !own.contains(key) && !self.state().retired.contains(&ca_id(key)) && !is_rival(key))
+    }
+
+    /// Whether this issuer has another one's key, or has replaced it by a rotation.
+    #[must_use]
+    pub fn continues(&self, other: &Self) -> bool {
+        let is_known =
+            |key: &IdentityPublic| self.trusted().contains(key) || self.state().retired.contains(&ca_id(key));
+        other.trusted().iter().any(is_known)
     }
 
     /// Whether a trusted authority has retired this issuer's key. `records` are those that gossip has verified.
@@ -110,11 +122,18 @@ impl Issuer {
         add_revoked(&mut next, revoked)?;
         next.previous = Some(ca.to_bytes());
         next.ca = successor.to_bytes();
-        let records = self.records(&next)?;
+        let mut records = self.records(&next)?;
+
+        // After an abandoned rotation, older releases follow only a statement with a higher version than the one they hold.
+        let of_keys = self.heard.said_by(ca.id()).filter(|record| record.key.shard == KEYS_SHARD);
+        let above_held = of_keys.map(|record| record.version.saturating_add(1)).max().unwrap_or(0);
+        if let Some(statement) = records.first_mut().filter(|statement| statement.version < above_held) {
+            *statement = keys_record(ca, &self.cluster(), Some(successor), &next.retired, above_held)?;
+        }
         Ok(Pending { next, value: records })
     }
 
-    /// The names of the hosts that finishing the rotation would cut off, because the previous authority signed their
+    /// The names of the hosts that finishing the rotation would cut off, because the previous authority or a rival signed their
     /// newest known certificate. `members` holds the members' current certificates; for other hosts, the last one that
     /// this issuer signed is used. Empty if no rotation is in progress.
     #[must_use]
@@ -128,7 +147,10 @@ impl Issuer {
         // A member that never received its new certificate still has the old one.
         let outdated = self.heard.outdated.iter().map(|(host, signed)| (*host, &signed.certificate));
         let newest: BTreeMap<HostId, &Certificate> = issued.chain(members).chain(outdated).collect();
-        let is_left = |(host, held): &(HostId, &Certificate)| held.ca == previous && !revoked.contains(host);
+        let rivals = self.heard.said_by(previous).filter_map(successor_in);
+        let rivals = rivals.filter_map(|key| IdentityPublic::from_bytes(&key).ok()).map(|key| ca_id(&key));
+        let ending: BTreeSet<CaId> = rivals.chain([previous]).filter(|id| *id != self.ca()).collect();
+        let is_left = |(host, held): &(HostId, &Certificate)| ending.contains(&held.ca) && !revoked.contains(host);
         let mut names: Vec<&str> = newest.into_iter().filter(is_left).map(|(_, held)| held.name.as_str()).collect();
         names.sort_unstable();
         names
@@ -164,13 +186,13 @@ impl Issuer {
         let previous = state.previous.as_ref().map(|seed| CaKey::from_bytes(seed));
         let mut records = Vec::new();
         if let Some(previous) = &previous {
-            records.push(keys_record(previous, cluster, Some(&ca), &state.retired)?);
-            records.push(keys_record(&ca, cluster, None, &BTreeSet::new())?);
+            records.push(keys_record(previous, cluster, Some(&ca), &state.retired, 0)?);
+            records.push(keys_record(&ca, cluster, None, &BTreeSet::new(), 0)?);
         } else {
-            records.push(keys_record(&ca, cluster, None, &state.retired)?);
+            records.push(keys_record(&ca, cluster, None, &state.retired, 0)?);
         }
         let held = &self.heard.authority;
-        records.retain(|record| !held.contains(record));
+        records.retain(|record| !held.iter().any(|other| other.key == record.key && other.body == record.body));
         let (known, by_others) = self.heard.revoked_by(ca.id(), state.slots.0);
         if state.revoked.iter().all(|host| known.contains(host)) {
             return Ok(records);
@@ -204,6 +226,7 @@ fn keys_record(
     cluster: &[u8; 32],
     successor: Option<&CaKey>,
     retired: &BTreeSet<CaId>,
+    least_version: u64,
 ) -> Result<Record, IssuerError> {
     let body = AuthorityBody::Keys {
         key: *ca.public().as_bytes(),
@@ -211,7 +234,14 @@ fn keys_record(
         retired: retired.iter().copied().collect(),
     };
     let version = 1 + 2 * retired.len() as u64 + u64::from(successor.is_some());
-    Ok(ca.record(cluster, KEYS_SHARD, version, &body)?)
+    Ok(ca.record(cluster, KEYS_SHARD, version.max(least_version), &body)?)
+}
+
+fn successor_in(record: &Record) -> Option<[u8; 32]> {
+    match AuthorityBody::decode(&record.body) {
+        Ok(AuthorityBody::Keys { successor, .. }) => successor,
+        _ => None,
+    }
 }
 
 pub(super) fn add_revoked(next: &mut State, hosts: &[HostId]) -> Result<(), IssuerError> {

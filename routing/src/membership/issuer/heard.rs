@@ -42,7 +42,7 @@ pub struct Noticed {
 
 impl ClusterState {
     /// An authority's records.
-    fn said_by(&self, authority: CaId) -> impl Iterator<Item = &Record> {
+    pub(super) fn said_by(&self, authority: CaId) -> impl Iterator<Item = &Record> {
         let key = (authority.as_owner(), RecordKind::AUTHORITY);
         self.authority.iter().filter(move |record| (record.key.owner, record.key.kind) == key)
     }

@@ -68,8 +68,14 @@ impl Issuer {
     /// A certificate's holder and its newest known certificate, since a member may present one from before it lost a
     /// right.
     fn newest(&self, held: &SignedCertificate, unix_now: u64) -> Result<(HostId, Certificate), IssuerError> {
-        let identity = verify_certificate(held, &self.cluster, &self.trusted()).map_err(|_| IssuerError::Unknown)?;
-        let host = identity.host_id();
+        let host = match verify_certificate(held, &self.cluster, &self.trusted()) {
+            Ok(identity) => identity.host_id(),
+            // A member may have renewed with the key of an abandoned rotation. Gossip trusts that key until this one's finishes.
+            Err(_) => {
+                let mut members = self.heard.certificates.iter().filter(|_| self.previous.is_some());
+                members.find(|(_, known)| known == held).ok_or(IssuerError::Unknown)?.0
+            }
+        };
         if self.state.revoked.contains(&host) {
             return Err(IssuerError::Revoked);
         }

@@ -1,0 +1,190 @@
+//! `overlayctl ca recovery-key` and `ca recover`. They sign with the recovery key here, so that no daemon sees it.
+
+use std::path::Path;
+use std::time::SystemTime;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use overlay_control::Timestamp;
+use overlay_control::api::{
+    ApiError, RecoverRequest, RecoveredAuthority, RecoveryHost, RecoveryKeyInfo, SecretText, call,
+};
+use overlay_control::codes::{Code, exit};
+use overlay_routing::gossip::cluster_id;
+use overlay_routing::membership::{CaKey, ExportError, KdfCost, RecoveryKey};
+use overlay_wire::codec::Reader;
+use overlay_wire::gossip::Record;
+use rand_core::{OsRng, RngCore as _};
+
+use super::{create, read_export, undone, write_whole};
+use crate::args::{NewRecoveryKey, Recover};
+use crate::command::Context;
+use crate::command::passphrase::{self, Use};
+use crate::output::{Failure, Outcome};
+use crate::table::Table;
+use crate::units;
+
+const GIVE_THE_FILE: &str = "give the file that `overlayctl ca recovery-key` wrote";
+
+pub(super) fn new_key(context: &mut Context<'_>, words: &NewRecoveryKey) -> Outcome {
+    let pinned = context.membership(call::membership::RecoveryKeyShow)?;
+    // Typing a passphrase may take longer than the daemon keeps an idle connection.
+    context.disconnect();
+    let old = match (&words.replace, pinned.key) {
+        (Some(file), _) => Some(open(context, file, words.old_passphrase_file.as_deref(), &pinned)?),
+        (None, Some(key)) if !words.force => {
+            let why = "only that key can name its replacement";
+            let next = "add `--replace FILE` with its file; if that is lost or not yours, add --force";
+            return Err(
+                ApiError::new(Code::Conflict, format!("the cluster has the recovery key {key}"), why, next).into()
+            );
+        }
+        (None, _) => None,
+    };
+
+    if words.passphrase.path.is_none() {
+        context.output.remark(&format!("choose a passphrase for {}", words.file.display()));
+    }
+    let passphrase = passphrase::read(words.passphrase.path.as_deref(), Use::New)?;
+    let key = RecoveryKey::generate(&mut OsRng);
+    let mut random = [0; 40];
+    OsRng.fill_bytes(&mut random);
+    let sealed = key.seal(passphrase.reveal().as_bytes(), KdfCost::RECOMMENDED, &random).map_err(|error| {
+        ApiError::new(Code::Invalid, "the recovery key cannot be encrypted", error.to_string(), "try again")
+    })?;
+    // The file comes first: a key that hosts have pinned must never be lost.
+    write_whole(create(&words.file)?, &words.file, &STANDARD.encode(sealed))?;
+
+    let cluster = cluster_id(&pinned.cluster);
+    let last = old.as_ref().and_then(|_| last_statement(&pinned));
+    let request = call::membership::RecoveryKeyAnnounce {
+        statement: encode(&key.announce(&cluster, last.as_ref())),
+        replacement: old.map(|old| encode(&old.replace(&cluster, &key))),
+    };
+    let is_refusal = |error: &ApiError| {
+        [Code::NotIssuer, Code::Conflict, Code::NotReady].iter().any(|code| error.code == code.name())
+    };
+    let mut notes = match context.membership(request) {
+        Ok(answer) => answer.notes,
+        Err(Failure::Api(error)) if is_refusal(&error) => return Err(undone(&words.file, Failure::Api(error))),
+        // The daemon may have announced the key all the same.
+        Err(failure) => {
+            context.output.warn(&format!(
+                "keep {} if `overlayctl status` shows the key {}",
+                words.file.display(),
+                key.id()
+            ));
+            return Err(failure);
+        }
+    };
+    if words.force && pinned.key.is_some() {
+        notes.push(format!("run `overlayctl ca pin {}` on every other host", key.id()));
+    }
+
+    if context.output.json {
+        let answer = serde_json::json!({ "file": words.file, "fingerprint": key.id(), "notes": notes });
+        context.output.object("ca-recovery-key", &answer)?;
+        return Ok(exit::OK);
+    }
+    context.output.note(&format!("the recovery key {} is in {}", key.id(), words.file.display()))?;
+    notes.iter().try_for_each(|note| context.output.note(note))?;
+    context.output.note("next: move the file off all hosts, and keep its passphrase elsewhere")?;
+    Ok(exit::OK)
+}
+
+pub(super) fn recover(context: &mut Context<'_>, words: Recover) -> Outcome {
+    let mut request = RecoverRequest { since: words.since, keep: words.keep, without: words.without, authority: None };
+    let mut recovery = context.membership(call::membership::CaRecover(request.clone()))?;
+
+    if !words.dry_run {
+        let pinned = context.membership(call::membership::RecoveryKeyShow)?;
+        context.disconnect();
+        let key = open(context, &words.file, words.passphrase.path.as_deref(), &pinned)?;
+
+        let authority = CaKey::generate(&mut OsRng);
+        let now_ms = Timestamp::from(SystemTime::now()).unix_ms();
+        let last = last_statement(&pinned);
+        let statement = key.recover(&cluster_id(&pinned.cluster), &authority.public(), last.as_ref(), now_ms);
+        let secret = SecretText::new(STANDARD.encode(*authority.to_bytes()));
+        request.authority = Some(RecoveredAuthority { key: secret, statement: encode(&statement) });
+        recovery = context.membership(call::membership::CaRecover(request))?;
+    }
+
+    if context.output.json {
+        let answer = serde_json::json!({ "changed": !words.dry_run, "hosts": recovery.hosts, "notes": recovery.notes });
+        context.output.object("ca-recover", &answer)?;
+        return Ok(exit::OK);
+    }
+    context.output.table(&table(&recovery.hosts), "no hosts")?;
+    recovery.notes.iter().for_each(|note| context.output.warn(note));
+    if words.dry_run {
+        context.output.note("nothing was changed")?;
+    } else {
+        context.output.note("the authority is replaced, and this host is its only issuer")?;
+        context.output.note(
+            "next: the thief's definitions remain, so compare them with `overlayctl diff FILE`; make a new backup",
+        )?;
+    }
+    Ok(exit::OK)
+}
+
+/// Opens the file of the key that this host has pinned.
+fn open(
+    context: &Context<'_>,
+    file: &Path,
+    passphrase_file: Option<&Path>,
+    pinned: &RecoveryKeyInfo,
+) -> Result<RecoveryKey, Failure> {
+    let text = read_export(file).map_err(|error| ApiError { next: GIVE_THE_FILE.to_owned(), ..error })?;
+    let what = format!("cannot open {}", file.display());
+    let not_a_key = || ApiError::new(Code::Invalid, &what, "it is not a recovery key", GIVE_THE_FILE);
+    // Mail and editors break long lines and add byte order marks.
+    let digits: String = text.reveal().chars().filter(|c| !c.is_whitespace() && *c != '\u{feff}').collect();
+    let sealed = STANDARD.decode(digits).map_err(|_| not_a_key())?;
+
+    if passphrase_file.is_none() {
+        context.output.remark(&format!("type the passphrase of {}", file.display()));
+    }
+    let passphrase = passphrase::read(passphrase_file, Use::Known)?;
+    let key = RecoveryKey::open(&sealed, passphrase.reveal().as_bytes()).map_err(|error| match error {
+        ExportError::Malformed => not_a_key(),
+        ExportError::Sealed => {
+            ApiError::new(Code::Passphrase, &what, error.to_string(), "try again, or use another copy of the file")
+        }
+        _ => ApiError::new(Code::Invalid, &what, error.to_string(), GIVE_THE_FILE),
+    })?;
+
+    if pinned.key != Some(key.id()) {
+        let why = format!("the file has the key {}, and this host has pinned {}", key.id(), units::or_dash(pinned.key));
+        let next = format!("give the newest file; if this is it, run `overlayctl ca pin {}` first", key.id());
+        return Err(ApiError::new(Code::Conflict, "this is another recovery key", why, next).into());
+    }
+    Ok(key)
+}
+
+fn table(hosts: &[RecoveryHost]) -> Table {
+    let mut table = Table::new(&["HOST", "ID", "SUBNETS", "OUTCOME", "HISTORY"]).with_optional(&["SUBNETS"]);
+    for host in hosts {
+        let mut history = Vec::from_iter(host.was_issuer.then(|| "issuer".to_owned()));
+        history.extend(host.admitted.map(|time| format!("admitted {}", time.to_short_string())));
+        history.extend(host.cut_off.map(|time| format!("cut off {}", time.to_short_string())));
+        let outcome = match (host.kept, host.too_old) {
+            (true, false) => "kept",
+            (true, true) => "too old",
+            (false, _) => "revoked",
+        };
+        let subnets = units::list(&host.subnets);
+        table.row(vec![host.name.clone(), host.id.to_string(), subnets, outcome.to_owned(), units::list(&history)]);
+    }
+    table
+}
+
+fn last_statement(pinned: &RecoveryKeyInfo) -> Option<Record> {
+    Record::decode(&mut Reader::new(pinned.statement.as_ref()?)).ok()
+}
+
+fn encode(record: &Record) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    record.encode(&mut bytes);
+    bytes
+}

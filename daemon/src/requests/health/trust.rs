@@ -1,0 +1,96 @@
+//! Problems with the authority's keys, the recovery key and expired members.
+
+use overlay_config::Config;
+use overlay_control::api::Problem;
+use overlay_control::{ProblemCode, first_names};
+use overlay_routing::gossip::{MemberView, Standing};
+use overlay_routing::membership::ca_id;
+use overlay_wire::HostId;
+use overlay_wire::membership::{CaId, Rights};
+
+use crate::membership::MembershipState;
+
+pub(super) fn problems(member_state: &MembershipState, members: &[MemberView], config: &Config) -> Vec<Problem> {
+    let authority = member_state.authority.load();
+    let mut problems = Vec::from_iter(rival_keys(&authority.rival_keys, member_state, members));
+    problems.extend(retired_certificate(member_state));
+    problems.extend(
+        authority.recovery_key.and_then(|pinned| rival_recovery_key(pinned, &authority.rival_recovery_keys, members)),
+    );
+    problems.extend(expired(members).filter(|_| config.overlay.cut_off_expired));
+    problems
+}
+
+fn rival_keys(rivals: &[CaId], member_state: &MembershipState, members: &[MemberView]) -> Option<Problem> {
+    if rivals.is_empty() {
+        return None;
+    }
+    let own = member_state.certificate();
+    let certificates = members.iter().filter_map(|member| member.authority.certificate()).chain(&own);
+    let issuers: Vec<_> =
+        certificates.map(|signed| &signed.certificate).filter(|held| held.rights.contains(Rights::ISSUER)).collect();
+    let describe = |key: &CaId| {
+        let holders: Vec<&String> = issuers.iter().filter(|held| held.ca == *key).map(|held| &held.name).collect();
+        if holders.is_empty() {
+            format!("{key} (on no member)")
+        } else {
+            format!("{key} (on {})", first_names(holders))
+        }
+    };
+
+    Some(Problem {
+        code: ProblemCode::AuthorityRival.into(),
+        what: format!("the authority's key has rival successors: {}", rivals.iter().map(describe).collect::<Vec<_>>().join(", ")),
+        why: "several rotations were begun, by your issuers or by a thief; all are trusted, and the first to finish ends the others"
+            .to_owned(),
+        next: "if you began them all, `overlayctl node demote` the other issuers, renew, and run `overlayctl ca rotate --finish`; \
+               if not, run `overlayctl ca recover`, or finish yours at once with --force"
+            .to_owned(),
+    })
+}
+
+fn retired_certificate(member_state: &MembershipState) -> Option<Problem> {
+    let own = member_state.certificate()?.certificate.ca;
+    let trusted: Vec<CaId> = member_state.trusted.load().iter().map(ca_id).collect();
+    if trusted.contains(&own) || member_state.revoked.load().contains(&member_state.host) {
+        return None;
+    }
+    Some(Problem {
+        code: ProblemCode::Revoked.into(),
+        what: "this host's certificate no longer counts".to_owned(),
+        why: format!(
+            "the key {own} signed it, and a rotation or a recovery has replaced that key by {}",
+            first_names(trusted.iter().map(CaId::to_string))
+        ),
+        next: "after a recovery that keeps this host, wait for its issuer; if you replaced no key, run `overlayctl ca recover`; \
+               otherwise `overlayctl leave`, and join with a new token"
+            .to_owned(),
+    })
+}
+
+fn rival_recovery_key(pinned: CaId, rivals: &[(HostId, CaId)], members: &[MemberView]) -> Option<Problem> {
+    let announced = rivals.iter().map(|(issuer, key)| {
+        let name = members.iter().find(|member| member.host == *issuer).map(|member| member.name.clone());
+        format!("{key} by {}", name.unwrap_or_else(|| issuer.to_string()))
+    });
+    (!rivals.is_empty()).then(|| Problem {
+        code: ProblemCode::RecoveryKeyRival.into(),
+        what: format!("another recovery key is announced: {}", first_names(announced)),
+        why: format!("this host follows only {pinned}, which did not name it; either key may be a thief's"),
+        next: "run `overlayctl ca pin FINGERPRINT` with your own key's on each host that has another; if a key is not yours, \
+               run `overlayctl ca recover` next"
+            .to_owned(),
+    })
+}
+
+fn expired(members: &[MemberView]) -> Option<Problem> {
+    let expired = members.iter().filter(|member| member.standing == Standing::Expired);
+    let names: Vec<&String> = expired.map(|member| &member.name).collect();
+    (!names.is_empty()).then(|| Problem {
+        code: ProblemCode::MemberExpired.into(),
+        what: format!("members are cut off because their certificates have expired: {}", first_names(names)),
+        why: "overlay.cut_off_expired is set on this host".to_owned(),
+        next: "check this host's clock; start an issuer so that they renew, or remove them with `overlayctl node rm`"
+            .to_owned(),
+    })
+}

@@ -1,0 +1,64 @@
+//! The first issuer after a recovery, whose ledger is rebuilt from the members that are kept.
+
+use overlay_wire::HostId;
+use overlay_wire::gossip::{Grant, GrantKind};
+use overlay_wire::membership::{Certificate, Rights};
+
+use super::authority::add_revoked;
+use super::{Issuer, IssuerError, MAX_REVOKED};
+use crate::membership::state::IssuerConfig;
+use crate::membership::{COOLDOWN_SECS, CaKey, RecoveryPlan};
+
+impl Issuer {
+    /// The most revocations that a recovery carries over. A thief may have filled the list, and the owner needs room.
+    pub const MAX_RECOVERED_REVOCATIONS: usize = MAX_REVOKED * 9 / 10;
+
+    /// Makes an issuer with the whole pool, and certifies a plan's members as they were. Only the recovering host is an issuer.
+    ///
+    /// `after_generation` is the version of this host's last ISSUER record. Save [`Self::state_bytes`] before using the result.
+    ///
+    /// # Errors
+    /// When the settings are not valid, or `revoked` is too long.
+    pub fn recovered(
+        ca: CaKey,
+        config: IssuerConfig,
+        plan: &RecoveryPlan,
+        revoked: &[HostId],
+        after_generation: u64,
+        unix_now: u64,
+    ) -> Result<Self, IssuerError> {
+        let issuer = Self::found(ca, config)?;
+        let mut state = issuer.state.clone();
+        state.generation = after_generation.saturating_add(1);
+        // This is beyond the serials at which the members were admitted.
+        state.next_serial = unix_now;
+        add_revoked(&mut state, revoked)?;
+
+        let subnets = |certificate: &Certificate| {
+            let explicit = certificate.grants.iter().filter(|grant| grant.kind() == GrantKind::Explicit);
+            explicit.map(Grant::prefix).collect::<Vec<_>>()
+        };
+        for member in plan.members() {
+            let mut certificate = member.certificate.certificate.clone();
+            certificate.rights = if plan.own.as_ref().is_some_and(|own| own.host == member.host) {
+                certificate.rights | Rights::ISSUER | Rights::POLICY
+            } else {
+                Rights(certificate.rights.0 & !Rights::ISSUER.0)
+            };
+            let mut given = subnets(&certificate);
+            given.retain(|subnet| state.slice.exclude(subnet));
+            state.given.insert(member.host, given);
+            issuer.reissue_in(&mut state, member.host, certificate, unix_now)?;
+        }
+
+        // Rules may still name the subnets of rightful hosts, so those rest as after a removal. The thief's are free at once.
+        let free_from = unix_now.saturating_add(state.config.validity_secs).saturating_add(COOLDOWN_SECS);
+        let rightful = plan.left_out.iter().filter(|member| member.admitted_at.is_none());
+        for subnet in rightful.flat_map(|member| subnets(&member.certificate.certificate)) {
+            if state.slice.exclude(&subnet) {
+                state.freeing.push((free_from, subnet));
+            }
+        }
+        Ok(Self::new(*state))
+    }
+}
