@@ -427,6 +427,12 @@ fn policies() -> Vec<(&'static str, Vec<u8>)> {
         ("network", "allow any from net:web to net:default"),
         ("set", "# services\nallow udp/53 from any to 10.42.0.0/16 # resolver\n\ndefault deny\n"),
         ("prefix", "fd42:0:0:1::/64"),
+        ("requests", "allow tcp/8080 from role=api to service:stock http GET,HEAD /items,/users/*/name audit"),
+        ("domain", "allow tcp/443 from project:shop/app to domain:*.example.com renew # mirror"),
+        (
+            "file",
+            "\u{feff}default members\r\ndeny any from device:phone to host:h2\r\nreject tcp from any to domain:*\r\n",
+        ),
     ];
     texts.into_iter().map(|(name, text)| (name, text.as_bytes().to_vec())).collect()
 }

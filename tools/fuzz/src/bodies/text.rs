@@ -2,9 +2,10 @@
 
 use overlay_config::{Config, Layer};
 use overlay_wire::Prefix;
-use overlay_wire::policy::{PolicySet, Rule};
+use overlay_wire::policy::{PolicyFile, PolicySet, Rule, published_text};
 
-/// The packet-filter language: whatever parses prints to text that parses to the same value.
+/// The packet-filter language: whatever parses prints to text that parses to the same value, and a file means the
+/// same once it is published.
 pub fn policy(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     if let Ok(rule) = text.parse::<Rule>() {
@@ -12,6 +13,9 @@ pub fn policy(bytes: &[u8]) {
     }
     if let Ok(set) = text.parse::<PolicySet>() {
         assert_eq!(set.to_string().parse(), Ok(set));
+    }
+    if let Ok(file) = text.parse::<PolicyFile>() {
+        assert_eq!(published_text(&file.text).parse(), Ok(file.policy));
     }
     if let Ok(prefix) = text.parse::<Prefix>() {
         assert_eq!(prefix.to_string().parse(), Ok(prefix));
