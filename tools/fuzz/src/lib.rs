@@ -2,7 +2,7 @@
 //!
 //! A body is a plain function over bytes that panics when the code under test breaks a promise: on a panic of its own,
 //! on a length out of bounds, on bytes that do not survive being emitted and parsed again. Bodies know nothing of how
-//! their input is made, so the same ones serve the seeded mutator here and any coverage-guided engine.
+//! their input is made, so the same ones serve the seeded mutator here and libFuzzer in `cargo lab soak fuzz`.
 
 #![forbid(unsafe_code)]
 
@@ -51,6 +51,7 @@ pub const TARGETS: &[(&str, Body)] = &[
     ("gossip_certified", bodies::routing::certified),
     ("membership", bodies::membership::formats),
     ("membership_stored", bodies::membership::stored),
+    ("token", bodies::token::token),
     ("issuer", bodies::membership::issuer),
 ];
 

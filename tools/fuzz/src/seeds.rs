@@ -93,6 +93,7 @@ pub fn all() -> Vec<Seed> {
     add(&mut seeds, "gossip_certified", membership::scripts());
     add(&mut seeds, "membership", membership::formats());
     add(&mut seeds, "membership_stored", membership::stored());
+    add(&mut seeds, "token", membership::tokens());
     add(&mut seeds, "issuer", membership::issuer());
     seeds
 }

@@ -1,4 +1,4 @@
-//! Bodies over certificates, authority and policy records, tokens, the join exchange and the issuer.
+//! Bodies over certificates, authority and policy records, the join exchange and the issuer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -62,11 +62,8 @@ pub fn formats(bytes: &[u8]) {
     }
 }
 
-/// Texts as tokens, and bytes as an issuer's stored state or exported file.
+/// An issuer's stored state or exported file.
 pub fn stored(bytes: &[u8]) {
-    if let Ok(token) = String::from_utf8_lossy(bytes).parse::<Token>() {
-        assert_eq!(token.to_text().parse(), Ok(token));
-    }
     if let Ok(issuer) = Issuer::restore(bytes) {
         assert_eq!(*issuer.state_bytes(), *bytes);
     }

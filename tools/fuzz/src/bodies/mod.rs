@@ -15,6 +15,7 @@ pub mod podman;
 pub mod routing;
 pub mod sites;
 pub mod text;
+pub mod token;
 
 /// Reads parameters off the front of an input; missing bytes read as zero.
 pub(crate) struct Input<'a>(&'a [u8]);

@@ -2,6 +2,7 @@
 
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::{CaKey, Issuer, IssuerConfig, KdfCost, Token, TokenRequest};
+use overlay_wire::gossip::codec::put_socket_addr;
 use overlay_wire::membership::certificate::certificate_body;
 use overlay_wire::membership::{
     Admission, AuthorityBody, CaId, Certificate, ClusterSettings, JoinAnswer, JoinContent, JoinRefusal, Labels,
@@ -79,10 +80,25 @@ pub(super) fn formats() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-pub(super) fn stored() -> Vec<(&'static str, Vec<u8>)> {
+pub(super) fn tokens() -> Vec<(&'static str, Vec<u8>)> {
     let issuer = IdentityKey::from_bytes(&[2; 32]).public();
     let token =
         Token { ca: CaId([1; 16]), issuer, endpoints: vec![endpoint()], id: TokenId([3; 8]), secret: [4; 16].into() };
+    let text = token.to_text();
+    let names = format!("{}@Home.example.com:51821@[2001:db8::1]:443", *text);
+
+    let format = 1;
+    let endpoint_count = 1;
+    let mut content = [&[format][..], &token.ca.0, issuer.as_bytes(), &[endpoint_count]].concat();
+    put_socket_addr(&mut content, endpoint());
+    content.extend(token.id.0);
+    content.extend(*token.secret);
+
+    vec![("text", text.as_bytes().to_vec()), ("names", names.into_bytes()), ("content", content)]
+}
+
+pub(super) fn stored() -> Vec<(&'static str, Vec<u8>)> {
+    let issuer = IdentityKey::from_bytes(&[2; 32]).public();
     let config = IssuerConfig { settings: settings(), subnet_v4: 24, subnet_v6: 64, validity_secs: 3600 };
     let mut state = Issuer::found(CaKey::from_bytes(&[5; 32]), config).expect("the fixed settings are valid");
     let request = TokenRequest {
@@ -99,7 +115,7 @@ pub(super) fn stored() -> Vec<(&'static str, Vec<u8>)> {
     let cost = KdfCost { memory_kib: 8, passes: 1 };
     let exported = state.export(b"passphrase", cost, &[7; 40]).expect("the pool can be split");
     let file = state.commit(exported).expect("nothing came between");
-    vec![("token", token.to_text().as_bytes().to_vec()), ("state", state.state_bytes().to_vec()), ("export", file)]
+    vec![("state", state.state_bytes().to_vec()), ("export", file)]
 }
 
 pub(super) fn issuer() -> Vec<(&'static str, Vec<u8>)> {
