@@ -143,6 +143,11 @@ pub fn boringtun_cli() -> Result<PathBuf> {
     cargo_program("boringtun-cli", BORINGTUN_CLI)
 }
 
+/// The program `cargo-fuzz`.
+pub fn cargo_fuzz() -> Result<PathBuf> {
+    cargo_program("cargo-fuzz", "0.13.2")
+}
+
 /// libcni's own `cnitool`.
 pub fn cnitool() -> Result<PathBuf> {
     go_program("github.com/containernetworking/cni/cnitool", "v1.3.0")

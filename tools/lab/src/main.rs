@@ -6,6 +6,7 @@ mod cold_build;
 mod demo;
 mod dist;
 mod emulated;
+mod fuzz;
 mod image;
 mod instructions;
 mod kubernetes;

@@ -80,6 +80,8 @@ pub const RPM: &[Need] = &[("rpmbuild", "rpm")];
 pub const REPOSITORY: &[Need] = &[("gpg", "gnupg"), ("createrepo_c", "createrepo-c")];
 /// Tools that count instructions.
 pub const STAGES: &[Need] = &[("valgrind", "valgrind")];
+/// The compiler that builds libFuzzer.
+pub const FUZZ: &[Need] = &[("c++", "g++")];
 /// Packages for the benchmarks. Each contender names its own package.
 pub const BENCH: &[Need] = &[
     ("ip", "iproute2"),

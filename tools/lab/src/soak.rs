@@ -15,7 +15,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use crate::measurement::measured;
-use crate::{cold_build, dist, emulated, newest, rows, saving, sequences, sim, upgrade};
+use crate::{cold_build, dist, emulated, fuzz, newest, rows, saving, sequences, sim, upgrade};
 
 const ENCAPSULATIONS: [&str; 3] = ["wireguard", "gre", "ipip"];
 
@@ -47,6 +47,8 @@ enum Name {
     Build,
     /// The unit tests of the programs, built for arm64 and run by qemu-user.
     Arm64,
+    /// The parsers of gossip, tokens, packets, tunnels, DNS and policies under `cargo fuzz`. One subject or target alone with `--row`.
+    Fuzz,
     /// Every `sim-...` that has no result of this source yet: after an interruption it goes on where it was.
     Sim,
     /// A thousand hosts, simulated: how soon all know a change of routes.
@@ -106,8 +108,11 @@ pub(crate) struct Options {
     /// With `upgrade`: write what the hosts of the older release leave on disk into this new directory, and stop there.
     #[arg(long)]
     record: Option<PathBuf>,
+    /// With `fuzz`: the time for each subject, or for the target that `--row` names.
+    #[arg(long, default_value_t = fuzz::MINUTES, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    minutes: u64,
     /// Only this row of `restart`, `reach`, `membership`, `containers`, `services`, `sites`, `mesh`, `transport`, `kubernetes` or `release`;
-    /// or of `packages` or `arm64`, which then write no result.
+    /// or of `packages`, `arm64` or `fuzz`, which then write no result.
     #[arg(long, alias = "only")]
     row: Option<String>,
 }
@@ -179,10 +184,14 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         (None, Name::Breaks) => sequences::run_test(sequences::BREAKS, options.seed, options.size)?,
         (None, Name::Build) => cold_build::run(options.row.as_deref())?,
         (None, Name::Arm64) => emulated::run(options.row.as_deref())?,
+        (None, Name::Fuzz) => {
+            let seconds = (options.minutes * 60 * options.size).div_ceil(100);
+            fuzz::run(options.row.as_deref(), seconds, options.seed)?
+        }
         (None, Name::Saving) => saving::run(&with_daemons()?, options.size)?,
         (None, _) => bail!("no part of the simulation is called {name}"),
     };
-    let is_part = options.row.is_some() && matches!(options.name, Name::Packages | Name::Arm64);
+    let is_part = options.row.is_some() && matches!(options.name, Name::Packages | Name::Arm64 | Name::Fuzz);
     let held = if is_part {
         measurements.iter().all(Figure::holds)
     } else {
