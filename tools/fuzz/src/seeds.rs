@@ -556,7 +556,7 @@ fn scripts() -> Vec<(&'static str, Vec<u8>)> {
 #[cfg(test)]
 mod tests {
     use overlay_config::{Config, Layer};
-    use overlay_wire::policy::{PolicySet, Rule};
+    use overlay_wire::policy::{PolicyFile, Rule};
 
     use super::*;
 
@@ -574,7 +574,7 @@ mod tests {
             }
         }
         for (name, text) in texts(policies()).filter(|(name, _)| *name != "prefix") {
-            assert!(text.parse::<Rule>().is_ok() || text.parse::<PolicySet>().is_ok(), "{name}");
+            assert!(text.parse::<Rule>().is_ok() || text.parse::<PolicyFile>().is_ok(), "{name}");
         }
         for (name, frame) in frames().into_iter().filter(|(name, _)| *name != "done") {
             let (body, _) =
