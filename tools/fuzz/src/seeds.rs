@@ -93,6 +93,7 @@ pub fn all() -> Vec<Seed> {
     add(&mut seeds, "gossip_certified", membership::scripts());
     add(&mut seeds, "membership", membership::formats());
     add(&mut seeds, "membership_stored", membership::stored());
+    add(&mut seeds, "token", membership::tokens());
     add(&mut seeds, "issuer", membership::issuer());
     seeds
 }
@@ -427,6 +428,12 @@ fn policies() -> Vec<(&'static str, Vec<u8>)> {
         ("network", "allow any from net:web to net:default"),
         ("set", "# services\nallow udp/53 from any to 10.42.0.0/16 # resolver\n\ndefault deny\n"),
         ("prefix", "fd42:0:0:1::/64"),
+        ("requests", "allow tcp/8080 from role=api to service:stock http GET,HEAD /items,/users/*/name audit"),
+        ("domain", "allow tcp/443 from project:shop/app to domain:*.example.com renew # mirror"),
+        (
+            "file",
+            "\u{feff}default members\r\ndeny any from device:phone to host:h2\r\nreject tcp from any to domain:*\r\n",
+        ),
     ];
     texts.into_iter().map(|(name, text)| (name, text.as_bytes().to_vec())).collect()
 }
@@ -549,7 +556,7 @@ fn scripts() -> Vec<(&'static str, Vec<u8>)> {
 #[cfg(test)]
 mod tests {
     use overlay_config::{Config, Layer};
-    use overlay_wire::policy::{PolicySet, Rule};
+    use overlay_wire::policy::{PolicyFile, Rule};
 
     use super::*;
 
@@ -567,7 +574,7 @@ mod tests {
             }
         }
         for (name, text) in texts(policies()).filter(|(name, _)| *name != "prefix") {
-            assert!(text.parse::<Rule>().is_ok() || text.parse::<PolicySet>().is_ok(), "{name}");
+            assert!(text.parse::<Rule>().is_ok() || text.parse::<PolicyFile>().is_ok(), "{name}");
         }
         for (name, frame) in frames().into_iter().filter(|(name, _)| *name != "done") {
             let (body, _) =
