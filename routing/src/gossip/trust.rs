@@ -318,7 +318,8 @@ impl Trust {
 
     /// Enters a change in the history, if one is kept. `note` gets the time.
     fn note(&mut self, now: Instant, note: impl FnOnce(&mut History, u64)) {
-        let unix = self.unix_now(now).unwrap_or(0);
+        // The clock is set in whole seconds and may lag by one. A change must never seem older than it is.
+        let unix = self.unix_now(now).unwrap_or(0).saturating_add(1);
         if let Some(history) = &mut self.decisions.history {
             note(history, unix);
         }

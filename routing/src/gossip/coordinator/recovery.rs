@@ -151,8 +151,9 @@ impl Gossip {
             self.publish(self.local.key(RecordKind::RECOVERY), body, now);
         }
 
-        let is_excluded = self.trust.is_own_retired() || self.trust.is_own_revoked();
-        if is_excluded || !self.transport.peers.values().any(|peer| peer.state.is_reachable()) {
+        // An issuer that is alone has most likely removed the others itself.
+        let is_alone = !is_issuer && !self.transport.peers.values().any(|peer| peer.state.is_reachable());
+        if is_alone || self.trust.is_own_retired() || self.trust.is_own_revoked() {
             self.call_former_members(now);
         }
     }

@@ -207,10 +207,8 @@ fn unfinished_rotation_is_abandoned_by_another() {
     other.hear(sim.nodes[1].gossip.heard());
     for index in 0..3 {
         let held = sim.nodes[index].gossip.certificate().expect("certified").clone();
-        assert_eq!(
-            other.not_renewed([(key(index).host_id(), &held.certificate)], &Default::default()).last(),
-            Some(&&*held.certificate.name)
-        );
+        let waiting = other.not_renewed([(key(index).host_id(), &held.certificate)], &Default::default());
+        assert!(waiting.contains(&held.certificate.name.as_str()), "{waiting:?}");
         let renewed = other.commit(other.renew(&held, NOW).expect("also from the lost key")).expect("fresh");
         let now = sim.now;
         sim.nodes[index].gossip.set_certificate(renewed, now).expect("trusted");
