@@ -23,6 +23,8 @@ use super::disk::WALL_CLOCK_START;
 pub(crate) const CLUSTER: &str = "simulated";
 /// The number of hosts that may change definitions, in a cluster that has any. They come first.
 pub(crate) const AUTHORS: usize = 3;
+/// The hosts that begin without a certificate, in a cluster that has any.
+pub(crate) const JOINERS: [usize; 2] = [1, 2];
 /// The shared UDP port.
 const PORT: u16 = 51821;
 
@@ -129,6 +131,10 @@ pub(crate) fn authority() -> CaKey {
 
 /// The issuer that holds this key.
 pub(crate) fn issuer() -> Issuer {
+    Issuer::found(authority(), issuer_config()).expect("the simulated settings are valid")
+}
+
+pub(crate) fn issuer_config() -> IssuerConfig {
     let settings = ClusterSettings {
         name: CLUSTER.into(),
         pool: vec![pool()],
@@ -137,8 +143,7 @@ pub(crate) fn issuer() -> Issuer {
         policy_default: DefaultPolicy::Members,
         mtu: None,
     };
-    let config = IssuerConfig { settings, subnet_v4: 24, subnet_v6: 64, validity_secs: DEFAULT_VALIDITY_SECS };
-    Issuer::found(authority(), config).expect("the simulated settings are valid")
+    IssuerConfig { settings, subnet_v4: 24, subnet_v6: 64, validity_secs: DEFAULT_VALIDITY_SECS }
 }
 
 /// A host's certificate; it permits the same as the configuration.

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use overlay_routing::gossip::Membership;
 use overlay_wire::gossip::Record;
 
 /// The damage to the file at a crash.
@@ -25,6 +26,8 @@ pub(crate) struct Disk {
     epoch: Option<u64>,
     /// The records about members and authorities, in the scenarios that save them.
     pub(crate) records: Vec<Record>,
+    /// The whole membership, in the scenario in which certificates and keys change.
+    pub(crate) membership: Option<Membership>,
 }
 
 impl Disk {

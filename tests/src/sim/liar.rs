@@ -12,6 +12,8 @@ use overlay_wire::gossip::message::VersionEntry;
 use overlay_wire::gossip::{
     HostBody, Message, PlainStatus, Record, RecordKey, RecordKind, RouteAnnouncement, RouteVerdict, RoutesBody,
 };
+use overlay_wire::membership::SignedCertificate;
+use overlay_wire::membership::certificate::certificate_body;
 use rand_chacha::{ChaCha8Rng, ChaCha20Rng};
 use rand_core::{RngCore as _, SeedableRng as _};
 use x25519_dalek::{PublicKey, StaticSecret};
@@ -74,7 +76,7 @@ impl Liar {
     }
 
     /// Opens the channel to the owner of a HOST record.
-    fn note_host(&mut self, record: &Record) {
+    pub(crate) fn note_host(&mut self, record: &Record) {
         let owner = record.key.owner;
         let Ok(body) = HostBody::decode(&record.body) else { return };
         let Some(address) = body.endpoints.first().copied() else { return };
@@ -161,6 +163,18 @@ impl Liar {
                 self.tell(&[Message::Records(vec![record])])
             }
         }
+    }
+
+    /// Hands records to a few members.
+    pub(crate) fn spread(&mut self, records: &[Record]) -> Vec<Outgoing> {
+        self.tell(&records.iter().map(|record| Message::Records(vec![record.clone()])).collect::<Vec<_>>())
+    }
+
+    /// Its record with a certificate, whoever has signed that.
+    pub(crate) fn certificate_record(&mut self, certificate: &SignedCertificate) -> Record {
+        let key = RecordKey { owner: self.host, kind: RecordKind::CERTIFICATE, shard: 0 };
+        let version = self.next_version();
+        self.sign(Record { key, version, body: certificate_body(certificate), signature: [0; 64] })
     }
 
     /// Two different records of one version, one to each half of its audience.

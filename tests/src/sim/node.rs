@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use overlay_routing::gossip::Gossip;
+use overlay_routing::membership::Joiner;
 
 use super::disk::Disk;
 use super::http::HttpHost;
@@ -20,6 +21,8 @@ pub(crate) enum Role {
     Honest(Box<Gossip>),
     /// A member that signs anything with its own key.
     Liar(Box<Liar>),
+    /// A host that is redeeming a token.
+    Joining(Box<Joiner>),
     /// Nothing: it crashed.
     Dead,
 }
@@ -84,7 +87,7 @@ impl Node {
     pub(crate) fn engine(&self) -> Option<&Gossip> {
         match &self.role {
             Role::Honest(gossip) => Some(gossip),
-            Role::Liar(_) | Role::Dead => None,
+            Role::Liar(_) | Role::Joining(_) | Role::Dead => None,
         }
     }
 
@@ -92,7 +95,7 @@ impl Node {
     pub(crate) fn engine_mut(&mut self) -> Option<&mut Gossip> {
         match &mut self.role {
             Role::Honest(gossip) => Some(gossip),
-            Role::Liar(_) | Role::Dead => None,
+            Role::Liar(_) | Role::Joining(_) | Role::Dead => None,
         }
     }
 

@@ -4,7 +4,7 @@
 //! records give equal tables; S4 a quiet network becomes quiet; S5 no honest host that lives and can be reached stays
 //! dead for long; S6 caps; S7 no host logs an error that is not expected. S3 and S4 are asked once the faults have ended.
 //! S8 to S13 concern the director and are in `world::decisions`. S14 to S18 concern sites and the mesh and are in `http`.
-//! S19 to S28 are the contract for definitions, and are in `definitions`.
+//! S19 to S28 are the contract for definitions, and are in `definitions`. S29 to S31 concern the authority, and are in its scenario.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -119,9 +119,15 @@ impl Referee {
     pub(crate) fn revoked(&mut self, node: usize, records: &[Record]) {
         self.revoked.insert(node);
         self.down.retain(|(at, of), _| *at != node && *of != node);
-        records.iter().for_each(|record| {
-            self.published.insert(record.key, record.version);
-        });
+        self.authority_signed(records);
+    }
+
+    /// A holder of an authority's key has signed these records.
+    pub(crate) fn authority_signed(&mut self, records: &[Record]) {
+        for record in records {
+            let highest = self.published.entry(record.key).or_default();
+            *highest = record.version.max(*highest);
+        }
     }
 
     pub(crate) fn is_revoked(&self, node: usize) -> bool {
@@ -170,6 +176,12 @@ impl Referee {
                 Ok(())
             }
             GossipEvent::MemberDown { host, reason } => self.member_down(at, *host, *reason, scene),
+            // Its records are dropped, and after a recovery it begins anew.
+            GossipEvent::MemberRevoked { host } => {
+                self.versions[at].retain(|key, _| key.owner != *host);
+                self.down.retain(|(holder, of), _| *holder != at || self.hosts.get(host) != Some(of));
+                Ok(())
+            }
             GossipEvent::MemberUp { host } | GossipEvent::MemberDegraded { host } => {
                 if let Some(of) = self.hosts.get(host) {
                     self.down.remove(&(at, *of));

@@ -33,6 +33,9 @@ impl World {
             let one = &mut left[first].0;
             for (offset, (other, ..)) in right.iter_mut().enumerate() {
                 let second = first + 1 + offset;
+                if self.joins_later(first) || self.joins_later(second) {
+                    continue;
+                }
                 let round_trip = self.link.base_delay(first, second) * 2;
                 one.introduce_in_memory(cast::address(first), other, cast::address(second), round_trip, clock);
             }
@@ -45,12 +48,18 @@ impl World {
             let role = if lies {
                 self.schedule(self.now + LIE_GAP, What::Lie(index));
                 Role::Liar(Box::new(Liar::take_over(index, &engine, seed, epoch)))
+            } else if self.joins_later(index) {
+                Role::Dead
             } else {
                 Role::Honest(Box::new(engine))
             };
             self.nodes.push(Node::new(role, disk));
         }
         (0..count).try_for_each(|index| self.drain(index))
+    }
+
+    fn joins_later(&self, index: usize) -> bool {
+        self.settings.members == Members::WithJoiners && cast::JOINERS.contains(&index)
     }
 
     pub(super) fn start_cold(&mut self, within: Duration) {
@@ -91,7 +100,9 @@ impl World {
             foreign: Vec::new(),
         };
         let mut engine = Gossip::new(config, seed, clock, epoch).expect("the simulated configuration is valid");
-        if self.settings.members != Members::Configured {
+        if let Some(saved) = self.nodes.get(index).and_then(|node| node.disk.membership.clone()) {
+            engine.set_membership(saved, clock).expect("a host starts with what it has saved");
+        } else if self.settings.members != Members::Configured {
             let issuer = Introduction { certificate: certificate(0), endpoints: vec![cast::address(0)] };
             let membership = Membership {
                 unix_now: WALL_CLOCK_START / 1000,

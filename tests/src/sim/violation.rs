@@ -6,7 +6,7 @@ use std::time::Duration;
 /// A broken invariant, with what is needed to see it again.
 #[derive(Debug, Clone)]
 pub struct Violation {
-    /// Which, `S1` to `S28`.
+    /// Which, `S1` to `S31`.
     pub invariant: &'static str,
     /// The observation that broke it.
     pub what: String,

@@ -58,6 +58,8 @@ pub enum Members {
     Nodes,
     /// Certified hosts that store definitions. The first three may change them.
     WithAuthors,
+    /// Certified hosts, two of which have yet to join.
+    WithJoiners,
 }
 
 /// The settings of a run.
@@ -125,7 +127,9 @@ pub struct World {
     /// The members in every configuration.
     pub(super) members: Vec<StaticMember>,
     /// The authority of certified members.
-    issuer: Issuer,
+    pub(super) issuer: Issuer,
+    /// The joins and renewals that a scenario has yet to hand to it.
+    pub(super) issuer_work: Vec<GossipEvent>,
     hash: u64,
     woken: (Duration, usize, u32),
 }
@@ -153,9 +157,10 @@ impl World {
             trace: Trace::default(),
             members: match settings.members {
                 Members::Configured => (0..nodes).map(cast::member).collect(),
-                Members::Certified | Members::Nodes | Members::WithAuthors => Vec::new(),
+                Members::Certified | Members::Nodes | Members::WithAuthors | Members::WithJoiners => Vec::new(),
             },
             issuer: cast::issuer(),
+            issuer_work: Vec::new(),
             hash: 0xcbf2_9ce4_8422_2325,
             woken: (Duration::ZERO, 0, 0),
         };
@@ -323,6 +328,10 @@ impl World {
                 engine.handle_datagram(from, &bytes, clock);
                 self.drain(to)
             }
+            Role::Joining(joiner) => {
+                joiner.handle_datagram(from, &bytes);
+                Ok(())
+            }
             Role::Liar(liar) => {
                 let answers = liar.handle_datagram(bytes);
                 answers.into_iter().for_each(|(address, bytes)| self.carry(to, address, bytes));
@@ -379,10 +388,13 @@ impl World {
     /// Shows a host's event to the referee.
     fn show(&mut self, index: usize, event: &GossipEvent) -> Result<(), Box<Violation>> {
         self.trace.push(self.now, Line::Event(index, event.clone()));
+        if matches!(event, GossipEvent::JoinReceived { .. } | GossipEvent::CertificateRequested { .. }) {
+            self.issuer_work.push(event.clone());
+        }
         self.judge(|referee, scene| referee.event(index, event, scene))
     }
 
-    fn carry(&mut self, from: usize, address: SocketAddr, mut bytes: Vec<u8>) {
+    pub(super) fn carry(&mut self, from: usize, address: SocketAddr, mut bytes: Vec<u8>) {
         let sent = &mut self.nodes[from].sent;
         sent.datagrams += 1;
         sent.bytes += bytes.len() as u64 + HEADER_BYTES;

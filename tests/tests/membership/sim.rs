@@ -72,6 +72,15 @@ fn revoked_hosts_are_gone_everywhere_in_time() {
 }
 
 #[test]
+fn authority_outlasts_a_member_with_stolen_keys_whatever_the_faults() {
+    let outcome = hold("authority", Request { runs: Some(6), ..request(7, 10.0, 1) });
+    // The control: every part took place, and both thefts reached their targets.
+    for part in ["joins", "renewals", "crashes", "records of a retired key", "hosts taken by the thief"] {
+        assert!(value(&outcome, part) >= 12.0, "{outcome}");
+    }
+}
+
+#[test]
 fn hosts_behind_nats_all_talk_and_outlast_a_relay() {
     let outcome = hold("reach", request(24, 5.0, 1));
     // The control: relays were needed, and the one that died was in use.

@@ -46,7 +46,7 @@ pub(crate) struct Part {
 }
 
 /// Every full form. Each part takes minutes of one processor; `sim-false-deaths` is the longest.
-pub(crate) const PARTS: [Part; 11] = [
+pub(crate) const PARTS: [Part; 12] = [
     Part {
         name: "sim-spread",
         is_demanded: true,
@@ -103,6 +103,14 @@ pub(crate) const PARTS: [Part; 11] = [
         name: "sim-definitions",
         is_demanded: true,
         cases: &[Case { scenario: "definitions", nodes: 6, loss: 10.0, size: Size::Runs(1000) }],
+    },
+    Part {
+        name: "sim-authority",
+        is_demanded: true,
+        cases: &[
+            Case { scenario: "authority", nodes: 7, loss: 10.0, size: Size::Runs(500) },
+            Case { scenario: "authority", nodes: 100, loss: 10.0, size: Size::Runs(1) },
+        ],
     },
     Part {
         name: "sim-starts",

@@ -17,6 +17,7 @@ mod proxying;
 mod quiet;
 mod reaching;
 mod revoking;
+mod rotating;
 mod serving;
 mod spreading;
 mod starting;
@@ -75,7 +76,7 @@ pub struct Scenario {
 }
 
 /// Every scenario.
-pub const SCENARIOS: [Scenario; 22] = [
+pub const SCENARIOS: [Scenario; 23] = [
     Scenario {
         name: "convergence",
         about: "one host changes its routes: how long until all others use them",
@@ -96,6 +97,11 @@ pub const SCENARIOS: [Scenario; 22] = [
         name: "revocation",
         about: "the authority revokes one certified host after another: how long until nobody knows it any more",
         run: revoking::run,
+    },
+    Scenario {
+        name: "authority",
+        about: "joins, renewals, a rotation and a recovery, with a member that has stolen keys, on 7 hosts or more; --runs counts seeds",
+        run: rotating::run,
     },
     Scenario {
         name: "services",
