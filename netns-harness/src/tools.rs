@@ -49,6 +49,7 @@ pub const OLDER_RELEASES: &[Download] = &[
     Download {
         name: "0.4.0",
         users: &[
+            "authority::stolen::older_host",
             "cluster_policy::older_host",
             "lanes::ports::older_host",
             "setup::promotion_passes_on_what_0_4",

@@ -110,6 +110,29 @@ impl Impostor {
         self.identity.host_id()
     }
 
+    /// Starts again as a host that still trusts a retired key, and so hands a record of that key to each member that answers.
+    pub fn misuse(&mut self, cluster: [u8; 32], retired: IdentityPublic, record: Record) -> Result<()> {
+        let mut remembered = self.gossip.records_to_save();
+        remembered.retain(|record| matches!(record.key.kind, RecordKind::CERTIFICATE | RecordKind::HOST));
+        remembered.push(record);
+        let unix = SystemTime::now().duration_since(UNIX_EPOCH)?;
+        let membership = Membership {
+            unix_now: unix.as_secs(),
+            trusted: [&[retired], self.gossip.trusted()].concat(),
+            certificate: self.gossip.certificate().cloned(),
+            remembered,
+            ..Membership::default()
+        };
+
+        let identity = IdentityKey::from_bytes(&self.identity.to_bytes());
+        let own = self.gossip.own_host().clone();
+        let config = GossipConfig { identity, cluster, own, members: Vec::new(), foreign: Vec::new() };
+        let mut seed = [0; 32];
+        OsRng.fill_bytes(&mut seed);
+        self.gossip = Gossip::new(config, seed, Instant::now(), unix.as_millis() as u64)?;
+        Ok(self.gossip.set_membership(membership, Instant::now())?)
+    }
+
     /// Sends pending datagrams, and receives for a moment.
     pub fn turn(&mut self) {
         let now = Instant::now();

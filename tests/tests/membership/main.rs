@@ -15,6 +15,7 @@ mod gossip;
 mod join;
 mod membership;
 mod membership_figures;
+mod model;
 mod odd_machines;
 mod reach;
 mod setup;

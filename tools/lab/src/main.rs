@@ -12,6 +12,7 @@ mod instructions;
 mod kubernetes;
 mod manage;
 mod measurement;
+mod model;
 mod newest;
 mod rows;
 mod saving;

@@ -15,7 +15,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use crate::measurement::measured;
-use crate::{cold_build, dist, emulated, fuzz, newest, rows, saving, sequences, sim, upgrade};
+use crate::{cold_build, dist, emulated, fuzz, model, newest, rows, saving, sequences, sim, upgrade};
 
 const ENCAPSULATIONS: [&str; 3] = ["wireguard", "gre", "ipip"];
 
@@ -49,6 +49,8 @@ enum Name {
     Arm64,
     /// The parsers of gossip, tokens, packets, tunnels, DNS and policies under `cargo fuzz`. One subject or target alone with `--row`.
     Fuzz,
+    /// The model checker's large bounds: keys and revocations, single-use tokens, and trials.
+    Model,
     /// Every `sim-...` that has no result of this source yet: after an interruption it goes on where it was.
     Sim,
     /// A thousand hosts, simulated: how soon all know a change of routes.
@@ -69,6 +71,8 @@ enum Name {
     SimPods,
     /// A thousand seeds of changes to definitions, simulated with crashes, full disks, partitions and snapshots.
     SimDefinitions,
+    /// Five hundred seeds of joins, renewals, a rotation and a recovery, simulated with a member that has stolen keys.
+    SimAuthority,
     /// Hundreds of hosts, simulated: all start at once.
     SimStarts,
     /// Simulated: a random part of all faults.
@@ -188,6 +192,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
             let seconds = (options.minutes * 60 * options.size).div_ceil(100);
             fuzz::run(options.row.as_deref(), seconds, options.seed)?
         }
+        (None, Name::Model) => model::run(),
         (None, Name::Saving) => saving::run(&with_daemons()?, options.size)?,
         (None, _) => bail!("no part of the simulation is called {name}"),
     };

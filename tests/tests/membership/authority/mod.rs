@@ -8,6 +8,7 @@ mod rebuilt;
 mod recipes;
 mod restored;
 mod services;
+mod stolen;
 mod stored_grants;
 
 use overlay_control::api::DataState;
