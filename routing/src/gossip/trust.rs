@@ -384,16 +384,11 @@ impl Trust {
         peers.values().filter(|peer| is_out(peer.host, &peer.authority)).map(|peer| peer.host).collect()
     }
 
-    /// Notes that a member is excluded. A short-lived host that was removed leaves no history.
     pub(super) fn note_exclusion(&mut self, peer: &Peer, now: Instant) {
         self.reissued.remove(&peer.host);
-        match peer.authority.certificate() {
-            Some(held) if self.is_removed(held) => self.note(now, |history, _| history.forget(peer.host)),
-            Some(held) => {
-                self.note(now, |history, at| history.note_departure(peer.host, held.clone(), peer.last_contact(), at));
-            }
-            None => {}
-        }
+        let Some(held) = peer.authority.certificate() else { return };
+        let note = if self.is_removed(held) { History::note_removal } else { History::note_departure };
+        self.note(now, |history, at| note(history, peer.host, held.clone(), peer.last_contact(), at));
     }
 
     /// Reports, once, that this host has been revoked.

@@ -4,6 +4,7 @@
 //! all members. The recovering host adds those that it has certified anew, and sends them the statement with each first contact. They
 //! then renew as usual.
 
+use std::cmp::Reverse;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
@@ -60,11 +61,15 @@ impl Gossip {
 
     /// Pins a recovery key in place of any other. If members know of a recovery by that key, this host follows it.
     pub fn pin_recovery_key(&mut self, key: CaId, now: Instant) {
+        let announced = self.transport.peers.values().flat_map(|peer| self.recovery_announcement(peer.host));
+        let mut statements: Vec<Record> = announced.chain(self.trust.recovery().statement().cloned()).collect();
+        // The newest recovery comes first, because a member may show an earlier one whose authority was stolen since.
+        statements.sort_by_key(|statement| Reverse(statement.version));
+
         self.trust.pin_recovery_key(key, now);
         self.transport.outbox.emit(GossipEvent::RecoveryKeyPinned { key });
-        let members: Vec<HostId> = self.transport.peers.values().map(|peer| peer.host).collect();
-        for host in members {
-            self.read_recovery_announcement(host, now);
+        for statement in statements {
+            self.accept_recovery(statement, now);
         }
         self.rebuild_tables();
     }

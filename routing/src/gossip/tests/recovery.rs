@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
-use overlay_wire::membership::{CaId, Certificate, Rights, Serial};
+use overlay_wire::membership::{AuthorityBody, CaId, Certificate, EPHEMERAL_LABEL, Rights, Serial, SerialRanges};
 use rand_chacha::ChaCha20Rng;
 use rand_core::SeedableRng as _;
 
@@ -223,6 +223,41 @@ fn earlier_recovery_does_not_bring_its_retired_key_back() {
     publish(&mut sim, 1, vec![recovery]);
     assert_eq!(trusted(&sim.nodes[1].gossip), [2]);
     assert!(sim.nodes[1].gossip.revoked().contains(&key(30).host_id()));
+}
+
+#[test]
+fn pinning_again_does_not_go_back_to_an_earlier_recovery() {
+    let mut sim = prepared(3, 8);
+    let recovery =
+        |authority: u8, unix_ms| recovery_key(1).recover(&cluster_id("prod"), &ca(authority).public(), None, unix_ms);
+    publish(&mut sim, 0, vec![recovery(1, 200)]);
+    sim.run_until(SECOND * 10, |sim| sim.nodes[1].gossip.authority_view().recovery_statement == Some(recovery(1, 200)));
+    forge_announcement(&mut sim, 2, &[recovery(9, 100)]);
+    sim.run_until(SECOND * 10, Sim::converged);
+    publish(&mut sim, 1, vec![revocation(1, 1, &[0])]);
+
+    let now = sim.now;
+    sim.nodes[1].gossip.pin_recovery_key(recovery_key(1).id(), now);
+    assert_eq!(trusted(&sim.nodes[1].gossip), [1]);
+}
+
+#[test]
+fn member_that_a_thief_removes_as_short_lived_is_kept() {
+    let mut sim = prepared(3, 9);
+    let labels = [(EPHEMERAL_LABEL.to_owned(), "60".to_owned())].into();
+    let short_lived = certify(&ca(1), Certificate { serial: Serial(900), labels, ..said(2) });
+    let now = sim.now;
+    sim.nodes[0].gossip.publish_reissued(&short_lived, now);
+    sim.run_until(SECOND * 10, Sim::converged);
+
+    let mut ranges = SerialRanges::default();
+    ranges.insert(said(2).admitted, said(2).admitted);
+    let removal = ca(1).record(&cluster_id("prod"), 192, 1, &AuthorityBody::Removed(ranges)).expect("it fits");
+    publish(&mut sim, 1, vec![removal]);
+    restart(&mut sim, 1);
+    assert!(!is_member(&sim, 2, 1));
+    let kept = plan(&sim, 1, &[], &[]).expect("no names are given").kept;
+    assert_eq!(kept.iter().map(|member| member.certificate.certificate.labels.len()).collect::<Vec<_>>(), [0]);
 }
 
 #[test]

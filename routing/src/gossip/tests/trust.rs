@@ -1,7 +1,7 @@
 //! Final decisions about keys and revocations, rival successors, and members that are cut off when they expire.
 
 use overlay_wire::gossip::{Record, RecordKind};
-use overlay_wire::membership::{AuthorityBody, CaId, Certificate, Serial};
+use overlay_wire::membership::{AuthorityBody, CaId, Certificate, EPHEMERAL_LABEL, Serial, SerialRanges};
 
 use super::certified::{
     DAY, NOW, SECOND, all_know_all, bare, ca, certify, cluster, is_member, issuer, membership, owner, revoke, said,
@@ -155,6 +155,27 @@ fn revocation_outlasts_its_rewritten_record_a_restart_and_a_take_over() {
         sim.nodes[1].gossip.records().all(|record| record.key.kind != RecordKind::DECISIONS),
         "they are not gossiped"
     );
+}
+
+#[test]
+fn removal_outlasts_its_rewritten_record_and_a_restart() {
+    let mut sim = cluster(3, 7);
+    let labels = [(EPHEMERAL_LABEL.to_owned(), "60".to_owned())].into();
+    let now = sim.now;
+    sim.nodes[2].gossip.set_certificate(certify(&ca(1), Certificate { labels, ..said(2) }), now).expect("its own");
+    sim.run_until(SECOND * 10, all_know_all);
+    let removal = |version, serial| {
+        let mut ranges = SerialRanges::default();
+        ranges.insert(serial, serial);
+        ca(1).record(&cluster_id("prod"), 192, version, &AuthorityBody::Removed(ranges)).expect("it fits")
+    };
+
+    for at in 0..2 {
+        publish(&mut sim, at, vec![removal(1, said(2).admitted), removal(2, Serial(99))]);
+        restart(&mut sim, at);
+    }
+    sim.run_for(SECOND * 20);
+    assert!(is_member(&sim, 1, 0) && !is_member(&sim, 2, 0) && !is_member(&sim, 2, 1));
 }
 
 fn commit_and_publish(sim: &mut Sim, at: usize, issuer: &mut Issuer, successor: Option<u8>) {

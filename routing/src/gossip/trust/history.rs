@@ -73,8 +73,15 @@ impl History {
         }
     }
 
-    pub(super) fn forget(&mut self, host: HostId) {
-        self.hosts.remove(&host);
+    /// Notes the removal of a short-lived host. It leaves no history, unless it was once a lasting one: a thief may have changed that.
+    pub(super) fn note_removal(&mut self, host: HostId, held: SignedCertificate, contact: LastContact, at: u64) {
+        let changes = self.hosts.get(&host).into_iter().flat_map(|past| &past.changes);
+        let mut earlier = changes.filter_map(|change| change.before.as_ref());
+        if earlier.any(|before| before.certificate.ephemeral_timeout().is_none()) {
+            self.note_departure(host, held, contact, at);
+        } else {
+            self.hosts.remove(&host);
+        }
     }
 
     /// The hosts that were cut off at or after a time, and are not members now.
