@@ -21,6 +21,7 @@ use overlay_control::api::{
 };
 use overlay_control::api::{DnsRequest, DnsStatus, NatRequest, PortProtocol, PublishedPort};
 use overlay_control::api::{LimitInfo, LimitRate, Trace, TraceOutcome, TraceStep};
+use overlay_control::api::{Recovery, RecoveryHost};
 use overlay_control::codes::Code;
 use overlay_wire::definition::{Key, Kind, VersionId};
 use overlay_wire::gossip::NetworkMode;
@@ -286,9 +287,28 @@ fn membership(request: &MembershipRequest) -> Answer {
         MembershipRequest::CaExport { .. } => {
             answer(MembershipResponse::Export(Export { file: SecretText::new("QUJD".into()), room: 128 }))
         }
+        MembershipRequest::CaRecover(_) => answer(MembershipResponse::Recovery(recovery())),
         MembershipRequest::CertRevoke { .. } => note("02020202020202020202020202020202 is cut off for good"),
         _ => Response::Done { changed: true, notes: vec![] },
     }])
+}
+
+fn recovery() -> Recovery {
+    let time = Some(Timestamp::from_unix_ms(1_795_185_061_000));
+    let host = |number: u8, kept| RecoveryHost {
+        name: format!("h{number}"),
+        id: HostId([number; 16]),
+        subnets: vec![format!("10.42.{number}.0/24").parse().expect("a prefix")],
+        kept,
+        was_issuer: number == 1,
+        admitted: time.filter(|_| number == 5),
+        cut_off: time.filter(|_| number == 3),
+        too_old: number == 4,
+    };
+    Recovery {
+        hosts: vec![host(2, true), host(3, true), host(4, true), host(1, false), host(5, false)],
+        notes: Vec::new(),
+    }
 }
 
 /// The answer to a request.

@@ -57,6 +57,7 @@ const CASES: &[(&str, &[&str], i32)] = &[
     ("node-list", &["node", "ls"], 0),
     ("node-show", &["node", "show", "h2"], 0),
     ("ca-show", &["ca", "show"], 0),
+    ("ca-recover", &["ca", "recover", "recovery.key", "--since", "2026-01-31T12:00:00Z", "--dry-run"], 0),
     ("token-show", &["token", "show", "1112131415161718"], 0),
     ("endpoint-show", &["endpoint", "show", "web"], 0),
     ("limit-show", &["limit", "show", "web"], 0),

@@ -4,11 +4,16 @@ use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::{Mutex, mpsc};
 
 use overlay_control::api::{
-    ApiError, Finding, FindingStatus, MembershipRequest, MembershipResponse, Request, Response, RouteEntry, Status,
+    ApiError, Finding, FindingStatus, MembershipRequest, MembershipResponse, RecoveryKeyInfo, Request, Response,
+    RouteEntry, Status,
 };
 use overlay_control::codes::Code;
+use overlay_wire::codec::Reader;
+use overlay_wire::gossip::Record;
+use overlay_wire::membership::CaId;
 
 use crate::answers;
 use crate::support::{Answer, Daemon, code, stderr, stdout};
@@ -204,6 +209,48 @@ fn export_is_written_for_its_owner_alone_and_overwrites_nothing() {
 }
 
 #[test]
+fn recovery_key_stays_in_its_file_and_opens_however_that_was_carried() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let passphrase = secret(&directory.path().join("passphrase"), "correct horse\n");
+    let pinned = Mutex::new(None);
+    let (sender, requests) = mpsc::channel();
+    let daemon = Daemon::current(move |request| -> Answer {
+        sender.send(serde_json::to_string(request).expect("JSON")).expect("the test listens");
+        let mut key = pinned.lock().expect("not poisoned");
+        match request {
+            Request::Membership(MembershipRequest::RecoveryKeyShow) => {
+                let info = RecoveryKeyInfo { cluster: "prod".to_owned(), key: *key, statement: None };
+                return Ok(vec![Response::Membership(MembershipResponse::RecoveryKey(info))]);
+            }
+            Request::Membership(MembershipRequest::RecoveryKeyAnnounce { statement, .. }) => {
+                *key = Some(CaId(Record::decode(&mut Reader::new(statement)).expect("a record").key.owner.0));
+            }
+            _ => {}
+        }
+        answers::answer(request)
+    });
+
+    let file = directory.path().join("recovery.key");
+    let path = file.to_str().expect("text");
+    let made = daemon.ctl(&["ca", "recovery-key", path, "--passphrase-file", &passphrase]);
+    assert_eq!((code(&made), stderr(&made).as_str()), (0, ""));
+    assert_eq!(std::fs::metadata(&file).expect("written").permissions().mode() & 0o777, 0o600);
+    let text = std::fs::read_to_string(&file).expect("written");
+    assert_eq!(code(&daemon.ctl(&["ca", "recovery-key", path, "--force", "--passphrase-file", &passphrase])), 1);
+    assert_eq!(std::fs::read_to_string(&file).expect("still there"), text);
+
+    let recover = |content: &str| {
+        std::fs::write(&file, content).expect("written");
+        daemon.ctl(&["ca", "recover", path, "--since", "3d", "--passphrase-file", &passphrase])
+    };
+    let (head, tail) = text.trim().split_at(64);
+    assert_eq!(code(&recover(&format!("\u{feff}  {head}\r\n{tail}\r\n\r\n"))), 0);
+    assert!(stderr(&recover("QUJD\n")).contains("it is not a recovery key"));
+    assert!(stderr(&recover(&text[..100])).contains("the file is damaged"));
+    assert!(requests.try_iter().all(|request| !request.contains("horse") && !request.contains(head)));
+}
+
+#[test]
 fn export_that_leaves_room_for_few_hosts_is_warned_of() {
     let directory = tempfile::tempdir().expect("a directory");
     let passphrase = secret(&directory.path().join("passphrase"), "correct horse\n");
@@ -256,6 +303,10 @@ fn wrong_words_of_membership_are_said_with_exit_2() {
         &["token", "revoke"],
         &["cert", "revoke"],
         &["ca", "rotate", "--force"],
+        &["ca", "pin", "h1"],
+        &["ca", "recover", "recovery.key"],
+        &["ca", "recover", "recovery.key", "--since", "yesterday"],
+        &["ca", "recover", "recovery.key", "--since", "2999-01-01T00:00:00Z"],
     ] {
         let output = daemon.ctl(arguments);
         assert_eq!(code(&output), 2, "{arguments:?}: {}", stderr(&output));

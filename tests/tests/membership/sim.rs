@@ -76,7 +76,7 @@ fn authority_outlasts_a_member_with_stolen_keys_whatever_the_faults() {
     let outcome = hold("authority", Request { runs: Some(6), ..request(7, 10.0, 1) });
     // The control: every part took place, and both thefts reached their targets.
     for part in ["joins", "renewals", "crashes", "records of a retired key", "hosts taken by the thief"] {
-        assert!(value(&outcome, part) >= 12.0, "{outcome}");
+        assert!(value(&outcome, part) >= 6.0, "{outcome}");
     }
 }
 

@@ -25,6 +25,8 @@ use crate::sim::violation::Violation;
 use crate::sim::world::{Members, Settings, Start, World};
 
 const STEP: Duration = Duration::from_millis(100);
+/// Long enough for the last datagrams of the run before to arrive.
+const RESTART_TIME: Duration = Duration::from_millis(200);
 /// Long enough for a renewal whose requests were lost to reach its longest pause.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -211,17 +213,17 @@ impl AuthorityCluster {
             })
         });
         let saved = Membership {
-            unix_now: self.unix(),
             trusted: gossip.trusted().to_vec(),
             certificate: gossip.certificate().cloned(),
             introductions: introductions.collect(),
             remembered: gossip.records_to_save(),
             is_issuer: host == self.issuer_host,
-            policy: None,
+            ..Membership::default()
         };
         self.crashes += 1;
         self.world.apply(Fault::Crash(host, Damage::None))?;
-        self.boot(host, saved)
+        self.world.run_for(RESTART_TIME)?;
+        self.boot(host, Membership { unix_now: self.unix(), ..saved })
     }
 
     /// Runs until nobody is joining, and all rightful hosts have the same records and satisfy a condition.
@@ -276,7 +278,7 @@ impl AuthorityCluster {
 
     /// Tells the issuer what its host has heard, and returns that host.
     fn listen(&mut self) -> &Gossip {
-        let gossip = self.world.nodes[self.issuer_host].engine().expect("a restart takes no time");
+        let gossip = self.world.nodes[self.issuer_host].engine().expect("nothing is asked of it during a restart");
         self.world.issuer.hear(gossip.heard());
         gossip
     }
