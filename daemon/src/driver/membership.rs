@@ -229,7 +229,7 @@ impl MembershipLink {
                 self.must_save = true;
             }
             GossipEvent::MemberRevoked { host } => {
-                let cause = if gossip.revoked().contains(host) { "an authority revoked it" } else { "its certificate's key has ended" };
+                let cause = if gossip.revoked().contains(host) { "an authority revoked it" } else { "the key that signed its certificate is retired" };
                 events.warn("member-revoked", Some(&name(host)), format!("{cause}: its sessions and flows are cut"));
                 self.must_save = true;
             }

@@ -106,4 +106,7 @@ pub enum GossipError {
         /// The highest revision known.
         known: u64,
     },
+    /// The saved decisions about trust are damaged, or of a later release.
+    #[error("the saved list of retired keys and revocations cannot be read: {0}")]
+    SavedDecisions(overlay_wire::codec::DecodeError),
 }

@@ -314,7 +314,9 @@ impl Peer {
     }
 
     pub(super) fn last_contact(&self) -> LastContact {
-        LastContact { endpoints: self.candidates(), features: self.features }
+        // A datagram can come from port 0, which cannot be called or saved.
+        let endpoints = self.candidates().into_iter().filter(|address| address.port() != 0).collect();
+        LastContact { endpoints, features: self.features }
     }
 
     /// Adds addresses at which it may be found, dropping the oldest if there are too many.

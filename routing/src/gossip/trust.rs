@@ -161,14 +161,14 @@ impl Trust {
     /// Starts from a saved membership; [`Self::refresh`] must follow.
     ///
     /// # Errors
-    /// When the certificate is not this host's. Nothing changes in that case.
+    /// When the certificate is not this host's, or the saved decisions cannot be read. Nothing changes in that case.
     pub(super) fn start(
         &mut self,
         trusted: Vec<IdentityPublic>,
         certificate: Option<SignedCertificate>,
         remembered: &[Record],
     ) -> Result<(), GossipError> {
-        let saved = Decisions::from_records(remembered, self.local.host);
+        let saved = Decisions::from_records(remembered, self.local.host).map_err(GossipError::SavedDecisions)?;
         if let Some(certificate) = &certificate {
             // A host whose certificate has been retired under it must still start, or it could not follow a recovery.
             let was_verified =
@@ -194,16 +194,16 @@ impl Trust {
 
     /// Replaces the decisions by saved ones, if there are any; [`Self::refresh`] must follow.
     pub(super) fn load(&mut self, records: &[Record]) {
-        if let Some(saved) = Decisions::from_records(records, self.local.host) {
+        if let Ok(Some(saved)) = Decisions::from_records(records, self.local.host) {
             self.decisions = saved;
             self.own_revoked &= self.revoked().contains(&self.local.host);
             self.has_changed = true;
         }
     }
 
-    /// Replaces only the history. Loading saved members looks like their admission, and this takes that back.
+    /// Restores the history after the saved members are loaded, because loading notes each of them as newly admitted.
     pub(super) fn load_history(&mut self, records: &[Record]) {
-        if let Some(history) = Decisions::from_records(records, self.local.host).and_then(|saved| saved.history) {
+        if let Ok(Some(Decisions { history: Some(history), .. })) = Decisions::from_records(records, self.local.host) {
             self.decisions.history = Some(history);
         }
     }
@@ -282,13 +282,13 @@ impl Trust {
 
     /// Pins the recovery key that an issuer announces, if its statements are genuine.
     pub(super) fn pin_first_recovery_key(&mut self, announced: Vec<Record>, now: Instant) {
-        self.decisions.recovery.pin_first(announced, &self.local.cluster);
+        self.decisions.recovery.pin_first(announced, &self.local.cluster, &self.decisions.lineage);
         self.begin_history(now);
     }
 
     /// Accepts a new statement of the pinned recovery key; [`Self::refresh`] must follow.
     pub(super) fn handle_recovery(&mut self, record: Record, store: &Store) -> Option<PinUpdate> {
-        let update = self.decisions.recovery.handle_statement(record, &self.local.cluster)?;
+        let update = self.decisions.recovery.handle_statement(record, &self.local.cluster, &self.decisions.lineage)?;
         self.has_changed = true;
         let PinUpdate::Recovered(root) = update else { return Some(update) };
 
@@ -297,7 +297,7 @@ impl Trust {
         self.decisions.removed = Default::default();
         self.own_revoked = false;
         self.reissued.clear();
-        // There are such records only if this host trusted the recovered key before it pinned the recovery key.
+        // There are such records only if this host already trusted the recovered key beside others.
         for owner in self.authorities() {
             for record in store.of_kind(owner, RecordKind::AUTHORITY) {
                 self.handle_exclusions(record);
@@ -306,7 +306,7 @@ impl Trust {
         Some(update)
     }
 
-    fn begin_history(&mut self, now: Instant) {
+    pub(super) fn begin_history(&mut self, now: Instant) {
         if self.recovery().key().is_some() && self.decisions.history.is_none() {
             self.decisions.history = Some(History::new(self.unix_now(now).unwrap_or(0)));
         }

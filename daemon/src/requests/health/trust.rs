@@ -62,8 +62,8 @@ fn retired_certificate(member_state: &MembershipState) -> Option<Problem> {
             "the key {own} signed it, and a rotation or a recovery has replaced that key by {}",
             first_names(trusted.iter().map(CaId::to_string))
         ),
-        next: "after a recovery that keeps this host, wait for its issuer; if you replaced no key, run `overlayctl ca recover`; \
-               otherwise `overlayctl leave`, and join with a new token"
+        next: "a host that a recovery keeps returns by itself; any other needs `overlayctl leave` and a new token. If you have \
+               replaced no key, it was stolen: run `overlayctl ca recover`"
             .to_owned(),
     })
 }
@@ -77,8 +77,8 @@ fn rival_recovery_key(pinned: CaId, rivals: &[(HostId, CaId)], members: &[Member
         code: ProblemCode::RecoveryKeyRival.into(),
         what: format!("another recovery key is announced: {}", first_names(announced)),
         why: format!("this host follows only {pinned}, which did not name it; either key may be a thief's"),
-        next: "run `overlayctl ca pin FINGERPRINT` with your own key's on each host that has another; if a key is not yours, \
-               run `overlayctl ca recover` next"
+        next: "on each host that shows the wrong key, run `overlayctl ca pin` with the right one's fingerprint; if you did not \
+               make both keys, run `overlayctl ca recover` next"
             .to_owned(),
     })
 }

@@ -21,6 +21,7 @@ use zeroize::Zeroizing;
 
 use super::{MembershipRequests, POLL};
 use crate::changes::director_handle::{Change, MembershipChange, RecoveryChange};
+use crate::driver::static_members;
 use crate::membership::{IssuerRequest, RecoveryOrder, RightsWork};
 use crate::requests::done;
 
@@ -42,7 +43,7 @@ impl MembershipRequests {
     }
 
     pub(super) async fn pin_recovery_key(&self, key: CaId) -> Result<Response, ApiError> {
-        self.check_recoverable()?;
+        self.need_certificate()?;
         let change = RecoveryChange { pin: Some(key), ..RecoveryChange::default() };
         self.member_state.change_recovery(&self.director, change).await?;
         Ok(done(true, vec![format!("this host has pinned the recovery key {key}")]))
@@ -76,13 +77,21 @@ impl MembershipRequests {
 
     pub(super) async fn recover(&self, request: RecoverRequest) -> Result<Response, ApiError> {
         self.check_recoverable()?;
-        let plan = self.plan_recovery(&request).await?;
+        let (plan, pardoned) = self.plan_recovery(&request).await?;
         let mut hosts: Vec<RecoveryHost> = plan.members().map(|member| describe(member, &plan)).collect();
         hosts.extend(plan.left_out.iter().map(|member| describe(member, &plan)));
         hosts.sort_by_key(|host| (!host.kept, host.name.clone()));
 
         let mut notes = Vec::new();
-        let mut revoked = self.revoked_after(&plan);
+        let mut revoked = self.revoked_after(&plan, &pardoned);
+        for member in static_members(&self.settings.config.load()) {
+            let (name, id) = (&member.name, member.host_id());
+            if revoked.contains(&id) {
+                notes.push(format!(
+                    "the configured member {name} stays revoked; if the thief revoked it, add `--keep {id}`"
+                ));
+            }
+        }
         if revoked.len() > Issuer::MAX_RECOVERED_REVOCATIONS {
             let dropped = revoked.len() - Issuer::MAX_RECOVERED_REVOCATIONS;
             notes.push(format!("{dropped} earlier revocations do not fit; those hosts would still need a new token"));
@@ -117,18 +126,20 @@ impl MembershipRequests {
 
     fn check_recoverable(&self) -> Result<(), ApiError> {
         self.need_certificate()?;
-        if !self.is_node() {
+        // A thief can label any host as a node, so a pinned key overrules the label.
+        if !self.is_node() || self.member_state.authority.load().recovery_key.is_some() {
             return Ok(());
         }
         Err(ApiError::new(
             Code::Conflict,
             "a Kubernetes cluster has no recovery key",
             "its authority is kept in the Secret overlay-authority, and Kubernetes decides which nodes are members",
-            "replace the key with `overlayctl ca rotate`",
+            "replace the key with `overlayctl ca rotate`; if this host is not in Kubernetes, run `overlayctl ca pin` first",
         ))
     }
 
-    async fn plan_recovery(&self, request: &RecoverRequest) -> Result<RecoveryPlan, ApiError> {
+    /// Returns the plan, and the revoked hosts outside the history that `--keep` names, such as configured members.
+    async fn plan_recovery(&self, request: &RecoverRequest) -> Result<(RecoveryPlan, Vec<HostId>), ApiError> {
         let what = "the authority was not recovered";
         let since = request.since.unix_ms() / 1000;
         let members =
@@ -148,20 +159,32 @@ impl MembershipRequests {
             ),
         })?;
 
-        RecoveryPlan::new(self.host_facts.id, members, &request.keep, &request.without).map_err(|error| {
+        let (mut keep, mut pardoned) = (Vec::new(), Vec::new());
+        let is_pardonable = |id: &HostId| {
+            self.member_state.revoked.load().contains(id) && members.iter().all(|member| member.host != *id)
+        };
+        for word in &request.keep {
+            match word.parse().ok().filter(is_pardonable) {
+                Some(id) => pardoned.push(id),
+                None => keep.push(word.clone()),
+            }
+        }
+
+        let plan = RecoveryPlan::new(self.host_facts.id, members, &keep, &request.without).map_err(|error| {
             let next = "`--dry-run` without --keep and --without lists the hosts; name one by its id";
             ApiError::new(Code::Invalid, what, error.to_string(), next)
-        })
+        })?;
+        Ok((plan, pardoned))
     }
 
     /// The new authority's revocations: the hosts that are left out, and then all earlier ones but those of kept hosts.
-    fn revoked_after(&self, plan: &RecoveryPlan) -> Vec<HostId> {
+    fn revoked_after(&self, plan: &RecoveryPlan, pardoned: &[HostId]) -> Vec<HostId> {
         // The mark makes proxies replace their keys, even if the thief has declared the host retired.
         let left_out = plan.left_out.iter().flat_map(|member| [member.host, Reason::Compromised.mark(member.host)]);
         let mut revoked: Vec<HostId> = left_out.collect();
 
         let mut earlier: BTreeSet<HostId> = (**self.member_state.revoked.load()).clone();
-        for host in plan.members().chain(&plan.left_out).map(|member| member.host) {
+        for host in plan.members().chain(&plan.left_out).map(|member| member.host).chain(pardoned.iter().copied()) {
             for id in [host, Reason::Compromised.mark(host), Reason::Retired.mark(host)] {
                 earlier.remove(&id);
             }

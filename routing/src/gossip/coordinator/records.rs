@@ -153,7 +153,11 @@ impl Gossip {
     pub(super) fn accept_authority(&mut self, record: Record, now: Instant) {
         let key = record.key;
         if self.trust.recovery().has_pinned(CaId(key.owner.0)) {
-            return self.accept_recovery(record, now);
+            self.accept_recovery(record.clone(), now);
+            // A thief can pass an authority's key off as a recovery key, and the reverse. Neither may silence the other.
+            if !self.trust.authorities().any(|authority| authority == key.owner) {
+                return;
+            }
         }
         let freshness = self.store.freshness(&record);
         if freshness == Freshness::Same {

@@ -62,7 +62,7 @@ impl Gossip {
     /// Pins a recovery key in place of any other. If members know of a recovery by that key, this host follows it.
     pub fn pin_recovery_key(&mut self, key: CaId, now: Instant) {
         let announced = self.transport.peers.values().flat_map(|peer| self.recovery_announcement(peer.host));
-        let mut statements: Vec<Record> = announced.chain(self.trust.recovery().statement().cloned()).collect();
+        let mut statements: Vec<Record> = announced.collect();
         // The newest recovery comes first, because a member may show an earlier one whose authority was stolen since.
         statements.sort_by_key(|statement| Reverse(statement.version));
 
@@ -119,7 +119,10 @@ impl Gossip {
     pub(super) fn read_recovery_announcement(&mut self, host: HostId, now: Instant) {
         let announced = self.recovery_announcement(host);
         if self.trust.recovery().key().is_some() {
-            return announced.into_iter().for_each(|statement| self.accept_recovery(statement, now));
+            for statement in announced {
+                self.accept_recovery(statement, now);
+            }
+            return;
         }
 
         // A cluster in Kubernetes cannot be recovered this way, so a key there could only be a thief's.
@@ -148,8 +151,15 @@ impl Gossip {
 
     pub(super) fn recovery_tick(&mut self, now: Instant) {
         if self.trust.recovery().key().is_none() {
+            // An announcement may have come before its issuer's certificate counted, or before the keys that explain it.
+            let issuers = self.transport.peers.values().filter(|peer| may_announce(peer));
+            for issuer in issuers.map(|peer| peer.host).collect::<Vec<_>>() {
+                self.read_recovery_announcement(issuer, now);
+            }
             return;
         }
+        self.trust.begin_history(now);
+
         let is_issuer = self.trust.certificate().is_some_and(|own| own.certificate.rights.contains(Rights::ISSUER));
         let body = encode_records(self.trust.recovery().chain());
         if is_issuer && !body.is_empty() {

@@ -1,6 +1,6 @@
 //! The recovery key: pinning and replacing it, and taking a cluster back from a thief.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 use overlay_wire::membership::{AuthorityBody, CaId, Certificate, EPHEMERAL_LABEL, Rights, Serial, SerialRanges};
@@ -13,7 +13,7 @@ use super::certified::{
 use super::sim::{Nat, NatKind, Sim, address, key, prefix};
 use super::trust::{publish, restart, revocation, statement, trusted};
 use crate::gossip::store::encode_records;
-use crate::gossip::{GossipEvent, Introduction, MemberState, cluster_id};
+use crate::gossip::{GossipEvent, Introduction, MemberState, Membership, cluster_id};
 use crate::membership::{Issuer, IssuerConfig, RecoveryError, RecoveryKey, RecoveryPlan};
 
 /// The time of the theft.
@@ -239,6 +239,85 @@ fn pinning_again_does_not_go_back_to_an_earlier_recovery() {
     let now = sim.now;
     sim.nodes[1].gossip.pin_recovery_key(recovery_key(1).id(), now);
     assert_eq!(trusted(&sim.nodes[1].gossip), [1]);
+}
+
+#[test]
+fn pinning_the_same_key_again_keeps_revocations() {
+    let mut sim = prepared(3, 10);
+    let mut issuer = recover(&mut sim, 1, &recovery_key(1));
+    serve_until_united(&mut sim, 1, &mut issuer, &[1, 2]);
+    publish(&mut sim, 2, vec![revocation(RECOVERED, 50, &[30]), revocation(RECOVERED, 51, &[31])]);
+
+    let now = sim.now;
+    sim.nodes[2].gossip.pin_recovery_key(recovery_key(1).id(), now);
+    assert!(sim.nodes[2].gossip.revoked().contains(&key(30).host_id()));
+}
+
+#[test]
+fn thiefs_key_that_names_the_owners_does_not_outrank_it() {
+    let mut sim = cluster(2, 11);
+    sim.run_until(SECOND * 10, all_know_all);
+    let cluster = cluster_id("prod");
+    let (thief, owner) = (recovery_key(9), recovery_key(1));
+    let highest = Record { version: u64::MAX, ..thief.announce(&cluster, None) };
+    forge_announcement(&mut sim, 0, &[thief.announce(&cluster, Some(&highest))]);
+    sim.run_until(SECOND * 10, |sim| pinned(sim, 1).is_some());
+
+    let recovery = owner.recover(&cluster, &ca(RECOVERED).public(), None, 99);
+    publish(&mut sim, 1, vec![thief.replace(&cluster, &owner), recovery]);
+    assert_eq!(trusted(&sim.nodes[1].gossip), [RECOVERED]);
+}
+
+#[test]
+fn authority_that_poses_as_a_replaced_recovery_key_still_revokes() {
+    let mut sim = cluster(2, 12);
+    sim.run_until(SECOND * 10, all_know_all);
+    let body = AuthorityBody::Recovery { key: *ca(8).public().as_bytes(), authority: None };
+    let announcement = ca(8).record(&cluster_id("prod"), 0, 1, &body).expect("it fits");
+    forge_announcement(&mut sim, 0, &[statement(1, 1, Some(8), &[]), announcement]);
+    sim.run_until(SECOND * 10, |sim| pinned(sim, 1).is_some());
+
+    publish(&mut sim, 1, vec![revocation(1, 1, &[30])]);
+    assert!(sim.nodes[1].gossip.revoked().contains(&key(30).host_id()));
+}
+
+#[test]
+fn first_pin_waits_until_its_recovery_explains_the_trusted_key() {
+    let mut sim = cluster(2, 13);
+    sim.run_until(SECOND * 10, all_know_all);
+    let recovery = recovery_key(1).recover(&cluster_id("prod"), &ca(RECOVERED).public(), None, 99);
+    forge_announcement(&mut sim, 0, &[recovery]);
+    sim.run_until(SECOND * 10, Sim::converged);
+    assert_eq!(pinned(&sim, 1), None, "it would show the owner's key, and yet trust the thief's");
+
+    publish(&mut sim, 1, vec![statement(1, 5, None, &[RECOVERED]), statement(RECOVERED, 2, Some(1), &[])]);
+    sim.run_until(SECOND * 10, |sim| pinned(sim, 1).is_some());
+    assert_eq!(trusted(&sim.nodes[1].gossip), [1]);
+}
+
+#[test]
+fn former_member_with_port_zero_does_not_spoil_the_saved_decisions() {
+    let mut sim = prepared(3, 14);
+    let host = sim.id(2);
+    let peer = sim.nodes[1].gossip.transport.peers.get_mut(&host).expect("a member");
+    peer.endpoint = Some(SocketAddr::new(address(2).ip(), 0));
+    publish(&mut sim, 1, vec![revocation(1, 1, &[2]), revocation(1, 2, &[30])]);
+
+    restart(&mut sim, 1);
+    assert!(sim.nodes[1].gossip.revoked().contains(&host));
+    assert_eq!(plan(&sim, 1, &[], &[]).expect("no names are given").kept.len(), 1);
+}
+
+#[test]
+fn damaged_decisions_are_refused() {
+    let sim = prepared(2, 15);
+    let before = &sim.nodes[1].gossip;
+    let mut remembered = before.records_to_save();
+    remembered.iter_mut().filter(|record| record.key.kind == RecordKind::DECISIONS).for_each(|it| it.body.truncate(9));
+
+    let saved = Membership { trusted: before.trusted().to_vec(), remembered, ..Membership::default() };
+    let error = bare(1, 50, sim.now, 9000).set_membership(saved, sim.now).expect_err("revocations would be lost");
+    assert!(error.to_string().contains("retired keys and revocations"), "{error}");
 }
 
 #[test]

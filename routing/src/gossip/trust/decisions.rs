@@ -75,11 +75,15 @@ impl Decisions {
     }
 
     /// Reads a host's own decisions out of its saved records. `None` if an older release saved them.
-    pub(super) fn from_records(records: &[Record], owner: HostId) -> Option<Self> {
+    pub(super) fn from_records(records: &[Record], owner: HostId) -> Result<Option<Self>, DecodeError> {
         let pieces =
             records.iter().filter(|record| record.key.kind == RecordKind::DECISIONS && record.key.owner == owner);
         let bytes: Vec<u8> = pieces.flat_map(|record| record.body.iter().copied()).collect();
-        Self::decode(&mut Reader::new(bytes.strip_prefix(&[BODY_VERSION])?)).ok()
+        match bytes.split_first() {
+            None => Ok(None),
+            Some((&BODY_VERSION, rest)) => Self::decode(&mut Reader::new(rest)).map(Some),
+            Some((&version, _)) => Err(DecodeError::Version { what: "decisions", version }),
+        }
     }
 
     /// Later releases may append more.
@@ -91,6 +95,8 @@ impl Decisions {
             removed.merge(&ranges);
         }
         let recovery = RecoveryPin::decode(reader)?;
-        Ok(Self { lineage, revoked, removed, recovery, history: list(reader, History::decode)?.pop() })
+        // Members shape the history, so a fault in it must not stop this host. It then begins again.
+        let history = list(reader, History::decode).ok().and_then(|mut histories| histories.pop());
+        Ok(Self { lineage, revoked, removed, recovery, history })
     }
 }

@@ -16,6 +16,7 @@ use crate::past_member::{LastContact, PastMember};
 
 const MAX_CHANGES_PER_HOST: usize = 16;
 const MAX_FORMER_MEMBERS: usize = MAX_MEMBERS;
+const DAY_SECS: u64 = 86_400;
 
 pub(in crate::gossip) struct History {
     /// Unix seconds, like all times here.
@@ -61,11 +62,12 @@ impl History {
     pub(super) fn note_departure(&mut self, host: HostId, held: SignedCertificate, contact: LastContact, at: u64) {
         self.push(host, Some(held), at).last_contact = Some(contact);
         if self.hosts.len() > MAX_FORMER_MEMBERS && self.former().count() > MAX_FORMER_MEMBERS {
-            // A long membership that has just ended weighs most: that is what a thief's victim looks like.
+            // A thief's victim stayed long and has just left. The added day keeps a thief's own hosts from outweighing it by
+            // leaving a little later.
             let weight = |past: &HostHistory| {
                 let admission = past.changes.first().filter(|first| first.before.is_none());
                 let stay = past.last_change().saturating_sub(admission.map_or(0, |change| change.at));
-                stay.saturating_mul(1000) / at.saturating_sub(past.last_change()).max(1)
+                stay.saturating_mul(DAY_SECS) / at.saturating_sub(past.last_change()).saturating_add(DAY_SECS)
             };
             if let Some((lightest, _)) = self.former().min_by_key(|(_, past)| weight(past)) {
                 self.hosts.remove(&lightest);
@@ -73,7 +75,8 @@ impl History {
         }
     }
 
-    /// Notes the removal of a short-lived host. It leaves no history, unless it was once a lasting one: a thief may have changed that.
+    /// Notes the removal of a short-lived host. It stays in the history only if it was once permanent, because a thief may have
+    /// relabelled it.
     pub(super) fn note_removal(&mut self, host: HostId, held: SignedCertificate, contact: LastContact, at: u64) {
         let changes = self.hosts.get(&host).into_iter().flat_map(|past| &past.changes);
         let mut earlier = changes.filter_map(|change| change.before.as_ref());

@@ -23,7 +23,7 @@ use crate::membership::{ca_id, is_signed_by};
 const MAX_TRUSTED: usize = 16;
 /// The most retired keys. An issuer rotates at most eight times, so only a thief gets here, and then blocks rotations until a recovery.
 const MAX_RETIRED: usize = 256;
-/// The most statements of one key. It makes three, and one more for each abandoned rotation.
+/// The most statements of one key. A rightful key makes three, and one more for each abandoned rotation.
 const MAX_STATEMENTS_PER_KEY: usize = 8;
 
 #[derive(Default)]
@@ -79,6 +79,12 @@ impl Lineage {
 
     pub(super) fn statements(&self) -> impl Iterator<Item = &Record> {
         self.statements.iter().map(|statement| &statement.record)
+    }
+
+    /// Whether signed statements lead from a key to all trusted ones.
+    pub(super) fn descends_from(&self, root: IdentityPublic) -> bool {
+        let descendants = self.descendants(root);
+        self.trusted.iter().all(|key| descendants.contains(key))
     }
 
     /// The successors that compete to replace a key. Empty unless more keys are trusted than one rotation explains.

@@ -7,6 +7,7 @@ use overlay_wire::codec::{DecodeError, Reader};
 use overlay_wire::gossip::Record;
 use overlay_wire::membership::{AuthorityBody, CaId};
 
+use super::lineage::Lineage;
 use crate::identity::IdentityPublic;
 use crate::lists::{list, put_list};
 use crate::membership::{ca_id, is_signed_by};
@@ -17,8 +18,8 @@ const MAX_REPLACEMENTS: usize = 4;
 #[derive(Default)]
 pub(in crate::gossip) struct RecoveryPin {
     key: Option<CaId>,
-    /// The version of the last statement that this host has followed. A replacement continues its predecessor's versions.
-    version: u64,
+    /// The authority of the last recovery that this host has followed, so that a replacement key can repeat it without effect.
+    followed: Option<CaId>,
     /// The statements by which earlier keys led to the pinned one, oldest first.
     replacements: Vec<Record>,
     /// The pinned key's newest statement about the authority.
@@ -40,21 +41,21 @@ impl RecoveryPin {
         self.key
     }
 
-    /// Pins a key. Its next statement is followed whatever its version, even if the key was pinned before.
     pub(super) fn pin(&mut self, key: CaId) {
         if self.key != Some(key) {
-            self.replacements.clear();
+            *self = Self { key: Some(key), followed: self.followed, ..Self::default() };
         }
-        self.key = Some(key);
-        self.version = 0;
-        self.statement = None;
     }
 
-    /// Pins the key of an announcement. A recovery in it is not repeated: it lies before the issuer that this host trusts.
-    pub(super) fn pin_first(&mut self, announced: Vec<Record>, cluster: &[u8; 32]) {
+    /// Pins the key of an announcement, unless that would change whom this host trusts.
+    ///
+    /// A thief could announce the owner's recovery. This host would then show the owner's key, and still trust the thief's.
+    pub(super) fn pin_first(&mut self, announced: Vec<Record>, cluster: &[u8; 32], lineage: &Lineage) {
         let mut candidate = Self { key: announced.first().map(|first| CaId(first.key.owner.0)), ..Self::default() };
         for record in announced {
-            candidate.handle_statement(record, cluster);
+            if let Some(PinUpdate::Recovered(_)) = candidate.handle_statement(record, cluster, lineage) {
+                return;
+            }
         }
         if candidate.statement.is_some() {
             *self = candidate;
@@ -62,7 +63,14 @@ impl RecoveryPin {
     }
 
     /// Accepts a record if the pinned key signed it and it is new.
-    pub(super) fn handle_statement(&mut self, record: Record, cluster: &[u8; 32]) -> Option<PinUpdate> {
+    ///
+    /// Versions count anew for each key. Any key can name the owner's as its replacement, and must not outrank it.
+    pub(super) fn handle_statement(
+        &mut self,
+        record: Record,
+        cluster: &[u8; 32],
+        lineage: &Lineage,
+    ) -> Option<PinUpdate> {
         if self.key?.as_owner() != record.key.owner {
             return None;
         }
@@ -83,15 +91,17 @@ impl RecoveryPin {
                 Some(PinUpdate::Replaced)
             }
             AuthorityBody::Recovery { key, authority } => {
-                let is_later = record.version > self.version;
-                let is_repeated_by_replacement = record.version == self.version && self.statement.is_none();
-                if !(is_later || is_repeated_by_replacement) || !is_genuine(&key) {
+                let is_later = self.statement.as_ref().is_none_or(|last| last.version < record.version);
+                if !is_later || !is_genuine(&key) {
                     return None;
                 }
                 let authority = authority.map(|key| IdentityPublic::from_bytes(&key)).transpose().ok()?;
-                self.version = record.version;
                 self.statement = Some(record);
-                Some(authority.filter(|_| is_later).map_or(PinUpdate::Stored, PinUpdate::Recovered))
+
+                let Some(authority) = authority else { return Some(PinUpdate::Stored) };
+                let is_repeated = self.followed.replace(ca_id(&authority)) == Some(ca_id(&authority));
+                let is_in_force = is_repeated || lineage.descends_from(authority);
+                Some(if is_in_force { PinUpdate::Stored } else { PinUpdate::Recovered(authority) })
             }
             _ => None,
         }
@@ -119,7 +129,7 @@ impl RecoveryPin {
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         put_list(out, self.key.iter(), |out, key| out.extend_from_slice(&key.0));
-        out.extend_from_slice(&self.version.to_be_bytes());
+        put_list(out, self.followed.iter(), |out, key| out.extend_from_slice(&key.0));
         put_list(out, self.replacements.iter(), |out, record| record.encode(out));
         put_list(out, self.statement.iter(), |out, record| record.encode(out));
     }
@@ -127,7 +137,7 @@ impl RecoveryPin {
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         Ok(Self {
             key: list(reader, |reader| reader.array("recovery key").map(CaId))?.pop(),
-            version: reader.u64("recovery version")?,
+            followed: list(reader, |reader| reader.array("recovered authority").map(CaId))?.pop(),
             replacements: list(reader, Record::decode)?,
             statement: list(reader, Record::decode)?.pop(),
         })

@@ -30,7 +30,7 @@ impl Issuer {
         let issuer = Self::found(ca, config)?;
         let mut state = issuer.state.clone();
         state.generation = after_generation.saturating_add(1);
-        // This is beyond the serials at which the members were admitted.
+        // Old serials counted up from 1, so the time is above all of them. Removals name hosts by their first serial.
         state.next_serial = unix_now;
         add_revoked(&mut state, revoked)?;
 
@@ -51,7 +51,7 @@ impl Issuer {
             issuer.reissue_in(&mut state, member.host, certificate, unix_now)?;
         }
 
-        // Rules may still name the subnets of rightful hosts, so those rest as after a removal. The thief's are free at once.
+        // Rules may still name the subnets of rightful hosts, so those are held back as after `node rm`. The thief's are free at once.
         let free_from = unix_now.saturating_add(state.config.validity_secs).saturating_add(COOLDOWN_SECS);
         let rightful = plan.left_out.iter().filter(|member| member.admitted_at.is_none());
         for subnet in rightful.flat_map(|member| subnets(&member.certificate.certificate)) {

@@ -3,12 +3,14 @@
 use overlay_control::Timestamp;
 use overlay_netns_harness::{CONFIG_PATH, older};
 use overlay_routing::gossip::cluster_id;
+use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::CaKey;
 use overlay_tests::Impostor;
 use overlay_tests::sites::metric;
 use overlay_wire::gossip::RecordKind;
-use overlay_wire::membership::AuthorityBody;
+use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::membership::certificate::decode_certificate_body;
+use overlay_wire::membership::{AuthorityBody, Serial};
 use std::time::SystemTime;
 
 use super::*;
@@ -62,6 +64,14 @@ fn wait_trusted_keys(lab: &Certified, host: &str, count: usize) {
     wait_for(&format!("{host} to trust {count} keys"), LIMIT, || saved().filter(|keys| *keys == count)).unwrap();
 }
 
+/// Reads the key from the issuer's disk: behind the head of the file, and the state's magic, format and generation.
+fn steal_key(lab: &Certified) -> CaKey {
+    let file = std::fs::read(lab.lab.host("h1").unwrap().path("/var/lib/overlay/issuer.a")).unwrap();
+    let stolen = CaKey::from_bytes(file[54 + 13..][..32].try_into().unwrap());
+    assert_eq!(stolen.id().to_string(), signed_by(lab, "h1"));
+    stolen
+}
+
 fn renew_until_signed_anew(lab: &Certified, host: &str, by: &str) {
     let is_renewed = || {
         let _ = lab.lab.ctl_ok(host, &["cert", "renew"]);
@@ -75,10 +85,7 @@ fn renew_until_signed_anew(lab: &Certified, host: &str, by: &str) {
 fn retired_key_and_a_member_cannot_take_the_cluster_back() {
     let Some(lab) = cluster("retired", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
-    // The thief reads the key from the issuer's disk: behind the head of the file, and the state's magic, format and generation.
-    let file = std::fs::read(lab.lab.host("h1").unwrap().path("/var/lib/overlay/issuer.a")).unwrap();
-    let stolen = CaKey::from_bytes(file[54 + 13..][..32].try_into().unwrap());
-    assert_eq!(stolen.id().to_string(), signed_by(&lab, "h1"));
+    let stolen = steal_key(&lab);
 
     lab.lab.stop_daemon("h3").unwrap();
     let mut thief = Impostor::of(&lab.lab, "h3", &[]).unwrap();
@@ -194,6 +201,52 @@ fn one_command_takes_the_cluster_back_from_a_thief() {
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
+fn recovery_undoes_a_node_label_and_brings_a_configured_member_back_on_request() {
+    let Some(lab) = cluster("pardon", 2) else { return };
+    let _logs = lab.lab.logs_on_failure();
+    let key = make_key(&lab, KEY, &[]);
+    wait_pinned(&lab, &["h2"], &key);
+    carry_key(&lab, "h2");
+
+    let office = IdentityKey::from_bytes(&[5; 32]);
+    let (id, identity) = (office.host_id().to_string(), overlay_config::PublicKey(*office.public().as_bytes()));
+    let path = lab.lab.host("h2").unwrap().path(CONFIG_PATH);
+    let member = format!("\n[[member]]\nname = \"office\"\nidentity = \"{identity}\"\nallow = [\"172.30.0.0/24\"]\n");
+    std::fs::write(&path, std::fs::read_to_string(&path).unwrap_or_default() + &member).unwrap();
+    let is_member = || lab.lab.ctl_ok("h2", &["config", "reload"]).is_ok() && lab.peer("h2", "office").is_some();
+    assert!(is_member());
+
+    let theft = next_second();
+    let stolen = steal_key(&lab);
+    lab.lab.ctl_ok("h1", &["cert", "revoke", &id]).unwrap();
+    wait_for("h2 to drop the office", LIMIT, || lab.peer("h2", "office").is_none().then_some(())).unwrap();
+    lab.lab.stop_daemon("h1").unwrap();
+    let mut thief = Impostor::of(&lab.lab, "h1", &[]).unwrap();
+    let members = thief.gossip.members();
+    let mut labelled = members[0].authority.certificate().unwrap().certificate.clone();
+    labelled.labels.insert(NODE_LABEL.to_owned(), "planted".to_owned());
+    labelled.serial = Serial(labelled.serial.0 + 100);
+    let labelled = stolen.certify(&cluster_id(&lab.status("h2").unwrap().host.cluster), labelled).unwrap();
+    let is_labelled = || lab.certificate("h2").unwrap().to_string().contains("planted");
+    let plant = || {
+        thief.gossip.publish_reissued(&labelled, std::time::Instant::now());
+        (0..20).for_each(|_| thief.turn());
+        is_labelled().then_some(())
+    };
+    wait_for("h2 to adopt the label", LIMIT, plant).unwrap();
+    drop(thief);
+
+    let recover = ["ca", "recover", KEY, "--passphrase-file", PASSPHRASE, "--since", &theft];
+    let answer = lab.lab.ctl_json("h2", &recover).unwrap();
+    assert!(answer["notes"].to_string().contains(&format!("--keep {id}")), "{answer}");
+    assert!(!is_labelled() && !is_member());
+    lab.lab.ctl_ok("h2", &[&recover[..], &["--keep", &id]].concat()).unwrap();
+    assert!(is_member());
+    lab.lab.stop_daemon("h2").unwrap();
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn only_the_recovery_key_or_root_moves_a_pin() {
     let Some(lab) = cluster("pins", 2) else { return };
     let _logs = lab.lab.logs_on_failure();
@@ -294,6 +347,7 @@ fn expired_member_is_cut_off_only_on_request_and_returns_when_it_renews() {
     }
     let Some(lab) = cluster("cutoff", 3) else { return };
     let _logs = lab.lab.logs_on_failure();
+    lab.lab.expect_error("this host's clock must be wrong");
     let restart = |host, days| {
         lab.lab.kill_daemon(host).unwrap();
         lab.lab.start_daemon_under(host, &with_clock(days)).unwrap();
