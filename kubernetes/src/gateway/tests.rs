@@ -258,6 +258,25 @@ fn backend_of_another_namespace_needs_a_grant_for_as_long_as_it_is_used() {
 }
 
 #[test]
+fn secret_of_another_namespace_needs_a_grant_for_as_long_as_it_is_used() {
+    let mut cluster = Cluster::new();
+    let private_key = cluster.certificate("b/theirs", "shop.test");
+    let tls = json!({ "certificateRefs": [{ "namespace": "b", "name": "theirs" }] });
+    cluster.gateway("infra/edge", &[json!({ "name": "https", "port": 443, "protocol": "HTTPS", "tls": tls })]);
+    let is_sent = |cluster: &Cluster| {
+        let update = feed::difference(None, &cluster.state.published[&key("infra/edge-overlay")]);
+        update.listeners.unwrap().contains(private_key.lines().nth(2).unwrap())
+    };
+    assert!(!is_sent(&cluster));
+
+    let from = json!([{ "group": GROUP, "kind": "Gateway", "namespace": "infra" }]);
+    cluster.put(Kind::ReferenceGrant, "b/lend", json!({ "from": from, "to": [{ "group": "", "kind": "Secret" }] }));
+    assert!(is_sent(&cluster));
+    cluster.delete(Kind::ReferenceGrant, "b/lend");
+    assert!(!is_sent(&cluster));
+}
+
+#[test]
 fn proxy_gets_only_its_own_keys_and_then_only_what_has_changed() {
     let mut cluster = Cluster::new();
     let https = |secret: &str| json!({ "name": "https", "port": 443, "protocol": "HTTPS", "tls": { "certificateRefs": [{ "name": secret }] } });

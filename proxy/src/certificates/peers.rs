@@ -241,6 +241,8 @@ async fn receive<T: DeserializeOwned>(stream: &mut Stream) -> Result<T> {
 
 #[cfg(test)]
 mod tests {
+    use overlay_control::api::ProxyHost;
+
     use super::*;
     use crate::socket::memory;
 
@@ -274,6 +276,26 @@ mod tests {
         assert!(succeeds(&client, &server).await);
         assert!(!succeeds(&stranger, &server).await);
         assert!(!succeeds(&client, &stranger).await);
+    }
+
+    #[test]
+    fn only_another_host_of_the_proxy_has_a_key_that_is_accepted() {
+        let address = |last: u8| IpAddr::from([10, 0, 0, last]);
+        let peer = |name: &str, last: u8| ProxyPeer {
+            host: ProxyHost { name: name.to_owned(), state: ProxyRun::Running, addresses: vec![address(last)] },
+            id: name.to_owned(),
+            key: format!("key of {name}"),
+            certificates: Vec::new(),
+            has_dns_provider: false,
+            needs_old_authority: false,
+        };
+        let peers = vec![peer("own", 1), peer("second", 2), peer("third", 3)];
+        let tables = Tables { host: "own".to_owned(), peers, ..Tables::default() };
+
+        assert_eq!(fingerprint_at(address(2), &tables).as_deref(), Some("key of second"));
+        assert_eq!(fingerprint_at(address(3), &tables).as_deref(), Some("key of third"));
+        assert_eq!(fingerprint_at(address(1), &tables), None, "this host");
+        assert_eq!(fingerprint_at(address(4), &tables), None, "a host that does not run the proxy");
     }
 
     #[test]

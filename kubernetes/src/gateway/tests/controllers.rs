@@ -63,8 +63,14 @@ fn read_or_write(stored: &mut Value, method: &Method, mut sent: Value) -> Value 
 }
 
 fn review(sent: &Value) -> Value {
-    let user = json!({ "username": "system:serviceaccount:infra:edge-overlay", "uid": "account" });
-    let is_valid = sent["spec"]["token"] == "valid";
+    let token = sent["spec"]["token"].as_str().unwrap_or_default();
+    let (account, uid) = match token {
+        "neighbour" => ("infra:default", "neighbour"),
+        "namesake" => ("infra:edge-overlay", "namesake"),
+        _ => ("infra:edge-overlay", "account"),
+    };
+    let user = json!({ "username": format!("system:serviceaccount:{account}"), "uid": uid });
+    let is_valid = matches!(token, "valid" | "neighbour" | "namesake");
     json!({ "spec": {}, "status": { "authenticated": is_valid, "audiences": [GATEWAY_CONTROLLER], "user": user } })
 }
 
@@ -230,6 +236,27 @@ async fn relay_needs_both_the_proof_and_a_valid_token() {
 
         let (_, update) = standby.greet(json!({ "token": "forged" })).await.unwrap();
         assert!(update.refusal.is_some() && update.listeners.is_none());
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn valid_token_of_another_account_gets_no_keys_directly_or_by_relay() {
+    let mut cluster = Cluster::new();
+    let neighbour = json!({ "metadata": { "namespace": "infra", "name": "default", "uid": "neighbour" } });
+    cluster.tell(Kind::ServiceAccount, Event::Apply(serde_json::from_value(neighbour).unwrap()));
+
+    with_pair(cluster, Cluster::new(), async |leader, standby| {
+        for controller in [&leader, &standby] {
+            for token in ["neighbour", "namesake"] {
+                let (_, update) = controller.greet(json!({ "token": token })).await.unwrap();
+                assert!(update.listeners.is_none(), "{token}");
+                assert!(update.refusal.unwrap().contains("is not that of a Gateway's proxies"), "{token}");
+            }
+
+            let (_, update) = controller.greet(json!({ "token": "valid" })).await.unwrap();
+            assert!(update.refusal.is_none() && update.listeners.is_some());
+        }
     })
     .await;
 }
