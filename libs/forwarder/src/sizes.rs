@@ -90,6 +90,15 @@ mod tests {
     }
 
     #[test]
+    fn tiny_path_mtu_leaves_the_inner_mtu_at_its_minimum() {
+        let own = tun_mtu(1500, &[]);
+        for path in [0, 68, 552, 635, 636] {
+            assert_eq!(inner_mtu(path, 60, own, None).get(), 576, "a path of {path} bytes");
+        }
+        assert_eq!(inner_mtu(637, 60, own, None).get(), 577);
+    }
+
+    #[test]
     fn tcp_is_clamped_below_the_padding_only_where_that_would_not_fit() {
         let mtu = |bytes| Mtu::new(bytes).expect("in range");
         for (inner, room, theirs, clamped) in [
