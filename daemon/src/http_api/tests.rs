@@ -1,21 +1,24 @@
 //! The server below the routes, against what clients and attackers send.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::body::Bytes;
 use axum::routing::{get, put};
+use hyper::service::Service as _;
+use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-use super::caller::Scope;
+use super::caller::{Client, Scope, User};
 use super::entrance::{Entrance, per_client};
 use super::memory::Memory;
 use super::server::{Limits, Server, guarded};
 use super::*;
+use crate::control_socket::access::Right;
 use crate::process::halt::Halt;
 
 /// Memory for large bodies and answers: two at once are too many.
@@ -106,6 +109,27 @@ fn other_hosts_and_pages_of_other_servers_are_refused() {
             assert_eq!(status(address, &request(line, fields, "")).await, expected, "{line} {fields}");
         }
     });
+}
+
+#[tokio::test]
+async fn pages_of_other_servers_get_no_cors_headers() {
+    let router = Router::new().route("/page", get(async || "page"));
+    let service = TowerToHyperService::new(guarded(router, IpAddr::from([127, 0, 0, 1]), Memory::new(MEMORY)));
+    for (method, is_answered) in [("GET", true), ("OPTIONS", false)] {
+        let request = axum::http::Request::builder()
+            .method(method)
+            .uri("/page")
+            .header("host", "localhost:8500")
+            .header("origin", "http://evil.example")
+            .header("access-control-request-method", "PUT")
+            .extension(Arc::new(Client::User(User::with(Right::Change))))
+            .body(axum::body::Body::empty())
+            .expect("a request");
+        let response = service.call(request).await.expect("a router never fails");
+        assert_eq!(response.status().is_success(), is_answered, "{method}");
+        let headers = response.headers();
+        assert!(headers.keys().all(|name| !name.as_str().starts_with("access-control-")), "{method}: {headers:?}");
+    }
 }
 
 #[test]

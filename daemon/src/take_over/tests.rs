@@ -1,14 +1,18 @@
 use std::io::{Read as _, Write as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use overlay_control::Code;
 use overlay_dataplane::Conntrack;
 use overlay_dataplane::service::Translator;
 
 use super::link::{Frame, Link, LinkError, Table};
 use super::message::{Message, VERSIONS, common_version};
 use super::shared_settings::SharedSettings;
+use crate::process::upgrades::{Afterwards, Upgrades};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -101,5 +105,15 @@ fn assert_includes(new: &serde_json::Value, old: &serde_json::Value) {
             items.iter().enumerate().for_each(|(at, old)| assert_includes(&new[at], old))
         }
         _ => assert_eq!(new, old),
+    }
+}
+
+#[test]
+fn only_root_and_the_daemons_user_may_ask_for_an_upgrade() {
+    // A daemon that lingers refuses even those who may ask, so no program is started.
+    let upgrades = Arc::new(Upgrades::new(Path::new("overlayd.toml"), Afterwards::Linger));
+    let own = overlay_forwarder::device::own_uid();
+    for (caller, code) in [(0, Code::Unsupported), (own, Code::Unsupported), (own + 1, Code::Permission)] {
+        assert_eq!(upgrades.start_successor(caller).unwrap_err().code, code.name(), "user {caller}");
     }
 }
