@@ -389,6 +389,10 @@ fn port_on_the_loopback_address_is_open_to_the_host_alone() {
         ip(&format!("-n {namespace} route del 127.0.0.1/32 via {via} dev {device}")).unwrap();
         local("add").unwrap();
     }
+    let rules = run_in(host.view(), &["nft", "list", "chain", "inet", "overlay-nat", "raw"]).unwrap();
+    let has_dropped = |rule: &str| rule.contains("iifgroup") && rule.contains(" drop") && !rule.contains("packets 0 ");
+    assert!(rules.lines().any(has_dropped), "the container's packets must not reach any server on loopback: {rules}");
+
     let socket = udp_socket(host.view().namespace(), "127.0.0.1:0".parse().unwrap()).unwrap();
     socket.send_to(b"from the host", at("127.0.0.1")).unwrap();
     server.set_read_timeout(Some(MAX_WAIT)).unwrap();

@@ -4,6 +4,7 @@
 //! each block that no walk-through does.
 
 mod coverage;
+mod defences;
 mod lab;
 mod links;
 mod quick_starts;
