@@ -17,8 +17,9 @@ use crate::{Overlay, hold_much, lab_name, udp_socket};
 
 /// The window of the reordering, in packets.
 const DEPTH: usize = 1000;
-/// Sent at once in the short form. The queue of the sender's device holds a thousand.
-const BLOCK: usize = 990;
+/// Sent at once in the short form. The queue of the sender's device has a thousand slots, but the kernel frees them sixteen at a
+/// time (`ptr_ring`), and the daemon's own probes need some too.
+const BLOCK: usize = 900;
 /// Sent per second, and under way at most.
 const RATE: u64 = 10_000;
 const UNDER_WAY: u64 = 4000;
@@ -70,7 +71,9 @@ pub(super) fn run(run: &Run, cipher: Cipher) -> Result<Vec<Figure>> {
             (start..end).for_each(send);
             let is_done = || once() + shed() >= end && refused() - before >= end;
             if wait_for("a block", LIMIT, || is_done().then_some(())).is_err() {
-                break;
+                arrived.stop.store(true, Ordering::Relaxed);
+                print_drops(&overlay)?;
+                bail!("of {end} packets, {} arrived and {} repetitions were refused", once(), refused() - before);
             }
         }
     } else {
@@ -94,11 +97,7 @@ pub(super) fn run(run: &Run, cipher: Cipher) -> Result<Vec<Figure>> {
     let again = arrived.again.load(Ordering::Relaxed) as f64;
     let lost = count.saturating_sub(once() + shed()) as f64;
     if lost > 0.0 {
-        for host in ["h1", "h2"] {
-            println!("drops on {host}: {:?}", overlay.status(host)?.drops);
-            let counters = "grep ^Udp: /proc/net/snmp; cat /proc/net/dev";
-            println!("{}", run_in(&overlay.lab.view(host)?, &["sh", "-c", counters])?);
-        }
+        print_drops(&overlay)?;
     }
     let repeated = (refused() - before) as f64;
     let what = format!("packets out of order by up to {DEPTH} and repeated");
@@ -107,6 +106,15 @@ pub(super) fn run(run: &Run, cipher: Cipher) -> Result<Vec<Figure>> {
         Figure::new(format!("{what}: arrived twice"), again, "packets", Bound::AtMost(0.0)),
         Figure::new(format!("{what}: lost"), lost, "lost", Bound::AtMost(0.0)),
     ])
+}
+
+fn print_drops(overlay: &Overlay) -> Result<()> {
+    for host in ["h1", "h2"] {
+        println!("drops on {host}: {:?}", overlay.status(host)?.drops);
+        let counters = "grep ^Udp: /proc/net/snmp; cat /proc/net/dev";
+        println!("{}", run_in(&overlay.lab.view(host)?, &["sh", "-c", counters])?);
+    }
+    Ok(())
 }
 
 fn take(receiver: &UdpSocket, count: u64, arrived: &Arrived) {
