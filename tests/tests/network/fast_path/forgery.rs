@@ -185,12 +185,19 @@ fn checksum_that_a_container_has_written_over_its_port_opens_no_other_port() {
     forged[34..].copy_from_slice(&filler.to_be_bytes());
     let forged = [&link[..], &forged].concat();
     let tap = Tap::start(to.view.namespace(), "eth0", b"forged");
+    let before = site.carried("h1");
     (0..COUNT).for_each(|_| send_unfinished(from, &forged, 2));
     pair.exchange();
     site.flush();
     assert_eq!(receive(&pair.server, MOMENT), None);
     let port = |frame: &Vec<u8>| u16::from_be_bytes([frame[ETHERNET + 22], frame[ETHERNET + 23]]);
-    assert_eq!(tap.finish().iter().map(port).collect::<Vec<_>>(), [0u16; 0], "ports at which forged packets arrived");
+    let carried = site.carried("h1") - before;
+    assert!(carried < COUNT as u64, "the kernel carried {carried} packets of a packet socket");
+
+    // The daemon drops such a request. Where it does not see one, the packet keeps its port, and has a wrong checksum.
+    let own = pair.ends[1].port();
+    let strays: Vec<u16> = tap.finish().iter().map(port).filter(|port| *port != own).collect();
+    assert_eq!(strays, [0u16; 0], "other ports at which forged packets arrived");
 
     // The control: if the request is carried out before the filter, the packet does go to the closed port.
     let _early = site.for_now("h1c1", "ethtool -K eth0 tx off", "ethtool -K eth0 tx on");
