@@ -14,6 +14,7 @@ pub(crate) mod join_keys;
 mod joiner;
 mod quota;
 mod recovery;
+mod recovery_plan;
 mod slice;
 mod state;
 #[cfg(test)]
@@ -31,7 +32,8 @@ pub use issuer::{
 };
 pub use joiner::{JoinEvent, Joiner, JoinerError};
 pub use quota::Quota;
-pub use recovery::{RecoveryError, RecoveryKey, RecoveryPlan};
+pub use recovery::RecoveryKey;
+pub use recovery_plan::{RecoveryError, RecoveryPlan};
 pub use slice::{Family, Slice};
 pub use state::{IssuerConfig, StateError, TokenRequest};
 pub use token::{Token, TokenError};

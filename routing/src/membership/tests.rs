@@ -5,16 +5,14 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use overlay_wire::gossip::Record;
-use overlay_wire::gossip::envelope::{Envelope, MAX_SENT_BYTES};
+use overlay_wire::gossip::envelope::MAX_SENT_BYTES;
 use overlay_wire::membership::{
-    AuthorityBody, ClusterSettings, JoinAnswer, JoinRefusal, Labels, Rights, SignedCertificate, TokenId,
+    AuthorityBody, ClusterSettings, JoinRefusal, Labels, Rights, SignedCertificate, TokenId,
 };
 use overlay_wire::policy::DefaultPolicy;
 use overlay_wire::{Encapsulation, HostId, Prefix};
 use proptest::prelude::*;
-use x25519_dalek::PublicKey;
 
-use super::join_keys::{JoinKeys, JoinTranscript};
 use super::*;
 use crate::identity::{IdentityKey, IdentityPublic};
 
@@ -22,6 +20,7 @@ mod grant_table;
 mod heard;
 mod limits;
 mod nodes;
+mod pins;
 mod succession;
 
 const NOW: u64 = 1_800_000_000;
@@ -405,53 +404,6 @@ fn joiner_believes_only_the_authority_in_its_token() {
         assert_eq!(victim.poll_event(), None, "bit {bit}");
     }
     admitted(&mut victim, &answer);
-}
-
-#[test]
-fn well_sealed_admission_by_another_authority_or_issuer_is_ignored() {
-    let rights = TokenRequest { rights: Rights::ISSUER | Rights::POLICY, ..request(1) };
-    let certify_issuer = |issuer: &mut Issuer, n: u8, name: &str| {
-        let pending = issuer.admit(&key(n).public(), name, &rights, NOW).expect("room");
-        issuer.commit(pending).expect("fresh")
-    };
-    let join = |bench: &mut Bench| {
-        let token = bench.invite(request(1), 1);
-        let (mut joiner, datagram) = joiner(&token, 1, "h1");
-        let decision = bench.ask(&datagram, NOW);
-        joiner.handle_datagram(outside(), &bench.commit_join(decision));
-        let Some(JoinEvent::Admitted(admission)) = joiner.poll_event() else { panic!("not admitted") };
-        (token, admission)
-    };
-    let mut real = Bench::new(&["10.42.0.0/16"]);
-    let (token, genuine) = join(&mut real);
-    let mut of_other_issuer = genuine.clone();
-    of_other_issuer.issuer = certify_issuer(&mut real.issuer, 201, "second");
-    let mut issuer = Issuer::found(CaKey::from_bytes(&[0xbb; 32]), config(&["10.42.0.0/16"])).expect("valid settings");
-    let certificate = certify_issuer(&mut issuer, 200, "first");
-    let (_, of_other_authority) = join(&mut Bench { issuer, certificate, ..Bench::new(&["10.42.0.0/16"]) });
-
-    // Every sender knows the token's secret. Host 200 is the issuer that the token names.
-    for (what, sender, admission, is_believed) in [
-        ("another authority", 200, of_other_authority, false),
-        ("another issuer's certificate", 200, of_other_issuer, false),
-        ("another issuer's key", 201, genuine.clone(), false),
-        ("the control", 200, genuine, true),
-    ] {
-        let (mut victim, datagram) = joiner(&token, 1, "h1");
-        let Ok(Envelope::Join { ephemeral, .. }) = Envelope::parse(&datagram) else { panic!("not a JOIN") };
-        let digest = token.secret_digest();
-        let transcript = JoinTranscript {
-            ca: token.ca,
-            issuer: token.issuer.host_id(),
-            token: token.id,
-            ephemeral,
-            secret_digest: &digest,
-        };
-        let keys = JoinKeys::new(&key(sender).to_x25519(), &PublicKey::from(ephemeral)).expect("a shared secret");
-        let content = JoinAnswer::Admitted(admission).encode().expect("fits");
-        victim.handle_datagram(outside(), &keys.seal_answer(&transcript, key(1).host_id(), &[7; 24], &content));
-        assert_eq!(victim.poll_event().is_some(), is_believed, "{what}");
-    }
 }
 
 #[test]
