@@ -156,11 +156,9 @@ impl Watched {
             let now_ms = cluster.world.unix_ms(host);
             let parts: Vec<_> = gossip.definitions().all().filter(|entry| entry.trial_id() == Some(self.id)).collect();
             let running = parts.iter().filter(|entry| !entry.has_lapsed(now_ms)).count();
+            let is_guessing = self.guessing.is_some_and(|(guesser, until)| guesser == host && now < until);
             let has_guesser = self.guessing.is_some();
             let may_be_early = !parts.is_empty() && *self.from_guesser.entry(host).or_insert(has_guesser);
-            // A host that fetches the trial from the guesser must guess too, until it has asked another member.
-            let is_guessing =
-                self.guessing.is_some_and(|(guesser, until)| (guesser == host || may_be_early) && now < until);
 
             let complaint = if running != 0 && running != parts.len() {
                 "has ended only some parts of a trial"
