@@ -176,7 +176,7 @@ fn definitions_keep_their_contract_whatever_the_faults() {
 
 #[test]
 fn definitions_with_the_same_seed_give_the_same_run() {
-    let fingerprint = || outcome("definitions", request(6, 10.0, 4)).fingerprint;
+    let fingerprint = || outcome("definitions", request(6, 10.0, 3)).fingerprint;
     assert_eq!(fingerprint(), fingerprint());
 }
 

@@ -96,8 +96,8 @@ impl Pull {
     }
 
     /// Asks how much time these trials have left, before it ends.
-    pub(super) fn ask_about(&mut self, trials: &BTreeSet<u64>) {
-        self.queue.extend(trials.iter().filter(|id| self.trials.insert(**id)).map(|id| Request::Trial(*id)));
+    pub(super) fn ask_about(&mut self, trials: impl Iterator<Item = u64>) {
+        self.queue.extend(trials.filter(|id| self.trials.insert(*id)).map(Request::Trial));
     }
 
     /// Notes that the member has supplied a genuine version.

@@ -198,7 +198,7 @@ impl Puller {
 
     /// Notes that a member has told a trial's time left. Returns whether staged versions were waiting for that.
     pub(super) fn note_timed(&mut self, trial_id: u64) -> bool {
-        self.staging.untimed.remove(&trial_id)
+        self.staging.untimed.remove(&trial_id).is_some()
     }
 
     pub(super) fn poll_merged(&mut self) -> Option<Merged> {
@@ -260,7 +260,7 @@ impl Puller {
     fn run_sessions(&mut self, transport: &mut Transport, replica: &mut Replica, now: Instant) {
         for (host, mut session) in std::mem::take(&mut self.sessions) {
             if transport.peers.get(&host).is_some_and(times_trials) {
-                session.pull.ask_about(&self.staging.untimed);
+                session.pull.ask_about(self.staging.untimed.keys().copied());
             }
 
             let round_trip = transport.peers.get(&host).and_then(|peer| peer.rtt).unwrap_or_default();

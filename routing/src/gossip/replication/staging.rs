@@ -14,8 +14,8 @@ pub(super) struct Staging {
     bytes: usize,
     /// The members whose running pull has met a staged version.
     suppliers: BTreeSet<HostId>,
-    /// The trials of staged versions whose time left no member has told yet.
-    pub(super) untimed: BTreeSet<u64>,
+    /// The trials of staged versions whose time left no member has told yet, each with the member that supplied it.
+    pub(super) untimed: BTreeMap<u64, HostId>,
 }
 
 impl Staging {
@@ -29,7 +29,7 @@ impl Staging {
 
     pub(super) fn insert(&mut self, supplier: HostId, entry: Entry) {
         self.suppliers.insert(supplier);
-        self.untimed.extend(entry.trial_id());
+        self.untimed.extend(entry.trial_id().map(|id| (id, supplier)));
         self.bytes += entry.bytes();
         if let Some(duplicate) = self.entries.insert(entry.id(), Arc::new(entry)) {
             self.bytes -= duplicate.bytes();
@@ -50,15 +50,65 @@ impl Staging {
     }
 
     /// Merges the versions, unless they belong to other pulls that are still running.
+    ///
+    /// This member may not know a trial that another has supplied. Such versions wait for that one's word on the time left, because the
+    /// wall clock alone could bring a lapsed trial back.
     pub(super) fn handle_pull_finished(&mut self, replica: &mut Replica, host: HostId) {
-        if self.suppliers.is_empty() || self.suppliers.contains(&host) {
-            self.merge_into(replica);
+        if !self.suppliers.is_empty() && !self.suppliers.remove(&host) {
+            return;
         }
+
+        let Self { entries, suppliers, untimed, .. } = std::mem::take(self);
+        let mut complete = Vec::new();
+        for entry in entries.into_values() {
+            match entry.trial_id().and_then(|id| untimed.get(&id)).filter(|supplier| suppliers.contains(supplier)) {
+                Some(supplier) => self.insert(*supplier, Arc::unwrap_or_clone(entry)),
+                None => complete.push(entry),
+            }
+        }
+        replica.merge(complete);
     }
 
     pub(super) fn merge_into(&mut self, replica: &mut Replica) {
         if !self.is_empty() {
             replica.merge(std::mem::take(self).entries.into_values());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_wire::definition::{Author, Content, Key, Kind, Trial, Version};
+
+    use super::*;
+
+    fn version(name: &str, trial: Option<Trial>) -> Entry {
+        let version = Version {
+            key: Key::new(Kind::SITE, name),
+            rank: 1,
+            content: Content { text: Some("{}".to_owned()), trial },
+            history: Vec::new(),
+            imported_rank: 1,
+            is_dismissed: false,
+            at_ms: 1,
+            author: Author { host: HostId([1; 16]), name: "h1".to_owned() },
+        };
+        Entry::new(version, None)
+    }
+
+    #[test]
+    fn trial_waits_for_the_member_that_supplied_it() {
+        let [knowing, unknowing] = [HostId([1; 16]), HostId([2; 16])];
+        let mut staging = Staging::default();
+        let mut replica = Replica::default();
+        staging.insert(knowing, version("tried.test", Some(Trial { until_ms: 9, before: None })));
+        staging.insert(unknowing, version("lasting.test", None));
+
+        staging.handle_pull_finished(&mut replica, unknowing);
+        let names: Vec<_> = replica.definitions().all().map(|entry| entry.key().name.as_str()).collect();
+        assert_eq!(names, ["lasting.test"]);
+
+        staging.handle_pull_finished(&mut replica, knowing);
+        assert_eq!(replica.definitions().all().count(), 2);
     }
 }
