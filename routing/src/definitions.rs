@@ -8,6 +8,7 @@
 mod edit;
 mod entry;
 mod file;
+mod history;
 mod index;
 mod register;
 mod replica;
@@ -21,10 +22,11 @@ use std::sync::Arc;
 use overlay_wire::definition::{Key, Kind};
 
 pub(crate) use self::edit::Editor;
-pub use self::edit::{Edit, EditError, Import};
+pub use self::edit::{Edit, EditError, Import, Verdict};
 pub use self::entry::{Entry, has_trial};
 pub(crate) use self::entry::{LAPSED, TrialTimes};
 pub use self::file::FileError;
+pub use self::history::TrialStage;
 pub(crate) use self::index::Index;
 pub use self::register::Register;
 pub(crate) use self::replica::{MAX_STORED_BYTES, Replica};
@@ -63,7 +65,7 @@ impl Definitions {
     /// Returns the text in force at a time.
     #[must_use]
     pub fn text(&self, key: &Key, now_ms: u64) -> Option<&str> {
-        self.current(key)?.text_at(now_ms)
+        self.register(key)?.in_force(now_ms).text_at(now_ms)
     }
 
     /// Returns the versions in force of one kind by name, including removals.
@@ -138,7 +140,7 @@ impl Definitions {
     pub fn import(&mut self, imports: impl IntoIterator<Item = Import>, now_ms: u64) {
         for import in imports {
             // The file's copy of the version in force may lack the settings of a later release.
-            if self.current(&import.key).is_some_and(|current| import.rank <= current.version().rank) {
+            if self.register(&import.key).is_some_and(|register| import.rank <= register.newest().version().rank) {
                 continue;
             }
 
@@ -147,15 +149,19 @@ impl Definitions {
         }
     }
 
-    fn registers(&self) -> impl Iterator<Item = &Register> {
+    /// Returns the versions of each key.
+    pub fn registers(&self) -> impl Iterator<Item = &Register> {
         self.tables.values().flat_map(|table| table.values())
     }
 
-    fn entries(&self) -> impl Iterator<Item = &Arc<Entry>> {
+    /// Returns all versions, in force or not.
+    pub fn entries(&self) -> impl Iterator<Item = &Arc<Entry>> {
         self.registers().flat_map(Register::entries)
     }
 
-    fn entries_of(&self, key: &Key) -> &[Arc<Entry>] {
+    /// Returns the versions of a key, the greatest first.
+    #[must_use]
+    pub fn entries_of(&self, key: &Key) -> &[Arc<Entry>] {
         self.register(key).map_or(&[], Register::entries)
     }
 

@@ -29,6 +29,8 @@ pub(crate) const NOTICE: &str = "overlay policy 2\ndocument ";
 /// How long to wait before retrying rules that the kernel refused.
 const RETRY: Duration = Duration::from_secs(30);
 
+/// The time by which the store ends a trial first. It may then have another version than the one that the trial goes back to.
+const STORE_LEAD_MS: u64 = 20;
 /// The margin on the saved end of a trial.
 const ROUNDING_SECS: u64 = 2;
 /// How many revisions are allowed per second of wall-clock time.
@@ -298,8 +300,8 @@ impl PolicyTracker {
 
     /// The same, with the end that the store has for its trial. `entry` is the version of `policy`.
     pub fn follow_entry(&mut self, policy: &ClusterPolicy, entry: &Entry, now_ms: u64, now: Instant) -> bool {
-        let left = Duration::from_millis(entry.trial_end_ms(now_ms).map_or(0, |end_ms| end_ms - now_ms));
-        self.follow_with(policy, Some(left), now_ms / 1000, now)
+        let left_ms = entry.trial_end_ms(now_ms).map_or(0, |end_ms| (end_ms - now_ms).saturating_add(STORE_LEAD_MS));
+        self.follow_with(policy, Some(Duration::from_millis(left_ms)), now_ms / 1000, now)
     }
 
     fn follow_with(&mut self, policy: &ClusterPolicy, left: Option<Duration>, unix_now: u64, now: Instant) -> bool {

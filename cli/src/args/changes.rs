@@ -1,6 +1,7 @@
 //! Arguments of `overlayctl changes`.
 
 use clap::Subcommand;
+use overlay_wire::definition::TrialId;
 
 #[derive(Debug, Default, Subcommand)]
 pub(crate) enum Changes {
@@ -13,10 +14,16 @@ pub(crate) enum Changes {
     Accept(LostChoice),
     /// Restore lost versions. Each replaces the whole definition in force.
     Restore(LostChoice),
-    /// Keep all changes that are on trial.
-    Confirm,
-    /// Roll back all changes that are on trial.
-    Rollback,
+    /// Keep the changes of one trial, or of all. It exits with 5 if that trial, or this host's own, was taken back.
+    Confirm(TrialChoice),
+    /// Roll back the changes of one trial, or of all.
+    Rollback(TrialChoice),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct TrialChoice {
+    /// The id that `apply --confirm` has printed. Without it, all trials of the cluster end.
+    pub(crate) id: Option<TrialId>,
 }
 
 #[derive(Debug, clap::Args)]

@@ -14,6 +14,7 @@ use crate::args::{Changes, LostChoice};
 use crate::difference::{self, Line};
 use crate::output::{Failure, Outcome, Output};
 use crate::table::Table;
+use crate::units;
 
 pub(super) fn run(context: &mut Context<'_>, verb: Changes) -> Outcome {
     match verb {
@@ -21,8 +22,14 @@ pub(super) fn run(context: &mut Context<'_>, verb: Changes) -> Outcome {
         Changes::Lost => list(context),
         Changes::Accept(choice) => accept(context, &choice),
         Changes::Restore(choice) => restore(context, &choice),
-        Changes::Confirm => end_trials(context, call::definition::Confirm, "confirmed"),
-        Changes::Rollback => end_trials(context, call::definition::Rollback, "taken back"),
+        Changes::Confirm(choice) => match choice.id {
+            Some(id) => end_trials(context, call::definition::ConfirmTrial { id }, "confirmed"),
+            None => end_trials(context, call::definition::Confirm, "confirmed"),
+        },
+        Changes::Rollback(choice) => match choice.id {
+            Some(id) => end_trials(context, call::definition::RollbackTrial { id }, "taken back"),
+            None => end_trials(context, call::definition::Rollback, "taken back"),
+        },
     }
 }
 
@@ -36,14 +43,16 @@ pub(super) fn end_trials(context: &mut Context<'_>, verdict: impl Call<Answer = 
 }
 
 fn list_trials(context: &mut Context<'_>) -> Outcome {
-    let mut table = Table::new(&["ON TRIAL", "FROM", "UNTIL"]);
+    let mut table = Table::new(&["ON TRIAL", "FROM", "UNTIL", "ID"]);
     let mut trials = Vec::new();
     for trial in context.call(call::definition::Trials)? {
+        let id = trial.id.map(|id| id.to_string());
         for key in &trial.keys {
-            table.row(vec![key.to_string(), trial.author.clone(), trial.until.to_short_string()]);
-            trials.push(
-                json!({ "kind": key.kind.name(), "name": key.name, "author": trial.author, "until": trial.until }),
-            );
+            let until = trial.until.to_short_string();
+            table.row(vec![key.to_string(), trial.author.clone(), until, units::or_dash(id.as_ref())]);
+            trials.push(json!({
+                "kind": key.kind.name(), "name": key.name, "author": trial.author, "until": trial.until, "id": id,
+            }));
         }
     }
 

@@ -70,7 +70,9 @@ pub(super) fn apply(context: &mut Context<'_>, words: &Apply) -> Outcome {
 
     let mut notes = accepted.notes.clone();
     notes.extend(mesh_warnings(context, &accepted));
+    // A daemon that gives trials no id has no note on them either.
     if let Some(trial) = words.confirm
+        && accepted.trial.is_none()
         && !accepted.effects.is_empty()
     {
         notes.push(format!(
@@ -192,7 +194,10 @@ fn print_applied(output: &mut Output, accepted: &Accepted, notes: &[String]) -> 
     if output.json {
         let changes: Vec<Value> = accepted.effects.iter().map(|(key, effect)| change_json(key, *effect)).collect();
         let kept: Vec<Value> = accepted.kept.iter().map(key_json).collect();
-        let answer = json!({ "changed": !changes.is_empty(), "changes": changes, "kept": kept, "notes": notes });
+        let mut answer = json!({ "changed": !changes.is_empty(), "changes": changes, "kept": kept, "notes": notes });
+        if let Some(id) = accepted.trial {
+            answer["trial"] = id.to_string().into();
+        }
         return output.object("apply", &answer);
     }
 

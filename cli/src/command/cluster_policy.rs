@@ -26,6 +26,8 @@ const POLL: Duration = Duration::from_millis(100);
 #[derive(Serialize)]
 struct Change<'a> {
     notes: &'a [String],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    trial: Option<String>,
     #[serde(flatten)]
     status: &'a ClusterPolicyStatus,
 }
@@ -130,18 +132,28 @@ fn write(context: &mut Context<'_>, request: impl Call<Answer = PolicyWritten>) 
     let until = Instant::now() + WAIT;
     let status = loop {
         let status = ask(context)?;
-        overtaken(&written, &status)?;
+        if let Err(failure) = overtaken(&written, &status) {
+            if !is_beneath_trial(context, &written, &status)? {
+                return Err(failure);
+            }
+            break status;
+        }
         let all_reported = status.hosts.iter().all(|host| host.state != PolicyHostState::Waiting);
         if all_reported || Instant::now() >= until {
             break status;
         }
         std::thread::sleep(POLL);
     };
-    let is_everywhere =
-        status.hosts.iter().all(|host| matches!(host.state, PolicyHostState::InForce | PolicyHostState::Unreachable));
+    // The hosts' progress with another revision says nothing about this one.
+    let is_everywhere = status.hash != written.hash
+        || status
+            .hosts
+            .iter()
+            .all(|host| matches!(host.state, PolicyHostState::InForce | PolicyHostState::Unreachable));
     let code = if is_everywhere { exit::OK } else { exit::DEGRADED };
     if context.output.json {
-        context.output.object("policy-change", &Change { notes: &written.notes, status: &status })?;
+        let trial = written.trial.map(|id| id.to_string());
+        context.output.object("policy-change", &Change { notes: &written.notes, trial, status: &status })?;
         return Ok(code);
     }
     context.output.note(&headline(&status))?;
@@ -149,10 +161,22 @@ fn write(context: &mut Context<'_>, request: impl Call<Answer = PolicyWritten>) 
     if !context.output.quiet || !is_everywhere {
         show_hosts(context, &status.hosts)?;
     }
-    if status.stage == PolicyStage::OnTrial {
+    if status.stage == PolicyStage::OnTrial && written.trial.is_none() {
         context.output.note("keep it with: overlayctl policy confirm")?;
     }
     Ok(code)
+}
+
+/// Whether a revision is on trial, and only a later trial covers it.
+fn is_beneath_trial(
+    context: &mut Context<'_>,
+    written: &PolicyWritten,
+    status: &ClusterPolicyStatus,
+) -> Result<bool, Failure> {
+    if written.trial.is_none() || status.stage != PolicyStage::OnTrial {
+        return Ok(false);
+    }
+    Ok(context.call(call::definition::Trials)?.iter().any(|trial| trial.id == written.trial))
 }
 
 /// When two changes race, every host picks the same winner. This reports the loss to the other.

@@ -695,6 +695,7 @@ fn cluster_policy(request: &PolicyRequest) -> Response {
     match request {
         PolicyRequest::Apply { .. } | PolicyRequest::Confirm | PolicyRequest::Rollback { .. } => {
             Response::PolicyWritten(PolicyWritten {
+                trial: None,
                 revision: 7,
                 hash: "0a1b2c3d4e5f".into(),
                 notes: vec!["rule 2 matches nothing: no member is named h9".into()],

@@ -62,7 +62,12 @@ fn daemon(first_answers: Vec<Answer>) -> (Daemon, Receiver<ChangeSet>) {
 fn success(request: &ChangeSet) -> Answer {
     let effective = request.changes.iter().filter(|change| change.text.is_some() || change.base != Base::Absent);
     let changed = effective.map(|change| change.key.clone()).collect();
-    Ok(vec![Response::DefinitionChanges(ChangeReport { changed, faults: Vec::new(), notes: vec![UNREACHED.into()] })])
+    Ok(vec![Response::DefinitionChanges(ChangeReport {
+        changed,
+        faults: Vec::new(),
+        notes: vec![UNREACHED.into()],
+        trial: None,
+    })])
 }
 
 fn run(daemon: &Daemon, command: &str) -> Output {

@@ -92,7 +92,9 @@ impl DeviceKeeper {
     fn has_devices(&self) -> bool {
         let current = self.reservations.definitions.current();
         !self.gossip_view.view.load().devices.by_name.is_empty()
-            || current.of_kind(Kind::DEVICE).any(|entry| possible_texts(entry, unix_ms()).next().is_some())
+            || current
+                .of_kind(Kind::DEVICE)
+                .any(|entry| possible_texts(&current, entry.key(), unix_ms()).next().is_some())
     }
 
     /// Only a device's own host reports it, and the hosts that can remove it.

@@ -11,7 +11,7 @@ use overlay_control::api::{AddressHold, HeldAddress};
 use overlay_director::StoredText as _;
 use overlay_plumbing::reservations::DEVICE_OWNER;
 use overlay_plumbing::{Plumber, PlumbingError, PlumbingHandle};
-use overlay_routing::definitions::{Definitions, Entry};
+use overlay_routing::definitions::Definitions;
 use overlay_wire::Prefix;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::device::Device;
@@ -160,15 +160,17 @@ pub(crate) fn device_of(owner: &str) -> Option<&str> {
     owner.strip_prefix(DEVICE_OWNER)?.strip_prefix('/')
 }
 
-/// Returns a definition's text in force, and the one to which its trial may go back.
-pub(crate) fn possible_texts(entry: &Entry, now_ms: u64) -> impl Iterator<Item = &str> {
-    let before = entry.trial_at(now_ms).and_then(|trial| trial.before.as_deref());
-    entry.text_at(now_ms).into_iter().chain(before)
+/// Returns a definition's text in force, and those to which its trials may go back.
+pub(crate) fn possible_texts<'a>(store: &'a Definitions, key: &Key, now_ms: u64) -> impl Iterator<Item = &'a str> {
+    let versions = store.entries_of(key);
+    let is_on_trial = versions.first().is_some_and(|current| current.is_running(now_ms));
+    let possible = versions.iter().take(if is_on_trial { usize::MAX } else { 1 });
+    possible.flat_map(move |entry| [entry.text_at(now_ms), entry.text_at(u64::MAX)]).flatten()
 }
 
 /// Whether a device may need an address again: after a trial, or under a release that can read its definition.
 fn may_return(current: &Definitions, name: &str, address: IpAddr) -> bool {
     let key = Key::new(Kind::DEVICE, name);
-    let mut texts = current.current(&key).into_iter().flat_map(|entry| possible_texts(entry, unix_ms()));
+    let mut texts = possible_texts(current, &key, unix_ms());
     texts.any(|text| Device::parse(&key, text).ok().is_none_or(|device| device.addresses.contains(&address)))
 }

@@ -11,7 +11,7 @@ use overlay_control::{ApiError, Timestamp, first_names};
 use overlay_definitions::proposal::{Review, base_of, refusal};
 use overlay_definitions::trial::{self, Verdict};
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
-use overlay_wire::definition::{Key, Kind, VersionId};
+use overlay_wire::definition::{Key, Kind, TrialId, VersionId};
 
 use crate::changes::director_handle::{Change, DirectorHandle, StoreRequest};
 use crate::process::clock::unix_ms;
@@ -40,23 +40,29 @@ impl DefinitionRequests {
                 notes.extend(self.reservations(&current));
 
                 let changed = edits.iter().map(|edit| edit.key().clone()).collect();
-                Ok(Response::DefinitionChanges(ChangeReport { changed, faults, notes }))
+                Ok(Response::DefinitionChanges(ChangeReport { changed, faults, notes, trial: None }))
             }
             DefinitionRequest::Write(changes) => {
                 self.writer.write(&areas, changes).await.map(Response::DefinitionChanges)
             }
             DefinitionRequest::Prune(request) => {
-                self.writer.prune(&areas, request).await.map(Response::DefinitionChanges)
+                Ok(Response::DefinitionChanges(self.writer.prune(&areas, request).await?.report))
             }
             DefinitionRequest::Trials => Ok(Response::Trials(trial::running(&self.writer.current(), unix_ms()))),
-            DefinitionRequest::Confirm => self.writer.end_trials(&areas, Verdict::Confirm).await.map(reply),
-            DefinitionRequest::Rollback => self.writer.end_trials(&areas, Verdict::Rollback).await.map(reply),
+            DefinitionRequest::Confirm => self.end_trials(Verdict::Confirm, None).await.map(reply),
+            DefinitionRequest::Rollback => self.end_trials(Verdict::Rollback, None).await.map(reply),
+            DefinitionRequest::ConfirmTrial { id } => self.end_trials(Verdict::Confirm, Some(id)).await.map(reply),
+            DefinitionRequest::RollbackTrial { id } => self.end_trials(Verdict::Rollback, Some(id)).await.map(reply),
             DefinitionRequest::Lost => self.lost().await.map(Response::LostVersions),
             DefinitionRequest::Accept { versions } => self.accept(versions.into_iter().collect()).await.map(reply),
             DefinitionRequest::Restore { versions, replaces } => {
                 self.restore(versions.into_iter().collect(), replaces.into_iter().collect()).await.map(reply)
             }
         }
+    }
+
+    async fn end_trials(&self, verdict: Verdict, id: Option<TrialId>) -> Result<Done, ApiError> {
+        self.writer.end_trials(&self.areas(), verdict, id).await?.report.into_done()
     }
 
     fn read(&self, only: Option<Vec<Key>>) -> DefinitionList {
@@ -79,6 +85,7 @@ impl DefinitionRequests {
             notes.extend(self.reservations(&current));
             on_trial.extend(trial::running(&current, now_ms).into_iter().flat_map(|trial| trial.keys));
             on_trial.sort();
+            on_trial.dedup();
         }
 
         let definitions = texts.into_iter().map(|(key, text)| {

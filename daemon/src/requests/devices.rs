@@ -112,8 +112,7 @@ impl DeviceRequests {
         let transaction = self.writer.begin().await?;
 
         // A device whose removal is on trial would come back, so it can be removed for good.
-        let entry = transaction.current.current(&key);
-        let exists = entry.is_some_and(|entry| possible_texts(entry, unix_ms()).next().is_some());
+        let exists = possible_texts(&transaction.current, &key, unix_ms()).next().is_some();
         let its_key = Device::in_force(&transaction.current, &key, unix_ms()).map(|it| PublicKey(it.public_key));
         if !exists || public_key.is_some() && public_key != its_key {
             return Err(unknown(name));

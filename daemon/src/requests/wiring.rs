@@ -143,8 +143,9 @@ impl Api {
         let prober = handler! { Prober:
             director, gossip_view, host_facts, packet_path, peer_table, settings, peer_report
         };
+        let own_trials = overlay_definitions::trial::OwnTrials::recall(&definitions.current(), host_facts.id);
         let writer = handler! { DefinitionWriter:
-            definitions, director, prober, service_state; queue: Arc::default(), unchanged_at_ms: Default::default()
+            definitions, director, prober, service_state; queue: Arc::default(), own_trials: own_trials.into()
         };
         let configuration = handler! { ConfigRequests:
             director, gossip_view, host_facts, packet_path, plumbing, policy_state, settings, layer_editor

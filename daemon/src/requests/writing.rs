@@ -5,4 +5,4 @@ mod clock_skew;
 mod writer;
 
 pub(crate) use self::area::{Area, AreaFuture};
-pub(crate) use self::writer::{DefinitionWriter, Transaction};
+pub(crate) use self::writer::{Committed, DefinitionWriter, Transaction};

@@ -73,10 +73,11 @@ impl Proposal {
         meaning::text_at(&self.current, self.current.current(key)?, self.now_ms)
     }
 
-    /// Lengthens its trial until no stored one has the same end. That end names a trial, and an old one may have lapsed.
+    /// Lengthens its trial until no stored one has the same end. That end names its timer, and an old one may have lapsed.
     #[must_use]
     pub fn with_unique_trial(mut self) -> Self {
-        let is_taken = |proposal: &Self, end_ms| proposal.current.all().any(|entry| entry.trial_id() == Some(end_ms));
+        let is_taken =
+            |proposal: &Self, end_ms| proposal.current.entries().any(|entry| entry.trial_id() == Some(end_ms));
         while self.trial_end_ms().is_some_and(|end_ms| is_taken(&self, end_ms)) {
             self.trial_ms = self.trial_ms.map(|trial_ms| trial_ms + 1000);
         }
@@ -92,13 +93,13 @@ impl Proposal {
 
     /// Returns the edit that stores a text with this proposal's trial, unless that is no change.
     ///
-    /// Writing the text on trial again without a trial confirms it. A second trial goes back to the text before both.
+    /// Writing the text on trial again confirms it, or makes it part of this trial too. A second trial carries the text before both.
     #[must_use]
     pub fn edit(&self, key: &Key, text: Option<String>) -> Option<Edit> {
         let current = self.current.current(key);
         let current_text = self.current_text(key);
         let running = current.and_then(|entry| Some((entry, entry.trial_at(self.now_ms)?)));
-        if text.as_deref() == current_text.as_deref() && (running.is_none() || self.trial_ms.is_some()) {
+        if text.as_deref() == current_text.as_deref() && running.is_none() {
             return None;
         }
 

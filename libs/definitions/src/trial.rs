@@ -2,38 +2,32 @@
 //!
 //! Gossip keeps their time, and takes them back by itself.
 
+mod ruling;
+
 use std::collections::BTreeMap;
 
 use overlay_control::api::{Problem, RunningTrial};
 use overlay_control::{ApiError, Code, ProblemCode, Timestamp, first_names};
-use overlay_routing::definitions::{Definitions, Edit, has_trial};
-use overlay_wire::definition::{Content, Key, Kind};
+pub use overlay_routing::definitions::Verdict;
+use overlay_routing::definitions::{Definitions, Edit, Entry, has_trial};
+use overlay_routing::policy::stored as policy;
+use overlay_wire::definition::{Content, Key, Kind, TrialId};
 
+pub use self::ruling::{Decision, OwnTrials, Ruling};
 use crate::older::meaning;
-
-/// The end of all trials.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
-    /// The changes stay.
-    Confirm,
-    /// They are taken back.
-    Rollback,
-}
 
 /// Returns the trials that are running, by their ends.
 #[must_use]
 pub fn running(store: &Definitions, now_ms: u64) -> Vec<RunningTrial> {
     let mut trials = BTreeMap::new();
-    for entry in store.all() {
+    for entry in store.entries() {
         let Some(end_ms) = entry.trial_end_ms(now_ms) else { continue };
-        let author = &entry.version().author.name;
+        let id = entry.trial_name();
+        let author = entry.version().author.name.clone();
 
         let until = Timestamp::from_unix_ms(end_ms);
-        let trial = trials.entry((end_ms, author));
-        trial
-            .or_insert_with(|| RunningTrial { author: author.clone(), until, keys: Vec::new() })
-            .keys
-            .push(entry.key().clone());
+        let trial = trials.entry((end_ms, id)).or_insert(RunningTrial { id, author, until, keys: Vec::new() });
+        trial.keys.push(entry.key().clone());
     }
     trials.into_values().collect()
 }
@@ -59,25 +53,53 @@ pub fn warning(store: &Definitions, now_ms: u64) -> Option<Problem> {
     })
 }
 
-/// Returns the edits that end the running trials of these kinds, apart from the policy's.
+/// Returns the edits that end all running trials of these kinds.
 #[must_use]
 pub fn end_trials(definitions: &Definitions, kinds: &[Kind], verdict: Verdict, now_ms: u64) -> Vec<Edit> {
-    let mut edits = Vec::new();
-    for entry in kinds.iter().flat_map(|kind| definitions.of_kind(*kind)) {
-        let Some(trial) = entry.trial_at(now_ms) else { continue };
-        let text = match verdict {
-            Verdict::Confirm => &entry.version().content.text,
-            Verdict::Rollback => &trial.before,
-        };
+    Ruling { verdict, kinds, id: None }.edits(definitions, now_ms)
+}
 
-        let text = text.as_deref().map(|text| meaning::explicit(definitions, entry, text, now_ms).into_owned());
-        edits.push(Edit::Write {
-            key: entry.key().clone(),
-            base: Some(entry.id()),
-            content: Content { text, trial: None },
-        });
-    }
-    edits
+/// Returns the edit that ends a version's trial.
+fn end_trial(store: &Definitions, entry: &Entry, verdict: Verdict, now_ms: u64) -> Option<Edit> {
+    let content = if entry.key().kind == Kind::POLICY {
+        policy::verdict_content(entry, verdict)?
+    } else {
+        let text = entry.text_at(if verdict == Verdict::Confirm { now_ms } else { u64::MAX });
+        Content { text: text.map(|text| meaning::explicit(store, entry, text, now_ms).into_owned()), trial: None }
+    };
+    Some(Edit::EndTrial { key: entry.key().clone(), version: entry.id(), verdict, content })
+}
+
+/// Whether an edit only puts a text on trial that is in force through another trial.
+///
+/// That changes nothing now, but keeps the text if this trial is confirmed and the other one lapses.
+#[must_use]
+pub fn is_repetition(store: &Definitions, edit: &Edit, now_ms: u64) -> bool {
+    let Edit::Write { key, content, .. } = edit else { return false };
+    let Some(tried) = store.current(key).filter(|entry| entry.is_running(now_ms) && has_trial(key, content)) else {
+        return false;
+    };
+
+    let tried = &tried.version().content;
+    if key.kind == Kind::POLICY { policy::rules(content) == policy::rules(tried) } else { content.text == tried.text }
+}
+
+/// Returns the note that tells the author of a trial how to keep it.
+#[must_use]
+pub fn reminder(id: TrialId, end_ms: u64) -> String {
+    let until = Timestamp::from_unix_ms(end_ms).to_short_string();
+    format!("this is taken back at {until} unless you run `overlayctl changes confirm {id}`")
+}
+
+/// Returns the note for edits that begin a trial on top of others.
+#[must_use]
+pub fn overlap_note(store: &Definitions, edits: &[Edit], now_ms: u64) -> Option<String> {
+    let tried = edits.iter().filter(|edit| edit.content().is_some_and(|content| has_trial(edit.key(), content)));
+    let covered = tried.filter_map(|edit| store.current(edit.key())).filter(|entry| entry.is_running(now_ms));
+
+    let names = first_names(covered.map(|entry| format!("{} from {}", entry.key(), entry.version().author.name)));
+    (!names.is_empty())
+        .then(|| format!("the trial of {names} runs on beneath this one, and returns if this one lapses"))
 }
 
 /// Returns the note for edits that end a trial, so that its change is no longer taken back.
@@ -86,7 +108,7 @@ pub fn permanence_note(store: &Definitions, edits: &[Edit], now_ms: u64) -> Opti
     let mut names = Vec::new();
     for edit in edits {
         if let Edit::Write { key, content, .. } = edit
-            && let Some(entry) = store.current(key).filter(|entry| entry.trial_end_ms(now_ms).is_some())
+            && let Some(entry) = store.current(key).filter(|entry| entry.is_running(now_ms))
             && !has_trial(key, content)
         {
             names.push(format!("{key} from {}", entry.version().author.name));
@@ -108,7 +130,7 @@ pub fn check_idle(
     unchanged_at_ms: Option<u64>,
     now_ms: u64,
 ) -> Result<(), ApiError> {
-    let lapsed = || kinds.iter().flat_map(|kind| store.of_kind(*kind)).filter(|entry| entry.has_lapsed(now_ms));
+    let lapsed = || store.entries().filter(|entry| kinds.contains(&entry.key().kind) && entry.has_lapsed(now_ms));
     let last_end_ms = lapsed().filter_map(|entry| entry.trial_id()).max();
     if unchanged_at_ms > last_end_ms {
         return Ok(());

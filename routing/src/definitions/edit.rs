@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use overlay_wire::definition::{Author, Branch, Content, Key, Kind, MAX_BRANCHES, Version, VersionId};
+use overlay_wire::definition::{Author, Branch, Content, Key, Kind, TrialId, Version, VersionId};
 use overlay_wire::gossip::services::{next_definition_time, takes_effect_in};
 use rand_core::RngCore;
 
 use super::Definitions;
-use super::entry::Entry;
+use super::entry::{Entry, has_trial};
+use super::history::{self, TrialStage};
+use super::register::Register;
 
 /// The most keys whose branch is remembered. Forgetting a branch only makes the key's history one longer.
 const MAX_OPEN_BRANCHES: usize = 4096;
@@ -31,6 +33,26 @@ pub enum Edit {
         /// The overwritten version.
         version: VersionId,
     },
+    /// Ends one trial of a definition. Later trials of it run on.
+    EndTrial {
+        /// The definition.
+        key: Key,
+        /// The version on trial.
+        version: VersionId,
+        /// The outcome.
+        verdict: Verdict,
+        /// The text that the outcome leaves, without a trial.
+        content: Content,
+    },
+}
+
+/// The outcome of a trial.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    /// The changes stay.
+    Confirm,
+    /// They are taken back.
+    Rollback,
 }
 
 impl Edit {
@@ -38,7 +60,16 @@ impl Edit {
     #[must_use]
     pub fn key(&self) -> &Key {
         match self {
-            Self::Write { key, .. } | Self::Dismiss { key, .. } => key,
+            Self::Write { key, .. } | Self::Dismiss { key, .. } | Self::EndTrial { key, .. } => key,
+        }
+    }
+
+    /// Returns the content that it writes.
+    #[must_use]
+    pub fn content(&self) -> Option<&Content> {
+        match self {
+            Self::Write { content, .. } | Self::EndTrial { content, .. } => Some(content),
+            Self::Dismiss { .. } => None,
         }
     }
 }
@@ -88,12 +119,12 @@ impl Import {
         let Self { key, rank, content, author } = self;
         let at_ms = if key.kind == Kind::POLICY { now_ms } else { rank };
 
-        let is_news = match known.current(&key).map(|entry| entry.version()) {
+        let is_news = match known.register(&key).map(|register| register.newest().version()) {
             // Older hosts repeat what they were told, and some of their formats cannot express a trial.
-            Some(current) if current.content.trial.is_some() && !key.kind.is_http() => {
-                rank > current.rank.saturating_add(1)
+            Some(newest) if newest.content.trial.is_some() && !key.kind.is_http() => {
+                rank > newest.rank.saturating_add(1)
             }
-            Some(current) => (rank, &content) > (current.rank, &current.content),
+            Some(newest) => (rank, &content) > (newest.rank, &newest.content),
             // Its removal may have been forgotten.
             None => at_ms >= known.horizon_ms(),
         };
@@ -119,80 +150,157 @@ pub(crate) struct Editor {
 }
 
 impl Editor {
-    pub(crate) fn version_for(
+    /// Makes the versions of one command. Those on trial share a new trial.
+    pub(crate) fn versions_for(
         &mut self,
-        edit: Edit,
+        edits: Vec<Edit>,
         known: &Definitions,
-        author: Author,
+        author: &Author,
         now_ms: u64,
         rng: &mut impl RngCore,
-    ) -> Result<Version, EditError> {
-        let mut version = match edit {
-            Edit::Write { key, base, content } => {
-                if known.current(&key).map(|entry| entry.id()) != base {
-                    return Err(EditError::Stale(key));
-                }
-                successor(key, content, known, author, now_ms)
-            }
-            Edit::Dismiss { key, version } => {
-                let mut overwritten = known.entries_of(&key).iter().skip(1);
-                let lost = overwritten.find(|entry| entry.id() == version).ok_or(EditError::Stale(key))?;
-                Version { is_dismissed: true, ..lost.version().clone() }
-            }
-        };
+    ) -> Result<Vec<Version>, EditError> {
+        let trial = TrialId(rng.next_u32().max(1));
+        let mut versions = Vec::new();
 
-        self.extend_history(&mut version, rng);
-        if version.is_well_formed() { Ok(version) } else { Err(EditError::TooLarge(version.key)) }
+        for edit in edits {
+            let Draft { mut version, marked_rank, trial_branch } = Draft::new(edit, known, author, trial, now_ms)?;
+            let own = trial_branch.unwrap_or_else(|| self.next_step(&version, rng));
+            history::finish(&mut version.history, marked_rank, own);
+
+            if !version.is_well_formed() {
+                return Err(EditError::TooLarge(version.key));
+            }
+            versions.push(version);
+        }
+        Ok(versions)
     }
 
-    fn extend_history(&mut self, version: &mut Version, rng: &mut impl RngCore) {
+    fn next_step(&mut self, version: &Version, rng: &mut impl RngCore) -> Branch {
         let branch = match self.open_branches.get(&version.key) {
             Some(last) if version.history.contains(last) => Branch { length: last.length.saturating_add(1), ..*last },
             _ => Branch { id: rng.next_u64(), length: 1 },
         };
-        push_branch(&mut version.history, branch);
-
-        // A version from a forgotten branch is reported as lost if it ever returns, which errs on the safe side.
-        let surplus = version.history.len().saturating_sub(MAX_BRANCHES);
-        version.history.drain(..surplus);
 
         if self.open_branches.len() >= MAX_OPEN_BRANCHES {
             self.open_branches.clear();
         }
         self.open_branches.insert(version.key.clone(), branch);
+        branch
     }
 }
 
-/// Returns a version that replaces all versions of its key, except those that stay lost. Its own branch is still missing.
-fn successor(key: Key, content: Content, known: &Definitions, author: Author, now_ms: u64) -> Version {
-    // A version that only equals the text on trial is lost unless the trial is confirmed.
-    let lost =
-        known.register(&key).into_iter().flat_map(|register| register.lost(now_ms).chain(register.lost(u64::MAX)));
-    let is_restored = |entry: &Entry| content.trial.is_none() && entry.text_at(now_ms) == content.text.as_deref();
-    let still_lost: Vec<VersionId> = lost.filter(|entry| !is_restored(entry)).map(|entry| entry.id()).collect();
-    let replaced = known.entries_of(&key).iter().rev().filter(|entry| !still_lost.contains(&entry.id()));
-    let parents: Vec<&Version> = replaced.map(|entry| entry.version()).collect();
+/// A version whose history still lacks its own branch.
+struct Draft {
+    version: Version,
+    /// The rank at which it counts in the end, unless that is its own.
+    marked_rank: Option<u64>,
+    /// Its own branch, unless it takes a step on its author's.
+    trial_branch: Option<Branch>,
+}
 
-    // The parents' own branches come last, where they are safe from being forgotten.
-    let mut history = Vec::new();
-    let inherited = parents.iter().flat_map(|parent| &parent.history);
-    for branch in inherited.chain(parents.iter().filter_map(|parent| parent.history.last())) {
-        push_branch(&mut history, *branch);
+impl Draft {
+    fn new(edit: Edit, known: &Definitions, author: &Author, trial: TrialId, now_ms: u64) -> Result<Self, EditError> {
+        let key = edit.key().clone();
+        let register = known.register(&key);
+        let current = register.map(|register| &**register.current());
+        let find = |id: VersionId| {
+            let entry = known.entries_of(&key).iter().find(|entry| entry.id() == id);
+            register.zip(entry).ok_or_else(|| EditError::Stale(key.clone()))
+        };
+        let follow = |content: Content| successor(key.clone(), content, register, author.clone(), now_ms);
+
+        match edit {
+            Edit::Write { base, .. } if current.map(Entry::id) != base => Err(EditError::Stale(key)),
+            Edit::Write { content, .. } if has_trial(&key, &content) => {
+                Ok(Self::trial(follow(content), register, trial, now_ms))
+            }
+            Edit::Write { content, .. } => Ok(Self::lasting(follow(content), register.zip(current), now_ms)),
+            Edit::EndTrial { version, verdict, content, .. } => {
+                let (register, tried) = find(version)?;
+                Ok(match verdict {
+                    Verdict::Confirm => Self::lasting(follow(content), Some((register, tried)), now_ms),
+                    Verdict::Rollback => Self::rollback(follow(content), tried),
+                })
+            }
+            Edit::Dismiss { version, .. } if current.map(Entry::id) == Some(version) => Err(EditError::Stale(key)),
+            Edit::Dismiss { version, .. } => Ok(Self::dismissal(find(version)?.1)),
+        }
     }
 
-    let current = known.current(&key);
-    let at_ms = next_definition_time(current.map_or(0, |entry| entry.plain_timestamp(u64::MAX)), now_ms);
-    let next_rank = current.map_or(0, |entry| entry.version().rank).saturating_add(1);
+    /// Replaces one version and all those behind it, except those that stay lost.
+    ///
+    /// If others are ahead of that version, this one takes its place behind them.
+    fn lasting(mut version: Version, replaced: Option<(&Register, &Entry)>, now_ms: u64) -> Self {
+        let Some((register, replaced)) = replaced else {
+            return Self { version, marked_rank: None, trial_branch: None };
+        };
+        let place = register.entries().iter().position(|entry| entry.id() == replaced.id()).unwrap_or(0);
+        let (ahead, behind) = register.entries().split_at(place);
+
+        // A version that only equals the text on trial is lost unless the trial is confirmed.
+        let new_text = version.content.text.clone();
+        let stays_lost = |entry: &Entry| {
+            let text = entry.text_at(u64::MAX);
+            register.is_unknown_to(entry, replaced, now_ms)
+                && text != new_text.as_deref()
+                && (text != replaced.text_at(now_ms) || text != replaced.text_at(u64::MAX))
+        };
+        for parent in behind.iter().rev().filter(|entry| !stays_lost(entry)) {
+            let stage = if parent.is_running(now_ms) { TrialStage::Kept } else { TrialStage::TakenBack };
+            include(&mut version, parent, stage);
+        }
+
+        let covering = ahead.iter().filter(|entry| entry.is_running(now_ms));
+        history::inherit(&mut version.history, covering.filter_map(|entry| entry.trial_branch()));
+        Self { version, marked_rank: (place > 0).then_some(replaced.version().rank), trial_branch: None }
+    }
+
+    /// Begins a trial on the base of the version in force. Other trials on that base run on beneath it.
+    fn trial(mut version: Version, register: Option<&Register>, id: TrialId, now_ms: u64) -> Self {
+        let trial_branch = Some(TrialStage::Running.branch(id));
+        let Some(register) = register else { return Self { version, marked_rank: Some(0), trial_branch } };
+        let current = register.current();
+
+        let others = register.entries()[1..].iter().rev();
+        for parent in others.filter(|entry| entry.is_provisional() && current.includes_base_of(entry)).chain([current])
+        {
+            let stage = if parent.is_running(now_ms) { TrialStage::Running } else { TrialStage::TakenBack };
+            include(&mut version, parent, stage);
+        }
+        Self { version, marked_rank: Some(current.lasting_rank()), trial_branch }
+    }
+
+    /// Replaces a trial by a version that stands for the same base.
+    fn rollback(mut version: Version, tried: &Entry) -> Self {
+        include(&mut version, tried, TrialStage::TakenBack);
+        let trial_branch = tried.trial_name().map(|id| TrialStage::TakenBack.branch(id));
+        Self { version, marked_rank: Some(tried.lasting_rank()), trial_branch }
+    }
+
+    fn dismissal(lost: &Entry) -> Self {
+        let mut version = Version { is_dismissed: true, history: Vec::new(), ..lost.version().clone() };
+        include(&mut version, lost, TrialStage::TakenBack);
+        Self { version, marked_rank: lost.has_rank_mark().then(|| lost.lasting_rank()), trial_branch: None }
+    }
+}
+
+/// Returns a version without a history that outranks all versions of its key.
+fn successor(key: Key, content: Content, register: Option<&Register>, author: Author, now_ms: u64) -> Version {
+    let newest = register.map(Register::newest);
+    let at_ms = next_definition_time(newest.map_or(0, |entry| entry.plain_timestamp(u64::MAX)), now_ms);
+    let next_rank = newest.map_or(0, |entry| entry.version().rank).saturating_add(1);
     let rank = if key.kind == Kind::POLICY { next_rank } else { next_rank.max(at_ms) };
-    let imported_rank = parents.iter().map(|parent| parent.imported_rank).max().unwrap_or(0);
 
-    Version { key, rank, content, history, imported_rank, is_dismissed: false, at_ms, author }
+    Version { key, rank, content, history: Vec::new(), imported_rank: 0, is_dismissed: false, at_ms, author }
 }
 
-/// Moves a branch to the end of a history, with the greater of the two lengths.
-fn push_branch(history: &mut Vec<Branch>, mut branch: Branch) {
-    if let Some(index) = history.iter().position(|known| known.id == branch.id) {
-        branch.length = branch.length.max(history.remove(index).length);
-    }
-    history.push(branch);
+/// Adds a parent's history to a version's. If the parent is a trial, that gets the `stage`.
+///
+/// The parent's own branches come last, where they are safe from being forgotten, and where a trial's base is looked for.
+fn include(version: &mut Version, parent: &Entry, stage: TrialStage) {
+    let Version { history: inherited, imported_rank, .. } = parent.version();
+    version.imported_rank = version.imported_rank.max(*imported_rank);
+
+    history::inherit(&mut version.history, inherited.iter().copied().chain(parent.lasting_branch()));
+    history::inherit(&mut version.history, parent.trial_name().map(|id| stage.branch(id)));
 }

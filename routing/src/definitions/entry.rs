@@ -1,14 +1,19 @@
 //! A stored version with its id and signature, and the order of versions.
 //!
-//! A version on trial states the trial's end by its author's clock. That time also names the trial, since all versions of one command
-//! share it. The entry has the end by this host's clock beside it, which gossip keeps up to date.
+//! A version on trial states the trial's end by its author's clock. Members name the trial's timer by that time, since all versions of
+//! one command share it. The entry has the end by this host's clock beside it, which gossip keeps up to date.
+//!
+//! A trial or a rollback replaces the last lasting version, its *base*, and carries the base's text. Once it has been taken back, it
+//! stands for the base in every respect.
 
 use std::time::Duration;
 
 use blake2::{Blake2s256, Digest as _};
 use overlay_wire::codec::DecodeError;
-use overlay_wire::definition::{Content, Key, Kind, Signature, Trial, Version, VersionId};
+use overlay_wire::definition::{Branch, Content, Key, Kind, Signature, Trial, TrialId, Version, VersionId};
 use overlay_wire::membership::PolicyDocument;
+
+use super::history::{self, TrialStage};
 
 /// The memory that an entry takes beside its name, texts and history, with its place in the tables.
 const OVERHEAD_BYTES: usize = 512;
@@ -132,6 +137,91 @@ impl Entry {
         self.trial.is_some_and(|trial| trial.end_ms <= now_ms)
     }
 
+    /// Returns the id by which administrators know its trial. For a trial from an older release, that is made from its end.
+    #[must_use]
+    pub fn trial_name(&self) -> Option<TrialId> {
+        let stated_end_ms = self.trial_id()?;
+        Some(TrialId(self.trial_branch().map_or(stated_end_ms, |branch| branch.id) as u32))
+    }
+
+    /// Returns how far a trial has come for this definition, as far as this version tells.
+    #[must_use]
+    pub fn trial_stage(&self, id: TrialId, now_ms: u64) -> Option<TrialStage> {
+        if self.trial_name() == Some(id) {
+            return Some(if self.has_lapsed(now_ms) { TrialStage::TakenBack } else { TrialStage::Running });
+        }
+        self.version.history.iter().filter(|branch| branch.id == id.0.into()).find_map(|branch| TrialStage::of(*branch))
+    }
+
+    /// Whether it is on trial, and the trial is running.
+    #[must_use]
+    pub fn is_running(&self, now_ms: u64) -> bool {
+        self.trial_end_ms(now_ms).is_some()
+    }
+
+    /// Whether it only stands for its base, because its trial has lapsed or was rolled back.
+    #[must_use]
+    pub fn is_taken_back(&self, now_ms: u64) -> bool {
+        self.is_provisional() && !self.is_running(now_ms)
+    }
+
+    /// Whether it is the first change of its definition.
+    #[must_use]
+    pub fn is_first(&self) -> bool {
+        match self.version.history[..] {
+            [only] => only.length == 1,
+            [mark, own] => mark.length == 0 && TrialStage::of(own) == Some(TrialStage::Running),
+            _ => false,
+        }
+    }
+
+    /// Returns the rank at which it counts once all trials are over.
+    ///
+    /// That is the base's for a trial or a rollback, and the trial's for a confirmation that had to stay behind another version.
+    #[must_use]
+    pub fn lasting_rank(&self) -> u64 {
+        let Version { history, rank, imported_rank, .. } = &self.version;
+        match history::marked_rank(history) {
+            Some(marked) => marked.min(*rank),
+            None if self.lasting_branch().is_none() => *imported_rank,
+            // This includes the trials of older releases, which do not state their base's rank.
+            None => *rank,
+        }
+    }
+
+    /// Whether it is a trial or a rollback, rather than a lasting change.
+    pub(super) fn is_provisional(&self) -> bool {
+        self.trial.is_some() || self.trial_branch().is_some()
+    }
+
+    pub(crate) fn has_rank_mark(&self) -> bool {
+        history::marked_rank(&self.version.history).is_some()
+    }
+
+    /// Returns its own branch, if that is a trial's.
+    pub(super) fn trial_branch(&self) -> Option<Branch> {
+        self.version.history.last().copied().filter(|own| TrialStage::of(*own).is_some())
+    }
+
+    /// Returns the step of the lasting change that it is, or that is its base. An absent or imported base has none.
+    pub(super) fn lasting_branch(&self) -> Option<Branch> {
+        let (own, earlier) = self.version.history.split_last()?;
+        if !self.is_provisional() {
+            return Some(*own);
+        }
+
+        // On older releases, a trial takes a step on its author's branch.
+        if !self.has_rank_mark() && own.length > 1 {
+            return Some(Branch { length: own.length - 1, ..*own });
+        }
+        earlier.iter().copied().rfind(|branch| history::is_lasting(*branch))
+    }
+
+    /// Whether its history has the lasting change that another version is, or stands for.
+    pub(super) fn includes_base_of(&self, other: &Self) -> bool {
+        other.lasting_branch().is_none_or(|base| history::includes(&self.version.history, base))
+    }
+
     pub(crate) fn trial_times(&self) -> Option<TrialTimes> {
         self.trial
     }
@@ -154,13 +244,16 @@ impl Entry {
         if self.precedence() <= other.precedence() {
             return false;
         }
-        let Some(theirs) = other.version.history.last() else { return true };
+        let Some(mut theirs) = other.version.history.last().copied() else { return true };
 
-        other.version.rank < self.version.imported_rank
-            || self.version.history.iter().any(|branch| branch.id == theirs.id && branch.length >= theirs.length)
+        // Only a lasting change ends a trial by knowing it. Beside any other, the trial runs on.
+        if self.has_rank_mark() && TrialStage::of(theirs) == Some(TrialStage::Running) {
+            theirs.length = TrialStage::TakenBack.length();
+        }
+        other.version.rank < self.version.imported_rank || history::includes(&self.version.history, theirs)
     }
 
-    /// Returns the sort key of versions. The greatest is in force.
+    /// Returns the sort key of versions. The greatest is the newest.
     pub(super) fn precedence(&self) -> impl Ord {
         let version = &self.version;
         (version.rank, &version.content, !version.is_imported(), version.is_dismissed, self.id)

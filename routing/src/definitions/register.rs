@@ -1,8 +1,12 @@
 //! The versions of one key: a multi-value register whose greatest version is in force.
+//!
+//! A version that was taken back counts only as much as its base. So the result is the same as if its trial had never been.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
-use super::entry::Entry;
+use super::entry::{Entry, LAPSED};
+use super::history::TrialStage;
 
 /// The most versions of one key. Beyond that the oldest go, beginning with those whose loss was accepted.
 const MAX_VERSIONS: usize = 32;
@@ -18,19 +22,90 @@ impl Register {
         &self.0[0]
     }
 
+    /// Returns the version that is in force at a time, when more trials may have lapsed than the store has ended.
+    #[must_use]
+    pub fn in_force(&self, now_ms: u64) -> &Arc<Entry> {
+        match &self.0[..] {
+            [only] => only,
+            all => all.iter().max_by_key(|entry| self.standing(entry, now_ms)).unwrap_or(self.current()),
+        }
+    }
+
+    /// Returns the version with the highest rank, which the next one has to exceed. It may have been taken back.
+    #[must_use]
+    pub fn newest(&self) -> &Arc<Entry> {
+        self.0.iter().max_by_key(|entry| entry.precedence()).unwrap_or(self.current())
+    }
+
+    /// Returns the version that comes into force if the current one is taken back, unless that is its own base.
+    #[must_use]
+    pub fn covered(&self, now_ms: u64) -> Option<&Arc<Entry>> {
+        let current = self.current();
+        let next = self.0.get(1).filter(|_| current.is_running(now_ms))?;
+        (self.standing(next, now_ms) > self.standing(current, u64::MAX)).then_some(next)
+    }
+
     /// Returns the versions that were overwritten unknowingly, and that nobody has accepted or restored.
+    ///
+    /// A running trial is never among them. One that was taken back is, if its base is lost.
     pub fn lost(&self, now_ms: u64) -> impl Iterator<Item = &Arc<Entry>> {
-        self.0[1..].iter().filter(move |entry| {
-            !entry.version().is_dismissed
-                && entry.text_at(now_ms) != self.current().text_at(now_ms)
-                && !self.0.iter().any(|other| other.supersedes(entry))
-        })
+        let winner = self.in_force(now_ms);
+        let is_lost = move |entry: &Entry| {
+            self.is_unknown_to(entry, winner, now_ms)
+                && !entry.is_running(now_ms)
+                && entry.text_at(now_ms) != winner.text_at(now_ms)
+        };
+
+        // Of several versions that stand for one base, the first speaks for it.
+        let lost = self.0.iter().enumerate().filter(move |(place, entry)| {
+            let mut earlier = self.0[..*place].iter();
+            is_lost(entry) && !earlier.any(|other| other.lasting_branch() == entry.lasting_branch() && is_lost(other))
+        });
+        lost.map(|(_, entry)| entry)
     }
 
     /// Returns all versions, the greatest first.
     #[must_use]
     pub fn entries(&self) -> &[Arc<Entry>] {
         &self.0
+    }
+
+    /// Whether `winner` hides a lasting change, `entry` or its base, that nobody has knowingly given up.
+    pub(super) fn is_unknown_to(&self, entry: &Entry, winner: &Entry, now_ms: u64) -> bool {
+        let mut others = self.0.iter().filter(|other| other.id() != entry.id());
+        if entry.id() == winner.id() || entry.version().is_dismissed || others.clone().any(|it| it.supersedes(entry)) {
+            return false;
+        }
+        if !entry.is_provisional() {
+            return !(winner.is_running(now_ms) && was_confirmed_beneath(entry, winner));
+        }
+
+        !others.any(|other| {
+            let has_moved_on = other.lasting_branch() != entry.lasting_branch() || other.version().is_dismissed;
+            other.includes_base_of(entry) && (has_moved_on || other.id() == winner.id())
+        })
+    }
+
+    /// Returns the key by which the version in force is the greatest.
+    fn standing<'a>(&self, entry: &'a Entry, now_ms: u64) -> impl Ord + use<'a> {
+        let is_taken_back = entry.is_taken_back(now_ms);
+        let rank = if entry.is_running(now_ms) {
+            entry.version().rank
+        } else if is_taken_back && self.has_successor_of_base(entry) {
+            // Ranks say the same, except for the trials of older releases.
+            0
+        } else {
+            entry.lasting_rank()
+        };
+
+        // A replaced version is still here if its successor has lost its signature.
+        let is_replaced = self.0.iter().any(|other| other.supersedes(entry));
+        (!is_replaced, rank, !is_taken_back, entry.precedence())
+    }
+
+    fn has_successor_of_base(&self, entry: &Entry) -> bool {
+        let base = entry.lasting_branch();
+        base.is_some() && self.0.iter().any(|other| other.lasting_branch() != base && other.includes_base_of(entry))
     }
 
     /// Keeps the candidates that no other supersedes.
@@ -52,10 +127,23 @@ impl Register {
             }
         }
 
+        let unordered = Self(entries);
+        let mut ordered: Vec<&Arc<Entry>> = unordered.0.iter().collect();
+        ordered.sort_by_key(|&entry| Reverse(unordered.standing(entry, LAPSED)));
+        let mut entries: Vec<Arc<Entry>> = ordered.into_iter().cloned().collect();
+
         while entries.len() > MAX_VERSIONS {
             let dismissed = (1..entries.len()).rfind(|&index| entries[index].version().is_dismissed);
             entries.remove(dismissed.unwrap_or(entries.len() - 1));
         }
         (!entries.is_empty()).then_some(Self(entries))
     }
+}
+
+/// Whether a version confirms a trial that `trial` had covered, itself or by way of another trial.
+fn was_confirmed_beneath(entry: &Entry, trial: &Entry) -> bool {
+    // The covering trials stand just before the rank mark and the version's own branch.
+    let last_first = entry.version().history.iter().rev().skip(2);
+    let mut covering = last_first.take_while(|branch| TrialStage::of(**branch) == Some(TrialStage::Running));
+    entry.has_rank_mark() && covering.any(|branch| trial.version().history.iter().any(|known| known.id == branch.id))
 }

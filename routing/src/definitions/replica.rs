@@ -258,7 +258,8 @@ impl Replica {
 
         for register in self.definitions.clone().registers() {
             let current = register.current();
-            let is_forgotten = is_removed(register, self.horizon_ms) && self.is_before_horizon(current);
+            let is_old = register.entries().iter().all(|entry| self.is_before_horizon(entry));
+            let is_forgotten = is_old && is_removed(register, self.horizon_ms);
             self.replace(current.key(), if is_forgotten { Vec::new() } else { register.entries().to_vec() });
         }
     }

@@ -52,8 +52,9 @@ impl Host {
     }
 
     fn sign(&mut self, edit: Edit, now_ms: u64) -> Result<Vec<Arc<Entry>>, EditError> {
-        let version = self.editor.version_for(edit, self.replica.definitions(), author(), now_ms, &mut self.rng)?;
-        self.replica.sign(vec![version], signing_key(&self.identity), now_ms)
+        let versions =
+            self.editor.versions_for(vec![edit], self.replica.definitions(), &author(), now_ms, &mut self.rng)?;
+        self.replica.sign(versions, signing_key(&self.identity), now_ms)
     }
 
     fn put(&mut self, key: Key, content: Content, now_ms: u64) -> Arc<Entry> {

@@ -18,10 +18,12 @@ pub(super) struct LapsedGrants(BTreeMap<HostId, Vec<(Prefix, GrantAction)>>);
 impl LapsedGrants {
     pub(super) fn new(definitions: &Definitions) -> Self {
         let mut changes: BTreeMap<HostId, Vec<_>> = BTreeMap::new();
-        for entry in definitions.of_kind(Kind::GRANT).filter(|entry| entry.has_lapsed(LAPSED)) {
+        for entry in definitions.of_kind(Kind::GRANT) {
+            let versions = definitions.entries_of(entry.key());
+            let Some(lapsed) = versions.iter().find(|version| version.has_lapsed(LAPSED)) else { continue };
             let (text, action) = match entry.text_at(LAPSED) {
-                Some(before) => (Some(before), GrantAction::Give),
-                None => (entry.version().content.text.as_deref(), GrantAction::End),
+                Some(in_force) => (Some(in_force), GrantAction::Give),
+                None => (lapsed.version().content.text.as_deref(), GrantAction::End),
             };
 
             // The name begins with the prefix, and the text with the member.

@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 
 use blake2::{Blake2s256, Digest as _};
 use overlay_wire::definition::{Branch, Content, Key, Kind, Version};
-use overlay_wire::membership::PolicyDocument;
+use overlay_wire::membership::{PolicyDocument, PolicyMade};
 
 use super::{ClusterPolicy, PastPolicy};
-use crate::definitions::{Definitions, Entry};
+use crate::definitions::{Definitions, Entry, TrialStage, Verdict};
 
 /// The document that a removed policy stands for.
 pub(crate) const NO_POLICY: &str = "overlay policy 1\nmade rollback 0\nrules none\n\n";
@@ -68,6 +68,31 @@ pub fn current(definitions: &Definitions) -> Option<ClusterPolicy> {
     definitions.current(&key()).map(|entry| read(entry))
 }
 
+/// Returns the number of the next revision. Those that were taken back keep theirs.
+#[must_use]
+pub fn next_revision(definitions: &Definitions) -> u64 {
+    definitions.register(&key()).map_or(0, |register| register.newest().version().rank).saturating_add(1)
+}
+
+/// Returns the rules that a content publishes.
+#[must_use]
+pub fn rules(content: &Content) -> Option<String> {
+    let (_hash, document) = content.text.as_deref()?.split_once('\n')?;
+    PolicyDocument::parse(document).ok()?.rules
+}
+
+/// Returns the content that ends a version's trial.
+#[must_use]
+pub fn verdict_content(entry: &Entry, verdict: Verdict) -> Option<Content> {
+    let PolicyDocument { rules, trial, .. } = PolicyDocument::parse(&read(entry).text).ok()?;
+    let (made, rules) = match (verdict, trial?.previous) {
+        (Verdict::Confirm, _) => (PolicyMade::Confirmed(entry.version().rank), rules),
+        (Verdict::Rollback, Some(previous)) => (PolicyMade::RolledBack(previous.revision), Some(previous.rules)),
+        (Verdict::Rollback, None) => (PolicyMade::RolledBack(0), None),
+    };
+    Some(content(&PolicyDocument { made, rules, trial: None }.emit().ok()?))
+}
+
 /// Returns the revisions in a host's history that the current version has overwritten without knowing them.
 #[must_use]
 pub fn overwritten_revisions(definitions: &Definitions, history: &[PastPolicy]) -> BTreeSet<u64> {
@@ -75,7 +100,7 @@ pub fn overwritten_revisions(definitions: &Definitions, history: &[PastPolicy]) 
     let Some(register) = definitions.register(&key()) else { return revisions };
     let winner = register.current();
 
-    for loser in register.entries().iter().skip(1).filter(|entry| !winner.supersedes(entry)) {
+    for loser in register.entries().iter().skip(1).filter(|entry| !winner.supersedes(entry) && !entry.has_rank_mark()) {
         let lost = read(loser);
         let Ok(document) = PolicyDocument::parse(&lost.text) else { continue };
         let last_common = lost.revision.saturating_sub(unknown_changes(loser.version(), winner.version()));
@@ -96,7 +121,8 @@ pub fn overwritten_revisions(definitions: &Definitions, history: &[PastPolicy]) 
 fn unknown_changes(loser: &Version, winner: &Version) -> u64 {
     let unknown = |branch: &Branch| {
         let known = winner.history.iter().find(|known| known.id == branch.id).map_or(0, |known| known.length);
-        u64::from(branch.length.saturating_sub(known))
+        let is_trial = TrialStage::of(*branch).is_some();
+        if is_trial { u64::from(known == 0) } else { u64::from(branch.length.saturating_sub(known)) }
     };
     loser.history.iter().map(unknown).sum::<u64>().saturating_sub(loser.is_dismissed.into())
 }

@@ -10,6 +10,8 @@
 //! - S26: the director has in force what the store says, also right after a start.
 //! - S27: a trial ends at its time on every host and for every kind, whatever the clocks say, and never runs again.
 //! - S28: two files that are applied with `--prune` at once leave the contents of one.
+//! - S29: a change that was taken back outranks nothing, and a trial ends no other.
+//! - S30: the definitions are those that the confirmed changes alone would give, or the change that lost is named.
 
 mod checks;
 mod cluster;
@@ -17,6 +19,7 @@ mod command;
 mod forger;
 mod in_force;
 mod model;
+mod pipelines;
 #[cfg(test)]
 mod tests;
 mod texts;
@@ -29,5 +32,6 @@ pub(crate) use self::cluster::{DefinitionCluster, MIN_HOSTS, Snapshot};
 pub(crate) use self::command::Intent;
 pub(crate) use self::forger::{attack, reinstall_forger};
 pub(crate) use self::model::Case;
+pub(crate) use self::pipelines::{PipelineCounts, Pipelines};
 pub(crate) use self::texts::key_of;
 pub(crate) use self::trials::require_trial_ends;

@@ -7,6 +7,7 @@ mod key;
 pub mod message;
 
 use std::fmt;
+use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
@@ -29,6 +30,35 @@ pub struct VersionId(pub [u8; 16]);
 impl fmt::Display for VersionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", u128::from_be_bytes(self.0))
+    }
+}
+
+/// The name of a trial, which all its versions share.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub struct TrialId(pub u32);
+
+impl TrialId {
+    /// The trial of a command that had nothing to change. A script can confirm it like any other.
+    pub const NONE: Self = Self(0);
+}
+
+impl fmt::Display for TrialId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if *self == Self::NONE { f.write_str("none") } else { write!(f, "{:08x}", self.0) }
+    }
+}
+
+impl FromStr for TrialId {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        if text == "none" {
+            return Ok(Self::NONE);
+        }
+
+        let is_complete = text.len() == 8 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let number = u32::from_str_radix(text, 16).ok().filter(|_| is_complete);
+        number.map(Self).ok_or("a trial's id has eight hexadecimal digits; `overlayctl changes list` shows them")
     }
 }
 

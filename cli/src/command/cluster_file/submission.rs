@@ -10,6 +10,7 @@ use overlay_control::api::{
 use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::file::{ClusterFile, Mistake, SECRET_PREFIX, Secrets};
 use overlay_definitions::{Definition, DefinitionSet, Key, Kind, older};
+use overlay_wire::definition::TrialId;
 
 use crate::command::Context;
 use crate::command::definition::{self, Current, Daemon, call_if_known};
@@ -49,6 +50,7 @@ pub(super) struct Accepted {
     /// The definitions that stay although the file lacks them.
     pub(super) kept: Vec<Key>,
     pub(super) notes: Vec<String>,
+    pub(super) trial: Option<TrialId>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -219,6 +221,7 @@ impl Submission {
             before: in_force,
             wanted: file.definitions,
             notes: report.notes,
+            trial: report.trial,
         })))
     }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use overlay_control::api::{ChangeReport, ChangeSet, ChangeSource, DefinitionChange, Done, call};
 use overlay_control::codes::Code;
-use overlay_wire::definition::Key;
+use overlay_wire::definition::{Key, TrialId};
 
 use super::current::{Current, Daemon};
 use super::older_releases;
@@ -54,7 +54,7 @@ pub(crate) fn update(
         let before = read_current(context, keys)?;
         let request = ChangeSet { changes: edit(context, &before)?, trial_ms, source: ChangeSource::Command };
 
-        let ChangeReport { changed, faults, notes } = send(context, &before, &request)?;
+        let ChangeReport { changed, faults, notes, .. } = send(context, &before, &request)?;
         match faults.into_iter().next() {
             Some(fault) => Err(fault.error.into()),
             None => Ok(Updated { before, requested: request.changes, changed, notes }),
@@ -73,7 +73,7 @@ pub(crate) fn read_current(context: &mut Context<'_>, keys: &[Key]) -> Result<Cu
 /// Sends changes that were made from `before`, in the form that the daemon knows.
 pub(crate) fn send(context: &mut Context<'_>, before: &Current, request: &ChangeSet) -> Result<ChangeReport, Failure> {
     if request.changes.is_empty() {
-        return Ok(ChangeReport::default());
+        return Ok(ChangeReport { trial: request.trial_ms.map(|_| TrialId::NONE), ..ChangeReport::default() });
     }
     if before.daemon == Daemon::Older {
         return older_releases::write(context, before, request);

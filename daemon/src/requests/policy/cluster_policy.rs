@@ -7,15 +7,14 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use overlay_config::Role;
 use overlay_control::ProblemCode;
 use overlay_control::api::{
-    ClusterPolicyStatus, PolicyHost, PolicyHostState, PolicyRequest, PolicyRevision, PolicyStage, PolicyTexts,
-    PolicyWritten, Problem, Response, ShadowPolicy,
+    Base, ChangeSet, ChangeSource, ClusterPolicyStatus, DefinitionChange, PolicyHost, PolicyHostState, PolicyRequest,
+    PolicyRevision, PolicyStage, PolicyTexts, PolicyWritten, Problem, Response, ShadowPolicy,
 };
 use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::older;
 use overlay_director::definitions::{Proposal, Review, Verdict};
 use overlay_director::{
-    Now, PeerTable, PolicyChange, PolicyEdit, describe_origin, end_policy_trial, no_policy_right, plain_policy,
-    policy_edit, review_policy,
+    Now, PeerTable, PolicyChange, describe_origin, no_policy_right, plain_policy, policy_edit, review_policy,
 };
 use overlay_routing::definitions::{Definitions, Edit, Entry};
 use overlay_routing::gossip::{MemberState, MemberView};
@@ -24,13 +23,13 @@ use overlay_wire::HostId;
 use overlay_wire::definition::{Content, Key, Kind};
 use overlay_wire::membership::document::MAX_TRIAL_SECS;
 use overlay_wire::membership::{PolicyDocument, PolicyOutcome};
-use overlay_wire::policy::{DefaultPolicy, PolicyFile, PolicyFileError, PolicySet, published_text, written_text};
+use overlay_wire::policy::{DefaultPolicy, PolicyFile, PolicyFileError, PolicySet, written_text};
 
 use crate::membership::MembershipState;
 use crate::process::clock::unix_ms;
 use crate::requests::policy::PolicyRequests;
 use crate::requests::policy::policy_notes::lost_protection;
-use crate::requests::writing::{Area, AreaFuture, DefinitionWriter};
+use crate::requests::writing::{Area, AreaFuture, Committed, DefinitionWriter};
 use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
@@ -40,7 +39,7 @@ use crate::state::settings::Settings;
 const MIN_TRIAL_SECS: u32 = 5;
 /// The time after which a reachable host should have a revision. The largest takes some 20 s to reach an older release.
 const SPREAD_TIME: Duration = Duration::from_secs(30);
-/// The longest that a change from the cluster's file waits for this host's kernel.
+/// The longest that a change waits for this host's kernel.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// The poll interval of that wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -99,21 +98,9 @@ impl ClusterPolicyRequests {
     pub(crate) async fn cluster_policy(&self, request: PolicyRequest) -> Result<Response, ApiError> {
         self.check_role()?;
         match request {
-            PolicyRequest::Apply { text, confirm_s } => {
-                check_trial(confirm_s)?;
-                let PolicyFile { policy, text, has_default } = parse(&text)?;
-                self.check_members(&policy)?;
-                let mut notes = self.policy_requests.policy_warnings(&policy);
-                notes.extend(widened(self.policy_state.in_force(&self.settings).default).filter(|_| !has_default));
-                notes.extend(lost_protection(&self.policy_state.in_force(&self.settings), &policy));
-                self.write_policy(notes, PolicyChange::Apply(published_text(&text), confirm_s)).await
-            }
-            PolicyRequest::Confirm => self.write_policy(Vec::new(), PolicyChange::Confirm).await,
-            PolicyRequest::Rollback { revision, confirm_s } => {
-                check_trial(confirm_s)?;
-                let change = PolicyChange::Rollback(revision, confirm_s);
-                self.write_policy(self.rollback_notes(revision), change).await
-            }
+            PolicyRequest::Apply { text, confirm_s } => self.apply(text, confirm_s).await,
+            PolicyRequest::Confirm => self.confirm().await,
+            PolicyRequest::Rollback { revision, confirm_s } => self.roll_back(revision, confirm_s).await,
             PolicyRequest::Status => Ok(Response::ClusterPolicy(Box::new(self.policy_status()))),
             PolicyRequest::Texts => {
                 let state = self.policy_state.state.load();
@@ -163,29 +150,58 @@ impl ClusterPolicyRequests {
         Err(ApiError::new(Code::Unsupported, "nothing was changed", why, "upgrade or remove these hosts first"))
     }
 
-    async fn write_policy(&self, notes: Vec<String>, change: PolicyChange) -> Result<Response, ApiError> {
-        let is_confirmation = matches!(change, PolicyChange::Confirm);
-        let edit_from = |current: &Definitions| {
-            let now = Now { instant: Instant::now(), unix_ms: unix_ms() };
-            policy_edit(change, &self.policy_state.state.load().tracker, current, now)
-        };
-        if !self.writer.has_right() {
-            // A mistake in the request is named first.
-            edit_from(&self.writer.current())?;
-            return Err(no_policy_right(&self.gossip_view.view.load().members));
-        }
+    async fn apply(&self, text: String, confirm_s: Option<u32>) -> Result<Response, ApiError> {
+        // A mistake in the request is named before a missing right.
+        check_trial(confirm_s)?;
+        parse(&text)?;
+        self.check_right()?;
 
-        let transaction =
-            if is_confirmation { self.writer.begin_urgently().await? } else { self.writer.begin().await? };
-        let PolicyEdit { edit, revision: (revision, hash) } = edit_from(&transaction.current)?;
-        // The client follows the progress on all hosts, so no area has to settle.
-        let report =
-            self.writer.commit(transaction, &[], Review { edits: vec![edit], notes, ..Review::default() }).await?;
-        Ok(Response::PolicyWritten(PolicyWritten { revision, hash: hex(&hash), notes: report.notes }))
+        let changes = ChangeSet {
+            changes: vec![DefinitionChange { key: stored::key(), base: Base::Any, text: Some(text) }],
+            trial_ms: confirm_s.map(|seconds| u64::from(seconds) * 1000),
+            source: ChangeSource::Command,
+        };
+        self.written(self.writer.change(&[self], changes).await?)
     }
 
-    /// Returns the warnings about the rules in the cluster's file.
-    fn file_notes(&self, proposal: &Proposal) -> Vec<String> {
+    async fn confirm(&self) -> Result<Response, ApiError> {
+        self.check_right()?;
+        self.written(self.writer.end_trials(&[self], Verdict::Confirm, None).await?)
+    }
+
+    /// Publishes an earlier revision's rules as they were, even if this release cannot read them.
+    async fn roll_back(&self, revision: u64, confirm_s: Option<u32>) -> Result<Response, ApiError> {
+        let edit_from = |current: &Definitions| {
+            let now = Now { instant: Instant::now(), unix_ms: unix_ms() };
+            let change = PolicyChange::Rollback(revision, confirm_s);
+            policy_edit(change, &self.policy_state.state.load().tracker, current, now).map(|made| made.edit)
+        };
+        check_trial(confirm_s)?;
+        self.check_right().or_else(|no_right| edit_from(&self.writer.current()).and(Err(no_right)))?;
+
+        let transaction = self.writer.begin().await?;
+        let edits = vec![edit_from(&transaction.current)?];
+        let review = Review { edits, faults: Vec::new(), notes: self.rollback_notes(revision) };
+        self.written(self.writer.carry_out(transaction, &[self], review).await?)
+    }
+
+    fn check_right(&self) -> Result<(), ApiError> {
+        if self.writer.has_right() { Ok(()) } else { Err(no_policy_right(&self.gossip_view.view.load().members)) }
+    }
+
+    /// Returns the answer that names the revision of a change, or the one in force if there was nothing to do.
+    fn written(&self, committed: Committed) -> Result<Response, ApiError> {
+        let trial = committed.report.trial;
+        let notes = committed.report.into_done()?.notes;
+
+        let policy = committed.entries.first().map(|entry| stored::read(entry));
+        let policy = policy.or_else(|| stored::current(&self.writer.current()));
+        let (revision, hash) = policy.map(|policy| (policy.revision, hex(&policy.hash))).unwrap_or_default();
+        Ok(Response::PolicyWritten(PolicyWritten { revision, hash, notes, trial }))
+    }
+
+    /// Returns the warnings about a proposal's rules.
+    fn rule_notes(&self, proposal: &Proposal) -> Vec<String> {
         let before = self.policy_state.in_force(&self.settings);
         let text = proposal.changes.get(&stored::key()).and_then(Option::as_deref);
         let Some(Ok(file)) = text.map(str::parse::<PolicyFile>) else {
@@ -193,6 +209,7 @@ impl ClusterPolicyRequests {
         };
 
         let mut notes = self.policy_requests.warnings_after(&file.policy, &proposal.changes);
+        notes.extend(widened(before.default).filter(|_| !file.has_default && proposal.source == ChangeSource::Command));
         notes.extend(lost_protection(&before, &file.policy));
         notes
     }
@@ -222,7 +239,13 @@ impl ClusterPolicyRequests {
             (Some(_), Some(_)) => PolicyStage::OnTrial,
             (Some(_), None) => PolicyStage::Settled,
         };
-        let overwritten = stored::overwritten_revisions(&self.writer.current(), tracker.history());
+        let store = self.writer.current();
+        let overwritten = stored::overwritten_revisions(&store, tracker.history());
+        let covered = store.register(&stored::key()).and_then(|register| register.covered(unix_ms()));
+        let previous = trial.map(|trial| match covered {
+            Some(entry) => entry.version().rank,
+            None => trial.previous.as_ref().map_or(0, |previous| previous.revision),
+        });
         let past = |past: &PastPolicy| PolicyRevision {
             revision: past.revision,
             author: self.policy_author(past.author),
@@ -241,7 +264,7 @@ impl ClusterPolicyRequests {
             made: document.map(|document| describe_origin(document.made)),
             stage,
             left_s: tracker.deadline().map(|at| at.saturating_duration_since(now).as_secs_f64().ceil() as u64),
-            previous: trial.map(|trial| trial.previous.as_ref().map_or(0, |previous| previous.revision)),
+            previous,
             in_force: tracker.in_force().filter(|rules| rules.text.is_some()).map_or(0, |rules| rules.revision),
             hosts: self.policy_hosts(now),
             history: tracker.history().iter().rev().map(past).collect(),
@@ -376,7 +399,7 @@ impl Area for ClusterPolicyRequests {
             let text = proposal.changes.get(&key).and_then(Option::as_deref).filter(|_| !review.edits.is_empty());
             let file = text.and_then(|text| text.parse::<PolicyFile>().ok());
             match self.check_role().and_then(|()| file.map_or(Ok(()), |file| self.check_members(&file.policy))) {
-                Ok(()) => review.notes.extend(self.file_notes(proposal)),
+                Ok(()) => review.notes.extend(self.rule_notes(proposal)),
                 Err(error) => review.refuse(&key, None, error),
             }
             Ok(review)
@@ -393,14 +416,6 @@ impl Area for ClusterPolicyRequests {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             Ok(self.policy_problems().iter().map(|problem| format!("{}: {}", problem.what, problem.why)).collect())
-        })
-    }
-
-    fn end_trials<'a>(&'a self, current: &'a Definitions, verdict: Verdict, now_ms: u64) -> AreaFuture<'a, Review> {
-        Box::pin(async move {
-            let now = Now { instant: Instant::now(), unix_ms: now_ms };
-            let edit = end_policy_trial(&self.policy_state.state.load().tracker, current, verdict, now)?;
-            Ok(Review { edits: Vec::from_iter(edit), ..Review::default() })
         })
     }
 

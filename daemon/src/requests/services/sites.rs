@@ -12,7 +12,7 @@ use overlay_director::address_user;
 use overlay_director::coordinator::Coordinator;
 use overlay_director::definitions::{Proposal, Review, Verdict, no_right};
 use overlay_director::sites::{self, Planner, SiteInputs, SiteNews, Surroundings, trusted_servers};
-use overlay_routing::definitions::{Definitions, Entry};
+use overlay_routing::definitions::{Definitions, Edit, Entry};
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{EdgeDefinition, Public};
 use tokio::time::timeout;
@@ -76,9 +76,10 @@ impl Area for SiteRequests {
         Box::pin(async { self.coordinator.apply_write().await.map(|()| Vec::new()) })
     }
 
-    fn end_trials<'a>(&'a self, current: &'a Definitions, verdict: Verdict, now_ms: u64) -> AreaFuture<'a, Review> {
+    fn verdict_notes<'a>(&'a self, current: &'a Definitions, edits: &'a [Edit]) -> AreaFuture<'a, Vec<String>> {
         let current = current.clone();
-        Box::pin(self.consult(now_ms, move |here| sites::review_verdict(&current, verdict, here)))
+        let edits = edits.to_vec();
+        Box::pin(self.consult(unix_ms(), move |here| sites::verdict_notes(&current, &edits, here)))
     }
 
     fn plain_text(&self, entry: &Entry, now_ms: u64) -> Option<String> {
@@ -148,7 +149,7 @@ impl SiteRequests {
     }
 
     async fn give_verdict(&self, verdict: Verdict) -> Result<Response, ApiError> {
-        let answer = self.writer.end_trials(&[self], verdict).await?;
+        let answer = self.writer.end_trials(&[self], verdict, None).await?.report.into_done()?;
         Ok(done(answer.changed, answer.notes))
     }
 

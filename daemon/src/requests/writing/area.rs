@@ -5,8 +5,8 @@ use std::fmt::Debug;
 use std::pin::Pin;
 
 use overlay_control::ApiError;
-use overlay_director::definitions::{Proposal, Review, Verdict, end_trials};
-use overlay_routing::definitions::{Definitions, Entry};
+use overlay_director::definitions::{Proposal, Review};
+use overlay_routing::definitions::{Definitions, Edit, Entry};
 use overlay_wire::definition::{Key, Kind};
 
 /// The future of an asynchronous method of [`Area`].
@@ -25,11 +25,9 @@ pub(crate) trait Area: Debug + Send + Sync {
         Box::pin(async { Ok(Vec::new()) })
     }
 
-    /// Returns the edits that end its running trials.
-    fn end_trials<'a>(&'a self, current: &'a Definitions, verdict: Verdict, now_ms: u64) -> AreaFuture<'a, Review> {
-        Box::pin(async move {
-            Ok(Review { edits: end_trials(current, self.kinds(), verdict, now_ms), ..Review::default() })
-        })
+    /// Returns warnings about edits that end trials.
+    fn verdict_notes<'a>(&'a self, _current: &'a Definitions, _edits: &'a [Edit]) -> AreaFuture<'a, Vec<String>> {
+        Box::pin(async { Ok(Vec::new()) })
     }
 
     /// Returns a version's text in the plain form that requests use, or `None` for a removal.

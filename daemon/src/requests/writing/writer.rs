@@ -7,13 +7,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
-use overlay_control::api::{Base, ChangeReport, ChangeSet, ChangeSource, Done, Pruning};
+use overlay_control::api::{Base, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, Pruning};
 use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::proposal::{Proposal, Review, base_of, check_pruning, no_right, refusal};
-use overlay_definitions::trial::{self, Verdict};
+use overlay_definitions::trial::{self, Decision, OwnTrials, Ruling, Verdict};
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{Key, Kind, TrialId};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::area::Area;
@@ -26,6 +27,8 @@ use crate::requests::peers::ask::Prober;
 use crate::state::definitions::DefinitionState;
 
 const UNCHANGED: &str = "nothing was changed";
+/// The time before a trial's end at which its confirmation stops waiting for other hosts.
+const CONFIRMATION_LEAD_MS: u64 = 1000;
 
 #[derive(Debug)]
 pub(crate) struct DefinitionWriter {
@@ -35,8 +38,14 @@ pub(crate) struct DefinitionWriter {
     pub(crate) service_state: Arc<ServiceState>,
     /// This host makes one change at a time.
     pub(crate) queue: Arc<Mutex<()>>,
-    /// The last time at which a request for a trial had nothing to change, unless a trial has begun here since.
-    pub(crate) unchanged_at_ms: parking_lot::Mutex<Option<u64>>,
+    pub(crate) own_trials: parking_lot::Mutex<OwnTrials>,
+}
+
+/// A change that is over.
+pub(crate) struct Committed {
+    pub(crate) report: ChangeReport,
+    /// The versions that it has written.
+    pub(crate) entries: Vec<Arc<Entry>>,
 }
 
 /// This host's turn to change definitions.
@@ -44,8 +53,6 @@ pub(crate) struct Transaction {
     /// The newest definitions.
     pub(crate) current: Definitions,
     lock: WriteLock,
-    /// Whether it is meant to end trials, so that this needs no note.
-    is_verdict: bool,
 }
 
 /// The cluster's write lock, which is released when this is dropped.
@@ -78,71 +85,113 @@ impl DefinitionWriter {
 
     /// Makes all changes of a request, or none.
     pub(crate) async fn write(&self, areas: &[&dyn Area], request: ChangeSet) -> Result<ChangeReport, ApiError> {
+        Ok(self.change(areas, request).await?.report)
+    }
+
+    /// The same, with the new versions.
+    pub(crate) async fn change(&self, areas: &[&dyn Area], request: ChangeSet) -> Result<Committed, ApiError> {
         self.prune(areas, Pruning { changes: request, kinds: Some(Vec::new()), kept: Vec::new() }).await
     }
 
     /// The same, unless the pruned kinds have definitions that the request's sender has not seen.
-    pub(crate) async fn prune(&self, areas: &[&dyn Area], request: Pruning) -> Result<ChangeReport, ApiError> {
+    pub(crate) async fn prune(&self, areas: &[&dyn Area], mut request: Pruning) -> Result<Committed, ApiError> {
         let place = self.enter_queue().await?;
         // Most requests that have waited behind a change of the same definition end here, without asking the cluster.
         check_bases(areas, &self.current(), &request.changes)?;
 
-        let transaction = self.lock(place).await?;
+        let transaction = self.lock(place, None).await?;
         if request.kinds.as_ref().is_none_or(|kinds| !kinds.is_empty()) {
             let existing = areas.iter().flat_map(|area| area.export(&transaction.current, unix_ms()).into_keys());
             check_pruning(&request, &existing.collect::<Vec<_>>()).map_err(|error| refusal(&error))?;
+            repeat_removals(areas, &transaction.current, &mut request);
         }
 
         let ChangeSet { source, trial_ms, .. } = request.changes;
         let mut review = Self::review(areas, &transaction.current, request.changes).await?;
-        if trial_ms.is_some() {
-            *self.unchanged_at_ms.lock() = (review.edits.is_empty() && review.faults.is_empty()).then(unix_ms);
-        }
         if source == ChangeSource::File {
             review.notes.extend(note_on_earlier_trials(&transaction.current, &review.edits));
         }
 
-        self.commit(transaction, areas, review).await
+        let is_empty_trial = trial_ms.is_some() && review.edits.is_empty() && review.faults.is_empty();
+        let mut committed = self.carry_out(transaction, areas, review).await?;
+        if is_empty_trial {
+            self.own_trials.lock().handle_request(&self.current(), &[], unix_ms());
+            committed.report.trial = Some(TrialId::NONE);
+        }
+        Ok(committed)
     }
 
-    /// Ends all trials of these areas.
-    pub(crate) async fn end_trials(&self, areas: &[&dyn Area], verdict: Verdict) -> Result<Done, ApiError> {
-        let transaction = Transaction { is_verdict: true, ..self.begin().await? };
-        let now_ms = unix_ms();
-        let mut review = Review::default();
-        for area in areas {
-            review.append(area.end_trials(&transaction.current, verdict, now_ms).await?);
-        }
+    /// Ends one trial, or all, as far as they concern these areas.
+    pub(crate) async fn end_trials(
+        &self,
+        areas: &[&dyn Area],
+        verdict: Verdict,
+        id: Option<TrialId>,
+    ) -> Result<Committed, ApiError> {
+        let kinds: Vec<Kind> = areas.iter().flat_map(|area| area.kinds()).copied().collect();
+        let ruling = Ruling { verdict, kinds: &kinds, id };
 
-        if review.edits.is_empty() && review.faults.is_empty() {
-            let kinds: Vec<Kind> = areas.iter().flat_map(|area| area.kinds()).copied().collect();
-            trial::check_idle(&transaction.current, &kinds, *self.unchanged_at_ms.lock(), now_ms)?;
-            let note = "nothing is on trial, because the last change was in force already".to_owned();
-            return Ok(Done { changed: false, notes: vec![note] });
-        }
+        // Hosts that do not answer must not make a confirmation late.
+        let place = self.enter_queue().await?;
+        let deadline_ms = ruling.deadline_ms(&self.current(), unix_ms()).filter(|_| verdict == Verdict::Confirm);
+        let patience_ms = deadline_ms.map(|end_ms| end_ms.saturating_sub(unix_ms() + CONFIRMATION_LEAD_MS));
+        let transaction = self.lock(place, patience_ms.map(Duration::from_millis)).await?;
 
+        let decision = ruling.decide(&transaction.current, &self.own_trials.lock(), unix_ms())?;
+        let (mut committed, failure) = match decision {
+            Decision::Idle(reason) => {
+                let report = ChangeReport { notes: vec![reason], ..ChangeReport::default() };
+                (Committed { report, entries: Vec::new() }, None)
+            }
+            Decision::End { edits, failure } => {
+                let review = self.review_verdict(areas, &transaction.current, verdict, edits).await?;
+                (self.carry_out(transaction, areas, review).await?, failure)
+            }
+        };
+        self.own_trials.lock().handle_ruling(&ruling, &self.current(), unix_ms());
+
+        let Some(mut failure) = failure else { return Ok(committed) };
+        if id.is_none() {
+            failure.why = format!("{}; {}", failure.why, committed.report.notes.swap_remove(0));
+        }
+        Err(failure)
+    }
+
+    /// Adds the notes to edits that end trials. The first says what they do.
+    async fn review_verdict(
+        &self,
+        areas: &[&dyn Area],
+        current: &Definitions,
+        verdict: Verdict,
+        edits: Vec<Edit>,
+    ) -> Result<Review, ApiError> {
         let done = if verdict == Verdict::Confirm { "confirmed" } else { "taken back" };
+        let keys: BTreeSet<&Key> = edits.iter().map(Edit::key).collect();
         let name = |key: &Key| if key.kind.is_http() { key.name.clone() } else { key.to_string() };
-        review.notes.insert(0, format!("{done}: {}", first_names(review.edits.iter().map(Edit::key).map(name))));
+        let mut notes = vec![format!("{done}: {}", first_names(keys.into_iter().map(name)))];
 
-        let own = self.prober.host_facts.id;
-        let ended = review.edits.iter().filter_map(|edit| transaction.current.current(edit.key()));
-        let authors = ended.map(|entry| &entry.version().author).filter(|author| author.host != own);
-        let others = first_names(authors.map(|author| &author.name).collect::<BTreeSet<_>>());
-        review.notes.extend((!others.is_empty()).then(|| format!("that includes changes made on {others}")));
+        let mut authors = BTreeSet::new();
+        let mut in_force = Vec::new();
+        for edit in &edits {
+            let Edit::EndTrial { key, version, .. } = edit else { continue };
+            let mut versions = current.entries_of(key).iter().enumerate();
+            let Some((place, tried)) = versions.find(|(_, entry)| entry.id() == *version) else { continue };
 
-        self.commit(transaction, areas, review).await?.into_done()
+            let author = &tried.version().author;
+            authors.extend((author.host != self.prober.host_facts.id).then_some(&author.name));
+            in_force.extend((place == 0).then(|| edit.clone()));
+        }
+
+        for area in areas {
+            notes.extend(area.verdict_notes(current, &in_force).await?);
+        }
+        notes.extend((!authors.is_empty()).then(|| format!("that includes changes made on {}", first_names(authors))));
+        Ok(Review { edits, faults: Vec::new(), notes })
     }
 
     /// Waits for this host's turn.
     pub(crate) async fn begin(&self) -> Result<Transaction, ApiError> {
-        self.lock(self.enter_queue().await?).await
-    }
-
-    /// Begins a change without waiting for other hosts. A confirmation does that, because its trial could end meanwhile.
-    pub(crate) async fn begin_urgently(&self) -> Result<Transaction, ApiError> {
-        let lock = WriteLock { director: Arc::clone(&self.director), place: Some(self.enter_queue().await?) };
-        Ok(Transaction { current: self.current(), lock, is_verdict: true })
+        self.lock(self.enter_queue().await?, None).await
     }
 
     /// Has each area check its part of a request. This changes nothing.
@@ -170,20 +219,32 @@ impl DefinitionWriter {
         areas: &[&dyn Area],
         review: Review,
     ) -> Result<ChangeReport, ApiError> {
+        Ok(self.carry_out(transaction, areas, review).await?.report)
+    }
+
+    /// The same, with the new versions.
+    pub(crate) async fn carry_out(
+        &self,
+        transaction: Transaction,
+        areas: &[&dyn Area],
+        review: Review,
+    ) -> Result<Committed, ApiError> {
         let Review { edits, faults, mut notes } = review;
         if edits.is_empty() || !faults.is_empty() {
-            return Ok(ChangeReport { changed: Vec::new(), faults, notes });
+            let report = ChangeReport { faults, notes, ..ChangeReport::default() };
+            return Ok(Committed { report, entries: Vec::new() });
         }
 
-        if !transaction.is_verdict {
-            notes.extend(trial::permanence_note(&transaction.current, &edits, unix_ms()));
-        }
+        let Transaction { current, lock } = transaction;
+        notes.extend(trial::permanence_note(&current, &edits, unix_ms()));
+        notes.extend(trial::overlap_note(&current, &edits, unix_ms()));
 
-        let changed: Vec<Key> = edits.iter().map(|edit| edit.key().clone()).collect();
+        let changing = edits.iter().filter(|edit| !trial::is_repetition(&current, edit, unix_ms()));
+        let changed: Vec<Key> = changing.map(|edit| edit.key().clone()).collect();
         // Older releases go by the time of writing alone, except for these kinds.
-        if changed.iter().any(|key| {
+        if edits.iter().any(|edit| {
             !matches!(
-                key.kind,
+                edit.key().kind,
                 Kind::POLICY
                     | Kind::NETWORK
                     | Kind::GRANT
@@ -198,8 +259,16 @@ impl DefinitionWriter {
         }
 
         // A request that is abandoned must not stop between the disk and the store.
-        let storing = tokio::spawn(store(Arc::clone(&self.definitions), transaction.lock, edits));
-        let delivery_notes = storing.await.map_err(|_| ended("writer of definitions"))??;
+        let storing = tokio::spawn(store(Arc::clone(&self.definitions), lock, edits));
+        let (entries, delivery_notes) = storing.await.map_err(|_| ended("writer of definitions"))??;
+
+        // A version that repeats a lapsed trial is the acceptance of a loss.
+        let mut tried = entries.iter().filter(|entry| !entry.version().is_dismissed);
+        let trial = tried.find_map(|entry| entry.trial_name().zip(entry.trial_id()));
+        if let Some((id, end_ms)) = trial {
+            self.own_trials.lock().handle_request(&current, &entries, unix_ms());
+            notes.push(trial::reminder(id, end_ms));
+        }
 
         for area in areas {
             let keys: Vec<Key> = changed.iter().filter(|key| area.kinds().contains(&key.kind)).cloned().collect();
@@ -208,7 +277,7 @@ impl DefinitionWriter {
             }
         }
         notes.extend(delivery_notes);
-        Ok(ChangeReport { changed, faults, notes })
+        Ok(Committed { report: ChangeReport { changed, faults, notes, trial: trial.map(|(id, _)| id) }, entries })
     }
 
     async fn enter_queue(&self) -> Result<OwnedMutexGuard<()>, ApiError> {
@@ -218,15 +287,25 @@ impl DefinitionWriter {
         Ok(Arc::clone(&self.queue).lock_owned().await)
     }
 
-    async fn lock(&self, place: OwnedMutexGuard<()>) -> Result<Transaction, ApiError> {
+    /// Waits for the cluster's write lock. After its `patience`, it goes ahead with the definitions that this host has.
+    async fn lock(&self, place: OwnedMutexGuard<()>, patience: Option<Duration>) -> Result<Transaction, ApiError> {
         let lock = WriteLock { director: Arc::clone(&self.director), place: Some(place) };
-        let current = self.director.call(|done| Change::Definitions(StoreRequest::Lock(done))).await?;
-        Ok(Transaction { current, lock, is_verdict: false })
+        let locking = self.director.call(|done| Change::Definitions(StoreRequest::Lock(done)));
+
+        let current = match patience {
+            Some(patience) => tokio::time::timeout(patience, locking).await.unwrap_or_else(|_| Ok(self.current()))?,
+            None => locking.await?,
+        };
+        Ok(Transaction { current, lock })
     }
 }
 
-/// Signs, saves and commits edits. Returns notes about the members that have not saved them.
-async fn store(state: Arc<DefinitionState>, lock: WriteLock, edits: Vec<Edit>) -> Result<Vec<String>, ApiError> {
+/// Signs, saves and commits edits. Returns their versions, and notes about the members that have not saved them.
+async fn store(
+    state: Arc<DefinitionState>,
+    lock: WriteLock,
+    edits: Vec<Edit>,
+) -> Result<(Vec<Arc<Entry>>, Vec<String>), ApiError> {
     let director = &lock.director;
     let file = state.lock_file().await;
     let signed = director.call(|done| Change::Definitions(StoreRequest::Sign(edits, done))).await?;
@@ -247,16 +326,38 @@ async fn store(state: Arc<DefinitionState>, lock: WriteLock, edits: Vec<Edit>) -
         Err(error) => return Err(error),
     };
 
-    director.call(|done| Change::Definitions(StoreRequest::Commit(entries, done))).await?;
+    director.call(|done| Change::Definitions(StoreRequest::Commit(entries.clone(), done))).await?;
     drop(file);
     notes.extend(director.call(|done| Change::Definitions(StoreRequest::AwaitReceipts(done))).await?);
-    Ok(notes)
+    Ok((entries, notes))
 }
 
 fn may_stop_an_attack(entry: &Entry) -> bool {
     match entry.key().kind {
         Kind::DEVICE => entry.version().content.text.is_none(),
         kind => matches!(kind, Kind::POLICY | Kind::GRANT),
+    }
+}
+
+/// Makes a pruning trial remove the definitions that only another trial has removed. Otherwise they would return when that one lapses.
+fn repeat_removals(areas: &[&dyn Area], current: &Definitions, request: &mut Pruning) {
+    if request.changes.trial_ms.is_none() {
+        return;
+    }
+
+    let now_ms = unix_ms();
+    let named: BTreeSet<Key> = request.changes.changes.iter().map(|change| change.key.clone()).collect();
+    for area in areas {
+        let pruned = area.kinds().iter().filter(|kind| request.kinds.as_ref().is_none_or(|kinds| kinds.contains(kind)));
+        for entry in pruned.flat_map(|kind| current.of_kind(*kind)).filter(|entry| entry.is_running(now_ms)) {
+            if !named.contains(entry.key()) && area.plain_text(entry, now_ms).is_none() {
+                request.changes.changes.push(DefinitionChange {
+                    key: entry.key().clone(),
+                    base: Base::Any,
+                    text: None,
+                });
+            }
+        }
     }
 }
 

@@ -16,7 +16,7 @@
 //! | [`SETUP_RECORD`] | `setup` | A JSON object that only `overlayctl` reads |
 
 use overlay_wire::Prefix;
-use overlay_wire::definition::{Key, Kind, VersionId};
+use overlay_wire::definition::{Key, Kind, TrialId, VersionId};
 use overlay_wire::gossip::NetworkMode;
 use serde::{Deserialize, Serialize};
 
@@ -52,6 +52,16 @@ requests! {
         Confirm => changes: true; answer: Done,
         /// Takes them back now.
         Rollback => changes: true; answer: Done,
+        /// Keeps the changes of one trial.
+        ConfirmTrial {
+            /// The trial.
+            id: TrialId,
+        } => changes: true; answer: Done,
+        /// Takes them back now.
+        RollbackTrial {
+            /// The trial.
+            id: TrialId,
+        } => changes: true; answer: Done,
         /// The versions that the cluster has lost.
         Lost => changes: false; answer: Vec<LostVersion>,
         /// Accepts the loss of versions.
@@ -131,6 +141,9 @@ pub struct Pruning {
 /// Changes that are taken back together unless somebody confirms them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunningTrial {
+    /// Its id. A daemon before 0.6.0 gives none.
+    #[serde(default)]
+    pub id: Option<TrialId>,
     /// The host on which they were made.
     pub author: String,
     /// The end, by this host's clock.
@@ -170,6 +183,9 @@ pub struct ChangeReport {
     pub faults: Vec<DefinitionFault>,
     /// Messages for the user, including the hosts that were not reached.
     pub notes: Vec<String>,
+    /// The trial, if one was asked for.
+    #[serde(default)]
+    pub trial: Option<TrialId>,
 }
 
 impl ChangeReport {

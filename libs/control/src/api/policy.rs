@@ -148,6 +148,9 @@ pub struct PolicyWritten {
     pub hash: String,
     /// Rules that do not do what they seem to.
     pub notes: Vec<String>,
+    /// The trial, if one was asked for.
+    #[serde(default)]
+    pub trial: Option<overlay_wire::definition::TrialId>,
 }
 
 /// The texts to compare.

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_routing::definitions::Import;
+use overlay_routing::definitions::Register;
 use overlay_routing::gossip::{Gossip, MemberView, Mirror};
 use overlay_wire::definition::{Author, Key, Kind};
 use overlay_wire::gossip::services::{HostZone, TimedDefinition};
@@ -170,7 +171,7 @@ fn contested_versions<'a>(
 }
 
 fn awaits_import(here: &Exchange<'_>, name: &str, version: &TimedDefinition) -> bool {
-    match here.gossip.definitions().current(&Key::new(Kind::SERVICE, name)) {
+    match here.gossip.definitions().register(&Key::new(Kind::SERVICE, name)).map(Register::newest) {
         Some(entry) => version.at_ms > entry.version().rank.max(entry.plain_timestamp(u64::MAX)),
         None => !version.is_expired(here.unix_ms),
     }

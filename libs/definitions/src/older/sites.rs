@@ -187,8 +187,8 @@ fn import(key: &EntryKey, timed: Timed<Content>, author: Author) -> Option<Impor
 }
 
 fn is_newer(import: &Import, store: &Definitions) -> bool {
-    let current = store.current(&import.key).map(|entry| entry.version());
-    current.is_none_or(|current| (import.rank, &import.content) > (current.rank, &current.content))
+    let newest = store.register(&import.key).map(|register| register.newest().version());
+    newest.is_none_or(|newest| (import.rank, &import.content) > (newest.rank, &newest.content))
 }
 
 fn is_removed(entry: &Entry, now_ms: u64) -> bool {

@@ -57,7 +57,7 @@ impl StoredNetwork {
 
         // An overwritten version keeps the network closed until somebody accepts the loss.
         options.internal |= register.lost(now_ms).filter_map(|lost| options_of(lost, now_ms)).any(|lost| lost.internal);
-        let is_revised = entry.has_lapsed(now_ms) || !matches!(version.history[..], [only] if only.length == 1);
+        let is_revised = entry.has_lapsed(now_ms) || !entry.is_first();
         Self::Defined(DefinedNetwork { options, is_revised, author: version.author.host })
     }
 

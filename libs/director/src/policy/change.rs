@@ -84,16 +84,15 @@ pub(super) fn caught_up(tracker: &PolicyTracker, current: &Definitions, now: Now
     tracker
 }
 
-pub(super) fn document_edit(document: &PolicyDocument, current: &Definitions) -> Result<PolicyEdit, ApiError> {
+fn document_edit(document: &PolicyDocument, current: &Definitions) -> Result<PolicyEdit, ApiError> {
     let text = document.emit().map_err(|error| {
         let next = "shorten the rules: a prefix or a port list in one rule says what many rules do";
         ApiError::new(Code::Invalid, "the policy is too long for the whole cluster", error.to_string(), next)
     })?;
 
     let base = current.current(&stored::key());
-    let number = base.map_or(0, |entry| entry.version().rank).saturating_add(1);
     let edit = Edit::Write { key: stored::key(), base: base.map(|entry| entry.id()), content: stored::content(&text) };
-    Ok(PolicyEdit { edit, revision: (number, stored::policy_hash(&text)) })
+    Ok(PolicyEdit { edit, revision: (stored::next_revision(current), stored::policy_hash(&text)) })
 }
 
 fn rules_on_trial(tracker: &PolicyTracker) -> Result<Option<String>, ApiError> {

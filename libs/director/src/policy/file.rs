@@ -2,16 +2,17 @@
 
 use std::time::Instant;
 
+use overlay_control::api::ChangeSource;
 use overlay_control::{ApiError, Code};
 use overlay_routing::definitions::{Definitions, Edit, Entry};
 use overlay_routing::policy::{PolicyTracker, stored};
 use overlay_wire::definition::Kind;
-use overlay_wire::membership::{PolicyDocument, PolicyMade};
+use overlay_wire::membership::PolicyDocument;
 use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySet, PolicySetError, published_text, written_text};
 
-use super::change::{PolicyChange, caught_up, document_edit, policy_edit};
+use super::change::{PolicyChange, caught_up, policy_edit};
 use crate::Now;
-use crate::definitions::{Proposal, Review, Verdict};
+use crate::definitions::{Proposal, Review, Verdict, end_trials};
 
 const UNCHANGED: &str = "nothing was changed";
 /// The most wrong lines that one review names.
@@ -27,7 +28,9 @@ pub fn plain_policy(entry: &Entry, _: &PolicyTracker, now_ms: u64) -> Option<Str
     rules.as_deref().map(canonical)
 }
 
-/// Reviews a proposal's change of the policy. The rules in force are no change, except that they confirm a trial.
+/// Reviews a proposal's change of the policy.
+///
+/// A command always makes a revision. In a file, the rules in force are no change, unless they are only on trial.
 #[must_use]
 pub fn review_policy(proposal: &Proposal, tracker: &PolicyTracker, instant: Instant) -> Review {
     let now = Now { instant, unix_ms: proposal.now_ms };
@@ -59,33 +62,14 @@ pub fn review_policy(proposal: &Proposal, tracker: &PolicyTracker, instant: Inst
 /// Returns the edit that ends the policy's trial, if one is running.
 ///
 /// # Errors
-/// When the rules are too long.
+/// Never.
 pub fn end_policy_trial(
-    tracker: &PolicyTracker,
+    _: &PolicyTracker,
     current: &Definitions,
     verdict: Verdict,
     now: Now,
 ) -> Result<Option<Edit>, ApiError> {
-    let tracker = caught_up(tracker, current, now);
-    let Some(trial) = tracker.document().and_then(|document| document.trial.as_ref()) else { return Ok(None) };
-    if tracker.has_lapsed() {
-        return Ok(None);
-    }
-
-    let made = match verdict {
-        Verdict::Confirm => policy_edit(PolicyChange::Confirm, &tracker, current, now)?,
-        // This host's history may lack the previous revision, but the trial has its rules.
-        Verdict::Rollback => {
-            let previous = trial.previous.as_ref();
-            let document = PolicyDocument {
-                made: PolicyMade::RolledBack(previous.map_or(0, |previous| previous.revision)),
-                rules: previous.map(|previous| previous.rules.clone()),
-                trial: None,
-            };
-            document_edit(&document, current)?
-        }
-    };
-    Ok(Some(made.edit))
+    Ok(end_trials(current, &[Kind::POLICY], verdict, now.unix_ms).into_iter().next())
 }
 
 fn change_to(
@@ -96,9 +80,15 @@ fn change_to(
     let entry = proposal.current.current(&stored::key());
     let in_force = entry.and_then(|entry| plain_policy(entry, tracker, proposal.now_ms));
     let wanted = text.map(canonical);
-    if wanted.as_deref().map(str::trim_end) == in_force.as_deref().map(str::trim_end) {
-        let confirms = tracker.deadline().is_some() && proposal.trial_ms.is_none();
-        return Ok(confirms.then_some(PolicyChange::Confirm));
+    if proposal.source == ChangeSource::File
+        && wanted.as_deref().map(str::trim_end) == in_force.as_deref().map(str::trim_end)
+    {
+        if tracker.deadline().is_none() {
+            return Ok(None);
+        }
+        if proposal.trial_ms.is_none() {
+            return Ok(Some(PolicyChange::Confirm));
+        }
     }
 
     let trial_secs = proposal.trial_ms.map(|trial_ms| u32::try_from(trial_ms.div_ceil(1000)).unwrap_or(u32::MAX));

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_control::api::ChangeSource;
-use overlay_control::{ApiError, Code, Timestamp, first_names};
+use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::Definition;
 use overlay_definitions::definition::{key_named, refusal};
 use overlay_definitions::older::{self, meaning};
@@ -57,12 +57,6 @@ pub fn review(proposal: &Proposal, here: &Surroundings<'_>) -> Review {
 
     review.notes.extend(exposure::notes(&proposal.current, &review.edits, here));
     review.notes.extend(weak_hashes::note(&proposal.current, &review.edits, proposal.now_ms));
-    if let Some(end_ms) = proposal.trial_end_ms()
-        && proposal.source == ChangeSource::Command
-    {
-        let until = Timestamp::from_unix_ms(end_ms).to_short_string();
-        review.notes.push(format!("this is taken back at {until} unless you run `overlayctl site confirm`"));
-    }
     review
 }
 
@@ -70,7 +64,13 @@ pub fn review(proposal: &Proposal, here: &Surroundings<'_>) -> Review {
 #[must_use]
 pub fn review_verdict(current: &Definitions, verdict: Verdict, here: &Surroundings<'_>) -> Review {
     let edits = end_trials(current, &KINDS, verdict, here.now_ms);
-    Review { notes: exposure::notes(current, &edits, here), edits, faults: Vec::new() }
+    Review { notes: verdict_notes(current, &edits, here), edits, faults: Vec::new() }
+}
+
+/// Returns the warnings about protection that the end of trials removes.
+#[must_use]
+pub fn verdict_notes(current: &Definitions, edits: &[Edit], here: &Surroundings<'_>) -> Vec<String> {
+    exposure::notes(current, edits, here)
 }
 
 /// Returns the public addresses of the proxies that these edits write.
@@ -337,11 +337,7 @@ impl<'a> Reviewer<'a> {
 }
 
 fn written(edits: &[Edit]) -> BTreeMap<&Key, &Content> {
-    let writes = edits.iter().filter_map(|edit| match edit {
-        Edit::Write { key, content, .. } => Some((key, content)),
-        Edit::Dismiss { .. } => None,
-    });
-    writes.collect()
+    edits.iter().filter_map(|edit| Some((edit.key(), edit.content()?))).collect()
 }
 
 fn listed_hosts(table: &Table) -> Vec<&str> {

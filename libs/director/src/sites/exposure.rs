@@ -113,7 +113,8 @@ pub(super) fn notes(store: &Store, edits: &[Edit], here: &Surroundings<'_>) -> V
     let mut written = BTreeMap::new();
     let mut on_trial = BTreeSet::new();
     for edit in edits {
-        if let Edit::Write { key, content, .. } = edit
+        let key = edit.key();
+        if let Some(content) = edit.content()
             && key.kind.is_http()
         {
             written.insert(key.clone(), content.text.as_deref());

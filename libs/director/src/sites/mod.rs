@@ -46,7 +46,7 @@ use overlay_services::Catalogue;
 use overlay_wire::HostId;
 use overlay_wire::definition::Kind;
 
-pub use self::change::{public_addresses, review, review_verdict};
+pub use self::change::{public_addresses, review, review_verdict, verdict_notes};
 pub use self::claims::has_claims;
 pub use self::definitions::{MeshDefinitions, ServiceOutline};
 pub use self::devices::refused_devices;

@@ -95,17 +95,8 @@ impl Gossip {
         let author = Author { host: self.local.host, name: self.publisher.own().name.clone() };
         let replica = &self.replication.replica;
 
-        let mut versions = Vec::new();
-        for edit in edits {
-            let rng = &mut self.transport.rng;
-            versions.push(self.replication.editor.version_for(
-                edit,
-                replica.definitions(),
-                author.clone(),
-                now_ms,
-                rng,
-            )?);
-        }
+        let rng = &mut self.transport.rng;
+        let versions = self.replication.editor.versions_for(edits, replica.definitions(), &author, now_ms, rng)?;
         replica.sign(versions, self.local.signing_key(), now_ms)
     }
 

@@ -39,7 +39,7 @@ impl Gossip {
     /// The revision for a change made now.
     #[must_use]
     pub fn next_policy_revision(&self, _now: Instant) -> u64 {
-        self.policy().map_or(0, |policy| policy.revision).saturating_add(1)
+        stored::next_revision(self.definitions())
     }
 
     /// The cluster's policy: the store's current version.

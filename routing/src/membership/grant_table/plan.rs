@@ -144,8 +144,9 @@ fn edits(member: &MemberGrants, changes: &MemberChanges, trial_ms: Option<u64>, 
     for prefix in standing.iter().chain(changes.keys()).collect::<BTreeSet<_>>() {
         let running = member.trial(*prefix, now_ms);
         let is_changed = standing.contains(prefix) != wanted.contains(prefix) && is_inside_change(prefix);
-        let is_confirmed = changes.contains_key(prefix) && running.is_some() && trial_ms.is_none();
-        if !is_changed && !is_confirmed {
+        // A grant that is only on trial must be written again, to confirm it or to make it part of this trial.
+        let is_repeated = changes.contains_key(prefix) && running.is_some();
+        if !is_changed && !is_repeated {
             continue;
         }
 

@@ -55,11 +55,9 @@ impl Cluster {
     fn store(&mut self, edits: Vec<Edit>) {
         self.now += 10;
         let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(self.now);
-        for edit in edits {
-            let author = Author { host: key(200).host_id(), name: "first".to_owned() };
-            let version = Editor::default().version_for(edit, &self.definitions, author, self.now * 1000, &mut rng);
-            self.definitions.extend([Arc::new(Entry::new(version.unwrap(), None))]);
-        }
+        let author = Author { host: key(200).host_id(), name: "first".to_owned() };
+        let versions = Editor::default().versions_for(edits, &self.definitions, &author, self.now * 1000, &mut rng);
+        self.definitions.extend(versions.unwrap().into_iter().map(|version| Arc::new(Entry::new(version, None))));
     }
 
     fn regrant(&mut self, host: HostId, prefix: Prefix, action: GrantAction) {

@@ -68,7 +68,7 @@ pub(crate) fn require_agreement(cluster: &mut DefinitionCluster) -> Result<Durat
     wait_until_same(cluster)?;
     let took = cluster.world.now() - began;
 
-    wait_for(cluster, "has a trial that does not end", find_trial)?;
+    wait_until_trials_end(cluster)?;
     check_acknowledged(cluster)?;
     discard_stranded(cluster)?;
 
@@ -120,6 +120,10 @@ pub(super) fn wait_until_idle(cluster: &mut DefinitionCluster) -> Result<(), Box
 
 pub(super) fn wait_until_same(cluster: &mut DefinitionCluster) -> Result<(), Box<Violation>> {
     wait_for(cluster, "has other versions than h1", find_differing)
+}
+
+pub(super) fn wait_until_trials_end(cluster: &mut DefinitionCluster) -> Result<(), Box<Violation>> {
+    wait_for(cluster, "has a trial that does not end", find_trial)
 }
 
 /// Runs until `find` finds no host. Otherwise the `complaint` is about that host (S23).

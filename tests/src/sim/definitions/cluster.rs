@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use overlay_definitions::trial::OwnTrials;
 use overlay_director::Now;
 use overlay_routing::definitions::{Definitions, Entry};
 use overlay_routing::gossip::{Delivery, Gossip};
@@ -60,6 +61,9 @@ pub(super) struct Host {
 pub(super) struct Daemon {
     /// The first command is running.
     commands: VecDeque<Command>,
+    own_trials: OwnTrials,
+    /// The versions that its last command has written, unless that has failed.
+    pub(super) answer: Option<Vec<Arc<Entry>>>,
     saved_generation: u64,
     checked_generation: u64,
     director_check: DirectorCheck,
@@ -191,7 +195,11 @@ impl DefinitionCluster {
 
     /// Finds a host with a command that is not over.
     pub(super) fn find_busy(&self) -> Option<usize> {
-        self.hosts.iter().position(|host| !host.daemon.commands.is_empty())
+        (0..self.hosts.len()).find(|host| self.is_busy(*host))
+    }
+
+    pub(super) fn is_busy(&self, host: usize) -> bool {
+        !self.hosts[host].daemon.commands.is_empty()
     }
 
     /// Returns the running hosts that are neither hostile nor revoked.
@@ -230,6 +238,7 @@ impl DefinitionCluster {
             return Err(self.blame(host, ("S24", "starts with other definitions than it has saved".to_owned())));
         }
 
+        self.hosts[host].daemon.own_trials = OwnTrials::recall(&saved, self.hosts[host].id);
         self.hosts[host].daemon.checked = saved;
         self.check(host)?;
 
@@ -268,10 +277,15 @@ impl DefinitionCluster {
             return Ok(());
         };
 
-        match command.advance(gossip, disk, &mut self.model, now) {
-            Progress::Running => self.hosts[host].daemon.commands.push_front(command),
-            Progress::Unchanged => gossip.release_write_lock(),
+        let daemon = &mut self.hosts[host].daemon;
+        match command.advance(gossip, disk, &mut daemon.own_trials, &mut self.model, now) {
+            Progress::Running => daemon.commands.push_front(command),
+            Progress::Unchanged => {
+                daemon.answer = (!command.has_failed).then(Vec::new);
+                gossip.release_write_lock();
+            }
             Progress::Acknowledged(entries, deliveries) => {
+                daemon.answer = (!command.has_failed).then(|| entries.clone());
                 gossip.release_write_lock();
                 self.acknowledge(host, &command, &entries, &deliveries)?;
                 match command.intent {

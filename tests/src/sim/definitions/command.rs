@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use overlay_control::api::{ChangeSet, ChangeSource, Pruning};
 use overlay_definitions::proposal::{Proposal, check_pruning};
-use overlay_definitions::trial::{Verdict, end_trials};
+use overlay_definitions::trial::{Decision, OwnTrials, Ruling, Verdict};
 use overlay_director::Now;
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_routing::gossip::{Delivery, Gossip};
 use overlay_wire::HostId;
-use overlay_wire::definition::{Key, Kind};
+use overlay_wire::definition::{Key, Kind, TrialId};
 
 use super::model::{Case, Model};
 use super::texts::{MODULUS, number_at, policy_on_trial, text_of};
@@ -30,7 +30,8 @@ pub(crate) enum Intent {
     Remove(Vec<Key>),
     /// Writes one definition, and removes all others of its kind.
     Prune(Key),
-    EndTrials(Verdict),
+    /// Ends one trial, or all.
+    EndTrials(Verdict, Option<TrialId>),
     /// Accepts all losses.
     Accept,
     /// Restores the first lost version.
@@ -41,6 +42,8 @@ pub(super) struct Command {
     pub(super) intent: Intent,
     /// Whether its author has saved the change. Otherwise the answer says so.
     pub(super) is_saved: bool,
+    /// Whether it exits with an error although it may have changed something.
+    pub(super) has_failed: bool,
     step: Step,
 }
 
@@ -64,7 +67,7 @@ pub(super) enum Progress {
 
 impl Command {
     pub(super) fn new(intent: Intent) -> Self {
-        Self { intent, is_saved: false, step: Step::Read }
+        Self { intent, is_saved: false, has_failed: false, step: Step::Read }
     }
 
     /// Whether it has the sole right to write the file.
@@ -77,6 +80,7 @@ impl Command {
         &mut self,
         gossip: &mut Gossip,
         disk: &mut HostConfig,
+        own_trials: &mut OwnTrials,
         model: &mut Model,
         now: Now,
     ) -> Progress {
@@ -91,7 +95,13 @@ impl Command {
                 gossip.release_write_lock();
                 Step::Read
             }
-            Step::AwaitLock(read) => Step::Sign(self.intent.edits(read, gossip.definitions(), now.unix_ms)),
+            Step::AwaitLock(read) => match self.intent {
+                Intent::EndTrials(verdict, id) => {
+                    let ruling = Ruling { verdict, kinds: &Kind::ALL, id };
+                    Step::Sign(self.rule(&ruling, gossip.definitions(), own_trials, now.unix_ms))
+                }
+                _ => Step::Sign(self.intent.edits(read, gossip.definitions(), now.unix_ms)),
+            },
             Step::Sign(edits) if edits.is_empty() => return Progress::Unchanged,
             Step::Sign(edits) => match gossip.sign_edits(edits.clone(), now.unix_ms) {
                 Ok(entries) => {
@@ -105,7 +115,10 @@ impl Command {
                     gossip.release_write_lock();
                     Step::Read
                 }
-                Err(_) => return Progress::Unchanged,
+                Err(_) => {
+                    self.has_failed = true;
+                    return Progress::Unchanged;
+                }
             },
             Step::Save(entries) => {
                 let mut next = gossip.definitions().clone();
@@ -115,11 +128,15 @@ impl Command {
                 // A full disk does not stop a change of the policy alone.
                 if !self.is_saved && entries.iter().any(|entry| entry.key().kind != Kind::POLICY) {
                     model.cases.push(Case::DiskFull);
+                    self.has_failed = true;
                     return Progress::Unchanged;
                 }
                 Step::Commit(entries.clone())
             }
             Step::Commit(entries) => {
+                if matches!(self.intent, Intent::Try(..)) {
+                    own_trials.handle_request(gossip.definitions(), entries, now.unix_ms);
+                }
                 gossip.commit_definitions(entries.clone(), now.instant);
                 Step::AwaitReceipts(entries.clone())
             }
@@ -129,6 +146,12 @@ impl Command {
             }
         };
         Progress::Running
+    }
+
+    fn rule(&mut self, ruling: &Ruling<'_>, newest: &Definitions, own_trials: &OwnTrials, now_ms: u64) -> Vec<Edit> {
+        let decision = ruling.decide(newest, own_trials, now_ms);
+        self.has_failed = matches!(decision, Err(_) | Ok(Decision::End { failure: Some(_), .. }));
+        if let Ok(Decision::End { edits, .. }) = decision { edits } else { Vec::new() }
     }
 }
 
@@ -143,7 +166,7 @@ impl Intent {
         check_pruning(&request, keys_in_force(newest, key.kind)).is_err()
     }
 
-    /// Returns its edits. `overlayctl` makes them from what it has `read`, and the daemon from the `newest` definitions.
+    /// Returns its edits, unless it ends trials. `overlayctl` makes them from what it has `read`, and the daemon from the `newest` definitions.
     fn edits(&self, read: &Definitions, newest: &Definitions, now_ms: u64) -> Vec<Edit> {
         let proposal = |base: &Definitions| Proposal {
             current: base.clone(),
@@ -166,7 +189,7 @@ impl Intent {
                 let removals = others.filter_map(|other| proposal(read).edit(other, None));
                 removals.chain(increase(&proposal(read), std::slice::from_ref(key), 1)).collect()
             }
-            Self::EndTrials(verdict) => end_trials(newest, &Kind::ALL, *verdict, now_ms),
+            Self::EndTrials(..) => Vec::new(),
             Self::Accept => newest.lost(now_ms).map(|lost| dismissal(lost)).collect(),
             Self::Restore => {
                 let Some(lost) = newest.lost(now_ms).next() else { return Vec::new() };

@@ -224,3 +224,33 @@ fn files_on_both_sides_of_a_partition_break_s28() {
     cluster.world.plan(cluster.world.now() + 20 * SECOND, Fault::Heal);
     assert_breaks(require_one_prune(&mut cluster), "S28", "file-1");
 }
+
+#[test]
+fn lapsed_trial_that_outranks_a_removal_breaks_s29() {
+    let mut cluster = cluster();
+    isolate_second_author(&mut cluster);
+    let removal = run(&mut cluster, 0, Intent::Remove(vec![site()]));
+    let tried = run(&mut cluster, 1, Intent::Try(vec![site()], 1));
+    cluster.run_for(5 * SECOND).unwrap();
+    cluster.world.apply(Fault::Heal).unwrap();
+    require_agreement(&mut cluster).unwrap();
+    assert_eq!(gossip(&mut cluster, 1).definitions().current(&site()), Some(&removal));
+
+    // The model now counts the trial's base at the trial's own rank.
+    let base = cluster.model.changes[&tried.id()].lasting.unwrap();
+    cluster.model.changes.get_mut(&base).unwrap().rank = u64::MAX;
+    cluster.crash(1).unwrap();
+    assert_breaks(cluster.boot(1), "S29", "prefers");
+}
+
+#[test]
+fn successful_confirmation_of_a_lapsed_trial_breaks_s30() {
+    let mut pipelines = Pipelines::start(MIN_HOSTS, 1).unwrap();
+    let device = key_of(Kind::DEVICE);
+    pipelines.cluster.submit(0, Intent::Try(vec![device.clone()], 1));
+    pipelines.finish(&mut PipelineCounts::default()).unwrap();
+
+    let lapsed = Arc::clone(gossip(&mut pipelines.cluster, 0).definitions().current(&device).unwrap());
+    pipelines.confirmed.push(lapsed);
+    assert_breaks(pipelines.finish(&mut PipelineCounts::default()), "S30", "whose confirmation succeeded");
+}

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use overlay_director::StoredText;
-use overlay_routing::definitions::Definitions;
+use overlay_routing::definitions::{Definitions, Entry};
 use overlay_routing::policy::stored;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::device::Device;
@@ -64,7 +64,12 @@ pub(super) fn text_of(kind: Kind, number: u8) -> String {
 
 /// Returns the number in force of a definition.
 pub(super) fn number_at(definitions: &Definitions, key: &Key, now_ms: u64) -> Option<u8> {
-    let entry = definitions.current(key)?;
+    number_of(definitions.current(key)?, now_ms)
+}
+
+/// Returns the number that a version has at a time.
+pub(super) fn number_of(entry: &Entry, now_ms: u64) -> Option<u8> {
+    let key = entry.key();
     let text = entry.text_at(now_ms)?;
     if key.kind != Kind::POLICY {
         return Some(number_that(|number| text_of(key.kind, number) == text));

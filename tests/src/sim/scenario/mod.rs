@@ -11,6 +11,7 @@ mod churning;
 mod death;
 mod deciding;
 mod defining;
+mod deploying;
 mod figures;
 mod healing;
 mod proxying;
@@ -76,7 +77,7 @@ pub struct Scenario {
 }
 
 /// Every scenario.
-pub const SCENARIOS: [Scenario; 23] = [
+pub const SCENARIOS: [Scenario; 24] = [
     Scenario {
         name: "convergence",
         about: "one host changes its routes: how long until all others use them",
@@ -142,6 +143,11 @@ pub const SCENARIOS: [Scenario; 23] = [
         name: "definitions",
         about: "all kinds of definition through crashes, full disks, partitions and snapshots, on 6 hosts or more; --runs counts seeds",
         run: defining::run,
+    },
+    Scenario {
+        name: "pipelines",
+        about: "two administrators try and confirm changes through partitions, restarts and wrong clocks, on 6 hosts or more; --runs counts seeds",
+        run: deploying::run,
     },
     Scenario {
         name: "pods",
