@@ -6,4 +6,4 @@ mod reservations;
 
 pub(crate) use self::contacts::Contacts;
 pub(crate) use self::keeper::DeviceKeeper;
-pub(crate) use self::reservations::{Reservations, device_of, possible_texts};
+pub(crate) use self::reservations::{Reservations, device_of};

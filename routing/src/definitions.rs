@@ -9,6 +9,7 @@ mod edit;
 mod entry;
 mod file;
 mod history;
+mod import;
 mod index;
 mod register;
 mod replica;
@@ -22,11 +23,12 @@ use std::sync::Arc;
 use overlay_wire::definition::{Key, Kind};
 
 pub(crate) use self::edit::Editor;
-pub use self::edit::{Edit, EditError, Import, Verdict};
+pub use self::edit::{Edit, EditError, Verdict};
 pub use self::entry::{Entry, has_trial};
 pub(crate) use self::entry::{LAPSED, TrialTimes};
 pub use self::file::FileError;
 pub use self::history::TrialStage;
+pub use self::import::Import;
 pub(crate) use self::index::Index;
 pub use self::register::Register;
 pub(crate) use self::replica::{MAX_STORED_BYTES, Replica};
@@ -134,19 +136,6 @@ impl Definitions {
     pub fn lost(&self, now_ms: u64) -> impl Iterator<Item = &Arc<Entry>> {
         let lost = self.registers().flat_map(move |register| register.lost(now_ms));
         lost.filter(|entry| entry.key().kind != Kind::HORIZON)
-    }
-
-    /// Adds versions from the state files of an older release, as far as they are news.
-    pub fn import(&mut self, imports: impl IntoIterator<Item = Import>, now_ms: u64) {
-        for import in imports {
-            // The file's copy of the version in force may lack the settings of a later release.
-            if self.register(&import.key).is_some_and(|register| import.rank <= register.newest().version().rank) {
-                continue;
-            }
-
-            let entry = import.into_entry(self, now_ms);
-            self.extend(entry.map(Arc::new));
-        }
     }
 
     /// Returns the versions of each key.

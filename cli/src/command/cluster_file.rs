@@ -27,8 +27,8 @@ use crate::terminal::Style;
 const DIFFERENT: u8 = 1;
 
 pub(super) fn export(context: &mut Context<'_>) -> Outcome {
-    let InForce { definitions, on_trial, mut notes, .. } = InForce::read(context)?;
-    let export = file::export(&definitions, &on_trial);
+    let InForce { definitions, on_trial, rights, mut notes, .. } = InForce::read(context)?;
+    let export = file::export_with_rights(&definitions, &on_trial, &rights);
 
     for (key, variables) in &export.secrets {
         notes.push(format!("the secrets of {key} are left out; another cluster needs {}", variables.join(", ")));

@@ -142,6 +142,7 @@ fn version() -> VersionInfo {
 fn status() -> Status {
     Status {
         recovery_key: None,
+        removed: false,
         health: Health::Degraded,
         ready: true,
         daemon: version(),

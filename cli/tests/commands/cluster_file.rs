@@ -38,7 +38,12 @@ impl Store {
                 let info = |(key, text): (Key, String)| DefinitionInfo { base: self.base(&key), key, text };
                 let definitions = self.texts.clone().into_iter().map(info).collect();
                 let on_trial = self.texts.keys().filter(|_| self.trial_ms.is_some()).cloned().collect();
-                Ok(Response::Definitions(DefinitionList { definitions, notes: vec!["a remark".to_owned()], on_trial }))
+                Ok(Response::Definitions(DefinitionList {
+                    definitions,
+                    notes: vec!["a remark".to_owned()],
+                    on_trial,
+                    rights: [].into(),
+                }))
             }
             Request::Definition(DefinitionRequest::Check(changes)) => {
                 self.check(changes).map(Response::DefinitionChanges)

@@ -12,7 +12,7 @@ use overlay_wire::definition::Kind;
 use tokio::sync::{Notify, watch};
 
 use super::contacts::{Contacts, SAVE_INTERVAL};
-use super::reservations::{Reservations, possible_texts};
+use super::reservations::Reservations;
 use crate::discovery::services::ServiceState;
 use crate::health::problem_board::{ProblemBoard, Reporter};
 use crate::process::clock::unix_ms;
@@ -92,9 +92,9 @@ impl DeviceKeeper {
     fn has_devices(&self) -> bool {
         let current = self.reservations.definitions.current();
         !self.gossip_view.view.load().devices.by_name.is_empty()
-            || current
-                .of_kind(Kind::DEVICE)
-                .any(|entry| possible_texts(&current, entry.key(), unix_ms()).next().is_some())
+            || current.of_kind(Kind::DEVICE).any(|entry| {
+                overlay_definitions::trial::possible_texts(&current, entry.key(), unix_ms()).next().is_some()
+            })
     }
 
     /// Only a device's own host reports it, and the hosts that can remove it.

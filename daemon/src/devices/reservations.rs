@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use overlay_control::ApiError;
 use overlay_control::api::{AddressHold, HeldAddress};
+use overlay_definitions::trial::possible_texts;
 use overlay_director::StoredText as _;
 use overlay_plumbing::reservations::DEVICE_OWNER;
 use overlay_plumbing::{Plumber, PlumbingError, PlumbingHandle};
@@ -158,14 +159,6 @@ fn hold(name: &str, within: Prefix) -> AddressHold {
 /// Returns the name of the device, if one is the owner of a reservation.
 pub(crate) fn device_of(owner: &str) -> Option<&str> {
     owner.strip_prefix(DEVICE_OWNER)?.strip_prefix('/')
-}
-
-/// Returns a definition's text in force, and those to which its trials may go back.
-pub(crate) fn possible_texts<'a>(store: &'a Definitions, key: &Key, now_ms: u64) -> impl Iterator<Item = &'a str> {
-    let versions = store.entries_of(key);
-    let is_on_trial = versions.first().is_some_and(|current| current.is_running(now_ms));
-    let possible = versions.iter().take(if is_on_trial { usize::MAX } else { 1 });
-    possible.flat_map(move |entry| [entry.text_at(now_ms), entry.text_at(u64::MAX)]).flatten()
 }
 
 /// Whether a device may need an address again: after a trial, or under a release that can read its definition.

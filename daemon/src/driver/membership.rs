@@ -351,6 +351,7 @@ pub(crate) fn publish(member_state: &MembershipState, gossip: &Gossip) {
     member_state.revoked.store(Arc::new(gossip.revoked().clone()));
     member_state.authority.store(Arc::new(gossip.authority_view()));
     member_state.is_removed.store(gossip.is_own_removed(), std::sync::atomic::Ordering::Relaxed);
+    member_state.time_floor.store(gossip.time_floor(), std::sync::atomic::Ordering::Relaxed);
     member_state.is_clock_suspect.store(gossip.is_clock_suspect(), std::sync::atomic::Ordering::Relaxed);
 }
 

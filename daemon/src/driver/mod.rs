@@ -21,6 +21,7 @@ mod relays;
 pub(crate) mod shortfalls;
 mod sources;
 mod succession;
+pub(crate) mod time_floor;
 mod traces;
 
 use std::time::{Duration, Instant};
@@ -88,6 +89,7 @@ struct IoState {
     gate_requests: Vec<oneshot::Sender<Option<u64>>>,
     loop_reported_at: Option<Instant>,
     succession: succession::Succession,
+    time_floor: time_floor::SavedTimeFloor,
 }
 
 fn now() -> Now {
@@ -156,6 +158,7 @@ impl Driver {
     pub(crate) fn leave(mut self) {
         self.gossip.leave(Instant::now());
         self.transmit();
+        time_floor::save(self.parts.member_state.store.directory(), self.gossip.time_floor());
     }
 
     fn turn(&mut self) {
@@ -210,6 +213,7 @@ impl Driver {
                     // The scan waits for the kernel, and gossip's probes must not wait with it.
                     self.turn();
                     self.gossip.set_unix_time(unix_now(), Instant::now());
+                    self.io.time_floor.follow(&self.gossip, &self.parts.member_state);
                     self.io.underlay.scan(&self.parts, &mut self.gossip).await;
                     self.feed_config();
                 }

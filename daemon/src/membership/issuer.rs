@@ -34,7 +34,7 @@ use overlay_wire::gossip::Record;
 use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
 use overlay_wire::gossip::reach::MAX_TOKENS;
 use overlay_wire::membership::join::MAX_ISSUER_ENDPOINTS;
-use overlay_wire::membership::{GrantAction, Regrant, Rights, SignedCertificate};
+use overlay_wire::membership::{GrantAction, Regrant, Rights, SignedCertificate, TokenId};
 use rand_core::{OsRng, RngCore};
 use tokio::sync::{mpsc, watch};
 
@@ -42,16 +42,17 @@ use super::custody;
 use super::messages::{IssuerRequest, IssuerView, RightsWork, Unrenewed, Work};
 use super::refusals::{clock_doubted, followed, left_to, not_issuer, private_only, refused, retired};
 use super::store::Store;
-use super::token_names;
+use super::{token_ends, token_names};
 use crate::changes::director_handle::{Change, DirectorHandle, MembershipChange};
 use crate::health::events::EventLog;
 use crate::health::problem_board::{ProblemBoard, Reporter};
 use crate::membership::{MembershipState, NamedHosts};
-use crate::process::clock::unix_now;
+use crate::process::clock::{unix_ms, unix_now};
+use crate::state::definitions::DefinitionState;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_facts::HostFacts;
 use crate::state::settings::Settings;
-use ephemeral::EphemeralWatch;
+pub(crate) use ephemeral::EphemeralWatch;
 use lent::Custody;
 use rights::Transfers;
 
@@ -59,6 +60,7 @@ use rights::Transfers;
 const FOLLOW_EVERY: Duration = Duration::from_secs(1);
 
 pub(crate) struct IssuerTask {
+    pub(crate) definitions: Arc<DefinitionState>,
     pub(crate) director: Arc<DirectorHandle>,
     pub(crate) events: EventLog,
     pub(crate) gossip_view: Arc<GossipView>,
@@ -188,6 +190,8 @@ impl IssuerTask {
             exports: issuer.exports(),
             room: issuer.room(),
             issued: issuer.issued().cloned().collect(),
+            tokens: issuer.tokens(),
+            tokens_in_use: issuer.tokens_in_use(),
             problems: self.problems(issuer),
             loan: self.custody.loan.clone(),
         });
@@ -292,7 +296,31 @@ impl IssuerTask {
         names
     }
 
+    /// Tells the issuer what it must know before it makes or redeems a token.
+    fn brief_issuer(&mut self) {
+        if let Some(issuer) = &mut self.issuer {
+            issuer.set_reservations(overlay_definitions::hosts::reservations(&self.definitions.current(), unix_ms()));
+            issuer.set_time_floor(self.member_state.time_floor.load(Relaxed));
+        }
+    }
+
+    /// The time by which tokens expire.
+    fn token_time(&self) -> u64 {
+        unix_now().max(self.member_state.time_floor.load(Relaxed))
+    }
+
+    /// The tokens that still admit hosts.
+    fn open_tokens(&self) -> Vec<TokenId> {
+        self.issuer
+            .as_ref()
+            .map(|issuer| token_ends::open_tokens(&issuer.tokens(), self.token_time()))
+            .unwrap_or_default()
+    }
+
     async fn join(&mut self, from: JoinOrigin, datagram: &[u8]) {
+        if self.issuer.as_ref().is_some_and(|issuer| issuer.may_allocate(datagram)) {
+            self.brief_issuer();
+        }
         let Some(own) = self.member_state.certificate() else { return };
         let (names, endpoints) = (self.names(), self.endpoints());
         let (revoked, trusted) = (self.member_state.revoked.load_full(), self.held_keys());
@@ -432,6 +460,8 @@ impl IssuerTask {
                 first_names(places)
             )
         });
+        let issuer = held.as_ref().filter(|held| held.certificate.rights.contains(Rights::ISSUER));
+        let its_tokens = issuer.map(|held| token_ends::ended_issuer(&held.certificate.name));
         let name = match held {
             Some(held) => format!("{} ({host})", held.certificate.name),
             None => host.to_string(),
@@ -448,7 +478,12 @@ impl IssuerTask {
         }
         let unheard =
             self.is_alone().then(|| "no member answers: they will hear of it when they reach this host".to_owned());
-        Ok([format!("{name} is cut off for good")].into_iter().chain(still_named).chain(unheard).collect())
+        Ok([format!("{name} is cut off for good")]
+            .into_iter()
+            .chain(still_named)
+            .chain(its_tokens)
+            .chain(unheard)
+            .collect())
     }
 
     /// Whether there are other members and none of them answers.
@@ -461,8 +496,11 @@ impl IssuerTask {
         match request {
             IssuerRequest::Invite(request) => self.invite(request).await,
             IssuerRequest::Tokens => {
-                let now = unix_now();
-                let tokens = self.issuer()?.tokens().iter().map(|token| token_info(token, now)).collect();
+                let mut tokens = self.issuer()?.tokens();
+                // An issuer without the newest key refuses them all.
+                let is_outdated = self.signer().is_err();
+                tokens.iter_mut().for_each(|token| token.is_revoked |= is_outdated);
+                let tokens = tokens.iter().map(|token| token_info(token, self.token_time())).collect();
                 Ok(Response::Membership(MembershipResponse::Tokens(tokens)))
             }
             IssuerRequest::RevokeToken(id) => {
@@ -516,6 +554,7 @@ impl IssuerTask {
     }
 
     async fn invite(&mut self, request: InviteRequest) -> Result<Response, ApiError> {
+        self.brief_issuer();
         let issuer = self.signer()?;
         self.clock_is_believed()?;
         let (mut endpoints, mut helpers) = (self.endpoints(), self.gossip_view.join_helpers());

@@ -203,11 +203,11 @@ fn refused(refusal: JoinRefusal) -> ApiError {
              otherwise choose another name with --name",
         ),
         JoinRefusal::NoSubnet => (
-            "the issuer has no subnet left, or the one of the token is not free",
+            "the issuer has no subnet left, or the one of the token is not free, or is reserved for another host",
             "invite on another issuer, or remove a host with `overlayctl node rm` and name its subnet in `overlayctl invite --subnet`",
         ),
         JoinRefusal::Revoked => (
-            "the token was withdrawn, or this host's identity was revoked",
+            "the token was withdrawn or has ended with the authority's old key, or this host's identity was revoked",
             "make a new token; a revoked host comes back with a new identity: move its identity.key away",
         ),
         JoinRefusal::Full => {
@@ -227,7 +227,7 @@ fn no_answer(endpoints: &[SocketAddr]) -> ApiError {
         Code::JoinTimeout,
         format!("nobody answered within {} s", JOIN_TIMEOUT.as_secs()),
         format!(
-            "UDP to {listed} or back is filtered, overlayd does not run there, it does not know this token, or who answers \
+            "UDP to {listed} or back is filtered, overlayd does not run there, it does not know this token, it doubts its clock, or who answers \
              does not hold the authority's key that the token names"
         ),
         "on the issuer: `overlayctl status` and `overlayctl token list`; then try again, also with the same token",

@@ -6,6 +6,7 @@ use overlay_control::ApiError;
 use overlay_control::api::{CustodyRequest, InviteRequest, Problem, Response, SecretText};
 use overlay_director::revocation::Reason;
 use overlay_routing::membership::{CaKey, RecoveryPlan};
+use overlay_routing::membership::{TokenInUse, TokenView};
 use overlay_wire::gossip::Record;
 use overlay_wire::membership::{Regrant, Rights, SignedCertificate, TokenId};
 use overlay_wire::{HostId, Prefix};
@@ -13,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use super::loan::Loan;
+use super::token_ends;
 
 /// A snapshot of the issuer for other tasks, replaced after every change.
 #[derive(Debug, Clone)]
@@ -23,12 +25,22 @@ pub(crate) struct IssuerView {
     pub(crate) room: u64,
     /// The newest certificate of each host that it signed.
     pub(crate) issued: Vec<SignedCertificate>,
+    pub(crate) tokens: Vec<TokenView>,
+    pub(crate) tokens_in_use: Vec<TokenInUse>,
     pub(crate) problems: Vec<Problem>,
     /// The loan, if its state is lent.
     pub(crate) loan: Option<Arc<Loan>>,
 }
 
 impl IssuerView {
+    pub(crate) fn open_tokens(&self, unix_now: u64) -> Vec<overlay_wire::membership::TokenId> {
+        token_ends::open_tokens(&self.tokens, unix_now)
+    }
+
+    pub(crate) fn token_warnings(&self, unix_now: u64) -> Vec<Problem> {
+        self.tokens_in_use.iter().filter_map(|token| token_ends::warning(token, unix_now)).collect()
+    }
+
     /// Whether this issuer knows of no copy of the authority's key but its own.
     pub(crate) fn lacks_backup(&self) -> bool {
         self.exports == 0 && self.loan.is_none()

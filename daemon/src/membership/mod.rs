@@ -18,10 +18,12 @@ mod refusals;
 mod saved;
 mod state;
 mod store;
+mod token_ends;
 mod token_names;
 
 pub(crate) use backup::decode_export;
 pub(crate) use found::{found, restore};
+pub(crate) use issuer::EphemeralWatch;
 pub(crate) use issuer::IssuerTask;
 pub(crate) use join::{OtherWays, is_refusal, join};
 pub(crate) use keeper::{keep, save_epoch};
@@ -32,3 +34,4 @@ pub(crate) use named_hosts::NamedHosts;
 pub(crate) use saved::{Bytes, SavedMembership, SavedPeer};
 pub(crate) use state::MembershipState;
 pub(crate) use store::Store;
+pub(crate) use token_ends::{ended_issuer, ended_tokens};

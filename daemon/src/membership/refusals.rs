@@ -35,6 +35,9 @@ pub(super) fn refused(error: &IssuerError) -> ApiError {
         IssuerError::NoSubnet | IssuerError::OutsidePool(_) => {
             (Code::Conflict, "name another --subnet, such as that of a host which `overlayctl node rm` has removed")
         }
+        IssuerError::Reserved { .. } => {
+            (Code::Conflict, "name another --subnet, or change that host's table in the file and apply it")
+        }
         IssuerError::Full("tokens") => (Code::Conflict, "withdraw tokens that are not needed any more"),
         IssuerError::Full("certificates") => (Code::Conflict, "take hosts that are gone out with `overlayctl node rm`"),
         IssuerError::Full("revoked hosts") => {

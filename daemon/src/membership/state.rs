@@ -34,6 +34,8 @@ pub(crate) struct MembershipState {
     pub(crate) authority: ArcSwap<AuthorityView>,
     /// Whether this host's clock must be wrong.
     pub(crate) is_clock_suspect: AtomicBool,
+    /// The latest time at which it trusted its clock, in Unix seconds.
+    pub(crate) time_floor: std::sync::atomic::AtomicU64,
     /// Whether this host is short-lived and was removed.
     pub(crate) is_removed: AtomicBool,
     /// The issuer, where this host is one.

@@ -15,6 +15,7 @@ use overlay_wire::definition::{Key, Kind, TrialId, VersionId};
 
 use crate::changes::director_handle::{Change, DirectorHandle, StoreRequest};
 use crate::process::clock::unix_ms;
+use crate::requests::membership::MembershipRequests;
 use crate::requests::writing::{Area, DefinitionWriter};
 use crate::requests::{done, not_found};
 use crate::state::gossip_view::GossipView;
@@ -24,6 +25,7 @@ pub(crate) struct DefinitionRequests {
     pub(crate) areas: Vec<Arc<dyn Area>>,
     pub(crate) director: Arc<DirectorHandle>,
     pub(crate) gossip_view: Arc<GossipView>,
+    pub(crate) member_requests: Arc<MembershipRequests>,
     pub(crate) writer: Arc<DefinitionWriter>,
 }
 
@@ -71,6 +73,7 @@ impl DefinitionRequests {
         let mut texts = BTreeMap::new();
         let mut notes = Vec::new();
         let mut on_trial = Vec::new();
+        let mut rights = BTreeMap::new();
 
         if let Some(keys) = only {
             let keys: BTreeSet<Key> = keys.into_iter().collect();
@@ -86,6 +89,7 @@ impl DefinitionRequests {
             on_trial.extend(trial::running(&current, now_ms).into_iter().flat_map(|trial| trial.keys));
             on_trial.sort();
             on_trial.dedup();
+            rights = self.member_requests.rights();
         }
 
         let definitions = texts.into_iter().map(|(key, text)| {
@@ -95,7 +99,7 @@ impl DefinitionRequests {
             let base = entry.map_or(Base::Absent, |entry| base_of(entry, now_ms));
             DefinitionInfo { key, text, base }
         });
-        DefinitionList { definitions: definitions.collect(), notes, on_trial }
+        DefinitionList { definitions: definitions.collect(), notes, on_trial, rights }
     }
 
     /// Returns the reasons why this host's definitions may not be those that the cluster ends up with.

@@ -13,13 +13,14 @@ use overlay_control::api::{
     DeviceTunnel, Done, NewDevice, Response,
 };
 use overlay_control::{ApiError, Code};
+use overlay_definitions::trial::possible_texts;
 use overlay_director::devices::{DeviceState, KnownDevice, check_name};
 use overlay_director::{HostKind, StoredText as _};
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::device::Device;
 
 pub(crate) use self::area::DeviceArea;
-use crate::devices::{Contacts, DeviceKeeper, Reservations, possible_texts};
+use crate::devices::{Contacts, DeviceKeeper, Reservations};
 use crate::health::events::EventLog;
 use crate::process::clock::unix_ms;
 use crate::requests::endpoints::dns::DnsRequests;

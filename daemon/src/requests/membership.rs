@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 
 use crate::changes::director_handle::{Change, DirectorHandle, MembershipChange};
 use crate::membership::NamedHosts;
-use crate::membership::{IssuerRequest, MembershipState, Unrenewed, Work, custody, decode_export};
+use crate::membership::{IssuerRequest, MembershipState, Unrenewed, Work, custody, decode_export, ended_tokens};
 use crate::process::clock::unix_now;
 use crate::process::errors::ended;
 use crate::requests::traffic::queries::MemberQueries;
@@ -167,7 +167,11 @@ impl MembershipRequests {
             self.member_state.leave.send_replace(true);
         }
         outcome?;
-        Ok(done(true, vec![format!("{} has left {}", config.node.name, config.overlay.cluster)]))
+        let mut notes = vec![format!("{} has left {}", config.node.name, config.overlay.cluster)];
+        notes.extend(
+            self.member_state.issuer.load().as_ref().and_then(|issuer| ended_tokens(&issuer.open_tokens(unix_now()))),
+        );
+        Ok(done(true, notes))
     }
 
     /// Whether another member holds the authority's key.
@@ -266,12 +270,12 @@ impl MembershipRequests {
 fn certificate_info(host: HostId, signed: &SignedCertificate, standing: Option<Standing>, now: u64) -> CertificateInfo {
     let certificate = &signed.certificate;
     let state = match standing {
-        Some(Standing::Full) => Validity::Valid,
         Some(Standing::Expired) => Validity::Expired,
         Some(Standing::NotYet) => Validity::Early,
-        None if certificate.is_valid_at(now) => Validity::Valid,
-        None if now < certificate.not_before => Validity::Early,
-        None => Validity::Expired,
+        // While the clock is suspect, all have full standing whatever their dates.
+        _ if certificate.is_valid_at(now) => Validity::Valid,
+        _ if now < certificate.not_before => Validity::Early,
+        _ => Validity::Expired,
     };
     let time = |seconds: u64| Timestamp::from_unix_ms(seconds.saturating_mul(1000));
     CertificateInfo {

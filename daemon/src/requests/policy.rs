@@ -110,6 +110,7 @@ impl PolicyRequests {
         warnings
             .chain(doubts.iter().map(ToString::to_string))
             .chain(unknown_projects(policy, &view.identities))
+            .chain(policy_notes::mistyped_selectors(policy, &view.identities))
             .chain(older_hosts(policy, &view.members))
             .chain(older::unenforceable(policy, &view.members))
             .chain(without_dns)

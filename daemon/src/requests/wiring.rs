@@ -270,7 +270,7 @@ impl Api {
             container_lister: handler! { ContainerLister:
                 gossip_view, name_state, packet_path, plumbing, service_state, settings, sites
             },
-            definition_requests: handler! { DefinitionRequests: areas, director, gossip_view, writer },
+            definition_requests: handler! { DefinitionRequests: areas, director, gossip_view, member_requests, writer },
             device_requests,
             edge_requests,
             endpoint_requests,

@@ -51,7 +51,7 @@ use crate::edge::EdgeState;
 use crate::health::events::EventLog;
 use crate::kubernetes::{KubernetesState, LearnedFile, Restored, TableFile};
 use crate::membership::NamedHosts;
-use crate::membership::{IssuerTask, SavedMembership, Work};
+use crate::membership::{EphemeralWatch, IssuerTask, SavedMembership, Work};
 use crate::mesh::MeshState;
 use crate::process::clock::unix_ms;
 use crate::process::errors::{internal, key_remedy, plumbing_error};
@@ -489,7 +489,8 @@ fn issuer(parts: &Parts, identity: &IdentityKey, work: mpsc::Receiver<Work>) -> 
         lags: false,
         custody: Default::default(),
         transfers: Default::default(),
-        ephemeral: Default::default(),
+        ephemeral: EphemeralWatch::load(parts.member_state.store.directory()),
+        definitions: parts.definitions.clone(),
     })
 }
 
@@ -542,6 +543,7 @@ fn gossip(
     // Loading the membership withdraws the saved records that this run has not published.
     publish_names(&mut gossip, &config, now);
     gossip.set_expired_members(expired_members(&config), now);
+    gossip.raise_time_floor(crate::driver::time_floor::load(parts.member_state.store.directory()));
     if let Some(membership) = inputs.keeper.borrow().as_ref() {
         enter(&mut gossip, membership, is_issuer, now)?;
         publish(&parts.member_state, &gossip);

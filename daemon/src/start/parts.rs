@@ -126,6 +126,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
             revoked: Default::default(),
             authority: Default::default(),
             is_clock_suspect: Default::default(),
+            time_floor: Default::default(),
             is_removed: Default::default(),
             issuer: Default::default(),
             issuer_news: watch::Sender::new(false),

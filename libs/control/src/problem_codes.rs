@@ -389,6 +389,9 @@ problem_codes! {
     Sysctl "SYSCTL" Host MayStop
         "Not for containers, if forwarding is off."
         "Run the command shown.";
+    TokenEnding "TOKEN_ENDING" Host Flows
+        "Yes, but a [token in use](membership.md#when-a-token-ends) soon admits no more hosts. It is listed under `warnings`, and `status --check` exits with 0."
+        "Give the hosts a new token, and withdraw this one.";
     UapiExposed "UAPI_EXPOSED" Host Flows
         "Yes, but read-only users could obtain the keys that `wg` sets."
         "Run the command shown.";

@@ -6,12 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_control::api::{DeviceDefinition, NetworkDefinition};
 use overlay_control::{ApiError, Code};
-use overlay_routes::compose::{Base, SettingSet};
-use overlay_routes::mesh::{self, ServiceRules};
+use overlay_routes::Invalid;
+use overlay_routes::mesh;
 use overlay_routes::names::site_name;
-use overlay_routes::site::{self, Site, Table};
+use overlay_routes::site::{self, Table};
 use overlay_routes::values::{quoted, read};
-use overlay_routes::{Invalid, ProxyDefinition};
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{Egress, Public};
 use overlay_wire::gossip::networks::is_network_name;
@@ -20,11 +19,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 pub(crate) use self::tables::{POLICY_RULES, grant_name, key_of_field};
+use crate::http::HttpDefinition;
 
 /// Definitions by their keys.
 pub type DefinitionSet = BTreeMap<Key, Definition>;
 
 /// A definition. The kinds of sites and the mesh keep their keys as they were written, because an absent key is inherited from elsewhere.
+/// [`HttpDefinition`] has their values.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Definition {
     /// The policy's rules, with their comments.
@@ -146,19 +147,9 @@ impl Definition {
     /// # Errors
     /// The first fault, with its key.
     pub fn check(&self, key: &Key) -> Result<(), Invalid> {
-        let name = &key.name;
-        match self {
-            Self::Site(_) => Site::parse(name, &Base::of_site(&self.to_text())?.text).map(drop),
-            Self::Delegation(_) => {
-                // A claimed name is never a wildcard.
-                let claimed = site::claimed(&Base::of_delegation(&self.to_text())?.text, "claimant", None)?;
-                Site::parse("claimed", &claimed).map(drop)
-            }
-            Self::Proxy(_) => ProxyDefinition::parse(&self.to_text()).map(drop),
-            Self::ServiceRules(_) => ServiceRules::parse(name, &self.to_text()).map(drop),
-            Self::Mesh(_) => mesh::settings(&self.to_text()).map(drop),
-            Self::Settings(_) => SettingSet::parse(name, &self.to_text()).map(drop),
-            _ => tables::check(key, self),
+        match self.keys() {
+            Some(_) => HttpDefinition::parse(key, &self.to_text()).map(drop),
+            None => tables::check(key, self),
         }
     }
 

@@ -1,12 +1,13 @@
 //! The hosts in the cluster's file. Devices and rules have addresses, so a host must get its subnets and labels back after a rebuild.
 //!
-//! A member has them in its certificate, which no definition changes. The store holds those of the hosts that have yet to join, and an
-//! invitation under such a name takes them from there.
+//! A member has them in its certificate, which no definition changes. The store holds those of the hosts that have yet to join. Issuers
+//! give those subnets to nobody else, and an invitation under such a name takes them from there.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_control::{ApiError, Code};
+use overlay_control::{ApiError, Code, first_names};
 use overlay_routing::definitions::Definitions;
+use overlay_routing::membership::Reservations;
 use overlay_wire::Prefix;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::kubernetes::NODE_LABEL;
@@ -15,6 +16,7 @@ use overlay_wire::membership::Certificate;
 use crate::Definition;
 use crate::definition::{Host, key_named};
 use crate::proposal::{Proposal, Review};
+use crate::trial::possible_texts;
 
 /// Hosts by their names.
 pub type Hosts = BTreeMap<String, Host>;
@@ -48,6 +50,71 @@ pub fn awaited(store: &Definitions, members: &Hosts, now_ms: u64) -> Hosts {
         }
     }
     hosts
+}
+
+/// Returns the subnets that the store has for hosts, or will have again after a trial.
+///
+/// A member's count too. One that has joined under the name with other subnets has not made the rules about these safe.
+#[must_use]
+pub fn reservations(store: &Definitions, now_ms: u64) -> Reservations {
+    let mut reserved = BTreeSet::new();
+    for key in store.of_kind(Kind::HOST).map(|entry| entry.key()) {
+        let subnets = possible_texts(store, key, now_ms).flat_map(|text| subnets_in(&key.name, text));
+        reserved.extend(subnets.map(|subnet| (subnet, key.name.clone())));
+    }
+    Reservations(reserved.into_iter().collect())
+}
+
+/// Warns of the subnets in a proposal that their hosts cannot get.
+#[must_use]
+pub fn subnet_warnings(proposal: &Proposal, certificates: &[&Certificate], pool: &[Prefix]) -> Vec<String> {
+    let is_in_pool = |subnet: &Prefix| pool.iter().any(|range| range.covers(subnet));
+    let members = members(certificates.iter().copied(), pool);
+
+    // Each subnet with its host, and whether that is still to join.
+    let mut claims = Vec::new();
+    for certificate in certificates {
+        let subnets = certificate.grants.iter().map(|grant| grant.prefix()).filter(is_in_pool);
+        claims.extend(subnets.map(|subnet| (subnet, certificate.name.as_str(), false)));
+    }
+    for (name, text) in proposal.outcome(Kind::HOST).into_iter().filter(|(name, _)| !members.contains_key(*name)) {
+        claims.extend(subnets_in(name, text).into_iter().map(|subnet| (subnet, name, true)));
+    }
+    claims.sort_by_key(|(subnet, name, is_awaited)| (subnet.addr(), subnet.len(), *is_awaited, *name));
+
+    let mut outside = Vec::new();
+    let mut clashes = Vec::new();
+    let mut widest: Option<(Prefix, &str, bool)> = None;
+    for (subnet, name, is_awaited) in claims {
+        match widest.filter(|(wider, ..)| wider.covers(&subnet)) {
+            _ if !is_in_pool(&subnet) => outside.push(format!("{subnet} of {name}")),
+            Some((wider, other, awaits_other)) if is_awaited || awaits_other => {
+                let member = if is_awaited && awaits_other { "" } else { ", of which one is a member already" };
+                clashes.push(format!("{subnet} of {name} and {wider} of {other}{member}"));
+            }
+            Some(_) => {}
+            None => widest = Some((subnet, name, is_awaited)),
+        }
+    }
+
+    let mut warnings = Vec::new();
+    if !outside.is_empty() {
+        warnings
+            .push(format!("warning: no host can get a subnet outside the cluster's pool: {}", first_names(outside)));
+    }
+    if !clashes.is_empty() {
+        let clashes = first_names(clashes);
+        warnings
+            .push(format!("warning: these subnets overlap, so rules about one host may apply to the other: {clashes}"));
+    }
+    warnings
+}
+
+fn subnets_in(name: &str, text: &str) -> BTreeSet<Prefix> {
+    match Definition::parse(&Key::new(Kind::HOST, name), text) {
+        Ok(Definition::Host(host)) => host.subnets,
+        _ => BTreeSet::new(),
+    }
 }
 
 /// Reviews a proposal's hosts.

@@ -9,6 +9,7 @@
 pub mod definition;
 pub mod file;
 pub mod hosts;
+pub mod http;
 pub mod older;
 pub mod proposal;
 pub mod stored;

@@ -84,6 +84,14 @@ pub fn is_repetition(store: &Definitions, edit: &Edit, now_ms: u64) -> bool {
     if key.kind == Kind::POLICY { policy::rules(content) == policy::rules(tried) } else { content.text == tried.text }
 }
 
+/// Returns a definition's text in force, and those to which its trials may go back.
+pub fn possible_texts<'a>(store: &'a Definitions, key: &Key, now_ms: u64) -> impl Iterator<Item = &'a str> + use<'a> {
+    let versions = store.entries_of(key);
+    let is_on_trial = versions.first().is_some_and(|current| current.is_running(now_ms));
+    let possible = versions.iter().take(if is_on_trial { usize::MAX } else { 1 });
+    possible.flat_map(move |entry| [entry.text_at(now_ms), entry.text_at(u64::MAX)]).flatten()
+}
+
 /// Returns the note that tells the author of a trial how to keep it.
 #[must_use]
 pub fn reminder(id: TrialId, end_ms: u64) -> String {

@@ -30,6 +30,8 @@ use overlay_definitions::stored::ParsedDefinitions;
 
 /// The longest sleep before an expiry. The wall clock may be set meanwhile.
 const MAX_SLEEP: Duration = Duration::from_secs(30);
+/// The same while the clock is behind. It may be set, or a member may tell the time.
+const WRONG_CLOCK_SLEEP: Duration = Duration::from_secs(5);
 
 /// Builds the filter's table.
 pub(crate) fn filter_table(
@@ -95,6 +97,9 @@ impl DeviceFeed {
     pub(crate) fn refresh(&mut self, turn: &mut Turn<'_>, members: &[MemberView]) -> Devices {
         self.definitions.refresh(turn.gossip.definitions(), turn.unix_ms);
         let rib = turn.gossip.rib();
+        // A device that may have expired stays out.
+        let unix_now = turn.unix_ms / 1000;
+        let expiry_time = turn.gossip.time_for_expiry(unix_now, turn.now).unwrap_or(u64::MAX);
         let mut by_name = BTreeMap::new();
         // The two sides of a partition may have defined devices that collide.
         let mut taken_addresses = BTreeSet::new();
@@ -115,7 +120,7 @@ impl DeviceFeed {
                 DeviceState::HostGone
             } else if !device.addresses.iter().all(|address| taken_addresses.insert(*address) && is_reserved(address)) {
                 DeviceState::Unreserved
-            } else if device.is_expired(turn.unix_ms) {
+            } else if device.is_expired(expiry_time.saturating_mul(1000)) {
                 DeviceState::Expired
             } else if taken_keys.insert((device.host, device.public_key)) {
                 DeviceState::Active
@@ -123,7 +128,9 @@ impl DeviceFeed {
                 DeviceState::Unreserved
             };
 
-            if let Some(end) = device.expires_unix.filter(|_| state == DeviceState::Active) {
+            if device.expires_unix.is_some() && expiry_time > unix_now {
+                turn.agenda.mark_at(Step::Routes, turn.now + WRONG_CLOCK_SLEEP);
+            } else if let Some(end) = device.expires_unix.filter(|_| state == DeviceState::Active) {
                 let remaining = Duration::from_secs(end).saturating_sub(Duration::from_millis(turn.unix_ms));
                 // The device's own host closes the tunnel, so the others need not watch the clock as closely.
                 let longest = if is_here { MAX_SLEEP } else { MAX_SLEEP * 120 };

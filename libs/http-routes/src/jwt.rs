@@ -14,6 +14,10 @@ use crate::values::{Certificates, Field, Url};
 
 /// How far the issuer's clock may be from the proxy's.
 const LEEWAY_SECONDS: f64 = 60.0;
+/// The most by which a token may seem to come from the future.
+const MAX_CLOCK_LAG_SECONDS: f64 = 24.0 * 3600.0;
+/// A time in the year 5138.
+const MAX_UNIX_SECONDS: f64 = 1e11;
 /// The most keys of a set that are tried for one token.
 const MAX_KEYS: usize = 32;
 /// The event that marks a logout token of OpenID Connect, which need not have a `typ`.
@@ -124,6 +128,8 @@ pub enum Rejection {
     UnknownKey,
     #[error("the token's signature is wrong")]
     Signature,
+    #[error("the proxy's clock is behind, so it cannot tell whether the token has expired")]
+    ClockBehind,
 }
 
 /// A token whose signature has not been verified.
@@ -219,6 +225,12 @@ impl Jwt {
         {
             return Err(Rejection::NotValidYet);
         }
+
+        // A clock that is far behind would let expired tokens in. Some issuers wrongly write milliseconds.
+        let issued = claims["iat"].as_f64().filter(|issued| *issued < MAX_UNIX_SECONDS);
+        if issued.is_some_and(|issued| issued > now + MAX_CLOCK_LAG_SECONDS) {
+            return Err(Rejection::ClockBehind);
+        }
         Ok(())
     }
 
@@ -289,6 +301,7 @@ mod tests {
             json!({ "iss": "i", "aud": "a", "exp": 900 }),
             json!({ "iss": "i", "aud": "a" }),
             json!({ "iss": "i", "aud": "a", "exp": 2000, "nbf": 1100 }),
+            json!({ "iss": "i", "aud": "a", "exp": 200_000, "iat": 100_000 }),
             json!([]),
         ] {
             assert!(!accepts(bad.clone()), "{bad}");

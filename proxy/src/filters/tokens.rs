@@ -19,6 +19,8 @@ use crate::board::problem;
 use crate::clock::{now_ms, unix_ms};
 use crate::upstream::{Fetcher, Trust};
 
+/// 2024-01-01. A clock before that has not been set since the machine booted.
+const EARLIEST_UNIX: u64 = 1_704_067_200;
 /// The shortest time between two fetches, however many tokens name unknown keys.
 const FETCH_EVERY_MS: u64 = 5000;
 /// How long an issuer that no request has needed is remembered.
@@ -59,7 +61,11 @@ impl Issuers {
     ) -> Result<HeaderMap, Refusal> {
         let refuse = |rejection| Refusal::of_token(realm, rejection);
         let token = bearer_token(headers).map_err(refuse)?;
-        jwt.check_claims(&token, unix_ms() / 1000).map_err(refuse)?;
+        let unix_now = unix_ms() / 1000;
+        if unix_now < EARLIEST_UNIX {
+            return Err(refuse(Rejection::ClockBehind));
+        }
+        jwt.check_claims(&token, unix_now).map_err(refuse)?;
 
         let fetched = match &jwt.keys_url {
             Some(url) => Some(self.keys(url, Trust::new(jwt.ca.as_ref(), hosts), &token, fetcher).await?),

@@ -1,9 +1,9 @@
-//! Makes new versions: from an administrator's edits, and from the formats of older releases.
+//! Makes new versions from an administrator's edits.
 
 use std::collections::BTreeMap;
 
 use overlay_wire::definition::{Author, Branch, Content, Key, Kind, TrialId, Version, VersionId};
-use overlay_wire::gossip::services::{next_definition_time, takes_effect_in};
+use overlay_wire::gossip::services::next_definition_time;
 use rand_core::RngCore;
 
 use super::Definitions;
@@ -92,55 +92,6 @@ pub enum EditError {
         /// The limit.
         max_bytes: usize,
     },
-}
-
-/// A version from the records or files of an older release. The caller has checked its text and its publisher's right.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Import {
-    /// The definition.
-    pub key: Key,
-    /// The policy's revision, or else the version's timestamp in Unix milliseconds.
-    pub rank: u64,
-    /// The text, and its trial.
-    pub content: Content,
-    /// Its author, or else the host that had it.
-    pub author: Author,
-}
-
-impl Import {
-    /// Whether it is dated so far ahead that it does not count yet. It has to be imported again later.
-    #[must_use]
-    pub fn is_early(&self, now_ms: u64) -> bool {
-        self.key.kind != Kind::POLICY && !takes_effect_in(self.rank, now_ms).is_zero()
-    }
-
-    /// Returns the entry to store, unless the store knows better.
-    pub(super) fn into_entry(self, known: &Definitions, now_ms: u64) -> Option<Entry> {
-        let Self { key, rank, content, author } = self;
-        let at_ms = if key.kind == Kind::POLICY { now_ms } else { rank };
-
-        let is_news = match known.register(&key).map(|register| register.newest().version()) {
-            // Older hosts repeat what they were told, and some of their formats cannot express a trial.
-            Some(newest) if newest.content.trial.is_some() && !key.kind.is_http() => {
-                rank > newest.rank.saturating_add(1)
-            }
-            Some(newest) => (rank, &content) > (newest.rank, &newest.content),
-            // Its removal may have been forgotten.
-            None => at_ms >= known.horizon_ms(),
-        };
-
-        let version = Version {
-            key,
-            rank,
-            content,
-            history: Vec::new(),
-            imported_rank: rank,
-            is_dismissed: false,
-            at_ms,
-            author,
-        };
-        (is_news && version.is_well_formed()).then(|| Entry::new(version, None))
-    }
 }
 
 /// Turns edits into versions, and remembers the branches that this run may continue.

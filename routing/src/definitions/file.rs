@@ -73,10 +73,4 @@ impl Definitions {
         let numbers: Vec<u64> = bytes.as_chunks().0.iter().copied().map(u64::from_be_bytes).collect();
         self.set_trial_ends(&numbers.as_chunks().0.iter().map(|[id, end_ms]| (*id, *end_ms)).collect());
     }
-
-    /// Returns the definitions of a host without the file. It may just have been upgraded, so it expects older members.
-    #[must_use]
-    pub fn without_file() -> Self {
-        Self { has_older_members: true, ..Self::default() }
-    }
 }

@@ -12,8 +12,9 @@ use std::sync::Arc;
 use overlay_wire::definition::{Content, Key, Kind, Version};
 
 use super::Definitions;
-use super::edit::{Edit, EditError, Import};
+use super::edit::{Edit, EditError};
 use super::entry::Entry;
+use super::import::Import;
 use super::index::Index;
 use super::register::Register;
 use super::signers::{Signers, SigningKey};

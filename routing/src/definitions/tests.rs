@@ -1,5 +1,7 @@
 //! Merging, losses and the horizon, on replicas without a network.
 
+mod trials;
+
 use overlay_wire::definition::{Author, Content, Trial};
 use proptest::prelude::*;
 use rand_chacha::ChaCha20Rng;

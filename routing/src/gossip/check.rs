@@ -123,11 +123,18 @@ impl Questions {
         }
     }
 
-    /// Reports the answer to a clock query.
-    pub(super) fn handle_clock(&mut self, outbox: &mut Outbox, host: HostId, nonce: u64, unix_ms: u64, now: Instant) {
-        if let Some(round_trip) = self.answered(nonce, host, Subject::Clock, now) {
-            outbox.emit(GossipEvent::ClockAnswered { host, unix_ms, round_trip });
-        }
+    /// Reports the answer to a clock query. Returns whether it was one.
+    pub(super) fn handle_clock(
+        &mut self,
+        outbox: &mut Outbox,
+        host: HostId,
+        nonce: u64,
+        unix_ms: u64,
+        now: Instant,
+    ) -> bool {
+        let Some(round_trip) = self.answered(nonce, host, Subject::Clock, now) else { return false };
+        outbox.emit(GossipEvent::ClockAnswered { host, unix_ms, round_trip });
+        true
     }
 }
 

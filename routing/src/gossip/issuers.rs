@@ -94,10 +94,14 @@ impl IssuerRole {
         };
     }
 
-    /// Whether most certificates contradict this host's clock and no fresh issuer certificate confirms it. If all
-    /// certificates have expired, an operator who knows the time renews an issuer manually, and the other hosts follow.
+    /// Whether most certificates contradict this host's clock, and neither the members' clocks nor a fresh issuer certificate
+    /// confirm it. An operator who knows the time then renews an issuer manually, and the other hosts follow.
     pub(super) fn is_clock_doubted(&self, trust: &Trust, peers: &Peers, now: Instant) -> bool {
         let Some(unix) = trust.unix_now(now).filter(|_| trust.is_clock_suspect()) else { return false };
+        if trust.clock.is_confirmed(now) {
+            return false;
+        }
+
         let of_peers = peers.values().filter_map(|peer| peer.authority.certificate());
         // An issuer relies only on its own certificate, because another issuer's clock may be wrong.
         let own = trust.certificate();

@@ -48,8 +48,17 @@ impl Renewal {
         if let Some(early) = self.early.take_if(|early| early.certificate.not_before <= unix) {
             return Some(early);
         }
-        let is_needed =
-            unix >= held.certificate.renewal_due() || trust.standing() == Standing::NotYet || trust.is_own_retired();
+        // Members that return with expired certificates may doubt their clocks until they see a fresh certificate of an issuer.
+        let is_awaited =
+            issuer_role.is_issuer()
+                && !held.certificate.is_new_at(unix)
+                && transport.peers.values().filter(|peer| peer.state.is_reachable()).any(|peer| {
+                    peer.authority.certificate().is_some_and(|theirs| theirs.certificate.not_after <= unix)
+                });
+        let is_needed = unix >= held.certificate.renewal_due()
+            || trust.standing() == Standing::NotYet
+            || trust.is_own_retired()
+            || is_awaited;
         let is_due = self.forced || (is_needed && !issuer_role.is_clock_doubted(trust, &transport.peers, now));
         if !is_due || trust.is_own_revoked() || self.next.is_some_and(|at| at > now) {
             return None;

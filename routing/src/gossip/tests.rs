@@ -3,6 +3,7 @@
 mod attack;
 mod certified;
 mod check;
+mod clocks;
 mod cluster;
 mod definitions;
 mod documents;

@@ -509,6 +509,8 @@ fn needed_to_renew(message: &Message) -> Option<Message> {
         | Message::Want(_)
         | Message::CertificateRequest { .. }
         | Message::Certificate { .. }
+        | Message::ClockRequest { .. }
+        | Message::Clock { .. }
         | Message::Leave => Some(message.clone()),
         _ => None,
     }

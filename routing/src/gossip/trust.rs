@@ -6,6 +6,7 @@ mod decisions;
 mod history;
 mod lineage;
 mod recovery_pin;
+mod wall_clock;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,6 +33,7 @@ use crate::rib::Rib;
 use decisions::Decisions;
 use history::History;
 pub(super) use recovery_pin::{PinUpdate, RecoveryPin};
+use wall_clock::WallClock;
 
 /// The time after a start within which all running members answer.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
@@ -63,8 +65,7 @@ pub(super) struct Trust {
     /// Whether keys or revocations have changed since the last [`Self::refresh`].
     has_changed: bool,
     pub(super) expired_members: ExpiredMembers,
-    /// The wall clock as last set, and when that was.
-    unix: Option<(u64, Instant)>,
+    pub(super) clock: WallClock,
     certificate: Option<SignedCertificate>,
     standing: Standing,
 
@@ -81,7 +82,7 @@ impl Trust {
             decisions: Decisions::default(),
             has_changed: false,
             expired_members: ExpiredMembers::default(),
-            unix: None,
+            clock: WallClock::default(),
             certificate: None,
             standing: Standing::default(),
             clock_suspect: false,
@@ -155,6 +156,7 @@ impl Trust {
         if let Some(before) = self.certificate.take() {
             self.note_certificate(self.local.host, &before, &certificate, now);
         }
+        self.clock.handle_renewal(certificate.certificate.not_before, now);
         self.certificate = Some(certificate);
     }
 
@@ -182,6 +184,7 @@ impl Trust {
             Some(saved) => self.decisions = saved,
             None => self.decisions.lineage.pin(trusted),
         }
+        self.clock.set_earliest(certificate.as_ref().map_or(0, |own| own.certificate.not_before));
         self.certificate = certificate;
         self.has_changed = true;
         Ok(())
@@ -209,24 +212,24 @@ impl Trust {
     }
 
     pub(super) fn set_unix_time(&mut self, unix: u64, now: Instant) {
-        self.unix = Some((unix, now));
+        self.clock.set(unix, now);
     }
 
     /// The wall clock when it was last set.
     pub(super) fn unix_last_set(&self) -> Option<u64> {
-        self.unix.map(|(unix, _)| unix)
+        self.clock.last_set()
     }
 
     /// The current wall clock; `None` until it has been set.
     pub(super) fn unix_now(&self, now: Instant) -> Option<u64> {
-        self.unix.map(|(unix, at)| unix.saturating_add(now.saturating_duration_since(at).as_secs()))
+        self.clock.unix_now(now)
     }
 
     /// A certificate's standing, judged by time alone.
     fn by_time(&self, certificate: &SignedCertificate, unix: u64) -> Standing {
         match &certificate.certificate {
+            certificate if unix.max(self.clock.floor()) >= certificate.not_after => Standing::Expired,
             certificate if unix < certificate.not_before => Standing::NotYet,
-            certificate if unix >= certificate.not_after => Standing::Expired,
             _ => Standing::Full,
         }
     }
@@ -429,17 +432,37 @@ impl Trust {
                 state => !state.is_reachable(),
             })
         };
+        // Nor does one that had expired while the clock was trusted. Without an issuer, though, all expire one after the other, and
+        // the cluster has to go on working.
+        let certificate_of = |host: &HostId| match peers.get(host) {
+            Some(peer) => peer.authority.certificate(),
+            None => self.certificate.as_ref(),
+        };
+        let has_issuer = standings.iter().any(|(host, standing)| {
+            let is_issuer = certificate_of(host).is_some_and(|held| held.certificate.rights.contains(Rights::ISSUER));
+            is_issuer && *standing != Standing::Expired && !is_gone(host)
+        });
+        let long_expired: BTreeSet<HostId> = (standings.iter().map(|(host, _)| *host))
+            .filter(|host| certificate_of(host).is_some_and(|held| held.certificate.not_after <= self.clock.floor()))
+            .filter(|_| has_issuer)
+            .collect();
+
+        let witnesses = standings.iter().filter(|(host, _)| !is_gone(host) && !long_expired.contains(host));
+        let ended = witnesses.filter(|(_, standing)| *standing != Standing::Full).count();
         let valid = standings.iter().filter(|(_, standing)| *standing == Standing::Full).count();
-        let ended = standings.iter().filter(|(host, standing)| *standing != Standing::Full && !is_gone(host)).count();
         // If most certificates seem to have ended, it is more likely that this host's clock is wrong.
         let suspect = ended > valid;
+        if !suspect {
+            self.clock.raise_floor(unix);
+        }
+
         let cuts_off = |host: HostId, standing: Standing| {
             self.expired_members == ExpiredMembers::CutOff && standing == Standing::Expired && host != self.local.host
         };
         let mut changed = false;
         for (host, standing) in &mut standings {
             let is_cut_off = cuts_off(*host, *standing);
-            if suspect && !is_cut_off {
+            if suspect && !is_cut_off && !long_expired.contains(host) {
                 *standing = Standing::Full;
             }
             if peers.get(host).is_some_and(|peer| peer.is_cut_off != is_cut_off)

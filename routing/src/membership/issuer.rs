@@ -12,6 +12,8 @@ mod ledger;
 mod nodes;
 mod recovery;
 mod renewal;
+mod reservations;
+mod token_ends;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -30,8 +32,10 @@ use zeroize::Zeroizing;
 
 pub use authority::Forgotten;
 pub use heard::{ClusterState, Noticed};
-pub use join::{JoinContext, JoinDecision, JoinSilence};
+pub use join::{JoinContext, JoinDecision, JoinSilence, distinct_name};
 pub use nodes::{Gateways, Node};
+pub use reservations::Reservations;
+pub use token_ends::{TokenEnd, TokenInUse};
 
 use super::slice::Family;
 use super::state::{Entry, IssuerConfig, State, TokenRequest};
@@ -48,7 +52,7 @@ pub struct TokenView {
     pub uses_left: u32,
     /// The first second in which it is no longer valid, in Unix time.
     pub expires: u64,
-    /// Whether it was withdrawn.
+    /// Whether it was withdrawn, or has ended with the key that it names.
     pub is_revoked: bool,
     /// The parameters it was created with.
     pub request: TokenRequest,
@@ -116,6 +120,14 @@ pub enum IssuerError {
     /// The slice or the slots cannot be split any more.
     #[error("the slice is too small to be split")]
     NothingToSplit,
+    /// The cluster's file keeps a subnet that was asked for.
+    #[error("the cluster's file reserves {subnet} for {host}")]
+    Reserved {
+        /// The subnet.
+        subnet: Prefix,
+        /// The name of the host that is to get it.
+        host: String,
+    },
 }
 
 /// The most hosts one issuer certifies.
@@ -140,6 +152,9 @@ pub struct Issuer {
     heard_at: u64,
     /// Whether the members know a later state of this ledger. The next change catches up and clears it.
     is_behind: bool,
+    reservations: Reservations,
+    /// A time that has certainly passed, in Unix seconds. Tokens that had expired by then stay so, whatever the clock says.
+    time_floor: u64,
 }
 
 impl std::fmt::Debug for Issuer {
@@ -200,6 +215,8 @@ impl Issuer {
             heard: ClusterState::default(),
             heard_at: state.generation,
             is_behind: false,
+            reservations: Reservations::default(),
+            time_floor: 0,
             state: Box::new(state),
         }
     }
@@ -225,9 +242,24 @@ impl Issuer {
         if next.generation != self.state.generation + 1 || next.slots.0 != self.state.slots.0 {
             return Err(StaleError);
         }
-        let (heard, heard_at) = (std::mem::take(&mut self.heard), self.heard_at);
-        *self = Self { heard, heard_at, ..Self::new(*next) };
+        *self = Self {
+            heard: std::mem::take(&mut self.heard),
+            heard_at: self.heard_at,
+            reservations: std::mem::take(&mut self.reservations),
+            time_floor: self.time_floor,
+            ..Self::new(*next)
+        };
         Ok(value)
+    }
+
+    /// Sets the subnets that the cluster's file keeps for hosts.
+    pub fn set_reservations(&mut self, reservations: Reservations) {
+        self.reservations = reservations;
+    }
+
+    /// Sets a time that has certainly passed, in Unix seconds.
+    pub fn set_time_floor(&mut self, unix: u64) {
+        self.time_floor = unix;
     }
 
     /// The authority that signs.
@@ -297,7 +329,7 @@ impl Issuer {
             id: *id,
             uses_left: entry.uses_left,
             expires: entry.expires,
-            is_revoked: entry.is_revoked,
+            is_revoked: entry.is_revoked || self.key_of(entry.ca).is_none(),
             request: entry.request.clone(),
             redeemed: entry.redeemed.clone(),
         };
@@ -377,6 +409,9 @@ impl Issuer {
         if request.uses > 1 && (request.name.is_some() || !request.subnets.is_empty()) {
             return Err(IssuerError::Request("a token with a name or subnet admits one host"));
         }
+        if let Some(name) = &request.name {
+            self.reservations.check(&request, name)?;
+        }
         request.allow.sort_unstable();
         request.allow.dedup();
         ledger::make_room(next, unix_now)?;
@@ -404,7 +439,7 @@ impl Issuer {
             ca: token.ca,
             secret_digest: token.secret_digest(),
             uses_left: request.uses,
-            expires: unix_now.saturating_add(request.ttl_secs),
+            expires: unix_now.max(self.time_floor).saturating_add(request.ttl_secs),
             is_revoked: false,
             request,
             redeemed: BTreeMap::new(),
@@ -532,7 +567,7 @@ impl Issuer {
         for (family, len) in [(Family::V4, config.subnet_v4), (Family::V6, config.subnet_v6)] {
             let in_pool = config.settings.pool.iter().any(|pool| Family::of(pool) == family);
             if in_pool && !subnets.iter().any(|subnet| Family::of(subnet) == family) {
-                subnets.push(next.slice.take(family, len).ok_or(IssuerError::NoSubnet)?);
+                subnets.push(self.reservations.take_other(&mut next.slice, family, len).ok_or(IssuerError::NoSubnet)?);
             }
         }
         subnets.sort_unstable();

@@ -28,7 +28,7 @@ pub use grant_table::{CertificateSigner, GrantDifference, GrantName, GrantObstac
 pub use grants::{GrantRefusal, Taken, grants_after};
 pub use issuer::{
     ClusterState, Forgotten, Gateways, Issuer, IssuerError, JoinContext, JoinDecision, JoinSilence, Node, Noticed,
-    Pending, StaleError, TokenView,
+    Pending, Reservations, StaleError, TokenEnd, TokenInUse, TokenView, distinct_name,
 };
 pub use joiner::{JoinEvent, Joiner, JoinerError};
 pub use quota::Quota;

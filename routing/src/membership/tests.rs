@@ -22,6 +22,7 @@ mod limits;
 mod nodes;
 mod pins;
 mod succession;
+mod unattended;
 
 const NOW: u64 = 1_800_000_000;
 const CHEAP: KdfCost = KdfCost { memory_kib: 8, passes: 1 };

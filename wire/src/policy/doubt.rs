@@ -29,6 +29,7 @@ enum Kind {
     PortAsProtocol(u8),
     PortAsSelector { word: String, read_as: &'static str },
     ReservedLabel(&'static str),
+    LabelAsSelector { key: String, value: String },
     AuditRefuses,
 }
 
@@ -50,6 +51,9 @@ impl fmt::Display for Doubt {
             }
             Kind::PortAsSelector { word, read_as } => {
                 write!(f, "`{word}` is read as {read_as}; a port follows the protocol, as in tcp/443")
+            }
+            Kind::LabelAsSelector { key, value } => {
+                write!(f, "`{key}={value}` is read as a container's label; for the {key}, write `{key}:{value}`")
             }
             Kind::AuditRefuses => f.write_str(
                 "without `http`, `audit` only logs, and the rule still refuses; to try it, write `allow` with `audit`",
@@ -81,6 +85,13 @@ fn in_selector(rule: &Rule, selector: &Selector) -> Option<Kind> {
         && let Some(prefix) = RESERVED_LABELS.into_iter().find(|prefix| key.starts_with(*prefix))
     {
         return Some(Kind::ReservedLabel(prefix));
+    }
+    // The other selectors' words are common keys of labels, so only a daemon can tell whether one is meant.
+    if let Selector::Label { key, value } = selector
+        && key == "domain"
+        && value.contains('.')
+    {
+        return Some(Kind::LabelAsSelector { key: key.to_string(), value: value.to_string() });
     }
     // If the rule has ports, its author knows the port syntax.
     if !rule.ports.is_empty() {

@@ -87,6 +87,8 @@ pub(crate) struct InForce {
     /// Those that this release can read.
     pub(super) definitions: DefinitionSet,
     pub(super) on_trial: Vec<Key>,
+    /// The members' rights, by their names.
+    pub(super) rights: BTreeMap<String, Vec<String>>,
     /// Remarks about anything that is left out, or that may not last.
     pub(super) notes: Vec<String>,
     current: Current,
@@ -95,7 +97,8 @@ pub(crate) struct InForce {
 impl InForce {
     pub(crate) fn read(context: &mut Context<'_>) -> Result<Self, Failure> {
         let list = call_if_known(context, call::definition::Read { only: None })?.ok_or_else(older_daemon)?;
-        Ok(Self::new(Current::new(Daemon::WithVersions, list.definitions), list.on_trial, list.notes))
+        let current = Current::new(Daemon::WithVersions, list.definitions);
+        Ok(Self { rights: list.rights, ..Self::new(current, list.on_trial, list.notes) })
     }
 
     /// Reads at least those of sites and the mesh, from a daemon of any release.
@@ -118,7 +121,7 @@ impl InForce {
                 }
             }
         }
-        Self { definitions, on_trial, notes, current }
+        Self { definitions, on_trial, rights: BTreeMap::new(), notes, current }
     }
 
     pub(crate) fn into_definitions(self) -> DefinitionSet {

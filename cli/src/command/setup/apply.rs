@@ -1,8 +1,9 @@
 //! Carries out the steps of a plan, with the code of the commands that do each by hand.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use overlay_control::api::{ApiError, InitRequest, SecretText, call};
+use overlay_control::codes::Code;
 use overlay_plugins::docker_dns::DockerDns;
 use overlay_wire::policy::DefaultPolicy;
 use overlay_wire::{Encapsulation, Prefix};
@@ -19,6 +20,7 @@ use crate::output::Failure;
 
 /// The wait for a new member's daemon to start.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL: Duration = Duration::from_millis(100);
 
 /// Takes the planned steps in order, up to the first that fails.
 pub(super) fn all(context: &mut Context<'_>, request: &Request, report: &mut Report) -> Result<(), Failure> {
@@ -28,6 +30,7 @@ pub(super) fn all(context: &mut Context<'_>, request: &Request, report: &mut Rep
         context.disconnect();
 
         if report.host.is_none()
+            && !matches!(step, Step::Leave { .. })
             && let Ok(status) = context.call(call::Status)
         {
             report.host = Some(status.host.name);
@@ -46,6 +49,7 @@ pub(super) fn all(context: &mut Context<'_>, request: &Request, report: &mut Rep
 fn take(context: &mut Context<'_>, request: &Request, step: &Step) -> Result<Vec<String>, Failure> {
     match step {
         Step::Found { cluster, pool } => found(context, request, cluster, pool)?,
+        Step::Leave { .. } => leave(context)?,
         Step::Join { .. } => return join(context, request),
         Step::Firewall { web_ports, .. } => open_firewall(context, web_ports)?,
         Step::Docker => _ = plugin::docker_plan()?.install()?,
@@ -76,6 +80,22 @@ fn found(context: &mut Context<'_>, request: &Request, cluster: &str, pool: &[Pr
     };
     membership::joined(context, call::membership::Init(init), request.words.member.name.is_some())?;
     membership::await_member(context, START_TIMEOUT, Wait::Ready)
+}
+
+/// Leaves the cluster, and waits for the daemon's standby.
+fn leave(context: &mut Context<'_>) -> Result<(), Failure> {
+    // A removal may hide a revocation. Under the same identity, the issuer goes on refusing such a host.
+    context.membership(call::membership::Leave { keep_identity: true })?;
+
+    let deadline = Instant::now() + START_TIMEOUT;
+    loop {
+        context.disconnect();
+        match context.call(call::Status) {
+            Err(Failure::Api(error)) if error.code == Code::NotMember.name() => return Ok(()),
+            answer if Instant::now() >= deadline => return answer.map(drop),
+            _ => std::thread::sleep(POLL),
+        }
+    }
 }
 
 fn join(context: &mut Context<'_>, request: &Request) -> Result<Vec<String>, Failure> {

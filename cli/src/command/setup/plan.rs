@@ -2,7 +2,7 @@
 
 use overlay_control::api::{ApiError, CertificateInfo};
 use overlay_control::codes::Code;
-use overlay_routing::membership::Token;
+use overlay_routing::membership::{Token, distinct_name};
 use overlay_wire::Prefix;
 
 use super::engines::{Connection, Docker, Engines};
@@ -29,15 +29,32 @@ pub(super) struct Plan {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    Found { cluster: String, pool: Vec<Prefix> },
-    Join { issuer: String },
-    Firewall { commands: Vec<String>, web_ports: Vec<u16> },
+    Found {
+        cluster: String,
+        pool: Vec<Prefix>,
+    },
+    /// Gives up a membership that the cluster has ended.
+    Leave {
+        name: String,
+    },
+    Join {
+        issuer: String,
+    },
+    Firewall {
+        commands: Vec<String>,
+        web_ports: Vec<u16>,
+    },
     Docker,
     DockerDns,
-    RestartDocker { stops: Option<Vec<String>> },
+    RestartDocker {
+        stops: Option<Vec<String>>,
+    },
     Podman,
     Cni,
-    Sites { domain: Domain, changes: Vec<String> },
+    Sites {
+        domain: Domain,
+        changes: Vec<String>,
+    },
 }
 
 impl Step {
@@ -45,6 +62,7 @@ impl Step {
     pub(super) fn kind(&self) -> &'static str {
         match self {
             Self::Found { .. } => "found",
+            Self::Leave { .. } => "leave",
             Self::Join { .. } => "join",
             Self::Firewall { .. } => "firewall",
             Self::Docker => "docker",
@@ -59,6 +77,7 @@ impl Step {
     pub(super) fn title(&self) -> String {
         match self {
             Self::Found { cluster, pool } => format!("found the cluster {cluster} with the pool {}", units::list(pool)),
+            Self::Leave { name } => format!("give up the membership as {name}, which the cluster has removed"),
             Self::Join { issuer } => format!("join the cluster of the host at {issuer}"),
             Self::Firewall { .. } => "open the firewall".to_owned(),
             Self::Docker => "connect Docker".to_owned(),
@@ -81,6 +100,7 @@ impl Step {
                     hosts => &format!("the pool has subnets for {hosts} hosts, and cannot be changed later"),
                 }
             }
+            Self::Leave { .. } => "the host may get other subnets, so restart its containers afterwards",
             Self::Docker => "start the plugin, which also lets the overlay's packets through Docker's firewall",
             Self::RestartDocker { stops: None } => "this stops all running containers",
             Self::RestartDocker { stops: Some(names) } if names.is_empty() => "this stops no container",
@@ -97,9 +117,17 @@ impl Step {
 /// Makes the plan, or refuses a request that does not fit the host.
 pub(super) fn make(request: &Request, survey: &Survey) -> Result<Plan, ApiError> {
     let mut plan = Plan::default();
+    if let Some(removed) = &survey.removed {
+        check_return(request, removed)?;
+        plan.steps.push(Step::Leave { name: removed.name.clone() });
+    }
     match &survey.member {
         Some(member) => check_member(request, member)?,
         None => plan.become_member(request, survey)?,
+    }
+
+    if survey.member.iter().flat_map(|member| &member.certificates).any(|it| it.own && it.is_revoked()) {
+        plan.notes.push("this host is revoked, so it does not join again; see `overlayctl status`".to_owned());
     }
 
     let mut web_ports = survey.sites.own_ports();
@@ -214,20 +242,38 @@ impl Plan {
     }
 }
 
-fn check_member(request: &Request, member: &Member) -> Result<(), ApiError> {
-    let Member { name, cluster, pool, certificates, .. } = member;
+/// Checks that a host which was removed can join its cluster again.
+fn check_return(request: &Request, removed: &Member) -> Result<(), ApiError> {
+    if request.invitation.is_none() {
+        let why = "it is short-lived, and has stayed silent for too long or was retired";
+        return Err(ApiError::new(Code::NotMember, "the cluster has removed this host", why, "add --join TOKEN"));
+    }
+    check_token(request, removed)
+}
+
+fn check_token(request: &Request, member: &Member) -> Result<(), ApiError> {
+    let Member { name, cluster, certificates, .. } = member;
     if request.invitation.as_ref().is_some_and(|invitation| !is_from_cluster(&invitation.token, certificates)) {
         let why = format!("it is {name} in the cluster {cluster}, and no member of that has made the token");
         let next = "to move it, run `overlayctl leave` first, which cuts its containers off; nothing was changed";
         return Err(ApiError::new(Code::AlreadyMember, "this host is a member of another cluster", why, next));
     }
+    Ok(())
+}
+
+fn check_member(request: &Request, member: &Member) -> Result<(), ApiError> {
+    check_token(request, member)?;
+    let Member { name, cluster, pool, certificates, .. } = member;
+    // The issuer tells short-lived hosts with one name apart.
+    let own = certificates.iter().find(|certificate| certificate.own);
+    let is_named = |asked: &String| asked == name || own.is_some_and(|own| distinct_name(asked, own.id) == *name);
 
     let words = &request.words;
     let is_same_pool =
         words.pool.iter().all(|range| pool.contains(range)) && pool.iter().all(|range| words.pool.contains(range));
     let (flag, why) = if words.cluster.as_ref().is_some_and(|asked| asked != cluster) {
         ("--cluster", format!("it is already a member of the cluster {cluster}"))
-    } else if words.member.name.as_ref().is_some_and(|asked| asked != name) {
+    } else if words.member.name.as_ref().is_some_and(|asked| !is_named(asked)) {
         ("--name", format!("it is already a member with the name {name}"))
     } else if !words.pool.is_empty() && !is_same_pool {
         ("--pool", format!("its cluster has the pool {}, which cannot be changed", units::list(pool)))

@@ -4,9 +4,10 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener};
 use std::time::{Duration, Instant};
 
-use overlay_control::api::{ApiError, CertificateInfo, Status, call};
+use overlay_control::api::{ApiError, CertificateInfo, ControlState, Status, call};
 use overlay_control::codes::Code;
 use overlay_wire::Prefix;
+use overlay_wire::membership::EPHEMERAL_LABEL;
 
 use super::engines::{self, Engines};
 use super::firewall::{self, Firewall};
@@ -18,6 +19,8 @@ use crate::output::Failure;
 
 /// The wait for a daemon that was just installed.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// The wait of a short-lived host for its first member.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(100);
 /// The files that name the host's DNS servers. These may lie behind the default route.
 const RESOLVER_FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
@@ -25,6 +28,8 @@ const RESOLVER_FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/res
 #[derive(Debug, Default)]
 pub(super) struct Survey {
     pub(super) member: Option<Member>,
+    /// Its membership, if it is short-lived and the cluster has removed it. It then counts as no member.
+    pub(super) removed: Option<Member>,
     pub(super) interface: String,
     pub(super) listen_port: u16,
     /// The ranges in use that a new pool could meet.
@@ -52,7 +57,11 @@ pub(super) struct Member {
 
 impl Survey {
     pub(super) fn take(context: &mut Context<'_>, request: &Request) -> Result<Self, Failure> {
-        let mut survey = match await_daemon(context)? {
+        let mut survey = match await_daemon(context, request)? {
+            Some(status) if status.removed => {
+                let removed = Self::of_member(context, *status)?.member;
+                Self { removed, ..Self::of_standby(context, &[])? }
+            }
             Some(status) => Self::of_member(context, *status)?,
             None => Self::of_standby(context, &request.words.pool)?,
         };
@@ -110,18 +119,30 @@ impl Survey {
 }
 
 /// Returns the status of a member, or `None` in standby.
-fn await_daemon(context: &mut Context<'_>) -> Result<Option<Box<Status>>, Failure> {
-    let deadline = Instant::now() + START_TIMEOUT;
+fn await_daemon(context: &mut Context<'_>, request: &Request) -> Result<Option<Box<Status>>, Failure> {
+    let started = Instant::now();
     loop {
-        let has_time = Instant::now() < deadline;
+        let has_time = started.elapsed() < START_TIMEOUT;
+        let may_wait_for_members = request.invitation.is_some() && started.elapsed() < CONTACT_TIMEOUT;
         match context.call(call::Status) {
+            Ok(status) if status.removed => return Ok(Some(status)),
             Ok(status) if !status.ready && has_time => {}
+            Ok(status) if may_wait_for_members && may_be_removed(context, &status)? => {}
             Err(Failure::Api(error)) if error.code == Code::NotRunning.name() && has_time => context.disconnect(),
             Err(Failure::Api(error)) if error.code == Code::NotMember.name() => return Ok(None),
             other => return other.map(Some),
         }
         std::thread::sleep(POLL);
     }
+}
+
+/// Whether this host is short-lived, and has not heard from a member since it started. Only a member can tell it of its removal.
+fn may_be_removed(context: &mut Context<'_>, status: &Status) -> Result<bool, Failure> {
+    if status.peers.iter().any(|peer| peer.control == ControlState::Up) {
+        return Ok(false);
+    }
+    let certificates = context.call(call::membership::CertList)?;
+    Ok(certificates.iter().any(|it| it.own && !it.is_revoked() && it.labels.contains_key(EPHEMERAL_LABEL)))
 }
 
 fn used_ranges(asked_pool: &[Prefix]) -> Result<Vec<Prefix>, ApiError> {

@@ -118,6 +118,12 @@ metrics! {
         IssuerRoom = Gauge "overlay_issuer_room" "hosts" []
             "Hosts that this issuer can still admit; only of an issuer."
             manual: "Hosts that this issuer can still admit. Only on an issuer.";
+        IssuerTokenExpiry = Gauge "overlay_issuer_token_expiry_time" "seconds" []
+            "When the first token in use expires, in seconds since 1970; only of an issuer that has one."
+            manual: "Unix time. The first expiry among the tokens in use. Only on an issuer that has one.";
+        IssuerTokensEnding = Gauge "overlay_issuer_tokens_ending" "" []
+            "Tokens in use that soon admit no more hosts, or have just ended; only of an issuer."
+            manual: "Tokens that `status` warns of. Only on an issuer.";
         PolicyInfo = Gauge "overlay_policy_info" "" ["revision"]
             "Always 1; the label is a hash of the policy in force, equal on hosts with the same rules."
             manual: "Always 1. The label is a hash of the policy in force.";

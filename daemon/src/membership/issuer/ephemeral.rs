@@ -1,5 +1,7 @@
 //! Removes the short-lived hosts that have stayed silent.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_control::api::Problem;
@@ -12,13 +14,43 @@ use tokio::sync::oneshot;
 use super::IssuerTask;
 use crate::changes::director_handle::MembershipChange;
 use crate::membership::refusals::refused;
+use crate::storage::StateDir;
+
+/// The file with the ids of the members that are gone, one on each line.
+const FILE: &str = "absent-hosts";
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// The issuer's watch over short-lived hosts.
 #[derive(Debug, Default)]
 pub(crate) struct EphemeralWatch {
     absences: Absences,
+    /// The contents of the file.
+    saved: BTreeSet<HostId>,
     /// The reason why overdue hosts are still members.
     pub(super) problem: Option<Problem>,
+}
+
+impl EphemeralWatch {
+    /// Continues the last run's watch. Without a readable file, the members have to show again that those hosts are gone.
+    pub(crate) fn load(directory: &StateDir) -> Self {
+        let bytes = directory.read(FILE, MAX_FILE_BYTES).ok().flatten().unwrap_or_default();
+        let saved: BTreeSet<HostId> = String::from_utf8_lossy(&bytes).lines().flat_map(str::parse).collect();
+        Self { absences: Absences::restore(saved.clone()), saved, problem: None }
+    }
+
+    /// Writes the file if it is outdated. After a failure, the next call tries again.
+    async fn save(&mut self, members: &[MemberView], directory: Arc<StateDir>) {
+        let gone = self.absences.gone(members);
+        if gone == self.saved {
+            return;
+        }
+
+        let text = gone.iter().fold(String::new(), |text, host| text + &host.to_string() + "\n");
+        let written = tokio::task::spawn_blocking(move || directory.replace(FILE, text.as_bytes())).await;
+        if matches!(written, Ok(Ok(()))) {
+            self.saved = gone;
+        }
+    }
 }
 
 impl IssuerTask {
@@ -26,10 +58,15 @@ impl IssuerTask {
     pub(super) async fn watch_ephemeral_hosts(&mut self) {
         let view = self.gossip_view.view.load_full();
         let mut overdue = Overdue::default();
-        if view.members.iter().any(|member| member.ephemeral_timeout().is_some() && !member.state.is_reachable()) {
+        let is_silent = |member: &MemberView| member.ephemeral_timeout().is_some() && !member.state.is_reachable();
+        // A host that has answered again must leave the file.
+        if view.members.iter().any(is_silent) || !self.ephemeral.saved.is_empty() {
             let (answer, answered) = oneshot::channel();
             self.send_to_director(MembershipChange::Members(answer)).await;
-            overdue = self.ephemeral.absences.observe(&answered.await.unwrap_or_default(), Instant::now());
+            // Without an answer the daemon is stopping, and the file has to stay as it is.
+            let Ok(members) = answered.await else { return };
+            overdue = self.ephemeral.absences.observe(&members, Instant::now());
+            self.ephemeral.save(&members, Arc::clone(self.store.directory())).await;
         }
 
         let kept = |hosts: &[HostId], why: String, next: String| {
@@ -42,7 +79,7 @@ impl IssuerTask {
         };
 
         let mut problem = (!overdue.doubtful.is_empty()).then(|| {
-            let why = "no majority of the members has answered since they fell silent, so this issuer may be the one that is cut off";
+            let why = "no majority of the members has answered since they fell silent, and no host has joined, so this issuer may be the one that is cut off";
             kept(&overdue.doubtful, why.to_owned(), "if they are gone, run `overlayctl node rm NAME --retired` for each".to_owned())
         });
         // An issuer with an outdated key leaves it to the one that has the newest.

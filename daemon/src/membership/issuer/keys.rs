@@ -6,7 +6,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use overlay_control::api::{Export, MembershipResponse, Response, SecretText};
-use overlay_control::{ApiError, Code};
+use overlay_control::{ApiError, Code, first_names};
 use overlay_routing::gossip::Authority;
 use overlay_routing::membership::{CaKey, Issuer, KdfCost};
 use overlay_wire::HostId;
@@ -21,6 +21,7 @@ use crate::membership::backup::open_export;
 use crate::membership::refusals::{
     export_refused, followed, imported_by, issuer_silent, not_issuer, not_renewed, refused,
 };
+use crate::membership::token_ends::{ended_issuer, ended_tokens};
 use crate::process::clock::unix_now;
 
 /// Attempts to reach another issuer, and the timeout of each.
@@ -63,8 +64,12 @@ impl IssuerTask {
                 "import the authority on another member",
             ));
         }
+        let earlier_tokens = self.open_tokens();
         self.become_issuer(open_export(file, passphrase).await?).await?;
-        Ok(done("this host is an issuer now; `overlayctl invite` works here"))
+
+        let mut notes = vec!["this host is an issuer now; `overlayctl invite` works here".to_owned()];
+        notes.extend(ended_tokens(&earlier_tokens));
+        Ok(Response::Done { changed: true, notes })
     }
 
     /// Makes this host an issuer, if the state has the newest key of this cluster's authority.
@@ -124,7 +129,14 @@ impl IssuerTask {
             "next: `overlayctl ca export FILE`, then `overlayctl cert renew` on every member",
             "each other issuer needs an export of its own: `overlayctl ca import FILE` there",
         ];
-        Ok(Response::Done { changed: true, notes: notes.map(str::to_owned).to_vec() })
+        let mut notes = notes.map(str::to_owned).to_vec();
+        let open = first_names(self.open_tokens().iter().map(ToString::to_string));
+        notes
+            .extend((!open.is_empty()).then(|| format!("`--finish` ends these tokens, so replace them first: {open}")));
+        let view = self.gossip_view.view.load();
+        let others = view.members.iter().filter(|member| member.authority.has(Rights::ISSUER));
+        notes.extend(others.map(|member| ended_issuer(&member.name)));
+        Ok(Response::Done { changed: true, notes })
     }
 
     pub(super) async fn finish_rotation(&mut self, unrenewed: Unrenewed) -> Result<Response, ApiError> {
@@ -132,10 +144,14 @@ impl IssuerTask {
             self.all_renewed()?;
             self.all_issuers_answer().await?;
         }
+        let mut ended = self.open_tokens();
         let pending = self.trusted_issuer()?.finish_rotation(&self.revoked()).map_err(|error| refused(&error))?;
         let records = self.commit(pending).await?;
         self.send_to_director(MembershipChange::PublishAuthority(records)).await;
         let mut notes = vec!["the old key is retired".to_owned()];
+        let still_open = self.open_tokens();
+        ended.retain(|id| !still_open.contains(id));
+        notes.extend(ended_tokens(&ended));
         // A thief who has announced a recovery key outlasts the rotation.
         let recovery_key = self.member_state.authority.load().recovery_key;
         notes.extend(recovery_key.map(|key| format!("the recovery key {key} can still replace the authority")));

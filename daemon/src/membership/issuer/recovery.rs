@@ -52,6 +52,9 @@ impl IssuerTask {
         let saved = self.member_state.change_recovery(&self.director, change).await;
         self.publish_tokens().await;
         self.follow().await;
-        saved.map(|()| Response::Done { changed: true, notes: Vec::new() })
+        saved.map(|()| Response::Done {
+            changed: true,
+            notes: vec!["all tokens of the old authority admit no more hosts".to_owned()],
+        })
     }
 }

@@ -113,6 +113,13 @@ impl MetricsPage {
         }
         if let Some(issuer) = self.member_state.issuer.load().as_deref() {
             page.count(Metric::IssuerRoom, &[], issuer.room);
+
+            let now = crate::process::clock::unix_now();
+            let relevant = issuer.tokens_in_use.iter().filter(|token| now < token.expires || token.end(now).is_some());
+            if let Some(expires) = relevant.map(|token| token.expires).min() {
+                page.count(Metric::IssuerTokenExpiry, &[], expires);
+            }
+            page.count(Metric::IssuerTokensEnding, &[], issuer.token_warnings(now).len() as u64);
         }
         let policy = self.policy_state.in_force(&self.settings);
         page.put(Metric::PolicyInfo, &[&policy_hash(&policy)], 1.0);

@@ -136,7 +136,7 @@ impl StatusReport {
                 code: ProblemCode::Revoked.into(),
                 what: "this short-lived host was removed from the cluster".to_owned(),
                 why: "it joined with a token of `invite --ephemeral`, and stayed silent for too long or was retired; its subnets may be another host's now".to_owned(),
-                next: "run `overlayctl leave`, and join again with a token".to_owned(),
+                next: "run `overlayctl setup --join TOKEN`, which joins again".to_owned(),
             });
         } else if self.member_state.revoked.load().contains(&self.host_facts.id) {
             problems.push(Problem {
@@ -202,6 +202,7 @@ impl StatusReport {
             .sole_administrator_warning()
             .into_iter()
             .chain(of_definitions.into_iter().flatten())
+            .chain(self.member_state.issuer.load().iter().flat_map(|issuer| issuer.token_warnings(now_ms / 1000)))
             .chain(plan.warnings.iter().cloned())
             .chain(plan.opened_private_sites(self.packet_path.shared.snapshot.load().tables.policy.rules()))
             .collect()
@@ -301,6 +302,7 @@ impl StatusReport {
             sites: self.sites.plan.load().summary().map(|list| SiteList { blocked_ports, ..list }),
             mesh: self.mesh.summary(&self.coordinator),
             recovery_key: self.member_state.authority.load().recovery_key,
+            removed: self.member_state.is_removed.load(Relaxed),
             ready: self.missing().is_empty(),
             daemon: self.version(),
             host: HostInfo {
@@ -373,9 +375,11 @@ impl StatusReport {
             problems.push(Problem {
                 code: ProblemCode::Clock.into(),
                 what: "the clock of this host is years behind".to_owned(),
-                why: "logs are wrong, and were its state lost, the next start would be refused".to_owned(),
+                why: "logs are wrong, devices with an expiry stay out unless a member tells the time, and were its state lost, the next start would be refused".to_owned(),
                 next: "set the clock: timedatectl set-ntp true".to_owned(),
             });
+        } else {
+            problems.extend(trust::clock_gone_back(&self.member_state, unix_ms()));
         }
         if self.host_facts.mtu < Mtu::IPV6_MIN && config.node.prefixes.iter().any(|prefix| !prefix.is_ipv4()) {
             problems.push(Problem {

@@ -5,6 +5,7 @@ use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
 use overlay_routing::gossip::{MemberView, Standing};
 use overlay_routing::membership::ca_id;
+use overlay_routing::policy::CLOCK_TOLERANCE;
 use overlay_wire::HostId;
 use overlay_wire::membership::{CaId, Rights};
 
@@ -91,6 +92,22 @@ fn expired(members: &[MemberView]) -> Option<Problem> {
         what: format!("members are cut off because their certificates have expired: {}", first_names(names)),
         why: "overlay.cut_off_expired is set on this host".to_owned(),
         next: "check this host's clock; start an issuer so that they renew, or remove them with `overlayctl node rm`"
+            .to_owned(),
+    })
+}
+
+/// Returns the problem of a clock that shows an earlier time than it once did.
+pub(super) fn clock_gone_back(member_state: &MembershipState, now_ms: u64) -> Option<Problem> {
+    let floor_ms = member_state.time_floor.load(std::sync::atomic::Ordering::Relaxed).saturating_mul(1000);
+    let floor = overlay_control::Timestamp::from_unix_ms(floor_ms).to_short_string();
+
+    (floor_ms.saturating_sub(now_ms) > CLOCK_TOLERANCE.as_millis() as u64).then(|| Problem {
+        code: ProblemCode::Clock.into(),
+        what: "the clock of this host has gone back".to_owned(),
+        why: format!(
+            "it has shown {floor} before; devices, tokens and certificates that had expired by then stay expired"
+        ),
+        next: "set the clock with `timedatectl set-ntp true`; if it is right now, run `overlayctl cert renew`"
             .to_owned(),
     })
 }

@@ -5,10 +5,12 @@ use std::sync::Arc;
 
 use overlay_control::api::{InviteRequest, MembershipResponse, Response};
 use overlay_control::{ApiError, Code, first_names};
+use overlay_definitions::definition::Host;
 use overlay_definitions::hosts::{self, Hosts};
 use overlay_definitions::proposal::{Proposal, Review};
 use overlay_definitions::{Definition, Key, Kind, older};
 use overlay_routing::definitions::{Definitions, Entry};
+use overlay_wire::membership::Rights;
 
 use super::MembershipRequests;
 use crate::membership::IssuerRequest;
@@ -34,7 +36,15 @@ impl Area for HostArea {
     }
 
     fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, Review> {
-        Box::pin(async { Ok(hosts::review(proposal, &self.member_requests.hosts())) })
+        Box::pin(async {
+            let in_force = self.member_requests.certificates_in_force();
+            let certificates: Vec<_> = in_force.iter().map(|(_, certificate)| certificate).collect();
+            let pool = &self.member_requests.settings.config.load_full().overlay.pool;
+
+            let mut review = hosts::review(proposal, &self.member_requests.hosts());
+            review.notes.extend(hosts::subnet_warnings(proposal, &certificates, pool));
+            Ok(review)
+        })
     }
 
     fn plain_text(&self, entry: &Entry, now_ms: u64) -> Option<String> {
@@ -85,15 +95,27 @@ impl MembershipRequests {
             note = Some(format!(
                 "this issuer cannot give out {subnets}, so the host gets other subnets than in the cluster's file"
             ));
-        } else if request.subnets.is_empty() && !awaited.is_empty() {
-            let names = first_names(awaited.keys());
-            note = Some(format!(
-                "this host may get a subnet that the cluster's file has for {names}; invite those first, with --name"
-            ));
+        } else if request.name.is_none() {
+            let asked =
+                |host: &Host| host.subnets.iter().any(|kept| request.subnets.iter().any(|it| it.overlaps(kept)));
+            let owner = awaited.iter().find(|(_, host)| asked(host)).map(|(name, _)| name);
+            note = owner.map(|name| format!("the cluster's file reserves the subnet, so the host must join as {name}"));
         }
 
         let answer = self.ask_issuer(IssuerRequest::Invite(request)).await?;
         Ok(note.into_iter().fold(answer, with_note))
+    }
+
+    /// Returns the rights that each member has. The cluster's file cannot grant them.
+    pub(crate) fn rights(&self) -> BTreeMap<String, Vec<String>> {
+        let mut all = BTreeMap::new();
+        for (_, certificate) in self.certificates_in_force() {
+            let rights = Rights(certificate.rights.0 & (Rights::ISSUER | Rights::POLICY).0);
+            if rights != Rights::NONE {
+                all.insert(certificate.name, rights.names().map(str::to_owned).collect());
+            }
+        }
+        all
     }
 
     fn hosts(&self) -> Hosts {

@@ -72,6 +72,7 @@ impl MembershipRequests {
             blocks = self.ask_member(host, name, &Question::ResignAuthority, &next).await?;
             notes
                 .push("it has deleted the authority's key; if a copy may exist, run `overlayctl ca rotate`".to_owned());
+            notes.push(crate::membership::ended_issuer(name));
         } else if !held.rights.contains(Rights::POLICY) {
             return Ok(done(false, notes));
         }

@@ -39,7 +39,9 @@ pub(crate) fn of_member(
         let call = gossip_view.streams.failure(member.host).map(|why| format!("; {why}")).unwrap_or_default();
         NoPath { why: no_path.why + &call, ..no_path }
     };
-    if is_known_by_others || member.state == MemberState::Degraded {
+    // Short-lived hosts are expected to go.
+    let is_missed = is_known_by_others && member.ephemeral_timeout().is_none();
+    if is_missed || member.state == MemberState::Degraded {
         let NoPath { why, next, .. } = explain();
         problems.push(Problem {
             code: ProblemCode::NoDirectPath.into(),

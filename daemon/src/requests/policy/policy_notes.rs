@@ -37,6 +37,24 @@ pub(crate) fn unknown_projects(policy: &PolicySet, identities: &Identities) -> V
         .collect()
 }
 
+/// Warns of labels that look like another selector with `=` for `:`, and that nothing has.
+pub(crate) fn mistyped_selectors(policy: &PolicySet, identities: &Identities) -> Vec<String> {
+    let ends = (1..).zip(&policy.rules).flat_map(|(number, rule)| [(number, &rule.from), (number, &rule.to)]);
+
+    let mut notes = Vec::new();
+    for (number, end) in ends {
+        if let Selector::Label { key, value } = end
+            && ["host", "net", "service", "device", "project"].contains(&key.as_str())
+            && !identities.known().any(|(_, labels)| labels.iter().any(|(known, _)| known == key))
+        {
+            notes.push(format!(
+                "rule {number}: nothing has a label `{key}`; if you mean the selector, write `{key}:{value}`"
+            ));
+        }
+    }
+    notes
+}
+
 /// Names the protection that ends when one policy replaces another.
 pub(crate) fn lost_protection(before: &PolicySet, after: &PolicySet) -> Option<String> {
     let kept = refusals(after);

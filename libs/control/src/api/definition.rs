@@ -89,6 +89,9 @@ pub struct DefinitionList {
     /// For a full list, the definitions whose last change is on trial.
     #[serde(default)]
     pub on_trial: Vec<Key>,
+    /// For a full list, the rights of the members that have any, by their names.
+    #[serde(default)]
+    pub rights: std::collections::BTreeMap<String, Vec<String>>,
 }
 
 /// A definition in force.

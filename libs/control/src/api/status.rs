@@ -281,4 +281,7 @@ pub struct Status {
     /// The fingerprint of the recovery key that this host has pinned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_key: Option<overlay_wire::membership::CaId>,
+    /// Whether this host is short-lived, and the cluster has removed it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub removed: bool,
 }

@@ -1,5 +1,7 @@
 //! Writes definitions as TOML. The output depends on nothing but the definitions, and is safe to print on a terminal.
 
+use std::collections::BTreeMap;
+
 use overlay_wire::definition::{Key, Kind};
 use serde_json::Value;
 
@@ -24,6 +26,16 @@ pub struct Export {
 /// Writes a cluster file. Its comments name the definitions that are `on_trial`, since they may be gone before the file is used.
 #[must_use]
 pub fn export(definitions: &DefinitionSet, on_trial: &[Key]) -> Export {
+    export_with_rights(definitions, on_trial, &BTreeMap::new())
+}
+
+/// The same, with a comment on each host that has `rights`. A file grants none, so whoever rebuilds the cluster has to.
+#[must_use]
+pub fn export_with_rights(
+    definitions: &DefinitionSet,
+    on_trial: &[Key],
+    rights: &BTreeMap<String, Vec<String>>,
+) -> Export {
     let mut export = Export::default();
     let mut paragraphs = vec![format!("{FIRST_LINE}\n{FORMAT_KEY} = {FORMAT}\n")];
 
@@ -40,7 +52,11 @@ pub fn export(definitions: &DefinitionSet, on_trial: &[Key]) -> Export {
         if !variables.is_empty() {
             export.secrets.push((key.clone(), variables));
         }
-        paragraphs.push(definition(key, table));
+
+        let rights = rights.get(&key.name).filter(|_| key.kind == Kind::HOST);
+        let comment =
+            rights.map(|it| format!("# Rights, which this file does not grant: {}\n", escaped(&it.join(", "))));
+        paragraphs.push(definition(key, table) + &comment.unwrap_or_default());
     }
 
     paragraphs.push(format!("{LAST_LINE}\n"));

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_control::api::ChangeSource;
 use overlay_control::{ApiError, Code, first_names};
-use overlay_definitions::Definition;
 use overlay_definitions::definition::{key_named, refusal};
+use overlay_definitions::http::HttpDefinition;
 use overlay_definitions::older::{self, meaning};
 use overlay_definitions::proposal::older_hosts;
-use overlay_routes::compose::{Base as SiteBase, SETTINGS_KEY, SettingSet};
-use overlay_routes::site::{self, ALL_HOSTS, Table};
+use overlay_routes::compose::{SETTINGS_KEY, SettingSet};
+use overlay_routes::site::{self, ALL_HOSTS};
 use overlay_routes::{Invalid, ProxyDefinition};
 use overlay_routing::definitions::{Definitions, Edit};
 use overlay_wire::definition::{Content, Key, Kind};
@@ -128,23 +128,22 @@ impl<'a> Reviewer<'a> {
         if name != key.name {
             return Err(Invalid::new("", format!("write its name as {name}")));
         }
-        let definition = Definition::parse(key, text)?;
-        definition.check(key)?;
-        self.check_sets(key, text)?;
-
-        let mut table = definition.keys().cloned().unwrap_or_default();
-        let Proposal { current, now_ms, .. } = self.proposal;
-        let inherited = meaning::inherit(current, key, &mut table, *now_ms);
-        let before = self.current_text(key).and_then(|text| site::table(text).ok());
-        if kind == Kind::SETTINGS
-            && table.contains_key("visitors")
-            && !before.as_ref().is_some_and(|it| it.contains_key("visitors"))
-        {
+        let definition = HttpDefinition::parse(key, text)?;
+        let before = self.current_text(key).and_then(|text| HttpDefinition::parse(key, text).ok());
+        self.check_sets(&definition, before.as_ref())?;
+        if lists_visitors(&definition) && !before.as_ref().is_some_and(lists_visitors) {
             self.check_proxies_know_lists()?;
         }
-        if !matches!(kind, Kind::SITE | Kind::SETTINGS) || table.contains_key("hosts") {
-            self.check_hosts(key, &table, before.as_ref());
-        } else if let Some(hosts) = self.implied_hosts(kind, &name, text, before)? {
+        self.check_hosts(key, &definition, before.as_ref());
+
+        // The keys are stored as they were written, with those that the cluster supplies.
+        let mut table = site::table(text)?;
+        let Proposal { current, now_ms, .. } = self.proposal;
+        let inherited = meaning::inherit(current, key, &mut table, *now_ms);
+        if matches!(kind, Kind::SITE | Kind::SETTINGS)
+            && !table.contains_key("hosts")
+            && let Some(hosts) = self.implied_hosts(key, text)?
+        {
             table.insert("hosts".to_owned(), hosts);
         }
 
@@ -171,15 +170,15 @@ impl<'a> Reviewer<'a> {
     }
 
     /// Refuses a command that would close a site by naming a set that does not exist. A cluster file only gets a warning.
-    fn check_sets(&self, key: &Key, text: &str) -> Result<(), Invalid> {
-        let named = SiteBase::of_site(text)?.settings;
+    fn check_sets(&self, definition: &HttpDefinition, before: Option<&HttpDefinition>) -> Result<(), Invalid> {
+        let named = definition.sets();
         if named.is_empty() || self.proposal.source == ChangeSource::File {
             return Ok(());
         }
 
-        let before = self.current_text(key).and_then(|text| SiteBase::of_site(text).ok()).unwrap_or_default();
+        let known = before.map(HttpDefinition::sets).unwrap_or_default();
         let defined = self.proposal.outcome(Kind::SETTINGS);
-        match named.difference(&before.settings).find(|set| !defined.contains_key(set.as_str())) {
+        match named.difference(&known).find(|set| !defined.contains_key(set.as_str())) {
             Some(set) => {
                 let why = format!("there is no set {set}; `overlayctl site settings list` shows them");
                 Err(Invalid::new(SETTINGS_KEY, why))
@@ -190,20 +189,15 @@ impl<'a> Reviewer<'a> {
 
     /// Returns the `hosts` for a site that names none. A command keeps those that it had, or takes those of a new site's
     /// instances. A file counts as it is.
-    fn implied_hosts(
-        &mut self,
-        kind: Kind,
-        name: &str,
-        text: &str,
-        before: Option<Table>,
-    ) -> Result<Option<Value>, Invalid> {
+    fn implied_hosts(&mut self, key: &Key, text: &str) -> Result<Option<Value>, Invalid> {
+        let Key { kind, name } = key;
         if self.proposal.source == ChangeSource::Command
-            && let Some(mut before) = before
+            && let Some(Ok(mut before)) = self.current_text(key).map(site::table)
         {
             return Ok(before.remove("hosts"));
         }
 
-        let targets = match kind {
+        let targets = match *kind {
             Kind::SETTINGS => SettingSet::parse(name, text)?.targets(),
             _ => Outline::parse(name, text)?.services(self.here),
         };
@@ -226,11 +220,11 @@ impl<'a> Reviewer<'a> {
         Ok(Some(hosts.into()))
     }
 
-    fn check_hosts(&mut self, key: &Key, table: &Table, before: Option<&Table>) {
+    fn check_hosts(&mut self, key: &Key, definition: &HttpDefinition, before: Option<&HttpDefinition>) {
         let Key { kind, name } = key;
-        let known: BTreeSet<&str> = before.into_iter().flat_map(listed_hosts).collect();
+        let known: BTreeSet<&String> = before.into_iter().flat_map(HttpDefinition::hosts).collect();
 
-        for host in listed_hosts(table) {
+        for host in definition.hosts() {
             if self.here.view.withheld.contains(host) {
                 self.review.notes.push(format!("{host} counts for {name} only after `overlayctl node grant {host}`"));
             }
@@ -340,9 +334,7 @@ fn written(edits: &[Edit]) -> BTreeMap<&Key, &Content> {
     edits.iter().filter_map(|edit| Some((edit.key(), edit.content()?))).collect()
 }
 
-fn listed_hosts(table: &Table) -> Vec<&str> {
-    match table.get("hosts") {
-        Some(Value::Array(hosts)) => hosts.iter().filter_map(Value::as_str).collect(),
-        single => single.and_then(Value::as_str).into_iter().collect(),
-    }
+/// Whether a definition is a set of settings with a list of visitors.
+fn lists_visitors(definition: &HttpDefinition) -> bool {
+    matches!(definition, HttpDefinition::Settings(set) if !set.settings.visitors.is_empty())
 }

@@ -8,12 +8,13 @@ use std::sync::Arc;
 
 use overlay_control::api::RuleOrigin;
 use overlay_definitions::definition::key_named;
+use overlay_definitions::http::SiteDefinition;
 use overlay_definitions::http_entries;
 use overlay_definitions::older::meaning;
 use overlay_routes::compose::{Base, Closure, Composed, INHERIT_KEY, Recipe, Sets, SettingSet, compose};
 use overlay_routes::mesh::{self, ServiceRules};
 use overlay_routes::names::Names;
-use overlay_routes::site::{self, Settings};
+use overlay_routes::site::Settings;
 use overlay_routes::values::{Range, Target};
 use overlay_routes::{Invalid, ProxyDefinition, Site, closed, guards};
 use overlay_routing::definitions::Definitions as Store;
@@ -85,15 +86,15 @@ impl Protection {
 
 impl Outline {
     pub(super) fn parse(name: &str, text: &str) -> Result<Self, Invalid> {
-        let base = Base::of_site(text)?;
-        let outline = Self::of(text, Site::parse(name, &base.text)?);
-        Ok(Self { base, ..outline })
+        Ok(Self::of_definition(text, SiteDefinition::parse(name, text)?))
     }
 
     fn parse_delegation(text: &str) -> Result<Self, Invalid> {
-        let base = Base::of_delegation(text)?;
-        let outline = Self::of(text, Site::parse("claimed", &site::claimed(&base.text, "claimant", None)?)?);
-        Ok(Self { base, ..outline })
+        Ok(Self::of_definition(text, SiteDefinition::parse_delegation(text)?))
+    }
+
+    fn of_definition(text: &str, SiteDefinition { base, site }: SiteDefinition) -> Self {
+        Self { base, ..Self::of(text, site) }
     }
 
     pub(super) fn compose(recipe: &Recipe) -> Self {

@@ -19,6 +19,9 @@ use crate::gossip::{Gossip, issuers, membership, reissued, sources};
 use crate::identity::IdentityPublic;
 use crate::membership::ClusterState;
 
+/// The number of members that are asked for the time at once.
+const CLOCK_WITNESSES: usize = 3;
+
 impl Gossip {
     /// Enables membership by certificate, or replaces what was known about the authorities.
     ///
@@ -93,6 +96,33 @@ impl Gossip {
         self.rebuild_tables();
         // A revision that was too high for the clock may be valid now.
         self.refresh_policy();
+    }
+
+    /// Returns the latest time at which this host trusted its clock, in Unix seconds. Save it every few minutes.
+    #[must_use]
+    pub fn time_floor(&self) -> u64 {
+        self.trust.clock.floor()
+    }
+
+    /// Restores that time from an earlier run. Call it before the membership is set.
+    pub fn raise_time_floor(&mut self, unix: u64) {
+        self.trust.clock.raise_floor(unix);
+    }
+
+    /// Returns the time by which things expire when the clock shows `unix_now`. It is later if the clock has gone back, and `None` if
+    /// the clock is certainly wrong and no member has told the time.
+    #[must_use]
+    pub fn time_for_expiry(&self, unix_now: u64, now: Instant) -> Option<u64> {
+        self.trust.clock.time_for_expiry(unix_now, now)
+    }
+
+    /// Asks some members for the time while this host's own is in doubt.
+    pub(super) fn clock_tick(&mut self, now: Instant) {
+        if self.trust.clock.tick(self.trust.is_clock_suspect(), now) {
+            for member in self.transport.random_reachable(CLOCK_WITNESSES, self.local.host) {
+                self.questions.ask_clock(&mut self.transport, member, now);
+            }
+        }
     }
 
     /// Adopts this host's renewed certificate and publishes it.

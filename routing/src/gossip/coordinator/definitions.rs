@@ -12,13 +12,11 @@ use overlay_wire::HostId;
 use overlay_wire::definition::message::DefinitionMessage;
 use overlay_wire::definition::{Author, Key};
 
-use crate::definitions::{Definitions, Edit, EditError, Entry, Import, Scope, Signer, Signers};
+use crate::definitions::{Definitions, Edit, EditError, Entry, Scope, Signer, Signers};
 use crate::gossip::Gossip;
-use crate::gossip::replication::{Budget, COMPACTION_INTERVAL, Delivery, Mirror, is_older};
+use crate::gossip::replication::{Budget, COMPACTION_INTERVAL, Delivery};
 use crate::gossip::view::GossipEvent;
 
-/// The number of hosts that publish all definitions for older releases.
-const MIRRORS: usize = 3;
 /// The longest that a change waits for members that supply nothing.
 const CONSULTATION_TIME: Duration = Duration::from_secs(2);
 /// The longest that it waits while versions are arriving.
@@ -148,26 +146,6 @@ impl Gossip {
         self.advance_replication(now);
     }
 
-    /// Whether a member's definitions have to be imported from its records: it has the right, and runs an older release.
-    #[must_use]
-    pub fn is_older_author(&self, host: HostId) -> bool {
-        self.transport.peers.get(&host).is_some_and(is_older) && self.may_define_services(host)
-    }
-
-    /// Adds versions from an older author's records, as far as they are news and not [early](Import::is_early).
-    pub fn import_definitions(&mut self, imports: impl IntoIterator<Item = Import>, now_ms: u64, now: Instant) {
-        for import in imports {
-            self.replication.replica.import(import, now_ms);
-        }
-        self.advance_replication(now);
-    }
-
-    /// Returns the definitions to publish for older members. [`GossipEvent::DefinitionsChanged`] reports a change of this too.
-    #[must_use]
-    pub fn mirror(&self) -> Mirror {
-        self.replication.mirror
-    }
-
     pub(super) fn handle_definition_message(
         &mut self,
         host: HostId,
@@ -225,27 +203,6 @@ impl Gossip {
             }
         }
         self.replication.replica.set_signers(signers);
-    }
-
-    fn refresh_mirror(&mut self) {
-        let peers = &self.transport.peers;
-        let older_members = peers.values().filter(|peer| is_older(peer)).count();
-        if older_members > 0 || peers.values().all(|peer| peer.pair.is_some()) {
-            self.replication.replica.set_older_members(older_members);
-        }
-
-        let own = self.local.host;
-        let mirror = if !self.replication.replica.has_older_members() || !self.may_define_services(own) {
-            Mirror::Nothing
-        } else if self.replication.other_authors(&self.transport).nth(MIRRORS - 1).is_some_and(|last| last < own) {
-            Mirror::Own
-        } else {
-            Mirror::All
-        };
-
-        if std::mem::replace(&mut self.replication.mirror, mirror) != mirror {
-            self.transport.outbox.emit(GossipEvent::DefinitionsChanged);
-        }
     }
 
     /// Moves the horizon if there are too many removals. The first author does that, and only while it reaches most members.

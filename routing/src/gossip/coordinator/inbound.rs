@@ -112,7 +112,9 @@ impl Gossip {
             }
             Message::ClockRequest { nonce } => transport.outbox.emit(GossipEvent::ClockAsked { host, nonce }),
             Message::Clock { nonce, unix_ms } => {
-                self.questions.handle_clock(&mut transport.outbox, host, nonce, unix_ms, now)
+                if self.questions.handle_clock(&mut transport.outbox, host, nonce, unix_ms, now) {
+                    self.trust.clock.handle_answer(host, unix_ms / 1000, now);
+                }
             }
             Message::TraceRequest { nonce, packet } => {
                 transport.outbox.emit(GossipEvent::TraceAsked { host, nonce, packet })

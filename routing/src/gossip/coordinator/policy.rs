@@ -1,41 +1,16 @@
-//! The driver's interface to the cluster's policy, and its exchange with older releases.
+//! The driver's interface to the cluster's policy.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
 use overlay_wire::HostId;
-use overlay_wire::definition::Author;
 use overlay_wire::gossip::RecordKind;
-use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
-use overlay_wire::gossip::pieces::Placed;
 use overlay_wire::membership::PolicyStatus;
 
-use crate::definitions::Import;
-use crate::gossip::config::GossipError;
-use crate::gossip::policy::older_releases;
-use crate::gossip::{Gossip, Mirror};
-use crate::policy::{ClusterPolicy, highest_revision, stored};
+use crate::gossip::Gossip;
+use crate::policy::{ClusterPolicy, stored};
 
 impl Gossip {
-    /// Publishes a cluster-wide policy as older releases do, without a history, and returns the hash of its text.
-    ///
-    /// # Errors
-    /// When this host lacks the right, the text is too long, or a higher revision is known.
-    pub fn publish_policy(&mut self, revision: u64, text: &str, now: Instant) -> Result<[u8; 32], GossipError> {
-        if !self.has_policy_right(self.local.host) {
-            return Err(GossipError::NoPolicyRight);
-        }
-        if let Some(known) = self.policy().filter(|known| known.revision >= revision) {
-            return Err(GossipError::OldRevision { revision, known: known.revision });
-        }
-
-        let pieces = older_releases::bodies(revision, text)?;
-        self.publish_shards(RecordKind::POLICY, Placed { pieces, left_out: 0 }, now);
-        self.refresh_policy();
-        self.rebuild_tables();
-        Ok(stored::policy_hash(text))
-    }
-
     /// The revision for a change made now.
     #[must_use]
     pub fn next_policy_revision(&self, _now: Instant) -> u64 {
@@ -68,81 +43,11 @@ impl Gossip {
         statuses.map(|(host, status)| (host, self.policy.translate(status))).collect()
     }
 
-    /// Imports the policies in the records of hosts that are not known to have the store.
-    ///
-    /// This host's own records count too, because it may have run an older release before.
-    pub(super) fn refresh_policy(&mut self) {
-        let without_store = self.transport.peers.values().filter(|peer| peer.features & FEATURE_DEFINITIONS == 0);
-        let hosts = without_store.map(|peer| peer.host).chain([self.local.host]);
-        let owners: Vec<HostId> = hosts.filter(|host| self.has_policy_right(*host)).collect();
-
-        for owner in owners {
-            if self.policy().is_none_or(|known| older_releases::may_outrank(&self.store, owner, known))
-                && let Some(policy) = older_releases::complete_policy(&self.store, owner)
-            {
-                self.import_policy(&policy);
-            }
-        }
-    }
-
-    /// Imports a policy from the records or the state file of an older release, unless its revision is impossible.
-    pub(super) fn import_policy(&mut self, policy: &ClusterPolicy) {
-        // The clock is set every minute, which is exact enough.
-        let unix_now = self.trust.unix_last_set().unwrap_or(0);
-        if policy.is_notice() || !(1..=highest_revision(unix_now)).contains(&policy.revision) {
-            return;
-        }
-
-        let name = match self.transport.peers.get(&policy.author) {
-            Some(peer) => peer.member.name.clone(),
-            None if policy.author == self.local.host => self.publisher.own().name.clone(),
-            None => policy.author.to_string(),
-        };
-        let author = Author { host: policy.author, name };
-        let import =
-            Import { key: stored::key(), rank: policy.revision, content: stored::content(&policy.text), author };
-
-        self.replication.replica.import(import, unix_now.saturating_mul(1000));
-        self.policy.follow(self.replication.replica.definitions(), &mut self.transport.outbox);
-    }
-
     /// Follows a change of the store. Only the author mirrors at once, so that older members name the right host.
     pub(super) fn follow_stored_policy(&mut self, now: Instant) {
         self.policy.follow(self.replication.replica.definitions(), &mut self.transport.outbox);
         if self.policy().is_some_and(|policy| policy.author == self.local.host) {
             self.mirror_policy(now);
         }
-    }
-
-    /// Publishes the current revision for older members, if that is up to this host.
-    pub(super) fn mirror_policy(&mut self, now: Instant) {
-        let Some(policy) = self.policy() else { return };
-        if self.policy.is_mirrored || !self.has_to_mirror(policy) {
-            return;
-        }
-
-        // Saved records stay as they are. New ones would replace a later revision that this host has forgotten.
-        let saved = older_releases::complete_policy(&self.store, self.local.host);
-        if saved.is_none_or(|saved| saved.revision != policy.revision || saved.hash != policy.hash)
-            && let Ok(pieces) = older_releases::bodies(policy.revision, &policy.text)
-        {
-            self.publish_shards(RecordKind::POLICY, Placed { pieces, left_out: 0 }, now);
-        }
-        self.policy.is_mirrored = true;
-    }
-
-    fn has_to_mirror(&self, policy: &ClusterPolicy) -> bool {
-        let is_served_by_author = || {
-            self.transport.peers.get(&policy.author).is_some_and(|peer| peer.state.is_reachable())
-                && self.has_policy_right(policy.author)
-                && older_releases::is_published_by(&self.store, policy.author, policy)
-        };
-
-        let is_responsible = match self.mirror() {
-            Mirror::Nothing => false,
-            Mirror::Own => policy.author == self.local.host,
-            Mirror::All => !is_served_by_author(),
-        };
-        is_responsible && self.has_policy_right(self.local.host)
     }
 }

@@ -94,6 +94,7 @@ impl Gossip {
         self.refresh_sharing(now);
         self.move_displaced_to_documents(now);
         self.pods.tick(&mut self.transport, now);
+        self.clock_tick(now);
         self.renewal_tick(now);
         self.recovery_tick(now);
         self.issuer.catch_up_tick(&self.transport.peers, now);

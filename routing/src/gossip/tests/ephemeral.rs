@@ -202,3 +202,49 @@ fn hosts_come_and_go_without_the_stored_state_growing() {
     println!("{} hosts have joined; stored at first {at_start} bytes, at most {largest}", fleet.joined);
     assert!(largest < at_start + 512, "{at_start} bytes grew to {largest}");
 }
+
+#[test]
+fn issuer_that_hears_the_lasting_hosts_removes_any_number_of_silent_ones() {
+    let mut fleet = Fleet::new(2, 5);
+    (2..7).for_each(|node| fleet.sim.nodes[node].alive = false);
+    fleet.await_members(1);
+}
+
+#[test]
+fn hosts_that_died_together_block_no_later_removal_and_go_when_one_joins() {
+    let mut fleet = Fleet::new(1, 7);
+    (3..8).for_each(|node| fleet.sim.nodes[node].alive = false);
+    assert_eq!(fleet.run(90).doubtful.len(), 5);
+
+    fleet.sim.nodes[2].alive = false;
+    assert_eq!(fleet.run(90).doubtful.len(), 5);
+    assert_eq!(fleet.members_at(0), 6);
+
+    fleet.join(2, ephemeral_label(TIMEOUT));
+    assert_eq!(fleet.run(30), Overdue::default());
+    assert_eq!(fleet.members_at(0), 2);
+}
+
+#[test]
+fn host_that_joins_on_the_side_of_a_cut_off_issuer_proves_nothing() {
+    let mut fleet = Fleet::new(3, 3);
+    fleet.sim.partition(&[0], &[1, 2, 3, 4, 5]);
+    fleet.run(60);
+    fleet.join(6, ephemeral_label(TIMEOUT));
+    fleet.sim.partition(&[0, 6], &[1, 2, 3, 4, 5]);
+    assert_eq!(fleet.run(60).doubtful.len(), 3);
+}
+
+#[test]
+fn hosts_that_had_left_before_a_restart_are_still_gone() {
+    let fleet = Fleet::new(1, 3);
+    let mut members = fleet.sim.nodes[0].gossip.members();
+    for member in &mut members {
+        (member.state, member.last_heard) = (crate::gossip::MemberState::New, None);
+    }
+    let later = fleet.sim.now + SECOND * 2 * TIMEOUT;
+
+    assert_eq!(Absences::default().observe(&members, later).doubtful.len(), 3);
+    let saved = members.iter().map(|member| member.host).collect();
+    assert_eq!(Absences::restore(saved).observe(&members, later).gone.len(), 3);
+}

@@ -7,7 +7,7 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::envelope::Envelope;
 use overlay_wire::membership::join::MAX_ISSUER_ENDPOINTS;
 use overlay_wire::membership::{
-    Admission, CaId, JoinAnswer, JoinContent, JoinRefusal, Rights, SignedCertificate, TokenId,
+    Admission, CaId, EPHEMERAL_LABEL, JoinAnswer, JoinContent, JoinRefusal, Rights, SignedCertificate, TokenId,
 };
 use subtle::ConstantTimeEq as _;
 use x25519_dalek::PublicKey;
@@ -137,21 +137,32 @@ impl Issuer {
                 None => refuse(JoinRefusal::Unavailable),
             };
         }
-        if context.unix_now >= entry.expires {
+        if context.unix_now.max(self.time_floor) >= entry.expires {
             return refuse(JoinRefusal::Expired);
         }
         let Some(uses_left) = entry.uses_left.checked_sub(1) else {
             return refuse(JoinRefusal::UsedUp);
         };
-        let name = entry.request.name.clone().unwrap_or_else(|| opened.name.clone());
+        let mut name = entry.request.name.clone().unwrap_or_else(|| opened.name.clone());
         let replaced = nodes::replaced_by(self.state(), &entry.request, host);
         let is_own = |known: &HostId| *known == host || replaced.contains(known);
+        // Machines from one image have the same host name, and nobody is there to choose another.
+        if entry.request.labels.contains_key(EPHEMERAL_LABEL)
+            && entry.request.name.is_none()
+            && is_host_name(&name)
+            && (self.is_name_taken(&name, is_own, context) || self.reservations.has_host(&name))
+        {
+            name = distinct_name(&name, host);
+        }
         // There is no refusal for invalid names, but this one makes the joiner choose another.
         if !is_host_name(&name) || self.is_name_taken(&name, is_own, context) {
             return refuse(JoinRefusal::NameTaken);
         }
         if context.names.len() >= MAX_MEMBERS && !context.names.values().any(is_own) {
             return refuse(JoinRefusal::Full);
+        }
+        if self.reservations.check(&entry.request, &name).is_err() {
+            return refuse(JoinRefusal::NoSubnet);
         }
         let mut request = entry.request.clone();
         request.rights = request.rights | self.name_rights(&request, host, &name, privileged);
@@ -196,7 +207,7 @@ impl Issuer {
         }
     }
 
-    fn key_of(&self, ca: CaId) -> Option<IdentityPublic> {
+    pub(super) fn key_of(&self, ca: CaId) -> Option<IdentityPublic> {
         self.trusted().into_iter().find(|key| ca_id(key) == ca)
     }
 
@@ -234,6 +245,14 @@ impl Issuer {
         let host = opened.identity.host_id();
         Some(opened.keys.seal_answer(&opened.transcript, host, &context.nonce, &content))
     }
+}
+
+/// Returns the name for a short-lived host whose own is taken: the same with the start of its id.
+#[must_use]
+pub fn distinct_name(name: &str, host: HostId) -> String {
+    // A name has at most 63 characters.
+    let stem: String = name.chars().take(54).collect();
+    format!("{stem}-{:.8}", host.to_string())
 }
 
 fn open<'a>(

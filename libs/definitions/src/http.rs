@@ -1,0 +1,108 @@
+//! The typed form of the definitions of sites and the mesh.
+//!
+//! Their [`Definition`](crate::Definition) has the keys as they were written, because an absent key is inherited and a file must show
+//! that. Whatever decides by their values reads them from here.
+
+use std::collections::BTreeSet;
+
+use overlay_routes::compose::{Base, SettingSet};
+use overlay_routes::mesh::{self, ServiceRules};
+use overlay_routes::site::{self, Settings};
+use overlay_routes::{Invalid, ProxyDefinition, Site};
+use overlay_wire::definition::{Key, Kind};
+
+/// A valid definition of sites or the mesh.
+#[derive(Debug)]
+pub enum HttpDefinition {
+    /// A proxy.
+    Proxy(ProxyDefinition),
+    /// A site.
+    Site(SiteDefinition),
+    /// The permission for labels to claim names.
+    Delegation(SiteDefinition),
+    /// The rules for requests to a service.
+    ServiceRules(ServiceRules),
+    /// The settings of the mesh's proxies.
+    Mesh(ProxyDefinition),
+    /// A set of keys that sites share, as a site that has only these.
+    Settings(Site),
+}
+
+/// A site, or a site as a delegation lets labels claim it.
+#[derive(Debug)]
+pub struct SiteDefinition {
+    /// The keys that only daemons know.
+    pub base: Base,
+    /// Those for proxies.
+    pub site: Site,
+}
+
+impl SiteDefinition {
+    /// Parses the text of a site.
+    ///
+    /// # Errors
+    /// The first fault, with its key.
+    pub fn parse(name: &str, text: &str) -> Result<Self, Invalid> {
+        let base = Base::of_site(text)?;
+        Ok(Self { site: Site::parse(name, &base.text)?, base })
+    }
+
+    /// Parses the text of a delegation.
+    ///
+    /// # Errors
+    /// The first fault, with its key.
+    pub fn parse_delegation(text: &str) -> Result<Self, Invalid> {
+        let base = Base::of_delegation(text)?;
+        // A claimed name is never a wildcard.
+        Ok(Self { site: Site::parse("claimed", &site::claimed(&base.text, "claimant", None)?)?, base })
+    }
+}
+
+impl HttpDefinition {
+    /// Parses a text, and checks the values that do not depend on the cluster.
+    ///
+    /// # Errors
+    /// The first fault, with its key.
+    pub fn parse(key: &Key, text: &str) -> Result<Self, Invalid> {
+        let name = &key.name;
+        match key.kind {
+            Kind::PROXY => ProxyDefinition::parse(text).map(Self::Proxy),
+            Kind::SITE => SiteDefinition::parse(name, text).map(Self::Site),
+            Kind::DELEGATION => SiteDefinition::parse_delegation(text).map(Self::Delegation),
+            Kind::SERVICE_RULES => ServiceRules::parse(name, text).map(Self::ServiceRules),
+            Kind::MESH => mesh::settings(text).map(Self::Mesh),
+            Kind::SETTINGS => SettingSet::parse(name, text).map(|set| Self::Settings(set.into_site())),
+            _ => Err(Invalid::new("", "this release does not know its kind")),
+        }
+    }
+
+    /// Returns the hosts that it names: those that run a proxy, or whose instances may serve it.
+    #[must_use]
+    pub fn hosts(&self) -> &[String] {
+        match self {
+            Self::Proxy(proxy) => &proxy.hosts,
+            other => other.settings().map_or(&[], |settings| &settings.hosts),
+        }
+    }
+
+    /// Returns the sets of settings that it names.
+    #[must_use]
+    pub fn sets(&self) -> BTreeSet<&String> {
+        match self {
+            Self::Proxy(proxy) => proxy.settings.iter().collect(),
+            Self::Site(definition) | Self::Delegation(definition) => definition.base.settings.iter().collect(),
+            _ => BTreeSet::new(),
+        }
+    }
+
+    /// Returns its settings for whole connections, unless it is of a proxy.
+    #[must_use]
+    pub fn settings(&self) -> Option<&Settings> {
+        match self {
+            Self::Site(definition) | Self::Delegation(definition) => Some(&definition.site.settings),
+            Self::ServiceRules(rules) => Some(&rules.site.settings),
+            Self::Settings(site) => Some(&site.settings),
+            Self::Proxy(_) | Self::Mesh(_) => None,
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! Versions from releases up to 0.3.0, which have no store. They carry only a timestamp or a revision, so the newer replaces the older.
+
+use std::sync::Arc;
+
+use overlay_wire::definition::{Author, Content, Key, Kind, Version};
+use overlay_wire::gossip::services::takes_effect_in;
+
+use super::Definitions;
+use super::entry::Entry;
+
+/// A version from the records or files of an older release. The caller has checked its text and its publisher's right.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Import {
+    /// The definition.
+    pub key: Key,
+    /// The policy's revision, or else the version's timestamp in Unix milliseconds.
+    pub rank: u64,
+    /// The text, and its trial.
+    pub content: Content,
+    /// Its author, or else the host that had it.
+    pub author: Author,
+}
+
+impl Import {
+    /// Whether it is dated so far ahead that it does not count yet. It has to be imported again later.
+    #[must_use]
+    pub fn is_early(&self, now_ms: u64) -> bool {
+        self.key.kind != Kind::POLICY && !takes_effect_in(self.rank, now_ms).is_zero()
+    }
+
+    /// Returns the entry to store, unless the store knows better.
+    pub(super) fn into_entry(self, known: &Definitions, now_ms: u64) -> Option<Entry> {
+        let Self { key, rank, content, author } = self;
+        let at_ms = if key.kind == Kind::POLICY { now_ms } else { rank };
+
+        let is_news = match known.register(&key).map(|register| register.newest().version()) {
+            // Older hosts repeat what they were told, and some of their formats cannot express a trial.
+            Some(newest) if newest.content.trial.is_some() && !key.kind.is_http() => {
+                rank > newest.rank.saturating_add(1)
+            }
+            Some(newest) => (rank, &content) > (newest.rank, &newest.content),
+            // Its removal may have been forgotten.
+            None => at_ms >= known.horizon_ms(),
+        };
+
+        let version = Version {
+            key,
+            rank,
+            content,
+            history: Vec::new(),
+            imported_rank: rank,
+            is_dismissed: false,
+            at_ms,
+            author,
+        };
+        (is_news && version.is_well_formed()).then(|| Entry::new(version, None))
+    }
+}
+
+impl Definitions {
+    /// Adds versions from the state files of an older release, as far as they are news.
+    pub fn import(&mut self, imports: impl IntoIterator<Item = Import>, now_ms: u64) {
+        for import in imports {
+            // The file's copy of the version in force may lack the settings of a later release.
+            if self.register(&import.key).is_some_and(|register| import.rank <= register.newest().version().rank) {
+                continue;
+            }
+
+            let entry = import.into_entry(self, now_ms);
+            self.extend(entry.map(Arc::new));
+        }
+    }
+
+    /// Returns the definitions of a host without the file. It may just have been upgraded, so it expects older members.
+    #[must_use]
+    pub fn without_file() -> Self {
+        Self { has_older_members: true, ..Self::default() }
+    }
+}
