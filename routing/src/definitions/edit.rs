@@ -212,7 +212,13 @@ impl Draft {
         let Some(register) = register else { return Self { version, marked_rank: Some(0), trial_branch } };
         let current = register.current();
 
-        let others = register.entries()[1..].iter().rev();
+        // A trial that has covered a confirmation is not marked as over, so that this one is seen to cover that too.
+        let covering: Vec<u64> =
+            register.entries().iter().flat_map(|it| it.covering_trials()).map(|it| it.id).collect();
+        let has_covered = |entry: &Entry| entry.trial_branch().is_some_and(|own| covering.contains(&own.id));
+
+        let others =
+            register.entries()[1..].iter().rev().filter(|entry| entry.is_running(now_ms) || !has_covered(entry));
         for parent in others.filter(|entry| entry.is_provisional() && current.includes_base_of(entry)).chain([current])
         {
             let stage = if parent.is_running(now_ms) { TrialStage::Running } else { TrialStage::TakenBack };

@@ -203,6 +203,13 @@ impl Entry {
         self.version.history.last().copied().filter(|own| TrialStage::of(*own).is_some())
     }
 
+    /// Returns the branches of the trials beneath which it confirms another. They stand just before its rank mark.
+    pub(super) fn covering_trials(&self) -> impl Iterator<Item = Branch> {
+        let is_beneath = self.has_rank_mark() && !self.is_provisional();
+        let last_first = self.version.history.iter().copied().rev().skip(2);
+        last_first.take_while(move |branch| is_beneath && TrialStage::of(*branch) == Some(TrialStage::Running))
+    }
+
     /// Returns the step of the lasting change that it is, or that is its base. An absent or imported base has none.
     pub(super) fn lasting_branch(&self) -> Option<Branch> {
         let (own, earlier) = self.version.history.split_last()?;

@@ -6,7 +6,6 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use super::entry::{Entry, LAPSED};
-use super::history::TrialStage;
 
 /// The most versions of one key. Beyond that the oldest go, beginning with those whose loss was accepted.
 const MAX_VERSIONS: usize = 32;
@@ -142,8 +141,5 @@ impl Register {
 
 /// Whether a version confirms a trial that `trial` had covered, itself or by way of another trial.
 fn was_confirmed_beneath(entry: &Entry, trial: &Entry) -> bool {
-    // The covering trials stand just before the rank mark and the version's own branch.
-    let last_first = entry.version().history.iter().rev().skip(2);
-    let mut covering = last_first.take_while(|branch| TrialStage::of(**branch) == Some(TrialStage::Running));
-    entry.has_rank_mark() && covering.any(|branch| trial.version().history.iter().any(|known| known.id == branch.id))
+    entry.covering_trials().any(|covering| trial.version().history.contains(&covering))
 }

@@ -10,8 +10,8 @@
 //! - S26: the director has in force what the store says, also right after a start.
 //! - S27: a trial ends at its time on every host and for every kind, whatever the clocks say, and never runs again.
 //! - S28: two files that are applied with `--prune` at once leave the contents of one.
-//! - S29: a change that was taken back outranks nothing, and a trial ends no other.
-//! - S30: the definitions are those that the confirmed changes alone would give, or the change that lost is named.
+//! - S32: a change that was taken back outranks nothing, and a trial ends no other.
+//! - S33: the definitions are those that the confirmed changes alone would give, or the change that lost is named.
 
 mod checks;
 mod cluster;

@@ -17,6 +17,7 @@ mod membership;
 mod membership_figures;
 mod model;
 mod odd_machines;
+mod pipelines;
 mod reach;
 mod setup;
 mod shadow_policy;

@@ -175,6 +175,16 @@ fn definitions_keep_their_contract_whatever_the_faults() {
 }
 
 #[test]
+fn pipelines_leave_only_what_was_confirmed() {
+    let outcome = hold("pipelines", Request { runs: Some(4), ..request(6, 10.0, 1) });
+
+    // The control: trials have met each other, and some were too late.
+    for case in ["trials on top", "confirmations that succeeded", "confirmations that failed"] {
+        assert!(value(&outcome, case) > 0.0, "{outcome}");
+    }
+}
+
+#[test]
 fn definitions_with_the_same_seed_give_the_same_run() {
     let fingerprint = || outcome("definitions", request(6, 10.0, 3)).fingerprint;
     assert_eq!(fingerprint(), fingerprint());

@@ -46,7 +46,7 @@ pub(crate) struct Part {
 }
 
 /// Every full form. Each part takes minutes of one processor; `sim-false-deaths` is the longest.
-pub(crate) const PARTS: [Part; 12] = [
+pub(crate) const PARTS: [Part; 13] = [
     Part {
         name: "sim-spread",
         is_demanded: true,
@@ -103,6 +103,11 @@ pub(crate) const PARTS: [Part; 12] = [
         name: "sim-definitions",
         is_demanded: true,
         cases: &[Case { scenario: "definitions", nodes: 6, loss: 10.0, size: Size::Runs(1000) }],
+    },
+    Part {
+        name: "sim-pipelines",
+        is_demanded: true,
+        cases: &[Case { scenario: "pipelines", nodes: 6, loss: 10.0, size: Size::Runs(1000) }],
     },
     Part {
         name: "sim-authority",

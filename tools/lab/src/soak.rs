@@ -71,6 +71,8 @@ enum Name {
     SimPods,
     /// A thousand seeds of changes to definitions, simulated with crashes, full disks, partitions and snapshots.
     SimDefinitions,
+    /// A thousand seeds of two pipelines with overlapping trials, simulated with partitions, restarts and wrong clocks.
+    SimPipelines,
     /// Five hundred seeds of joins, renewals, a rotation and a recovery, simulated with a member that has stolen keys.
     SimAuthority,
     /// Hundreds of hosts, simulated: all start at once.

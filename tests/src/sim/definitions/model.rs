@@ -137,6 +137,13 @@ impl Model {
                 continue;
             }
 
+            let tried = known.rolls_back.unwrap_or(other.id());
+            let mut confirmations = held.iter().filter(|it| !self.is_provisional(it.id()));
+            let has_covered = confirmations.any(|it| self.changes[&it.id()].overlaps.contains(&tried));
+            if place > 0 && has_covered && !other.is_running(now_ms) {
+                continue;
+            }
+
             change.overlaps.extend(&known.overlaps);
             if other.is_running(now_ms) {
                 change.overlaps.insert(other.id());
@@ -168,7 +175,7 @@ impl Model {
         })
     }
 
-    /// Checks a step of a host's definitions (S19, S21, S27, S29).
+    /// Checks a step of a host's definitions (S19, S21, S27, S32).
     pub(super) fn check_step(&self, before: &Definitions, after: &Definitions, now_ms: u64) -> Result<(), Broken> {
         if let Some(forged) = all_versions(after).find(|entry| self.is_forged(entry)) {
             return Err(("S19", format!("holds the forged {:?}", forged.version())));
@@ -206,7 +213,7 @@ impl Model {
         Ok(())
     }
 
-    /// Checks that a change which was taken back counts only as much as its base (S29).
+    /// Checks that a change which was taken back counts only as much as its base (S32).
     fn check_winner(&self, held: &[Arc<Entry>]) -> Result<(), Broken> {
         let rank = |entry: &Entry| match self.changes[&entry.id()].lasting {
             _ if entry.is_running(0) => entry.version().rank,
@@ -215,7 +222,7 @@ impl Model {
 
         let mut rivals = held.iter().filter(|entry| !held.iter().any(|other| self.replaces(other, entry)));
         match rivals.find(|rival| rank(rival) > rank(&held[0])) {
-            Some(rival) => Err(("S29", format!("prefers {:?} to {:?}", held[0].version(), rival.version()))),
+            Some(rival) => Err(("S32", format!("prefers {:?} to {:?}", held[0].version(), rival.version()))),
             None => Ok(()),
         }
     }
@@ -241,8 +248,9 @@ impl Model {
             return false;
         };
 
-        let covering = &self.changes[&winner.id()].overlaps;
-        let is_beneath = |trial: &VersionId| *trial == winner.id() || covering.contains(trial);
+        let Change { overlaps, replaces, .. } = &self.changes[&winner.id()];
+        let is_beneath =
+            |trial: &VersionId| *trial == winner.id() || overlaps.contains(trial) && !replaces.contains(trial);
         if !self.is_provisional(entry.id()) && winner.is_running(now_ms) && change.overlaps.iter().any(is_beneath) {
             return false;
         }

@@ -1,4 +1,4 @@
-//! S30: two pipelines that try changes and confirm them, while hosts part, restart, come and go with wrong clocks.
+//! S33: two pipelines that try changes and confirm them, while hosts part, restart, come and go with wrong clocks.
 //!
 //! The end state is compared with a model that knows only lasting changes, and which of them were made with knowledge of which.
 
@@ -127,7 +127,7 @@ impl Pipelines {
         let lasting = lasting_changes(&self.cluster.model, definitions, key);
         let is_replaced = |entry: &Entry| lasting.iter().any(|later| later.replaces.contains(&entry.id()));
         if let Some(gone) = self.confirmed.iter().find(|tried| tried.key() == key && !is_replaced(tried)) {
-            return Err(("S30", format!("lacks {:?}, whose confirmation succeeded", gone.version())));
+            return Err(("S33", format!("lacks {:?}, whose confirmation succeeded", gone.version())));
         }
 
         // Changes with equal ranks may win in either order.
@@ -138,14 +138,14 @@ impl Pipelines {
 
         let found = number_at(definitions, key, 0);
         if !(expected.contains(&found) || expected.is_empty() && found.is_none()) {
-            return Err(("S30", format!("has {found:?} as {key}, but the confirmed changes give {expected:?}")));
+            return Err(("S33", format!("has {found:?} as {key}, but the confirmed changes give {expected:?}")));
         }
 
         let named: Vec<_> =
             definitions.lost(0).filter(|lost| lost.key() == key).map(|lost| number_of(lost, 0)).collect();
         let mut losers = latest.iter().map(|change| number_of(&change.entry, 0));
         match losers.find(|number| *number != found && !named.contains(number)) {
-            Some(number) => Err(("S30", format!("does not name the loss of {number:?} as {key}"))),
+            Some(number) => Err(("S33", format!("does not name the loss of {number:?} as {key}"))),
             None => Ok(named.len()),
         }
     }

@@ -226,7 +226,7 @@ fn files_on_both_sides_of_a_partition_break_s28() {
 }
 
 #[test]
-fn lapsed_trial_that_outranks_a_removal_breaks_s29() {
+fn lapsed_trial_that_outranks_a_removal_breaks_s32() {
     let mut cluster = cluster();
     isolate_second_author(&mut cluster);
     let removal = run(&mut cluster, 0, Intent::Remove(vec![site()]));
@@ -240,11 +240,11 @@ fn lapsed_trial_that_outranks_a_removal_breaks_s29() {
     let base = cluster.model.changes[&tried.id()].lasting.unwrap();
     cluster.model.changes.get_mut(&base).unwrap().rank = u64::MAX;
     cluster.crash(1).unwrap();
-    assert_breaks(cluster.boot(1), "S29", "prefers");
+    assert_breaks(cluster.boot(1), "S32", "prefers");
 }
 
 #[test]
-fn successful_confirmation_of_a_lapsed_trial_breaks_s30() {
+fn successful_confirmation_of_a_lapsed_trial_breaks_s33() {
     let mut pipelines = Pipelines::start(MIN_HOSTS, 1).unwrap();
     let device = key_of(Kind::DEVICE);
     pipelines.cluster.submit(0, Intent::Try(vec![device.clone()], 1));
@@ -252,5 +252,5 @@ fn successful_confirmation_of_a_lapsed_trial_breaks_s30() {
 
     let lapsed = Arc::clone(gossip(&mut pipelines.cluster, 0).definitions().current(&device).unwrap());
     pipelines.confirmed.push(lapsed);
-    assert_breaks(pipelines.finish(&mut PipelineCounts::default()), "S30", "whose confirmation succeeded");
+    assert_breaks(pipelines.finish(&mut PipelineCounts::default()), "S33", "whose confirmation succeeded");
 }
