@@ -56,12 +56,12 @@ impl Fleet {
 
     fn await_export(&self, host: &str, what: &str, is_right: impl Fn(&str) -> bool) -> Result<()> {
         let export = || self.0.lab.ctl_ok(host, &["export"]).unwrap_or_default();
-        wait_for(what, LIMIT, || is_right(&export()).then_some(())).with_context(export)
+        wait_for(what, LIMIT, || is_right(&export()).then_some(())).with_context(export).map(drop)
     }
 
     fn await_members(&self, host: &str, count: usize) -> Result<()> {
-        wait_for("the members", LIMIT, || self.0.status(host).ok().filter(|status| status.peers.len() == count))
-            .map(drop)
+        wait_for("the members", LIMIT, || self.0.status(host).ok().filter(|status| status.peers.len() == count))?;
+        Ok(())
     }
 
     fn boot(&self, exit: i32, host: &str, token: &str) -> Result<String> {
@@ -186,7 +186,7 @@ fn two_pipelines_deploy_while_runners_join_and_leave() -> Result<()> {
     fleet.says(0, "h1", "metrics", "overlay_issuer_tokens_ending 1")?;
     fleet.says(0, "h1", "ca rotate", "`--finish` ends these tokens")?;
     fleet.expect(0, "h2", "cert renew")?;
-    let finished = wait_for("the rotation", LIMIT, || lab.ctl_ok("h1", &["ca", "rotate", "--finish"]).ok())?;
+    let (finished, _) = wait_for("the rotation", LIMIT, || lab.ctl_ok("h1", &["ca", "rotate", "--finish"]).ok())?;
     ensure!(finished.contains("admit no more hosts"), "{finished}");
     ensure!(!fleet.expect(0, "h1", "token list")?.contains("open"));
     Ok(())
