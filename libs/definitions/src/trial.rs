@@ -53,10 +53,15 @@ pub fn warning(store: &Definitions, now_ms: u64) -> Option<Problem> {
     })
 }
 
-/// Returns the edits that end all running trials of these kinds.
+/// Returns plain writes that end the trials in force, for callers that know no [`Edit::EndTrial`]. The daemon uses a [`Ruling`].
 #[must_use]
 pub fn end_trials(definitions: &Definitions, kinds: &[Kind], verdict: Verdict, now_ms: u64) -> Vec<Edit> {
-    Ruling { verdict, kinds, id: None }.edits(definitions, now_ms)
+    let write = |entry: &Entry| {
+        let content = end_trial(definitions, entry, verdict, now_ms)?.content()?.clone();
+        Some(Edit::Write { key: entry.key().clone(), base: Some(entry.id()), content })
+    };
+    let current = kinds.iter().flat_map(|kind| definitions.of_kind(*kind));
+    current.filter(|entry| entry.is_running(now_ms)).filter_map(|entry| write(entry)).collect()
 }
 
 /// Returns the edit that ends a version's trial.
@@ -145,6 +150,11 @@ pub fn check_idle(
     }
 
     let Some(end_ms) = last_end_ms else {
+        if kinds == [Kind::POLICY] {
+            let why = "the newest policy is in force for good";
+            let next = "see `overlayctl policy status`";
+            return Err(ApiError::new(Code::Conflict, "nothing waits for a confirmation", why, next));
+        }
         let next = "see what is in force with `overlayctl export`";
         return Err(ApiError::new(Code::Conflict, "nothing was changed", "no change is on trial", next));
     };

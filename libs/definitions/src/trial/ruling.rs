@@ -138,7 +138,7 @@ impl Ruling<'_> {
             .min()
     }
 
-    pub(super) fn edits(&self, store: &Definitions, now_ms: u64) -> Vec<Edit> {
+    fn edits(&self, store: &Definitions, now_ms: u64) -> Vec<Edit> {
         // A confirmation also keeps the trials beneath it, but each one has to be rolled back by itself.
         let most = if self.verdict == Verdict::Confirm { 1 } else { usize::MAX };
 
