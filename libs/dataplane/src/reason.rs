@@ -95,6 +95,7 @@ drop_reasons! {
         MeshDown => "mesh_down", "The connection needs the mesh's proxy, which does not run.";
         MeshBypass => "mesh_bypass", "The connection is older than the rule about its requests, and has not passed the proxy.";
         NoTicket => "no_ticket", "The sender is not the mesh's proxy, or no client has asked it for this.";
+        SourceRange => "source_range", "The pod is outside the Service's `loadBalancerSourceRanges`.";
     }
 }
 

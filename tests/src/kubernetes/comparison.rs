@@ -3,6 +3,7 @@
 //! The backends that answer must agree, and so must the client that they see, apart from the allowed differences. `trace` must agree too.
 
 mod differences;
+mod guards;
 mod scenario;
 mod stage;
 
@@ -36,18 +37,21 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         let (theirs, ours) = in_both(|| Stage::set(&theirs, &scenario), || Stage::set(&ours, &scenario))?;
         compare(&theirs, &ours, &mut tally).with_context(|| format!("with the seed {seed}"))?;
     }
+    let guarded = guards::compare(&theirs, &ours)?;
     wait_healthy(&ours)?;
     ours.check_logs();
 
     tally.faults.iter().for_each(|fault| println!("{fault}"));
     tally.allowed.iter().for_each(|(row, count)| println!("{count} allowed: {row}"));
     let count = |what, count: usize, bound| Figure::new(what, count as f64, "connections", bound);
-    Ok(vec![
+    let mut figures = vec![
         count("kinds of connections that were compared", tally.compared, Bound::None),
         count("of these, answered alike", tally.answered_alike, Bound::AtLeast(tally.compared as f64 / 3.0)),
         count("with a difference that the manual lists", tally.allowed.values().sum(), Bound::None),
         count("with another difference, or another trace", tally.faults.len(), Bound::AtMost(0.0)),
-    ])
+    ];
+    figures.extend(guarded);
+    Ok(figures)
 }
 
 #[derive(Default)]

@@ -106,6 +106,9 @@ impl Tracer {
             };
             return Some((step(TraceOutcome::NoRoute, text, Some(permit)), None));
         };
+        if !frontend.admits(packet.src) {
+            return Some((self.outside_source_ranges(packet.src), None));
+        }
         if frontend.clients == Clients::InsideAtProxy {
             return self.lead_to_proxy(packet, frontend);
         }
@@ -161,8 +164,7 @@ impl Tracer {
             Some(Arrival::of(TraceStep { permit: Some(permit), ..self.own_step("service", outcome, text) }, None))
         };
         if to.sources.as_ref().is_some_and(|ranges| !ranges.iter().any(|range| range.contains(packet.src))) {
-            let text = format!("{} is outside the Service's loadBalancerSourceRanges", packet.src);
-            return refused(TraceOutcome::Denied, text, "a range there that has this address".to_owned());
+            return Some(Arrival::of(self.outside_source_ranges(packet.src), None));
         }
 
         let table = self.packet_path.shared.services.load();
@@ -185,6 +187,12 @@ impl Tracer {
         let src = if frontend.clients == Clients::OutsideMasked { gateway } else { client };
         let led = TracedPacket { src, dst: backend.ip(), dst_port: backend.port(), ..*packet };
         Some(Arrival::of(self.own_step("service", TraceOutcome::Pass, format!("{text}; it sees {src}")), Some(led)))
+    }
+
+    fn outside_source_ranges(&self, source: IpAddr) -> TraceStep {
+        let text = format!("{source} is outside the Service's loadBalancerSourceRanges");
+        let permit = Some("a range there that has this address".to_owned());
+        TraceStep { permit, ..self.own_step("service", TraceOutcome::Denied, text) }
     }
 
     /// The address that a backend sees instead of the source, where a public address treats it as a client from outside.

@@ -206,6 +206,8 @@ pub struct Frontend {
     pub clients: Clients,
     /// Whether a backend is expected back shortly. Without any, clients then wait instead of being refused.
     pub awaits_backend: bool,
+    /// The only clients that may open flows; `None` if all may.
+    sources: Option<Box<[Prefix]>>,
     backends: Vec<Backend>,
     /// The indexes into `backends`, sorted by address.
     by_address: Vec<usize>,
@@ -337,12 +339,25 @@ impl Frontend {
             unlisted: options.unlisted,
             clients: options.clients,
             awaits_backend: options.awaits_backend,
+            sources: None,
             backends,
             by_address,
             round,
             cumulative,
             maglev: OnceLock::new(),
         }
+    }
+
+    /// This frontend for the clients in some ranges only, or with `None` for all.
+    #[must_use]
+    pub fn only_for(self, sources: Option<&[Prefix]>) -> Self {
+        Self { sources: sources.map(Box::from), ..self }
+    }
+
+    /// Whether a client may open flows.
+    #[must_use]
+    pub fn admits(&self, client: IpAddr) -> bool {
+        self.sources.as_ref().is_none_or(|ranges| ranges.iter().any(|range| range.contains(client)))
     }
 
     /// The same port for other clients or at another address, with some of the backends. It has limits of its own.
@@ -370,6 +385,7 @@ impl Frontend {
         };
         let backends = self.backends.iter().filter(|backend| keeps(backend)).cloned().collect();
         Self::new(Arc::clone(&self.service), vip, self.protocol, &options, backends, state)
+            .only_for(self.sources.as_deref())
     }
 
     /// Whether both have the same settings and backends. Counters are not compared.
@@ -394,6 +410,7 @@ impl Frontend {
         (&self.service, self.vip, self.protocol, self.clients)
             == (&other.service, other.vip, other.protocol, other.clients)
             && rest(self) == rest(other)
+            && self.sources == other.sources
             && self.backends.len() == other.backends.len()
             && self.backends.iter().zip(&other.backends).all(same)
     }

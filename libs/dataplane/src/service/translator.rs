@@ -291,6 +291,9 @@ impl Translator {
         if !frontend.clients.are_outside() && scene.is_outside_client(key.src.ip()) {
             return Err(Way::Dropped(DropReason::SpoofedSource));
         }
+        if !frontend.admits(key.src.ip()) {
+            return Err(Way::Dropped(DropReason::SourceRange));
+        }
         if frontend.clients == Clients::InsideAtProxy
             && let Some(refusal) = scene.refusal_at_proxy(key.protocol, key.src, key.dst)
         {

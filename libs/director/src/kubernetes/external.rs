@@ -34,12 +34,6 @@ impl ThisNode<'_> {
     pub(super) fn is_underlay(&self, protocol: ServiceProtocol, port: u16) -> bool {
         protocol == ServiceProtocol::Udp && port == self.underlay_port
     }
-
-    /// Whether all its pods of an address's family are among the sources of a load balancer.
-    pub(super) fn pods_may_use(&self, address: IpAddr, sources: Option<&[Prefix]>) -> bool {
-        let mut pods = self.pods.iter().filter(|pods| pods.is_ipv4() == address.is_ipv4());
-        sources.is_none_or(|sources| pods.all(|pods| sources.iter().any(|range| range.covers(pods))))
-    }
 }
 
 /// The entrances that lead to a port at a ClusterIP, each with the clients that may use it. None takes an address of the overlay or of a

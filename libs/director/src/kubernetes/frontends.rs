@@ -142,15 +142,25 @@ impl Builder<'_> {
         }
         for (entrance, sources) in entrances {
             self.entrances.push(((port.protocol, entrance), external::destination(target, sources)));
-            if let Entrance::Address(address) = entrance
-                && node.pods_may_use(address.ip(), sources)
-            {
-                self.add(address, port, Clients::InsideAtExternalAddress, &any);
+            // Pods outside the ranges need the frontend too, which drops them. Without it they would leave with their node's
+            // address, and come back as outside clients that neither the ranges nor a NetworkPolicy can tell from the node.
+            if let Entrance::Address(address) = entrance {
+                self.insert(self.frontend(address, port, Clients::InsideAtExternalAddress, &any).only_for(sources));
             }
         }
     }
 
     fn add(&mut self, vip: SocketAddr, port: &Port, clients: Clients, targets: &[Target<'_>]) {
+        self.insert(self.frontend(vip, port, clients, targets));
+    }
+
+    /// Keeps the earlier frontend if nothing has changed.
+    fn insert(&mut self, next: Frontend) {
+        let before = self.before.get(&(next.vip, next.protocol, next.clients)).copied();
+        self.frontends.push(before.filter(|it| it.is_alike(&next)).map_or_else(|| Arc::new(next), Arc::clone));
+    }
+
+    fn frontend(&self, vip: SocketAddr, port: &Port, clients: Clients, targets: &[Target<'_>]) -> Frontend {
         let namespace = self.key.split_once('/').map_or(&*self.key, |(namespace, _)| namespace);
         let protocol = port.protocol.number();
         let before = self.before.get(&(vip, protocol, clients)).copied();
@@ -158,8 +168,7 @@ impl Builder<'_> {
         let backends = backends(namespace, targets, before.map(Arc::as_ref));
         let new_state = || Arc::new(FrontendState::new(Arc::clone(&self.counts)));
         let state = before.map_or_else(new_state, |it| Arc::clone(&it.state));
-        let next = Frontend::new(Arc::clone(&self.key), vip, protocol, &options, backends, state);
-        self.frontends.push(before.filter(|it| it.is_alike(&next)).map_or_else(|| Arc::new(next), Arc::clone));
+        Frontend::new(Arc::clone(&self.key), vip, protocol, &options, backends, state)
     }
 }
 
@@ -332,11 +341,18 @@ mod tests {
     }
 
     #[test]
-    fn pods_outside_the_source_ranges_are_not_led_past_the_load_balancer() {
-        for (range, is_led) in [("10.0.0.0/8", true), ("10.42.1.0/25", false), ("198.51.100.0/24", false)] {
-            let external = External { balancer_sources: Some(vec![prefix(range)]), ..balanced(TrafficPolicy::Cluster) };
-            let frontends = exposed(external, &["10.42.1.5"]);
-            assert_eq!(serving(&frontends, Clients::InsideAtExternalAddress).is_some(), is_led, "{range}");
+    fn source_ranges_are_applied_to_each_pod_on_its_own_node() {
+        let pods = ["10.42.1.9", "10.42.1.200"].map(|pod| pod.parse().unwrap());
+        let cases =
+            [("10.0.0.0/8", [true, true]), ("10.42.1.0/25", [true, false]), ("198.51.100.0/24", [false, false])];
+
+        for traffic in [TrafficPolicy::Cluster, TrafficPolicy::Local] {
+            for (range, admitted) in cases {
+                let external = External { balancer_sources: Some(vec![prefix(range)]), ..balanced(traffic) };
+                let frontends = exposed(external, &["10.42.2.15"]);
+                let frontend = frontends.all().find(|it| it.clients == Clients::InsideAtExternalAddress).unwrap();
+                assert_eq!(pods.map(|pod| frontend.admits(pod)), admitted, "{range}");
+            }
         }
     }
 

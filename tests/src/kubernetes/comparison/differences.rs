@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::scenario::{Address, Backend, Client, Exposure, NODE_RANGES, Probe, Scenario, Target};
+use super::scenario::{Address, Backend, Client, Probe, Scenario, Target};
 use super::stage::{Outcome, Seen};
 
 const MASKED: &str = "A pod calls a `Local` NodePort, or a hostPort, of its own node";
@@ -11,7 +11,6 @@ const DIRECT: &str =
     "A node or its pod calls a `Local` Service there, and only endpoints with `hostNetwork` serve on that node";
 const AS_CLUSTER_IP: &str = "A pod calls an external or load balancer address";
 const ON_OWN_NODE: &str = "A pod calls a ClusterIP, and gets an endpoint with `hostNetwork` on its own node";
-const AS_ITS_NODE: &str = "A pod calls a load balancer at another node's own address, and only the pod's node is in `loadBalancerSourceRanges`";
 
 /// Returns the words of the row that allows a difference.
 pub(super) fn allowed(scenario: &Scenario, probe: &Probe, theirs: &Outcome, ours: &Outcome) -> Option<&'static str> {
@@ -32,14 +31,6 @@ pub(super) fn allowed(scenario: &Scenario, probe: &Probe, theirs: &Outcome, ours
         let has_port = |backend| matches!(backend, Backend::Pod(pod) if scenario.pods[pod].host_ports.contains(&port));
         return backends(theirs).into_iter().all(has_port).then_some(SHADOWED);
     }
-    if let Some(Exposure::LoadBalancer { address: Address::OfNode(_), admits: Some(NODE_RANGES) }) =
-        service.map(|it| it.exposure)
-        && is_pod
-        && !is_at_own_node
-        && theirs.is_empty()
-    {
-        return Some(AS_ITS_NODE);
-    }
     if backends(theirs) != backends(ours) {
         let is_direct = backends(ours).into_iter().eq(address.node().map(Backend::Node));
         return (service?.is_external_local && is_direct && own_node.is_some()).then_some(DIRECT);
@@ -58,7 +49,7 @@ mod tests {
     #[test]
     fn each_difference_is_a_row_of_the_manual() {
         let manual = include_str!("../../../../docs/reference/kubernetes.md");
-        for row in [MASKED, SHADOWED, DIRECT, AS_CLUSTER_IP, ON_OWN_NODE, AS_ITS_NODE] {
+        for row in [MASKED, SHADOWED, DIRECT, AS_CLUSTER_IP, ON_OWN_NODE] {
             assert!(manual.contains(&format!("| {row} |")), "{row}");
         }
     }

@@ -23,6 +23,8 @@ pub(super) enum Family {
     V6,
 }
 
+pub(super) const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
+
 /// An address outside the overlay, in either family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Address {

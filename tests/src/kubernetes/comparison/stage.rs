@@ -9,13 +9,14 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use super::scenario::{Address, Backend, Client, Diversion, Exposure, Family, NODES, Probe, Scenario, Service, Target};
+use super::scenario::{
+    Address, Backend, Client, Diversion, Exposure, FAMILIES, Family, NODES, Probe, Scenario, Service, Target,
+};
 use crate::kubernetes::client::{Answer, Connection, ask, ask_udp_here};
 use crate::kubernetes::objects::{
     Condition, POD_PORT, PODS, SERVICE_PORT, SERVICES, create_service, pod, set_endpoints, set_slice,
 };
 
-const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 /// The attempts after which one of two backends is missed once in 500 times. Such a probe is repeated.
 const ATTEMPTS: usize = 10;
 /// The probes that wait for an answer at once.

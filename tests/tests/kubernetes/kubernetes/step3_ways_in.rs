@@ -251,6 +251,15 @@ fn source_ranges_keep_other_clients_from_the_balancer_address_only() {
             ensure_answers(network, &shared.underlay("n1")?, 30013, is_on("n2"))?;
             ensure_unanswered(&shared.cluster, network, &addresses, SERVICE_PORT)?;
         }
+
+        // A pod must not get in under the address of its node, whichever node the balancer's address leads to.
+        let change = json!({ "spec": { "loadBalancerSourceRanges": ["192.0.2.0/24", "2001:db8::/64"] } });
+        shared.cluster.api().patch(&format!("{SERVICES}/guarded"), &change)?;
+        wait_for_answers(shared.network(OUTSIDE_HOST)?, &addresses, SERVICE_PORT, is_on("n2"))?;
+        for pod in [&second, &first] {
+            eventually("the pod to be dropped", || ensure_dropped(shared, &pod.network, &addresses, SERVICE_PORT))?;
+        }
+
         let change = json!({ "spec": { "loadBalancerSourceRanges": ["198.51.100.0/24", "2001:db8:2::/64"] } });
         shared.cluster.api().patch(&format!("{SERVICES}/guarded"), &change)?;
         eventually("the new ranges to hold", || ensure_dropped(shared, outside, &addresses, SERVICE_PORT))

@@ -107,6 +107,22 @@ fn external_address_is_translated_at_the_ports_of_its_service_alone() {
     assert_eq!(sent_to(1001, 80, ACK), (Way::Direct, at("203.0.113.1:80")), "it began before the Service");
 }
 
+#[test]
+fn pod_outside_the_source_ranges_is_dropped_and_does_not_leave_as_its_node() {
+    for (range, expected) in
+        [("10.42.0.0/16", Way::Translated), ("192.0.2.0/24", Way::Dropped(DropReason::SourceRange))]
+    {
+        let mut host = node_with(Clients::InsideAtExternalAddress, "203.0.113.1", &TWO[1..]);
+        let open = host.services.find(at("203.0.113.1:80"), protocol::TCP).unwrap();
+        let guarded = open.variant(open.vip, open.clients, |_| true, Arc::clone(&open.state));
+        host.services = host.services.joined(&[], [Arc::new(guarded.only_for(Some(&[prefix(range)])))].iter(), 9);
+
+        let mut syn = segment(CLIENT, 1000, "203.0.113.1", 80, SYN, 1000, 0, 0);
+        let headers = Headers::parse(&syn).unwrap();
+        assert_eq!(host.translator.direct(host.scene(), &headers, &mut syn, Sums::Complete, host.world.now), expected);
+    }
+}
+
 /// An outside client connects to a pod of this node and is answered. It then sends an ACK with this number; the right one is 5001.
 fn handshake(host: &mut Host, client: &str, ack: u32) -> Way {
     let way = host.forward(&mut segment(client, 1000, VIP, 80, SYN, 1000, 0, 0));
