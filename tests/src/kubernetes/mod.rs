@@ -4,6 +4,7 @@
 
 pub mod add_ons;
 pub mod bandwidth;
+mod busy;
 pub mod checks;
 mod churn;
 pub mod client;
@@ -38,6 +39,7 @@ use crate::figures::Row;
 pub const ROWS: &[Row] = &[
     Row { name: "install", about: "from `kubectl apply` to a working Service", run: footprint::install },
     Row { name: "memory", about: "what an idle node needs", run: footprint::memory },
+    Row { name: "busy", about: "a node whose pods take all its cores keeps its network", run: busy::run },
     Row { name: "rollout", about: "no request fails while pods are replaced and a node is drained", run: rollout::run },
     Row { name: "endpoints", about: "a changed endpoint is used sooner than with kube-proxy", run: propagation::run },
     Row { name: "speed", about: "a ClusterIP costs next to nothing, and bandwidth annotations hold", run: speed::run },
