@@ -3,6 +3,7 @@
 //! While there is room, admission only counts. At a limit, a newcomer takes the place of an idle connection, or of a
 //! client that has more than it has. Only a newcomer that is itself among the largest users is refused.
 
+mod disk;
 mod fairness;
 mod memory;
 mod overload;
@@ -13,7 +14,7 @@ mod roster;
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU32};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ use overlay_routes::{ProxyDefinition, Reason};
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 
+pub(crate) use self::disk::{DISK_BUDGET_BYTES, DiskShare, SPOOL_MEMORY_BYTES};
 use self::fairness::{Claim, Ranking};
 pub(crate) use self::overload::Deployment;
 use self::overload::{Incidents, Limit};
@@ -45,6 +47,8 @@ pub(crate) struct Clients {
     /// The file descriptors for connections and requests. Each may need one.
     max_descriptors: u32,
     is_memory_short: AtomicBool,
+    /// The size of all buffered uploads.
+    spooled_bytes: AtomicU64,
     by_client: Mutex<HashMap<IpAddr, Arc<ClientUsage>>>,
     roster: Roster<ConnectionPermit>,
     rankings: Mutex<HashMap<Room, Ranking>>,
@@ -73,6 +77,7 @@ impl Default for Clients {
             requests: AtomicU32::new(0),
             max_descriptors: descriptors.unwrap_or(u32::MAX) / 8 * 7,
             is_memory_short: AtomicBool::new(false),
+            spooled_bytes: AtomicU64::new(0),
             by_client: Mutex::default(),
             roster: Roster::default(),
             rankings: Mutex::default(),

@@ -89,7 +89,7 @@ pub(crate) struct Removal {
 pub(crate) struct ClusterCheck {
     #[command(flatten)]
     pub(crate) access: ClusterAccess,
-    /// Also fail if an Ingress would be refused or served differently, or could not be verified.
+    /// Also fail if an Ingress would be refused or served differently, or could not be compared or verified.
     #[arg(long)]
     pub(crate) strict: bool,
     /// Print only the chart's values that match ingress-nginx, as a file for `helm -f`.

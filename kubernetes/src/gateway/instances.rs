@@ -5,11 +5,13 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::api::PoolInstance;
-use overlay_routes::kubernetes::{Key, Plan, Source};
+use overlay_routes::kubernetes::{Key, Source};
 use overlay_wire::kubernetes::EndpointState;
 
+use super::kind::Kind;
 use super::object::SERVICE_LABEL;
 use super::objects::Objects;
+use super::outcome::Proxies;
 use super::resources::builtin::{Endpoint, EndpointSlice};
 use crate::endpoint_state::endpoint_state;
 
@@ -19,7 +21,10 @@ pub(super) type Instances = BTreeMap<String, Vec<PoolInstance>>;
 pub(super) type Resolved = BTreeMap<String, Vec<IpAddr>>;
 
 /// The EndpointSlices of each Service, by its namespace and name.
-pub(super) struct Slices<'a>(HashMap<(&'a str, &'a str), Vec<&'a EndpointSlice>>);
+pub(super) struct Slices<'a> {
+    objects: &'a Objects,
+    by_service: HashMap<(&'a str, &'a str), Vec<&'a EndpointSlice>>,
+}
 
 /// Whether a proxy may be sent to an address. The others are its own, or belong to its node, like a cloud's metadata service.
 fn is_reachable(address: &IpAddr) -> bool {
@@ -37,16 +42,18 @@ impl<'a> Slices<'a> {
             let service = slice.meta.labels.get(SERVICE_LABEL).map_or("", String::as_str);
             by_service.entry((slice.namespace(), service)).or_default().push(&slice.spec);
         }
-        Self(by_service)
+        Self { objects, by_service }
     }
 
-    pub(super) fn instances(&self, plan: &Plan, resolved: &Resolved) -> Instances {
-        plan.pools.iter().map(|pool| (pool.key.clone(), self.instances_of(&pool.source, resolved))).collect()
+    pub(super) fn instances(&self, proxies: &Proxies, resolved: &Resolved) -> Instances {
+        let instances = |source| self.instances_of(source, proxies.owner.kind, resolved);
+        proxies.plan.pools.iter().map(|pool| (pool.key.clone(), instances(&pool.source))).collect()
     }
 
-    fn instances_of(&self, source: &Source, resolved: &Resolved) -> Vec<PoolInstance> {
+    /// `owner` is the kind of object that the proxies belong to.
+    fn instances_of(&self, source: &Source, owner: Kind, resolved: &Resolved) -> Vec<PoolInstance> {
         let mut instances = match source {
-            Source::Service(service, port_name) => self.endpoints(service, port_name),
+            Source::Service(service, port_name) => self.endpoints(service, port_name, owner),
             Source::Name(name, port) => {
                 let instance = |ip: &IpAddr| PoolInstance {
                     address: SocketAddr::new(*ip, *port),
@@ -68,11 +75,15 @@ impl<'a> Slices<'a> {
     }
 
     /// Endpoints that are not ready stay without weight, so that their requests in flight are finished.
-    fn endpoints(&self, service: &Key, port_name: &str) -> Vec<PoolInstance> {
+    fn endpoints(&self, service: &Key, port_name: &str, owner: Kind) -> Vec<PoolInstance> {
         let mut endpoints = Vec::new();
-        for slice in self.0.get(&(service.namespace.as_str(), service.name.as_str())).into_iter().flatten() {
-            let port = slice.ports.iter().find(|port| port.name == port_name);
-            let Some(port) = port.and_then(|port| port.port) else { continue };
+        for slice in self.by_service.get(&(service.namespace.as_str(), service.name.as_str())).into_iter().flatten() {
+            let port = match slice.ports.iter().find(|port| port.name == port_name) {
+                Some(port) => port.port,
+                None if owner == Kind::IngressClass => self.port_in_nginx(service, port_name, slice),
+                None => None,
+            };
+            let Some(port) = port else { continue };
             endpoints.extend(slice.endpoints.iter().filter_map(|endpoint| Some((instance(endpoint, port)?, endpoint))));
         }
 
@@ -83,6 +94,14 @@ impl<'a> Slices<'a> {
             }
         }
         endpoints.into_iter().map(|(instance, _)| instance).collect()
+    }
+
+    /// The port that ingress-nginx takes if a slice, which somebody has written by hand, lacks the one of the Service.
+    fn port_in_nginx(&self, service: &Key, port_name: &str, slice: &EndpointSlice) -> Option<u16> {
+        if let Some(first) = slice.ports.first().filter(|_| port_name.is_empty()) {
+            return first.port;
+        }
+        self.objects.services.get(service)?.spec.ports.iter().find(|port| port.name == port_name)?.target_number()
     }
 }
 

@@ -224,7 +224,7 @@ impl State {
     fn publish(&mut self) {
         let slices = Slices::of(&self.objects);
         let published = self.outcome.proxies.iter().map(|(key, proxies)| {
-            let instances = Arc::new(slices.instances(&proxies.plan, &self.resolved));
+            let instances = Arc::new(slices.instances(proxies, &self.resolved));
             (key.clone(), Published { plan: Arc::clone(&proxies.plan), instances })
         });
         self.published = published.collect();

@@ -73,7 +73,7 @@ impl<'a> Workload<'a> {
             Kind::Deployment => {
                 let deployment = Deployment { name: &self.key.name, selector, proxies, shape, settings, controller };
                 let pod_metadata = json!({ "labels": self.labels(kind), "annotations": self.annotations(kind) });
-                object["spec"] = deployment.spec(self.objects, &pod_metadata);
+                object["spec"] = deployment.spec(self.objects, pod_metadata);
                 deployment.defaults()
             }
             Kind::DisruptionBudget if self.has_foreign_budget() => return None,

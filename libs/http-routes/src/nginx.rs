@@ -4,6 +4,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use regex_lite::Captures;
 use serde::{Deserialize, Serialize};
 
+use crate::headers::remove_where;
 use crate::reason::Reason;
 use crate::values::{Field, FieldValue, Pattern};
 use crate::variables::Text;
@@ -52,6 +53,40 @@ pub struct Extras {
     /// The status for requests beyond a rate limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limited_status: Option<u16>,
+    /// Whether an upload of unknown length is received whole before the backend gets it. Proxies before 0.6.0 skip it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub buffers_uploads: bool,
+    /// The client's headers that are passed on. Proxies before 0.6.0 skip it.
+    #[serde(skip_serializing_if = "HeaderNames::is_any")]
+    pub header_names: HeaderNames,
+}
+
+/// The names that a client's headers may have. To CGI, `X_User` and `X.User` are both `X-User`, which a proxy in front may vouch for.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HeaderNames {
+    /// All that HTTP allows.
+    #[default]
+    Any,
+    /// Letters, digits, hyphens and underscores.
+    WithUnderscores,
+    /// Letters, digits and hyphens.
+    Plain,
+}
+
+impl HeaderNames {
+    fn is_any(&self) -> bool {
+        *self == Self::Any
+    }
+
+    /// Removes the headers with other names.
+    pub fn screen(self, headers: &mut HeaderMap) {
+        let is_allowed =
+            |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_' && self == Self::WithUnderscores;
+        if !self.is_any() {
+            remove_where(headers, |name| !name.as_str().bytes().all(is_allowed));
+        }
+    }
 }
 
 impl Extras {

@@ -80,6 +80,7 @@ reasons! {
     CircuitOpen "circuit_open" 503 "destination_unavailable" "No instance has accepted connections lately. The proxy tries again every second.";
     BackendBusy "backend_busy" 503 "connection_limit_reached" "The service has as many requests in flight as `max_requests` allows.";
     ProxyBusy "proxy_busy" 503 "connection_limit_reached" "The proxy has too many requests or password checks in flight.";
+    UploadNotStored "upload_not_stored" 503 "proxy_internal_error" "The proxy could not write a buffered upload to its disk.";
     AuthUnavailable "auth_unavailable" 503 "proxy_internal_error" "The authentication service does not respond, or the keys for tokens could not be fetched.";
     DaemonAway "daemon_away" 503 "destination_ip_unroutable" "overlayd does not run on the proxy's host, so the instances are out of reach.";
     ConnectTimeout "connect_timeout" 504 "connection_timeout" "No instance answered an attempt to connect.";

@@ -4,10 +4,12 @@
 //! requests really hold instead, and the more often the less room is left.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use overlay_routes::ProxyDefinition;
 
+use super::disk::SPOOL_MEMORY_BYTES;
 use super::fairness::{Claim, Ranking};
 use super::overload::{Incidents, Limit};
 use super::permits::RequestPermit;
@@ -39,7 +41,8 @@ impl Census {
     pub(super) fn take(requests: Vec<Arc<RequestPermit>>) -> Self {
         let mut census = Self::default();
         for request in requests.iter().filter(|request| !request.evicted.is_raised()) {
-            let body_bytes = request.body_bytes();
+            let spooled_bytes = request.spooled_bytes.load(Relaxed).min(SPOOL_MEMORY_BYTES as u64) as usize;
+            let body_bytes = request.body_bytes() + spooled_bytes;
             let mut claim = Claim::from(request);
             // A head is kept for retries, and written once more for the instance.
             claim.size = REQUEST_BYTES + 2 * request.head_bytes + body_bytes;

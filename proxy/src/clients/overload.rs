@@ -32,6 +32,8 @@ pub(super) enum Limit {
     /// `max_client_connections`.
     Client(u32),
     Descriptors(u32),
+    /// The budget for buffered uploads.
+    Disk,
     Memory {
         budget_bytes: usize,
     },
@@ -81,7 +83,9 @@ impl Limit {
         match self {
             Self::Connections(value) | Self::Requests(value) => *value != limits.max_connections,
             Self::Client(value) => *value != limits.max_client_connections,
-            Self::Descriptors(_) | Self::Memory { .. } | Self::Windows { .. } | Self::Service { .. } => false,
+            Self::Descriptors(_) | Self::Disk | Self::Memory { .. } | Self::Windows { .. } | Self::Service { .. } => {
+                false
+            }
         }
     }
 
@@ -95,6 +99,7 @@ impl Limit {
             Self::Requests(value) => format!("the proxy has twice as many requests as `max_connections`, {value}"),
             Self::Client(_) => format!("connections or requests of {clients} are refused"),
             Self::Descriptors(value) => format!("the proxy's clients need more than {value} file descriptors"),
+            Self::Disk => "buffered uploads fill the 1 GiB that they may take on disk".to_owned(),
             Self::Memory { budget_bytes } => {
                 format!("requests fill the {} MiB of memory that `max_connections` allows", budget_bytes >> 20)
             }
@@ -115,6 +120,7 @@ impl Limit {
             Self::Descriptors(_) => {
                 "raise the proxy's limit on open files, such as `LimitNOFILE=` of its unit".to_owned()
             }
+            Self::Disk => "add proxies, or set `proxy-request-buffering` to `off` for large uploads".to_owned(),
             Self::Service { .. } => "add instances or raise `max_requests`, if these clients are welcome".to_owned(),
             _ => format!("if these clients are welcome, {}", deployment.way_to_set("max_connections")),
         };

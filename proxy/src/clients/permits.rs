@@ -68,7 +68,7 @@ pub(super) struct ClientUsage {
 
 #[derive(Debug)]
 pub(crate) struct ConnectionPermit {
-    clients: &'static Clients,
+    pub(super) clients: &'static Clients,
     peer: IpAddr,
     /// Empty until the client is known, and for a proxy in front.
     usage: OnceLock<Arc<ClientUsage>>,
@@ -129,6 +129,7 @@ impl ConnectionPermit {
             pool_id: AtomicUsize::new(0),
             active_ms: AtomicU64::new(0),
             bodies: Mutex::default(),
+            spooled_bytes: AtomicU64::new(0),
             task: OnceLock::new(),
             evicted: Signal::default(),
         });
@@ -226,6 +227,8 @@ pub(crate) struct RequestPermit {
     /// When it began, or one of its bodies last moved.
     pub(crate) active_ms: AtomicU64,
     bodies: Mutex<[Buffered; 2]>,
+    /// The size of its upload, while that is buffered.
+    pub(super) spooled_bytes: AtomicU64,
     /// The task that handles it.
     task: OnceLock<Waker>,
     /// Raised when it has to give way.

@@ -199,6 +199,9 @@ impl Route {
                 forwarded::remove_alike(trailers, &[forwarded::USER]);
             }
 
+            if let Some(extras) = &compiled.plans[rule_index].nginx {
+                extras.header_names.screen(trailers);
+            }
             forwarded::remove_framing(trailers);
             forwarded::remove_alike(trailers, &compiled.identity);
             forwarded::remove_alike(trailers, &compiled.plans[rule_index].protected);

@@ -23,7 +23,7 @@ use crate::observe::{Event, Record};
 use crate::protocol::{RequestBody, Requester};
 use crate::response::{EarlyResponse, ProxyResponse, Source, local_response};
 use crate::tables::Backend;
-use crate::upstream::{Attempts, Call, Content, Pool, Upload};
+use crate::upstream::{Attempts, Call, Content, Pool, Spool, SpoolFailure, Upload};
 
 /// Gets the response to a request that has its final form. An affinity cookie for the client is added to `cookies`.
 pub(super) async fn fetch(
@@ -141,6 +141,36 @@ pub(super) fn accept_body(context: &RequestContext<'_>, route: &Route, body: Req
         return Ok(Content::NONE);
     }
     Ok(Content::Upload(Upload::new(body, Box::new(route.screen_trailers()), max_bytes, context.record.started)))
+}
+
+/// Whether the instance is to get a length that the client has not given.
+pub(super) fn must_buffer(context: &RequestContext<'_>, route: &Route, body: &RequestBody) -> bool {
+    route.plan().nginx.as_ref().is_some_and(|extras| extras.buffers_uploads)
+        && body.size_hint().exact().is_none()
+        && !tunnel::is_requested(context, route)
+}
+
+/// Receives a whole body, and gives the request its length.
+pub(super) async fn buffer_body(
+    context: &mut RequestContext<'_>,
+    route: &Route,
+    body: RequestBody,
+) -> Result<Content, Reason> {
+    let rule = route.rule();
+    let max_bytes = rule.max_body.as_ref().map_or(u64::MAX, |size| size.0);
+    let spool = Spool::receive(body, max_bytes, rule.timeout()).await.map_err(|failure| {
+        if let SpoolFailure::Disk(error) = &failure {
+            context.record.describe(|line| line.cause = Some(format!("cannot store the upload: {error}")));
+        }
+        failure.reason()
+    })?;
+
+    let headers = &mut context.head.headers;
+    headers.remove(header::EXPECT);
+    headers.remove(header::TRANSFER_ENCODING);
+    headers.remove(header::TRAILER);
+    headers.insert(header::CONTENT_LENGTH, spool.size_hint().lower().into());
+    Ok(if spool.is_end_stream() { Content::NONE } else { Content::Upload(Upload::of_spool(spool)) })
 }
 
 /// The request's key, if any rule of its site caches. It must be taken before the rule changes URL or credentials.

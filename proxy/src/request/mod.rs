@@ -148,7 +148,11 @@ async fn respond(
     }
 
     let requester = Arc::clone(&body.requester);
-    let content = forward::accept_body(context, route, body)?;
+    let content = if forward::must_buffer(context, route, &body) {
+        Box::pin(forward::buffer_body(context, route, body)).await?
+    } else {
+        forward::accept_body(context, route, body)?
+    };
     let cache_key = forward::cache_key(context, route);
     transform::request(context, route, destination.backend, identity)?;
     tunnel::offer_upgrade(&mut context.head.headers, route, destination.backend);

@@ -15,6 +15,7 @@ mod local_pools;
 mod logins;
 mod loopback;
 mod pool;
+mod spool;
 mod task;
 mod upload;
 
@@ -29,6 +30,7 @@ pub(crate) use local_pools::LocalPools;
 pub(crate) use logins::{Logins, Session};
 pub(crate) use loopback::reach_loopback_through;
 pub(crate) use pool::{Instance, Member, Pool};
+pub(crate) use spool::{Spool, SpoolFailure};
 pub(crate) use upload::{Content, Upload};
 
 /// The most bytes of a response's head, and of one read of its body.

@@ -6,12 +6,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use http_body_util::Either;
 use hyper::HeaderMap;
 use hyper::body::{Body, Frame, SizeHint};
 use overlay_routes::Reason;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::spool::Spool;
 use crate::protocol::{BodyError, RequestBody};
 
 /// The most bytes that are kept for a replay.
@@ -40,7 +42,7 @@ impl fmt::Debug for Upload {
 type TrailerScreen = Box<dyn Fn(&mut HeaderMap) + Send + Sync>;
 
 struct State {
-    source: RequestBody,
+    source: Either<RequestBody, Box<Spool>>,
     screen: TrailerScreen,
     trailers: Option<HeaderMap>,
     length: Option<u64>,
@@ -132,6 +134,15 @@ impl Content {
 
 impl Upload {
     pub(crate) fn new(source: RequestBody, screen: TrailerScreen, max_bytes: u64, now: Instant) -> Self {
+        Self::of(Either::Left(source), screen, max_bytes, now)
+    }
+
+    /// A body that has arrived whole, and so has passed its limit and lost its trailers.
+    pub(crate) fn of_spool(spool: Spool) -> Self {
+        Self::of(Either::Right(Box::new(spool)), Box::new(|_| {}), u64::MAX, Instant::now())
+    }
+
+    fn of(source: Either<RequestBody, Box<Spool>>, screen: TrailerScreen, max_bytes: u64, now: Instant) -> Self {
         let length = source.size_hint().exact();
         Self(Arc::new(Mutex::new(State {
             source,

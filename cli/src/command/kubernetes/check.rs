@@ -66,7 +66,7 @@ pub(super) fn run(output: &mut Output, words: &ClusterCheck) -> Outcome {
     }
 
     if fails_strictly {
-        output.remark("--strict fails, because something is different, refused or not verified");
+        output.remark("--strict fails, because something is different, refused, not compared or not verified");
     }
     Ok(if fails_strictly || bad > 0 && !words.print_values { exit::FAILED } else { exit::OK })
 }

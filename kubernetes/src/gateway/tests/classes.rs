@@ -203,3 +203,13 @@ fn no_two_sets_of_proxies_have_one_name() {
     let status = cluster.status(Kind::Gateway, "overlay-system/overlay-ingress-x").unwrap();
     assert!(words(&status, "Accepted").starts_with("False"));
 }
+
+#[test]
+fn proxies_get_a_volume_only_if_their_class_buffers_uploads() {
+    let mut cluster = Cluster::with_internal_class(OF_THE_CHART);
+    cluster.put(Kind::Ingress, "b/public", ingress(Some("overlay")));
+    cluster.install(json!({ "classes": { "internal": { "annotations": { "proxy-request-buffering": "on" } } } }));
+
+    let has_volume = |proxies| cluster.applied(Kind::Deployment, proxies).to_string().contains("emptyDir");
+    assert_eq!([SHARED, INTERNAL].map(has_volume), [false, true]);
+}

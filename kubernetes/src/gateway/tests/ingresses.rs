@@ -205,3 +205,38 @@ fn shared_cases_get_the_verdicts_that_check_predicts() {
         assert_eq!(cluster.warnings(&name(ingress)), ingress["warning"].as_str().unwrap_or_default());
     }
 }
+
+#[test]
+fn backend_of_an_ingress_is_called_at_the_port_that_ingress_nginx_finds() {
+    let mut cluster = Cluster::new();
+    cluster.ingress("a/all", ("/", "web"), &[]);
+    cluster.put(Kind::HttpRoute, "a/shop", route("shop.test", "web"));
+    let mut ports = |name: &str, target: Value, of_slice: Value| {
+        cluster.put(Kind::Service, "a/web", json!({ "ports": [{ "name": name, "port": 80, "targetPort": target }] }));
+        let metadata = json!({ "labels": { "kubernetes.io/service-name": "web" } });
+        let slice = json!({ "metadata": metadata, "endpoints": [{ "addresses": ["10.0.0.1"] }], "ports": of_slice });
+        cluster.put_whole(Kind::EndpointSlice, "a/web-1", slice);
+
+        let port_at =
+            |proxies| Some(cluster.state.published[&key(proxies)].instances["a/web:80"].first()?.address.port());
+        [PROXIES, "infra/edge-overlay"].map(port_at)
+    };
+
+    let named = json!([{ "name": "http", "port": 7000 }]);
+    assert_eq!(ports("http", json!(8096), named.clone()), [Some(7000); 2]);
+    assert_eq!(ports("", json!(8096), named.clone()), [Some(7000), None]);
+    assert_eq!(ports("other", json!(8096), named), [Some(8096), None]);
+    assert_eq!(ports("", json!(8096), Value::Null), [Some(8096), None]);
+    assert_eq!(ports("", json!("web"), Value::Null), [None; 2]);
+}
+
+#[test]
+fn external_name_of_an_ingress_is_called_at_its_target_port() {
+    let mut cluster = Cluster::new();
+    let ports = json!([{ "port": 80, "targetPort": 8096 }]);
+    let spec = json!({ "type": "ExternalName", "externalName": "nas.overlay.internal", "ports": ports });
+    cluster.put(Kind::Service, "a/nas", spec);
+    cluster.ingress("a/all", ("/", "nas"), &[]);
+
+    assert_eq!(cluster.get("/", &[]).unwrap().backends[0].pool.as_deref(), Some("a/nas:8096"));
+}

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use overlay_routes::gateway::Credential;
 use overlay_routes::kubernetes::ingress::{self, ClassSettings, Cluster, SecretError, Translation};
-use overlay_routes::kubernetes::service::{PortRef, ServiceError, Transport};
+use overlay_routes::kubernetes::service::{PortRef, ServiceError, ServiceSpec, Transport};
 use overlay_routes::kubernetes::{Key, Pool, maps};
 use overlay_routes::rule::User;
 
@@ -82,6 +82,10 @@ impl Cluster for WatchedCluster<'_> {
 
     fn pool(&self, service: &Key, port: &PortRef) -> Result<Pool, ServiceError> {
         Ok(self.backends.service(service, port, Transport::Tcp)?.pool)
+    }
+
+    fn service(&self, service: &Key) -> Option<&ServiceSpec> {
+        self.backends.objects.services.get(service).map(|service| &service.spec)
     }
 
     fn users(&self, secret: &Key) -> Result<Vec<User>, SecretError> {

@@ -5,6 +5,7 @@ use overlay_routes::gateway::READY_PORT;
 use overlay_routes::kubernetes::lenient;
 use serde_json::{Value, json};
 
+use crate::gateway::kind::Kind;
 use crate::gateway::objects::Objects;
 use crate::gateway::outcome::Proxies;
 use crate::gateway::settings::GatewaySettings;
@@ -17,6 +18,8 @@ const DEFAULT_REPLICAS: u32 = 2;
 const DEFAULT_SHUTDOWN_DELAY_SECONDS: u16 = 10;
 /// The time that the proxy then needs at most to become unready and to finish its connections.
 const DRAIN_SECONDS: u32 = 65;
+/// The volume for buffered uploads.
+const UPLOADS: &str = "uploads";
 const NODE_LABEL: &str = "kubernetes.io/hostname";
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
@@ -38,7 +41,12 @@ pub(super) struct Deployment<'a> {
 }
 
 impl Deployment<'_> {
-    pub(super) fn spec(&self, objects: &Objects, pod_metadata: &Value) -> Value {
+    pub(super) fn spec(&self, objects: &Objects, mut pod_metadata: Value) -> Value {
+        if self.may_buffer_uploads() {
+            pod_metadata["annotations"]["cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes"] =
+                json!(UPLOADS);
+        }
+
         json!({
             "replicas": self.shape.replicas.unwrap_or(DEFAULT_REPLICAS),
             "selector": { "matchLabels": self.selector },
@@ -96,8 +104,18 @@ impl Deployment<'_> {
         self.shape.shutdown_delay_seconds.unwrap_or(DEFAULT_SHUTDOWN_DELAY_SECONDS).into()
     }
 
+    /// Only then do the pods get an `emptyDir`, because `kubectl drain` stops at one unless it is told otherwise.
+    fn may_buffer_uploads(&self) -> bool {
+        let owner = &self.proxies.owner;
+        let class = self.settings.classes.get(&owner.key.name).filter(|_| owner.kind == Kind::IngressClass);
+        class.is_some_and(|class| class.ingresses.may_buffer_uploads())
+    }
+
     fn pod_spec(&self) -> Value {
         let token = json!({ "path": "token", "audience": GATEWAY_CONTROLLER, "expirationSeconds": 3607 });
+        let mut volumes =
+            vec![json!({ "name": "token", "projected": { "sources": [{ "serviceAccountToken": token }] } })];
+        volumes.extend(self.may_buffer_uploads().then(|| json!({ "name": UPLOADS, "emptyDir": {} })));
 
         let mut spec = json!({
             "serviceAccountName": self.name,
@@ -114,7 +132,7 @@ impl Deployment<'_> {
                 "sysctls": [{ "name": "net.ipv4.ip_unprivileged_port_start", "value": "0" }],
             },
             "containers": [self.container()],
-            "volumes": [{ "name": "token", "projected": { "sources": [{ "serviceAccountToken": token }] } }],
+            "volumes": volumes,
         });
         if !self.settings.assigned_user_ids {
             spec["securityContext"]["runAsUser"] = json!(USER);
@@ -157,6 +175,9 @@ impl Deployment<'_> {
     }
 
     fn container(&self) -> Value {
+        let mut mounts = vec![json!({ "name": "token", "mountPath": "/var/run/secrets/overlay", "readOnly": true })];
+        mounts.extend(self.may_buffer_uploads().then(|| json!({ "name": UPLOADS, "mountPath": "/tmp" })));
+
         json!({
             "name": "proxy",
             "image": self.settings.image,
@@ -194,7 +215,7 @@ impl Deployment<'_> {
                 "readOnlyRootFilesystem": true,
                 "capabilities": { "drop": ["ALL"] },
             },
-            "volumeMounts": [{ "name": "token", "mountPath": "/var/run/secrets/overlay", "readOnly": true }],
+            "volumeMounts": mounts,
         })
     }
 }

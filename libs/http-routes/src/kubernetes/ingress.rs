@@ -14,6 +14,7 @@ pub(crate) mod parsed;
 pub(crate) mod path;
 mod protections;
 mod replacement;
+mod scopes;
 pub(crate) mod settings;
 mod snippet;
 mod spec;

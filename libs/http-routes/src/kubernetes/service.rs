@@ -64,6 +64,30 @@ impl ServicePort {
     pub fn transport(&self) -> Transport {
         self.protocol.unwrap_or(Transport::Tcp)
     }
+
+    /// Its `targetPort`; `None` if that is a name.
+    #[must_use]
+    pub fn target_number(&self) -> Option<u16> {
+        match &self.target_port {
+            serde_json::Value::String(_) => None,
+            given => {
+                given.as_u64().and_then(|number| number.try_into().ok()).filter(|number| *number > 0).or(self.port)
+            }
+        }
+    }
+
+    fn is_named_by(&self, reference: &PortRef) -> bool {
+        match reference {
+            PortRef::Number(number) => self.port == Some(*number),
+            PortRef::Name(name) => self.name == *name,
+            PortRef::Target(target) => match &**target {
+                PortRef::Number(number) => self.target_port == *number,
+                PortRef::Name(name) => self.target_port == *name,
+                _ => false,
+            },
+            PortRef::Missing => false,
+        }
+    }
 }
 
 /// The `appProtocol` of a port.
@@ -209,16 +233,35 @@ impl ServiceSpec {
         Ok(ResolvedPort { pool: Pool { key: format!("{key}:{number}{suffix}"), source }, protocol })
     }
 
+    /// Leads the pool of an ExternalName to the `targetPort`. Kubernetes ignores that for such a Service, but ingress-nginx does not.
+    pub(super) fn follow_target_port(&self, key: &Key, port: &PortRef, pool: Pool) -> Pool {
+        let target = self.find_port(port, Transport::Tcp).and_then(ServicePort::target_number);
+        match (&pool.source, target) {
+            (Source::Name(name, _), Some(target)) => {
+                Pool { key: format!("{key}:{target}"), source: Source::Name(name.clone(), target) }
+            }
+            _ => pool,
+        }
+    }
+
+    /// Whether ingress-nginx finds another port for the backend of an Ingress, or none.
+    pub(super) fn has_other_port_in_nginx(&self, port: &PortRef) -> bool {
+        let as_target = PortRef::Target(port.clone().into());
+        let Some(ours) = self.find_port(port, Transport::Tcp).or_else(|| self.find_port(&as_target, Transport::Tcp))
+        else {
+            return false;
+        };
+
+        // It takes the first port that fits in any way, whatever its protocol.
+        if self.r#type != ServiceType::ExternalName {
+            let theirs = self.ports.iter().find(|it| it.is_named_by(port) || it.is_named_by(&as_target));
+            return theirs.is_some_and(|theirs| theirs.target_port != ours.target_port);
+        }
+        // No pod gives a named `targetPort` its number. ingress-nginx then falls back on `port` only if that is named too.
+        ours.target_number().is_none() && !matches!(port, PortRef::Name(name) if *name == ours.name)
+    }
+
     fn find_port(&self, reference: &PortRef, transport: Transport) -> Option<&ServicePort> {
-        self.ports.iter().filter(|port| port.transport() == transport).find(|port| match reference {
-            PortRef::Number(number) => port.port == Some(*number),
-            PortRef::Name(name) => port.name == *name,
-            PortRef::Target(target) => match &**target {
-                PortRef::Number(number) => port.target_port == *number,
-                PortRef::Name(name) => port.target_port == *name,
-                _ => false,
-            },
-            PortRef::Missing => false,
-        })
+        self.ports.iter().find(|port| port.transport() == transport && port.is_named_by(reference))
     }
 }

@@ -9,9 +9,11 @@ mod logins;
 mod namespaces;
 mod rewrites;
 mod snippets;
+mod uploads;
 mod verdicts;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 use overlay_control::api::GatewayUpdate;
 use overlay_routes::gateway::{Credential, Entry, SitePlan};
@@ -101,7 +103,7 @@ impl Class {
             let key = Key::new(metadata["namespace"].as_str().unwrap_or("default"), metadata["name"].as_str().unwrap());
             parsed.push((
                 key,
-                format!("{age:03}"),
+                metadata["creationTimestamp"].as_str().map_or_else(|| format!("{age:03}"), str::to_owned),
                 lenient::read(&metadata["annotations"]),
                 lenient::read(&object["spec"]),
             ));
@@ -182,6 +184,15 @@ struct Objects {
     crl: Option<String>,
 }
 
+static ODD_SERVICES: LazyLock<BTreeMap<String, ServiceSpec>> = LazyLock::new(|| {
+    let ports =
+        json!([{ "name": "web", "port": 80, "targetPort": 8096 }, { "name": "x", "port": 81, "targetPort": "x" }]);
+    lenient::read(&json!({
+        "nas": { "type": "ExternalName", "externalName": "nas.test", "ports": ports },
+        "crossed": { "ports": [{ "name": "a", "port": 8080, "targetPort": 80 }, { "name": "b", "port": 80, "targetPort": 90 }] },
+    }))
+});
+
 fn self_signed(name: &str) -> Credential {
     let made = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
     let key = pem::encode("PRIVATE KEY", &made.signing_key.serialize_der());
@@ -193,7 +204,16 @@ impl Cluster for Objects {
         BTreeSet::new()
     }
 
+    fn service(&self, service: &Key) -> Option<&ServiceSpec> {
+        ODD_SERVICES.get(&service.name)
+    }
+
     fn pool(&self, service: &Key, port: &PortRef) -> Result<Pool, ServiceError> {
+        if let Some(spec) = self.service(service) {
+            let domains = AllowedDomains { external_names: vec!["*".to_owned()], ..AllowedDomains::default() };
+            return Ok(spec.resolve(service, port, Transport::Tcp, &domains)?.pool);
+        }
+
         let ports = json!([{ "port": 80, "targetPort": 8080 }, { "port": 443, "targetPort": "web" }]);
         let kind = if service.name == "external-auth" { "ExternalName" } else { "ClusterIP" };
         let spec: ServiceSpec = lenient::read(&json!({ "ports": ports, "type": kind, "externalName": "sso.test" }));

@@ -58,7 +58,10 @@ pub(super) fn report_lines(report: &Report) -> Vec<String> {
         let count = report.ingresses.iter().filter(|ingress| ingress.verdict == verdict).count();
         format!("{count} {}", words(verdict))
     };
-    let counts = [Fidelity::Same, Fidelity::Different, Fidelity::Refused].map(count);
+    let mut counts = Vec::from([Fidelity::Same, Fidelity::Different, Fidelity::Refused].map(count));
+    if report.ingresses.iter().any(|ingress| ingress.verdict == Fidelity::NotCompared) {
+        counts.push(count(Fidelity::NotCompared));
+    }
     lines.extend([String::new(), format!("Ingresses: {}", counts.join(", "))]);
     lines
 }
@@ -96,6 +99,7 @@ fn details(ingress: &Assessment) -> Vec<String> {
 fn words(verdict: Fidelity) -> &'static str {
     match verdict {
         Fidelity::Same => "the same",
+        Fidelity::NotCompared => "not compared",
         Fidelity::Different => "different",
         Fidelity::Refused => "refused",
     }

@@ -8,6 +8,7 @@ use super::facts::{Facts, Finding, Status, how_to_set, known};
 use crate::command::kubernetes::objects::some_of;
 use crate::units;
 
+const SERVICE_RANGES: &str = "OVERLAY_SERVICE_RANGES";
 /// The pod range of k3s, which is assumed if nothing names another.
 const K3S_PODS: &str = "10.42.0.0/16";
 /// The issuer takes the first of these that is free for members outside the cluster.
@@ -39,7 +40,7 @@ pub(super) fn check(facts: &Facts) -> Vec<Finding> {
     vec![
         node_subnets(facts, pods.as_ref().ok()),
         shown("pod-range", pods),
-        shown("service-ranges", services),
+        contradiction(facts, services.as_ref().ok()).unwrap_or_else(|| shown("service-ranges", services)),
         shown("outside-pool", outside),
         overlaps(&taken, &node_addresses),
     ]
@@ -89,7 +90,7 @@ fn pod_ranges(facts: &Facts) -> Found {
 }
 
 fn service_ranges(facts: &Facts) -> Found {
-    let (check, key) = ("service-ranges", "OVERLAY_SERVICE_RANGES");
+    let (check, key) = ("service-ranges", SERVICE_RANGES);
     if let Some(found) = configured(facts, check, key) {
         return found;
     }
@@ -98,16 +99,50 @@ fn service_ranges(facts: &Facts) -> Found {
     {
         return Err(Finding::unreadable(check, why));
     }
-    let cidrs = known(&facts.service_cidrs).iter().flat_map(|object| &object.spec.cidrs);
-    let mut prefixes: Vec<Prefix> = cidrs.filter_map(|cidr| cidr.parse().ok()).collect();
-    prefixes.sort();
-    prefixes.dedup();
+    let prefixes = service_cidrs(facts);
     if prefixes.is_empty() {
         let why = "the cluster has no ServiceCIDR objects (they came with Kubernetes 1.33) to name kube-apiserver's \
                    --service-cluster-ip-range";
         return Err(Status::Bad.because(check, why, how_to_set(key, "RANGE")));
     }
     Ok(Ranges { prefixes, source: "ServiceCIDR objects" })
+}
+
+fn service_cidrs(facts: &Facts) -> Vec<Prefix> {
+    let cidrs = known(&facts.service_cidrs).iter().flat_map(|object| &object.spec.cidrs);
+    let mut prefixes: Vec<Prefix> = cidrs.filter_map(|cidr| cidr.parse().ok()).collect();
+    prefixes.sort();
+    prefixes.dedup();
+    prefixes
+}
+
+/// Compares Service ranges that a setting names with the cluster's ClusterIPs and ServiceCIDR objects.
+fn contradiction(facts: &Facts, services: Option<&Ranges>) -> Option<Finding> {
+    let Ranges { prefixes, source } = services.filter(|ranges| ranges.source == SERVICE_RANGES)?;
+    let is_covered = |other: &Prefix| prefixes.iter().any(|range| range.covers(other));
+    let cidrs = service_cidrs(facts);
+    let finding = |status: Status, what: String| {
+        let wanted = if cidrs.is_empty() { "RANGE".to_owned() } else { units::list(&cidrs).replace(' ', "") };
+        let why = format!("{source} is {}, but {what}", units::list(prefixes));
+        Some(status.because("service-ranges", why, how_to_set(source, &wanted)))
+    };
+
+    let mut outside = Vec::new();
+    for (service, spec) in &facts.service_specs {
+        if spec.cluster_ip.parse().is_ok_and(|address| !is_covered(&Prefix::host(address))) {
+            outside.push(format!("{service} at {}", spec.cluster_ip));
+        }
+    }
+    if !outside.is_empty() {
+        return finding(Status::Bad, format!("these Services are outside it: {}", some_of(&outside)));
+    }
+
+    if cidrs.iter().all(is_covered) {
+        return None;
+    }
+    let overlaps = cidrs.iter().any(|cidr| prefixes.iter().any(|range| range.overlaps(cidr)));
+    let status = if overlaps { Status::Warning } else { Status::Bad };
+    finding(status, format!("the cluster's ServiceCIDR objects have {}", units::list(&cidrs)))
 }
 
 fn outside_pool(facts: &Facts, taken: &[(String, Prefix)]) -> Found {

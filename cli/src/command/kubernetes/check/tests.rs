@@ -108,11 +108,30 @@ fn unknown_or_malformed_ranges_are_bad_until_a_setting_names_them() {
 
 #[test]
 fn overlapping_ranges_are_bad_and_the_default_pool_avoids_them() {
-    let set = |key, value| move |facts: &mut Answers| facts.config_maps = setting(key, value);
+    let set = |key, value| {
+        move |facts: &mut Answers| {
+            facts.config_maps = setting(key, value);
+            if key == "OVERLAY_SERVICE_RANGES" {
+                facts.service_cidrs = one("", "kubernetes", json!({ "cidrs": [value] }));
+            }
+        }
+    };
     finds("overlaps bad", "the outside pool 10.244.128.0/17", set("OVERLAY_OUTSIDE_POOL", "10.244.128.0/17"));
     finds("overlaps bad", "overlaps node n2 at 192.0.2.2", set("OVERLAY_SERVICE_RANGES", "192.0.2.0/24"));
     finds("overlaps bad", "overlaps the Service range 10.96.0.0/12", set("OVERLAY_POD_RANGES", "10.0.0.0/8"));
     assert_eq!(after(set("OVERLAY_SERVICE_RANGES", "10.219.0.0/20")), [""; 0]);
+}
+
+#[test]
+fn service_range_of_a_setting_is_compared_with_the_cluster() {
+    let set = |value| move |facts: &mut Answers| facts.config_maps = setting("OVERLAY_SERVICE_RANGES", value);
+    finds("service-ranges bad", "ServiceCIDR objects have 10.96.0.0/12", set("10.43.0.0/16"));
+    finds("service-ranges warning", "ServiceCIDR objects have 10.96.0.0/12", set("10.96.0.0/16"));
+    finds("service-ranges bad", "a/web at 10.43.0.9", |facts| {
+        set("10.96.0.0/12")(facts);
+        facts.service_cidrs = Ok(Value::Null);
+        facts.services = one("a", "web", json!({ "clusterIP": "10.43.0.9" }));
+    });
 }
 
 #[test]

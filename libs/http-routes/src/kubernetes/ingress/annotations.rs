@@ -1,6 +1,7 @@
 //! Reads the annotations of ingress-nginx, with its defaults.
 
 pub(super) mod auth;
+mod compared;
 mod extras;
 mod reader;
 mod rule;
@@ -8,7 +9,7 @@ mod snippets;
 mod target;
 mod unread;
 
-use self::reader::Reader;
+use self::reader::{Reader, boolean};
 use super::protections;
 use super::settings::{Canary, CanaryMatch, Destination, Settings, UpstreamTls};
 use super::spec::Annotations;
@@ -28,6 +29,7 @@ pub(super) fn read(annotations: &Annotations, defaults: &Annotations) -> (Settin
     snippets::read(&mut reader, &mut settings);
 
     unread::judge(&mut reader);
+    compared::judge(annotations, &mut reader.verdict);
     protections::judge_foreign(annotations, &mut reader.verdict);
     (settings, reader.verdict)
 }
@@ -43,12 +45,13 @@ fn settings(reader: &mut Reader<'_>) -> Settings {
         has_use_regex: reader.is_on("use-regex"),
         rule: rule::read(reader),
         app_root: reader.parsed("app-root", "a path", app_root),
-        redirects_with_tls: reader.flag("ssl-redirect").unwrap_or(true),
-        redirects_always: reader.is_on("force-ssl-redirect"),
+        redirects_with_tls: reader.guard("ssl-redirect", true).unwrap_or(true),
+        redirects_always: reader.guard("force-ssl-redirect", true) == Some(true),
         redirects_www: reader.is_on("from-to-www-redirect"),
         is_passthrough: reader.is_on("ssl-passthrough"),
         protocol: backend.version,
-        tls: if backend.is_secure { Some(upstream_tls(reader)) } else { None },
+        tls: backend.is_secure.then(|| own_tls(reader, backend.version)),
+        tls_for_host: tls_for_host(reader),
         canary: canary(reader),
         ..Settings::default()
     }
@@ -70,21 +73,44 @@ fn backend_protocol(value: &str) -> Option<BackendProtocol> {
     }
 }
 
-fn upstream_tls(reader: &mut Reader<'_>) -> UpstreamTls {
+/// TLS to the Ingress's own backends.
+fn own_tls(reader: &mut Reader<'_>, version: Protocol) -> UpstreamTls {
+    if reader.is_on("proxy-ssl-verify") {
+        reader.differs("proxy-ssl-verify-depth", "has no effect, so the backend's chain may be longer");
+    }
+    if reader.is_on("proxy-ssl-server-name") && reader.text("proxy-ssl-secret").is_none() {
+        reader.differs("proxy-ssl-name", "is sent, whereas ingress-nginx sends it only with proxy-ssl-secret");
+    }
+    if version == Protocol::Http2 {
+        reader.differs("proxy-ssl-secret", "applies to gRPC too, for which ingress-nginx ignores it");
+    }
+
+    let tls = upstream_tls(reader);
+    reader.accept(tls).unwrap_or_default()
+}
+
+/// ingress-nginx gives these settings to the whole host, even if the Ingress's own backends use no TLS.
+fn tls_for_host(reader: &mut Reader<'_>) -> Option<Result<UpstreamTls, Refusal>> {
+    if reader.take_default("proxy-ssl-location-only").and_then(boolean) == Some(true) {
+        return None;
+    }
+    reader.text("proxy-ssl-secret").is_some().then(|| upstream_tls(reader))
+}
+
+fn upstream_tls(reader: &mut Reader<'_>) -> Result<UpstreamTls, Refusal> {
     let name = reader.text("proxy-ssl-name").map(str::to_owned);
     let mut tls = UpstreamTls { secret: reader.text("proxy-ssl-secret").map(str::to_owned), ..UpstreamTls::default() };
 
-    if reader.is_on("proxy-ssl-verify") {
+    if reader.text("proxy-ssl-verify").and_then(boolean) == Some(true) {
         if tls.secret.is_none() || name.is_none() {
-            reader.refuse(Refusal::IncompleteVerification);
+            return Err(Refusal::IncompleteVerification);
         }
         tls.verified_name = name.clone();
-        reader.differs("proxy-ssl-verify-depth", "has no effect, so the backend's chain may be longer");
     }
-    if reader.is_on("proxy-ssl-server-name") {
+    if reader.text("proxy-ssl-server-name").and_then(boolean) == Some(true) {
         tls.server_name = name;
     }
-    tls
+    Ok(tls)
 }
 
 fn canary(reader: &mut Reader<'_>) -> Option<Canary> {

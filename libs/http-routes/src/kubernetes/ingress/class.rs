@@ -18,6 +18,7 @@ pub const CONFIG_MAP_KEYS: &[&str] = &[
     "block-cidrs",
     "denylist-source-range",
     "enable-brotli",
+    "enable-underscores-in-headers",
     "force-ssl-redirect",
     "hide-headers",
     "hsts",
@@ -25,16 +26,20 @@ pub const CONFIG_MAP_KEYS: &[&str] = &[
     "hsts-max-age",
     "hsts-preload",
     "http-redirect-code",
+    "ignore-invalid-headers",
     "limit-req-status-code",
     "location-snippet",
     "no-tls-redirect-locations",
     "proxy-body-size",
     "proxy-read-timeout",
+    BUFFERING,
     "proxy-send-timeout",
+    "proxy-ssl-location-only",
     "ssl-redirect",
     "use-gzip",
     "whitelist-source-range",
 ];
+pub(super) const BUFFERING: &str = "proxy-request-buffering";
 /// Annotations that would take every Ingress out of service, or give them all one name.
 const NO_DEFAULTS: [&str; 2] = ["canary", "server-alias"];
 
@@ -71,6 +76,13 @@ enum Fault {
 }
 
 impl ClassSettings {
+    /// Whether its Ingresses can have uploads buffered, for which the proxies need a volume.
+    #[must_use]
+    pub fn may_buffer_uploads(&self) -> bool {
+        let mut set = self.annotations.iter().filter(|(_, value)| !value.trim().is_empty());
+        set.any(|(name, _)| name.trim_start_matches(PREFIX) == BUFFERING)
+    }
+
     /// Checks the default annotations. A fault in them would affect every Ingress of the class.
     ///
     /// # Errors

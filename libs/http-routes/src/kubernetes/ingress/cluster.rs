@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::gateway::Credential;
-use crate::kubernetes::service::{PortRef, ServiceError};
+use crate::kubernetes::service::{PortRef, ServiceError, ServiceSpec};
 use crate::kubernetes::{Key, Pool};
 use crate::rule::User;
 
@@ -14,6 +14,11 @@ pub trait Cluster {
 
     /// The instances behind a TCP port of a Service.
     fn pool(&self, service: &Key, port: &PortRef) -> Result<Pool, ServiceError>;
+
+    /// A Service, if it is known.
+    fn service(&self, _service: &Key) -> Option<&ServiceSpec> {
+        None
+    }
 
     /// The users in a Secret's password file.
     fn users(&self, secret: &Key) -> Result<Vec<User>, SecretError>;

@@ -1,5 +1,6 @@
 //! The paths that all Ingresses have for one host, as its sites for HTTP and HTTPS. The quirks are those of ingress-nginx.
 
+mod backends;
 mod logins;
 
 use std::cmp::Reverse;
@@ -10,15 +11,13 @@ use super::cluster::Cluster;
 use super::layout::{Block, Layout};
 use super::parsed::Ingress;
 use super::path::{IngressPath, Matching, PathKind};
-use super::settings::{Destination, Settings, UpstreamTls};
+use super::settings::{Destination, Settings};
 use super::snippet::{Snippet, header_line};
 use super::spec::IngressObject;
 use super::verdict::{Refusal, Warning};
-use crate::gateway::{ANY_HOST, Backend, BackendTls, RouteRule, SiteRules, Trust};
-use crate::kubernetes::service::PortRef;
-use crate::kubernetes::{Key, Pool, Pools};
+use crate::gateway::{ANY_HOST, Backend, RouteRule, SiteRules};
+use crate::kubernetes::{Key, Pools};
 use crate::matching::RegexOrder;
-use crate::names::is_host_name;
 use crate::nginx::HeaderEdit;
 use crate::respond::FixedResponse;
 use crate::rewrite::Scheme;
@@ -67,11 +66,13 @@ impl Host<'_> {
             matching,
             server: self.server_snippet(),
             demand: None,
+            tls_donor: None,
             pools: Pools::new(),
             refusals: Vec::new(),
             warnings: Vec::new(),
         };
         builder.demand = builder.host_demand();
+        builder.tls_donor = builder.tls_donor();
         builder.warn_of_idle_rewrites();
 
         let mut blocks = Vec::new();
@@ -156,7 +157,7 @@ impl Location<'_> {
         self.ingress.accepted()
     }
 
-    fn has_backend(&self) -> bool {
+    pub(super) fn has_backend(&self) -> bool {
         self.path.kind != PathKind::Host
     }
 
@@ -165,12 +166,12 @@ impl Location<'_> {
     }
 
     /// Whether it is a canary, even a refused one.
-    fn is_canary(&self) -> bool {
+    pub(super) fn is_canary(&self) -> bool {
         self.object.annotations.get(CANARY_ANNOTATION).is_some_and(|value| value == "true")
             || self.settings().is_some_and(|settings| settings.canary.is_some())
     }
 
-    fn has_path_of(&self, other: &Location<'_>) -> bool {
+    pub(super) fn has_path_of(&self, other: &Location<'_>) -> bool {
         self.path.path == other.path.path && self.path.kind == other.path.kind
     }
 
@@ -192,6 +193,8 @@ struct Builder<'a> {
     /// The server snippets. An error closes the host.
     server: Result<Snippet, Refusal>,
     demand: Option<HostDemand>,
+    /// The location whose TLS settings the others inherit.
+    tls_donor: Option<&'a Location<'a>>,
     pools: Pools,
     refusals: Vec<(Key, Refusal)>,
     warnings: Vec<(Key, Warning)>,
@@ -227,14 +230,30 @@ impl<'a> Builder<'a> {
 
     /// For each path, the oldest location that is no canary. They come in the order in which nginx tries them.
     fn main_locations(&mut self) -> Vec<&'a Location<'a>> {
+        let candidates = self.locations.iter().filter(|location| !location.is_canary());
+        let oldest = candidates.clone().min_by_key(|location| location.object.turn_in_nginx());
+
         let mut mains: Vec<&Location<'_>> = Vec::new();
-        for location in self.locations.iter().filter(|location| !location.is_canary()) {
+        for location in candidates {
+            if location.path.kind == PathKind::Default
+                && location.path.host != ANY_HOST
+                && let Some(oldest) = oldest.filter(|oldest| oldest.object.key != location.object.key)
+            {
+                let holder = oldest.object.key.clone();
+                self.warn(location, Warning::DefaultTaken { host: location.path.host.clone(), holder });
+                continue;
+            }
+
             match mains.iter().find(|main| main.has_path_of(location)) {
                 None => mains.push(location),
                 Some(main) if main.object.key == location.object.key || !location.has_backend() => {}
                 Some(main) => {
                     let holder = main.object.key.clone();
-                    self.warn(location, Warning::PathTaken { path: location.path.path.clone(), holder });
+                    let path = location.path.path.clone();
+                    if location.object.turn_in_nginx() < main.object.turn_in_nginx() {
+                        self.warn(main, Warning::PathTied { path: path.clone(), rival: location.object.key.clone() });
+                    }
+                    self.warn(location, Warning::PathTaken { path, holder });
                 }
             }
         }
@@ -361,53 +380,5 @@ impl<'a> Builder<'a> {
             self.add_logins(main, &mut route)?;
         }
         Some(route)
-    }
-
-    /// The Service of a location, with the protocol and TLS settings of `main`.
-    fn backend(&mut self, location: &Location<'_>, main: &Location<'_>) -> Result<Backend, Refusal> {
-        let mut backend = Backend { weight: 1, ..Backend::default() };
-
-        let service = Key::new(&location.object.key.namespace, &location.path.service);
-        let port = &location.path.port;
-        let by_target = |error| self.cluster.pool(&service, &PortRef::Target(port.clone().into())).map_err(|_| error);
-        match self.cluster.pool(&service, port).or_else(by_target) {
-            Ok(pool) => backend.pool = Some(self.insert_pool(pool)),
-            Err(error) => self.warn(location, Warning::Backend(error)),
-        }
-
-        let settings = &main.ingress.settings;
-        backend.protocol = settings.protocol;
-        backend.tls = settings.tls.as_ref().map(|tls| self.backend_tls(main, tls)).transpose()?;
-        Ok(backend)
-    }
-
-    fn insert_pool(&mut self, pool: Pool) -> String {
-        let key = pool.key.clone();
-        self.pools.insert(Arc::new(pool));
-        key
-    }
-
-    fn backend_tls(&mut self, location: &Location<'_>, settings: &UpstreamTls) -> Result<BackendTls, Refusal> {
-        let mut tls = BackendTls {
-            server_name: settings.server_name.clone(),
-            trust: Trust::Anybody,
-            names: Vec::from_iter(settings.verified_name.clone()),
-            client: None,
-        };
-
-        if let Some(secret) = &settings.secret {
-            let secret = location.secret(secret)?;
-            if settings.verified_name.is_some() {
-                tls.trust = Trust::Given(self.cluster.authorities(&secret)?);
-            }
-            if !self.cluster.lacks_key(&secret) {
-                tls.client = Some(self.cluster.certificate(&secret)?);
-            }
-        }
-
-        match &settings.server_name {
-            Some(name) if !is_host_name(name) => Err(Refusal::InvalidServerName(name.clone())),
-            _ => Ok(tls),
-        }
     }
 }

@@ -2,6 +2,7 @@
 
 use super::logins::Logins;
 use super::snippet::Snippet;
+use super::verdict::Refusal;
 use crate::nginx::Extras;
 use crate::rewrite::Template;
 use crate::rule::{Protocol, Rule, ValueMatch};
@@ -54,6 +55,8 @@ pub(crate) struct Settings {
     pub(crate) protocol: Protocol,
     /// TLS to them.
     pub(crate) tls: Option<UpstreamTls>,
+    /// Its `proxy-ssl-*`, if it has a Secret and the other Ingresses of its hosts may inherit them.
+    pub(crate) tls_for_host: Option<Result<UpstreamTls, Refusal>>,
     /// Its passwords, authentication service and client certificates.
     pub(crate) logins: Logins,
     /// The requests that it takes from another Ingress with the same paths.

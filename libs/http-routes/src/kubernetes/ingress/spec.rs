@@ -1,5 +1,6 @@
 //! The fields of an Ingress that the translation reads.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
@@ -36,6 +37,11 @@ impl<'a> IngressObject<'a> {
     #[must_use]
     pub fn class(&self) -> Option<&'a str> {
         self.spec.ingress_class_name.as_ref().or(self.annotations.get(CLASS_ANNOTATION)).map(String::as_str)
+    }
+
+    /// Its place in the order in which ingress-nginx reads Ingresses: by age, and then by name from Z to A.
+    pub(super) fn turn_in_nginx(&self) -> (&'a str, Reverse<String>) {
+        (self.created, Reverse(self.key.to_string()))
     }
 
     /// The namespaces with which it shares its hosts.
@@ -106,6 +112,11 @@ struct BackendPort {
 }
 
 impl IngressSpec {
+    /// Whether it has a default backend beside a rule without a host.
+    pub(super) fn has_default_beside_catch_all(&self) -> bool {
+        self.default_backend.is_some() && self.rules.iter().any(|rule| rule.host.is_empty())
+    }
+
     /// The paths of all hosts. The default backend is the last path of each.
     pub(super) fn paths(&self) -> Vec<IngressPath> {
         let default_path = |host| Some(self.default_backend.as_ref()?.at(host, "/", PathKind::Default));

@@ -9,6 +9,7 @@ use super::cluster::Cluster;
 use super::host::{self, Host, HostSites, Location};
 use super::parsed::{GuardedHosts, Ingress, www_alias};
 use super::path::IngressPath;
+use super::scopes;
 use super::spec::{Annotations, IngressObject};
 use super::verdict::{Refusal, Verdict, Warning};
 use crate::claims::Claims;
@@ -71,6 +72,7 @@ struct CachedHost {
 #[derive(Debug, PartialEq)]
 struct LocationInput {
     ingress: Key,
+    created: String,
     path: IngressPath,
     annotations: Annotations,
     refusals: Vec<Refusal>,
@@ -127,6 +129,9 @@ pub fn translate(
     cache.claims = Some(claims);
 
     for (ingress, warning) in certificates.warnings() {
+        translation.verdicts.entry(ingress.clone()).or_default().warn(warning);
+    }
+    for (ingress, warning) in scopes::warnings(&hosts) {
         translation.verdicts.entry(ingress.clone()).or_default().warn(warning);
     }
     for (name, host) in &mut hosts {
@@ -216,6 +221,7 @@ fn group_by_host<'a>(ingresses: &'a [ParsedObject<'a>]) -> BTreeMap<&'a str, Hos
 fn reuse_or_build(cached: Option<CachedHost>, host: &Host<'_>, cluster: &mut dyn Cluster) -> CachedHost {
     let input = |location: &Location<'_>| LocationInput {
         ingress: location.object.key.clone(),
+        created: location.object.created.to_owned(),
         path: location.path.clone(),
         annotations: location.object.annotations.clone(),
         refusals: location.ingress.verdict.refusals.clone(),

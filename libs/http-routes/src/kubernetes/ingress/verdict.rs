@@ -10,7 +10,8 @@ use crate::values::{Invalid, quoted};
 
 /// The differences from ingress-nginx that hold for every Ingress, and so are in no verdict.
 pub const GENERAL_DIFFERENCES: &[&str] = &[
-    "uploads are streamed, so one of unknown length reaches the backend in chunks and without Content-Length",
+    "unless the class sets proxy-request-buffering, an upload of unknown length has no Content-Length for the backend",
+    "unless the class sets enable-underscores-in-headers to false, headers with underscores reach the backend",
     "the proxy's own errors have other bodies than nginx's",
     "a path that a backend could read as a better protected one, such as /ADMIN for /admin, gets 400",
     "with auth-url, or beside a better protected path of the same Service, only WebSockets can upgrade a connection",
@@ -23,9 +24,11 @@ pub const GENERAL_DIFFERENCES: &[&str] = &[
     "a rewrite neither decodes the path nor merges its slashes",
     "source ranges and logins come before a redirect",
     "a trusted balancer's X-Forwarded-Host does not replace the Host",
-    "headers with underscores, headers beyond 8 KiB and TRACE requests reach the backend",
+    "headers beyond 8 KiB and TRACE requests reach the backend",
+    "a request that no path takes gets 404, without the redirect or the login of its host's oldest Ingress",
     "the backend's Server and X-Accel- headers reach the client, and X-Accel-Redirect is not followed",
     "a request that times out is not sent to another pod",
+    "while a Service has no ready pod, its terminating pods get the requests",
     "an affinity cookie has SameSite=Lax and Path=/ by default, and a canary's header wins over it",
     "with enable-cors, only requests with an Origin get the headers, and the backend cannot allow further origins",
     "with enable-cors, the proxy answers all preflights and no other OPTIONS",
@@ -49,6 +52,9 @@ pub struct Verdict {
 pub enum Fidelity {
     /// It is served as by ingress-nginx, apart from the [`GENERAL_DIFFERENCES`].
     Same,
+    /// It is served, and no difference is known, but no test has compared some part of it.
+    #[serde(rename = "not_compared")]
+    NotCompared,
     /// It is served, but clients, backends or operators can notice a difference.
     Different,
     /// It is not served.
@@ -63,6 +69,8 @@ impl Verdict {
             Fidelity::Refused
         } else if self.differences().next().is_some() {
             Fidelity::Different
+        } else if self.doubts().next().is_some() {
+            Fidelity::NotCompared
         } else {
             Fidelity::Same
         }
@@ -79,9 +87,14 @@ impl Verdict {
         self.warnings.iter().filter(|warning| warning.is_difference())
     }
 
+    /// The warnings about what no test has compared.
+    pub fn doubts(&self) -> impl Iterator<Item = &Warning> {
+        self.warnings.iter().filter(|warning| warning.is_doubt())
+    }
+
     /// The harmless warnings.
     pub fn notes(&self) -> impl Iterator<Item = &Warning> {
-        self.warnings.iter().filter(|warning| !warning.is_difference())
+        self.warnings.iter().filter(|warning| !warning.is_difference() && !warning.is_doubt())
     }
 
     pub(super) fn refuse(&mut self, refusal: Refusal) {
@@ -195,7 +208,7 @@ pub enum Warning {
     MixedClasses(Vec<String>),
     #[error("the annotation {0} is not needed here")]
     IgnoredAnnotation(String),
-    #[error("the annotation {0} has no effect, as in ingress-nginx")]
+    #[error("the annotation {0} has no effect")]
     UnknownAnnotation(String),
     #[error("the annotation {name} {consequence}")]
     Differs { name: String, consequence: &'static str },
@@ -231,6 +244,24 @@ pub enum Warning {
     PathTaken { path: String, holder: Key },
     #[error("no other Ingress has the path {0} of this canary")]
     LoneCanary(String),
+    #[error(
+        "its defaultBackend gets no requests for {host}, because only the oldest Ingress of a host, {holder}, sets that"
+    )]
+    DefaultTaken { host: String, holder: Key },
+    #[error("the Ingress {rival} has the path {path} too and is of the same age, so ingress-nginx serves that one")]
+    PathTied { path: String, rival: Key },
+    #[error("for the port {port} of the Service {service}, ingress-nginx finds another targetPort or none")]
+    OtherPort { service: Key, port: String },
+    #[error("{name} of the Ingress {holder} {consequence}")]
+    DiffersByOther { name: &'static str, holder: Key, consequence: &'static str },
+    #[error("{what} {why}")]
+    Uncompared { what: &'static str, why: &'static str },
+    #[error("the annotation {name} {why}")]
+    UncomparedAnnotation { name: String, why: &'static str },
+    #[error(
+        "it shares {scope} with the Ingress {other}, whose {name} differs, and ingress-nginx takes only one for both"
+    )]
+    UncomparedPair { scope: String, other: Key, name: String },
     #[error(transparent)]
     Backend(ServiceError),
 }
@@ -239,13 +270,18 @@ impl Warning {
     /// Whether clients, backends or operators can notice it.
     #[must_use]
     pub fn is_difference(&self) -> bool {
-        !matches!(
+        let is_note = matches!(
             self,
             Self::IgnoredAnnotation(_)
                 | Self::UnknownAnnotation(_)
                 | Self::IgnoredDirective(_)
                 | Self::DefaultCertificateInstead(_)
-        )
+        );
+        !is_note && !self.is_doubt()
+    }
+
+    fn is_doubt(&self) -> bool {
+        matches!(self, Self::Uncompared { .. } | Self::UncomparedAnnotation { .. } | Self::UncomparedPair { .. })
     }
 
     /// The warning for serving several classes together, which people use to keep private hosts apart.

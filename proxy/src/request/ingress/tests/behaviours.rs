@@ -1,5 +1,6 @@
 //! Runs the cases of `tests/fixtures/ingress-nginx.txt`, whose first lines explain them.
 
+use overlay_routes::kubernetes::Source;
 use overlay_routes::kubernetes::ingress::{GENERAL_DIFFERENCES, Warning};
 use tokio::time::Instant;
 
@@ -42,7 +43,7 @@ fn parse(text: &str) -> Vec<Case<'_>> {
 impl<'a> Case<'a> {
     fn add_line(&mut self, line: &'a str) {
         let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
-        let setting = || rest.trim().split_once(": ").unwrap();
+        let setting = || rest.trim().split_once(": ").map(|(name, value)| (name, value.replace("EMPTY", ""))).unwrap();
         match word {
             "ingress" => self.ingresses.push(ingress_of(rest, self.ingresses.len())),
             "" => {
@@ -85,7 +86,7 @@ impl<'a> Case<'a> {
         let mut reported = Vec::new();
         for verdict in class.translation.verdicts.values() {
             reported.extend(verdict.refusals.iter().map(ToString::to_string));
-            reported.extend(verdict.differences().map(ToString::to_string));
+            reported.extend(verdict.differences().chain(verdict.doubts()).map(ToString::to_string));
         }
 
         let holds = match self.said {
@@ -113,9 +114,11 @@ fn ingress_of(words: &str, number: usize) -> Value {
         let spec = &mut object["spec"];
         match word.split_once('=').unwrap_or((word, "")) {
             ("to", service) => path(spec)["backend"]["service"]["name"] = service.into(),
-            ("port", number) => {
-                path(spec)["backend"]["service"]["port"]["number"] = number.parse::<u16>().unwrap().into()
+            ("port", port) => {
+                let number = port.parse::<u16>().map(|number| json!({ "number": number }));
+                path(spec)["backend"]["service"]["port"] = number.unwrap_or(json!({ "name": port }));
             }
+            ("created", time) => object["metadata"]["creationTimestamp"] = time.into(),
             ("tls", secret) => spec["tls"] = json!([{ "secretName": secret, "hosts": [place.split('/').next()] }]),
             ("default", _) => {
                 spec["defaultBackend"] = json!({ "service": { "name": "auth", "port": { "number": 80 } } })
@@ -210,6 +213,10 @@ fn is_observed(class: &Class, exchanges: &[Exchange], observation: &str) -> bool
             ("by", services) => pods.iter().map(service_of).collect::<BTreeSet<_>>().iter().eq(services.split(' ')),
             ("pods", count) => pods.len().to_string() == count,
             ("some", status) => exchanges.iter().any(|it| it.response.target() == status),
+            ("port", wanted) => class.translation.plan.pools.iter().all(|pool| match &pool.source {
+                Source::Name(_, port) => port.to_string() == wanted,
+                Source::Service(_, port) => port == wanted,
+            }),
             ("same-pod", _) => *is_same_pod,
             ("after", wanted) => seconds.to_string() == wanted,
             ("certificate", origin) => certificate == origin,
@@ -263,7 +270,7 @@ async fn annotation_is_called_the_same_only_if_a_case_has_it() {
     for name in names {
         let class = Class::plain(&[ingress("a.test/", &[(name, "true")])]);
         let verdict = class.verdict("a.test/");
-        let is_unknown = verdict.warnings.iter().any(|warning| matches!(warning, Warning::UnknownAnnotation(_)));
+        let is_unknown = verdict.warnings.contains(&Warning::UnknownAnnotation(name.to_owned()));
         let has_case = text.contains(&format!("\n  {name}: ")) || other_tests.contains(&format!("\"{name}\""));
         if is_unknown || !has_case {
             uncovered.push(name);

@@ -61,3 +61,17 @@ async fn aliases_are_bounded_in_number_and_size() {
         assert_eq!(class.http("z.test/", &[]).await.verdict(), OK);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn guest_of_a_host_does_not_get_its_owners_client_certificate() {
+    let https = ("backend-protocol", "HTTPS");
+    let owner = ingress("a.test/", &[https, ("proxy-ssl-secret", "default/client"), ("overlay/share-hosts", "guest")]);
+    let mut guest = ingress("a.test/guest", &[https]);
+    guest["metadata"]["namespace"] = "guest".into();
+    let class = Class::plain(&[owner, ingress("a.test/own", &[https]), guest]);
+
+    let plan: SitePlan = serde_json::from_str(class.translation.plan.sites["https"]["a.test"].text()).unwrap();
+    let has_certificate = |entry: &Entry| entry.backends[0].tls.as_ref().unwrap().client.is_some();
+    assert_eq!(plan.entries.iter().map(has_certificate).collect::<Vec<_>>(), [false, true, true]);
+    assert_eq!(class.translation.verdicts[&Key::new("guest", "a.test/guest")].fidelity(), Fidelity::Different);
+}

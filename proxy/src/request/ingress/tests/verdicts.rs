@@ -60,7 +60,9 @@ async fn verdict_has_every_refusal() {
 async fn only_a_noticeable_annotation_is_a_difference() {
     for (name, value, fidelity) in [
         ("proxy-buffer-size", "8k", Fidelity::Same),
-        ("client-max-body-size", "8m", Fidelity::Same),
+        ("client-max-body-size", "8m", Fidelity::NotCompared),
+        ("proxy-buffer-size", "8 KB", Fidelity::NotCompared),
+        ("use-regex", "on", Fidelity::Different),
         ("proxy-request-buffering", "off", Fidelity::Same),
         ("proxy-request-buffering", "on", Fidelity::Different),
         ("custom-http-errors", "503", Fidelity::Different),

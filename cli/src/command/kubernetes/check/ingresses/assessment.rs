@@ -23,7 +23,7 @@ pub(crate) struct Assessment {
     /// The class of ours in which it was judged.
     pub(crate) target: String,
     pub(crate) verdict: Fidelity,
-    /// Every refusal, and then every difference.
+    /// Every refusal, then every difference, and what was not compared.
     pub(crate) reasons: Vec<String>,
     /// The reasons that it shares with its whole class.
     #[serde(skip)]
@@ -65,8 +65,12 @@ impl Assessment {
             assessment.differs(format!("the controller does not start with the values of its class: {error}"));
         }
 
-        for Difference { scope, why } in differences.iter().filter(|difference| difference.scope.covers(ingress)) {
-            assessment.differs(why.clone());
+        for doubt in translated.doubts() {
+            assessment.add(Fidelity::NotCompared, doubt.to_string());
+        }
+
+        for Difference { scope, why, verdict } in differences.iter().filter(|it| it.scope.covers(ingress)) {
+            assessment.add(*verdict, why.clone());
             if *scope == Scope::All {
                 assessment.class_reasons.push(why.clone());
             }
@@ -88,7 +92,11 @@ impl Assessment {
     }
 
     pub(super) fn differs(&mut self, why: String) {
-        self.verdict = self.verdict.max(Fidelity::Different);
+        self.add(Fidelity::Different, why);
+    }
+
+    fn add(&mut self, verdict: Fidelity, why: String) {
+        self.verdict = self.verdict.max(verdict);
         if !self.reasons.contains(&why) {
             self.reasons.push(why);
         }

@@ -5,18 +5,29 @@
 use super::counterpart::{LIMIT_STATUS, Scope};
 use super::patterns::Patterns;
 
-/// Keys that tune nginx, or that only refine another key which is judged by itself.
+/// Keys that decide neither whether a request is served, nor where and in what form. They tune nginx, or only refine another key.
 const HARMLESS: Patterns = Patterns(
-    "*-buffer-size *-buffers-number *-buffers-size proxy-buffering proxy-request-buffering proxy-max-temp-file-size
-     *-hash-bucket-size *-hash-max-size worker-* max-worker-* enable-multi-accept reuse-port enable-aio-write
-     enable-serial-reloads lua-shared-dicts keep-alive* upstream-keepalive-* http2-max-* grpc-buffer-size-kb
-     client-header-timeout client-body-timeout proxy-connect-timeout proxy-protocol-header-timeout proxy-stream-*
-     proxy-next-upstream-* ssl-session-* ssl-dh-param ssl-early-data gzip-* brotli-* *geoip* server-tokens
-     allow-backend-server-header allow-snippet-annotations allow-cross-namespace-resources annotations-risk-level
-     annotation-value-word-blocklist strict-validate-path-type global-allowed-response-headers nginx-status-* error-log-*
-     debug-connections disable-ipv6-dns enable-underscores-in-headers ignore-invalid-headers compute-full-forwarded-for
-     limit-conn-* limit-rate-after global-rate-limit-* proxy-ssl-location-only syslog-* zipkin-* jaeger-* datadog-*
-     opentracing-* opentelemetry-* otel-* otlp-*",
+    "client-body-buffer-size client-header-buffer-size proxy-buffer-size proxy-buffers-number proxy-busy-buffers-size
+     ssl-buffer-size grpc-buffer-size-kb proxy-buffering proxy-max-temp-file-size *-hash-bucket-size *-hash-max-size
+     worker-* max-worker-* enable-multi-accept reuse-port enable-aio-write enable-serial-reloads lua-shared-dicts
+     keep-alive keep-alive-requests upstream-keepalive-* http2-max-* client-header-timeout client-body-timeout
+     proxy-connect-timeout proxy-protocol-header-timeout proxy-stream-* proxy-next-upstream-* ssl-session-* ssl-dh-param
+     ssl-early-data gzip-* brotli-* use-geoip use-geoip2 geoip2-autoreload-in-minutes server-tokens
+     allow-backend-server-header allow-cross-namespace-resources strict-validate-path-type nginx-status-* error-log-*
+     debug-connections disable-ipv6-dns limit-conn-status-code limit-rate-after global-rate-limit-* syslog-* zipkin-*
+     jaeger-* datadog-* opentracing-* opentelemetry-* otel-* otlp-*",
+);
+/// Switches and limits whose default is what the proxy does.
+const OFF_BY_DEFAULT: Patterns = Patterns(
+    "compute-full-forwarded-for disable-ipv6 disable-proxy-intercept-errors enable-modsecurity enable-ocsp
+     enable-owasp-modsecurity-crs limit-rate preserve-trailing-slash proxy-add-original-uri-header proxy-cookie-domain
+     proxy-cookie-path proxy-redirect-from proxy-redirect-to relative-redirects retry-non-idempotent service-upstream
+     ssl-reject-handshake upstream-hash-by-subset use-port-in-redirects",
+);
+/// Switches that a class takes over. It knows more spellings than ingress-nginx, which ignores all but Go's.
+pub(super) const CARRIED_SWITCHES: Patterns = Patterns(
+    "enable-brotli enable-underscores-in-headers force-ssl-redirect global-auth-always-set-cookie hsts
+     hsts-include-subdomains hsts-preload ignore-invalid-headers proxy-ssl-location-only ssl-redirect use-gzip",
 );
 /// Keys about logs and traces, which no request notices.
 pub(super) const TELEMETRY: Patterns =
@@ -49,7 +60,9 @@ pub(super) fn is_harmless(key: &str, value: &str) -> bool {
             size.is_some_and(|kib| kib <= MAX_HEAD_KIB)
         }
         _ if ON_BY_DEFAULT.contains(key) => value == "true",
-        _ => HARMLESS.contains(key) || matches!(value, "false" | "off" | "0"),
+        _ if OFF_BY_DEFAULT.contains(key) => matches!(value, "false" | "off" | "0"),
+        "limit-conn-zone-variable" => value == "$binary_remote_addr",
+        _ => HARMLESS.contains(key),
     }
 }
 
@@ -57,6 +70,8 @@ pub(super) fn is_harmless(key: &str, value: &str) -> bool {
 pub(super) fn loss(key: &str) -> (Scope, &'static str) {
     let consequence = match key {
         LIMIT_STATUS => return (Scope::rate_limited(), "a client over its limit gets 503"),
+        "limit-conn-zone-variable" => return (Scope::rate_limited(), "rate limits go by the client's address"),
+        "compute-full-forwarded-for" => "backends get the X-Forwarded-For that the proxy has verified",
         "ssl-reject-handshake" => return (Scope::OtherTraffic, "unknown hosts see the default certificate"),
         "stream-snippet" => return (Scope::OtherTraffic, "its TCP and UDP ports need a Gateway"),
         "ssl-protocols" => "clients can use exactly TLS 1.2 and 1.3",

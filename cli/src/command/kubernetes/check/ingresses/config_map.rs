@@ -6,13 +6,14 @@ use overlay_routes::ProxyDefinition;
 use overlay_routes::kubernetes::ingress::CONFIG_MAP_KEYS;
 use serde_json::{Value, json};
 
-use super::config_keys::{self, TELEMETRY};
+use super::config_keys::{self, CARRIED_SWITCHES, TELEMETRY};
 use super::controller::{Controller, parse_bool};
 use super::counterpart::{Counterpart, Scope, entries};
 use super::exposure::parse_range;
 use crate::command::kubernetes::check::named::{Kind, NamedObjects};
 
 const EVERYBODY: &str = "0.0.0.0/0";
+const SNIPPETS: [&str; 3] = ["auth-snippet", "configuration-snippet", "server-snippet"];
 
 /// The keys that are not yet accounted for.
 type Keys<'a> = BTreeMap<&'a str, &'a str>;
@@ -36,6 +37,7 @@ pub(super) fn carry(controller: &Controller<'_>, reference: &str, named: &NamedO
     let mut keys: Keys<'_> = entries(data).map(|(key, value)| (key, value.trim())).collect();
     keys.retain(|_, value| !value.is_empty());
 
+    judge_restrictions(&mut keys, class);
     carry_balancer(&mut keys, class);
     if take_switch(&mut keys, "disable-access-log") | take_switch(&mut keys, "disable-http-access-log") {
         class.values["proxy"]["access_log"] = json!(false);
@@ -71,7 +73,47 @@ pub(super) fn carry(controller: &Controller<'_>, reference: &str, named: &NamedO
     }
 }
 
+/// Judges the keys by which ingress-nginx leaves annotations or whole Ingresses out. The gateway serves those.
+fn judge_restrictions(keys: &mut Keys<'_>, class: &mut Counterpart) {
+    let allows_snippets = keys.remove("allow-snippet-annotations").map(|value| parse_bool(value) == Some(true));
+    for scope in SNIPPETS.map(Scope::annotated) {
+        match allows_snippets {
+            Some(true) => {}
+            Some(false) => class.differs(scope, "its snippet applies, although allow-snippet-annotations is off"),
+            None => class.doubts(
+                scope,
+                "without allow-snippet-annotations, only old releases of ingress-nginx take its snippet",
+            ),
+        }
+    }
+
+    let risk = keys.remove("annotations-risk-level").filter(|level| !level.eq_ignore_ascii_case("Critical"));
+    match risk {
+        // Only snippets are critical.
+        Some(level) if level.eq_ignore_ascii_case("High") => {
+            for scope in SNIPPETS.map(Scope::annotated) {
+                class.differs(scope, "it is served, although its snippet exceeds annotations-risk-level");
+            }
+        }
+        Some(_) => class.doubts(Scope::annotated(""), "annotations-risk-level may keep ingress-nginx from serving it"),
+        None => {}
+    }
+    if keys.remove("annotation-value-word-blocklist").is_some() {
+        class.doubts(Scope::annotated(""), "annotation-value-word-blocklist may keep ingress-nginx from serving it");
+    }
+
+    keys.remove("global-allowed-response-headers");
+    let why = "ingress-nginx refuses its requests unless global-allowed-response-headers has all its custom-headers";
+    class.doubts(Scope::annotated("custom-headers"), why);
+}
+
 fn carry_key(key: &str, value: &str, class: &mut Counterpart) {
+    if CARRIED_SWITCHES.contains(key) && parse_bool(value).is_none() {
+        let why =
+            format!("{key} of the ConfigMap has a spelling that ingress-nginx rejects, so its default is assumed");
+        return class.doubts(Scope::All, why);
+    }
+
     let cause = match annotation_for(key).map(|name| class.annotate(name, value)) {
         Some(Ok(())) => return,
         Some(Err(why)) => format!(" ({why})"),

@@ -1,6 +1,6 @@
 //! The values that stand in for an old controller, and what they cannot express.
 
-use overlay_routes::kubernetes::ingress::ClassSettings;
+use overlay_routes::kubernetes::ingress::{ClassSettings, Fidelity};
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
@@ -11,6 +11,8 @@ use crate::command::kubernetes::objects::text;
 pub(super) const NGINX_PREFIX: &str = "nginx.ingress.kubernetes.io/";
 /// The key and the annotation with the status for a client over its rate limit.
 pub(super) const LIMIT_STATUS: &str = "limit-req-status-code";
+pub(super) const BUFFERING: &str = "proxy-request-buffering";
+pub(super) const UNDERSCORES: &str = "enable-underscores-in-headers";
 
 pub(super) struct Counterpart {
     /// One entry of the chart's `gateway.classes`.
@@ -25,6 +27,8 @@ pub(super) struct Counterpart {
 pub(super) struct Difference {
     pub(super) scope: Scope,
     pub(super) why: String,
+    /// `Different`, or `NotCompared` if there may be none.
+    pub(super) verdict: Fidelity,
 }
 
 pub(super) struct Advice {
@@ -75,7 +79,8 @@ impl Counterpart {
 
     /// The defaults of ingress-nginx that are not ours.
     pub(super) fn of_nginx(facts: &Facts) -> Self {
-        let mut values = json!({ "annotations": { "hsts": "true" }, "proxy": { "access_log": true } });
+        let annotations = json!({ "hsts": "true", BUFFERING: "on", UNDERSCORES: "false" });
+        let mut values = json!({ "annotations": annotations, "proxy": { "access_log": true } });
         if known(&facts.ingresses).iter().any(|ingress| Scope::rate_limited().covers(ingress)) {
             values["annotations"][LIMIT_STATUS] = json!("503");
         }
@@ -100,7 +105,11 @@ impl Counterpart {
     }
 
     pub(super) fn differs(&mut self, scope: Scope, why: impl Into<String>) {
-        self.differences.push(Difference { scope, why: why.into() });
+        self.differences.push(Difference { scope, why: why.into(), verdict: Fidelity::Different });
+    }
+
+    pub(super) fn doubts(&mut self, scope: Scope, why: impl Into<String>) {
+        self.differences.push(Difference { scope, why: why.into(), verdict: Fidelity::NotCompared });
     }
 
     pub(super) fn advise(&mut self, why: impl Into<String>, next: &'static str) {

@@ -131,6 +131,10 @@ impl Cluster for ListedCluster<'_> {
         Ok(resolved?.pool)
     }
 
+    fn service(&self, key: &Key) -> Option<&ServiceSpec> {
+        self.services?.get(key)
+    }
+
     fn users(&self, secret: &Key) -> Result<Vec<User>, SecretError> {
         let Some(data) = self.secret(secret) else { return Ok(Vec::new()) };
 

@@ -70,6 +70,7 @@ impl Report {
             };
             match verdict {
                 Fidelity::Same => same.push(name),
+                Fidelity::NotCompared => findings.push(warning("served, but was not compared:")),
                 Fidelity::Different => findings.push(warning("served, but")),
                 Fidelity::Refused => findings.push(warning("refused:")),
             }
@@ -99,8 +100,11 @@ impl Report {
             self.incomplete.clone_from(&counterpart.incomplete);
         }
 
-        for Difference { scope, why } in &counterpart.differences {
+        for Difference { scope, why, verdict } in &counterpart.differences {
             match scope {
+                Scope::All if *verdict == Fidelity::NotCompared => {
+                    self.warn(format!("all Ingresses of {target} may differ: {why}"), GUIDE);
+                }
                 Scope::All => self.warn(format!("all Ingresses of {target} differ: {why}"), GUIDE),
                 Scope::OtherTraffic => {
                     self.other_traffic_differs = true;

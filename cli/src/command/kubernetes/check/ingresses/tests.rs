@@ -4,7 +4,7 @@ mod privacy;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use overlay_routes::kubernetes::ingress::Fidelity::{self, Different, Refused, Same};
+use overlay_routes::kubernetes::ingress::Fidelity::{self, Different, NotCompared, Refused, Same};
 use serde_json::{Value, json};
 
 use super::{NGINX_PREFIX, Report, merge};
@@ -133,8 +133,10 @@ impl Cluster {
 #[test]
 fn plain_installation_gets_hsts_and_passes() {
     let report = Cluster::with(json!({ "worker-processes": "4", "enable-modsecurity": "false" })).check();
+    let annotations =
+        json!({ "hsts": "true", "proxy-request-buffering": "on", "enable-underscores-in-headers": "false" });
     let class = json!({
-        "replaces": "nginx", "annotations": { "hsts": "true" }, "proxy": { "access_log": true }, "service": { "type": "LoadBalancer" },
+        "replaces": "nginx", "annotations": annotations, "proxy": { "access_log": true }, "service": { "type": "LoadBalancer" },
     });
 
     assert_eq!(report.values, json!({ "gateway": { "enabled": true, "classes": { "overlay": class } } }));
@@ -153,6 +155,7 @@ fn config_map_and_those_that_it_names_become_values() {
     let values = cluster.values("overlay");
     let annotations = json!({
         "proxy-body-size": "100m", "hsts": "false", "response-headers": "X-A: 1\nX-C: 3",
+        "proxy-request-buffering": "on", "enable-underscores-in-headers": "false",
         "auth-url": "http://web.a.svc.cluster.local/verify", "auth-response-headers": "X-User",
     });
     assert_eq!(values["annotations"], annotations);
@@ -181,6 +184,8 @@ fn lost_or_unknown_setting_is_never_the_same() {
         ("ssl-protocols", "TLSv1.3"),
         ("use-http2", "false"),
         ("new-key", "1"),
+        ("new-key", "false"),
+        ("compute-full-forwarded-for", "true"),
     ] {
         Cluster::with(json!({ key: value })).expect("web", Different, &[key]);
     }
@@ -188,6 +193,53 @@ fn lost_or_unknown_setting_is_never_the_same() {
     let mut cluster = Cluster::with(json!({}));
     cluster.add_nginx("nginx", &["--new-flag"]);
     cluster.expect("web", Different, &["--new-flag"]);
+}
+
+#[test]
+fn keys_for_uploads_headers_and_tls_are_carried_unless_ingress_nginx_rejects_their_value() {
+    let keys = json!({
+        "proxy-request-buffering": "off", "enable-underscores-in-headers": "true", "ignore-invalid-headers": "false",
+        "proxy-ssl-location-only": "true", "hsts": "true",
+    });
+    let cluster = Cluster::with(keys.clone());
+    assert_eq!(cluster.values("overlay")["annotations"], keys);
+    cluster.expect("web", Same, &[]);
+
+    let cluster = Cluster::with(json!({ "ssl-redirect": "off" }));
+    assert!(cluster.values("overlay")["annotations"]["ssl-redirect"].is_null());
+    cluster.expect("web", NotCompared, &["ssl-redirect"]);
+}
+
+#[test]
+fn ingress_that_the_old_controller_may_have_left_out_is_never_the_same() {
+    for (config, verdict, words) in [
+        (json!({ "allow-snippet-annotations": "true", "annotations-risk-level": "Critical" }), Same, &[][..]),
+        (json!({}), NotCompared, &["allow-snippet-annotations"]),
+        (json!({ "allow-snippet-annotations": "false" }), Different, &["allow-snippet-annotations"]),
+        (json!({ "allow-snippet-annotations": "true", "annotations-risk-level": "High" }), Different, &["risk"]),
+        (
+            json!({ "allow-snippet-annotations": "true", "annotation-value-word-blocklist": "X" }),
+            NotCompared,
+            &["word"],
+        ),
+    ] {
+        let mut cluster = Cluster::with(config);
+        cluster.add_ingress("other", "nginx", &[("configuration-snippet", "add_header X 1;")]);
+        cluster.expect("other", verdict, words);
+        cluster.expect("web", Same, &[]);
+        assert_eq!(cluster.check().is_all_same(), verdict == Same);
+    }
+}
+
+#[test]
+fn installed_class_is_told_that_it_streams_uploads_and_passes_underscores() {
+    let mut cluster = Cluster { installed: Some(json!({ "classes": { "overlay": {} } })), ..Cluster::default() };
+    cluster.set("Service", "a/web", json!({ "spec": { "ports": [{ "port": 80 }] } }));
+    cluster.add_ingress("web", "overlay", &[]);
+
+    cluster.expect_finding("does not set proxy-request-buffering");
+    cluster.expect_finding("does not set enable-underscores-in-headers");
+    assert!(cluster.check().is_all_same());
 }
 
 #[test]

@@ -4,14 +4,16 @@
 
 use http::uri::Authority;
 
-use super::reader::{Reader, items};
+use super::reader::{Reader, boolean, items};
 use crate::kubernetes::ingress::Refusal;
+use crate::kubernetes::ingress::class::BUFFERING;
 use crate::kubernetes::ingress::path::CHALLENGES;
 use crate::kubernetes::ingress::replacement::braced_groups;
 use crate::kubernetes::ingress::settings::Settings;
 use crate::names::site_name;
-use crate::nginx::{CookieAttributes, FORWARDED_PREFIX, HeaderEdit, Operation};
+use crate::nginx::{CookieAttributes, FORWARDED_PREFIX, HeaderEdit, HeaderNames, Operation};
 use crate::rewrite::HostName;
+use crate::rule::Protocol;
 use crate::values::{Field, FieldValue};
 use crate::variables::{MAX_VARIABLES, Text};
 
@@ -47,6 +49,9 @@ pub(super) fn read(reader: &mut Reader<'_>, settings: &mut Settings) {
     settings.redirect_status = status.unwrap_or(REDIRECT_STATUS);
     settings.plain_paths = items(plain_paths).map(str::to_owned).collect();
     settings.extras.hsts = hsts(reader);
+    settings.extras.header_names = header_names(reader);
+    // nginx streams to gRPC backends in any case.
+    settings.extras.buffers_uploads = buffers_uploads(reader) && settings.protocol == Protocol::Http1;
 
     if settings.rule.affinity.is_some() {
         settings.extras.cookie = Some(cookie(reader));
@@ -62,6 +67,26 @@ pub(super) fn read(reader: &mut Reader<'_>, settings: &mut Settings) {
     upstream_host(reader, settings);
     variables_in_prefix(reader, settings);
     limits(reader, settings);
+}
+
+/// A class that sets neither key passes all headers on. One with an invalid value keeps the default of ingress-nginx.
+fn header_names(reader: &mut Reader<'_>) -> HeaderNames {
+    let underscores = reader.take_default("enable-underscores-in-headers");
+    let ignores_invalid = reader.take_default("ignore-invalid-headers");
+
+    if underscores.or(ignores_invalid).is_none() || ignores_invalid.and_then(boolean) == Some(false) {
+        HeaderNames::Any
+    } else if underscores.and_then(boolean) == Some(true) {
+        HeaderNames::WithUnderscores
+    } else {
+        HeaderNames::Plain
+    }
+}
+
+/// An Ingress has the choice only if its class sets a default, because the proxies have no volume for uploads otherwise.
+fn buffers_uploads(reader: &mut Reader<'_>) -> bool {
+    let Some(default) = reader.of_class(BUFFERING) else { return false };
+    reader.text(BUFFERING).and_then(boolean).or(boolean(default)).unwrap_or(true)
 }
 
 fn hsts(reader: &mut Reader<'_>) -> Option<FieldValue> {

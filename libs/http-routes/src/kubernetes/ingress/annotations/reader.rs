@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::compared::is_flag;
 use crate::kubernetes::ingress::logins::Reference;
 use crate::kubernetes::ingress::protections::PREFIX;
 use crate::kubernetes::ingress::verdict::Verdict;
@@ -11,6 +12,8 @@ use crate::kubernetes::ingress::{Annotations, Refusal, Warning};
 pub(super) struct Reader<'a> {
     own: BTreeMap<&'a str, &'a str>,
     defaults: BTreeMap<&'a str, &'a str>,
+    /// The Ingress's annotations as they are written.
+    written: &'a Annotations,
     /// The names that have been asked for.
     taken: BTreeSet<&'a str>,
     pub(super) verdict: Verdict,
@@ -20,11 +23,22 @@ impl<'a> Reader<'a> {
     pub(super) fn new(annotations: &'a Annotations, defaults: &'a Annotations) -> Self {
         let own = annotations.iter().filter_map(|(name, value)| Some((name.strip_prefix(PREFIX)?, value.trim())));
         let defaults = defaults.iter().map(|(name, value)| (name.trim_start_matches(PREFIX), value.trim()));
-        Self { own: own.collect(), defaults: defaults.collect(), taken: BTreeSet::new(), verdict: Verdict::default() }
+        Self {
+            own: own.collect(),
+            defaults: defaults.collect(),
+            written: annotations,
+            taken: BTreeSet::new(),
+            verdict: Verdict::default(),
+        }
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
         self.own.contains_key(name) || self.defaults.contains_key(name)
+    }
+
+    /// The class's value, whatever the Ingress says.
+    pub(super) fn of_class(&self, name: &str) -> Option<&'a str> {
+        self.defaults.get(name).copied().filter(|value| !value.is_empty())
     }
 
     /// Whether the Ingress itself gives a value.
@@ -106,6 +120,15 @@ impl<'a> Reader<'a> {
         self.parsed(name, "true or false", boolean)
     }
 
+    /// A flag that protects while it is `safe`. An Ingress cannot change that by a spelling which ingress-nginx rejects, such as `off`.
+    pub(super) fn guard(&mut self, name: &str, safe: bool) -> Option<bool> {
+        let written = self.written.get(&format!("{PREFIX}{name}"));
+        if written.is_some_and(|value| !is_flag(value) && boolean(value.trim()) == Some(!safe)) {
+            self.own.remove(name);
+        }
+        self.flag(name)
+    }
+
     pub(super) fn flag_or_ignored(&mut self, name: &str) -> Option<bool> {
         self.parsed_or_ignored(name, "true or false", boolean)
     }
@@ -155,7 +178,8 @@ pub(super) fn items(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty())
 }
 
-fn boolean(text: &str) -> Option<bool> {
+/// A flag as people write it.
+pub(super) fn boolean(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "t" | "1" | "on" => Some(true),
         "false" | "f" | "0" | "off" => Some(false),

@@ -53,7 +53,7 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Rule {
 }
 
 fn max_body(reader: &mut Reader<'_>) -> Option<Size> {
-    if !reader.has("proxy-body-size") {
+    if reader.text("proxy-body-size").is_none() {
         return Some(MAX_BODY);
     }
     let (number, unit) = reader.parsed("proxy-body-size", "a size such as 8m", size)?;
@@ -151,13 +151,13 @@ fn rate_limits(reader: &mut Reader<'_>) -> Vec<RateLimit> {
 }
 
 fn cors(reader: &mut Reader<'_>) -> Option<Cors> {
-    if !reader.is_on("enable-cors") {
+    if reader.guard("enable-cors", false) != Some(true) {
         return None;
     }
 
     let origins = reader.list("cors-allow-origin", "*");
     // ingress-nginx responds with a literal `*`, and browsers then send no credentials.
-    let credentials = reader.flag("cors-allow-credentials").unwrap_or(true) && !origins.contains(&"*");
+    let credentials = reader.guard("cors-allow-credentials", false).unwrap_or(true) && !origins.contains(&"*");
     let max_age = reader.number("cors-max-age").unwrap_or(CORS_MAX_AGE_SECONDS);
 
     Some(Cors {

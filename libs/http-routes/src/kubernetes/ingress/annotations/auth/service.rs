@@ -88,7 +88,7 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Option<AuthService> {
 
 /// Leaves either the Ingress's service or its class's, as `global-auth-url` does.
 fn choose_source(reader: &mut Reader<'_>) {
-    let is_global_enabled = reader.flag("enable-global-auth") != Some(false);
+    let is_global_enabled = reader.guard("enable-global-auth", true) != Some(false);
     if reader.is_own("auth-url") || !is_global_enabled {
         for name in EXCHANGE.into_iter().chain(TUNING) {
             reader.take_default(name);

@@ -1,0 +1,157 @@
+//! Reports the settings that ingress-nginx applies to a whole host or Service, and so to other Ingresses than their own.
+//!
+//! Those that hold for a host here too are applied where its sites are built: `proxy-ssl-*`, `auth-tls-*`, `server-snippet`,
+//! `use-regex` and the default backend.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::host::{Host, Location};
+use super::protections::PREFIX;
+use super::verdict::Warning;
+use crate::gateway::ANY_HOST;
+use crate::kubernetes::Key;
+
+/// The starts of the annotations that ingress-nginx stores with a Service's port.
+const OF_UPSTREAM: [&str; 5] = ["affinity", "canary", "service-upstream", "session-cookie-", "upstream-hash-by"];
+
+type Warnings<'a> = Vec<(&'a Key, Warning)>;
+
+/// A path that leads to a Service's port.
+struct User<'a> {
+    location: &'a Location<'a>,
+    /// The oldest canary with that path.
+    canary: Option<&'a Key>,
+}
+
+/// The warnings, each with its Ingress.
+pub(super) fn warnings<'a>(hosts: &'a BTreeMap<&str, Host<'a>>) -> Warnings<'a> {
+    let mut warnings = Warnings::new();
+    let mut upstreams = BTreeMap::<_, Vec<_>>::new();
+    for (name, host) in hosts {
+        judge_host(name, host, &mut warnings);
+
+        let canaries: Vec<_> = host.locations.iter().filter(|location| location.is_canary()).collect();
+        for location in host.locations.iter().filter(|location| location.has_backend()) {
+            let service = Key::new(&location.object.key.namespace, &location.path.service);
+            let canary = canaries.iter().find(|canary| canary.has_path_of(location)).map(|canary| canary.object.key);
+            upstreams.entry((service, location.path.port.to_string())).or_default().push(User { location, canary });
+        }
+    }
+
+    for ((service, _), users) in upstreams.iter().filter(|(_, users)| users.len() > 1) {
+        judge_upstream(service, users, &mut warnings);
+    }
+    warnings
+}
+
+fn judge_host<'a>(name: &str, host: &'a Host<'a>, warnings: &mut Warnings<'a>) {
+    let mut ingresses: Vec<_> = host.locations.iter().filter(|location| !location.is_canary()).collect();
+    ingresses.dedup_by_key(|location| location.object.key);
+    ingresses.sort_by_cached_key(|location| location.object.turn_in_nginx());
+    let mut differs_for_all = |name, holder: &Location<'_>, consequence| {
+        let warning = Warning::DiffersByOther { name, holder: holder.object.key.clone(), consequence };
+        warnings.extend(ingresses.iter().map(|location| (location.object.key, warning.clone())));
+    };
+
+    if let Some(holder) = ingresses.iter().find(|location| location.ingress.settings.is_passthrough)
+        && !passes_through_in_nginx(host, holder, ingresses[0])
+    {
+        let consequence = "applies here, whereas ingress-nginx takes it only from a host's oldest Ingress, \
+                           and leads to the Service of the path /";
+        differs_for_all("ssl-passthrough", holder, consequence);
+    }
+    if let Some(holder) = ingresses.iter().find(|location| annotation(location, "ssl-ciphers").is_some())
+        && ingresses.len() > 1
+    {
+        differs_for_all("ssl-ciphers", holder, "holds for its whole host in ingress-nginx, and has no effect here");
+    }
+
+    let mut with_aliases = ingresses.iter().filter(|location| !location.ingress.settings.aliases.is_empty());
+    if let Some(oldest) = with_aliases.next() {
+        let known = BTreeSet::from_iter(&oldest.ingress.settings.aliases);
+        for younger in with_aliases.filter(|it| it.ingress.settings.aliases.iter().any(|it| !known.contains(it))) {
+            let consequence = "applies, whereas ingress-nginx takes only the first list of a host, by age";
+            warnings.push((younger.object.key, Warning::Differs { name: "server-alias".to_owned(), consequence }));
+        }
+    }
+
+    let scope = format!("the host {name}");
+    let with_root = ingresses.iter().filter_map(|location| Some((*location, annotation(location, "app-root")?)));
+    doubt_disagreement(&scope, with_root, |_, _| "app-root".to_owned(), warnings);
+    let with_secret = ingresses.iter().filter_map(|location| Some((*location, listed_secret(location, name)?)));
+    doubt_disagreement(&scope, with_secret, |_, _| "certificate".to_owned(), warnings);
+
+    for location in ingresses.iter().filter(|it| name == ANY_HOST && it.object.spec.has_default_beside_catch_all()) {
+        let why = "beside a rule without a host gets other requests in some releases of ingress-nginx than in others";
+        warnings.push((location.object.key, Warning::Uncompared { what: "a defaultBackend", why }));
+    }
+}
+
+fn passes_through_in_nginx(host: &Host<'_>, holder: &Location<'_>, oldest: &Location<'_>) -> bool {
+    let Some(root) = host.locations.iter().find(|location| location.path.path == "/" && location.has_backend()) else {
+        return false;
+    };
+    let leads_to_root = |location: &Location<'_>| {
+        location.object.key.namespace == root.object.key.namespace
+            && location.path.service == root.path.service
+            && location.path.port == root.path.port
+    };
+    let mut asking = host.locations.iter().filter(|location| location.ingress.settings.is_passthrough);
+    holder.object.key == oldest.object.key && asking.all(leads_to_root)
+}
+
+fn judge_upstream<'a>(service: &Key, users: &[User<'a>], warnings: &mut Warnings<'a>) {
+    let settings = users.iter().map(|user| (user.location, upstream_settings(user.location)));
+    let first_difference = |one: &BTreeSet<(&str, &str)>, other: &BTreeSet<(&str, &str)>| {
+        one.symmetric_difference(other).next().map_or_else(String::new, |(name, _)| (*name).to_owned())
+    };
+    doubt_disagreement(&format!("the Service {service}"), settings, first_difference, warnings);
+
+    // A canary belongs to the main Service there, and so takes its share of all that Service's paths.
+    let mains = users.iter().filter(|user| !user.location.is_canary());
+    let Some(canary) = mains.clone().find_map(|main| main.canary) else { return };
+    for main in mains.filter(|main| main.canary != Some(canary)) {
+        let consequence = "gets a share of all paths to this Service in ingress-nginx, but here only of its own";
+        let warning = Warning::DiffersByOther { name: "canary", holder: canary.clone(), consequence };
+        warnings.push((main.location.object.key, warning));
+    }
+}
+
+/// Marks all Ingresses of a scope as not compared, unless they agree on a value. `name` says in what two values differ.
+fn doubt_disagreement<'a, T: PartialEq>(
+    scope: &str,
+    values: impl Iterator<Item = (&'a Location<'a>, T)>,
+    name: impl Fn(&T, &T) -> String,
+    warnings: &mut Warnings<'a>,
+) {
+    let values: Vec<_> = values.collect();
+    let Some(first) = values.first() else { return };
+    let Some(dissenter) = values.iter().find(|(_, value)| *value != first.1) else { return };
+
+    for (location, value) in &values {
+        let (other, other_value) = if *value == first.1 { dissenter } else { first };
+        let other = other.object.key.clone();
+        let warning = Warning::UncomparedPair { scope: scope.to_owned(), other, name: name(value, other_value) };
+        warnings.push((location.object.key, warning));
+    }
+}
+
+fn annotation<'a>(location: &Location<'a>, name: &str) -> Option<&'a str> {
+    location.object.annotations.get(&format!("{PREFIX}{name}")).map(|value| value.trim()).filter(|it| !it.is_empty())
+}
+
+fn upstream_settings<'a>(location: &Location<'a>) -> BTreeSet<(&'a str, &'a str)> {
+    let annotations = location.object.annotations.iter();
+    let own = annotations.filter_map(|(name, value)| Some((name.strip_prefix(PREFIX)?, value.trim())));
+    own.filter(|(name, value)| {
+        OF_UPSTREAM.iter().any(|start| name.starts_with(start)) && !matches!(*value, "" | "false")
+    })
+    .collect()
+}
+
+/// The Secret that an Ingress's `tls` lists for a host, or else its first. The oldest Ingress with `tls` decides in ingress-nginx.
+fn listed_secret(location: &Location<'_>, host: &str) -> Option<Key> {
+    let all = &location.object.spec.tls;
+    let tls = all.iter().find(|tls| tls.hosts.iter().any(|listed| listed == host)).or(all.first())?;
+    Some(Key::new(&location.object.key.namespace, &tls.secret_name))
+}

@@ -1,0 +1,88 @@
+//! Keeps buffered uploads within a budget on disk. When it is used up, the largest users give way.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use overlay_routes::Reason;
+
+use super::Clients;
+use super::fairness::{Claim, Ranking};
+use super::overload::Limit;
+use super::permits::RequestPermit;
+use crate::clock::now_ms;
+
+/// The most bytes of all buffered uploads together.
+pub(crate) const DISK_BUDGET_BYTES: u64 = 1 << 30;
+/// The most bytes of one that stay in memory.
+pub(crate) const SPOOL_MEMORY_BYTES: usize = 64 * 1024;
+
+/// The part of the budget that one request holds.
+#[derive(Debug)]
+pub(crate) struct DiskShare(Arc<RequestPermit>);
+
+impl DiskShare {
+    pub(crate) fn new(permit: Arc<RequestPermit>) -> Self {
+        Self(permit)
+    }
+
+    /// Takes more, and fails if this request is the one that has to give way.
+    pub(crate) fn grow(&self, bytes: u64) -> Result<(), Reason> {
+        let clients = self.0.connection.clients;
+        self.0.spooled_bytes.fetch_add(bytes, Relaxed);
+        if clients.spooled_bytes.fetch_add(bytes, Relaxed) + bytes > DISK_BUDGET_BYTES {
+            make_room(clients);
+        }
+        if self.0.evicted.is_raised() { Err(Reason::ProxyBusy) } else { Ok(()) }
+    }
+}
+
+impl Drop for DiskShare {
+    fn drop(&mut self) {
+        self.0.connection.clients.spooled_bytes.fetch_sub(self.0.spooled_bytes.swap(0, Relaxed), Relaxed);
+    }
+}
+
+/// Requests that were ended already do not count, because their files are about to go.
+fn make_room(clients: &Clients) {
+    let mut claims = Vec::new();
+    for request in clients.requests_in_flight().iter().filter(|request| !request.evicted.is_raised()) {
+        let mut claim = Claim::from(request);
+        claim.size = request.spooled_bytes.load(Relaxed) as usize;
+        claims.extend((claim.size > 0).then_some(claim));
+    }
+
+    let mut total_bytes: u64 = claims.iter().map(|claim| claim.size as u64).sum();
+    let mut ranking = Ranking::new(claims.into_iter(), now_ms());
+    clients.incidents.note(Limit::Disk, || ranking.largest_users(|bytes| format!("{} MiB", bytes.div_ceil(1 << 20))));
+    while total_bytes > DISK_BUDGET_BYTES
+        && let Some(freed_bytes) = ranking.evict_above(0)
+    {
+        total_bytes -= freed_bytes as u64;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper::Version;
+    use overlay_routes::ProxyDefinition;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn largest_user_of_a_full_disk_gives_way() {
+        let clients: &'static Clients = Box::leak(Box::default());
+        let limits = ProxyDefinition::parse(r#"{"hosts": "pod"}"#).unwrap();
+        let share = |client: u8| {
+            let connection = clients.accept([192, 0, 2, client].into(), &limits).unwrap();
+            DiskShare::new(connection.begin_request(Version::HTTP_2, 0))
+        };
+
+        let [large, small] = [1, 2].map(share);
+        assert_eq!([large.grow(DISK_BUDGET_BYTES - 10), small.grow(10)], [Ok(()); 2]);
+        assert_eq!([small.grow(1), large.grow(0)], [Ok(()), Err(Reason::ProxyBusy)]);
+
+        drop(large);
+        assert_eq!(clients.spooled_bytes.load(Relaxed), 11);
+        assert_eq!(small.grow(DISK_BUDGET_BYTES), Err(Reason::ProxyBusy));
+    }
+}
