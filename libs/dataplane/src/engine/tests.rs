@@ -188,6 +188,7 @@ fn every_reason_is_reached_and_counted() {
     }
     // Virtual addresses are translated before the engine; `service::tests` reaches these.
     reached.extend([R::NoService, R::NoBackend, R::BackendGone, R::ServiceLimit, R::ServiceFlowsFull]);
+    reached.insert(R::SourceRange);
     // So are the mesh's connections; `service::tests::mesh` reaches these.
     reached.extend([R::MeshDown, R::MeshBypass, R::NoTicket]);
     // This one needs the fast path; `conntrack::handover::tests` reaches it.

@@ -17,7 +17,7 @@ pub(super) const QUESTION: &str = "[y/N]";
 const TOKEN_START: &str = "OVL1-";
 const PASSPHRASE: &str = "a passphrase for the test";
 /// Prompts, and what the manual's reader types there.
-const ANSWERS: [(&str, &str); 3] = [(QUESTION, "y"), ("passphrase: ", PASSPHRASE), ("again: ", PASSPHRASE)];
+const ANSWERS: [(&str, &str); 3] = [(QUESTION, "y"), ("passphrase: ", PASSPHRASE), ("\nagain: ", PASSPHRASE)];
 
 pub(super) struct Terminal {
     command: String,

@@ -231,13 +231,15 @@ impl<'a> Builder<'a> {
     /// For each path, the oldest location that is no canary. They come in the order in which nginx tries them.
     fn main_locations(&mut self) -> Vec<&'a Location<'a>> {
         let candidates = self.locations.iter().filter(|location| !location.is_canary());
+        // Only the oldest Ingress sets the default backend. If it has one, the others lose it like any other path.
         let oldest = candidates.clone().min_by_key(|location| location.object.turn_in_nginx());
+        let oldest_without_default = oldest.filter(|oldest| !oldest.object.spec.has_default_backend());
 
         let mut mains: Vec<&Location<'_>> = Vec::new();
         for location in candidates {
             if location.path.kind == PathKind::Default
                 && location.path.host != ANY_HOST
-                && let Some(oldest) = oldest.filter(|oldest| oldest.object.key != location.object.key)
+                && let Some(oldest) = oldest_without_default
             {
                 let holder = oldest.object.key.clone();
                 self.warn(location, Warning::DefaultTaken { host: location.path.host.clone(), holder });

@@ -112,6 +112,10 @@ struct BackendPort {
 }
 
 impl IngressSpec {
+    pub(super) fn has_default_backend(&self) -> bool {
+        self.default_backend.is_some()
+    }
+
     /// Whether it has a default backend beside a rule without a host.
     pub(super) fn has_default_beside_catch_all(&self) -> bool {
         self.default_backend.is_some() && self.rules.iter().any(|rule| rule.host.is_empty())

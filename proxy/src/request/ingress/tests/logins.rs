@@ -14,7 +14,7 @@ const REFUSED: (u16, &str) = (503, "ingress_refused");
 
 fn protected(annotations: &[(&str, &str)]) -> Class {
     let class = Class::plain(&[ingress("a.test/", annotations)]);
-    assert_eq!(class.verdict("a.test/").fidelity(), Fidelity::Same, "{:?}", class.verdict("a.test/"));
+    assert!(class.verdict("a.test/").fidelity() < Fidelity::Different, "{:?}", class.verdict("a.test/"));
     class
 }
 

@@ -21,7 +21,7 @@ async fn write_chunk(wire: &mut Wire, data: &[u8]) {
 }
 
 fn requests(class: &Class) -> usize {
-    class.backends.iter().map(|backend| backend.requests() as usize).sum()
+    class.backends.iter().map(Backend::requests).sum()
 }
 
 #[tokio::test(start_paused = true)]

@@ -96,6 +96,11 @@ impl Assessment {
     }
 
     fn add(&mut self, verdict: Fidelity, why: String) {
+        // What was not compared is of no interest while nothing is served.
+        if verdict == Fidelity::NotCompared && self.verdict == Fidelity::Refused {
+            return;
+        }
+
         self.verdict = self.verdict.max(verdict);
         if !self.reasons.contains(&why) {
             self.reasons.push(why);
