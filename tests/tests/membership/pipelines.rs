@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use overlay_netns_harness::timing::MAX_WAIT;
-use overlay_netns_harness::{Binaries, wait_for};
+use overlay_netns_harness::{Binaries, http_get, wait_for};
 use overlay_tests::{Certified, can_make_namespaces, can_use, lab_name, with_clock};
 use serde_json::Value;
 
@@ -183,7 +183,8 @@ fn two_pipelines_deploy_while_runners_join_and_leave() -> Result<()> {
     fleet.await_members("h1", 1)?;
     wait_for("health", LIMIT, || lab.ctl_ok("h1", &["status", "--check"]).ok())?;
     fleet.says(0, "h1", "status", "TOKEN_ENDING")?;
-    fleet.says(0, "h1", "metrics", "overlay_issuer_tokens_ending 1")?;
+    let metrics = http_get(lab.view("h1")?.namespace(), "127.0.0.1:9821", "/metrics")?;
+    ensure!(metrics.contains("overlay_issuer_tokens_ending 1"), "{metrics}");
     fleet.says(0, "h1", "ca rotate", "`--finish` ends these tokens")?;
     fleet.expect(0, "h2", "cert renew")?;
     let (finished, _) = wait_for("the rotation", LIMIT, || lab.ctl_ok("h1", &["ca", "rotate", "--finish"]).ok())?;
@@ -203,7 +204,7 @@ fn boot_command_joins_again_after_a_removal_but_not_after_a_revocation() -> Resu
     let _logs = lab.logs_on_failure();
     lab.expect_error("an authority revoked this host");
     fleet.0.init("h1")?;
-    let token = fleet.0.invite("h1", &["--ephemeral", "8s", "--uses", "100"])?;
+    let token = fleet.0.invite("h1", &["--ephemeral", "10s", "--uses", "100"])?;
 
     // The second gets another name, which a second run accepts.
     for runner in ["h2", "h3", "h3"] {

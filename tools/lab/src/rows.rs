@@ -92,6 +92,7 @@ pub(crate) const KUBERNETES: Set = Set {
     rows: &[
         "install",
         "memory",
+        "busy",
         "rollout",
         "endpoints",
         "speed",
@@ -100,6 +101,7 @@ pub(crate) const KUBERNETES: Set = Set {
         "churn",
         "outage",
         "checks",
+        "kube-proxy",
         "restarts",
         "upgrade",
         "adoption",
