@@ -188,18 +188,14 @@ impl Draft {
         let place = register.entries().iter().position(|entry| entry.id() == replaced.id()).unwrap_or(0);
         let (ahead, behind) = register.entries().split_at(place);
 
-        // A version that only equals the text on trial is lost unless the trial is confirmed.
         let new_text = version.content.text.clone();
-        let stays_lost = |entry: &Entry| {
-            let text = entry.text_at(u64::MAX);
-            register.is_unknown_to(entry, replaced, now_ms)
-                && text != new_text.as_deref()
-                && (text != replaced.text_at(now_ms) || text != replaced.text_at(u64::MAX))
-        };
-        for parent in behind.iter().rev().filter(|entry| !stays_lost(entry)) {
+        for parent in behind.iter().rev().filter(|it| !register.stays_lost(it, replaced, new_text.as_deref(), now_ms)) {
             let stage = if parent.is_running(now_ms) { TrialStage::Kept } else { TrialStage::TakenBack };
             include(&mut version, parent, stage);
         }
+
+        // The parents also name trials that they have merely seen running. This version must not end those, since their bases may be lost.
+        version.history.retain(|branch| TrialStage::of(*branch) != Some(TrialStage::Running));
 
         let covering = ahead.iter().filter(|entry| entry.is_running(now_ms));
         history::inherit(&mut version.history, covering.filter_map(|entry| entry.trial_branch()));

@@ -69,6 +69,16 @@ impl Register {
         &self.0
     }
 
+    /// Whether a version outlasts the replacement of one ahead of it by a new text, because it stands for a change that is lost.
+    #[must_use]
+    pub fn stays_lost(&self, entry: &Entry, replaced: &Entry, new_text: Option<&str>, now_ms: u64) -> bool {
+        // A version that only equals the text on trial is lost unless the trial is confirmed.
+        let text = entry.text_at(u64::MAX);
+        self.is_unknown_to(entry, replaced, now_ms)
+            && text != new_text
+            && (text != replaced.text_at(now_ms) || text != replaced.text_at(u64::MAX))
+    }
+
     /// Whether `winner` hides a lasting change, `entry` or its base, that nobody has knowingly given up.
     pub(super) fn is_unknown_to(&self, entry: &Entry, winner: &Entry, now_ms: u64) -> bool {
         let mut others = self.0.iter().filter(|other| other.id() != entry.id());

@@ -111,8 +111,8 @@ impl Ruling<'_> {
             Verdict::Confirm => self.id.map_or_else(|| own.awaited(now_ms), |id| vec![id]),
             Verdict::Rollback => Vec::new(),
         };
-        let failure = awaited.iter().find_map(|id| self.failure(store, *id, now_ms));
         let edits = self.edits(store, now_ms);
+        let failure = awaited.iter().find_map(|id| self.failure(store, *id, &edits, now_ms));
         if !edits.is_empty() {
             return Ok(Decision::End { edits, failure });
         }
@@ -139,13 +139,21 @@ impl Ruling<'_> {
     }
 
     fn edits(&self, store: &Definitions, now_ms: u64) -> Vec<Edit> {
-        // A confirmation also keeps the trials beneath it, but each one has to be rolled back by itself.
-        let most = if self.verdict == Verdict::Confirm { 1 } else { usize::MAX };
-
         let mut edits = Vec::new();
         for register in store.registers() {
-            let tried = register.entries().iter().filter(|entry| self.concerns(entry, now_ms)).take(most);
-            edits.extend(tried.filter_map(|entry| end_trial(store, entry, self.verdict, now_ms)));
+            let mut ended: Vec<(&Entry, Edit)> = Vec::new();
+            for entry in register.entries().iter().filter(|entry| self.concerns(entry, now_ms)) {
+                // A confirmation also keeps the trials beneath it, unless they come from the other side of a partition and have another
+                // base. Each one has to be rolled back by itself.
+                let keeps = |(upper, edit): &(&Entry, Edit)| {
+                    let text = edit.content().and_then(|content| content.text.as_deref());
+                    !register.stays_lost(entry, upper, text, now_ms)
+                };
+                if self.verdict == Verdict::Rollback || !ended.iter().any(keeps) {
+                    ended.extend(end_trial(store, entry, self.verdict, now_ms).map(|edit| (&**entry, edit)));
+                }
+            }
+            edits.extend(ended.into_iter().map(|(_, edit)| edit));
         }
         edits
     }
@@ -184,15 +192,15 @@ impl Ruling<'_> {
     }
 
     /// Returns the error for a trial that a confirmation cannot put in force.
-    fn failure(&self, store: &Definitions, id: TrialId, now_ms: u64) -> Option<ApiError> {
+    fn failure(&self, store: &Definitions, id: TrialId, edits: &[Edit], now_ms: u64) -> Option<ApiError> {
         if stage(store, id, self.kinds, now_ms) == Some(TrialStage::TakenBack) {
             return Some(too_late(store, id, now_ms));
         }
 
         let own = Self { id: Some(id), ..*self };
         let tried = store.entries().filter(|entry| own.concerns(entry, now_ms));
-        let names =
-            first_names(tried.filter(|entry| is_overwritten(store, entry)).map(|entry| entry.key().to_string()));
+        let lost = tried.filter(|entry| is_overwritten(store, entry) || loses_to_other_edit(entry, edits));
+        let names = first_names(lost.map(|entry| entry.key().to_string()));
         (!names.is_empty()).then(|| {
             let why = format!("a change that was made at the same time has overwritten {names}");
             let next = "compare them with `overlayctl changes lost`";
@@ -221,6 +229,15 @@ fn is_overwritten(store: &Definitions, tried: &Entry) -> bool {
     let ahead = register.entries().iter().take_while(|entry| entry.id() != tried.id());
     let mut lasting = ahead.filter(|entry| entry.lasting_rank() >= tried.version().rank);
     lasting.any(|entry| entry.text_at(u64::MAX) != tried.version().content.text.as_deref())
+}
+
+/// Whether a version on trial is confirmed by itself, behind another confirmation of its definition with another text.
+fn loses_to_other_edit(tried: &Entry, edits: &[Edit]) -> bool {
+    let mut of_key = edits.iter().filter(|edit| edit.key() == tried.key());
+    let winner = of_key.next().and_then(Edit::content);
+    of_key.any(|edit| {
+        matches!(edit, Edit::EndTrial { version, .. } if *version == tried.id()) && edit.content() != winner
+    })
 }
 
 fn already_kept(id: TrialId) -> String {

@@ -137,3 +137,17 @@ fn lost_base_of_two_trials_is_named_once_and_outlasts_a_change() {
     host.write("later", 5);
     assert_eq!(host.state(), (Some("later"), vec!["own"]));
 }
+
+#[test]
+fn base_of_a_trial_that_covered_a_confirmation_stays_named_after_a_later_change() {
+    let [mut host, mut other] = [0, 1].map(Host::new);
+    host.write("own", 1);
+    let own = host.try_out("tried", END_MS, 3);
+    other.write("theirs", 2);
+    host.replica.merge([other.try_out("covering", 500, 4)]);
+
+    host.end(&own, Verdict::Confirm, 5);
+    host.lapse(500);
+    host.write("later", 6);
+    assert_eq!(host.state(), (Some("later"), vec!["theirs"]));
+}

@@ -169,8 +169,8 @@ fn find_differing(cluster: &DefinitionCluster) -> Option<usize> {
 
 fn find_trial(cluster: &DefinitionCluster) -> Option<usize> {
     for (host, gossip) in cluster.honest() {
-        let now_ms = cluster.world.unix_ms(host);
-        if all_versions(gossip.definitions()).any(|entry| entry.trial_end_ms(now_ms).is_some()) {
+        // No clock reads zero, so this also finds a trial whose time is up, but which the host has not ended for good.
+        if all_versions(gossip.definitions()).any(|entry| entry.is_running(0)) {
             return Some(host);
         }
     }

@@ -2,6 +2,7 @@
 //!
 //! The first three hosts are authors. The next runs a director, the one after that may forge, and the last joins late.
 
+use std::collections::BTreeSet;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use rand_core::SeedableRng as _;
 
 use super::command::{Command, Intent, Progress};
 use super::in_force::{DirectorCheck, OBSERVER};
-use super::model::{Case, Model, current_versions};
+use super::model::{Case, Model, all_versions};
 use crate::sim::cast;
 use crate::sim::disk::Damage;
 use crate::sim::errors::{IDENTITY_CLONED, REVOKED};
@@ -231,10 +232,9 @@ impl DefinitionCluster {
     /// Checks a host that has just started, before any datagram has reached it (S24).
     pub(super) fn check_start(&mut self, host: usize, saved: Definitions) -> Result<(), Box<Violation>> {
         let gossip = self.world.nodes[host].engine().expect("it has just started");
-        if !current_versions(gossip.definitions())
-            .map(|entry| entry.id())
-            .eq(current_versions(&saved).map(|entry| entry.id()))
-        {
+        // A trial may have lapsed meanwhile, which changes the order of the versions.
+        let ids = |definitions| BTreeSet::from_iter(all_versions(definitions).map(|entry| entry.id()));
+        if ids(gossip.definitions()) != ids(&saved) {
             return Err(self.blame(host, ("S24", "starts with other definitions than it has saved".to_owned())));
         }
 
