@@ -2,6 +2,7 @@
 
 mod guest;
 mod hosts;
+mod kubernetes;
 mod repository;
 mod traffic;
 mod upgrade;
@@ -19,7 +20,7 @@ use crate::measurement;
 
 /// The variable that names another directory than the one `cargo lab release` writes to.
 const DIRECTORY: &str = "OVERLAY_RELEASE_DIR";
-const ROWS: [&str; 3] = ["upgrade", "x86_64", "aarch64"];
+const ROWS: [&str; 4] = ["upgrade", "x86_64", "aarch64", "kubernetes"];
 
 /// All rows, or the one that is named.
 pub(crate) fn rows(only: Option<&str>) -> Result<Vec<&'static str>> {
@@ -37,6 +38,7 @@ pub(crate) fn run(row: &str) -> Result<Vec<Figure>> {
     let mut figures = Figures::default();
     let outcome = match row.parse::<Architecture>() {
         Ok(architecture) => guest::run(&files, architecture, &mut figures),
+        Err(_) if row == "kubernetes" => kubernetes::run(&files, &mut figures),
         Err(_) => upgrade::run(&files, &mut figures),
     };
     if let Err(error) = outcome {
