@@ -141,6 +141,15 @@ mod tests {
     }
 
     #[test]
+    fn reference_lists_every_spec_that_is_left_out() {
+        let page =
+            std::fs::read_to_string(overlay_netns_harness::workspace().join("docs/reference/kubernetes.md")).unwrap();
+        for words in LEFT_OUT.iter().map(|(words, _)| words.trim_start_matches(']').trim()).chain([NEEDS_SCTP]) {
+            assert!(page.contains(&format!("`{words}`")), "{words}");
+        }
+    }
+
+    #[test]
     fn spec_that_failed_skipped_itself_or_is_missing_has_not_passed() {
         let spec = |leaf, state| json!({ "ContainerHierarchyTexts": ["S"], "LeafNodeText": leaf, "State": state });
         let report = json!([{ "SpecReports": [spec("a", "passed"), spec("b", "failed"), spec("c", "skipped")] }]);
