@@ -220,12 +220,14 @@ impl Draft {
             let stage = if parent.is_running(now_ms) { TrialStage::Running } else { TrialStage::TakenBack };
             include(&mut version, parent, stage);
         }
+        mark_text(&mut version, current);
         Self { version, marked_rank: Some(current.lasting_rank()), trial_branch }
     }
 
     /// Replaces a trial by a version that stands for the same base.
     fn rollback(mut version: Version, tried: &Entry) -> Self {
         include(&mut version, tried, TrialStage::TakenBack);
+        mark_text(&mut version, tried);
         let trial_branch = tried.trial_name().map(|id| TrialStage::TakenBack.branch(id));
         Self { version, marked_rank: Some(tried.lasting_rank()), trial_branch }
     }
@@ -256,4 +258,10 @@ fn include(version: &mut Version, parent: &Entry, stage: TrialStage) {
 
     history::inherit(&mut version.history, inherited.iter().copied().chain(parent.lasting_branch()));
     history::inherit(&mut version.history, parent.trial_name().map(|id| stage.branch(id)));
+}
+
+/// Gives a version of the policy the text mark of the base for which `parent` stands.
+fn mark_text(version: &mut Version, parent: &Entry) {
+    let (first_bytes, _) = parent.tie_breaker(u64::MAX);
+    version.history.extend((first_bytes != 0).then_some(Branch { id: first_bytes, length: 0 }));
 }

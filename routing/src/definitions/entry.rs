@@ -189,6 +189,24 @@ impl Entry {
         }
     }
 
+    /// Returns the key that decides between versions of equal rank: the text for which it stands at a time.
+    ///
+    /// For the policy, that is the first bytes of the text, which are those of its hash.
+    pub(super) fn tie_breaker(&self, now_ms: u64) -> (u64, Option<&str>) {
+        let is_taken_back = self.is_taken_back(now_ms);
+        if is_taken_back && !self.has_rank_mark() {
+            // The trial of an older release counts at its own rank, and must not win there.
+            (0, None)
+        } else if self.key().kind != Kind::POLICY {
+            (0, self.text_at(now_ms))
+        } else if is_taken_back {
+            (history::marked_text(&self.version.history).unwrap_or(0), None)
+        } else {
+            let first_bytes = self.text_at(now_ms).and_then(|text| text.as_bytes().first_chunk());
+            (first_bytes.copied().map_or(0, u64::from_be_bytes), None)
+        }
+    }
+
     /// Whether it is a trial or a rollback, rather than a lasting change.
     pub(super) fn is_provisional(&self) -> bool {
         self.trial.is_some() || self.trial_branch().is_some()

@@ -2,9 +2,10 @@
 //!
 //! A change on trial must be able to vanish. So it takes no step on its author's branch, but has a *trial branch* of its own. That
 //! branch's id is the trial's, and its length says how far the trial has come. A version that does not count at its own rank also has
-//! a *rank mark*, a branch of length zero, just before its own branch.
+//! a *rank mark*, a branch of length zero, just before its own branch. A trial of the policy lacks its base's exact text, which decides
+//! between equal ranks. So it has a *text mark* before the rank mark, with the first bytes of that text.
 //!
-//! Releases before 0.6.0 pass both on like any other branch.
+//! Releases before 0.6.0 pass all of them on like any other branch.
 
 use overlay_wire::definition::{Branch, MAX_BRANCHES, TrialId};
 
@@ -56,7 +57,15 @@ pub(super) fn marked_rank(history: &[Branch]) -> Option<u64> {
     }
 }
 
-/// Moves branches to the end of a history, each with the greater of its two lengths. Rank marks are not inherited.
+/// Returns the bytes that a history's text mark states.
+pub(super) fn marked_text(history: &[Branch]) -> Option<u64> {
+    match history {
+        [.., Branch { id, length: 0 }, Branch { length: 0, .. }, _] => Some(*id),
+        _ => None,
+    }
+}
+
+/// Moves branches to the end of a history, each with the greater of its two lengths. Marks are not inherited.
 pub(super) fn inherit(history: &mut Vec<Branch>, branches: impl IntoIterator<Item = Branch>) {
     for mut branch in branches.into_iter().filter(|branch| branch.length > 0) {
         if let Some(index) = history.iter().position(|known| known.id == branch.id) {

@@ -109,7 +109,7 @@ impl Register {
 
         // A replaced version is still here if its successor has lost its signature.
         let is_replaced = self.0.iter().any(|other| other.supersedes(entry));
-        (!is_replaced, rank, !is_taken_back, entry.precedence())
+        (!is_replaced, rank, entry.tie_breaker(now_ms), !is_taken_back, entry.precedence())
     }
 
     fn has_successor_of_base(&self, entry: &Entry) -> bool {

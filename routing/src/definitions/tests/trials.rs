@@ -151,3 +151,40 @@ fn base_of_a_trial_that_covered_a_confirmation_stays_named_after_a_later_change(
     host.write("later", 6);
     assert_eq!(host.state(), (Some("later"), vec!["theirs"]));
 }
+
+#[test]
+fn trial_that_is_taken_back_wins_a_tie_only_if_its_base_would() {
+    for (own, rival) in [("a", "b"), ("b", "a")] {
+        let mut host = Host::new(0);
+        host.write(own, 1);
+        host.try_out("tried", END_MS, 2);
+        host.lapse(END_MS);
+        host.replica.merge([Host::new(1).write(rival, 1)]);
+        assert_eq!(host.state(), (Some("b"), vec!["a"]));
+    }
+}
+
+#[test]
+fn so_does_a_trial_of_the_policy_and_its_rollback() {
+    let key = Key::new(Kind::POLICY, "");
+    let policy = |hash: &str, rest| content(&format!("{}\noverlay policy 1\nmade apply\n{rest}", hash.repeat(64)));
+    let lasting = |hash| policy(hash, "rules 0\n\n");
+
+    for (own, rival, is_rolled_back) in [("3", "5", false), ("5", "3", false), ("3", "5", true), ("5", "3", true)] {
+        let mut host = Host::new(0);
+        host.put(key.clone(), lasting(own), 1);
+        let tried = host.put(key.clone(), policy("4", "rules 0\ntrial 1 0 1 0\n\n"), 2);
+        assert_eq!(tried.trial_id(), Some(END_MS));
+        if is_rolled_back {
+            let content = lasting("4");
+            let edit = Edit::EndTrial { key: key.clone(), version: tried.id(), verdict: Verdict::Rollback, content };
+            let rollback = host.sign(edit, 3).unwrap();
+            host.replica.merge(rollback);
+        }
+        host.lapse(END_MS);
+
+        let theirs = Host::new(1).put(key.clone(), lasting(rival), 1);
+        host.replica.merge([theirs.clone()]);
+        assert_eq!(host.replica.definitions().current(&key) == Some(&theirs), rival > own);
+    }
+}
