@@ -127,7 +127,9 @@ impl Editor {
     }
 
     fn next_step(&mut self, version: &Version, rng: &mut impl RngCore) -> Branch {
-        let branch = match self.open_branches.get(&version.key) {
+        // The dismissal of a trial must go on naming its base, which a further step on the base's branch would erase.
+        let stands_for_base = has_trial(&version.key, &version.content);
+        let branch = match self.open_branches.get(&version.key).filter(|_| !stands_for_base) {
             Some(last) if version.history.contains(last) => Branch { length: last.length.saturating_add(1), ..*last },
             _ => Branch { id: rng.next_u64(), length: 1 },
         };

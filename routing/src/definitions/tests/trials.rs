@@ -188,3 +188,15 @@ fn so_does_a_trial_of_the_policy_and_its_rollback() {
         assert_eq!(host.replica.definitions().current(&key) == Some(&theirs), rival > own);
     }
 }
+
+#[test]
+fn accepted_loss_of_a_trial_still_names_its_base() {
+    let mut host = Host::new(0);
+    let base = host.write("own", 1);
+    let tried = host.try_out("tried", END_MS, 2);
+    host.lapse(END_MS);
+    host.replica.merge([Host::new(1).write("rival", 3)]);
+
+    let dismissal = host.sign(Edit::Dismiss { key: site(), version: tried.id() }, 4).unwrap();
+    assert_eq!(dismissal[0].lasting_branch(), base.lasting_branch());
+}
