@@ -94,13 +94,14 @@ impl Tracer {
     /// The first step of a packet to a NodePort, an external address or a hostPort. A Service wins over a hostPort.
     async fn at_node(&self, packet: &TracedPacket, sender: Sender) -> Option<Arrival> {
         let is_to_host = self.is_own(packet.dst);
-        // The daemon itself translates what pods send to other addresses.
-        if sender == Sender::Container && !is_to_host {
+        let called = SocketAddr::new(packet.dst, packet.dst_port);
+        // The daemon itself translates what pods send to other addresses, and to external addresses that this node has.
+        let is_external = self.packet_path.shared.services.load().find(called, packet.protocol).is_some();
+        if sender == Sender::Container && (!is_to_host || is_external) {
             return None;
         }
 
         let protocol = ServiceProtocol::ALL.into_iter().find(|known| known.number() == packet.protocol);
-        let called = SocketAddr::new(packet.dst, packet.dst_port);
         if let Some(destination) = self.plumbing.read(move |plumber| plumber.entrance(protocol?, called)).await.ok()? {
             return self.through_service(packet, sender, &destination);
         }

@@ -15,6 +15,8 @@
 //! | anywhere | a pod of this node, without passing the TUN | the host address |
 //! | anywhere else | the TUN | the gateway address (`.3`) |
 
+mod detour;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -123,7 +125,8 @@ pub fn script(config: &PlumbingConfig, ports: &ExternalPorts, outward: &BTreeSet
             source_sets(&mut text, family, protocol, ports);
         }
     }
-    for content in destinations(config).into_iter().chain(sources(config, ports)) {
+    let detour = if ports.is_plain_host { Vec::new() } else { detour::lines(config, ports) };
+    for content in [detour, destinations(config), sources(config, ports)].concat() {
         line(&mut text, 1, format_args!("{content}"));
     }
     line(&mut text, 0, format_args!("}}"));

@@ -72,6 +72,9 @@ pub(super) fn compare(theirs: &Kubernetes, ours: &Kubernetes) -> Result<Vec<Figu
 
     let (by_kube_proxy, passed) =
         in_both(|| observe(theirs, Addresses::ByHand), || observe(ours, Addresses::FromPool))?;
+    // The lab routes the pool's addresses, and no node can announce them, which `status` reports.
+    ours.kubectl(&["delete", "services", "--selector=!provider"])?;
+
     let expected: BTreeSet<_> = by_kube_proxy.into_iter().filter(Probe::is_allowed_by_policies).collect();
 
     let too_open: Vec<_> = passed.difference(&expected).collect();
