@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::annotations;
 use super::protections::PREFIX;
-use super::spec::Annotations;
+use super::spec::{Annotations, BUFFERING};
 use super::verdict::{Refusal, Warning};
 use crate::kubernetes::Key;
 use crate::values::quoted;
@@ -39,7 +39,6 @@ pub const CONFIG_MAP_KEYS: &[&str] = &[
     "use-gzip",
     "whitelist-source-range",
 ];
-pub(super) const BUFFERING: &str = "proxy-request-buffering";
 /// Annotations that would take every Ingress out of service, or give them all one name.
 const NO_DEFAULTS: [&str; 2] = ["canary", "server-alias"];
 

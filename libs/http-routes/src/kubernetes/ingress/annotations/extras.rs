@@ -6,10 +6,10 @@ use http::uri::Authority;
 
 use super::reader::{Reader, boolean, items};
 use crate::kubernetes::ingress::Refusal;
-use crate::kubernetes::ingress::class::BUFFERING;
 use crate::kubernetes::ingress::path::CHALLENGES;
 use crate::kubernetes::ingress::replacement::braced_groups;
 use crate::kubernetes::ingress::settings::Settings;
+use crate::kubernetes::ingress::spec::BUFFERING;
 use crate::names::site_name;
 use crate::nginx::{CookieAttributes, FORWARDED_PREFIX, HeaderEdit, HeaderNames, Operation};
 use crate::rewrite::HostName;
