@@ -9,6 +9,7 @@ mod device;
 mod dns;
 mod edge;
 mod examples;
+mod exposure;
 mod flow;
 mod groups;
 mod kubernetes;
@@ -47,6 +48,7 @@ pub(crate) use capture::{Capture, CaptureVerdictWord, Trace};
 pub(crate) use changes::{Changes, LostChoice};
 pub(crate) use cluster_access::{ClusterAccess, NodeChoice};
 pub(crate) use cluster_file::{Apply, Diff};
+pub(crate) use exposure::ExposureWords;
 pub(crate) use flow::{FlowWatch, VerdictWord};
 #[cfg(test)]
 pub(crate) use groups::GROUPS;
@@ -89,6 +91,9 @@ pub(crate) struct Global {
     /// Print nothing but what was asked for: changes succeed silently.
     #[arg(short, long, global = true)]
     pub(crate) quiet: bool,
+    /// Refuse a change that opens a way into the cluster, or might.
+    #[arg(long, global = true)]
+    pub(crate) refuse_opening: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -237,6 +242,10 @@ pub(crate) enum Command {
         #[arg(long, default_value = "200ms", value_parser = duration)]
         interval: Duration,
     },
+    /// List every way into the cluster, and who may use it.
+    ///
+    /// It asks all hosts, and exits with 10 if one does not answer. What is open to anybody comes first.
+    Exposure(ExposureWords),
     /// Explain what happens to a packet or an HTTP request.
     ///
     /// It shows every decision in order, on this host and on the other.

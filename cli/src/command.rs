@@ -1,5 +1,6 @@
 //! Dispatches each command to its handler.
 
+mod assessment;
 mod authority;
 mod capture;
 mod changes;
@@ -15,6 +16,7 @@ mod doctor;
 mod edge;
 mod endpoint;
 mod events;
+mod exposure;
 mod flow;
 mod ipam;
 mod key;
@@ -56,6 +58,7 @@ use overlay_control::api::{ApiError, Done, Request};
 use overlay_control::codes::{Code, exit};
 use overlay_control::{Call, Client};
 
+use self::assessment::Assessment;
 use crate::args::{Args, Command};
 use crate::output::{Failure, Outcome, Output};
 
@@ -63,6 +66,7 @@ use crate::output::{Failure, Outcome, Output};
 pub(crate) struct Context<'a> {
     socket: std::path::PathBuf,
     client: Option<Client>,
+    assessment: Assessment,
     pub(crate) output: &'a mut Output,
 }
 
@@ -93,7 +97,7 @@ impl Context<'_> {
 
     /// Sends a request to the daemon.
     pub(crate) fn call<C: Call>(&mut self, request: C) -> Result<C::Answer, Failure> {
-        let response = retry::send(self, &request.into_request())?;
+        let response = assessment::send(self, request.into_request())?;
         Ok(overlay_control::client::answer(response)?)
     }
 
@@ -137,7 +141,8 @@ impl Context<'_> {
 
 /// Runs one command.
 pub(crate) fn run(args: Args, output: &mut Output) -> Outcome {
-    let mut context = Context { socket: args.global.socket, client: None, output };
+    let assessment = Assessment::of(args.command.as_ref(), args.global.refuse_opening)?;
+    let mut context = Context { socket: args.global.socket, client: None, assessment, output };
     let context = &mut context;
     if let Some(code) = kubernetes::run_on_nodes(context, args.command.as_ref())? {
         return Ok(code);
@@ -189,6 +194,7 @@ pub(crate) fn run(args: Args, output: &mut Output) -> Outcome {
         Some(Command::Plumbing(verb)) => plumbing::run(context, verb),
         Some(Command::Config(verb)) => config::run(context, verb),
         Some(Command::Ping { target, count, size, interval }) => ping::run(context, target, count, size, interval),
+        Some(Command::Exposure(words)) => exposure::run(context, &words),
         Some(Command::Trace(words)) => trace::run(context, &words),
         Some(Command::Capture(words)) => capture::run(context, &words),
         Some(Command::Wait(verb)) => wait::run(context, verb),

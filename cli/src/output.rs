@@ -92,6 +92,8 @@ pub(crate) struct Output {
     pub(crate) json: bool,
     pub(crate) quiet: bool,
     terminal: Terminal,
+    /// The lines about the ways that the command has opened and closed.
+    effects: Vec<String>,
     out: BufWriter<Box<dyn Write + Send + Sync>>,
 }
 
@@ -101,12 +103,32 @@ impl Output {
             json: global.json,
             quiet: global.quiet,
             terminal: Terminal::of_stdout(),
+            effects: Vec::new(),
             out: BufWriter::new(Box::new(io::stdout())),
         }
     }
 
     pub(crate) fn flush(&mut self) -> Result<(), Failure> {
         Ok(self.out.flush()?)
+    }
+
+    /// Keeps lines about opened and closed ways for the JSON's notes, or for standard error.
+    pub(crate) fn add_effects(&mut self, mut effects: Vec<String>) {
+        // A command may check a change before it makes it.
+        effects.retain(|effect| !self.effects.contains(effect));
+        self.effects.extend(effects);
+    }
+
+    /// Forgets them, because the change will not be made.
+    pub(crate) fn drop_effects(&mut self) {
+        self.effects.clear();
+    }
+
+    /// Ends the output of a command that has not failed.
+    pub(crate) fn finish(&mut self) -> Result<(), Failure> {
+        self.flush()?;
+        self.effects.iter().for_each(|effect| self.remark(effect));
+        Ok(())
     }
 
     /// Drops all further output, so that a failure which was dealt with does not occur again.
@@ -212,7 +234,14 @@ impl Output {
 
     /// Prints an object as JSON with its schema, `overlay.NAME/v1`.
     pub(crate) fn object(&mut self, name: &str, value: &impl Serialize) -> Result<(), Failure> {
-        let text = serde_json::to_string_pretty(&with_schema(name, value)?).map_err(io::Error::from)?;
+        let mut value = with_schema(name, value)?;
+        if let Some(object) = value.as_object_mut().filter(|_| !self.effects.is_empty())
+            && let Some(notes) = object.entry("notes").or_insert_with(|| serde_json::json!([])).as_array_mut()
+        {
+            notes.extend(self.effects.drain(..).map(serde_json::Value::from));
+        }
+
+        let text = serde_json::to_string_pretty(&value).map_err(io::Error::from)?;
         self.text(&printable_json(&text))?;
         self.text("\n")
     }

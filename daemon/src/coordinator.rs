@@ -99,7 +99,10 @@ impl CoordinatorTask {
             Action::SendMeshTables(tables) => _ = self.mesh.tables.send_replace(tables),
             Action::SignalDemand(kind, demand) => self.signal_demand(kind, demand),
             Action::EndTickets(addresses) => self.packet_path.shared.translator.end_tickets_of(&addresses),
-            Action::ShowSites(plan) => self.sites.plan.store(plan),
+            Action::ShowSites(plan) => {
+                self.sites.plan.store(plan);
+                self.sites.planned.notify_one();
+            }
             Action::ShowMesh(services) => self.mesh.services.store(Arc::new(services)),
             Action::ShowProblems(ProxyKind::Sites, problems) => self.report(Reporter::Sites, "site-problem", &problems),
             Action::ShowProblems(ProxyKind::Mesh, problems) => self.report(Reporter::Mesh, "mesh-problem", &problems),

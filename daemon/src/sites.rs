@@ -10,7 +10,7 @@ use overlay_director::sites::{Checkpoint, Plan, Planner, SavedSites};
 use overlay_wire::HostId;
 use overlay_wire::definition::Author;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::process::clock::unix_ms;
 use crate::process::errors::ended;
@@ -24,6 +24,8 @@ const VERSION: u16 = 1;
 pub(crate) struct SiteState {
     /// The last plan.
     pub(crate) plan: ArcSwap<Plan>,
+    /// Wakes the watch for new ways after each plan.
+    pub(crate) planned: Notify,
     /// The director's input.
     pub(crate) facts: watch::Sender<Arc<ProxyFacts>>,
     /// The proxy's tables. Their revision is 0 until the first complete plan.
@@ -58,6 +60,7 @@ impl SiteState {
         let state = Self {
             plan: ArcSwap::default(),
             facts: watch::Sender::new(Arc::new(checkpoint.facts.clone())),
+            planned: Notify::new(),
             tables: watch::Sender::default(),
             planner: Mutex::new(Planner::load(checkpoint.clone())),
             own: own.host,

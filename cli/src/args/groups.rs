@@ -21,6 +21,7 @@ pub(crate) const GROUPS: [Group; 6] = [
             "network",
             "endpoint",
             "policy",
+            "exposure",
             "device",
             "nat",
             "egress",

@@ -38,6 +38,9 @@ pub(crate) enum Kubernetes {
     /// Print the report of the gateway's controller. `status` runs this in its pod.
     #[command(hide = true)]
     GatewayHere,
+    /// List the ways of Ingresses and Gateways, in the pod of their controller.
+    #[command(hide = true)]
+    ExposureHere,
     /// Uninstall the overlay from every node and from the cluster. Runs `kubectl`.
     Remove(Removal),
     /// NetworkPolicies and ClusterNetworkPolicies.

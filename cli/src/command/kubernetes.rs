@@ -1,8 +1,10 @@
 //! `overlayctl kubernetes`. The cluster is reached through `kubectl`, which knows every way of logging in.
 
 mod check;
+mod ingress_ways;
 mod installed;
 mod kubectl;
+mod node_listeners;
 mod nodes;
 mod objects;
 mod policy;
@@ -33,6 +35,9 @@ pub(super) fn run_on_nodes(context: &mut Context<'_>, command: Option<&Command>)
             let cluster = Cluster::with_access(context, access)?;
             cluster.map(|cluster| if *mesh { cluster.mesh_is_by_node() } else { cluster.run_at_gateways() })
         }
+        Some(Command::Exposure(words)) => {
+            Cluster::with_access(context, &words.access)?.map(|cluster| cluster.exposure(context.output, words))
+        }
         Some(Command::Flow(Flow::List { choice, .. })) => {
             Cluster::meant_by(context, choice)?.map(|cluster| cluster.flows(context.output))
         }
@@ -53,6 +58,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Kubernetes) -> Outcome {
         Kubernetes::SelftestPod => selftest::pod::serve(),
         Kubernetes::SelftestHere => selftest::pod::probe(context.output),
         Kubernetes::GatewayHere => gateway_report(context),
+        Kubernetes::ExposureHere => ingress_ways::run_here(context),
         Kubernetes::Remove(removal) => remove::run(context.output, &removal),
         Kubernetes::Policy(KubernetesPolicy::Try(words)) => policy::run(context.output, &words),
         Kubernetes::Policy(KubernetesPolicy::TryHere) => policy::run_here(context),

@@ -71,9 +71,10 @@ pub(super) fn retry_if_stale<T>(
 
 /// Sends a request, and sends it again for as long as the daemon turns it away unhandled.
 pub(super) fn send(context: &mut Context<'_>, request: &Request) -> Result<Response, Failure> {
-    let is_about_definitions = request.writes_definitions() || matches!(request, Request::Definition(_));
-    let timeout =
-        if is_about_definitions || request.is_change() { CHANGE_TIMEOUT } else { context.client()?.timeout() };
+    let is_about_definitions =
+        request.writes_definitions() || matches!(request, Request::Definition(_) | Request::Assess { .. });
+    let is_slow = is_about_definitions || request.is_change() || matches!(request, Request::Exposure(_));
+    let timeout = if is_slow { CHANGE_TIMEOUT } else { context.client()?.timeout() };
     let mut backoff = Backoff::new(if is_about_definitions { CHANGE_PATIENCE } else { DEFAULT_TIMEOUT });
 
     loop {

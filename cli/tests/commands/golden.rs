@@ -83,6 +83,7 @@ const CASES: &[(&str, &[&str], i32)] = &[
 /// Cases that bring the daemon's answer with them: name, arguments, exit code, and the answer's JSON.
 const CASES_WITH_ANSWER: &[(&str, &[&str], i32, &str)] = &[
     ("flow-kill", &["flow", "kill", "--peer", "h2"], 0, r#"{"killed":{"count":3}}"#),
+    ("exposure", &["exposure"], 10, EXPOSURE),
     ("device-list", &["device", "list"], 0, DEVICES),
     ("device-show", &["device", "show", "phone"], 0, DEVICES),
     ("container-list", &["container", "list"], 10, CONTAINERS),
@@ -101,6 +102,13 @@ const CONTAINERS: &str = r#"{"containers": {
          "sites": ["shop.example.com"], "unserved_sites": [], "health": "passing"},
         {"host": "h2", "name": "shop-db-1", "names": ["db", "shop-db-1"], "addresses": ["10.42.2.70"],
          "networks": ["back"], "services": [], "sites": [], "unserved_sites": [], "health": "unknown"}
+]}}"#;
+
+const EXPOSURE: &str = r#"{"exposure": {"notes": [], "unanswered": [{"host": "h3", "why": "it is down"}], "ways": [
+    {"openness": "anybody", "kind": "port", "name": "0.0.0.0:8080/tcp", "hosts": ["h1", "h2"], "who": "anybody",
+     "leads_to": ["web:80"], "decided_by": ["published by docker"]},
+    {"openness": "restricted", "kind": "device", "name": "phone", "hosts": ["h2"], "who": "device:phone",
+     "leads_to": ["db"], "traffic": ["tcp/5432"], "decided_by": ["rule 1: allow tcp/5432 from device:phone to app=db"]}
 ]}}"#;
 
 const DEVICES: &str = r#"{"devices": {"unreadable": [], "devices": [

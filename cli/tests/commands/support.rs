@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::thread;
 
+use overlay_control::api::Assessed;
 use overlay_control::api::{ApiError, Request, Response};
 use overlay_control::codes::Code;
 use overlay_control::frame::{self, PROTOCOL_VERSION, Reply, ReplyFrame, RequestFrame};
@@ -31,7 +32,7 @@ impl Daemon {
                 let Ok(mut stream) = stream else { return };
                 while let Ok(Some(body)) = frame::read(&mut stream, frame::MAX_DEFINITION_REQUEST_BYTES) {
                     let Ok(asked) = frame::decode::<RequestFrame>(&body) else { break };
-                    let replies = match answer(&asked.request) {
+                    let replies = match assessed(&asked.request, &answer) {
                         Ok(responses) => responses.into_iter().map(|response| Reply::Ok(Box::new(response))).collect(),
                         Err(error) => vec![Reply::Error(error)],
                     };
@@ -73,6 +74,13 @@ impl Daemon {
     pub(crate) fn ctl(&self, arguments: &[&str]) -> Output {
         ctl(&self.socket, arguments)
     }
+}
+
+/// Answers a request, which opens nothing if it asks about that.
+fn assessed(request: &Request, answer: &impl Fn(&Request) -> Answer) -> Answer {
+    let Request::Assess { request, .. } = request else { return answer(request) };
+    let wrap = |response| Response::Assessed(Box::new(Assessed { response, exposure: Default::default() }));
+    Ok(answer(request)?.into_iter().map(wrap).collect())
 }
 
 /// The refusal of a daemon that has too many callers. It closes the connection afterwards.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use overlay_config::{Config, Layer, Problems};
 use overlay_control::{ApiError, Code};
+use overlay_wire::policy::PolicySet;
 use tokio::sync::oneshot;
 
 use crate::changes::director_handle::{Change, DirectorHandle};
@@ -58,6 +59,14 @@ impl LayerEditor {
         // The next underlay scan picks up manually set endpoints and host names.
         self.director.underlay_changed.notify_one();
         Ok(true)
+    }
+
+    /// The policy that this host has of its own once the layer's is dropped.
+    pub(crate) fn policy_of_file(&self) -> Result<Arc<PolicySet>, ApiError> {
+        let file = self.settings.file_text.lock().clone();
+        let config =
+            Config::parse_all(&file, &self.settings.path.display().to_string(), self.settings.layer.as_ref(), None);
+        Ok(config.map_err(|problems| refused(&problems))?.policy)
     }
 }
 

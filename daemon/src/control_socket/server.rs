@@ -334,6 +334,8 @@ fn deadline_of(request: &Request) -> Duration {
         _ if request.is_change() => CHANGE_DEADLINE,
         Request::EndpointList
         | Request::ContainerList
+        | Request::Exposure(_)
+        | Request::Assess { .. }
         | Request::AddressList
         | Request::Engine(_)
         | Request::Dns(_)

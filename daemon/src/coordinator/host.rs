@@ -28,7 +28,7 @@ pub(crate) struct HostReader {
     pub(crate) settings: Arc<Settings>,
 }
 
-pub(super) struct HostChanges {
+pub(crate) struct HostChanges {
     catalogue: watch::Receiver<u64>,
     residents: watch::Receiver<Residents>,
     kubernetes: watch::Receiver<Option<SystemTime>>,
@@ -52,7 +52,7 @@ impl HostReader {
         }
     }
 
-    pub(super) fn subscribe(&self) -> HostChanges {
+    pub(crate) fn subscribe(&self) -> HostChanges {
         HostChanges {
             catalogue: self.service_state.catalogue.subscribe(),
             residents: self.plumbing.residents(),
@@ -64,7 +64,7 @@ impl HostReader {
 
 impl HostChanges {
     /// Waits for the next change.
-    pub(super) async fn next(&mut self) -> Input {
+    pub(crate) async fn next(&mut self) -> Input {
         tokio::select! {
             Ok(()) = self.catalogue.changed() => Input::Catalogue,
             Ok(()) = self.residents.changed() => Input::Residents,

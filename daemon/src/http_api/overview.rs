@@ -1,4 +1,4 @@
-//! The parts of the native API for an overview: containers, devices, certificates, recent flows, other hosts' checks, and `trace`.
+//! The parts of the native API for an overview: containers, devices, certificates, recent flows, other hosts' checks, `exposure` and `trace`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,8 +10,8 @@ use axum::extract::{Path, Request as HttpRequest, State};
 use axum::http::StatusCode;
 use axum::routing::get;
 use overlay_control::api::{
-    DeviceRequest, MembershipRequest, MembershipResponse, NetworkRequest, Request, Response, TraceRequest, WatchCursor,
-    WatchRequest, Watched, WatchedHosts,
+    DeviceRequest, ExposureRequest, MembershipRequest, MembershipResponse, NetworkRequest, Request, Response,
+    TraceRequest, WatchCursor, WatchRequest, Watched, WatchedHosts,
 };
 use overlay_dataplane::Route;
 use overlay_wire::kubernetes::pod_of;
@@ -36,6 +36,7 @@ pub(super) fn routes() -> Router<Arc<HttpState>> {
         .route("/v1/overlay/flows/recent", get(recent_flows).post(cluster_flows))
         .route("/v1/overlay/certificates", get(certificates))
         .route("/v1/overlay/nodes/{name}/checks", get(failing_checks))
+        .route("/v1/overlay/exposure", get(exposure))
         .route("/v1/overlay/trace", get(trace))
 }
 
@@ -153,6 +154,22 @@ async fn failing_checks(State(http): State<Arc<HttpState>>, Path(name): Path<Str
         Err(why) => json!({ "unanswered": why }),
     };
     Ok(answer(StatusCode::OK, &body))
+}
+
+/// The list has the paths of sites, which may be secret.
+async fn exposure(State(http): State<Arc<HttpState>>, pairs: Pairs, request: HttpRequest) -> Answer {
+    if !caller::may_read_definitions(&request) {
+        let message = "only root and the groups overlay and overlay-admin may list what is open";
+        return Err(Refusal::new(StatusCode::FORBIDDEN, message).into());
+    }
+
+    let _slot = http.wait_slot()?;
+    let request =
+        pairs.get("from").map_or(ExposureRequest::List, |from| ExposureRequest::Reach { from: from.to_owned() });
+    match http.ask(Request::Exposure(request)).await? {
+        Response::Exposure(exposure) => Ok(answer(StatusCode::OK, &exposure)),
+        _ => Err(unexpected().into()),
+    }
 }
 
 async fn trace(State(http): State<Arc<HttpState>>, pairs: Pairs) -> Answer {

@@ -52,6 +52,7 @@ const FILES: &[(&str, &str)] = embedded![
     "ui/widgets.js",
     "views/containers.js",
     "views/drops.js",
+    "views/exposure.js",
     "views/flows.js",
     "views/host.js",
     "views/hosts.js",

@@ -14,6 +14,7 @@ use overlay_wire::policy::PolicySet;
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::changes::layer_editor::{LayerEditor, config_error};
 use crate::requests::policy::policy_notes::lost_protection;
+use crate::requests::traffic::assessment::assess_own_policy;
 use crate::requests::{done, not_found};
 use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::gossip_view::GossipView;
@@ -175,6 +176,11 @@ impl ConfigRequests {
 
     pub(super) async fn policy_apply(&self, policy: Option<PolicySet>) -> Result<Response, ApiError> {
         let before = self.policy_state.in_force(&self.settings);
+        if self.policy_state.state.load().rules.is_none() {
+            let own = policy.clone().map_or_else(|| self.layer_editor.policy_of_file(), |it| Ok(Arc::new(it)))?;
+            assess_own_policy(own).await?;
+        }
+
         let changed = self
             .layer_editor
             .change_layer(|layer, _| {

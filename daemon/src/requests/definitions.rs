@@ -10,12 +10,14 @@ use overlay_control::api::{
 use overlay_control::{ApiError, Timestamp, first_names};
 use overlay_definitions::proposal::{Review, base_of, refusal};
 use overlay_definitions::trial::{self, Verdict};
+use overlay_director::exposure::Candidate;
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_wire::definition::{Key, Kind, TrialId, VersionId};
 
 use crate::changes::director_handle::{Change, DirectorHandle, StoreRequest};
 use crate::process::clock::unix_ms;
 use crate::requests::membership::MembershipRequests;
+use crate::requests::traffic::assessment::assess_change;
 use crate::requests::writing::{Area, DefinitionWriter};
 use crate::requests::{done, not_found};
 use crate::state::gossip_view::GossipView;
@@ -39,6 +41,9 @@ impl DefinitionRequests {
             DefinitionRequest::Check(changes) => {
                 let current = self.writer.current();
                 let Review { edits, faults, mut notes } = DefinitionWriter::review(&areas, &current, changes).await?;
+                if faults.is_empty() {
+                    assess_change(&current, || Candidate::Edits(edits.clone())).await?;
+                }
                 notes.extend(self.reservations(&current));
 
                 let changed = edits.iter().map(|edit| edit.key().clone()).collect();

@@ -5,6 +5,7 @@ mod container_list;
 mod definitions;
 mod devices;
 mod endpoints;
+mod exposure;
 mod health;
 mod kubernetes;
 mod lookup;
@@ -44,6 +45,7 @@ use crate::requests::endpoints::dns::DnsRequests;
 use crate::requests::endpoints::engines::EngineRequests;
 use crate::requests::endpoints::networks::NetworkRequests;
 use crate::requests::endpoints::ports::PortRequests;
+use crate::requests::exposure::ExposureRequests;
 use crate::requests::health::doctor::Examiner;
 use crate::requests::health::status::StatusReport;
 use crate::requests::kubernetes::KubernetesRequests;
@@ -58,6 +60,7 @@ use crate::requests::services::edge::EdgeRequests;
 use crate::requests::services::mesh::MeshRequests;
 use crate::requests::services::sites::SiteRequests;
 use crate::requests::trace::Tracer;
+use crate::requests::traffic::assessment::{Assessor, Purpose};
 use crate::requests::traffic::capture::CaptureRequests;
 use crate::requests::traffic::flows::FlowRequests;
 use crate::requests::traffic::queries::MemberQueries;
@@ -76,6 +79,7 @@ pub(crate) struct Api {
     pub(crate) events: EventLog,
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) settings: Arc<Settings>,
+    assessor: Arc<Assessor>,
     pub(crate) captures: Arc<CaptureRequests>,
     pub(crate) cluster_requests: Arc<ClusterPolicyRequests>,
     pub(crate) configuration: Arc<ConfigRequests>,
@@ -86,6 +90,7 @@ pub(crate) struct Api {
     pub(crate) endpoint_requests: Arc<EndpointRequests>,
     pub(crate) engine_requests: Arc<EngineRequests>,
     pub(crate) examiner: Arc<Examiner>,
+    pub(crate) exposure: Arc<ExposureRequests>,
     pub(crate) flows: Arc<FlowRequests>,
     pub(crate) kubernetes: KubernetesRequests,
     pub(crate) layer_editor: Arc<LayerEditor>,
@@ -114,6 +119,30 @@ impl Backend for Api {
     type Batches = Reading;
 
     async fn handle(&self, caller: Caller, request: Request) -> Result<Response, ApiError> {
+        let Request::Assess { request, refuse_opening } = request else {
+            return Box::pin(self.dispatch(caller, request)).await;
+        };
+        let purpose = match &*request {
+            request if !request.can_be_assessed() => return Err(not_assessed()),
+            _ if refuse_opening => Purpose::Refuse,
+            request if request.is_change() => Purpose::Inform,
+            _ => Purpose::Preview,
+        };
+        self.assessor.run(purpose, Box::pin(self.dispatch(caller, *request))).await
+    }
+
+    fn events(&self) -> broadcast::Receiver<Event> {
+        self.events.subscribe()
+    }
+
+    async fn capture(&self, request: &CaptureRequest) -> Result<Reading, ApiError> {
+        tracing::info!(filter = %request.filter, "capture begins");
+        self.captures.begin_capture(request).await
+    }
+}
+
+impl Api {
+    async fn dispatch(&self, caller: Caller, request: Request) -> Result<Response, ApiError> {
         self.proxy_exits.watch(caller, &request);
 
         // A proxy, a tap and a watcher ask all the time, and change nothing.
@@ -168,6 +197,8 @@ impl Backend for Api {
             }
             Request::Limit(request) => self.rates.limit(request).await,
             Request::Trace(request) => self.tracer.trace(&request).await,
+            Request::Exposure(request) => self.exposure.handle(request).await.map(Response::Exposure),
+            Request::Assess { .. } => Err(not_assessed()),
             Request::Resolve { name } => self.tracer.resolve(&name).await.map(Response::ResolvedName),
             Request::FlowList { selector, limit } => self.flows.flow_list(&selector, limit).await,
             Request::FlowWatch(request) => {
@@ -230,15 +261,6 @@ impl Backend for Api {
             Request::Version => Ok(Response::Version(self.status_report.version())),
         }
     }
-
-    fn events(&self) -> broadcast::Receiver<Event> {
-        self.events.subscribe()
-    }
-
-    async fn capture(&self, request: &CaptureRequest) -> Result<Reading, ApiError> {
-        tracing::info!(filter = %request.filter, "capture begins");
-        self.captures.begin_capture(request).await
-    }
 }
 
 /// Logs who asked for a change.
@@ -278,6 +300,11 @@ fn not_found(what: &str, name: &str, list: &str) -> ApiError {
         format!("no {what} of this name is known here"),
         format!("see what there is with `{list}`"),
     )
+}
+
+fn not_assessed() -> ApiError {
+    let why = "the daemon can tell that only for changes of definitions and policies";
+    ApiError::new(Code::Usage, "it is not known what this request opens", why, "send it by itself")
 }
 
 fn done(changed: bool, notes: Vec<String>) -> Response {

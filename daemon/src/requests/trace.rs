@@ -248,6 +248,14 @@ impl Tracer {
         })
     }
 
+    /// All addresses that a word stands for as a source, on any host.
+    pub(super) async fn all_addresses(&self, word: &str) -> Result<Vec<IpAddr>, ApiError> {
+        let leases = self.plumbing.read(|plumber| plumber.endpoints()).await?;
+        let mut addresses = self.candidates(word, End::Source, &leases).await?;
+        addresses.extend(self.containers.cluster_addresses(word));
+        Ok(addresses)
+    }
+
     /// The addresses that a word may mean. It names a container only if it names nothing else; those of this host come first, and devices last.
     async fn candidates(&self, word: &str, end: End, leases: &[Lease]) -> Result<Vec<IpAddr>, ApiError> {
         if let Some(addresses) = self.addresses(word, end, leases)? {

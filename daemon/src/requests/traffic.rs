@@ -1,8 +1,10 @@
-//! Requests that show traffic: captures, tracked flows and `flow watch`.
+//! Requests that show traffic: captures, tracked flows, `flow watch`, and the ways that it can take.
 
+pub(super) mod assessment;
 pub(super) mod capture;
 pub(super) mod flows;
 pub(super) mod queries;
 pub(super) mod recordings;
+pub(super) mod scene;
 mod site_counters;
 pub(super) mod watch;

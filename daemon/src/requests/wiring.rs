@@ -33,6 +33,7 @@ use crate::requests::endpoints::networks::NetworkRequests;
 use crate::requests::endpoints::networks::defined::DefinedNetworks;
 use crate::requests::endpoints::pod_admission::PodAdmission;
 use crate::requests::endpoints::ports::PortRequests;
+use crate::requests::exposure::ExposureRequests;
 use crate::requests::health::doctor::Examiner;
 use crate::requests::health::firewalls::FirewallReader;
 use crate::requests::health::status::StatusReport;
@@ -57,9 +58,11 @@ use crate::requests::services::mesh::MeshRequests;
 use crate::requests::services::sites::SiteRequests;
 use crate::requests::setup_record::SetupRecordArea;
 use crate::requests::trace::Tracer;
+use crate::requests::traffic::assessment::Assessor;
 use crate::requests::traffic::capture::CaptureRequests;
 use crate::requests::traffic::flows::FlowRequests;
 use crate::requests::traffic::queries::MemberQueries;
+use crate::requests::traffic::scene::SceneReader;
 use crate::requests::writing::{Area, DefinitionWriter};
 use crate::requests::{MetricsPage, ServiceRequests};
 use crate::sites::SiteState;
@@ -158,8 +161,12 @@ impl Api {
             definitions, flow_watch, plumbing, problem_board, service_state, settings, sites;
             directory: Arc::clone(member_state.store.directory()), state: Default::default(), changed: Default::default()
         };
+        let host_reader = handler! { HostReader:
+            gossip_view, host_facts, kubernetes, mesh, packet_path, plumbing, service_state, settings
+        };
+        let scene_reader = handler! { SceneReader: definitions, edge, host_reader, name_state, policy_state, sites };
         let member_queries = handler! { MemberQueries:
-            coordinator, director, flow_watch, gossip_view, member_state, recorder, service_state;
+            coordinator, director, flow_watch, gossip_view, member_state, recorder, scene_reader, service_state;
             pace: Default::default(), outputs: Default::default(), counters: Default::default()
         };
         let rates = handler! { LimitRequests: containers, director, limits, packet_path, plumbing };
@@ -196,9 +203,6 @@ impl Api {
         let service_definitions = handler! { ServiceDefinitions: edge_requests, service_state, settings, writer };
         let service_requests = handler! { ServiceRequests:
             edge_requests, director, events, packet_path, plumbing, service_definitions, service_state, settings
-        };
-        let host_reader = handler! { HostReader:
-            gossip_view, host_facts, kubernetes, mesh, packet_path, plumbing, service_state, settings
         };
         let job_runner = handler! { JobRunner: director, kubernetes, mesh, sites };
         let coordinator_task = handler! { CoordinatorTask:
@@ -264,6 +268,7 @@ impl Api {
             events: events.clone(),
             packet_path: packet_path.clone(),
             settings: settings.clone(),
+            assessor: handler! { Assessor: coordinator, member_queries, scene_reader },
             captures,
             cluster_requests,
             configuration,
@@ -276,6 +281,7 @@ impl Api {
             endpoint_requests,
             engine_requests,
             examiner,
+            exposure: handler! { ExposureRequests: events, member_queries, scene_reader, tracer; turn: Arc::default() },
             flows,
             member_queries,
             kubernetes: KubernetesRequests {

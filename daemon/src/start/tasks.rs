@@ -187,6 +187,7 @@ impl Running {
             tokio::spawn(follow_networks(backend.network_requests.defined_networks.clone(), stopped.clone())),
             tokio::spawn(Arc::new(saver).run(stopped.clone())),
             tokio::spawn(Arc::clone(&backend.device_requests.device_keeper).run(stopped.clone())),
+            tokio::spawn(Arc::clone(&backend.exposure).watch(stopped.clone())),
             tokio::spawn(kubernetes.run(stopped.clone())),
             tokio::spawn(learned.run(stopped.clone())),
             tokio::spawn(Arc::clone(&backend.member_queries.recorder).run(stopped.clone())),

@@ -1,4 +1,4 @@
-//! The control socket in the controller's pod. It answers `overlayctl trace`, `tap` and `top` for all Gateways and Ingresses.
+//! The control socket in the controller's pod. It answers `overlayctl trace`, `tap`, `top` and `exposure` for all Gateways and Ingresses.
 //!
 //! Only the controller that feeds the proxies knows about them, so the others pass each request on.
 
@@ -116,6 +116,17 @@ async fn respond(controller: &Controller, request: Request) -> Result<Response, 
                 state.published.keys().filter_map(|key| trace(&state, &controller.settings, key, scheme, &host, port));
             Ok(Response::GatewayWays(Some(ways.collect())))
         }
+        Request::Site(SiteRequest::Listeners) => {
+            let state = controller.state.borrow();
+            let mut ways = Vec::new();
+            for (key, published) in &state.published {
+                let listeners = published.plan.listeners.iter();
+                ways.extend(
+                    listeners.filter_map(|listener| describe(&state, &controller.settings, key, listener, None)),
+                );
+            }
+            Ok(Response::GatewayWays(Some(ways)))
+        }
         Request::Site(SiteRequest::Report) => {
             Ok(Response::GatewayReport(Some(report::build(&controller.state.borrow(), SystemTime::now().into()))))
         }
@@ -153,18 +164,34 @@ fn trace(
     host: &str,
     port: u16,
 ) -> Option<GatewayWay> {
+    let listener = find_listener(&state.published.get(key)?.plan, scheme, host, port)?;
+    describe(state, settings, key, listener, Some(host))
+}
+
+/// A listener with the sites that cover a host, or with all of them.
+fn describe(
+    state: &State,
+    settings: &GatewaySettings,
+    key: &Key,
+    listener: &Listener,
+    host: Option<&str>,
+) -> Option<GatewayWay> {
     let proxies = state.outcome.proxies.get(key).filter(|proxies| !proxies.ports.is_empty())?;
     let published = state.published.get(key)?;
-    let listener = find_listener(&published.plan, scheme, host, port)?;
 
     let mut all_sites = Names::default();
     for (name, site) in published.plan.sites.get(&listener.name).into_iter().flatten() {
         all_sites.insert(name, (name, site));
     }
-    let sites: Vec<_> = all_sites.covering(host).copied().collect();
-    let pools = published.instances.iter().filter(|(pool, _)| sites.iter().any(|(_, site)| site.uses_pool(pool)));
+    let sites: Vec<_> = match host {
+        Some(host) => all_sites.covering(host).copied().collect(),
+        None => all_sites.values().copied().collect(),
+    };
+    let is_used = |pool: &str| host.is_none() || sites.iter().any(|(_, site)| site.uses_pool(pool));
+    let pools = published.instances.iter().filter(|(pool, _)| is_used(pool));
 
-    let covers_host = |hosts: &Vec<String>| certificate_names(host).any(|name| hosts.contains(&name));
+    let covers_host =
+        |hosts: &Vec<String>| host.into_iter().flat_map(certificate_names).any(|name| hosts.contains(&name));
     let certificates =
         listener.certificates.iter().filter(|certificate| certificate.hosts.as_ref().is_none_or(covers_host));
     let addresses = addresses::of(&state.objects, key).into_iter();
@@ -175,6 +202,8 @@ fn trace(
         addresses: addresses.map(|address| address.ip.or(address.hostname).unwrap_or_default()).collect(),
         proxies: state.sessions.get(key).map_or(0, |sessions| sessions.len()),
         listener: listener.name.clone(),
+        port: listener.port,
+        demands_certificate: listener.clients.as_ref().is_some_and(|check| !check.is_optional),
         secrets: certificates.map(|certificate| certificate.origin.clone()).collect(),
         is_passthrough: listener.mode == Mode::Passthrough,
         normalises_paths: settings.normalises_paths(key),

@@ -14,6 +14,7 @@ mod edge;
 mod endpoint;
 mod engine;
 mod error;
+mod exposure;
 mod gateway;
 mod gateway_report;
 mod kubernetes;
@@ -64,6 +65,10 @@ pub use endpoint::{
 };
 pub use engine::{EngineReport, Omission, StoppedContainer};
 pub use error::{ApiError, Problem};
+pub use exposure::{
+    Assessed, ExposedWay, Exposure, ExposureChange, ExposureRequest, INGRESSES_ELSEWHERE, Openness, UnansweredHost,
+    WayKind,
+};
 pub use gateway::{
     GATEWAY_CONTROLLER, GatewayHello, GatewayNews, GatewayUpdate, GatewayWay, MAX_NEWS_BYTES, MAX_UPDATE_BYTES,
 };

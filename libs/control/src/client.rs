@@ -255,8 +255,11 @@ impl Client {
     }
 
     fn write(&mut self, frame: &RequestFrame) -> Result<(), ControlError> {
-        let max_bytes = match frame.request {
+        let max_bytes = match &frame.request {
             Request::Definition(_) => MAX_DEFINITION_REQUEST_BYTES,
+            Request::Assess { request, .. } if matches!(**request, Request::Definition(_)) => {
+                MAX_DEFINITION_REQUEST_BYTES
+            }
             _ => MAX_REQUEST_BYTES,
         };
 

@@ -133,6 +133,15 @@ pub fn decode_request(body: &[u8]) -> Result<Request, FrameError> {
     #[serde(rename_all = "snake_case")]
     enum LargeRequest {
         Definition(DefinitionRequest),
+        Assess { request: Box<LargeRequest>, refuse_opening: bool },
+    }
+    fn plain(request: LargeRequest) -> Request {
+        match request {
+            LargeRequest::Definition(request) => request.into(),
+            LargeRequest::Assess { request, refuse_opening } => {
+                Request::Assess { request: Box::new(plain(*request)), refuse_opening }
+            }
+        }
     }
     #[derive(serde::Deserialize)]
     struct LargeFrame {
@@ -144,7 +153,7 @@ pub fn decode_request(body: &[u8]) -> Result<Request, FrameError> {
     }
 
     match decode(body) {
-        Ok(LargeFrame { request: LargeRequest::Definition(request) }) => Ok(request.into()),
+        Ok(LargeFrame { request }) => Ok(plain(request)),
         Err(FrameError::Json(_)) => Err(FrameError::TooLarge(body.len())),
         Err(error) => Err(error),
     }
@@ -270,9 +279,14 @@ mod tests {
     fn large_request_is_taken_only_if_it_is_about_definitions() {
         let padded = |request| [&frame(request)[HEADER_BYTES..], &vec![b' '; MAX_REQUEST_BYTES]].concat();
         let request = Request::Definition(DefinitionRequest::Lost);
+        let assessed = |request| Request::Assess { request: Box::new(request), refuse_opening: true };
 
-        assert_eq!(decode_request(&padded(request.clone())).expect("a request"), request);
-        assert!(matches!(decode_request(&padded(Request::Status)), Err(FrameError::TooLarge(_))));
+        for request in [request.clone(), assessed(request)] {
+            assert_eq!(decode_request(&padded(request.clone())).expect("a request"), request);
+        }
+        for request in [Request::Status, assessed(Request::Status)] {
+            assert!(matches!(decode_request(&padded(request)), Err(FrameError::TooLarge(_))));
+        }
     }
 
     #[test]

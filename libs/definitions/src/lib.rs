@@ -7,6 +7,7 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod definition;
+pub mod exposure;
 pub mod file;
 pub mod hosts;
 pub mod http;

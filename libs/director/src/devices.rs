@@ -46,22 +46,12 @@ pub(crate) fn filter_table(
         return table;
     }
 
-    let mut indexes: BTreeMap<&str, Arc<Fib<()>>> = BTreeMap::new();
-    for (name, known) in devices.by_name.iter().filter(|(_, known)| known.has_addresses()) {
-        let mut networks = Vec::new();
-        for network in &known.device.networks {
-            let build = || Arc::new(index(names.network(network).unwrap_or_default()));
-            networks.push(Arc::clone(indexes.entry(network).or_insert_with(build)));
-        }
-        let access = Arc::new(DeviceAccess {
-            name: name.as_str().into(),
-            networks,
-            host_addresses: if known.is_here { turn.facts.addresses.clone() } else { Vec::new() },
-            is_expired: known.state == DeviceState::Expired,
-            fingerprint: DeviceAccess::fingerprint_of(name, &known.device),
-        });
-        table.by_address.extend(known.device.addresses.iter().map(|address| (*address, Arc::clone(&access))));
-    }
+    table.by_address =
+        access_by_address(
+            devices,
+            names,
+            |known| if known.is_here { turn.facts.addresses.clone() } else { Vec::new() },
+        );
 
     let unreserved = devices.by_name.values().filter(|known| known.is_here && known.state == DeviceState::Unreserved);
     let addresses = unreserved.flat_map(|known| &known.device.addresses).copied();
@@ -76,6 +66,32 @@ pub(crate) fn filter_table(
     table.proxies.clone_from(&turn.inputs.proxies.addresses);
     table.confirmed.clone_from(&turn.inputs.proxies.confirmed_devices);
     table
+}
+
+/// The rights of the devices, under each of their addresses. `host_addresses` gives those at which a device may ask for names.
+pub(crate) fn access_by_address(
+    devices: &Devices,
+    names: &impl HostResolver,
+    host_addresses: impl Fn(&KnownDevice) -> Vec<IpAddr>,
+) -> BTreeMap<IpAddr, Arc<DeviceAccess>> {
+    let mut by_address = BTreeMap::new();
+    let mut indexes: BTreeMap<&str, Arc<Fib<()>>> = BTreeMap::new();
+    for (name, known) in devices.by_name.iter().filter(|(_, known)| known.has_addresses()) {
+        let mut networks = Vec::new();
+        for network in &known.device.networks {
+            let build = || Arc::new(index(names.network(network).unwrap_or_default()));
+            networks.push(Arc::clone(indexes.entry(network).or_insert_with(build)));
+        }
+        let access = Arc::new(DeviceAccess {
+            name: name.as_str().into(),
+            networks,
+            host_addresses: host_addresses(known),
+            is_expired: known.state == DeviceState::Expired,
+            fingerprint: DeviceAccess::fingerprint_of(name, &known.device),
+        });
+        by_address.extend(known.device.addresses.iter().map(|address| (*address, Arc::clone(&access))));
+    }
+    by_address
 }
 
 fn index(prefixes: impl IntoIterator<Item = Prefix>) -> Fib<()> {

@@ -15,6 +15,7 @@ pub mod devices;
 mod director;
 mod edge;
 pub mod elections;
+pub mod exposure;
 mod former_instances;
 mod gates;
 mod inputs;

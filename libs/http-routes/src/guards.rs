@@ -18,11 +18,10 @@ pub fn lost(before: &Site, after: &Site) -> BTreeSet<String> {
     let mut lost = BTreeSet::new();
     let allows_plain =
         |site: &Site| site.settings.http == Plain::Serve || site.settings.certificate == Some(Source::None);
-    if before.settings.private && !after.settings.private {
+    if has_lost_privacy(before, after) {
         lost.insert("`private`".to_owned());
     }
-    let [old_list, new_list] = [before, after].map(|site| BTreeSet::from_iter(site.settings.visitors.iter().cloned()));
-    if !old_list.is_empty() && (new_list.is_empty() || !visitor::includes(&old_list, &new_list)) {
+    if has_lost_visitors(before, after) {
         lost.insert("`visitors`".to_owned());
     }
     if before.settings.client_ca.is_some() && after.settings.client_ca.is_none() {
@@ -56,6 +55,50 @@ pub fn lost_against_clients(before: &Site, after: &Site) -> BTreeSet<String> {
     let mut lost = lost(before, after);
     lost.retain(|guard| !(guard.starts_with("`tls") || after.settings.is_hidden() && guard.contains("sources`")));
     lost
+}
+
+/// The positions of a site's rules that lead some request to a server which its predecessor kept from that server.
+#[must_use]
+pub fn opened_rules(before: &Site, after: &Site) -> BTreeSet<usize> {
+    let [old_ca, new_ca] = [before, after].map(|site| site.settings.client_ca.as_ref());
+    let is_site_opened =
+        has_lost_privacy(before, after) || has_lost_visitors(before, after) || old_ca.is_some() && old_ca != new_ca;
+
+    let kept: Vec<(&Rule, &Rule)> = counterparts(after, before).map(|(new, old)| (old, new)).collect();
+    let moved: Vec<(&Rule, &Rule)> = counterparts(before, after).collect();
+    let is_opened = |rule: &Rule| {
+        let is_own = |(_, new): &&(&Rule, &Rule)| std::ptr::eq(*new, rule);
+        let is_new = !kept.iter().any(|pair| is_own(&pair));
+        is_site_opened || is_new || kept.iter().chain(&moved).filter(is_own).any(|(old, new)| admits_more(old, new))
+    };
+
+    let serving = after.rules.iter().enumerate().filter(|(_, rule)| !rule.to.0.is_empty());
+    serving.filter(|(_, rule)| is_opened(rule)).map(|(at, _)| at).collect()
+}
+
+/// Whether a rule takes a client, or leads to a server or a path, that another does not.
+fn admits_more(old: &Rule, new: &Rule) -> bool {
+    let anybody = IpAddr::from([0; 16]);
+    let has_new_target = new.targets().any(|target| {
+        let is_login = new.forward_auth.as_ref().is_some_and(|login| login.to == *target);
+        !is_login && !old.targets().any(|known| known == target)
+    });
+    let needs_less = Rule { skip_login: Vec::new(), ..new.clone() };
+    let needed = Rule { skip_login: Vec::new(), ..old.clone() };
+
+    has_new_target
+        || old.to_table().get("rewrite") != new.to_table().get("rewrite")
+        || asks_more(&needs_less, &needed, anybody)
+        || lost_keys(old, new).any(|key| !["rate_limit", "tls", "tls.verify"].contains(&key))
+}
+
+fn has_lost_privacy(before: &Site, after: &Site) -> bool {
+    before.settings.private && !after.settings.private
+}
+
+fn has_lost_visitors(before: &Site, after: &Site) -> bool {
+    let [old_list, new_list] = [before, after].map(|site| BTreeSet::from_iter(site.settings.visitors.iter().cloned()));
+    !old_list.is_empty() && (new_list.is_empty() || !visitor::includes(&old_list, &new_list))
 }
 
 /// Whether a site keeps any client from any of its paths.

@@ -698,6 +698,12 @@ impl Plumber {
         self.external.destination(protocol, to, self.routing.host_addresses())
     }
 
+    /// Returns all entrances of services that the kernel has.
+    #[must_use]
+    pub fn entrances(&self) -> Arc<crate::tables::external_ports::ExternalPorts> {
+        self.external.in_force()
+    }
+
     /// Returns the packet path's view of the published ports.
     #[must_use]
     pub fn openings(&self) -> Published {

@@ -192,7 +192,7 @@ impl Ports {
     /// The packet path's view of the published ports.
     #[must_use]
     pub fn openings(&self, config: &PlumbingConfig) -> Published {
-        published(self.ports.iter().map(|one| &one.port), config)
+        published(self.ports.iter().map(|one| &one.port), &config.host_addresses, service_addresses(config))
     }
 
     /// The interfaces that must accept replies to the host's loopback addresses.
@@ -225,7 +225,12 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<Vec<Publication>, PlumbingError> {
     Ok(file.ports)
 }
 
-fn published<'a>(ports: impl Iterator<Item = &'a PublishedPort>, config: &PlumbingConfig) -> Published {
+/// The packet filter's view of the ports of a host with these overlay addresses and stand-ins.
+pub fn published<'a>(
+    ports: impl Iterator<Item = &'a PublishedPort>,
+    host_addresses: &[IpAddr],
+    stand_ins: Vec<IpAddr>,
+) -> Published {
     let mut targets: Vec<(Opening, bool)> = Vec::new();
     let mut leads = BTreeMap::new();
     for port in ports {
@@ -234,13 +239,12 @@ fn published<'a>(ports: impl Iterator<Item = &'a PublishedPort>, config: &Plumbi
         }
         let target = (port.protocol.number(), port.target.ip(), port.target.port());
         targets.push((target, port.host_ip.is_none_or(|ip| !ip.is_loopback())));
-        let reached = config
-            .host_addresses
+        let reached = host_addresses
             .iter()
             .filter(|own| own.is_ipv4() == port.target.is_ipv4() && port.host_ip.is_none_or(|ip| ip == **own));
         leads.extend(reached.map(|own| ((port.protocol.number(), *own, port.host_port), port.target)));
     }
-    Published::new(targets, leads.keys().copied().collect(), service_addresses(config)).with_leads(leads)
+    Published::new(targets, leads.keys().copied().collect(), stand_ins).with_leads(leads)
 }
 
 /// The host address of a request, checked: `None` for every address of the family.
@@ -339,7 +343,8 @@ mod tests {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
         let (local, remote) =
             (publication(None, 8080, "10.42.1.4:80", Some("web")), publication(None, 8081, "10.42.2.4:80", None));
-        let found = published([&local.port, &remote.port].into_iter(), &config);
+        let found =
+            published([&local.port, &remote.port].into_iter(), &config.host_addresses, service_addresses(&config));
         let wanted = Published::new(
             vec![((6, ip("10.42.1.4"), 80), true)],
             vec![(6, ip("10.42.1.1"), 8080)],
@@ -347,11 +352,11 @@ mod tests {
         );
         assert_eq!(found, wanted.with_leads([((6, ip("10.42.1.1"), 8080), local.port.target)].into()));
         let elsewhere = publication(Some("192.0.2.1"), 8080, "10.42.1.4:80", Some("web"));
-        let found = published([&elsewhere.port].into_iter(), &config);
+        let found = published([&elsewhere.port].into_iter(), &config.host_addresses, service_addresses(&config));
         let sources = vec![ip("10.42.1.2"), ip("fd42:0:0:1::2")];
         assert_eq!(found, Published::new(vec![((6, ip("10.42.1.4"), 80), true)], vec![], sources.clone()));
         let at_home = publication(Some("127.0.0.1"), 8080, "10.42.1.4:80", Some("web"));
-        let found = published([&at_home.port].into_iter(), &config);
+        let found = published([&at_home.port].into_iter(), &config.host_addresses, service_addresses(&config));
         assert_eq!(found, Published::new(vec![((6, ip("10.42.1.4"), 80), false)], vec![], sources));
     }
 

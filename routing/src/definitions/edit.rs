@@ -1,10 +1,12 @@
 //! Makes new versions from an administrator's edits.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use overlay_wire::definition::{Author, Branch, Content, Key, Kind, TrialId, Version, VersionId};
 use overlay_wire::gossip::services::next_definition_time;
-use rand_core::RngCore;
+use rand_chacha::ChaCha20Rng;
+use rand_core::{RngCore, SeedableRng as _};
 
 use super::Definitions;
 use super::entry::{Entry, has_trial};
@@ -92,6 +94,25 @@ pub enum EditError {
         /// The limit.
         max_bytes: usize,
     },
+}
+
+impl Definitions {
+    /// Returns the definitions as they would be after these edits. The new versions are unsigned, and only for looking ahead.
+    ///
+    /// # Errors
+    /// When the store would refuse an edit.
+    pub fn after(&self, edits: Vec<Edit>, author: &Author, now_ms: u64) -> Result<Self, EditError> {
+        let mut rng = ChaCha20Rng::seed_from_u64(now_ms);
+        let mut after = self.clone();
+
+        for version in Editor::default().versions_for(edits, self, author, now_ms, &mut rng)? {
+            let key = version.key.clone();
+            let mut candidates = after.entries_of(&key).to_vec();
+            candidates.push(Arc::new(Entry::new(version, None)));
+            after.set(&key, Register::merge(candidates, |_| true));
+        }
+        Ok(after)
+    }
 }
 
 /// Turns edits into versions, and remembers the branches that this run may continue.

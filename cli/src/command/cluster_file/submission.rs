@@ -239,6 +239,7 @@ impl Submission {
             return Vec::new();
         }
         let report = context.call(call::definition::Check(self.changes(in_force, file)));
+        context.output.drop_effects();
         report.map(|report| report.faults).unwrap_or_default()
     }
 

@@ -8,20 +8,23 @@ mod place;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use overlay_config::Config;
-use overlay_control::api::{ApiError, Flows};
+use overlay_control::api::{ApiError, ExposedWay, Exposure, Flows, INGRESSES_ELSEWHERE, UnansweredHost};
 use overlay_control::codes::{Code, exit};
 use serde_json::{Map, json};
 
 use super::installed;
 use super::kubectl::Kubectl;
+use super::node_listeners;
 use super::nodes::{self, Pods};
 use super::objects::{NAMESPACE, items, text};
-use crate::args::{ClusterAccess, FlowWatch, NodeChoice, Trace};
-use crate::command::{Context, flow};
+use crate::args::{ClusterAccess, ExposureWords, FlowWatch, NodeChoice, Trace};
+use crate::command::{Context, exposure, flow};
 use crate::output::{Failure, Outcome, Output};
 
+const EXPOSURE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The options of a [`NodeChoice`].
 const OPTIONS: [&str; 3] = ["--node", "--kubeconfig", "--context"];
 
@@ -139,10 +142,63 @@ impl Cluster {
             words.extend((watch.host.is_empty() && !watch.local).then(|| "--local".to_owned()));
             return self.run_on(node, &words);
         }
+        self.run_on(&self.watching_node()?, &words)
+    }
+
+    /// Lists the ways that the nodes know, and those of Ingresses and Gateways.
+    pub(super) fn exposure(&self, output: &mut Output, words: &ExposureWords) -> Outcome {
+        let mut all = Exposure::default();
+        if words.from.is_some() {
+            self.require_network("listing what a source reaches")?;
+        }
+
+        if !self.is_gateway_only {
+            let node = self.watching_node()?;
+            let mut command = vec!["--json", "exposure"];
+            command.extend(words.from.iter().flat_map(|from| ["--from", from]));
+            let answer = self.pods.command(&node, &command).and_then(|command| self.ask_exposure(&command));
+            all = answer.map_err(|why| {
+                let next = format!("see `kubectl -n {NAMESPACE} get pods -o wide`");
+                ApiError::new(Code::Io, format!("the node {node} has not answered"), why, next)
+            })?;
+            all.notes.retain(|note| note != INGRESSES_ELSEWHERE || words.from.is_some());
+            if words.from.is_none() {
+                all.ways.extend(node_listeners::ways(&self.kubectl)?);
+            }
+        }
+
+        let controller = gateway::pod_to_ask(&self.kubectl);
+        let has_gateway = !controller.as_ref().is_err_and(|error| error.code == Code::NotFound.name());
+        if has_gateway && words.from.is_none() {
+            let answer = controller.map_err(|error| error.why).and_then(|pod| {
+                let exec = ["exec", "--namespace", NAMESPACE, &pod, "--"];
+                self.ask_exposure(&[&exec[..], &["overlayctl", "kubernetes", "exposure-here"]].concat())
+            });
+            match answer {
+                Ok(of_gateways) => {
+                    all.ways.extend(of_gateways.ways);
+                    all.notes.extend(of_gateways.notes);
+                }
+                Err(why) => all.unanswered.push(UnansweredHost { host: "Ingresses and Gateways".to_owned(), why }),
+            }
+        }
+        all.ways = ExposedWay::joined(all.ways);
+        exposure::print(output, all)
+    }
+
+    /// An incomplete list comes with an exit code, so only the output counts.
+    fn ask_exposure(&self, command: &[&str]) -> Result<Exposure, String> {
+        let ran = self.kubectl.output_within(command, &Arc::from([]), EXPOSURE_TIMEOUT);
+        let (printed, failure) = ran.map_err(|error| error.why)?;
+        serde_json::from_slice(&printed).map_err(|error| failure.map_or(error.to_string(), |said| nodes::reason(&said)))
+    }
+
+    /// The node that may ask the others.
+    fn watching_node(&self) -> Result<String, ApiError> {
         let selectors = ["--selector=app=overlay-issuer", "--field-selector=status.phase=Running"];
         let issuers = self.kubectl.get(&[&["pods", "--namespace", NAMESPACE], &selectors[..]].concat())?;
         let node = items(&issuers).first().map(|pod| text(&pod["spec"]["nodeName"]));
-        self.run_on(node.or(self.pods.first_node()).unwrap_or_default(), &words)
+        Ok(node.or(self.pods.first_node()).unwrap_or_default().to_owned())
     }
 
     /// Runs the command in the pod of the controller of the Gateways.

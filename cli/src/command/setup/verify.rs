@@ -181,8 +181,10 @@ mod tests {
                 frame::write(&mut stream, &ReplyFrame { version: PROTOCOL_VERSION, reply }, MAX_REPLY_BYTES).unwrap();
             }
         });
-        let mut output = Output::new(&Global { json: false, socket: socket.clone(), quiet: true });
-        let mut context = Context { socket, client: None, output: &mut output };
+        let mut output =
+            Output::new(&Global { json: false, socket: socket.clone(), quiet: true, refuse_opening: false });
+        let mut context =
+            Context { socket, client: None, assessment: crate::command::Assessment::Off, output: &mut output };
 
         let Err(Failure::Api(error)) = settle(&mut context, |_| Vec::new()) else { panic!("no error of the daemon") };
         assert_eq!(error.code, Code::NotMember.name());

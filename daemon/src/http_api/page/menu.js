@@ -5,6 +5,7 @@ import { hrefOf } from './ui/route.js';
 import { heading, hint } from './ui/widgets.js';
 import { containersView } from './views/containers.js';
 import { dropsView } from './views/drops.js';
+import { exposureView } from './views/exposure.js';
 import { flowsView } from './views/flows.js';
 import { hostView } from './views/host.js';
 import { hostsView } from './views/hosts.js';
@@ -31,6 +32,7 @@ const ENTRIES = [
   { path: 'containers', title: 'Containers', view: containersView },
   { path: 'map', title: 'Map', view: mapView },
   { path: 'mesh', title: 'Mesh', view: meshView, isListed: (status) => Boolean(status?.mesh) },
+  { path: 'exposure', title: 'Exposure', view: exposureView },
   { path: 'policy', title: 'Policy', view: policyView },
   { path: 'flows', title: 'Flows', view: flowsView },
   { path: 'drops', title: 'Drops', view: dropsView },

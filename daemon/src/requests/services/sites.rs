@@ -92,7 +92,7 @@ impl SiteRequests {
         match request {
             SiteRequest::List => Ok(Response::Sites(self.sites.plan.load().list.clone())),
             SiteRequest::Show { name } => self.show(&name),
-            SiteRequest::Gateways { .. } => Ok(Response::GatewayWays(None)),
+            SiteRequest::Gateways { .. } | SiteRequest::Listeners => Ok(Response::GatewayWays(None)),
             SiteRequest::Report => Ok(Response::GatewayReport(None)),
             SiteRequest::Read { only } => {
                 Ok(Response::SiteDefinitions(sites::in_force(&self.writer.current(), only.as_ref(), unix_ms())))

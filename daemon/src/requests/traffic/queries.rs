@@ -1,4 +1,4 @@
-//! Questions to other members about their flows, checks, sites and the authority's key, and the answers to theirs.
+//! Questions to other members about their flows, checks, sites, open ports and the authority's key, and the answers to theirs.
 //!
 //! Both are JSON, and answers are deflated.
 
@@ -10,9 +10,11 @@ use std::time::{Duration, Instant};
 use flate2::Compression;
 use flate2::read::{DeflateDecoder, DeflateEncoder};
 use futures_util::future::BoxFuture;
+use futures_util::{StreamExt as _, stream};
 use overlay_control::api::{CheckInfo, RecordingAction};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::policy::SIGHTING_DELAY;
+use overlay_director::exposure::{HostReport, Reports};
 use overlay_routing::gossip::{MemberView, Standing};
 use overlay_wire::gossip::body::FEATURE_QUERIES;
 use overlay_wire::gossip::query::{MAX_PIECE_BYTES, MAX_PIECES};
@@ -31,6 +33,7 @@ use crate::flow_watch::{FlowWatch, Page, PageRequest, Recorder};
 use crate::membership::{AuthorityPiece, MembershipState, RightsWork};
 use crate::process::clock::unix_ms;
 use crate::requests::lookup::label_lookup;
+use crate::requests::traffic::scene::{ReportPage, SceneReader};
 use crate::requests::traffic::site_counters::SiteCounters;
 use crate::state::coordinator::SharedCoordinator;
 use crate::state::gossip_view::GossipView;
@@ -57,6 +60,9 @@ const OVERHEAD: usize = 200;
 /// How long an answer is waited for, and how often.
 const ANSWER: Duration = Duration::from_secs(1);
 const TRIES: usize = 2;
+/// The most members that are asked at once for what they have open, and the longest report of one.
+const REPORTS_AT_ONCE: usize = 32;
+const MAX_REPORT_BYTES: usize = 4 << 20;
 /// The characters of a check's output that other hosts get.
 const MAX_OUTPUT: usize = 200;
 const ANSWERS_KEPT: Duration = Duration::from_secs(2);
@@ -74,6 +80,8 @@ pub(crate) enum Question {
     LargeRecording(RecordingAction),
     /// The answer is a [`SiteCounters`].
     SiteCounters,
+    /// The answer is a [`ReportPage`] from this offset on.
+    Exposure(usize),
     /// An issuer promotes this host. The answer is a `Result<(), ApiError>`.
     AcceptAuthority(AuthorityPiece),
     /// An issuer demotes it. The answer is a `Result` with the free blocks of its slice.
@@ -88,6 +96,7 @@ pub(crate) struct MemberQueries {
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) member_state: Arc<MembershipState>,
     pub(crate) recorder: Arc<Recorder>,
+    pub(crate) scene_reader: Arc<SceneReader>,
     pub(crate) service_state: Arc<ServiceState>,
     pub(crate) pace: Pace,
     pub(crate) outputs: AnswerCache<Outputs>,
@@ -160,6 +169,39 @@ impl MemberQueries {
             }
         }
         Err("it did not answer".to_owned())
+    }
+
+    /// Asks all members what they have open, and gives up on those that have not answered in time.
+    pub(crate) async fn add_reports(&self, reports: &mut Reports, patience: Duration) {
+        let view = self.gossip_view.view.load_full();
+        let deadline = tokio::time::Instant::now() + patience;
+
+        let mut answers = stream::iter(0..view.members.len())
+            .map(|at| {
+                let member = &view.members[at];
+                async move { (at, tokio::time::timeout_at(deadline, self.report_of(member)).await) }
+            })
+            .buffer_unordered(REPORTS_AT_ONCE);
+        while let Some((at, report)) = answers.next().await {
+            let report = report.unwrap_or_else(|_| Err("it did not answer in time".to_owned()));
+            reports.insert(view.members[at].name.clone(), report);
+        }
+    }
+
+    async fn report_of(&self, member: &MemberView) -> Result<HostReport, String> {
+        let mut whole: ReportPage = self.ask(member, &Question::Exposure(0)).await?;
+        if whole.total_bytes > MAX_REPORT_BYTES {
+            return Err("it has too many ports to send; run the command there".to_owned());
+        }
+
+        while whole.text.len() < whole.total_bytes {
+            let page: ReportPage = self.ask(member, &Question::Exposure(whole.text.len())).await?;
+            if page.hash != whole.hash || page.text.is_empty() {
+                return Err("its ports changed while it answered".to_owned());
+            }
+            whole.text += &page.text;
+        }
+        serde_json::from_str(&whole.text).map_err(|error| format!("its answer cannot be read: {error}"))
     }
 
     /// Asks a member why its checks fail.
@@ -242,6 +284,7 @@ impl MemberQueries {
                     deflated(&Ok::<_, ()>(outcome), Compression::none())
                 }
                 Question::ResignAuthority => deflated(&Ok::<_, ()>(this.resign(host).await), Compression::fast()),
+                Question::Exposure(offset) => report_answer(this.scene_reader.report_text().await, offset),
                 Question::SiteCounters => counters_answer(this.own_site_counters()),
                 Question::FailingChecks => {
                     deflated(&Ok::<_, ()>(failing(this.service_state.registry.checks())), Compression::fast())
@@ -308,6 +351,18 @@ impl MemberQueries {
             label_lookup::prefetch(&self.director, unnamed);
         }
         Ok(page)
+    }
+}
+
+/// A deflated answer with as much of a report as fits.
+fn report_answer(text: Result<String, String>, offset: usize) -> Vec<u8> {
+    let mut room = LARGE_ROOM / 2;
+    loop {
+        let answer = deflated(&text.as_ref().map(|text| ReportPage::of(text, offset, room)), Compression::new(3));
+        if answer.len() <= MAX_ANSWER {
+            return answer;
+        }
+        room /= 2;
     }
 }
 

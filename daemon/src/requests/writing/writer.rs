@@ -13,6 +13,7 @@ use overlay_control::api::{Base, ChangeReport, ChangeSet, ChangeSource, Definiti
 use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::proposal::{Proposal, Review, base_of, check_pruning, no_right, refusal};
 use overlay_definitions::trial::{self, Decision, OwnTrials, Ruling, Verdict};
+use overlay_director::exposure::Candidate;
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_wire::definition::{Key, Kind, TrialId};
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -24,6 +25,7 @@ use crate::discovery::services::ServiceState;
 use crate::process::clock::unix_ms;
 use crate::process::errors::ended;
 use crate::requests::peers::ask::Prober;
+use crate::requests::traffic::assessment::assess_change;
 use crate::state::definitions::DefinitionState;
 
 const UNCHANGED: &str = "nothing was changed";
@@ -236,6 +238,7 @@ impl DefinitionWriter {
         }
 
         let Transaction { current, lock } = transaction;
+        assess_change(&current, || Candidate::Edits(edits.clone())).await?;
         notes.extend(trial::permanence_note(&current, &edits, unix_ms()));
         notes.extend(trial::overlap_note(&current, &edits, unix_ms()));
 

@@ -4,6 +4,7 @@ pub use super::definition::calls as definition;
 pub use super::device::calls as device;
 pub use super::dns::calls as dns;
 pub use super::edge::calls as edge;
+pub use super::exposure::calls as exposure;
 pub use super::kubernetes::calls as kubernetes;
 pub use super::limit::calls as limit;
 pub use super::membership::calls as membership;

@@ -74,6 +74,12 @@ pub struct GatewayWay {
     pub proxies: usize,
     /// The listener's name.
     pub listener: String,
+    /// Its port.
+    #[serde(default)]
+    pub port: u16,
+    /// Whether its clients must show a certificate.
+    #[serde(default)]
+    pub demands_certificate: bool,
     /// The Secrets with the listener's certificates for the host.
     pub secrets: Vec<String>,
     /// Whether the instances end TLS.

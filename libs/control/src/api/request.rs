@@ -17,6 +17,7 @@ use super::dns::{DnsRequest, DnsStatus};
 use super::edge::{EdgeReport, EdgeRequest};
 use super::endpoint::{EndpointInfo, EndpointLease, EndpointRequest, LabelChange};
 use super::engine::EngineReport;
+use super::exposure::{Assessed, Exposure, ExposureRequest};
 use super::gateway::GatewayWay;
 use super::gateway_report::GatewayReport;
 use super::kubernetes::{KubernetesRequest, KubernetesStatus};
@@ -145,6 +146,15 @@ requests! {
         DomainTest(request: crate::api::DomainTest) => changes: false; answer: TestVerdict,
         /// The path of a packet, on this host and on the other.
         Trace(request: TraceRequest) => changes: request.send; answer: Box<Trace> as Trace,
+        /// What is open.
+        Exposure(request: ExposureRequest) => changes: request.is_change(),
+        /// Carries out a request for which [`Request::can_be_assessed`] holds, and says which ways it opens and closes.
+        Assess {
+            /// The request.
+            request: Box<Request>,
+            /// Whether it fails with `WOULD_OPEN` unless it is certain to open none.
+            refuse_opening: bool,
+        } => changes: request.is_change(); answer: Box<Assessed> as Assessed,
         /// The addresses behind a name that a trace would accept.
         Resolve {
             /// The name.
@@ -301,6 +311,8 @@ requests! {
         Flows { flows: Vec<Flow>, more: bool },
         /// Flows cut.
         Killed { count: u64 },
+        /// Open ways.
+        Exposure(Exposure),
         /// Published ports.
         PublishedPorts(Vec<PublishedPort>),
         /// The server of names.
@@ -415,10 +427,21 @@ impl Row for Request {
 }
 
 impl Request {
+    /// Whether the daemon can work out which ways it opens: it changes definitions or the host's own policy, or checks such a change.
+    #[must_use]
+    pub fn can_be_assessed(&self) -> bool {
+        match self {
+            Self::Assess { .. } => false,
+            Self::PolicyApply { .. } | Self::Definition(DefinitionRequest::Check(_)) => true,
+            _ => self.writes_definitions(),
+        }
+    }
+
     /// Whether it may change the cluster's definitions. Such requests wait for each other, also across hosts.
     #[must_use]
     pub fn writes_definitions(&self) -> bool {
         match self {
+            Self::Assess { request, .. } => request.writes_definitions(),
             // Plugins send these, which concern only this host's part in a network.
             Self::Network(NetworkRequest::Create(_) | NetworkRequest::Remove { .. }) => false,
             Self::Definition(_) | Self::ClusterPolicy(_) | Self::Device(_) | Self::Edge(_) | Self::Network(_) => {

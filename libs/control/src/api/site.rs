@@ -35,6 +35,8 @@ requests! {
             /// Whether it uses TLS.
             is_secure: bool,
         } => changes: true; answer: Option<Vec<GatewayWay>>,
+        /// All their listeners, each with all its sites.
+        Listeners => changes: true; answer: Option<Vec<GatewayWay>>,
         /// The state of the Gateways and Ingresses of Kubernetes. Only their controller answers with one.
         Report => changes: true; answer: Option<GatewayReport>,
         /// The definitions in force.

@@ -38,6 +38,12 @@ impl<'a> EndRules<'a> {
         std::iter::successors(lowest_common(&sets, 0), move |rule| lowest_common(&sets, rule + 1))
     }
 
+    /// All of them, ascending.
+    pub(super) fn all(self) -> impl Iterator<Item = u32> {
+        let sets = [self.all; 3];
+        std::iter::successors(lowest_common(&sets, 0), move |rule| lowest_common(&sets, rule + 1))
+    }
+
     pub(super) fn is_uncertain(self, rule: u32) -> bool {
         self.uncertain.contains(rule)
     }
@@ -102,6 +108,12 @@ impl Matcher {
     pub(super) fn source(&self, address: IpAddr) -> EndRules<'_> {
         let class = self.labels.class(address);
         self.sources.lookup(address, &class.from, class.uncertain(&class.from))
+    }
+
+    /// The rules that match a destination.
+    pub(super) fn destination(&self, address: IpAddr) -> EndRules<'_> {
+        let class = self.labels.class(address);
+        self.destinations.lookup(address, &class.to, class.uncertain(&class.to))
     }
 
     #[inline]

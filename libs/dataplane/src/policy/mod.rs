@@ -28,6 +28,7 @@ mod senders;
 mod served;
 mod shadow;
 mod sightings;
+mod survey;
 #[cfg(test)]
 mod tests;
 
@@ -485,7 +486,8 @@ impl CompiledPolicy {
     }
 
     /// Whether a flow between containers is refused only because their networks differ, and its source may reach the outside.
-    pub(crate) fn only_separates(&self, tuple: &Tuple) -> bool {
+    #[must_use]
+    pub fn only_separates(&self, tuple: &Tuple) -> bool {
         self.decide(tuple, End::Member, End::Member).by == DecidedBy::Default(Grounds::Apart)
             && !self.networks.is_from_internal(tuple, End::Member)
     }

@@ -36,7 +36,8 @@ impl Published {
     /// port. `host` are the same ports on the host's overlay addresses. `stand_ins` are the addresses that replace
     /// those of local containers which connect through the host's address or a service's.
     #[must_use]
-    pub fn new(mut targets: Vec<(Opening, bool)>, mut host: Vec<Opening>, stand_ins: Vec<IpAddr>) -> Self {
+    pub fn new(mut targets: Vec<(Opening, bool)>, mut host: Vec<Opening>, mut stand_ins: Vec<IpAddr>) -> Self {
+        stand_ins.sort_unstable();
         targets.sort_unstable();
         host.sort_unstable();
         let behind = targets.iter().filter(|(_, is_reached)| *is_reached).map(|(target, _)| *target).collect();
@@ -78,7 +79,7 @@ impl Published {
 
     /// Whether an address stands in for clients that reach a local container through the host.
     pub(super) fn stands_in(&self, address: IpAddr) -> bool {
-        self.stand_ins.contains(&address)
+        self.stand_ins.binary_search(&address).is_ok()
     }
 
     /// Whether a published port admits the flow.
@@ -94,6 +95,26 @@ impl Published {
             End::Member if !is_inside => self.targets.binary_search(&opening).is_ok(),
             End::Member | End::Behind | End::Foreign | End::Outside => false,
         }
+    }
+}
+
+/// The ports of several hosts together. Their addresses keep them apart.
+impl FromIterator<Self> for Published {
+    fn from_iter<T: IntoIterator<Item = Self>>(hosts: T) -> Self {
+        let mut all = Self::default();
+        for host in hosts {
+            all.targets.extend(host.targets);
+            all.behind.extend(host.behind);
+            all.host.extend(host.host);
+            all.stand_ins.extend(host.stand_ins);
+            all.exposed.extend(host.exposed);
+            all.leads.extend(host.leads);
+        }
+        for list in [&mut all.targets, &mut all.behind, &mut all.host, &mut all.exposed] {
+            list.sort_unstable();
+        }
+        all.stand_ins.sort_unstable();
+        all
     }
 }
 

@@ -52,6 +52,11 @@ impl Served {
         self.registered.contains(&at)
     }
 
+    /// All ports, open or not.
+    pub(super) fn registered(&self) -> impl Iterator<Item = SocketAddr> {
+        self.registered.iter().copied()
+    }
+
     /// The open ports, sorted by address.
     pub(super) fn open(&self) -> Vec<SocketAddr> {
         self.open.iter().copied().collect()

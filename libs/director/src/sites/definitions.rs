@@ -178,7 +178,7 @@ pub struct MeshDefinitions {
     pub settings: Option<String>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Definitions {
     pub(super) mesh: MeshDefinitions,
     pub(super) sites: BTreeMap<String, Arc<Outline>>,

@@ -119,6 +119,10 @@ fn by_name(tables: &Tables) -> BTreeMap<&str, Client> {
 }
 
 impl Client {
+    pub(super) fn device(tables: &Tables, name: &str) -> Self {
+        Self { addresses: tables.policy.device_addresses(name), ..Self::default() }
+    }
+
     pub(super) fn listed(address: IpAddr) -> Self {
         Self { addresses: vec![address], is_listed: true, ..Self::default() }
     }

@@ -20,7 +20,7 @@ pub(super) struct Texts<'a> {
 }
 
 /// A defined site that is more open than the delegation around it.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LackingGuards {
     site: String,
     delegation: String,

@@ -60,6 +60,7 @@ pub(crate) use self::pools::pool_of;
 pub use self::servers::trusted_servers;
 pub use self::urls::loopback_refusal;
 pub use self::visitors::add_clients;
+pub(crate) use self::visitors::admits_client;
 use crate::View;
 pub use crate::definitions::Verdict;
 

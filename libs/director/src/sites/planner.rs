@@ -159,6 +159,20 @@ impl Planner {
         PlannedSites { plan, is_complete, imports, must_save: self.is_unsaved }
     }
 
+    /// Returns a planner that makes the same plans, for trying changes out.
+    #[must_use]
+    pub fn scratch_copy(&self) -> Self {
+        Self {
+            definitions: self.definitions.clone(),
+            presences: self.presences.clone(),
+            recovery: self.recovery,
+            holders: self.holders.clone(),
+            guards: self.guards.clone(),
+            checkpoint: self.checkpoint.clone(),
+            ..Self::default()
+        }
+    }
+
     /// Adds a fault to a review for each new URL that leads to the cluster's own ports or names.
     pub fn review_urls(&self, proposal: &Proposal, inputs: &SiteInputs, news: &SiteNews, review: &mut Review) {
         let here = inputs.surroundings(news, proposal.now_ms);

@@ -66,7 +66,7 @@ impl Presence {
 }
 
 /// The presences of the members.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Presences {
     /// A text is parsed only if a proxy names its host or that is an administrator's, because any member can publish one.
     published: BTreeMap<HostId, (String, OnceLock<Option<Presence>>)>,

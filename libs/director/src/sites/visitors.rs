@@ -8,6 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use overlay_control::api::{ListedClients, PoolInstance, ProxyRun, SiteDetail, SiteList};
 use overlay_dataplane::Tables;
 use overlay_routes::Site;
+use overlay_routes::site::Settings;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::Labels;
 use overlay_wire::policy::{Action, Selector, project};
@@ -115,6 +116,34 @@ pub fn add_clients(site: &mut SiteDetail, tables: &Tables, view: &View, proxies:
     }
     let named = |address| (tables.policy.device_name(address).map_or("", |name| name), Client::listed(address));
     site.refused_devices.extend(devices::refusals(judged.into_iter().map(named), tables, &site.pools, proxies));
+}
+
+/// Whether a site's list, and its confinement of devices, let a client inside the overlay through to some instances.
+pub(crate) fn admits_client(
+    settings: &Settings,
+    client: IpAddr,
+    instances: &[SocketAddr],
+    proxies: &[IpAddr],
+    tables: &Tables,
+    view: &View,
+) -> bool {
+    let passes = |client: &Client| instances.iter().all(|instance| client.check(tables, *instance, proxies).is_ok());
+    let device = tables.policy.device_name(client);
+    if let Some(name) = device
+        && settings.confines_devices()
+        && !passes(&Client::device(tables, name))
+    {
+        return false;
+    }
+    if settings.visitors.is_empty() {
+        return true;
+    }
+
+    let labels = view.identities.labels(client).unwrap_or_default();
+    let containers = if device.is_some() { Vec::new() } else { vec![(client, &*labels)] };
+    let population = Population { tables, view, containers };
+    settings.visitors.iter().any(|visitor| population.members(visitor).contains(&client))
+        && passes(&Client::listed(client))
 }
 
 /// Returns the addresses of a site that these proxies serve.

@@ -57,6 +57,10 @@ impl External {
         self.in_force.destination(protocol, to, host_addresses).cloned()
     }
 
+    pub(super) fn in_force(&self) -> Arc<ExternalPorts> {
+        Arc::clone(&self.in_force)
+    }
+
     /// Says whether the table has been installed but not listed yet.
     pub(super) fn needs_listing(&self) -> bool {
         self.table.needs_listing()

@@ -70,6 +70,11 @@
  *   packet: string, outcome: string, missing?: string,
  *   steps: { host: string, step: string, outcome: string, text: string, permit?: string }[],
  * }} Trace
+ * @typedef {{
+ *   openness: 'anybody' | 'authenticated' | 'restricted' | 'nobody', kind: string, name: string, hosts: string[], who: string,
+ *   leads_to: string[], traffic: string[], limits_requests: boolean, decided_by: string[],
+ * }} ExposedWay
+ * @typedef {{ ways: ExposedWay[], unanswered: { host: string, why: string }[], notes: string[] }} Exposure
  */
 
 /**

@@ -1,0 +1,75 @@
+//! Has the daemon say which ways a command's changes open and close, or refuse those that open any.
+
+use overlay_control::api::{ApiError, Assessed, Request, Response};
+use overlay_control::codes::Code;
+
+use super::{Context, retry};
+use crate::args::Command;
+use crate::output::Failure;
+
+/// What a command asks about the ways that it opens.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Assessment {
+    Off,
+    Report,
+    Refuse,
+}
+
+impl Assessment {
+    pub(super) fn of(command: Option<&Command>, refuse_opening: bool) -> Result<Self, ApiError> {
+        use Command as C;
+        let is_assessed = matches!(
+            command,
+            Some(
+                C::Diff(_)
+                    | C::Apply(_)
+                    | C::Changes { .. }
+                    | C::Policy(_)
+                    | C::Site(_)
+                    | C::Proxy(_)
+                    | C::Device(_)
+                    | C::Service(_)
+            )
+        );
+
+        match (is_assessed, refuse_opening) {
+            (true, true) => Ok(Self::Refuse),
+            (true, false) => Ok(Self::Report),
+            (false, false) => Ok(Self::Off),
+            (false, true) => Err(cannot_tell(
+                "only diff, apply, changes, policy, site, proxy, device and service can tell what they open",
+            )),
+        }
+    }
+}
+
+/// Sends a request. The notes about what it opens are kept for the end of the command.
+pub(super) fn send(context: &mut Context<'_>, request: Request) -> Result<Response, Failure> {
+    let refuse_opening = context.assessment == Assessment::Refuse;
+    if refuse_opening && request.is_change() && !request.can_be_assessed() {
+        return Err(cannot_tell("it cannot be told what this command opens").into());
+    }
+    if context.assessment == Assessment::Off || !request.can_be_assessed() {
+        return retry::send(context, &request);
+    }
+
+    match retry::send(context, &Request::Assess { request: Box::new(request.clone()), refuse_opening }) {
+        Err(Failure::Api(error)) if error.code == Code::BadFrame.name() => {
+            if refuse_opening {
+                return Err(cannot_tell("only a daemon of release 0.6.0 or later can tell what a change opens").into());
+            }
+            context.disconnect();
+            context.assessment = Assessment::Off;
+            retry::send(context, &request)
+        }
+        answer => {
+            let answer: Box<Assessed> = overlay_control::client::answer(answer?)?;
+            context.output.add_effects(answer.exposure.notes());
+            Ok(answer.response)
+        }
+    }
+}
+
+fn cannot_tell(why: &str) -> ApiError {
+    ApiError::new(Code::WouldOpen, "nothing was changed", why, "run the command without --refuse-opening")
+}

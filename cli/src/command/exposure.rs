@@ -1,0 +1,79 @@
+//! `overlayctl exposure`: every way into the cluster, or all that one source can reach.
+
+use std::collections::BTreeMap;
+
+use overlay_control::api::{ExposedWay, Exposure, Openness, call};
+use overlay_control::codes::{Code, exit};
+use overlay_control::{ApiError, first_names};
+use serde_json::json;
+
+use super::Context;
+use super::definition::call_if_known;
+use crate::args::ExposureWords;
+use crate::output::{Outcome, Output};
+use crate::table::Table;
+use crate::terminal::Style;
+
+const OTHER_FIREWALLS: &str = "other firewalls may close more, and the ports of other programs are not listed";
+
+pub(super) fn run(context: &mut Context<'_>, words: &ExposureWords) -> Outcome {
+    let exposure = match words.from.clone() {
+        Some(from) => call_if_known(context, call::exposure::Reach { from })?,
+        None => call_if_known(context, call::exposure::List)?,
+    };
+    let exposure = exposure.ok_or_else(|| {
+        let why = "`exposure` needs a daemon of release 0.6.0 or later";
+        ApiError::new(Code::VersionSkew, "the daemon cannot list what is open", why, "run `overlayctl upgrade`")
+    })?;
+    print(context.output, exposure)
+}
+
+/// Prints a list, and returns the exit code.
+pub(super) fn print(output: &mut Output, Exposure { ways, unanswered, mut notes }: Exposure) -> Outcome {
+    let code = if unanswered.is_empty() { exit::OK } else { exit::DEGRADED };
+    if !notes.iter().any(|note| note == OTHER_FIREWALLS) {
+        notes.push(OTHER_FIREWALLS.to_owned());
+    }
+    if output.json {
+        let complete = unanswered.is_empty();
+        output.object(
+            "exposure",
+            &json!({ "complete": complete, "ways": ways, "unanswered": unanswered, "notes": notes }),
+        )?;
+        return Ok(code);
+    }
+
+    if ways.is_empty() {
+        output.note("nothing is open")?;
+    } else {
+        let is_open = |who: &str| ways.iter().any(|way| way.openness == Openness::Anybody && way.who == who);
+        let style =
+            |column: &str, cell: &str| if column == "WHO" && is_open(cell) { Style::Warning } else { Style::Plain };
+        output.styled_table(&table(&ways), style)?;
+    }
+
+    let mut hosts_by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for silent in &unanswered {
+        hosts_by_reason.entry(&silent.why).or_default().push(&silent.host);
+    }
+    for (why, hosts) in hosts_by_reason {
+        output.line(&format!("incomplete for {}: {why}", hosts.join(", ")))?;
+    }
+    notes.iter().try_for_each(|note| output.note(&format!("note: {note}")))?;
+    Ok(code)
+}
+
+fn table(ways: &[ExposedWay]) -> Table {
+    let mut table = Table::new(&["WHO", "WAY", "HOSTS", "LEADS TO", "DECIDED BY"]).with_optional(&["HOSTS"]);
+    for way in ways {
+        let name = if way.name == way.who { String::new() } else { format!(" {}", way.name) };
+        table.row(vec![
+            way.who.clone(),
+            format!("{}{name}", way.kind.name()),
+            first_names(&way.hosts),
+            way.destination(),
+            way.decided_by.join("; "),
+        ]);
+    }
+    table
+}

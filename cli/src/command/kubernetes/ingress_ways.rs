@@ -1,0 +1,68 @@
+//! The rules of Ingresses and Gateways as rows of `overlayctl exposure`. It runs in the pod of their controller.
+
+use overlay_control::api::{ExposedWay, Exposure, GatewayWay, Openness, WayKind, call};
+use overlay_control::codes::exit;
+use overlay_control::first_names;
+use overlay_definitions::exposure::{NameScope, site_ways};
+use overlay_routes::gateway::{Entry, SitePlan, VerifyClient};
+
+use crate::command::Context;
+use crate::output::Outcome;
+
+pub(super) fn run_here(context: &mut Context<'_>) -> Outcome {
+    let mut exposure = Exposure::default();
+    for listener in context.call(call::site::Listeners)?.unwrap_or_default() {
+        for (host, text) in &listener.sites {
+            match ways_of(&listener, host, text) {
+                Some(ways) => exposure.ways.extend(ways),
+                None => exposure.notes.push(format!("the rules of {host} at {} cannot be read", listener.gateway)),
+            }
+        }
+    }
+    context.output.stream("exposure", &exposure)?;
+    Ok(exit::OK)
+}
+
+fn ways_of(listener: &GatewayWay, host: &str, text: &str) -> Option<Vec<ExposedWay>> {
+    let (plan, site) = SitePlan::parse(text).ok()?;
+    let demands_certificate =
+        listener.demands_certificate || plan.clients.as_ref().is_some_and(|it| it.verify == VerifyClient::On);
+    let mut ways = site_ways(&format!("{host}:{}", listener.port), &site, NameScope::Outer);
+
+    for (way, entry) in ways.iter_mut().zip(&plan.entries) {
+        way.kind = WayKind::Ingress;
+        way.decided_by.insert(0, listener.gateway.clone());
+        add_entry(way, entry);
+
+        if demands_certificate && !entry.login.as_ref().is_some_and(|login| login.is_challenge) {
+            way.openness = way.openness.max(Openness::Authenticated);
+            way.who += " with a certificate";
+        }
+        let mut pools = entry.backends.iter().filter_map(|backend| listener.pools.get(backend.pool.as_ref()?));
+        let outage = if listener.proxies == 0 {
+            "no proxy runs"
+        } else if entry.refusal().is_some() {
+            "it is refused, or has no backend"
+        } else if !entry.backends.is_empty() && pools.all(Vec::is_empty) {
+            "it has no endpoint"
+        } else {
+            continue;
+        };
+        (way.openness, way.who) = (Openness::Nobody, format!("nobody: {outage}"));
+    }
+    Some(ways)
+}
+
+/// Adds the ranges that `satisfy: any` lets past the login.
+fn add_entry(way: &mut ExposedWay, entry: &Entry) {
+    let ranges = entry.login.as_ref().and_then(|login| login.satisfy_any.as_deref()).unwrap_or_default();
+    if ranges.is_empty() || way.openness != Openness::Authenticated {
+        return;
+    }
+
+    way.who += &format!("; {} without a login", first_names(ranges.iter().map(|range| range.0.to_string())));
+    way.decided_by.push("`satisfy`".to_owned());
+    if ranges.iter().any(|range| range.0.is_default_route()) {
+        way.openness = Openness::Anybody;
+    }
+}

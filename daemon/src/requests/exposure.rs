@@ -1,0 +1,123 @@
+//! `overlayctl exposure`, and the events about ways that open on this host.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use overlay_control::api::{Exposure, ExposureRequest};
+use overlay_control::{ApiError, Code};
+use overlay_director::exposure::{self, OpeningWatch, Scene};
+use overlay_wire::policy::{Selector, project};
+use tokio::sync::{Mutex, watch};
+
+use super::not_found;
+use super::trace::Tracer;
+use super::traffic::queries::MemberQueries;
+use super::traffic::scene::{SceneReader, on_thread};
+use crate::health::events::EventLog;
+
+/// How long other hosts may take to report.
+const REPORT_TIME: Duration = Duration::from_secs(6);
+/// The time for which changes are gathered before the next look for new ways.
+const GATHER: Duration = Duration::from_secs(1);
+/// The most ways of one look that get an event each.
+const MAX_EVENTS: usize = 20;
+
+#[derive(Debug)]
+pub(crate) struct ExposureRequests {
+    pub(crate) events: EventLog,
+    pub(crate) member_queries: Arc<MemberQueries>,
+    pub(crate) scene_reader: Arc<SceneReader>,
+    pub(crate) tracer: Arc<Tracer>,
+    /// A survey can take a core for seconds, so only one runs at a time.
+    pub(crate) turn: Arc<Mutex<()>>,
+}
+
+impl ExposureRequests {
+    pub(crate) async fn handle(&self, request: ExposureRequest) -> Result<Exposure, ApiError> {
+        let turn = Arc::clone(&self.turn).lock_owned().await;
+        let scene = self.scene_reader.scene();
+        let sources = match request {
+            ExposureRequest::List => None,
+            ExposureRequest::Reach { from } => Some(self.sources(&from, &scene).await?),
+        };
+
+        let mut reports = self.scene_reader.report(scene.clone()).await?.alone(&scene);
+        self.member_queries.add_reports(&mut reports, REPORT_TIME).await;
+        on_thread(move || {
+            let _turn = turn;
+            match sources {
+                None => exposure::list(&scene, &reports),
+                Some(sources) => exposure::reach(&scene, &reports, &sources),
+            }
+        })
+        .await
+    }
+
+    /// The addresses that a word stands for: whatever `trace` takes, or else a project.
+    async fn sources(&self, word: &str, scene: &Scene) -> Result<Vec<IpAddr>, ApiError> {
+        match self.tracer.all_addresses(word).await {
+            Ok(addresses) => {
+                let links = addresses.iter().flat_map(|address| scene.zone.links_of(address));
+                return Ok(BTreeSet::from_iter(links.copied()).into_iter().collect());
+            }
+            Err(error) if error.code != Code::NotFound.name() || word.starts_with("device:") => return Err(error),
+            Err(_) => {}
+        }
+
+        let name = word.strip_prefix("project:").unwrap_or(word);
+        let (name, service) = name.split_once('/').map_or((name, None), |(name, service)| (name, Some(service)));
+        let addresses: Vec<IpAddr> = match project::selector(name, service) {
+            Some(Selector::Label { key, value }) => scene.host.view.identities.carrying(&key, &value).collect(),
+            _ => Vec::new(),
+        };
+        if addresses.is_empty() {
+            return Err(not_found("container, project or device", word, "overlayctl container list"));
+        }
+        Ok(addresses)
+    }
+
+    /// Records an event for each way that opens to this host's containers, or through its proxy.
+    pub(crate) async fn watch(self: Arc<Self>, mut stopped: watch::Receiver<bool>) {
+        let reader = &self.scene_reader;
+        let mut changes = reader.host_reader.subscribe();
+        let mut openings = reader.host_reader.plumbing.openings();
+
+        let follow = async {
+            let mut known = OpeningWatch::default();
+            loop {
+                let started = Instant::now();
+                let is_planned = reader.sites.tables.borrow().revision != 0;
+                known = self.look(known, is_planned).await.unwrap_or_default();
+                // In a large cluster this takes at most a twentieth of a core.
+                tokio::time::sleep(started.elapsed() * 20).await;
+
+                tokio::select! {
+                    _ = changes.next() => {}
+                    Ok(()) = openings.changed() => {}
+                    () = reader.sites.planned.notified() => {}
+                }
+                tokio::time::sleep(GATHER).await;
+            }
+        };
+        tokio::select! {
+            () = follow => {}
+            _ = stopped.changed() => {}
+        }
+    }
+
+    async fn look(&self, mut known: OpeningWatch, is_planned: bool) -> Result<OpeningWatch, ApiError> {
+        let scene = self.scene_reader.scene();
+        let report = self.scene_reader.report(scene.clone()).await?;
+        let (opened, known) = on_thread(move || (known.update(&scene, report, is_planned), known)).await?;
+
+        for way in opened.iter().take(MAX_EVENTS) {
+            self.events.info("way-opened", Some(&way.name), format!("it opens {way}"));
+        }
+        if let Some(more) = opened.len().checked_sub(MAX_EVENTS).filter(|more| *more > 0) {
+            self.events.info("way-opened", None, format!("{more} more ways have opened; see `overlayctl exposure`"));
+        }
+        Ok(known)
+    }
+}

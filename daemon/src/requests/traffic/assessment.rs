@@ -1,0 +1,150 @@
+//! Works out what a change opens, beside the change itself.
+//!
+//! A request that wants this runs inside [`Assessor::run`]. Whichever handler it reaches, its reviewed edits pass [`assess_change`]
+//! on their way to the store. The survey then runs as a task of its own, and only a refusal of openings waits for it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use overlay_control::api::{Assessed, ExposureChange, Response};
+use overlay_control::{ApiError, Code};
+use overlay_director::exposure::{self, Candidate, Scene};
+use overlay_routing::definitions::Definitions;
+use overlay_wire::policy::PolicySet;
+use parking_lot::Mutex;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use super::queries::MemberQueries;
+use super::scene::{SceneReader, on_thread};
+use crate::changes::director_handle::Change;
+use crate::state::coordinator::SharedCoordinator;
+
+/// How long other hosts may take to report for an ordinary change. The change waits longer for their receipts.
+const REPORT_TIME: Duration = Duration::from_secs(1);
+/// The same where the answer decides, and for a change that is only checked.
+const PATIENT_REPORT_TIME: Duration = Duration::from_secs(10);
+/// How long the answer to a change that is in force waits for its survey.
+const GRACE: Duration = Duration::from_secs(2);
+
+tokio::task_local! {
+    static ASSESSMENT: Arc<Assessment>;
+}
+
+#[derive(Debug)]
+pub(crate) struct Assessor {
+    pub(crate) coordinator: Arc<SharedCoordinator>,
+    pub(crate) member_queries: Arc<MemberQueries>,
+    pub(crate) scene_reader: Arc<SceneReader>,
+}
+
+/// What becomes of a request's survey.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// It accompanies a change, and must not hold it up.
+    Inform,
+    /// It is the point of a request that changes nothing.
+    Preview,
+    /// The request fails unless nothing opens.
+    Refuse,
+}
+
+struct Assessment {
+    assessor: Arc<Assessor>,
+    purpose: Purpose,
+    surveys: Mutex<Vec<JoinHandle<ExposureChange>>>,
+}
+
+/// Begins to assess a change that was made from these definitions, if the current request wants that.
+///
+/// # Errors
+/// When the request refuses openings, and the change opens a way or might.
+pub(crate) async fn assess_change(
+    current: &Definitions,
+    candidate: impl FnOnce() -> Candidate,
+) -> Result<(), ApiError> {
+    assess(|scene| (Scene { definitions: current.clone(), ..scene }, candidate())).await
+}
+
+/// The same for a new policy of this host alone.
+pub(crate) async fn assess_own_policy(policy: Arc<PolicySet>) -> Result<(), ApiError> {
+    assess(|scene| (scene, Candidate::OwnPolicy(policy))).await
+}
+
+async fn assess(describe: impl FnOnce(Scene) -> (Scene, Candidate)) -> Result<(), ApiError> {
+    let Ok(assessment) = ASSESSMENT.try_with(Arc::clone) else { return Ok(()) };
+    let assessor = Arc::clone(&assessment.assessor);
+    let (scene, candidate) = describe(assessor.scene_reader.scene());
+    if !candidate.concerns_ways() {
+        return Ok(());
+    }
+
+    let survey = assessor.survey(scene, candidate, assessment.purpose);
+    if assessment.purpose != Purpose::Refuse {
+        assessment.surveys.lock().push(tokio::spawn(survey));
+        return Ok(());
+    }
+
+    let change = survey.await;
+    if !change.opens_nothing() {
+        let why = ExposureChange { closed: Vec::new(), ..change }.notes().join("; it ");
+        let next = "if that is intended, run the command without --refuse-opening";
+        return Err(ApiError::new(Code::WouldOpen, "nothing was changed", format!("it {why}"), next));
+    }
+    assessment.surveys.lock().push(tokio::spawn(async { change }));
+    Ok(())
+}
+
+impl Assessor {
+    /// Handles a request, and adds the effect of its changes to the answer.
+    pub(crate) async fn run(
+        self: &Arc<Self>,
+        purpose: Purpose,
+        handling: impl Future<Output = Result<Response, ApiError>>,
+    ) -> Result<Response, ApiError> {
+        let assessment = Arc::new(Assessment { assessor: Arc::clone(self), purpose, surveys: Mutex::default() });
+        let response = ASSESSMENT.scope(Arc::clone(&assessment), handling).await?;
+
+        let mut exposure = ExposureChange::default();
+        let patience = if purpose == Purpose::Inform { GRACE } else { 3 * PATIENT_REPORT_TIME };
+        let surveys = std::mem::take(&mut *assessment.surveys.lock());
+        for survey in surveys {
+            let Ok(Ok(change)) = timeout(patience, survey).await else {
+                exposure.doubts.push("working it out takes too long; see `overlayctl exposure`".to_owned());
+                continue;
+            };
+            exposure.opened.extend(change.opened);
+            exposure.closed.extend(change.closed);
+            exposure.doubts.extend(change.doubts);
+        }
+        Ok(Response::Assessed(Box::new(Assessed { response, exposure })))
+    }
+
+    async fn survey(self: Arc<Self>, scene: Scene, candidate: Candidate, purpose: Purpose) -> ExposureChange {
+        let change = self.try_survey(scene, candidate, purpose).await;
+        change.unwrap_or_else(|error| ExposureChange { doubts: vec![error.why], ..ExposureChange::default() })
+    }
+
+    async fn try_survey(
+        &self,
+        scene: Scene,
+        candidate: Candidate,
+        purpose: Purpose,
+    ) -> Result<ExposureChange, ApiError> {
+        let own = self.scene_reader.report(scene.clone()).await?;
+        let mut reports = own.alone(&scene);
+        if candidate.needs_reports() {
+            let patience = if purpose == Purpose::Inform { REPORT_TIME } else { PATIENT_REPORT_TIME };
+            self.member_queries.add_reports(&mut reports, patience).await;
+        }
+
+        let mut planning = None;
+        if candidate.needs_planner() {
+            let inputs = self.coordinator.read().site_inputs(&scene.host);
+            let news = self.member_queries.director.call(|done| Change::ReadSites(Default::default(), done)).await?;
+            let planner = self.scene_reader.sites.with_planner("planner of sites", |it| it.scratch_copy()).await?;
+            planning = Some((planner, inputs, news));
+        }
+        on_thread(move || exposure::assess(&scene, &reports, &candidate, planning)).await
+    }
+}

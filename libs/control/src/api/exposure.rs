@@ -1,0 +1,224 @@
+//! The ways into the cluster, what one source can reach, and the ways that a change opens or closes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::request::Response;
+use super::request_table::requests;
+use crate::first_names;
+
+/// The most ways that a change names as opened, and as closed.
+const MAX_NOTED: usize = 5;
+
+/// The note in the lists of a Kubernetes node.
+pub const INGRESSES_ELSEWHERE: &str = "Ingresses, Gateways and the ports of the issuer and for health checks are listed only with --kubeconfig or outside the nodes, and never with --from";
+
+requests! {
+    /// Requests about what is open.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum ExposureRequest, mod calls {
+        /// Every way into the cluster.
+        List => changes: false; answer: Exposure,
+        /// Everything that one source can reach.
+        Reach {
+            /// A container, pod, project, device or address.
+            from: String,
+        } => changes: false; answer: Exposure,
+    }
+}
+
+/// A list of ways, and how far it can be trusted.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Exposure {
+    /// The ways, the most open first.
+    pub ways: Vec<ExposedWay>,
+    /// The hosts whose ways are missing.
+    pub unanswered: Vec<UnansweredHost>,
+    /// Other limits of the list.
+    pub notes: Vec<String>,
+}
+
+/// A host that has not said what it has open.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnansweredHost {
+    /// Its name.
+    pub host: String,
+    /// The reason.
+    pub why: String,
+}
+
+/// One way to something in the cluster, or from a container to the outside.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ExposedWay {
+    /// How widely it is open.
+    pub openness: Openness,
+    /// Its kind.
+    pub kind: WayKind,
+    /// The name, address or port that is called. For a way that begins at a source, the name of that source.
+    pub name: String,
+    /// The hosts at which it begins; none if that can be any.
+    pub hosts: Vec<String>,
+    /// Who may use it, in words.
+    pub who: String,
+    /// The containers, services, networks or servers behind it.
+    pub leads_to: Vec<String>,
+    /// For a way that begins at a source, the protocols and ports, such as `tcp/80`; none if all are open.
+    pub traffic: Vec<String>,
+    /// Whether rules refuse some of its HTTP requests.
+    pub limits_requests: bool,
+    /// The rules, labels and keys that decide who may use it.
+    pub decided_by: Vec<String>,
+}
+
+/// How widely a way is open, from the most to the least.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Openness {
+    /// Any address may use it, perhaps with exceptions.
+    #[default]
+    Anybody,
+    /// Any address may call it, and needs a password, a token or a key.
+    Authenticated,
+    /// Only some addresses, devices or containers may use it.
+    Restricted,
+    /// It is refused to all, or nothing is behind it.
+    Nobody,
+}
+
+/// The kind of a way.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum WayKind {
+    /// A rule of a site.
+    #[default]
+    Site,
+    /// A rule of an Ingress or a Gateway in Kubernetes.
+    Ingress,
+    /// A published port.
+    Port,
+    /// A port of a service's public address.
+    Public,
+    /// A NodePort.
+    NodePort,
+    /// A load balancer's or external address of a Kubernetes Service.
+    Balancer,
+    /// A port of the daemon or a proxy.
+    Listener,
+    /// A device's tunnel.
+    Device,
+    /// An announced network, or a trusted source.
+    Network,
+    /// A foreign peer.
+    Peer,
+    /// A container's or host's own connections.
+    Direct,
+}
+
+impl WayKind {
+    /// Its name in tables and JSON.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Site => "site",
+            Self::Ingress => "ingress",
+            Self::Port => "port",
+            Self::Public => "public",
+            Self::NodePort => "node_port",
+            Self::Balancer => "balancer",
+            Self::Listener => "listener",
+            Self::Device => "device",
+            Self::Network => "network",
+            Self::Peer => "peer",
+            Self::Direct => "direct",
+        }
+    }
+}
+
+impl ExposedWay {
+    /// Its first destinations, with the traffic that reaches them.
+    #[must_use]
+    pub fn destination(&self) -> String {
+        let mut limits = self.traffic.clone();
+        limits.extend(self.limits_requests.then(|| "some requests".to_owned()));
+
+        let names = first_names(&self.leads_to);
+        if limits.is_empty() { names } else { format!("{names} ({})", limits.join(", ")) }
+    }
+
+    /// Sorts ways, and joins those that differ only in their hosts. A port on all addresses of both families gets the name `*:PORT`.
+    #[must_use]
+    pub fn joined(ways: impl IntoIterator<Item = Self>) -> Vec<Self> {
+        let mut ways = BTreeSet::from_iter(ways);
+        let of_ipv4 = Vec::from_iter(ways.iter().filter(|way| way.name.starts_with("0.0.0.0:")).cloned());
+        for way in of_ipv4 {
+            let named = |address| Self { name: way.name.replacen("0.0.0.0", address, 1), ..way.clone() };
+            if ways.remove(&named("[::]")) {
+                ways.remove(&way);
+                ways.insert(named("*"));
+            }
+        }
+
+        let mut hosts_of = BTreeMap::<Self, BTreeSet<String>>::new();
+        for mut way in ways {
+            let hosts = std::mem::take(&mut way.hosts);
+            hosts_of.entry(way).or_default().extend(hosts);
+        }
+        hosts_of.into_iter().map(|(way, hosts)| Self { hosts: hosts.into_iter().collect(), ..way }).collect()
+    }
+}
+
+/// As in `shop to anybody, by site shop.example.com on h1`.
+impl fmt::Display for ExposedWay {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{} to {}", self.destination(), self.who)?;
+        if self.kind < WayKind::Device {
+            write!(out, ", by {} {}", self.kind.name(), self.name)?;
+        }
+        if self.hosts.is_empty() { Ok(()) } else { write!(out, " on {}", first_names(&self.hosts)) }
+    }
+}
+
+/// The effect of a change on the ways into the cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ExposureChange {
+    /// The ways that it opens, each with the clients that gain it.
+    pub opened: Vec<ExposedWay>,
+    /// The ways that it closes, each with the clients that lose it.
+    pub closed: Vec<ExposedWay>,
+    /// The reasons why it may open more.
+    pub doubts: Vec<String>,
+}
+
+impl ExposureChange {
+    /// Whether it is certain that nothing opens.
+    #[must_use]
+    pub fn opens_nothing(&self) -> bool {
+        self.opened.is_empty() && self.doubts.is_empty()
+    }
+
+    /// Describes it in a few lines.
+    #[must_use]
+    pub fn notes(&self) -> Vec<String> {
+        let mut notes = Vec::new();
+        for (verb, ways) in [("opens", &self.opened), ("closes", &self.closed)] {
+            notes.extend(ways.iter().take(MAX_NOTED).map(|way| format!("{verb} {way}")));
+            notes.extend((ways.len() > MAX_NOTED).then(|| format!("{verb} {} more ways", ways.len() - MAX_NOTED)));
+        }
+        notes.extend(self.doubts.iter().map(|why| format!("cannot tell all that this opens: {why}")));
+        notes
+    }
+}
+
+/// The answer to a change, with its effect.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Assessed {
+    /// The answer that the request would have had by itself.
+    pub response: Response,
+    /// The effect.
+    pub exposure: ExposureChange,
+}

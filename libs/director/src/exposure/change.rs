@@ -1,0 +1,198 @@
+//! Works out the ways that a change opens and closes, by surveying each state of the cluster beyond the other.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use overlay_control::api::{ExposedWay, ExposureChange, Openness, WayKind};
+use overlay_control::first_names;
+use overlay_definitions::stored::StoredText;
+use overlay_routing::definitions::{Definitions, Edit, Verdict};
+use overlay_routing::policy::{PolicyTracker, read_rules, stored};
+use overlay_wire::definition::{Author, Key, Kind};
+use overlay_wire::device::Device;
+use overlay_wire::policy::{PolicySet, published_text};
+
+use super::cluster::{Cluster, State};
+use super::survey::Survey;
+use super::{Reports, Scene, unjudged_notes};
+use crate::devices::{DeviceState, Devices, KnownDevice};
+use crate::plain_policy;
+use crate::sites::{Plan, Planner, SiteInputs, SiteNews};
+
+/// A change that has passed its review.
+#[derive(Debug, Clone)]
+pub enum Candidate {
+    /// Edits of the cluster's definitions.
+    Edits(Vec<Edit>),
+    /// A new policy for this host alone, in a cluster that has none.
+    OwnPolicy(Arc<PolicySet>),
+}
+
+impl Candidate {
+    /// Whether it can open or close anything.
+    #[must_use]
+    pub fn concerns_ways(&self) -> bool {
+        let kinds = [Kind::POLICY, Kind::DEVICE, Kind::PUBLIC_ADDRESS, Kind::SERVICE, Kind::GRANT, Kind::NETWORK];
+        matches!(self, Self::OwnPolicy(_)) || self.needs_planner() || self.changes(&kinds)
+    }
+
+    /// Whether its effect depends on the other hosts' ports and peers.
+    #[must_use]
+    pub fn needs_reports(&self) -> bool {
+        self.changes(&[Kind::POLICY])
+    }
+
+    /// Whether it changes sites or their proxies.
+    #[must_use]
+    pub fn needs_planner(&self) -> bool {
+        self.changes(&[Kind::SITE, Kind::DELEGATION, Kind::PROXY, Kind::SETTINGS, Kind::KEPT_GUARDS])
+    }
+
+    fn changes(&self, kinds: &[Kind]) -> bool {
+        self.keys().any(|key| kinds.contains(&key.kind))
+    }
+
+    fn keys(&self) -> impl Iterator<Item = &Key> {
+        let edits = if let Self::Edits(edits) = self { &edits[..] } else { &[] };
+        let keeps_text =
+            |edit: &&Edit| matches!(edit, Edit::Dismiss { .. } | Edit::EndTrial { verdict: Verdict::Confirm, .. });
+        edits.iter().filter(move |edit| !keeps_text(edit)).map(Edit::key)
+    }
+}
+
+/// Compares the scene with the cluster after a change. `planning` is for a candidate that [needs it](Candidate::needs_planner).
+#[must_use]
+pub fn assess(
+    scene: &Scene,
+    reports: &Reports,
+    candidate: &Candidate,
+    planning: Option<(Planner, SiteInputs, SiteNews)>,
+) -> ExposureChange {
+    let doubt = |why: String| ExposureChange { doubts: vec![why], ..ExposureChange::default() };
+    let definitions = match definitions_after(scene, candidate) {
+        Ok(definitions) => definitions,
+        Err(why) => return doubt(why),
+    };
+    let Some(policy) = policy_after(scene, candidate, &definitions) else {
+        return doubt("this release cannot read the new policy".to_owned());
+    };
+    let devices = devices_after(scene, candidate, &definitions);
+    let plans = planning.map(|planning| plans(planning, scene, &definitions));
+    let [plan_before, plan_after] = plans.as_ref().map_or([&*scene.plan; 2], <[Plan; 2]>::each_ref);
+
+    let in_force = State {
+        definitions: &scene.definitions,
+        policy: &scene.policy,
+        devices: &scene.host.view.devices,
+        plan: plan_before,
+    };
+    let proposed = State { definitions: &definitions, policy: &policy, devices: &devices, plan: plan_after };
+    let before = Cluster::new(scene, reports, in_force);
+    let after = Cluster::new(scene, reports, proposed);
+
+    let has_new_policy = policy != scene.policy;
+    let ways = |survey: &Survey<'_>| {
+        let mut ways = [survey.public_ways(), survey.site_ways(), grants(survey, candidate)].concat();
+        if has_new_policy {
+            ways.extend(survey.host_port_ways());
+        }
+        if has_new_policy || candidate.changes(&[Kind::DEVICE]) {
+            ways.extend(survey.tunnel_ways());
+        }
+        ways.retain(|way| way.openness != Openness::Nobody);
+        ExposedWay::joined(ways)
+    };
+    let opening = Survey::of(&after).beyond(&before);
+    let (opened, closed) = (ways(&opening), ways(&Survey::of(&before).beyond(&after)));
+
+    let mut doubts = changed_networks(scene, candidate, &definitions);
+    if has_new_policy {
+        doubts
+            .extend(opening.lacks_labels.get().then(|| "the labels of some containers are not known here".to_owned()));
+        doubts.extend(unjudged_notes(scene, reports));
+
+        let mut hosts_by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for silent in &reports.unanswered {
+            hosts_by_reason.entry(&silent.why).or_default().push(&silent.host);
+        }
+        let missing = hosts_by_reason.into_iter();
+        doubts.extend(missing.map(|(why, hosts)| format!("no ports are known of {}: {why}", first_names(hosts))));
+    }
+    ExposureChange { opened, closed, doubts }
+}
+
+fn definitions_after(scene: &Scene, candidate: &Candidate) -> Result<Definitions, String> {
+    let Candidate::Edits(edits) = candidate else { return Ok(scene.definitions.clone()) };
+    let author = Author { host: scene.host.id, name: scene.host.config.node.name.clone() };
+    scene.definitions.after(edits.clone(), &author, scene.now_ms).map_err(|error| error.to_string())
+}
+
+fn policy_after(scene: &Scene, candidate: &Candidate, definitions: &Definitions) -> Option<Arc<PolicySet>> {
+    if let Candidate::OwnPolicy(policy) = candidate {
+        return Some(Arc::clone(policy));
+    }
+    if !candidate.changes(&[Kind::POLICY]) {
+        return Some(Arc::clone(&scene.policy));
+    }
+
+    let entry = definitions.current(&stored::key());
+    match entry.and_then(|entry| plain_policy(entry, &PolicyTracker::default(), scene.now_ms)) {
+        Some(text) => read_rules(&published_text(&text)).ok().map(Arc::new),
+        None => Some(Arc::clone(&scene.host.config.policy)),
+    }
+}
+
+fn devices_after(scene: &Scene, candidate: &Candidate, definitions: &Definitions) -> Arc<Devices> {
+    let mut devices = Arc::clone(&scene.host.view.devices);
+    for key in candidate.keys().filter(|key| key.kind == Kind::DEVICE) {
+        let by_name = &mut Arc::make_mut(&mut devices).by_name;
+        by_name.remove(&key.name);
+
+        let Some(device) = Device::in_force(definitions, key, scene.now_ms) else { continue };
+        let state = if device.is_expired(scene.now_ms) { DeviceState::Expired } else { DeviceState::Active };
+        let is_here = device.host == scene.host.id;
+        by_name.insert(key.name.clone(), KnownDevice { device, host_name: None, is_here, state });
+    }
+    devices
+}
+
+/// Plans both states from the same inputs, so that a container which starts meanwhile is not taken for part of the change.
+fn plans(
+    (mut planner, inputs, mut news): (Planner, SiteInputs, SiteNews),
+    scene: &Scene,
+    after: &Definitions,
+) -> [Plan; 2] {
+    [&scene.definitions, after].map(|definitions| {
+        news.definitions = definitions.clone();
+        planner.plan(&inputs, &news, scene.now_ms).plan
+    })
+}
+
+/// The grants that only the surveyed state has. Each lets the members accept a network, once its host announces that.
+fn grants(survey: &Survey<'_>, candidate: &Candidate) -> Vec<ExposedWay> {
+    let is_in = |cluster: &Cluster<'_>, key| cluster.state.definitions.text(key, cluster.scene.now_ms).is_some();
+    let granted = candidate.keys().filter(|key| key.kind == Kind::GRANT && is_in(survey.cluster, key));
+
+    let way = |key: &Key| ExposedWay {
+        openness: Openness::Restricted,
+        kind: WayKind::Network,
+        name: key.name.clone(),
+        who: key.name.split(' ').next().unwrap_or_default().to_owned(),
+        leads_to: vec!["all that the policy allows".to_owned()],
+        decided_by: vec!["a grant".to_owned()],
+        ..ExposedWay::default()
+    };
+    granted.filter(|key| !survey.baseline.is_some_and(|baseline| is_in(baseline, key))).map(way).collect()
+}
+
+/// The doubts about internal networks that may cease to be so. That depends on what their hosts announce afterwards.
+fn changed_networks(scene: &Scene, candidate: &Candidate, definitions: &Definitions) -> Vec<String> {
+    let is_internal = |key: &Key| scene.host.view.networks.get(&key.name).is_some_and(|it| it.options.internal);
+    let stays_internal = |key: &Key| {
+        let definition = definitions.text(key, scene.now_ms).map(serde_json::from_str::<serde_json::Value>);
+        definition.is_some_and(|parsed| parsed.is_ok_and(|options| options["internal"] == true))
+    };
+
+    let keys = candidate.keys().filter(|key| key.kind == Kind::NETWORK && is_internal(key) && !stays_internal(key));
+    keys.map(|key| format!("the network {} may cease to be internal", key.name)).collect()
+}

@@ -1,0 +1,339 @@
+//! One state of the cluster, in force or proposed: a single filter that stands in for those of all hosts, and the places that flows
+//! begin and end at.
+
+mod ports;
+mod sites;
+mod tunnels;
+
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_dataplane::policy::{ProxyPorts, Shadow};
+use overlay_dataplane::{CompiledPolicy, End, Published, Served, Tables};
+use overlay_plumbing::ports::published;
+use overlay_routing::definitions::Definitions;
+use overlay_routing::fib::Fib;
+use overlay_routing::ownership::Owner;
+use overlay_routing::rib::ClaimSource;
+use overlay_wire::Prefix;
+use overlay_wire::kubernetes::pod_of;
+use overlay_wire::policy::PolicySet;
+
+pub(crate) use self::ports::HostedPort;
+pub(crate) use self::sites::ServedSite;
+pub(crate) use self::tunnels::Tunnel;
+use super::Scene;
+use super::report::{HostReport, Reports};
+use crate::devices::{Devices, access_by_address};
+use crate::host_addresses;
+use crate::proxy_facts::Extended;
+use crate::rules::{Known, Names};
+use crate::sites::Plan;
+
+/// One end of a flow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Place {
+    pub(crate) address: IpAddr,
+    /// The host that it is on or behind; `None` for the outside.
+    pub(crate) host: Option<Owner>,
+    pub(crate) role: Role,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    Container,
+    Host,
+    Device,
+    /// In a network that a host announces.
+    Behind,
+    /// The same, if the network is a foreign peer's.
+    Spoke,
+    /// At a foreign peer that no host announces.
+    Foreign,
+    Outside,
+}
+
+impl Place {
+    /// Its class in the filter of a host.
+    pub(crate) fn end_at(self, host: Option<Owner>) -> End {
+        let is_there = self.host == host;
+        match self.role {
+            Role::Host if is_there => End::Host,
+            Role::Container | Role::Device | Role::Host => End::Member,
+            Role::Spoke if is_there => End::Foreign,
+            Role::Behind | Role::Spoke => End::Behind,
+            Role::Foreign => End::Foreign,
+            Role::Outside => End::Outside,
+        }
+    }
+
+    /// Whether a path leads to another place, whatever the policy says.
+    pub(crate) fn has_path_to(self, to: Self) -> bool {
+        let is_near = self.host == to.host;
+        match (self.role, to.role) {
+            _ if self.address == to.address || self.address.is_ipv4() != to.address.is_ipv4() => false,
+            (Role::Container, Role::Outside) => true,
+            (Role::Outside, Role::Container) | (Role::Container | Role::Host | Role::Behind, Role::Foreign) => is_near,
+            (Role::Foreign, Role::Container | Role::Host | Role::Behind) => is_near,
+            (Role::Outside | Role::Foreign, _) | (_, Role::Outside | Role::Foreign) => false,
+            (Role::Behind, Role::Behind) => !is_near,
+            _ => true,
+        }
+    }
+}
+
+/// A host of the cluster.
+#[derive(Debug)]
+pub(crate) struct Host<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) prefixes: &'a [Prefix],
+    pub(crate) report: Option<&'a HostReport>,
+}
+
+impl Host<'_> {
+    /// One of the addresses that it keeps for itself, in the family of another: 1 is its own, and 2 and 3 stand in for clients.
+    pub(crate) fn numbered(&self, number: u128, like: IpAddr) -> Option<IpAddr> {
+        self.prefixes.iter().find(|prefix| prefix.is_ipv4() == like.is_ipv4())?.nth(number)
+    }
+}
+
+/// The parts of the cluster that a change can replace.
+pub(crate) struct State<'a> {
+    pub(crate) definitions: &'a Definitions,
+    pub(crate) policy: &'a Arc<PolicySet>,
+    pub(crate) devices: &'a Arc<Devices>,
+    pub(crate) plan: &'a Plan,
+}
+
+pub(crate) struct Cluster<'a> {
+    pub(crate) scene: &'a Scene,
+    pub(crate) state: State<'a>,
+    pub(crate) hosts: BTreeMap<Owner, Host<'a>>,
+    /// This host's tables, with a filter that has the ports and devices of all hosts.
+    pub(crate) tables: Tables,
+    pub(crate) ports: Vec<HostedPort>,
+    pub(crate) tunnels: Vec<Tunnel>,
+    sites: OnceCell<BTreeMap<&'a str, ServedSite>>,
+    containers: OnceCell<Containers>,
+}
+
+/// The containers of all hosts.
+#[derive(Debug, Default)]
+pub(crate) struct Containers {
+    /// Each address, with the container's name.
+    pub(crate) all: Vec<(Place, String)>,
+    /// The positions of each network's containers, without proxies.
+    pub(crate) by_network: BTreeMap<String, Vec<usize>>,
+    by_address: HashMap<IpAddr, usize>,
+}
+
+impl<'a> Cluster<'a> {
+    pub(crate) fn in_force(scene: &'a Scene, reports: &'a Reports) -> Self {
+        let Scene { definitions, policy, plan, host, .. } = scene;
+        Self::new(scene, reports, State { definitions, policy, devices: &host.view.devices, plan })
+    }
+
+    pub(crate) fn new(scene: &'a Scene, reports: &'a Reports, state: State<'a>) -> Self {
+        let node = &scene.host.config.node;
+        let host = |name: &'a str, prefixes| Host { name, prefixes, report: reports.answered.get(name) };
+        let mut hosts = BTreeMap::from([(Owner::Local, host(&node.name, &node.prefixes[..]))]);
+        for member in &scene.host.view.members {
+            let prefixes = member.host_record.as_ref().map_or(&[][..], |record| &record.prefixes);
+            hosts.insert(Owner::Member(member.host), host(&member.name, prefixes));
+        }
+
+        let tables = scene.host.snapshot.tables.clone();
+        let mut cluster = Self {
+            scene,
+            state,
+            hosts,
+            tables,
+            ports: Vec::new(),
+            tunnels: Vec::new(),
+            sites: OnceCell::new(),
+            containers: OnceCell::new(),
+        };
+        cluster.ports = ports::collect(&cluster);
+        cluster.tunnels = Tunnel::collect(&cluster);
+        let own_filter = std::mem::take(&mut cluster.tables.policy);
+        cluster.tables.policy = cluster.joint_filter(own_filter);
+        cluster
+    }
+
+    /// Gives this host's filter the state's rules, and all that the other hosts' filters know.
+    fn joint_filter(&self, mut filter: CompiledPolicy) -> CompiledPolicy {
+        let (host, State { policy, devices, plan, .. }) = (&self.scene.host, &self.state);
+        let view = &host.view;
+        let known = Known {
+            rib: &view.rib,
+            networks: &view.networks,
+            identities: &view.identities,
+            services: &host.catalogue,
+            kind: view.kind,
+        };
+        let names = Names::new(&host.config, known)
+            .with_containers(policy, &self.linked_containers())
+            .remembering(Arc::clone(&view.memory))
+            .withholding(view.withheld.clone())
+            .with_devices(Arc::clone(devices));
+
+        let rules = Extended::default().of(Arc::clone(policy), &plan.facts.rules);
+        let candidate = Shadow { revision: 0, policy: filter.recompile(&rules, &names) };
+        filter = filter.with_shadow(Some(candidate)).shadow_filter(&Fib::default()).unwrap_or_default();
+
+        // A proxy confirms a device within seconds, so that does not count as a refusal.
+        let mut device_table = filter.device_table().clone();
+        device_table.confirmed.clear();
+        device_table.proxies.clone_from(&plan.facts.addresses);
+        device_table.by_address = access_by_address(devices, &names, |known| {
+            let host = self.hosts.get(&self.owner_of(known.device.host));
+            host.map(|host| host_addresses(host.prefixes)).unwrap_or_default()
+        });
+
+        let reported = self.hosts.values().filter_map(|host| host.report);
+        let registered = reported.flat_map(|report| report.registered.iter().copied()).collect();
+        // With no prefixes of its own, the filter judges calls to every proxy as calls from another host.
+        let proxies = ProxyPorts { own_prefixes: Vec::new(), ..plan.facts.ports(&host.config, &view.memory) };
+        filter
+            .with_learned(None, &Fib::default())
+            .with_served(Served::new(registered, &rules, &names))
+            .with_published(self.hosts.values().filter_map(published_on).collect())
+            .with_exposed(&ports::exposed(&self.ports))
+            .with_devices(device_table)
+            .with_proxies(proxies)
+    }
+
+    /// The addresses of each container, as far as they are known to belong together, if a rule depends on that.
+    fn linked_containers(&self) -> Vec<Vec<IpAddr>> {
+        if crate::rules::whole_container_services(self.state.policy).is_empty() {
+            return Vec::new();
+        }
+        let mut by_name: BTreeMap<(Option<Owner>, &str), Vec<IpAddr>> = BTreeMap::new();
+        for (place, name) in &self.containers().all {
+            by_name.entry((place.host, name)).or_default().push(place.address);
+        }
+        by_name.into_values().collect()
+    }
+
+    pub(crate) fn owner_of(&self, host: overlay_wire::HostId) -> Owner {
+        if host == self.scene.host.id { Owner::Local } else { Owner::Member(host) }
+    }
+
+    pub(crate) fn host_named(&self, name: &str) -> Option<(Owner, &Host<'a>)> {
+        self.hosts.iter().find(|(_, host)| host.name == name).map(|(owner, host)| (*owner, host))
+    }
+
+    /// Finds out what has an address.
+    pub(crate) fn place(&self, address: IpAddr) -> Place {
+        let rib = &self.scene.host.view.rib;
+        if rib.is_in_subnet(address)
+            && let Some((owner, host)) = rib.owner(address).and_then(|owner| self.hosts.get_key_value(&owner))
+        {
+            let role = if host.numbered(1, address) == Some(address) {
+                Role::Host
+            } else if self.tables.policy.device_name(address).is_some() {
+                Role::Device
+            } else {
+                Role::Container
+            };
+            return Place { address, host: Some(*owner), role };
+        }
+
+        let has_address = |host: &Host<'_>| host.report.is_some_and(|report| report.addresses.contains(&address));
+        if let Some((owner, _)) = self.hosts.iter().find(|(_, host)| has_address(host)) {
+            return Place { address, host: Some(*owner), role: Role::Host };
+        }
+        // A default route says nothing about any particular address.
+        let is_around = |tunnel: &&Tunnel| tunnel.prefix.contains(address) && !tunnel.prefix.is_default_route();
+        let tunnel = self
+            .tunnels
+            .iter()
+            .filter(is_around)
+            .max_by_key(|tunnel| (tunnel.prefix.len(), tunnel.role == Role::Spoke));
+        tunnel.map_or(Place { address, host: None, role: Role::Outside }, |tunnel| tunnel.place(address))
+    }
+
+    /// The ranges in which no client outside the overlay has its address.
+    pub(crate) fn inner_ranges(&self) -> Vec<Prefix> {
+        [&self.scene.host.config.overlay.pool[..], &self.scene.host.config.services.cidr].concat()
+    }
+
+    /// The announced networks, each with its host.
+    pub(crate) fn announced(&self) -> impl Iterator<Item = (Prefix, Owner)> {
+        let claims = self.scene.host.view.rib.best();
+        let announced = claims
+            .filter(|claim| matches!(claim.source, ClaimSource::OwnAnnouncement | ClaimSource::RoutesRecord { .. }));
+        announced.map(|claim| (claim.prefix, claim.owner))
+    }
+
+    pub(crate) fn tunnels(&self) -> impl Iterator<Item = &Tunnel> {
+        self.tunnels.iter()
+    }
+
+    pub(crate) fn sites(&self) -> &BTreeMap<&'a str, ServedSite> {
+        self.sites.get_or_init(|| ServedSite::collect(self.state.plan))
+    }
+
+    pub(crate) fn containers(&self) -> &Containers {
+        self.containers.get_or_init(|| self.collect_containers())
+    }
+
+    /// The name of the container or host with an address, or else the address.
+    pub(crate) fn name_at(&self, address: IpAddr) -> String {
+        let containers = self.containers();
+        if let Some(at) = containers.by_address.get(&address) {
+            return containers.all[*at].1.clone();
+        }
+        match self.place(address) {
+            Place { role: Role::Host, host: Some(owner), .. } => format!("host:{}", self.hosts[&owner].name),
+            _ => {
+                self.tables.policy.device_name(address).map_or_else(|| address.to_string(), |it| format!("device:{it}"))
+            }
+        }
+    }
+
+    fn collect_containers(&self) -> Containers {
+        let (host, zone) = (&self.scene.host, &self.scene.zone);
+        let mut names: BTreeMap<IpAddr, Option<String>> = BTreeMap::new();
+        names.extend(host.view.identities.known().map(|(address, labels)| (address, pod_of(labels))));
+        for (address, name) in zone.containers() {
+            names.entry(address).or_default().get_or_insert_with(|| name.to_owned());
+        }
+        for (name, link) in host.residents.iter() {
+            for address in &link.addresses {
+                names.entry(*address).or_default().get_or_insert_with(|| name.clone());
+            }
+        }
+
+        let devices = self.state.devices.by_name.values();
+        let of_devices: BTreeSet<&IpAddr> = devices.flat_map(|known| &known.device.addresses).collect();
+        let mut containers = Containers::default();
+        for (address, name) in names {
+            let place = self.place(address);
+            let is_stand_in = |host: &Host<'_>| [2, 3].iter().any(|it| host.numbered(*it, address) == Some(address));
+            let is_stand_in = place.host.is_some_and(|owner| is_stand_in(&self.hosts[&owner]));
+            if place.role != Role::Container || is_stand_in || of_devices.contains(&address) {
+                continue;
+            }
+
+            let at = containers.all.len();
+            containers.all.push((place, name.unwrap_or_else(|| address.to_string())));
+            containers.by_address.insert(address, at);
+            if !self.state.plan.facts.addresses.contains(&address) {
+                containers.by_network.entry(zone.network_of(address).to_owned()).or_default().push(at);
+            }
+        }
+        containers
+    }
+}
+
+/// The filter's view of a host's published ports. They count only for containers that are the host's own.
+fn published_on(host: &Host<'_>) -> Option<Published> {
+    let is_own = |address| host.prefixes.iter().any(|prefix| prefix.contains(address));
+    let ports = host.report?.published.iter().filter(|port| is_own(port.target.ip()));
+    let addresses = host_addresses(host.prefixes);
+    let stand_ins = addresses.iter().filter_map(|address| host.numbered(2, *address)).collect();
+    Some(published(ports, &addresses, stand_ins))
+}

@@ -1,0 +1,145 @@
+//! Collects the ports that hosts forward: published ports, public addresses, NodePorts and the addresses of load balancers.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use overlay_control::api::{PublishedPort, WayKind};
+use overlay_dataplane::Opening;
+use overlay_definitions::stored::StoredText;
+use overlay_routing::ownership::Owner;
+use overlay_services::catalogue::Service;
+use overlay_wire::definition::{Key, Kind};
+use overlay_wire::edge::{EdgeDefinition, Public, TrafficPolicy};
+use overlay_wire::service::{Definition, ServicePort};
+
+use super::{Cluster, Host};
+use crate::exposure::ranges::everywhere;
+use crate::exposure::report::ForwardedPort;
+
+/// A forwarded port with its host.
+#[derive(Debug, Clone)]
+pub(crate) struct HostedPort {
+    pub(crate) port: ForwardedPort,
+    /// For a public address, the host that announces it or might.
+    pub(crate) host: Owner,
+    /// The hosts to show.
+    pub(crate) shown_hosts: Vec<String>,
+    /// Why it does not answer at the moment.
+    pub(crate) outage: Option<String>,
+}
+
+/// The forwarded ports of all hosts.
+pub(super) fn collect(cluster: &Cluster<'_>) -> Vec<HostedPort> {
+    let mut ports = Vec::new();
+    for (owner, host) in &cluster.hosts {
+        let Some(report) = host.report else { continue };
+        let hosted = |port, shown_hosts| HostedPort { port, host: *owner, shown_hosts, outage: None };
+        ports.extend(report.published.iter().map(|port| hosted(published(port, host), vec![host.name.to_owned()])));
+        ports.extend(report.service_ports.iter().map(|port| hosted(port.clone(), Vec::new())));
+    }
+
+    let (store, now_ms) = (cluster.state.definitions, cluster.scene.now_ms);
+    for key in store.of_kind(Kind::PUBLIC_ADDRESS).map(|entry| entry.key()) {
+        if let Some(EdgeDefinition::Public(public)) = EdgeDefinition::in_force(store, key, now_ms) {
+            ports.extend(public_ports(cluster, &key.name, &public));
+        }
+    }
+    ports.sort_by_key(HostedPort::identity);
+    ports
+}
+
+/// The instances that see the addresses of a public address's clients.
+pub(super) fn exposed(ports: &[HostedPort]) -> Vec<Opening> {
+    let unmasked = ports.iter().map(|it| &it.port).filter(|port| port.kind == WayKind::Public && port.mask.is_none());
+    unmasked.flat_map(|port| port.targets.iter().map(|to| (port.protocol, to.ip(), to.port()))).collect()
+}
+
+fn published(port: &PublishedPort, host: &Host<'_>) -> ForwardedPort {
+    let target = port.target.ip();
+    let is_near = host.prefixes.iter().any(|prefix| prefix.contains(target));
+    ForwardedPort {
+        kind: WayKind::Port,
+        at: SocketAddr::new(port.host_ip.unwrap_or(everywhere(target).addr()), port.host_port),
+        protocol: port.protocol.number(),
+        label: String::new(),
+        targets: vec![port.target],
+        sources: None,
+        mask: host.numbered(1, target).filter(|_| !is_near),
+        key: format!("published by {}", port.owner.split('/').next().unwrap_or_default()),
+    }
+}
+
+fn public_ports(cluster: &Cluster<'_>, name: &str, public: &Public) -> Vec<HostedPort> {
+    let service = service_in(cluster, name);
+    let mut ports = Vec::new();
+
+    for address in &public.addresses {
+        let found = cluster.scene.edge.addresses.iter().find(|it| it.address == *address && it.name == name);
+        let announcer = found.and_then(|it| it.announcer.as_ref());
+        let candidate = announcer.or(public.hosts.first()).and_then(|name| cluster.host_named(name));
+        let host = candidate.map_or(Owner::Local, |(owner, _)| owner);
+        let mask = cluster.hosts[&host].numbered(3, *address).filter(|_| public.traffic != TrafficPolicy::Local);
+
+        let mut add = |number, protocol, targets| {
+            let at = SocketAddr::new(*address, number);
+            let (label, key) = (name.to_owned(), "`public`".to_owned());
+            let port = ForwardedPort { kind: WayKind::Public, at, protocol, label, targets, sources: None, mask, key };
+            let outage = announcer.is_none().then(|| "no host announces it".to_owned());
+            ports.push(HostedPort { port, host, shown_hosts: announcer.into_iter().cloned().collect(), outage });
+        };
+        for port in &service.ports {
+            let instances = service.members.iter().map(|member| &member.instance);
+            let targets = instances.filter(|instance| instance.address.is_ipv4() == address.is_ipv4());
+            let targets = targets.filter_map(|it| Some(SocketAddr::new(it.address, service.target(port, it)?)));
+            add(port.port, port.protocol.number(), targets.collect());
+        }
+        if service.ports.is_empty() {
+            add(0, 0, Vec::new());
+        }
+    }
+    ports
+}
+
+/// A service with the definition that it has in this state.
+fn service_in(cluster: &Cluster<'_>, name: &str) -> Service {
+    let known = cluster.scene.host.catalogue.services.get(name).map(|service| Service::clone(service));
+    let mut service = known.unwrap_or_else(|| Service {
+        name: name.into(),
+        definition: Definition::default(),
+        author: None,
+        rivals: Vec::new(),
+        vips: Vec::new(),
+        ports: Vec::new(),
+        members: Vec::new(),
+    });
+
+    let key = Key::new(Kind::SERVICE, name);
+    let stored = Definition::in_force(cluster.state.definitions, &key, cluster.scene.now_ms);
+    let has_defined_ports = Definition::in_force(&cluster.scene.definitions, &key, cluster.scene.now_ms)
+        .is_some_and(|definition| !definition.ports.is_empty());
+    match stored.filter(|definition| !definition.ports.is_empty()) {
+        Some(definition) => (service.ports, service.definition) = (definition.ports.clone(), definition),
+        // Without defined ports, a service has every port that one of its instances names.
+        None if has_defined_ports => {
+            let like = service.ports.first().cloned();
+            let numbers = BTreeSet::from_iter(service.members.iter().map(|it| it.instance.port).filter(|it| *it != 0));
+            let port = |port| Some(ServicePort { port, target: 0, ..like.clone()? });
+            service.ports = numbers.into_iter().filter_map(port).collect();
+            service.definition.ports.clear();
+        }
+        None => {}
+    }
+    service
+}
+
+impl HostedPort {
+    /// What tells it from every other port, in any state of the cluster.
+    pub(crate) fn identity(&self) -> (WayKind, SocketAddr, u8, Option<Owner>) {
+        (
+            self.port.kind,
+            self.port.at,
+            self.port.protocol,
+            Some(self.host).filter(|_| self.port.kind != WayKind::Public),
+        )
+    }
+}

@@ -1,0 +1,88 @@
+//! Collects the sources that send into the cluster through a host: devices, foreign peers, and announced or trusted networks.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use overlay_control::api::WayKind;
+use overlay_routing::ownership::Owner;
+use overlay_wire::Prefix;
+
+use super::{Cluster, Place, Role};
+use crate::devices::DeviceState;
+use crate::exposure::ranges::{everywhere, prefix_name};
+use crate::host_addresses;
+
+/// Addresses that send into the cluster through one host.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Tunnel {
+    pub(crate) kind: WayKind,
+    pub(crate) name: String,
+    pub(crate) prefix: Prefix,
+    pub(crate) host: Owner,
+    pub(crate) role: Role,
+    /// Whether it speaks GRE or IPIP.
+    pub(crate) is_plain: bool,
+    /// A device's key and networks. A change of either lets somebody in who could not come before.
+    pub(crate) key: Option<[u8; 32]>,
+    pub(crate) networks: BTreeSet<String>,
+}
+
+impl Tunnel {
+    pub(crate) fn collect(cluster: &Cluster<'_>) -> Vec<Self> {
+        let tunnel = |kind, name: &str, prefix, host, role| Self {
+            kind,
+            name: name.to_owned(),
+            prefix,
+            host,
+            role,
+            is_plain: false,
+            key: None,
+            networks: BTreeSet::new(),
+        };
+        let announced: Vec<(Prefix, Owner)> = cluster.announced().collect();
+        let mut tunnels = Vec::new();
+
+        for (name, known) in cluster.state.devices.by_name.iter().filter(|(_, it)| it.state == DeviceState::Active) {
+            let device = &known.device;
+            tunnels.extend(device.addresses.iter().map(|address| Self {
+                key: Some(device.public_key),
+                networks: device.networks.clone(),
+                ..tunnel(WayKind::Device, name, Prefix::host(*address), cluster.owner_of(device.host), Role::Device)
+            }));
+        }
+
+        for (owner, report) in cluster.hosts.iter().filter_map(|(owner, host)| Some((*owner, host.report?))) {
+            let own = &cluster.scene.host.config.node.announce;
+            let of_host = announced.iter().filter(|(_, host)| *host == owner).map(|(prefix, _)| prefix);
+            let of_host = Vec::from_iter(of_host.chain(own.iter().filter(|_| owner == Owner::Local)));
+            for (peer, prefix) in report.peers.iter().flat_map(|peer| peer.prefixes.iter().map(move |it| (peer, *it))) {
+                let is_announced = of_host.iter().any(|wider| !wider.is_default_route() && wider.covers(&prefix));
+                let role = if is_announced { Role::Spoke } else { Role::Foreign };
+                tunnels
+                    .push(Self { is_plain: peer.is_plain, ..tunnel(WayKind::Peer, &peer.name, prefix, owner, role) });
+            }
+
+            let trusted = |name: &str, prefix| tunnel(WayKind::Network, name, prefix, owner, Role::Outside);
+            tunnels.extend(report.trusted_sources.iter().map(|prefix| trusted("`trusted_sources`", *prefix)));
+            for interface in &report.trusted_interfaces {
+                let families = host_addresses(cluster.hosts[&owner].prefixes).into_iter().map(everywhere);
+                tunnels.extend(families.map(|all| trusted(&format!("`trusted_interfaces`: {interface}"), all)));
+            }
+        }
+
+        for (prefix, owner) in announced {
+            if !tunnels.iter().any(|it| it.role == Role::Spoke && it.prefix == prefix) {
+                tunnels.push(tunnel(WayKind::Network, &prefix_name(&prefix), prefix, owner, Role::Behind));
+            }
+        }
+        tunnels
+    }
+
+    pub(crate) fn place(&self, address: IpAddr) -> Place {
+        Place { address, host: Some(self.host), role: self.role }
+    }
+
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        (&self.name, self.prefix, self.host, self.key) == (&other.name, other.prefix, other.host, other.key)
+    }
+}

@@ -1,0 +1,106 @@
+//! Finds out what is open: every way into the cluster, all that one source can reach, and the ways that a change opens or closes.
+//!
+//! Nothing here matches a rule. A survey divides addresses and ports into ranges that no rule tells apart, and puts one flow of each
+//! range to the packet filter. Sites are judged by the functions that their proxies' tables come from.
+//!
+//! A host knows the cluster's definitions, containers and routes from gossip, but not the other hosts' ports and peers. Those come
+//! in a [`HostReport`] from each.
+
+mod change;
+mod cluster;
+mod own_host;
+mod ranges;
+mod report;
+mod survey;
+mod watch;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_control::api::{EdgeReport, ExposedWay, Exposure, INGRESSES_ELSEWHERE};
+use overlay_control::first_names;
+use overlay_routing::definitions::Definitions;
+use overlay_services::Zone;
+use overlay_wire::policy::PolicySet;
+
+pub use self::change::{Candidate, assess};
+use self::cluster::Cluster;
+pub use self::report::{HostReport, KernelPorts, Reports};
+use self::survey::Survey;
+pub use self::watch::OpeningWatch;
+use crate::HostKind;
+use crate::coordinator::HostState;
+use crate::sites::Plan;
+
+/// The cluster as one host knows it at one moment.
+#[derive(Debug, Clone)]
+pub struct Scene {
+    /// The host, its filter, the members and the services.
+    pub host: HostState,
+    /// The names of containers.
+    pub zone: Arc<Zone>,
+    /// The sites.
+    pub plan: Arc<Plan>,
+    /// The definitions.
+    pub definitions: Definitions,
+    /// The policy in force, without the rules that are added for proxies.
+    pub policy: Arc<PolicySet>,
+    /// The announcers of public addresses.
+    pub edge: Arc<EdgeReport>,
+    /// The time, in Unix milliseconds.
+    pub now_ms: u64,
+}
+
+/// Lists every way into the cluster.
+#[must_use]
+pub fn list(scene: &Scene, reports: &Reports) -> Exposure {
+    let cluster = Cluster::in_force(scene, reports);
+    let survey = Survey::of(&cluster);
+
+    // Each host has judged its own ports, with its own policy and its own pods' network policies.
+    let mut ways: Vec<ExposedWay> = reports.answered.values().flat_map(|report| report.ways.clone()).collect();
+    ways.extend(survey.public_ways());
+    ways.extend(survey.site_ways());
+    ways.extend(survey.tunnel_ways());
+
+    let has_tunnels = cluster.tunnels().next().is_some();
+    let mut notes = if has_tunnels { unjudged_notes(scene, reports) } else { Vec::new() };
+    notes.extend(ingress_note(scene));
+    Exposure { ways: ExposedWay::joined(ways), unanswered: reports.unanswered.clone(), notes }
+}
+
+/// Lists all that these addresses can reach.
+#[must_use]
+pub fn reach(scene: &Scene, reports: &Reports, sources: &[IpAddr]) -> Exposure {
+    let cluster = Cluster::in_force(scene, reports);
+    let ways = Survey::of(&cluster).ways_from(sources);
+    let notes = unjudged_notes(scene, reports).into_iter().chain(ingress_note(scene)).collect();
+    Exposure { ways, unanswered: reports.unanswered.clone(), notes }
+}
+
+fn ingress_note(scene: &Scene) -> Option<String> {
+    let view = &scene.host.view;
+    let mut kinds =
+        view.members.iter().map(|member| HostKind::of(member.authority.certificate().map(|it| &it.certificate)));
+    (view.kind == HostKind::Node || kinds.any(|kind| kind == HostKind::Node)).then(|| INGRESSES_ELSEWHERE.to_owned())
+}
+
+/// Names the hosts whose filters this host cannot stand in for.
+fn unjudged_notes(scene: &Scene, reports: &Reports) -> Vec<String> {
+    let own = report::fingerprint(&scene.policy);
+    let hosts_with = |has: &dyn Fn(&HostReport) -> bool| {
+        let others = reports.answered.iter().filter(|(host, _)| **host != scene.host.config.node.name);
+        first_names(others.filter(|(_, report)| has(report)).map(|(host, _)| host))
+    };
+
+    let mut notes = Vec::new();
+    let differing = hosts_with(&|report| report.policy != own);
+    if !differing.is_empty() {
+        notes.push(format!("another policy is in force on {differing}, and this host has judged by its own"));
+    }
+    let gated = hosts_with(&|report| report.has_network_policies);
+    if !gated.is_empty() {
+        notes.push(format!("the network policies of the pods on {gated} are known only there, and may close more"));
+    }
+    notes
+}

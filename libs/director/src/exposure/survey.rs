@@ -1,0 +1,202 @@
+//! Puts flows to the filter of one state of the cluster. For a change, a flow counts only if another state refuses it.
+
+mod ports;
+mod reach;
+mod sites;
+
+use std::cell::Cell;
+use std::net::IpAddr;
+
+use overlay_dataplane::policy::Inspection;
+use overlay_dataplane::trace::policy_words;
+use overlay_dataplane::{CompiledPolicy, DecidedBy, End, Grounds, LabelUse, Tuple};
+use overlay_routing::ownership::Owner;
+use overlay_wire::gossip::networks::NetworkMode;
+use overlay_wire::packet::protocol::{ICMP, ICMPV6};
+use overlay_wire::policy::{DefaultPolicy, RequestCheck};
+
+use super::cluster::{Cluster, Place, Role};
+
+/// The first dynamic port (RFC 6335), which stands for any client's.
+const CLIENT_PORT: u16 = 49_152;
+
+/// The first packet of a connection.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Flow {
+    pub(crate) from: Place,
+    pub(crate) to: Place,
+    pub(crate) protocol: u8,
+    pub(crate) port: u16,
+}
+
+impl Flow {
+    pub(crate) fn tuple(self) -> Tuple {
+        let (src, dst) = (self.from.address, self.to.address);
+        Tuple { src, dst, protocol: self.protocol, src_port: CLIENT_PORT, dst_port: self.port }
+    }
+
+    /// The classes of its ends on a host.
+    fn ends_at(self, host: Option<Owner>) -> (End, End) {
+        (self.from.end_at(host), self.to.end_at(host))
+    }
+}
+
+/// The verdict on a flow.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Verdict {
+    pub(crate) is_open: bool,
+    /// `None` if no filter sees the flow.
+    pub(crate) by: Option<DecidedBy>,
+    /// The rules that refuse some of its requests.
+    pub(crate) checks: Vec<RequestCheck>,
+}
+
+impl Verdict {
+    pub(crate) fn unfiltered(is_open: bool) -> Self {
+        Self { is_open, by: None, checks: Vec::new() }
+    }
+
+    pub(crate) fn has_grounds(&self, grounds: &[Grounds]) -> bool {
+        matches!(self.by, Some(DecidedBy::Default(own)) if grounds.contains(&own))
+    }
+
+    /// Whether it lets through all that another does. Rules about requests are compared, but not interpreted.
+    fn covers(&self, other: &Self) -> bool {
+        let effects = |verdict: &Self| Vec::from_iter(verdict.checks.iter().map(|it| (it.action, it.requests.clone())));
+        self.is_open && (self.checks.is_empty() || effects(self) == effects(other))
+    }
+
+    fn awaits_labels(&self) -> bool {
+        matches!(self.by, Some(DecidedBy::Labels { .. } | DecidedBy::PodLabels(_)))
+    }
+}
+
+impl Cluster<'_> {
+    /// Judges a flow on the hosts of both its ends.
+    pub(crate) fn judge(&self, flow: Flow) -> Verdict {
+        self.judge_with(&self.tables.policy, flow)
+    }
+
+    /// The same with another filter. A flow that depends on labels which this host lacks counts as open.
+    pub(crate) fn judge_with(&self, filter: &CompiledPolicy, flow: Flow) -> Verdict {
+        let Flow { from, to, .. } = flow;
+        if self.share_a_bridge(from, to) {
+            return Verdict::unfiltered(true);
+        }
+
+        let tuple = flow.tuple();
+        let labels = self.label_use(flow);
+        let first = flow.ends_at(from.host.or(to.host));
+        let last = flow.ends_at(to.host.or(from.host));
+
+        // The first host takes another host for a container. Only the last one knows that its proxy or its owner opens a port.
+        let mut decision = filter.decide_with(&tuple, first.0, first.1, labels);
+        if last != first && (decision.allows() || decision.missing().is_some()) {
+            decision = filter.decide_with(&tuple, last.0, last.1, labels);
+        }
+
+        let is_open = decision.allows() || decision.missing().is_some();
+        let is_checked = is_open && filter.inspection(&tuple, last, labels) == Inspection::Enforced;
+        let checks = if is_checked { filter.request_checks(&tuple, last, labels) } else { Vec::new() };
+        self.at_own_node(flow, Verdict { is_open, by: Some(decision.by), checks })
+    }
+
+    /// Pods may call their own node. The filter grants that to this host's pods at every host, so it is corrected here.
+    fn at_own_node(&self, Flow { from, to, protocol, .. }: Flow, verdict: Verdict) -> Verdict {
+        let by_default =
+            |is_open, grounds| Verdict { is_open, by: Some(DecidedBy::Default(grounds)), checks: Vec::new() };
+        if from.host != to.host && verdict.has_grounds(&[Grounds::OwnNode]) {
+            return by_default([ICMP, ICMPV6].contains(&protocol), Grounds::HostEcho);
+        }
+
+        let is_to_own_host = (from.role, to.role) == (Role::Container, Role::Host) && from.host == to.host;
+        let is_other_node = |owner| owner != Owner::Local && self.hosts[&owner].report.is_some_and(|it| it.is_node);
+        let is_default =
+            matches!(verdict.by, Some(DecidedBy::Default(_))) && self.state.policy.default != DefaultPolicy::Deny;
+        if is_to_own_host && is_default && to.host.is_some_and(is_other_node) {
+            return by_default(true, Grounds::OwnNode);
+        }
+        verdict
+    }
+
+    /// Labels count for nothing over GRE and IPIP. This host knows that of its own links, and of the foreign peers of all hosts.
+    fn label_use(&self, Flow { from, to, .. }: Flow) -> LabelUse {
+        let is_plain_member = |place: Place| {
+            let route = self.tables.owner(place.address);
+            matches!(route, Some(overlay_dataplane::Route::Peer(peer)) if self.tables.peer(peer).is_some_and(|it| !it.authenticated))
+        };
+        let is_plain_peer = |place: Place| {
+            let mut plain = self.tunnels().filter(|tunnel| tunnel.is_plain);
+            matches!(place.role, Role::Foreign | Role::Spoke) && plain.any(|it| it.prefix.contains(place.address))
+        };
+
+        let is_own = [from.host, to.host].contains(&Some(Owner::Local));
+        let is_plain = |place| is_plain_peer(place) || is_own && is_plain_member(place);
+        if is_plain(from) || is_plain(to) { LabelUse::Ignore } else { LabelUse::Count }
+    }
+
+    fn share_a_bridge(&self, from: Place, to: Place) -> bool {
+        if from.host != to.host || [from.role, to.role] != [Role::Container; 2] {
+            return false;
+        }
+        let [one, other] = [from, to].map(|place| self.scene.zone.network_of(place.address));
+        one == other && self.scene.host.view.networks.get(one).is_some_and(|it| it.options.mode == NetworkMode::Bridge)
+    }
+
+    /// Says what has decided about a flow.
+    pub(crate) fn words(&self, flow: Flow, verdict: &Verdict) -> Vec<String> {
+        let Some(by) = verdict.by else { return Vec::new() };
+        let checks = verdict.checks.iter().filter(|check| check.requests.is_some()).map(|check| check.by.clone());
+        [policy_words(&self.tables, &flow.tuple(), by)].into_iter().chain(checks).collect()
+    }
+}
+
+/// How much a list says about one source.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Detail {
+    /// Its way into the cluster.
+    WayIn,
+    /// Only the containers of this host that rules open to it, each by name.
+    OwnContainers,
+    Everything,
+}
+
+/// Lists the ways of one state of the cluster.
+pub(crate) struct Survey<'a> {
+    pub(crate) cluster: &'a Cluster<'a>,
+    /// Whatever is open in this state too is left out.
+    pub(crate) baseline: Option<&'a Cluster<'a>>,
+    /// Whether a flow could not be compared, because its labels are not known here.
+    pub(crate) lacks_labels: Cell<bool>,
+}
+
+impl<'a> Survey<'a> {
+    pub(crate) fn of(cluster: &'a Cluster<'a>) -> Self {
+        Self { cluster, baseline: None, lacks_labels: Cell::new(false) }
+    }
+
+    pub(crate) fn beyond(self, baseline: &'a Cluster<'a>) -> Self {
+        Self { baseline: Some(baseline), ..self }
+    }
+
+    /// The filters whose rules can make a difference.
+    pub(crate) fn filters(&self) -> impl Iterator<Item = &'a CompiledPolicy> + use<'a> {
+        [self.cluster].into_iter().chain(self.baseline).map(|cluster| &cluster.tables.policy)
+    }
+
+    /// Asks for a verdict, and closes it if the baseline lets as much through.
+    pub(crate) fn verdict(&self, judge: impl Fn(&Cluster<'_>) -> Verdict) -> Verdict {
+        let verdict = judge(self.cluster);
+        let Some(before) = self.baseline.filter(|_| verdict.is_open).map(judge) else { return verdict };
+
+        if before.awaits_labels() {
+            self.lacks_labels.set(true);
+        }
+        Verdict { is_open: !before.covers(&verdict), ..verdict }
+    }
+
+    /// Whether an address is a proxy's.
+    pub(crate) fn is_proxy(&self, address: IpAddr) -> bool {
+        self.cluster.state.plan.facts.addresses.contains(&address)
+    }
+}

@@ -1,0 +1,247 @@
+//! Finds out who may use the ports that hosts forward.
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::{IpAddr, SocketAddr};
+
+use overlay_control::api::{ExposedWay, Openness, WayKind};
+use overlay_dataplane::{DecidedBy, Grounds};
+use overlay_routing::ownership::Owner;
+use overlay_wire::Prefix;
+
+use super::{Flow, Survey, Verdict};
+use crate::exposure::cluster::{Cluster, HostedPort, Place, Role};
+use crate::exposure::ranges::{self, AddressRange, divide, everywhere, gate_blocks, prefix_of, protocol_name};
+use crate::exposure::report::ForwardedPort;
+
+impl HostedPort {
+    /// Its row, without anything about clients.
+    fn way(&self, cluster: &Cluster<'_>) -> ExposedWay {
+        let ForwardedPort { kind, at, protocol, label, targets, key, .. } = &self.port;
+        let name = match at.port() {
+            0 => at.ip().to_string(),
+            _ => format!("{at}/{}", protocol_name(*protocol)),
+        };
+        let leads_to = match label.as_str() {
+            "" => targets.iter().map(|to| format!("{}:{}", cluster.name_at(to.ip()), to.port())).collect(),
+            service => vec![service.to_owned()],
+        };
+        let hosts = self.shown_hosts.clone();
+        ExposedWay { kind: *kind, name, hosts, leads_to, decided_by: vec![key.clone()], ..ExposedWay::default() }
+    }
+
+    /// The flow that the filter sees for an outside client.
+    fn flow(&self, cluster: &Cluster<'_>, client: IpAddr, target: SocketAddr) -> Flow {
+        let to = cluster.place(target.ip());
+        let from = match self.port.mask.map(|mask| cluster.place(mask)) {
+            Some(mask) => mask,
+            None if cluster.tables.is_outside(client) => Place { address: client, host: to.host, role: Role::Outside },
+            None => Place { address: client, host: to.host, role: Role::Behind },
+        };
+        Flow { from, to, protocol: self.port.protocol, port: target.port() }
+    }
+}
+
+impl Cluster<'_> {
+    /// Judges an outside client's call to a port, which leads it to one of its targets.
+    fn judge_port(&self, hosted: &HostedPort, client: IpAddr, target: SocketAddr) -> Verdict {
+        let found = self.ports.binary_search_by_key(&hosted.identity(), HostedPort::identity);
+        let Some(hosted) = found.ok().map(|at| &self.ports[at]).filter(|it| it.port.targets.contains(&target)) else {
+            return Verdict::unfiltered(false);
+        };
+        let ForwardedPort { kind, mask, .. } = &hosted.port;
+        if !hosted.port.admits(client) {
+            return Verdict::unfiltered(false);
+        }
+
+        let flow = hosted.flow(self, client, target);
+        if mask.is_none() && flow.to.role != Role::Container {
+            return Verdict::unfiltered(true);
+        }
+        let is_masked_port = *kind == WayKind::Port && mask.is_some();
+        self.refusal_of_sender(flow, client).filter(|_| is_masked_port).unwrap_or_else(|| self.judge(flow))
+    }
+
+    /// The refusal of the real sender behind a stand-in at a published port.
+    fn refusal_of_sender(&self, masked: Flow, sender: IpAddr) -> Option<Verdict> {
+        let refusal = self.tables.policy.foresee_masked(&masked.tuple(), sender)?;
+        Some(Verdict { is_open: false, by: Some(refusal.by), checks: Vec::new() })
+    }
+
+    /// The verdicts on the ways by which a source inside the overlay can call a port.
+    fn judge_port_inside(&self, hosted: &HostedPort, from: Place, target: SocketAddr) -> Vec<(Flow, Verdict)> {
+        let ForwardedPort { kind, at, protocol, mask, .. } = hosted.port;
+        let host = &self.hosts[&hosted.host];
+        let direct = Flow { from, to: self.place(target.ip()), protocol, port: target.port() };
+        let is_container = from.role == Role::Container;
+        let judged = |flow: Flow| (flow, self.judge(flow));
+
+        // A container's own host translates the address of a service. Networks are not kept apart there.
+        if kind != WayKind::Port {
+            let (flow, mut verdict) = judged(direct);
+            let is_confined =
+                self.judge(Flow { to: Place { address: at.ip(), host: None, role: Role::Outside }, ..direct });
+            verdict.is_open |= verdict.has_grounds(&[Grounds::Apart]);
+            verdict.is_open &= !is_confined.has_grounds(&[Grounds::Internal]);
+            verdict.is_open &= !is_container || hosted.port.admits(from.address);
+            return if is_container || from.role == Role::Host { vec![(flow, verdict)] } else { Vec::new() };
+        }
+
+        if from.host == Some(hosted.host) && from.role == Role::Host {
+            // No default closes a port to its own host.
+            let verdict = self.judge(direct);
+            let is_open = verdict.is_open || matches!(verdict.by, Some(DecidedBy::Default(_)));
+            return vec![(direct, Verdict { is_open, ..verdict })];
+        }
+        if at.ip().is_loopback() {
+            return Vec::new();
+        }
+        if from.host == Some(hosted.host) && is_container {
+            let Some(stand_in) = mask.or(host.numbered(2, at.ip())) else { return Vec::new() };
+            let masked = Flow { from: self.place(stand_in), ..direct };
+            return vec![
+                self.refusal_of_sender(masked, from.address).map_or_else(|| judged(masked), |it| (direct, it)),
+            ];
+        }
+
+        let is_bound =
+            |address: &IpAddr| address.is_ipv4() == at.is_ipv4() && (at.ip().is_unspecified() || *address == at.ip());
+        let mut verdicts = Vec::new();
+        if let Some(own) = host.numbered(1, at.ip()).filter(|own| is_bound(own) && mask.is_none()) {
+            let flow = Flow { to: self.place(own), port: at.port(), ..direct };
+            verdicts.extend(from.has_path_to(flow.to).then(|| judged(flow)));
+        }
+        // Outside the overlay, the port sees an address of the caller's host.
+        let addresses_of = |owner: Option<Owner>| {
+            let report = owner.and_then(|owner| self.hosts[&owner].report);
+            report.into_iter().flat_map(|report| report.addresses.iter().copied())
+        };
+        let leaves = |address: IpAddr| {
+            let flow = Flow { to: Place { address, host: None, role: Role::Outside }, port: at.port(), ..direct };
+            from.role == Role::Host || is_container && self.judge(flow).is_open
+        };
+        if addresses_of(Some(hosted.host)).filter(is_bound).any(leaves) {
+            let clients = addresses_of(from.host).filter(|address| address.is_ipv4() == at.is_ipv4());
+            verdicts.extend(clients.map(|it| (hosted.flow(self, it, target), self.judge_port(hosted, it, target))));
+        }
+        verdicts
+    }
+}
+
+impl Survey<'_> {
+    /// The ports of the hosts that have reported.
+    pub(crate) fn host_port_ways(&self) -> Vec<ExposedWay> {
+        self.port_ways(|port| port.kind != WayKind::Public)
+    }
+
+    pub(crate) fn public_ways(&self) -> Vec<ExposedWay> {
+        self.port_ways(|port| port.kind == WayKind::Public)
+    }
+
+    pub(crate) fn port_ways(&self, is_wanted: impl Fn(&ForwardedPort) -> bool) -> Vec<ExposedWay> {
+        let mut divisions = HashMap::new();
+        let wanted = self.cluster.ports.iter().filter(|hosted| is_wanted(&hosted.port));
+        let ways = wanted.map(|hosted| self.port_way(hosted, &mut divisions));
+        ways.filter(|way| self.baseline.is_none() || way.openness != Openness::Nobody).collect()
+    }
+
+    /// `divisions` keeps the ranges of clients for each list of prefixes, which most ports share.
+    fn port_way(&self, hosted: &HostedPort, divisions: &mut HashMap<Vec<Prefix>, Vec<AddressRange>>) -> ExposedWay {
+        let (cluster, port) = (self.cluster, &hosted.port);
+        let mut way = hosted.way(cluster);
+        let closed = |way, who: &str| ExposedWay { openness: Openness::Nobody, who: who.to_owned(), ..way };
+
+        if port.at.ip().is_loopback() {
+            return closed(way, "only its host");
+        }
+        if cluster.tables.in_pool(port.at.ip()) {
+            return closed(way, "only the overlay");
+        }
+        match (self.baseline, &hosted.outage) {
+            (None, Some(outage)) => return closed(way, &format!("nobody: {outage}")),
+            (None, None) if port.targets.is_empty() => return closed(way, "nobody: it has no instance"),
+            // It opens with its first instance, and no further change.
+            (Some(baseline), _) if port.targets.is_empty() => {
+                let is_known =
+                    |other: &HostedPort| other.identity() == hosted.identity() && other.port.label == port.label;
+                way.who = "anybody".to_owned();
+                return if baseline.ports.iter().any(is_known) { closed(way, "nobody") } else { way };
+            }
+            _ => {}
+        }
+
+        let whole = everywhere(port.at.ip());
+        let mut cuts = BTreeSet::from([whole]);
+        cuts.extend(port.sources.iter().flatten());
+        for filter in self.filters() {
+            let rules = port.targets.iter().flat_map(|target| filter.rules_to(target.ip()));
+            cuts.extend(rules.filter_map(|rule| prefix_of(&rule.from)).chain(gate_blocks(filter)));
+        }
+        let clients = divisions
+            .entry(cuts.into_iter().collect())
+            .or_insert_with_key(|cuts| divide(whole, cuts.iter().copied(), &cluster.inner_ranges()));
+
+        let mut deciders = Vec::new();
+        let mut is_open = Vec::new();
+        for client in clients.iter() {
+            let judged = port
+                .targets
+                .iter()
+                .map(|target| (*target, self.verdict(|state| state.judge_port(hosted, client.sample, *target))));
+            let (target, verdict) = best(judged, |(_, verdict)| verdict.is_open).expect("the port has a target");
+
+            way.limits_requests |= verdict.is_open && !verdict.checks.is_empty();
+            is_open.push(verdict.is_open);
+            let is_exception = client.parent.is_none_or(|wider| is_open[wider] != verdict.is_open);
+            let is_usual =
+                verdict.is_open && verdict.checks.is_empty() && matches!(verdict.by, Some(DecidedBy::Default(_)));
+            if is_exception && !is_usual && !deciders.contains(&verdict.by) {
+                deciders.push(verdict.by);
+                way.decided_by.extend(cluster.words(hosted.flow(cluster, client.sample, target), &verdict));
+            }
+        }
+        (way.openness, way.who) = ranges::audience(clients, &is_open);
+        way
+    }
+
+    /// The ports that a source can use.
+    pub(crate) fn ports_from(&self, from: Place) -> Vec<ExposedWay> {
+        let cluster = self.cluster;
+        let mut ways = Vec::new();
+
+        for hosted in &cluster.ports {
+            let at = hosted.port.at.ip();
+            if at.is_ipv4() != from.address.is_ipv4() || hosted.outage.is_some() {
+                continue;
+            }
+
+            // A machine in an announced network can also call the hosts as any outside client does.
+            let is_outside_client =
+                matches!(from.role, Role::Outside | Role::Behind) && !at.is_loopback() && !cluster.tables.in_pool(at);
+            let judged = hosted.port.targets.iter().flat_map(|target| {
+                let mut verdicts = match from.role {
+                    Role::Outside => Vec::new(),
+                    _ => cluster.judge_port_inside(hosted, from, *target),
+                };
+                verdicts.extend(is_outside_client.then(|| {
+                    (hosted.flow(cluster, from.address, *target), cluster.judge_port(hosted, from.address, *target))
+                }));
+                verdicts
+            });
+
+            let Some((flow, verdict)) = judged.into_iter().find(|(_, verdict)| verdict.is_open) else { continue };
+            let mut way = hosted.way(cluster);
+            way.limits_requests = !verdict.checks.is_empty();
+            if !matches!(verdict.by, Some(DecidedBy::Default(_))) {
+                way.decided_by.extend(cluster.words(flow, &verdict));
+            }
+            ways.push(way);
+        }
+        ways
+    }
+}
+
+/// The first item that passes a test, or else the first of all.
+fn best<T>(mut items: impl Iterator<Item = T>, passes: impl Fn(&T) -> bool) -> Option<T> {
+    let first = items.next()?;
+    if passes(&first) { Some(first) } else { items.find(passes).or(Some(first)) }
+}

@@ -1,0 +1,443 @@
+//! What a source can reach directly: containers, hosts, devices, networks, the outside and its names.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_control::api::{ExposedWay, Openness, WayKind};
+use overlay_control::first_names;
+use overlay_dataplane::policy::gates::{FlowAge, LearnedNames};
+use overlay_dataplane::policy::{Lookup, SITE_PORTS, UNNAMED};
+use overlay_dataplane::{DecidedBy, Grounds};
+use overlay_routing::fib::Fib;
+use overlay_routing::ownership::Owner;
+use overlay_wire::Prefix;
+use overlay_wire::packet::protocol::{TCP, UDP};
+use overlay_wire::policy::{Action, Selector};
+use parking_lot::Mutex;
+
+use super::{Detail, Flow, Survey, Verdict};
+use crate::exposure::cluster::{Cluster, Place, Role, Tunnel};
+use crate::exposure::ranges::{
+    TrafficCuts, TrafficRange, divide, everywhere, gate_blocks, prefix_name, prefix_names, prefix_of,
+};
+use crate::host_addresses;
+
+const DNS_PORT: u16 = 53;
+/// The most destinations that one row of a tunnel names.
+const MAX_DESTINATIONS: usize = 200;
+/// The grounds for ping and DNS at a host, which the list of all ways leaves out.
+const TRIVIAL: [Grounds; 2] = [Grounds::HostEcho, Grounds::DeviceHost];
+
+/// The traffic that one decision lets through to a destination.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct Access {
+    /// Empty if that is all.
+    traffic: Vec<TrafficRange>,
+    by: Option<DecidedBy>,
+    limits_requests: bool,
+}
+
+/// An access, with the first flow that had it.
+type Sampled = (Access, Flow, Verdict);
+
+impl Survey<'_> {
+    /// The ways of all devices, networks and foreign peers.
+    pub(crate) fn tunnel_ways(&self) -> Vec<ExposedWay> {
+        self.tunnel_ways_in(Detail::WayIn)
+    }
+
+    pub(crate) fn tunnel_ways_in(&self, detail: Detail) -> Vec<ExposedWay> {
+        let mut ways = Vec::new();
+        for tunnel in self.cluster.tunnels() {
+            // All that a new tunnel reaches is new, whatever the baseline would allow its address.
+            match self.baseline.map(|baseline| baseline.tunnels().find(|other| other.is_same(tunnel))) {
+                Some(None) => ways.extend(Survey::of(self.cluster).ways_of(tunnel, &BTreeSet::new(), detail)),
+                Some(Some(before)) => ways.extend(self.ways_of(tunnel, &before.networks, detail)),
+                None => ways.extend(self.ways_of(tunnel, &BTreeSet::new(), detail)),
+            }
+        }
+
+        // A device has a row that leads nowhere only if none of its addresses leads anywhere.
+        let open =
+            BTreeSet::from_iter(ways.iter().filter(|it| it.openness != Openness::Nobody).map(|it| it.who.clone()));
+        ways.retain(|way| way.openness != Openness::Nobody || !open.contains(&way.who));
+        ways
+    }
+
+    /// The rows of a tunnel. `known_networks` are those that a device has in the baseline too.
+    fn ways_of(&self, tunnel: &Tunnel, known_networks: &BTreeSet<String>, detail: Detail) -> Vec<ExposedWay> {
+        let cluster = self.cluster;
+        let cuts = self.filters().flat_map(|filter| {
+            filter.rules().iter().filter_map(|rule| prefix_of(&rule.from)).chain(gate_blocks(filter))
+        });
+        let others = cluster.tunnels().map(|other| other.prefix).filter(|other| other.len() > tunnel.prefix.len());
+        let mut excluded = if tunnel.role == Role::Device { Vec::new() } else { cluster.inner_ranges() };
+        excluded.extend(others);
+        let ranges = divide(tunnel.prefix, cuts, &excluded);
+
+        let reached: Vec<Vec<ExposedWay>> =
+            ranges.iter().map(|range| self.direct_ways(tunnel.place(range.sample), detail)).collect();
+        let is_like_parent = |at: usize| ranges[at].parent.is_some_and(|parent| reached[parent] == reached[at]);
+
+        let mut ways = Vec::new();
+        for (at, range) in ranges.iter().enumerate().filter(|(at, _)| !is_like_parent(*at)) {
+            let mut own = reached[at].clone();
+            // The network of a device may have no container yet.
+            let containers = &cluster.containers().by_network;
+            let empty = tunnel.networks.difference(known_networks).filter(|name| !containers.contains_key(*name));
+            own.extend(empty.filter(|_| detail == Detail::WayIn).map(|name| ExposedWay {
+                leads_to: vec![format!("net:{name}")],
+                decided_by: vec![Grounds::DeviceNetwork.to_string()],
+                ..ExposedWay::default()
+            }));
+            own.iter_mut().for_each(|way| way.openness = Openness::Restricted);
+            if own.is_empty() && self.baseline.is_none() && range.parent.is_none() && detail == Detail::WayIn {
+                let leads_to = vec!["nothing".to_owned()];
+                own.push(ExposedWay { openness: Openness::Nobody, leads_to, ..ExposedWay::default() });
+            }
+
+            let inner =
+                ranges.iter().enumerate().filter(|(inner, it)| it.parent == Some(at) && !is_like_parent(*inner));
+            let exceptions: Vec<Prefix> = inner.map(|(_, it)| it.prefix).collect();
+            let who = match tunnel.kind {
+                WayKind::Device => format!("device:{}", tunnel.name),
+                _ if exceptions.is_empty() => prefix_name(&range.prefix),
+                _ => format!("{} except {}", prefix_name(&range.prefix), prefix_names(&exceptions)),
+            };
+            let hosts = Vec::from_iter(cluster.hosts.get(&tunnel.host).map(|host| host.name.to_owned()));
+            ways.extend(own.into_iter().map(|way| ExposedWay {
+                kind: tunnel.kind,
+                name: tunnel.name.clone(),
+                hosts: hosts.clone(),
+                who: who.clone(),
+                ..way
+            }));
+        }
+        ways
+    }
+
+    /// All that some addresses can reach. Those with the same result share a row.
+    pub(crate) fn ways_from(&self, sources: &[IpAddr]) -> Vec<ExposedWay> {
+        let mut users: BTreeMap<ExposedWay, BTreeSet<String>> = BTreeMap::new();
+        for address in sources {
+            let from = self.cluster.place(*address);
+            let mut ways = self.direct_ways(from, Detail::Everything);
+            if from.role == Role::Container {
+                ways.extend(self.own_servers(from));
+                ways.extend(self.instances_from(from));
+                ways.extend(self.range_ways(from, everywhere(*address), Role::Outside, None));
+                ways.extend(self.domain_ways(from));
+            }
+            ways.extend(self.ports_from(from));
+
+            for mut way in ways {
+                way.openness = way.openness.max(Openness::Restricted);
+                users.entry(way).or_default().insert(self.cluster.name_at(*address));
+            }
+        }
+
+        let ways = users.into_iter().map(|(way, users)| {
+            let who = first_names(users);
+            let name = if way.kind == WayKind::Direct { who.clone() } else { way.name.clone() };
+            let who = if way.openness == Openness::Nobody { format!("not {who}") } else { who };
+            ExposedWay { name, who, ..way }
+        });
+        ExposedWay::joined(ways)
+    }
+
+    /// The containers, hosts, devices, networks and sites that a source reaches through the overlay.
+    fn direct_ways(&self, from: Place, detail: Detail) -> Vec<ExposedWay> {
+        let cluster = self.cluster;
+        let containers = cluster.containers();
+        let of_gates = TrafficCuts::of_gates(&cluster.tables.policy);
+
+        let hosts = cluster.hosts.values().flat_map(|host| host_addresses(host.prefixes));
+        let devices = cluster.tunnels().filter(|it| it.role == Role::Device).map(|it| it.prefix.addr());
+        let others = hosts.chain(devices).filter(|_| detail != Detail::OwnContainers).map(|it| cluster.place(it));
+        let places: Vec<Place> = containers.all.iter().map(|(place, _)| *place).chain(others).collect();
+
+        let mut groups: HashMap<Access, (Vec<String>, Vec<usize>)> = HashMap::new();
+        for (at, to) in places.iter().enumerate().filter(|(_, to)| from.has_path_to(**to)) {
+            if detail == Detail::OwnContainers && to.host != Some(Owner::Local) {
+                continue;
+            }
+            for (access, flow, verdict) in self.access(from, *to, of_gates.clone(), |state, flow| state.judge(flow)) {
+                let is_wanted = match detail {
+                    Detail::WayIn => !verdict.has_grounds(&TRIVIAL),
+                    Detail::OwnContainers => matches!(verdict.by, Some(DecidedBy::Rule(_))),
+                    Detail::Everything => true,
+                };
+                // Sites and published ports have rows of their own.
+                let is_listed_apart = verdict.has_grounds(&[Grounds::Proxy])
+                    || to.role == Role::Host && verdict.has_grounds(&[Grounds::Published]);
+                if is_wanted && !is_listed_apart {
+                    groups.entry(access).or_insert_with(|| (cluster.words(flow, &verdict), Vec::new())).1.push(at);
+                }
+            }
+        }
+
+        let mut ways = Vec::new();
+        for (access, (words, members)) in groups {
+            let names = self.destination_names(from, &places, members, &access, detail);
+            ways.push(way(&access, names, words));
+        }
+        if detail != Detail::OwnContainers {
+            for tunnel in cluster.tunnels().filter(|it| matches!(it.role, Role::Behind | Role::Spoke | Role::Foreign)) {
+                // A default route is the outside.
+                if !tunnel.prefix.is_default_route() && !tunnel.prefix.contains(from.address) {
+                    ways.extend(self.range_ways(from, tunnel.prefix, tunnel.role, Some(tunnel.host)));
+                }
+            }
+            ways.extend(self.sites_from(from, detail));
+        }
+        ways.sort();
+        ways
+    }
+
+    /// Names the destinations at some positions. A network stands for its containers if it has no others.
+    fn destination_names(
+        &self,
+        from: Place,
+        places: &[Place],
+        members: Vec<usize>,
+        access: &Access,
+        detail: Detail,
+    ) -> Vec<String> {
+        let mut members = BTreeSet::from_iter(members);
+        let mut names = BTreeSet::new();
+
+        for (network, all) in self.cluster.containers().by_network.iter().filter(|_| detail != Detail::OwnContainers) {
+            let mut callable = all.iter().filter(|at| from.has_path_to(places[**at])).peekable();
+            // A rule may well be about a small network's only container, and not about the next one.
+            let is_about_network = all.len() > 8 || !matches!(access.by, Some(DecidedBy::Rule(_)));
+            if is_about_network && callable.peek().is_some() && callable.all(|at| members.contains(at)) {
+                names.insert(format!("net:{network}"));
+                all.iter().for_each(|at| _ = members.remove(at));
+            }
+        }
+        names.extend(members.into_iter().map(|at| self.cluster.name_at(places[at].address)));
+
+        let more = names.len().saturating_sub(if detail == Detail::WayIn { MAX_DESTINATIONS } else { usize::MAX });
+        let mut names: Vec<String> = names.into_iter().collect();
+        names.truncate(names.len() - more);
+        names.extend((more > 0).then(|| format!("~{more} more; use --from")));
+        names
+    }
+
+    /// Goes through all traffic from one place to another, and groups the open part by its decisions.
+    fn access(
+        &self,
+        from: Place,
+        to: Place,
+        mut cuts: TrafficCuts,
+        judge: impl Fn(&Cluster<'_>, Flow) -> Verdict,
+    ) -> Vec<Sampled> {
+        self.filters()
+            .flat_map(|filter| filter.rules_between(from.address, to.address))
+            .for_each(|it| cuts.add_rule(it));
+        for (protocol, port) in self.special_ports(to) {
+            cuts.add_ports(protocol, port, port);
+        }
+
+        let ranges = cuts.ranges();
+        let mut found: Vec<Sampled> = Vec::new();
+        let mut open_ranges = 0;
+        for range in &ranges {
+            let (protocol, port) = range.sample(to.address);
+            let flow = Flow { from, to, protocol, port };
+            let verdict = self.verdict(|state| judge(state, flow));
+            if !verdict.is_open {
+                continue;
+            }
+
+            open_ranges += 1;
+            let (by, limits_requests) = (verdict.by, !verdict.checks.is_empty());
+            match found.iter_mut().find(|(it, ..)| (it.by, it.limits_requests) == (by, limits_requests)) {
+                Some((access, ..)) => range.append_to(&mut access.traffic),
+                None => found.push((Access { traffic: vec![*range], by, limits_requests }, flow, verdict)),
+            }
+        }
+
+        // Where all is open anyway, a published port is no exception.
+        let is_exception = |(.., verdict): &&Sampled| !verdict.has_grounds(&[Grounds::Published]);
+        if open_ranges == ranges.len() && found.iter().filter(is_exception).count() == 1 {
+            found.retain(|sampled| is_exception(&sampled));
+            found[0].0.traffic.clear();
+        }
+        found
+    }
+
+    /// The ports of a place that the filter treats differently without a rule.
+    fn special_ports(&self, to: Place) -> Vec<(u8, u16)> {
+        let cluster = self.cluster;
+        let mut ports = Vec::new();
+
+        if self.is_proxy(to.address) {
+            ports.extend(SITE_PORTS.map(|port| (TCP, port)));
+        }
+        // The filter lets an announced network call the target of a published port directly.
+        ports.extend(cluster.tables.policy.published_ports(to.address));
+        if let Some(pod) = cluster.tables.policy.gates().and_then(|gates| gates.pod(to.address)) {
+            ports.extend(pod.ports.iter().map(|named| (named.protocol.number(), named.port)));
+        }
+        if let (Role::Host, Some(host)) = (to.role, to.host.map(|owner| &cluster.hosts[&owner])) {
+            ports.extend([(TCP, DNS_PORT), (UDP, DNS_PORT)]);
+            let listeners = cluster.state.plan.facts.listeners.iter().filter(|it| it.host == host.name);
+            ports.extend(listeners.flat_map(|listener| listener.ports).map(|port| (TCP, port)));
+            if let Some(report) = host.report {
+                ports.extend(report.published.iter().map(|port| (port.protocol.number(), port.host_port)));
+                ports.extend(report.registered.iter().map(|at| (TCP, at.port())));
+            }
+        }
+        ports
+    }
+
+    /// The parts of a network or of the outside that a source reaches. A part that differs from the one around it gets its own rows.
+    fn range_ways(&self, from: Place, whole: Prefix, role: Role, host: Option<Owner>) -> Vec<ExposedWay> {
+        let cluster = self.cluster;
+        if !from.has_path_to(Place { address: whole.addr(), host, role }) {
+            return Vec::new();
+        }
+
+        let cuts = self.filters().flat_map(|filter| {
+            filter.rules_from(from.address).filter_map(|rule| prefix_of(&rule.to)).chain(gate_blocks(filter))
+        });
+        let mut excluded = cluster.inner_ranges();
+        let tunnels = cluster.tunnels().filter(|tunnel| tunnel.role != Role::Outside);
+        excluded.extend(tunnels.map(|tunnel| tunnel.prefix).filter(|other| other.len() > whole.len()));
+        let ranges = divide(whole, cuts, &excluded);
+
+        let of_gates = TrafficCuts::of_gates(&cluster.tables.policy);
+        let mut reached: Vec<Vec<Access>> = Vec::new();
+        let mut ways = Vec::new();
+        for range in &ranges {
+            let to = Place { address: range.sample, host, role };
+            let found = self.access(from, to, of_gates.clone(), |state, flow| state.judge(flow));
+            reached.push(found.iter().map(|(access, ..)| access.clone()).collect());
+
+            let around = range.parent.map_or(&[][..], |parent| &reached[parent]);
+            if around != reached[reached.len() - 1] {
+                let name =
+                    if range.prefix.is_default_route() { "the outside".to_owned() } else { prefix_name(&range.prefix) };
+                ways.extend(self.ways_or_refusal(&name, found, Flow { from, to, protocol: TCP, port: 1 }, None));
+            }
+        }
+        ways
+    }
+
+    /// The rows of a destination that is an exception from a wider one. If nothing reaches it, one row says why.
+    fn ways_or_refusal(
+        &self,
+        name: &str,
+        found: Vec<Sampled>,
+        flow: Flow,
+        refusal: Option<Verdict>,
+    ) -> Vec<ExposedWay> {
+        let cluster = self.cluster;
+        if found.is_empty() && self.baseline.is_none() {
+            let verdict = refusal.unwrap_or_else(|| cluster.judge(flow));
+            let refused = Access { traffic: Vec::new(), by: verdict.by, limits_requests: false };
+            let row = way(&refused, vec![name.to_owned()], cluster.words(flow, &verdict));
+            return vec![ExposedWay { openness: Openness::Nobody, ..row }];
+        }
+        let row = |(access, flow, verdict): Sampled| way(&access, vec![name.to_owned()], cluster.words(flow, &verdict));
+        found.into_iter().map(row).collect()
+    }
+
+    /// The domains that rules name for a container, and its queries for other names.
+    fn domain_ways(&self, from: Place) -> Vec<ExposedWay> {
+        let cluster = self.cluster;
+        let policy = &cluster.tables.policy;
+        let network = cluster.scene.host.view.networks.get(cluster.scene.zone.network_of(from.address));
+        if network.is_some_and(|network| network.options.internal) {
+            return Vec::new();
+        }
+
+        let may_ask = |name: &str| !matches!(policy.judge_lookup(&[from.address], name), Lookup::Refused(_));
+        let mut ways = Vec::new();
+
+        if may_ask(UNNAMED) && self.servers_of(from).iter().any(|(_, port)| *port == DNS_PORT) {
+            let (leads_to, decided_by) =
+                (vec!["DNS for outside names".to_owned()], vec!["no rule refuses it".to_owned()]);
+            ways.push(ExposedWay { kind: WayKind::Direct, leads_to, decided_by, ..ExposedWay::default() });
+        }
+
+        let rules: Vec<_> = policy.rules_from(from.address).filter(|it| matches!(it.to, Selector::Domain(_))).collect();
+        let prefixes = policy.rules_from(from.address).filter_map(|rule| prefix_of(&rule.to));
+        let outside = divide(everywhere(from.address), prefixes, &cluster.inner_ranges());
+        let Some(unnamed) = outside.first().filter(|_| !rules.is_empty()) else { return ways };
+        let to = Place { address: unnamed.sample, host: None, role: Role::Outside };
+
+        let mut cuts = TrafficCuts::default();
+        rules.iter().for_each(|rule| cuts.add_rule(rule));
+        let answer = Arc::new(AssumedAnswer::default());
+        let filter = policy.clone().with_learned(Some(answer.clone()), &Fib::default());
+        for rule in rules {
+            let Selector::Domain(pattern) = &rule.to else { continue };
+            // No rule can have this label, so only wildcards cover the name.
+            let name = pattern.replace('*', "-");
+            answer.0.lock().clone_from(&name);
+
+            let judge = |state: &Cluster<'_>, flow| state.judge_with(&filter, flow);
+            let mut found = if may_ask(&name) { self.access(from, to, cuts.clone(), judge) } else { Vec::new() };
+            // What a default allows is in the row of the whole outside.
+            found.retain(|(access, ..)| rule.action != Action::Allow || matches!(access.by, Some(DecidedBy::Rule(_))));
+            if !found.is_empty() || rule.action != Action::Allow {
+                let flow = Flow { from, to, protocol: TCP, port: 1 };
+                ways.extend(self.ways_or_refusal(
+                    &format!("domain:{pattern}"),
+                    found,
+                    flow,
+                    Some(judge(cluster, flow)),
+                ));
+            }
+        }
+        ways
+    }
+
+    /// The daemon's servers on a container's host. No default closes them, and only the API can be closed by a rule.
+    fn own_servers(&self, from: Place) -> Option<ExposedWay> {
+        let cluster = self.cluster;
+        let to = cluster.place(cluster.hosts[&from.host?].numbered(1, from.address)?);
+        let is_open = |(protocol, port): &&(u8, u16)| {
+            let verdict = cluster.judge(Flow { from, to, protocol: *protocol, port: *port });
+            *port == DNS_PORT || verdict.is_open || !matches!(verdict.by, Some(DecidedBy::Rule(_)))
+        };
+
+        let ports = BTreeSet::from_iter(self.servers_of(from).iter().filter(is_open));
+        let traffic =
+            ports.into_iter().map(|&(protocol, port)| TrafficRange::Ports { protocol, first: port, last: port });
+        let access = Access { traffic: traffic.collect(), by: None, limits_requests: false };
+        let words = vec!["a host serves DNS and its API to its containers".to_owned()];
+        (!access.traffic.is_empty()).then(|| way(&access, vec![cluster.name_at(to.address)], words))
+    }
+
+    fn servers_of(&self, place: Place) -> &[(u8, u16)] {
+        place.host.and_then(|owner| self.cluster.hosts[&owner].report).map_or(&[], |report| &report.servers)
+    }
+}
+
+fn way(access: &Access, leads_to: Vec<String>, mut decided_by: Vec<String>) -> ExposedWay {
+    if decided_by.is_empty() {
+        decided_by.push("containers on one bridge are not filtered".to_owned());
+    }
+    ExposedWay {
+        kind: WayKind::Direct,
+        leads_to,
+        traffic: access.traffic.iter().map(ToString::to_string).collect(),
+        limits_requests: access.limits_requests,
+        decided_by,
+        ..ExposedWay::default()
+    }
+}
+
+/// Makes the filter believe that a container has got every address under this name.
+#[derive(Debug, Default)]
+struct AssumedAnswer(Mutex<String>);
+
+impl LearnedNames for AssumedAnswer {
+    fn visit(&self, _: IpAddr, _: IpAddr, _: FlowAge, visit: &mut dyn FnMut(&str)) {
+        visit(&self.0.lock());
+    }
+}

@@ -1,0 +1,318 @@
+//! Finds out who may use the rules of sites, and lists the ports of their proxies.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use overlay_control::api::{ExposedWay, Openness, ProxyHost, ProxyInfo, ProxyRun, WayKind};
+use overlay_dataplane::DecidedBy;
+use overlay_routes::proxy::ProxyDefinition;
+use overlay_routes::{Rule, guards};
+use overlay_wire::definition::{Key, Kind};
+use overlay_wire::packet::protocol::TCP;
+use overlay_wire::policy::DefaultPolicy;
+
+use super::{Detail, Flow, Survey, Verdict};
+use crate::exposure::cluster::{Cluster, Place, Role, ServedSite};
+use crate::proxy_facts::PUBLIC_PORTS;
+use crate::sites::admits_client;
+
+/// The address at which a client calls a proxy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Entrance {
+    /// One of its host's, or a public one.
+    Host,
+    /// Its own in the overlay, where private sites and inner names exist too.
+    Own,
+}
+
+impl Cluster<'_> {
+    fn proxies_of(&self, site: &ServedSite) -> impl Iterator<Item = &ProxyInfo> {
+        self.state.plan.list.proxies.iter().filter(|proxy| site.detail.info.proxies.contains(&proxy.name))
+    }
+
+    pub(crate) fn running_proxies(&self, site: &ServedSite) -> impl Iterator<Item = &ProxyHost> {
+        self.proxies_of(site).flat_map(|proxy| &proxy.hosts).filter(|host| host.state == ProxyRun::Running)
+    }
+
+    fn proxy_addresses(&self, site: &ServedSite) -> Vec<IpAddr> {
+        self.running_proxies(site).flat_map(|host| &host.addresses).copied().collect()
+    }
+
+    /// The policy's refusal of all calls from a site's proxies to these instances. `None` if some pass, or nothing is there to judge.
+    fn refusal_behind(&self, site: &ServedSite, instances: &[SocketAddr]) -> Option<(Flow, Verdict)> {
+        let mut refusal = None;
+        for from in self.proxy_addresses(site).into_iter().map(|address| self.place(address)) {
+            for instance in instances.iter().filter(|instance| instance.is_ipv4() == from.address.is_ipv4()) {
+                let flow = Flow { from, to: self.place(instance.ip()), protocol: TCP, port: instance.port() };
+                let verdict = self.judge(flow);
+                // The hosts on its way add a rule for the proxy, unless the default is `deny`.
+                let gets_rule = self.state.policy.default != DefaultPolicy::Deny;
+                if verdict.is_open || gets_rule && matches!(verdict.by, Some(DecidedBy::Default(_))) {
+                    return None;
+                }
+                refusal = Some((flow, verdict));
+            }
+        }
+        refusal
+    }
+
+    /// The rules about requests that stand between a site's proxies and its instances.
+    fn checks_behind(&self, site: &ServedSite, instances: &[SocketAddr]) -> Verdict {
+        let proxies = self.proxy_addresses(site).into_iter().filter(|_| self.tables.policy.has_request_rules());
+        let pairs = proxies.flat_map(|from| instances.iter().map(move |to| (from, *to)));
+        let mut pairs = pairs.filter(|(from, to)| from.is_ipv4() == to.is_ipv4());
+
+        let flow = |(from, to): (IpAddr, SocketAddr)| Flow {
+            from: self.place(from),
+            to: self.place(to.ip()),
+            protocol: TCP,
+            port: to.port(),
+        };
+        let checks = pairs.next().map(|pair| self.judge(flow(pair)).checks).unwrap_or_default();
+        Verdict { is_open: true, by: None, checks }
+    }
+
+    /// Whether the policy lets a rule's requests on to its instances.
+    fn judge_rule(&self, site: &ServedSite, instances: &[SocketAddr]) -> Verdict {
+        self.refusal_behind(site, instances).map_or_else(|| self.checks_behind(site, instances), |(_, verdict)| verdict)
+    }
+
+    /// The entrances of a proxy's host that are open to a source.
+    fn entrances(&self, from: Place, proxy: &ProxyInfo, host: &ProxyHost) -> Vec<Entrance> {
+        let is_open =
+            |to: Place, port| from.has_path_to(to) && self.judge(Flow { from, to, protocol: TCP, port }).is_open;
+        let outside = |address| Place { address, host: None, role: Role::Outside };
+        let mut entrances = Vec::new();
+
+        let is_own_open = |address: &IpAddr| PUBLIC_PORTS.into_iter().any(|port| is_open(self.place(*address), port));
+        if host.addresses.contains(&from.address) || host.addresses.iter().any(is_own_open) {
+            entrances.push(Entrance::Own);
+        }
+
+        let listener = self.state.plan.facts.listeners.iter().find(|it| it.proxy == proxy.name && it.host == host.name);
+        let is_host_open = listener.is_some_and(|listener| {
+            let places = listener
+                .overlay
+                .iter()
+                .map(|it| self.place(*it))
+                .chain(listener.addresses.iter().copied().map(outside));
+            places.into_iter().any(|to| listener.ports.into_iter().any(|port| is_open(to, port)))
+        });
+        let is_public_open =
+            || proxy.public.iter().any(|it| PUBLIC_PORTS.into_iter().any(|port| is_open(outside(*it), port)));
+        if matches!(from.role, Role::Outside | Role::Behind | Role::Host) || is_host_open || is_public_open() {
+            entrances.push(Entrance::Host);
+        }
+        entrances
+    }
+
+    /// Whether a site lets a client through one of its rules, apart from logins.
+    fn admits(&self, site: &ServedSite, rule: &Rule, from: Place, entrance: Entrance) -> bool {
+        let Some(settings) = site.site().map(|site| &site.settings) else { return false };
+        let exists_on_host =
+            !settings.private && (!site.detail.is_inner || !rule.sources.is_empty() || !settings.visitors.is_empty());
+        if entrance == Entrance::Host && !exists_on_host {
+            return false;
+        }
+        if matches!(from.role, Role::Container | Role::Device) {
+            let (instances, proxies) = (site.instances(rule), self.proxy_addresses(site));
+            return rule.admits(from.address)
+                && admits_client(settings, from.address, &instances, &proxies, &self.tables, &self.scene.host.view);
+        }
+
+        // A host can also call from its addresses outside the overlay.
+        let host = from.host.filter(|_| from.role == Role::Host && entrance == Entrance::Host);
+        let outer = host.and_then(|owner| self.hosts[&owner].report).into_iter().flat_map(|report| &report.addresses);
+        outer.chain([&from.address]).any(|address| {
+            let is_visitor = settings.visitors.iter().any(|visitor| visitor.has_address(*address));
+            rule.admits(*address) && (settings.visitors.is_empty() || is_visitor)
+        })
+    }
+}
+
+impl Survey<'_> {
+    /// The rules of all sites, and the ports of their proxies.
+    pub(crate) fn site_ways(&self) -> Vec<ExposedWay> {
+        let mut ways = self.proxy_ways();
+        for (name, site) in self.cluster.sites() {
+            match self.baseline {
+                None => ways.extend(self.current_ways(site)),
+                Some(baseline) => ways.extend(self.opened_ways(site, baseline, baseline.sites().get(name))),
+            }
+        }
+        ways
+    }
+
+    /// The rules of a site. One that cannot answer at the moment is open to nobody.
+    pub(crate) fn current_ways(&self, site: &ServedSite) -> Vec<ExposedWay> {
+        let cluster = self.cluster;
+        let hosts: Vec<String> = cluster.running_proxies(site).map(|host| host.name.clone()).collect();
+
+        let describe = |(rule, mut way): (&Rule, ExposedWay)| {
+            let instances = site.instances(rule);
+            let outage = if hosts.is_empty() {
+                "no proxy runs"
+            } else if !rule.to.0.is_empty() && (instances.is_empty() || site.detail.info.is_waiting) {
+                "it has no instance"
+            } else if let Some((flow, verdict)) = cluster.refusal_behind(site, &instances) {
+                way.decided_by.extend(cluster.words(flow, &verdict));
+                "the policy refuses the proxy"
+            } else {
+                way.limits_requests = !cluster.checks_behind(site, &instances).checks.is_empty();
+                return ExposedWay { hosts: hosts.clone(), ..way };
+            };
+            ExposedWay { openness: Openness::Nobody, who: format!("nobody: {outage}"), hosts: hosts.clone(), ..way }
+        };
+        site.ways().into_iter().map(describe).collect()
+    }
+
+    /// The rules of a site that admit more than the baseline does. They count before they have an instance, or their proxy runs.
+    fn opened_ways(&self, site: &ServedSite, baseline: &Cluster<'_>, before: Option<&ServedSite>) -> Vec<ExposedWay> {
+        let cluster = self.cluster;
+        let hosts_in = |state: &Cluster<'_>, site| {
+            BTreeSet::from_iter(state.proxies_of(site).flat_map(|proxy| &proxy.hosts).map(|host| host.name.clone()))
+        };
+        let hosts = hosts_in(cluster, site);
+        // A further host of its proxy is a listener's row. Only the first one opens the site.
+        let before = before.filter(|before| !hosts_in(baseline, before).is_empty());
+        let has_same_policy = cluster.state.policy == baseline.state.policy;
+        if hosts.is_empty() || has_same_policy && before.is_some_and(|before| before.detail.text == site.detail.text) {
+            return Vec::new();
+        }
+
+        let sites = before.and_then(ServedSite::site).zip(site.site());
+        let loosened = sites.map(|(old, new)| guards::opened_rules(old, new));
+        let ways_before: Vec<ExposedWay> = before.iter().flat_map(|it| it.ways()).map(|(_, way)| way).collect();
+
+        let mut opened = Vec::new();
+        for (at, (rule, way)) in site.ways().into_iter().enumerate().filter(|(_, (rule, _))| !rule.to.0.is_empty()) {
+            let instances = site.instances(rule);
+            // `sources` and `visitors` open an inner name to the outside, where they would narrow any other.
+            let has_other_clients =
+                site.detail.is_inner && !ways_before.iter().any(|old| (&old.name, &old.who) == (&way.name, &way.who));
+            let is_open = if has_other_clients || loosened.as_ref().is_none_or(|rules| rules.contains(&at)) {
+                cluster.judge_rule(site, &instances).is_open
+            } else {
+                self.verdict(|state| state.judge_rule(site, &instances)).is_open
+            };
+            opened.extend(is_open.then(|| ExposedWay { hosts: hosts.iter().cloned().collect(), ..way }));
+        }
+        opened
+    }
+
+    fn proxy_ways(&self) -> Vec<ExposedWay> {
+        let known = self.baseline.map(listeners).unwrap_or_default();
+        let all = listeners(self.cluster).into_iter().filter(|(way, _)| !known.iter().any(|(other, _)| other == way));
+        let ways = all.map(|(way, is_running)| match is_running || self.baseline.is_some() {
+            true => way,
+            false => ExposedWay { openness: Openness::Nobody, who: "nobody: it does not run".to_owned(), ..way },
+        });
+        ways.collect()
+    }
+
+    /// The instances that a proxy reaches only because it serves their sites.
+    pub(crate) fn instances_from(&self, from: Place) -> Vec<ExposedWay> {
+        let cluster = self.cluster;
+        let mut names_by_port: BTreeMap<u16, BTreeSet<String>> = BTreeMap::new();
+        for site in cluster.sites().values().filter(|site| cluster.proxy_addresses(site).contains(&from.address)) {
+            let instances = site.detail.pools.values().flatten().map(|instance| instance.address);
+            for instance in instances.filter(|instance| instance.is_ipv4() == from.address.is_ipv4()) {
+                let flow = Flow { from, to: cluster.place(instance.ip()), protocol: TCP, port: instance.port() };
+                if !cluster.judge(flow).is_open && cluster.refusal_behind(site, &[instance]).is_none() {
+                    names_by_port.entry(instance.port()).or_default().insert(cluster.name_at(instance.ip()));
+                }
+            }
+        }
+
+        let way = |(port, names): (u16, BTreeSet<String>)| ExposedWay {
+            kind: WayKind::Direct,
+            leads_to: names.into_iter().collect(),
+            traffic: vec![format!("tcp/{port}")],
+            decided_by: vec!["a proxy may call the instances of its sites".to_owned()],
+            ..ExposedWay::default()
+        };
+        names_by_port.into_iter().map(way).collect()
+    }
+
+    /// The rules of sites that a source can use. As part of a way into the cluster, only those count that strangers cannot.
+    pub(crate) fn sites_from(&self, from: Place, detail: Detail) -> Vec<ExposedWay> {
+        let cluster = self.cluster;
+        let entrances_in = |state: &Cluster<'_>| {
+            let mut by_proxy: BTreeMap<String, Vec<Entrance>> = BTreeMap::new();
+            for proxy in &state.state.plan.list.proxies {
+                let running = proxy.hosts.iter().filter(|host| host.state == ProxyRun::Running);
+                by_proxy
+                    .insert(proxy.name.clone(), running.flat_map(|host| state.entrances(from, proxy, host)).collect());
+            }
+            by_proxy
+        };
+        let entrances = entrances_in(cluster);
+        let entrances_before = self.baseline.map(entrances_in).unwrap_or_default();
+        let can_use = |state: &Cluster<'_>, entrances: &BTreeMap<String, Vec<Entrance>>, site: &ServedSite, rule| {
+            let mut open = site.detail.info.proxies.iter().filter_map(|proxy| entrances.get(proxy)).flatten();
+            open.any(|entrance| state.admits(site, rule, from, *entrance))
+        };
+
+        let mut ways = Vec::new();
+        for (name, site) in cluster.sites() {
+            let info = &site.detail.info;
+            if detail == Detail::Everything {
+                let rows = site.ways().into_iter().zip(self.current_ways(site));
+                let usable = rows.filter(|((rule, _), way)| {
+                    way.openness != Openness::Nobody && can_use(cluster, &entrances, site, rule)
+                });
+                ways.extend(usable.map(|(_, way)| way));
+            } else if info.is_private || !info.visitors.is_empty() || site.detail.is_inner {
+                // A change of the site itself has its own row.
+                let before = self.baseline.map(|state| (state, state.sites().get(name)));
+                let is_new = |rule| match before {
+                    None => true,
+                    Some((state, old)) => old.is_some_and(|old| {
+                        old.detail.text == site.detail.text && !can_use(state, &entrances_before, site, rule)
+                    }),
+                };
+                let mut rules =
+                    site.site().into_iter().flat_map(|site| &site.rules).filter(|rule| !rule.to.0.is_empty());
+                if rules.any(|rule| can_use(cluster, &entrances, site, rule) && is_new(rule)) {
+                    let (leads_to, decided_by) = (vec![format!("site {name}")], vec!["the site's keys".to_owned()]);
+                    ways.push(ExposedWay { leads_to, decided_by, ..ExposedWay::default() });
+                }
+            }
+        }
+
+        if detail == Detail::Everything || ways.is_empty() {
+            return ways;
+        }
+        let leads_to = ways.iter().flat_map(|way| way.leads_to.clone()).collect();
+        vec![ExposedWay { leads_to, ..ways.swap_remove(0) }]
+    }
+}
+
+/// The ports of all proxies, by host and by public address, each with whether it answers.
+fn listeners(cluster: &Cluster<'_>) -> Vec<(ExposedWay, bool)> {
+    let mut ways = Vec::new();
+    for proxy in &cluster.state.plan.list.proxies {
+        let text = cluster.state.definitions.text(&Key::new(Kind::PROXY, &proxy.name), cluster.scene.now_ms);
+        let ports = text.and_then(|text| ProxyDefinition::parse(text).ok()).map_or(PUBLIC_PORTS, |it| it.ports);
+        let way = |name, hosts, key: &str| ExposedWay {
+            kind: WayKind::Listener,
+            name,
+            hosts,
+            who: "anybody".to_owned(),
+            leads_to: vec![format!("proxy {}", proxy.name)],
+            decided_by: vec![format!("the proxy's `{key}`")],
+            ..ExposedWay::default()
+        };
+
+        for host in &proxy.hosts {
+            let name = format!("*:{},{}/tcp", ports[0], ports[1]);
+            ways.push((way(name, vec![host.name.clone()], "hosts"), host.state == ProxyRun::Running));
+        }
+        let is_running = proxy.hosts.iter().any(|host| host.state == ProxyRun::Running);
+        for address in &proxy.public {
+            let name = format!("{},{}/tcp", SocketAddr::new(*address, PUBLIC_PORTS[0]), PUBLIC_PORTS[1]);
+            ways.push((way(name, Vec::new(), "public"), is_running));
+        }
+    }
+    ways
+}
