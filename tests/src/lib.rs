@@ -6,6 +6,7 @@ pub mod containers;
 mod cookies;
 mod device;
 mod disk;
+pub mod exposure;
 pub mod figures;
 mod foreign;
 mod forge;

@@ -146,7 +146,7 @@ impl HttpCluster {
         self.world.configure(host, |config| _ = config.instances.insert(registration.id, instance))
     }
 
-    fn define(
+    pub(crate) fn define(
         &mut self,
         author: usize,
         definitions: Vec<SiteDefinition>,
@@ -201,7 +201,7 @@ fn routes_to(service: &str) -> Vec<SiteDefinition> {
     ]
 }
 
-fn definition(subject: Subject, name: &str, keys: &Value) -> SiteDefinition {
+pub(crate) fn definition(subject: Subject, name: &str, keys: &Value) -> SiteDefinition {
     SiteDefinition { subject, name: name.to_owned(), text: Some(keys.to_string()) }
 }
 

@@ -19,6 +19,7 @@ use overlay_forwarder::snapshot::{PathPeer, Snapshot};
 use overlay_forwarder::underlay::Destination;
 use overlay_forwarder::underlay::route::UnderlayRoute;
 use overlay_forwarder::wireguard::{Keys, Tunnel};
+use overlay_plumbing::Openings;
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::tables::edge::EdgeRules;
 use overlay_routing::definitions::{Definitions, Edit};
@@ -31,6 +32,7 @@ use overlay_wire::definition::{Content, Key};
 use overlay_wire::gossip::body::{FEATURE_DEFINITIONS, FEATURE_EDGE, FEATURE_TRIALS};
 use overlay_wire::gossip::networks::NetworkEntry;
 use overlay_wire::gossip::services::TimedDefinition;
+use overlay_wire::policy::PolicySet;
 use overlay_wire::service::Instance;
 use overlay_wire::{Encapsulation, HostId, Prefix};
 use parking_lot::Mutex;
@@ -68,6 +70,10 @@ pub(crate) struct HostConfig {
     /// The director's copy of the edge definitions in force.
     pub(crate) edge_book: Mutex<Book>,
     pub(crate) containers: OwnLabels,
+    /// The addresses that it has reserved for devices.
+    pub(crate) openings: Openings,
+    /// The policy in its file.
+    pub(crate) policy: Arc<PolicySet>,
     pub(crate) policies: NodePolicies,
     /// The Kubernetes Services that it finds at a start.
     pub(crate) services: Tables,
@@ -107,6 +113,8 @@ impl HostConfig {
             writes: BTreeMap::new(),
             edge_book: Mutex::default(),
             containers: OwnLabels::default(),
+            openings: Openings::default(),
+            policy: Arc::default(),
             policies: NodePolicies::default(),
             services: Tables::default(),
             definition_files: None,
@@ -118,6 +126,7 @@ impl HostConfig {
         let mut config = Config::parse("", "empty").expect("an empty file is valid");
         (config.node.name, config.node.prefixes) = (cast::own_host(self.index).name, vec![cast::subnet(self.index)]);
         config.overlay.pool.clone_from(&self.pool);
+        config.policy = Arc::clone(&self.policy);
         config.overlay.encapsulation = self.encapsulation;
         config.overlay.trusted_underlay.clone_from(&self.trusted_underlay);
         (config.members, config.services.cidr) = (self.members.clone(), vec![cast::service_range()]);
@@ -229,6 +238,7 @@ impl Machine {
         for input in [
             Input::Config(config.file()),
             Input::Labels(Arc::new(config.containers.clone())),
+            Input::Openings(config.openings.clone()),
             Input::NodePolicies(config.policies.clone()),
             Input::EdgeRules(Arc::clone(&self.kernel)),
             Input::Elections(self.outcomes.clone()),

@@ -165,6 +165,18 @@ fn proxies_with_the_same_seed_give_the_same_run() {
 }
 
 #[test]
+fn exposure_agrees_with_the_filters_of_all_hosts() {
+    let outcome = outcome("exposure", Request { runs: Some(12), ..request(6, 0.0, 1) });
+    for fault in ["sites and ports without a row", "flows that are listed otherwise"] {
+        assert!(value(&outcome, fault) == 0.0, "{outcome}");
+    }
+    // The control: the rules make a difference.
+    for case in ["flows that the filters pass", "flows that the filters refuse", "ways that open", "ways that close"] {
+        assert!(value(&outcome, case) > 0.0, "{outcome}");
+    }
+}
+
+#[test]
 fn definitions_keep_their_contract_whatever_the_faults() {
     let outcome = hold("definitions", Request { runs: Some(24), ..request(6, 10.0, 1) });
 

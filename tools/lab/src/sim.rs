@@ -46,7 +46,7 @@ pub(crate) struct Part {
 }
 
 /// Every full form. Each part takes minutes of one processor; `sim-false-deaths` is the longest.
-pub(crate) const PARTS: [Part; 13] = [
+pub(crate) const PARTS: [Part; 14] = [
     Part {
         name: "sim-spread",
         is_demanded: true,
@@ -116,6 +116,11 @@ pub(crate) const PARTS: [Part; 13] = [
             Case { scenario: "authority", nodes: 7, loss: 10.0, size: Size::Runs(500) },
             Case { scenario: "authority", nodes: 100, loss: 10.0, size: Size::Runs(1) },
         ],
+    },
+    Part {
+        name: "sim-exposure",
+        is_demanded: true,
+        cases: &[Case { scenario: "exposure", nodes: 100, loss: 0.0, size: Size::Runs(50) }],
     },
     Part {
         name: "sim-starts",

@@ -4,15 +4,18 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
+use overlay_config::Config;
 use overlay_control::ApiError;
 use overlay_control::api::Problem;
 use overlay_director::coordinator::{Coordinator, HostState, Input, Job, JobResult, ProxyKind, SavedMesh};
 use overlay_director::definitions::Review;
+use overlay_director::exposure::Scene;
 use overlay_director::sites::{Plan, Planner, SavedSites, SiteNews, Surroundings};
 use overlay_director::{Director, Input as DirectorInput, Now, Outputs};
 use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::{Gossip, GossipEvent};
 use overlay_routing::networks::Networks;
+use overlay_services::Zone;
 use overlay_wire::gossip::RecordKind;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -55,6 +58,7 @@ pub(super) struct Daemon {
     /// The networks that the host knew when its newest plan of sites began.
     pub(super) planned_networks: Arc<Networks>,
     pub(super) plan: Arc<Plan>,
+    zone: Option<Arc<Zone>>,
     pub(super) site_table: Table,
     pub(super) mesh_table: Table,
     pub(super) site_problems: Vec<Problem>,
@@ -81,6 +85,7 @@ impl Daemon {
             jobs: Vec::new(),
             planned_networks: Arc::default(),
             plan: Arc::default(),
+            zone: None,
             site_table: Table::default(),
             mesh_table: Table::default(),
             site_problems: Vec::new(),
@@ -94,6 +99,9 @@ impl Daemon {
         self.host.snapshot = Arc::clone(&machine.snapshot);
         if let Some(view) = &outputs.view {
             self.host.view = Arc::clone(view);
+        }
+        if let Some(zone) = &outputs.zone {
+            self.zone = Some(Arc::new(zone.clone()));
         }
         if !Arc::ptr_eq(&self.host.catalogue, &machine.catalogue) {
             self.host.catalogue = Arc::clone(&machine.catalogue);
@@ -111,6 +119,19 @@ impl Daemon {
                 self.coordinator.handle_input(Input::Document(key.owner));
             }
         }
+    }
+
+    /// The cluster as this daemon knows it, once its director has run.
+    pub(super) fn scene(&self, config: Arc<Config>, now_ms: u64) -> Option<Scene> {
+        Some(Scene {
+            policy: Arc::clone(&config.policy),
+            host: HostState { config, ..self.host.clone() },
+            zone: self.zone.clone()?,
+            plan: Arc::clone(&self.plan),
+            definitions: self.definitions.clone(),
+            edge: Arc::default(),
+            now_ms,
+        })
     }
 
     pub(super) fn start_job(&mut self, job: Job, end: Instant) {

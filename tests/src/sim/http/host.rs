@@ -8,6 +8,7 @@ use overlay_control::api::{MESH_NAME, MeshTables, PROXY_NAME, ProxyTables};
 use overlay_dataplane::Tuple;
 use overlay_director::coordinator::{Action, HostState, ProxyKind};
 use overlay_director::definitions::Review;
+use overlay_director::exposure::Scene;
 use overlay_director::sites::Surroundings;
 use overlay_director::{Director, Now, Outputs};
 use overlay_plumbing::resident::Resident;
@@ -53,6 +54,10 @@ impl HttpHost {
             ProxyKind::Sites => &mut self.site_proxy,
             ProxyKind::Mesh => &mut self.mesh_proxy,
         }
+    }
+
+    pub(crate) fn scene(&self, config: &HostConfig, now_ms: u64) -> Option<Scene> {
+        self.daemon.as_ref()?.scene(config.file(), now_ms)
     }
 
     pub(crate) fn crash_daemon(&mut self) {

@@ -23,6 +23,7 @@ mod serving;
 mod spreading;
 mod starting;
 mod subscribing;
+mod surveying;
 
 /// The parameters of a scenario.
 #[derive(Debug, Clone, Copy)]
@@ -77,7 +78,7 @@ pub struct Scenario {
 }
 
 /// Every scenario.
-pub const SCENARIOS: [Scenario; 24] = [
+pub const SCENARIOS: [Scenario; 25] = [
     Scenario {
         name: "convergence",
         about: "one host changes its routes: how long until all others use them",
@@ -138,6 +139,11 @@ pub const SCENARIOS: [Scenario; 24] = [
         name: "proxies",
         about: "sites and the mesh through partitions and crashes: hosts must agree on names, trials and backends",
         run: proxying::run,
+    },
+    Scenario {
+        name: "exposure",
+        about: "50 containers on each host (--runs), with rules, sites and devices: what `exposure` costs, and whether it is true",
+        run: surveying::run,
     },
     Scenario {
         name: "definitions",

@@ -29,6 +29,10 @@ fn site_hides_its_secrets_from_all_and_its_paths_from_other_users() {
         let (site, _) = wait_slowly("the site", LIMIT, read).unwrap();
         assert!(site.contains("x-plain") && !site.contains("hunter2"), "{site}");
         assert_eq!(site.contains("/hook"), sees_paths, "{site}");
+
+        let ways = fetch(lab, client, "exposure", &[]);
+        assert!(ways.ends_with(if sees_paths { "200" } else { "403" }), "{ways}");
+        assert_eq!(ways.contains("/hook"), sees_paths, "{ways}");
     }
     lab.ctl_ok("h1", &["site", "rm", "hooks.example.com"]).unwrap();
 }

@@ -170,6 +170,11 @@ fn containers_are_listed_and_a_denied_one_is_on_the_map_with_its_rule_and_its_tr
     browser.run("document.querySelector('#refusals a').click()");
     until(&browser, "#trace", &["Does not arrive (denied)", rule]);
 
+    visit(&browser, "exposure");
+    until(&browser, "#exposure", &["anybody with a key or token", "51821/udp", "Other firewalls may close more"]);
+    visit(&browser, &format!("exposure?from={from}"));
+    until(&browser, "#exposure", &["udp/1-5999", "udp/6001-65535", "the outside"]);
+
     visit(&browser, "trace");
     let trace = |to: &str| {
         let fields = json!({ "from": from, "to": to, "port": 6000, "protocol": 17 });
@@ -350,7 +355,9 @@ fn large_cluster_shows_trouble_first_and_fits_a_narrow_window() {
 
     browser.resize(375);
     wait_slowly("the new width", LIMIT, || (browser.run("return innerWidth <= 640") == true).then_some(())).unwrap();
-    for view in ["", "problems", "hosts", "hosts/h1", "sites", "services", "services/s20", "map", "drops", "trace"] {
+    for view in
+        ["", "problems", "hosts", "hosts/h1", "sites", "services", "services/s20", "map", "drops", "exposure", "trace"]
+    {
         visit(&browser, view);
         assert_eq!(browser.run("return document.documentElement.scrollWidth > innerWidth"), false, "{view}");
     }

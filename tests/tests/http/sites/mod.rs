@@ -6,6 +6,7 @@ mod certificates;
 mod devices;
 mod dns_challenge;
 mod explaining;
+mod exposure;
 mod guards;
 mod hostile;
 mod hosts;

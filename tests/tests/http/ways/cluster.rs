@@ -14,7 +14,7 @@ use overlay_tests::{Certified, Lan, Laptop, Program, WireguardDevice, is_publish
 use super::model::{Caller, Case, Guard, Way};
 
 pub(super) const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
-const PORT: u16 = 8080;
+pub(super) const PORT: u16 = 8080;
 /// The labels that the plugins give to the service `guest` of the project `party`.
 const PROJECT: &str = "--label overlay.project=party --label overlay.project.party=guest";
 const SEGMENT: [&str; 2] = ["192.0.2.64/26", "2001:db8:0:1::/64"];
@@ -126,7 +126,7 @@ impl Cluster {
     }
 
     /// The addresses and the namespace of an endpoint.
-    fn endpoint(&self, host: &str, name: &str) -> Result<(Pair, View)> {
+    pub(super) fn endpoint(&self, host: &str, name: &str) -> Result<(Pair, View)> {
         let find =
             || self.lab().control(host).ok()?.call(call::EndpointList).ok()?.into_iter().find(|link| link.name == name);
         let (link, _) = wait_for(name, MAX_WAIT, find)?;

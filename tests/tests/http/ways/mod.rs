@@ -1,6 +1,7 @@
-//! Every caller on every way against every guard. The real request, `trace` and a model of the manual must agree.
+//! Every caller on every way against every guard. The real request, `trace`, `exposure` and a model of the manual must agree.
 
 mod cluster;
+mod exposure;
 mod model;
 mod probe;
 
@@ -165,7 +166,7 @@ fn compare(cluster: &Cluster, cases: &[Case]) -> Result<()> {
         cases.iter().filter(|case| !case.arrives()).count()
     );
     ensure!(faults.is_empty(), "{} disagree:\n{}", faults.len(), Vec::from_iter(faults).join("\n"));
-    Ok(())
+    exposure::compare(cluster)
 }
 
 fn compare_one(cluster: &Cluster, case: Case) -> Result<()> {

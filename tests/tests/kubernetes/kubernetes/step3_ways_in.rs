@@ -1,6 +1,7 @@
 //! NodePorts, `externalIPs` and load balancer addresses without kube-proxy, in both families and over TCP and UDP.
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_control::api::Exposure;
 use overlay_netns_harness::kubernetes::{API_HOST, OUTSIDE_HOST};
 use overlay_netns_harness::{http_get, netns, run_in};
 use overlay_tests::kubernetes::checks::{self, ensure_passed, is, is_on, sees};
@@ -60,6 +61,18 @@ fn wait_refused(shared: &Fixture, network: &str, addresses: &[IpAddr], port: u16
     eventually(&format!("port {port} of {addresses:?} to refuse"), || {
         let failures = ensure_unanswered(&shared.cluster, network, addresses, port)?;
         ensure!(failures.iter().all(|kind| *kind == ErrorKind::ConnectionRefused), "{failures:?}");
+        Ok(())
+    })
+}
+
+/// Ensures that `overlayctl exposure` on the workstation has a way to something, and that its clients are the right ones.
+pub(crate) fn ensure_listed(shared: &Fixture, name: &str, to: &str, is_right: impl Fn(&str) -> bool) -> Result<()> {
+    eventually(&format!("the row of {name}"), || {
+        let printed =
+            shared.cluster.host(API_HOST).run(&["sh", "-c", "overlayctl --json exposure --kubeconfig $KUBECONFIG"])?;
+        let mut ways = serde_json::from_str::<Exposure>(&printed)?.ways;
+        ways.retain(|way| way.name.starts_with(name) && way.destination().contains(to));
+        ensure!(!ways.is_empty() && ways.iter().all(|way| is_right(&way.who)), "{printed}");
         Ok(())
     })
 }
@@ -250,6 +263,19 @@ fn source_ranges_keep_other_clients_from_the_balancer_address_only() {
         for network in [shared.network(OUTSIDE_HOST)?, &first.network] {
             ensure_answers(network, &shared.underlay("n1")?, 30013, is_on("n2"))?;
             ensure_unanswered(&shared.cluster, network, &addresses, SERVICE_PORT)?;
+        }
+
+        ensure_listed(shared, "203.0.113.4:", "default/guarded", |who| who == v4.to_string())?;
+        ensure_listed(shared, "*:30013/tcp", "default/guarded", |who| who == "anybody")?;
+        ensure_listed(shared, "*:51821/tcp", "the issuer", |who| who.contains("token"))?;
+        for (pod, is_admitted) in [(&first, false), (&second, true)] {
+            let printed = shared.overlayctl("n1", &format!("--json exposure --from default/{}", pod.name))?;
+            let ways = serde_json::from_str::<Exposure>(&printed)?.ways;
+            ensure!(ways.iter().any(|way| way.name.starts_with("203.0.113.4:")) == is_admitted, "{printed}");
+
+            let mut open = ways.iter().filter(|way| way.traffic.is_empty()).flat_map(|way| &way.leads_to);
+            let own_node = format!("host:{}", pod.node);
+            ensure!(open.clone().any(|to| *to == own_node) && !open.any(|to| to == "host:n3"), "{printed}");
         }
 
         // A pod must not get in under the address of its node, whichever node the balancer's address leads to.

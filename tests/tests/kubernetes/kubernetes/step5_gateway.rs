@@ -23,6 +23,7 @@ use std::process::Stdio;
 
 use crate::kubernetes::step1_installation::WEB;
 use crate::kubernetes::step3_neighbours::POLICIES;
+use crate::kubernetes::step3_ways_in::ensure_listed;
 use stage::{GATEWAY, RIVAL, SECRETS, Stage, TCP_PORT, UDP_PORT, custom, on_stage, on_stage_for_the_last_time};
 
 const ROUTE_POLICIES: &str = "/apis/overlay.internal/v1/namespaces/default/routepolicies";
@@ -32,7 +33,7 @@ const ANN: &str = "ann:$2y$04$abcdefghijklmnopqrstuu/LVz6MZlItEy42I2juLihZ66HnQx
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn before_the_crds_exist_ingresses_are_served_or_refused() {
-    on_stage(|_, stage| {
+    on_stage(|shared, stage| {
         let api = &stage.api;
         ensure!(api.get(&collection("default", "gateways")).is_err(), "the CRDs are there already");
         let mut rewritten = ingress("rewritten", "rewritten.test", "/api(/|$)(.*)");
@@ -69,6 +70,8 @@ fn before_the_crds_exist_ingresses_are_served_or_refused() {
         wait_refused(stage, "snippet", "configuration-snippet")?;
         stage.wait_for(503, address, "http://snippet.test/", &[])?;
         ensure!(address_of("snippet").is_err(), "the refused Ingress has an address");
+        ensure_listed(shared, "rewritten.test:80", "who", |who| who == "anybody")?;
+        ensure_listed(shared, "snippet.test:80", "", |who| who.starts_with("nobody"))?;
 
         api.create(&ingresses(RIVAL), &ingress("taker", "tls.test", "/taken"))?;
         wait_refused(stage, "taker", "tls.test")?;
@@ -336,6 +339,8 @@ fn route_policy_limits_and_authenticates_and_a_broken_one_closes_its_route() {
                 Ok(())
             })?;
         }
+        ensure_listed(shared, "private.test:80", "who", |who| who == "anybody with a password")?;
+        ensure_listed(shared, "broken.test:80", "", |who| who.starts_with("nobody"))?;
         stage.wait_for(200, address, "http://private.test/", &["--user", "ann:open sesame"])?;
         stage.wait_for(401, address, "http://private.test/", &["--user", "ann:open"])?;
         stage.wait_for(200, address, "http://who.test/", &[]).map(drop)

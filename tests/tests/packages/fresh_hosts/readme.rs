@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::machine::Machine;
 use overlay_netns_harness::{run_in, wait_for};
-use overlay_tests::page::{Page, Step};
+use overlay_tests::page::{Block, Page, Step, output};
 use overlay_tests::sites::{Helper, PUBLIC, pebble_script};
 
 use super::hosts::{Hosts, boot_machine};
@@ -66,6 +66,10 @@ fn six_commands_give_https_on_two_hosts_and_one_more_admits_a_laptop() -> Result
 
     assert_eq!(laptop_steps.len(), 1, "{laptop_steps:#?}");
     let _laptop = admit_laptop(&hosts, &laptop_steps[0])?;
+
+    let shown = Block::find("README.md", "sudo overlayctl exposure")?.lines[1..].join("\n");
+    let printed = hosts.h1.until("overlayctl exposure", LIMIT)?;
+    assert!(output::matches(&shown, &printed), "{printed}");
     assert_members_healthy(&hosts)
 }
 

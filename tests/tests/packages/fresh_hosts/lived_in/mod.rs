@@ -10,6 +10,7 @@
 //! | `member` | A container of another host |
 //! | `device` | A laptop, behind the stranger's kind of address |
 
+mod exposure;
 mod scan;
 
 use std::collections::BTreeSet;
@@ -130,7 +131,7 @@ impl Host {
         self.lab.start_daemon("h2")?;
         self.lab.ctl_ok("h2", &["join", token, "--name", "h2", "--timeout", "60s"])?;
         let namespace = self.lab.add_namespace("member")?.namespace().to_owned();
-        self.lab.ctl_ok("h2", &["endpoint", "add", "--netns", &namespace])?;
+        self.lab.ctl_ok("h2", &["endpoint", "add", "member", "--netns", &namespace])?;
         self.others.push(caller("member", &namespace));
 
         let file = self.machine.sh("overlayctl device add laptop --network default --endpoint 192.0.2.1")?;
@@ -191,6 +192,11 @@ impl Host {
         let holes = self.holes(event)?;
         ensure!(holes.is_empty(), "after {event}, these are open: {holes:#?}\n{}", self.state());
         Ok(())
+    }
+
+    fn check_exposure(&self) -> Result<()> {
+        let places = self.places()?;
+        exposure::compare(&self.machine, &places, &scan(&places)?)
     }
 
     fn state(&self) -> String {
@@ -275,6 +281,7 @@ fn check_life(subject: &str, kind: Kind) -> Result<()> {
     host.check("the installation")?;
     host.join()?;
     host.check("setup")?;
+    host.check_exposure()?;
     host.reboot()?;
     host.check("a reboot")?;
     for event in ["restart_engine", "reload_firewall"] {
@@ -312,6 +319,7 @@ fn sample_opens_nothing_and_names_the_owners_rules() -> Result<()> {
     host.join()?;
     host.reboot()?;
     host.check("a reboot")?;
+    host.check_exposure()?;
 
     let machine = &host.machine;
     let trace = |words: &str| machine.sh(&format!("overlayctl trace {words} || true"));
