@@ -59,10 +59,6 @@ pub(super) fn run(request: &Request) -> Result<Outcome, Box<Violation>> {
     start_containers(&mut cluster.world, size)?;
     let world = &cluster.world;
 
-    // Writing 5 sets the peak back to the present size (proc(5)).
-    let _ = fs::write("/proc/self/clear_refs", "5");
-    let peak_mib = || peak_resident_kib(std::process::id().cast_signed()).unwrap_or(0) as f64 / 1024.0;
-    let before_mib = peak_mib();
     let (all, seconds) = list(world, size);
     let (scene, reports) = (scene(world, 0), read_reports(&report_texts(world, size).0));
     let source = size.container(size.hosts - 1, 0);
@@ -70,7 +66,10 @@ pub(super) fn run(request: &Request) -> Result<Outcome, Box<Violation>> {
 
     let without_rules = Candidate::OwnPolicy(Arc::default());
     let (change, change_seconds) = timed(|| exposure::assess(&scene, &reports, &without_rules, None));
-    let memory_mib = peak_mib() - before_mib;
+    let memory_mib = memory_mib(|| {
+        let reports = reports.clone();
+        (exposure::list(&scene, &reports), exposure::assess(&scene, &reports, &without_rules, None))
+    });
 
     let count = |kind| all.ways.iter().filter(|way| way.kind == kind).count();
     let missing = size.hosts * (SITES_PER_HOST + size.containers.div_ceil(10)) + 1;
@@ -222,6 +221,19 @@ fn timed<T>(work: impl Fn() -> T) -> (T, f64) {
         (work(), start.elapsed().as_secs_f64())
     };
     (0..REPEATS).map(once).min_by(|one, other| one.1.total_cmp(&other.1)).expect("it has run")
+}
+
+/// The peak of the memory that some work takes. A new thread has a heap of its own, so it reuses nothing that the simulator has freed.
+fn memory_mib<T: Send>(work: impl FnOnce() -> T + Send) -> f64 {
+    let peak_mib = || peak_resident_kib(std::process::id().cast_signed()).unwrap_or(0) as f64 / 1024.0;
+
+    // Writing 5 sets the peak back to the present size (proc(5)).
+    let _ = fs::write("/proc/self/clear_refs", "5");
+    let before_mib = peak_mib();
+    std::thread::scope(|scope| {
+        let measured = scope.spawn(|| (work(), peak_mib() - before_mib));
+        measured.join().expect("the work does not panic").1
+    })
 }
 
 #[derive(Default)]
