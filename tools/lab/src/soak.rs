@@ -75,6 +75,8 @@ enum Name {
     SimPipelines,
     /// Five hundred seeds of joins, renewals, a rotation and a recovery, simulated with a member that has stolen keys.
     SimAuthority,
+    /// `exposure` in a simulated cluster of 100 hosts and 5,000 containers.
+    SimExposure,
     /// Hundreds of hosts, simulated: all start at once.
     SimStarts,
     /// Simulated: a random part of all faults.
