@@ -66,8 +66,7 @@ pub use endpoint::{
 pub use engine::{EngineReport, Omission, StoppedContainer};
 pub use error::{ApiError, Problem};
 pub use exposure::{
-    Assessed, ExposedWay, Exposure, ExposureChange, ExposureRequest, INGRESSES_ELSEWHERE, Openness, UnansweredHost,
-    WayKind,
+    ExposedWay, Exposure, ExposureChange, ExposureRequest, INGRESSES_ELSEWHERE, Openness, UnansweredHost, WayKind,
 };
 pub use gateway::{
     GATEWAY_CONTROLLER, GatewayHello, GatewayNews, GatewayUpdate, GatewayWay, MAX_NEWS_BYTES, MAX_UPDATE_BYTES,
@@ -107,7 +106,7 @@ pub use proxy::{
 };
 pub use recording::{RecordingAction, RecordingAnswer, RecordingRequest};
 pub use recovery::{RecoverRequest, RecoveredAuthority, Recovery, RecoveryHost, RecoveryKeyInfo};
-pub use request::{Answer, ConfigText, EncapsulationSetting, Request, Response};
+pub use request::{Answer, Assessed, ConfigText, EncapsulationSetting, Request, Response};
 pub use request_log::RequestLog;
 pub use request_table::Row;
 pub use resolve::{ResolvedAddress, ResolvedName};

@@ -12,6 +12,7 @@ pub mod frame;
 #[cfg(test)]
 #[path = "../../../tests/support/manual.rs"]
 mod manual;
+mod name_list;
 pub mod problem_codes;
 pub mod time;
 

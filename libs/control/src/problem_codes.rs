@@ -564,13 +564,7 @@ impl crate::api::Problem {
     }
 }
 
-/// The first three names in order, and how many more there are.
-pub fn first_names<T: AsRef<str> + Ord>(names: impl IntoIterator<Item = T>) -> String {
-    let mut names: Vec<T> = names.into_iter().collect();
-    names.sort_unstable();
-    let shown = names.iter().take(3).map(T::as_ref).collect::<Vec<_>>().join(", ");
-    if names.len() <= 3 { shown } else { format!("{shown} and {} more", names.len() - 3) }
-}
+pub use crate::name_list::first_names;
 
 /// The operation that a [`ProblemCode::Plumbing`] names when `nft` has left the host without our main tables.
 pub const INSTALL_TABLES: &str = "install the overlay tables";

@@ -5,9 +5,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::request::Response;
 use super::request_table::requests;
-use crate::first_names;
+use crate::name_list::first_names;
 
 /// The most ways that a change names as opened, and as closed.
 const MAX_NOTED: usize = 5;
@@ -212,13 +211,4 @@ impl ExposureChange {
         notes.extend(self.doubts.iter().map(|why| format!("cannot tell all that this opens: {why}")));
         notes
     }
-}
-
-/// The answer to a change, with its effect.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Assessed {
-    /// The answer that the request would have had by itself.
-    pub response: Response,
-    /// The effect.
-    pub exposure: ExposureChange,
 }

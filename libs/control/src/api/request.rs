@@ -17,7 +17,7 @@ use super::dns::{DnsRequest, DnsStatus};
 use super::edge::{EdgeReport, EdgeRequest};
 use super::endpoint::{EndpointInfo, EndpointLease, EndpointRequest, LabelChange};
 use super::engine::EngineReport;
-use super::exposure::{Assessed, Exposure, ExposureRequest};
+use super::exposure::{Exposure, ExposureChange, ExposureRequest};
 use super::gateway::GatewayWay;
 use super::gateway_report::GatewayReport;
 use super::kubernetes::{KubernetesRequest, KubernetesStatus};
@@ -414,6 +414,15 @@ impl Answer for Response {
     fn extract(response: Response) -> Option<Self> {
         Some(response)
     }
+}
+
+/// The answer to a change, with its effect.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Assessed {
+    /// The answer that the request would have had by itself.
+    pub response: Response,
+    /// The effect.
+    pub exposure: ExposureChange,
 }
 
 /// A plain request accepts any response.

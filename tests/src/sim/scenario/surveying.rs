@@ -164,7 +164,7 @@ fn start_containers(world: &mut World, size: Size) -> Result<(), Box<Violation>>
         world.configure(host, |config| config.containers.known = known)?;
 
         let names = numbers.map(|number| (container_name(host, number), vec![size.container(host, number)])).collect();
-        with_engine(world, host, |gossip, now| _ = gossip.publish_names(names, now))?;
+        with_engine(world, host, |gossip, now| gossip.publish_names(names, now))?;
     }
     world.run_for(SETTLING)
 }
