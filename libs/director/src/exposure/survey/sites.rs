@@ -188,14 +188,22 @@ impl Survey<'_> {
         for (at, (rule, way)) in site.ways().into_iter().enumerate().filter(|(_, (rule, _))| !rule.to.0.is_empty()) {
             let instances = site.instances(rule);
             // `sources` and `visitors` open an inner name to the outside, where they would narrow any other.
-            let has_other_clients =
-                site.detail.is_inner && !ways_before.iter().any(|old| (&old.name, &old.who) == (&way.name, &way.who));
+            let has_same_clients = ways_before.iter().any(|old| (&old.name, &old.who) == (&way.name, &way.who));
+            let has_other_clients = site.detail.is_inner && !has_same_clients;
             let is_open = if has_other_clients || loosened.as_ref().is_none_or(|rules| rules.contains(&at)) {
                 cluster.judge_rule(site, &instances).is_open
             } else {
                 self.verdict(|state| state.judge_rule(site, &instances)).is_open
             };
-            opened.extend(is_open.then(|| ExposedWay { hosts: hosts.iter().cloned().collect(), ..way }));
+
+            // If only the site has changed, and the same clients have this rule in both states, just some of their requests differ.
+            let limits_requests =
+                has_same_policy && has_same_clients && ways_before.iter().any(|old| old.leads_to == way.leads_to);
+            opened.extend(is_open.then(|| ExposedWay {
+                hosts: hosts.iter().cloned().collect(),
+                limits_requests,
+                ..way
+            }));
         }
         opened
     }
