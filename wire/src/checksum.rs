@@ -16,12 +16,9 @@ use crate::packet::{Headers, IPV4_HEADER_LEN, Transport, protocol};
 pub fn sum(bytes: &[u8]) -> u16 {
     // The sum does not depend on byte order, nor on the width of the words added with end-around carry (RFC 1071,
     // section 2): words are added as the machine reads them, eight bytes at a time, and only the folded result is
-    // swapped. The inner loop compiles to a chain of add-with-carry.
-    let mut total = 0u64;
+    // swapped.
     let (blocks, rest) = bytes.as_chunks::<64>();
-    for block in blocks {
-        total = add_words(total, block.as_chunks::<8>().0);
-    }
+    let mut total = if blocks.is_empty() { 0 } else { sum_blocks(blocks) };
     let (words, rest) = rest.as_chunks::<8>();
     total = add_words(total, words);
     // Up to seven bytes are left: three words of two and a byte padded with zero.
@@ -31,6 +28,27 @@ pub fn sum(bytes: &[u8]) -> u16 {
         tail += u64::from(u16::from_ne_bytes(*word));
     }
     u16::from_be(fold(add_words(total, &[tail.to_ne_bytes()])))
+}
+
+/// Adds the 32-bit words of less than 16 GiB, in a form that compiles to vector instructions.
+///
+/// Vectors have no carry flag. So the upper halves of the 64-bit words are also added by themselves, and taking them out of the
+/// wrapped sum leaves the exact sum of the lower halves.
+#[inline]
+fn sum_blocks(blocks: &[[u8; 64]]) -> u64 {
+    let mut wrapped = [0u64; 8];
+    let mut upper = [0u64; 8];
+    for block in blocks {
+        for (lane, word) in block.as_chunks::<8>().0.iter().enumerate() {
+            let word = u64::from_ne_bytes(*word);
+            wrapped[lane] = wrapped[lane].wrapping_add(word);
+            upper[lane] = upper[lane].wrapping_add(word >> 32);
+        }
+    }
+
+    let upper = upper.into_iter().fold(0, u64::wrapping_add);
+    let lower = wrapped.into_iter().fold(0, u64::wrapping_add).wrapping_sub(upper << 32);
+    lower.wrapping_add(upper)
 }
 
 /// Adds words with end-around carry.
