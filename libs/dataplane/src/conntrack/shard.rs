@@ -21,6 +21,8 @@ pub(crate) struct Handle {
 const SEARCH: usize = 32;
 /// Slots scanned for an idle flow when a source has used up its share; an eighth or more belong to that source.
 const SEARCH_OWN: usize = 64;
+/// The length of a new index. It doubles whenever it is half full.
+const FIRST_INDEX_WORDS: usize = 256;
 
 #[derive(Debug)]
 pub(crate) struct Shard {
@@ -46,10 +48,14 @@ pub(crate) struct Shard {
 
 impl Shard {
     pub(super) fn new(capacity: usize) -> Self {
+        let most_words = (capacity * 2).next_power_of_two();
+        let mut index = Vec::with_capacity(most_words);
+        index.resize(most_words.min(FIRST_INDEX_WORDS), 0);
+
         Self {
             entries: Vec::with_capacity(capacity),
             free: Vec::with_capacity(capacity),
-            index: vec![0; (capacity * 2).next_power_of_two()],
+            index,
             first: NOWHERE,
             last: NOWHERE,
             live: 0,
@@ -119,6 +125,9 @@ impl Shard {
         if self.live >= self.capacity && !self.make_room(now, shares) {
             return None;
         }
+        if self.live >= self.index.len() / 2 {
+            self.grow_index();
+        }
         shares.add(entry.original.source());
         entry.hash = hash;
         let slot = match self.free.pop() {
@@ -138,12 +147,20 @@ impl Shard {
         if !self.entries[slot as usize].assured {
             self.append(slot);
         }
-        let mut at = hash as u32 as usize & self.mask();
-        while self.index[at] != 0 {
-            at = (at + 1) & self.mask();
-        }
-        self.index[at] = (hash & 0xffff_ffff) << 32 | u64::from(slot + 1);
+        add_to_index(&mut self.index, hash, slot);
         Some(Handle { slot, generation: self.entries[slot as usize].generation })
+    }
+
+    /// Doubles the index within its reserved memory.
+    #[cold]
+    fn grow_index(&mut self) {
+        let words = self.index.len() * 2;
+        self.index.clear();
+        self.index.resize(words, 0);
+
+        for (slot, entry) in (0..).zip(&self.entries).filter(|(_, entry)| entry.live) {
+            add_to_index(&mut self.index, entry.hash, slot);
+        }
     }
 
     fn make_room(&mut self, now: Tick, shares: &Shares) -> bool {
@@ -311,4 +328,15 @@ impl Shard {
         }
         self.index[hole] = 0;
     }
+}
+
+/// Adds a slot to an index that has a free word, and whose length is a power of two.
+#[inline]
+fn add_to_index(index: &mut [u64], hash: u64, slot: u32) {
+    let mask = index.len() - 1;
+    let mut at = hash as u32 as usize & mask;
+    while index[at] != 0 {
+        at = (at + 1) & mask;
+    }
+    index[at] = (hash & 0xffff_ffff) << 32 | u64::from(slot + 1);
 }
