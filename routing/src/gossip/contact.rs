@@ -30,6 +30,10 @@ use crate::mark::{Mark, mark_nonce};
 
 /// With this many members down, sealed probes replace three of every four first contacts.
 const PROBE_CROWD: u32 = 16;
+/// Rounds of first contact, 300 ms in all, during which the other address family waits.
+const EARLY_ROUNDS: u32 = 2;
+/// A path that has delivered a datagram this recently is not left for an INTRODUCE over the other family.
+const JUST_HEARD: Duration = Duration::from_millis(500);
 
 /// The minimum interval between two alarms about one member's identity.
 const ALARM_GAP: Duration = Duration::from_secs(60);
@@ -279,6 +283,25 @@ impl Contacts {
         let stamp = (content.boot_epoch, content.counter);
         let introducer = Introducer { host, from, ephemeral: *ephemeral, nonce: content.nonce, keys, stamp };
         has_own_records.then(|| FirstContact::Introduce(Box::new((introducer, content))))
+    }
+
+    /// Whether to ignore an INTRODUCE, because it came over the other address family than the one that probably works.
+    ///
+    /// A member calls a host that is down at all its addresses, and either copy may be read first when the host returns. Following
+    /// the other family would move the pair there and back. The host's own first rounds soon show whether that is needed.
+    pub(super) fn prefers_other_family(&self, peers: &Peers, introducer: &Introducer, now: Instant) -> bool {
+        let Some(peer) = peers.get(&introducer.host) else { return false };
+        let addresses = peer.candidates();
+        let is_other_family = addresses.first().is_some_and(|first| first.is_ipv4() != introducer.from.is_ipv4());
+        if !is_other_family || !addresses.contains(&introducer.from) {
+            return false;
+        }
+
+        let is_calling = peer.contact.next.is_some() && peer.contact.turn <= EARLY_ROUNDS && self.crowd < PROBE_CROWD;
+        // This catches the INTRODUCEs that were under way while the pair found each other.
+        let is_working = peer.is_up_directly()
+            && peer.last_heard.is_some_and(|heard| now.saturating_duration_since(heard) < JUST_HEARD);
+        is_calling || is_working
     }
 
     /// Sends the answer to an INTRODUCE.

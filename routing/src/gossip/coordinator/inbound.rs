@@ -210,6 +210,9 @@ impl Gossip {
                 return;
             }
         };
+        if self.contacts.prefers_other_family(&self.transport.peers, &introducer, now) {
+            return;
+        }
         // The certificate comes first, because it makes an unknown host a member.
         if let Some(certificate) = content.certificate {
             if let Some(proof) = self.trust.proof_of_removal(&self.store, &certificate) {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::body::FEATURE_NAT;
+use overlay_wire::gossip::envelope::Envelope;
 
 use super::certified::{all_know_all, bare, ca, certify, cluster, membership, said};
 use super::sim::{Nat, NatKind, Sim, address, member, own_host};
@@ -338,6 +339,46 @@ fn restart_does_not_move_a_pair_to_its_other_family() {
         let is_detour =
             |event: &GossipEvent| matches!(event, GossipEvent::EndpointChanged { endpoint, .. } if endpoint.is_ipv6());
         assert!(sim.all_up() && !events.any(|(_, event)| is_detour(event)), "seed {seed}");
+    }
+}
+
+/// Kills the first of two nodes, and returns it with the last INTRODUCE that the other has sent to its IPv6 address meanwhile.
+fn return_to_a_call_over_ipv6(seed: u64, broken: &[SocketAddr]) -> Sim {
+    let mut sim = dual(2, seed);
+    sim.nodes[0].alive = false;
+    sim.run_for(SECOND * 3);
+    let is_call = |to: &SocketAddr, bytes: &[u8]| {
+        *to == v6(0) && matches!(Envelope::parse(bytes), Ok(Envelope::Introduce { .. }))
+    };
+    let (from, to, call) = sim.sent.iter().rfind(|(_, to, bytes)| is_call(to, bytes)).expect("a call").clone();
+
+    sim.restart(0);
+    sim.nodes[0].others = vec![v6(0)];
+    sim.dead.extend(broken);
+    let (other, now) = (StaticMember { endpoints: vec![address(1), v6(1)], ..member(1) }, sim.now);
+    sim.nodes[0].gossip.set_members(vec![other], now).expect("valid");
+    sim.deliver(from, to, &call);
+    sim
+}
+
+#[test]
+fn call_over_the_other_family_does_not_move_a_host_that_returns() {
+    for seed in 0..20 {
+        let mut sim = return_to_a_call_over_ipv6(seed, &[]);
+        sim.run_for(SECOND * 3);
+
+        let mut events = sim.nodes.iter().flat_map(|node| &node.events);
+        let is_detour =
+            |event: &GossipEvent| matches!(event, GossipEvent::EndpointChanged { endpoint, .. } if endpoint.is_ipv6());
+        assert!(sim.all_up() && !events.any(|(_, event)| is_detour(event)), "seed {seed}");
+    }
+}
+
+#[test]
+fn host_that_returns_without_its_first_family_takes_the_other_at_once() {
+    for seed in 0..20 {
+        let mut sim = return_to_a_call_over_ipv6(seed, &[address(0), address(1)]);
+        sim.run_until(SECOND / 2, |sim| sim.all_up() && endpoint(sim, 0, 1) == Some(v6(1)));
     }
 }
 
