@@ -232,6 +232,8 @@ impl Driver {
                     }
                 }
             }
+            WorkerEvent::TrafficResumed => self.watch_paths(),
+            WorkerEvent::BuffersFreed => drop(tokio::task::spawn_blocking(overlay_forwarder::pages::trim_heap)),
             WorkerEvent::SegmentationLost => {
                 events.warn(
                     "segmentation-off",

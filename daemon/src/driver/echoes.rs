@@ -16,15 +16,28 @@ use super::path_probes::echo_ends;
 /// The most late members, and the most lost ones, that are probed more often.
 const MAX_LATE: usize = 64;
 /// Between two checks, the echoes of a small cluster that is idle take at most this many bytes.
-const IDLE_BYTES: u64 = 1000;
+const IDLE_BYTES: u64 = 2000;
 
 /// Tells an idle host, whose paths need no checks between its probes.
 #[derive(Debug, Default)]
 pub(super) struct Activity {
     sent_bytes: u64,
+    /// The last check found nothing to watch, and the workers have reported no traffic since. A host with unencrypted tunnels is
+    /// never idle, because the kernel may carry their traffic without the workers.
+    pub(super) is_idle: bool,
 }
 
 impl Activity {
+    /// Whether the host is idle, and every echo has come back.
+    pub(super) fn has_nothing_to_check(&self, parts: &DriverParts) -> bool {
+        if !self.is_idle {
+            return false;
+        }
+
+        let snapshot = parts.packet_path.shared.snapshot.load();
+        !snapshot.peers.iter().any(|path| path.peer.probes.lock().is_awaited())
+    }
+
     /// Whether there was traffic since the last call, an echo is under way, or the size of a path is being probed.
     pub(super) fn needs_watching(&mut self, parts: &DriverParts) -> bool {
         let snapshot = parts.packet_path.shared.snapshot.load();

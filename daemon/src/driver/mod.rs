@@ -43,13 +43,15 @@ use crate::changes::asking::Listeners;
 use crate::changes::director_handle::Change;
 use crate::edge::Neighbours;
 use crate::net::gossip_sockets::GossipSockets;
-use crate::process::clock::{unix_ms, unix_now};
+use crate::process::clock::{towards_beat, unix_ms, unix_now};
 
 /// How many waiting datagrams join the one that woke the task.
 const DATAGRAMS_PER_TURN: usize = 64;
 /// The interval at which paths are checked while they are in use or in doubt. A stream stalls until a smaller MTU is found, so this
 /// comes well before TCP backs off for long.
 const WATCH_EVERY: Duration = Duration::from_millis(250);
+/// The period of gossip and of the echoes. Both share the daemon's beat, so that an idle host wakes once for all of them.
+const BEAT: Duration = Duration::from_secs(1);
 
 /// The driver's connections to the workers and the other tasks.
 pub(crate) struct Links {
@@ -137,6 +139,10 @@ impl Driver {
                     for Datagram { from, local, bytes, .. } in [first].into_iter().chain(waiting.take(DATAGRAMS_PER_TURN)) {
                         self.gossip.handle_datagram_to(local, from, &bytes, Instant::now());
                     }
+                    // Gossip's answers come at the same time as the echoes, which do not wake this task.
+                    if self.io.activity.has_nothing_to_check(&self.parts) {
+                        self.director.skip_path_check();
+                    }
                 }
                 Some(change) = self.links.changes.recv() => self.handle_change(change),
                 Some(event) = self.links.worker_events.recv() => self.handle_worker_event(event).await,
@@ -193,7 +199,11 @@ impl Driver {
     async fn handle_timeout(&mut self) {
         let now = Instant::now();
         if self.gossip.poll_timeout().is_some_and(|due| due <= now) {
+            let begins_period = self.gossip.next_period() <= now;
             self.gossip.handle_timeout(now);
+            if begins_period {
+                self.gossip.advance_next_period(towards_beat(BEAT, now));
+            }
             relays::order_streams(&self.gossip, &self.parts.gossip_view.streams);
         }
         while let Some(chore) = self.director.poll_chore(now) {
@@ -202,6 +212,7 @@ impl Driver {
                     // First, so that the new echoes do not count as under way.
                     self.check_mtus_and_sizes();
                     echoes::probe(&self.parts, &mut self.gossip, &mut self.director, |_| true);
+                    self.director.schedule(Chore::Probe, towards_beat(BEAT, now));
                     shortfalls::report(&self.parts, &self.gossip);
                     self.report_definitions();
                 }
@@ -232,8 +243,16 @@ impl Driver {
         if self.io.mtus.have_moved(&self.parts) | self.io.path_probes.advance(&self.parts, Instant::now()) {
             self.feed(Input::Paths);
         }
+
+        self.io.activity.is_idle = !sends_plain;
         if self.io.activity.needs_watching(&self.parts) || !self.director.lost_members().is_empty() {
-            self.director.schedule(Chore::CheckPaths, Instant::now() + WATCH_EVERY);
+            self.watch_paths();
         }
+    }
+
+    /// Checks the paths soon, because they are in use or in doubt.
+    fn watch_paths(&mut self) {
+        self.io.activity.is_idle = false;
+        self.director.schedule(Chore::CheckPaths, Instant::now() + WATCH_EVERY);
     }
 }

@@ -44,13 +44,14 @@ impl KubernetesTask {
     pub(crate) async fn run(self, mut stop: watch::Receiver<bool>) {
         let (mut saved, mut next_save) = (None, Instant::now());
         let (mut finder, mut observer) = (RuleFinder::default(), Observer::default());
-        let mut tick = tokio::time::interval(MIN_PAUSE);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut tick = crate::process::clock::beats(MIN_PAUSE);
+        let mut is_first = true;
         let mut policies = self.state.policies.subscribe();
         let (mut has_unsaved_policies, mut next_policy_save) = (false, next_save);
         loop {
             let wake = tokio::select! {
                 _ = stop.changed() => Wake::Stop,
+                () = async {}, if std::mem::take(&mut is_first) => Wake::Tick,
                 _ = tick.tick() => Wake::Tick,
                 Ok(()) = policies.changed(), if !has_unsaved_policies => {
                     has_unsaved_policies = true;

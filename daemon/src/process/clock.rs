@@ -31,6 +31,13 @@ pub(crate) fn beats(period: Duration) -> Interval {
     interval
 }
 
+/// The time at which a task of this period that has just run should run again, so that it comes to share the beat.
+///
+/// A task that is off the beat catches up in steps, because a short period would take answers under way for lost.
+pub(crate) fn towards_beat(period: Duration, now: std::time::Instant) -> std::time::Instant {
+    next_beat(period, now.into()).into_std().max(now + period * 3 / 4)
+}
+
 fn next_beat(period: Duration, now: Instant) -> Instant {
     static FIRST: OnceLock<Instant> = OnceLock::new();
     let into_period = now.saturating_duration_since(*FIRST.get_or_init(|| now)).as_nanos() % period.as_nanos();
@@ -49,5 +56,21 @@ mod tests {
             assert_eq!(next_beat(second, first + Duration::from_millis(later)), first + second);
         }
         assert_eq!(next_beat(2 * second, first + second), first + 2 * second);
+    }
+
+    #[test]
+    fn task_off_the_beat_joins_it_and_never_waits_longer_than_its_period() {
+        let second = Duration::from_secs(1);
+        let beat = next_beat(second, Instant::now() + second).into_std();
+
+        for late_ms in [1, 260, 999] {
+            let mut now = beat + Duration::from_millis(late_ms);
+            for _ in 0..4 {
+                let next = towards_beat(second, now);
+                assert!((second * 3 / 4..=second).contains(&(next - now)));
+                now = next;
+            }
+            assert_eq!((now - beat).subsec_nanos(), 0, "{late_ms} ms late");
+        }
     }
 }

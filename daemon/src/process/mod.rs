@@ -6,6 +6,7 @@ pub(crate) mod errors;
 pub(crate) mod halt;
 pub(crate) mod last_good;
 pub(crate) mod logging;
+pub(crate) mod memory;
 pub mod release;
 pub(crate) mod signals;
 mod unit;

@@ -183,6 +183,7 @@ impl Running {
         let mut others = vec![
             tokio::spawn(moves.run(stopped.clone())),
             tokio::spawn(keeper),
+            tokio::spawn(crate::process::memory::release_after_start(stopped.clone())),
             tokio::spawn(Arc::new(grants).run(stopped.clone())),
             tokio::spawn(follow_networks(backend.network_requests.defined_networks.clone(), stopped.clone())),
             tokio::spawn(Arc::new(saver).run(stopped.clone())),

@@ -58,7 +58,7 @@ pub enum Chore {
     /// Probe the data path to every member.
     Probe,
     /// Probe the members that are late or lost, and ask for path MTUs. It comes half way between two probes, and the driver
-    /// schedules it in between while there is something to watch.
+    /// schedules it in between while there is something to watch, or cancels it when there is nothing.
     CheckPaths,
     /// Read the wall clock, and scan the underlay's addresses and routes.
     ScanUnderlay,
@@ -122,6 +122,10 @@ impl Agenda {
 
     pub(crate) fn schedule(&mut self, chore: Chore, at: Instant) {
         self.set(Timer::Chore(chore), at);
+    }
+
+    pub(crate) fn cancel(&mut self, chore: Chore) {
+        self.deadlines.remove(&Timer::Chore(chore));
     }
 
     pub(crate) fn poll_step(&mut self, now: Instant) -> Option<Step> {

@@ -266,6 +266,11 @@ impl Director {
         self.agenda.schedule(chore, at);
     }
 
+    /// Skips the check of paths that follows a probe.
+    pub fn skip_path_check(&mut self) {
+        self.agenda.cancel(Chore::CheckPaths);
+    }
+
     /// Whether a stale step waits for the budget.
     #[must_use]
     pub fn is_deferred(&self, step: Step) -> bool {

@@ -21,6 +21,7 @@ pub mod mapped;
 pub mod neighbours;
 pub mod netlink;
 pub mod offers;
+pub mod pages;
 pub mod peers;
 pub mod ping;
 pub mod pod_drops;

@@ -69,6 +69,10 @@ pub enum WorkerEvent {
     LabelsWanted(Vec<IpAddr>),
     /// Containers of this host began flows to peers, and the policy speaks of labels.
     FlowsBegan(Vec<(IpAddr, PeerIndex)>),
+    /// Packets that depend on the path MTU have come after a pause.
+    TrafficResumed,
+    /// A load has ended, and the worker has freed its spare buffers.
+    BuffersFreed,
 }
 
 /// A worker's counters since its start.

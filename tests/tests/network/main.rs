@@ -22,6 +22,7 @@ mod networks;
 mod offloads;
 mod policy;
 mod ports;
+mod resources;
 mod selftest;
 mod streams;
 mod trace;

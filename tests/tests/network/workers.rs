@@ -54,7 +54,7 @@ fn all_workers_carry(overlay: &Overlay) {
 }
 
 /// A socket whose datagrams the kernel passes on as runs of 100 bytes each (`UDP_SEGMENT`, udp(7)).
-fn segmenting_socket(namespace: &str) -> UdpSocket {
+pub(crate) fn segmenting_socket(namespace: &str) -> UdpSocket {
     let socket = udp_socket(namespace, ([0, 0, 0, 0], 0).into()).unwrap();
     let size: libc::c_int = 100;
     let (value, length) = ((&raw const size).cast(), size_of_val(&size) as libc::socklen_t);

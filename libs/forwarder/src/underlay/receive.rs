@@ -83,6 +83,11 @@ impl ReceiveBatch {
         }
     }
 
+    /// Returns the memory of the buffers to the kernel, and with it the last batch.
+    pub(crate) fn release_buffers(&mut self) {
+        crate::pages::release(&mut self.buffers);
+    }
+
     /// Receives at most one batch. Returns the number of messages and whether the socket is empty. Batches grow while
     /// they are full of small messages and shrink when they hold many bytes, which bounds the delay for whatever waits
     /// behind them.

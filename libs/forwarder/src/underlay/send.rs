@@ -144,6 +144,11 @@ impl SendBatch {
         self.used = 0;
     }
 
+    /// Returns the memory to the kernel that holds no datagram.
+    pub(crate) fn release_buffer(&mut self) {
+        crate::pages::release(&mut self.arena[self.used..]);
+    }
+
     /// Room for one datagram of at most `len` bytes; `None` when the batch is full and must be flushed first.
     #[inline]
     pub fn reserve(&mut self, len: usize) -> Option<&mut [u8]> {

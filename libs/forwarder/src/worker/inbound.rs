@@ -22,10 +22,10 @@ use super::turn::Turn;
 use super::{RawSocket, ReceiveSockets, Worker};
 use crate::counters::PathDrop;
 use crate::peers::{Peer, PeerKind};
-use crate::probe;
 use crate::shared::SharedRef;
 use crate::snapshot::{GreOptions, Snapshot};
 use crate::underlay::{Family, RawProtocol, ReceiveBatch, Received, SegmentSizes, UdpMessage};
+use crate::{pages, probe};
 use sealed::{Packet, Unsealer};
 
 /// Messages received with one call from the UDP socket; each may hold 64 datagrams.
@@ -151,6 +151,12 @@ impl Inbound {
     pub(super) fn descriptors(&self) -> impl Iterator<Item = RawFd> + '_ {
         let raw = self.raw.iter().map(|(raw, _)| raw.fd.as_raw_fd());
         self.udp.iter().map(|fd| fd.as_raw_fd()).chain(raw)
+    }
+
+    /// Returns the memory of the buffers to the kernel. They hold nothing between two turns.
+    pub(super) fn release_buffers(&mut self) {
+        pages::release(&mut self.arena);
+        self.raw_batch.release_buffers();
     }
 
     fn clear(&mut self) {

@@ -21,6 +21,7 @@ mod deliver;
 mod handle;
 mod inbound;
 mod learning;
+mod load;
 mod outbound;
 mod packet;
 mod pending;
@@ -59,6 +60,7 @@ use decisions::Decisions;
 use deferred::DeferredQueue;
 pub use handle::{WorkerHandle, Workers};
 use inbound::{Inbound, Ready};
+use load::{LoadChange, LoadMeter};
 use pending::PendingPacket;
 pub use progress::Progress;
 use spokes::SpokeBuffers;
@@ -130,6 +132,7 @@ pub struct Worker {
     deferred: DeferredQueue,
     backlog: Backlog,
     buffers: Buffers,
+    load: LoadMeter,
     read_buffer: Box<[u8]>,
     fragment_buffer: Box<[u8]>,
     /// The kinds of packet that may be written to the device joined, in this turn.
@@ -203,6 +206,7 @@ impl Worker {
             deferred: DeferredQueue::default(),
             backlog: Backlog::default(),
             buffers: Buffers::default(),
+            load: LoadMeter::default(),
             shared,
             device: parts.device,
             queue: Some(parts.queue),
@@ -301,6 +305,7 @@ impl Worker {
         if !self.blocked {
             self.deferred.resume();
         }
+        self.follow_load(now);
         self.expire(now);
         self.report_rules(now);
         if let Some(batch) = self.engine.take_sightings(now) {
@@ -310,6 +315,26 @@ impl Worker {
             self.shared.offers.push(self.engine.take_offers());
         }
         work
+    }
+
+    /// Tells the daemon when traffic begins, and returns the buffers to the kernel when a load has ended.
+    fn follow_load(&mut self, now: Instant) {
+        // A full socket leaves datagrams in the send batches.
+        if self.blocked || !self.backlog.is_empty() {
+            self.load.handle_backlog();
+        }
+
+        let event = match self.load.end_turn(now) {
+            None => return,
+            Some(LoadChange::Resumed) => WorkerEvent::TrafficResumed,
+            Some(LoadChange::Ended) => {
+                self.buffers = Buffers::default();
+                self.inbound.release_buffers();
+                self.transmitter.release_buffers();
+                WorkerEvent::BuffersFreed
+            }
+        };
+        let _ = self.shared.events.try_send(event);
     }
 
     /// Removes expired flows, unless that was done a moment ago.

@@ -6,6 +6,8 @@
 
 use std::time::{Duration, Instant};
 
+use super::load::BULK_SEGMENTS;
+
 /// The short waits in a row after which polling begins. A probe and its answer cause fewer.
 const STREAK: u8 = 8;
 /// A look that comes this much too late shows that the processor is in demand.
@@ -13,8 +15,6 @@ const DISPLACED: Duration = Duration::from_millis(1);
 /// The pause that follows, as a multiple of the time lost, and at most.
 const PAUSE_FACTOR: u32 = 50;
 const MAX_PAUSE: Duration = Duration::from_secs(1);
-/// The segments of a super-packet that belongs to a bulk transfer.
-const BULK_SEGMENTS: u32 = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Polling {

@@ -311,6 +311,17 @@ impl Transmitter {
         blocked
     }
 
+    /// Returns the unused memory of all batches to the kernel.
+    pub(super) fn release_buffers(&mut self) {
+        let raw = self.raw.iter_mut().flatten();
+        for outlet in self.udp.iter_mut().chain(&mut self.lane.ports).chain(raw).flatten() {
+            outlet.batch.release_buffer();
+        }
+        if let Some(batch) = &mut self.encapsulator {
+            batch.release_buffer();
+        }
+    }
+
     /// The sockets that have datagrams waiting, to poll for room.
     pub(super) fn blocked_sockets(&self) -> impl Iterator<Item = i32> + '_ {
         let raw = self.raw.iter().flatten();

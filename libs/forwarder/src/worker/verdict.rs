@@ -50,6 +50,7 @@ impl Worker {
     pub(super) fn carry_out(&mut self, turn: &mut Turn<'_>, packet: &mut SuperPacket<'_>, verdict: Verdict) {
         packet.trim_padding();
         self.watch.polling.handle_packet(packet.segmentation.segments);
+        self.load.handle_packet(packet.headers.total_len, packet.segmentation.segments);
         if let Some(hop) = self.resolve(turn, packet, verdict) {
             if self.must_defer(packet.head(), turn.now) {
                 self.defer(turn, packet, hop);

@@ -81,6 +81,17 @@ impl Gossip {
         timers.into_iter().flatten().min()
     }
 
+    /// When the next protocol period begins.
+    #[must_use]
+    pub fn next_period(&self) -> Instant {
+        self.next_tick
+    }
+
+    /// Begins the next protocol period at this time, if not before, so that it can share a wake-up with other timers.
+    pub fn advance_next_period(&mut self, at: Instant) {
+        self.next_tick = self.next_tick.min(at);
+    }
+
     /// One protocol period.
     fn tick(&mut self, now: Instant) {
         self.next_tick = now + TICK;

@@ -56,6 +56,11 @@ impl EncapsulatorBatch {
         self.frames.is_empty()
     }
 
+    /// Returns the memory to the kernel that holds no packet.
+    pub(crate) fn release_buffer(&mut self) {
+        crate::pages::release(&mut self.arena[self.used..]);
+    }
+
     /// Whether the device is down or removed, so that nothing passes.
     #[must_use]
     pub fn is_gone(&self) -> bool {
