@@ -5,6 +5,7 @@
 mod courtesy;
 
 use std::error::Error;
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::networking::v1::ServiceCIDR;
@@ -60,6 +61,9 @@ pub(crate) fn client(mut config: Config) -> Result<Client, ApiError> {
     config.reset_reader_on_write = true;
     config.default_retry = false;
     config.proxy_url = None;
+
+    // kube takes the process's provider. rustls chooses none by itself, because a build of the workspace has two.
+    let _ = Arc::unwrap_or_clone(crate::admission::tls::provider()).install_default();
     let builder = ClientBuilder::try_from(config).map_err(|error| no_credentials(&error))?;
     Ok(builder.with_layer(&tower::layer::layer_fn(Courteous::new)).build())
 }

@@ -1,19 +1,10 @@
-//! The groups for key exchange, and the hybrid X25519MLKEM768 (draft-ietf-tls-ecdhe-mlkem).
+//! The groups for key exchange. They come from AWS-LC, because ring lacks the post-quantum X25519MLKEM768.
 
 use std::sync::{Arc, LazyLock};
 
-use ml_kem::{Decapsulate as _, DecapsulationKey, EncapsulationKey, KeyExport as _, MlKem768};
-use ring::rand::{SecureRandom as _, SystemRandom};
-use tokio_rustls::rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
-use tokio_rustls::rustls::crypto::{
-    ActiveKeyExchange, CompletedKeyExchange, CryptoProvider, SharedSecret, SupportedKxGroup,
-};
-use tokio_rustls::rustls::{Error, NamedGroup, PeerMisbehaved, ProtocolVersion};
-use zeroize::Zeroizing;
-
-/// The length of the part for X25519, with which both sides' shares end.
-const X25519_BYTES: usize = 32;
-const BAD_SHARE: Error = Error::PeerMisbehaved(PeerMisbehaved::InvalidKeyShare);
+use tokio_rustls::rustls::NamedGroup;
+use tokio_rustls::rustls::crypto::aws_lc_rs::kx_group::{SECP256R1, SECP384R1, X25519, X25519MLKEM768};
+use tokio_rustls::rustls::crypto::{CryptoProvider, SupportedKxGroup};
 
 /// The provider for calling servers. Some appliances fail on the long hello of the hybrid.
 pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| provider(&[X25519, SECP256R1, SECP384R1]));
@@ -21,14 +12,15 @@ pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| pro
 /// The providers for clients, one for each [`Group`]. The hybrid outranks the others, which serve TLS 1.2.
 static PROVIDERS: LazyLock<[Arc<CryptoProvider>; Group::ALL.len()]> = LazyLock::new(|| {
     [
-        provider(&[&Hybrid, X25519, SECP256R1, SECP384R1]),
+        provider(&[X25519MLKEM768, X25519, SECP256R1, SECP384R1]),
         provider(&[X25519]),
         provider(&[SECP256R1]),
         provider(&[SECP384R1]),
     ]
 });
 
-#[allow(deprecated, reason = "the other provider needs CMake and a second library in C")]
+/// Signatures and ciphers stay with ring, which decides what keys and certificates the proxy accepts.
+#[allow(deprecated, reason = "it lacks post-quantum groups, and these replace its own")]
 fn provider(groups: &[&'static dyn SupportedKxGroup]) -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider { kx_groups: groups.to_vec(), ..tokio_rustls::rustls::crypto::ring::default_provider() })
 }
@@ -57,73 +49,6 @@ impl Group {
     pub(super) fn provider(self) -> &'static Arc<CryptoProvider> {
         &PROVIDERS[self as usize]
     }
-}
-
-/// X25519MLKEM768. In the shares and in the secret, the part for ML-KEM comes first.
-#[derive(Debug)]
-struct Hybrid;
-
-impl SupportedKxGroup for Hybrid {
-    fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, Error> {
-        let classical = X25519.start()?;
-        let key = DecapsulationKey::<MlKem768>::from_seed((*random::<64>()?).into());
-        let share = [&key.encapsulation_key().to_bytes()[..], classical.pub_key()].concat();
-        Ok(Box::new(HybridExchange { key, classical, share }))
-    }
-
-    fn start_and_complete(&self, client_share: &[u8]) -> Result<CompletedKeyExchange, Error> {
-        let (key, point) = split(client_share)?;
-        let key = EncapsulationKey::<MlKem768>::new(key.try_into().map_err(|_| BAD_SHARE)?).map_err(|_| BAD_SHARE)?;
-        let classical = X25519.start_and_complete(point)?;
-
-        let (ciphertext, secret) = key.encapsulate_deterministic(&(*random::<32>()?).into());
-        Ok(CompletedKeyExchange {
-            group: self.name(),
-            pub_key: [&ciphertext[..], &classical.pub_key].concat(),
-            secret: [&secret[..], classical.secret.secret_bytes()].concat().into(),
-        })
-    }
-
-    fn name(&self) -> NamedGroup {
-        NamedGroup::X25519MLKEM768
-    }
-
-    fn usable_for_version(&self, version: ProtocolVersion) -> bool {
-        version == ProtocolVersion::TLSv1_3
-    }
-}
-
-/// A client's side of the hybrid.
-struct HybridExchange {
-    key: DecapsulationKey<MlKem768>,
-    classical: Box<dyn ActiveKeyExchange>,
-    share: Vec<u8>,
-}
-
-impl ActiveKeyExchange for HybridExchange {
-    fn complete(self: Box<Self>, server_share: &[u8]) -> Result<SharedSecret, Error> {
-        let (ciphertext, point) = split(server_share)?;
-        let secret = self.key.decapsulate(ciphertext.try_into().map_err(|_| BAD_SHARE)?);
-        Ok([&secret[..], self.classical.complete(point)?.secret_bytes()].concat().into())
-    }
-
-    fn pub_key(&self) -> &[u8] {
-        &self.share
-    }
-
-    fn group(&self) -> NamedGroup {
-        NamedGroup::X25519MLKEM768
-    }
-}
-
-fn split(share: &[u8]) -> Result<(&[u8], &[u8]), Error> {
-    Ok(share.split_at(share.len().checked_sub(X25519_BYTES).ok_or(BAD_SHARE)?))
-}
-
-fn random<const BYTES: usize>() -> Result<Zeroizing<[u8; BYTES]>, Error> {
-    let mut bytes = Zeroizing::new([0; BYTES]);
-    SystemRandom::new().fill(&mut *bytes).map_err(|_| Error::FailedToGetRandomBytes)?;
-    Ok(bytes)
 }
 
 #[cfg(test)]
@@ -163,7 +88,7 @@ mod tests {
 
     #[test]
     fn every_client_needs_one_hello() {
-        let mut groups: [&dyn SupportedKxGroup; 4] = [&Hybrid, X25519, SECP256R1, SECP384R1];
+        let mut groups: [&dyn SupportedKxGroup; 4] = [X25519MLKEM768, X25519, SECP256R1, SECP384R1];
         for _ in 0..groups.len() {
             assert_eq!(shake_hands(&groups), (HandshakeKind::Full, groups[0].name()));
             groups.rotate_left(1);
@@ -172,11 +97,11 @@ mod tests {
 
     #[test]
     fn malformed_shares_are_refused() {
-        let share = Hybrid.start().unwrap().pub_key().to_vec();
+        let share = X25519MLKEM768.start().unwrap().pub_key().to_vec();
         let (beyond_modulus, zero_point) = ([&[0xff; 3], &share[3..]].concat(), [&share[..1184], &[0; 32]].concat());
 
         for bad in [&[][..], &share[1..], &beyond_modulus, &zero_point] {
-            assert!(Hybrid.start_and_complete(bad).is_err());
+            assert!(X25519MLKEM768.start_and_complete(bad).is_err());
         }
     }
 }
