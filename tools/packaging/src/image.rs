@@ -208,8 +208,7 @@ fn fill(tree: &Path, programs: &[PathBuf], system: &system::Files, architecture:
     }
     for (path, (_, name)) in programs.iter().zip(PROGRAMS) {
         let target = tree.join("usr/bin").join(name);
-        run(Command::new(architecture.tool("strip")).arg("-o").arg(&target).arg(path))
-            .context("`strip` is in the package binutils")?;
+        run(architecture.strip(name).arg("-o").arg(&target).arg(path)).context("`strip` is in the package binutils")?;
         fs::set_permissions(&target, fs::Permissions::from_mode(0o755))?;
     }
     system.copy_to(tree)?;

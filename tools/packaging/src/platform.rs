@@ -53,6 +53,16 @@ impl Architecture {
         if self.is_foreign() { format!("{}-linux-gnu-{name}", self.name()) } else { name.to_owned() }
     }
 
+    /// A command that strips a copy of one of our programs, which is known by its installed name.
+    ///
+    /// Those that run under load keep their function names, so that `perf` and a backtrace can be read.
+    pub fn strip(self, program: &str) -> Command {
+        let is_profiled = matches!(program, "overlayd" | "overlay-proxy" | "overlay-kubernetes");
+        let mut command = Command::new(self.tool("strip"));
+        command.arg(if is_profiled { "--strip-debug" } else { "--strip-all" });
+        command
+    }
+
     /// A command that runs a static program of this architecture.
     pub fn command(self, program: impl AsRef<OsStr>) -> Command {
         if !self.is_foreign() {

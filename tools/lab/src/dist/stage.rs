@@ -71,7 +71,7 @@ impl Stage {
         for program in programs {
             let target = directory.join("bin").join(program);
             copy(Path::new(&binaries.path(program)), &target, 0o755)?;
-            output(Command::new(architecture.tool("strip")).arg(&target))?;
+            output(architecture.strip(program).arg(&target))?;
             is_static &= needed_libraries(&target)?.is_empty();
         }
         let dist = workspace().join("dist");

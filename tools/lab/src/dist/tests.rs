@@ -68,6 +68,17 @@ fn release_names_one_image_everywhere_and_lists_its_materials() -> Result<()> {
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
+fn packaged_daemon_and_proxy_keep_their_function_names() -> Result<()> {
+    let unpacked = tempfile::tempdir()?;
+    fill(unpacked.path())?;
+    let has_main = |program: &str| sh(unpacked.path(), &format!("nm bin/{program} | grep -c ' T main$'")).is_ok();
+
+    assert_eq!(["overlayd", "overlay-proxy", "overlayctl"].map(has_main), [true, true, false]);
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs the lab: cargo lab test"]
 fn installation_is_idempotent_and_removal_leaves_nothing() -> Result<()> {
     let out = tempfile::tempdir()?;
     let packages = pack(&[".tar.gz", ".deb", ".rpm", "SHA256SUMS"], out.path())?;
