@@ -53,6 +53,9 @@ struct Options {
     /// Measure what a packet costs as peers, routes, rules and flows grow.
     #[arg(long, conflicts_with = "peers")]
     scaling: bool,
+    /// Of `--scaling`, only this quantity.
+    #[arg(long, requires = "scaling", conflicts_with = "json")]
+    dimension: Option<scaling::Dimension>,
     /// Measure what a second worker gains and costs.
     #[arg(long, conflicts_with_all = ["peers", "scaling"])]
     workers: bool,

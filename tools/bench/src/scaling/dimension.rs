@@ -18,8 +18,8 @@ const LIMITS: &str = "[limits]\nconntrack_entries = 16777216\n";
 pub(super) const KEY_FILE: &str = "/var/lib/overlay/wireguard.key";
 
 /// A quantity that grows while the others stay fixed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Dimension {
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Dimension {
     /// Peers with a tunnel and a route each; one of them is the other host.
     Peers,
     /// Prefixes behind ten peers.

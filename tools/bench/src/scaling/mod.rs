@@ -17,15 +17,18 @@ use std::time::{Duration, Instant};
 
 use super::Options;
 use cost::{CpuTime, per_packet};
-use dimension::{Dimension, KEY_FILE};
+use dimension::KEY_FILE;
 use report::{Curve, Report, Turns};
 use traffic::Traffic;
 
+pub(super) use dimension::Dimension;
 #[cfg(test)]
 pub(crate) use report::gaps;
 
 /// How long one size is measured at a time.
 const TURN: Duration = Duration::from_millis(500);
+/// Flows are refreshed well within the 120 s for which the daemons keep them.
+const REFRESH_EVERY: Duration = Duration::from_secs(100);
 /// The largest size of the short form, which has two of each dimension.
 const QUICK: u32 = 10_000;
 /// How long daemons may take to be ready.
@@ -50,9 +53,9 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
     println!("building overlayd and overlayctl (release)");
     let binaries = Binaries::build(Profile::Release)?;
     let turns = if options.quick { 3 } else { options.rounds * options.seconds * 2 };
-    let stages = if options.quick { Vec::new() } else { stages::measure()? };
+    let stages = if options.quick || options.dimension.is_some() { Vec::new() } else { stages::measure()? };
     let mut curves = Vec::new();
-    for dimension in Dimension::ALL {
+    for dimension in options.dimension.map_or(Dimension::ALL.to_vec(), |only| vec![only]) {
         let mut sizes = dimension.sizes().to_vec();
         if options.quick {
             sizes.retain(|size| *size <= QUICK);
@@ -77,8 +80,18 @@ fn measure(dimension: Dimension, sizes: &[u32], turns: u32, binaries: &Binaries)
         sites.push(site);
     }
     wait_until_idle(&sites)?;
+
+    println!("opening the flows");
+    let mut refreshed_at = Instant::now();
     sites.iter_mut().try_for_each(|site| site.traffic.open())?;
     for turn in 0..turns {
+        // All sites together, so that a whole turn follows however long this takes. A million flows take 40 s.
+        if refreshed_at.elapsed() > REFRESH_EVERY {
+            println!("refreshing the flows");
+            refreshed_at = Instant::now();
+            sites.iter_mut().try_for_each(|site| site.traffic.refresh())?;
+        }
+
         // Smallest, largest, then those between; the next time backwards.
         let mut order: Vec<usize> = [0, sites.len() - 1].into_iter().chain(1..sites.len() - 1).collect();
         if turn % 2 == 1 {
@@ -151,7 +164,6 @@ impl Site {
     }
 
     fn turn(&mut self) -> Result<()> {
-        self.traffic.keep_open()?;
         for _ in 0..TRIES {
             let before = self.cpu_time()?;
             let (sent, arrived) = self.traffic.run(TURN)?;

@@ -25,7 +25,6 @@ const SINK: u16 = 65_000;
 /// How many flows are opened before all of them are refreshed. An answered flow is tracked for 30 s without a packet,
 /// and for 120 s if it continues after 2 s.
 const SLICE: u32 = 250_000;
-const REOPEN_INTERVAL: Duration = Duration::from_secs(100);
 const RECEIVE_BUFFER: usize = 32 << 20;
 /// How often flows are offered until nearly all are answered.
 const OFFERS: u32 = 4;
@@ -67,8 +66,6 @@ pub(super) struct Traffic {
     answers: Socket,
     from: Ipv4Addr,
     to: Ipv4Addr,
-    /// When opening the flows began.
-    opened: Instant,
     next: u32,
     mark: u32,
 }
@@ -92,23 +89,12 @@ impl Traffic {
             libc::setsockopt(sink.as_raw_fd(), libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, (&raw const room).cast(), 4)
         };
         sink.set_read_timeout(Some(IDLE_TIMEOUT))?;
-        Ok(Traffic {
-            flows,
-            senders,
-            sink,
-            answers,
-            from: from.v4,
-            to: to.v4,
-            opened: Instant::now(),
-            next: 0,
-            mark: 0,
-        })
+        Ok(Traffic { flows, senders, sink, answers, from: from.v4, to: to.v4, next: 0, mark: 0 })
     }
 
     /// Opens every flow and has it answered twice, after which it lives for two minutes without a packet.
     pub(super) fn open(&mut self) -> Result<()> {
         let Flows::Open(count) = self.flows else { return Ok(()) };
-        self.opened = Instant::now();
         let mut arrived = 0;
         for first in (0..count).step_by(SLICE as usize) {
             let slice = SLICE.min(count - first);
@@ -131,9 +117,11 @@ impl Traffic {
         Ok(())
     }
 
-    /// Opens them again before the first are forgotten.
-    pub(super) fn keep_open(&mut self) -> Result<()> {
-        if self.opened.elapsed() > REOPEN_INTERVAL { self.open() } else { Ok(()) }
+    /// Sends one datagram through every open flow, in the order of their opening, which gives each another two minutes.
+    pub(super) fn refresh(&mut self) -> Result<()> {
+        let Flows::Open(count) = self.flows else { return Ok(()) };
+        self.next = 0;
+        self.offer(count, Answer::None).map(drop)
     }
 
     /// Sends at the rate for some time; how many were sent and how many arrived.
