@@ -32,8 +32,11 @@ pub fn build(revision: &str) -> Result<Binaries> {
     build_programs(revision, &[&HOST_PACKAGES[..], proxy].concat())
 }
 
-/// The same without the proxy, and optimised for comparisons of speed.
+/// The same without the proxy, and optimised for comparisons of speed. `OVERLAY_OLDER_BIN_DIR` names ready ones instead.
 pub fn build_optimised(revision: &str) -> Result<Binaries> {
+    if let Some(directory) = std::env::var_os("OVERLAY_OLDER_BIN_DIR") {
+        return Ok(Binaries::at(directory.into()));
+    }
     build_programs(revision, &[&HOST_PACKAGES[..], &["--release"]].concat())
 }
 

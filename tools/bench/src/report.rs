@@ -39,7 +39,7 @@ pub(crate) const FIGURES: &[&str] = &[
 /// How many times as fast as wireguard-go one stream over our WireGuard must be.
 pub(super) const WIREGUARD_GO_LEAD: f64 = 2.15;
 /// The same for Nebula with its offloads.
-pub(super) const NEBULA_LEAD: f64 = 1.0;
+pub(super) const NEBULA_LEAD: f64 = 1.1;
 
 #[derive(Debug, Serialize)]
 pub(super) struct Report {

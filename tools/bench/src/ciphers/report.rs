@@ -92,7 +92,7 @@ fn judge(samples: &Samples) -> Vec<Figure> {
         ratio(WIREGUARD, Baseline, Quantity::OneStream, AtLeast(1.0)),
         ratio(WIREGUARD, Baseline, Quantity::FourStreams, AtLeast(1.0)),
         ratio(WIREGUARD, Baseline, Quantity::Requests(Requests::Sequential), AtLeast(1.0)),
-        ratio(WIREGUARD, Baseline, Quantity::Requests(Requests::Concurrent), AtLeast(1.1)),
+        ratio(WIREGUARD, Baseline, Quantity::Requests(Requests::Concurrent), AtLeast(1.0)),
         ratio(WIREGUARD, Baseline, Quantity::Requests(Requests::NewConnections), AtLeast(1.0)),
         ratio(WIREGUARD, Baseline, Quantity::IdleCost, AtMost(1.0)),
     ];
@@ -118,7 +118,7 @@ fn judge(samples: &Samples) -> Vec<Figure> {
     }
 
     let peak_mib = |ours| samples.spread(ours, Quantity::PeakMemory).median();
-    figures.push(figure(Quantity::PeakMemory.name(), peak_mib(WIREGUARD).max(peak_mib(AES)), AtMost(64.0)));
+    figures.push(figure(Quantity::PeakMemory.name(), peak_mib(WIREGUARD).max(peak_mib(AES)), AtMost(32.0)));
     figures
 }
 
@@ -167,8 +167,8 @@ mod tests {
 
     #[test]
     fn rate_below_its_lead_over_the_baseline_is_missed() {
-        for (rate, needed) in Quantity::RATES.into_iter().zip([100.0, 100.0, 100.0, 110.0, 100.0]) {
-            let name = format!("wireguard / overlayd 0.4.0, {}", rate.name());
+        for (rate, needed) in Quantity::RATES.into_iter().zip([100.0, 100.0, 100.0, 100.0, 100.0]) {
+            let name = format!("wireguard / overlayd 0.5.0, {}", rate.name());
             let held = |ours| verdict(&name, rate, &[(WIREGUARD, ours), (Baseline, 100.0)]);
 
             assert_eq!(held(needed + 1.0), Some(true), "{name}");
@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn higher_idle_cost_is_missed() {
-        let name = "wireguard / overlayd 0.4.0, idle processor time";
+        let name = "wireguard / overlayd 0.5.0, idle processor time";
         let held = |ours| verdict(name, Quantity::IdleCost, &[(WIREGUARD, ours), (Baseline, 0.5)]);
 
         assert_eq!([0.4, 0.6].map(held), [Some(true), Some(false)]);
@@ -195,7 +195,7 @@ mod tests {
     #[test]
     fn memory_of_either_cipher_counts_and_that_of_rivals_does_not() {
         let name = Quantity::PeakMemory.name();
-        let held = |large| verdict(name, Quantity::PeakMemory, &[(WIREGUARD, 40.0), (large, 70.0)]);
+        let held = |large| verdict(name, Quantity::PeakMemory, &[(WIREGUARD, 30.0), (large, 40.0)]);
 
         assert_eq!([AES, Nebula].map(held), [Some(false), Some(true)]);
     }

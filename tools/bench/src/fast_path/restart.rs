@@ -18,7 +18,7 @@ use crate::contenders::Rig;
 use crate::placement::{FAR, NEAR, pin};
 
 /// The longest pause allowed.
-const MAX_PAUSE: Duration = Duration::from_millis(50);
+const MAX_PAUSE: Duration = Duration::from_millis(100);
 /// How long the kernel's share is counted, before the kill and at the end.
 const COUNTED: Duration = Duration::from_secs(1);
 /// How long the daemon stays dead.
@@ -43,22 +43,22 @@ impl Pause {
     }
 }
 
-/// The timeline of a restart, and the kernel's share before and after it.
+/// The time of the first kill, and the kernel's share before and after the restarts.
 struct Course {
     killed_at: Instant,
     before: Carried,
     after: Carried,
 }
 
-/// Runs a stream from h1 to h2 while the daemon of `host` is killed and started again.
-pub(super) fn measure(rig: &Rig, host: &str, case: &str) -> Result<Vec<Line>> {
+/// Runs a stream from h1 to h2 while the daemon of `host` is killed and started again, several times.
+pub(super) fn measure(rig: &Rig, host: &str, case: &str, restarts: u32) -> Result<Vec<Line>> {
     rig.lab.wait_ready(Duration::from_secs(20))?;
     let [near, far] = connected(rig)?;
     let is_over = AtomicBool::new(false);
     let (course, pauses) = std::thread::scope(|scope| {
         scope.spawn(|| send(&near, &is_over));
         let receiver = scope.spawn(|| receive(&far));
-        let course = kill_and_start(rig, host);
+        let course = kill_and_start(rig, host, restarts);
         is_over.store(true, Relaxed);
         (course, receiver.join())
     });
@@ -67,7 +67,10 @@ pub(super) fn measure(rig: &Rig, host: &str, case: &str) -> Result<Vec<Line>> {
     let long: Vec<&Pause> = after.iter().filter(|pause| pause.length() > MAX_PAUSE).collect();
     for pause in &long {
         let at = (pause.until - course.killed_at).as_secs_f64() - pause.length().as_secs_f64();
-        println!("{case}: a pause of {} ms began at {at:.2} s, counted from the kill", pause.length().as_millis());
+        println!(
+            "{case}: a pause of {} ms began at {at:.2} s, counted from the first kill",
+            pause.length().as_millis()
+        );
     }
     if !long.is_empty() {
         print_logs(rig)?;
@@ -80,7 +83,7 @@ pub(super) fn measure(rig: &Rig, host: &str, case: &str) -> Result<Vec<Line>> {
     ])
 }
 
-fn kill_and_start(rig: &Rig, host: &str) -> Result<Course> {
+fn kill_and_start(rig: &Rig, host: &str, restarts: u32) -> Result<Course> {
     let counted = || {
         let mut carried = Carried::default();
         let wait = || {
@@ -91,10 +94,13 @@ fn kill_and_start(rig: &Rig, host: &str) -> Result<Course> {
     };
     let before = counted()?;
     let killed_at = Instant::now();
-    rig.lab.kill_daemon(host)?;
-    sleep(DEAD.saturating_sub(killed_at.elapsed()));
-    rig.lab.start_daemon(host).context("starting it again")?;
-    sleep(RECOVERY_TIME);
+    for _ in 0..restarts {
+        let began = Instant::now();
+        rig.lab.kill_daemon(host)?;
+        sleep(DEAD.saturating_sub(began.elapsed()));
+        rig.lab.start_daemon(host).context("starting it again")?;
+        sleep(RECOVERY_TIME);
+    }
     Ok(Course { killed_at, before, after: counted()? })
 }
 

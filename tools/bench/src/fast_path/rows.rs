@@ -141,7 +141,7 @@ impl Bench {
             let rig = self.fast(&cluster(kind), "h2")?;
             for (host, role) in [("h1", "sender"), ("h2", "receiver")] {
                 let case = format!("{kind}, {role}'s daemon killed");
-                lines.extend(restart::measure(&rig, host, &case).with_context(|| case.clone())?);
+                lines.extend(restart::measure(&rig, host, &case, self.turns(5)).with_context(|| case.clone())?);
             }
         }
         Ok(lines)

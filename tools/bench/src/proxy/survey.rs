@@ -116,7 +116,7 @@ impl Measured {
 /// The most processor time that ours may take, relative to a rival.
 fn target(rival: &str) -> Bound {
     match rival {
-        "nginx" => Bound::AtMost(1.2),
+        "nginx" => Bound::AtMost(1.1),
         "envoy" => Bound::AtMost(0.5),
         "traefik" => Bound::AtMost(0.4),
         _ => Bound::None,
