@@ -79,13 +79,15 @@ async fn assess(describe: impl FnOnce(Scene) -> (Scene, Candidate)) -> Result<()
         return Ok(());
     }
 
-    let survey = assessor.survey(scene, candidate, assessment.purpose);
     if assessment.purpose != Purpose::Refuse {
+        let survey = assessor.survey(scene, candidate, assessment.purpose);
         assessment.surveys.lock().push(tokio::spawn(survey));
         return Ok(());
     }
 
-    let change = survey.await;
+    let later_doubts = candidate.later_doubts(&scene);
+    let mut change = assessor.survey(scene, candidate, Purpose::Refuse).await;
+    change.doubts.extend(later_doubts);
     if !change.opens_nothing() {
         let why = ExposureChange { closed: Vec::new(), ..change }.notes().join("; it ");
         let next = "if that is intended, run the command without --refuse-opening";

@@ -48,6 +48,19 @@ impl Candidate {
         self.changes(&[Kind::SITE, Kind::DELEGATION, Kind::PROXY, Kind::SETTINGS, Kind::KEPT_GUARDS])
     }
 
+    /// The doubts about delegations that are new or changed. They open nothing until a container claims a name.
+    #[must_use]
+    pub fn later_doubts(&self, scene: &Scene) -> Vec<String> {
+        let Ok(after) = definitions_after(scene, self) else { return Vec::new() };
+        let is_changed = |key: &&Key| {
+            let text = after.text(key, scene.now_ms);
+            text.is_some() && text != scene.definitions.text(key, scene.now_ms)
+        };
+
+        let changed = self.keys().filter(|key| key.kind == Kind::DELEGATION).filter(is_changed);
+        changed.map(|key| format!("containers can claim names under {} later", key.name)).collect()
+    }
+
     fn changes(&self, kinds: &[Kind]) -> bool {
         self.keys().any(|key| kinds.contains(&key.kind))
     }

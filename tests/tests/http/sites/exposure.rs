@@ -105,6 +105,8 @@ fn check_sites(edge: &Edge) -> Result<()> {
     assert_eq!(effects(lab, "--refuse-opening site set shop.test --set max_body=1MiB")?, [""; 0]);
     ensure_refused(lab, "site set shop.test --set sources=0.0.0.0/0", "opens shop")?;
 
+    ensure_refused(lab, "site allow *.apps.test --hosts all", "can claim names under")?;
+
     let removed: Value = serde_json::from_str(&edge.ctl("--json site rm shop.test")?)?;
     assert!(removed["notes"].to_string().contains("closes shop to 10.1.0.0/16"), "{removed}");
     Ok(())
