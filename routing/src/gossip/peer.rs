@@ -38,6 +38,8 @@ pub(super) const HELP_RATE: Rate = Rate { per_second: 32, burst: 128 };
 pub(super) const RELAYED_RATE: Rate = Rate { per_second: 256 * 1024, burst: 1024 * 1024 };
 /// The first retry of a first contact.
 const CONTACT_FIRST: Duration = Duration::from_millis(100);
+/// How long after a change of keys probes keep to the usual address: one round.
+const FRESH_KEYS: Duration = Duration::from_millis(500);
 /// The longest pause between first contacts.
 const MAX_CONTACT_INTERVAL: Duration = Duration::from_secs(5);
 /// First contacts whose answers are still awaited, per member.
@@ -81,6 +83,8 @@ pub(super) struct Peer {
     pub(super) validated_source: Option<SocketAddr>,
     pub(super) observed: Option<SocketAddr>,
     pub(super) last_heard: Option<Instant>,
+    /// When its channel last got other keys, as it does at each of its starts.
+    pub(super) keys_changed_at: Option<Instant>,
     pub(super) rtt: Option<Duration>,
     /// Single probes, for display.
     pub(super) outcomes: Outcomes,
@@ -255,6 +259,7 @@ impl Peer {
             validated_source: None,
             observed: None,
             last_heard: None,
+            keys_changed_at: None,
             rtt: None,
             outcomes: Outcomes::default(),
             rounds: Outcomes::default(),
@@ -357,10 +362,16 @@ impl Peer {
 
     /// Where the next probe goes. Normally this is the usual address, but the others are tried in turn after a few
     /// failed verification rounds or while the member is unreachable.
-    pub(super) fn probe_path(&self) -> Option<Path> {
+    ///
+    /// Not so right after its restart. Those rounds have failed because it was down, and it would follow a probe to another address.
+    pub(super) fn probe_path(&self, now: Instant) -> Option<Path> {
         if let Some(bypass) = self.bypass.current() {
             return Some(Path::Bypass(bypass));
         }
+        if self.keys_changed_at.is_some_and(|at| now.saturating_duration_since(at) < FRESH_KEYS) {
+            return self.address().map(Path::Direct);
+        }
+
         let candidates = self.candidates();
         let reachable = self.state.is_reachable();
         let turn = if reachable { self.verification.failed.saturating_sub(2) } else { self.contact.turn } as usize;

@@ -245,7 +245,7 @@ impl Transport {
     pub(super) fn start_probe(&mut self, host: HostId, now: Instant) {
         let nonce = self.rng.next_u64();
         let Some(peer) = self.peers.get_mut(&host) else { return };
-        let Some(to) = peer.probe_path().filter(|_| peer.pair.is_some()) else { return };
+        let Some(to) = peer.probe_path(now).filter(|_| peer.pair.is_some()) else { return };
         let (stage, pause) = match peer.probe_repetition() {
             Some(pause) => (ProbeStage::First, pause),
             None => (ProbeStage::Direct, peer.probe_timeout()),
@@ -417,6 +417,7 @@ impl Transport {
                 peer.previous_gre_key = Some((old.gre_key(), now + GRE_KEY_OVERLAP));
             }
             peer.validated_source = None;
+            peer.keys_changed_at = Some(now);
             peer.labels = LabelExchange::default();
             // A run with fresh keys has heard nothing from us yet, nor we from it.
             (peer.plain_heard, peer.plain_theirs) = (PlainStatus::Unknown, PlainStatus::Unknown);

@@ -346,7 +346,8 @@ fn restart_does_not_move_a_pair_to_its_other_family() {
 fn return_to_a_call_over_ipv6(seed: u64, broken: &[SocketAddr]) -> Sim {
     let mut sim = dual(2, seed);
     sim.nodes[0].alive = false;
-    sim.run_for(SECOND * 3);
+    // Over these times the other node's probes go to either address, first while it has doubts and then after its verdict.
+    sim.run_for(SECOND * 3 + SECOND * seed as u32 / 4);
     let is_call = |to: &SocketAddr, bytes: &[u8]| {
         *to == v6(0) && matches!(Envelope::parse(bytes), Ok(Envelope::Introduce { .. }))
     };
