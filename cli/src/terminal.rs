@@ -21,7 +21,7 @@ pub(crate) enum Style {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Terminal {
     has_colour: bool,
-    /// Where lines are broken; `None` if this is no terminal.
+    /// Where lines are broken; `None` if this is not a terminal.
     pub(crate) width: Option<usize>,
     /// The whole width, which tables may use.
     pub(crate) columns: Option<usize>,

@@ -33,7 +33,7 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many objects one page of a list has. It bounds the memory that listing takes.
 pub(crate) const PAGE_OBJECTS: u32 = 250;
 
-/// Makes a client. It connects at its first request, so an API server that is away is no error here.
+/// Makes a client. It connects at its first request, so an API server that is away is not an error here.
 ///
 /// # Errors
 /// When there are no credentials, or the server's URL is malformed.

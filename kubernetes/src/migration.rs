@@ -136,7 +136,7 @@ mod tests {
         assert!(nodes.handle_event(Event::InitDone(String::new())));
         assert_eq!((unmoved(&nodes), nodes.problem()), (None, None));
         assert!(nodes.handle_event(Event::Apply(node(1, PENDING))));
-        assert!(!nodes.handle_event(Event::Apply(node(1, PENDING))), "a heartbeat is no news");
+        assert!(!nodes.handle_event(Event::Apply(node(1, PENDING))), "a heartbeat is not news");
         assert_eq!(unmoved(&nodes).unwrap(), ["10.244.1.0/24"]);
         assert_eq!(nodes.problem().unwrap().why, "still on flannel: n01");
         assert!(nodes.handle_event(Event::Apply(node(1, "moved"))));

@@ -216,7 +216,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Boots a host of a lab, and makes the tree where that has not been done yet. overlayd runs, and is no member of a cluster.
+    /// Boots a host of a lab, and makes the tree where that has not been done yet. overlayd runs, and is not a member of a cluster.
     pub fn boot(lab: &Lab, host: &str) -> Result<Machine> {
         Self::boot_from(tree()?, &[PREPARE, ADD_OVERLAYD], lab, host)
     }

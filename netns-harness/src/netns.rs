@@ -68,7 +68,7 @@ pub fn create(name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Removes a named namespace; one that is gone already is no error.
+/// Removes a named namespace; one that is gone already is not an error.
 pub fn remove(name: &str) -> Result<()> {
     if !Path::new(NAMED).join(name).exists() {
         return Ok(());

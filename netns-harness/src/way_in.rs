@@ -36,7 +36,7 @@ impl Lab {
 /// Where standard input is no such socket.
 pub fn carry(to: SocketAddr) -> Result<()> {
     let listener = TcpListener::from(io::stdin().as_fd().try_clone_to_owned()?);
-    listener.local_addr().context("standard input is no listening socket; a lab starts this command")?;
+    listener.local_addr().context("standard input is not a listening socket; a lab starts this command")?;
     // The channel is a semaphore: it is full at the limit of connections.
     let (take, give) = sync_channel(MAX_CONNECTIONS);
     let give = Arc::new(Mutex::new(give));

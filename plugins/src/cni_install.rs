@@ -230,7 +230,7 @@ fn check_network(name: &str) -> Result<(), ApiError> {
         return Ok(());
     }
     let why = "a name starts with a letter or digit, goes on with these, `_`, `.` and `-`, and has at most 64 bytes";
-    Err(ApiError::new(Code::Invalid, format!("{name:?} is no network name"), why, "choose another with --name"))
+    Err(ApiError::new(Code::Invalid, format!("{name:?} is not a network name"), why, "choose another with --name"))
 }
 
 /// Refuses to link to a program that does not exist.

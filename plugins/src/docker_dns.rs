@@ -284,7 +284,7 @@ impl DockerDns {
             return Ok(Map::new());
         }
         serde_json::from_str(text).map_err(|error| {
-            let what = format!("{} is no JSON object", self.file.display());
+            let what = format!("{} is not a JSON object", self.file.display());
             ApiError::new(Code::Invalid, what, error.to_string(), "correct it first; dockerd cannot read it either")
         })
     }

@@ -11,7 +11,7 @@ use crate::implied_service::Origin;
 pub(crate) const PODMAN_UNIT: &str = "PODMAN_SYSTEMD_UNIT";
 /// The label with the number of a service's replica, from Docker's compose and podman-compose.
 const REPLICA: &str = "com.docker.compose.container-number";
-/// The most characters taken from a label or name. Anything longer is no work of compose or systemd.
+/// The most characters taken from a label or name. Anything longer is not the work of compose or systemd.
 const MAX_PART: usize = 200;
 
 /// The identity of a container that is created again and again, from its name and all its labels.

@@ -13,7 +13,7 @@ pub const FOREIGN_V4: &str = "10.99.0.1";
 /// See [`FOREIGN_V4`].
 pub const FOREIGN_V6: &str = "fd99::1";
 
-/// The start of every configuration here. A foreign peer is no member, so it needs rules that allow its traffic.
+/// The start of every configuration here. A foreign peer is not a member, so it needs rules that allow its traffic.
 const HEAD: &str = r#"[node]
 name = "h1"
 prefixes = ["10.42.1.0/24", "fd42:0:0:1::/64"]

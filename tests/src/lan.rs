@@ -24,7 +24,7 @@ impl Lan {
         Ok(lan)
     }
 
-    /// Adds a machine that is no host of the lab.
+    /// Adds a machine that is not a host of the lab.
     pub fn add_machine(&self, lab: &Lab, name: &str, number: u8) -> Result<View> {
         let view = lab.add_namespace(name)?;
         self.plug(name, &view, number)?;

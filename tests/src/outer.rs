@@ -31,7 +31,7 @@ pub struct Outer<'a> {
 }
 
 impl<'a> Outer<'a> {
-    /// Reads a frame; nothing where it is no IP packet, is cut, or has IPv6 extension headers.
+    /// Reads a frame; nothing where it is not an IP packet, is cut, or has IPv6 extension headers.
     pub fn parse(frame: &'a [u8]) -> Option<Outer<'a>> {
         let packet = frame.get(14..)?;
         let (ethertype, version) = (frame.get(12..14)?, packet.first()? >> 4);

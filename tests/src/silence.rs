@@ -63,7 +63,7 @@ pub(crate) fn wait_out(lab: &Lab, mut is_decided: impl FnMut() -> bool) -> Resul
 /// Returns when the daemons have handled the packets that are under way. A worker reports its counters between two turns.
 pub(crate) fn catch_up(lab: &Lab) -> Result<()> {
     for host in lab.hosts().iter().cycle().take(HOPS * lab.hosts().len()) {
-        // A daemon that does not run, or is no member, fails at once and has no packets to handle.
+        // A daemon that does not run, or is not a member, fails at once and has no packets to handle.
         if let Some(Ok(waited)) = lab.status(host.name()).err().map(anyhow::Error::downcast::<WaitError>) {
             return Err(waited.into());
         }

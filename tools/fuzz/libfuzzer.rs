@@ -1,6 +1,6 @@
 //! The entry point for libFuzzer. It runs the target that `OVERLAY_FUZZ_TARGET` names.
 //!
-//! This file is no part of the workspace. `cargo lab soak fuzz` builds it in a package of its own.
+//! This file is not part of the workspace. `cargo lab soak fuzz` builds it in a package of its own.
 
 #![no_main]
 

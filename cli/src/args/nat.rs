@@ -98,7 +98,7 @@ impl FromStr for Target {
             return Ok(Self::Address(address));
         }
         let (name, port) = text.rsplit_once(':').ok_or("expected ADDRESS:PORT, [ADDRESS]:PORT or ENDPOINT:PORT")?;
-        let port = port.parse().map_err(|_| format!("{port:?} is no port"))?;
+        let port = port.parse().map_err(|_| format!("{port:?} is not a port"))?;
         if name.is_empty() || name.contains([':', '[', ']']) {
             return Err(format!("{name:?} is neither an address nor an endpoint"));
         }

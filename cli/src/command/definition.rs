@@ -153,7 +153,7 @@ pub(super) fn find_service(context: &mut Context<'_>, name: &str) -> Result<Opti
     }
 }
 
-/// Parses `KEY=VALUE`. A value that is no TOML is a text.
+/// Parses `KEY=VALUE`. A value that is not valid TOML is a text.
 fn parse_setting(kind: Kind, setting: &str) -> Result<Table, ApiError> {
     let (key, value) = setting.split_once('=').ok_or_else(|| usage(kind, Invalid::new("--set", "write KEY=VALUE")))?;
     let quoted = |text: &str| file::parse_table(&format!("{key} = {}", Value::from(text)));

@@ -225,7 +225,7 @@ fn change(endpoint: String, words: Vec<String>) -> Result<LabelChange, ApiError>
 
 fn no_label(word: &str, why: &str) -> ApiError {
     let shown: String = word.chars().take(64).flat_map(char::escape_debug).collect();
-    ApiError::new(Code::Usage, format!("`{shown}` is no label"), why, "write it as in role=web")
+    ApiError::new(Code::Usage, format!("`{shown}` is not a label"), why, "write it as in role=web")
 }
 
 fn missing() -> ApiError {

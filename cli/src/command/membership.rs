@@ -125,7 +125,7 @@ pub(super) fn addresses_of(text: &str) -> Result<Vec<SocketAddr>, ApiError> {
     let found = text.to_socket_addrs().or_else(|_| (text.trim_matches(['[', ']']), 0).to_socket_addrs());
     found.map(|all| all.take(4).collect()).map_err(|error| {
         let next = "write --at 192.0.2.1, --at 192.0.2.1:51821, or a name that resolves";
-        ApiError::new(Code::Usage, format!("`{text}` is no address"), error.to_string(), next)
+        ApiError::new(Code::Usage, format!("`{text}` is not an address"), error.to_string(), next)
     })
 }
 

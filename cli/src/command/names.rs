@@ -11,7 +11,7 @@ use super::Context;
 use crate::args::NameOr;
 use crate::output::Failure;
 
-/// Asks the daemon. An unknown name is a usage error, like any other word that is no address.
+/// Asks the daemon. An unknown name is a usage error, like any other word that is not an address.
 pub(super) fn resolve(context: &mut Context<'_>, name: &str) -> Result<ResolvedName, Failure> {
     let error = match context.call(call::Resolve { name: name.to_owned() }) {
         Err(Failure::Api(error)) => error,

@@ -713,7 +713,7 @@ fn cluster_policy(request: &PolicyRequest) -> Response {
             in_force: 7,
             hosts: vec![
                 host("h1", PolicyHostState::InForce, None),
-                host("h2", PolicyHostState::Refused, Some("line 3: `zone` is no action")),
+                host("h2", PolicyHostState::Refused, Some("line 3: `zone` is not an action")),
                 host("h3", PolicyHostState::Unreachable, None),
             ],
             history: vec![past(7, "applied from a file", Some(12)), past(6, "no policy of the cluster", None)],

@@ -31,7 +31,7 @@ fn expect(rule: RouteRule, request: &str, exit: u8, part: &str) {
             let ways = Vec::from_iter((host == "shop.test").then(|| way.clone()));
             Ok(vec![Response::GatewayWays(Some(ways))])
         }
-        _ => Err(ApiError::new(Code::Usage, "this is no daemon", "", "")),
+        _ => Err(ApiError::new(Code::Usage, "this is not a daemon", "", "")),
     });
 
     let output = controller.ctl(&Vec::from_iter(["trace", "203.0.113.9"].into_iter().chain(request.split(' '))));

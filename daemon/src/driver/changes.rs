@@ -19,7 +19,7 @@ use crate::process::clock::unix_ms;
 use crate::state::settings::check_identities;
 
 impl Driver {
-    /// Replies may find their request timed out, which is no error.
+    /// Replies may find their request timed out, which is not an error.
     pub(super) fn handle_change(&mut self, change: Change) {
         let now = Instant::now();
         match change {

@@ -426,7 +426,7 @@ mod tests {
             assert_eq!(member.candidates, [address], "start {epoch}");
             saved.records = records_to_save(&gossip, &saved.records);
         }
-        // Without its certificate it is no member.
+        // Without its certificate it is not a member.
         let before = std::mem::take(&mut saved.records);
         let records = records_to_save(&start(1, &saved, Vec::new(), 4), &before);
         assert!(decode(&records).all(|record| record.key.owner == key(1).host_id()));

@@ -33,7 +33,7 @@ impl Area for SetupRecordArea {
         Box::pin(async { Ok(review) })
     }
 
-    // No administrator has written it, so it is no part of the cluster's file.
+    // No administrator has written it, so it is not part of the cluster's file.
     fn export(&self, _current: &Definitions, _now_ms: u64) -> BTreeMap<Key, String> {
         BTreeMap::new()
     }

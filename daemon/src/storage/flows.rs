@@ -51,13 +51,13 @@ pub enum FlowFileError {
         own: u32,
     },
     /// A directory, device or pipe.
-    #[error("it is no regular file")]
+    #[error("it is not a regular file")]
     Kind,
     /// Larger than any file we write, or too short to be one.
     #[error("{0} bytes are not the size of such a file")]
     Size(u64),
     /// The magic number is wrong.
-    #[error("it is no file of flows")]
+    #[error("it is not a file of flows")]
     Magic,
     /// A later release wrote it.
     #[error("it has version {0}, this release knows {VERSION}")]

@@ -165,7 +165,7 @@ async fn receive<T>(
         let is_too_much =
             messages > STRANGER_MESSAGES || message.len() > MAX_DATAGRAM_BYTES || opened.elapsed() > STRANGER_TIME;
         if matches!(side, Side::Listener) && is_too_much && !progress.is_known() {
-            return Err(io::Error::other("the caller is no member"));
+            return Err(io::Error::other("the caller is not a member"));
         }
         match message {
             // Each hello costs the listener a signature.

@@ -98,7 +98,7 @@ pub(crate) struct Giver {
 }
 
 impl Successor {
-    /// Hears a caller out. Returns `None` if it is no successor, has failed to start, or cannot replace this daemon.
+    /// Hears a caller out. Returns `None` if it is not a successor, has failed to start, or cannot replace this daemon.
     pub(crate) async fn greet(caller: Caller, upgrades: &Arc<Upgrades>, events: &EventLog) -> Option<Self> {
         let link = Arc::new(Link::new(caller.stream).ok()?);
         let process = caller.pid.and_then(Pid::from_raw).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());

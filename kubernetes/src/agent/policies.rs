@@ -141,7 +141,7 @@ async fn follow_cluster_policies(
             let failure = match follower.list(&collection, &mut tell).await {
                 Err(error) if is_unknown(&error) => continue,
                 Err(error) => Some(error),
-                // A version that ends is no failure. The next pass shows whether another has taken its place.
+                // A version that ends is not a failure. The next pass shows whether another has taken its place.
                 Ok(listed) => match follower.watch(&collection, listed, &mut tell).await {
                     Some(error) if is_unknown(&error) => {
                         sleep(ESTABLISHING_PAUSE).await;

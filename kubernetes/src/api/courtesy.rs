@@ -67,7 +67,7 @@ where
             let answer = answer.await;
             let refusal = answer.as_ref().map(|it| it.status()).map(|it| it.as_u16() == 429 || it.is_server_error());
             let mut counts = COUNTS.lock();
-            // A request that never reached a server is no load on it.
+            // A request that never reached a server is not a load on it.
             *counts.0.entry(verb).or_default() += u64::from(answer.is_ok());
             counts.1 += u64::from(refusal.unwrap_or(true));
             let seconds =

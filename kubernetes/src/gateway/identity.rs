@@ -45,8 +45,8 @@ impl OwnPod {
     pub(super) fn from_environment() -> Result<Self> {
         let variable =
             |name| std::env::var(name).with_context(|| format!("{name} is not set; the chart of this release sets it"));
-        let ip: IpAddr = variable("POD_IP")?.parse().context("POD_IP is no address")?;
-        let replicas = variable("OVERLAY_CONTROLLERS")?.parse().context("OVERLAY_CONTROLLERS is no number")?;
+        let ip: IpAddr = variable("POD_IP")?.parse().context("POD_IP is not an address")?;
+        let replicas = variable("OVERLAY_CONTROLLERS")?.parse().context("OVERLAY_CONTROLLERS is not a number")?;
         Ok(Self { name: variable("POD_NAME")?, address: SocketAddr::new(ip, FEED_PORT), replicas })
     }
 }

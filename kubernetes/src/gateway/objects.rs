@@ -80,7 +80,7 @@ impl Objects {
         self.of_kind(kind).metadata(key)
     }
 
-    /// The routes of one kind; `None` if it is no kind of route.
+    /// The routes of one kind; `None` if it is not a kind of route.
     pub(super) fn routes(&self, kind: Kind) -> Option<&Store<RouteSpec>> {
         match kind {
             Kind::HttpRoute => Some(&self.http_routes),

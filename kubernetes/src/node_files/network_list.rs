@@ -101,7 +101,7 @@ mod tests {
         list["plugins"] = json!([list["plugins"][0], { "type": "tuning", "mtu": 1300 }, { "type": "mesh" }]);
         list["disableCheck"] = json!(true);
         fs::write(&path, list.to_string()).unwrap();
-        assert!(!update(&path).unwrap(), "another layout is no change");
+        assert!(!update(&path).unwrap(), "another layout is not a change");
         for damaged in [list.to_string().replace("1.0.0", "0.4.0").replace("bandwidth", "x"), format!("\u{feff}{list}")]
         {
             fs::write(&path, damaged).unwrap();

@@ -267,7 +267,7 @@ impl Reduce for discovery::EndpointSlice {
                 });
             }
         };
-        // A port without a number is no target for a Service. A protocol that is not carried is reported for the Service.
+        // A port without a number is not a target for a Service. A protocol that is not carried is reported for the Service.
         let is_carried = |given: &discovery::EndpointPort| protocol(given.protocol.as_deref()).is_some();
         let ports = self.ports.into_iter().flatten().filter(is_carried);
         let ports = ports.filter_map(|given| port(given.name, given.protocol, given.port?, flaws)).collect();
@@ -326,7 +326,7 @@ impl Reduce for core_v1::Node {
     }
 }
 
-/// The first address of each family; `None` if any text is no address that other hosts could send to.
+/// The first address of each family; `None` if any text is not an address that other hosts could send to.
 fn underlay<'a>(texts: impl Iterator<Item = &'a str>) -> Option<Vec<IpAddr>> {
     let parse = |text: &str| text.trim().parse().ok().filter(|address| !Prefix::host(*address).is_reserved());
     let all: Vec<IpAddr> = texts.map(parse).collect::<Option<_>>()?;

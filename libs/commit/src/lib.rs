@@ -3,7 +3,7 @@
 //! Use these macros only in the crate of a program, never in a library. A crate that uses one is compiled again after every
 //! commit. A build script would do that to all crates of its package, which is why these are macros.
 //!
-//! The commit is that of the Git checkout. Changes that are not committed do not show. Where the sources are no checkout, the
+//! The commit is that of the Git checkout. Changes that are not committed do not show. Where the sources are not a checkout, the
 //! environment variable `OVERLAY_COMMIT` can name it.
 
 #![forbid(unsafe_code)]

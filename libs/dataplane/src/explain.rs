@@ -141,7 +141,7 @@ mod tests {
             (CONTAINER, "192.0.2.1", 6, 22, Outcome::Reject(DropReason::PolicyReject), rule(0)),
             (CONTAINER, "192.0.2.1", 6, 23, Outcome::Reject(DropReason::PolicyDefault), default(Grounds::HostClosed)),
             ("192.0.2.1", CONTAINER, 6, 23, Outcome::Pass, default(Grounds::Members)),
-            // The same address on the outside is no host.
+            // The same address on the outside is not a host.
             (CONTAINER, "192.0.2.2", 6, 23, Outcome::Pass, default(Grounds::Egress)),
             ("192.0.2.2", CONTAINER, 6, 23, Outcome::Reject(DropReason::PolicyDefault), default(Grounds::Stranger)),
             (CONTAINER, "10.42.1.1", 47, 0, Outcome::Drop(DropReason::NestedTunnel), None),

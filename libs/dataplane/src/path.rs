@@ -74,7 +74,7 @@ pub(crate) fn find(tables: &Tables, origin: Origin, src: IpAddr, dst: IpAddr) ->
     }
 }
 
-/// Whether an address is outside, or belongs to a foreign peer that is no spoke.
+/// Whether an address is outside, or belongs to a foreign peer that is not a spoke.
 fn is_beyond_cluster(tables: &Tables, owner: Option<Route>, address: IpAddr) -> bool {
     let is_foreign = matches!(owner, Some(Route::Peer(peer)) if !tables.peer(peer).is_some_and(|peer| peer.member));
     is_foreign || tables.is_outside(address)

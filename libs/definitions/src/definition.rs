@@ -80,7 +80,7 @@ impl Definition {
     /// Parses the plain text of the control protocol. The values are not [checked](Self::check).
     ///
     /// # Errors
-    /// When the text is no definition of its kind, as one from a later release may be.
+    /// When the text is not a definition of its kind, as one from a later release may be.
     pub fn parse(key: &Key, text: &str) -> Result<Self, Invalid> {
         if key.kind == Kind::POLICY {
             return Ok(Self::Policy(text.to_owned()));

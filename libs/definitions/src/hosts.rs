@@ -39,7 +39,7 @@ pub fn members<'a>(certificates: impl IntoIterator<Item = &'a Certificate>, pool
     hosts
 }
 
-/// Returns the hosts in the store that are no members.
+/// Returns the hosts in the store that are not members.
 #[must_use]
 pub fn awaited(store: &Definitions, members: &Hosts, now_ms: u64) -> Hosts {
     let mut hosts = Hosts::new();

@@ -91,7 +91,7 @@ impl Proposal {
         Some(self.now_ms.next_multiple_of(unit_ms) + self.trial_ms?.next_multiple_of(unit_ms))
     }
 
-    /// Returns the edit that stores a text with this proposal's trial, unless that is no change.
+    /// Returns the edit that stores a text with this proposal's trial, unless that is not a change.
     ///
     /// Writing the text on trial again confirms it, or makes it part of this trial too. A second trial carries the text before both.
     #[must_use]

@@ -111,7 +111,7 @@ pub fn is_configured(text: &str) -> bool {
     text.starts_with(CONFIGURED)
 }
 
-/// Describes a text that is no JSON of its kind.
+/// Describes a text that is not valid JSON of its kind.
 #[must_use]
 pub fn malformed(error: &serde_json::Error) -> SpecError {
     let why = error.to_string().chars().filter(|character| !character.is_control()).take(MAX_MESSAGE_CHARS).collect();

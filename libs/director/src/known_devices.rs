@@ -37,7 +37,7 @@ pub enum DeviceState {
     Active,
     /// Its time is over. It keeps its addresses.
     Expired,
-    /// Its host is no member, or does not own its addresses.
+    /// Its host is not a member, or does not own its addresses.
     HostGone,
     /// This host has not reserved its addresses, or another device has one of them or its key.
     Unreserved,

@@ -43,7 +43,7 @@ pub struct Packet {
     pub rule_list: u64,
     /// Its length, of which `bytes` may be a part.
     pub length: u32,
-    /// Its headers; `None`: it is no valid IP packet.
+    /// Its headers; `None`: it is not a valid IP packet.
     pub headers: Option<Headers>,
     /// Its first bytes.
     pub bytes: Box<[u8]>,

@@ -243,7 +243,7 @@ mod tests {
             let mut packet =
                 echo_request(from.parse().expect("ip"), to.parse().expect("ip"), 77, 513, PAYLOAD).expect("one family");
             let headers = Headers::parse(&packet).expect("valid");
-            assert_eq!(reply_ids(&headers, &packet), None, "a request is no reply");
+            assert_eq!(reply_ids(&headers, &packet), None, "a request is not a reply");
             let at = usize::from(headers.l4_offset);
             assert_eq!(packet[at], request);
             packet[at] = reply;

@@ -50,7 +50,7 @@ pub enum Host {
     Address(IpAddr),
 }
 
-/// The reason why a text is no backend's URL.
+/// The reason why a text is not a backend's URL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages describe the variants")]

@@ -206,7 +206,7 @@ impl IngressPath {
     /// The keys of a rule that match it.
     ///
     /// # Errors
-    /// When it is no valid path or expression.
+    /// When it is not a valid path or expression.
     pub fn condition(&self, matching: Matching) -> Result<Table, String> {
         self.typed_match().condition(matching).map(|rule| rule.to_table()).map_err(|refusal| refusal.to_string())
     }

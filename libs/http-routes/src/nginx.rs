@@ -187,7 +187,7 @@ impl NewQuery {
     /// Joins a rewritten path with the query for the target that was sent.
     ///
     /// # Errors
-    /// When the result is no valid target.
+    /// When the result is not a valid target.
     pub fn apply(&self, regex: Option<&Pattern>, sent: &Uri, new_path: &str) -> Result<Uri, Reason> {
         let path = normalise::path(sent.path())?;
         let groups = regex.and_then(|regex| regex.0.captures(&path));

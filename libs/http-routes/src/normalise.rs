@@ -135,7 +135,7 @@ pub(crate) fn is_normal(given: &str) -> bool {
 /// A target with another path and the same query.
 ///
 /// # Errors
-/// When the result is no valid target.
+/// When the result is not a valid target.
 pub fn with_path(uri: &Uri, path: &str) -> Result<Uri, Reason> {
     let text = uri.query().map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
     PathAndQuery::try_from(text).map(Uri::from).map_err(|_| Reason::BadPath)

@@ -23,7 +23,7 @@ const MAX_MD5_SALT_BYTES: usize = 8;
 const MAX_SHA_SALT_BYTES: usize = 16;
 
 const DAMAGED: &str = "the hash is cut off or damaged; copy it again, or make one with `htpasswd -nB NAME`";
-const UNKNOWN: &str = "this is no hash of bcrypt, apr1, SHA-1 or SHA-2, and plain text and crypt are unsafe; \
+const UNKNOWN: &str = "this is not a hash of bcrypt, apr1, SHA-1 or SHA-2, and plain text and crypt are unsafe; \
     make one with `htpasswd -nB NAME`, and put it in single quotes in a shell";
 
 /// A user with the hash of a password.
@@ -85,7 +85,7 @@ pub struct FileError {
 /// Parses a password file. It may have empty lines, comments, and a remark as each user's third field.
 ///
 /// # Errors
-/// With the first line that is no user, or if there are no users.
+/// With the first line that is not a user, or if there are no users.
 pub fn parse_file(text: &str) -> Result<Vec<User>, FileError> {
     let mut users = Vec::new();
 

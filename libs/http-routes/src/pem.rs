@@ -13,7 +13,7 @@ use crate::file;
 
 /// The first bytes of Java's formats JKS and JCEKS.
 const KEY_STORE_MAGIC: [&[u8]; 2] = [b"\xfe\xed\xfe\xed", b"\xce\xce\xce\xce"];
-/// The first bytes of PKCS #12 with indefinite lengths, which is no DER.
+/// The first bytes of PKCS #12 with indefinite lengths, which is not valid DER.
 const STREAMED_PKCS12: &[u8] = b"\x30\x80\x02\x01\x03";
 
 /// A format that has to be converted first.

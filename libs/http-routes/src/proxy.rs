@@ -287,7 +287,7 @@ impl ProxyDefinition {
             (
                 acme.and_then(|it| it.email.as_ref()).is_some_and(|it| !it.contains('@')),
                 "acme.email",
-                "this is no mail address",
+                "this is not an email address",
             ),
             (!(0.0..=100.0).contains(&proxy.sample_percent), "sample_percent", "write 0 to 100"),
             (proxy.local_domains.len() > MAX_LOCAL_DOMAINS, "local_domains", "name at most 16"),

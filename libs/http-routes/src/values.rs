@@ -51,7 +51,7 @@ impl Invalid {
 /// Reads a value, and names the key of a fault.
 ///
 /// # Errors
-/// When the value is no `T`.
+/// When the value is not a `T`.
 pub fn read<T: DeserializeOwned>(value: Value) -> Result<T, Invalid> {
     serde_path_to_error::deserialize(value).map_err(|error| {
         let key = error.path().to_string();
@@ -222,7 +222,7 @@ impl TryFrom<String> for Pattern {
         let anchored = build(&text).and_then(|_| build(&format!("^(?:{text})$")));
         anchored
             .map(|it| Self(Box::new(it)))
-            .map_err(|error| format!("{} is no regular expression: {error}", quoted(&text)))
+            .map_err(|error| format!("{} is not a regular expression: {error}", quoted(&text)))
     }
 }
 

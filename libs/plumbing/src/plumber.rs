@@ -646,7 +646,7 @@ impl Plumber {
 impl Plumber {
     /// Publishes several ports together, and returns each with whether it is new. Repeating a request gives the same answer. If an
     /// engine asks for a port again with another link of the same container, the port moves to that link. `beside` has the inodes of
-    /// the caller's own sockets, which are no conflict.
+    /// the caller's own sockets, which are not a conflict.
     ///
     /// # Errors
     /// When a request is invalid, its port is in use, or the kernel refuses; then nothing has changed.

@@ -229,7 +229,7 @@ impl PlumbingHandle {
                 Box::pin(async move {
                     let outcome = work(plumber).await;
                     outputs.publish(plumber);
-                    // A caller that stopped waiting is no error here: the work is done and saved.
+                    // A caller that stopped waiting is not an error here: the work is done and saved.
                     drop(reply.send(outcome));
                 })
             }))

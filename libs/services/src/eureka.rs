@@ -228,7 +228,7 @@ pub fn instance_json(found: &Found<'_>) -> Value {
 pub fn registration(app: &str, bytes: &[u8], by: Registrant<'_>) -> Result<Registration, SpecError> {
     let refused = |field: &'static str, why: String| SpecError { field, why };
     let body: Value =
-        serde_json::from_slice(bytes).map_err(|error| refused("body", format!("it is no JSON: {error}")))?;
+        serde_json::from_slice(bytes).map_err(|error| refused("body", format!("it is not valid JSON: {error}")))?;
     let instance = &body["instance"];
     let name = service_name(app);
     if !is_service_name(&name) {

@@ -241,7 +241,7 @@ pub fn essence(query: &[u8]) -> Vec<u8> {
 /// The letters of the question's name; none if it is compressed.
 fn letters(message: &mut [u8]) -> impl Iterator<Item = &mut u8> {
     let end = name_end(message).unwrap_or(HEADER_BYTES).min(message.len());
-    // A length byte is at most 63, which is no letter.
+    // A length byte is at most 63, which is not a letter.
     message.get_mut(HEADER_BYTES..end).unwrap_or_default().iter_mut().filter(|byte| byte.is_ascii_alphabetic())
 }
 

@@ -72,7 +72,7 @@ impl Registrant<'_> {
     /// As [`Self::address`], and when there is no port.
     pub(crate) fn socket(self, written: &str, instance: &str) -> Result<SocketAddr, String> {
         let parts = written.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
-        let (host, port) = parts.ok_or_else(|| format!("`{}` is no host with a port", shown(written)))?;
+        let (host, port) = parts.ok_or_else(|| format!("`{}` is not a host with a port", shown(written)))?;
         let host = if host.is_empty() { "localhost" } else { host };
         let address = match (self.stand_in(host, instance), literal(host)?, self) {
             (Some(address), ..) | (None, Some(address), _) => address,
@@ -141,7 +141,7 @@ fn literal(text: &str) -> Result<Option<IpAddr>, String> {
     }
     let is_name = text.len() <= MAX_NAME_BYTES
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
-        // A mistyped address is no name. One label of digits can be the id of a container.
+        // A mistyped address is not a name. One label of digits can be the id of a container.
         && (text.bytes().any(|byte| byte.is_ascii_alphabetic()) || !text.contains('.'));
     if is_name { Ok(None) } else { Err(format!("`{}` is neither an IP address nor a host name", shown(text))) }
 }

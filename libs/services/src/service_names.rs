@@ -145,7 +145,7 @@ impl ServiceNames {
             [] | ["service" | "virtual" | "node" | "addr"] => Lookup::Empty,
             [tag] | [tag, "service"] if tag.starts_with('_') => Lookup::Empty,
             [name, "service"] => self.instances(name, &all),
-            // `_NAME._TAG`, where a protocol is no tag (RFC 2782 names, as Consul takes them).
+            // `_NAME._TAG`, where a protocol is not a tag (RFC 2782 names, as Consul takes them).
             [name, tag] | [name, tag, "service"] if name.starts_with('_') && tag.starts_with('_') => {
                 let tag = Some(&tag[1..]).filter(|tag| !["tcp", "udp"].contains(tag));
                 self.instances(&name[1..], &Wanted { tag, ..all })

@@ -50,7 +50,7 @@ const SHORT_ID_DIGITS: usize = 12;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ZoneError {
     /// The domain is not a valid name.
-    #[error("`{0}` is no domain name")]
+    #[error("`{0}` is not a domain name")]
     Domain(String),
 }
 

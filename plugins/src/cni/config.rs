@@ -132,7 +132,7 @@ impl NetworkConfig {
         let list = |key: &str, value: Option<&Value>| match value {
             None | Some(Value::Null) => Ok(Vec::new()),
             Some(value) => serde_json::from_value::<Vec<String>>(value.clone()).map_err(|error| {
-                CniError::new(error::CONFIG, format!("{key} is no list of addresses"), error.to_string())
+                CniError::new(error::CONFIG, format!("{key} is not a list of addresses"), error.to_string())
             }),
         };
         let mut texts = list("runtimeConfig.ips", self.runtime("ips"))?;
@@ -148,7 +148,7 @@ impl NetworkConfig {
             let address = text.split('/').next().unwrap_or_default().trim().parse();
             address.map_err(|error| {
                 let shown: String = text.chars().take(64).collect();
-                CniError::new(error::CONFIG, format!("{shown:?} is no address"), format!("{error}"))
+                CniError::new(error::CONFIG, format!("{shown:?} is not an address"), format!("{error}"))
             })
         };
         texts.iter().filter(|text| !text.trim().is_empty()).map(parse).collect()
@@ -160,12 +160,12 @@ impl NetworkConfig {
         let value = match self.runtime("bandwidth") {
             None | Some(Value::Null) => return Ok(None),
             Some(Value::Object(value)) => value,
-            Some(_) => return Err(CniError::new(error::CONFIG, "runtimeConfig.bandwidth is no object", BANDWIDTH)),
+            Some(_) => return Err(CniError::new(error::CONFIG, "runtimeConfig.bandwidth is not an object", BANDWIDTH)),
         };
         let number = |key: &str| match value.iter().find(|(name, _)| name.eq_ignore_ascii_case(key)) {
             None | Some((_, Value::Null)) => Ok(0),
             Some((name, number)) => number.as_u64().ok_or_else(|| {
-                CniError::new(error::CONFIG, format!("runtimeConfig.bandwidth.{name} is no number"), BANDWIDTH)
+                CniError::new(error::CONFIG, format!("runtimeConfig.bandwidth.{name} is not a number"), BANDWIDTH)
             }),
         };
         let rate = |rate: u64, burst: u64| {
@@ -190,7 +190,7 @@ impl NetworkConfig {
             Some(_) => {
                 return Err(CniError::new(
                     error::CONFIG,
-                    "runtimeConfig.mac is no text",
+                    "runtimeConfig.mac is not a string",
                     "write it as 02:00:00:00:00:01",
                 ));
             }

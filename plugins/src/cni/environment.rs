@@ -67,7 +67,7 @@ fn arguments(text: &str) -> Result<Vec<(String, String)>, CniError> {
             None => Err(CniError::new(
                 error::ENVIRONMENT,
                 "CNI_ARGS is not acceptable",
-                format!("{:?} is no KEY=VALUE", pair.chars().take(64).collect::<String>()),
+                format!("{:?} is not KEY=VALUE", pair.chars().take(64).collect::<String>()),
             )),
         })
         .collect()

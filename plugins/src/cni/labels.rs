@@ -56,7 +56,7 @@ pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Result<(L
     Ok((labels, left_out))
 }
 
-/// Adds a pair chosen by the engine. One that is no valid label is skipped, because no rule can name it.
+/// Adds a pair chosen by the engine. One that is not a valid label is skipped, because no rule can name it.
 ///
 /// # Errors
 /// When there is no room for it.
@@ -84,7 +84,7 @@ fn word(place: &str, key: &str, value: &Value) -> Result<String, CniError> {
     }
     let shown: String = format!("{key}={text}").chars().take(130).collect();
     let why = "key and value have letters, digits, `.`, `_`, `-` and `/`, and at most 63 characters each";
-    Err(CniError::new(error::CONFIG, format!("{shown:?} in {place} is no label"), why))
+    Err(CniError::new(error::CONFIG, format!("{shown:?} in {place} is not a label"), why))
 }
 
 /// `args.cni.labels`: a list of objects with `key` and `value`, or one object.
@@ -115,7 +115,7 @@ fn annotated(config: &NetworkConfig) -> Result<Vec<(String, String)>, CniError> 
         Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
         None => {
             let shown: String = pair.chars().take(64).collect();
-            Err(CniError::new(error::CONFIG, format!("{shown:?} in {ANNOTATION} is no label"), "it is no KEY=VALUE"))
+            Err(CniError::new(error::CONFIG, format!("{shown:?} in {ANNOTATION} is not a label"), "it is not KEY=VALUE"))
         }
     };
     pairs.map(pair).collect()

@@ -11,11 +11,11 @@ pub(super) fn parse(value: Option<&Value>) -> Result<Vec<Mapping>, CniError> {
     let list = match value {
         None | Some(Value::Null) => return Ok(Vec::new()),
         Some(Value::Array(list)) => list,
-        Some(_) => return Err(wrong("it is no list")),
+        Some(_) => return Err(wrong("it is not a list")),
     };
     let mut found = Vec::with_capacity(list.len());
     for entry in list {
-        let Value::Object(entry) = entry else { return Err(wrong("an entry is no object")) };
+        let Value::Object(entry) = entry else { return Err(wrong("an entry is not an object")) };
         found.extend(mapping(entry)?);
     }
     Ok(found)
@@ -26,7 +26,7 @@ fn mapping(entry: &Map<String, Value>) -> Result<Option<Mapping>, CniError> {
     let text = |key: &str| match field(key) {
         None | Some(Value::Null) => Ok(""),
         Some(Value::String(text)) => Ok(text.trim()),
-        Some(_) => Err(wrong(&format!("{key} is no text"))),
+        Some(_) => Err(wrong(&format!("{key} is not a string"))),
     };
     let port = |key: &str| match field(key) {
         None | Some(Value::Null) => Ok(0),
@@ -34,7 +34,7 @@ fn mapping(entry: &Map<String, Value>) -> Result<Option<Mapping>, CniError> {
         Some(value) if value.as_i64().is_some_and(|number| number <= 0) => Ok(0),
         Some(value) => {
             let number = value.as_u64().and_then(|number| u16::try_from(number).ok());
-            number.ok_or_else(|| wrong(&format!("{key} is no port")))
+            number.ok_or_else(|| wrong(&format!("{key} is not a port")))
         }
     };
     let host_port = port("hostPort")?;
@@ -51,7 +51,7 @@ fn mapping(entry: &Map<String, Value>) -> Result<Option<Mapping>, CniError> {
     };
     let host_ip = match text("hostIP")? {
         "" => None,
-        text => Some(text.parse().map_err(|_| wrong(&format!("hostIP {} is no address", shown(text))))?),
+        text => Some(text.parse().map_err(|_| wrong(&format!("hostIP {} is not an address", shown(text))))?),
     };
     Ok(Some(Mapping { host_ip, host_port, container_port, protocol }))
 }

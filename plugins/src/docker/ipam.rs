@@ -103,7 +103,7 @@ impl Driver {
         let wanted = match request.address.as_str() {
             "" => None,
             text => {
-                Some(text.parse::<IpAddr>().map_err(|_| Refusal::unreadable(format_args!("{text:?} is no address")))?)
+                Some(text.parse::<IpAddr>().map_err(|_| Refusal::unreadable(format_args!("{text:?} is not an address")))?)
             }
         };
         let (hold, network) = {
@@ -199,7 +199,7 @@ pub(super) fn parse(text: &str, what: &str) -> Result<Option<Prefix>, Refusal> {
     if text.is_empty() {
         return Ok(None);
     }
-    text.parse().map(Some).map_err(|error| Refusal::new(format!("overlayd: {what} {text:?} is no prefix: {error}")))
+    text.parse().map(Some).map_err(|error| Refusal::new(format!("overlayd: {what} {text:?} is not a prefix: {error}")))
 }
 
 fn refuse_overlap(state: &State, named: Option<Prefix>) -> Result<(), Refusal> {

@@ -39,7 +39,7 @@ const MAX_PORTS: usize = 4096;
 pub(super) fn check_ids(ids: &[&str]) -> Result<(), Refusal> {
     match ids.iter().find(|id| !is_id(id)) {
         None => Ok(()),
-        Some(id) => Err(Refusal::unreadable(format_args!("{:?} is no id", id.chars().take(64).collect::<String>()))),
+        Some(id) => Err(Refusal::unreadable(format_args!("{:?} is not an id", id.chars().take(64).collect::<String>()))),
     }
 }
 
@@ -49,7 +49,7 @@ pub(super) fn address(text: &str) -> Result<Option<IpAddr>, Refusal> {
     if alone.is_empty() {
         return Ok(None);
     }
-    alone.parse().map(Some).map_err(|_| Refusal::unreadable(format_args!("{alone:?} is no address")))
+    alone.parse().map(Some).map_err(|_| Refusal::unreadable(format_args!("{alone:?} is not an address")))
 }
 
 /// Derives a unique, locally administered hardware address from the endpoint's id.

@@ -157,7 +157,7 @@ fn protocol(number: u8) -> Result<PortProtocol, Refusal> {
 fn host_ip(text: &str) -> Result<Option<IpAddr>, Refusal> {
     match text {
         "" => Ok(None),
-        _ => text.parse().map(Some).map_err(|_| Refusal::unreadable(format_args!("{text:?} is no address"))),
+        _ => text.parse().map(Some).map_err(|_| Refusal::unreadable(format_args!("{text:?} is not an address"))),
     }
 }
 

@@ -61,7 +61,7 @@ pub(super) async fn run(listener: StdListener, driver: Arc<Driver>) -> io::Resul
             let service = service_fn(move |request| answer(request, Arc::clone(&driver)));
             let mut http = http1::Builder::new();
             http.timer(TokioTimer::new()).header_read_timeout(Duration::from_secs(60));
-            // A peer that goes away is no error of ours.
+            // A peer that goes away is not an error of ours.
             let _ = http.serve_connection(TokioIo::new(stream), service).await;
             drop(permit);
         });

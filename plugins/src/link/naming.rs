@@ -75,7 +75,7 @@ pub(crate) fn mac(text: &str) -> Result<String, LinkError> {
         _ => "it must be written as 02:00:00:00:00:01",
     };
     let shown: String = text.chars().take(64).collect();
-    Err(LinkError::new(Cause::Request, format!("{shown:?} is no hardware address"), why))
+    Err(LinkError::new(Cause::Request, format!("{shown:?} is not a hardware address"), why))
 }
 
 #[cfg(test)]

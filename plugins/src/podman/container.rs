@@ -171,7 +171,7 @@ impl Container {
         self.options().iter().any(|word| word.split('=').next() == Some(option))
     }
 
-    /// The servers that `--dns` names; none if one of them is no address, as in `--dns none`.
+    /// The servers that `--dns` names; none if one of them is not an address, as in `--dns none`.
     pub(super) fn dns_servers(&self) -> Vec<IpAddr> {
         let words = self.options();
         let values = words.iter().enumerate().filter_map(|(at, word)| match word.as_str() {

@@ -43,7 +43,7 @@ pub(super) struct Files {
     entries: BTreeMap<String, Entry>,
     /// The refused entries, in the order of their next attempts. One may become valid, or an I/O error may pass.
     retries: VecDeque<(String, FilePair)>,
-    /// The directory's entries that are no certificate in a known layout, each with its format if that is known.
+    /// The directory's entries that are not certificates in a known layout, each with its format if that is known.
     unknown: BTreeMap<String, Option<FileError>>,
     /// The names that a file has ever covered.
     covered: BTreeSet<String>,

@@ -77,7 +77,7 @@ impl FakeDaemon {
     fn take_reports(&self) -> Vec<ProxyReport> {
         let to_report = |request| match request {
             Request::Proxy(ProxyRequest::Report(report)) => *report,
-            other => panic!("{other:?} is no report"),
+            other => panic!("{other:?} is not a report"),
         };
         self.requests.try_iter().map(to_report).collect()
     }

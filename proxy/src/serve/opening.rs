@@ -36,7 +36,7 @@ pub(super) struct Opening {
 #[derive(PartialEq, Eq)]
 pub(super) enum Start {
     Data,
-    /// It leaves without sending anything, as health checks do. That is no failure.
+    /// It leaves without sending anything, as health checks do. That is not a failure.
     Closed,
 }
 

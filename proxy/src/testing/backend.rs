@@ -165,7 +165,7 @@ impl Server {
 
             match behaviour.as_str() {
                 "close" => return,
-                "garbage" => return wire.write("this is no HTTP\r\n\r\n").await,
+                "garbage" => return wire.write("this is not HTTP\r\n\r\n").await,
                 "" if request.header("upgrade") == "websocket" => return echo_websocket(wire).await,
                 "events" => self.send_events(&mut wire, &request).await,
                 "hold" => {

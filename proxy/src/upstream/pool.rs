@@ -92,7 +92,7 @@ impl Pool {
         if transport.is_to_url { usual.max(self.members.load().len()) } else { usual }
     }
 
-    /// Whether it has an instance that is no standby.
+    /// Whether it has an instance that is not a standby.
     pub(crate) fn has_ready_member(&self) -> bool {
         self.members.load().iter().any(|member| member.weight > 0)
     }

@@ -94,7 +94,7 @@ impl Absences {
             has_newcomer |= is_heard && self.unknown_at[&member.host].is_some_and(|at| at >= since);
         }
 
-        // One host on its own is no majority either.
+        // One host on its own is not a majority either.
         let is_pair = all.voters == 2;
         let has_lasting_majority = lasting.voters > 1 && lasting.has_majority();
         all.has_majority() || is_pair || has_lasting_majority || has_newcomer && 2 * lasting.heard >= lasting.voters

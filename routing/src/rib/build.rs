@@ -212,7 +212,7 @@ fn collect(input: &RibInput) -> Vec<Claim> {
         refusal: None,
     };
     claims.extend(input.local.prefixes.iter().map(|prefix| local(*prefix, ClaimSource::OwnPrefix, 0)));
-    // A host announces a foreign peer's network on that peer's behalf, so the two are no rivals.
+    // A host announces a foreign peer's network on that peer's behalf, so the two are not rivals.
     let is_of_peer = |prefix: &Prefix| {
         !prefix.is_default_route() && input.foreign.iter().any(|peer| peer.allowed_ips.contains(prefix))
     };

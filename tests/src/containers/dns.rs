@@ -325,7 +325,7 @@ fn paced_gently(container: &Container, server: SocketAddr, rate: u64, time: Dura
     })
 }
 
-/// Bytes that are no good question, of every kind: short, random, answers, cut, with loops, with wrong counts.
+/// Bytes that are not good questions, of every kind: short, random, answers, cut, with loops, with wrong counts.
 fn garbage(number: u32, random: &mut ChaCha20Rng) -> Vec<u8> {
     let mut bytes = question(number as u16);
     match number % 8 {

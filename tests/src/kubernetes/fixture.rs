@@ -9,7 +9,7 @@
 //! | Service `one-local` | the same pod behind [`LOCAL_PORT`], of type LoadBalancer |
 //! | Service `one-near` | the same pod behind [`NEAR_PORT`] |
 //!
-//! [`API_HOST`] is no member, so it plays the client and the server outside the cluster.
+//! [`API_HOST`] is not a member, so it plays the client and the server outside the cluster.
 
 use anyhow::{Context as _, Result};
 use overlay_netns_harness::kubernetes::{API_HOST, Kubernetes, Pod, who_program};

@@ -115,7 +115,7 @@ impl Block {
         SHELLS.contains(&self.language.as_str())
     }
 
-    /// Its first line that is no comment, without a prompt.
+    /// Its first line that is not a comment, without a prompt.
     pub fn first_command(&self) -> &str {
         let line = self.lines.iter().map(|line| line.trim()).find(|line| !line.starts_with('#')).unwrap_or_default();
         split_prompt(line).map_or(line, |(_, command)| command)

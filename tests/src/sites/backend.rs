@@ -119,7 +119,7 @@ fn serve(stream: &TcpStream, state: &Mutex<State>, id: &str) -> Result<()> {
         let chunked = "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n";
         match behaviour {
             "close" => return Ok(()),
-            "garbage" => return wire.write("this is no HTTP\r\n\r\n"),
+            "garbage" => return wire.write("this is not HTTP\r\n\r\n"),
             "hold" => hold(),
             "events" => {
                 wire.write(format!("{chunked}9\r\ndata: 1\n\n\r\n"))?;

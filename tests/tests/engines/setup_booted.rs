@@ -143,7 +143,7 @@ fn containerd_is_connected_unless_that_takes_pods_or_containers_from_their_netwo
     assert_eq!(setup(&host, "--yes"), "cni");
     assert_eq!(setup(&host, "--dry-run"), "");
 
-    // A firewall that it cannot open is no success.
+    // A firewall that it cannot open is not a success.
     sh(&host, "nft 'table inet mine { chain out { type filter hook forward priority 0; policy drop; }; }'");
     host.until("overlayctl status | grep FORWARD_DROPPED", LIMIT).unwrap();
     assert!(sh(&host, "! overlayctl setup").contains("nft add rule inet mine out"));

@@ -227,7 +227,7 @@ fn data_that_fails_in_one_direction_is_shown_so_at_both_ends_and_nowhere_else() 
     for peer in [&there, &back] {
         match peer.control {
             ControlState::Suspect => late(format_args!("{} did not answer a probe in time", peer.name)),
-            state => assert_eq!(state, ControlState::Up, "a path's state is no verdict"),
+            state => assert_eq!(state, ControlState::Up, "a path's state is not a verdict"),
         }
     }
     assert!(problem(&there).unwrap().contains("ours die on the way there"), "{:?}", there.problems);

@@ -47,7 +47,7 @@ fn authority_outlives_the_first_host() {
     let (code, text) = lab.refused("h1", &["leave"]).unwrap();
     assert!(code == 5 && text.contains("only copy"), "{code} {text}");
     let (code, _) = lab.refused("h2", &["invite"]).unwrap();
-    assert_eq!(code, 6, "h2 is no issuer yet");
+    assert_eq!(code, 6, "h2 is not an issuer yet");
     for host in ["h1", "h2"] {
         passphrase(&lab, host);
     }
@@ -286,7 +286,7 @@ fn host_with_another_identity_waits_in_standby_until_it_leaves() {
     std::fs::remove_file(state(&lab, "h2", "identity.key")).unwrap();
     lab.lab.ctl_ok("h2", &["key", "generate", "--out", "/var/lib/overlay/identity.key"]).unwrap();
     lab.lab.start_daemon("h2").unwrap();
-    wait_for("h2 to say why it is no member", LIMIT, || {
+    wait_for("h2 to say why it is not a member", LIMIT, || {
         lab.refused("h2", &["status"]).ok().filter(|(_, text)| text.contains("error[IDENTITY]"))
     })
     .unwrap();

@@ -27,7 +27,7 @@ tests:
       - {expr: 'count(ALERTS)', eval_time: 19m, exp_samples: [{labels: '{}', value: 14}]}
       - {expr: ALERTS, eval_time: 35m, exp_samples: []}
 
-  - name: a standby, a few errors and a fresh certificate of six days are no faults
+  - name: a standby, a few errors and a fresh certificate of six days are not faults
     interval: 1m
     input_series:
       - {series: 'overlay_gateway_controller_ready{job="overlay-gateway",pod="c1"}', values: 1x20}

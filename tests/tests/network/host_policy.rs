@@ -252,7 +252,7 @@ fn changed_policy_cuts_live_connections_both_ways_and_leaves_others_alone() {
     reset(&overlay);
 }
 
-/// The other direction of a flow is no loophole: what answers is cut with what asked.
+/// The other direction of a flow is not a loophole: what answers is cut with what asked.
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn answers_end_with_the_permission_to_ask() {

@@ -30,7 +30,7 @@ fn stream(namespace: &str, to: SocketAddr, seed: usize) {
     let mut confirmed = [0; 8];
     stream.read_exact(&mut confirmed).unwrap();
     assert_eq!(u64::from_be_bytes(confirmed), sent);
-    // Who closes before the other end has would reset what still comes, and that is no loss.
+    // Who closes before the other end has would reset what still comes, and that is not a loss.
     assert_eq!(stream.read(&mut [0]).unwrap(), 0);
 }
 

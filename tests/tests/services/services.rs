@@ -338,7 +338,7 @@ fn rule_about_a_service_lets_its_clients_in_and_nobody_else() {
     };
     wait_for("the rule to hold", MAX_WAIT, || (fate("h1c1", to) == Fate::Open).then_some(())).unwrap();
     assert_ne!(fate("h1c2", to), Fate::Open, "another client gets through");
-    // The neighbour of the instance is no instance.
+    // The neighbour of the instance is not an instance.
     assert_ne!(fate("h1c1", SocketAddr::new(overlay.container("h2c2").v4.into(), PORT)), Fate::Open);
     // The policy has no rule for the host's own checks.
     register(&overlay.lab, "h2", overlay.container("h2c2")).unwrap();

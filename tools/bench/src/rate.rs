@@ -42,7 +42,7 @@ struct Trial {
     tries: u32,
 }
 
-/// The trial during the search. It tolerates one disturbance, and a moment's delay is no loss.
+/// The trial during the search. It tolerates one disturbance, and a moment's delay is not a loss.
 const SEARCH: Trial = Trial { time: Duration::from_millis(250), least: 0.97, tries: 2 };
 /// The stricter trial that a rate must pass before it is reported.
 const CONFIRM: Trial = Trial { time: Duration::from_millis(750), least: 0.99, tries: 2 };

@@ -37,7 +37,7 @@ fn compile() -> Result<String> {
     let flags = ["-target", "bpfel", "-mcpu=v2", "-O2", "-Wall", "-Werror", "-c", "-o", "-"];
     let output = Command::new(COMPILER).args(flags).arg(SOURCE).current_dir(workspace()).output().context(COMPILER)?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let sections = sections(&output.stdout).context("the compiler's output is no object file")?;
+    let sections = sections(&output.stdout).context("the compiler's output is not an object file")?;
     ensure!(
         !sections.iter().any(|(name, _)| name.starts_with(b".rel")),
         "the programs must not have global data or calls"

@@ -216,7 +216,7 @@ fn measure(
 fn read(path: &Path) -> Result<Report> {
     match std::fs::read_to_string(path) {
         Ok(text) => serde_json::from_str(&text)
-            .with_context(|| format!("{} is no result of this measurement; move it away", path.display())),
+            .with_context(|| format!("{} is not a result of this measurement; move it away", path.display())),
         Err(_) => Ok(Report::default()),
     }
 }

@@ -134,7 +134,7 @@ fn count() -> Result<Counts> {
     packages::provide(packages::STAGES)?;
     let directory = tempfile::tempdir()?;
     let out = directory.path().join("counts");
-    let out = out.to_str().context("the temporary directory has a name that is no text")?;
+    let out = out.to_str().context("the temporary directory has a name that is not UTF-8")?;
     let toggle = format!("--toggle-collect={COUNTED}");
     let dump = format!("--dump-after={COUNTED}");
     let file = format!("--callgrind-out-file={out}");

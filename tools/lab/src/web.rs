@@ -23,7 +23,7 @@ pub(crate) fn start(lab: &Lab, container: &str, port: u16) -> Result<()> {
 /// Serves the listening socket at standard input, until killed.
 pub(crate) fn greet_all() -> Result<()> {
     let listener = TcpListener::from(io::stdin().as_fd().try_clone_to_owned()?);
-    listener.local_addr().context("standard input is no listening socket; use `cargo lab serve`")?;
+    listener.local_addr().context("standard input is not a listening socket; use `cargo lab serve`")?;
     std::thread::scope(|scope| {
         for _ in 0..THREADS {
             scope.spawn(|| listener.incoming().flatten().for_each(|stream| drop(greet(&stream))));

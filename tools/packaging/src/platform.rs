@@ -98,7 +98,7 @@ impl FromStr for Architecture {
 /// The names of the shared libraries that a program or library asks for, whatever its architecture.
 ///
 /// # Errors
-/// When the file is no ELF file.
+/// When the file is not an ELF file.
 pub fn needed_libraries(file: &Path) -> Result<Vec<String>> {
     let printed = run(Command::new("readelf").env("LC_ALL", "C").arg("--dynamic").arg(file))?;
     let lines = printed.lines().filter(|line| line.contains("(NEEDED)"));

@@ -38,7 +38,7 @@ pub type Identities = BTreeMap<IpAddr, Labels>;
 pub enum LabelError {
     /// A key or value is too long or contains invalid characters.
     #[error(
-        "`{0}` is no label: key and value have letters, digits, `.`, `_`, `-` and `/`, begin with a letter or digit, and \
+        "`{0}` is not a label: key and value have letters, digits, `.`, `_`, `-` and `/`, begin with a letter or digit, and \
          have at most 63 characters each"
     )]
     Word(String),

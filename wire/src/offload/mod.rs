@@ -44,7 +44,7 @@ pub enum OffloadError {
         len: usize,
     },
     /// The checksum field would overwrite another header field.
-    #[error("byte {0} of the headers is no checksum field")]
+    #[error("byte {0} of the headers is not a checksum field")]
     ChecksumField(usize),
     /// The packet's own length field differs from the bytes read.
     #[error("packet says {stated} bytes, {available} were read")]

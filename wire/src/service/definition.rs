@@ -86,7 +86,7 @@ impl FromStr for ServicePort {
         let refuse = || {
             SpecError::new(
                 "ports",
-                format!("`{text}` is no port; write [NAME=]PORT[:TARGET][/tcp|udp], as in http=80:8080"),
+                format!("`{text}` is not a port; write [NAME=]PORT[:TARGET][/tcp|udp], as in http=80:8080"),
             )
         };
         let (name, rest) = text.split_once('=').unwrap_or(("", text));
@@ -160,7 +160,7 @@ impl FromStr for Algorithm {
     fn from_str(name: &str) -> Result<Self, SpecError> {
         let found = Self::NAMES.iter().find(|(_, known)| *known == name).map(|(algorithm, _)| *algorithm);
         let names = || Self::NAMES.map(|(_, name)| name).join(", ");
-        found.ok_or_else(|| SpecError::new("lb", format!("`{name}` is no way to balance; use one of {}", names())))
+        found.ok_or_else(|| SpecError::new("lb", format!("`{name}` is not a way to balance; use one of {}", names())))
     }
 }
 
@@ -403,7 +403,7 @@ impl Definition {
                 return refuse("ports", format!("{}/{} stands there twice", port.port, port.protocol.name()));
             }
             if !port.name.is_empty() && (!is_service_name(&port.name) || !names.insert(&port.name)) {
-                return refuse("ports", format!("`{}` is no name of a port, or stands there twice", port.name));
+                return refuse("ports", format!("`{}` is not a name of a port, or stands there twice", port.name));
             }
         }
         let families = self.vip.iter().filter(|ip| ip.is_ipv4()).count();

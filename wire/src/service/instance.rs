@@ -106,14 +106,14 @@ impl Instance {
         }
         for id in std::iter::once(&self.id).chain(self.checks.iter().map(|check| &check.id)) {
             if !is_id(id) {
-                return refuse("id", format!("`{}` is no id: 1 to {MAX_ID_BYTES} printable characters", shown(id)));
+                return refuse("id", format!("`{}` is not an id: 1 to {MAX_ID_BYTES} printable characters", shown(id)));
             }
         }
         if self.weight > MAX_WEIGHT {
             return refuse("weight", format!("{} is above {MAX_WEIGHT}", self.weight));
         }
         if self.address.is_unspecified() || self.address.is_multicast() || self.address.is_loopback() {
-            return refuse("address", format!("{} is no address that others can reach", self.address));
+            return refuse("address", format!("{} is not an address that others can reach", self.address));
         }
         if self.tags.len() > MAX_TAGS || self.meta.len() > MAX_META || self.checks.len() > MAX_CHECKS {
             return refuse(

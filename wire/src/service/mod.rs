@@ -41,7 +41,7 @@ impl SpecError {
     #[must_use]
     pub fn name(text: &str) -> String {
         let shown: String = text.chars().take(64).flat_map(char::escape_debug).collect();
-        format!("`{shown}` is no name: 1 to 63 lower-case letters, digits and hyphens, with no hyphen at its ends")
+        format!("`{shown}` is not a name: 1 to 63 lower-case letters, digits and hyphens, with no hyphen at its ends")
     }
 }
 

@@ -16,7 +16,7 @@ const UNITS: [(&str, u32); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1000), (
 
 /// A string that is not a valid duration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is no length of time: write a number with ms, s, m or h, as in 500ms or 1m30s, up to 49 days")]
+#[error("`{0}` is not a duration: write a number with ms, s, m or h, as in 500ms or 1m30s, up to 49 days")]
 pub struct SpanError(String);
 
 impl Span {

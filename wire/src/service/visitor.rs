@@ -27,7 +27,7 @@ pub enum Visitor {
     Project(String, Option<String>),
 }
 
-/// The error for a text that is no entry.
+/// The error for a text that is not an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("write an address, a prefix without host bits, devices, device:NAME, net:NAME or project:NAME")]
 pub struct VisitorError;

@@ -209,7 +209,7 @@ impl Cluster {
         Ok(self.kubectl.pass_through(&words)?)
     }
 
-    /// The answer to `top --mesh` and `tap --mesh` on a machine that is no node.
+    /// The answer to `top --mesh` and `tap --mesh` on a machine that is not a node.
     pub(super) fn mesh_is_by_node(&self) -> Outcome {
         self.require_network("the mesh")?;
         let next =

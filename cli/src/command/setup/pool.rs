@@ -8,7 +8,7 @@ const SPACES: [&str; 2] = ["10.0.0.0/8", "198.18.0.0/15"];
 const LENGTHS: [u8; 3] = [14, 15, 16];
 /// The length of a host's subnet.
 const SUBNET_LENGTH: u8 = 24;
-/// A shorter prefix is no network, but a part of a default route, such as a VPN's 0.0.0.0/1.
+/// A shorter prefix is not a network, but a part of a default route, such as a VPN's 0.0.0.0/1.
 const MIN_NETWORK_LENGTH: u8 = 8;
 
 /// Other software's defaults inside [`SPACES`]. Those of Docker, Tailscale, Calico and most homes lie outside.

@@ -290,7 +290,7 @@ fn through_gateways(words: &Words, (head, scheme): (Parts, Scheme), ways: Vec<Ga
         let next = "give the address from which the client calls, as in `overlayctl trace 203.0.113.9 URL`";
         ApiError::new(
             Code::Usage,
-            format!("`{}` is no address", words.from),
+            format!("`{}` is not an address", words.from),
             "a Gateway knows its clients by address",
             next,
         )
@@ -319,7 +319,7 @@ fn parse(words: &Words) -> Result<(Parts, Scheme), ApiError> {
     let usage = |why: String| {
         ApiError::new(
             Code::Usage,
-            "this is no request",
+            "this is not a request",
             why,
             "write it as https://shop.example.com/api -X POST -H 'name: value'",
         )

@@ -27,7 +27,7 @@ pub(crate) async fn run(
         return Err(ApiError::new(
             Code::Unsupported,
             "this host keeps no history of flows",
-            "it does not enforce network policies: it is no node, or its agent has not sent any tables with policies",
+            "it does not enforce network policies: it is not a node, or its agent has not sent any tables with policies",
             "`overlayctl status` on the node says what is wrong",
         ));
     };

@@ -144,7 +144,7 @@ impl<'a> Backends<'a> {
 
         let host = &validation.hostname;
         if !is_host_name(host) {
-            return Err(Fault::new(Reason::Invalid, format!("{host} is no host name")));
+            return Err(Fault::new(Reason::Invalid, format!("{host} is not a host name")));
         }
 
         let alt_names = validation.subject_alt_names.iter();

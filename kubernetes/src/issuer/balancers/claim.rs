@@ -39,7 +39,7 @@ pub(super) struct Claim {
     pub(super) wish: Option<Wish>,
     /// The addresses in its status.
     pub(super) ingress: Vec<IpAddr>,
-    /// Whether its status also has an entry that is no address, such as a host name.
+    /// Whether its status also has an entry that is not an address, such as a host name.
     pub(super) has_other_ingress: bool,
     /// The addresses that its condition names.
     pub(super) assigned: Vec<IpAddr>,

@@ -69,7 +69,7 @@ pub enum DeviceExpiry {
 /// The plain form of a device's definition, which is also its table in the cluster's file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeviceDefinition {
-    /// The name of the host that it connects to, or the id of one that is no member.
+    /// The name of the host that it connects to, or the id of one that is not a member.
     pub host: String,
     /// Its WireGuard key.
     pub public_key: PublicKey,

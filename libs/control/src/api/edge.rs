@@ -77,7 +77,7 @@ pub struct EdgeAddress {
     pub standbys: Vec<String>,
     /// This host's part.
     pub here: EdgePart,
-    /// Why nobody announces it, or else why this host is no candidate, or else this host's interface for it.
+    /// Why nobody announces it, or else why this host is not a candidate, or else this host's interface for it.
     pub note: String,
 }
 

@@ -217,7 +217,7 @@ pub enum ProxyRun {
     Running,
     /// The host answers, but its proxy does not run.
     Stopped,
-    /// The host does not answer, or is no member.
+    /// The host does not answer, or is not a member.
     Unreachable,
 }
 

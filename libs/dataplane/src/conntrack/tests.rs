@@ -156,7 +156,7 @@ fn questions_of_a_busy_source_make_room_for_its_next_flows() {
     assert_eq!(world.flows().len(), 128);
     world.connect(A, 2, B, 80);
     let verdict = world.out(&mut segment(A, 1, B, 80, ACK, 1001, 5001, 10));
-    assert_eq!(verdict, Verdict::Forward(H2), "a connection that rests is no question");
+    assert_eq!(verdict, Verdict::Forward(H2), "a connection that rests is not a question");
 }
 
 #[test]

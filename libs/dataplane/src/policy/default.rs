@@ -22,7 +22,7 @@ pub enum Grounds {
     Hosts,
     /// A host's own ports are closed to the overlay.
     HostClosed,
-    /// The source is no member.
+    /// The source is not a member.
     Stranger,
     /// The destination is a foreign peer.
     ForeignPeer,
@@ -73,7 +73,7 @@ impl fmt::Display for Grounds {
             Self::HostEcho => "a host answers ping",
             Self::Hosts => "hosts of the cluster always answer each other's ping: it shows whether packets pass",
             Self::HostClosed => "a host's own ports are closed to the overlay unless a rule opens them",
-            Self::Stranger => "default members: the source is no member",
+            Self::Stranger => "default members: the source is not a member",
             Self::ForeignPeer => "default members: the destination is a foreign peer",
             Self::Deny => "default deny: no rule allows it",
             Self::Published => "the port is published on this host",

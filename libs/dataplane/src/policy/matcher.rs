@@ -150,7 +150,7 @@ impl<'a> Matches<'a> {
         Self { device_flow, ..self }
     }
 
-    /// Adds the rules whose domain the destination has. They take the place of those by label, because it is no container.
+    /// Adds the rules whose domain the destination has. They take the place of those by label, because it is not a container.
     #[inline]
     pub(super) fn with_domains(mut self, rules: Option<&'a RuleBits>) -> Self {
         if let Some(rules) = rules {

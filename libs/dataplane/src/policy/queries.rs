@@ -26,7 +26,7 @@ pub struct Query<'a> {
     pub name: &'a str,
     /// The name that the container was told to be an alias of this one. Recursive resolvers ask for the target again.
     pub alias: Option<&'a str>,
-    /// Whether the name is of a Kubernetes cluster, whose DNS is no stranger.
+    /// Whether the name is of a Kubernetes cluster, whose DNS is not a stranger.
     pub is_of_cluster: bool,
     /// Whether Docker's resolver stands behind the query, with the container's own servers.
     pub has_engine: bool,

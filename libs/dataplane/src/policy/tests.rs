@@ -57,8 +57,8 @@ fn hosts_ping_each_other_whatever_the_rules_say() {
     };
     assert!(passes("10.42.2.1", "10.42.1.1", protocol::ICMP));
     assert!(!passes("10.42.2.1", "10.42.1.1", protocol::UDP));
-    assert!(!passes("10.42.2.4", "10.42.1.1", protocol::ICMP), "a container is no host");
-    assert!(!passes("10.42.2.1", "10.42.1.4", protocol::ICMP), "a container is no host");
+    assert!(!passes("10.42.2.4", "10.42.1.1", protocol::ICMP), "a container is not a host");
+    assert!(!passes("10.42.2.1", "10.42.1.4", protocol::ICMP), "a container is not a host");
 }
 
 #[test]

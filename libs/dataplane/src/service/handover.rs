@@ -84,7 +84,7 @@ impl Translator {
             }
             found = Translation::Client { end, client, vip };
         }
-        // A ticket is no place to deliver to.
+        // A ticket is not a place to deliver to.
         (found != Translation::None || !is_ticket(tuple.src) && !is_ticket(tuple.dst)).then_some(found)
     }
 

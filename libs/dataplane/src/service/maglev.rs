@@ -6,7 +6,7 @@ use std::hash::Hasher as _;
 
 /// The table size: a prime well over 100 times the usual number of backends.
 const SIZE: usize = 65_537;
-/// The same on every host: the tables are no secret.
+/// The same on every host: the tables are not secret.
 const SEED: [u8; 16] = *b"overlay maglev 1";
 
 /// A lookup table from hashes to backends.

@@ -268,7 +268,7 @@ fn refusal_of_every_backend_reaches_the_client() {
 fn silent_backend_is_left_when_the_client_asks_again() {
     let mut host = Host::new(&TWO, &with(Algorithm::RoundRobin));
     let first = host.connect(1000);
-    // A copy at once is no sign of silence.
+    // A copy at once is not a sign of silence.
     assert_eq!(host.connect(1000), first);
     host.advance(Duration::from_secs(1));
     assert_ne!(host.connect(1000), first);

@@ -64,7 +64,7 @@ const MAX_NAME_CHARS: usize = 24;
 pub struct Secrets<'a> {
     /// The environment's variables, which take precedence.
     pub environment: &'a BTreeMap<String, String>,
-    /// The definitions in force. Without them a missing value is no mistake, and the file can only be checked, not applied.
+    /// The definitions in force. Without them a missing value is not a mistake, and the file can only be checked, not applied.
     pub in_force: Option<&'a DefinitionSet>,
 }
 

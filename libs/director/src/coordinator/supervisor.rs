@@ -87,7 +87,7 @@ pub enum Receipt {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
     Unneeded,
-    /// It is wanted and does not serve, which is no fault yet.
+    /// It is wanted and does not serve, which is not a fault yet.
     Starting {
         since: Instant,
     },

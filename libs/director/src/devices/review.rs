@@ -69,7 +69,7 @@ pub fn review(proposal: &Proposal, surroundings: &Surroundings<'_>) -> Review {
 /// Checks the name of a new device.
 ///
 /// # Errors
-/// When it is no label of a host name.
+/// When it is not a label of a host name.
 pub fn check_name(name: &str) -> Result<(), ApiError> {
     if is_service_name(name) {
         return Ok(());
@@ -156,7 +156,7 @@ impl<'a> Reviewer<'a> {
         let same_host = self.devices.get(key).map(|old| old.host).filter(|old| hosts.name_or_id(*old) == host_name);
         let Some(host) = same_host.or_else(|| hosts.find(&host_name)) else {
             let next = "apply the file again once it has joined";
-            self.review.notes.push(format!("{key} is skipped, because {host_name:.64} is no member; {next}"));
+            self.review.notes.push(format!("{key} is skipped, because {host_name:.64} is not a member; {next}"));
             return Ok(None);
         };
 

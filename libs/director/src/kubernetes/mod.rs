@@ -173,7 +173,7 @@ impl Kubernetes {
 
 /// The prefixes whose endpoints get new connections only if there are no others.
 pub(crate) fn avoided_prefixes(down: &[Prefix], tables: &Tables) -> ProtectedNetworks {
-    // A node that has gone back to flannel is no member any more, and its pods still answer.
+    // A node that has gone back to flannel is not a member any more, and its pods still answer.
     let on_flannel = tables.unmoved().unwrap_or_default();
     down.iter().filter(|prefix| !on_flannel.contains(prefix)).copied().collect()
 }

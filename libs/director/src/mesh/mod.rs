@@ -1,6 +1,6 @@
 //! The mesh: which ports of services go through this host's proxy, and which instances that may then connect to.
 //!
-//! Like the work on sites, this is no step of the director. The coordinator has it run as a job, and hands the director only the
+//! Like the work on sites, this is not a step of the director. The coordinator has it run as a job, and hands the director only the
 //! [`MeshFacts`].
 
 mod job;

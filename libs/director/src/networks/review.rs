@@ -67,7 +67,7 @@ pub fn check_name(name: &str) -> Result<(), ApiError> {
         return Err(ApiError::new(Code::Conflict, "the network `default` cannot be made", why, "choose another name"));
     }
     if !is_network_name(name) {
-        let what = format!("`{name}` is no name for a network");
+        let what = format!("`{name}` is not a name for a network");
         let next = "use letters, digits, dot, dash and underscore, first a letter or digit, at most 63";
         return Err(ApiError::new(Code::Invalid, what, "rules and records name it", next));
     }

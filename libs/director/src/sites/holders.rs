@@ -101,7 +101,7 @@ impl Holders {
                 false => host.presence.holders.get(name).filter(|service| services.contains_key(service.as_str())),
             });
             let said = said.next().filter(|_| services.len() > 1).or(witnessed);
-            // A new name waits for a healthy instance, so that its first answer after 404 is no error.
+            // A new name waits for a healthy instance, so that its first answer after 404 is not an error.
             let mut healthy =
                 services.iter().filter(|(_, members)| members.iter().any(|claimant| claimant.member.is_usable()));
             let (first, has_rival) = (healthy.next().map(|(service, _)| *service), healthy.next().is_some());

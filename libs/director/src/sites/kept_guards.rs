@@ -32,7 +32,7 @@ pub(super) struct Guard {
     pub(super) path: String,
     /// Without any, it only keeps the name under its guarded delegation, and from a wider site.
     pub(super) options: ClaimOptions,
-    /// Whether an instance without it has run beside one with it. If only the former is left, that is no change of a label.
+    /// Whether an instance without it has run beside one with it. If only the former is left, that is not a change of a label.
     pub(super) is_partial: bool,
     /// Whether every host can see it in a running instance that serves the name.
     pub(super) is_in_use: bool,

@@ -109,7 +109,7 @@ impl LookupSchedule {
 }
 
 impl Resolved {
-    /// Sorts and bounds the addresses. Servers rotate them, which is no change.
+    /// Sorts and bounds the addresses. Servers rotate them, which is not a change.
     pub(super) fn in_order(&self) -> Self {
         let all: BTreeSet<IpAddr> = self.addresses.iter().map(IpAddr::to_canonical).collect();
         let v4 = all.iter().filter(|address| address.is_ipv4()).take(MAX_ADDRESSES);

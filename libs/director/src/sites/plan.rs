@@ -329,7 +329,7 @@ impl Plan {
             let is_defined = info.claimed_under.is_none()
                 || set.is_some()
                 || detail.outline.login_services.contains(&target.service);
-            // A container that has been stopped for good is no fault, and its name goes soon.
+            // A container that has been stopped for good is not a fault, and its name goes soon.
             let concerns_proxy = is_served_here && (is_defined || pool.has_trusted);
             match (fault.clone(), pool.causes.get(self.tables.host.as_str()).cloned()) {
                 (Some(why), own_cause) if concerns_proxy || own_cause.is_some() => {

@@ -1,6 +1,6 @@
 //! The planner of sites, and the contents of its state file.
 //!
-//! Every operation here takes longer with more sites, so the planner is no part of the coordinator. Its driver owns it.
+//! Every operation here takes longer with more sites, so the planner is not part of the coordinator. Its driver owns it.
 
 use std::collections::BTreeMap;
 

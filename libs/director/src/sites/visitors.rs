@@ -26,7 +26,7 @@ struct Population<'a> {
 }
 
 impl<'a> Population<'a> {
-    /// The hosts' own addresses and those of the `proxies` stand for other clients, so they are no containers here.
+    /// The hosts' own addresses and those of the `proxies` stand for other clients, so they do not count as containers here.
     fn new(tables: &'a Tables, view: &'a View, proxies: &[IpAddr]) -> Self {
         let others: BTreeSet<&IpAddr> =
             view.networks.hosts().iter().chain(proxies).chain(tables.policy.devices().keys()).collect();

@@ -16,7 +16,7 @@ use Register::{R0, R1, R2, R6, R7, R10};
 /// The bytes that each source may write to the device, by its number in `overlay_dataplane::QueueKey`.
 #[derive(Debug)]
 pub struct Credits {
-    /// Zero is no limit; else one more than the bytes that are left.
+    /// Zero is unlimited; else one more than the bytes that are left.
     left: Numbers,
     program: OwnedFd,
 }

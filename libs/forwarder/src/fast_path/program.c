@@ -137,7 +137,7 @@ INLINE struct settings *live_settings(void)
 }
 
 // Reads the packet at an offset. Only the ordinary is accepted: a TCP segment in mid-stream or one UDP datagram, which fills
-// the buffer, is no fragment, and has no IP options.
+// the buffer, is not a fragment, and has no IP options.
 INLINE int parse(struct context *skb, u32 at, int is_ipv6, struct packet *packet)
 {
 	union headers header = {};

@@ -45,7 +45,7 @@ impl<'a> Directives<'a> {
         self.seconds(name).is_some()
     }
 
-    /// The argument of a directive; 0 if it is no number.
+    /// The argument of a directive; 0 if it is not a number.
     fn seconds(&self, name: &str) -> Option<u64> {
         let (_, value) = self.0.iter().find(|(known, _)| known.eq_ignore_ascii_case(name))?;
         Some(value.and_then(|value| seconds(value.trim_matches('"'))).unwrap_or(0))

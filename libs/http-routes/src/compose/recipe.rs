@@ -41,7 +41,7 @@ impl Base {
     /// Splits the definition of a site.
     ///
     /// # Errors
-    /// When `settings` is no list of names.
+    /// When `settings` is not a list of names.
     pub fn of_site(text: &str) -> Result<Self, Invalid> {
         Self::of_table(site::table(text)?)
     }

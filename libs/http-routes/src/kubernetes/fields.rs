@@ -33,7 +33,7 @@ impl<T: DeserializeOwned> Unchecked<T> {
     /// Reads it as strictly as the same key of a site.
     ///
     /// # Errors
-    /// When it is no valid `T`.
+    /// When it is not a valid `T`.
     pub fn check(&self, key: &str) -> Result<T, Invalid> {
         read(self.value.clone()).map_err(|invalid| {
             let is_list_item = invalid.key.starts_with('[');
@@ -45,7 +45,7 @@ impl<T: DeserializeOwned> Unchecked<T> {
 /// Parses a value that is written as a string.
 ///
 /// # Errors
-/// When it is no valid `T`.
+/// When it is not a valid `T`.
 pub fn parse<T: DeserializeOwned>(key: &str, text: &str) -> Result<T, Invalid> {
     read(text.into()).map_err(|invalid| invalid.below(key))
 }
@@ -53,7 +53,7 @@ pub fn parse<T: DeserializeOwned>(key: &str, text: &str) -> Result<T, Invalid> {
 /// Parses a value that may be absent.
 ///
 /// # Errors
-/// When it is no valid `T`.
+/// When it is not a valid `T`.
 pub fn parse_optional<T: DeserializeOwned>(key: &str, text: Option<&str>) -> Result<Option<T>, Invalid> {
     text.map(|text| parse(key, text)).transpose()
 }
@@ -61,7 +61,7 @@ pub fn parse_optional<T: DeserializeOwned>(key: &str, text: Option<&str>) -> Res
 /// Parses a list of values.
 ///
 /// # Errors
-/// When one is no valid `T`.
+/// When one is not a valid `T`.
 pub fn parse_list<T: DeserializeOwned>(key: &str, texts: &[impl AsRef<str>]) -> Result<Vec<T>, Invalid> {
     texts.iter().enumerate().map(|(index, text)| parse(&format!("{key}[{index}]"), text.as_ref())).collect()
 }

@@ -93,7 +93,7 @@ impl Bounce {
             tell.send(std::fs::read_link("/proc/thread-self").unwrap()).unwrap();
             let mut buffer = [0u8; 2048];
             while let Ok(length) = device.recv(&mut buffer) {
-                // The host's own multicast (MLD, router solicitation) is no traffic of anyone's.
+                // The host's own multicast (MLD, router solicitation) is nobody's traffic.
                 if !matches!((buffer[0] >> 4, buffer[24]), (6, 0xff)) {
                     counted.fetch_add(1, Ordering::Relaxed);
                     let _ = device.send(&buffer[..length]);
@@ -295,7 +295,7 @@ fn what_another_configuration_has_left_goes_with_the_next_start() {
             assert!(!there.contains(trace), "{trace} is left: {there}");
         }
         assert_eq!(plumber.reconcile(Scope::Everything).await.changes, Vec::<String>::new());
-        // A host that is no member any more has no configuration that says what there is.
+        // A host that is not a member any more has no configuration that says what there is.
         assert!(Plumber::clear(&config.state_dir, None).await.unwrap());
         let left = snapshot();
         assert!(!left.contains("overlay") && !left.contains("lookup 1001"), "{left}");
@@ -523,7 +523,7 @@ fn container_cannot_spoof_encapsulate_advertise_or_reach_host_ports() {
         plumber.set_host_policy(&HostPolicy::new(&opened, &|_: &str| None, &plumber.config().own_prefixes.clone()));
         assert_eq!(plumber.reconcile(Scope::Routing).await.problems, []);
         assert!(connect("10.42.1.1"), "the positive control failed");
-        // The kernel remembers the flow, and that is no damage to the table.
+        // The kernel remembers the flow, and that is not damage to the table.
         let known = sh("nft list table inet overlay-host");
         assert!(known.contains("10.42.1.4 . 10.42.1.1 . tcp"), "{known}");
         assert_eq!(plumber.reconcile(Scope::Everything).await.changes, Vec::<String>::new());
@@ -601,7 +601,7 @@ fn containers_on_other_bridges_ask_for_names_and_a_bridged_network_does_not() {
         assert!(asks(&lan, 53), "the positive control failed");
         sh("ip tuntap add nic mode tap && ip link set nic master br0");
         plumber.reconcile(Scope::Routing).await;
-        assert!(!asks(&lan, 53), "a port of it is no container's");
+        assert!(!asks(&lan, 53), "a port of it is not a container's");
         assert!(asks(&container, 53));
         // As Docker does for its internal networks.
         sh("nft add table ip filter; nft add chain ip filter ISOLATION");

@@ -127,7 +127,7 @@ fn read_service(
     if let Some(mut weights) = fields.object("Weights")? {
         let weight = weights.number("Passing")?.unwrap_or(1);
         registration.weight = u16::try_from(weight)
-            .map_err(|_| refused("Weights", format!("{weight} is no weight: it is from 0 to 256")))?;
+            .map_err(|_| refused("Weights", format!("{weight} is not a weight: it is from 0 to 256")))?;
     }
     let mut checks: Vec<Fields> = fields.object("Check")?.into_iter().collect();
     checks.extend(fields.objects("Checks")?);
@@ -207,7 +207,7 @@ impl Fields {
     fn parse(bytes: &[u8]) -> Result<Self, SpecError> {
         match serde_json::from_slice(bytes) {
             Ok(value) => Self::of("body", value),
-            Err(error) => Err(refused("body", format!("it is no JSON: {error}"))),
+            Err(error) => Err(refused("body", format!("it is not valid JSON: {error}"))),
         }
     }
 
@@ -250,7 +250,7 @@ impl Fields {
     fn port(&mut self) -> Result<u16, SpecError> {
         let port = self.number("Port")?.unwrap_or(0);
         u16::try_from(port)
-            .map_err(|_| refused("Port", format!("{port} is no port: it is from 1 to 65535, or 0 for none")))
+            .map_err(|_| refused("Port", format!("{port} is not a port: it is from 1 to 65535, or 0 for none")))
     }
 
     fn time(&mut self, field: &'static str) -> Result<Option<Span>, SpecError> {
@@ -262,7 +262,7 @@ impl Fields {
         };
         let refuse = || {
             let given = shown(&value.to_string());
-            refused(field, format!("{given} is no length of time: write 10s or a number of nanoseconds, up to 49 days"))
+            refused(field, format!("{given} is not a duration: write 10s or a number of nanoseconds, up to 49 days"))
         };
         time.and_then(time::span).map(Some).ok_or_else(refuse)
     }

@@ -26,7 +26,7 @@ pub(crate) enum ReadError {
     Io(io::ErrorKind),
     #[error("it does not exist")]
     Absent,
-    #[error("it is no regular file of at most 64 KiB")]
+    #[error("it is not a regular file of at most 64 KiB")]
     NoSmallFile,
     #[error("it is neither UTF-8 nor UTF-16")]
     NoText,

@@ -19,7 +19,7 @@ use crate::clock::unix_ms;
 use crate::tables::Tables;
 use crate::tls::certificate::Certificate;
 
-/// A limit that ends sooner than this is no problem by itself.
+/// A limit that ends sooner than this is not a problem by itself.
 const MIN_REPORTED_WAIT_MS: u64 = 30_000;
 
 pub(in crate::certificates) struct OrderReport<'a> {

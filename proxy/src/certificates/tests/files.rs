@@ -143,7 +143,7 @@ async fn unreadable_file_keeps_a_site_with_passwords_off_plain_http() {
     write(&cluster, "authority.crt", &valid_for(DAY).chain);
     cluster.run(1).await;
     cluster.hosts[0].assert_problem("authority.crt is refused", "authority.key: No such file");
-    assert_eq!(cluster.hosts[0].source(SITE), Source::None, "a certificate without a key is no site's");
+    assert_eq!(cluster.hosts[0].source(SITE), Source::None, "a certificate without a key is not a site's");
 
     symlink("nowhere", cluster.hosts[0].file("dangling.crt")).unwrap();
     cluster.run(1).await;

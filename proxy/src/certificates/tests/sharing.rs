@@ -142,7 +142,7 @@ async fn revoked_host_that_joined_after_the_order_causes_a_new_key() {
     cluster.run(2).await;
     let latecomer = cluster.hosts.remove(1);
     cluster.run(10).await;
-    assert_eq!(cluster.orders(), 1, "leaving the proxy is no revocation");
+    assert_eq!(cluster.orders(), 1, "leaving the proxy is not a revocation");
 
     cluster.revoked.insert(latecomer.name);
     cluster.run(10).await;

@@ -91,7 +91,7 @@ impl Retries {
             pause = Some(PAUSE * u32::from(attempts));
         }
 
-        // An idle timeout is no sign of overload, and the next attempt cannot meet one.
+        // An idle timeout is not a sign of overload, and the next attempt cannot meet one.
         if was_received && !matches!(result, Err(Failure::Expired)) {
             if !call.pool.budget.spend() {
                 return None;

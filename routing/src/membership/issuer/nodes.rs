@@ -97,7 +97,7 @@ impl Issuer {
     /// that name.
     ///
     /// # Errors
-    /// When a subnet is not one that Kubernetes assigns, another node has it, or a member that is no node has the name.
+    /// When a subnet is not one that Kubernetes assigns, another node has it, or a member that is not a node has the name.
     pub fn invite_node(
         &self,
         node: &Node,

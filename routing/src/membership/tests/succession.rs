@@ -29,7 +29,7 @@ fn blocks_of_a_demoted_issuer_return_without_subnets_in_use() {
     let mut first = Bench::new(&["10.42.0.0/16"]).issuer;
     let second = Issuer::restore(&first.commit(first.split().unwrap()).unwrap()).unwrap();
     assert_eq!(first.room() + second.room(), 255);
-    assert_eq!(first.exports(), 0, "a second issuer is no backup");
+    assert_eq!(first.exports(), 0, "a second issuer is not a backup");
 
     let mut blocks: Vec<Prefix> = second.slice().free().collect();
     blocks.extend([prefix("10.42.0.0/24"), prefix("10.43.0.0/16")]);

@@ -47,7 +47,7 @@ pub type Traffic = (Protocol, u16);
 /// The reason for the verdict at one end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reason {
-    /// The end is no pod, or its own node calls it.
+    /// The end is not a pod, or its own node calls it.
     Exempt,
     /// A rule of the admin tier.
     Admin,

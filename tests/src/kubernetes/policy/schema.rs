@@ -262,6 +262,6 @@ impl TryFrom<String> for Cidr {
         let parts = text.split_once('/');
         let cidr = parts
             .and_then(|(address, length)| Some(Cidr { address: address.parse().ok()?, length: length.parse().ok()? }));
-        cidr.ok_or_else(|| format!("{text} is no CIDR"))
+        cidr.ok_or_else(|| format!("{text} is not a CIDR"))
     }
 }

@@ -115,7 +115,7 @@ fn policy_rules(number: u8) -> String {
 
 fn policy_text(number: u8, trial: Option<PolicyTrial>) -> String {
     let document = PolicyDocument { made: PolicyMade::Applied, rules: Some(policy_rules(number)), trial };
-    stored::content(&document.emit().expect("the rules are short")).text.expect("a document is no removal")
+    stored::content(&document.emit().expect("the rules are short")).text.expect("a document is not a removal")
 }
 
 fn to_json(value: &impl Serialize) -> String {

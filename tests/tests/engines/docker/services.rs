@@ -85,7 +85,7 @@ fn service_of_labels_is_reached_on_all_hosts_drained_by_stop_and_ended_by_kill()
     let said = String::from_utf8(asking.wait_with_output().unwrap().stdout).unwrap();
     assert!(!said.contains("failed") && said.trim().parse::<u32>().unwrap() > 10, "{said}");
 
-    // What a restart of plugin and daemon must not lose, and a signal that is no end.
+    // What a restart of plugin and daemon must not lose, and a signal that is not an end.
     one.run("start web1");
     usable(&overlay, "h2", 2);
     one.run("kill -s HUP web1").lines().for_each(drop);

@@ -109,7 +109,7 @@ fn namespace_that_has_vanished_is_named_and_leaves_nothing() {
         "port_mappings": [{ "host_ip": "", "host_port": 8080, "container_port": 80, "range": 1, "protocol": "tcp" }],
     });
     let plugin = |words: &str| format!("echo '{call}' | /usr/local/libexec/netavark/overlayd {words} >&2");
-    // Its file is gone, or is no namespace any more.
+    // Its file is gone, or is not a namespace any more.
     refused_in_time(h1, &plugin("setup /run/netns/none"), r#"{"error":"no network namespace at /run/netns/none"#);
     refused_in_time(h1, &format!("touch /run/bare; {}", plugin("setup /run/bare")), "namespace still exists");
     h1.is_clean();

@@ -194,7 +194,7 @@ fn firewalld_lets_everything_pass_after_the_commands_in_status_and_no_table_of_o
     scene.follow_guide("firewall-cmd");
     scene.mend("drops forwarded packets");
     assert!(scene.newest.sh("nft list table inet firewalld").unwrap().contains("udp dport 51821 accept"));
-    // firewalld rejects the host's own questions too, so they are no control. Its answer is the evidence.
+    // firewalld rejects the host's own questions too, so they are not a control. Its answer is the evidence.
     let question = "dig +time=1 +tries=1 @10.42.1.1 h2.node.overlay.internal || true";
     until("firewalld to reject a question", || {
         sh(&scene.overlay.container("h1c1").view, question).contains("unreachable")

@@ -56,8 +56,8 @@ fn failed_addition_leaves_nothing_behind() -> Result<()> {
         let low_order = format!("phone --public-key {}", STANDARD.encode([0; 32]));
         for (words, message) in [
             ("laptop", "exists already"),
-            ("'My Phone'", "is no name"),
-            ("../phone", "is no name"),
+            ("'My Phone'", "is not a name"),
+            ("../phone", "is not a name"),
             (&same_key, "the device laptop has the same key"),
             (&hosts_key, "has that key"),
             (&low_order, "no private key has"),

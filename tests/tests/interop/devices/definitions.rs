@@ -92,7 +92,7 @@ fn mistakes_are_refused_and_unusable_devices_are_reported() -> Result<()> {
 
         site.save(&(valid + "expires = '2020-02-01'\n" + &table("b", 2, "h9", "10.42.9.9")))?;
         let printed = site.ctl("h1", &apply)?;
-        assert!(printed.contains("a has expired") && printed.contains("h9 is no member"), "{printed}");
+        assert!(printed.contains("a has expired") && printed.contains("h9 is not a member"), "{printed}");
 
         // Only h2 knows that its address is taken.
         site.ctl("h2", "ipam reserve 10.42.1.9")?;

@@ -422,7 +422,7 @@ fn malformed_objects_are_refused_or_get_an_event() {
             ensure!(status("bad", &spec)? == 422, "{spec} is accepted");
         }
         api.create(POOLS, &custom("AddressPool", "backwards", json!({ "addresses": ["198.51.100.9-198.51.100.8"] })))?;
-        let outcome = wait_for_event(shared, "backwards", "OverlayKubernetesObject", "is no range");
+        let outcome = wait_for_event(shared, "backwards", "OverlayKubernetesObject", "is not a range");
         api.delete(POOLS)?;
         outcome.and_then(|()| wait_healthy(&shared.cluster))
     });

@@ -23,7 +23,7 @@ fn check(value: &Value, fields: &[(&str, &str)]) {
             "yes" => found.as_bool().is_some(),
             other => panic!("no type {other}"),
         };
-        assert!(fits, "{path} is no {kind}: {found}");
+        assert!(fits, "{path} is not a {kind}: {found}");
     }
 }
 

@@ -171,7 +171,7 @@ fn codes_flags_and_sections_are_those_of_the_standards() {
     let negative = dig(view, &format!("{at} none.ctr.overlay.internal"));
     let soa = negative.lines().find(|line| line.contains("SOA")).unwrap();
     assert!(soa.starts_with("overlay.internal.\t1\t") || soa.contains("\t1\tIN\tSOA"), "{soa}");
-    // What is no query gets no answer, and the server goes on.
+    // What is not a query gets no answer, and the server goes on.
     let socket = udp_socket(view.namespace(), "0.0.0.0:0".parse().unwrap()).unwrap();
     let server = SocketAddr::new(overlay.lab.host("h1").unwrap().overlay_v4().into(), 53);
     for length in 0..300usize {

@@ -121,7 +121,7 @@ impl Kind {
         }
     }
 
-    /// Returns the kind of a subject. A proxy's state has none, because it is no definition.
+    /// Returns the kind of a subject. A proxy's state has none, because it is not a definition.
     #[must_use]
     pub fn of_subject(subject: Subject) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.subject() == Some(subject))

@@ -104,7 +104,7 @@ fn unknown_pod_waits_only_where_its_labels_matter() {
     let mut world = node_with("", vec![web_to_db()]);
     assert_eq!(world.from(H2, &mut syn(UNKNOWN, DB, 5432)), Verdict::PendingLabels(ip(UNKNOWN)));
     assert_eq!(world.from(H2, &mut syn(UNKNOWN, DB, 22)), FORBIDDEN);
-    assert_eq!(world.from(H2, &mut syn("10.42.2.1", DB, 5432)), FORBIDDEN, "another node is no pod");
+    assert_eq!(world.from(H2, &mut syn("10.42.2.1", DB, 5432)), FORBIDDEN, "another node is not a pod");
     let block = Party::Block { range: prefix("10.42.2.0/24"), except: Vec::new() };
     let mut world =
         node_with("", vec![web_to_db(), into_db(Tier::Namespace, vec![rule(RuleAction::Accept, block, 5432)])]);

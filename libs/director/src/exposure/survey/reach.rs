@@ -259,7 +259,7 @@ impl Survey<'_> {
             }
         }
 
-        // Where all is open anyway, a published port is no exception.
+        // Where all is open anyway, a published port is not an exception.
         let is_exception = |(.., verdict): &&Sampled| !verdict.has_grounds(&[Grounds::Published]);
         if open_ranges == ranges.len() && found.iter().filter(is_exception).count() == 1 {
             found.retain(|sampled| is_exception(&sampled));

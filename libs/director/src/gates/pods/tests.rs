@@ -14,7 +14,7 @@ fn claim(uid: Option<&str>, name: &str) -> PodClaim {
     PodClaim { uid: uid.map(str::to_owned), namespace: "shop".to_owned(), name_label: pod_name_label(name) }
 }
 
-/// Leases 10 and up for the claims, and lease 9 for a container that is no pod.
+/// Leases 10 and up for the claims, and lease 9 for a container that is not a pod.
 fn leases(claims: &[PodClaim]) -> OwnLabels {
     let mut leases = OwnLabels::default();
     leases.known.insert(address(9), Default::default());

@@ -171,7 +171,7 @@ fn claim_without_a_healthy_instance_is_listed_as_waiting_and_stays_from_the_prox
     let plan = cluster.plan();
     assert!(plan.list.sites[0].is_waiting && plan.site("a.test").unwrap().info.is_waiting);
     assert_eq!(plan.tables.sites, Some(Vec::new()));
-    assert_eq!(plan.problems, [], "a start is no fault");
+    assert_eq!(plan.problems, [], "a start is not a fault");
 
     cluster.unhealthy.insert("h2", Some("refused"));
     let plan = cluster.plan();

@@ -97,7 +97,7 @@ impl<'s> Unsealer<'s> {
         self.uncounted.1 += len as u64;
     }
 
-    /// Passes on a datagram that is no data packet. If a relay has wrapped one for this host, returns where it begins.
+    /// Passes on a datagram that is not a data packet. If a relay has wrapped one for this host, returns where it begins.
     fn sort(&mut self, datagram: &[u8], message: &UdpMessage, out: &mut Transmitter) -> Option<(usize, Came)> {
         let is_sealed = |inner: &[u8]| message_kind(inner).is_some() || is_data(inner);
         match RelayHeader::parse(datagram).ok().filter(|(_, inner)| is_sealed(inner)) {

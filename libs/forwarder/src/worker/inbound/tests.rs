@@ -143,7 +143,7 @@ fn aes_packets_are_joined_with_wireguards_and_a_forged_or_revoked_one_is_only_co
             }
         }
     }
-    assert!(worker.inbound.coalescer.entries().is_empty(), "messages about keys are no packets");
+    assert!(worker.inbound.coalescer.entries().is_empty(), "messages about keys are not packets");
     let mut in_lane = |lane, sequence| {
         let mut datagram = [&[0; 16][..], &segment(sequence, 100), &[0; 20]].concat();
         let reserved = theirs.aes.reserve(&Load { lane, count: 1, longest: 144, direct: None }, now);

@@ -63,7 +63,7 @@ pub enum SecretError {
     Invalid { kind: &'static str, object: Key, field: &'static str, why: &'static str },
     #[error("the Secret {0} has no certificate and key in PEM")]
     NotPem(Key),
-    #[error("the Secret {0} does not exist, or has a value that is no hash of bcrypt, apr1, SHA-1 or SHA-2")]
+    #[error("the Secret {0} does not exist, or has a value that is not a hash of bcrypt, apr1, SHA-1 or SHA-2")]
     NoUserMap(Key),
     #[error("the ConfigMap {0} does not exist, or is not a list of headers within 2 KiB")]
     NoHeaderMap(Key),

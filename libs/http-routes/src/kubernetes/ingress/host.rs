@@ -228,7 +228,7 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// For each path, the oldest location that is no canary. They come in the order in which nginx tries them.
+    /// For each path, the oldest location that is not a canary. They come in the order in which nginx tries them.
     fn main_locations(&mut self) -> Vec<&'a Location<'a>> {
         let candidates = self.locations.iter().filter(|location| !location.is_canary());
         // Only the oldest Ingress sets the default backend. If it has one, the others lose it like any other path.

@@ -144,7 +144,7 @@ pub enum Refusal {
     PassthroughWithWildcard,
     #[error("proxy-ssl-verify needs the annotations proxy-ssl-secret and proxy-ssl-name")]
     IncompleteVerification,
-    #[error("proxy-ssl-name is {0}, which is no host name")]
+    #[error("proxy-ssl-name is {0}, which is not a host name")]
     InvalidServerName(String),
     #[error("auth-type needs the annotation auth-secret")]
     NoPasswordSecret,

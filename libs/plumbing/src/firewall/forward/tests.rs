@@ -90,7 +90,7 @@ fn firewalld_that_rejects_what_it_does_not_know_is_named_until_it_has_zone_and_p
         assert!(!found[0].next.contains("--new-"), "{}", found[0].next);
     }
     let open = FIREWALLD.replace("		reject with icmpx admin-prohibited\n", "").replace("overlay0", "x");
-    assert_eq!(problems(&open, "overlay", "overlay0"), [], "a reject with a condition is no end");
+    assert_eq!(problems(&open, "overlay", "overlay0"), [], "a reject with a condition is not an end");
 }
 
 #[test]

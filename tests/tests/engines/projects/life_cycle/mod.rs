@@ -163,7 +163,7 @@ impl Stage {
             Action::Reconnect => format!(
                 "docker network disconnect {project}_default {names}; docker network connect --alias {all} {project}_default {names}"
             ),
-            _ => bail!("{action:?} is no step of a project"),
+            _ => bail!("{action:?} is not a step of a project"),
         };
         machine.sh(&script).map(drop)
     }

@@ -73,7 +73,7 @@ fn status_names_each_break_trace_stops_and_the_advice_mends_it() -> Result<()> {
 }
 
 fn number(variable: &str, default: u64) -> Result<u64> {
-    env::var(variable).map_or(Ok(default), |text| text.parse().with_context(|| format!("{variable} is no number")))
+    env::var(variable).map_or(Ok(default), |text| text.parse().with_context(|| format!("{variable} is not a number")))
 }
 
 fn chosen_breaks() -> Result<Vec<&'static Break>> {

@@ -30,7 +30,7 @@ pub(super) fn carry(controller: &Controller<'_>, named: &NamedObjects, class: &m
                 Some(secret) => class.values["defaultCertificate"] = json!(secret.to_string()),
                 None => class.differs(
                     Scope::All,
-                    format!("--{flag} is no plain NAMESPACE/NAME, so set defaultCertificate yourself"),
+                    format!("--{flag} is not a plain NAMESPACE/NAME, so set defaultCertificate yourself"),
                 ),
             },
             "tcp-services-configmap" | "udp-services-configmap" => {

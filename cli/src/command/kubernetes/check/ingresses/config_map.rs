@@ -25,7 +25,7 @@ pub(super) fn read<'a>(
     named: &'a NamedObjects,
     class: &mut Counterpart,
 ) -> &'a Value {
-    let key = controller.object(reference).ok_or("that is no plain NAMESPACE/NAME");
+    let key = controller.object(reference).ok_or("that is not a plain NAMESPACE/NAME");
     key.and_then(|key| named.data(Kind::ConfigMap, &key)).unwrap_or_else(|why| {
         class.could_not_read(&format!("the ConfigMap {reference}"), why);
         &Value::Null

@@ -78,7 +78,7 @@ fn leader(facts: &Facts, objects: &ControllerObjects, findings: &mut Findings) -
     let why = match objects.lease_holder() {
         None => format!("nobody holds the Lease {GATEWAY_CONTROLLER}"),
         Some(holder) if !objects.workload().ready_pods().any(|pod| name(pod) == holder) => {
-            format!("the Lease {GATEWAY_CONTROLLER} is held by {holder}, which is no ready pod")
+            format!("the Lease {GATEWAY_CONTROLLER} is held by {holder}, which is not a ready pod")
         }
         // Times in UTC sort as text.
         Some(holder) if *renewed < *Timestamp::from(SystemTime::now() - MAX_LEASE_AGE).to_string() => {

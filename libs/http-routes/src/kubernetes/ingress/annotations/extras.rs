@@ -133,7 +133,7 @@ fn aliases(reader: &mut Reader<'_>) -> Vec<String> {
     for written in reader.list("server-alias", "").into_iter().flat_map(str::split_whitespace) {
         match site_name(written) {
             Ok(alias) if alias != "*" => aliases.push(alias),
-            _ => reader.differs("server-alias", "has an item that is no host name, so its hosts are not served"),
+            _ => reader.differs("server-alias", "has an item that is not a host name, so its hosts are not served"),
         }
     }
 
