@@ -153,7 +153,7 @@ groups:
         expr: increase(overlay_daemon_reloads_total{outcome="refused"}[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "A reload on {{ $labels.instance }} was refused; the old configuration is in force"
+          summary: "A reload on {{ $labels.instance }} was refused; the old configuration is active"
           next: "There: overlayctl config check."
 
       - alert: OverlayPolicyDiffers
@@ -161,5 +161,5 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The hosts have {{ $value }} different policies in force"
+          summary: "The hosts have {{ $value }} different policies in effect"
           next: "Compare overlayctl policy show on them. Where they are meant to differ, leave this rule out."

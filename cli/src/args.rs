@@ -122,11 +122,11 @@ pub(crate) enum Command {
     Leave(Leave),
     /// Print the cluster's definitions as one file, without secrets.
     Export,
-    /// Compare a cluster file with the definitions in force.
+    /// Compare a cluster file with the active definitions.
     ///
     /// It exits with 0 if they are the same, with 1 if they differ, and with a higher code after an error.
     Diff(Diff),
-    /// Put a cluster file in force: all of it, or nothing.
+    /// Apply a cluster file: all of it, or nothing.
     Apply(Apply),
     /// Tokens of this issuer.
     #[command(subcommand)]
@@ -225,7 +225,7 @@ pub(crate) enum Command {
     /// The links, routes and tables that overlayd has made.
     #[command(subcommand)]
     Plumbing(Plumbing),
-    /// The configuration in force.
+    /// The active configuration.
     #[command(subcommand)]
     Config(Config),
     /// Measure the round trip to a host or container.
@@ -505,7 +505,7 @@ pub(crate) enum Config {
         /// The file; default: /etc/overlay/overlayd.toml.
         file: Option<PathBuf>,
     },
-    /// The values in force.
+    /// The active values.
     #[command(visible_alias = "list")]
     Show {
         /// Also where each came from.

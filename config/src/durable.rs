@@ -78,7 +78,7 @@ pub fn allow_writes() {
     IS_FORBIDDEN.store(false, Ordering::SeqCst);
 }
 
-/// Whether [`forbid_writes`] is in force.
+/// Whether [`forbid_writes`] is active.
 #[must_use]
 pub fn are_writes_forbidden() -> bool {
     IS_FORBIDDEN.load(Ordering::SeqCst)

@@ -1,4 +1,4 @@
-//! The configuration in force as flat settings, each with its origin.
+//! The active configuration as flat settings, each with its origin.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ use crate::reader::show_list;
 use crate::schema::Keys;
 use crate::types::{Config, ForeignKind};
 
-/// One value in force.
+/// One value in effect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Setting {
     /// The key path.
@@ -22,7 +22,7 @@ pub struct Setting {
 }
 
 impl Config {
-    /// Every value in force in file order, each with its origin. No secret is among them: a configuration holds none.
+    /// Every value in effect in file order, each with its origin. No secret is among them: a configuration holds none.
     #[must_use]
     pub fn settings(&self) -> Vec<Setting> {
         self.values()
@@ -34,7 +34,7 @@ impl Config {
             .collect()
     }
 
-    /// Every value in force as (key path, text), in file order.
+    /// Every value in effect as (key path, text), in file order.
     pub(crate) fn values(&self) -> Vec<(String, String)> {
         let mut out = Values(Vec::new());
         out.section(&self.node);

@@ -57,7 +57,7 @@ impl Pool {
     }
 }
 
-/// Divides pools into those in force and those beyond the limit, each with its name and the oldest first.
+/// Divides pools into those in effect and those beyond the limit, each with its name and the oldest first.
 pub(crate) fn pools_in_force<'a>(pools: impl Iterator<Item = (&'a str, &'a Pool)>) -> [Vec<(&'a str, &'a Pool)>; 2] {
     let mut pools: Vec<_> = pools.collect();
     pools.sort_by_key(|(name, pool)| (&pool.created, *name));

@@ -14,7 +14,7 @@ pub(crate) mod share;
 const EMPTY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The options for another mount of the hierarchy. A mount in the initial cgroup namespace sets `nsdelegate` and the like for the
-/// whole machine, so it has to repeat those that are in force.
+/// whole machine, so it has to repeat those that are active.
 pub(crate) fn mount_options() -> String {
     options_in(&mounts())
 }

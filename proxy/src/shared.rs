@@ -42,7 +42,7 @@ pub(crate) enum Stage {
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) tables: ArcSwap<Tables>,
-    /// When tables were last put in force.
+    /// When tables were last applied.
     pub(crate) updated_ms: AtomicU64,
     /// Whether overlayd does not answer.
     pub(crate) is_daemon_away: AtomicBool,

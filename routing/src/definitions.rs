@@ -1,6 +1,6 @@
 //! The store of everything that administrators define for the whole cluster.
 //!
-//! Every member holds all definitions. Each key has a [`Register`] with the version in force, and with the versions that it has
+//! Every member holds all definitions. Each key has a [`Register`] with the active version, and with the versions that it has
 //! overwritten unknowingly. Merging does not depend on the order of arrival, so hosts that have seen the same versions agree.
 //!
 //! [`Definitions`] is a snapshot that is cheap to clone. [`Gossip`](crate::gossip::Gossip) owns the live copy and exchanges it.
@@ -58,19 +58,19 @@ impl Definitions {
         self.tables.get(&key.kind)?.get(&key.name)
     }
 
-    /// Returns the version in force, which may be a removal.
+    /// Returns the active version, which may be a removal.
     #[must_use]
     pub fn current(&self, key: &Key) -> Option<&Arc<Entry>> {
         self.register(key).map(Register::current)
     }
 
-    /// Returns the text in force at a time.
+    /// Returns the active text at a time.
     #[must_use]
     pub fn text(&self, key: &Key, now_ms: u64) -> Option<&str> {
         self.register(key)?.in_force(now_ms).text_at(now_ms)
     }
 
-    /// Returns the versions in force of one kind by name, including removals.
+    /// Returns the active versions of one kind by name, including removals.
     pub fn of_kind(&self, kind: Kind) -> impl Iterator<Item = &Arc<Entry>> {
         self.tables.get(&kind).into_iter().flat_map(|table| table.values()).map(Register::current)
     }
@@ -87,7 +87,7 @@ impl Definitions {
         self.of_kind(kind).filter_map(|entry| entry.trial_end_ms(now_ms)).min()
     }
 
-    /// Returns the versions in force of all kinds, including removals.
+    /// Returns the active versions of all kinds, including removals.
     pub fn all(&self) -> impl Iterator<Item = &Arc<Entry>> {
         self.registers().map(Register::current)
     }
@@ -143,7 +143,7 @@ impl Definitions {
         self.tables.values().flat_map(|table| table.values())
     }
 
-    /// Returns all versions, in force or not.
+    /// Returns all versions, in effect or not.
     pub fn entries(&self) -> impl Iterator<Item = &Arc<Entry>> {
         self.registers().flat_map(Register::entries)
     }

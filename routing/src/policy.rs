@@ -1,10 +1,10 @@
-//! Decides which policy is in force on this host: the newest cluster policy that it could apply, or the previous one.
+//! Decides which policy is active on this host: the newest cluster policy that it could apply, or the previous one.
 //!
 //! The store determines the newest document; this module decides what to do with it. A document's rules may not be in
-//! force for three reasons: it cannot be parsed or applied here (the last good rules stay), its trial ended without
+//! effect for three reasons: it cannot be parsed or applied here (the last good rules stay), its trial ended without
 //! confirmation (the previous rules return), or it is still being applied.
 //!
-//! The store also decides when a trial ends. This module keeps a copy of that deadline, because the rules of a trial can stay in force
+//! The store also decides when a trial ends. This module keeps a copy of that deadline, because the rules of a trial can stay active
 //! after the store has replaced their version.
 
 pub mod stored;
@@ -106,13 +106,13 @@ pub struct SavedPolicy {
     pub deadline: Option<u64>,
     /// Whether the trial ended without a confirmation.
     pub has_lapsed: bool,
-    /// The rules most recently in force.
+    /// The rules most recently in effect.
     pub in_force: Option<Rules>,
-    /// The rules in force before the newest document.
+    /// The active rules before the newest document.
     pub before: Option<Rules>,
     /// Earlier revisions, oldest first.
     pub history: Vec<PastPolicy>,
-    /// Trials that a newer revision replaced but whose rules may still be in force.
+    /// Trials that a newer revision replaced but whose rules may still be active.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaced: Vec<ReplacedTrial>,
 }
@@ -127,7 +127,7 @@ pub struct ReplacedTrial {
     pub deadline: Option<u64>,
 }
 
-/// Why rules are not in force here.
+/// Why rules are not active here.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PolicyRefusal {
     /// The rules or the document use syntax that this release does not understand.
@@ -141,7 +141,7 @@ pub enum PolicyRefusal {
 /// Policy counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PolicyCounters {
-    /// Rules put in force.
+    /// Rules applied.
     pub applied: u64,
     /// Rules that this host could not apply.
     pub refused: u64,
@@ -197,7 +197,7 @@ impl Revision {
         self.has_lapsed && !std::mem::replace(&mut self.is_reported, true)
     }
 
-    /// The rules that this revision calls for; `before` is what was in force here before it.
+    /// The rules that this revision calls for; `before` is what was active here before it.
     fn rules(&self, before: Option<&Rules>) -> Option<Rules> {
         let document = self.document.as_ref().ok()?;
         let Some(trial) = document.trial.as_ref().filter(|_| self.has_lapsed) else {
@@ -217,7 +217,7 @@ impl Revision {
 #[derive(Debug, Clone, Default)]
 pub struct PolicyTracker {
     newest: Option<Revision>,
-    /// Trials replaced by a newer revision. Their timers keep running until it is in force, which may never happen on
+    /// Trials replaced by a newer revision. Their timers keep running until it is active, which may never happen on
     /// this host.
     replaced: Vec<Revision>,
     in_force: Option<Rules>,
@@ -396,21 +396,21 @@ impl PolicyTracker {
         [self.deadline(), self.retry].into_iter().flatten().chain(replaced).min()
     }
 
-    /// The rules that should be in force but are not. The caller should apply them and report the result.
+    /// The rules that should be active but are not. The caller should apply them and report the result.
     #[must_use]
     pub fn poll_rules(&self) -> Option<Rules> {
         let wanted = self.wanted()?;
         let is_due = match self.overdue() {
             // This does not wait for the newest revision to be retried.
             Some(_) => !self.cannot_return,
-            // If a trial's fallback rules cannot be parsed here, return to the rules that were in force here before it.
+            // If a trial's fallback rules cannot be parsed here, return to the rules that were active here before it.
             None => self.retry.is_none() && (self.refusal.is_none() || self.has_lapsed()),
         };
         (is_due && self.in_force.as_ref() != Some(&wanted)).then_some(wanted)
     }
 
     /// Handles the result of applying rules. An attempt that has since been superseded still determines what is in
-    /// force.
+    /// effect.
     pub fn handle_outcome(&mut self, rules: Rules, outcome: Result<(), PolicyRefusal>, now: Instant) {
         let is_wanted = self.wanted().as_ref() == Some(&rules);
         match outcome {
@@ -429,12 +429,12 @@ impl PolicyTracker {
         }
     }
 
-    /// The rules that should be in force.
+    /// The rules that should be active.
     fn wanted(&self) -> Option<Rules> {
         self.overdue().or(self.newest.as_ref())?.rules(self.before.as_ref())
     }
 
-    /// The expired trial whose rules are still in force because this host cannot apply the newest revision.
+    /// The expired trial whose rules are still active because this host cannot apply the newest revision.
     fn overdue(&self) -> Option<&Revision> {
         let in_force = self.in_force.as_ref().filter(|_| self.refusal.is_some())?;
         self.replaced.iter().find(|trial| trial.has_lapsed && trial.has(in_force))
@@ -524,13 +524,13 @@ impl PolicyTracker {
         self.newest.as_ref().is_some_and(|newest| newest.has_lapsed)
     }
 
-    /// The rules in force. If there are none, this host's own policy applies.
+    /// The active rules. If there are none, this host's own policy applies.
     #[must_use]
     pub fn in_force(&self) -> Option<&Rules> {
         self.in_force.as_ref()
     }
 
-    /// Why the desired rules are not in force.
+    /// Why the desired rules are not active.
     #[must_use]
     pub fn refusal(&self) -> Option<&PolicyRefusal> {
         self.refusal.as_ref()

@@ -166,7 +166,7 @@ impl Certified {
         ip_batch(switch.namespace(), &routes)
     }
 
-    /// Waits until these hosts have a revision of the cluster's policy in force; 0: each its own.
+    /// Waits until these hosts have a revision of the cluster's policy in effect; 0: each its own.
     pub fn wait_in_force(&self, hosts: &[&str], revision: u64) -> Result<()> {
         for host in hosts {
             // A host that does not answer ends the wait.

@@ -8,11 +8,11 @@ pub(crate) enum Changes {
     /// The changes that are on trial, and when they are taken back. This is the default.
     #[default]
     List,
-    /// The versions that were overwritten, as after a partition, and how they differ from those in force.
+    /// The versions that were overwritten, as after a partition, and how they differ from those in effect.
     Lost,
     /// Discard lost versions, so that `status` no longer reports them.
     Accept(LostChoice),
-    /// Restore lost versions. Each replaces the whole definition in force.
+    /// Restore lost versions. Each replaces the whole active definition.
     Restore(LostChoice),
     /// Keep the changes of one trial, or of all. It exits with 5 if that trial, or this host's own, was taken back.
     Confirm(TrialChoice),

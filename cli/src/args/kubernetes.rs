@@ -11,7 +11,7 @@ use super::{ClusterAccess, NodeChoice};
 pub(crate) enum Kubernetes {
     /// Look at a cluster before installing the overlay; changes nothing. Runs `kubectl`.
     Check(ClusterCheck),
-    /// On a node, the Services and network policies in force. Elsewhere, the health of all nodes and the gateway; runs `kubectl`.
+    /// On a node, the Services and network policies in effect. Elsewhere, the health of all nodes and the gateway; runs `kubectl`.
     ///
     /// Exits with 10 if the gateway is degraded, and with 11 if it is unhealthy.
     #[command(visible_alias = "show")]

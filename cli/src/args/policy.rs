@@ -11,7 +11,7 @@ use super::{NameOr, lifetime, name_or_address};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Policy {
-    /// The rules in force here, and whose they are.
+    /// The active rules here, and whose they are.
     #[command(visible_alias = "list")]
     Show,
     /// Check a file of rules. Without a daemon, names are not checked.
@@ -19,7 +19,7 @@ pub(crate) enum Policy {
         /// A file of rules, one per line, `default ACTION` among them; `-` for standard input.
         file: PathBuf,
     },
-    /// Put a file of rules in force on all hosts, or with --local on this one.
+    /// Apply a file of rules on all hosts, or with --local on this one.
     Apply {
         /// A file of rules, one per line, `default ACTION` among them; `-` for standard input.
         #[arg(required_unless_present = "reset")]
@@ -34,9 +34,9 @@ pub(crate) enum Policy {
         #[arg(long, conflicts_with = "file", requires = "local")]
         reset: bool,
     },
-    /// Keep what `policy apply --confirm` put in force.
+    /// Keep what `policy apply --confirm` applied.
     Confirm,
-    /// Put an earlier revision in force again on all hosts.
+    /// Apply an earlier revision again on all hosts.
     Rollback {
         /// The revision, as `policy status` lists them; 0: no policy of the cluster, each host's own counts.
         revision: u64,
@@ -68,7 +68,7 @@ pub(crate) enum Policy {
         /// Only for this compose project; the policy stays as it is for all other containers.
         #[arg(long, value_name = "NAME")]
         project: Option<String>,
-        /// Print the present file with only the lines added that it lacks: the shadow policy if one runs, or else the one in force.
+        /// Print the present file with only the lines added that it lacks: the shadow policy if one runs, or else the active one.
         #[arg(long, conflicts_with = "project")]
         missing: bool,
     },
@@ -77,12 +77,12 @@ pub(crate) enum Policy {
         /// A file of rules; `-` for standard input.
         file: PathBuf,
     },
-    /// Run a file beside the policy in force, refusing nothing. Without a file, list the flows that it would have refused; exits like `try`.
+    /// Run a file beside the active policy, refusing nothing. Without a file, list the flows that it would have refused; exits like `try`.
     Shadow {
         /// A file of rules; `-` for standard input. It replaces an earlier shadow policy and its findings.
         #[arg(group = "action")]
         file: Option<PathBuf>,
-        /// Put the shadow policy in force, and end it.
+        /// Apply the shadow policy, and end it.
         #[arg(long, group = "action")]
         enforce: bool,
         /// With --enforce: go back by itself after this time unless `policy confirm` comes before.

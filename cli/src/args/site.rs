@@ -44,7 +44,7 @@ pub(crate) enum Site {
     /// Named sets of keys, such as a login, for sites and labels to share.
     #[command(subcommand)]
     Settings(SharedSettings),
-    /// Put the definitions of a TOML file in force, all or none.
+    /// Apply the definitions of a TOML file, all or none.
     Apply {
         /// The file; `-` for standard input.
         file: PathBuf,

@@ -119,7 +119,7 @@ fn restore(context: &mut Context<'_>, choice: &LostChoice) -> Outcome {
         return Ok(exit::OK);
     }
 
-    let done = format!("restored {}; the lines with - are no longer in force", names(&chosen));
+    let done = format!("restored {}; the lines with - are no longer active", names(&chosen));
     definition::print_with_notes(context, answer, &done)
 }
 
@@ -127,7 +127,7 @@ fn restore(context: &mut Context<'_>, choice: &LostChoice) -> Outcome {
 fn print_loss(output: &mut Output, version: &LostVersion) -> Result<(), Failure> {
     let LostVersion { key, lost, overwritten_by } = version;
     let fields = match overwritten_by {
-        Some(in_force) => vec![("in force (-)", origin(in_force)), ("lost (+)", origin(lost))],
+        Some(in_force) => vec![("active (-)", origin(in_force)), ("lost (+)", origin(lost))],
         None => vec![("only on this host (+)", origin(lost))],
     };
     output.fields(&key.to_string(), &fields)?;
@@ -145,7 +145,7 @@ fn print_advice(output: &mut Output, version: &LostVersion) -> Result<(), Failur
     }
 
     output.note(&format!("to put the lost version back: overlayctl changes restore {id}"))?;
-    output.note(&format!("to keep the version in force: overlayctl changes accept {id}"))
+    output.note(&format!("to keep the active version: overlayctl changes accept {id}"))
 }
 
 fn difference_of(version: &LostVersion) -> Vec<Line> {

@@ -224,7 +224,7 @@ fn mesh_warnings(context: &mut Context<'_>, accepted: &Accepted) -> Vec<String> 
     let changed = accepted.effects.keys().filter(|key| key.kind == Kind::SERVICE_RULES);
     let rules = changed.filter_map(|key| Some((key.clone(), accepted.wanted.get(key)?.clone())));
 
-    // The change is in force, so a failed lookup must not fail the command.
+    // The change is active, so a failed lookup must not fail the command.
     mesh::warnings_for_file(context, &rules.collect()).unwrap_or_default()
 }
 

@@ -56,7 +56,7 @@ pub(super) fn status(context: &mut Context<'_>) -> Outcome {
         0 => "this host's own policy".to_owned(),
         revision => format!("revision {revision}"),
     };
-    output.line(&format!("in force here: {in_force}"))?;
+    output.line(&format!("active here: {in_force}"))?;
     show_hosts(context, &status.hosts)?;
     if !status.history.is_empty() {
         let mut table = Table::new(&["REVISION", "BY", "WHAT", "RULES", "SEEN"]);

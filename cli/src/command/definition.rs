@@ -38,12 +38,12 @@ pub(super) fn usage(kind: Kind, fault: Invalid) -> ApiError {
 }
 
 impl Draft {
-    /// The definition in force.
+    /// The definition in effect.
     pub(super) fn read(context: &mut Context<'_>, kind: Kind, name: &str) -> Result<Self, Failure> {
         Self::find(context, kind, name)?.ok_or_else(|| not_listed(kind.noun(), name))
     }
 
-    /// The definition in force, if there is one.
+    /// The definition in effect, if there is one.
     pub(super) fn find(context: &mut Context<'_>, kind: Kind, name: &str) -> Result<Option<Self>, Failure> {
         let key = key(kind, name)?;
         let found = read_http(context, Some(&key))?.remove(&key);
@@ -95,7 +95,7 @@ impl<'a> Settings<'a> {
 pub(super) enum Start {
     /// An empty definition, as with `add`.
     Empty,
-    /// The definition in force, as with `set`.
+    /// The definition in effect, as with `set`.
     InForce,
 }
 

@@ -63,7 +63,7 @@ pub(super) fn egress(context: &mut Context<'_>, verb: Egress) -> Outcome {
             let rule = edge::Egress { labels: endpoint::labels(labels)?, exit };
             // The daemon's first note names the gateway, which is the line of success.
             let answer = write_rule(context, &name, Some(&rule))?;
-            return context.print_change(answer, "the rule is in force");
+            return context.print_change(answer, "the rule is active");
         }
         Egress::Rm { name } => return remove_rule(context, &name),
         Egress::List => {

@@ -34,7 +34,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Mesh) -> Outcome {
         Mesh::Set(SettingWords { set, unset, trial }) => {
             let key = definition::key(Kind::MESH, mesh::NAME)?;
             let settings = Settings::parse(Kind::MESH, &set, &unset)?;
-            return definition::write(context, &key, &trial, "the mesh's settings are in force", |_, current| {
+            return definition::write(context, &key, &trial, "the mesh's settings are active", |_, current| {
                 Ok(Some(settings.apply(current.parse(&key)?.unwrap_or_default())))
             });
         }
@@ -167,7 +167,7 @@ impl<'a> RulesEdit<'a> {
         })
     }
 
-    /// Applies the options to the rules in force, and checks the result.
+    /// Applies the options to the active rules, and checks the result.
     pub(super) fn change(&self, current: &Current) -> Result<Option<DefinitionChange>, ApiError> {
         if current.text(&self.key).is_none() && !self.words.turns_on() {
             return Ok(None);
@@ -198,7 +198,7 @@ impl<'a> RulesEdit<'a> {
         Some(match updated.before.text(&self.key) {
             None => format!("service {name} is in the mesh"),
             Some(_) if self.words.no_http => format!("the rules of service {name} are removed"),
-            Some(_) => format!("the rules of service {name} are in force"),
+            Some(_) => format!("the rules of service {name} are active"),
         })
     }
 

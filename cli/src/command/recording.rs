@@ -197,7 +197,7 @@ pub(super) fn suggest(context: &mut Context<'_>, project: Option<&str>) -> Outco
     print_suggestion(context, fetched, scope, &current)
 }
 
-/// Completes the shadow policy from its findings, or else the policy in force from the recording.
+/// Completes the shadow policy from its findings, or else the active policy from the recording.
 pub(super) fn suggest_missing(context: &mut Context<'_>) -> Outcome {
     let (revision, current) = match super::cluster_policy::shadow(context)? {
         Some(shadow) => (Some(shadow.revision), shadow.text),
@@ -259,7 +259,7 @@ fn has_project(recordings: &[HostRecording], name: &str) -> bool {
         && ends.any(|end| end.labels.get(project::KEY).is_some_and(|own| own == name))
 }
 
-/// The policy in force, with its comments if it is the cluster's.
+/// The active policy, with its comments if it is the cluster's.
 fn current_text(context: &mut Context<'_>) -> Result<String, Failure> {
     let view = context.call(call::PolicyShow)?;
     let written = if view.cluster.is_some() { context.call(call::cluster_policy::Texts)?.cluster } else { None };

@@ -100,7 +100,7 @@ fn was_turned_away(client: &mut Client, refusal: &ApiError) -> bool {
 
 fn unknown_outcome(request: &Request, error: &ControlError) -> ApiError {
     let error = error.to_api();
-    let check = if request.writes_definitions() { "see what is in force with `overlayctl export`; " } else { "" };
+    let check = if request.writes_definitions() { "see what is active with `overlayctl export`; " } else { "" };
     ApiError {
         what: format!("{}; the request may have been carried out", error.what),
         next: format!("{check}{}", error.next),

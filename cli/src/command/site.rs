@@ -84,7 +84,7 @@ fn define(context: &mut Context<'_>, start: Start, words: &SiteWords) -> Outcome
     let key = definition::key(Kind::SITE, &words.name)?;
     let settings = Settings::parse(Kind::SITE, &words.settings.set, &words.settings.unset)?;
     let name = &key.name;
-    let done = format!("the site {name} is in force");
+    let done = format!("the site {name} is active");
 
     let code = definition::write(context, &key, &words.settings.trial, &done, |context, current| {
         let mut table = match start {
@@ -182,7 +182,7 @@ fn apply(context: &mut Context<'_>, file: &ClusterFile, prune: bool, trial: &Tri
         return Err(fault.error.into());
     }
 
-    let done = "the file is in force";
+    let done = "the file is active";
     let changed = !report.changed.is_empty();
     let notes = changed.then(|| done.to_owned()).into_iter().chain(report.notes).chain(warnings).collect();
     context.print_change(Done { changed, notes }, done)

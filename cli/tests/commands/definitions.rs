@@ -124,11 +124,11 @@ fn second_attempt_has_the_same_input_and_warns_once() {
 #[test]
 fn unreached_host_is_named_after_the_line_of_success() {
     for (command, done) in [
-        ("site add a.test --to web", "the site a.test is in force"),
+        ("site add a.test --to web", "the site a.test is active"),
         ("proxy rm edge", "the proxy edge is removed"),
         ("service add new", "service new is defined"),
         ("service set web --no-public", "service web has no public address"),
-        ("service set web --http", "the rules of service web are in force"),
+        ("service set web --http", "the rules of service web are active"),
         ("service rm web", "service web is no more"),
         ("egress rm mail", "the egress rule mail is removed"),
     ] {

@@ -153,7 +153,7 @@ fn changes(command: &str, text: &str) -> (Vec<String>, String) {
 #[test]
 fn options_of_the_mesh_change_only_the_rules() {
     for (command, wanted, said) in [
-        ("service set web --http", &[r#"web {"timeout":"2s"}"#][..], "in force"),
+        ("service set web --http", &[r#"web {"timeout":"2s"}"#][..], "active"),
         ("service set new --http --confirm 1m", &["new {} for 60000"], "there is no service new yet"),
         ("service set web --http-set fault.status=503 --http-unset timeout", &[r#"web {"fault":{"status":503}}"#], ""),
         ("service set web --rules FILE", &[r#"web {"rule":[{"path":"/a","to":"b"}]}"#], ""),
@@ -166,7 +166,7 @@ fn options_of_the_mesh_change_only_the_rules() {
         ("service set web --port 81", &["define"], "is defined"),
         ("service rm web", &["web removed", "remove"], "the rules of service web are removed"),
         ("service rm old", &["old removed"], "the rules of service old are removed"),
-        ("mesh set --set access_log=true", &[r#"mesh {"access_log":true}"#], "in force"),
+        ("mesh set --set access_log=true", &[r#"mesh {"access_log":true}"#], "active"),
     ] {
         let (changes, output) = changes(command, "[[rule]]\npath = '/a'\nto = 'b'");
         assert_eq!(changes, wanted, "{command}: {output}");

@@ -7,7 +7,7 @@
 //! - `default`: the value of a key that is not written, with the reason for it in a comment.
 //! - `default_text`, optional: what the manual says instead of that value.
 //! - `range`, optional: unit and range, for the manual.
-//! - `applies`: `Live` if the daemon puts a new value in force at a reload, else `Restart`.
+//! - `applies`: `Live` if the daemon applies a new value at a reload, else `Restart`.
 //! - `manual`: the key's description in `docs/reference/configuration.md`.
 //!
 //! Fields after `and` are not keys of the section, and start out empty.

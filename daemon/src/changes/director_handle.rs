@@ -52,17 +52,17 @@ pub enum Change {
     Networks(oneshot::Sender<Result<(), ApiError>>),
     /// Publish the services registered here, and reply once this host uses them.
     Services(oneshot::Sender<()>),
-    /// Put the definitions of edge addresses in force, and reply once this host has acted on them.
+    /// Apply the definitions of edge addresses, and reply once this host has acted on them.
     Edge(oneshot::Sender<()>),
-    /// Put the inputs that have changed in force.
+    /// Apply the inputs that have changed.
     Turn(oneshot::Sender<()>),
     /// Read these members' documents about sites. Changes nothing.
     ReadSites(BTreeSet<HostId>, oneshot::Sender<SiteNews>),
-    /// Publish this host's, and import older members' definitions. The reply comes once the facts about proxies are in force.
+    /// Publish this host's, and import older members' definitions. The reply comes once the facts about proxies are active.
     PublishSites(Publication, oneshot::Sender<()>),
-    /// Put the Kubernetes tables in force, and reply once the packet path has them.
+    /// Apply the Kubernetes tables, and reply once the packet path has them.
     Kubernetes(oneshot::Sender<()>),
-    /// Put the compiled network policies in force. The reply is as for `Labels`.
+    /// Apply the compiled network policies. The reply is as for `Labels`.
     Gates(oneshot::Sender<Option<u64>>),
     /// Ask other nodes which pods have these addresses. The answers show up in the snapshot's gates.
     AskPods(Vec<IpAddr>),
@@ -133,7 +133,7 @@ pub enum MembershipChange {
     Tokens(Vec<[u8; 8]>),
     /// Answer a request to join, with the joiner's certificate if it has one.
     AnswerJoin(overlay_routing::gossip::JoinOrigin, Vec<u8>, Option<Box<SignedCertificate>>),
-    /// Put a member's changed certificate in force.
+    /// Apply a member's changed certificate.
     Reissued(Box<SignedCertificate>),
     /// Get the hosts that have been members since a Unix time, or the time at which the history begins. Changes nothing.
     MembersSince(u64, oneshot::Sender<Result<Vec<PastMember>, Option<u64>>>),

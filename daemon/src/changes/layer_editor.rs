@@ -33,7 +33,7 @@ impl LayerEditor {
             return Ok(false);
         }
         new.store(&path).map_err(|error| io_error(&error))?;
-        // Uses the text in force, so that file edits that were never reloaded are not applied.
+        // Uses the active text, so that file edits that were never reloaded are not applied.
         let file = self.settings.file_text.lock().clone();
         let (file_name, layer_name) = (self.settings.path.display().to_string(), path.display().to_string());
         let outcome = match Config::parse_all(

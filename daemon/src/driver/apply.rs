@@ -1,4 +1,4 @@
-//! Puts the director's outputs in force.
+//! Applies the director's outputs.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

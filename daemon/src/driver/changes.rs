@@ -103,7 +103,7 @@ impl Driver {
         }
     }
 
-    /// Replies once these steps, and all that are stale, are in force.
+    /// Replies once these steps, and all that are stale, are active.
     pub(super) fn reply_after<T>(&mut self, steps: &[Step], done: oneshot::Sender<T>, outcome: T) {
         self.director.request(steps);
         self.turn();
@@ -124,7 +124,7 @@ impl Driver {
                 Code::Config,
                 "the configuration was not reloaded",
                 problems.to_string(),
-                "correct the file and reload; the old configuration stays in force",
+                "correct the file and reload; the old configuration stays active",
             )),
         };
         match &outcome {
@@ -140,7 +140,7 @@ impl Driver {
         outcome
     }
 
-    /// Puts a configuration in force whole, or refuses it whole.
+    /// Applies a configuration whole, or refuses it whole.
     fn apply_config(&mut self, next: Config) -> Result<Vec<overlay_config::Change>, ApiError> {
         let now = Instant::now();
         check_identities(&next)?;

@@ -70,7 +70,7 @@ pub(crate) struct DriverParts {
 }
 
 impl DriverParts {
-    /// Tells the fast path which configuration file and policy are in force.
+    /// Tells the fast path which configuration file and policy are active.
     pub(super) fn tell_fast_path_the_rules(&self) {
         let policy = self.policy_state.in_force(&self.settings);
         self.packet_path.offloader.set_rules(&self.settings.file_text.lock(), &policy);

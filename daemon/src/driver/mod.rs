@@ -1,7 +1,7 @@
-//! The task that drives gossip and the [`Director`]: it feeds them, and puts what they decide in force.
+//! The task that drives gossip and the [`Director`]: it feeds them, and applies what they decide.
 //!
 //! Whatever wakes the task is followed by one turn: the latest inputs go in, the director recomputes, and its outputs are applied.
-//! Datagrams and replies leave only after that, so whatever they say about this host is already in force.
+//! Datagrams and replies leave only after that, so whatever they say about this host is already active.
 
 mod apply;
 mod changes;
@@ -87,7 +87,7 @@ struct IoState {
     log: gossip_log::GossipLog,
     listeners: Listeners,
     store: definitions::StoreLink,
-    /// The requests that wait until the gates are in force.
+    /// The requests that wait until the gates are active.
     gate_requests: Vec<oneshot::Sender<Option<u64>>>,
     loop_reported_at: Option<Instant>,
     succession: succession::Succession,

@@ -1,4 +1,4 @@
-//! Driving the probes of each member's path ([`overlay_dataplane::probing`]), and putting their findings in force.
+//! Driving the probes of each member's path ([`overlay_dataplane::probing`]), and applying their findings.
 
 use std::net::IpAddr;
 use std::sync::Arc;

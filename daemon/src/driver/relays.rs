@@ -6,7 +6,7 @@ use overlay_routing::gossip::{Gossip, RelaySettings};
 use crate::membership::SavedMembership;
 use crate::state::streams::{StreamBoard, StreamOrders};
 
-/// Puts the settings in force. The listener and the proxy through which this host has joined count too.
+/// Applies the settings. The listener and the proxy through which this host has joined count too.
 pub(super) fn configure(gossip: &mut Gossip, board: &StreamBoard, config: &Config, saved: Option<&SavedMembership>) {
     let (relay, saved) = (&config.relay, saved.and_then(|saved| saved.stream.as_ref()));
     gossip.set_relay_settings(RelaySettings {

@@ -17,7 +17,7 @@ const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The kinds of entries that a host publishes: a label for metrics, the words for them, and what follows where they are missing.
 pub(crate) const SUBJECTS: [(RecordKind, &str, &str, &str); 13] = [
-    (RecordKind::POLICY, "policy", "rules of the cluster's policy", "the previous rules stay in force"),
+    (RecordKind::POLICY, "policy", "rules of the cluster's policy", "the previous rules stay active"),
     (RecordKind::NAMES, "names", "names of containers", "they do not resolve"),
     (RecordKind::DOTTED_NAMES, "dotted_names", "names of containers with dots", "they do not resolve"),
     (RecordKind::IDENTITIES, "labels", "labelled addresses", "rules about labels deny these containers"),

@@ -75,7 +75,7 @@ impl Driver {
         }
     }
 
-    /// Puts a predecessor's state in force for the packet path. Nothing is sent before [`Self::run`].
+    /// Applies a predecessor's state for the packet path. Nothing is sent before [`Self::run`].
     pub(crate) fn load(&mut self, saved: SavedDriver) {
         let SavedDriver { gossip, director: _, peers, endpoints: _, addresses, elections } = saved;
         let (now, is_first) = (Instant::now(), !std::mem::replace(&mut self.io.succession.is_muted, true));

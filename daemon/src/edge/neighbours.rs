@@ -151,7 +151,7 @@ struct Elections {
     sockets: BTreeMap<(u32, bool), NeighbourSocket>,
     /// The outcomes, apart from the standings in them.
     fixed: Outcomes,
-    /// A predecessor's tenures, until the first scan. Its outcomes stay in force until then.
+    /// A predecessor's tenures, until the first scan. Its outcomes stay active until then.
     inherited: Option<Tenures>,
 }
 

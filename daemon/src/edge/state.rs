@@ -18,7 +18,7 @@ const VERSION: u16 = 1;
 
 #[derive(Debug)]
 pub(crate) struct EdgeState {
-    /// The director's copy of the definitions in force. It is saved for releases up to 0.3.0.
+    /// The director's copy of the active definitions. It is saved for releases up to 0.3.0.
     pub(crate) book: Mutex<Book>,
     /// Whether the book has changed since it was saved.
     pub(crate) is_unsaved: AtomicBool,
@@ -63,7 +63,7 @@ impl EdgeState {
         let mut file = self.file.lock();
         let book = self.book.lock().clone();
         if let Err(error) = store(file.as_mut(), &book) {
-            tracing::warn!(cause = %error, "the edge addresses are in force but not saved yet");
+            tracing::warn!(cause = %error, "the edge addresses are active but not saved yet");
             self.is_unsaved.store(true, Relaxed);
         }
     }

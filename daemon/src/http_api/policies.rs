@@ -1,4 +1,4 @@
-//! The policy over HTTP: reading the one in force, publishing a revision for the cluster, and testing a packet.
+//! The policy over HTTP: reading the active one, publishing a revision for the cluster, and testing a packet.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ pub(super) fn routes() -> Router<Arc<HttpState>> {
         .route("/v1/overlay/policies/test", post(test))
 }
 
-/// The rules in force on this host, with their text as it was written.
+/// The active rules on this host, with their text as it was written.
 async fn in_force(State(http): State<Arc<HttpState>>) -> Answer {
     let ControlResponse::Policy(view) = http.ask(Request::PolicyShow).await? else { return Err(unexpected().into()) };
     let mut object = json!(view);

@@ -26,7 +26,7 @@ const MAX_PROBLEMS: usize = 64;
 /// The tables, and what their sender has reported.
 #[derive(Debug)]
 pub(crate) struct KubernetesState {
-    /// The tables. Requests change them, and the director puts the changes in force.
+    /// The tables. Requests change them, and the director applies the changes.
     pub(crate) receiver: Mutex<Receiver>,
     /// The compiled network policies. They lag the tables by the compile time.
     pub(crate) policies: watch::Sender<NodePolicies>,
@@ -34,7 +34,7 @@ pub(crate) struct KubernetesState {
     compiling: tokio::sync::Mutex<()>,
     /// Held while the tables are saved, for the same reason.
     saving: Mutex<()>,
-    /// The policies of the save that began last. They can be newer than those in force.
+    /// The policies of the save that began last. They can be newer than those in effect.
     written: Mutex<Option<Arc<PolicyTables>>>,
     /// The director's count of pods.
     pub(crate) census: Mutex<Census>,
@@ -92,7 +92,7 @@ impl KubernetesState {
 
     /// Brings `policies` up to date with the tables that the agent has sent.
     ///
-    /// If they may forbid more than those in force, `save` is awaited first: a daemon that crashes starts from the file, and would
+    /// If they may forbid more than those in effect, `save` is awaited first: a daemon that crashes starts from the file, and would
     /// open what a policy has closed since. Tables that arrive meanwhile wait for the next call.
     pub(crate) async fn update_policies(&self, save: impl Future<Output = ()>) -> Result<(), JoinError> {
         let _turn = self.compiling.lock().await;
@@ -152,7 +152,7 @@ pub(super) fn silent() -> Problem {
         code: ProblemCode::KubernetesSilent.into(),
         what: "this node does not follow changes to Services and network policies, and new pods cannot start on it".to_owned(),
         why: format!(
-            "overlay-kubernetes has not reported for {} s; the Services, endpoints and policies that it last sent stay in force",
+            "overlay-kubernetes has not reported for {} s; the Services, endpoints and policies that it last sent stay active",
             SILENT_AFTER.as_secs()
         ),
         next: "`kubectl -n overlay-system get pods -o wide` names this node's pod; read `kubectl -n overlay-system logs POD -c agent`"

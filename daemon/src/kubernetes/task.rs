@@ -90,7 +90,7 @@ impl KubernetesTask {
         }
     }
 
-    /// Saves the tables in force, and returns whether that succeeded.
+    /// Saves the active tables, and returns whether that succeeded.
     async fn save(&self) -> bool {
         let (file, state) = (self.file.clone(), Arc::clone(&self.state));
         let Ok(outcome) = tokio::task::spawn_blocking(move || state.save(&file)).await else { return false };

@@ -282,7 +282,7 @@ impl IssuerTask {
     fn clock_is_believed(&self) -> Result<(), ApiError> {
         let (now, identity) = (unix_now(), *self.identity.public().as_bytes());
         let held = self.member_state.certificate();
-        // A certificate signed a moment ago may not be in force yet.
+        // A certificate signed a moment ago may not be active yet.
         let signed = self.issuer()?.issued().find(|signed| signed.certificate.identity == identity);
         let is_new = held.iter().chain(signed).any(|own| own.certificate.is_new_at(now));
         if is_new || !self.member_state.is_clock_suspect.load(Relaxed) { Ok(()) } else { Err(clock_doubted()) }
@@ -400,7 +400,7 @@ impl IssuerTask {
         Ok(())
     }
 
-    /// Saves a member's changed certificate, and puts it in force.
+    /// Saves a member's changed certificate, and applies it.
     async fn reissue(&mut self, pending: Pending<SignedCertificate>) -> Result<(), ApiError> {
         let certificate = self.commit(pending).await?;
         self.send_to_director(MembershipChange::Reissued(Box::new(certificate))).await;

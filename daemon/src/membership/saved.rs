@@ -67,7 +67,7 @@ pub(crate) struct SavedMembership {
     pub(crate) peers: Vec<SavedPeer>,
     /// Whether a backup of the authority's key was made here.
     pub(crate) has_backup: bool,
-    /// The cluster's policy: the revision in force, any on trial, and those kept for rollback.
+    /// The cluster's policy: the active revision, any on trial, and those kept for rollback.
     #[serde(default)]
     pub(crate) cluster_policy: SavedPolicy,
     /// Saved in a file of its own, because older releases refuse unknown fields here.

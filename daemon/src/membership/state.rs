@@ -61,7 +61,7 @@ impl MembershipState {
         self.own_certificate.load().as_deref().cloned()
     }
 
-    /// The certificate in force for a member, which may be this host.
+    /// The certificate in effect for a member, which may be this host.
     #[must_use]
     pub(crate) fn certificate_of(&self, host: HostId, gossip_view: &GossipView) -> Option<SignedCertificate> {
         if host == self.host {
@@ -93,7 +93,7 @@ impl MembershipState {
         tokio::time::timeout(SAVE_TIMEOUT, saved).await.map_err(|_| {
             let why = "this host's membership could not be written in time, so a restart would undo it here";
             let next = "see `overlayctl status --problems`; the daemon keeps trying";
-            ApiError::new(Code::Timeout, "the change is in force, but not saved", why, next)
+            ApiError::new(Code::Timeout, "the change is active, but not saved", why, next)
         })
     }
 

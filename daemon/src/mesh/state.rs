@@ -29,7 +29,7 @@ pub(crate) struct MeshState {
     file: Mutex<Option<Slots>>,
 }
 
-/// The packet filter in force, as far as it concerns the mesh.
+/// The packet filter in effect, as far as it concerns the mesh.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct FilterState {
     pub(crate) revision: u64,

@@ -119,7 +119,7 @@ impl Upgrades {
         }
         match self.unit.as_ref().filter(|unit| unit.has_changed()) {
             Some(Unit { name, .. }) => {
-                let why = format!("{name} has changed, and only a restart puts that in force");
+                let why = format!("{name} has changed, and only a restart applies that");
                 refusal(Code::RestartNeeded, &why, &format!("systemctl restart {name}"))
             }
             None => Ok(()),

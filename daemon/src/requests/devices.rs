@@ -133,7 +133,7 @@ impl DeviceRequests {
         self.writer.commit(transaction, &[], review).await?.into_done()
     }
 
-    /// Waits until a stored change is in force here, and returns all notes about it.
+    /// Waits until a stored change is active here, and returns all notes about it.
     async fn finish(&self, key: Key, answer: Done, verb: &str) -> Result<Vec<String>, ApiError> {
         let mut notes = answer.notes;
         if answer.changed {

@@ -87,7 +87,7 @@ impl EndpointRequests {
         Ok(Response::Lease(lease.to_api(self.settings.config.load().overlay.listen_port)))
     }
 
-    /// Puts the labels of a new endpoint in force. A pod must not start with network policies that only the packet path has.
+    /// Applies the labels of a new endpoint. A pod must not start with network policies that only the packet path has.
     async fn ready_for_packets(&self, lease: &Lease) -> Result<(), ApiError> {
         let kernel = self.in_force.apply(Change::Labels).await?;
         let snapshot = self.in_force.packet_path.shared.snapshot.load();
@@ -95,7 +95,7 @@ impl EndpointRequests {
         if kernel == Kernel::Refused && gates.is_some() && lease.pod_uid.is_some() {
             return Err(ApiError::new(
                 Code::NotReady,
-                "the pod cannot start, because its network policies are not in force",
+                "the pod cannot start, because its network policies are not active",
                 "the kernel has refused the nft table that holds them",
                 "`overlayctl status` on this node says why; the kubelet tries again",
             ));

@@ -164,7 +164,7 @@ fn refused(error: ReceiveError) -> ApiError {
     let (code, next) = match error {
         ReceiveError::OutOfSequence(_) => (Code::Conflict, "send the tables whole, in a new session"),
         ReceiveError::TooLarge => {
-            (Code::Invalid, "delete Services, endpoints or policies; the tables from before stay in force")
+            (Code::Invalid, "delete Services, endpoints or policies; the tables from before stay active")
         }
     };
     ApiError::new(code, "the Kubernetes tables are refused", error.to_string(), next)

@@ -42,7 +42,7 @@ pub(crate) enum OwnPort {
     Led(Tuple),
 }
 
-/// Answers requests about the policy in force.
+/// Answers requests about the active policy.
 #[derive(Debug)]
 pub(crate) struct PolicyRequests {
     pub(super) director: Arc<DirectorHandle>,

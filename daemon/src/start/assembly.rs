@@ -137,7 +137,7 @@ pub(super) struct Assembled {
     pub(super) parts: Arc<Parts>,
     /// With the number of workers that the device has room for.
     pub(super) shared_settings: SharedSettings,
-    /// Its first tables are in force.
+    /// Its first tables are active.
     pub(super) driver: Driver,
     pub(super) ports: Ports,
     pub(super) threads: ThreadInputs,

@@ -60,7 +60,7 @@ pub enum Arrival {
 pub(crate) struct Process {
     /// The configuration file.
     pub(crate) config_path: PathBuf,
-    /// The text of the file in force.
+    /// The text of the file in effect.
     pub(crate) text: String,
     /// The saved membership.
     pub(crate) store: Store,

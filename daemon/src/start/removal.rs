@@ -70,7 +70,7 @@ pub fn remove_plumbing(config_path: &Path) -> Result<bool, ApiError> {
     Ok(cleared.map_err(|errors| left(&errors))? | detached.map_err(|error| left(&error))?)
 }
 
-/// The plumbing of the configuration in force, if that is a member's.
+/// The plumbing of the active configuration, if that is a member's.
 fn configured(text: &str, path: &Path, state_dir: &Path) -> Option<PlumbingConfig> {
     let layer = peek_layer(state_dir).ok()?;
     let config = load_text(text, path, layer.as_ref()).ok()?;

@@ -43,7 +43,7 @@ const MAX_REPORTED: usize = 4;
 /// Answers requests of a host in standby.
 struct Standby {
     config_path: std::path::PathBuf,
-    /// The text of the file in force.
+    /// The text of the file in effect.
     text: Mutex<String>,
     store: Store,
     /// The error that keeps this member from running.
@@ -225,7 +225,7 @@ impl Standby {
             Code::AlreadyMember,
             "the configuration file makes this host a member",
             format!("{} names the host, the pool or other members", self.config_path.display()),
-            "`overlayctl config reload` puts it in force; or take [node], overlay.pool and [[member]] out of it, and try again",
+            "`overlayctl config reload` applies it; or take [node], overlay.pool and [[member]] out of it, and try again",
         ))
     }
 

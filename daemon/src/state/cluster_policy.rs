@@ -13,7 +13,7 @@ use crate::process::clock::unix_now;
 use crate::state::rule_names::RuleNames;
 use crate::state::settings::Settings;
 
-/// Loads the saved policy, so that it is in force before the first packet.
+/// Loads the saved policy, so that it is active before the first packet.
 pub(crate) fn restore_policy(saved: SavedPolicy, definitions: &Definitions, now: Instant) -> PolicyState {
     let mut tracker = PolicyTracker::restore(saved, unix_now(), now);
 
@@ -32,7 +32,7 @@ pub(crate) fn restore_policy(saved: SavedPolicy, definitions: &Definitions, now:
     let rules = in_force.and_then(|text| match read_rules(text) {
         Ok(rules) => Some(Arc::new(rules)),
         Err(error) => {
-            tracing::error!(cause = %error, "the cluster's policy that was in force cannot be read");
+            tracing::error!(cause = %error, "the cluster's policy that was active cannot be read");
             None
         }
     });
@@ -47,7 +47,7 @@ pub(crate) struct ClusterPolicy {
 }
 
 impl ClusterPolicy {
-    /// The policy in force: the cluster's if this host accepted one, or else its own.
+    /// The active policy: the cluster's if this host accepted one, or else its own.
     #[must_use]
     pub(crate) fn in_force(&self, settings: &Settings) -> Arc<PolicySet> {
         let cluster = self.state.load().rules.clone();

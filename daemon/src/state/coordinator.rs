@@ -17,7 +17,7 @@ use crate::process::errors::ended;
 pub(crate) struct SharedCoordinator {
     coordinator: Mutex<Coordinator>,
     updated: Notify,
-    /// The requests that wait until their writes are in force.
+    /// The requests that wait until their writes are active.
     writers: Mutex<BTreeMap<WriteId, oneshot::Sender<()>>>,
 }
 
@@ -59,7 +59,7 @@ impl SharedCoordinator {
         self.coordinator.lock().poll_lookups(now.instant)
     }
 
-    /// Waits until the definitions that were just written to the store are in force.
+    /// Waits until the definitions that were just written to the store are active.
     pub(crate) async fn apply_write(&self) -> Result<(), ApiError> {
         let (reply, in_force) = oneshot::channel();
         self.update(|coordinator| self.writers.lock().insert(coordinator.handle_write(), reply));

@@ -55,7 +55,7 @@ impl Offloader {
         self.get().inspect(|fast_path| fast_path.take_over());
     }
 
-    /// Says which configuration file and policy are in force.
+    /// Says which configuration file and policy are active.
     pub(crate) fn set_rules(&self, file_text: &str, policy: &PolicySet) {
         let Some(fast_path) = self.get() else { return };
         // Another release may hash differently. The programs of the last run are then removed at once, which is the safe side.

@@ -104,7 +104,7 @@ impl Limits {
     /// there are too many limits.
     ///
     /// # Errors
-    /// When it cannot be saved; then it is not in force either.
+    /// When it cannot be saved; then it is not active either.
     pub(crate) fn set(
         &self,
         selector: &str,

@@ -45,7 +45,7 @@ impl PacketPath {
         }
     }
 
-    /// Puts a snapshot in force, for the workers and for the flows in the kernel.
+    /// Applies a snapshot, for the workers and for the flows in the kernel.
     pub(crate) fn apply(&self, snapshot: Arc<Snapshot>) {
         // A worker closes the connections that are older than such rules.
         let has_request_rules = snapshot.tables.policy.has_request_rules();
@@ -57,14 +57,14 @@ impl PacketPath {
         }
     }
 
-    /// Puts the table of services in force, in the same way.
+    /// Applies the table of services, in the same way.
     pub(crate) fn apply_services(&self, services: ServiceTable) {
         self.shared.services.store(Arc::new(services));
         self.offloader.revise();
         self.workers.notify_tables_changed();
     }
 
-    /// The revision in force.
+    /// The active revision.
     #[must_use]
     pub(crate) fn revision(&self) -> u64 {
         self.shared.snapshot.load().tables.revision

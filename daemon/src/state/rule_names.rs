@@ -67,7 +67,7 @@ impl RuleNames {
         let failure = file.as_mut().and_then(|file| file.store(&payload).err());
         let had_failed = std::mem::replace(&mut self.queue.lock().has_failed, failure.is_some());
         if let Some(error) = failure.filter(|_| !had_failed) {
-            tracing::warn!(cause = %error, "the names of rules are in force but not saved yet");
+            tracing::warn!(cause = %error, "the names of rules are active but not saved yet");
         }
     }
 

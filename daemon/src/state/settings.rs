@@ -1,4 +1,4 @@
-//! The configuration in force, and where it came from.
+//! The active configuration, and where it came from.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
@@ -47,14 +47,14 @@ pub struct Reloads {
     pub refused: AtomicU64,
 }
 
-/// The configuration in force, and its sources.
+/// The active configuration, and its sources.
 #[derive(Debug)]
 pub struct Settings {
-    /// The configuration in force.
+    /// The active configuration.
     pub(crate) config: ArcSwap<Config>,
     /// The file it came from.
     pub(crate) path: PathBuf,
-    /// The text of the file in force: changes of the command line are laid over it, not over later edits.
+    /// The text of the file in effect: changes of the command line are laid over it, not over later edits.
     pub(crate) file_text: Mutex<String>,
     /// The layer of the membership, where this host has one.
     pub(crate) layer: Option<MembershipLayer>,

@@ -1,7 +1,7 @@
 //! Persistent state: the state directory, files in two slots, and the boot epoch.
 //!
 //! Forwarding needs none of this. If the disk is full, read-only or gone, changes are refused and a problem is reported, but the
-//! current state stays in force.
+//! current state stays active.
 
 mod directory;
 mod epoch;

@@ -77,7 +77,7 @@ pub(super) struct Round {
     pub(super) sequences: Vec<(u32, u32)>,
 }
 
-/// Puts one round of the predecessor's flows in force.
+/// Applies one round of the predecessor's flows.
 pub(super) fn receive(link: &Link, path: &PacketPath) -> Result<Round, LinkError> {
     let (mut round, mut service_flows) = (Round::default(), Vec::new());
     loop {

@@ -61,7 +61,7 @@ impl DefinitionSaver {
         if before.is_empty()
             && let Some(error) = failure
         {
-            tracing::warn!(cause = %error.why, "the definitions are in force but not saved yet");
+            tracing::warn!(cause = %error.why, "the definitions are active but not saved yet");
         }
     }
 }

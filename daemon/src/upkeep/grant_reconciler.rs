@@ -228,6 +228,6 @@ fn pending(key: &Key, why: &str) -> Problem {
         }
         None => "upgrade this host".to_owned(),
     };
-    let what = format!("the last change of {key} is not in force");
+    let what = format!("the last change of {key} is not active");
     Problem { code: ProblemCode::GrantPending.into(), what, why: why.to_owned(), next }
 }

@@ -1,4 +1,4 @@
-//! Reports the objects that are not in force as they were written: in every node's `status`, and as events on the objects.
+//! Reports the objects that are not active as they were written: in every node's `status`, and as events on the objects.
 
 use std::convert::Infallible;
 use std::time::Duration;

@@ -24,7 +24,7 @@ use crate::problems::shortened;
 
 /// The time for the review of the token.
 const REVIEW_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time for a proxy to put an update in force.
+/// The time for a proxy to apply an update.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest time between two updates.
 const HEARTBEAT: Duration = Duration::from_millis(500);

@@ -56,7 +56,7 @@ pub(super) struct State {
     pub(super) resolved: Resolved,
     /// The routes and instances that each set of proxies is sent.
     pub(super) published: BTreeMap<Key, Published>,
-    /// For each set of proxies, the revision that each connected one has in force.
+    /// For each set of proxies, the revision that each connected one has in effect.
     pub(super) sessions: BTreeMap<Key, BTreeMap<u64, u64>>,
     /// The sets of proxies that have just lost a session, with the time. The proxy may only be changing controllers.
     pub(super) reconnecting: BTreeMap<Key, Instant>,

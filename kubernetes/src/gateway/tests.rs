@@ -149,7 +149,7 @@ impl Cluster {
         status::update(&self.state, object, GracePeriod::Over).map(|status| json!(status))
     }
 
-    /// Has a proxy of the Gateway put everything in force.
+    /// Has a proxy of the Gateway apply everything.
     fn acknowledge(&mut self) {
         self.state.sessions.insert(key("infra/edge-overlay"), [(1, self.state.revision)].into());
     }

@@ -12,7 +12,7 @@ const SHOWN_FLAWS: usize = 10;
 /// How many findings are kept for events. The rest are only counted.
 const KEPT: usize = 250;
 
-/// The objects that are not in force as they were written.
+/// The objects that are not active as they were written.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Findings {
     flaws: Vec<(Object, Problem)>,

@@ -139,7 +139,7 @@ impl Flaw {
                 correct,
             ),
             Self::Policy(flaw) => {
-                (format!("{} of {object} is not in force as it was written", flaw.part), flaw.to_string(), correct)
+                (format!("{} of {object} is not active as it was written", flaw.part), flaw.to_string(), correct)
             }
             Self::PolicyTooLarge => (
                 format!("{object} allows nothing"),

@@ -205,7 +205,7 @@ enum Side {
     To = 1,
 }
 
-/// The limits in force.
+/// The limits in effect.
 #[derive(Clone, Debug, Default)]
 pub struct RateTable {
     by_address: Option<Fib<u32>>,

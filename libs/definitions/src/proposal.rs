@@ -20,7 +20,7 @@ const UNCHANGED: &str = "nothing was changed";
 /// Changes that are to be made together.
 #[derive(Debug, Clone)]
 pub struct Proposal {
-    /// The definitions in force.
+    /// The active definitions.
     pub current: Definitions,
     /// The new texts in their plain form; `None` for a removal.
     pub changes: BTreeMap<Key, Option<String>>,
@@ -67,7 +67,7 @@ impl Proposal {
         all.filter_map(|(key, text)| Some((key.name.as_str(), text?))).collect()
     }
 
-    /// Returns the text in force of a definition, with all that it means.
+    /// Returns the active text of a definition, with all that it means.
     #[must_use]
     pub fn current_text(&self, key: &Key) -> Option<Cow<'_, str>> {
         meaning::text_at(&self.current, self.current.current(key)?, self.now_ms)

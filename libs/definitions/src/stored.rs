@@ -34,7 +34,7 @@ pub trait StoredText: Clone + PartialEq {
     /// Returns the canonical text.
     fn to_text(&self) -> String;
 
-    /// Returns the definition in force, if there is a readable one.
+    /// Returns the definition in effect, if there is a readable one.
     #[must_use]
     fn in_force(store: &Definitions, key: &Key, now_ms: u64) -> Option<Self> {
         Self::parse(key, store.text(key, now_ms)?).ok()

@@ -53,7 +53,7 @@ pub fn warning(store: &Definitions, now_ms: u64) -> Option<Problem> {
     })
 }
 
-/// Returns plain writes that end the trials in force, for callers that know no [`Edit::EndTrial`]. The daemon uses a [`Ruling`].
+/// Returns plain writes that end the trials in effect, for callers that know no [`Edit::EndTrial`]. The daemon uses a [`Ruling`].
 #[must_use]
 pub fn end_trials(definitions: &Definitions, kinds: &[Kind], verdict: Verdict, now_ms: u64) -> Vec<Edit> {
     let write = |entry: &Entry| {
@@ -75,7 +75,7 @@ fn end_trial(store: &Definitions, entry: &Entry, verdict: Verdict, now_ms: u64) 
     Some(Edit::EndTrial { key: entry.key().clone(), version: entry.id(), verdict, content })
 }
 
-/// Whether an edit only puts a text on trial that is in force through another trial.
+/// Whether an edit only applies a text on trial that is through another trial.
 ///
 /// That changes nothing now, but keeps the text if this trial is confirmed and the other one lapses.
 #[must_use]
@@ -89,7 +89,7 @@ pub fn is_repetition(store: &Definitions, edit: &Edit, now_ms: u64) -> bool {
     if key.kind == Kind::POLICY { policy::rules(content) == policy::rules(tried) } else { content.text == tried.text }
 }
 
-/// Returns a definition's text in force, and those to which its trials may go back.
+/// Returns a definition's text in effect, and those to which its trials may go back.
 pub fn possible_texts<'a>(store: &'a Definitions, key: &Key, now_ms: u64) -> impl Iterator<Item = &'a str> + use<'a> {
     let versions = store.entries_of(key);
     let is_on_trial = versions.first().is_some_and(|current| current.is_running(now_ms));
@@ -151,11 +151,11 @@ pub fn check_idle(
 
     let Some(end_ms) = last_end_ms else {
         if kinds == [Kind::POLICY] {
-            let why = "the newest policy is in force for good";
+            let why = "the newest policy is active for good";
             let next = "see `overlayctl policy status`";
             return Err(ApiError::new(Code::Conflict, "nothing waits for a confirmation", why, next));
         }
-        let next = "see what is in force with `overlayctl export`";
+        let next = "see what is active with `overlayctl export`";
         return Err(ApiError::new(Code::Conflict, "nothing was changed", "no change is on trial", next));
     };
     let names =

@@ -28,7 +28,7 @@ pub enum Step {
     Names,
     /// Publishes this host's instances.
     Instances,
-    /// Puts the defined networks in force.
+    /// Applies the defined networks.
     Networks,
     /// Builds the frontends of Kubernetes Services.
     Frontends,
@@ -48,7 +48,7 @@ pub enum Step {
     Snapshot,
     /// Joins them for the kernel.
     Plumbing,
-    /// Tries the cluster's newest policy against all of the above, and tells members which is in force.
+    /// Tries the cluster's newest policy against all of the above, and tells members which is active.
     Policy,
 }
 

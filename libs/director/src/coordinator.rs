@@ -1,4 +1,4 @@
-//! The coordinator keeps sites and the mesh in force on one host, and supervises the proxy of each.
+//! The coordinator keeps sites and the mesh in effect on one host, and supervises the proxy of each.
 //!
 //! Both work in rounds: plan, open the way, tell the proxy, save, report. Anything slow is a [`Job`] that the driver runs
 //! elsewhere. Sites and the mesh have separate rounds, so a long plan for one never holds up the other.
@@ -80,7 +80,7 @@ impl Coordinator {
         self.sites.handle_definitions(definitions, mirror);
     }
 
-    /// Notes that a request has written definitions to the store. [`Action::AcknowledgeWrites`] says when they are in force.
+    /// Notes that a request has written definitions to the store. [`Action::AcknowledgeWrites`] says when they are active.
     pub fn handle_write(&mut self) -> WriteId {
         self.sites.handle_write()
     }

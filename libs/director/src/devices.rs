@@ -1,4 +1,4 @@
-//! The cluster's devices: which of them are in force, and the filter's table of them.
+//! The cluster's devices: which of them are active, and the filter's table of them.
 //!
 //! A definition counts only while its host owns its addresses. That host also needs them reserved, so that no container has them.
 

@@ -179,7 +179,7 @@ impl Director {
                 parts.policy.handle_outcome(trial, outcome, out, now);
                 &[Step::Policy]
             }
-            // Members or a busy cluster can cause the rest at any rate, so it leaves the budget in force.
+            // Members or a busy cluster can cause the rest at any rate, so it leaves the budget in effect.
             Input::Linked(linked) => {
                 return agenda.mark(store(&mut inputs.linked, linked, &[Step::Zone, Step::ServiceTable]));
             }

@@ -48,7 +48,7 @@ pub struct Now {
 pub struct Start {
     /// When this host began to listen to members.
     pub at: Instant,
-    /// The configuration in force.
+    /// The active configuration.
     pub config: Arc<Config>,
     /// The MTU of the TUN device.
     pub mtu: Mtu,

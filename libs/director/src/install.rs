@@ -1,4 +1,4 @@
-//! Joins the results of the other parts into the three things that are put in force: service table, snapshot and plumbing.
+//! Joins the results of the other parts into the three things that are applied: service table, snapshot and plumbing.
 
 use std::sync::Arc;
 
@@ -65,7 +65,7 @@ impl Installer {
 
     pub(crate) fn snapshot(&mut self, turn: &mut Turn<'_>, routes: &mut Routes, gates: &mut PodGates, edge: &Edge) {
         let is_rebuilt = std::mem::take(&mut routes.is_rebuilt);
-        // Only a snapshot that is in force already has to be copied.
+        // Only a snapshot that is active already has to be copied.
         let tables = &mut Arc::make_mut(&mut routes.snapshot).tables;
         let has_new_decisions = std::mem::take(&mut gates.has_new_decisions);
         self.revisions.snapshot +=

@@ -26,11 +26,11 @@ pub struct KnownDevice {
     pub host_name: Option<String>,
     /// Whether its tunnel ends at this host.
     pub is_here: bool,
-    /// Whether it is in force.
+    /// Whether it is active.
     pub state: DeviceState,
 }
 
-/// Whether a device is in force.
+/// Whether a device is active.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DeviceState {
     /// It is.

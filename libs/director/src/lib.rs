@@ -1,4 +1,4 @@
-//! The director decides what a host puts in force: the packet path's tables, the kernel's routes and rules, names, and its own records.
+//! The director decides what a host applies: the packet path's tables, the kernel's routes and rules, names, and its own records.
 //!
 //! It has no sockets, files, threads or clock, so the daemon and the simulator run the same code. A driver gives it [`Input`]s, calls
 //! [`Director::recompute`], applies the [`Outputs`], and only then sends gossip's datagrams. [`Step`] has the order of the work.

@@ -1,4 +1,4 @@
-//! The networks that administrators have defined: their stored form, the review of changes, and the step that puts them in force.
+//! The networks that administrators have defined: their stored form, the review of changes, and the step that applies them.
 
 mod review;
 mod stored;

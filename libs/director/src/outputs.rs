@@ -1,4 +1,4 @@
-//! The results of a recomputation, which the driver puts in force.
+//! The results of a recomputation, which the driver applies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -92,9 +92,9 @@ pub type PolicyStatuses = BTreeMap<HostId, (PolicyStatus, Instant)>;
 /// The cluster's policy on this host.
 #[derive(Debug, Clone, Default)]
 pub struct PolicyState {
-    /// The revisions that are newest, in force, on trial and past.
+    /// The revisions that are newest, in effect, on trial and past.
     pub tracker: PolicyTracker,
-    /// The rules in force, if they are the cluster's.
+    /// The active rules, if they are the cluster's.
     pub rules: Option<Arc<PolicySet>>,
 }
 

@@ -34,7 +34,7 @@ const MIN_PAUSE: Duration = Duration::from_millis(10);
 #[derive(Debug, Default)]
 pub(crate) struct Policy {
     tracker: PolicyTracker,
-    /// The rules in force, if they are the cluster's.
+    /// The active rules, if they are the cluster's.
     rules: Option<Arc<PolicySet>>,
     statuses: Arc<PolicyStatuses>,
     /// Whether rules are being tried in the kernel.
@@ -102,7 +102,7 @@ impl Policy {
         }
     }
 
-    /// Begins to put the wanted revision in force, and publishes this host's progress.
+    /// Begins to apply the wanted revision, and publishes this host's progress.
     pub(crate) fn advance(&mut self, turn: &mut Turn<'_>, services: &Services, gates: &PodGates, view: &View) {
         // A trial may have arrived in this turn, after its end.
         self.handle_timeout(turn.agenda, turn.out, Now { instant: turn.now, unix_ms: turn.unix_ms });
@@ -149,10 +149,10 @@ impl Policy {
         self.is_trying = false;
         let revision = trial.rules.revision;
         if let Err(refusal) = &outcome {
-            out.warn("policy-refused", None, format!("revision {revision} is not in force here: {refusal}"));
+            out.warn("policy-refused", None, format!("revision {revision} is not active here: {refusal}"));
         } else {
             let cause = match trial.parsed {
-                Some(_) => format!("revision {revision} of the cluster's policy is in force"),
+                Some(_) => format!("revision {revision} of the cluster's policy is active"),
                 None => "no policy of the cluster: this host's own counts".to_owned(),
             };
             out.info("policy-in-force", None, cause);

@@ -129,7 +129,7 @@ pub fn address_user(proxy: &str) -> String {
 /// The name of the rules that are added for proxies.
 pub(crate) const RULE_NAME: &str = "proxy";
 
-/// The warnings about a policy in force. It is not a fault if a rule of the user's decides before one that was added for a proxy.
+/// The warnings about an active policy. It is not a fault if a rule of the user's decides before one that was added for a proxy.
 pub fn policy_warnings(policy: &CompiledPolicy) -> impl Iterator<Item = &Warning> {
     let is_added =
         |at: usize| policy.rules().get(at).is_some_and(|rule| rule.options.name.as_deref() == Some(RULE_NAME));

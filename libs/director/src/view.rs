@@ -1,4 +1,4 @@
-//! The state of gossip from which the routes in force were built.
+//! The state of gossip from which the routes in effect were built.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

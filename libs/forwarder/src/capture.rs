@@ -58,7 +58,7 @@ pub struct Observation<'a> {
     pub verdict: Verdict,
     /// How it was decided.
     pub notes: &'a Notes,
-    /// The revision of the policy in force.
+    /// The revision of the active policy.
     pub revision: u64,
     /// The id of its list of rules.
     pub rule_list: u64,

@@ -51,7 +51,7 @@ pub enum PlumbingError {
     #[error("the new interface could not be bound to its endpoint: {}", .0.what)]
     NotBound(Problem),
     /// Links are not set up, because nothing would bind and filter their containers.
-    #[error("{0} container link(s) stay down: the tables that bind and filter them are not in force")]
+    #[error("{0} container link(s) stay down: the tables that bind and filter them are not active")]
     Unguarded(usize),
     /// A file of ours could not be read or written.
     #[error("cannot {what} {}: {source}", path.display())]

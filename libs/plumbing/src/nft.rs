@@ -105,7 +105,7 @@ pub struct Installation {
     installed: Option<Installed>,
     /// Whether chains and sets may be changed one by one, and not only elements.
     changes_parts: bool,
-    /// Whether the latest script failed, which leaves the previous one in force.
+    /// Whether the latest script failed, which leaves the previous one in effect.
     is_outdated: bool,
 }
 
@@ -117,7 +117,7 @@ struct Installed {
     listing: Option<String>,
     /// The latest [`generation`] at which the kernel's tables were known to equal `listing`.
     generation: Option<u32>,
-    /// Whether only a difference was put in force. Listing would cost much more, so it waits for the next comparison.
+    /// Whether only a difference was applied. Listing would cost much more, so it waits for the next comparison.
     is_patched: bool,
 }
 
@@ -146,7 +146,7 @@ impl Installation {
         self.installed.is_some()
     }
 
-    /// Whether the latest script is in force, as far as is known.
+    /// Whether the latest script is active, as far as is known.
     #[must_use]
     pub fn is_up_to_date(&self) -> bool {
         self.is_installed() && !self.is_outdated
@@ -164,7 +164,7 @@ impl Installation {
     }
 
     /// Makes the kernel's tables those of `script`, if they differ. Returns whether anything changed. Unless
-    /// `verification` asks for a comparison, an unchanged script is assumed to be in force. A call to [`Installation::cache_listing`] should follow.
+    /// `verification` asks for a comparison, an unchanged script is assumed to be active. A call to [`Installation::cache_listing`] should follow.
     ///
     /// # Errors
     /// When `nft` cannot be run or refuses the script; then nothing has changed.

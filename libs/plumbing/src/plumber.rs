@@ -288,7 +288,7 @@ impl Plumber {
         }
     }
 
-    /// Removes what an earlier configuration left under other names. The tables of this one must be in force.
+    /// Removes what an earlier configuration left under other names. The tables of this one must be active.
     async fn remove_former(&mut self, outcome: &mut Reconciled) {
         if !self.footprints.has_former() {
             return;
@@ -300,7 +300,7 @@ impl Plumber {
         outcome.problems.extend(errors.iter().map(Problem::from));
     }
 
-    /// Says whether any link stays down because its tables are not in force.
+    /// Says whether any link stays down because its tables are not active.
     #[must_use]
     pub fn has_unguarded(&self) -> bool {
         self.links.has_unguarded()

@@ -80,7 +80,7 @@ impl Sysctl {
         fs::read_to_string(self.root.join(key)).ok().map(|text| text.trim().to_owned())
     }
 
-    /// Checks and sets everything needed; returns what was changed and what could not be. The guard must be in force.
+    /// Checks and sets everything needed; returns what was changed and what could not be. The guard must be active.
     pub fn ensure(&mut self, config: &PlumbingConfig) -> (Vec<String>, Vec<Problem>) {
         let mut changes = Vec::new();
         let mut problems = Vec::new();

@@ -57,7 +57,7 @@ pub struct Input<'a> {
     pub members: Vec<MemberServices>,
     /// The ranges of virtual addresses.
     pub ranges: &'a [Prefix],
-    /// The catalogue that has been in force until now.
+    /// The catalogue that has been active until now.
     pub previous: &'a Catalogue,
     /// The services in the cluster's store, by name.
     pub stored: BTreeMap<String, StoredService>,

@@ -1,4 +1,4 @@
-//! Definitions as releases up to 0.3.0 save and merge them. For each name the newest is in force, whoever wrote it.
+//! Definitions as releases up to 0.3.0 save and merge them. For each name the newest is active, whoever wrote it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -72,13 +72,13 @@ impl<K: Ord + Clone, V: Definable<K>> Book<K, V> {
         self.0.is_empty()
     }
 
-    /// The definition in force under a key.
+    /// The definition in effect under a key.
     #[must_use]
     pub fn definition(&self, key: &K) -> Option<&V> {
         self.0.get(key)?.timed.definition.as_ref()
     }
 
-    /// The definitions in force by key, each with the time at which it was written.
+    /// The active definitions by key, each with the time at which it was written.
     pub fn definitions(&self) -> impl Iterator<Item = (&K, &V, u64)> {
         self.0.values().filter_map(|entry| Some((&entry.key, entry.timed.definition.as_ref()?, entry.timed.at_ms)))
     }

@@ -167,7 +167,7 @@ pub struct Catalogue {
     pub nodes: BTreeMap<Arc<str>, Arc<Node>>,
     /// Services by name.
     pub services: BTreeMap<Arc<str>, Arc<Service>>,
-    /// When each service was removed, Unix time in milliseconds; only for removals that are in force.
+    /// When each service was removed, Unix time in milliseconds; only for removals that are active.
     pub removed: BTreeMap<Arc<str>, u64>,
     /// How far each host is by measurement, while a service prefers near instances.
     pub distances: BTreeMap<Arc<str>, Distance>,
@@ -185,7 +185,7 @@ impl Catalogue {
         Self::merge(reports, BTreeMap::new(), ranges, before, |_| BTreeSet::new())
     }
 
-    /// The same with the stored definitions. `before` was in force until `now`, so the addresses of removed services enter their
+    /// The same with the stored definitions. `before` was active until `now`, so the addresses of removed services enter their
     /// cooldown.
     #[must_use]
     pub(crate) fn following(

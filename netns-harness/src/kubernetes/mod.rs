@@ -181,7 +181,7 @@ impl Kubernetes {
     }
 
     /// Switches kube-proxy on all nodes as an administrator does. One that runs is stopped, and `kube-proxy --cleanup` removes its
-    /// rules. This returns once the rules of the new mode are in force.
+    /// rules. This returns once the rules of the new mode are active.
     pub fn switch_kube_proxy(&self, mode: KubeProxy) -> Result<()> {
         let control_plane = self.control_plane()?;
         self.on_all_nodes(|node| node.switch_kube_proxy(&control_plane, mode))

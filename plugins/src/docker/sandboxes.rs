@@ -288,7 +288,7 @@ fn links_by_sandbox(state: &State) -> BTreeMap<String, Vec<Link>> {
     links
 }
 
-/// Puts a container's links in force.
+/// Applies a container's links.
 fn describe(asker: &Asker, links: &[Link]) {
     let mut option = Vec::new();
     for link in links {

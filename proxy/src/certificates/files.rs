@@ -1,6 +1,6 @@
 //! Certificates in a directory.
 //!
-//! Each is read again when it changes. A bad one leaves the last good one in force, also after a restart.
+//! Each is read again when it changes. A bad one leaves the last good one in effect, also after a restart.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -178,7 +178,7 @@ impl Files {
 
         for (name, entry) in &self.entries {
             let Some(error) = &entry.error else { continue };
-            let fallback = if entry.certificate.is_some() { ", and the one before stays in force" } else { "" };
+            let fallback = if entry.certificate.is_some() { ", and the one before stays active" } else { "" };
             problems.push(refusal(format!("the certificate {name} is refused{fallback}"), error));
         }
 
@@ -272,7 +272,7 @@ impl Files {
         };
 
         if entry.certificate.as_ref().is_none_or(|old| old.bundle != certificate.bundle) {
-            tracing::info!(file = name, names = ?certificate.names, "a certificate is in force");
+            tracing::info!(file = name, names = ?certificate.names, "a certificate is active");
             let _ = self.copies.save(&Bundle::file_name(name), &certificate.bundle);
         }
         entry.certificate = Some(Arc::new(certificate));
@@ -297,7 +297,7 @@ impl Files {
 }
 
 impl Entry {
-    /// Reads a certificate, and checks that it may replace the one in force.
+    /// Reads a certificate, and checks that it may replace the active one.
     fn read_replacement(&self, name: &str, pair: &FilePair, now_ms: u64) -> Result<Certificate, FileError> {
         let certificate = pair.read(name)?;
         if certificate.names.is_empty() && !is_default(name) {

@@ -85,7 +85,7 @@ struct FinishedFetch {
 }
 
 impl<R: Remote> Manager<R> {
-    /// Puts the saved certificates and those in `directory` in force.
+    /// Applies the saved certificates and those in `directory`.
     pub(super) fn open(
         remote: R,
         store: &'static Store,

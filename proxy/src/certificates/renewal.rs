@@ -75,7 +75,7 @@ impl Renewal {
         self.due_since.is_some_and(|since| since.elapsed() >= OVERDUE_AFTER)
     }
 
-    /// Updates the timers from the certificate in force.
+    /// Updates the timers from the certificate in effect.
     pub(super) fn check(
         &mut self,
         subject: &Subject,

@@ -42,7 +42,7 @@ pub(crate) struct CertificateService {
 }
 
 impl CertificateService {
-    /// Loads the saved certificates and those in `directory`, so that they are in force before the first connection.
+    /// Loads the saved certificates and those in `directory`, so that they are active before the first connection.
     pub(crate) fn open(parts: Parts, storage: Storage, directory: PathBuf) -> Result<Self> {
         let channel = Arc::new(PeerChannel::open(&storage)?);
         let solver = Arc::new(DnsSolver::open(&directory, &storage, parts.fetcher));

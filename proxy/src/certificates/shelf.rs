@@ -1,6 +1,6 @@
 //! Keeps the shared certificates: for each name, the newest from each directory, until it expires.
 //!
-//! The best is in force, and is saved where 0.3.0 looks for it. The others are *spare*, so that a return to their
+//! The best is active, and is saved where 0.3.0 looks for it. The others are *spare*, so that a return to their
 //! authority needs no order.
 
 use std::collections::BTreeSet;
@@ -72,7 +72,7 @@ impl Shelf {
         Ok(())
     }
 
-    /// Puts the best certificate of each name in force, and records that new hosts may have the keys.
+    /// Applies the best certificate of each name, and records that new hosts may have the keys.
     pub(super) fn arrange(&mut self, tables: &Tables) {
         let names: Vec<String> = self.store.shared.read().keys().cloned().collect();
 
@@ -91,7 +91,7 @@ impl Shelf {
         }
     }
 
-    /// Removes the expired certificates, except those in force that a site needs.
+    /// Removes the expired certificates, except those in effect that a site needs.
     pub(super) fn remove_expired(&mut self, is_needed: impl Fn(&str) -> bool, now_ms: u64) {
         let mut spare = self.store.spare.write();
         spare.retain(|_, certificates| {
@@ -118,7 +118,7 @@ impl Shelf {
 
     pub(super) fn problem(&self) -> Option<Problem> {
         let error = self.last_error.as_ref().filter(|_| !self.unsaved.is_empty())?;
-        Some(self.in_force.problem("a certificate is in force but not saved", error))
+        Some(self.in_force.problem("a certificate is active but not saved", error))
     }
 
     fn save(&mut self, name: &str) {

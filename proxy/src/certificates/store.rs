@@ -1,4 +1,4 @@
-//! The certificates in force, and the choice of one for a handshake.
+//! The certificates in effect, and the choice of one for a handshake.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -122,13 +122,13 @@ impl Store {
         self.shared_certificate(&wildcard).filter(|certificate| certificate.valid_ms.contains(&unix_ms()))
     }
 
-    /// All shared certificates of a name, beginning with the one in force.
+    /// All shared certificates of a name, beginning with the active one.
     pub(super) fn held(&self, name: &str) -> Vec<Arc<Certificate>> {
         let spare = self.spare.read().get(name).cloned().unwrap_or_default();
         self.shared_certificate(name).into_iter().chain(spare).collect()
     }
 
-    /// Puts the first of a name's certificates in force, and keeps the others as spares.
+    /// Applies the first of a name's certificates, and keeps the others as spares.
     pub(super) fn set_held(&self, name: &str, certificates: Vec<Arc<Certificate>>) {
         let mut certificates = certificates.into_iter();
         self.shared.write().extend(certificates.next().map(|best| (name.to_owned(), best)));

@@ -12,7 +12,7 @@ use crate::shared::Shared;
 
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// The source of the tables in force.
+/// The source of the active tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
     Nothing,
@@ -29,7 +29,7 @@ pub(super) trait Subscriber: Send + 'static {
     /// The file beside the control socket that exists while the host should run this proxy.
     const WANTED_FILE: &str;
 
-    /// The request for anything newer than the tables in force.
+    /// The request for anything newer than the active tables.
     fn watch(&self) -> Self::Watch;
 
     fn handle_update(&mut self, update: <Self::Watch as Call>::Answer);

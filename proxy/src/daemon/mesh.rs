@@ -1,4 +1,4 @@
-//! Puts the mesh's tables in force, and asks the daemon what tickets stand for.
+//! Applies the mesh's tables, and asks the daemon what tickets stand for.
 //!
 //! Nothing is kept on disk, because no packet reaches this proxy without the daemon.
 
@@ -131,7 +131,7 @@ impl MeshSubscriber {
 
         match self.compiler.compile(update, now_ms()) {
             Ok(tables) => self.shared.put_in_force(Arc::new(tables)),
-            Err(error) => tracing::error!("the tables are not in force: {error:#}"),
+            Err(error) => tracing::error!("the tables are not active: {error:#}"),
         }
         self.shared.board.wake();
         self.shared.board.set_problems("tables", self.compiler.problems());

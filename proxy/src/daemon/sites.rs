@@ -1,4 +1,4 @@
-//! Puts the tables of sites in force, and saves them so that the proxy can start while the daemon is away.
+//! Applies the tables of sites, and saves them so that the proxy can start while the daemon is away.
 //!
 //! The saved tables have no instances, because a reboot may give their addresses to other containers.
 
@@ -166,7 +166,7 @@ impl SitesSubscriber {
         let error = self.storage.save(FILE, &definitions).err();
         self.saved_proxy = definitions.proxy;
 
-        let problem = error.map(|error| self.storage.problem("the proxy's sites are in force but not saved", &error));
+        let problem = error.map(|error| self.storage.problem("the proxy's sites are active but not saved", &error));
         self.shared.board.set_problems("saving", problem);
     }
 }

@@ -1,4 +1,4 @@
-//! The thread that talks to the controller: it puts each update in force, and then says so with its news.
+//! The thread that talks to the controller: it applies each update, and then says so with its news.
 
 use std::convert::Infallible;
 use std::io;
@@ -116,7 +116,7 @@ impl Follower {
         }
     }
 
-    /// Puts an update in force, and returns the response to it.
+    /// Applies an update, and returns the response to it.
     fn apply(&mut self, update: GatewayUpdate) -> GatewayNews {
         let shared = self.shared;
         let was_counted = shared.tables.load().is_counted;

@@ -100,7 +100,7 @@ pub(crate) async fn answer_probes(shared: &Shared) -> Result<()> {
     }
 }
 
-/// Waits until the first routes are in force, because the kubelet takes the open port for readiness.
+/// Waits until the first routes are active, because the kubelet takes the open port for readiness.
 async fn open_ready_port(shared: &Shared) -> Result<TcpListener> {
     shared.reach(Stage::Serving).await;
     let listener = crate::serve::listen(SocketAddr::from((Ipv6Addr::UNSPECIFIED, READY_PORT)))?;

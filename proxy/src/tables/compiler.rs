@@ -1,4 +1,4 @@
-//! Turns the daemon's tables into those in force. Sites, pools and instances that have not changed are kept, with their connections.
+//! Turns the daemon's tables into those in effect. Sites, pools and instances that have not changed are kept, with their connections.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::SocketAddr;
@@ -92,7 +92,7 @@ impl Compiler {
     pub(crate) fn compile(&mut self, snapshot: ProxyTables, before: &Tables, now_ms: u64) -> Tables {
         let (name, text) = snapshot.proxy.unwrap_or_default();
         let settings = ProxyDefinition::parse(stand_in::original(Subject::Proxy, &text).unwrap_or(&text));
-        let what = "the proxy's newest settings are not in force here";
+        let what = "the proxy's newest settings are not active here";
         self.refused_settings =
             settings.as_ref().err().map(|why| problem(ProblemCode::SiteInvalid, what, why, UPGRADE));
 
@@ -143,7 +143,7 @@ impl Compiler {
                 match CompiledSite::new(text, domain, |key| self.service_pool(key)) {
                     Ok(new) => compiled = Some(Arc::new(new)),
                     Err(why) => {
-                        let what = format!("the newest definition of the site {} is not in force here", text.name);
+                        let what = format!("the newest definition of the site {} is not active here", text.name);
                         self.refused_sites.push(problem(ProblemCode::SiteInvalid, what, format!("{why:#}"), UPGRADE));
 
                         // The daemon has read it, so it is of a later release, and may have a guard that the old version lacks.

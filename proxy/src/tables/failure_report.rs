@@ -1,6 +1,6 @@
 //! Collects the lasting failures towards instances, for `status` and `trace`.
 //!
-//! It goes by the rules in force, so a failure disappears with the settings that have caused it.
+//! It goes by the active rules, so a failure disappears with the settings that have caused it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{Ipv4Addr, SocketAddr};

@@ -1,4 +1,4 @@
-//! Turns the updates of a Gateway's controller into the tables in force. Whatever has not changed is kept, with its connections.
+//! Turns the updates of a Gateway's controller into the active tables. Whatever has not changed is kept, with its connections.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;

@@ -1,4 +1,4 @@
-//! Turns the daemon's tables of the mesh into those in force. Whatever has not changed is kept.
+//! Turns the daemon's tables of the mesh into those in effect. Whatever has not changed is kept.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! The tables in force. They are immutable, and a request keeps the site with which it began.
+//! The active tables. They are immutable, and a request keeps the site with which it began.
 
 pub(crate) mod admission;
 mod compiler;

@@ -100,7 +100,7 @@ impl Proxy {
         self.apply();
     }
 
-    /// Compiles the tables, and puts them in force.
+    /// Compiles the tables, and applies them.
     pub(crate) fn apply(&mut self) {
         match self.kind {
             Kind::Site => self.apply_sites(),

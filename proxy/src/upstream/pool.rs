@@ -28,7 +28,7 @@ pub(crate) struct Instance {
     pub(crate) ended: Signal,
     /// Whether it may still be sending after that.
     pub(crate) may_be_running: AtomicBool,
-    /// Whether a pool of the tables in force lists it.
+    /// Whether a pool of the active tables lists it.
     pub(crate) is_listed: AtomicBool,
     pub(crate) failures: Failures,
     /// Whether it has shown that a login holds for a whole connection.

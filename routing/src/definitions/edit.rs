@@ -82,7 +82,7 @@ pub enum EditError {
     /// This host lacks the right for that kind.
     #[error("this host may not change {0}")]
     NoRight(Key),
-    /// The edit was made from another version than the one in force.
+    /// The edit was made from another version than the active one.
     #[error("{0} was changed meanwhile")]
     Stale(Key),
     /// The name or the text is beyond its limit.
@@ -225,7 +225,7 @@ impl Draft {
         Self { version, marked_rank: (place > 0).then_some(replaced.version().rank), trial_branch: None }
     }
 
-    /// Begins a trial on the base of the version in force. Other trials on that base run on beneath it.
+    /// Begins a trial on the base of the active version. Other trials on that base run on beneath it.
     fn trial(mut version: Version, register: Option<&Register>, id: TrialId, now_ms: u64) -> Self {
         let trial_branch = Some(TrialStage::Running.branch(id));
         let Some(register) = register else { return Self { version, marked_rank: Some(0), trial_branch } };

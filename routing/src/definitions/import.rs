@@ -61,7 +61,7 @@ impl Definitions {
     /// Adds versions from the state files of an older release, as far as they are news.
     pub fn import(&mut self, imports: impl IntoIterator<Item = Import>, now_ms: u64) {
         for import in imports {
-            // The file's copy of the version in force may lack the settings of a later release.
+            // The file's copy of the active version may lack the settings of a later release.
             if self.register(&import.key).is_some_and(|register| import.rank <= register.newest().version().rank) {
                 continue;
             }

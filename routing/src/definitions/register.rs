@@ -1,4 +1,4 @@
-//! The versions of one key: a multi-value register whose greatest version is in force.
+//! The versions of one key: a multi-value register whose greatest version is active.
 //!
 //! A version that was taken back counts only as much as its base. So the result is the same as if its trial had never been.
 
@@ -15,13 +15,13 @@ const MAX_VERSIONS: usize = 32;
 pub struct Register(Vec<Arc<Entry>>);
 
 impl Register {
-    /// Returns the version in force, which may be a removal.
+    /// Returns the active version, which may be a removal.
     #[must_use]
     pub fn current(&self) -> &Arc<Entry> {
         &self.0[0]
     }
 
-    /// Returns the version that is in force at a time, when more trials may have lapsed than the store has ended.
+    /// Returns the version that is active at a time, when more trials may have lapsed than the store has ended.
     #[must_use]
     pub fn in_force(&self, now_ms: u64) -> &Arc<Entry> {
         match &self.0[..] {
@@ -95,7 +95,7 @@ impl Register {
         })
     }
 
-    /// Returns the key by which the version in force is the greatest.
+    /// Returns the key by which the active version is the greatest.
     fn standing<'a>(&self, entry: &'a Entry, now_ms: u64) -> impl Ord + use<'a> {
         let is_taken_back = entry.is_taken_back(now_ms);
         let rank = if entry.is_running(now_ms) {

@@ -1,7 +1,7 @@
 //! This host's live copy of the definitions, and which of them it can prove to others.
 //!
 //! A version is *signed* while its signer has the right. Only those are offered and accepted, because a revoked key could sign
-//! anything. A version that has lost its signature stays in force, and every host with the right endorses it with its own.
+//! anything. A version that has lost its signature stays active, and every host with the right endorses it with its own.
 //!
 //! Removals are kept, so that nobody can replay what they removed. When there are too many, a *horizon* voids all signatures before
 //! some time. The removals before it are then forgotten, and everything else is signed again.
@@ -189,7 +189,7 @@ impl Replica {
         self.merge(endorsed);
     }
 
-    /// Returns the versions that are not signed, and that make this host differ from the other members. They are in force or lost.
+    /// Returns the versions that are not signed, and that make this host differ from the other members. They are active or lost.
     pub(crate) fn unconfirmed(&self, now_ms: u64) -> impl Iterator<Item = &Arc<Entry>> {
         let mut unconfirmed = Vec::new();
         for register in self.unsigned.iter().filter_map(|key| self.definitions.register(key)) {
@@ -229,7 +229,7 @@ impl Replica {
         Some(Edit::Write { key, base, content: Content { text: Some(horizon_ms.to_string()), trial: None } })
     }
 
-    /// Puts a new horizon in force, and signs again what has to outlive it.
+    /// Applies a new horizon, and signs again what has to outlive it.
     pub(crate) fn move_horizon(&mut self, horizon: Vec<Arc<Entry>>, key: SigningKey<'_>, now_ms: u64) {
         let signed: Vec<Arc<Entry>> =
             self.definitions.entries().filter(|entry| self.is_signed(entry)).cloned().collect();

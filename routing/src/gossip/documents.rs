@@ -1,7 +1,7 @@
 //! Fetches and serves the pieces of documents ([`overlay_wire::gossip::document`]).
 //!
 //! A piece is accepted only if the signed head leads to its hash, so any member may supply it. A document takes effect whole; until then
-//! its previous version stays in force. Pieces that two versions share are not fetched again.
+//! its previous version stays active. Pieces that two versions share are not fetched again.
 
 mod tree;
 

@@ -111,7 +111,7 @@ impl LabelTable {
         (is_new && self.published.values().any(are_shortened)).then(|| std::mem::take(&mut self.given))
     }
 
-    /// Puts the labels of this host's containers in force without a rebuild, which takes a pass over all members.
+    /// Applies the labels of this host's containers without a rebuild, which takes a pass over all members.
     pub(super) fn refresh_own(&mut self, own_host: &OwnHost, trust: &Trust, outbox: &mut Outbox) {
         let own = self.own_labels(own_host, trust);
         if *self.own != own {
@@ -134,7 +134,7 @@ impl LabelTable {
         self.received.range(all).map(|((_, address), labels)| (*address, labels))
     }
 
-    /// Puts a member's update in force without a rebuild.
+    /// Applies a member's update without a rebuild.
     pub(super) fn receive(
         &mut self,
         peer: &Peer,

@@ -25,7 +25,7 @@ use super::peer::Peer;
 use super::transport::Transport;
 use super::view::GossipEvent;
 
-/// The time that a host gets to put new keys in force for its workers. Large clusters rebuild their tables in batches.
+/// The time that a host gets to apply new keys for its workers. Large clusters rebuild their tables in batches.
 pub(super) const SETTLE: Duration = Duration::from_secs(3);
 
 impl Peer {
@@ -70,7 +70,7 @@ pub(super) fn prepare_if_due(transport: &mut Transport, now: Instant) {
     transport.outbox.emit(GossipEvent::ChannelsChanged);
 }
 
-/// Whether an older member may be at either end of a hop to a relay, or a member's new GRE key is still being put in force. An older
+/// Whether an older member may be at either end of a hop to a relay, or a member's new GRE key is still being applied. An older
 /// member closes such a hop for a round trip, and nothing that this host sends can prevent that.
 fn would_lose_packets(transport: &Transport) -> bool {
     let reachable = || transport.peers.values().filter(|peer| peer.state.is_reachable());

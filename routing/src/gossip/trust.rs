@@ -572,7 +572,7 @@ impl Trust {
         })
     }
 
-    /// The certificates that members still show although a reissued one is in force.
+    /// The certificates that members still show although a reissued one is active.
     pub(super) fn outdated_certificates(&self, store: &Store) -> impl Iterator<Item = (HostId, SignedCertificate)> {
         self.reissued.iter().filter_map(|(host, reissued)| {
             let shown = store.shown_certificate(*host)?;
@@ -609,7 +609,7 @@ impl Trust {
         }
     }
 
-    /// The certificate in force for a member that presents this one.
+    /// The certificate in effect for a member that presents this one.
     pub(super) fn certificate_in_force(&self, host: HostId, shown: SignedCertificate) -> SignedCertificate {
         let counts = |reissued: &&SignedCertificate| {
             supersedes(&reissued.certificate, &shown.certificate)

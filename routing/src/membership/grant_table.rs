@@ -59,7 +59,7 @@ struct MemberGrants {
     certificate: Certificate,
     /// The networks in its certificate, without its subnets and the Service ranges of Kubernetes.
     certified: BTreeSet<Prefix>,
-    /// The versions in force under its name.
+    /// The active versions under its name.
     versions: BTreeMap<Prefix, Arc<Entry>>,
     /// The networks that those versions give to its identity.
     given: BTreeSet<Prefix>,
@@ -68,7 +68,7 @@ struct MemberGrants {
 }
 
 impl GrantTable {
-    /// Creates the table from the store and the certificates in force.
+    /// Creates the table from the store and the certificates in effect.
     pub fn new(
         definitions: &Definitions,
         certificates: impl IntoIterator<Item = (HostId, Certificate)>,

@@ -42,7 +42,7 @@ pub struct Taken<'a> {
     pub certificates: Vec<&'a Certificate>,
 }
 
-/// Returns a certificate's grants after a change. They are unchanged if the change is already in force.
+/// Returns a certificate's grants after a change. They are unchanged if the change is already active.
 ///
 /// # Errors
 /// When the prefix cannot be granted to this member, or cannot be taken from it.

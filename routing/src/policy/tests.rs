@@ -96,7 +96,7 @@ fn trial_lapses_by_the_own_clock_and_a_confirmation_keeps_it() {
 fn host_that_was_away_goes_back_to_rules_it_never_saw_and_tries_nothing_old() {
     let now = Instant::now();
     let draft = with_first(now).draft(PolicyMade::Applied, rules("default deny"), Some(60), NOW);
-    // (how late, what is tried, what is in force in the end)
+    // (how late, what is tried, what is active in the end)
     for (late, tried) in [(0, true), (59, true), (60, false), (100_000, false)] {
         let mut tracker = PolicyTracker::default();
         tracker.handle_policy(policy(2, &draft), NOW + late, now);
@@ -228,7 +228,7 @@ fn trial_ends_in_time_where_the_revision_after_it_cannot_be_taken() {
     assert_eq!((told, tracker.counters().lapsed), ([true, false], 1));
     take(&mut tracker, now + seconds(62));
     assert_eq!(in_force(&tracker).0, 1);
-    // A confirmed trial stays in force, whether or not the confirmation can be applied.
+    // A confirmed trial stays active, whether or not the confirmation can be applied.
     let mut tracker = on_trial();
     let draft = tracker.draft(PolicyMade::Confirmed(2), rules("default deny"), None, NOW);
     tracker.handle_policy(policy(3, &draft), NOW + 50, now + seconds(50));

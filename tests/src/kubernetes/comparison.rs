@@ -96,7 +96,7 @@ fn prepare(cluster: &Kubernetes) -> Result<()> {
 fn compare(theirs: &Stage<'_>, ours: &Stage<'_>, tally: &mut Tally) -> Result<()> {
     let scenario = ours.scenario;
     for stage in [theirs, ours] {
-        eventually("the Services to be in force", || stage.ensure_settled())?;
+        eventually("the Services to be active", || stage.ensure_settled())?;
     }
     tally.compared += scenario.probes.len();
 

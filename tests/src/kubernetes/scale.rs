@@ -82,8 +82,8 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         Figure::new("endpoints", (count * ENDPOINTS).into(), "", Bound::None),
     ];
     for (what, ours, theirs, unit) in [
-        ("from start to all in force", our_start, their_start, "s"),
-        ("one change in force on every node, median", our_change, their_change, "ms"),
+        ("from start to all active", our_start, their_start, "s"),
+        ("one change in effect on every node, median", our_change, their_change, "ms"),
     ] {
         figures.extend([
             Figure::new(format!("{what}: overlayd"), ours, unit, Bound::None),
@@ -134,7 +134,7 @@ impl Bench<'_> {
         self.on_all_nodes(stop).map(drop)
     }
 
-    /// Starts kube-proxy, and returns the seconds until all Services are in force.
+    /// Starts kube-proxy, and returns the seconds until all Services are active.
     fn start_kube_proxy(&self) -> Result<f64> {
         self.most(|node| {
             self.check_unserved(node)?;
@@ -150,7 +150,7 @@ impl Bench<'_> {
     }
 
     /// Has the kubelet start both programs again without their saved tables, which leaves out what installing takes. Returns
-    /// the seconds from the start of the first until all Services are in force.
+    /// the seconds from the start of the first until all Services are active.
     fn start_overlay_afresh(&self) -> Result<f64> {
         self.cluster.wait_ready()?;
         let pods = self.our_pods()?;

@@ -183,12 +183,12 @@ impl Mesh {
         Ok(())
     }
 
-    /// Publishes rules for the cluster, and waits until both hosts have them in force.
+    /// Publishes rules for the cluster, and waits until both hosts have them in effect.
     pub fn cluster_policy(&self, rules: &str) -> Result<()> {
         let output = self.lab.ctl("h1", &["policy", "apply", &self.write("rules", rules)?])?;
         ensure!(is_published(&output), "{output:?}");
         let on = |host| self.lab.ctl_json(host, &["policy", "status"]).ok()?["in_force"].as_u64();
-        let newest = on("h1").context("h1 has no revision in force")?;
+        let newest = on("h1").context("h1 has no active revision")?;
         Ok(wait_for("h2 to have the rules", MAX_WAIT, || on("h2").filter(|it| *it == newest)).map(drop)?)
     }
 }

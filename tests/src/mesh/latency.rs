@@ -40,8 +40,8 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     ways.push(outbound);
 
     let mut wires = ways.iter().map(|to| call(&client.view, *to)).collect::<Result<Vec<_>>>()?;
-    ensure!(!is_proxied(&mut wires[0])? && is_proxied(&mut wires[1])?, "the switch is not in force");
-    ensure!(wires[2].ask("DELETE api/items", &[])?.status() == 403, "the rule is not in force");
+    ensure!(!is_proxied(&mut wires[0])? && is_proxied(&mut wires[1])?, "the switch is not active");
+    ensure!(wires[2].ask("DELETE api/items", &[])?.status() == 403, "the rule is not active");
     backends.iter().for_each(|backend| backend.say("x".repeat(BODY_BYTES)));
     let mut turns = [const { Vec::new() }; WAYS.len()];
     for turn in 0..run.count(60, 2) as usize {

@@ -22,7 +22,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
     let count = run.count(10_000, 800);
     let change = |algorithm: &str| -> Result<()> {
         lab.ctl_ok("h1", &["service", "set", "web", "--lb", algorithm])?;
-        wait_for("the change to be in force", LIMIT, || {
+        wait_for("the change to be active", LIMIT, || {
             (service(lab, "h1", "web").ok()?["definition"]["lb"] == algorithm).then_some(())
         })?;
         Ok(())

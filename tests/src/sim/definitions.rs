@@ -7,7 +7,7 @@
 //! - S23: all hosts end with the same definitions, and without a problem once the losses are accepted.
 //! - S24: a host starts with the definitions that it has saved.
 //! - S25: one change costs few bytes.
-//! - S26: the director has in force what the store says, also right after a start.
+//! - S26: the director has in effect what the store says, also right after a start.
 //! - S27: a trial ends at its time on every host and for every kind, whatever the clocks say, and never runs again.
 //! - S28: two files that are applied with `--prune` at once leave the contents of one.
 //! - S32: a change that was taken back outranks nothing, and a trial ends no other.

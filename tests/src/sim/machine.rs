@@ -67,7 +67,7 @@ pub(crate) struct HostConfig {
     pub(crate) definitions: BTreeMap<String, TimedDefinition>,
     /// The changes that it is about to write to the cluster's store.
     pub(crate) writes: BTreeMap<Key, Content>,
-    /// The director's copy of the edge definitions in force.
+    /// The director's copy of the edge definitions in effect.
     pub(crate) edge_book: Mutex<Book>,
     pub(crate) containers: OwnLabels,
     /// The addresses that it has reserved for devices.
@@ -165,7 +165,7 @@ impl HostConfig {
     }
 }
 
-/// One run of a host's daemon, with everything that its director has put in force.
+/// One run of a host's daemon, with everything that its director has applied.
 #[derive(Debug)]
 pub(crate) struct Machine {
     pub(crate) director: Director,

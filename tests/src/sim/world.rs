@@ -364,7 +364,7 @@ impl World {
 
     /// Takes everything out of a state machine, and sets its next wake-up.
     pub(super) fn drain(&mut self, index: usize) -> Result<(), Box<Violation>> {
-        // As in the daemon, what an answer says about this host is in force before the answer leaves.
+        // As in the daemon, what an answer says about this host is active before the answer leaves.
         self.decide(index)?;
         while let Some(event) = self.nodes[index].engine_mut().and_then(Gossip::poll_event) {
             self.show(index, &event)?;

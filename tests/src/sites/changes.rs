@@ -36,7 +36,7 @@ pub(super) fn run(run: &Run) -> Result<Vec<Figure>> {
         })?;
         edge.ctl("site set shop.test --to green").and_then(|_| edge.apply(""))
     })?;
-    ensure!(edge.ask("GET shop.test", &[])?.header("x-instance") == backends[1].id, "the last change is not in force");
+    ensure!(edge.ask("GET shop.test", &[])?.header("x-instance") == backends[1].id, "the last change is not active");
     let is_open = socket.echoes();
     drop(socket);
     let upgrades = run.count(20, 2);

@@ -172,7 +172,7 @@ fn applied_policy_reaches_all_in_time_and_cuts_and_opens() {
     let own = lab.lab.host("h3").unwrap().path("/run/overlay/own");
     std::fs::write(own, "deny any from any to any\n").unwrap();
     let told = lab.lab.ctl_ok("h3", &["policy", "apply", "/run/overlay/own", "--local"]).unwrap();
-    assert!(told.contains("not in force"), "{told}");
+    assert!(told.contains("not active"), "{told}");
     assert_eq!(connect(&lab, "h2c1", "h3c1", 7101, MAX_WAIT), Ok(()));
     let diff = lab.lab.ctl_ok("h3", &["policy", "diff"]).unwrap();
     assert!(diff.contains("- reject tcp/7100") && diff.contains("+ deny any from any to any"), "{diff}");
@@ -287,7 +287,7 @@ fn rollback_and_restart_keep_what_was_in_force() {
     let (code, text) = lab.refused("h1", &["policy", "rollback", "99"]).unwrap();
     assert!(code == 4 && text.contains("1, 2, 3"), "{code} {text}");
 
-    // Alone, after kills of all: what was in force is in force before anybody is heard.
+    // Alone, after kills of all: what was active is active before anybody is heard.
     for host in ALL {
         lab.lab.kill_daemon(host).unwrap();
     }
@@ -391,7 +391,7 @@ fn host_that_cannot_read_a_policy_keeps_the_old_one_and_is_named() {
         let problems = lab.lab.ctl_ok(host, &["status", "--problems"]).unwrap();
         assert!(problems.contains("POLICY_REFUSED") && problems.contains("revision 1 stays"), "{problems}");
     }
-    check_closed(&lab, "h2c1", "h3c1", 7501).expect("the old one stays in force");
+    check_closed(&lab, "h2c1", "h3c1", 7501).expect("the old one stays active");
     assert_eq!(connect(&lab, "h2c1", "h3c1", 7500, MAX_WAIT), Ok(()));
     drop(writer);
     // The next one that all can read ends it, from a host that cannot read what is there either.

@@ -138,7 +138,7 @@ fn change_lost_in_a_partition_is_reported_until_it_is_accepted_or_restored() {
     lab.cut("h2").unwrap();
     for site in SITES {
         let text = run(lab, "h1", &format!("site set {site} --set sources={SOURCES}"));
-        assert!(text.contains("is in force") && text.contains("could not reach h2"), "{text}");
+        assert!(text.contains("is active") && text.contains("could not reach h2"), "{text}");
         let text = run(lab, "h2", &format!("site set {site} --set compress=true"));
         assert!(text.contains("could not reach h1"), "{text}");
     }
@@ -182,7 +182,7 @@ fn change_beside_full_disk(cluster: &Certified, disk: &Disk, site: &str) {
         disk.fill().unwrap();
         seconds += 1;
         let text = run(&cluster.lab, "h1", &format!("site set {site} --set timeout={seconds}s"));
-        assert!(text.contains("is in force"), "{text}");
+        assert!(text.contains("is active"), "{text}");
         text.contains("h2 could not save the change").then_some(())
     })
     .unwrap();

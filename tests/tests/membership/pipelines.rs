@@ -96,7 +96,7 @@ fn trials_overlap_without_tearing_and_a_lapsed_one_fails_its_pipeline() -> Resul
     fleet.says(0, "h1", &format!("changes confirm {long}"), "confirmed already")?;
     fleet.await_export("h1", "both parts", |file| file.contains("tcp/1 ") && file.contains("[network.a]"))?;
 
-    // A trial is confirmed beneath another, and is in force once that is rolled back.
+    // A trial is confirmed beneath another, and is active once that is rolled back.
     let lower = fleet.try_out("h1", &policy(3), "10m")?;
     let upper = fleet.try_out("h2", &policy(4), "10m")?;
     fleet.expect(0, "h1", &format!("changes confirm {lower}"))?;

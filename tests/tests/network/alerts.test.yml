@@ -104,7 +104,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: overlay, instance: h1, outcome: refused}
             exp_annotations:
-              summary: "A reload on h1 was refused; the old configuration is in force"
+              summary: "A reload on h1 was refused; the old configuration is active"
               next: "There: overlayctl config check."
       - eval_time: 9m
         alertname: OverlayPolicyDiffers
@@ -113,7 +113,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: "The hosts have 2 different policies in force"
+              summary: "The hosts have 2 different policies in effect"
               next: "Compare overlayctl policy show on them. Where they are meant to differ, leave this rule out."
       - eval_time: 4m
         alertname: OverlayHandshakeStale

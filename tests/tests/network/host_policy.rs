@@ -48,7 +48,7 @@ fn pairs(overlay: &Overlay) -> [[End<'_>; 2]; 4] {
     })
 }
 
-/// Puts rules in force on the host; they are in the kernel when this returns.
+/// Applies rules on the host; they are in the kernel when this returns.
 fn apply(overlay: &Overlay, default: &str, rules: &[String]) {
     let policy = serde_json::from_value(serde_json::json!({ "default": default, "rules": rules })).unwrap();
     let began = Instant::now();
@@ -174,7 +174,7 @@ fn allow_rule_opens_what_it_names_and_nothing_else() {
         assert_eq!(connect(container, host, 7112), Fate::Refused, "{host:?}");
         assert_eq!(connect(container, host, 7114), Fate::Open, "{host:?}");
     }
-    // The rule in force speaks of the card's IPv6 address only.
+    // The rule in effect speaks of the card's IPv6 address only.
     let [[container, host], ..] = pairs(&overlay);
     assert_eq!(connect(container, host, 7111), Fate::Refused);
     apply(&overlay, "members", &rules(&["allow udp/7115 from host:h1 to any", "allow tcp/7115 from host:h2 to any"]));

@@ -46,7 +46,7 @@ fn detach(lab: &Lab, host: &str, names: &[&str]) {
     names.iter().for_each(|name| drop(lab.ctl_ok(host, &["endpoint", "rm", name]).unwrap()));
 }
 
-/// Puts rules in force on one host alone; the answer comes when they are.
+/// Applies rules on one host alone; the answer comes when they are.
 fn apply(lab: &Lab, host: &str, rules: &str) {
     std::fs::write(lab.host(host).unwrap().path("/run/overlay/rules"), rules).unwrap();
     lab.ctl_ok(host, &["policy", "apply", "/run/overlay/rules", "--local"]).unwrap();

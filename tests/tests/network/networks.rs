@@ -197,7 +197,7 @@ fn static_hosts(subject: &str) -> Option<impl std::ops::Deref<Target = Overlay>>
     STATIC.lease(subject, make, |overlay| &overlay.lab)
 }
 
-/// Puts rules in force on one host alone.
+/// Applies rules on one host alone.
 fn local_rules(lab: &Lab, host: &str, rules: &str) {
     std::fs::write(lab.host(host).unwrap().path("/run/overlay/rules"), rules).unwrap();
     lab.ctl_ok(host, &["policy", "apply", "/run/overlay/rules", "--local"]).unwrap();
@@ -250,7 +250,7 @@ fn internal_network_has_no_way_out_whatever_the_rules_say() {
     }
     wait_reaches(&inside, &neighbour);
     local_rules(lab, "h1", "allow any from any to any\n");
-    assert!(reaches(free, &inside), "the rule is in force");
+    assert!(reaches(free, &inside), "the rule is active");
     for address in outside {
         denial.of_ping(&inside.view, address).expect("in spite of a rule");
         assert!(reaches_ip(free, address), "{address}");

@@ -20,7 +20,7 @@ fn overlay() -> Option<MutexGuard<'static, Overlay>> {
     )
 }
 
-/// Puts rules in force on both hosts.
+/// Applies rules on both hosts.
 fn apply(overlay: &Overlay, default: &str, rules: &[&str]) {
     let policy = serde_json::json!({ "default": default, "rules": rules });
     for host in ["h1", "h2"] {
@@ -178,7 +178,7 @@ fn changed_file_is_applied_by_reload_and_a_broken_one_is_not() {
     overlay.cluster.rules = vec!["reject tcp/ from nowhere".to_owned()];
     write(&overlay);
     assert!(overlay.ask("h2", Request::ConfigReload).is_err());
-    assert!(is_rejected(&overlay, address, 7012), "the old rules must stay in force");
+    assert!(is_rejected(&overlay, address, 7012), "the old rules must stay active");
     overlay.cluster.rules.clear();
     write(&overlay);
     for host in ["h1", "h2"] {

@@ -199,7 +199,7 @@ fn all_reach(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// A new policy from one host, in force on all.
+/// A new policy from one host, in effect on all.
 fn change(lab: &Lab, from: &str) -> Result<()> {
     let members: Vec<String> = lab
         .hosts()
@@ -213,7 +213,7 @@ fn change(lab: &Lab, from: &str) -> Result<()> {
     // The command exits with 10 if a host has not answered in time; the real check is below.
     lab.ctl(from, &["policy", "apply", "/run/rules"])?;
     let revision = lab.ctl_json(from, &["policy", "status"])?["in_force"].clone();
-    ensure!(revision.as_u64() > before.as_u64(), "{from} has no new revision of the policy in force");
+    ensure!(revision.as_u64() > before.as_u64(), "{from} has no new revision of the active policy");
     for host in members {
         wait_for(&format!("revision {revision} on {host}"), LIMIT, || {
             let status = lab.ctl_json(&host, &["policy", "status"]).ok()?;

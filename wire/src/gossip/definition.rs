@@ -79,7 +79,7 @@ pub struct Branch {
 pub struct Version {
     /// The definition's kind and name.
     pub key: Key,
-    /// The version with the highest rank is in force. This is the revision for the policy, and otherwise close to `at_ms`.
+    /// The version with the highest rank is active. This is the revision for the policy, and otherwise close to `at_ms`.
     pub rank: u64,
     /// The text, and its trial.
     pub content: Content,

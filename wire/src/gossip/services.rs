@@ -35,7 +35,7 @@ const ENTRY_BYTES: usize = MAX_BODY_BYTES - 3;
 /// How long a removal is remembered. A host that was away for longer may bring the definition back.
 pub const REMOVAL_LASTS_MS: u64 = 90 * 24 * 3600 * 1000;
 
-/// One version of a cluster-wide definition, which outlives its author. The greatest is in force, so hosts agree even on a tie.
+/// One version of a cluster-wide definition, which outlives its author. The greatest is active, so hosts agree even on a tie.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Timed<T> {
     /// When it was written, Unix time in milliseconds.

@@ -74,12 +74,12 @@ pub struct Version {
 pub struct Trial {
     /// When it ends, Unix time in milliseconds.
     pub until_ms: u64,
-    /// The text that is in force after that.
+    /// The text that is active after that.
     pub before: Option<String>,
 }
 
 impl Version {
-    /// The text in force at a time.
+    /// The active text at a time.
     #[must_use]
     pub fn text_at(&self, now_ms: u64) -> Option<&str> {
         match &self.trial {

@@ -36,11 +36,11 @@ pub enum PolicyMade {
     Applied,
     /// It confirms that revision, with the same rules.
     Confirmed(u64),
-    /// It puts the rules of that revision in force again.
+    /// It applies the rules of that revision again.
     RolledBack(u64),
 }
 
-/// Rules that were in force before.
+/// Rules that were active before.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PreviousPolicy {
     /// Their revision.

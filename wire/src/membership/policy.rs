@@ -82,11 +82,11 @@ impl PolicyShard {
 /// The outcome of applying the cluster's policy on a host.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PolicyOutcome {
-    /// It is in force there.
+    /// It is active there.
     Applied,
-    /// It could not be applied there, so the previous policy is still in force.
+    /// It could not be applied there, so the previous policy is still active.
     Refused,
-    /// It was not confirmed in time, so the previous policy is back in force.
+    /// It was not confirmed in time, so the previous policy is back in effect.
     Lapsed,
 }
 

@@ -57,7 +57,7 @@ pub(super) fn check_restorable(chosen: &[&LostVersion]) -> Result<(), ApiError> 
     }
 
     match by_key.iter().find(|(_, versions)| versions.len() > 1) {
-        Some((key, versions)) => Err(ambiguous(&format!("only one version of {key} can be in force"), versions)),
+        Some((key, versions)) => Err(ambiguous(&format!("only one version of {key} can be active"), versions)),
         None => Ok(()),
     }
 }

@@ -1,4 +1,4 @@
-//! Sends a cluster file to the daemon as one set of changes, made from the definitions in force.
+//! Sends a cluster file to the daemon as one set of changes, made from the active definitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -58,7 +58,7 @@ pub(super) enum Effect {
     Added,
     Changed,
     Removed,
-    /// The text was in force already, as during a trial, and now stays.
+    /// The text was active already, as during a trial, and now stays.
     Confirmed,
 }
 

@@ -8,7 +8,7 @@ use overlay_wire::definition::Key;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Some of the definitions in force.
+/// Some of the active definitions.
 pub(crate) struct Current {
     pub(crate) daemon: Daemon,
     definitions: BTreeMap<Key, DefinitionInfo>,

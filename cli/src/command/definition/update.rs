@@ -81,7 +81,7 @@ pub(crate) fn send(context: &mut Context<'_>, before: &Current, request: &Change
 
     let changes_nothing = request.changes.iter().all(|change| before.text(&change.key) == change.text.as_deref());
     match context.call(call::definition::Write(request.clone())) {
-        // Any host may repeat an edge address that is in force. Only the requests for a single kind allow that.
+        // Any host may repeat an edge address that is active. Only the requests for a single kind allow that.
         Err(Failure::Api(error))
             if error.code == Code::Permission.name() && changes_nothing && request.source == ChangeSource::Command =>
         {

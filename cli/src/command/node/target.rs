@@ -182,7 +182,7 @@ impl Target {
         Ok(proxies.flat_map(|proxy| proxy.hosts).any(|host| host.name == name))
     }
 
-    /// The membership that a running daemon has in force.
+    /// The membership that a running daemon has in effect.
     pub(super) fn membership(&mut self) -> Result<Option<Membership>, ApiError> {
         #[derive(Deserialize)]
         struct Status {

@@ -20,7 +20,7 @@ use crate::output::Failure;
 /// How long one attempt waits for its answer.
 pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
-/// How long a check is repeated. The daemon needs a moment to put a new container's names and service in force.
+/// How long a check is repeated. The daemon needs a moment to apply a new container's names and service.
 const TRY_FOR: Duration = Duration::from_secs(5);
 
 pub(super) struct Scratch {

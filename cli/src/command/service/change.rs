@@ -155,7 +155,7 @@ impl ServiceEdit<'_> {
         let name = &self.words.name;
         let written: Option<Definition> =
             updated.requested_text(&self.keys.service).and_then(|text| serde_json::from_str(text).ok());
-        // The change is in force, so a failed lookup must not fail the command.
+        // The change is active, so a failed lookup must not fail the command.
         let service = definition::find_service(context, name).unwrap_or_default();
 
         let mut notes = Vec::from_iter(self.rules.as_ref().and_then(|rules| rules.done(updated)));

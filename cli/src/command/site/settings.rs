@@ -27,7 +27,7 @@ fn define(context: &mut Context<'_>, start: Start, words: &SharedWords) -> Outco
     let key = definition::key(Kind::SETTINGS, &words.name)?;
     let settings = Settings::parse(Kind::SETTINGS, &words.settings.set, &words.settings.unset)?;
 
-    definition::write(context, &key, &words.settings.trial, &format!("{key} is in force"), |_, current| {
+    definition::write(context, &key, &words.settings.trial, &format!("{key} is active"), |_, current| {
         let mut table = match start {
             Start::Empty => Keys::new(),
             Start::InForce => current.parse(&key)?.ok_or_else(|| undefined(&words.name))?,

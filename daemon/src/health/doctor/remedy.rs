@@ -158,7 +158,7 @@ struct UndoLog {
     done: Vec<(String, Action)>,
 }
 
-/// The fixes in force, on disk.
+/// The fixes in effect, on disk.
 #[derive(Debug)]
 pub struct Remedies {
     path: PathBuf,
@@ -188,7 +188,7 @@ impl Remedies {
     /// Applies one action of a check, saving the undo log before and after.
     ///
     /// # Errors
-    /// A sentence, when it cannot be logged or applied; then it is not in force.
+    /// A sentence, when it cannot be logged or applied; then it is not active.
     pub fn apply(&mut self, check: &str, action: &Action) -> Result<(), String> {
         self.log.done.push((check.to_owned(), action.clone()));
         self.save()?;

@@ -125,11 +125,11 @@ metrics! {
             "Tokens in use that soon admit no more hosts, or have just ended; only of an issuer."
             manual: "Tokens that `status` warns of. Only on an issuer.";
         PolicyInfo = Gauge "overlay_policy_info" "" ["revision"]
-            "Always 1; the label is a hash of the policy in force, equal on hosts with the same rules."
-            manual: "Always 1. The label is a hash of the policy in force.";
+            "Always 1; the label is a hash of the active policy, equal on hosts with the same rules."
+            manual: "Always 1. The label is a hash of the active policy.";
         PolicyRules = Gauge "overlay_policy_rules" "" []
-            "Rules in force, not counting the default."
-            manual: "Rules in force, without the default.";
+            "Active rules, not counting the default."
+            manual: "Active rules, without the default.";
         PolicyWarnings = Gauge "overlay_policy_warnings" "" []
             "Rules that do not do what they seem to."
             manual: "Misleading rules, which `status` explains.";
@@ -169,7 +169,7 @@ metrics! {
              missing."
             manual: "`own`, `remote`, or `awaited` while a local pod's labels are missing.";
         PolicyClusterRevision = Gauge "overlay_policy_cluster_revision" "" []
-            "The revision of the cluster's policy in force here, or 0 if the host's own policy applies."
+            "The revision of the cluster's policy in effect here, or 0 if the host's own policy applies."
             manual: "0 if the host's own policy applies.";
         PolicyChanges = Counter "overlay_policy_changes" "" ["outcome"]
             "Revisions of the cluster's policy that were applied here, refused, or went back unconfirmed (lapsed)."

@@ -86,7 +86,7 @@ impl IssuerTask {
         endpoints
     }
 
-    /// Puts the ledger's certificates in force where members show older ones.
+    /// Applies the ledger's certificates where members show older ones.
     pub(super) async fn publish_certificates(&self) {
         let Ok(issuer) = self.lent() else { return };
         let (own, in_force) = (self.own_in_ledger(), self.member_state.certificate());

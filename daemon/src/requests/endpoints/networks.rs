@@ -191,7 +191,7 @@ impl NetworkRequests {
         Ok(Done { changed: true, notes })
     }
 
-    /// Asks the director to announce the plumbing's networks, and waits until they are in force here.
+    /// Asks the director to announce the plumbing's networks, and waits until they are active here.
     pub(crate) async fn announce_networks(&self) -> Result<(), ApiError> {
         self.director.call(Change::Networks).await?
     }

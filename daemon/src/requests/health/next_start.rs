@@ -30,7 +30,7 @@ pub(crate) fn problem(settings: &Settings) -> Option<Problem> {
         }
     };
     let next =
-        "correct the file and run `overlayctl config reload`; until then the running configuration stays in force";
+        "correct the file and run `overlayctl config reload`; until then the running configuration stays active";
     Some(stopped_by(path, why, next))
 }
 

@@ -189,7 +189,7 @@ impl ClusterPolicyRequests {
         if self.writer.has_right() { Ok(()) } else { Err(no_policy_right(&self.gossip_view.view.load().members)) }
     }
 
-    /// Returns the answer that names the revision of a change, or the one in force if there was nothing to do.
+    /// Returns the answer that names the revision of a change, or the active one if there was nothing to do.
     fn written(&self, committed: Committed) -> Result<Response, ApiError> {
         let trial = committed.report.trial;
         let notes = committed.report.into_done()?.notes;
@@ -330,7 +330,7 @@ impl ClusterPolicyRequests {
             first_names(self.gossip_view.view.load().members.iter().filter(is_lagging).map(|member| &member.name));
         (own.revision > 0 && !names.is_empty()).then(|| Problem {
             code: ProblemCode::PolicyNotEverywhere.into(),
-            what: format!("revision {} of the cluster's policy is not in force on {names}", own.revision),
+            what: format!("revision {} of the cluster's policy is not active on {names}", own.revision),
             why: format!("these hosts answer, but have had another policy for over {} s", SPREAD_TIME.as_secs()),
             next: "compare `overlayctl policy status` here and there, and apply the policy again".to_owned(),
         })
@@ -343,12 +343,12 @@ impl ClusterPolicyRequests {
         let mut problems = Vec::from_iter(self.lagging_hosts());
         if let Some(refusal) = state.tracker.refusal() {
             let in_force = match state.tracker.in_force().filter(|rules| rules.text.is_some()) {
-                Some(rules) => format!("revision {} stays in force", rules.revision),
-                None => "this host's own policy stays in force".to_owned(),
+                Some(rules) => format!("revision {} stays active", rules.revision),
+                None => "this host's own policy stays active".to_owned(),
             };
             problems.push(Problem {
                 code: ProblemCode::PolicyRefused.into(),
-                what: format!("revision {} of the cluster's policy is not in force here: {in_force}", newest.revision),
+                what: format!("revision {} of the cluster's policy is not active here: {in_force}", newest.revision),
                 why: refusal.to_string(),
                 next: "bring overlayd here to the release of the host that published it, or publish rules that all \
                        hosts know; `overlayctl policy status` names the hosts"
@@ -368,7 +368,7 @@ impl ClusterPolicyRequests {
                 problems.push(Problem {
                     code: ProblemCode::PolicyNotEverywhere.into(),
                     what: format!(
-                        "revision {} of the cluster's policy is not in force on {}",
+                        "revision {} of the cluster's policy is not active on {}",
                         newest.revision,
                         refusing.join(", ")
                     ),
@@ -411,7 +411,7 @@ impl Area for ClusterPolicyRequests {
             let deadline = Instant::now() + SETTLE_TIME;
             while self.policy_state.state.load().tracker.status().is_none() {
                 if Instant::now() >= deadline {
-                    return Ok(vec!["the policy is not in force here yet; see `overlayctl policy status`".to_owned()]);
+                    return Ok(vec!["the policy is not active here yet; see `overlayctl policy status`".to_owned()]);
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }

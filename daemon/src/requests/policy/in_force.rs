@@ -29,7 +29,7 @@ pub(crate) struct InForce {
     pub(crate) director: Arc<DirectorHandle>,
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) plumbing: PlumbingHandle,
-    /// The number of the policy between containers and this host that is known to be in force.
+    /// The number of the policy between containers and this host that is known to be active.
     pub(crate) confirmed: AtomicU64,
 }
 
@@ -53,6 +53,6 @@ impl InForce {
                 return Ok(Kernel::Follows);
             }
         }
-        Err(ApiError::new(Code::Busy, "the change is not in force yet", "the host plumbing is behind", "try again"))
+        Err(ApiError::new(Code::Busy, "the change is not active yet", "the host plumbing is behind", "try again"))
     }
 }

@@ -77,7 +77,7 @@ impl LimitRequests {
             changed |= self.limits.set(&name, target, from, to).map_err(not_saved)?.ok_or_else(too_many)?;
             Ok(())
         });
-        // The limits that were saved before a failure must be in force too.
+        // The limits that were saved before a failure must be active too.
         if changed {
             self.rebuild().await;
         }

@@ -9,7 +9,7 @@ use overlay_wire::Prefix;
 use overlay_wire::definition::{Key, Kind};
 
 pub(super) struct NamesAfter<'a, R> {
-    /// The names in force.
+    /// The names in effect.
     pub(super) names: R,
     pub(super) changes: &'a BTreeMap<Key, Option<String>>,
     pub(super) view: &'a View,

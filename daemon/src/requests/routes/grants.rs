@@ -37,7 +37,7 @@ const ATTEMPTS: (usize, Duration) = (6, Duration::from_secs(2));
 const POLL: Duration = Duration::from_millis(20);
 
 impl MembershipRequests {
-    /// Gives or ends a grant, and returns once the new certificate is in force here.
+    /// Gives or ends a grant, and returns once the new certificate is active here.
     pub(crate) async fn regrant(&self, prefix: Prefix, name: &str, action: GrantAction) -> Result<Response, ApiError> {
         self.may_grant()?;
         let unknown = || not_found("member", name, "overlayctl cert list");
@@ -108,7 +108,7 @@ impl MembershipRequests {
         self.member_state.issuer.load().is_some() || self.gossip_view.view.load().members.iter().any(is_running_issuer)
     }
 
-    /// Has an issuer change a certificate, and waits until it is in force here. Returns whether it had to be changed.
+    /// Has an issuer change a certificate, and waits until it is active here. Returns whether it had to be changed.
     pub(crate) async fn change_certificate(
         &self,
         member: HostId,

@@ -23,7 +23,7 @@ impl Tracer {
         }
 
         if self.gossip_view.view.load().devices.by_name.contains_key(name) {
-            let what = format!("the device {name} has no address in force");
+            let what = format!("the device {name} has no active address");
             let why = "its host has gone, or its address or key is taken";
             return Err(ApiError::new(Code::Invalid, what, why, "`overlayctl status` says what to do"));
         }
@@ -72,11 +72,11 @@ impl Tracer {
         let TracedPacket { src, dst, .. } = *packet;
         let (permit, outcome, text) = match self.announcement_advice(src) {
             Some(permit) => {
-                let text = format!("no route in force covers {src} ({})", DropReason::ForeignSource);
+                let text = format!("no active route covers {src} ({})", DropReason::ForeignSource);
                 (permit, TraceOutcome::AntiSpoof, text)
             }
             None => {
-                (self.announcement_advice(dst)?, TraceOutcome::NoRoute, format!("no route in force leads to {dst}"))
+                (self.announcement_advice(dst)?, TraceOutcome::NoRoute, format!("no active route leads to {dst}"))
             }
         };
         Some(TraceStep { host: member.to_owned(), step: "path".to_owned(), outcome, text, permit: Some(permit) })

@@ -24,7 +24,7 @@ use crate::state::coordinator::SharedCoordinator;
 const REPORT_TIME: Duration = Duration::from_secs(1);
 /// The same where the answer decides, and for a change that is only checked.
 const PATIENT_REPORT_TIME: Duration = Duration::from_secs(10);
-/// How long the answer to a change that is in force waits for its survey.
+/// How long the answer to a change that is active waits for its survey.
 const GRACE: Duration = Duration::from_secs(2);
 
 tokio::task_local! {

@@ -20,7 +20,7 @@ pub(crate) trait Area: Debug + Send + Sync {
     /// It changes nothing.
     fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, Review>;
 
-    /// Waits until committed changes of its kinds are in force on this host, and returns notes about them.
+    /// Waits until committed changes of its kinds are active on this host, and returns notes about them.
     fn settle<'a>(&'a self, _changed: &'a [Key]) -> AreaFuture<'a, Vec<String>> {
         Box::pin(async { Ok(Vec::new()) })
     }

@@ -1,6 +1,6 @@
 //! Carries out a change of definitions: lock, review, sign, save, commit, and wait for the members' receipts.
 //!
-//! A change is on this host's disk before it is in force anywhere. So whatever a command has acknowledged outlasts a crash.
+//! A change is on this host's disk before it is active anywhere. So whatever a command has acknowledged outlasts a crash.
 //! The exception is a change of only the policy or grants, or the removal of a device: it may be needed to stop an attack,
 //! so a full disk only causes a note.
 
@@ -75,7 +75,7 @@ impl Drop for WriteLock {
 }
 
 impl DefinitionWriter {
-    /// Returns the definitions in force.
+    /// Returns the active definitions.
     pub(crate) fn current(&self) -> Definitions {
         self.definitions.current()
     }
@@ -375,7 +375,7 @@ fn note_on_earlier_trials(current: &Definitions, edits: &[Edit]) -> Option<Strin
     })
 }
 
-/// Refuses a request that was made from other versions than those in force, or that has a kind which no area knows.
+/// Refuses a request that was made from other versions than those in effect, or that has a kind which no area knows.
 fn check_bases(areas: &[&dyn Area], current: &Definitions, request: &ChangeSet) -> Result<(), ApiError> {
     for change in &request.changes {
         let Some(area) = areas.iter().find(|area| area.kinds().contains(&change.key.kind)) else {

@@ -174,7 +174,7 @@ async fn flawed_policy_isolates_is_in_every_status_and_gets_an_event_from_a_gate
     bed.api.put("networkpolicies", json!({"metadata": {"namespace": "shop", "name": "odd", "uid": "7"}, "spec": 5}));
     bed.daemon.set_gateway("n2");
     bed.run(async {
-        bed.until_problem("spec of NetworkPolicy shop/odd is not in force as it was written").await;
+        bed.until_problem("spec of NetworkPolicy shop/odd is not active as it was written").await;
         assert_eq!(bed.policies().policies["shop/odd"].ingress, Some(vec![]));
         let checks = bed.daemon.get().checks;
         bed.until("another check", || bed.daemon.get().checks > checks).await;

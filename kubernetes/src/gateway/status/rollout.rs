@@ -13,7 +13,7 @@ pub(in crate::gateway) enum GracePeriod {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Delivery {
-    /// A proxy has the object in force.
+    /// A proxy has the object in effect.
     Done,
     /// No proxy is connected.
     NoProxy,

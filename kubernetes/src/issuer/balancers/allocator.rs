@@ -22,7 +22,7 @@ const SEARCHED: usize = 1 << 16;
 
 /// The objects that a plan is made from.
 pub(super) struct Facts<'a> {
-    /// The pools in force by name, the oldest first.
+    /// The pools in effect by name, the oldest first.
     pub(super) pools: Vec<(&'a str, &'a Pool)>,
     /// The names of EgressAddresses, by address.
     pub(super) egress: BTreeMap<IpAddr, &'a str>,

@@ -35,7 +35,7 @@ requests! {
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum DefinitionRequest, mod calls {
-        /// The definitions in force.
+        /// The active definitions.
         Read {
             /// Only these.
             only: Option<Vec<Key>>,
@@ -69,17 +69,17 @@ requests! {
             /// The versions.
             versions: Vec<VersionId>,
         } => changes: true; answer: Done,
-        /// Puts lost versions back in force.
+        /// Restores lost versions.
         Restore {
             /// The versions, at most one of each definition.
             versions: Vec<VersionId>,
-            /// The versions that they replace. If others are in force, the request fails with `STALE`.
+            /// The versions that they replace. If others are active, the request fails with `STALE`.
             replaces: Vec<VersionId>,
         } => changes: true; answer: Done,
     }
 }
 
-/// The definitions in force.
+/// The active definitions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DefinitionList {
     /// The definitions, by key.
@@ -94,7 +94,7 @@ pub struct DefinitionList {
     pub rights: std::collections::BTreeMap<String, Vec<String>>,
 }
 
-/// A definition in force.
+/// A definition in effect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DefinitionInfo {
     /// Its kind and name.
@@ -109,13 +109,13 @@ pub struct DefinitionInfo {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Base {
-    /// The change replaces whatever is in force.
+    /// The change replaces whatever is active.
     Any,
     /// There was no such definition.
     Absent,
-    /// This version was in force.
+    /// This version was active.
     Version(VersionId),
-    /// This version was in force, and its trial had run out.
+    /// This version was active, and its trial had run out.
     Lapsed(VersionId),
 }
 
@@ -222,7 +222,7 @@ pub struct LostVersion {
     pub key: Key,
     /// The lost version.
     pub lost: VersionSummary,
-    /// The version that overwrote it. Without one, it is still in force on this host, but the other members do not accept it.
+    /// The version that overwrote it. Without one, it is still active on this host, but the other members do not accept it.
     pub overwritten_by: Option<VersionSummary>,
 }
 

@@ -1,7 +1,7 @@
 //! The conversation between the proxies of a Kubernetes Gateway and their controller, and what `overlayctl trace` learns of a Gateway.
 //!
 //! A proxy sends [`GatewayHello`] over TLS, and then [`GatewayNews`] and [`GatewayUpdate`] take turns. Each is a frame. The proxy sends
-//! its news once the last update is in force, and the controller answers when something has changed or a heartbeat is due.
+//! its news once the last update is active, and the controller answers when something has changed or a heartbeat is due.
 
 use std::collections::BTreeMap;
 

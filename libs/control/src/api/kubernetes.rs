@@ -1,8 +1,8 @@
 //! Kubernetes: the tables that `overlay-kubernetes` hands to the daemon of its node, and what it has to report.
 //!
-//! The tables come whole, as pieces numbered from 0, and are put in force by the last piece. Differences continue the
+//! The tables come whole, as pieces numbered from 0, and are applied by the last piece. Differences continue the
 //! numbering. A message out of sequence is refused with `CONFLICT`, as is any difference after a restart of the daemon. The
-//! sender then begins a new session. Until its last piece arrives, the tables from before stay in force.
+//! sender then begins a new session. Until its last piece arrives, the tables from before stay active.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,7 +22,7 @@ requests! {
     #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum KubernetesRequest, mod calls {
-        /// A piece of the whole tables. The last piece is answered once the tables are in force.
+        /// A piece of the whole tables. The last piece is answered once the tables are active.
         Piece {
             /// Its place in the sequence.
             position: Position,
@@ -31,7 +31,7 @@ requests! {
             /// Whether it completes the tables.
             is_last: bool,
         } => changes: true; answer: Done,
-        /// A change to the tables in force. It is answered once it is in force.
+        /// A change to the active tables. It is answered once it is active.
         Difference {
             /// Its place in the sequence.
             position: Position,
@@ -49,17 +49,17 @@ requests! {
         } => changes: true; answer: KubernetesStatus,
         /// Replaces the figures of the agent or the issuer on the page of metrics. They stay there for 30 seconds.
         Figures(figures: ProgramFigures) => changes: true; answer: Done,
-        /// The tables in force.
+        /// The active tables.
         Status => changes: false; answer: KubernetesStatus,
         /// Judges the flows of the last hour under changed policies.
         Try(request: TrialRequest) => changes: false; answer: PolicyTrial,
     }
 }
 
-/// The Kubernetes tables that are in force on a host. On a host that is not a node they are empty.
+/// The Kubernetes tables that are active on a host. On a host that is not a node they are empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KubernetesStatus {
-    /// The last message that was put in force; absent if there was none since the daemon started.
+    /// The last message that was applied; absent if there was none since the daemon started.
     pub position: Option<Position>,
     /// When the tables last changed.
     pub changed: Option<Timestamp>,

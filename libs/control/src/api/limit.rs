@@ -45,7 +45,7 @@ requests! {
     }
 }
 
-/// A limit in force.
+/// A limit in effect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LimitInfo {
     /// The selector, as it was set.

@@ -312,7 +312,7 @@ pub struct CertificateInfo {
 /// The state of a member's certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Validity {
-    /// It is in force.
+    /// It is active.
     Valid,
     /// Its time is over.
     Expired,

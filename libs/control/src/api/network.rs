@@ -111,7 +111,7 @@ pub struct RouteAdded {
     pub grant_refusal: Option<String>,
 }
 
-/// The policy in force.
+/// The active policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyView {
     /// Default action and rules.
@@ -121,7 +121,7 @@ pub struct PolicyView {
     pub revision: u64,
     /// `default`, `membership`, `file`, `cli`, or `cluster`, which overrides the host's own policy.
     pub origin: String,
-    /// The revision of the cluster's policy, where that is in force.
+    /// The revision of the cluster's policy, where that is active.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<u64>,
     /// Hits per rule, in the order of the rules; empty when not counted.

@@ -21,7 +21,7 @@ requests! {
         } => changes: true; answer: PolicyWritten,
         /// Keeps the revision that is on trial.
         Confirm => changes: true; answer: PolicyWritten,
-        /// Puts an earlier revision in force again.
+        /// Applies an earlier revision again.
         Rollback {
             /// The revision; 0: no cluster policy, so each host's own applies.
             revision: u64,
@@ -32,7 +32,7 @@ requests! {
         Status => changes: false; answer: Box<ClusterPolicyStatus>,
         /// The texts to compare.
         Texts => changes: false; answer: Box<PolicyTexts>,
-        /// Runs rules beside those in force on all hosts, in place of an earlier shadow policy. They refuse nothing.
+        /// Runs rules beside those in effect on all hosts, in place of an earlier shadow policy. They refuse nothing.
         Shadow {
             /// The rules, as they were written; absent: the shadow policy ends.
             text: Option<String>,
@@ -58,7 +58,7 @@ pub enum PolicyStage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PolicyHostState {
-    /// It is in force there.
+    /// It is active there.
     InForce,
     /// It rolled the revision back, because no confirmation came.
     WentBack,
@@ -75,7 +75,7 @@ impl PolicyHostState {
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
-            Self::InForce => "in force",
+            Self::InForce => "active",
             Self::WentBack => "went back",
             Self::Refused => "refused",
             Self::Waiting => "waiting",
@@ -131,7 +131,7 @@ pub struct ClusterPolicyStatus {
     pub left_s: Option<u64>,
     /// On trial or lapsed: the revision before it; 0: none.
     pub previous: Option<u64>,
-    /// The revision in force on this host; 0: this host's own policy.
+    /// The active revision on this host; 0: this host's own policy.
     pub in_force: u64,
     /// Every host, this one first.
     pub hosts: Vec<PolicyHost>,
@@ -160,14 +160,14 @@ pub struct PolicyTexts {
     pub revision: u64,
     /// Its rules as they were written; absent: no policy of the cluster, or one that this host cannot read.
     pub cluster: Option<String>,
-    /// The policy in this host's configuration, in force or not.
+    /// The policy in this host's configuration, in effect or not.
     pub local: PolicySet,
     /// The shadow policy, if one runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shadow: Option<ShadowPolicy>,
 }
 
-/// A policy that runs beside the one in force.
+/// A policy that runs beside the active one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShadowPolicy {
     /// The time of its writing, in Unix milliseconds.

@@ -126,7 +126,7 @@ requests! {
             /// The prefix; a single address as /32 or /128.
             prefix: Prefix,
         } => changes: false; answer: RouteWhy as RouteWhy,
-        /// The policy in force.
+        /// The active policy.
         PolicyShow => changes: false; answer: PolicyView as Policy,
         /// Whether a policy would be accepted.
         PolicyCheck {
@@ -245,7 +245,7 @@ requests! {
             /// The text; absent: the daemon's own file.
             text: Option<ConfigText>,
         } => changes: false; answer: Done,
-        /// Every value in force with its origin.
+        /// Every value in effect with its origin.
         ConfigShow => changes: false; answer: Vec<Setting> as Settings,
         /// The changes that a reload would make.
         ConfigDiff => changes: false; answer: Vec<Change> as Changes,
@@ -365,7 +365,7 @@ requests! {
         Resolved(Vec<IpAddr>),
         /// The addresses and ports of a server.
         Located(Vec<std::net::SocketAddr>),
-        /// The Kubernetes tables in force.
+        /// The Kubernetes tables in effect.
         Kubernetes(KubernetesStatus),
         /// The effect of changed policies on the flows of this node.
         PolicyTrial(PolicyTrial),

@@ -39,7 +39,7 @@ requests! {
         Listeners => changes: true; answer: Option<Vec<GatewayWay>>,
         /// The state of the Gateways and Ingresses of Kubernetes. Only their controller answers with one.
         Report => changes: true; answer: Option<GatewayReport>,
-        /// The definitions in force.
+        /// The active definitions.
         Read {
             /// Only the one of this kind and name.
             only: Option<(Subject, String)>,

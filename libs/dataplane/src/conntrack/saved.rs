@@ -188,7 +188,7 @@ impl Conntrack {
         }
     }
 
-    /// Puts a predecessor's changes in force, and returns how many flows were invalid or had no room.
+    /// Applies a predecessor's changes, and returns how many flows were invalid or had no room.
     pub fn apply_changes(&self, flows: &[u8], now: Instant) -> usize {
         let now = self.tick(now);
         let (flows, rest) = flows.as_chunks::<FLOW_BYTES>();

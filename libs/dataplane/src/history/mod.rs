@@ -84,7 +84,7 @@ impl Observer {
         Self { since: now, store: Store::new(now), audit: Audit::new(now), next_scan: now, asked: BTreeMap::new() }
     }
 
-    /// Records a worker's sightings. `gates` are those in force.
+    /// Records a worker's sightings. `gates` are those in effect.
     pub fn handle_sightings(&mut self, batch: &SightingBatch, gates: &Gates, now: Instant) {
         let Some(earlier) = &batch.gates else { return };
         self.store.count_missed(batch.missed, now);

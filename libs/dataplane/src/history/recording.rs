@@ -68,7 +68,7 @@ pub enum Described {
 pub struct Baseline([CompiledPolicy; 3]);
 
 impl Baseline {
-    /// Derives it from the filter in force.
+    /// Derives it from the filter in effect.
     #[must_use]
     pub fn of(tables: &Tables) -> Self {
         Self(DefaultPolicy::ALL.map(|default| tables.policy.without_rules(default)))

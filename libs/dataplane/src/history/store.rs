@@ -89,7 +89,7 @@ impl Store {
         Self { start, table, uses, weight: 0, unresolved, missed }
     }
 
-    /// Notes a flow. Its pods are looked up in the gates in force, and then in earlier ones.
+    /// Notes a flow. Its pods are looked up in the gates in effect, and then in earlier ones.
     pub(super) fn insert(&mut self, gates: [&Gates; 2], tuple: &Tuple, decider: Decider, count: Count, now: Instant) {
         let (Some(from), Some(mut to)) = (describe(gates, tuple.src), describe(gates, tuple.dst)) else { return };
         if is_own_pod(&from) {

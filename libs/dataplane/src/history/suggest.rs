@@ -33,7 +33,7 @@ pub enum Scope<'a> {
     Project {
         /// The project.
         name: &'a str,
-        /// The text of the policy in force, which stays for all others.
+        /// The text of the active policy, which stays for all others.
         current: &'a str,
     },
     /// All of them, but only for the flows that the present file refuses. That file stays as it is otherwise.

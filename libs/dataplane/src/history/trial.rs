@@ -1,4 +1,4 @@
-//! Judges remembered flows under the policies in force and under changed ones.
+//! Judges remembered flows under the policies in effect and under changed ones.
 //!
 //! Both gates are asked, although a node enforces only those of its own pods: a flow that is denied at its source never reaches
 //! the other node, and is newly allowed only if that node would let it in.

@@ -1,7 +1,7 @@
 //! The addresses that DNS gave each container of this host, for rules and network policies that name domains. All count as pods here.
 //!
 //! A worker shows the table each answer before it writes the answer to the device, so a pod never knows an address that is not in
-//! force yet. Only an endpoint of the DNS Service is believed, and only in a flow that the pod opened.
+//! effect yet. Only an endpoint of the DNS Service is believed, and only in a flow that the pod opened.
 //! The host's own DNS server shows the table its answers in the same way.
 //!
 //! Each pod has its own lock and its own share of the table. The filter asks the table while it holds a lock of the flow table, so

@@ -182,7 +182,7 @@ impl PodNames {
         }
     }
 
-    /// The answers for an address that are in force, or else the expired ones.
+    /// The answers for an address that are active, or else the expired ones.
     pub(super) fn answers(&self, address: IpAddr, now: Seconds) -> Answers {
         let entries = self.by_address.get(&address).map_or(&[][..], Vec::as_slice);
         let is_in_force = |entry: &Entry| now <= entry.expires.max(entry.promised);

@@ -167,7 +167,7 @@ impl CompiledPolicy {
         (index.allowing.contains(place) && !self.decide_with(tuple, ends.0, ends.1, labels).allows()).then_some(place)
     }
 
-    /// The decision of a policy that is not in force, and for which no answer has been renewed. `decide` judges the flow at an age.
+    /// The decision of a policy that is not active, and for which no answer has been renewed. `decide` judges the flow at an age.
     pub(super) fn as_if_renewed(&self, is_expired: bool, decide: impl Fn(FlowAge) -> Decision) -> Decision {
         let as_new = decide(FlowAge::New);
         let Some(index) = self.matcher.domains.as_ref().filter(|_| !as_new.allows()) else { return as_new };

@@ -34,7 +34,7 @@ pub trait LearnedNames: fmt::Debug + Send + Sync {
         Vec::new()
     }
 
-    /// The answers that count for a flow which is being opened: those in force, or else the expired ones.
+    /// The answers that count for a flow which is being opened: those in effect, or else the expired ones.
     fn answers(&self, pod: IpAddr, address: IpAddr) -> Answers {
         Answers { asked: self.asked(pod, address), ..Answers::default() }
     }

@@ -1,4 +1,4 @@
-//! A candidate that is compiled beside the policy in force. The packet path never asks it; its sightings are judged afterwards.
+//! A candidate that is compiled beside the active policy. The packet path never asks it; its sightings are judged afterwards.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ impl CompiledPolicy {
         self.shadow.as_deref()
     }
 
-    /// Decides a flow as if this policy had been in force. `is_expired` says that it was opened after its DNS answers had expired.
+    /// Decides a flow as if this policy had been active. `is_expired` says that it was opened after its DNS answers had expired.
     #[must_use]
     pub fn foresee(&self, tuple: &Tuple, ends: (End, End), labels: LabelUse, is_expired: bool) -> Decision {
         self.as_if_renewed(is_expired, |age| self.decide_aged(tuple, ends, labels, age))

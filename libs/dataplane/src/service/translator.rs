@@ -718,7 +718,7 @@ impl Translator {
         self.flows.take_changes(self.now_ms(now), write);
     }
 
-    /// Puts the changes of a predecessor with the same seed in force, and returns how many flows were invalid or had no room.
+    /// Puts the changes of a predecessor with the same seed in effect, and returns how many flows were invalid or had no room.
     /// Flows of the mesh depend on each other, so pass all that one call of [`Self::take_changes`] has written at once.
     pub fn apply_changes(&self, changes: &[u8], now: Instant) -> usize {
         let (refused, detours) = self.flows.apply_changes(changes, self.recent.as_ref(), (self.now_ms(now), now));

@@ -64,7 +64,7 @@ const MAX_NAME_CHARS: usize = 24;
 pub struct Secrets<'a> {
     /// The environment's variables, which take precedence.
     pub environment: &'a BTreeMap<String, String>,
-    /// The definitions in force. Without them a missing value is not a mistake, and the file can only be checked, not applied.
+    /// The active definitions. Without them a missing value is not a mistake, and the file can only be checked, not applied.
     pub in_force: Option<&'a DefinitionSet>,
 }
 
@@ -81,7 +81,7 @@ impl Secrets<'_> {
 
         for (exported_as, slot) in slots {
             let Some(variable) = placeholder(&slot.value) else { continue };
-            // The slot's own name applies once an edited rule is in force, or if the user has chosen the variable.
+            // The slot's own name applies once an edited rule is active, or if the user has chosen the variable.
             let found = self.environment.get(variable).or(in_force.get(variable)).or(in_force.get(&exported_as));
 
             let value = self.check(&slot, variable, found).unwrap_or_else(|why| {

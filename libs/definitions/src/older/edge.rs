@@ -47,7 +47,7 @@ pub fn import(
     has_early
 }
 
-/// Publishes the definitions in force in the older formats, and returns the contents of the state file.
+/// Publishes the active definitions in the older formats, and returns the contents of the state file.
 pub fn export(here: &mut Exchange<'_>, known: &ParsedDefinitions<EdgeDefinition>) -> Book {
     let mut versions = BTreeMap::new();
     for version in plain_versions(known, here.unix_ms) {

@@ -21,7 +21,7 @@ use super::stand_in;
 /// The kinds that have keys with a changed default, and that 0.3.0 knew.
 const KINDS: [Kind; 3] = [Kind::SITE, Kind::DELEGATION, Kind::SERVICE_RULES];
 
-/// Returns the text in force of a version, with all that it means written out.
+/// Returns the active text of a version, with all that it means written out.
 #[must_use]
 pub fn text_at<'a>(store: &Definitions, entry: &'a Entry, now_ms: u64) -> Option<Cow<'a, str>> {
     entry.text_at(now_ms).map(|text| explicit(store, entry, text, now_ms))
@@ -39,7 +39,7 @@ pub(crate) fn explicit<'a>(store: &Definitions, entry: &Entry, text: &'a str, no
     if old.fill(store, key.kind, &mut table, now_ms).is_empty() { text.into() } else { site::text(table).into() }
 }
 
-/// Gives the new keys of a definition from 0.3.0 the values in force, where they do not say. Its old file then keeps its meaning too.
+/// Gives the new keys of a definition from 0.3.0 the active values, where they do not say. Its old file then keeps its meaning too.
 ///
 /// Returns a note if that keeps an old default.
 pub fn inherit(store: &Definitions, key: &Key, table: &mut Table, now_ms: u64) -> Option<String> {

@@ -27,7 +27,7 @@ pub fn entry_key(key: &Key) -> Option<EntryKey> {
     Some((key.kind.subject()?, key.name.clone()))
 }
 
-/// Returns the definitions of sites and the mesh that are in force, or only one of them.
+/// Returns the definitions of sites and the mesh that are active, or only one of them.
 #[must_use]
 pub fn in_force(store: &Definitions, only: Option<&EntryKey>, now_ms: u64) -> Vec<SiteDefinition> {
     let only = only.map(|(subject, name)| key_of(*subject, name));

@@ -99,7 +99,7 @@ impl ServiceMirror {
         }
     }
 
-    /// Publishes the definitions in force in the older formats. Returns the contents of the state file, if those have changed.
+    /// Publishes the active definitions in the older formats. Returns the contents of the state file, if those have changed.
     pub fn export(
         &mut self,
         here: &mut Exchange<'_>,

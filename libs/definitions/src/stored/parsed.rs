@@ -1,4 +1,4 @@
-//! The parsed versions in force of one type.
+//! The parsed versions in effect of one type.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use overlay_wire::service::SpecError;
 
 use super::StoredText;
 
-/// A version in force, with its parsed text.
+/// A version in effect, with its parsed text.
 #[derive(Debug)]
 pub struct ParsedVersion<T> {
     /// The version.
@@ -21,7 +21,7 @@ pub struct ParsedVersion<T> {
     pub timed: Timed<T>,
 }
 
-/// The versions in force of one type. A text is parsed only when it changes.
+/// The active versions of one type. A text is parsed only when it changes.
 #[derive(Debug)]
 pub struct ParsedDefinitions<T> {
     /// Those that this release can read, including removals.

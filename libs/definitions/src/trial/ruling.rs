@@ -1,6 +1,6 @@
 //! Confirmations and rollbacks: their edits, and whether the caller has got what it asked for.
 //!
-//! A pipeline goes by the exit code. So a confirmation fails whenever the caller's change is not in force afterwards, whatever else it
+//! A pipeline goes by the exit code. So a confirmation fails whenever the caller's change is not active afterwards, whatever else it
 //! has kept.
 
 use std::collections::BTreeSet;
@@ -16,7 +16,7 @@ use super::{check_idle, end_trial};
 /// The time after its end for which a confirmation without an id still answers for a trial.
 const MEMORY_MS: u64 = 24 * 3600 * 1000;
 const UNCHANGED: &str = "nothing was changed";
-const NOTHING_TRIED: &str = "nothing is on trial, because the last change was in force already";
+const NOTHING_TRIED: &str = "nothing is on trial, because the last change was active already";
 
 /// A request to end trials.
 #[derive(Debug, Clone, Copy)]
@@ -191,7 +191,7 @@ impl Ruling<'_> {
         }
     }
 
-    /// Returns the error for a trial that a confirmation cannot put in force.
+    /// Returns the error for a trial that a confirmation cannot apply.
     fn failure(&self, store: &Definitions, id: TrialId, edits: &[Edit], now_ms: u64) -> Option<ApiError> {
         if stage(store, id, self.kinds, now_ms) == Some(TrialStage::TakenBack) {
             return Some(too_late(store, id, now_ms));
@@ -204,7 +204,7 @@ impl Ruling<'_> {
         (!names.is_empty()).then(|| {
             let why = format!("a change that was made at the same time has overwritten {names}");
             let next = "compare them with `overlayctl changes lost`";
-            ApiError::new(Code::Conflict, format!("trial {id} is confirmed, but not all of it is in force"), why, next)
+            ApiError::new(Code::Conflict, format!("trial {id} is confirmed, but not all of it is active"), why, next)
         })
     }
 }

@@ -82,7 +82,7 @@ pub enum Action {
     ShowMesh(Vec<MeshServiceInfo>),
     /// Replace the problems of sites, or those of the mesh.
     ShowProblems(ProxyKind, Vec<Problem>),
-    /// Reply to this write and all earlier ones, which are now in force on this host.
+    /// Reply to this write and all earlier ones, which are now active on this host.
     AcknowledgeWrites(WriteId),
 }
 
@@ -96,7 +96,7 @@ pub enum Job {
         /// The members whose documents must be read.
         unread: BTreeSet<HostId>,
     },
-    /// Have the director put facts in force, and publish this host's document.
+    /// Have the director apply facts, and publish this host's document.
     OpenSiteWays {
         /// The facts, if they have changed.
         facts: Option<Arc<ProxyFacts>>,
@@ -107,7 +107,7 @@ pub enum Job {
     SaveSites,
     /// Call [`MeshPlanJob::run`].
     PlanMesh(MeshPlanJob),
-    /// Have the director put these facts in force.
+    /// Have the director apply these facts.
     OpenMeshWays(Arc<MeshFacts>),
     /// Save this state.
     SaveMesh(SavedMesh),
@@ -151,7 +151,7 @@ pub enum JobResult {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SavedMesh {
-    /// The facts that were in force.
+    /// The facts that were active.
     pub facts: MeshFacts,
     pub(super) proxies: Vec<ProxyEndpoint>,
 }

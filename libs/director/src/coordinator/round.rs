@@ -227,8 +227,8 @@ impl Rounds {
 
 fn not_saved(kind: ProxyKind, error: &ApiError) -> Problem {
     let what = match kind {
-        ProxyKind::Sites => "the sites are in force but not saved",
-        ProxyKind::Mesh => "the mesh is in force but not saved",
+        ProxyKind::Sites => "the sites are active but not saved",
+        ProxyKind::Mesh => "the mesh is active but not saved",
     };
     Problem {
         code: ProblemCode::StateNotSaved.into(),

@@ -45,7 +45,7 @@ pub(super) struct Sites {
     /// The definitions at their last change, and the part of them that older members need.
     definitions: Definitions,
     mirror: Mirror,
-    /// The plan in force, without its tables and document.
+    /// The plan in effect, without its tables and document.
     plan: Arc<Plan>,
     /// The director's facts.
     facts: Arc<ProxyFacts>,

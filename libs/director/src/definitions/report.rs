@@ -76,7 +76,7 @@ impl DefinitionMonitor {
         problems
     }
 
-    /// Returns the versions that have been in force only here for too long.
+    /// Returns the versions that have been active only here for too long.
     pub fn unconfirmed(&mut self, gossip: &Gossip, now: Now) -> Vec<Arc<Entry>> {
         let entries = gossip.unconfirmed_definitions(now.unix_ms);
         if entries.is_empty() || gossip.is_receiving_definitions() {

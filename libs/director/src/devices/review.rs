@@ -34,7 +34,7 @@ pub struct Surroundings<'a> {
     pub nodes: Vec<HostId>,
     /// The owners of addresses.
     pub rib: &'a Rib,
-    /// The networks in force.
+    /// The networks in effect.
     pub networks: &'a Networks,
     /// This host's addresses that something other than a device has.
     pub used_addresses: Vec<IpAddr>,

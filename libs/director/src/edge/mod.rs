@@ -224,7 +224,7 @@ impl Edge {
         self.public = public;
 
         for (_, wanted) in wanted.usable.iter_mut().filter(|(it, _)| !inputs.edge_rules.addresses.contains(it)) {
-            wanted.obstacle.get_or_insert("its nft rules are not in force on this host");
+            wanted.obstacle.get_or_insert("its nft rules are not active on this host");
         }
         let stances = self.own_stances(&wanted, &inputs.elections, members);
         self.rivals = rivals(&inputs.elections);

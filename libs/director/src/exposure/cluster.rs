@@ -1,4 +1,4 @@
-//! One state of the cluster, in force or proposed: a single filter that stands in for those of all hosts, and the places that flows
+//! One state of the cluster, in effect or proposed: a single filter that stands in for those of all hosts, and the places that flows
 //! begin and end at.
 
 mod ports;

@@ -43,7 +43,7 @@ pub struct Scene {
     pub plan: Arc<Plan>,
     /// The definitions.
     pub definitions: Definitions,
-    /// The policy in force, without the rules that are added for proxies.
+    /// The active policy, without the rules that are added for proxies.
     pub policy: Arc<PolicySet>,
     /// The announcers of public addresses.
     pub edge: Arc<EdgeReport>,
@@ -96,7 +96,7 @@ fn unjudged_notes(scene: &Scene, reports: &Reports) -> Vec<String> {
     let mut notes = Vec::new();
     let differing = hosts_with(&|report| report.policy != own);
     if !differing.is_empty() {
-        notes.push(format!("another policy is in force on {differing}, and this host has judged by its own"));
+        notes.push(format!("another policy is active on {differing}, and this host has judged by its own"));
     }
     let gated = hosts_with(&|report| report.has_network_policies);
     if !gated.is_empty() {

@@ -153,7 +153,7 @@ impl PodGates {
         }
     }
 
-    /// Adds the gates to the rules in force, and remembers the result.
+    /// Adds the gates to the active rules, and remembers the result.
     pub(crate) fn gated_host_policy(&mut self, turn: &Turn<'_>, rules: &HostPolicy) -> &HostPolicy {
         let (ways, gates, kernel) = (ways_in(turn), self.current(), &mut self.kernel);
         if (&kernel.rules, &kernel.ways) != (rules, &ways) {

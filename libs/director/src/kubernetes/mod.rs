@@ -1,4 +1,4 @@
-//! Kubernetes in the director: puts a node's tables in force, and chooses the gateway of a member outside the cluster.
+//! Kubernetes in the director: applies a node's tables, and chooses the gateway of a member outside the cluster.
 
 mod external;
 mod frontends;

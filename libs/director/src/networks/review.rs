@@ -17,7 +17,7 @@ use crate::definitions::{Proposal, Review};
 /// The facts beside the store that a review depends on.
 #[derive(Debug)]
 pub struct Surroundings<'a> {
-    /// The networks in force.
+    /// The networks in effect.
     pub networks: &'a Networks,
     /// The networks that have endpoints on this host.
     pub used_here: BTreeSet<String>,

@@ -18,7 +18,7 @@ pub enum PolicyChange {
     Apply(String, Option<u32>),
     /// Keep the rules on trial.
     Confirm,
-    /// Put this revision in force again; 0 stands for no policy of the cluster.
+    /// Apply this revision again; 0 stands for no policy of the cluster.
     Rollback(u64, Option<u32>),
 }
 
@@ -100,7 +100,7 @@ fn rules_on_trial(tracker: &PolicyTracker) -> Result<Option<String>, ApiError> {
     let Some(document) = tracker.document().filter(|document| document.trial.is_some()) else {
         return Err(conflict(
             "nothing waits for a confirmation",
-            "the newest policy is in force for good",
+            "the newest policy is active for good",
             "see `overlayctl policy status`",
         ));
     };

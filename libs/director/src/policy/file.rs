@@ -30,7 +30,7 @@ pub fn plain_policy(entry: &Entry, _: &PolicyTracker, now_ms: u64) -> Option<Str
 
 /// Reviews a proposal's change of the policy.
 ///
-/// A command always makes a revision. In a file, the rules in force are not a change, unless they are only on trial.
+/// A command always makes a revision. In a file, the active rules are not a change, unless they are only on trial.
 #[must_use]
 pub fn review_policy(proposal: &Proposal, tracker: &PolicyTracker, instant: Instant) -> Review {
     let now = Now { instant, unix_ms: proposal.now_ms };

@@ -454,7 +454,7 @@ impl Builder<'_> {
     }
 }
 
-/// Puts a member's bypass in force, or ends it. Returns the bytes that it needs beyond a direct path to its first hop.
+/// Applies a member's bypass, or ends it. Returns the bytes that it needs beyond a direct path to its first hop.
 fn set_bypass(peer: &Peer, input: &MemberInput<'_>, endpoint: Option<SocketAddr>) -> u16 {
     let state = &mut *peer.state.lock();
     let before = std::mem::replace(&mut state.bypass, input.bypass);

@@ -1,4 +1,4 @@
-//! Compiles the shadow policy with the same names as the one in force.
+//! Compiles the shadow policy with the same names as the active one.
 
 use std::sync::Arc;
 

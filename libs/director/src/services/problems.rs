@@ -22,7 +22,7 @@ pub(super) fn find(turn: &Turn<'_>, kubernetes: &Kubernetes, catalogue: &Catalog
     found
 }
 
-/// Services and instances of the file that this host's certificate does not allow. A service that is in force as the file has it is no
+/// Services and instances of the file that this host's certificate does not allow. A service that is active as the file has it is no
 /// problem: a host that may define it says the same, as where all have one file.
 fn refused(services: &Services, catalogue: &Catalogue, has_right: bool, granted: Option<&str>) -> Vec<Problem> {
     let is_in_force = |name: &str, definition: &Definition| {

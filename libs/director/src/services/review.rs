@@ -72,7 +72,7 @@ impl Reviewer<'_> {
         }
     }
 
-    /// Checks a definition. Returns it if it differs from the one in force.
+    /// Checks a definition. Returns it if it differs from the active one.
     fn define(&mut self, key: &Key, mut definition: Definition) -> Option<Definition> {
         let Proposal { current, source, now_ms, .. } = self.proposal;
         let known = Definition::in_force(current, key, *now_ms);
@@ -94,7 +94,7 @@ impl Reviewer<'_> {
         None
     }
 
-    /// Checks the addresses that a definition requests. `before` has those of the definition in force.
+    /// Checks the addresses that a definition requests. `before` has those of the definition in effect.
     fn check_addresses(&mut self, key: &Key, definition: &mut Definition, before: &[IpAddr]) {
         let is_inside = |address: &IpAddr| self.config.cidr.iter().any(|range| range.contains(*address));
         let rival = |address: &IpAddr| self.requesters.get(address)?.iter().find(|name| **name != key.name);

@@ -1,4 +1,4 @@
-//! The definitions in force, each parsed once. If this release cannot read one, it may have a guard that the previous
+//! The active definitions, each parsed once. If this release cannot read one, it may have a guard that the previous
 //! version lacks, so its site is closed. Only the settings of proxies stay as they were.
 //! A set of settings is the exception: the sites that name it are closed.
 

@@ -477,7 +477,7 @@ impl Plan {
     }
 
     fn report_invalid(&mut self, key: &Key, fault: &Invalid) {
-        let what = format!("the newest definition of the {} {} is not in force here", key.kind.noun(), key.name);
+        let what = format!("the newest definition of the {} {} is not active here", key.kind.noun(), key.name);
         let next = "upgrade this host if a later release wrote it, or define it again".to_owned();
         self.report(ProblemCode::SiteInvalid, what, fault.to_string(), next);
     }

@@ -65,7 +65,7 @@ pub struct Checkpoint {
     holders: Holders,
     #[serde(skip_serializing_if = "KeptGuards::is_empty")]
     guards: KeptGuards,
-    /// The facts that were in force.
+    /// The facts that were active.
     pub facts: ProxyFacts,
     pub(crate) proxy: ProxyState,
     presences: BTreeMap<HostId, Presence>,

@@ -1,6 +1,6 @@
 //! The state of each proxy's host, which that host publishes in its SITES document.
 //!
-//! The last presence of a host stays in force until the next arrives, also across a restart of either host.
+//! The last presence of a host stays active until the next arrives, also across a restart of either host.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -70,7 +70,7 @@ impl Presence {
 pub(super) struct Presences {
     /// A text is parsed only if a proxy names its host or that is an administrator's, because any member can publish one.
     published: BTreeMap<HostId, (String, OnceLock<Option<Presence>>)>,
-    /// The presences in the last plan that was put in force.
+    /// The presences in the last plan that was applied.
     pub(super) remembered: BTreeMap<HostId, Presence>,
     /// The addresses of all proxies in that plan. The state file of 0.3.0 has only these.
     pub(super) remembered_addresses: Vec<IpAddr>,

@@ -52,7 +52,7 @@ struct Cluster {
     now_ms: u64,
 }
 
-/// Puts a review's edits in force, without signatures.
+/// Applies a review's edits, without signatures.
 pub(crate) fn commit(store: &mut Definitions, review: Review, now_ms: u64) -> Result<(), ApiError> {
     if let Some(fault) = review.faults.into_iter().next() {
         return Err(fault.error);

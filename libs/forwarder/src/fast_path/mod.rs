@@ -219,7 +219,7 @@ impl FastPath {
         self.state.lock().is_held = false;
     }
 
-    /// Says which configuration and policy are in force.
+    /// Says which configuration and policy are active.
     pub fn set_fingerprint(&self, fingerprint: u64) {
         if self.programs.fingerprint.swap(fingerprint, SeqCst) == fingerprint {
             return;

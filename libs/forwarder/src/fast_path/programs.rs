@@ -57,7 +57,7 @@ pub struct Programs {
     pub(super) capacity: u32,
     pub(super) outbound: OwnedFd,
     pub(super) inbound: OwnedFd,
-    /// Stands for the configuration and the policy in force; 0 until they are known.
+    /// Stands for the configuration and the active policy; 0 until they are known.
     pub(super) fingerprint: AtomicU64,
     /// When somebody else last changed the host's firewall, in milliseconds since the start; 0 for never.
     pub(super) firewall_changed_ms: AtomicU64,

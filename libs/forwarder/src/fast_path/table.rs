@@ -1,4 +1,4 @@
-//! The flows that are in the kernel: takes new ones in, and reviews each against the tables in force.
+//! The flows that are in the kernel: takes new ones in, and reviews each against the active tables.
 //!
 //! A review decides again whether the kernel may carry a flow, with the functions that workers use. Only a review starts a slot.
 

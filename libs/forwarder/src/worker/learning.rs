@@ -1,7 +1,7 @@
 //! Shows the answers of the cluster's DNS to the table of learned names.
 //!
 //! Every packet for the device passes here right after its verdict: before its source is translated, and before it is deferred or
-//! written. So the addresses in an answer are in force on all workers by the time the pod reads it.
+//! written. So the addresses in an answer are active on all workers by the time the pod reads it.
 
 use overlay_dataplane::learned::Delivery;
 use overlay_wire::offload::GsoKind;

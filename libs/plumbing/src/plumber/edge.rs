@@ -62,7 +62,7 @@ impl Edge {
         }
     }
 
-    /// Reports the rules for these addresses as in force, because a predecessor has installed them.
+    /// Reports the rules for these addresses as in effect, because a predecessor has installed them.
     pub(super) fn assume_in_force(&mut self, addresses: BTreeSet<IpAddr>) {
         self.in_force = Arc::new(EdgeRules { addresses, ..EdgeRules::default() });
     }

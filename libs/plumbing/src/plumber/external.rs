@@ -47,7 +47,7 @@ impl External {
         }
     }
 
-    /// Returns the destination of an entrance that is in force.
+    /// Returns the destination of an entrance that is active.
     pub(super) fn destination(
         &self,
         protocol: ServiceProtocol,

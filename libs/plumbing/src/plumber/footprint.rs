@@ -81,7 +81,7 @@ impl Footprint {
         errors
     }
 
-    /// Removes what `now` does not use. The plumbing of `now` must be in force.
+    /// Removes what `now` does not use. The plumbing of `now` must be active.
     async fn remove_unused(&self, kernel: &Kernel, now: &Footprint) -> Vec<PlumbingError> {
         let is_stale = |protocol: u8, table: u32| protocol != now.route_protocol || !now.tables.contains(&table);
         let mut errors = self.remove_routing(kernel, is_stale).await;

@@ -1,6 +1,6 @@
 //! The nft tables that bind containers to their addresses and filter their traffic with this host.
 //!
-//! A container's link is only set up while these tables are in force.
+//! A container's link is only set up while these tables are active.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -131,7 +131,7 @@ impl Guards {
         Ok(())
     }
 
-    /// Says whether the tables that every endpoint needs are in force. An outdated host policy is enough, because it names no links.
+    /// Says whether the tables that every endpoint needs are active. An outdated host policy is enough, because it names no links.
     pub(super) fn are_in_force(&self) -> bool {
         self.guard.is_up_to_date() && self.host_policy.is_installed()
     }
@@ -141,7 +141,7 @@ impl Guards {
         self.host_policy.is_up_to_date()
     }
 
-    /// Says whether all tables that this endpoint needs are in force.
+    /// Says whether all tables that this endpoint needs are active.
     pub(super) fn cover(&self, lease: &Lease) -> bool {
         self.are_in_force() && (lease.bridge.is_none() || self.bridge_guard.is_up_to_date())
     }

@@ -23,7 +23,7 @@ use crate::{PlumbingConfig, PlumbingError};
 pub(super) struct Links {
     config: Arc<PlumbingConfig>,
     kernel: Kernel,
-    /// How many veths stay down because their tables are not in force.
+    /// How many veths stay down because their tables are not active.
     unguarded: usize,
 }
 
@@ -58,7 +58,7 @@ impl Links {
         Self { config, kernel, unguarded: 0 }
     }
 
-    /// Says whether any veth stays down because its tables are not in force.
+    /// Says whether any veth stays down because its tables are not active.
     pub(super) fn has_unguarded(&self) -> bool {
         self.unguarded > 0
     }
@@ -156,7 +156,7 @@ impl Links {
         }
     }
 
-    /// Configures the host end of every veth. One that is down stays down until its tables are in force.
+    /// Configures the host end of every veth. One that is down stays down until its tables are active.
     pub(super) async fn reconcile_veths(
         &mut self,
         veths: &[Veth<'_>],

@@ -154,7 +154,7 @@ impl Publisher {
         let before = self.ports.clone();
         self.ports.adopt(all)?;
         if let Err(error) = self.install(Verification::Skip, restrictions) {
-            // The previous table is still in force.
+            // The previous table is still active.
             self.ports.adopt(before)?;
             return Err(error);
         }

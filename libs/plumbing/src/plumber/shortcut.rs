@@ -222,7 +222,7 @@ impl Shortcut {
             None => self.remove(),
         };
         if result.is_err() {
-            // Otherwise an outdated table would stay in force.
+            // Otherwise an outdated table would stay active.
             result = self.remove().and(result);
         }
         let failure = result.err().map(|error| error.to_string());

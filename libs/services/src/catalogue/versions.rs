@@ -1,4 +1,4 @@
-//! The version of each service's definition that is in force, and the hosts that have another.
+//! The version of each service's definition that is active, and the hosts that have another.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use super::{Author, HostReport};
 /// A service as the cluster's store has it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StoredService {
-    /// The definition in force; `None` for a removal.
+    /// The definition in effect; `None` for a removal.
     pub definition: Option<Definition>,
     /// Its author.
     pub author: Author,

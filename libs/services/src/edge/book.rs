@@ -1,4 +1,4 @@
-//! The definitions of edge addresses that are in force, in the format of the state file `edge`.
+//! The definitions of edge addresses that are active, in the format of the state file `edge`.
 
 use overlay_wire::edge::{EdgeDefinition, MAX_ADDRESSES, Purpose};
 use overlay_wire::gossip::edge::{EdgeDefinitions, Table as _, TimedEdgeDefinition};
@@ -19,13 +19,13 @@ impl Definable<DefinitionKey> for EdgeDefinition {
 }
 
 impl Book {
-    /// The definition in force under a name.
+    /// The definition in effect under a name.
     #[must_use]
     pub fn get(&self, purpose: Purpose, name: &str) -> Option<&EdgeDefinition> {
         self.definition(&(purpose, name.to_owned()))
     }
 
-    /// The definitions in force with their names, the oldest first.
+    /// The active definitions with their names, the oldest first.
     #[must_use]
     pub fn in_force(&self) -> Vec<(String, EdgeDefinition)> {
         let mut entries: Vec<_> = self.definitions().collect();

@@ -1,4 +1,4 @@
-//! Receives the tables in numbered pieces and differences. The tables in force are always ones that the sender had: a gap in the
+//! Receives the tables in numbered pieces and differences. The active tables are always ones that the sender had: a gap in the
 //! numbers is refused, and pieces are collected apart until the last one arrives.
 
 use std::collections::BTreeSet;
@@ -8,7 +8,7 @@ use overlay_wire::kubernetes::{Position, TableChanges};
 
 use super::tables::{MAX_ENTRIES, Tables};
 
-/// Why a message is refused. The tables in force have not changed.
+/// Why a message is refused. The active tables have not changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ReceiveError {
     /// The message does not follow the one before it.
@@ -19,7 +19,7 @@ pub enum ReceiveError {
     TooLarge,
 }
 
-/// The tables in force, and those that are arriving.
+/// The active tables, and those that are arriving.
 #[derive(Debug, Default)]
 pub struct Receiver {
     tables: Tables,
@@ -36,13 +36,13 @@ impl Receiver {
         Self { changed: tables.keys().map(str::to_owned).collect(), tables, ..Self::default() }
     }
 
-    /// The tables in force.
+    /// The active tables.
     #[must_use]
     pub fn tables(&self) -> &Tables {
         &self.tables
     }
 
-    /// The last message that was put in force.
+    /// The last message that was applied.
     #[must_use]
     pub fn position(&self) -> Option<Position> {
         self.position
@@ -58,7 +58,7 @@ impl Receiver {
         Ok(())
     }
 
-    /// Collects the last piece and puts the tables in force.
+    /// Collects the last piece and applies the tables.
     ///
     /// # Errors
     /// As [`Self::handle_piece`].
@@ -69,7 +69,7 @@ impl Receiver {
         Ok(())
     }
 
-    /// Applies a difference to the tables in force. Its policies are ignored unless the whole tables had that part.
+    /// Applies a difference to the active tables. Its policies are ignored unless the whole tables had that part.
     ///
     /// # Errors
     /// When it is out of sequence or the tables would grow too large.

@@ -133,7 +133,7 @@ impl Tables {
         self.apply_beside(changes, &Self::default())
     }
 
-    /// Does the same, and shares the entries that `other` has too. Tables that arrive whole are mostly those in force.
+    /// Does the same, and shares the entries that `other` has too. Tables that arrive whole are mostly those in effect.
     pub(super) fn apply_beside(&mut self, changes: TableChanges, other: &Self) -> BTreeSet<String> {
         let mut concerned = BTreeSet::new();
         if let Some(cluster) = changes.cluster {

@@ -235,7 +235,7 @@ async fn certificate_that_cannot_be_saved_is_served_and_reported() {
     fs::write(cluster.hosts[0].state_directory.path().join("shared"), "not a directory").unwrap();
 
     cluster.first_certificate().await;
-    cluster.hosts[0].assert_problem("in force but not saved", "exists");
+    cluster.hosts[0].assert_problem("active but not saved", "exists");
 }
 
 #[tokio::test(start_paused = true)]

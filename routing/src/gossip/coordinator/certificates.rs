@@ -278,7 +278,7 @@ impl Gossip {
         reissued::request_regrant(&mut self.transport, &self.store, request, attempt)
     }
 
-    /// Publishes a certificate that this host's issuer has changed, which puts it in force.
+    /// Publishes a certificate that this host's issuer has changed, which applies it.
     pub fn publish_reissued(&mut self, certificate: &SignedCertificate, now: Instant) {
         let key = reissued::key_for(&self.store, self.local.host, certificate);
         self.publish(key, certificate_body(certificate), now);

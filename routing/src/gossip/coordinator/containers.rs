@@ -34,7 +34,7 @@ impl Gossip {
         Ok(())
     }
 
-    /// Puts the defined networks in force, and announces them to older members as [`Self::mirror`] says. The caller has checked them.
+    /// Applies the defined networks, and announces them to older members as [`Self::mirror`] says. The caller has checked them.
     pub fn set_defined_networks(&mut self, defined: BTreeMap<String, DefinedNetwork>, now: Instant) {
         let mirror = self.mirror();
         let own = self.local.host;

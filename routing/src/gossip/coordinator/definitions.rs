@@ -98,7 +98,7 @@ impl Gossip {
         replica.sign(versions, self.local.signing_key(), now_ms)
     }
 
-    /// Puts the result of [`Self::sign_edits`] in force, and offers it to all members.
+    /// Puts the result of [`Self::sign_edits`] in effect, and offers it to all members.
     pub fn commit_definitions(&mut self, entries: Vec<Arc<Entry>>, now: Instant) {
         for entry in &entries {
             self.replication.trials.handle_written(entry, now);
@@ -117,7 +117,7 @@ impl Gossip {
             .then(|| self.transport.peers.values().map(|peer| (peer.host, deliveries.of(peer))).collect())
     }
 
-    /// Whether definitions are arriving that are not in force yet.
+    /// Whether definitions are arriving that are not active yet.
     #[must_use]
     pub fn is_receiving_definitions(&self) -> bool {
         self.replication.puller.is_receiving()
@@ -129,7 +129,7 @@ impl Gossip {
         self.replication.puller.behind_since()
     }
 
-    /// Returns the versions, in force or lost, that this host cannot pass on, although a host that could endorse them is there.
+    /// Returns the versions, in effect or lost, that this host cannot pass on, although a host that could endorse them is there.
     #[must_use]
     pub fn unconfirmed_definitions(&self, now_ms: u64) -> Vec<Arc<Entry>> {
         let replica = &self.replication.replica;

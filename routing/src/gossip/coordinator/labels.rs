@@ -153,7 +153,7 @@ impl Gossip {
         }
     }
 
-    /// Starts over with a member that has restarted. Its labels stay in force until it has answered, so no flow has to wait.
+    /// Starts over with a member that has restarted. Its labels stay active until it has answered, so no flow has to wait.
     pub(super) fn renew_subscriptions(&mut self, host: HostId, now: Instant) {
         self.subscriptions.forget(host);
         self.subscribe_again(host, now);

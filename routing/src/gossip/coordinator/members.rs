@@ -207,7 +207,7 @@ impl Gossip {
         true
     }
 
-    /// Puts new decisions about trust in force: spreads their statements, and removes the members that they exclude.
+    /// Applies new decisions about trust: spreads their statements, and removes the members that they exclude.
     pub(super) fn refresh_trust(&mut self, now: Instant) {
         let Some(statements) = self.trust.refresh(&mut self.store) else { return };
         for key in statements {

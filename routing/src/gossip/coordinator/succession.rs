@@ -104,7 +104,7 @@ impl Gossip {
         for SavedDocument { owner, kind, first, bodies } in saved.documents {
             let (key, bodies): (_, Vec<_>) =
                 (document_key(owner, RecordKind(kind)), bodies.into_iter().map(|body| body.0).collect());
-            // It may be an older version, which stays in force until the newest is complete.
+            // It may be an older version, which stays active until the newest is complete.
             self.store.set_document(key, first, bodies.clone());
             self.documents.handle_record(&mut self.transport, &mut self.store, key, &bodies, now);
             self.document_changed(key);

@@ -202,7 +202,7 @@ impl PodExchange {
         }
     }
 
-    /// Starts over with a member that has restarted. Its pods stay in force until it has answered, so no flow has to wait.
+    /// Starts over with a member that has restarted. Its pods stay active until it has answered, so no flow has to wait.
     pub(super) fn handle_restart(&mut self, transport: &mut Transport, store: &Store, host: HostId, now: Instant) {
         self.subscriptions.forget(host);
         self.early.remove(&host);

@@ -90,7 +90,7 @@ impl Puller {
         }
     }
 
-    /// Whether genuine versions have arrived that are not in force yet.
+    /// Whether genuine versions have arrived that are not active yet.
     pub(in crate::gossip) fn is_receiving(&self) -> bool {
         !self.staging.is_empty()
     }

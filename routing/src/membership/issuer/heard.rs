@@ -21,7 +21,7 @@ pub struct ClusterState {
     pub host: Option<HostId>,
     /// The current certificates of the members and of this host.
     pub certificates: Vec<(HostId, SignedCertificate)>,
-    /// The certificates that members still show although a reissued one is in force.
+    /// The certificates that members still show although a reissued one is active.
     pub outdated: Vec<(HostId, SignedCertificate)>,
     /// The records of authorities.
     pub authority: Vec<Record>,

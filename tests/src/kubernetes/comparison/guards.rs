@@ -195,7 +195,7 @@ fn observe(cluster: &Kubernetes, addresses: Addresses) -> Result<BTreeSet<Probe>
         create_service(&cluster.api(), "guarded-last", json!({ "selector": { "role": server_name(Guard::Open) } }))?;
     for node in 0..NODES.len() {
         let network = network(Client::Pod { node, is_confined: false })?;
-        eventually("the Services to be in force", || ask(&network, (last[0], SERVICE_PORT)))?;
+        eventually("the Services to be active", || ask(&network, (last[0], SERVICE_PORT)))?;
     }
 
     let mut passed = BTreeSet::new();

@@ -121,7 +121,7 @@ impl Stage {
         ])
     }
 
-    /// Each change is in force before the next is written, so that the controller cannot merge them.
+    /// Each change is active before the next is written, so that the controller cannot merge them.
     fn change_route(&self, changes: u64) -> Result<()> {
         let (api, path) = (self.cluster.api(), format!("{}/loaded", collection("default", "httproutes")));
         for number in 1..=changes {

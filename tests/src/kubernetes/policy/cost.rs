@@ -77,7 +77,7 @@ impl Contender {
             writers.into_iter().try_for_each(|it| it.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
         })?;
         store::create(&api, &policy("the-last", "who", &pods_of("who"), PORT.into()))?;
-        // The door is written last, so all others are in force once it has moved.
+        // The door is written last, so all others are active once it has moved.
         let mut door = Door::new(&cluster, &pods)?;
         let delays = (0..20).map(|_| door.move_on()).collect::<Result<_>>()?;
         wait_healthy(&cluster)?;

@@ -57,7 +57,7 @@ pub(super) struct Door<'a> {
 }
 
 impl<'a> Door<'a> {
-    /// Creates the policy, and waits until it is in force. No other policy may open the port of `who` to these pods.
+    /// Creates the policy, and waits until it is active. No other policy may open the port of `who` to these pods.
     pub(super) fn new(cluster: &Kubernetes, pods: &'a [Pod]) -> Result<Door<'a>> {
         let mut door = Door { api: cluster.api(), pods, port: FIRST_PORT };
         store::create(&door.api, &door.policy())?;

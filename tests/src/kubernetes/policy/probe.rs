@@ -56,7 +56,7 @@ pub fn wait_for_policies(cluster: &Kubernetes, open: &[Way], closed: &[Way]) -> 
 /// Waits until, in one attempt, all these probes end as they must.
 pub fn wait_for_probes(cluster: &Kubernetes, probes: &[Probe]) -> Result<()> {
     let mut timeout = GRACE * 2;
-    eventually("the policies to be in force", || {
+    eventually("the policies to be active", || {
         let differences = describe(probes, Servers::default().fates(probes, timeout, || catch_up(cluster.lab()))?);
         timeout = LONGEST_ATTEMPT.min(timeout * 5 / 4);
         ensure!(differences.is_empty(), "{}", differences.join("\n"));

@@ -1,7 +1,7 @@
 //! Random policies on a real cluster, compared with the model by sending packets.
 //!
 //! Six pods stay, and each round gives them, their namespaces and the nodes new labels and replaces all policies. A round is judged
-//! once. Before that, two markers prove that its writes are in force, since each watch delivers its changes in order:
+//! once. Before that, two markers prove that its writes are active, since each watch delivers its changes in order:
 //!
 //! - The last ClusterNetworkPolicy opens a new port between the pods and to the nodes, but only where pods, namespaces and nodes
 //!   have this round's label.

@@ -1,4 +1,4 @@
-//! New pods pass no packet before their policies are in force.
+//! New pods pass no packet before their policies are active.
 //!
 //! Each pod is created right after the only policy that selects it. From its first instruction it sends datagrams to a pod on its
 //! node, a pod on another, its node and the outside, at a forbidden port and at an allowed one. From before it exists, pods send

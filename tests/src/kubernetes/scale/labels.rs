@@ -46,7 +46,7 @@ pub(in crate::kubernetes) fn run(run: &Run) -> Result<Vec<Figure>> {
         "echo '{RULE}' | kubectl -n {NAMESPACE} exec -i deployment/overlay-issuer -- overlayctl policy apply -"
     );
     cluster.host(API_HOST).run(&["sh", "-c", &apply])?;
-    eventually("the rule to be in force", || {
+    eventually("the rule to be active", || {
         ensure!(ask(&banned.network, at(&client)).is_err(), "the banned pod is still answered");
         Ok(())
     })?;

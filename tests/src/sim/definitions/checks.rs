@@ -78,7 +78,7 @@ pub(crate) fn require_agreement(cluster: &mut DefinitionCluster) -> Result<Durat
     cluster.submit(0, Intent::Accept);
     wait_until_idle(cluster)?;
 
-    // A stranded version is named only once the text in force differs from it.
+    // A stranded version is named only once the active text differs from it.
     wait_for(cluster, "lacks the last changes", find_differing)?;
     discard_stranded(cluster)?;
     wait_for(cluster, "has other texts than h1, or still has a problem", find_troubled)?;

@@ -53,7 +53,7 @@ impl DirectorCheck {
 
             let found = number_in_force(kind, gossip, machine);
             if found != stored.number {
-                return Err(("S26", format!("has {found:?} in force as {}, not {:?}", key_of(kind), stored.number)));
+                return Err(("S26", format!("has {found:?} in effect as {}, not {:?}", key_of(kind), stored.number)));
             }
         }
         Ok(())

@@ -280,7 +280,7 @@ impl Model {
     }
 }
 
-/// Returns the versions in force, including removals.
+/// Returns the active versions, including removals.
 pub(super) fn current_versions(definitions: &Definitions) -> impl Iterator<Item = &Arc<Entry>> {
     Kind::ALL.into_iter().flat_map(|kind| definitions.of_kind(kind))
 }

@@ -182,7 +182,7 @@ impl Pipelines {
     fn begin(&mut self, host: usize, counts: &mut PipelineCounts) -> Stage {
         let mut keys = self.keys.clone();
         keys.retain(|_| chance(&mut self.cluster.rng, 0.6));
-        // An amount of zero tries the text in force again.
+        // An amount of zero tries the active text again.
         let amount = below(&mut self.cluster.rng, 8) as u8;
 
         let intent = match below(&mut self.cluster.rng, 8) {

@@ -62,7 +62,7 @@ pub(super) fn text_of(kind: Kind, number: u8) -> String {
     }
 }
 
-/// Returns the number in force of a definition.
+/// Returns the number in effect of a definition.
 pub(super) fn number_at(definitions: &Definitions, key: &Key, now_ms: u64) -> Option<u8> {
     number_of(definitions.current(key)?, now_ms)
 }

@@ -25,7 +25,7 @@ fn labels_decide_from_the_first_packet_and_those_of_the_image_do_not_count() {
     // The command exits with 10 if a host has not answered in time.
     for host in [h1, h2] {
         let revision = || host.json("overlayctl --json policy status")["in_force"].as_u64().filter(|it| *it > 0);
-        wait_for("the policy to be in force", LIMIT, revision).unwrap();
+        wait_for("the policy to be active", LIMIT, revision).unwrap();
     }
     h2.run("db", "--network front --label role=db");
     let db = &h2.addresses("db", "front")[0];

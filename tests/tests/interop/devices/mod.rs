@@ -123,7 +123,7 @@ impl Site {
         self.save(rules)?;
         let output = self.lab.ctl("h1", &["policy", "apply", FILE])?;
         ensure!(is_published(&output), "{output:?}");
-        eventually("the policy to be in force", || Ok(self.ctl("h1", "policy status").is_ok()))
+        eventually("the policy to be active", || Ok(self.ctl("h1", "policy status").is_ok()))
     }
 
     fn promote_h2(&self) -> Result<()> {

@@ -65,7 +65,7 @@ fn check(shared: &Fixture, server @ [v4, v6]: [IpAddr; 2]) -> Result<()> {
     resolve(&first.network, cluster_dns, EXACT, v4)?;
     let (asked_at, mut old) = (Instant::now(), connect(&first, v4)?);
     store::create(&api, &policy(&[EXACT, &format!("*.{PARENT}"), ALIAS], server))?;
-    eventually("the policy to be in force", || ensure_denied(shared, &[(&first, v6), (&second, v4), (&third, v4)]))?;
+    eventually("the policy to be active", || ensure_denied(shared, &[(&first, v6), (&second, v4), (&third, v4)]))?;
     old.ask().context("the connection from before the policy")?;
 
     // A wildcard needs at least one more label, and no other server is believed, whatever it says.
@@ -103,7 +103,7 @@ fn check(shared: &Fixture, server @ [v4, v6]: [IpAddr; 2]) -> Result<()> {
     let denied = json!({ "action": "Deny", "to": [{ "networks": [format!("{}/32", neighbour.addresses[0])] }] });
     changed["spec"]["egress"].as_array_mut().context("the rules")?.push(denied);
     store::change(&api, &changed)?;
-    eventually("the change to be in force", || {
+    eventually("the change to be active", || {
         ensure_denied(shared, &[(&first, neighbour.addresses[0]), (&second, v4)])
     })?;
     old.ask().context("the old connection, after a restart, the TTL and a change of the policy")?;

@@ -136,9 +136,9 @@ fn restart_of_overlayd_opens_nothing_and_keeps_allowed_connections() {
         policy["spec"]["policyTypes"] = json!(["Ingress", "Egress"]);
         store::create(&shared.cluster.api(), &policy)?;
         let open = [scene.to_one(first), scene.to_service(first)].concat();
-        eventually("the policy to be in force", || check(&open, &closed))?;
+        eventually("the policy to be active", || check(&open, &closed))?;
         let saved = std::fs::read_to_string(shared.cluster.lab().host("n2")?.path("/var/lib/overlay/kubernetes.json"))?;
-        ensure!(saved.contains("\"egress\""), "the policy is in force, and not saved");
+        ensure!(saved.contains("\"egress\""), "the policy is active, and not saved");
         let mut kept = connect(&open)?;
         kept.iter_mut().try_for_each(|connection| connection.ask().map(drop))?;
         let old = overlayd_pod(&shared.cluster, "n2")?;

@@ -238,7 +238,7 @@ fn network_policy_admits_the_proxies_by_their_label_and_nobody_else() {
         stage.api.create(POLICIES, &json!({ "metadata": { "name": "only-proxies" }, "spec": spec }))?;
         let is_closed = || ensure_unanswered(&shared.cluster, &other.network, &server.addresses, POD_PORT);
         // The route comes after the policy, so the proxy has no earlier connection to the pod.
-        let outcome = eventually("the policy to be in force", is_closed)
+        let outcome = eventually("the policy to be active", is_closed)
             .and_then(|_| stage.add_route("guarded", "one"))
             .and_then(|()| stage.wait_for(200, address, "http://guarded.test/", &[]));
         stage.api.delete(&format!("{POLICIES}/only-proxies"))?;
@@ -287,7 +287,7 @@ fn other_namespace_cannot_take_a_host_name_or_a_backend() {
             let found = wait_for_reason(api, RIVAL, name, kind, reason)?;
             ensure!(found["status"] == "False", "{found}");
         }
-        // The later route is in force, so the earlier one would be too.
+        // The later route is active, so the earlier one would be too.
         stage.wait_for(500, address, "http://borrower.test/", &[])?;
         let reply = stage.fetch(address, "http://who.test/taken", &[])?;
         ensure!(reply.status == 200, "{reply:?}");

@@ -1,4 +1,4 @@
-//! Objects that contradict each other, missing permissions, and an API server that is away. The tables in force stay, `status`
+//! Objects that contradict each other, missing permissions, and an API server that is away. The active tables stay, `status`
 //! says what is wrong, and recovery needs nobody.
 
 use anyhow::{Result, ensure};

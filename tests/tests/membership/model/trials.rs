@@ -31,7 +31,7 @@ enum Event {
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 struct HostView {
-    /// Whether the trial is in force; `None` while the host lacks the version.
+    /// Whether the trial is active; `None` while the host lacks the version.
     is_on_trial: Option<bool>,
     has_ever_lapsed: bool,
     is_clock_back: bool,

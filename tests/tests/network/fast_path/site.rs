@@ -168,7 +168,7 @@ impl Site {
         self.lab.ctl_ok(host, &line.split(' ').collect::<Vec<_>>()).unwrap()
     }
 
-    /// Puts rules in force on one host.
+    /// Applies rules on one host.
     pub(crate) fn apply(&self, host: &str, rules: &[String]) {
         let policy = serde_json::from_value(serde_json::json!({ "default": "members", "rules": rules })).unwrap();
         self.ask(host, Request::PolicyApply { policy: Some(policy) }).unwrap();

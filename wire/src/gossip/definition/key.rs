@@ -43,7 +43,7 @@ impl Kind {
     pub const HOST: Self = Self(14);
     /// The guards that labels have left on a name. It has only removals, and each makes the hosts forget those guards.
     pub const KEPT_GUARDS: Self = Self(15);
-    /// A policy that runs beside the one in force, and refuses nothing. Its name is empty.
+    /// A policy that runs beside the active one, and refuses nothing. Its name is empty.
     pub const SHADOW_POLICY: Self = Self(16);
 
     /// The kinds of sites and the mesh.

@@ -103,7 +103,7 @@ pub enum Reply {
 pub enum Receipt {
     /// They are on its disk.
     Saved,
-    /// They are in force, but it cannot write its disk.
+    /// They are active, but it cannot write its disk.
     Unsaved,
     /// It has refused some, because it does not know their signer's right or has no room.
     Refused,

@@ -23,7 +23,7 @@ pub(crate) struct Domain {
     pub(crate) acme: Table,
 }
 
-/// The proxies and delegations in force, as this host sees them.
+/// The proxies and delegations in effect, as this host sees them.
 #[derive(Debug, Default)]
 pub(crate) struct Sites {
     /// This host's name, once it is a member.
@@ -119,7 +119,7 @@ impl Sites {
         changes
     }
 
-    /// Returns the record for the cluster: the written definitions that are still in force, and the roles with this host's own.
+    /// Returns the record for the cluster: the written definitions that are still active, and the roles with this host's own.
     pub(super) fn shared_record(&self) -> SharedRecord {
         let written = self.definitions.iter().filter(|(key, table)| self.record.has_written(key, table));
         let written: Vec<(Key, Table)> = written.map(|(key, table)| (key.clone(), table.clone())).collect();

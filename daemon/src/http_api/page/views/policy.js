@@ -1,4 +1,4 @@
-// The policy in force on this host, and the findings of a shadow policy.
+// The active policy on this host, and the findings of a shadow policy.
 
 import { make } from '../ui/dom.js';
 import { UNKNOWN, count, dayAndTime, many } from '../ui/format.js';
@@ -11,7 +11,7 @@ import { filterBox, heading, hint, note, section, table } from '../ui/widgets.js
 const IN_KERNEL = 'The kernel enforces some rules for flows between this host and its containers. '
   + 'Those hits are not counted, so such a rule may be in constant use.';
 const SHADOW_STEPS = '`overlayctl policy shadow` lists the findings of all hosts. `overlayctl policy suggest --missing` '
-  + 'proposes the missing lines, and `overlayctl policy shadow --enforce` puts the shadow policy in force.';
+  + 'proposes the missing lines, and `overlayctl policy shadow --enforce` applies the shadow policy.';
 
 /**
  * Gives each rule the comments above it and on its line. The others, at the default or the end of the file, are the rest.
@@ -107,7 +107,7 @@ export const policyView = {
       heading('Policy', origin, filterBox(route, shadow ? 'Filter rules and findings' : 'Filter rules')),
       learningNotices(learning),
       shadow && drawFindings(shadow, route),
-      shadow ? section('rules', 'Rules in force', drawRules(policy, route)) : drawRules(policy, route),
+      shadow ? section('rules', 'Active rules', drawRules(policy, route)) : drawRules(policy, route),
     ];
   },
 };

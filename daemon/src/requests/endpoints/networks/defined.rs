@@ -46,7 +46,7 @@ impl DefinedNetworks {
         config.overlay.pool.iter().chain(&config.node.prefixes).copied().collect()
     }
 
-    /// Defines a network with the options that are in force.
+    /// Defines a network with the options that are active.
     pub(super) async fn define(&self, name: &str) -> Result<Done, ApiError> {
         self.write(|current| self.defining_edit(current, name), format!("network {name} is defined for the cluster"))
             .await

@@ -64,7 +64,7 @@ impl Area for GrantArea {
             return Some(PLAIN_TEXT.to_owned());
         }
 
-        // The version in force counts for nothing if its member is gone, or has a wider grant.
+        // The active version counts for nothing if its member is gone, or has a wider grant.
         let name = GrantName::parse(entry.key())?;
         let mut certificates = self.member_requests.certificates_in_force();
         certificates.retain(|(_, certificate)| certificate.name == name.member);

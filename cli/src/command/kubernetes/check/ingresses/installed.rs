@@ -85,7 +85,7 @@ impl<'a> Installed<'a> {
         }
     }
 
-    /// The printed values of a class that bear on requests, and that are not in force.
+    /// The printed values of a class that bear on requests, and that are not active.
     pub(super) fn gaps(&self, class: &str, printed: &Value) -> Vec<String> {
         let mut actual = json!({ "proxy": self.settings["proxy"], "service": self.settings["service"] });
         if class == MAIN_CLASS {
