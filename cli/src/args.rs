@@ -260,7 +260,7 @@ pub(crate) enum Command {
         /// Put right what can be put right.
         #[arg(long, conflicts_with = "undo")]
         fix: bool,
-        /// Take back what `--fix` did.
+        /// Undo what `--fix` did.
         #[arg(long)]
         undo: bool,
         /// Ask this peer right now: its UDP port, the data path, sizes and its clock. Takes at most 15 s.

@@ -5,7 +5,7 @@ use overlay_wire::definition::TrialId;
 
 #[derive(Debug, Default, Subcommand)]
 pub(crate) enum Changes {
-    /// The changes that are on trial, and when they are taken back. This is the default.
+    /// The changes that are on trial, and when they are rolled back. This is the default.
     #[default]
     List,
     /// The versions that were overwritten, as after a partition, and how they differ from those in effect.
@@ -14,7 +14,7 @@ pub(crate) enum Changes {
     Accept(LostChoice),
     /// Restore lost versions. Each replaces the whole active definition.
     Restore(LostChoice),
-    /// Keep the changes of one trial, or of all. It exits with 5 if that trial, or this host's own, was taken back.
+    /// Keep the changes of one trial, or of all. It exits with 5 if that trial, or this host's own, was rolled back.
     Confirm(TrialChoice),
     /// Roll back the changes of one trial, or of all.
     Rollback(TrialChoice),

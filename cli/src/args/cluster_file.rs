@@ -21,7 +21,7 @@ pub(crate) struct Apply {
     /// Remove every definition that the file lacks, of any kind.
     #[arg(long)]
     pub(crate) prune: bool,
-    /// Take the changes back after this time, unless `changes confirm` is run.
+    /// Roll the changes back after this time, unless `changes confirm` is run.
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub(crate) confirm: Option<Duration>,
 }

@@ -11,7 +11,7 @@ pub(crate) enum Dns {
     Name {
         /// The endpoint, or a container by its name, id or DNS name.
         endpoint: String,
-        /// Its names; none takes them back.
+        /// Its names; with none, its names are removed.
         names: Vec<String>,
     },
     /// Let this host itself ask for names of the overlay: by systemd-resolved where it runs (needs root), else the lines to add

@@ -132,7 +132,7 @@ pub(crate) struct RemovalWords {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct TrialWords {
-    /// Take the change back after this time, unless `changes confirm` is run.
+    /// Roll the change back after this time, unless `changes confirm` is run.
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub(crate) confirm: Option<Duration>,
 }

@@ -27,8 +27,8 @@ pub(super) fn run(context: &mut Context<'_>, verb: Changes) -> Outcome {
             None => end_trials(context, call::definition::Confirm, "confirmed"),
         },
         Changes::Rollback(choice) => match choice.id {
-            Some(id) => end_trials(context, call::definition::RollbackTrial { id }, "taken back"),
-            None => end_trials(context, call::definition::Rollback, "taken back"),
+            Some(id) => end_trials(context, call::definition::RollbackTrial { id }, "rolled back"),
+            None => end_trials(context, call::definition::Rollback, "rolled back"),
         },
     }
 }

@@ -76,7 +76,7 @@ pub(super) fn apply(context: &mut Context<'_>, words: &Apply) -> Outcome {
         && !accepted.effects.is_empty()
     {
         notes.push(format!(
-            "this is taken back after {} s unless you run `overlayctl changes confirm`",
+            "this is rolled back after {} s unless you run `overlayctl changes confirm`",
             trial.as_secs()
         ));
     }

@@ -163,7 +163,7 @@ fn unpublish(context: &mut Context<'_>, port: Option<HostPort>, owner: Option<St
             return Err(ApiError::new(Code::Conflict, what, format!("{} publishes {other}", other.owner), next).into());
         }
     }
-    context.change(call::nat::Unpublish(selector), "taken back")
+    context.change(call::nat::Unpublish(selector), "unpublished")
 }
 
 fn table(ports: &[PublishedPort], containers: &Containers) -> Table {

@@ -47,7 +47,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Site) -> Outcome {
             context.output.note(&format!("{} is valid: {count} definitions", file.display())).map(|()| exit::OK)
         }
         Site::Confirm => changes::end_trials(context, call::site::Confirm, "confirmed"),
-        Site::Rollback => changes::end_trials(context, call::site::Rollback, "taken back"),
+        Site::Rollback => changes::end_trials(context, call::site::Rollback, "rolled back"),
         Site::Export => {
             let text = file::emit(&definition::read_http(context, None)?);
             if context.output.json {

@@ -160,7 +160,7 @@ fn options_of_the_mesh_change_only_the_rules() {
         ("service set web --no-http", &["web removed"], "stays in the mesh, because all its instances have the label"),
         ("service set new --http-unset timeout", &[], "unchanged"),
         ("service set web --http-set cache=true --port 81", &[], "only a site has this key"),
-        ("service set web --http --port 81 --confirm 1m", &[], "takes back only the rules"),
+        ("service set web --http --port 81 --confirm 1m", &[], "rolls back only the rules"),
         ("service add new --http --port 81", &["new {}", "define"], "service new is in the mesh"),
         ("service set web --no-http --connect-retries 9", &["web removed", r#"web {"timeout":"2s"}"#], "it is refused"),
         ("service set web --port 81", &["define"], "is defined"),

@@ -155,7 +155,7 @@ impl Driver {
                 Code::RestartNeeded,
                 "nothing was changed",
                 format!("{} takes effect at a restart only", restart.join(", ")),
-                "run `overlayctl upgrade`, or restart overlayd for [paths] and overlay.cluster; or take these values back and reload",
+                "run `overlayctl upgrade`, or restart overlayd for [paths] and overlay.cluster; or revert these values and reload",
             ));
         }
         let refused = |error: overlay_routing::gossip::GossipError| {

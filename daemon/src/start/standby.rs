@@ -185,7 +185,7 @@ impl Standby {
                 Code::RestartNeeded,
                 "nothing was changed",
                 "paths and overlay.interface take effect at a restart only",
-                "restart overlayd, or take these values back and reload",
+                "restart overlayd, or revert these values and reload",
             ));
         }
         *text = now;

@@ -284,7 +284,7 @@ problem_codes! {
         "Yes, but a defined site is more open than the delegation around it. It is listed under `warnings`, and `status --check` exits with 0."
         "Give the site the same guards, or give them to the whole proxy. If it may be open, set `inherit = false`.";
     OnTrial "ON_TRIAL" Host Flows
-        "Yes. A change is taken back unless somebody confirms it. It is listed under `warnings`, and `status --check` exits with 0."
+        "Yes. A change is rolled back unless somebody confirms it. It is listed under `warnings`, and `status --check` exits with 0."
         "Run `overlayctl changes confirm` or `overlayctl changes rollback`.";
     OneAdministrator "ONE_ADMINISTRATOR" Host Flows
         "Yes. It is listed under `warnings`, and `status --check` exits with 0."

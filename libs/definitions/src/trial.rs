@@ -1,6 +1,6 @@
 //! Trials as administrators see them: those that are running, their verdict, and the changes that end one in passing.
 //!
-//! Gossip keeps their time, and takes them back by itself.
+//! Gossip keeps their time, and rolls them back by itself.
 
 mod ruling;
 
@@ -48,7 +48,7 @@ pub fn warning(store: &Definitions, now_ms: u64) -> Option<Problem> {
     Some(Problem {
         code: ProblemCode::OnTrial.into(),
         what: describe(trials.first()?) + &more,
-        why: "it was made with --confirm, so every host takes it back then".to_owned(),
+        why: "it was made with --confirm, so every host rolls it back then".to_owned(),
         next: "see `overlayctl changes list`; keep it with `overlayctl changes confirm`".to_owned(),
     })
 }
@@ -101,7 +101,7 @@ pub fn possible_texts<'a>(store: &'a Definitions, key: &Key, now_ms: u64) -> imp
 #[must_use]
 pub fn reminder(id: TrialId, end_ms: u64) -> String {
     let until = Timestamp::from_unix_ms(end_ms).to_short_string();
-    format!("this is taken back at {until} unless you run `overlayctl changes confirm {id}`")
+    format!("this is rolled back at {until} unless you run `overlayctl changes confirm {id}`")
 }
 
 /// Returns the note for edits that begin a trial on top of others.
@@ -115,7 +115,7 @@ pub fn overlap_note(store: &Definitions, edits: &[Edit], now_ms: u64) -> Option<
         .then(|| format!("the trial of {names} runs on beneath this one, and returns if this one lapses"))
 }
 
-/// Returns the note for edits that end a trial, so that its change is no longer taken back.
+/// Returns the note for edits that end a trial, so that its change is no longer rolled back.
 #[must_use]
 pub fn permanence_note(store: &Definitions, edits: &[Edit], now_ms: u64) -> Option<String> {
     let mut names = Vec::new();
@@ -127,7 +127,7 @@ pub fn permanence_note(store: &Definitions, edits: &[Edit], now_ms: u64) -> Opti
             names.push(format!("{key} from {}", entry.version().author.name));
         }
     }
-    (!names.is_empty()).then(|| format!("this ends the trial of {}: it is no longer taken back", first_names(names)))
+    (!names.is_empty()).then(|| format!("this ends the trial of {}: it is no longer rolled back", first_names(names)))
 }
 
 /// Judges a verdict that has found no running trial of these kinds.
@@ -161,6 +161,6 @@ pub fn check_idle(
     let names =
         first_names(lapsed().filter(|entry| entry.trial_id() == last_end_ms).map(|entry| entry.key().to_string()));
     let time = Timestamp::from_unix_ms(end_ms).to_short_string();
-    let why = format!("no change is on trial any more: that of {names} was taken back at {time}");
+    let why = format!("no change is on trial any more: that of {names} was rolled back at {time}");
     Err(ApiError::new(Code::Conflict, "it is too late", why, "make the change again, with a longer --confirm"))
 }

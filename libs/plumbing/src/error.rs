@@ -280,7 +280,7 @@ impl PlumbingError {
             ),
             Self::PortTarget { .. } => "name a container of `overlayctl endpoint list`, or an overlay address".into(),
             Self::PortAddress { .. } => "leave the address out to publish on every address of the host".into(),
-            Self::TooManyPorts(_) => "take ports back: `overlayctl nat rm PORT`".into(),
+            Self::TooManyPorts(_) => "unpublish ports: `overlayctl nat rm PORT`".into(),
             Self::NoSelector => "name a port or an owner; `overlayctl nat list` shows them".into(),
             Self::AddressRefused { .. } => "leave the address out to get a free one".into(),
             Self::EndpointExists(name) => format!("remove it first: `overlayctl endpoint rm {name}`"),

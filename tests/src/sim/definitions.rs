@@ -10,7 +10,7 @@
 //! - S26: the director has in effect what the store says, also right after a start.
 //! - S27: a trial ends at its time on every host and for every kind, whatever the clocks say, and never runs again.
 //! - S28: two files that are applied with `--prune` at once leave the contents of one.
-//! - S32: a change that was taken back outranks nothing, and a trial ends no other.
+//! - S32: a change that was rolled back outranks nothing, and a trial ends no other.
 //! - S33: the definitions are those that the confirmed changes alone would give, or the change that lost is named.
 
 mod checks;

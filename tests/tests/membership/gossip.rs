@@ -179,7 +179,7 @@ fn member_cut_off_is_shown_down_and_comes_back() {
     wait_for("traffic to h3", LIMIT, || overlay.reaches("h1c1", to).then_some(())).unwrap();
 }
 
-/// Drops WireGuard's data packets of one host at another until it is taken back; handshakes and gossip pass.
+/// Drops WireGuard's data packets of one host at another until it is rolled back; handshakes and gossip pass.
 struct OneWay(String);
 
 impl OneWay {

@@ -92,7 +92,7 @@ fn trials_overlap_without_tearing_and_a_lapsed_one_fails_its_pipeline() -> Resul
 
     // Without an id it keeps the other pipeline's trial, but fails for its own.
     fleet.says(5, "h2", "changes confirm", "confirmed: the network a, the policy")?;
-    fleet.says(5, "h2", &format!("changes confirm {short}"), "was taken back")?;
+    fleet.says(5, "h2", &format!("changes confirm {short}"), "was rolled back")?;
     fleet.says(0, "h1", &format!("changes confirm {long}"), "confirmed already")?;
     fleet.await_export("h1", "both parts", |file| file.contains("tcp/1 ") && file.contains("[network.a]"))?;
 

@@ -55,7 +55,7 @@ fn wait_reaches(overlay: &Overlay, from: &str, to: &str) -> Duration {
     wait_for(&format!("{from} to reach {to}"), MAX_WAIT, || reaches(overlay, from, to).then_some(())).unwrap().1
 }
 
-/// Drops IPv4 in the switch until it is taken back.
+/// Drops IPv4 in the switch until it is rolled back.
 struct Ipv4Cut(String);
 
 impl Ipv4Cut {

@@ -13,7 +13,7 @@ use crate::output::{Failure, Outcome};
 
 pub(super) fn define(context: &mut Context<'_>, start: Start, words: &ServiceWords) -> Outcome {
     if words.mesh.confirm.is_some() && (words.are_about_definition() || words.public.are_given()) {
-        let why = "--confirm takes back only the rules for requests";
+        let why = "--confirm rolls back only the rules for requests";
         let next = "give the other options in a command of their own";
         return Err(ApiError::new(Code::Usage, "nothing was changed", why, next).into());
     }

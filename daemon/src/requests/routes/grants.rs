@@ -52,7 +52,7 @@ impl MembershipRequests {
         Ok(done(is_reissued || stored.changed, notes))
     }
 
-    /// Stores a change that was made to the `earlier` certificate. If that fails, the change is taken back.
+    /// Stores a change that was made to the `earlier` certificate. If that fails, the change is rolled back.
     pub(crate) async fn store_grant(
         &self,
         transaction: Transaction,

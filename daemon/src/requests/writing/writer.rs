@@ -167,7 +167,7 @@ impl DefinitionWriter {
         verdict: Verdict,
         edits: Vec<Edit>,
     ) -> Result<Review, ApiError> {
-        let done = if verdict == Verdict::Confirm { "confirmed" } else { "taken back" };
+        let done = if verdict == Verdict::Confirm { "confirmed" } else { "rolled back" };
         let keys: BTreeSet<&Key> = edits.iter().map(Edit::key).collect();
         let name = |key: &Key| if key.kind.is_http() { key.name.clone() } else { key.to_string() };
         let mut notes = vec![format!("{done}: {}", first_names(keys.into_iter().map(name)))];

@@ -124,7 +124,7 @@ pub enum Base {
 pub struct ChangeSet {
     /// The changes. If the base of one is outdated, the request fails with `STALE`.
     pub changes: Vec<DefinitionChange>,
-    /// The time after which they are taken back unless confirmed, in milliseconds.
+    /// The time after which they are rolled back unless confirmed, in milliseconds.
     pub trial_ms: Option<u64>,
     /// The source of the texts.
     pub source: ChangeSource,

@@ -146,7 +146,7 @@ requests! {
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum NatRequest, mod calls {
-        /// Publishes a port, kept over restarts until it is taken back or its container goes. The same again is fine.
+        /// Publishes a port, kept over restarts until it is rolled back or its container goes. The same again is fine.
         Publish(request: PublishRequest) => changes: true; answer: Vec<PublishedPort>,
         /// Publishes several ports together, or none of them. The answer keeps their order.
         PublishAll(request: Vec<PublishRequest>) => changes: true; answer: Vec<PublishedPort>,

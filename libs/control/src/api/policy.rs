@@ -76,7 +76,7 @@ impl PolicyHostState {
     pub fn name(self) -> &'static str {
         match self {
             Self::InForce => "active",
-            Self::WentBack => "went back",
+            Self::WentBack => "rolled back",
             Self::Refused => "refused",
             Self::Waiting => "waiting",
             Self::Unreachable => "unreachable",

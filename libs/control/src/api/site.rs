@@ -48,7 +48,7 @@ requests! {
         Write {
             /// The changes.
             changes: Vec<SiteDefinition>,
-            /// The time after which they are taken back unless confirmed, in milliseconds.
+            /// The time after which they are rolled back unless confirmed, in milliseconds.
             trial_ms: Option<u64>,
         } => changes: true; answer: Done,
         /// Keeps the changes on trial.

@@ -174,7 +174,7 @@ impl Ruling<'_> {
         match (stage(store, id, self.kinds, now_ms), self.verdict) {
             (Some(TrialStage::TakenBack), Verdict::Confirm) => Err(too_late(store, id, now_ms)),
             _ if is_running => Ok(None),
-            (Some(TrialStage::TakenBack), Verdict::Rollback) => Ok(Some(format!("trial {id} was taken back already"))),
+            (Some(TrialStage::TakenBack), Verdict::Rollback) => Ok(Some(format!("trial {id} was rolled back already"))),
             (Some(TrialStage::Kept), Verdict::Confirm) => Ok(Some(already_kept(id))),
             (Some(TrialStage::Kept), Verdict::Rollback) => {
                 Err(ApiError::new(Code::Conflict, "it is too late", already_kept(id), "apply the previous file"))
@@ -248,6 +248,6 @@ fn too_late(store: &Definitions, id: TrialId, now_ms: u64) -> ApiError {
     let gone = store.registers().filter(|register| stage_in(register, id, now_ms) == Some(TrialStage::TakenBack));
     let names = first_names(gone.map(|register| register.current().key().to_string()));
 
-    let why = format!("trial {id} has ended, and the change of {names} was taken back");
+    let why = format!("trial {id} has ended, and the change of {names} was rolled back");
     ApiError::new(Code::Conflict, "it is too late", why, "make the change again, with a longer --confirm")
 }
