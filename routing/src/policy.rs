@@ -466,7 +466,7 @@ impl PolicyTracker {
         PolicyDocument { made, rules, trial }
     }
 
-    /// The document with which a writer of an older release republishes the newest policy after its author lost the right.
+    /// The document with which a writer of an older release republishes the newest policy after its author lost the permission.
     /// It contains only what all writers know, so they all produce the same document.
     #[must_use]
     pub fn adoption(&self) -> Option<PolicyDocument> {

@@ -190,11 +190,11 @@ pub(crate) enum Node {
     Promote {
         /// The member's name or host id.
         member: String,
-        /// Give it only the right `policy`: it can change definitions, but cannot admit or remove hosts.
+        /// Give it only the `policy` permission: it can change definitions, but cannot admit or remove hosts.
         #[arg(long)]
         policy_only: bool,
     },
-    /// Take the right `policy` and the authority's key from a member; run it on an issuer.
+    /// Take the `policy` permission and the authority's key from a member; run it on an issuer.
     Demote {
         /// The member's name or host id.
         member: String,

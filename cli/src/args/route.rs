@@ -27,7 +27,7 @@ pub(crate) enum Route {
         /// The prefix.
         prefix: Prefix,
     },
-    /// Let a member announce a network behind it. Needs the right `policy`.
+    /// Let a member announce a network behind it. Needs the `policy` permission.
     Grant {
         /// The network, outside the pool.
         prefix: Prefix,

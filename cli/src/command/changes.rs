@@ -140,7 +140,7 @@ fn print_loss(output: &mut Output, version: &LostVersion) -> Result<(), Failure>
 fn print_advice(output: &mut Output, version: &LostVersion) -> Result<(), Failure> {
     let id = short_id(version.lost.id);
     if version.overwritten_by.is_none() {
-        output.note("to keep it: define it again, on a host with the right `policy`")?;
+        output.note("to keep it: define it again, on a host with the `policy` permission")?;
         return output.note(&format!("to drop it: overlayctl changes accept {id}"));
     }
 

@@ -69,7 +69,7 @@ fn announced(output: &mut Output, added: &RouteAdded) -> Result<(), Failure> {
         output.line(&format!("It cannot be granted: {why}. `overlayctl route rm {}` withdraws it.", added.prefix))?;
     }
     if let Some(command) = &added.grant_command {
-        output.line("This host has no grant for it yet. Run this on a host with the right `policy`:")?;
+        output.line("This host has no grant for it yet. Run this on a host with the `policy` permission:")?;
         output.line(&format!("  {command}"))?;
     }
     Ok(())

@@ -136,7 +136,7 @@ struct ClusterRound {
     cursors: Vec<(String, WatchCursor)>,
 }
 
-/// The lines of all hosts. As a POST it needs the right to make changes, like `flow watch` at the control socket.
+/// The lines of all hosts. As a POST it needs permission to make changes, like `flow watch` at the control socket.
 async fn cluster_flows(State(http): State<Arc<HttpState>>, body: Bytes) -> Answer {
     let _slot = http.wait_slot()?;
     let ClusterRound { cursors } = read(&body)?;

@@ -103,7 +103,7 @@ pub(crate) enum Work {
     Join { from: overlay_routing::gossip::JoinOrigin, datagram: Vec<u8> },
     /// A member asks for a new certificate to replace `held`. The answer echoes `nonce`.
     Renew { host: HostId, nonce: u64, held: Box<SignedCertificate> },
-    /// A member with the right `policy` asks to change a member's grants.
+    /// A member with the `policy` permission asks to change a member's grants.
     Regrant(HostId, Regrant),
     /// A step in promoting or demoting a member.
     Rights(RightsWork),
@@ -118,7 +118,7 @@ pub(crate) type Reply<T> = oneshot::Sender<Result<T, ApiError>>;
 pub(crate) enum RightsWork {
     /// Check that this host can sign certificates now.
     Check(Reply<()>),
-    /// Split off an issuer for a member. Until it has got the right `issuer`, the reply stays the same.
+    /// Split off an issuer for a member. Until it has got the `issuer` permission, the reply stays the same.
     Split(HostId, Reply<Vec<AuthorityPiece>>),
     /// Add rights to a member's certificate.
     Add(HostId, Rights, Reply<()>),

@@ -14,7 +14,7 @@ pub(super) fn not_issuer() -> ApiError {
         Code::NotIssuer,
         "this host is not an issuer",
         "it does not hold the authority's key",
-        "run it on a host with the right `issuer` in `overlayctl cert list`, or make this one an issuer with `overlayctl ca import FILE`",
+        "run it on a host with the `issuer` permission in `overlayctl cert list`, or make this one an issuer with `overlayctl ca import FILE`",
     )
 }
 

@@ -153,7 +153,7 @@ impl DeviceRequests {
             return Err(ApiError::new(Code::Unsupported, UNCHANGED, "a Kubernetes node takes no devices", next));
         }
         if !self.writer.has_right() {
-            let why = "a device is added on the host that it connects to, and this host lacks the right `policy`";
+            let why = "a device is added on the host that it connects to, and this host lacks the `policy` permission";
             let promote = format!("overlayctl node promote {} --policy-only", self.settings.config.load().node.name);
             let next = format!("add it on an issuer, through which it reaches this host too; or run `{promote}` there");
             return Err(ApiError::new(Code::Permission, UNCHANGED, why, next));

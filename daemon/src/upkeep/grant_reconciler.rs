@@ -1,6 +1,6 @@
 //! Keeps certificates and the stored grants in agreement.
 //!
-//! The task works on every host with the right `policy`, so that it also drives issuers of an older release. It acts under the write
+//! The task works on every host with the `policy` permission, so that it also drives issuers of an older release. It acts under the write
 //! lock: it then has the newest versions, and no two hosts act at once.
 
 use std::collections::BTreeSet;

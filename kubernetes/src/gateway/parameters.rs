@@ -21,7 +21,7 @@ use super::shape::{Exposure, ServiceShape, ServiceShapeError, Shape, TrafficPoli
 
 /// Room for about 200 source ranges.
 const MAX_TEXT_BYTES: usize = 4096;
-/// Every proxy costs the controller a session. Whoever has the right to scale the Deployment can have more.
+/// Every proxy costs the controller a session. Whoever has permission to scale the Deployment can have more.
 const MAX_REPLICAS: u32 = 32;
 
 /// The shape of a Gateway's proxies.

@@ -175,14 +175,14 @@ pub fn refusal(error: &EditError) -> ApiError {
     }
 }
 
-/// Returns the refusal on a host without the right `policy`.
+/// Returns the refusal on a host without the `policy` permission.
 #[must_use]
 pub fn no_right() -> ApiError {
     ApiError::new(
         Code::Permission,
         UNCHANGED,
-        "this host's certificate does not give it the right to write for the whole cluster",
-        "run this on a host with the right `policy`: `overlayctl cert list` shows them",
+        "this host's certificate does not give it permission to write for the whole cluster",
+        "run this on a host with the `policy` permission: `overlayctl cert list` shows them",
     )
 }
 

@@ -214,7 +214,7 @@ impl Director {
     /// Commits a new revision of the cluster's policy at once. A driver that locks and saves first uses [`crate::policy_edit`].
     ///
     /// # Errors
-    /// When this host lacks the right, or the request does not fit the revisions that there are.
+    /// When this host lacks the permission, or the request does not fit the revisions that there are.
     pub fn change_policy(
         &mut self,
         request: PolicyChange,

@@ -72,7 +72,7 @@ pub struct ProxyDefinition {
     pub access_log: bool,
     /// The collector of spans.
     pub otlp: Option<Url>,
-    /// The hosts whose instances may be that collector; its own and those with the right `policy` if empty.
+    /// The hosts whose instances may be that collector; its own and those with the `policy` permission if empty.
     pub otlp_hosts: Vec<String>,
     /// The share of requests without a sampled trace that begin one.
     pub sample_percent: f64,

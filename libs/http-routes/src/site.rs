@@ -53,7 +53,7 @@ keyed! {
     #[derive(Debug, Clone, Default, Deserialize)]
     #[serde(default)]
     pub struct Settings {
-        /// The hosts whose instances may serve it; those with the right `policy` if empty.
+        /// The hosts whose instances may serve it; those with the `policy` permission if empty.
         pub hosts: Vec<String> => Connection List,
         /// The proxies that serve it; all if empty.
         pub proxies: Vec<String> => Connection List,

@@ -27,13 +27,13 @@ pub struct HostServices {
     pub addresses: Vec<IpAddr>,
     /// Its zone and region.
     pub place: HostZone,
-    /// The instances that it has the right to publish.
+    /// The instances that it has permission to publish.
     pub instances: Vec<Instance>,
     /// Its definitions, by service.
     pub definitions: BTreeMap<String, TimedDefinition>,
     /// Which of the definitions are copies that it stores for another host.
     pub copies: BTreeSet<String>,
-    /// Whether it has the right to define services.
+    /// Whether it has permission to define services.
     pub may_define: bool,
 }
 

@@ -45,7 +45,7 @@ pub struct HostReport {
     pub presence: Presence,
     /// Its location.
     pub place: HostZone,
-    /// Its instances, limited to addresses that it has the right to publish.
+    /// Its instances, limited to addresses that it has permission to publish.
     pub instances: Vec<Instance>,
     /// The service definitions that it has outside the cluster's store; empty if it has no right to define services.
     pub definitions: BTreeMap<String, TimedDefinition>,

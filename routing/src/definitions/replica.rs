@@ -1,6 +1,6 @@
 //! This host's live copy of the definitions, and which of them it can prove to others.
 //!
-//! A version is *signed* while its signer has the right. Only those are offered and accepted, because a revoked key could sign
+//! A version is *signed* while its signer has the permission. Only those are offered and accepted, because a revoked key could sign
 //! anything. A version that has lost its signature stays active, and every host with the right endorses it with its own.
 //!
 //! Removals are kept, so that nobody can replay what they removed. When there are too many, a *horizon* voids all signatures before
@@ -171,7 +171,7 @@ impl Replica {
         Ok(entries)
     }
 
-    /// Signs some of the versions that were imported, or whose signer has lost the right.
+    /// Signs some of the versions that were imported, or whose signer has lost the permission.
     ///
     /// A signature before the horizon is not renewed: this host has been away, and the version may have been removed meanwhile.
     pub(crate) fn endorse(&mut self, key: SigningKey<'_>, now_ms: u64) {

@@ -11,7 +11,7 @@ use crate::identity::{IdentityKey, IdentityPublic};
 /// The source of a host's right to change definitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
-    /// A valid certificate with the right `policy`, which covers every kind.
+    /// A valid certificate with the `policy` permission, which covers every kind.
     Certified,
     /// An entry in the configuration, which does not cover the policy, grants and devices.
     Configured,
@@ -37,7 +37,7 @@ impl Signers {
         self.0.get(&host).is_some_and(|signer| signer.scope == Scope::Certified || !needs_certificate)
     }
 
-    /// Whether an entry bears the genuine signature of a host that has the right.
+    /// Whether an entry bears the genuine signature of a host that has the permission.
     pub(crate) fn verify(&self, entry: &Entry, cluster: &[u8; 32]) -> bool {
         let Some(signature) = entry.signature() else { return false };
         let Some(signer) = self.0.get(&signature.signer) else { return false };

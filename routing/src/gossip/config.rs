@@ -96,7 +96,7 @@ pub enum GossipError {
     #[error("the certificate belongs to another identity than this host's")]
     ForeignCertificate,
     /// This host may not publish a policy.
-    #[error("this host's certificate does not carry the right to publish a policy")]
+    #[error("this host's certificate does not carry permission to publish a policy")]
     NoPolicyRight,
     /// A policy of this or a higher revision is known.
     #[error("revision {revision} is not above revision {known}, which is known already")]

@@ -46,7 +46,7 @@ pub(super) const COMPACTION_INTERVAL: Duration = Duration::from_secs(600);
 /// The definitions that this host also publishes in the records of older releases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mirror {
-    /// None, because no member needs them or this host lacks the right.
+    /// None, because no member needs them or this host lacks the permission.
     Nothing,
     /// Those that were written on this host.
     Own,

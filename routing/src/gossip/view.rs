@@ -329,7 +329,7 @@ pub enum GossipEvent {
         /// The certificate it has now.
         held: Box<SignedCertificate>,
     },
-    /// A member with the right `policy` asks this issuer to change a member's grants.
+    /// A member with the `policy` permission asks this issuer to change a member's grants.
     RegrantRequested {
         /// The member that asks.
         host: HostId,

@@ -339,7 +339,7 @@ fn commit_writes(config: &mut HostConfig, gossip: &mut Gossip, now: Now) {
     }
 
     if !edits.is_empty() {
-        let entries = gossip.sign_edits(edits, now.unix_ms).expect("the host has the right");
+        let entries = gossip.sign_edits(edits, now.unix_ms).expect("the host has the permission");
         gossip.commit_definitions(entries, now.instant);
     }
 }

@@ -326,7 +326,7 @@ fn member_without_the_right_is_refused_and_forged_records_change_nothing() {
     wait_in_force(&lab, &ALL, 1);
     let output = apply(&lab, "h2", "deny any from any to any\n", &[]);
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(output.status.code() == Some(6) && text.contains("right `policy`") && text.contains("h1"), "{text}");
+    assert!(output.status.code() == Some(6) && text.contains("`policy` permission") && text.contains("h1"), "{text}");
     for words in [["policy", "confirm", ""], ["policy", "rollback", "1"]] {
         let words: Vec<&str> = words.into_iter().filter(|word| !word.is_empty()).collect();
         let (code, _) = lab.refused("h2", &words).unwrap();
@@ -355,7 +355,7 @@ fn member_without_the_right_is_refused_and_forged_records_change_nothing() {
     assert_eq!(connect(&lab, "h1c1", "h3c1", 7400, MAX_WAIT), Ok(()), "the forged policy decides");
     check_closed(&lab, "h1c1", "h3c1", 7401).unwrap();
     drop(impostor);
-    // The control: the same, with a key that has the right.
+    // The control: the same, with a key that has the permission.
     lab.lab.kill_daemon("h1").unwrap();
     let mut writer = Impostor::of(&lab.lab, "h1", &policy_pieces(50, &document.emit().unwrap()).unwrap()).unwrap();
     wait_for("revision 50 on h3", MAX_WAIT, || {

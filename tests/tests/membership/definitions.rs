@@ -18,7 +18,7 @@ fn standby(subject: &str) -> Option<Certified> {
     Some(Certified::standby(&lab_name(subject), Binaries::for_tests().unwrap(), HOSTS.len()).unwrap())
 }
 
-/// Makes all hosts members with the right `policy`, and defines two sites and a service.
+/// Makes all hosts members with the `policy` permission, and defines two sites and a service.
 fn found(cluster: &Certified) {
     let lab = &cluster.lab;
     cluster.init("h1").unwrap();

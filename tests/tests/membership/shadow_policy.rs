@@ -105,7 +105,7 @@ fn shadow_policy_refuses_nothing_outlasts_a_restart_and_is_completed_and_enforce
     world.await_findings(&expected);
     assert_eq!(findings(cluster).status.code(), Some(20));
     assert_eq!(lab.ctl_ok("h1", &["export"])?, exported);
-    assert!(!lab.ctl("h2", &["policy", "shadow", "--stop"])?.status.success(), "h2 lacks the right");
+    assert!(!lab.ctl("h2", &["policy", "shadow", "--stop"])?.status.success(), "h2 lacks the permission");
 
     for host in ["h1", "h2"] {
         lab.stop_daemon(host)?;

@@ -105,7 +105,7 @@ pub struct Author {
     pub name: String,
 }
 
-/// The signature of a version's author, or of a host that has endorsed it after the author lost the right.
+/// The signature of a version's author, or of a host that has endorsed it after the author lost the permission.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Signature {
     /// The host that signed.

@@ -397,7 +397,7 @@ impl StatusReport {
                 next: match (refused.missing_line, crate::requests::routes::grants::grant_for(&refused.claim)) {
                     (Some(line), _) => format!("if it should count, add {line} on every host and reload"),
                     (_, Some(command)) => {
-                        format!("if it should count, run `{command}` on a host with the right `policy`")
+                        format!("if it should count, run `{command}` on a host with the `policy` permission")
                     }
                     _ => format!("see `overlayctl route why {}`; stop announcing it there", refused.claim.prefix),
                 },

@@ -36,7 +36,7 @@ impl MembershipRequests {
         let name = &held.name;
         let (rights, outcome) = match promotion {
             Promotion::Issuer => (Rights::ISSUER | Rights::POLICY, "is an issuer, and can change the cluster"),
-            Promotion::PolicyOnly => (Rights::POLICY, "has the right `policy`"),
+            Promotion::PolicyOnly => (Rights::POLICY, "has the `policy` permission"),
         };
         let mut notes = vec![format!("{name} {outcome}")];
         if held.rights.contains(rights) && (promotion == Promotion::PolicyOnly || !self.has_other_key(host).await?) {
@@ -82,7 +82,7 @@ impl MembershipRequests {
         Ok(done(true, notes))
     }
 
-    /// Returns a warning if the cluster has several members, and only one of them has the right `policy`.
+    /// Returns a warning if the cluster has several members, and only one of them has the `policy` permission.
     pub(crate) fn sole_administrator_warning(&self) -> Option<Problem> {
         let own = self.member_state.certificate()?;
         let view = self.gossip_view.view.load();

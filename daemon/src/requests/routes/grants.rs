@@ -161,7 +161,7 @@ impl MembershipRequests {
             let (why, next) = match self.missing_grant(*prefix) {
                 Ok(command) => (
                     "this host's certificate does not cover it".to_owned(),
-                    format!("run `{}` on a host with the right `policy`, or {withdraw}", command?),
+                    format!("run `{}` on a host with the `policy` permission, or {withdraw}", command?),
                 ),
                 // It may be meant for foreign peers or configured members, which need no grant.
                 Err(_) if !config.peers.is_empty() || !config.members.is_empty() => return None,
@@ -213,7 +213,7 @@ impl MembershipRequests {
             Some(_) => Err(ApiError::new(
                 Code::Permission,
                 "this host may not change grants",
-                "its certificate lacks the right `policy`",
+                "its certificate lacks the `policy` permission",
                 "run the command on a host that has it; `overlayctl cert list` shows the rights",
             )),
             None => Err(no_authority()),

@@ -74,7 +74,7 @@ impl EdgeRequests {
         self.with_reviewer(proposal, |reviewer| reviewer.check_addresses(name, definition))
     }
 
-    /// Writes a definition or a removal. Only an actual change needs the right.
+    /// Writes a definition or a removal. Only an actual change needs the permission.
     async fn write(&self, key: Key, text: Option<String>) -> Result<Done, ApiError> {
         let request =
             ChangeSet { changes: vec![DefinitionChange { key, base: Base::Any, text }], ..ChangeSet::default() };

@@ -38,7 +38,7 @@ use crate::requests::traffic::site_counters::SiteCounters;
 use crate::state::coordinator::SharedCoordinator;
 use crate::state::gossip_view::GossipView;
 
-/// The label of a certificate that lets a host watch others, without the right to change the policy.
+/// The label of a certificate that lets a host watch others, without permission to change the policy.
 const WATCH_LABEL: (&str, &str) = ("watch", "flows");
 /// The longest deflated answer.
 const MAX_ANSWER: usize = MAX_PIECES * MAX_PIECE_BYTES;
@@ -264,7 +264,7 @@ impl MemberQueries {
             && matches!(action, RecordingAction::Start(_) | RecordingAction::Stop | RecordingAction::Delete)
             && !self.gossip_view.view.load().member(host).is_some_and(may_change)
         {
-            return Err(refusal("this host lacks the right to change the policy"));
+            return Err(refusal("this host lacks permission to change the policy"));
         }
 
         let this = Arc::clone(self);

@@ -26,7 +26,7 @@ const MAX_GAPS: (usize, usize) = (2, 200);
 /// The cursor of a host that has never answered. It keeps the host's place in the order.
 const UNANSWERED: WatchCursor = WatchCursor { after: 0, missed: 0, has_more: false };
 
-const NO_RIGHT: &str = "its certificate has neither the right to change the policy nor the label `watch=flows`";
+const NO_RIGHT: &str = "its certificate has neither permission to change the policy nor the label `watch=flows`";
 
 /// The names of the hosts to ask. Those that have waited longest come first: the ones without a cursor, then in the cursors' order.
 fn in_turn(mut names: Vec<&str>, cursors: &[(String, WatchCursor)]) -> Vec<String> {

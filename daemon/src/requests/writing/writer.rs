@@ -80,7 +80,7 @@ impl DefinitionWriter {
         self.definitions.current()
     }
 
-    /// Whether this host has the right to change definitions.
+    /// Whether this host has permission to change definitions.
     pub(crate) fn has_right(&self) -> bool {
         self.service_state.may_define.load(Relaxed)
     }

@@ -58,9 +58,9 @@ pub struct RestoreRequest {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Promotion {
-    /// The right `policy`, and the authority's key.
+    /// The `policy` permission, and the authority's key.
     Issuer,
-    /// The right `policy` alone.
+    /// The `policy` permission alone.
     PolicyOnly,
 }
 

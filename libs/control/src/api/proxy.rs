@@ -47,7 +47,7 @@ requests! {
             host: String,
             /// The port.
             port: u16,
-            /// The trusted hosts; those with the right `policy` if empty.
+            /// The trusted hosts; those with the `policy` permission if empty.
             trusted: Vec<String>,
         } => changes: true; answer: Vec<SocketAddr>,
         /// Begins a connection to the host's loopback. One byte follows the answer, and carries the socket.

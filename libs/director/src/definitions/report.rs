@@ -60,7 +60,7 @@ impl DefinitionMonitor {
             problems.push(Problem {
                 code: ProblemCode::DefinitionLocal.into(),
                 what: format!("this host has a version of {names} that it cannot pass on"),
-                why: "no host with the right `policy` has it: its author lost the right first, or it was removed long ago".to_owned(),
+                why: "no host with the `policy` permission has it: its author lost the permission first, or it was removed long ago".to_owned(),
                 next: "see it with `overlayctl changes lost`; define it again, or drop it with `overlayctl changes accept`".to_owned(),
             });
         }

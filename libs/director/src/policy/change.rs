@@ -69,7 +69,7 @@ pub fn no_policy_right(members: &[MemberView]) -> ApiError {
     ApiError::new(
         Code::Permission,
         "this host may not change the cluster's policy",
-        "its certificate does not have the right `policy`, or is out of its time",
+        "its certificate does not have the `policy` permission, or is out of its time",
         next,
     )
 }

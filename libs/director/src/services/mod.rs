@@ -153,7 +153,7 @@ impl Services {
 
     /// Follows the store, and exchanges definitions with older releases. Returns the versions that this host has beside the store.
     fn refresh_definitions(&mut self, turn: &mut Turn<'_>, members: &[MemberView]) -> PlainServices {
-        // The state file counts only while this host has the right.
+        // The state file counts only while this host has the permission.
         let may_define = turn.gossip.may_define_services(turn.gossip.host_id());
         let (definitions, copies) = if may_define { turn.host.definitions() } else { Default::default() };
         let saved = PlainServices { definitions, copies };

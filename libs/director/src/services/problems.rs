@@ -38,8 +38,8 @@ fn refused(services: &Services, catalogue: &Catalogue, has_right: bool, granted:
         problems.push(Problem {
             code: ProblemCode::ServiceRefused.into(),
             what: format!("what the file says of these services does not count: {}", defined.join(", ")),
-            why: "this host's certificate does not give it the right to write for the whole cluster".to_owned(),
-            next: "define them on a host with the right `policy` (`overlayctl cert list` shows them), and take [service.NAME] \
+            why: "this host's certificate does not give it permission to write for the whole cluster".to_owned(),
+            next: "define them on a host with the `policy` permission (`overlayctl cert list` shows them), and take [service.NAME] \
                    out of the file here"
                 .to_owned(),
         });

@@ -114,7 +114,7 @@ impl SiteNews {
 
 #[cfg(test)]
 impl SiteNews {
-    /// The news of a host that has the right, and no members.
+    /// The news of a host that has the permission, and no members.
     pub(crate) fn alone(own: HostId, definitions: &Definitions) -> Self {
         Self {
             definitions: definitions.clone(),

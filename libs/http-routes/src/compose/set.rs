@@ -82,7 +82,7 @@ impl SettingSet {
         self.layer.site
     }
 
-    /// The hosts whose instances may serve its targets; those with the right `policy` if empty.
+    /// The hosts whose instances may serve its targets; those with the `policy` permission if empty.
     #[must_use]
     pub fn hosts(&self) -> &[String] {
         &self.layer.site.settings.hosts

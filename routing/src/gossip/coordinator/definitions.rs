@@ -87,7 +87,7 @@ impl Gossip {
     /// Makes signed versions of edits, at most one write for each key. They do not count until they are committed.
     ///
     /// # Errors
-    /// When this host lacks the right, an edit is stale, or there is no room.
+    /// When this host lacks the permission, an edit is stale, or there is no room.
     pub fn sign_edits(&mut self, edits: Vec<Edit>, now_ms: u64) -> Result<Vec<Arc<Entry>>, EditError> {
         self.refresh_signers();
         let author = Author { host: self.local.host, name: self.publisher.own().name.clone() };

@@ -20,7 +20,7 @@ use crate::policy::{ClusterPolicy, highest_revision, stored};
 const MIRRORS: usize = 3;
 
 impl Gossip {
-    /// Whether a member's definitions have to be imported from its records: it has the right, and runs an older release.
+    /// Whether a member's definitions have to be imported from its records: it has the permission, and runs an older release.
     #[must_use]
     pub fn is_older_author(&self, host: HostId) -> bool {
         self.transport.peers.get(&host).is_some_and(is_older) && self.may_define_services(host)
@@ -65,7 +65,7 @@ impl Gossip {
     /// Publishes a cluster-wide policy as older releases do, without a history, and returns the hash of its text.
     ///
     /// # Errors
-    /// When this host lacks the right, the text is too long, or a higher revision is known.
+    /// When this host lacks the permission, the text is too long, or a higher revision is known.
     pub fn publish_policy(&mut self, revision: u64, text: &str, now: Instant) -> Result<[u8; 32], GossipError> {
         if !self.has_policy_right(self.local.host) {
             return Err(GossipError::NoPolicyRight);

@@ -33,7 +33,7 @@ impl Lags {
 
     /// Notes that this host has all that a member offers.
     ///
-    /// That also ends the lags behind members without the right. Otherwise one forger could raise a problem on every host.
+    /// That also ends the lags behind members without the permission. Otherwise one forger could raise a problem on every host.
     pub(super) fn note_success(&mut self, host: HostId, signers: &Signers) {
         self.0.retain(|other, _| *other != host && signers.contains(*other));
     }

@@ -17,7 +17,7 @@ use crate::gossip::local::LocalHost;
 use crate::gossip::transport::Transport;
 use crate::gossip::trust::Trust;
 
-/// Concurrent pulls from members with the right, and as many from the others. So those cannot keep a change from arriving.
+/// Concurrent pulls from members with the permission, and as many from the others. So those cannot keep a change from arriving.
 const MAX_PULLS: usize = 3;
 /// The time for which a digest that has been pulled is not pulled again.
 const PULLED_MEMORY: Duration = Duration::from_secs(20);

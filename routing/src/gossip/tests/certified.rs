@@ -540,7 +540,7 @@ fn policy_reaches_all_and_the_highest_whole_one_counts() {
     let long: String = (0..900).map(|n| format!("allow tcp/{n} from any to any\n")).collect();
     assert!(long.len() > 20_000);
     let now = sim.now;
-    let hash = sim.nodes[0].gossip.publish_policy(1, &long, now).expect("it has the right");
+    let hash = sim.nodes[0].gossip.publish_policy(1, &long, now).expect("it has the permission");
     let has = |sim: &Sim, revision: u64, text: &str| {
         let wanted = (revision, text);
         sim.nodes.iter().all(|node| node.gossip.policy().is_some_and(|p| (p.revision, p.text.as_str()) == wanted))

@@ -1,4 +1,4 @@
-//! The exchange of definitions between certified members. Only the first two have the right.
+//! The exchange of definitions between certified members. Only the first two have the permission.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -139,7 +139,7 @@ fn only_the_right_in_a_valid_certificate_writes_policy() {
     };
     publish(&mut gossip, 1);
     assert_eq!(gossip.policy(), None);
-    // Even with the right to publish, a wrong hash or a missing piece leaves no complete policy.
+    // Even with permission to publish, a wrong hash or a missing piece leaves no complete policy.
     let lawful = Certificate { rights: Rights::POLICY, serial: Serial(70), ..said(1) };
     relay(
         &mut gossip,

@@ -1,4 +1,4 @@
-//! The cluster's policy in the store, and beside older releases. The first two members have the right.
+//! The cluster's policy in the store, and beside older releases. The first two members have the permission.
 
 use overlay_wire::gossip::RecordKind;
 use overlay_wire::membership::{PolicyDocument, PolicyMade};

@@ -186,7 +186,7 @@ impl Daemon {
         let review = decide(gossip.definitions(), &inputs.surroundings(&news, now.unix_ms));
         assert_eq!(review.faults, []);
 
-        let entries = gossip.sign_edits(review.edits, now.unix_ms).expect("every host has the right");
+        let entries = gossip.sign_edits(review.edits, now.unix_ms).expect("every host has the permission");
         gossip.commit_definitions(entries, now.instant);
         self.coordinator.handle_write();
     }

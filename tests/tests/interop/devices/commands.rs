@@ -72,7 +72,7 @@ fn failed_addition_leaves_nothing_behind() -> Result<()> {
             site.refuses("h1", &format!("device add {words}"), message)?;
         }
         site.refuses("h2", "device add phone", "node promote h2 --policy-only")?;
-        site.refuses("h2", "device rm laptop", "the right `policy`")?;
+        site.refuses("h2", "device rm laptop", "the `policy` permission")?;
         site.refuses("h1", "device rm phone", "there is no device")?;
 
         let (reader, closed_pipe) = std::io::pipe()?;

@@ -129,7 +129,7 @@ impl Site {
     fn promote_h2(&self) -> Result<()> {
         self.ctl("h1", "node promote h2 --policy-only")?;
         self.save("format = 1")?;
-        eventually("h2 to have the right", || Ok(self.ctl("h2", &format!("apply {FILE}")).is_ok()))
+        eventually("h2 to have the permission", || Ok(self.ctl("h2", &format!("apply {FILE}")).is_ok()))
     }
 
     fn denial(&self) -> Denial<'_> {

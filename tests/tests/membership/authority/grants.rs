@@ -41,7 +41,7 @@ fn network_behind_a_member_is_granted_and_revoked_with_one_command() {
         let command = added.lines().last().unwrap().trim();
         assert!(wait_problem(&lab, "h2", "ROUTE_NOT_GRANTED").contains(command), "{added}");
         let words: Vec<&str> = command.split(' ').skip(1).collect();
-        assert!(lab.refused("h2", &words).unwrap().1.contains("right `policy`"));
+        assert!(lab.refused("h2", &words).unwrap().1.contains("`policy` permission"));
         lab.lab.ctl_ok(granter, &words).unwrap();
         assert_eq!(lab.lab.ctl_json(granter, &words).unwrap()["changed"], false);
         let machine = machine.split('/').next().unwrap();

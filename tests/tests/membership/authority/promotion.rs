@@ -59,6 +59,6 @@ fn demoted_host_loses_its_rights_and_the_key() {
         wait_for("h2 to lose its rights", LIMIT, || (rights(&lab, "h2") == "[]").then_some(())).unwrap();
         assert!(!lab.lab.host("h2").unwrap().path("/var/lib/overlay/issuer.a").exists());
         assert!(lab.refused("h2", &["invite"]).unwrap().1.contains("NOT_ISSUER"));
-        assert!(lab.refused("h2", &grant).unwrap().1.contains("right `policy`"));
+        assert!(lab.refused("h2", &grant).unwrap().1.contains("`policy` permission"));
     }
 }
