@@ -109,7 +109,7 @@ pub(crate) enum Command {
     },
     /// Set this host up, in a new cluster or an existing one.
     ///
-    /// It founds or joins the cluster, opens the firewall, connects the container engines, and tests it all.
+    /// It creates or joins the cluster, opens the firewall, connects the container engines, and tests it all.
     /// It shows its plan and asks before it changes anything. A second run does only what is still missing.
     Setup(Box<Setup>),
     /// Create a cluster, with this host as its first member and issuer.

@@ -1,4 +1,4 @@
-# The first host founds the cluster and admits the others. Each host is a member under its name in this file.
+# The first host creates the cluster and admits the others. Each host is a member under its name in this file.
 overlay:
   hosts:
     h1:

@@ -1,4 +1,4 @@
-# Installs overlayd, founds a cluster on the first host and joins the others:
+# Installs overlayd, creates a cluster on the first host and joins the others:
 #
 #   ansible-playbook -i inventory.yml overlay.yml
 #
@@ -65,7 +65,7 @@
       changed_when: false
       failed_when: membership.rc not in [0, not_member]
 
-    - name: Found the cluster
+    - name: Create the cluster
       when: inventory_hostname == founder and membership.rc == not_member
       block:
         - name: Make sure that there is no cluster yet

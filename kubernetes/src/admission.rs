@@ -54,9 +54,9 @@ pub(crate) struct Published {
     pub(crate) address: SocketAddr,
     /// Its TLS certificate, in DER.
     pub(crate) certificate: Vec<u8>,
-    /// The host id of its node; absent until the cluster is founded.
+    /// The host id of its node; absent until the cluster is created.
     pub(crate) host: Option<HostId>,
-    /// The ids of the trusted authorities; empty until the cluster is founded.
+    /// The ids of the trusted authorities; empty until the cluster is created.
     pub(crate) authorities: Vec<String>,
 }
 

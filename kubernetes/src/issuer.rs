@@ -132,7 +132,7 @@ async fn lend_once(cluster: &Cluster, vault: &mut Vault, published: &Published) 
 async fn found(cluster: &Cluster, daemon: &Daemon, vault: &mut Vault) -> Result<SecretText, ApiError> {
     let (pod_ranges, outside_pool) = founding::ranges(cluster).await?;
     let message =
-        format!("Founded the overlay: pods in {}, outside members in {}", list(&pod_ranges), list(&outside_pool));
+        format!("Created the overlay: pods in {}, outside members in {}", list(&pod_ranges), list(&outside_pool));
     let CustodyResponse::Save { state, .. } =
         ask_daemon(daemon, CustodyRequest::Found { pod_ranges, outside_pool }).await?
     else {

@@ -41,7 +41,7 @@ impl Certified {
         Ok(Certified { lab })
     }
 
-    /// As [`Self::standby`]; then the first host founds a cluster and the others join it, each with a container.
+    /// As [`Self::standby`]; then the first host creates a cluster and the others join it, each with a container.
     pub fn cluster(name: &str, binaries: Binaries, hosts: usize) -> Result<Certified> {
         let certified = Certified::standby(name, binaries, hosts)?;
         certified.init("h1")?;
@@ -55,7 +55,7 @@ impl Certified {
         Ok(certified)
     }
 
-    /// Founds a cluster.
+    /// Creates a cluster.
     pub fn init(&self, host: &str) -> Result<String> {
         self.lab.ctl_ok(host, &["init", "lab", "--pool", POOL, "--name", host])
     }

@@ -30,7 +30,7 @@ use crate::units;
 
 /// How often to poll the daemon while this host becomes a member.
 const POLL: Duration = Duration::from_millis(50);
-/// How long a founding host may take to start.
+/// How long the first host may take to start.
 const INIT_LIMIT: Duration = Duration::from_secs(10);
 /// The timeout for requests that involve other hosts. The daemon's own limit is 25 s.
 const REMOTE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,4 +1,4 @@
-//! Kubernetes steps shared by standby and the issuer's task: founding a cluster, reading a lent state, and replacing a node's membership.
+//! Kubernetes steps shared by standby and the issuer's task: creating a cluster, reading a lent state, and replacing a node's membership.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -24,14 +24,14 @@ use super::found::{SUBNET_V4, SUBNET_V6};
 use super::leave::leave;
 use super::store::Store;
 
-/// The name of every cluster that is founded in Kubernetes. Their authorities tell them apart.
+/// The name of every cluster that is created in Kubernetes. Their authorities tell them apart.
 const CLUSTER: &str = "kubernetes";
 /// The largest state that is lent. In base64 it still fits a request, and a Secret, of 1 MiB.
 const MAX_STATE_BYTES: usize = 740_000;
 /// How many nodes a new issuer contacts first. They tell it about the others.
 const SEEDS: usize = 16;
-/// How to make the issuer found the cluster again.
-const FOUND_AGAIN: &str = "`kubectl -n overlay-system patch secret overlay-authority -p '{\"data\":null}'` founds the cluster \
+/// How to make the issuer create the cluster again.
+const FOUND_AGAIN: &str = "`kubectl -n overlay-system patch secret overlay-authority -p '{\"data\":null}'` creates the cluster \
                            again; nodes follow by themselves, and other members have to join again";
 
 pub(crate) fn answer(response: CustodyResponse) -> Response {
@@ -63,7 +63,7 @@ pub(crate) async fn found(pod_ranges: &[Prefix], outside: &[Prefix], config: &Co
     if let Some((range, network)) = outside.iter().find_map(|range| Some((range, networks.overlap(range)?))) {
         return Err(ApiError::new(
             Code::HostNetwork,
-            "the cluster cannot be founded",
+            "the cluster cannot be created",
             format!("{range}, the pool for members outside the cluster, overlaps {network}"),
             "set OVERLAY_OUTSIDE_POOL in the ConfigMap overlay-settings to an unused range, and restart the issuer",
         ));
@@ -71,7 +71,7 @@ pub(crate) async fn found(pod_ranges: &[Prefix], outside: &[Prefix], config: &Co
     let issuer = first_issuer(pod_ranges, outside, config.overlay.listen_port).map_err(|error| {
         let next = "correct OVERLAY_POD_RANGES and OVERLAY_OUTSIDE_POOL in the ConfigMap overlay-settings, which may have \
                     four ranges in all, and restart the issuer";
-        ApiError::new(Code::Invalid, "the cluster cannot be founded", error.to_string(), next)
+        ApiError::new(Code::Invalid, "the cluster cannot be created", error.to_string(), next)
     })?;
     to_save(0, &issuer.state_bytes()).map(answer)
 }
@@ -174,7 +174,7 @@ pub(crate) fn leave_to_rejoin(store: &Store, config: &Config, next_subnets: &[Pr
 pub(crate) fn node_refused(name: &str, error: &IssuerError) -> ApiError {
     let (why, next) = match error {
         IssuerError::OutsidePool(subnet) => (
-            format!("its podCIDR {subnet} lies outside the pod ranges that the overlay was founded with"),
+            format!("its podCIDR {subnet} lies outside the pod ranges that the overlay was created with"),
             format!(
                 "create the Node again with another podCIDR; or set OVERLAY_POD_RANGES and restart the issuer, then {FOUND_AGAIN}"
             ),

@@ -1,4 +1,4 @@
-//! Founding a cluster: a new authority or one from a backup, and this host as its first member and issuer.
+//! Creating a cluster: a new authority or one from a backup, and this host as its first member and issuer.
 
 use overlay_config::PublicKey;
 use overlay_control::api::{InitRequest, RestoreRequest};
@@ -34,7 +34,7 @@ pub(crate) fn found(
     let invalid = |why: String| {
         ApiError::new(
             Code::Invalid,
-            "the cluster cannot be founded",
+            "the cluster cannot be created",
             why,
             "correct what is named, as in `overlayctl init prod --pool 10.42.0.0/16,fd42::/48`; nothing was changed",
         )

@@ -1,4 +1,4 @@
-//! Certificate-based membership: the saved state, founding and joining a cluster, and the issuer, which makes every
+//! Certificate-based membership: the saved state, creating and joining a cluster, and the issuer, which makes every
 //! change durable before announcing it.
 
 mod backup;

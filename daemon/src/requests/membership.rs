@@ -126,7 +126,7 @@ impl MembershipRequests {
             Code::NotIssuer,
             "this cluster is made by its files",
             "the file of every host names all members; there are no certificates",
-            "add [[member]] entries, or found a cluster with `overlayctl init` on hosts without [node] in their files",
+            "add [[member]] entries, or create a cluster with `overlayctl init` on hosts without [node] in their files",
         ))
     }
 

@@ -151,7 +151,7 @@ impl Standby {
                 Code::NotMember,
                 "not a member: run overlayctl setup",
                 "neither the configuration file nor a membership says which cluster this host is part of",
-                "`overlayctl setup` founds a cluster and prepares this host; with `--join TOKEN` it joins one instead",
+                "`overlayctl setup` creates a cluster and prepares this host; with `--join TOKEN` it joins one instead",
             )
         })
     }
@@ -392,14 +392,14 @@ fn authority_in_the_way() -> ApiError {
     )
 }
 
-/// Refuses to found a cluster with a plain encapsulation unless an underlay is trusted.
+/// Refuses to create a cluster with a plain encapsulation unless an underlay is trusted.
 fn check_encapsulation(saved: &SavedMembership, config: &Config) -> Result<(), ApiError> {
     if saved.encapsulation.is_encrypted() || !config.overlay.trusted_underlay.is_empty() {
         return Ok(());
     }
     Err(ApiError::new(
         Code::Invalid,
-        "the cluster cannot be founded",
+        "the cluster cannot be created",
         format!("{} is neither encrypted nor authenticated, and no underlay is trusted", saved.encapsulation),
         "give --trusted-underlay PREFIX that holds the hosts' underlay addresses; nothing was changed",
     ))

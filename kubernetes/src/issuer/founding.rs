@@ -89,7 +89,7 @@ fn refusal(why: String, setting: &str, value: &str) -> ApiError {
         "set {setting} in the ConfigMap overlay-settings to {value}, then run `kubectl -n overlay-system rollout restart \
          deployment/overlay-issuer`"
     );
-    ApiError::new(Code::Config, "the overlay cannot be founded", why, next)
+    ApiError::new(Code::Config, "the overlay cannot be created", why, next)
 }
 
 #[cfg(test)]

@@ -101,7 +101,7 @@ fn state(secret: &Secret) -> Result<Option<SecretText>, ApiError> {
     let Some(data) = secret.data.as_ref().filter(|data| !data.is_empty()) else { return Ok(None) };
     let state = data.get(STATE).ok_or_else(|| {
         let why = format!("it has data, but not the key `{STATE}`");
-        let next = "restore it from a backup; or remove its data, which founds the cluster again";
+        let next = "restore it from a backup; or remove its data, which creates the cluster again";
         ApiError::new(Code::StateDamaged, "the Secret overlay-authority cannot be used", why, next)
     })?;
     Ok(Some(SecretText::new(STANDARD.encode(&state.0))))

@@ -46,7 +46,7 @@ impl Driver {
         let first = own.first().ok_or_else(|| {
             let option = if request.v6 { "leave out `--ipv6` or `enable_ipv6`" } else { "add `--ipv4=false`" };
             Refusal::new(format!(
-                "overlayd: this host has no {family} prefix, and the cluster's pool cannot be changed after its founding; {option}"
+                "overlayd: this host has no {family} prefix, and the cluster's pool cannot be changed after its creation; {option}"
             ))
         })?;
         let named = parse(&request.pool, "subnet")?;

@@ -342,7 +342,7 @@ impl Issuer {
         &self.state.revoked
     }
 
-    /// Certifies a host without a token, as the founder of a cluster does for itself. Rights, labels and subnets come
+    /// Certifies a host without a token, as the first host of a cluster does for itself. Rights, labels and subnets come
     /// from the request; its uses and lifetime are ignored.
     ///
     /// # Errors

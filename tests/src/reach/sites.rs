@@ -56,7 +56,7 @@ impl Sites {
         Ok(Sites { cluster: Certified { lab } })
     }
 
-    /// Lets h1 found the cluster, and the others join.
+    /// Lets h1 create the cluster, and the others join.
     pub fn gather(self) -> Result<Sites> {
         self.cluster.init("h1")?;
         self.lab().add_container("h1", "c1")?;
@@ -64,7 +64,7 @@ impl Sites {
         Ok(self)
     }
 
-    /// Lets a host join with what its user would have to know: its proxy, and the public address of a founder that does not know it.
+    /// Lets a host join with what its user would have to know: its proxy, and the public address of a first host that does not know it.
     pub(super) fn join(&self, host: &str, issuer: &str) -> Result<()> {
         let (lab, token) = (self.lab(), self.cluster.invite(issuer, &[])?);
         let mut words = format!("join {token} --name {host} --timeout 30s");

@@ -138,7 +138,7 @@ fn second_card(lab: &Lab) -> Result<()> {
     commands(h3.namespace(), &["addr add 10.9.0.3/24 dev eth1", "link set eth1 up"])
 }
 
-/// h2 founds the cluster with a forwarded port, which is closed again before it invites h3.
+/// h2 creates the cluster with a forwarded port, which is closed again before it invites h3.
 fn issuer_behind_nat(sites: Sites) -> Result<Sites> {
     sites.lab().forward_port("h2", PORT)?;
     sites.cluster.init("h2")?;

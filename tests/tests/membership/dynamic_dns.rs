@@ -56,7 +56,7 @@ impl Homes {
         Ok(std::fs::write(lab.host(host)?.path(CONFIG_PATH), text)?)
     }
 
-    /// Lets h1 found the cluster under its name, and h2 join.
+    /// Lets h1 create the cluster under its name, and h2 join.
     fn gather(&self) -> Result<()> {
         self.set_record("h1", "192.0.2.1");
         self.give_name("h1")?;

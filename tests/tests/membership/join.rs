@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 static LAB: SharedLab<Certified> = SharedLab::new();
 const LIMIT: Duration = MAX_WAIT;
 
-/// A founded cluster of `h1`, and `h2` in standby.
+/// A cluster of `h1`, and `h2` in standby.
 fn founded() -> Option<MutexGuard<'static, Certified>> {
     let make = |name: &str, binaries| {
         let certified = Certified::standby(name, binaries, 2)?;

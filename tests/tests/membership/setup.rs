@@ -66,7 +66,7 @@ fn nothing_changes_without_consent() {
 
     let unasked = cluster.lab.ctl("h1", &SETUP).unwrap();
     assert_eq!(unasked.status.code(), Some(2));
-    assert!(String::from_utf8_lossy(&unasked.stdout).contains("1. found the cluster"), "{unasked:?}");
+    assert!(String::from_utf8_lossy(&unasked.stdout).contains("1. create the cluster"), "{unasked:?}");
     assert_eq!(setup(&cluster, "h1", &["--dry-run", "--yes"])["steps"][0]["state"], "planned");
     assert_refused(&cluster, "h1", &["--join", "", "--yes"], 2, "error[TOKEN]");
     assert_refused(&cluster, "h1", &["--domain", "a.test", "--acme-email", "nobody", "--dry-run"], 2, "acme.email");

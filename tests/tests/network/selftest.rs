@@ -54,7 +54,7 @@ fn selftest_passes_names_the_cause_of_each_fault_and_cleans_up_when_killed() -> 
         "table inet other { chain in { type filter hook prerouting priority -400; udp dport 53 drop; }; }",
     )?;
     let why = await_findings(lab, &[("names", Bad), ("service", Good)]);
-    // The founder has no backup, which is not a cause of anything.
+    // The first host has no backup, which is not a cause of anything.
     assert!(why[0].contains("no answer") && !why[0].contains("authority"), "{why:?}");
     nft(lab.switch().namespace(), "table inet cut { chain f { type filter hook forward priority -1; drop; }; }")?;
     let why = await_findings(lab, &[("peers", Bad)]);

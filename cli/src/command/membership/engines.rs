@@ -40,7 +40,7 @@ pub(crate) fn pool_warnings(pool: &[Prefix]) -> Vec<String> {
         let mut ranges = ranges.iter().filter_map(|range| range.parse::<Prefix>().ok());
         let shared = ranges.find_map(|range| pool.iter().find(|pool| pool.overlaps(&range)))?;
         Some(format!(
-            "{engine} gives its own networks addresses in the pool {shared}, and their containers then reach nothing; change that with {setting}, or found the cluster with another pool"
+            "{engine} gives its own networks addresses in the pool {shared}, and their containers then reach nothing; change that with {setting}, or create the cluster with another pool"
         ))
     };
     DEFAULT_RANGES.iter().filter_map(warning).collect()

@@ -153,7 +153,7 @@ leave_cluster() {
     return 1
 }
 
-# On a host that is not a member, `setup` would found a cluster.
+# On a host that is not a member, `setup` would create a cluster.
 complete_member() {
     overlayctl --json status >/dev/null && overlayctl --json setup "$@"
 }

@@ -76,7 +76,7 @@ impl Step {
 
     pub(super) fn title(&self) -> String {
         match self {
-            Self::Found { cluster, pool } => format!("found the cluster {cluster} with the pool {}", units::list(pool)),
+            Self::Found { cluster, pool } => format!("create the cluster {cluster} with the pool {}", units::list(pool)),
             Self::Leave { name } => format!("give up the membership as {name}, which the cluster has removed"),
             Self::Join { issuer } => format!("join the cluster of the host at {issuer}"),
             Self::Firewall { .. } => "open the firewall".to_owned(),

@@ -138,7 +138,7 @@ impl ClusterPolicyRequests {
                 Code::Unsupported,
                 "this cluster has no policy for all hosts",
                 "its members stand in the files of the hosts, and a policy for all is signed with a right in a certificate",
-                "`overlayctl policy apply FILE --local` on each host, or found a cluster with `overlayctl init`",
+                "`overlayctl policy apply FILE --local` on each host, or create a cluster with `overlayctl init`",
             ));
         }
         Ok(())

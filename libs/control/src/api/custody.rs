@@ -58,7 +58,7 @@ pub enum CustodyRequest {
         /// The ranges for members outside the cluster.
         outside_pool: Vec<Prefix>,
     },
-    /// The pod ranges that a state was founded with. The daemon keeps nothing of it. Answer: `PodRanges`.
+    /// The pod ranges that a state was created with. The daemon keeps nothing of it. Answer: `PodRanges`.
     PodRanges {
         /// The issuer's state, in base64.
         state: SecretText,

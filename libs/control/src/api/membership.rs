@@ -1,4 +1,4 @@
-//! Membership: founding a cluster, inviting, joining, certificates, the authority's key.
+//! Membership: creating a cluster, inviting, joining, certificates, the authority's key.
 
 use std::collections::BTreeMap;
 
@@ -86,9 +86,9 @@ requests! {
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum MembershipRequest, mod calls {
-        /// Founds a cluster with this host as its first issuer.
+        /// Creates a cluster with this host as its first issuer.
         Init(request: InitRequest) => changes: true; answer: Joined,
-        /// Founds a lost cluster again, with this host as its first issuer.
+        /// Creates a lost cluster again, with this host as its first issuer.
         Restore(request: RestoreRequest) => changes: true; answer: Joined,
         /// The same for a host that has labels.
         RestoreLabelled {

@@ -33,7 +33,7 @@ impl Gossip {
         self.trust.start(membership.trusted, membership.certificate, &membership.remembered)?;
         self.trust.set_unix_time(membership.unix_now, now);
         self.issuer.set_issuer(membership.is_issuer);
-        // The founder of a cluster has nobody to wait for.
+        // The first host of a cluster has nobody to wait for.
         if !membership.remembered.is_empty() || !membership.introductions.is_empty() {
             self.issuer.start_catch_up(now);
         }

@@ -1,4 +1,4 @@
-//! `node add` on a host that did not found the cluster.
+//! `node add` on a host that did not create the cluster.
 
 use anyhow::Result;
 use serde_json::{Value, json};

@@ -121,7 +121,7 @@ impl Host {
         self.machine.sh("dpkg --force-unsafe-io -i /srv/overlayd.deb 2>&1")
     }
 
-    /// Founds a cluster, and adds the overlay's projects, another member and a device.
+    /// Creates a cluster, and adds the overlay's projects, another member and a device.
     fn join(&mut self) -> Result<()> {
         self.machine.sh("overlayctl setup --yes --pool 10.52.0.0/16 --pool fd52::/48")?;
         self.step("start_overlay_projects")?;

@@ -1,4 +1,4 @@
-# Run as root on two booted hosts: h1 founds a cluster and serves the tarball, and h2 gets examples/cloud-init.yaml as its user data.
+# Run as root on two booted hosts: h1 creates a cluster and serves the tarball, and h2 gets examples/cloud-init.yaml as its user data.
 # Prints PASSED at the end.
 . /package/parts.sh
 
