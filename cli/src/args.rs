@@ -347,7 +347,7 @@ pub(crate) enum Peer {
         #[arg(long, short, value_name = "KIND")]
         encapsulation: Option<String>,
         /// `endpoint=ADDRESS[:PORT]` or `endpoint=NAME[:PORT]` says where the member is reached, also
-        /// one by certificate; `endpoint=config` takes that back. `encapsulation=KIND` is the same as --encapsulation.
+        /// one by certificate; `endpoint=config` reverts that. `encapsulation=KIND` is the same as --encapsulation.
         #[arg(long, value_name = "KEY=VALUE")]
         set: Vec<String>,
         /// The same as --set.

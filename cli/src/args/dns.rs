@@ -17,7 +17,7 @@ pub(crate) enum Dns {
     /// Let this host itself ask for names of the overlay: by systemd-resolved where it runs (needs root), else the lines to add
     /// are shown. resolv.conf is never written.
     Host {
-        /// Take it back.
+        /// Undo it.
         #[arg(long)]
         undo: bool,
     },

@@ -35,7 +35,7 @@ pub(crate) enum Nat {
         /// The host's side, as it was published; without a protocol: both.
         #[arg(value_name = "[ADDRESS:]PORT[/tcp|udp]", required_unless_present = "owner")]
         port: Option<HostPort>,
-        /// Who asked for it. With a port the default is `cli`: an engine takes back its own ports.
+        /// Who asked for it. With a port the default is `cli`: an engine unpublishes its own ports.
         #[arg(long)]
         owner: Option<String>,
     },

@@ -50,14 +50,14 @@ requests! {
         Trials => changes: false; answer: Vec<RunningTrial>,
         /// Keeps all changes on trial.
         Confirm => changes: true; answer: Done,
-        /// Takes them back now.
+        /// Rolls them back now.
         Rollback => changes: true; answer: Done,
         /// Keeps the changes of one trial.
         ConfirmTrial {
             /// The trial.
             id: TrialId,
         } => changes: true; answer: Done,
-        /// Takes them back now.
+        /// Rolls them back now.
         RollbackTrial {
             /// The trial.
             id: TrialId,
@@ -141,7 +141,7 @@ pub struct Pruning {
     pub kept: Vec<Key>,
 }
 
-/// Changes that are taken back together unless somebody confirms them.
+/// Changes that are rolled back together unless somebody confirms them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunningTrial {
     /// Its id. A daemon before 0.6.0 gives none.

@@ -157,7 +157,7 @@ requests! {
             /// The inodes of the engine's sockets; any other socket on a port is still in the way.
             sockets: Vec<u64>,
         } => changes: true; answer: Vec<PublishedPort>,
-        /// Takes ports back. Nothing changes if none matches.
+        /// Unpublishes ports. Nothing changes if none matches.
         Unpublish(request: PortSelector) => changes: true; answer: Done,
         /// Every published port.
         List => changes: false; answer: Vec<PublishedPort>,

@@ -53,7 +53,7 @@ requests! {
         } => changes: true; answer: Done,
         /// Keeps the changes on trial.
         Confirm => changes: true; answer: Done,
-        /// Takes them back now.
+        /// Rolls them back now.
         Rollback => changes: true; answer: Done,
         /// The counters of this host's proxy.
         Figures => changes: false; answer: Vec<SiteFigure>,

@@ -213,7 +213,7 @@ fn stage(store: &Definitions, id: TrialId, kinds: &[Kind], now_ms: u64) -> Optio
     stage_among(store.registers().filter(|register| kinds.contains(&register.current().key().kind)), id, now_ms)
 }
 
-/// Returns how far a trial has come. It counts as taken back if one of its parts is.
+/// Returns how far a trial has come. It counts as rolled back if one of its parts is.
 fn stage_among<'a>(registers: impl Iterator<Item = &'a Register>, id: TrialId, now_ms: u64) -> Option<TrialStage> {
     let stages: BTreeSet<TrialStage> = registers.filter_map(|register| stage_in(register, id, now_ms)).collect();
     stages.get(&TrialStage::TakenBack).or(stages.first()).copied()
