@@ -181,7 +181,7 @@ fn cannot_write(path: &Path, error: &std::io::Error) -> ApiError {
 fn table(certificates: &[CertificateInfo]) -> Table {
     let live = certificates.iter().filter(|certificate| !certificate.is_revoked());
     let authorities: BTreeSet<&str> = live.map(|certificate| certificate.ca.as_str()).collect();
-    let mut header = vec!["HOST", "SERIAL", "STATE", "EXPIRES", "GRANTS", "RIGHTS", "LABELS"];
+    let mut header = vec!["HOST", "SERIAL", "STATE", "EXPIRES", "GRANTS", "PERMISSIONS", "LABELS"];
     // During a rotation of the authority's key, show which key signed each certificate.
     let tells_authority = authorities.len() > 1;
     if tells_authority {

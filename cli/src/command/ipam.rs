@@ -73,7 +73,7 @@ fn print(
 }
 
 fn usage(blocks: &[IpamUsage]) -> Table {
-    let mut table = Table::new(&["PREFIX", "NETWORK", "USED", "RESTING", "RESERVED", "FREE"]);
+    let mut table = Table::new(&["PREFIX", "NETWORK", "USED", "COOLDOWN", "RESERVED", "FREE"]);
     for block in blocks {
         table.row(vec![
             block.prefix.to_string(),
@@ -92,8 +92,8 @@ fn addresses(list: &[IpamAddress], remembered: &[RememberedAddress], containers:
     for address in list {
         let state = match (address.state, address.seconds) {
             (AddressState::Used, _) => "used".to_owned(),
-            (AddressState::Resting, Some(seconds)) => format!("resting {seconds} s"),
-            (AddressState::Resting, None) => "resting".to_owned(),
+            (AddressState::Resting, Some(seconds)) => format!("cooldown {seconds} s"),
+            (AddressState::Resting, None) => "cooldown".to_owned(),
             (AddressState::Reserved, _) => "reserved".to_owned(),
         };
         table.row(vec![
