@@ -91,7 +91,7 @@ pub(crate) struct Global {
     /// Print nothing but what was asked for: changes succeed silently.
     #[arg(short, long, global = true)]
     pub(crate) quiet: bool,
-    /// Refuse a change that opens a way into the cluster, or might.
+    /// Refuse a change that exposes more of the cluster, or might.
     #[arg(long, global = true)]
     pub(crate) refuse_opening: bool,
 }
@@ -242,7 +242,7 @@ pub(crate) enum Command {
         #[arg(long, default_value = "200ms", value_parser = duration)]
         interval: Duration,
     },
-    /// List every way into the cluster, and who may use it.
+    /// List every entry point to the cluster, and who may use it.
     ///
     /// It asks all hosts, and exits with 10 if one does not answer. What is open to anybody comes first.
     Exposure(ExposureWords),
@@ -257,13 +257,13 @@ pub(crate) enum Command {
     Wait(Wait),
     /// Find problems in this host's set-up, and fix them.
     Doctor {
-        /// Put right what can be put right.
+        /// Fix what can be fixed automatically.
         #[arg(long, conflicts_with = "undo")]
         fix: bool,
         /// Undo what `--fix` did.
         #[arg(long)]
         undo: bool,
-        /// Ask this peer right now: its UDP port, the data path, sizes and its clock. Takes at most 15 s.
+        /// Probe this peer now: its UDP port, the data path, packet sizes and its clock. Takes at most 15 s.
         #[arg(long, value_name = "NAME")]
         peer: Option<String>,
     },
@@ -340,7 +340,7 @@ pub(crate) enum Peer {
         /// The member's name.
         #[arg(required_unless_present = "default")]
         name: Option<String>,
-        /// Change the default of all members that name no encapsulation.
+        /// Change the default for all members without an encapsulation of their own.
         #[arg(long)]
         default: bool,
         /// `wireguard`, `gre` or `ipip`, or `config` to go back to the file.
@@ -390,7 +390,7 @@ pub(crate) struct PeerAdd {
     pub(crate) gre_sequence: bool,
 }
 
-/// Which flows are meant; every option given must match.
+/// Selects flows; every option given must match.
 #[derive(Debug, clap::Args)]
 pub(crate) struct FlowSelect {
     /// The source: a container, pod, service, host, device, address or prefix.
@@ -457,7 +457,7 @@ pub(crate) enum Endpoint {
     Label {
         /// The endpoint, or a container by its name, id or DNS name.
         name: String,
-        /// Labels to give (KEY=VALUE) and keys to take away (KEY-).
+        /// Labels to set (KEY=VALUE) and keys to remove (KEY-).
         #[arg(required = true, value_name = "KEY=VALUE|KEY-")]
         labels: Vec<String>,
     },
@@ -514,7 +514,7 @@ pub(crate) enum Config {
     },
     /// What a reload would change.
     Diff,
-    /// Read the file again and apply it, whole or not at all.
+    /// Reload the file and apply it: all of it, or nothing.
     Reload,
     /// Print an example configuration to start from.
     Example,

@@ -220,6 +220,6 @@ pub(crate) fn run(args: Args, output: &mut Output) -> Outcome {
 /// The error for a name that `overlayctl NOUN list` does not show.
 fn not_listed(noun: &str, name: &str) -> Failure {
     let what = format!("there is no {noun} `{name}`");
-    let next = format!("see what there is with `overlayctl {noun} list`");
-    ApiError::new(Code::NotFound, what, "nothing of this name is known on this host", next).into()
+    let next = format!("list them with `overlayctl {noun} list`");
+    ApiError::new(Code::NotFound, what, "nothing with this name is known on this host", next).into()
 }

@@ -195,7 +195,7 @@ impl Output {
         }
 
         if !hidden.is_empty() {
-            let text = format!("no room for {}; add `| cat` to see every column", hidden.join(", "));
+            let text = format!("not enough space for {}; add `| cat` to see every column", hidden.join(", "));
             self.paragraph((Style::Plain, "note: "), &text, "note: ".len())?;
         }
         Ok(())

@@ -315,7 +315,7 @@ impl Checker {
                     place: written.clone(),
                     key: key.to_owned(),
                     what: format!("set here and also by this host's membership of {}", membership.cluster),
-                    expected: "one of the two; `overlayctl leave` gives the membership up".to_owned(),
+                    expected: "one of the two; `overlayctl leave` ends the membership".to_owned(),
                     in_file: None,
                 });
             }

@@ -14,7 +14,7 @@ pub(crate) fn read(source: &mut Source<'_>, root: &mut Section<'_>, origins: &mu
     let mut services = Services::read(source, root, origins);
     for (name, section) in root.table(source, "service").children(source) {
         if !is_service_name(&name) {
-            source.problem(section.place.clone(), &section.path, "no name of a service".to_owned(), expect::NAME);
+            source.problem(section.place.clone(), &section.path, "not a valid service name".to_owned(), expect::NAME);
             continue;
         }
         let Some(definition) = section.spec::<Definition>(source, toml::Table::new()) else { continue };

@@ -13,7 +13,7 @@ struct Arguments {
     /// Configuration file.
     #[arg(long, value_name = "FILE", default_value = "/etc/overlay/overlayd.toml")]
     config: PathBuf,
-    /// Check a configuration file and exit: 0 when it is fit for use, 2 with every problem otherwise.
+    /// Check a configuration file and exit: 0 if it is valid, otherwise 2 with a list of all problems.
     #[arg(long, value_name = "FILE")]
     check: Option<PathBuf>,
     /// Remove what a stopped daemon has left on the host, and exit; `overlayctl plumbing remove` runs this. Prints the outcome as JSON.

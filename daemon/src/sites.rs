@@ -50,7 +50,7 @@ impl SiteState {
         let (file, loaded) = Slots::open(directory, FILE, VERSION)?;
         let parsed = loaded.map_or(Ok(SavedSites::default()), |loaded| serde_json::from_slice(&loaded.payload));
         let mut saved = parsed.unwrap_or_else(|error| {
-            tracing::error!(cause = %error, "the saved sites cannot be read; members will tell them again");
+            tracing::error!(cause = %error, "the saved sites cannot be read; members will resend them");
             SavedSites::default()
         });
 

@@ -125,7 +125,7 @@ pub(crate) fn problem(action: &str, error: &kube::Error) -> Problem {
         },
         kube::Error::SerdeError(cause) => (
             format!("cannot {action}"),
-            format!("the answer is not what a Kubernetes API server sends: {cause}"),
+            format!("the response is not what a Kubernetes API server sends: {cause}"),
             "check OVERLAY_API_SERVER in the ConfigMap overlay-settings, and any proxy in front of the API server",
         ),
         other => (

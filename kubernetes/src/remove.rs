@@ -77,7 +77,7 @@ pub(crate) fn run() -> Result<()> {
     if !failures.is_empty() {
         bail!("{}", failures.join("; "));
     }
-    tracing::info!("the node is clear");
+    tracing::info!("the node has been cleaned up");
     Ok(())
 }
 

@@ -229,7 +229,7 @@ fn check_network(name: &str) -> Result<(), ApiError> {
     if name.len() <= 64 && name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.chars().all(rest) {
         return Ok(());
     }
-    let why = "a name starts with a letter or digit, goes on with these, `_`, `.` and `-`, and has at most 64 bytes";
+    let why = "a name must start with a letter or digit, contain only letters, digits, `_`, `.` and `-`, and have at most 64 bytes";
     Err(ApiError::new(Code::Invalid, format!("{name:?} is not a network name"), why, "choose another with --name"))
 }
 

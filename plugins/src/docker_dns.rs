@@ -229,7 +229,7 @@ impl DockerDns {
         {
             Problem {
                 code: ProblemCode::DockerDns.into(),
-                what: "Docker's containers resolve no outside names, also on its own bridges".to_owned(),
+                what: "Docker's containers cannot resolve external names, even on its own bridges".to_owned(),
                 why: format!("{file} names the DNS server {server}, where this host no longer answers"),
                 next: next.to_owned(),
             }

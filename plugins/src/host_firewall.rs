@@ -53,16 +53,16 @@ pub fn check(server: IpAddr) -> Result<Option<String>, ApiError> {
     };
     let ruleset = printed("nft", &["-s", "list", "ruleset"]);
     let Some((closed, chain)) = closed_chain(&ruleset, &query) else { return Ok(None) };
-    let remedy = format!("`ufw allow to {server}`, or such a rule by whatever keeps the chain");
+    let remedy = format!("`ufw allow to {server}`, or an equivalent rule in whatever manages the chain");
     if closed == Closed::ToSome {
         let warning = format!(
-            "next: where a container gets no names, chain {chain} of the host's firewall drops its questions: {remedy}"
+            "next: if a container cannot resolve names, chain {chain} of the host's firewall drops its queries: {remedy}"
         );
         return Ok(Some(warning));
     }
     let why = format!("the host's firewall drops them: chain {chain} has no rule that accepts packets to {server}");
     let next = format!("{remedy}; or leave names out: --no-dns");
-    Err(ApiError::new(Code::Conflict, "containers could not ask this host for names", why, next))
+    Err(ApiError::new(Code::Conflict, "containers could not send DNS queries to this host", why, next))
 }
 
 /// A program's output, or nothing if it cannot run, in which case no obstacle is known.

@@ -144,7 +144,7 @@ fn refusal(number: Option<u16>, why: &str) -> String {
 fn service(words: &BTreeMap<&str, &str>, address: IpAddr) -> Result<Registration, String> {
     let known = [&KNOWN_WORDS[..], SiteClaim::WORDS].concat();
     if let Some(word) = words.keys().find(|word| !known.contains(*word)) {
-        return Err(format!("{}: there is no such word; there are {}", shown(word), known.join(", ")));
+        return Err(format!("{}: unknown key; the valid keys are {}", shown(word), known.join(", ")));
     }
     let name = words.get("name").ok_or("name is missing: it says which service this is")?;
     let (port, is_tcp) = match words.get("port").map(|text| text.split_once('/').unwrap_or((text, "tcp"))) {
@@ -162,13 +162,13 @@ fn service(words: &BTreeMap<&str, &str>, address: IpAddr) -> Result<Registration
     match words.get("protocol") {
         None | Some(&"http1") => {}
         Some(&("http2" | "grpc")) => _ = instance.meta.insert(HTTP2_META.0.to_owned(), HTTP2_META.1.to_owned()),
-        Some(_) => return Err(bad(words, "protocol", "it is http1, http2 or grpc")),
+        Some(_) => return Err(bad(words, "protocol", "it must be http1, http2 or grpc")),
     }
     match words.get("http") {
         None | Some(&"false") => {}
         Some(&"true") if port != 0 && !is_tcp => return Err(bad(words, "http", "a UDP port cannot speak HTTP")),
         Some(&"true") => _ = instance.meta.insert(MESH_META.0.to_owned(), MESH_META.1.to_owned()),
-        Some(_) => return Err(bad(words, "http", "it is true or false")),
+        Some(_) => return Err(bad(words, "http", "it must be true or false")),
     }
     let tags = words.get("tags").into_iter().flat_map(|tags| tags.split(',')).map(str::trim);
     instance.tags = tags.filter(|tag| !tag.is_empty()).map(str::to_owned).collect();
@@ -269,7 +269,7 @@ mod tests {
             ("overlay.service.port", "80", "name is missing"),
             ("overlay.service.name", "We b", "overlay.service.service"),
             ("overlay.service.1.port", "http", "overlay.service.1.port=http"),
-            ("overlay.service.http", "yes", "http=yes: it is true or false"),
+            ("overlay.service.http", "yes", "http=yes: it must be true or false"),
             ("overlay.service.colour", "red", "colour"),
             ("overlay.service.check.http", "http://192.0.2.1/", "check.http"),
             ("overlay.service.check", "all", "check=all"),

@@ -88,7 +88,7 @@ impl Storage {
 
     /// The problem to report when saving has failed.
     pub(crate) fn problem(&self, what: &str, error: &io::Error) -> Problem {
-        problem(ProblemCode::ProxyFault, what, error, format!("make room in {}", self.directory.display()))
+        problem(ProblemCode::ProxyFault, what, error, format!("free up space in {}", self.directory.display()))
     }
 
     fn path(&self, name: &str) -> PathBuf {

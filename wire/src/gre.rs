@@ -56,7 +56,7 @@ pub enum GreError {
     #[error("GRE checksum is wrong")]
     Checksum,
     /// The key is missing, unexpected or wrong.
-    #[error("GRE key is missing, surplus or wrong")]
+    #[error("GRE key is missing, unexpected or wrong")]
     Key,
     /// The payload is neither IPv4 nor IPv6, or its version nibble contradicts the ether type.
     #[error("GRE payload with ether type {0:#06x} is not the IP packet it should be")]

@@ -28,13 +28,13 @@ pub(crate) struct Trace {
     /// Source port.
     #[arg(long = "source-port", alias = "sport", value_name = "PORT", default_value_t = 49152)]
     pub(crate) sport: u16,
-    /// Length of the packet in bytes; default: as short as can be.
+    /// Length of the packet in bytes; default: the minimum.
     #[arg(long, default_value_t = 0)]
     pub(crate) size: u16,
     /// The packet may be fragmented.
     #[arg(long)]
     pub(crate) fragment: bool,
-    /// Also show what is decided about real packets of the flow; sends one where it is an echo request.
+    /// Also show the verdicts for real packets of the flow; for an echo request, sends one.
     #[arg(long)]
     pub(crate) live: bool,
     /// How long packets are watched with --live.
@@ -70,13 +70,13 @@ pub(crate) struct Capture {
     /// Packets with this verdict only.
     #[arg(long, value_enum)]
     pub(crate) verdict: Option<CaptureVerdictWord>,
-    /// Begin with the packets of the last so long, where the daemon keeps them.
+    /// Start with packets from this long ago, if the daemon keeps them.
     #[arg(long, alias = "back", value_name = "TIME", value_parser = duration)]
     pub(crate) since: Option<Duration>,
     /// Bytes of each packet.
     #[arg(long, default_value_t = 65535, value_parser = clap::value_parser!(u32).range(1..=65535))]
     pub(crate) snaplen: u32,
-    /// End after so many packets.
+    /// Stop after this many packets.
     #[arg(short, long)]
     pub(crate) count: Option<u64>,
     /// End after this time.

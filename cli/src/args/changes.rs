@@ -28,7 +28,7 @@ pub(crate) struct TrialChoice {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct LostChoice {
-    /// An id from `changes lost`, or the definition's name, or its kind, such as `policy`. Each must fit one lost version.
+    /// An id from `changes lost`, or the definition's name, or its kind, such as `policy`. Each must match exactly one lost version.
     #[arg(value_name = "ID|NAME|KIND")]
     pub(crate) versions: Vec<String>,
     /// Every lost version.

@@ -33,7 +33,7 @@ pub(crate) enum Device {
 pub(crate) struct DeviceAdd {
     /// Its name, which rules write as `device:NAME`.
     pub(crate) name: String,
-    /// A network whose containers and services it may reach; as often as needed.
+    /// A network whose containers and services it may reach. Repeat it for more.
     #[arg(long = "network", value_name = "NETWORK", value_delimiter = ',')]
     pub(crate) networks: Vec<String>,
     /// End its access after this time, as in 8h or 30d.
@@ -64,7 +64,7 @@ pub(crate) struct DeviceSet {
     /// Replace its networks with these.
     #[arg(long = "network", value_name = "NETWORK", value_delimiter = ',', group = "change")]
     pub(crate) networks: Vec<String>,
-    /// Take all its networks away.
+    /// Remove all its networks.
     #[arg(long, conflicts_with = "networks", group = "change")]
     pub(crate) no_networks: bool,
     /// End its access this long from now, as in 8h or 30d. This also renews an expired device.

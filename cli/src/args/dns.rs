@@ -14,7 +14,7 @@ pub(crate) enum Dns {
         /// Its names; with none, its names are removed.
         names: Vec<String>,
     },
-    /// Let this host itself ask for names of the overlay: by systemd-resolved where it runs (needs root), else the lines to add
+    /// Let this host itself resolve overlay names: through systemd-resolved if it runs (needs root), else the lines to add
     /// are shown. resolv.conf is never written.
     Host {
         /// Undo it.

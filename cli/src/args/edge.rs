@@ -22,16 +22,16 @@ pub(crate) enum Edge {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Egress {
-    /// Make containers leave the cluster with a fixed address. A rule of the same name is replaced.
+    /// Give containers a fixed source address for egress traffic. A rule of the same name is replaced.
     Add(Box<EgressWords>),
-    /// Remove a rule. Its containers leave with their host's address again.
+    /// Remove a rule. Its containers use their host's source address again.
     Rm {
         /// Its name.
         name: String,
     },
     /// Every rule. The first that matches a packet is used.
     List,
-    /// One rule, with the containers of this host that it chooses.
+    /// One rule, with the containers on this host that it selects.
     Show {
         /// Its name.
         name: String,
@@ -71,7 +71,7 @@ pub(crate) struct PublicWords {
     /// Which instances its clients get.
     #[arg(long, value_enum, value_name = "WHICH")]
     pub(crate) public_traffic: Option<TrafficWord>,
-    /// Take the public address away.
+    /// Remove the public address.
     #[arg(long, conflicts_with_all = ["public", "public_hosts", "public_traffic"])]
     pub(crate) no_public: bool,
 }

@@ -54,10 +54,10 @@ pub(crate) struct FlowWatch {
     /// Begin this long ago.
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub(crate) since: Option<Duration>,
-    /// Show the past and end; five minutes of it, without --since. Exits with 10 if lines are missing.
+    /// Show past flows and exit; the last five minutes without --since. Exits with 10 if lines are missing.
     #[arg(long)]
     pub(crate) once: bool,
-    /// End after so many lines.
+    /// Stop after this many lines.
     #[arg(short, long)]
     pub(crate) count: Option<u64>,
     #[command(flatten)]

@@ -38,7 +38,7 @@ pub(crate) enum Kubernetes {
     /// Print the report of the gateway's controller. `status` runs this in its pod.
     #[command(hide = true)]
     GatewayHere,
-    /// List the ways of Ingresses and Gateways, in the pod of their controller.
+    /// List the entry points of Ingresses and Gateways, in the pod of their controller.
     #[command(hide = true)]
     ExposureHere,
     /// Uninstall the overlay from every node and from the cluster. Runs `kubectl`.

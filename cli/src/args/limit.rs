@@ -4,7 +4,7 @@ use clap::{Subcommand, ValueEnum};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum LimitDirection {
-    /// What it sends and what it gets, each on its own.
+    /// What it sends and what it receives, limited separately.
     Both,
     /// What it sends.
     Egress,
@@ -21,7 +21,7 @@ pub(crate) enum Limit {
         /// Bits per second, as `100mbit`, `1.5gbit`, `64kbit` or `100Mbps`.
         #[arg(long, value_parser = bit_rate, required_unless_present = "pps")]
         rate: Option<u64>,
-        /// Bytes that may come at once, as `256k` or `1m`; default: 50 ms' worth, at least 128k.
+        /// Burst size in bytes, as `256k` or `1m`; default: 50 ms' worth, at least 128k.
         #[arg(long, value_parser = byte_count, requires = "rate")]
         burst: Option<u64>,
         /// Packets per second.

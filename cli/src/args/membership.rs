@@ -68,7 +68,7 @@ pub(crate) struct Invite {
     /// How many hosts the token admits: at most 1024, or a million with --ephemeral.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(crate) uses: u32,
-    /// Make the hosts short-lived: one that stays silent for so long, as in 10m, is removed, and its subnet is free again.
+    /// Make the hosts short-lived: one that stays silent for this long, as in 10m, is removed, and its subnet is free again.
     #[arg(long, value_name = "TIME", value_parser = silence)]
     pub(crate) ephemeral: Option<Duration>,
     /// How long the token is valid, as in 30m, 24h or 7d; a number alone means seconds.
@@ -145,7 +145,7 @@ pub(crate) enum Token {
         /// Its id, as `token list` shows it.
         id: String,
     },
-    /// Withdraw a token; hosts it admitted stay members.
+    /// Revoke a token; hosts it admitted stay members.
     Revoke {
         /// Its id, as `token list` shows it.
         id: String,
@@ -163,7 +163,7 @@ pub(crate) enum Cert {
     },
     /// Ask an issuer for a new certificate for this host now.
     Renew,
-    /// Cut a member off for good: its key is never accepted again.
+    /// Revoke a member permanently: its key is never accepted again.
     Revoke {
         /// The member's name or host id.
         member: String,
@@ -181,7 +181,7 @@ pub(crate) enum Node {
     },
     /// Install this release on another host over SSH, and make it a member; run it on an issuer.
     Add(NodeAdd),
-    /// Give a member the rights that sites, proxies, addresses and rules give to its name; run it on an issuer.
+    /// Give a member the permissions that sites, proxies, addresses and rules grant to its name; run it on an issuer.
     Grant {
         /// The member's name or host id.
         member: String,
@@ -199,12 +199,12 @@ pub(crate) enum Node {
         /// The member's name or host id.
         member: String,
     },
-    /// Cut a member off for good, and free its subnets after 31 days if this issuer admitted it.
+    /// Revoke a member permanently, and free its subnets after 31 days if this issuer admitted it.
     #[command(visible_alias = "forget")]
     Rm {
         /// The member's name or host id.
         member: String,
-        /// Vouch that no stranger has its keys. Otherwise a proxy that it ran replaces its inner authority and its
+        /// Confirm that no outsider has its keys. Otherwise a proxy that it ran replaces its inner authority and its
         /// public certificates.
         #[arg(long)]
         retired: bool,
@@ -267,10 +267,10 @@ pub(crate) enum Ca {
     },
     /// Replace the authority's key; the old one stays trusted until `--finish`.
     Rotate {
-        /// Retire the old key: what it signed counts no more.
+        /// Retire the old key: what it signed is no longer trusted.
         #[arg(long)]
         finish: bool,
-        /// Cut off hosts that have no certificate of the new key; each has to join anew.
+        /// Cut off hosts that have no certificate from the new key; each has to rejoin.
         #[arg(long, requires = "finish")]
         force: bool,
     },
@@ -291,13 +291,13 @@ pub(crate) struct NewRecoveryKey {
     pub(crate) file: PathBuf,
     #[command(flatten)]
     pub(crate) passphrase: Passphrase,
-    /// The file of the present recovery key, which hands over to the new one on all hosts.
+    /// The file of the current recovery key, which hands over to the new one on all hosts.
     #[arg(long, value_name = "FILE")]
     pub(crate) replace: Option<PathBuf>,
     /// A file of mode 0600 with that key's passphrase; default: ask on the terminal.
     #[arg(long, value_name = "PATH", requires = "replace")]
     pub(crate) old_passphrase_file: Option<PathBuf>,
-    /// Make a key although the present one is not at hand. Each other host then needs `ca pin`.
+    /// Create a key even if the current one is not available. Each other host then needs `ca pin`.
     #[arg(long, conflicts_with = "replace")]
     pub(crate) force: bool,
 }
@@ -333,5 +333,5 @@ fn past_time(text: &str) -> Result<Timestamp, String> {
             Timestamp::from(now - age)
         }
     };
-    if time <= Timestamp::from(now) { Ok(time) } else { Err("that time has not come yet; it is in UTC".to_owned()) }
+    if time <= Timestamp::from(now) { Ok(time) } else { Err("that time is in the future; times are in UTC".to_owned()) }
 }

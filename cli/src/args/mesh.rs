@@ -45,10 +45,10 @@ pub(crate) struct HttpWords {
     /// Set one key of those rules, as a line of TOML: --set timeout=2s, --set fault.status=503. This implies --http.
     #[arg(long = "set", alias = "http-set", value_name = "KEY=VALUE")]
     pub(crate) http_set: Vec<String>,
-    /// Take such a key away.
+    /// Remove a key from those rules.
     #[arg(long = "unset", alias = "http-unset", value_name = "KEY")]
     pub(crate) http_unset: Vec<String>,
-    /// Take the change of its rules back after this time, unless `changes confirm` is run.
+    /// Roll back the change to its rules after this time, unless `changes confirm` is run.
     #[arg(long, value_name = "TIME", value_parser = duration, requires = "in_mesh")]
     pub(crate) confirm: Option<Duration>,
 }

@@ -17,7 +17,7 @@ pub(crate) enum Nat {
         /// An address of the overlay, or a container by its name, id or DNS name.
         #[arg(value_name = "TARGET:PORT")]
         target: Target,
-        /// Who asks: by this the port can be found again.
+        /// The owner, by which the port can be looked up later.
         #[arg(long, default_value = "cli")]
         owner: String,
     },

@@ -8,7 +8,7 @@ use overlay_wire::gossip::NetworkMode;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Network {
-    /// Make a network, or take part in one that another host made.
+    /// Create a network, or join one that another host created.
     #[command(visible_alias = "create")]
     Add(NetworkCreate),
     /// Every network of the cluster.
@@ -18,7 +18,7 @@ pub(crate) enum Network {
         /// The network's name.
         name: String,
     },
-    /// Take this host out of a network; refused while endpoints here use it. The last host ends it.
+    /// Take this host out of a network; refused while endpoints here use it. It is deleted when the last host leaves.
     Rm {
         /// The network's name.
         name: String,
@@ -32,7 +32,7 @@ pub(crate) struct NetworkCreate {
     /// Confine its addresses to this part of the overlay; a pool of one family makes a network of that family.
     #[arg(long, value_name = "PREFIX", value_delimiter = ',')]
     pub(crate) pool: Vec<Prefix>,
-    /// No way to the outside, whatever the policy says.
+    /// No external access, whatever the policy says.
     #[arg(long)]
     pub(crate) internal: bool,
     /// How its containers on one host are linked.
@@ -66,11 +66,11 @@ pub(crate) enum Ipam {
     List,
     /// Check the leases against the links and each other. Exits with 10 if a fault remains.
     Check {
-        /// Put right what is found.
+        /// Fix the problems that are found.
         #[arg(long)]
         fix: bool,
     },
-    /// Free an address that rests after use, is remembered for a container, or is reserved.
+    /// Free an address that is in cooldown, is remembered for a container, or is reserved.
     Release {
         /// The address.
         address: IpAddr,

@@ -11,7 +11,7 @@ use super::{NameOr, lifetime, name_or_address};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Policy {
-    /// The active rules here, and whose they are.
+    /// The active rules here, and where they come from.
     #[command(visible_alias = "list")]
     Show,
     /// Check a file of rules. Without a daemon, names are not checked.
@@ -24,10 +24,10 @@ pub(crate) enum Policy {
         /// A file of rules, one per line, `default ACTION` among them; `-` for standard input.
         #[arg(required_unless_present = "reset")]
         file: Option<PathBuf>,
-        /// Go back by itself after this time, as in 60s or 5m, unless `policy confirm` comes before.
+        /// Roll back after this time, as in 60s or 5m, unless `policy confirm` is run.
         #[arg(long, value_name = "TIME", value_parser = lifetime, conflicts_with = "local")]
         confirm: Option<Duration>,
-        /// This host alone: its own policy, which counts where the cluster has none.
+        /// This host alone: its own policy, which applies if the cluster has none.
         #[arg(long)]
         local: bool,
         /// With --local: go back to the policy of the configuration file.
@@ -38,9 +38,9 @@ pub(crate) enum Policy {
     Confirm,
     /// Apply an earlier revision again on all hosts.
     Rollback {
-        /// The revision, as `policy status` lists them; 0: no policy of the cluster, each host's own counts.
+        /// The revision, as `policy status` lists them; 0: no cluster policy, so each host's own applies.
         revision: u64,
-        /// Go back by itself after this time unless `policy confirm` comes before.
+        /// Roll back after this time, unless `policy confirm` is run.
         #[arg(long, value_name = "TIME", value_parser = lifetime)]
         confirm: Option<Duration>,
     },
@@ -63,12 +63,12 @@ pub(crate) enum Policy {
         #[arg(long, group = "action")]
         delete: bool,
     },
-    /// Print a policy that allows the recorded flows, and nothing else. Your own refusals stay.
+    /// Print a policy that allows the recorded flows, and nothing else. Your own rules that refuse traffic are kept.
     Suggest {
         /// Only for this compose project; the policy stays as it is for all other containers.
         #[arg(long, value_name = "NAME")]
         project: Option<String>,
-        /// Print the present file with only the lines added that it lacks: the shadow policy if one runs, or else the active one.
+        /// Print the current file with only the missing lines added: the shadow policy if one runs, or else the active one.
         #[arg(long, conflicts_with = "project")]
         missing: bool,
     },
@@ -85,7 +85,7 @@ pub(crate) enum Policy {
         /// Apply the shadow policy, and end it.
         #[arg(long, group = "action")]
         enforce: bool,
-        /// With --enforce: go back by itself after this time unless `policy confirm` comes before.
+        /// With --enforce: roll back after this time, unless `policy confirm` is run.
         #[arg(long, value_name = "TIME", value_parser = lifetime, requires = "enforce", conflicts_with_all = ["file", "stop"])]
         confirm: Option<Duration>,
         /// End it, and remove its findings.
@@ -106,7 +106,7 @@ pub(crate) enum Policy {
         /// The source port.
         #[arg(long, default_value_t = 40_000)]
         source_port: u16,
-        /// Judge by this host's policy alone (the only kind of test so far).
+        /// Evaluate only this host's policy (the only kind of test so far).
         #[arg(long)]
         local: bool,
     },

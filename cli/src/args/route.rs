@@ -41,7 +41,7 @@ pub(crate) enum Route {
         /// The member's name or host id.
         member: String,
     },
-    /// Who claims a prefix or address, and which claim counts.
+    /// Who claims a prefix or address, and which claim wins.
     #[command(visible_alias = "show")]
     Why {
         /// A container, pod, service, host, device, address or prefix.

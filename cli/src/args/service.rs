@@ -36,10 +36,10 @@ pub(crate) struct ServiceWords {
     /// A port, as `[NAME=]PORT[:TARGET][/tcp|udp]`; several with commas. Without one, those of its instances.
     #[arg(short, long = "port", value_name = "PORT", value_delimiter = ',')]
     pub(crate) ports: Vec<ServicePort>,
-    /// No address of its own: its name stands for its instances.
+    /// No address of its own: its name resolves to its instances.
     #[arg(long)]
     pub(crate) headless: bool,
-    /// Its own address, instead of the one that follows from its name.
+    /// Its own address, instead of the one derived from its name.
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
     pub(crate) vip: Vec<IpAddr>,
     /// How an instance is chosen: rr, random, least_conn, maglev, source_hash or ewma.
@@ -48,16 +48,16 @@ pub(crate) struct ServiceWords {
     /// How long a client keeps its instance after its last connection; 0s: not at all.
     #[arg(long, value_name = "TIME")]
     pub(crate) affinity: Option<Span>,
-    /// When near instances are preferred.
+    /// When nearby instances are preferred.
     #[arg(long, value_enum)]
     pub(crate) locality: Option<LocalityWord>,
-    /// How long connections of an instance that is taken out may last.
+    /// How long connections may last once their instance is out of rotation.
     #[arg(long, value_name = "TIME")]
     pub(crate) drain: Option<Span>,
     /// What becomes of the connections of an instance that fails its checks.
     #[arg(long, value_enum)]
     pub(crate) on_fail: Option<OnFailWord>,
-    /// How many other instances are tried for a connect that fails.
+    /// How many other instances are tried when a connection attempt fails.
     #[arg(long, value_name = "COUNT")]
     pub(crate) connect_retries: Option<u8>,
     /// The most connections from one host at once; 0: no limit.
@@ -97,7 +97,7 @@ impl ServiceWords {
     }
 }
 
-/// When near instances are preferred.
+/// When nearby instances are preferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum LocalityWord {
     /// Never.
@@ -123,7 +123,7 @@ impl From<LocalityWord> for LocalityMode {
 pub(crate) enum OnFailWord {
     /// They are reset at once.
     Reset,
-    /// They go on as long as they can.
+    /// They stay open as long as possible.
     Keep,
 }
 
@@ -203,28 +203,28 @@ pub(crate) struct InstanceWords {
     /// Its address lies outside this host's prefixes.
     #[arg(long)]
     pub(crate) external: bool,
-    /// Claim a site with the words of a container's labels: --site host=a.example.com --site settings=login.
+    /// Claim a site with the same keys as a container's labels: --site host=a.example.com --site settings=login.
     #[arg(long, value_name = "WORD=VALUE")]
     pub(crate) site: Vec<String>,
     /// Check it by connecting to this address or local container, or to itself with `-`.
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub(crate) check_tcp: Option<String>,
-    /// Check it by asking for this page: an URL, or a path at its own address.
+    /// Check it by requesting this page: a URL, or a path at its own address.
     #[arg(long, value_name = "URL")]
     pub(crate) check_http: Option<String>,
-    /// It has to be told that it is well at least this often: `overlayctl check pass`.
+    /// A TTL check, which must be marked as passing at least this often: `overlayctl check pass`.
     #[arg(long, value_name = "TIME")]
     pub(crate) check_ttl: Option<Span>,
     /// The time between two checks.
     #[arg(long, value_name = "TIME", default_value = "10s")]
     pub(crate) interval: Span,
-    /// The longest that a check takes.
+    /// The timeout for each check.
     #[arg(long, value_name = "TIME", default_value = "2s")]
     pub(crate) timeout: Span,
     /// Failures in a row until it is critical.
     #[arg(long, default_value_t = 3)]
     pub(crate) fall: u8,
-    /// Successes in a row until it is well again.
+    /// Successes in a row until it is healthy again.
     #[arg(long, default_value_t = 2)]
     pub(crate) rise: u8,
 }
@@ -262,7 +262,7 @@ impl Check {
 pub(crate) struct CheckReport {
     /// The check's id.
     pub(crate) id: String,
-    /// Anything for people.
+    /// A human-readable note.
     #[arg(long, default_value = "")]
     pub(crate) note: String,
 }

@@ -112,10 +112,10 @@ pub(crate) struct SharedWords {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct SettingWords {
-    /// Set a key, as a line of TOML. KEY=@FILE reads a text from a file.
+    /// Set a key, as a line of TOML. KEY=@FILE reads the value from a file.
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
-    /// Take a setting away.
+    /// Remove a setting.
     #[arg(long, value_name = "KEY")]
     pub(crate) unset: Vec<String>,
     #[command(flatten)]

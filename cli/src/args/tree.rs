@@ -50,7 +50,7 @@ pub(crate) fn usage_error(error: &clap::Error, words: &[OsString]) -> ApiError {
         }
         (ErrorKind::InvalidSubcommand, _) if more.is_empty() && !path.is_empty() => (first.to_owned(), verbs),
         (_, Some(cause)) => (first.trim_end_matches(&format!(": {cause}")).to_owned(), cause.to_string()),
-        _ if more.is_empty() => (first.to_owned(), format!("the command line does not fit `overlayctl{path}`")),
+        _ if more.is_empty() => (first.to_owned(), format!("invalid arguments for `overlayctl{path}`")),
         _ => (first.to_owned(), more.join("; ")),
     };
     let shows = if path.is_empty() { "lists every command" } else { "shows how to use it" };

@@ -47,7 +47,7 @@ impl Assessment {
 pub(super) fn send(context: &mut Context<'_>, request: Request) -> Result<Response, Failure> {
     let refuse_opening = context.assessment == Assessment::Refuse;
     if refuse_opening && request.is_change() && !request.can_be_assessed() {
-        return Err(cannot_tell("it cannot be told what this command opens").into());
+        return Err(cannot_tell("cannot determine what this command opens").into());
     }
     if context.assessment == Assessment::Off || !request.can_be_assessed() {
         return retry::send(context, &request);

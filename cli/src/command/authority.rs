@@ -36,7 +36,7 @@ pub(super) fn cert(context: &mut Context<'_>, verb: Cert) -> Outcome {
             if context.output.json {
                 context.output.object("cert-list", &serde_json::json!({ "certificates": certificates }))?;
             } else {
-                context.output.table(&table(&certificates), "no certificates: this cluster is made by its files")?;
+                context.output.table(&table(&certificates), "no certificates: this cluster is defined by configuration files")?;
             }
             Ok(exit::OK)
         }
@@ -92,7 +92,7 @@ pub(super) fn ca(context: &mut Context<'_>, verb: Ca) -> Outcome {
             }
             if room <= LOW_CAPACITY {
                 context.output.remark(&format!(
-                    "this host can admit {room} more hosts: make no more exports here, those of before stay good; each holds room \
+                    "this host can admit {room} more hosts: make no more exports here; earlier ones stay valid, and each holds capacity \
                      that `overlayctl ca import` on another member brings back"
                 ));
             }
@@ -129,7 +129,7 @@ fn show_authority(context: &mut Context<'_>) -> Outcome {
             keys.iter().map(|(id, count)| serde_json::json!({ "id": id, "certificates": count })).collect();
         context.output.object("ca", &serde_json::json!({ "keys": keys, "issuers": issuers }))?;
     } else if keys.is_empty() {
-        context.output.note("no authority: this cluster is made by its files")?;
+        context.output.note("no authority: this cluster is defined by configuration files")?;
     } else {
         let key = |(id, count): (&&str, &usize)| ("key", format!("{id} (certificates: {count})"));
         let fields: Vec<_> = keys.iter().map(key).chain([("issuers", units::list(&issuers))]).collect();
@@ -174,7 +174,7 @@ fn undone(path: &Path, failure: Failure) -> Failure {
 }
 
 fn cannot_write(path: &Path, error: &std::io::Error) -> ApiError {
-    let next = "choose a path that does not exist yet, in a directory you may write to, on a disk with room";
+    let next = "choose a path that does not exist yet, in a directory you may write to, on a disk with free space";
     ApiError::new(Code::Io, format!("cannot write {}", path.display()), error.to_string(), next)
 }
 

@@ -187,8 +187,8 @@ fn overtaken(written: &PolicyWritten, status: &ClusterPolicyStatus) -> Result<()
     let author = status.author.as_deref().unwrap_or("another host");
     Err(ApiError::new(
         Code::Conflict,
-        format!("revision {} of the policy was overtaken", written.revision),
-        format!("{author} published revision {} at the same time, and that one counts on all hosts", status.revision),
+        format!("revision {} of the policy was superseded", written.revision),
+        format!("{author} published revision {} at the same time, and that one applies on all hosts", status.revision),
         "compare with `overlayctl policy diff FILE`, and apply again if that is still wanted",
     )
     .into())
@@ -203,7 +203,7 @@ fn headline(status: &ClusterPolicyStatus) -> String {
         Some(revision) => format!("revision {revision}"),
     };
     match status.stage {
-        PolicyStage::None => "the cluster has no policy: each host's own counts".to_owned(),
+        PolicyStage::None => "the cluster has no policy: each host's own applies".to_owned(),
         PolicyStage::Settled => head,
         PolicyStage::OnTrial => {
             format!("{head}; back to {before} in {} s unless confirmed", status.left_s.unwrap_or(0))

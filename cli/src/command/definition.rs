@@ -65,7 +65,7 @@ pub(super) struct Settings<'a> {
 impl<'a> Settings<'a> {
     pub(super) fn parse(kind: Kind, set: &[String], unset: &'a [String]) -> Result<Self, ApiError> {
         if unset.iter().any(|key| key == "hosts") && !matches!(kind, Kind::SERVICE_RULES | Kind::MESH) {
-            let why = "it cannot be taken away; name other hosts with --hosts";
+            let why = "it cannot be removed; name other hosts with --hosts";
             return Err(usage(kind, Invalid::new("hosts", why)));
         }
 

@@ -79,7 +79,7 @@ fn host(context: &mut Context<'_>, undo: bool) -> Outcome {
     }
     let server = status.servers.first().map(ToString::to_string).unwrap_or_default();
     if server.is_empty() {
-        let why = "this host does not answer questions about names";
+        let why = "this host does not answer DNS queries";
         return Err(
             ApiError::new(Code::Unsupported, "there is no server to ask", why, "see `overlayctl status`").into()
         );

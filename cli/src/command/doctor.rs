@@ -29,7 +29,7 @@ pub(super) fn run(context: &mut Context<'_>, mode: DoctorMode, peer: Option<Stri
     if mode != DoctorMode::Undo {
         findings.extend(engine_findings(context));
     }
-    print(context.output, "doctor", &findings, "`overlayctl doctor --fix` puts right what it can")
+    print(context.output, "doctor", &findings, "`overlayctl doctor --fix` fixes what it can")
 }
 
 /// The engines that have overlay networks and cannot use them.

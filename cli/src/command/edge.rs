@@ -115,7 +115,7 @@ fn remove_rule(context: &mut Context<'_>, name: &str) -> Outcome {
     if !answer.changed {
         let what = format!("there is no egress rule `{name}`");
         let why = "no rule of this name was added with `egress add`; use kubectl to delete an EgressAddress";
-        return Err(ApiError::new(Code::NotFound, what, why, "see what there is with `overlayctl egress list`").into());
+        return Err(ApiError::new(Code::NotFound, what, why, "list them with `overlayctl egress list`").into());
     }
 
     definition::print_with_notes(context, answer, &format!("the egress rule {name} is removed"))

@@ -217,7 +217,7 @@ fn change(endpoint: String, words: Vec<String>) -> Result<LabelChange, ApiError>
     let (given, taken): (Vec<String>, Vec<String>) = words.into_iter().partition(|word| word.contains('='));
     let key = |word: String| match word.strip_suffix('-') {
         Some(key) if !key.is_empty() => Ok(key.to_owned()),
-        _ => Err(no_label(&word, "a label is KEY=VALUE, and KEY- takes it away")),
+        _ => Err(no_label(&word, "a label is KEY=VALUE, and KEY- removes it")),
     };
     let remove = taken.into_iter().map(key).collect::<Result<_, _>>()?;
     Ok(LabelChange { endpoint, set: labels(given)?, remove })

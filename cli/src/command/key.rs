@@ -45,7 +45,7 @@ fn written(path: &Path, error: &SecretError) -> ApiError {
             path.display()
         );
         let what = format!("{} exists", path.display());
-        return ApiError::new(Code::Conflict, what, "a key that is in use would be lost for ever", next);
+        return ApiError::new(Code::Conflict, what, "a key that is in use would be lost forever", next);
     }
     ApiError::new(
         Code::Io,

@@ -23,7 +23,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Limit) -> Outcome {
             context.change(call::limit::Set { selector, from, to }, &done)
         }
         Limit::Rm { selector } => {
-            let done = format!("{selector} is not limited any more");
+            let done = format!("{selector} is no longer limited");
             context.change(call::limit::Remove { selector }, &done)
         }
         Limit::List => {

@@ -211,10 +211,10 @@ impl<'a> RulesEdit<'a> {
             )),
             _ if updated.requested_text(&self.key).is_none() => None,
             None => {
-                Some(format!("there is no service {name} yet; this counts from its first instance or `service add` on"))
+                Some(format!("there is no service {name} yet; this takes effect with its first instance or `service add`"))
             }
             Some(service) if service.vips.is_empty() => {
-                Some(format!("requests for {name} do not pass the mesh while it has no virtual address"))
+                Some(format!("requests for {name} bypass the mesh while it has no virtual address"))
             }
             Some(_) => None,
         }

@@ -32,7 +32,7 @@ fn show(context: &mut Context<'_>, port: HostPort) -> Outcome {
     if ports.is_empty() {
         let what = format!("port {} is not published", port.port);
         let why = "no published port of this host has this number, address and protocol";
-        return Err(ApiError::new(Code::NotFound, what, why, "see what there is with `overlayctl nat list`").into());
+        return Err(ApiError::new(Code::NotFound, what, why, "list them with `overlayctl nat list`").into());
     }
     print(context, "nat-show", &ports, "")
 }
@@ -104,7 +104,7 @@ fn targets(context: &mut Context<'_>, host: Option<IpAddr>, target: &Target) -> 
     if found.is_empty() {
         let why = "no container has this name and an address of the wanted family";
         let next = "see `overlayctl endpoint list` on the container's host";
-        return Err(ApiError::new(Code::NotFound, format!("a port cannot lead to {name}"), why, next).into());
+        return Err(ApiError::new(Code::NotFound, format!("a port cannot be forwarded to {name}"), why, next).into());
     }
     Ok(found)
 }
@@ -117,7 +117,7 @@ fn remote_addresses(context: &mut Context<'_>, name: &str) -> Result<Vec<IpAddr>
     if ipv4_count > 1 || addresses.len() - ipv4_count > 1 {
         let why = format!("it has several addresses: {}", first_names(addresses.iter().map(IpAddr::to_string)));
         return Err(
-            ApiError::new(Code::NotFound, format!("a port cannot lead to {name}"), why, "give one of them").into()
+            ApiError::new(Code::NotFound, format!("a port cannot be forwarded to {name}"), why, "give one of them").into()
         );
     }
     Ok(addresses)

@@ -48,7 +48,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Node) -> Outcome {
         Node::Show { member } => show(context, member.as_deref()),
         Node::Add(words) => add::run(context, &words),
         Node::Grant { member } => {
-            let done = format!("{member} has the rights that go by its name");
+            let done = format!("{member} has the permissions granted to its name");
             context.change_membership(call::membership::NodeGrant { member }, &done)
         }
         Node::Promote { member, policy_only } => {
@@ -67,7 +67,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Node) -> Outcome {
             removal::revoke(context, &member, call::membership::NodeForget { member: member.clone() })
         }
         Node::Rm { member, retired: true } => {
-            let done = format!("{member} is cut off for good");
+            let done = format!("{member} is permanently revoked");
             context.change_membership(call::membership::NodeRetire { member }, &done)
         }
     }

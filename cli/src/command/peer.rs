@@ -80,7 +80,7 @@ fn set_endpoint(
     };
     let endpoint = Some(endpoint.to_owned()).filter(|endpoint| endpoint != "config");
     let request = |endpoint| call::PeerEndpoint { name: name.clone(), endpoint };
-    let done = format!("peer {name}: no endpoint by hand");
+    let done = format!("peer {name}: no manual endpoint");
     let Some((second, second_done)) = second else { return context.change(request(endpoint), &done) };
     let undo = vec![request(endpoint_by_hand(context, &name)?).into_request()];
     let first = context.call(request(endpoint))?;
@@ -104,7 +104,7 @@ fn take_endpoint(settings: &mut Vec<String>) -> Result<Option<String>, Failure> 
         [] => Ok(None),
         [one] => Ok(one.strip_prefix("endpoint=").map(str::to_owned)),
         _ => {
-            let why = "a member has one endpoint by hand, and is tried at all that it publishes besides";
+            let why = "a member has only one manual endpoint; those that it publishes are tried as well";
             Err(ApiError::new(Code::Usage, "endpoint is set twice", why, "give one; a name may have several addresses")
                 .into())
         }

@@ -53,7 +53,7 @@ pub(super) fn run(context: &mut Context<'_>, target: String, count: u32, size: u
         (Some(min), Some(max)) => {
             let mean = answered.iter().sum::<u64>() / answered.len() as u64;
             format!(
-                ", round trip {} / {} / {} (least, mean, most)",
+                ", round trip {} / {} / {} (min, avg, max)",
                 units::rtt(*min),
                 units::rtt(mean),
                 units::rtt(*max)

@@ -76,7 +76,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Plugin) -> Outcome {
 fn beside(name: &str, next: String) -> Result<PathBuf, ApiError> {
     let here = std::env::current_exe()
         .and_then(std::fs::canonicalize)
-        .map_err(|error| ApiError::new(Code::Io, "cannot tell where this program lies", error.to_string(), next))?;
+        .map_err(|error| ApiError::new(Code::Io, "cannot determine this program's path", error.to_string(), next))?;
     Ok(here.with_file_name(name))
 }
 
@@ -142,9 +142,9 @@ fn docker_remove(parts: DockerParts) -> Result<Vec<String>, Failure> {
 fn names_for_docker(context: &mut Context<'_>) -> Result<(Names, Option<String>), Failure> {
     let status = context.call(call::dns::Status)?;
     let Some(first) = status.servers.first() else {
-        let why = "this host does not answer questions about names";
+        let why = "this host does not answer DNS queries";
         let next = "join the overlay first (`overlayctl status`), or leave the names out: --no-dns";
-        return Err(ApiError::new(Code::Unsupported, "there is no server to tell dockerd of", why, next).into());
+        return Err(ApiError::new(Code::Unsupported, "there is no DNS server to configure in dockerd", why, next).into());
     };
     let doubt = host_firewall::check(*first)?;
     // Addresses of the host; dockerd takes either family. Without a search list of its own it passes on the host's.

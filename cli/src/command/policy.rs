@@ -174,7 +174,7 @@ fn read_file(path: &Path) -> Result<String, Failure> {
     if length > MAX_RULES_BYTES {
         let why =
             format!("it is too large: a policy has at most {} KiB of text, comments included", MAX_RULES_BYTES >> 10);
-        let next = "say the same with fewer rules: prefixes, labels and networks stand for many addresses";
+        let next = "use fewer rules: prefixes, labels and networks each cover many addresses";
         return Err(refused(why, next).into());
     }
     String::from_utf8(bytes).map_err(|error| refused(error.to_string(), "write the rules as UTF-8 text").into())

@@ -244,7 +244,7 @@ pub(super) fn attach(context: &mut Context<'_>, home: Home<'_>) -> Result<(), Fa
         &namespace,
         EndpointRequest { name, interface, netns, labels, ..EndpointRequest::default() },
     )?;
-    context.output.note(&format!("the proxy calls from {}", units::list(&lease.addresses)))
+    context.output.note(&format!("the proxy connects from {}", units::list(&lease.addresses)))
 }
 
 /// Removes a proxy's endpoint and its namespace.

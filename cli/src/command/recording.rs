@@ -84,7 +84,7 @@ fn losses(coverage: &Coverage) -> Vec<String> {
     let missed =
         (coverage.missed > 0).then(|| "some connections came too fast, or their container was not known".to_owned());
     let failures =
-        coverage.lacks_failures.then(|| "it has had no room for some refused or unanswered flows".to_owned());
+        coverage.lacks_failures.then(|| "it has had no space for some refused or unanswered flows".to_owned());
     gaps.chain(full).chain(missed).chain(failures).collect()
 }
 
@@ -181,7 +181,7 @@ pub(super) fn suggest(context: &mut Context<'_>, project: Option<&str>) -> Outco
         Some(name) if !has_project(&fetched.recordings, name) => {
             let (what, why) = (
                 format!("no flow of the project `{name}` is recorded"),
-                "no container with such a project has made or got a connection",
+                "no container with such a project has made or received a connection",
             );
             return Err(ApiError::new(
                 Code::NotFound,

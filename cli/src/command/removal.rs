@@ -12,7 +12,7 @@ use super::Context;
 use crate::args::Leave;
 use crate::output::{Failure, Outcome};
 
-const LEFT: &str = "this host is a member no more";
+const LEFT: &str = "this host is no longer a member";
 
 /// Revokes a member with this request, after a warning about the keys that will be replaced.
 pub(super) fn revoke(context: &mut Context<'_>, member: &str, request: impl Call<Answer = Done>) -> Outcome {
@@ -20,7 +20,7 @@ pub(super) fn revoke(context: &mut Context<'_>, member: &str, request: impl Call
     for proxy in Holder::find(context, Some(member)).proxies {
         warnings.push(format!("{member} has had its proxy's keys, so once it is revoked, {}", replacement(&proxy)));
     }
-    change_after_warnings(context, warnings, request, &format!("{member} is cut off for good"))
+    change_after_warnings(context, warnings, request, &format!("{member} is permanently revoked"))
 }
 
 pub(super) fn leave(context: &mut Context<'_>, words: &Leave) -> Outcome {

@@ -122,7 +122,7 @@ fn show(context: &mut Context<'_>, shown: &Shown<'_>) -> Result<(), Failure> {
     line(
         "address",
         if service.vips.is_empty() {
-            "none: its name stands for its instances".into()
+            "none: its name resolves to its instances".into()
         } else {
             units::list(&service.vips)
         },
@@ -137,7 +137,7 @@ fn show(context: &mut Context<'_>, shown: &Shown<'_>) -> Result<(), Failure> {
     match shown.mesh.first() {
         Some(first) => line("mesh", format!("HTTP at {}, by {}", shown.mesh_ports(), first.source)),
         None if shown.rules.is_some() => {
-            line("mesh", "asked for, but no port is in it; `overlayctl status` says why".into())
+            line("mesh", "requested, but no port is in it; `overlayctl status` says why".into())
         }
         None => {}
     }
@@ -149,7 +149,7 @@ fn show(context: &mut Context<'_>, shown: &Shown<'_>) -> Result<(), Failure> {
     );
     if !service.conflicts.is_empty() {
         let hosts: Vec<&str> = service.conflicts.iter().map(|said| said.host.as_str()).collect();
-        line("conflict", format!("{} said something else before, which does not count", units::list(&hosts)));
+        line("conflict", format!("{} had a conflicting definition, which is ignored", units::list(&hosts)));
     }
     let ServiceInfo { opened, active, retried, limited, refused, .. } = service;
     line(
@@ -279,7 +279,7 @@ fn registration(context: &mut Context<'_>, words: &InstanceWords) -> Result<Regi
         let known = context.call(call::service::Show { name: words.service.clone() }).unwrap_or_default();
         known.iter().flat_map(|service| &service.definition.ports).map(ServicePort::target).next().ok_or_else(|| {
             let why = format!("no port of {} is known on this host, so nothing can be checked", words.service);
-            refuse(why, "write the port behind the address, as in 10.42.1.7:8080, or define the service first")
+            refuse(why, "add the port after the address, as in 10.42.1.7:8080, or define the service first")
         })?
     } else {
         port

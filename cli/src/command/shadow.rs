@@ -22,7 +22,7 @@ pub(super) fn replace(context: &mut Context<'_>, text: Option<String>) -> Outcom
 
     context.output.note(match (is_starting, changed) {
         (true, true) => "the shadow policy runs, and refuses nothing; `overlayctl policy shadow` lists what it would",
-        (true, false) => "unchanged: this shadow policy runs already",
+        (true, false) => "unchanged: this shadow policy is already running",
         (false, true) => "the shadow policy has ended",
         (false, false) => "unchanged: no shadow policy runs",
     })?;

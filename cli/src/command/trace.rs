@@ -188,7 +188,7 @@ fn watch(output: &mut Output, client: &mut Client, words: &Words) -> Result<(), 
         output.flush()?;
     }
     if seen == 0 && !output.json {
-        output.line("  live  no packet of this flow came by")?;
+        output.line("  live  no packet of this flow was seen")?;
     }
     Ok(())
 }

@@ -289,7 +289,7 @@ fn membership(request: &MembershipRequest) -> Answer {
             answer(MembershipResponse::Export(Export { file: SecretText::new("QUJD".into()), room: 128 }))
         }
         MembershipRequest::CaRecover(_) => answer(MembershipResponse::Recovery(recovery())),
-        MembershipRequest::CertRevoke { .. } => note("02020202020202020202020202020202 is cut off for good"),
+        MembershipRequest::CertRevoke { .. } => note("02020202020202020202020202020202 is permanently revoked"),
         _ => Response::Done { changed: true, notes: vec![] },
     }])
 }
@@ -424,7 +424,7 @@ pub(crate) fn answer(request: &Request) -> Answer {
         }]),
         Request::Nat(NatRequest::Unpublish(_)) => Response::Done {
             changed: true,
-            notes: vec!["0.0.0.0:8080/tcp to 10.42.1.4:80 is not published any more".into()],
+            notes: vec!["0.0.0.0:8080/tcp to 10.42.1.4:80 is no longer published".into()],
         },
         Request::Definition(DefinitionRequest::Lost) => Response::LostVersions(lost_versions()),
         Request::Edge(_) => Response::Edge(edge()),
@@ -453,7 +453,7 @@ pub(crate) fn answer(request: &Request) -> Answer {
             here: true,
             hosts: ["h1", "h2"].map(network_host).to_vec(),
             endpoints: vec!["web".into()],
-            notes: vec!["hosts want different things of it".into()],
+            notes: vec!["hosts disagree about it".into()],
         }]),
         Request::Ipam(IpamRequest::Show) => Response::Ipam(IpamResponse::Usage(
             [

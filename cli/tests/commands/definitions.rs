@@ -129,7 +129,7 @@ fn unreached_host_is_named_after_the_line_of_success() {
         ("service add new", "service new is defined"),
         ("service set web --no-public", "service web has no public address"),
         ("service set web --http", "the rules of service web are active"),
-        ("service rm web", "service web is no more"),
+        ("service rm web", "service web is removed"),
         ("egress rm mail", "the egress rule mail is removed"),
     ] {
         let (daemon, writes) = daemon(Vec::new());

@@ -160,7 +160,7 @@ fn policy_check_without_a_daemon_finds_all_but_unknown_names() {
         ctl(&none, &["policy", "check", file.to_str().expect("text")])
     };
     let output = check("allow tcp/22 from host:h9 to any\nallow any from any to any\ndeny tcp/80 from any to any\n");
-    let shadowed = "no problems, rules: 3\n  rule 3: never decides, because rule 2 already matches all it matches\n";
+    let shadowed = "no problems, rules: 3\n  rule 3: never applies, because rule 2 already matches all it matches\n";
     assert_eq!((code(&output), stdout(&output).as_str()), (0, shadowed));
     assert!(stderr(&output).starts_with("note: names of hosts, networks and services were not checked"));
     assert_eq!(code(&check("permit all\n")), 2);

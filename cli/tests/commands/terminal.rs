@@ -78,6 +78,6 @@ fn every_list_fits_100_columns() {
 #[test]
 fn hidden_column_is_named_and_a_pipe_gets_it() {
     let daemon = wordy_daemon();
-    assert!(on_terminal(&daemon, "peer list", "1").contains("note: no room for HANDSHAKE"));
+    assert!(on_terminal(&daemon, "peer list", "1").contains("note: not enough space for HANDSHAKE"));
     assert_eq!(on_terminal(&daemon, "peer list | cat", "1"), include_str!("../golden/peer-list.txt"));
 }

@@ -59,7 +59,7 @@ impl Checker {
                 self.problem(&key, format!("{prefix} is the whole address space"), "a smaller prefix");
             }
             if let Some(other) = parts.overlay.pool[..index].iter().find(|other| other.overlaps(prefix)) {
-                self.problem(&key, format!("{prefix} overlaps {other}"), "pool prefixes that share no address");
+                self.problem(&key, format!("{prefix} overlaps {other}"), "pool prefixes that do not overlap");
             }
         }
         for (index, prefix) in parts.node.prefixes.iter().enumerate() {
@@ -74,14 +74,14 @@ impl Checker {
                 self.problem(&key, what, &format!("length {longest} or shorter"));
             }
             if let Some(other) = parts.node.prefixes[..index].iter().find(|other| other.overlaps(prefix)) {
-                self.problem(&key, format!("{prefix} overlaps {other}"), "own prefixes that share no address");
+                self.problem(&key, format!("{prefix} overlaps {other}"), "local prefixes that do not overlap");
             }
         }
         let mut announced = BTreeSet::new();
         for (index, prefix) in parts.node.announce.iter().enumerate() {
             let key = format!("node.announce[{index}]");
             if !announced.insert(*prefix) {
-                self.problem(&key, format!("{prefix} is written twice"), "each prefix once");
+                self.problem(&key, format!("{prefix} is listed twice"), "each prefix once");
             }
             if parts.node.prefixes.contains(prefix) {
                 let what = format!("{prefix} is already announced as this host's own prefix");
@@ -227,8 +227,8 @@ impl Checker {
         // A name may resolve to a trusted address.
         let are_fixed = !endpoints.is_empty() && endpoints.len() == self.origins.written_endpoints().len();
         if any_plain && !trusted.is_empty() && are_fixed && !endpoints.iter().any(|e| is_trusted(e.ip())) {
-            let what = "no own endpoint lies inside overlay.trusted_underlay".to_owned();
-            self.problem("node.endpoints", what, "an own underlay address that is trusted, or no unencrypted peer");
+            let what = "no endpoint of this host is inside overlay.trusted_underlay".to_owned();
+            self.problem("node.endpoints", what, "a local underlay address that is trusted, or no unencrypted peer");
         }
     }
 
@@ -283,7 +283,7 @@ impl Checker {
         ];
         for (index, (key, table)) in tables.iter().enumerate() {
             if (253..=255).contains(table) {
-                self.problem(key, format!("{table} is a table of the kernel"), "a table of our own, as in 1001");
+                self.problem(key, format!("{table} is reserved by the kernel"), "an unreserved table, as in 1001");
             }
             if tables[..index].iter().any(|(_, other)| other == table) {
                 self.problem(key, format!("{table} is used twice"), "three different tables");

@@ -262,7 +262,7 @@ impl Format<Vec<Prefix>> for PrefixPerFamily {
                 return Err("two of one family".to_owned());
             }
             match list.iter().find(|prefix| prefix.len() > if prefix.is_ipv4() { 29 } else { 125 }) {
-                Some(prefix) => Err(format!("{prefix} has no room")),
+                Some(prefix) => Err(format!("{prefix} is too small")),
                 None => Ok(list),
             }
         });

@@ -185,7 +185,7 @@ fn cross_checks_refuse_what_does_not_fit_together() {
             "endpoints = [\"192.0.2.1:51821\"]",
             "endpoints = [\"203.0.113.1:51821\"]",
             "node.endpoints",
-            "no own endpoint",
+            "no endpoint of this host",
         ),
         (
             "cluster = \"prod\"",
@@ -228,7 +228,7 @@ fn cross_checks_refuse_what_does_not_fit_together() {
         ),
         ("announce = [\"192.168.7.0/24\"]", "announce = [\"224.0.0.0/24\"]", "node.announce", "never routed"),
         ("[limits]", "[plumbing]\nmark_socket = 0x100\n[limits]", "plumbing.mark_socket", "mark_container too"),
-        ("[limits]", "[plumbing.tables]\nlocal = 254\n[limits]", "plumbing.tables.local", "table of the kernel"),
+        ("[limits]", "[plumbing.tables]\nlocal = 254\n[limits]", "plumbing.tables.local", "reserved by the kernel"),
     ] {
         let text = replaced(from, to);
         let found = text.lines().any(|line| line.contains(&format!(": {key}: ")) && line.contains(part));

@@ -75,7 +75,7 @@ fn io_error(error: &std::io::Error) -> ApiError {
         Code::Io,
         "the change cannot be stored",
         error.to_string(),
-        "make room, or make the state directory writable; nothing was changed",
+        "free disk space, or make the state directory writable; nothing was changed",
     )
 }
 
@@ -93,7 +93,7 @@ fn refused(problems: &Problems) -> ApiError {
 }
 
 pub(crate) fn config_error(problems: &Problems) -> ApiError {
-    ApiError::new(Code::Config, "the configuration has problems", problems.to_string(), "correct the lines named")
+    ApiError::new(Code::Config, "the configuration has problems", problems.to_string(), "correct the lines listed")
 }
 
 #[cfg(test)]

@@ -34,7 +34,7 @@ impl Right {
             | (Self::Mesh, Request::MeshProxy(_) | Request::Proxy(ProxyRequest::Lookup { .. })) => None,
             (Self::Proxy | Self::Mesh, _) => Some("the proxy's user may only watch its tables and report"),
             _ if request.is_change() && self < Self::Change => {
-                Some("this changes something, and members of overlay may only look")
+                Some("this request makes changes, and the overlay group is read-only")
             }
             _ => None,
         }

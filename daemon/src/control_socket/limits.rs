@@ -66,15 +66,15 @@ impl ConnectionLimits {
     /// Takes a slot for a user, or returns the refusal to send.
     pub(super) fn take(&self, uid: u32, right: Right) -> Result<ConnectionSlot, ApiError> {
         if matches!(right, Right::Proxy | Right::Mesh) {
-            let slot = self.proxy.take(uid).ok_or_else(|| busy(PROXY, "that is as many as the proxy may have"))?;
+            let slot = self.proxy.take(uid).ok_or_else(|| busy(PROXY, "that is the limit for the proxy"))?;
             return Ok((slot, None));
         }
 
-        let slot = self.all.take(uid).ok_or_else(|| busy(ALL, "that is as many as the daemon allows"))?;
+        let slot = self.all.take(uid).ok_or_else(|| busy(ALL, "that is the limit for the daemon"))?;
         match (right < Right::Change).then(|| self.read_only.take_units(uid, 1)).transpose() {
             Ok(read_only) => Ok((slot, read_only)),
-            Err(Exceeded::Total) => Err(busy(READ_ONLY, "that is as many as users who may only look have together")),
-            Err(Exceeded::PerClient) => Err(busy(OF_ONE, "that is as many as one user who may only look has")),
+            Err(Exceeded::Total) => Err(busy(READ_ONLY, "that is the limit for all read-only users together")),
+            Err(Exceeded::PerClient) => Err(busy(OF_ONE, "that is the limit for one read-only user")),
         }
     }
 

@@ -150,7 +150,7 @@ impl Server {
                     continue;
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "a control connection is of nobody");
+                    tracing::debug!(%error, "a control connection has no peer credentials");
                     continue;
                 }
             };
@@ -320,7 +320,7 @@ async fn answer_in_time(backend: &impl Backend, caller: Caller, request: Request
             Code::Timeout,
             format!("no answer within {} s{caveat}", deadline.as_secs()),
             "the daemon is busy with something that takes longer",
-            "try again; if it stays, read the daemon's journal",
+            "try again; if it persists, read the daemon's journal",
         )),
     }
 }
@@ -439,8 +439,8 @@ async fn send(stream: &mut UnixStream, reply: Reply) -> Result<(), FrameError> {
     let frame = match frame_of(reply) {
         Err(FrameError::TooLarge(length)) => frame_of(Reply::Error(ApiError::new(
             Code::Unsupported,
-            format!("the answer has {length} bytes, more than the {MAX_REPLY_BYTES} that one may have"),
-            "there are too many objects for one answer",
+            format!("the response has {length} bytes, more than the limit of {MAX_REPLY_BYTES}"),
+            "there are too many objects for one response",
             "ask for less, as with a selector or a limit",
         )))?,
         other => other?,
@@ -493,7 +493,7 @@ fn explain(error: &FrameError) -> Option<ApiError> {
             Code::Timeout,
             "the request did not arrive in time",
             format!("a request must arrive within {} s once begun", REQUEST_DEADLINE.as_secs()),
-            "send it whole",
+            "send the whole request at once",
         )),
         FrameError::Io(_) | FrameError::Truncated => None,
     }

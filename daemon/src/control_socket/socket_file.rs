@@ -85,7 +85,7 @@ fn bind_for(path: &Path, mode: u32, group: Option<u32>) -> Result<UnixListener, 
             && let Err(error) = std::os::unix::fs::chown(&fresh, None, Some(gid))
         {
             // Only root may give a file to a group it is not in; members of the group then have no access.
-            tracing::warn!(%error, gid, path = %path.display(), "the socket stays without its group");
+            tracing::warn!(%error, gid, path = %path.display(), "the socket's group could not be set");
         }
         listener.set_nonblocking(true)?;
         std::fs::rename(&fresh, path)

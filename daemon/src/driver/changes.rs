@@ -154,7 +154,7 @@ impl Driver {
             return Err(ApiError::new(
                 Code::RestartNeeded,
                 "nothing was changed",
-                format!("{} takes effect at a restart only", restart.join(", ")),
+                format!("{} takes effect only after a restart", restart.join(", ")),
                 "run `overlayctl upgrade`, or restart overlayd for [paths] and overlay.cluster; or revert these values and reload",
             ));
         }
@@ -198,7 +198,7 @@ impl Driver {
     pub(super) async fn handle_worker_event(&mut self, event: WorkerEvent) {
         let events = &self.parts.events;
         match event {
-            WorkerEvent::DeviceLost => events.warn("device-lost", None, "the TUN device vanished; it is made again"),
+            WorkerEvent::DeviceLost => events.warn("device-lost", None, "the TUN device disappeared; recreating it"),
             WorkerEvent::DeviceBack => match self.parts.plumbing.reconcile().await {
                 Ok(_) => events.info("device-back", None, "addresses and routes are back"),
                 Err(error) => events.warn("device-back", None, error.to_string()),
@@ -211,7 +211,7 @@ impl Driver {
                     events.warn(
                         "underlay-loop",
                         None,
-                        "our own datagrams came back through the TUN and were dropped; rules are looked at again",
+                        "our own datagrams came back through the TUN and were dropped; rechecking the rules",
                     );
                     // The outcome is reported by the plumbing itself.
                     let _ = self.parts.plumbing.reconcile().await;

@@ -58,7 +58,7 @@ impl Underlay {
         match opened {
             Ok(uplinks) => self.uplinks = Some(uplinks),
             Err(error) => {
-                let why = format!("own addresses are looked at every 10 s only: {error}");
+                let why = format!("local addresses are polled only every 10 s: {error}");
                 parts.events.warn("underlay-not-watched", None, why);
             }
         }

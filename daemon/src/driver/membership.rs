@@ -82,7 +82,7 @@ pub(crate) fn enter(
     gossip.set_membership(membership(saved, is_issuer), now).map_err(|error| {
         ApiError::new(
             Code::Identity,
-            "this host's membership does not count",
+            "this host's membership is not valid",
             error.to_string(),
             "`overlayctl leave`, then join again with a new token; keep a backup of identity.key with the state",
         )
@@ -213,7 +213,7 @@ impl MembershipLink {
         match event {
             GossipEvent::MemberAdded { host } => {
                 let name = gossip.member(*host).map_or_else(|| host.to_string(), |member| member.name);
-                events.info("member-added", Some(&name), "its certificate is of a trusted authority");
+                events.info("member-added", Some(&name), "its certificate is from a trusted authority");
                 self.has_unsaved_changes = true;
             }
             GossipEvent::EphemeralRemoved { host } => {
@@ -225,7 +225,7 @@ impl MembershipLink {
             }
             GossipEvent::MemberRevoked { host } if self.removed.take() == Some(*host) => {}
             GossipEvent::OwnIdentityRevoked if gossip.is_own_removed() => {
-                events.warn("removed", None, "this short-lived host was removed: no member talks to it any more");
+                events.warn("removed", None, "this short-lived host was removed: members no longer talk to it");
                 self.must_save = true;
             }
             GossipEvent::MemberRevoked { host } => {
@@ -238,7 +238,7 @@ impl MembershipLink {
                     Severity::Error,
                     "revoked",
                     None,
-                    "an authority revoked this host: no member talks to it any more; `overlayctl leave` makes it new",
+                    "an authority revoked this host: members no longer talk to it; `overlayctl leave` resets it",
                 );
                 self.must_save = true;
             }
@@ -279,9 +279,9 @@ impl MembershipLink {
                 Severity::Error,
                 "clock",
                 None,
-                "most certificates are out of their time at once, so this host's clock must be wrong: they all count for now",
+                "most certificates are outside their validity period, so this host's clock must be wrong: all are accepted for now",
             ),
-            GossipEvent::ClockSuspected { suspected: false } => events.info("clock", None, "certificates are judged again"),
+            GossipEvent::ClockSuspected { suspected: false } => events.info("clock", None, "certificate validity is checked again"),
             GossipEvent::RecordChanged { key } => {
                 self.has_unsaved_changes = true;
                 if key.kind == RecordKind::HOST && key.owner != parts.host_facts.id && !self.must_save {

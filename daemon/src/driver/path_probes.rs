@@ -118,12 +118,12 @@ fn record(events: &EventLog, name: &str, before: Findings, after: Findings) {
     let events = &events;
     match after.path_mtu {
         same if same == before.path_mtu => {}
-        Some(mtu) => events.warn("path-mtu", Some(name), format!("packets above {mtu} bytes vanish on the way")),
+        Some(mtu) => events.warn("path-mtu", Some(name), format!("packets above {mtu} bytes are lost on the path")),
         None => events.info("path-mtu", Some(name), "packets as large as the route allows arrive again"),
     }
     match (before.runs == Runs::Spoiled, after.runs == Runs::Spoiled) {
-        (false, true) => events.warn("segmentation-off", Some(name), "runs of datagrams are lost; they go one by one"),
-        (true, false) => events.info("segmentation-on", Some(name), "runs of datagrams arrive again"),
+        (false, true) => events.warn("segmentation-off", Some(name), "batched datagrams are lost; sending them one by one"),
+        (true, false) => events.info("segmentation-on", Some(name), "batched datagrams arrive again"),
         _ => {}
     }
 }

@@ -23,7 +23,7 @@ pub(crate) const SUBJECTS: [(RecordKind, &str, &str, &str); 13] = [
     (RecordKind::IDENTITIES, "labels", "labelled addresses", "rules about labels deny these containers"),
     (RecordKind::SERVICES, "instances", "instances", "they get no connections"),
     (RecordKind::DEFINITIONS, "definitions", "definitions of services", "the services lack their ports and settings"),
-    (RecordKind::REISSUED, "certificates", "reissued certificates", "changed grants and rights do not apply"),
+    (RecordKind::REISSUED, "certificates", "reissued certificates", "changed grants and permissions do not apply"),
     (RecordKind::EDGE_STANCES, "edge_stances", "edge addresses", "this host is not known as their announcer"),
     (
         RecordKind::EGRESS_SOURCES,
@@ -83,7 +83,7 @@ fn problems(found: &Shortfalls, name_of: impl Fn(HostId) -> String, now: Instant
             "only a part of what this host publishes reaches {}",
             first_names(found.too_old.iter().map(|host| name_of(*host)))
         ),
-        why: format!("releases before 0.3.0 have no room for some {}", beyond.join(", some ")),
+        why: format!("releases before 0.3.0 have no space for some {}", beyond.join(", some ")),
         next: "upgrade overlayd there".to_owned(),
     });
     let is_overdue = |it: &&MissingDocument| !it.has_room || now.saturating_duration_since(it.since) > DOCUMENT_TIMEOUT;

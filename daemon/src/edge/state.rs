@@ -43,7 +43,7 @@ impl EdgeState {
         let (file, loaded) = Slots::open(directory, FILE, VERSION)?;
         let saved = loaded.map_or(Ok(Vec::new()), |loaded| serde_json::from_slice(&loaded.payload));
         let saved = saved.unwrap_or_else(|error| {
-            tracing::error!(cause = %error, "the saved edge addresses cannot be read; members will tell them again");
+            tracing::error!(cause = %error, "the saved edge addresses cannot be read; members will resend them");
             Vec::new()
         });
         let book = Book::load(saved);

@@ -123,7 +123,7 @@ impl FlowWatch {
         let cursor = request.cursor.map_or_else(|| log.cursor_at(now_ms, request.back_ms), |it| log.resume(it));
         let mut gaps = Vec::new();
         if let Some(until) = log.missed_after(cursor) {
-            gaps.push(format!("some flows up to {} came too fast to be noted", Timestamp::from_unix_ms(until)));
+            gaps.push(format!("some flows up to {} came too fast to be recorded", Timestamp::from_unix_ms(until)));
         }
         let is_wanted = |verdict| request.filter.verdicts.is_empty() || request.filter.verdicts.contains(&verdict);
         if let Some(until) = log.forgotten_after(cursor.after, is_wanted) {

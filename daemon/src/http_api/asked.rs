@@ -73,7 +73,7 @@ impl Question {
         let is_said = |name: &&str| pairs.get(name).is_some_and(|value| !["", "default"].contains(&value));
         if let Some(name) = FILTERS.into_iter().find(|name| is_said(name)) {
             return Err(bad(format!(
-                "{name}: it is not supported, and an answer that ignores it would be a wrong one"
+                "{name}: it is not supported, and ignoring it would give a wrong response"
             )));
         }
         if let Some(other) = pairs.get("dc").filter(|dc| !dc.is_empty() && *dc != datacenter) {

@@ -141,7 +141,7 @@ async fn register(
 ) -> Answer {
     let kind = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     if kind.contains("xml") {
-        let message = "registrations are taken as JSON: tell the client to encode them so";
+        let message = "registrations must be JSON: configure the client to send JSON";
         return Err(Refusal::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
     }
     let registration = http.read_body(&by, move |by| eureka::registration(&app, &body, by)).await?;

@@ -42,16 +42,16 @@ pub(super) fn may_read(path: &str) -> Result<(), Refusal> {
     if is_below(path, &OPEN) && !is_below(path, &CLOSED) {
         return Ok(());
     }
-    Err(forbidden("this is open to users of the host alone"))
+    Err(forbidden("this is open only to users of the host"))
 }
 
 pub(super) fn may_write(path: &str, may_register: bool) -> Result<(), Refusal> {
     if !may_register {
-        let message = "containers find services here and register none: the host's administrator allows that with \
+        let message = "containers can look up services here but not register them: the host's administrator allows that with \
                     `containers = \"register\"` in [services]";
         return Err(forbidden(message));
     }
-    if is_below(path, &WRITABLE) { Ok(()) } else { Err(forbidden("this is open to users of the host alone")) }
+    if is_below(path, &WRITABLE) { Ok(()) } else { Err(forbidden("this is open only to users of the host")) }
 }
 
 /// The client of a request: a container's address, or `None` for a user of the host.
@@ -84,7 +84,7 @@ impl By {
         if target == Some(own) {
             return Ok(());
         }
-        Err(forbidden(&format!("a container has itself checked and nobody else: write its address, {own}")))
+        Err(forbidden(&format!("a container can only register checks on itself: use its address, {own}")))
     }
 }
 
@@ -99,7 +99,7 @@ impl HttpState {
         let mut attachment = None;
         if let Some(own) = by.container() {
             if registration.address != own || registration.external {
-                return Err(forbidden(&format!("a container registers itself and nobody else: its address is {own}")));
+                return Err(forbidden(&format!("a container can only register itself: its address is {own}")));
             }
             registration.checks.iter().try_for_each(|check| by.check_target(check))?;
             attachment = Some(self.attachment_at(own).await?);

@@ -182,7 +182,7 @@ pub(crate) fn start(
 ) -> Result<(Vec<OwnServer>, JoinHandle<()>), Problem> {
     let problem = |error: std::io::Error| Problem {
         code: ProblemCode::HttpListen.into(),
-        what: format!("services cannot be had by HTTP at {address}"),
+        what: format!("the HTTP API cannot be served at {address}"),
         why: error.to_string(),
         next: "free the address, or set services.http to another one or to \"off\", and restart overlayd".to_owned(),
     };
@@ -230,7 +230,7 @@ impl Sockets {
         });
         Ok(Self {
             loopback,
-            file: file.inspect_err(|error| tracing::warn!(cause = %error, "services cannot be had by this file")).ok(),
+            file: file.inspect_err(|error| tracing::warn!(cause = %error, "the HTTP API cannot be served on this socket")).ok(),
             overlay: overlay.collect(),
         })
     }

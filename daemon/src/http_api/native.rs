@@ -83,7 +83,7 @@ impl HttpState {
 }
 
 pub(super) fn unexpected() -> Refusal {
-    Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "the daemon gave an answer of another kind")
+    Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "the daemon sent an unexpected response")
 }
 
 /// Reads a body, and names the field that is wrong.

@@ -36,7 +36,7 @@ impl Refusal {
 
     /// Too many blocking queries.
     pub(super) fn too_many() -> Self {
-        Self::new(StatusCode::TOO_MANY_REQUESTS, "too many requests wait for a change already; try again later")
+        Self::new(StatusCode::TOO_MANY_REQUESTS, "too many requests are already waiting for a change; try again later")
     }
 }
 

@@ -156,7 +156,7 @@ impl Server {
                     });
                 }
                 Err(error) => {
-                    tracing::debug!(cause = %error, "an HTTP connection was not taken");
+                    tracing::debug!(cause = %error, "an HTTP connection could not be accepted");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             }
@@ -236,10 +236,10 @@ fn check(local: IpAddr, request: &Request) -> Result<(), Refusal> {
             return Err(Refusal::new(StatusCode::FORBIDDEN, message));
         }
         RequestedHost::Unclear if is_by_file(request) && names_a_file(request.headers()) => {}
-        RequestedHost::Unclear => return Err(Refusal::new(StatusCode::BAD_REQUEST, "a request names one host")),
+        RequestedHost::Unclear => return Err(Refusal::new(StatusCode::BAD_REQUEST, "a request must name exactly one host")),
     }
     if !guest::is_read(request.method()) && is_of_a_page(request.headers()) {
-        return Err(Refusal::new(StatusCode::FORBIDDEN, "pages of other servers may change nothing here"));
+        return Err(Refusal::new(StatusCode::FORBIDDEN, "cross-origin requests may not make changes"));
     }
     may_ask(request)
 }
@@ -294,7 +294,7 @@ async fn with_body(
                 continue;
             }
             if length > SMALL_BYTES && share.is_none() {
-                let message = "too many large bodies are on their way already; try again later";
+                let message = "too many large request bodies are already in flight; try again later";
                 let room = memory.for_body(client, MAX_BODY_BYTES);
                 share = Some(room.ok_or_else(|| Refusal::new(StatusCode::TOO_MANY_REQUESTS, message))?);
             }
@@ -303,7 +303,7 @@ async fn with_body(
         Ok((bytes, share))
     };
     let taken = tokio::time::timeout(BODY_WITHIN, take).await;
-    let late = |_| Refusal::new(StatusCode::REQUEST_TIMEOUT, "the body did not come in time");
+    let late = |_| Refusal::new(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time");
     let (bytes, share) = taken.map_err(late)??;
     Ok((Request::from_parts(parts, Body::from(bytes)), share))
 }
@@ -320,7 +320,7 @@ async fn counted(response: Response, memory: &Memory, client: Option<IpAddr>) ->
     match bytes.and_then(|bytes| memory.for_answer(client, bytes)) {
         Some(bytes) => Response::from_parts(parts, Body::from(bytes)),
         None => {
-            let message = "too many large answers wait for their clients to take them; try again later";
+            let message = "too many large responses are waiting for clients to read them; try again later";
             Refusal::new(StatusCode::TOO_MANY_REQUESTS, message).into_response()
         }
     }

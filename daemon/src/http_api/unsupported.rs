@@ -7,11 +7,11 @@ use super::refusal::Refusal;
 
 /// Unsupported parts of Consul's API, with the reason to show.
 const MISSING: [(&str, &str); 7] = [
-    ("/v1/kv/", "the store of keys and values is read-only and empty"),
+    ("/v1/kv/", "the key/value store is read-only and empty"),
     ("/v1/session/", "there are no sessions and locks"),
     ("/v1/txn", "there are no transactions"),
     ("/v1/acl/", "there are no access tokens: the user of a program decides what it may change"),
-    ("/v1/connect/", "there is no mesh of proxies"),
+    ("/v1/connect/", "there is no Connect service mesh"),
     ("/v1/query", "there are no prepared queries"),
     ("/v1/event/", "there are no user events"),
 ];

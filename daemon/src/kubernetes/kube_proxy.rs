@@ -102,7 +102,7 @@ impl Observer {
 fn stale(mode: KubeProxyMode) -> Problem {
     Problem {
         code: ProblemCode::KubernetesProxy.into(),
-        what: format!("kube-proxy does not run, but its {mode} rules are still active"),
+        what: format!("kube-proxy is not running, but its {mode} rules are still active"),
         why: "they come before the overlay's, and send traffic from the node and from outside to endpoints that may be gone"
             .to_owned(),
         next: "run `kube-proxy --cleanup` on this node or reboot it; or start kube-proxy again".to_owned(),

@@ -54,7 +54,7 @@ pub(crate) fn blanket_rule(rules: &[Rule], pool: &[Prefix]) -> Option<Problem> {
     Some(Problem {
         code: ProblemCode::KubernetesRule.into(),
         what: format!("network policies have no effect on what rule {number} allows: `{rule}`"),
-        why: "the overlay's own rules are asked first, and the first one that matches decides".to_owned(),
+        why: "the overlay's own rules are evaluated first, and the first one that matches decides".to_owned(),
         next: "remove the rule or narrow it (`overlayctl policy show`, `overlayctl policy apply FILE`)".to_owned(),
     })
 }

@@ -47,7 +47,7 @@ pub(crate) fn to_save(number: u64, state: &[u8]) -> Result<CustodyResponse, ApiE
         return Err(ApiError::new(
             Code::Conflict,
             "the issuer's state is full",
-            format!("it would take {} bytes, and its Secret has room for {MAX_STATE_BYTES}", state.len()),
+            format!("it would take {} bytes, and its Secret can hold only {MAX_STATE_BYTES}", state.len()),
             "remove members that are gone with `overlayctl node rm`",
         ));
     }

@@ -36,7 +36,7 @@ pub(crate) fn found(
             Code::Invalid,
             "the cluster cannot be created",
             why,
-            "correct what is named, as in `overlayctl init prod --pool 10.42.0.0/16,fd42::/48`; nothing was changed",
+            "correct the reported problem, as in `overlayctl init prod --pool 10.42.0.0/16,fd42::/48`; nothing was changed",
         )
     };
     if !is_name(request.cluster.as_bytes()) || request.cluster.len() > MAX_NAME_BYTES {

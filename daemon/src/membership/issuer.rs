@@ -341,7 +341,7 @@ impl IssuerTask {
         // Anybody can send a JOIN, so the names are gathered only for a known token.
         let named = if issuer.may_allocate(datagram) { self.named_hosts.all() } else { BTreeMap::new() };
         match issuer.handle_join_among(datagram, &context, &named.into_keys().collect()) {
-            JoinDecision::Silent(why) => tracing::debug!(%from, ?why, "a request to join is met with silence"),
+            JoinDecision::Silent(why) => tracing::debug!(%from, ?why, "a join request is ignored"),
             JoinDecision::Answer { datagram, refusal, certificate } => {
                 if let Some(refusal) = refusal {
                     let cause = self.signer().map_or_else(|error| error.why, |_| refusal.to_string());
@@ -446,8 +446,8 @@ impl IssuerTask {
         self.reissue(pending).await?;
 
         let name = &held.certificate.name;
-        self.events.info("name-granted", Some(name), format!("{host} has the rights that go by this name"));
-        Ok(done(format!("{name} ({host}) has the rights that go by its name")))
+        self.events.info("name-granted", Some(name), format!("{host} has the permissions granted to this name"));
+        Ok(done(format!("{name} ({host}) has the permissions granted to its name")))
     }
 
     /// Publishes a revocation, and reports success only if gossip has accepted it.
@@ -456,7 +456,7 @@ impl IssuerTask {
         let places = held.as_ref().and_then(|held| self.named_hosts.all().remove(&held.certificate.name));
         let still_named = places.map(|places| {
             format!(
-                "its name stays in {}; invite a replacement with --name to give it those rights",
+                "its name stays in {}; invite a replacement with --name to give it those permissions",
                 first_names(places)
             )
         });
@@ -478,7 +478,7 @@ impl IssuerTask {
         }
         let unheard =
             self.is_alone().then(|| "no member answers: they will hear of it when they reach this host".to_owned());
-        Ok([format!("{name} is cut off for good")]
+        Ok([format!("{name} is permanently revoked")]
             .into_iter()
             .chain(still_named)
             .chain(its_tokens)

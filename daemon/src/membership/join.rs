@@ -87,7 +87,7 @@ pub(crate) async fn join(
     let mut seed = [0; 32];
     OsRng.fill_bytes(&mut seed);
     let joiner = Joiner::new(token, identity, name, seed, Instant::now(), JOIN_TIMEOUT).map_err(|error| {
-        ApiError::new(Code::Invalid, "the join cannot begin", error.to_string(), "correct what is named and try again")
+        ApiError::new(Code::Invalid, "the join cannot begin", error.to_string(), "correct the reported problem and try again")
     })?;
     let mut calls = Calls::start(&listeners, proxy, joiner.request(), config.plumbing.mark_socket);
     match exchange(joiner, config, (&mut calls, udp_port)).await? {
@@ -192,9 +192,9 @@ pub(crate) fn is_refusal(error: &ApiError, refusal: JoinRefusal) -> bool {
 
 fn refused(refusal: JoinRefusal) -> ApiError {
     let (why, next) = match refusal {
-        JoinRefusal::Expired => ("the token's time is over", "make a new one with `overlayctl invite` on the issuer"),
+        JoinRefusal::Expired => ("the token has expired", "make a new one with `overlayctl invite` on the issuer"),
         JoinRefusal::UsedUp => (
-            "the token admitted as many hosts as it may",
+            "the token has reached its usage limit",
             "make a new one with `overlayctl invite`; `overlayctl token list` there shows whom it admitted",
         ),
         JoinRefusal::NameTaken => (
@@ -211,11 +211,11 @@ fn refused(refusal: JoinRefusal) -> ApiError {
             "make a new token; a revoked host comes back with a new identity: move its identity.key away",
         ),
         JoinRefusal::Full => {
-            ("the cluster holds as many members as it can", "`overlayctl node rm` those that are gone")
+            ("the cluster has reached its member limit", "`overlayctl node rm` those that are gone")
         }
         JoinRefusal::Unavailable => (
             "the issuer could not store the admission",
-            "make room on the issuer's disk and try again: the token is still good",
+            "free space on the issuer's disk and try again: the token is still valid",
         ),
     };
     ApiError::new(Code::JoinRefused, format!("the issuer refuses this host: {}", refusal.name()), why, next)
@@ -227,7 +227,7 @@ fn no_answer(endpoints: &[SocketAddr]) -> ApiError {
         Code::JoinTimeout,
         format!("nobody answered within {} s", JOIN_TIMEOUT.as_secs()),
         format!(
-            "UDP to {listed} or back is filtered, overlayd does not run there, it does not know this token, it doubts its clock, or who answers \
+            "UDP to {listed} or back is filtered, overlayd does not run there, it does not know this token, it does not trust its clock, or the responder \
              does not hold the authority's key that the token names"
         ),
         "on the issuer: `overlayctl status` and `overlayctl token list`; then try again, also with the same token",
@@ -237,11 +237,11 @@ fn no_answer(endpoints: &[SocketAddr]) -> ApiError {
 /// Extends a timeout error for a token whose addresses are all in private networks that this host may have no route to.
 fn or_out_of_reach(error: ApiError) -> ApiError {
     let why = format!(
-        "{}; or no way leads there: the token has private addresses only, of a network that this host is not connected to",
+        "{}; or there is no route: the token has private addresses only, of a network that this host is not connected to",
         error.why
     );
     let next = format!(
-        "{}; where no way leads there, add `--at` with the public address of the issuer or of any member, and open its UDP port",
+        "{}; if there is no route, add `--at` with the public address of the issuer or of any member, and open its UDP port",
         error.next
     );
     ApiError { why, next, ..error }

@@ -71,7 +71,7 @@ impl Calls {
         }
         let why = format!("{}; TCP failed too ({})", error.why, failures.join("; "));
         let next =
-            format!("{}; if this network lets no UDP out, set relay.listen on a member and invite again", error.next);
+            format!("{}; if this network blocks outbound UDP, set relay.listen on a member and invite again", error.next);
         ApiError { why, next, ..error }
     }
 }

@@ -46,6 +46,6 @@ fn forget_encapsulations(config: &Config) -> Result<(), ApiError> {
     layer.member_encapsulation.clear();
     layer.store(&path).map_err(|error| {
         let next = "make the state directory writable; this host is still a member";
-        ApiError::new(Code::Io, "the settings of members cannot be taken back", error.to_string(), next)
+        ApiError::new(Code::Io, "the settings of members cannot be rolled back", error.to_string(), next)
     })
 }

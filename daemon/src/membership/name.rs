@@ -28,7 +28,7 @@ pub(crate) fn host_name(asked: Option<&str>) -> Result<String, ApiError> {
     {
         return Err(ApiError::new(
             Code::Invalid,
-            format!("`{name}` is not a host's name"),
+            format!("`{name}` is not a valid host name"),
             "a name has 1 to 63 lower-case letters, digits and hyphens, none of them at the ends",
             "give one with --name",
         ));

@@ -52,7 +52,7 @@ impl NamedHosts {
         let problem = |(name, places)| Problem {
             code: ProblemCode::NameNotGranted.into(),
             what: format!("{name} does not count as the host that is named in {}", first_names(places)),
-            why: "it chose that name itself when it joined, and rights do not come with a name".to_owned(),
+            why: "it chose that name itself when it joined, and a name alone grants no permissions".to_owned(),
             next: format!("if it is the machine that you mean, run `overlayctl node grant {name}` on an issuer"),
         };
         lacking.map(problem).collect()

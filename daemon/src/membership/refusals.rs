@@ -38,7 +38,7 @@ pub(super) fn refused(error: &IssuerError) -> ApiError {
         IssuerError::Reserved { .. } => {
             (Code::Conflict, "name another --subnet, or change that host's table in the file and apply it")
         }
-        IssuerError::Full("tokens") => (Code::Conflict, "withdraw tokens that are not needed any more"),
+        IssuerError::Full("tokens") => (Code::Conflict, "withdraw tokens that are no longer needed"),
         IssuerError::Full("certificates") => (Code::Conflict, "take hosts that are gone out with `overlayctl node rm`"),
         IssuerError::Full("revoked hosts") => {
             (Code::Conflict, "hosts stay revoked for ever; another issuer has a list of its own")
@@ -53,7 +53,7 @@ pub(super) fn refused(error: &IssuerError) -> ApiError {
         | IssuerError::NameTaken
         | IssuerError::Revoked
         | IssuerError::Rotation(_) => (Code::Conflict, "nothing was changed"),
-        IssuerError::Body(_) | IssuerError::Request(_) => (Code::Invalid, "correct what is named; nothing was changed"),
+        IssuerError::Body(_) | IssuerError::Request(_) => (Code::Invalid, "correct the reported problem; nothing was changed"),
     };
     ApiError::new(code, "the issuer refuses", error.to_string(), next)
 }
@@ -90,8 +90,8 @@ pub(super) fn private_only(endpoints: &[SocketAddr]) -> Option<String> {
 pub(super) fn clock_doubted() -> ApiError {
     ApiError::new(
         Code::NotReady,
-        "the issuer doubts its clock",
-        "most certificates are out of their time, and nothing is signed before it is known that the clock is right",
+        "the issuer does not trust its clock",
+        "most certificates are outside their validity period, and nothing is signed before it is known that the clock is right",
         "set the clock: `timedatectl set-ntp true`; where it is right, `overlayctl cert renew` here, and try again",
     )
 }
@@ -103,7 +103,7 @@ pub(super) fn not_renewed(names: &[&str]) -> ApiError {
     ApiError::new(
         Code::Conflict,
         "the old key is still needed",
-        format!("hosts without a certificate of the new one would be cut off, and have to join anew: {named}{more}"),
+        format!("hosts without a certificate of the new one would be cut off, and have to rejoin: {named}{more}"),
         "`overlayctl cert renew` on each, `overlayctl node rm` for those that are gone; or cut them off with `--force`",
     )
 }
@@ -111,7 +111,7 @@ pub(super) fn not_renewed(names: &[&str]) -> ApiError {
 pub(super) fn retired() -> ApiError {
     ApiError::new(
         Code::Conflict,
-        "this issuer's key no longer counts",
+        "this issuer's key is no longer trusted",
         "another issuer has replaced the authority's key, and members ignore what this one signs",
         "use the issuer that has the new key, or run `overlayctl ca export FILE` there and `overlayctl ca import FILE` here",
     )
@@ -139,7 +139,7 @@ pub(super) fn issuer_silent(name: &str) -> ApiError {
     ApiError::new(
         Code::Conflict,
         format!("the issuer {name} does not answer"),
-        "it may have replaced the key or revoked hosts meanwhile, and that would be lost",
+        "it may have replaced the key or revoked hosts in the meantime, and that would be lost",
         format!("bring it back, or run `overlayctl node rm {name}` if it is gone"),
     )
 }

@@ -123,7 +123,7 @@ impl Store {
             }
             overlay_routing::membership::StateError::Damaged => StateError::Damaged {
                 path: self.0.directory.path().join(ISSUER),
-                why: "its checksum fits and its content does not".to_owned(),
+                why: "its checksum matches, but its content is invalid".to_owned(),
             },
         })
     }

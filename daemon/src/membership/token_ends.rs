@@ -29,7 +29,7 @@ pub(super) fn warning(token: &TokenInUse, unix_now: u64) -> Option<Problem> {
     let expiry = Timestamp::from_unix_ms(token.expires.saturating_mul(1000)).to_short_string();
     let what = match token.end(unix_now)? {
         TokenEnd::Expiring => format!("token {id} expires at {expiry}"),
-        TokenEnd::Expired => format!("token {id} has expired at {expiry}"),
+        TokenEnd::Expired => format!("token {id} expired at {expiry}"),
         TokenEnd::FewUses(left) => format!("token {id} admits only {left} more hosts"),
         TokenEnd::Rotating => format!("token {id} ends with `overlayctl ca rotate --finish`"),
         TokenEnd::Retired => format!("token {id} has ended with the authority's old key"),

@@ -16,7 +16,7 @@ pub(crate) fn internal(what: &str, error: impl std::fmt::Display) -> ApiError {
 }
 
 pub(crate) fn plumbing_error(error: &overlay_plumbing::PlumbingError) -> ApiError {
-    ApiError::new(Code::Plumbing, "the host cannot be plumbed", error.to_string(), error.next())
+    ApiError::new(Code::Plumbing, "host networking cannot be set up", error.to_string(), error.next())
 }
 
 pub(crate) fn socket_error(error: SocketError) -> ApiError {
@@ -67,7 +67,7 @@ pub(crate) fn device_error(error: DeviceError) -> ApiError {
             Code::TunInUse,
             what,
             "two programs cannot share it",
-            format!("stop the other program, or set overlay.interface to another name than {name}"),
+            format!("stop the other program, or set overlay.interface to a name other than {name}"),
         ),
         DeviceError::Name { .. } => ApiError::new(
             Code::Config,
@@ -110,7 +110,7 @@ pub(crate) fn key_remedy(error: &SecretError) -> Option<String> {
 pub(crate) fn config_error(path: &Path, problems: &Problems) -> ApiError {
     let next = match problems.forbidden_file() {
         Some(file) => format!("let the daemon's user read it: `chmod 644 {file}`; the file holds no secrets"),
-        None => "correct the lines named and try again; overlayd --check FILE checks without starting".to_owned(),
+        None => "correct the lines listed and try again; overlayd --check FILE checks without starting".to_owned(),
     };
     ApiError::new(Code::Config, format!("{} cannot be used", path.display()), problems.to_string(), next)
 }

@@ -60,6 +60,6 @@ pub(crate) fn notify(state: &[sd_notify::NotifyState<'_>]) {
     }
     // Without a service manager there is nobody to tell.
     if let Err(error) = sd_notify::notify(state) {
-        tracing::debug!(cause = %error, "the service manager was not told");
+        tracing::debug!(cause = %error, "the service manager was not notified");
     }
 }

@@ -196,7 +196,7 @@ impl ConfigRequests {
         notes.extend(lost_protection(&before, &self.policy_state.in_force(&self.settings)));
         if let Some(cluster) = self.policy_state.state.load().tracker.in_force().filter(|rules| rules.text.is_some()) {
             let note =
-                format!("it is kept and not active: revision {} of the cluster's policy counts", cluster.revision);
+                format!("it is saved but not active: revision {} of the cluster's policy applies", cluster.revision);
             notes = vec![note];
         }
         notes.extend(self.plumbing_follows().await);

@@ -162,7 +162,7 @@ fn remove_unusable(ranges: &mut Vec<Prefix>, pool: &[Prefix]) -> Vec<Problem> {
 
 fn refused(error: ReceiveError) -> ApiError {
     let (code, next) = match error {
-        ReceiveError::OutOfSequence(_) => (Code::Conflict, "send the tables whole, in a new session"),
+        ReceiveError::OutOfSequence(_) => (Code::Conflict, "send the full tables in a new session"),
         ReceiveError::TooLarge => {
             (Code::Invalid, "delete Services, endpoints or policies; the tables from before stay active")
         }

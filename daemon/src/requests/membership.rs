@@ -124,7 +124,7 @@ impl MembershipRequests {
         }
         Err(ApiError::new(
             Code::NotIssuer,
-            "this cluster is made by its files",
+            "this cluster is defined by configuration files",
             "the file of every host names all members; there are no certificates",
             "add [[member]] entries, or create a cluster with `overlayctl init` on hosts without [node] in their files",
         ))
@@ -133,7 +133,7 @@ impl MembershipRequests {
     pub(super) fn already_member(&self) -> ApiError {
         let config = self.settings.config.load();
         let next = match config.role {
-            Role::Certified => "`overlayctl leave` gives the membership up",
+            Role::Certified => "`overlayctl leave` ends the membership",
             Role::Static | Role::Standby => {
                 "take [node], overlay.pool and [[member]] out of the file and restart overlayd"
             }
@@ -147,8 +147,8 @@ impl MembershipRequests {
         if config.role != Role::Certified {
             return Err(ApiError::new(
                 Code::ReadOnly,
-                "this host is a member by its file",
-                "the command line gives up only what `init` or `join` made",
+                "this host is a member through its configuration file",
+                "the command line can only undo what `init` or `join` did",
                 "take [node], overlay.pool and [[member]] out of the file and restart overlayd",
             ));
         }
@@ -157,7 +157,7 @@ impl MembershipRequests {
             return Err(ApiError::new(
                 Code::Conflict,
                 "this host holds the only copy of the authority's key",
-                "without it no host can be admitted, renewed or revoked any more",
+                "without it hosts can no longer be admitted, renewed or revoked",
                 "make a backup with `overlayctl ca export FILE`, or a second issuer with `overlayctl ca import`, and leave then",
             ));
         }
@@ -202,7 +202,7 @@ impl MembershipRequests {
                     Code::Timeout,
                     "no issuer renewed the certificate",
                     "no issuer answers, it could not store the new certificate, or its clock differs from this host's",
-                    "`overlayctl cert list` shows which hosts are issuers; it is tried again by itself",
+                    "`overlayctl cert list` shows which hosts are issuers; it is retried automatically",
                 ));
             }
             tokio::time::sleep(POLL).await;

@@ -282,9 +282,9 @@ fn log_change(caller: Caller, request: &Request) {
         _ => false,
     };
     if is_routine {
-        tracing::debug!(uid, pid, request = %request_name(request), "change asked for");
+        tracing::debug!(uid, pid, request = %request_name(request), "change requested");
     } else {
-        tracing::info!(uid, pid, request = %request_name(request), "change asked for");
+        tracing::info!(uid, pid, request = %request_name(request), "change requested");
     }
 }
 
@@ -298,7 +298,7 @@ fn not_found(what: &str, name: &str, list: &str) -> ApiError {
         Code::NotFound,
         format!("there is no {what} `{name}`"),
         format!("no {what} of this name is known here"),
-        format!("see what there is with `{list}`"),
+        format!("list them with `{list}`"),
     )
 }
 

@@ -40,12 +40,12 @@ impl From<RegistryError> for ApiError {
         let (code, next) = match &error {
             RegistryError::State(error) => return error.to_api(),
             RegistryError::Spec(_) => (Code::Invalid, "correct the value and try again"),
-            RegistryError::Unknown { .. } => (Code::NotFound, "see what there is with `overlayctl instance list`"),
+            RegistryError::Unknown { .. } => (Code::NotFound, "list them with `overlayctl instance list`"),
             RegistryError::OfFile { .. } => (Code::ReadOnly, "change the file and run `overlayctl config reload`"),
-            RegistryError::Full => (Code::Busy, "take instances away that are not used"),
+            RegistryError::Full => (Code::Busy, "remove unused instances"),
             RegistryError::NotOwn(_) => (Code::Permission, "use ids that no other instance on this host has"),
-            RegistryError::ShareUsed => (Code::Permission, "take one away first"),
-            RegistryError::NotTtl(_) => (Code::Invalid, "register the check with a TTL to tell it how it is"),
+            RegistryError::ShareUsed => (Code::Permission, "remove one first"),
+            RegistryError::NotTtl(_) => (Code::Invalid, "register the check with a TTL to set its status"),
         };
         Self::new(code, "nothing was changed", error.to_string(), next)
     }
@@ -191,7 +191,7 @@ impl ServiceRequests {
             let why = format!("{field}: this host's certificate grants it only {}", granted.unwrap_or_default());
             return refuse(
                 why,
-                "register it on a host that may, or invite this one anew with another label `services`",
+                "register it on a host that may, or invite this one again with a different `services` label",
             );
         }
         Ok(())
@@ -251,7 +251,7 @@ impl ServiceRequests {
                 let note = match () {
                     () if backend.draining && backend.drained_at > 0 => "draining",
                     () if backend.weight == 0 => "gets no new connections",
-                    () if backend.state.is_ejected(now_ms) => "connects to it failed; it is left out for a while",
+                    () if backend.state.is_ejected(now_ms) => "connections to it failed; it is temporarily ejected",
                     () => "",
                 };
                 let share = (u64::from(backend.weight) * 1000).checked_div(all).unwrap_or(0) as u32;

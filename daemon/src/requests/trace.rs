@@ -375,8 +375,8 @@ impl Tracer {
             }
             (Some(Owner::Member(host)), _) => Err(ApiError::new(
                 Code::Invalid,
-                format!("{} and {} are both not on this host", packet.src, packet.dst),
-                "a host tells only those whose packets it is about",
+                format!("{} and {} are both on other hosts", packet.src, packet.dst),
+                "a host answers only the hosts that the packet is from or to",
                 self.run_elsewhere(host, packet.src),
             )),
             (_, target) => {
@@ -514,7 +514,7 @@ impl Tracer {
             (true, _) => "none inside the overlay",
             (false, true) => "the source becomes the host's own address on its way out (masquerade)",
             (false, false) => {
-                "none (plumbing.masquerade = false): the network there must know the way back to the source"
+                "none (plumbing.masquerade = false): the network there must have a route back to the source"
             }
         };
         path.push(step("nat", TraceOutcome::Pass, text.to_owned()));
@@ -527,7 +527,7 @@ impl Tracer {
     /// The step that carries the packet to a peer.
     fn path_step(&self, name: &str, step: &impl Fn(&str, TraceOutcome, String) -> TraceStep) -> TraceStep {
         let Some(peer) = self.peer_report.peers().into_iter().find(|peer| peer.name == name) else {
-            return step("encapsulation", TraceOutcome::PathDown, format!("{name} is not known any more"));
+            return step("encapsulation", TraceOutcome::PathDown, format!("{name} is no longer known"));
         };
         let encapsulation = peer.carrier();
         let PeerStatus { endpoint, control, data, relay, no_direct_path, .. } = peer;
@@ -589,7 +589,7 @@ impl Tracer {
             {
                 "into the network behind this host, whose machines see this host's address there"
             } else {
-                "into the network behind this host, which must know the way back to the source"
+                "into the network behind this host, which must have a route back to the source"
             };
             return step(name, TraceOutcome::Pass, text.to_owned());
         }
@@ -611,7 +611,7 @@ impl Tracer {
                     }
                     return (
                         Vec::new(),
-                        Some(format!("{name} does not tell: by its records the packet is not this host's")),
+                        Some(format!("{name} declined: according to its records the packet is not this host's")),
                     );
                 }
                 Ok(Ok(Some(answer))) => {

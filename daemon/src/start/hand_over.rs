@@ -86,7 +86,7 @@ pub(super) async fn take(
     let mut silent = inheritance.make_sessions(&parts.peer_table, ports.sockets.first()).await?;
     let refused = inheritance.copy_flows(&parts.packet_path).await?;
     if refused > 0 {
-        let why = format!("{refused} flows have no room in the new tables; raise limits.conntrack_entries");
+        let why = format!("{refused} flows do not fit in the new tables; raise limits.conntrack_entries");
         parts.events.warn("flows-not-restored", None, why);
     }
     driver.load(inheritance.state().await?);

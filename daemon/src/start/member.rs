@@ -94,7 +94,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
             Err(refusal) => successor.dismiss(&refusal).await,
             Ok(Plan::StopFirst(why)) => break End::Replaced(successor, why),
             Ok(_) if !has_device => {
-                break End::Replaced(successor, "the TUN device was made anew meanwhile".to_owned());
+                break End::Replaced(successor, "the TUN device was recreated in the meantime".to_owned());
             }
             Ok(Plan::SideBySide(version)) => match hand_over::give(process, running, (*successor, version)).await {
                 Ok(next) => {
@@ -187,7 +187,7 @@ async fn stop(process: &Process, running: Running, plumbing_thread: JoinHandle<(
         let _ = parts.plumbing.hold().await;
         let _ = parts.plumbing.stop().await;
     } else if tokio::time::timeout(STOP_WITHIN, parts.plumbing.flush()).await.is_err() {
-        tracing::info!("the host plumbing was busy at the end; the next start goes on with it");
+        tracing::info!("the host plumbing was busy at shutdown; it resumes at the next start");
     }
 }
 

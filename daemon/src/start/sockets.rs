@@ -61,7 +61,7 @@ pub(super) fn open_sockets(config: &Config, descriptors: &Descriptors) -> Result
                 let notes =
                     descriptors.open(&name("notes"), Lifetime::Member, || segment_sizes::open(family, protocol, mark));
                 let notes = notes.inspect_err(|error| {
-                    tracing::debug!(cause = %error, "UDP that a network interface joins cannot be separated again");
+                    tracing::debug!(cause = %error, "UDP that a network interface coalesces cannot be segmented again");
                 });
                 raw.push(RawSocket { fd, family, protocol, notes: notes.ok().map(Arc::new) });
             }

@@ -250,7 +250,7 @@ impl Standby {
             Code::AlreadyMember,
             "this host is a member already",
             format!("it is a member of {}{why}", saved.cluster),
-            "`overlayctl leave` gives the membership up",
+            "`overlayctl leave` ends the membership",
         ))
     }
 
@@ -501,7 +501,7 @@ impl Backend for Standby {
 
                 clear_host(&config.paths.state_dir).await;
                 *self.failure.lock() = None;
-                Ok(Response::Done { changed: true, notes: vec!["this host is a member no more".to_owned()] })
+                Ok(Response::Done { changed: true, notes: vec!["this host is no longer a member".to_owned()] })
             }
             Request::Membership(MembershipRequest::Custody(request)) => self.custody(request).await,
             Request::Kubernetes(KubernetesRequest::Report { mut problems, .. }) => {
@@ -534,7 +534,7 @@ async fn clear_host(state_dir: &Path) {
     match Plumber::clear(state_dir, None).await {
         Ok(false) => {}
         Ok(true) => {
-            tracing::info!("this host is not a member any more: links, routes and tables of the overlay are removed")
+            tracing::info!("this host is no longer a member: links, routes and tables of the overlay are removed")
         }
         Err(errors) => tracing::warn!(cause = %errors, "something is left on the host"),
     }

@@ -222,7 +222,7 @@ impl Running {
         parts.coordinator.update(|coordinator| coordinator.handle_daemon_ports(descriptors.listening_ports()));
         servers.extend_from_slice(&self.names.servers);
         if parts.plumbing.serve(servers).await.is_err() {
-            tracing::warn!("questions of containers are not led to this host's servers: the host plumbing has stopped");
+            tracing::warn!("containers' queries are not redirected to this host's servers: the host plumbing has stopped");
         }
         let check_parts = Arc::new(CheckParts {
             gossip_view: parts.gossip_view.clone(),
@@ -351,7 +351,7 @@ fn serve_names(
         Err(error) => {
             let problem = Problem {
                 code: ProblemCode::Dns.into(),
-                what: "names are not answered on this host".into(),
+                what: "DNS is not served on this host".into(),
                 why: error.to_string(),
                 next: "restart overlayd; `dns.enabled = false` turns the server off".into(),
             };

@@ -77,7 +77,7 @@ impl Offloader {
 pub(crate) fn status(figures: &Figures, shared: &SharedRef) -> FastPathStatus {
     let Figures { flows, limit, counters, failure, underlay_failure } = figures;
     let captured = || shared.captures.is_active().then(|| "a capture is running, and sees every packet".to_owned());
-    let full = || (flows >= limit).then(|| "it is full; raise limits.conntrack_entries for more room".to_owned());
+    let full = || (flows >= limit).then(|| "it is full; raise limits.conntrack_entries for more capacity".to_owned());
     let restriction = || captured().or_else(full).or_else(|| underlay_failure.clone());
     FastPathStatus {
         enabled: failure.is_none(),

@@ -36,7 +36,7 @@ impl RuleNames {
         let (file, saved) = Slots::open(directory, FILE, VERSION)?;
         let parsed = saved.map_or(Ok(NameMemory::default()), |saved| serde_json::from_slice(&saved.payload));
         let loaded = Arc::new(parsed.unwrap_or_else(|error| {
-            tracing::error!(cause = %error, "the saved names of rules cannot be read; members will tell them again");
+            tracing::error!(cause = %error, "the saved names of rules cannot be read; members will resend them");
             NameMemory::default()
         }));
         let queue = Queue { newest: Arc::clone(&loaded), is_awaited: false, has_failed: false };

@@ -58,7 +58,7 @@ pub enum StateError {
         known: u16,
     },
     /// Neither slot holds an intact copy.
-    #[error("no copy of {path} is whole: {why}")]
+    #[error("no copy of {path} is intact: {why}")]
     Damaged {
         /// The file's path without the slot suffix.
         path: PathBuf,
@@ -77,7 +77,7 @@ impl StateError {
                 Code::Io,
                 format!("cannot use {}", path.display()),
                 why,
-                "make room, or make the state directory writable for the daemon's user",
+                "free disk space, or make the state directory writable for the daemon's user",
             ),
             Self::Foreign { path, .. } => ApiError::new(
                 Code::StateForeign,

@@ -39,7 +39,7 @@ pub fn next_boot_epoch(state_dir: &Path, clock_ms: u64) -> Result<BootEpoch, Api
         Ok(None) => 0,
         // Earlier releases left its mode to the umask, so this must not stop a start.
         Err(error @ (StateError::Foreign { .. } | StateError::Writable { .. })) => {
-            tracing::warn!(cause = %error, "the boot epoch is taken from the clock and written anew");
+            tracing::warn!(cause = %error, "the boot epoch is taken from the clock and rewritten");
             0
         }
         Err(error) => return Err(error.to_api()),

@@ -271,7 +271,7 @@ fn summary(restored: Restored, saved: SavedWhile, gap: Duration) -> String {
     };
     let Restored { flows, expired, refused } = restored;
     format!(
-        "{flows} flows are taken up again {:.1} s {how}; {expired} had expired, {refused} had no place",
+        "{flows} flows restored {:.1} s {how}; {expired} had expired, {refused} did not fit",
         gap.as_secs_f64()
     )
 }

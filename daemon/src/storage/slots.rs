@@ -173,7 +173,7 @@ impl Slots {
             return Ok(Slot::Damaged("it does not begin like a state file"));
         }
         if self.hash(head, payload) != hash {
-            return Ok(Slot::Damaged("its checksum does not fit"));
+            return Ok(Slot::Damaged("its checksum does not match"));
         }
         // The length is under the checksum; it is there for a reader that streams.
         let number = |range: std::ops::Range<usize>| {

@@ -157,7 +157,7 @@ async fn receive<T>(
 ) -> io::Result<T> {
     let (opened, mut messages) = (Instant::now(), 0_u32);
     loop {
-        let next = timeout(SILENCE, source.next()).await.map_err(|_| io::Error::other("it has fallen silent"))?;
+        let next = timeout(SILENCE, source.next()).await.map_err(|_| io::Error::other("it has stopped responding"))?;
         let is_cut = |error: &Error| matches!(error, Error::Io(cause) if cause.kind() == io::ErrorKind::UnexpectedEof);
         let next = next.filter(|next| !next.as_ref().is_err_and(is_cut));
         let message = next.ok_or_else(|| io::Error::other("the other end has closed it"))?.map_err(io::Error::other)?;

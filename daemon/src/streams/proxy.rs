@@ -28,7 +28,7 @@ where
         Some(200..=299) => Ok(()),
         Some(407) => Err(io::Error::other("it wants a valid user and password (407)")),
         Some(status) => Err(io::Error::other(format!("it answers CONNECT with status {status}"))),
-        None => Err(io::Error::other("its answer is not HTTP")),
+        None => Err(io::Error::other("its response is not HTTP")),
     }
 }
 

@@ -46,7 +46,7 @@ impl Door {
         let path = path_beside(control_socket);
         let listener =
             descriptors.listen_at(&path, Lifetime::Daemon, || bind_private(&path)).map_err(|it| it.to_api())?;
-        UnixListener::from_std(listener).map(Self).map_err(|error| internal("successors cannot be awaited", error))
+        UnixListener::from_std(listener).map(Self).map_err(|error| internal("cannot listen for a successor", error))
     }
 
     /// Waits for a process of root or the daemon's user. Others are disconnected unheard.
@@ -57,8 +57,8 @@ impl Door {
                 Ok((user, stream)) if may_take_over(user.uid()) => {
                     return Caller { stream, pid: user.pid().filter(|pid| *pid > 0) };
                 }
-                Ok((user, _)) => tracing::warn!(uid = user.uid(), "a user who may not take over has asked to"),
-                Err(error) => tracing::warn!(cause = %error, "a successor's connection was not taken"),
+                Ok((user, _)) => tracing::warn!(uid = user.uid(), "an unauthorized user tried to take over"),
+                Err(error) => tracing::warn!(cause = %error, "a successor's connection was not accepted"),
             }
             tokio::time::sleep(ACCEPT_PAUSE).await;
         }

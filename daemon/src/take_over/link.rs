@@ -77,7 +77,7 @@ impl LinkError {
     }
 
     pub(super) fn out_of_turn() -> Self {
-        Self::Damaged("a message came out of turn".to_owned())
+        Self::Damaged("a message arrived out of order".to_owned())
     }
 
     fn of(error: impl Into<io::Error>, timeout: Duration) -> Self {
@@ -226,7 +226,7 @@ impl Link {
                 Ok(Message::Descriptors(names)) if names.len() == fds.len() && fds.len() == usize::from(count) => {
                     Ok(Frame::Descriptors(names.into_iter().zip(fds).collect()))
                 }
-                Ok(Message::Descriptors(_)) => Err(damaged("descriptors are missing, perhaps for lack of room")),
+                Ok(Message::Descriptors(_)) => Err(damaged("descriptors are missing, perhaps for lack of space")),
                 Ok(message) => Ok(Frame::Message(message)),
             },
             _ => Err(damaged("a frame is of an unknown kind")),

@@ -255,15 +255,15 @@ impl Successor {
                     self.is_proven = true;
                     on_proof.take().into_iter().for_each(|call| call());
                 }
-                Ok(_) => break 'trial LinkError::out_of_turn().to_api("the successor failed its trial"),
-                Err(error) => break 'trial error.to_api("the successor failed its trial"),
+                Ok(_) => break 'trial LinkError::out_of_turn().to_api("the successor failed its probation"),
+                Err(error) => break 'trial error.to_api("the successor failed its probation"),
             }
             let lasted = self.running_since.get_or_insert_with(Instant::now).elapsed();
             if self.is_proven && lasted >= TRIAL || self.must_stop && lasted >= DRAIN {
                 return self.commit();
             }
             if lasted > PROVEN_WITHIN_AFTER_RESTART + SILENCE {
-                break failure("the successor failed its trial", "it did not say that it reaches the members");
+                break failure("the successor failed its probation", "it did not say that it reaches the members");
             }
         };
         self.take_back(&error).await
@@ -301,7 +301,7 @@ impl Successor {
     }
 }
 
-/// Tells the successor, `status` and the log that the take-over is off.
+/// Tells the successor, `status` and the log that the take-over was aborted.
 fn report(link: &Link, error: &ApiError, upgrades: &Upgrades, events: &EventLog) {
     upgrades.fail(error);
     link.send_last(&Message::Failed(error.clone()));

@@ -82,7 +82,7 @@ impl Trial {
                     // A predecessor that has died cannot take the host back.
                     Ok(Message::Commit) | Err(LinkError::Closed) => break,
                     other => {
-                        let error = other.err().unwrap_or_else(LinkError::out_of_turn).to_api("the take-over is off");
+                        let error = other.err().unwrap_or_else(LinkError::out_of_turn).to_api("the take-over was aborted");
                         eprintln!("{error}");
                         std::process::exit(error.exit().into());
                     }
@@ -95,7 +95,7 @@ impl Trial {
             trial.is_committed.send_replace(true);
         };
         let thread = std::thread::Builder::new().name("trial".into());
-        thread.spawn(await_verdict).map_err(|error| failure("the trial cannot begin", error))?;
+        thread.spawn(await_verdict).map_err(|error| failure("the successor's probation cannot begin", error))?;
         let trial = Arc::clone(self);
         tokio::spawn(async move {
             while !trial.is_committed() && (trial.is_stuck.load(Relaxed) || trial.link.send(&Message::Alive).is_ok()) {

@@ -232,7 +232,7 @@ impl Planner<'_> {
             let Allowed::Add(prefix) = allowed else { continue };
             if let Some(owner) = self.present.fixed.iter().find(|fixed| fixed.subnets.contains(prefix)) {
                 let what = format!("{prefix} belongs to {}", owner.name);
-                return Err(not_permitted(what, "choose another prefix, or take it away there first"));
+                return Err(not_permitted(what, "choose another prefix, or remove it there first"));
             }
             // A prefix has one peer: the last one that asks for it.
             for (other, peer) in self.plan.peers.iter_mut().enumerate() {

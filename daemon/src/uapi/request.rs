@@ -81,7 +81,7 @@ pub(super) enum ParseError {
     #[error("line {line} has a key that is unknown or out of place")]
     Key { line: usize },
     /// A value that does not fit its key.
-    #[error("line {line} has a value that does not fit its key")]
+    #[error("line {line} has an invalid value for its key")]
     Value { line: usize },
 }
 

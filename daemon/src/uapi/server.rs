@@ -102,7 +102,7 @@ pub(super) fn exposure(directory: &Path, readers: Option<u32>) -> Option<Problem
     let by_group = metadata.mode() & 0o020 != 0 && Some(metadata.gid()) == readers;
     let who = match metadata.mode() & 0o002 != 0 {
         true => "every user of this host",
-        false if by_group => "the group overlay, which may only look,",
+        false if by_group => "the group overlay, which is read-only,",
         false => return None,
     };
     let directory = directory.display();

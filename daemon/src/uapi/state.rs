@@ -229,7 +229,7 @@ fn write_secret(path: &Path, key: &Zeroizing<[u8; 32]>) -> Result<(), ApiError> 
             Code::Io,
             format!("{} cannot be written", path.display()),
             error,
-            "make room, or make the state directory writable; nothing was changed",
+            "free disk space, or make the state directory writable; nothing was changed",
         )
     };
     if let Some(directory) = path.parent() {

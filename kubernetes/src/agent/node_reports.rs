@@ -191,7 +191,7 @@ mod tests {
     #[test]
     fn node_is_not_ready_while_nft_cannot_install_the_tables() {
         let crashed =
-            |what| Problem { why: format!("nft died of signal 11 when it was to {what}"), ..bad_underlay("") };
+            |what| Problem { why: format!("nft was killed by signal 11 while trying to {what}"), ..bad_underlay("") };
         assert!(breakdown(&crashed(INSTALL_TABLES)).is_some_and(|it| it.why.contains("signal 11")));
         assert_eq!(breakdown(&crashed("list the rules")), None);
     }

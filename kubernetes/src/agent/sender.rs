@@ -180,7 +180,7 @@ impl Sender<'_> {
             self.daemon.call(call::kubernetes::Piece { position, changes, is_last }).await?;
             self.position = Some(position);
         }
-        tracing::info!(services, slices, "overlayd has the whole tables");
+        tracing::info!(services, slices, "overlayd has the full tables");
         self.state.problems.set("tables", Vec::new());
         // The node's readiness waits for this answer.
         self.next_check = Instant::now();

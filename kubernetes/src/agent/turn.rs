@@ -66,8 +66,8 @@ impl Turn {
     pub(super) fn readiness(&self) -> Result<(), ApiError> {
         let why = match *self.stage.lock() {
             Stage::BesideOlder | Stage::InCharge | Stage::Over => return Ok(()),
-            Stage::Waiting => "that of the node's other pod still carries the packets",
-            Stage::OnTrial => "that of the node's other pod watches it for ten seconds",
+            Stage::Waiting => "the overlayd in the node's other pod still carries the traffic",
+            Stage::OnTrial => "the overlayd in the node's other pod monitors it for ten seconds",
         };
         let next = "if this lasts, see `kubectl -n overlay-system logs POD`, and `overlayctl status` in the other pod";
         Err(ApiError::new(Code::NotReady, "this pod's overlayd has not taken over yet", why, next))

@@ -71,7 +71,7 @@ async fn serve_connection(peers: Peers, mut stream: UnixStream) -> io::Result<In
             }
             Err(_) => Err(ApiError::new(
                 Code::Timeout,
-                "this controller has no news of the proxies",
+                "this controller gets no updates about the proxies",
                 "it is cut off from the API server, or from the controller that feeds them",
                 "run the command in the pod that `kubectl -n overlay-system get lease overlay-gateway` names",
             )),
@@ -148,7 +148,7 @@ async fn respond(controller: &Controller, request: Request) -> Result<Response, 
         }
         _ => Err(ApiError::new(
             Code::Usage,
-            "this is the controller of the Gateways, and no daemon",
+            "this is the Gateway controller, not a daemon",
             "it answers only `tap`, `top`, and `trace` of a URL",
             "run other commands in a pod of the DaemonSet overlayd",
         )),

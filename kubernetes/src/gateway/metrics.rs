@@ -23,7 +23,7 @@ pub(super) fn page(state: &State) -> Page {
     for (verb, count) in &figures.requests {
         requests.sample(&[("verb", verb)], count);
     }
-    page.counter("overlay_gateway_api_failures_total", "Requests without an answer, or with 429 or 5xx.")
+    page.counter("overlay_gateway_api_failures_total", "Requests without a response, or with 429 or 5xx.")
         .sample(&[], figures.failures);
 
     add_proxies(&mut page, state);
@@ -78,7 +78,7 @@ fn add_certificates(page: &mut Page, state: &State) {
         expiry.sample(&[("secret_namespace", namespace), ("secret", name)], validity.not_after);
     }
 
-    let mut lifetime = page.gauge("overlay_gateway_certificate_lifetime_seconds", "A certificate's whole validity.");
+    let mut lifetime = page.gauge("overlay_gateway_certificate_lifetime_seconds", "A certificate's total lifetime.");
     for ((namespace, name), validity) in &certificates {
         lifetime.sample(&[("secret_namespace", namespace), ("secret", name)], validity.not_after - validity.not_before);
     }

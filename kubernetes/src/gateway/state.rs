@@ -132,7 +132,7 @@ impl Controller {
                 Feeder::Here => tracing::info!("this controller feeds the proxies"),
                 Feeder::Peer(address) => tracing::info!(%address, "another controller feeds the proxies"),
                 Feeder::Nobody => {
-                    tracing::warn!("neither the API server nor a controller answers, so proxies are sent away")
+                    tracing::warn!("neither the API server nor a controller answers, so proxies are turned away")
                 }
             }
             self.feeder.send_replace(feeder);

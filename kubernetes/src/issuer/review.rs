@@ -60,7 +60,7 @@ pub(super) fn check_subnets<'a>(
     ranges: &[Prefix],
 ) -> Result<(), ApiError> {
     if node.facts.subnets.is_empty() {
-        let next = "run kube-controller-manager with --allocate-node-cidrs and a --cluster-cidr that has room (kubeadm: \
+        let next = "run kube-controller-manager with --allocate-node-cidrs and a --cluster-cidr that has space (kubeadm: \
                     --pod-network-cidr), or set spec.podCIDRs of the Node";
         return Err(refusal(&node.name, "it has no podCIDR".to_owned(), next));
     }

@@ -28,7 +28,7 @@ pub(crate) fn update(path: &Path) -> io::Result<bool> {
         }
         let kept = path.with_extension("damaged");
         put(&kept, text, 0o644)?;
-        tracing::warn!(copy = %kept.display(), "the network list was damaged, and is written anew without other plugins");
+        tracing::warn!(copy = %kept.display(), "the network list was damaged, and is rewritten without other plugins");
     }
     let wanted = with_own_entry(found.clone().unwrap_or_else(|| json!({})));
     // Other installers format it their own way, and would answer every change.

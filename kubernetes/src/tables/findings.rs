@@ -65,8 +65,8 @@ impl Findings {
         if self.flaw_count > SHOWN_FLAWS {
             problems.push(Problem {
                 code: ProblemCode::KubernetesObject.into(),
-                what: "more objects have flaws than are shown".to_owned(),
-                why: format!("there are {} flaws in all", self.flaw_count),
+                what: "more objects have errors than are shown".to_owned(),
+                why: format!("there are {} errors in total", self.flaw_count),
                 next: "see `kubectl get events -A --field-selector reason=OverlayKubernetesObject`, and the reason \
                        OverlayKubernetesPolicy for policies"
                     .to_owned(),

@@ -130,7 +130,7 @@ impl Flaw {
             ),
             Self::TooManyAddresses(room) => (
                 format!("some external addresses of {object} are left out"),
-                format!("with its number of ports and source ranges there is room for {room}"),
+                format!("with its number of ports and source ranges the limit is {room}"),
                 "split it into several objects",
             ),
             Self::SourceRange(text) => (
@@ -164,11 +164,11 @@ impl Flaw {
                      {MAX_CLUSTER_ENTRIES}), so it only isolates {}",
                     if *isolates_namespace { "all pods of the namespace" } else { "its pods" }
                 ),
-                "delete or shorten NetworkPolicies of this namespace, the largest first; it comes back into force by itself",
+                "delete or shorten NetworkPolicies of this namespace, the largest first; it becomes active again automatically",
             ),
             Self::TooManyLabels => (
                 format!("{object} is left out"),
-                "it has too many labels or ports; a pod gets no traffic without itself and its namespace, and no rule \
+                "it has too many labels or ports; a pod gets no traffic if it or its namespace is left out, and no rule \
                  selects such a node"
                     .to_owned(),
                 "remove some of them",

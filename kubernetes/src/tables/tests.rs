@@ -292,7 +292,7 @@ fn unparsable_or_huge_object_is_reported_and_the_rest_stays() {
 fn many_findings_are_summarised() {
     let services: Vec<_> = (0..300).map(|number| service(&format!("s{number}"), "nonsense")).collect();
     let summary = findings(&store(&services, &[])).summary();
-    assert_eq!((summary.len(), &*summary[10].why), (11, "there are 300 flaws in all"));
+    assert_eq!((summary.len(), &*summary[10].why), (11, "there are 300 errors in total"));
 }
 
 #[test]

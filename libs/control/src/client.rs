@@ -50,7 +50,7 @@ pub enum ControlError {
     #[error("the request is too large")]
     TooLarge(usize),
     /// The answer is not a frame of this protocol.
-    #[error("unreadable answer: {0}")]
+    #[error("unreadable response: {0}")]
     Frame(FrameError),
     /// The daemon closed the connection.
     #[error("the daemon closed the connection")]
@@ -102,7 +102,7 @@ impl ControlError {
             Self::Timeout(_) => error(
                 Code::Timeout,
                 "the daemon is busy or stopped".to_owned(),
-                "try again; if it stays, `systemctl status overlayd` and its journal say more",
+                "try again; if it persists, `systemctl status overlayd` and its journal say more",
             ),
             Self::VersionSkew { theirs } => error(
                 Code::VersionSkew,
@@ -128,7 +128,7 @@ impl ControlError {
             Self::Api(api) => api.clone(),
             Self::Unexpected(_) => error(
                 Code::BadFrame,
-                "program and daemon do not fit together".to_owned(),
+                "this program and the daemon are incompatible".to_owned(),
                 "restart the daemon after an upgrade: `systemctl restart overlayd`",
             ),
         }

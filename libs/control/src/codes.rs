@@ -96,7 +96,7 @@ codes! {
         "Use the matching `list` command.";
     Conflict "CONFLICT" CONFLICT "The change conflicts with another setting."
         "Remove one of the two.";
-    Stale "STALE" CONFLICT "Another command changed the same definition meanwhile."
+    Stale "STALE" CONFLICT "Another command changed the same definition in the meantime."
         "Run the command again.";
     RestartNeeded "RESTART_NEEDED" CONFLICT "These changes cannot be reloaded."
         "Run `overlayctl upgrade`, restart the daemon, or undo them.";

@@ -263,7 +263,7 @@ problem_codes! {
         "IPv4 only."
         "Set `overlay.mtu` to 1,280 or more.";
     NameNotGranted "NAME_NOT_GRANTED" Host Flows
-        "Yes, but a host lacks the rights that definitions or rules give to the name that it chose."
+        "Yes, but a host lacks the permissions that definitions or rules give to the name that it chose."
         "If it is the machine that you mean, run `overlayctl node grant NAME` on an issuer.";
     NetworkConflict "NETWORK_CONFLICT" Host Flows
         "Yes."
@@ -314,11 +314,11 @@ problem_codes! {
         "Yes, but the proxy cannot do the named part of its work."
         "Follow the problem's next step.";
     ProxyOverloaded "PROXY_OVERLOADED" Host Flows
-        "Yes, but the proxy's idle connections and largest users give way."
+        "Yes, but the proxy's idle connections and heaviest users are shed."
         "Raise the named limit, or keep the named clients out.";
     RecordingIncomplete "RECORDING_INCOMPLETE" Host Flows
         "Yes, but a policy that is suggested from the recording may lack rules."
-        "Record a shorter time, or mend the named cause. `overlayctl policy record --delete` removes the recording.";
+        "Record a shorter time, or fix the named cause. `overlayctl policy record --delete` removes the recording.";
     RecordsFull "RECORDS_FULL" Host MayStop
         "Not to the containers or instances that other hosts do not learn of."
         "Stay within [the limits](limits.md#what-one-host-publishes).";
@@ -326,7 +326,7 @@ problem_codes! {
         "Not to some containers or instances of the named hosts."
         "Run the command shown.";
     RecoveryKeyRival "RECOVERY_KEY_RIVAL" Host Flows
-        "Yes, but an issuer announces another recovery key than this host has pinned."
+        "Yes, but an issuer announces a recovery key other than the one this host has pinned."
         "[Pin the right one](membership.md#the-recovery-key) with `overlayctl ca pin`.";
     RelayListen "RELAY_LISTEN" Host Flows
         "Yes, but hosts without UDP cannot connect here."
@@ -354,7 +354,7 @@ problem_codes! {
         "Correct their labels.";
     SiteCertificate "SITE_CERTIFICATE" Host Flows
         "Yes, but the site's certificate is missing, bad or about to expire."
-        "Correct the file, or the cause for which the authority has refused the order.";
+        "Correct the file, or whatever made the CA reject the order.";
     SiteClaimRefused "SITE_CLAIM_REFUSED" Host Flows
         "Yes, but a container does not get the name that its label claims."
         "Delegate the name with `overlayctl site allow`, or change the label.";
@@ -402,7 +402,7 @@ problem_codes! {
         "Yes, except for bursts of UDP in GRE or IPIP."
         "Run the command shown.";
     UnfilteredLink "UNFILTERED_LINK" Host Flows
-        "Yes, also those that the policy forbids, because the named containers have another way out."
+        "Yes, also those that the policy forbids, because the named containers have another route out."
         "Take them out of their other networks, such as Docker's bridge.";
     DataDown "DATA_DOWN" Peer MayStop
         "No, although gossip gets through."
@@ -443,7 +443,7 @@ problem_codes! {
         "Let the proxy order [a wildcard](proxy.md#wildcards).";
     ClientCertificate "CLIENT_CERTIFICATE" Fallback Flows
         "Yes, but a site has refused a client's certificate in the last five minutes."
-        "Nothing for a stranger. Otherwise see [which ones pass](proxy.md#certificates-of-clients-and-instances).";
+        "Nothing, for an unknown client. Otherwise see [which ones pass](proxy.md#certificates-of-clients-and-instances).";
     SiteKeysReplaced "SITE_KEYS_REPLACED" Fallback Flows
         "Yes, but a proxy has replaced its keys in the last week, because a revoked host had them."
         "If you use inner names, let clients trust the new `overlayctl proxy ca`.";
@@ -479,7 +479,7 @@ problem_codes! {
         "Nothing, or let the UDP port through.";
     PathMtu "PATH_MTU" Fallback Flows
         "Yes, in smaller packets."
-        "Let ICMP through on the way.";
+        "Allow ICMP along the path.";
     PortsLeftOut "PORTS_LEFT_OUT" Fallback Flows
         "Yes, but the virtual addresses of the named services lack some ports of their instances."
         "Define the service's ports.";
@@ -512,7 +512,7 @@ problem_codes! {
         "Update the kernel.";
     WorkersLate "WORKERS_LATE" Fallback Flows
         "Yes, with delays. This status lacks the filter's drop counters."
-        "Ask again. If it lasts, check the host's load.";
+        "Try again. If it persists, check the host's load.";
     ForwardingKept "FORWARDING_KEPT" Fallback Flows
         "Yes, but since an upgrade from 0.5.0 or earlier the host also [routes for others](../guide/firewalls.md#forwarding)."
         "Remove the file shown and reboot, or rename it to keep that.";

@@ -33,7 +33,7 @@ pub enum FilterError {
     #[error("the filter ends too early, expected {0}")]
     Incomplete(&'static str),
     /// The expression is too long, has too many parts or is nested too deeply.
-    #[error("the filter is too long: at most {MAX_BYTES} bytes, {MAX_PARTS} parts and {MAX_DEPTH} levels are possible")]
+    #[error("the filter is too long: at most {MAX_BYTES} bytes, {MAX_PARTS} parts and {MAX_DEPTH} levels are allowed")]
     TooLong,
 }
 

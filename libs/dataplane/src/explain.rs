@@ -113,7 +113,7 @@ fn way(tables: &Tables, tuple: &Tuple) -> (Outcome, String, Option<(End, End, La
             (Outcome::Pass, format!("{owners}: {way}"), Some((path.from, path.to, path.labels)))
         }
         Err(DropReason::NoOwner) => (Outcome::Reject(DropReason::NoOwner), owners, None),
-        Err(reason) => (Outcome::Drop(reason), format!("{owners}: this host is not on the way ({reason})"), None),
+        Err(reason) => (Outcome::Drop(reason), format!("{owners}: this host is not on the path ({reason})"), None),
     }
 }
 

@@ -108,7 +108,7 @@ pub fn steps(tables: &Tables, tuple: &Tuple, origin: Origin, notes: &Notes, verd
             Stage::Path => Some(path_words(tables, tuple, origin, notes, outcome)),
             Stage::Policy => notes.decision.map(|decision| policy_words(tables, tuple, decision.by)),
             Stage::Flow => flow_words(notes, outcome),
-            Stage::Table => outcome.reason().map(|reason| format!("no room for another flow ({reason})")),
+            Stage::Table => outcome.reason().map(|reason| format!("no capacity for another flow ({reason})")),
             Stage::Size => size_words(tuple, notes, verdict),
             Stage::Rate => rate_words(tables, notes, outcome),
             Stage::Fragment => None,
@@ -213,7 +213,7 @@ fn gate_words(tables: &Tables, tuple: &Tuple) -> Vec<String> {
 
 fn flow_words(notes: &Notes, outcome: Outcome) -> Option<String> {
     let flow = notes.flow.map(|flow| {
-        let way = if flow.is_reply { "an answer in a flow" } else { "part of a flow" };
+        let way = if flow.is_reply { "a reply in a flow" } else { "part of a flow" };
         format!("{way} that is tracked already ({})", flow.state)
     });
     match (flow, outcome.reason()) {
@@ -228,12 +228,12 @@ fn size_words(tuple: &Tuple, notes: &Notes, verdict: Verdict) -> Option<String> 
     let size = notes.size?;
     let (len, mtu) = (size.size, size.mtu.get());
     Some(match verdict {
-        Verdict::ForwardFragmented(_, mtu) => format!("{len} bytes, cut into fragments of {} at most", mtu.get()),
-        _ if len > mtu.into() => format!("{len} bytes, and the peer takes {mtu}: the sender is told so"),
+        Verdict::ForwardFragmented(_, mtu) => format!("{len} bytes, split into fragments of at most {}", mtu.get()),
+        _ if len > mtu.into() => format!("{len} bytes, and the peer's MTU is {mtu}: the sender is notified"),
         _ if !tuple.src.is_ipv4() && mtu == Mtu::IPV6_MIN.get() => {
-            format!("{len} bytes of the {mtu} that IPv6 needs; fragmented outside where the path takes less")
+            format!("{len} bytes of the {mtu} that IPv6 needs; the outer packet is fragmented if the path MTU is lower")
         }
-        _ => format!("{len} bytes of the {mtu} that the peer takes in one piece"),
+        _ => format!("{len} bytes of the {mtu} that the peer accepts unfragmented"),
     })
 }
 

@@ -154,9 +154,9 @@ pub fn review(proposal: &Proposal, members: &Hosts) -> Review {
 fn difference(key: &Key, member: &Host, wanted: &Host) -> String {
     let list = |host: &Host| host.subnets.iter().map(Prefix::to_string).collect::<Vec<_>>().join(" and ");
     let what = if wanted.subnets.is_subset(&member.subnets) {
-        "has other labels than the file says".to_owned()
+        "has labels that differ from the file".to_owned()
     } else {
         format!("has {}, not {}, so rules and devices with those addresses no longer fit", list(member), list(wanted))
     };
-    format!("warning: {key} {what}; a member keeps what it has joined with, so correct the file, or replace the host")
+    format!("warning: {key} {what}; a member keeps the values that it joined with, so correct the file, or replace the host")
 }

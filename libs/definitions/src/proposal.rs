@@ -40,7 +40,7 @@ impl Proposal {
     pub fn new(current: Definitions, request: ChangeSet, now_ms: u64) -> Result<Self, ApiError> {
         if request.trial_ms.is_some_and(|trial_ms| !TRIAL_MS.contains(&trial_ms)) {
             let why = "a trial lasts from 1 second to 24 hours";
-            return Err(ApiError::new(Code::Invalid, UNCHANGED, why, "give --confirm such a time"));
+            return Err(ApiError::new(Code::Invalid, UNCHANGED, why, "give --confirm a duration in that range"));
         }
 
         let mut changes = BTreeMap::new();

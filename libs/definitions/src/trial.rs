@@ -112,7 +112,7 @@ pub fn overlap_note(store: &Definitions, edits: &[Edit], now_ms: u64) -> Option<
 
     let names = first_names(covered.map(|entry| format!("{} from {}", entry.key(), entry.version().author.name)));
     (!names.is_empty())
-        .then(|| format!("the trial of {names} runs on beneath this one, and returns if this one lapses"))
+        .then(|| format!("the trial of {names} continues beneath this one, and applies again if this one expires"))
 }
 
 /// Returns the note for edits that end a trial, so that its change is no longer rolled back.
@@ -151,9 +151,9 @@ pub fn check_idle(
 
     let Some(end_ms) = last_end_ms else {
         if kinds == [Kind::POLICY] {
-            let why = "the newest policy is active for good";
+            let why = "the newest policy is permanently active";
             let next = "see `overlayctl policy status`";
-            return Err(ApiError::new(Code::Conflict, "nothing waits for a confirmation", why, next));
+            return Err(ApiError::new(Code::Conflict, "nothing is waiting for confirmation", why, next));
         }
         let next = "see what is active with `overlayctl export`";
         return Err(ApiError::new(Code::Conflict, "nothing was changed", "no change is on trial", next));
@@ -161,6 +161,6 @@ pub fn check_idle(
     let names =
         first_names(lapsed().filter(|entry| entry.trial_id() == last_end_ms).map(|entry| entry.key().to_string()));
     let time = Timestamp::from_unix_ms(end_ms).to_short_string();
-    let why = format!("no change is on trial any more: that of {names} was rolled back at {time}");
+    let why = format!("no change is on trial now: the change of {names} was rolled back at {time}");
     Err(ApiError::new(Code::Conflict, "it is too late", why, "make the change again, with a longer --confirm"))
 }

@@ -97,7 +97,7 @@ impl Policy {
     /// Ends a trial whose time is over. The wall clock can jump, so this is asked in every turn.
     pub(crate) fn handle_timeout(&mut self, agenda: &mut Agenda, out: &mut Outputs, now: Now) {
         if self.tracker.handle_timeout(now.unix_ms / 1000, now.instant) {
-            out.warn("policy-lapsed", None, "nobody confirmed the policy on trial: the one before counts again");
+            out.warn("policy-lapsed", None, "nobody confirmed the policy on trial: the previous one is active again");
             agenda.mark(&[Step::Policy]);
         }
     }
@@ -153,7 +153,7 @@ impl Policy {
         } else {
             let cause = match trial.parsed {
                 Some(_) => format!("revision {revision} of the cluster's policy is active"),
-                None => "no policy of the cluster: this host's own counts".to_owned(),
+                None => "no cluster policy: this host's own policy applies".to_owned(),
             };
             out.info("policy-in-force", None, cause);
             self.rules = trial.parsed;

@@ -35,7 +35,7 @@ overlay_dataplane::drop_reasons! {
         Share => "share", "The host is overloaded, and the source has used its share.";
         Loop => "loop", "The host's own underlay traffic is routed into the overlay.";
         Checksum => "checksum", "A local packet has a wrong checksum, which coalescing would hide.";
-        UdpJoined => "udp_joined", "UDP in GRE or IPIP that an interface joined could not be separated.";
+        UdpJoined => "udp_joined", "UDP in GRE or IPIP that an interface coalesced could not be split.";
         Offload => "offload", "A super-packet cannot be segmented as its header asks.";
     }
 }

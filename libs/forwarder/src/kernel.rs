@@ -20,7 +20,7 @@ impl Release {
         Some(Self(parts.next()??, parts.next()??, parts.next().flatten().unwrap_or(0)))
     }
 
-    /// Whether it damages runs of UDP datagrams on some network cards.
+    /// Whether it corrupts batches of UDP datagrams on some network cards.
     pub fn spoils_runs(self) -> bool {
         (Self(7, 0, 0)..Self(7, 1, 5)).contains(&self)
     }

@@ -65,7 +65,7 @@ pub enum UrlError {
     Host,
     #[error("the URL's port must be a number from 1 to 65535")]
     Port,
-    #[error("{0} is {1}, which no site may lead to")]
+    #[error("{0} is {1}, which no site may route to")]
     Address(IpAddr, Forbidden),
 }
 

@@ -99,7 +99,7 @@ pub struct ClientCheck {
 /// # Errors
 /// When it is anything but certificates.
 pub fn authorities(pem: &str) -> Result<Certificates, &'static str> {
-    let why = "it is not certificates in PEM, or it has a private key too";
+    let why = "it is not a PEM certificate bundle, or it also contains a private key";
     Certificates::try_from(pem.to_owned()).map_err(|_| why)
 }
 

@@ -24,7 +24,7 @@ use crate::rule::Rule;
 
 /// The names of the criteria in [`rank`], for explanations.
 const CRITERIA: [&str; 5] =
-    ["a more exact kind of path", "a longer prefix", "a method", "more headers", "more query parameters"];
+    ["a more specific path type", "a longer prefix", "a method", "more headers", "more query parameters"];
 
 /// The positions of a site's rules, each list in the order of precedence.
 #[derive(Debug, Default)]

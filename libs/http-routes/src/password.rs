@@ -22,7 +22,7 @@ const SHA512_DIGITS: usize = 86;
 const MAX_MD5_SALT_BYTES: usize = 8;
 const MAX_SHA_SALT_BYTES: usize = 16;
 
-const DAMAGED: &str = "the hash is cut off or damaged; copy it again, or make one with `htpasswd -nB NAME`";
+const DAMAGED: &str = "the hash is truncated or corrupt; copy it again, or make one with `htpasswd -nB NAME`";
 const UNKNOWN: &str = "this is not a hash of bcrypt, apr1, SHA-1 or SHA-2, and plain text and crypt are unsafe; \
     make one with `htpasswd -nB NAME`, and put it in single quotes in a shell";
 
@@ -208,8 +208,8 @@ mod tests {
             ("hunter2".to_owned(), "plain text"),
             ("lufINxR1Ptv8.".to_owned(), "crypt are unsafe"),
             (APR1.replace('$', "$$"), "doubled"),
-            (APR1[..30].to_owned(), "cut off"),
-            ("{SHA}aGk=".to_owned(), "cut off"),
+            (APR1[..30].to_owned(), "truncated"),
+            ("{SHA}aGk=".to_owned(), "truncated"),
             (format!("{APR1},bob:{APR1}"), "several users"),
             (sha256(999), "rounds"),
             (sha256(1_000_001), "rounds"),

@@ -48,7 +48,7 @@ reasons! {
     Redirect "redirect" 302 "proxy_internal_response" "The rule has `redirect`.";
     SignIn "sign_in" 302 "http_request_denied" "The authentication service wants the client to sign in.";
     HttpsOnly "https_only" 308 "proxy_internal_response" "The site is served over HTTPS.";
-    Malformed "malformed" 400 "http_request_error" "The request is not valid HTTP, or its body broke off. In a URL, `\"`, `<`, `>` and bytes that are not UTF-8 must be percent-encoded.";
+    Malformed "malformed" 400 "http_request_error" "The request is not valid HTTP, or its body was truncated. In a URL, `\"`, `<`, `>` and bytes that are not UTF-8 must be percent-encoded.";
     BadHost "bad_host" 400 "http_request_error" "The request has no host, an invalid one, or two.";
     BadMethod "bad_method" 400 "http_request_error" "The method has lower-case letters, and a rule depends on the method.";
     BadFraming "bad_framing" 400 "http_request_error" "The only transfer coding allowed is one `chunked`.";
@@ -67,7 +67,7 @@ reasons! {
     RateLimited "rate_limited" 429 "http_request_denied" "The request exceeds a `rate_limit`.";
     ClientBusy "client_busy" 429 "http_request_denied" "The client has too many requests in flight.";
     HeadTooLarge "head_too_large" 431 "http_request_error" "The headers exceed 64 KiB, or there are too many.";
-    ClientLeft "client_left" 499 "http_request_error" "The client left before the response. Only logs and metrics show this.";
+    ClientLeft "client_left" 499 "http_request_error" "The client disconnected before the response. Only logs and metrics show this.";
     NoBackend "no_backend" 500 "proxy_configuration_error" "The route names no valid backend, or one of its filters or policies is not valid. Its status says which.";
     ConnectFailed "connect_failed" 502 "connection_refused" "No instance accepted a connection.";
     BackendTls "backend_tls" 502 "tls_certificate_error" "The TLS handshake with the instance failed.";
@@ -75,7 +75,7 @@ reasons! {
     BackendInvalid "backend_invalid" 502 "http_protocol_error" "The instance's response is not valid HTTP.";
     NoInstance "no_instance" 503 "destination_unavailable" "The service has no healthy instance that may serve the site.";
     Injected "injected" 503 "proxy_internal_response" "The rule has a `fault`, which makes requests fail for a test.";
-    NotInMesh "not_in_mesh" 503 "destination_not_found" "The connection has outlasted its service's place in the mesh, or its client's address. A new one will work.";
+    NotInMesh "not_in_mesh" 503 "destination_not_found" "Since the connection opened, its service has left the mesh or its client has lost its address. A new one will work.";
     IngressRefused "ingress_refused" 503 "proxy_configuration_error" "The Ingress for this path is refused. Its events say why.";
     CircuitOpen "circuit_open" 503 "destination_unavailable" "No instance has accepted connections lately. The proxy tries again every second.";
     BackendBusy "backend_busy" 503 "connection_limit_reached" "The service has as many requests in flight as `max_requests` allows.";
@@ -83,13 +83,13 @@ reasons! {
     UploadNotStored "upload_not_stored" 503 "proxy_internal_error" "The proxy could not write a buffered upload to its disk.";
     AuthUnavailable "auth_unavailable" 503 "proxy_internal_error" "The authentication service does not respond, or the keys for tokens could not be fetched.";
     DaemonAway "daemon_away" 503 "destination_ip_unroutable" "overlayd does not run on the proxy's host, so the instances are out of reach.";
-    ConnectTimeout "connect_timeout" 504 "connection_timeout" "No instance answered an attempt to connect.";
+    ConnectTimeout "connect_timeout" 504 "connection_timeout" "No instance responded to a connection attempt.";
     Timeout "timeout" 504 "http_response_timeout" "The instance did not respond within the rule's `timeout`.";
     Healthy "healthy" 200 "proxy_internal_response" "The proxy is running, and a load balancer has asked for `/healthz`.";
     FixedResponse "fixed_response" 200 "proxy_internal_response" "The rule has `respond`.";
     Closed "closed" 403 "http_request_denied" "The path is closed by its labels or shared settings, or needs a newer proxy. `overlayctl trace` says why.";
     BadCertificate "bad_certificate" 400 "http_request_denied" "The Ingress needs a client certificate, which is missing or not valid. With an error page, the status is 302.";
-    CertificateDenied "certificate_denied" 403 "http_request_denied" "The Ingress does not allow the subject of the client certificate, or needs one and is asked over plain HTTP.";
+    CertificateDenied "certificate_denied" 403 "http_request_denied" "The Ingress does not allow the subject of the client certificate, or needs one and the request used plain HTTP.";
 }
 
 #[cfg(test)]

@@ -62,7 +62,7 @@ impl TryFrom<Value> for FixedResponse {
             }
             Value::String(body) => json!({ "body": body }),
             table @ Value::Object(_) => table,
-            _ => return Err(Invalid::new("", "give a status, a text, or a table with `status` and `body`")),
+            _ => return Err(Invalid::new("", "give a status, a string, or a table with `status` and `body`")),
         })?;
 
         let status = match u16::try_from(status.unwrap_or(200)) {

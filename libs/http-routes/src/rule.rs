@@ -141,7 +141,7 @@ impl TryFrom<Value> for ValueMatch {
         match (value.as_str(), regex) {
             (Some(text), _) => Ok(Self::Exactly(text.to_owned())),
             (_, Some(regex)) => regex.to_owned().try_into().map(Self::Like),
-            _ => Err("give a text in quotes, or { regex = \"…\" }".to_owned()),
+            _ => Err("give a quoted string, or { regex = \"…\" }".to_owned()),
         }
     }
 }

@@ -283,12 +283,12 @@ impl Settings {
 
     fn check(&self, name: &str) -> Result<(), Invalid> {
         if self.min_tls.is_some() && self.certificate == Some(Source::None) {
-            return Err(Invalid::new("min_tls", "a site without a certificate speaks no TLS"));
+            return Err(Invalid::new("min_tls", "a site without a certificate cannot use TLS"));
         }
         if self.client_ca.is_some() && (self.http == Plain::Serve || self.certificate == Some(Source::None)) {
             return Err(Invalid::new(
                 "client_ca",
-                "clients without TLS show no certificate, so the site cannot also serve plain HTTP",
+                "clients without TLS present no certificate, so the site cannot also serve plain HTTP",
             ));
         }
         if self.certificate == Some(Source::Acme) && name == "*" {

@@ -192,7 +192,7 @@ impl TryFrom<String> for Certificates {
         };
         let all: Option<Vec<_>> = text.split("-----BEGIN CERTIFICATE-----").skip(1).map(block).collect();
         match all {
-            None => Err("a certificate is cut off or damaged"),
+            None => Err("a certificate is truncated or corrupt"),
             Some(all) if all.is_empty() => Err("this has no certificate; give the text in PEM, or `--set KEY=@FILE`"),
             Some(all) => Ok(Self(all)),
         }

@@ -78,7 +78,7 @@ pub fn messages(mut rest: &[u8]) -> impl Iterator<Item = io::Result<Message<&[u8
         let bytes = Some(std::mem::take(&mut rest)).filter(|bytes| !bytes.is_empty())?;
         let length = number(bytes).unwrap_or_default() as usize;
         let Some(body) = bytes.get(HEADER..length) else {
-            return Some(Err(io::Error::new(io::ErrorKind::InvalidData, "the kernel's reply is cut off")));
+            return Some(Err(io::Error::new(io::ErrorKind::InvalidData, "the kernel's reply is truncated")));
         };
         rest = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
         let [kind, flags] = [4, 6].map(|at| u16::from_ne_bytes([bytes[at], bytes[at + 1]]));

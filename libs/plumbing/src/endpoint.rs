@@ -89,7 +89,7 @@ pub(super) fn check_owner(owner: &str) -> Result<(), PlumbingError> {
 
 fn check_name(name: &str, longest: usize) -> Result<(), PlumbingError> {
     match name {
-        "lo" | "all" | "default" => Err(bad_name(name, "it has a meaning of its own")),
+        "lo" | "all" | "default" => Err(bad_name(name, "it is a reserved name")),
         _ => check_word(name, longest),
     }
 }
@@ -99,9 +99,9 @@ fn check_word(word: &str, longest: usize) -> Result<(), PlumbingError> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     match word {
         "" => bad("it is empty"),
-        "." | ".." => bad("it has a meaning of its own"),
+        "." | ".." => bad("it is a reserved name"),
         _ if word.len() > longest => bad("it is too long"),
-        _ if !word.chars().all(allowed) => bad("it has other characters than letters, digits, `-`, `_` and `.`"),
+        _ if !word.chars().all(allowed) => bad("it has characters other than letters, digits, `-`, `_` and `.`"),
         _ if word.starts_with('-') => bad("it starts with `-`"),
         _ => Ok(()),
     }

@@ -40,7 +40,7 @@ pub enum PlumbingError {
         stderr: String,
     },
     /// `nft` died.
-    #[error("nft died of signal {signal} when it was to {what}")]
+    #[error("nft was killed by signal {signal} while trying to {what}")]
     NftCrashed {
         /// The operation.
         what: &'static str,
@@ -109,7 +109,7 @@ pub enum PlumbingError {
     #[error("{0} does not lie in a prefix of this host")]
     NotOwnPrefix(Prefix),
     /// The requested address is not this host's.
-    #[error("address {address} cannot be given: it is outside this host's prefixes{}", owner.as_ref().map_or_else(String::new, |owner| format!(", and {owner} owns it")))]
+    #[error("address {address} cannot be assigned: it is outside this host's prefixes{}", owner.as_ref().map_or_else(String::new, |owner| format!(", and {owner} owns it")))]
     AddressElsewhere {
         /// The address asked for.
         address: IpAddr,
@@ -123,7 +123,7 @@ pub enum PlumbingError {
     #[error("this host has no prefix of its own")]
     NoOwnPrefix,
     /// The requested address cannot be given.
-    #[error("address {address} cannot be given: {why}")]
+    #[error("address {address} cannot be assigned: {why}")]
     AddressRefused {
         /// The address asked for.
         address: IpAddr,
@@ -172,7 +172,7 @@ pub enum PlumbingError {
         by: String,
     },
     /// The target of a port is not acceptable.
-    #[error("a port cannot lead to {target}: {why}")]
+    #[error("a port cannot be forwarded to {target}: {why}")]
     PortTarget {
         /// The target asked for.
         target: SocketAddr,
@@ -215,11 +215,11 @@ impl PlumbingError {
                 "containers get their addresses from this host's prefixes"
             }
             Self::PortHeld { .. } => "packets to a port go to one place",
-            Self::TooManyPorts(_) => "every port is a rule that each new connection may walk past",
+            Self::TooManyPorts(_) => "every port is a rule that each new connection may be checked against",
             Self::NetworkUsed { .. } => "a network is left only when nothing on this host needs it",
             Self::NetworkUnknown(_) => "no host of the cluster has announced a network of this name",
-            Self::AddressFree(_) => "only what is held can be released",
-            Self::AddressElsewhere { .. } => "a host gives addresses of its own prefixes only",
+            Self::AddressFree(_) => "only an allocated address can be released",
+            Self::AddressElsewhere { .. } => "a host assigns addresses only from its own prefixes",
             Self::TooManyNetworks(_) => "what a host announces of its networks must fit into a few records",
             Self::AddressRefused { .. }
             | Self::BadName { .. }
@@ -227,8 +227,8 @@ impl PlumbingError {
             | Self::PortTarget { .. }
             | Self::PortAddress { .. }
             | Self::NoSelector => "the request cannot be carried out as it is",
-            Self::EndpointExists(_) => "a name stands for one endpoint of this host",
-            Self::EndpointUnknown(_) | Self::LeaseUnknown(_) => "it was never made, was removed, or expired",
+            Self::EndpointExists(_) => "a name identifies one endpoint of this host",
+            Self::EndpointUnknown(_) | Self::LeaseUnknown(_) => "it was never created, was removed, or expired",
             Self::LeaseCommitted(_) => "only a lease that is not yet in use can be aborted",
             Self::Unguarded(_) => "their containers could send from any address and reach whatever they like",
             Self::Stopped => "the daemon is stopping, or its plumbing thread failed",
@@ -246,11 +246,11 @@ impl PlumbingError {
             Self::Netlink { .. } | Self::NetlinkSocket(_) => {
                 "see `journalctl -u overlayd`; run `overlayctl doctor`".into()
             }
-            Self::InterfaceMissing(_) => "overlayd makes it again by itself; if this stays, restart overlayd".into(),
+            Self::InterfaceMissing(_) => "overlayd recreates it automatically; if this persists, restart overlayd".into(),
             Self::NftMissing(_) => "install the package `nftables`".into(),
             Self::NotBound(problem) => problem.next.clone(),
             Self::Unguarded(_) => {
-                "put right what `overlayctl status` says of `nft`; the links then come up by themselves".into()
+                "fix what `overlayctl status` reports about `nft`; the links then come up by themselves".into()
             }
             Self::NftCrashed { .. } => {
                 "nft 1.1.1 and older crash on sets that nft 1.1.2 or later has written, for example from a container: \
@@ -267,8 +267,8 @@ impl PlumbingError {
                  networks, or use another host"
                     .into()
             }
-            Self::OutsidePool { .. } => "use another network here, or make it again with a wider --pool".into(),
-            Self::NetworkUnknown(name) => format!("make it first: `overlayctl network add {name}`"),
+            Self::OutsidePool { .. } => "use another network here, or recreate it with a wider --pool".into(),
+            Self::NetworkUnknown(name) => format!("create it first: `overlayctl network add {name}`"),
             Self::NetworkUsed { .. } => "remove them first: `overlayctl endpoint rm NAME`".into(),
             Self::TooManyNetworks(_) => "remove networks that are not used: `overlayctl network list`".into(),
             Self::AddressElsewhere { .. } => "leave the address out to get a free one".into(),

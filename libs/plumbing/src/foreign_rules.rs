@@ -89,7 +89,7 @@ pub(super) async fn find(kernel: &Kernel, config: &PlumbingConfig) -> Result<Vec
             if asked.takes_sockets(config) && swallows(kernel, family, &rule).await? {
                 problems.push(problem(
                     RULE_CONFLICT,
-                    format!("{name} of another program takes packets with the mark {:#x}", config.mark_socket),
+                    format!("{name} of another program matches packets with the mark {:#x}", config.mark_socket),
                     "the daemon's own packets have that mark, so they do not reach other hosts",
                     format!("set mark_socket = {:#x} under [plumbing] and restart overlayd", free_bit(config, &asked)),
                 ));

@@ -26,7 +26,7 @@ impl fmt::Display for Holder {
             Self::Cooling(name, seconds) => {
                 write!(
                     f,
-                    "endpoint {name} had it until a moment ago; it rests {seconds} s (`overlayctl ipam release` frees it at once)"
+                    "endpoint {name} had it until a moment ago; it is in cooldown for {seconds} s (`overlayctl ipam release` frees it at once)"
                 )
             }
             Self::Plugin(owner) => write!(f, "{owner} has it"),
@@ -82,6 +82,6 @@ impl Counts {
 
 impl fmt::Display for Counts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} in use, {} resting after use, {} reserved", self.used, self.resting, self.reserved)
+        write!(f, "{} in use, {} in cooldown, {} reserved", self.used, self.resting, self.reserved)
     }
 }

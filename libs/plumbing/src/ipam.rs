@@ -226,7 +226,7 @@ impl Space {
             }
             match self.blocks.iter().find(|(_, block)| block.contains(*address)) {
                 Some((owner, _)) if owner == network => {}
-                Some((owner, block)) => return Err(refuse(format!("{block} is network {owner}'s here"))),
+                Some((owner, block)) => return Err(refuse(format!("{block} belongs to network {owner} on this host"))),
                 None if network == DEFAULT_NETWORK => {}
                 None => {
                     let around = self.candidates(prefix, pool).find(|block| block.contains(*address));

@@ -43,7 +43,7 @@ impl UncheckedCalls {
         {
             tracing::warn!(
                 cause = %error,
-                "this host's connections from before a rule about requests stay open; their next request is reset"
+                "this host's connections that predate an HTTP rule stay open; their next request is reset"
             );
         }
     }

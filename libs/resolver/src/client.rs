@@ -116,7 +116,7 @@ pub async fn over_stream(
 ) -> io::Result<Vec<u8>> {
     write_message(&mut stream, query).await?;
     let response = read_message(&mut stream).await?;
-    if fits(&response) { Ok(response) } else { Err(io::Error::other("the response does not fit the request")) }
+    if fits(&response) { Ok(response) } else { Err(io::Error::other("the response does not match the request")) }
 }
 
 /// Reads a message with its length before it.

@@ -31,7 +31,7 @@ pub enum LookupError {
     #[error("neither /etc/hosts nor the DNS has an address for it")]
     Unknown,
     /// No server gave a usable answer.
-    #[error("the DNS server {server} of /etc/resolv.conf gave no answer: {cause}")]
+    #[error("the DNS server {server} in /etc/resolv.conf did not respond: {cause}")]
     Unanswered {
         /// The last server that was asked.
         server: IpAddr,

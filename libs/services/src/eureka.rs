@@ -240,7 +240,7 @@ pub fn registration(app: &str, bytes: &[u8], by: Registrant<'_>) -> Result<Regis
     let mut registration = Registration::new(&name, by.address(written).map_err(|why| refused("ipAddr", why))?, 0);
     details::keep_ports(instance, &mut registration)?;
     let id = [text("instanceId"), text("hostName")].into_iter().find(|id| !id.is_empty());
-    let id = id.ok_or_else(|| refused("instanceId", "an instance has one".to_owned()))?.to_owned();
+    let id = id.ok_or_else(|| refused("instanceId", "an instance needs one".to_owned()))?.to_owned();
     let lease = number(&instance["leaseInfo"]["durationInSecs"]).filter(|secs| *secs > 0);
     let lease = lease.map_or(LEASE, |secs| Span::from_secs(u32::try_from(secs).unwrap_or(u32::MAX)));
     let is_up = ["", "UP"].contains(&text("status"));

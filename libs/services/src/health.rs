@@ -154,7 +154,7 @@ impl CheckState {
         }
         if self.expires.is_some_and(|expires| expires <= now) && self.health != Health::Critical {
             self.expires = None;
-            "nobody told it in time".clone_into(&mut self.output);
+            "no heartbeat before the TTL expired".clone_into(&mut self.output);
             return self.turn(Health::Critical, now);
         }
         Change::None

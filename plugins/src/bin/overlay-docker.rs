@@ -11,10 +11,10 @@ overlay-docker: network and IPAM driver `overlayd` for Docker
 
 Started by systemd (overlay-docker.socket); see `overlayctl plugin docker install`.
 
-  --listen PATH   the socket to make where systemd gives none
+  --listen PATH   the socket to create if systemd passes none
   --socket PATH   the control socket of overlayd
   --docker PATH   dockerd's socket
-  --state DIR     where to remember what dockerd said
+  --state DIR     where to store the state received from dockerd
   --version, --help
 ";
 
@@ -58,6 +58,6 @@ fn main() -> ExitCode {
         }
         None => "check the paths in `overlay-docker --help`",
     };
-    eprintln!("error[IO]: the Docker plugin cannot go on\nwhy:   {error}\nnext:  {next}");
+    eprintln!("error[IO]: the Docker plugin cannot continue\nwhy:   {error}\nnext:  {next}");
     ExitCode::FAILURE
 }

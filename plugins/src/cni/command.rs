@@ -55,7 +55,7 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
     let namespace = Namespace::named(netns);
     namespace.check().map_err(|error| CniError::from_api(&error, error::ENVIRONMENT))?;
     if config.previous.is_some() {
-        let why = "it makes the interface that others work on; put it first in `plugins`";
+        let why = "it creates the interface that other plugins use; put it first in `plugins`";
         return Err(CniError::new(error::CONFIG, "overlay-cni must be the first of a chain", why));
     }
     let mac = config.mac(environment)?;
@@ -158,7 +158,7 @@ fn check(config: &NetworkConfig, environment: &Environment) -> Result<(), CniErr
             return changed(format!("prevResult lacks {text}"), "it is not the result of the last ADD");
         }
         if !inspect::has_default_route(&namespace, interface, address.is_ipv6())? {
-            return changed(format!("there is no default route by {interface} for {address}"), "somebody removed it");
+            return changed(format!("there is no default route via {interface} for {address}"), "somebody removed it");
         }
     }
     Ok(())
@@ -184,7 +184,7 @@ fn check_ports(
         None => Ok(()),
         Some(mapping) => {
             let what = format!("port {mapping} does not lead to the container");
-            Err(CniError::new(error::CHANGED, what, "somebody took it back; DEL and ADD again"))
+            Err(CniError::new(error::CHANGED, what, "somebody unpublished it; DEL and ADD again"))
         }
     }
 }

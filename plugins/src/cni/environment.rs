@@ -66,7 +66,7 @@ fn arguments(text: &str) -> Result<Vec<(String, String)>, CniError> {
             Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
             None => Err(CniError::new(
                 error::ENVIRONMENT,
-                "CNI_ARGS is not acceptable",
+                "CNI_ARGS is invalid",
                 format!("{:?} is not KEY=VALUE", pair.chars().take(64).collect::<String>()),
             )),
         })

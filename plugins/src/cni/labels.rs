@@ -52,7 +52,7 @@ pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Result<(L
         }
     }
     check_labels(&labels)
-        .map_err(|why| CniError::new(error::CONFIG, "the labels are not acceptable", why.to_string()))?;
+        .map_err(|why| CniError::new(error::CONFIG, "the labels are invalid", why.to_string()))?;
     Ok((labels, left_out))
 }
 

@@ -61,7 +61,7 @@ fn shown(text: &str) -> String {
 }
 
 fn wrong(why: &str) -> CniError {
-    CniError::new(error::CONFIG, "runtimeConfig.portMappings is not acceptable", why)
+    CniError::new(error::CONFIG, "runtimeConfig.portMappings is invalid", why)
 }
 
 #[cfg(test)]

@@ -42,7 +42,7 @@ fn flatten(key: &str, value: &Value, depth: usize, words: &mut BTreeMap<String, 
         Value::Array(list) => list.iter().map(text).collect::<Option<Vec<_>>>().map(|list| list.join(",")),
         other => text(other),
     };
-    words.insert(key.to_owned(), found.ok_or_else(|| refused(key, "it is neither text nor a number"))?);
+    words.insert(key.to_owned(), found.ok_or_else(|| refused(key, "it is neither a string nor a number"))?);
     Ok(())
 }
 

@@ -69,7 +69,7 @@ impl Driver {
     /// Joins and returns the cluster network for a Docker network; `None` means the default one.
     pub(super) fn bind(&self, network: &str, deadline: &Deadline) -> Result<Option<String>, Refusal> {
         let unknown =
-            || Refusal::new("overlayd: this network is not known; remove the Docker network and make it again");
+            || Refusal::new("overlayd: this network is not known; remove the Docker network and create it again");
         let current = || self.state.lock().network(network).cloned().ok_or_else(unknown);
         match current()?.cluster {
             Cluster::Default => return Ok(None),
@@ -91,8 +91,8 @@ impl Driver {
     fn docker_name(&self, network: &str) -> Result<String, Refusal> {
         let failed = |why: String| {
             Refusal::new(format!(
-                "overlayd: dockerd does not tell the name of this network, by which the cluster knows it: {why}; try again, or \
-                 make the network with `--ipam-opt {NETWORK_OPTION}=NAME`"
+                "overlayd: dockerd did not report the name of this network, by which the cluster knows it: {why}; try again, or \
+                 create the network with `--ipam-opt {NETWORK_OPTION}=NAME`"
             ))
         };
         match self.dockerd.network(network, NAME_TIMEOUT) {

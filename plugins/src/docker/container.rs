@@ -25,7 +25,7 @@ impl Driver {
     pub(super) fn container(&self, name: &str, timeout: Duration) -> io::Result<Option<DockerContainer>> {
         let end = Instant::now() + timeout;
         if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.')) {
-            return Err(bad("a name that no container has"));
+            return Err(bad("an invalid container name"));
         }
         // {"name":["^/NAME$"]}
         let path = format!("/containers/json?all=1&filters=%7B%22name%22%3A%5B%22%5E%2F{name}%24%22%5D%7D");

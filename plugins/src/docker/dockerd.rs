@@ -142,7 +142,7 @@ impl Dockerd {
     /// answer while the container is starting.
     pub(super) fn running(&self, container: &str, endpoint: &str, timeout: Duration) -> io::Result<Option<Running>> {
         if !super::store::is_id(container) {
-            return Err(bad("an id that no container has"));
+            return Err(bad("an invalid container id"));
         }
         read_running(&self.get(&format!("/containers/{container}/json"), timeout)?, endpoint)
     }
@@ -178,7 +178,7 @@ impl Dockerd {
     /// Sends a request and returns the stream to read the answer from. Never starts a stopped dockerd.
     pub(super) fn ask(&self, path: &str) -> io::Result<UnixStream> {
         if self.is_asleep() {
-            return Err(io::Error::new(ErrorKind::NotConnected, "dockerd does not run"));
+            return Err(io::Error::new(ErrorKind::NotConnected, "dockerd is not running"));
         }
         let mut stream = UnixStream::connect(&self.socket)?;
         stream.set_write_timeout(Some(BACKGROUND_TIMEOUT))?;
@@ -220,7 +220,7 @@ impl Dockerd {
         loop {
             let left = end.saturating_duration_since(Instant::now());
             if left.is_zero() || answer.len() as u64 > MAX_ANSWER_BYTES {
-                return Err(io::Error::new(ErrorKind::TimedOut, "dockerd does not answer in time"));
+                return Err(io::Error::new(ErrorKind::TimedOut, "dockerd did not respond in time"));
             }
             stream.set_read_timeout(Some(left))?;
             match stream.read(&mut piece)? {

@@ -55,7 +55,7 @@ impl Dockerd {
                 return Ok(());
             }
             if line.last() != Some(&b'\n') {
-                return Err(bad("an event without an end"));
+                return Err(bad("an unterminated event"));
             }
             if is_head {
                 is_head = line != b"\r\n";

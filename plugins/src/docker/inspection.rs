@@ -156,7 +156,7 @@ impl Driver {
         let names = first_names(stale().map(|(id, network)| network.name.as_ref().unwrap_or(id).as_str()));
         Some(Problem {
             code: ProblemCode::DockerNetworkStale.into(),
-            what: format!("these Docker networks are from an earlier membership, and start no container: {names}"),
+            what: format!("these Docker networks are from an earlier membership, and no container can start on them: {names}"),
             why: staleness(stale().next()?.1, book)?,
             next: CREATE_AGAIN.to_owned(),
         })
@@ -176,7 +176,7 @@ impl Driver {
         let names = first_names(unknown.filter_map(|one| one["Name"].as_str()));
         (!names.is_empty()).then(|| Problem {
             code: ProblemCode::DockerNetworkStale.into(),
-            what: format!("these Docker networks are from an earlier installation, and start no container: {names}"),
+            what: format!("these Docker networks are from an earlier installation, and no container can start on them: {names}"),
             why: "the plugin's record of them is gone, as after a purge".to_owned(),
             next: CREATE_AGAIN.to_owned(),
         })
@@ -266,9 +266,9 @@ impl Driver {
         let names = first_names(affected.filter_map(|(_, endpoint)| endpoint.names.first()).map(String::as_str));
         Some(Problem {
             code: ProblemCode::DockerDns.into(),
-            what: format!("these containers find no names of other hosts: {names}"),
+            what: format!("these containers cannot resolve names on other hosts: {names}"),
             why: format!(
-                "the plugin cannot take their queries in {sandbox}: {cause}; it needs CAP_SYS_ADMIN, CAP_SYS_PTRACE and Linux 5.12"
+                "the plugin cannot intercept their queries in {sandbox}: {cause}; it needs CAP_SYS_ADMIN, CAP_SYS_PTRACE and Linux 5.12"
             ),
             next: "run `overlayctl plugin docker install --dns`, and restart Docker".to_owned(),
         })

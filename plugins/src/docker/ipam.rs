@@ -60,7 +60,7 @@ impl Driver {
         if !own.iter().any(|own| own.covers(&prefix)) {
             let list = own.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
             return Err(Refusal::new(format!(
-                "overlayd: subnet {prefix} is not of this host: its containers have addresses of {list}; leave out \
+                "overlayd: subnet {prefix} does not belong to this host: its containers get addresses from {list}; leave out \
                  --subnet, or name a part of that"
             )));
         }
@@ -109,7 +109,7 @@ impl Driver {
         let (hold, network) = {
             let mut state = self.state.lock();
             let unknown =
-                || Refusal::new("overlayd: this pool is not known; remove the Docker network and make it again");
+                || Refusal::new("overlayd: this pool is not known; remove the Docker network and create it again");
             let pool = state.pools.get(&request.pool).filter(|pool| !pool.released).ok_or_else(unknown)?;
             let within = if wanted.is_some() { pool.prefix } else { pool.range.unwrap_or(pool.prefix) };
             let given = wanted.and_then(|wanted| pool.addresses.get(&wanted).cloned());
@@ -177,7 +177,7 @@ impl Driver {
     /// Makes one attempt; anything that fails is retried later.
     fn flush_soon(&self, pool: &str) {
         if let Err(error) = self.flush_pool(pool, &Deadline::for_attempt()) {
-            eprintln!("addresses of pool {pool} are given back later: {error}");
+            eprintln!("addresses of pool {pool} will be released later: {error}");
         }
     }
 }

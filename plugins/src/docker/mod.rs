@@ -139,7 +139,7 @@ fn listener(passed: &mut ListenFd, path: &Path) -> io::Result<UnixListener> {
         std::fs::create_dir_all(directory)?;
     }
     if std::os::unix::net::UnixStream::connect(path).is_ok() {
-        return Err(io::Error::new(io::ErrorKind::AddrInUse, "somebody listens there"));
+        return Err(io::Error::new(io::ErrorKind::AddrInUse, "another process is listening there"));
     }
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

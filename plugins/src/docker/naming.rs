@@ -85,7 +85,7 @@ impl Driver {
         let mut all = Ok(true);
         for (id, endpoint) in unnamed {
             let named = self.name(&id, &endpoint);
-            let failed = |error| Refusal::new(format!("the names of endpoint {id} are told later: {error}"));
+            let failed = |error| Refusal::new(format!("the names of endpoint {id} will be reported later: {error}"));
             all = all.and_then(|all| Ok(all & named.map_err(failed)?));
         }
         all
@@ -93,7 +93,7 @@ impl Driver {
 
     /// Gives an endpoint the names that dockerd has reported so far. Returns whether they are complete.
     fn name(&self, id: &str, endpoint: &Endpoint) -> Result<bool, Refusal> {
-        let unanswered = |error: io::Error| Refusal::new(format!("dockerd does not tell: {error}"));
+        let unanswered = |error: io::Error| Refusal::new(format!("cannot query dockerd: {error}"));
         let network = self.dockerd.network(&endpoint.network, QUERY_TIMEOUT).map_err(unanswered)?;
         let Some(known) = network.and_then(|mut network| network.endpoints.remove(id)) else { return Ok(false) };
         let Some(endpoint) = self.label(id, endpoint, &known.name)? else { return Ok(false) };
@@ -141,7 +141,7 @@ impl Driver {
         *silent = None;
         drop(silent);
         let answer = ask(JOIN_QUERY_TIMEOUT).inspect_err(|error| {
-            eprintln!("the labels of starting containers are told later: {error}");
+            eprintln!("the labels of starting containers will be reported later: {error}");
             // While dockerd is starting it answers nothing until its containers run, so each of them would wait.
             *self.silent_until.lock() = Some(Instant::now() + JOIN_QUERY_BACKOFF);
         });
@@ -165,7 +165,7 @@ impl Driver {
         if endpoint.container.is_some() {
             return Ok(Some(endpoint.clone()));
         }
-        let unanswered = |error: io::Error| Refusal::new(format!("dockerd does not tell: {error}"));
+        let unanswered = |error: io::Error| Refusal::new(format!("cannot query dockerd: {error}"));
         let Some(container) = self.container(name, QUERY_TIMEOUT).map_err(unanswered)? else { return Ok(None) };
         let (mut daemon, labels) = (self.daemon(&Deadline::for_attempt())?, RuleLabels::of(endpoint, &container));
         if labels.omission != Omission::UnknownLabels {
@@ -216,7 +216,7 @@ impl Driver {
                 continue;
             };
             let running = self.dockerd.running(&container, &id, QUERY_TIMEOUT);
-            let running = running.map_err(|error| Refusal::new(format!("dockerd does not tell: {error}")));
+            let running = running.map_err(|error| Refusal::new(format!("cannot query dockerd: {error}")));
             let sent = running.and_then(|it| it.map_or(Ok(()), |it| self.send_fitness(&id, &endpoint, it.fault)));
             if sent.is_err() {
                 self.stale_fitness.lock().insert(id);

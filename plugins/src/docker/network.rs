@@ -71,7 +71,7 @@ pub(super) fn options(all: &Map<String, Value>) -> Result<Network, Refusal> {
         match key.as_str() {
             MTU => {
                 let mtu = text.parse::<u16>().ok().filter(|mtu| *mtu >= 1280);
-                let bad = || Refusal::new(format!("overlayd: MTU {text:?} is not acceptable; give 1280 to 65535"));
+                let bad = || Refusal::new(format!("overlayd: MTU {text:?} is invalid; use 1280 to 65535"));
                 network.mtu = Some(mtu.ok_or_else(bad)?);
             }
             NETWORK_OPTION if text == DEFAULT_NETWORK => network.cluster = Cluster::Default,
@@ -181,7 +181,7 @@ impl Driver {
         let mut state = self.state.lock();
         if state.network(&call.network).is_none() {
             return Err(Refusal::new(
-                "overlayd: this network is not known; remove the Docker network and make it again",
+                "overlayd: this network is not known; remove the Docker network and create it again",
             ));
         }
         if addresses.is_empty() {
@@ -189,7 +189,7 @@ impl Driver {
         }
         for one in &addresses {
             if state.pool_of(*one).is_none() {
-                return Err(Refusal::new(format!("overlayd: {one} was not given by this plugin")));
+                return Err(Refusal::new(format!("overlayd: {one} was not assigned by this plugin")));
             }
             if let Some(other) = state.endpoint_of(*one).filter(|other| **other != call.endpoint) {
                 let short: String = other.chars().take(12).collect();
@@ -405,7 +405,7 @@ fn pool_of(state: &State, data: &PoolData) -> Result<(String, IpAddr), Refusal> 
     }
     let gateway = address(&data.gateway)?;
     let known = gateway.and_then(|gateway| Some((state.pool_of(gateway)?.clone(), gateway)));
-    known.ok_or_else(|| Refusal::new("overlayd: the gateway was not given by this plugin; make the network again"))
+    known.ok_or_else(|| Refusal::new("overlayd: the gateway was not assigned by this plugin; create the network again"))
 }
 
 #[cfg(test)]

@@ -74,7 +74,7 @@ impl Driver {
     /// One attempt at everything pending.
     pub(super) fn try_flush_pending(&self) {
         if let Err(error) = self.flush_pending(&Deadline::for_attempt()) {
-            eprintln!("the daemon is told later: {error}");
+            eprintln!("the daemon will be notified later: {error}");
         }
     }
 
@@ -83,7 +83,7 @@ impl Driver {
     pub(super) fn flush_pending_first(&self, deadline: &Deadline) {
         let is_pending = self.state.lock().is_pending();
         if is_pending && let Err(error) = self.flush_pending(&deadline.half()) {
-            eprintln!("the daemon is told later: {error}");
+            eprintln!("the daemon will be notified later: {error}");
         }
     }
 
@@ -158,7 +158,7 @@ impl Driver {
         for stale in endpoints.iter().filter(|one| one.owner.as_ref().is_some_and(|owner| owner.starts_with(OWNER))) {
             let id = stale.name.strip_prefix(&endpoint_name("")).unwrap_or_default();
             if self.state.lock().endpoints.get(id).is_none() {
-                eprintln!("endpoint {} is of no container that dockerd told of; removed", stale.name);
+                eprintln!("endpoint {} belongs to no container that dockerd reported; removed", stale.name);
                 daemon.remove(&stale.name)?;
             }
         }
@@ -175,7 +175,7 @@ impl Driver {
                 .is_some_and(|pool| pool.addresses.contains_key(&one.address) || pool.releasing.contains(&one.address));
             drop(state);
             if !is_known {
-                eprintln!("{} is held for nothing that dockerd has; released", one.address);
+                eprintln!("{} is not used by anything in dockerd; released", one.address);
                 daemon.release(&one.owner, one.address, None)?;
             }
         }
@@ -275,7 +275,7 @@ impl Driver {
             for id in
                 endpoints.iter().filter(|id| known.as_ref().is_none_or(|known| !known.endpoints.contains_key(*id)))
             {
-                eprintln!("endpoint {id} is not dockerd's any more; forgotten");
+                eprintln!("endpoint {id} no longer exists in dockerd; forgotten");
                 self.forget_endpoint(&mut state, id);
             }
             if let Some(known) = known {
@@ -285,7 +285,7 @@ impl Driver {
                 }
             } else if !state.keep_dormant(&network, engine.as_deref()) {
                 drop(state);
-                eprintln!("network {network} is not dockerd's any more; forgotten");
+                eprintln!("network {network} no longer exists in dockerd; forgotten");
                 self.forget_network(&network);
             }
         }
@@ -306,7 +306,7 @@ impl Driver {
             networks.filter(|id| state.network(id).is_some_and(|network| network.dormant_since.is_some())).collect()
         };
         for network in &overlapping {
-            eprintln!("network {network} is of an engine that is gone, and its subnet is needed; forgotten");
+            eprintln!("network {network} belongs to an engine that is gone, and its subnet is needed; forgotten");
             self.forget_network(network);
         }
         if overlapping.is_empty() { Ok(()) } else { self.flush_pending(deadline) }
@@ -329,7 +329,7 @@ impl State {
         let Some(network) = self.network(id).filter(|network| network.is_of_another(engine)) else { return false };
         let Some(since) = network.dormant_since else {
             eprintln!(
-                "dockerd runs on other state than the one with network {id}; the network waits for that to return"
+                "dockerd is running with a different state than the one with network {id}; the network is kept until that returns"
             );
             self.networks.change_anyway(id, |network| network.dormant_since = Some(now_unix()));
             return true;

@@ -51,7 +51,7 @@ pub(super) async fn run(listener: StdListener, driver: Arc<Driver>) -> io::Resul
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
-                eprintln!("a connection could not be taken: {error}");
+                eprintln!("a connection could not be accepted: {error}");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }

@@ -20,7 +20,7 @@ const REFUSAL: &str = "overlayd: ";
 impl Driver {
     /// Reports the containers that stay down. Returns whether there are any.
     pub(super) fn report_stopped(&self) -> Result<bool, Refusal> {
-        let stopped = self.stopped().map_err(|error| Refusal::new(format!("dockerd does not tell: {error}")))?;
+        let stopped = self.stopped().map_err(|error| Refusal::new(format!("cannot query dockerd: {error}")))?;
         let has_any = !stopped.is_empty();
         self.daemon(&Deadline::for_attempt())?.report(EngineReport::Stopped(stopped))?;
         Ok(has_any)

@@ -83,7 +83,7 @@ impl<T: Serialize + DeserializeOwned + Clone> Store<T> {
     /// Saves an object durably. On error the old one is kept.
     pub(super) fn put(&mut self, id: &str, object: T) -> io::Result<()> {
         if !is_id(id) {
-            return Err(io::Error::new(ErrorKind::InvalidInput, "the id has characters that no id has"));
+            return Err(io::Error::new(ErrorKind::InvalidInput, "the id contains invalid characters"));
         }
         let bytes = serde_json::to_vec_pretty(&object)?;
         durable::replace(&self.path(id), "new", 0o666, |file| file.write_all(&bytes))?;

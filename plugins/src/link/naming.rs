@@ -36,26 +36,26 @@ pub(crate) fn check_id(what: &str, id: &str) -> Result<(), LinkError> {
         return Ok(());
     }
     let why = format!(
-        "it must start with a letter or digit, go on with these, `_`, `.` and `-`, and have at most {ID_MAX} bytes"
+        "it must start with a letter or digit, contain only letters, digits, `_`, `.` and `-`, and have at most {ID_MAX} bytes"
     );
     let shown: String = id.chars().take(64).collect();
-    Err(LinkError::new(Cause::Request, format!("{what} {shown:?} is not acceptable"), why))
+    Err(LinkError::new(Cause::Request, format!("{what} {shown:?} is invalid"), why))
 }
 
 /// Refuses what cannot name an interface, or could be misread in a command.
 pub(crate) fn check_interface(what: &str, name: &str) -> Result<(), LinkError> {
     let wrong = match name {
         "" => "it is not set",
-        "." | ".." | "lo" | "all" | "default" => "it has a meaning of its own",
+        "." | ".." | "lo" | "all" | "default" => "it is a reserved name",
         _ if name.len() > IFNAME_MAX => "the kernel takes 15 bytes at most",
         _ if name.starts_with('-') => "it starts with `-`",
         _ if !name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-')) => {
-            "it has other characters than letters, digits, `-`, `_` and `.`"
+            "it has characters other than letters, digits, `-`, `_` and `.`"
         }
         _ => return Ok(()),
     };
     let shown: String = name.chars().take(64).collect();
-    Err(LinkError::new(Cause::Request, format!("{what} {shown:?} is not acceptable"), wrong))
+    Err(LinkError::new(Cause::Request, format!("{what} {shown:?} is invalid"), wrong))
 }
 
 /// Parses a unicast hardware address and returns it in lower case.
@@ -70,7 +70,7 @@ pub(crate) fn mac(text: &str) -> Result<String, LinkError> {
             if first & 1 == 0 && octets.iter().any(|octet| *octet != 0) {
                 return Ok(octets.iter().map(|octet| format!("{octet:02x}")).collect::<Vec<_>>().join(":"));
             }
-            "it must be of one host: the lowest bit of the first octet is 0, and not all are 0"
+            "it must be a unicast address (lowest bit of the first octet 0) and not all zeros"
         }
         _ => "it must be written as 02:00:00:00:00:01",
     };

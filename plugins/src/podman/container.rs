@@ -237,8 +237,8 @@ fn ask<T: DeserializeOwned>(caller: &Caller, words: &[&str], timeout: Duration) 
 }
 
 fn unanswered(error: &io::Error) -> LinkError {
-    let why = format!("{error}; the policy needs them. Options such as --root must stand before podman's command");
-    LinkError::new(Cause::Io, "podman does not tell the container's labels", why)
+    let why = format!("{error}; the policy needs them. Options such as --root must come before podman's command");
+    LinkError::new(Cause::Io, "podman did not report the container's labels", why)
 }
 
 #[cfg(test)]

@@ -85,7 +85,7 @@ impl ResolvConf {
         let path = self.0.clone();
         let task = Task { file: self, wanted, podman: caller.process };
         if let Err(error) = task.repair().and_then(|_| task.start_watcher()) {
-            eprintln!("warning: the container may not find names of the overlay: {}: {error}", path.display());
+            eprintln!("warning: the container may be unable to resolve overlay names: {}: {error}", path.display());
         }
     }
 }

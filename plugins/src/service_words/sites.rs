@@ -35,7 +35,7 @@ impl SiteWords {
         }
 
         let is_unguarded = words.get("unguarded").map_or(Ok(false), |value| value.parse());
-        Ok(Self { claim, is_unguarded: is_unguarded.map_err(|_| bad(words, "unguarded", "it is true or false"))? })
+        Ok(Self { claim, is_unguarded: is_unguarded.map_err(|_| bad(words, "unguarded", "it must be true or false"))? })
     }
 }
 

@@ -370,7 +370,7 @@ fn accept(order: SavedOrder, chain: String) -> Result<Bundle, OrderError> {
     }
     // A certificate that is due from the start would be ordered again and again.
     if placed_ms.min(unix_ms()) >= renewal::default_time_ms(&certificate) {
-        return Err(refused("it is old already, or this host's clock is far ahead"));
+        return Err(refused("it is already old, or this host's clock is far ahead"));
     }
     Ok(certificate.bundle)
 }

@@ -123,9 +123,9 @@ impl ErrorKind {
 
     pub(super) fn advice(self, challenge: Challenge) -> &'static str {
         match (self, challenge) {
-            (Self::RateLimited, Challenge::Dns) => "wait until the authority's limit has room",
+            (Self::RateLimited, Challenge::Dns) => "wait until the authority's rate limit allows it",
             (Self::RateLimited, _) => {
-                "wait until the authority's limit has room; with `--acme-dns`, many names share one certificate"
+                "wait until the authority's rate limit allows it; with `--acme-dns`, many names share one certificate"
             }
             (Self::Busy, _) => "wait, and see the authority's status page if this lasts",
             (Self::Unreachable | Self::NotFound, _) => {
@@ -133,7 +133,7 @@ impl ErrorKind {
             }
             (Self::Validation, Challenge::Http) => "check that the name leads to the proxy's port 80 from the internet",
             (Self::Validation, Challenge::TlsAlpn) => {
-                "check that the name leads to the proxy's port 443 from the internet, and that nothing before it ends TLS"
+                "check that the name leads to the proxy's port 443 from the internet, and that nothing in front of it terminates TLS"
             }
             (Self::Validation | Self::Lookup, Challenge::Dns) => {
                 "check that the DNS provider serves the zone that the authority sees; if it is slow, set `acme.dns_delay`"
@@ -147,7 +147,7 @@ impl ErrorKind {
                  /etc/overlay-proxy/acme.env"
             }
             (Self::UnknownAccount, _) => "nothing; the proxy registers a new account",
-            (Self::Storage, _) => "make room in the proxy's state directory",
+            (Self::Storage, _) => "free up space in the proxy's state directory",
             (Self::BadCertificate, _) => "check this host's clock, and `acme.profile`",
             (Self::Other, _) => "follow the authority's message, and check the proxy's `acme` keys",
         }

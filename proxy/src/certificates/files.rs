@@ -178,7 +178,7 @@ impl Files {
 
         for (name, entry) in &self.entries {
             let Some(error) = &entry.error else { continue };
-            let fallback = if entry.certificate.is_some() { ", and the one before stays active" } else { "" };
+            let fallback = if entry.certificate.is_some() { ", and the previous one stays active" } else { "" };
             problems.push(refusal(format!("the certificate {name} is refused{fallback}"), error));
         }
 

@@ -98,7 +98,7 @@ impl<R: Remote> Order<R> {
     async fn tell_peers(&self, request: &PeerRequest) {
         for peer in peers::running(&self.tables) {
             if let Err(why) = self.remote.call_peer(peer, request).await {
-                tracing::warn!(host = peer.host.name, %why, "a proxy cannot be told of a challenge or a limit");
+                tracing::warn!(host = peer.host.name, %why, "a proxy cannot be notified of a challenge or a rate limit");
             }
         }
     }

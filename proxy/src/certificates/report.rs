@@ -90,7 +90,7 @@ impl Report {
             ),
             SiteFault::WildcardTooWide => self.add_unordered(
                 name,
-                "a wildcard must stand on a registered domain, or below one",
+                "a wildcard must be at or below a registered domain",
                 &format!("use a longer name, or put a certificate and its key into {directory}"),
             ),
             SiteFault::NoFile => self.add_problem(

@@ -112,8 +112,8 @@ impl Limit {
             Self::Client(value) => {
                 format!("a client may have {value} connections by `max_client_connections`, and twice as many requests")
             }
-            Self::Windows { .. } => format!("HTTP/2 is now slower at a distance; the largest users are {clients}"),
-            _ => format!("the largest users have to give way: {clients}"),
+            Self::Windows { .. } => format!("HTTP/2 is now slower over high-latency links; the largest users are {clients}"),
+            _ => format!("the largest users are being limited: {clients}"),
         };
         let next = match self {
             Self::Client(_) => format!("if it needs more, {}", deployment.way_to_set("max_client_connections")),
@@ -121,8 +121,8 @@ impl Limit {
                 "raise the proxy's limit on open files, such as `LimitNOFILE=` of its unit".to_owned()
             }
             Self::Disk => "add proxies, or set `proxy-request-buffering` to `off` for large uploads".to_owned(),
-            Self::Service { .. } => "add instances or raise `max_requests`, if these clients are welcome".to_owned(),
-            _ => format!("if these clients are welcome, {}", deployment.way_to_set("max_connections")),
+            Self::Service { .. } => "add instances or raise `max_requests`, if these clients are legitimate".to_owned(),
+            _ => format!("if these clients are legitimate, {}", deployment.way_to_set("max_connections")),
         };
         problem(code, what, why, next)
     }

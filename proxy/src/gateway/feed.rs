@@ -151,7 +151,7 @@ fn read_update(stream: &mut TlsStream) -> Result<GatewayUpdate> {
     let body = match frame::read(stream, MAX_UPDATE_BYTES) {
         Ok(body) => body,
         Err(FrameError::Io(error)) if error.kind() == io::ErrorKind::UnexpectedEof => None,
-        Err(FrameError::Io(error)) if error.kind() == io::ErrorKind::WouldBlock => bail!("it has fallen silent"),
+        Err(FrameError::Io(error)) if error.kind() == io::ErrorKind::WouldBlock => bail!("it has stopped responding"),
         Err(error) => bail!("{error}"),
     };
     let body = body.context("it has closed the connection")?;

@@ -38,7 +38,7 @@ pub(super) fn become_user(name: &str, state: Option<&Path>, socket: &Path) -> Re
     let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
     // A user namespace that was made without privileges fixes the groups (user_namespaces(7)).
     let are_groups_fixed = fs::read_to_string("/proc/self/setgroups").is_ok_and(|text| text.trim() == "deny");
-    let refused = || format!("cannot become the user {name}; that needs CAP_SETUID and CAP_SETGID");
+    let refused = || format!("cannot switch to the user {name}; that needs CAP_SETUID and CAP_SETGID");
     if !are_groups_fixed {
         thread::set_thread_groups(&groups).with_context(refused)?;
     }

@@ -309,7 +309,7 @@ impl Process<'_> {
 
         let started = successor::start(&self.program, &self.sockets).await;
         let unit = if self.options.role() == Role::Sites { PROXY_NAME } else { MESH_NAME };
-        let what = "the proxy was not upgraded, and the old one goes on";
+        let what = "the proxy was not upgraded, and the old one keeps running";
         let next = format!("read `journalctl -u {unit}`, then `systemctl reload {unit}`");
         self.shared.board.set_problems(
             "upgrade",

@@ -28,10 +28,10 @@ pub(super) struct Options {
     /// The directory with certificates from files.
     #[arg(long, value_name = "DIRECTORY", default_value = "/etc/overlay-proxy")]
     pub(super) certificates: PathBuf,
-    /// The threads that carry requests; default: one for each processor, up to 8.
+    /// The number of worker threads; default: one per CPU, up to 8.
     #[arg(long, value_name = "COUNT")]
     pub(super) threads: Option<NonZeroUsize>,
-    /// The least important messages that are logged.
+    /// The minimum log level.
     #[arg(long, value_name = "LEVEL", default_value = "info")]
     pub(super) log_level: tracing::Level,
     /// Without systemd: the host's address for HTTP.
@@ -43,7 +43,7 @@ pub(super) struct Options {
     /// Without systemd: the network namespace that `overlayctl proxy attach` has prepared.
     #[arg(long, value_name = "NAME", default_value = PROXY_NAME, default_value_if("mesh", "true", MESH_NAME))]
     pub(super) netns: String,
-    /// Without systemd: the user to become.
+    /// Without systemd: the user to run as.
     #[arg(long, value_name = "NAME", default_value = PROXY_NAME, default_value_if("mesh", "true", MESH_NAME))]
     pub(super) user: String,
     /// In a pod of a Kubernetes Gateway: the controller that has its routes.

@@ -77,7 +77,7 @@ pub(super) fn receive() -> Result<Vec<TcpListener>> {
     let mut space = [MaybeUninit::uninit(); SPACE];
     let mut message = RecvAncillaryBuffer::new(&mut space);
     recvmsg(io::stdin(), &mut [IoSliceMut::new(&mut [0])], &mut message, RecvFlags::CMSG_CLOEXEC)
-        .context("no proxy hands over")?;
+        .context("there is no running proxy to take over from")?;
     let descriptors =
         message.drain().filter_map(|it| if let RecvAncillaryMessage::ScmRights(all) = it { Some(all) } else { None });
     Ok(descriptors.flatten().map(TcpListener::from).collect())

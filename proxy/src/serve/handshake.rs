@@ -70,7 +70,7 @@ impl Handshake {
             }
             match acceptor.accept() {
                 Ok(Some(accepted)) => break accepted,
-                Ok(None) => ensure!(fed_bytes < MAX_HELLO_BYTES, "the hello is too large"),
+                Ok(None) => ensure!(fed_bytes < MAX_HELLO_BYTES, "the ClientHello is too large"),
                 Err((error, mut alert)) => {
                     let mut bytes = Vec::new();
                     alert.write_all(&mut bytes)?;

@@ -33,5 +33,5 @@ pub(crate) fn listen(mut address: SocketAddr) -> Result<TcpListener> {
         socket.bind(&address.into())?;
         socket.listen(i32::MAX).map(|()| socket.into())
     };
-    open().with_context(|| format!("cannot listen at {address}"))
+    open().with_context(|| format!("cannot listen on {address}"))
 }

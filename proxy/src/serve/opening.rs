@@ -66,7 +66,7 @@ impl Opening {
 
     pub(super) async fn read_more(&mut self) -> Result<()> {
         self.buffered.reserve(READ_BYTES);
-        ensure!(self.socket.read_buf(&mut self.buffered).await? > 0, "the client has left");
+        ensure!(self.socket.read_buf(&mut self.buffered).await? > 0, "the client has disconnected");
         Ok(())
     }
 
@@ -87,7 +87,7 @@ impl Opening {
             }
             None => self.shared.clients.admit_intermediary(&self.permit, &self.shared.tables.load().settings),
         };
-        ensure!(has_room, "there is no room for the connection");
+        ensure!(has_room, "there is no capacity for the connection");
         Ok(())
     }
 }

@@ -25,7 +25,7 @@ pub(crate) enum Peer {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Failure {
-    #[error("the client has shown no certificate, or has only one with an unsupported key such as P-521")]
+    #[error("the client presented no certificate, or has only one with an unsupported key such as P-521")]
     NoCertificate,
     #[error("the certificate is self-signed or comes from an unknown authority")]
     UnknownIssuer,
@@ -49,7 +49,7 @@ pub(crate) enum Failure {
     Revoked,
     #[error("the revocation list of one of the certificate's issuers is missing or has expired")]
     NoRevocationList,
-    #[error("a signature comes from another key than the trusted one, or from an RSA key below 2,048 bits")]
+    #[error("a signature comes from a key other than the trusted one, or from an RSA key below 2,048 bits")]
     BadSignature,
     #[error("the certificate uses an unsupported algorithm, such as P-521 or SHA-1")]
     UnsupportedAlgorithm,
@@ -137,7 +137,7 @@ impl Failure {
             Self::CertificateRequired if peer == Peer::KubernetesBackend => {
                 "name one in the Gateway's `clientCertificateRef`, or in `proxy-ssl-secret`"
             }
-            Self::CertificateRequired => "switch that off, because the proxy shows none",
+            Self::CertificateRequired => "turn that off, because the proxy presents none",
             Self::Expired(_) | Self::AuthorityExpired => "renew it",
             Self::NotValidYet(_) => "check the clocks of this host and of the issuer",
             Self::WrongPurpose if peer == Peer::Client => "issue one with `extendedKeyUsage=clientAuth`",

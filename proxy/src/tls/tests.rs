@@ -127,7 +127,7 @@ async fn faulty_certificates_are_refused_with_their_cause() {
         ("ca", "self-signed", "unknown authority"),
         ("rsa-ca", "v1-by-ca ca", "unknown authority"),
         ("ca", "v1-by-intermediate", "unknown authority"),
-        ("impostor", "v1-by-ca ca", "another key"),
+        ("impostor", "v1-by-ca ca", "a key other than"),
         ("expired", "expired", "expired at 2020-01-02"),
         ("ca", "v1-expired", "expired at 2020-01-02"),
         ("expired-ca", "v1-by-expired-ca", "authority has expired"),

@@ -205,14 +205,14 @@ impl Reader {
     fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Frame<Bytes>>, BodyError>> {
         let mut state = self.upload.0.lock();
         if state.attempt != self.attempt || state.fault.is_some() {
-            return Poll::Ready(Err("the attempt was given up".into()));
+            return Poll::Ready(Err("the attempt was abandoned".into()));
         }
 
         let chunk = match state.replay.as_ref().and_then(|chunks| chunks.get(self.read_chunks)) {
             Some(chunk) => Some(chunk.clone()),
             // An earlier attempt has read on, beyond what was kept.
             None if self.read_bytes != state.received_bytes => {
-                return Poll::Ready(Err("the body's start is gone".into()));
+                return Poll::Ready(Err("the start of the body is no longer buffered".into()));
             }
             None => {
                 let result = ready!(state.poll_client(context));

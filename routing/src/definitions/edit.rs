@@ -83,7 +83,7 @@ pub enum EditError {
     #[error("this host may not change {0}")]
     NoRight(Key),
     /// The edit was made from another version than the active one.
-    #[error("{0} was changed meanwhile")]
+    #[error("{0} was changed in the meantime")]
     Stale(Key),
     /// The name or the text is beyond its limit.
     #[error("{0} is too large")]

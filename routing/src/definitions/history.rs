@@ -19,7 +19,7 @@ pub enum TrialStage {
     Running,
     /// It has lapsed, or was rolled back.
     TakenBack,
-    /// It was confirmed, or a lasting change has replaced it while it ran.
+    /// It was confirmed, or a permanent change has replaced it while it ran.
     Kept,
 }
 

@@ -93,7 +93,7 @@ pub enum GossipError {
     #[error(transparent)]
     Certificate(#[from] CertificateError),
     /// The certificate belongs to another host.
-    #[error("the certificate belongs to another identity than this host's")]
+    #[error("the certificate belongs to an identity other than this host's")]
     ForeignCertificate,
     /// This host may not publish a policy.
     #[error("this host's certificate does not carry permission to publish a policy")]

@@ -43,7 +43,7 @@ pub enum ExportError {
     #[error("the file is of format {0}, which is not known")]
     Format(u8),
     /// The file demands an unreasonable amount of memory or time, or more than the machine has.
-    #[error("the key of the file cannot be derived at the cost it names")]
+    #[error("the file's key cannot be derived with its cost parameters")]
     Cost,
     /// The passphrase is wrong, or the file was changed.
     #[error("the passphrase is wrong, or the file is damaged")]

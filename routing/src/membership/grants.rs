@@ -26,7 +26,7 @@ pub enum GrantRefusal {
         member: String,
     },
     /// The prefix to remove is only part of a grant, or contains one.
-    #[error("the member's grant is {0}, and a grant ends as a whole")]
+    #[error("the member's grant is {0}, and a grant can only be removed as a whole")]
     Partly(Prefix),
     /// The certificate would be too large.
     #[error("the certificate is full: it holds at most {MAX_GRANTS} prefixes, including the member's subnets")]

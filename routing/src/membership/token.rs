@@ -53,7 +53,7 @@ pub enum TokenError {
     #[error("a token begins with {TOKEN_PREFIX}")]
     Prefix,
     /// It contains a character that is not allowed in a token.
-    #[error("`{0}` cannot stand in a token")]
+    #[error("`{0}` is not allowed in a token")]
     Character(char),
     /// A character is wrong, missing or extra.
     #[error("the token is damaged: its checksum is wrong")]

@@ -73,7 +73,7 @@ impl Claim {
                 format!("{} is longer than the certificate of {} permits: {grant}", self.prefix, self.name)
             }
             Refusal::Expired => {
-                format!("the certificate of {} is out of its time: it may announce nothing new", self.name)
+                format!("the certificate of {} is outside its validity period: it may announce nothing new", self.name)
             }
             Refusal::OutsideAllow => format!("no allow entry of {} covers {}{missing}", self.name, self.prefix),
             Refusal::TooLong { grant } => {
@@ -106,7 +106,7 @@ impl fmt::Display for Rule {
             Self::AnnouncementYields => "what this host announces gives way to prefixes that others own",
             Self::ConfigurationWins => "the configured allowed_ips of a peer win over announcements",
             Self::ExplicitBeatsPool => "an explicit grant beats a pool grant",
-            Self::ValidBeatsExpired => "a certificate out of its time gives way",
+            Self::ValidBeatsExpired => "a certificate outside its validity period loses",
             Self::StaticBeatsCertified => "a configured member wins over one with a certificate",
             Self::LowerSerial => "the grants are equally strong and the lower first serial number wins",
             Self::LowerHostId => "the grants are equally strong and the lower host id wins",

@@ -266,7 +266,7 @@ fn unconfirmed_policy_goes_back_by_itself_without_its_writer() {
     check_closed(&lab, "h2c1", "h3c1", 7202).unwrap();
     assert_eq!(connect(&lab, "h2c1", "h3c1", 7200, MAX_WAIT), Ok(()), "the control");
     let (code, text) = lab.refused("h1", &["policy", "confirm"]).unwrap();
-    assert!(code == 5 && text.contains("nothing waits"), "{code} {text}");
+    assert!(code == 5 && text.contains("nothing is waiting"), "{code} {text}");
 }
 
 #[test]
@@ -509,7 +509,7 @@ fn two_writers_at_once_end_in_one_policy() {
         });
         let codes = outcomes.each_ref().map(|output| output.status.code());
         // Both, one after the other; or one, and the other is told.
-        let told = |output: &Output| String::from_utf8_lossy(&output.stderr).contains("overtaken");
+        let told = |output: &Output| String::from_utf8_lossy(&output.stderr).contains("superseded");
         let is_fair = outcomes.iter().any(is_published) && outcomes.iter().all(|one| is_published(one) || told(one));
         assert!(is_fair, "{codes:?} {outcomes:?}");
         let text = |host: &str| {

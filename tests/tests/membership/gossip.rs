@@ -230,7 +230,7 @@ fn data_that_fails_in_one_direction_is_shown_so_at_both_ends_and_nowhere_else() 
             state => assert_eq!(state, ControlState::Up, "a path's state is not a verdict"),
         }
     }
-    assert!(problem(&there).unwrap().contains("ours die on the way there"), "{:?}", there.problems);
+    assert!(problem(&there).unwrap().contains("ours are lost on the path to it"), "{:?}", there.problems);
     assert!(problem(&back).unwrap().contains("none of its packets arrive"), "{:?}", back.problems);
     for (at, of) in [("h1", "h3"), ("h2", "h3"), ("h3", "h1"), ("h3", "h2")] {
         wait_states(at, of, DataState::Up, DataState::Up);

@@ -269,7 +269,7 @@ fn what_has_expired_stays_expired_when_the_clock_goes_back() -> Result<()> {
     ensure!(states_at("+0")? == ["expired", "idle"]);
     ensure!(fleet.0.status("h1")?.problems.iter().any(|problem| problem.what.contains("has gone back")));
     fleet.says(0, "h1", "token list", "expired")?;
-    fleet.says(5, "h2", &format!("join {token}"), "time is over")?;
+    fleet.says(5, "h2", &format!("join {token}"), "token has expired")?;
 
     // An administrator who knows that the clock was ahead says so.
     fleet.expect(0, "h1", "cert renew")?;

@@ -183,7 +183,7 @@ fn daemons_that_cannot_run_side_by_side_follow_each_other() {
     edit_config(lab, "h2", |text| text.replace("offload = false", "offload = true"));
     // It holds the port and the device until it is killed. Its pod then gets no second attempt.
     for (action, cause) in
-        [("hang", "did not respond"), ("pod", "failed its trial"), ("pod", "the new pod was refused")]
+        [("hang", "did not respond"), ("pod", "failed its probation"), ("pod", "the new pod was refused")]
     {
         let why = Relay::fail(lab, "h2", action, "alive:1").unwrap();
         assert!(why.contains(cause), "{why}");
@@ -349,6 +349,6 @@ fn other_users_get_nothing() {
                   s = socket.socket(socket.AF_UNIX)\ns.connect('overlayd.next')\nprint(s.recv(1))";
     let output = lab.exec("h2", &["python3", "-c", script]).unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stdout), "b''\n", "{output:?}");
-    assert!(lab.log("h2").unwrap().contains("a user who may not take over has asked to"));
+    assert!(lab.log("h2").unwrap().contains("an unauthorized user tried to take over"));
     assert_eq!(lab.upgrade_status("h2").unwrap().failure, None);
 }

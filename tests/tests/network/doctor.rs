@@ -249,5 +249,5 @@ fn unknown_peer_is_refused_with_its_exit_code() {
     let errors = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(4), "{errors}");
     assert!(errors.starts_with("error[NOT_FOUND]: there is no peer `nobody`"), "{errors}");
-    assert!(errors.contains("next: see what there is with `overlayctl peer list`"), "{errors}");
+    assert!(errors.contains("next: list them with `overlayctl peer list`"), "{errors}");
 }

@@ -64,7 +64,7 @@ fn within(view: &View, words: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Listens on a port, unless somebody listens there already.
+/// Listens on a port, unless another process is listening there already.
 fn listen(view: &View, at: SocketAddr) -> Option<TcpListener> {
     netns::within(view.namespace(), || Ok(TcpListener::bind(at).ok())).unwrap()
 }

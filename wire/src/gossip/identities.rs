@@ -46,7 +46,7 @@ pub enum LabelError {
     #[error("{0} labels; an endpoint has at most {MAX_LABELS}")]
     TooMany(usize),
     /// Their combined size is too large.
-    #[error("the labels take {0} bytes; an endpoint has room for {MAX_LABELS_BYTES}")]
+    #[error("the labels take {0} bytes; the limit per endpoint is {MAX_LABELS_BYTES}")]
     TooLong(usize),
 }
 

@@ -78,10 +78,10 @@ pub enum DocumentError {
     #[error("it is written in version {0} of the format and this release knows version 1")]
     Version(String),
     /// A header line is malformed or out of place.
-    #[error("its head is damaged: {0}")]
+    #[error("its header is damaged: {0}")]
     Head(&'static str),
     /// The rules are too long.
-    #[error("the rules have {bytes} bytes; there is room for {max}")]
+    #[error("the rules have {bytes} bytes; the limit is {max}")]
     TooLong {
         /// Its size in bytes.
         bytes: usize,

@@ -16,13 +16,13 @@ pub use vnet::{GsoKind, VnetHeader};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum OffloadError {
     /// The buffer is shorter than a virtio-net header.
-    #[error("virtio-net header is cut: {0} bytes")]
+    #[error("virtio-net header is truncated: {0} bytes")]
     HeaderCut(usize),
     /// The segmentation kind is not one that we enabled on the device.
     #[error("unknown segmentation kind {0}")]
     UnknownKind(u8),
     /// The segmentation kind does not fit the packet's protocol.
-    #[error("segmentation kind does not fit protocol {protocol}")]
+    #[error("segmentation kind does not match protocol {protocol}")]
     WrongProtocol {
         /// The packet's upper-layer protocol.
         protocol: u8,

@@ -140,7 +140,7 @@ impl FromStr for Rule {
         let to = selector(&mut words)?;
         let options = options(&mut words, protocol == Protocol::TCP && !ports.is_empty())?;
         if matches!(to, Selector::Domain(_)) && options.http.is_some() {
-            let expected = "no `http`, because requests to a domain pass no proxy";
+            let expected = "no `http`, because requests to a domain do not go through a proxy";
             return Err(RuleError::Unexpected { position: 6, found: excerpt(&to.to_string()), expected });
         }
         if options.renew && (action != Action::Allow || !matches!(to, Selector::Domain(_))) {

@@ -132,7 +132,7 @@ impl CheckSpec {
                 if !is_plain || rest.is_empty() || rest.starts_with('/') {
                     return refuse(
                         "http",
-                        "write the address of a page, as in http://10.42.1.7:8080/healthz".to_owned(),
+                        "write a URL, as in http://10.42.1.7:8080/healthz".to_owned(),
                     );
                 }
             }
@@ -148,12 +148,12 @@ impl CheckSpec {
             if self.timeout.is_zero() || self.timeout > self.interval {
                 return refuse(
                     "timeout",
-                    format!("{} is none, or longer than the interval {}", self.timeout, self.interval),
+                    format!("{} is zero, or longer than the interval {}", self.timeout, self.interval),
                 );
             }
         }
         if self.fall == 0 || self.rise == 0 {
-            return refuse("fall", "`fall` and `rise` are at least 1".to_owned());
+            return refuse("fall", "`fall` and `rise` must be at least 1".to_owned());
         }
         if !self.deregister_after.is_zero() && self.deregister_after < Span::from_secs(60) {
             return refuse("deregister_after", format!("{} is below 1m", self.deregister_after));
@@ -238,7 +238,7 @@ impl Registration {
         }
         let ids: std::collections::BTreeSet<&String> = self.checks.iter().map(|check| &check.id).collect();
         if ids.len() != count {
-            return Err(SpecError::new("check", "two checks have one id".to_owned()));
+            return Err(SpecError::new("check", "two checks have the same id".to_owned()));
         }
         self.instance(|_| Health::Critical).check()?;
         Ok(self)

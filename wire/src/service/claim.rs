@@ -88,7 +88,7 @@ impl ClaimOptions {
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum ClaimError {
     #[error(
-        "there is no such word; there are host, path, strip, except, settings, share, timeout, scheme, private and visitors"
+        "unknown key; the valid keys are host, path, strip, except, settings, share, timeout, scheme, private and visitors"
     )]
     UnknownWord,
     #[error("write a path such as /api, with letters, digits and `-._~`, and at most {MAX_PATH_BYTES} characters")]
@@ -97,11 +97,11 @@ pub enum ClaimError {
     Name,
     #[error("a list has at most {MAX_LISTED} entries")]
     TooMany,
-    #[error("it is true or false")]
+    #[error("it must be true or false")]
     Switch,
-    #[error("it is http or https")]
+    #[error("it must be http or https")]
     Scheme,
-    #[error("write a time above zero, such as 30s or 5m")]
+    #[error("write a duration above zero, such as 30s or 5m")]
     Timeout,
     #[error(transparent)]
     Visitor(#[from] VisitorError),

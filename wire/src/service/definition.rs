@@ -160,7 +160,7 @@ impl FromStr for Algorithm {
     fn from_str(name: &str) -> Result<Self, SpecError> {
         let found = Self::NAMES.iter().find(|(_, known)| *known == name).map(|(algorithm, _)| *algorithm);
         let names = || Self::NAMES.map(|(_, name)| name).join(", ");
-        found.ok_or_else(|| SpecError::new("lb", format!("`{name}` is not a way to balance; use one of {}", names())))
+        found.ok_or_else(|| SpecError::new("lb", format!("`{name}` is not a load balancing method; use one of {}", names())))
     }
 }
 
@@ -276,7 +276,7 @@ impl<'de> Deserialize<'de> for Factor {
         }
         let value = f64::deserialize(deserializer)?;
         let is_fine = (1.0..=100.0).contains(&value);
-        let refused = || serde::de::Error::custom("it is from 1 to 100");
+        let refused = || serde::de::Error::custom("it must be from 1 to 100");
         if is_fine { Ok(Self((value * 100.0).round() as u16)) } else { Err(refused()) }
     }
 }
@@ -400,10 +400,10 @@ impl Definition {
                 return refuse("ports", "port 0 cannot be reached".to_owned());
             }
             if !numbers.insert((port.port, port.protocol)) {
-                return refuse("ports", format!("{}/{} stands there twice", port.port, port.protocol.name()));
+                return refuse("ports", format!("{}/{} is listed twice", port.port, port.protocol.name()));
             }
             if !port.name.is_empty() && (!is_service_name(&port.name) || !names.insert(&port.name)) {
-                return refuse("ports", format!("`{}` is not a name of a port, or stands there twice", port.name));
+                return refuse("ports", format!("`{}` is not a valid port name, or is listed twice", port.name));
             }
         }
         let families = self.vip.iter().filter(|ip| ip.is_ipv4()).count();
@@ -418,7 +418,7 @@ impl Definition {
         }
         for (field, percent) in [("outlier", self.outlier.max_percent), ("panic_threshold", self.panic_threshold)] {
             if percent > 100 {
-                return refuse(field, format!("{percent} percent is more than all"));
+                return refuse(field, format!("{percent} percent is more than 100"));
             }
         }
         if self.outlier.base > self.outlier.max {

@@ -127,7 +127,7 @@ impl Instance {
         }
         if !self.fits_record() && self.check_bytes() > MAX_CHECK_BYTES {
             let why = format!(
-                "the ids and names of the checks take {} bytes; there is room for {MAX_CHECK_BYTES}",
+                "the ids and names of the checks take {} bytes; the limit is {MAX_CHECK_BYTES}",
                 self.check_bytes()
             );
             return refuse("checks", why);
@@ -136,7 +136,7 @@ impl Instance {
         if bytes > MAX_TEXT_BYTES {
             return refuse(
                 "meta",
-                format!("tags, metadata and checks take {bytes} bytes; there is room for {MAX_TEXT_BYTES}"),
+                format!("tags, metadata and checks take {bytes} bytes; the limit is {MAX_TEXT_BYTES}"),
             );
         }
         Ok(())

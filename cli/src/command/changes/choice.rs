@@ -37,7 +37,7 @@ pub(super) fn choose<'a>(lost: &'a [LostVersion], choice: &LostChoice) -> Result
         match fitting[..] {
             [] => return Err(unknown(word)),
             [version] => chosen.insert(version.lost.id, version),
-            _ => return Err(ambiguous(&format!("`{word}` fits {} lost versions", fitting.len()), &fitting)),
+            _ => return Err(ambiguous(&format!("`{word}` matches {} lost versions", fitting.len()), &fitting)),
         };
     }
     Ok(chosen.into_values().collect())
@@ -73,7 +73,7 @@ fn fits(version: &LostVersion, word: &str) -> bool {
 fn unknown(word: &str) -> ApiError {
     let what = format!("there is no lost version `{word}`");
     let why = "none has this id, name or kind; it may have been accepted or restored already";
-    ApiError::new(Code::NotFound, what, why, "see what there is with `overlayctl changes lost`")
+    ApiError::new(Code::NotFound, what, why, "list them with `overlayctl changes lost`")
 }
 
 fn ambiguous(reason: &str, versions: &[&LostVersion]) -> ApiError {

@@ -14,7 +14,7 @@ pub(super) fn report(output: &Output, path: &Path, mistakes: &[Mistake]) -> u8 {
     let error = ApiError::new(
         Code::Invalid,
         format!("{file} was refused, and nothing was changed"),
-        if mistakes.len() == 1 { "it has a mistake".to_owned() } else { format!("it has {} mistakes", mistakes.len()) },
+        if mistakes.len() == 1 { "it has an error".to_owned() } else { format!("it has {} errors", mistakes.len()) },
         "correct it; docs/reference/cluster-file.md describes every table",
     );
 

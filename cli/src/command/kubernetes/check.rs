@@ -85,11 +85,11 @@ fn print_json(output: &mut Output, findings: &[Finding], report: &Report) -> Res
 
 fn conclusion(findings: &[Finding], bad: usize, report: &Report) -> String {
     if bad > 0 {
-        format!("{bad} of {} checks are bad; put them right before you install", findings.len())
+        format!("{bad} of {} checks are bad; fix them before you install", findings.len())
     } else if !report.is_all_same() || findings.iter().any(|finding| finding.status == Status::Warning) {
         "the overlay can be installed; read the warnings first".to_owned()
     } else {
-        "nothing was found that stands in the overlay's way".to_owned()
+        "nothing was found that blocks installing the overlay".to_owned()
     }
 }
 

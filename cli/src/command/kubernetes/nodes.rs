@@ -66,7 +66,7 @@ fn usable(pod: &Value) -> Result<String, String> {
         return Ok(name(pod).to_owned());
     }
     let reason = containers().find_map(|container| container["state"]["waiting"]["reason"].as_str());
-    Err(format!("overlayd does not run in its pod {}: {}", name(pod), reason.unwrap_or("it has ended or not begun")))
+    Err(format!("overlayd does not run in its pod {}: {}", name(pod), reason.unwrap_or("it has exited or not started")))
 }
 
 /// Runs a command that prints JSON on all of a list of nodes, with this standard input.

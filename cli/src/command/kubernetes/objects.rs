@@ -39,7 +39,7 @@ pub(super) fn condition<'a>(status: &'a Value, kind: &str) -> &'a Value {
     list(&status["conditions"]).iter().find(|condition| condition["type"] == kind).unwrap_or(&Value::Null)
 }
 
-/// The status of a node's condition Ready: `True`, `False`, or `Unknown` if its kubelet is silent.
+/// The status of a node's condition Ready: `True`, `False`, or `Unknown` if its kubelet is not responding.
 pub(super) fn readiness(node: &Value) -> &str {
     let ready = list(&node["status"]["conditions"]).iter().find(|condition| condition["type"] == "Ready");
     ready.map_or("Unknown", |condition| text(&condition["status"]))

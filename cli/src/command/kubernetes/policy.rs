@@ -47,7 +47,7 @@ pub(super) fn run(output: &mut Output, words: &PolicyTry) -> Outcome {
 pub(super) fn run_here(context: &mut Context<'_>) -> Outcome {
     let request = serde_json::from_reader(std::io::stdin().lock().take(MAX_REQUEST_BYTES as u64)).map_err(|error| {
         let next = "use `overlayctl kubernetes policy try FILE`, of the release that the nodes run";
-        ApiError::new(Code::Invalid, "standard input holds no change of policies", error.to_string(), next)
+        ApiError::new(Code::Invalid, "standard input contains no policy change", error.to_string(), next)
     })?;
     context.client()?.set_timeout(DAEMON_TIMEOUT)?;
     let trial = context.call(call::kubernetes::Try(request))?;

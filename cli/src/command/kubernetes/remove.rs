@@ -159,7 +159,7 @@ fn clear_conditions(kubectl: &Kubectl) -> Result<(), ApiError> {
 }
 
 fn confirm(kubectl: &Kubectl, effect: &str) -> Result<(), ApiError> {
-    let refused = |what: &str| ApiError::new(Code::Usage, what, effect, "add --yes to go ahead without a question");
+    let refused = |what: &str| ApiError::new(Code::Usage, what, effect, "add --yes to skip the confirmation prompt");
     if !io::stdin().is_terminal() {
         return Err(refused("removing the overlay needs a confirmation"));
     }
@@ -186,7 +186,7 @@ fn clear_nodes(
     let (silent, nodes): (Vec<&Value>, Vec<&Value>) = nodes.iter().partition(|node| readiness(node) == "Unknown");
     let nodes: Vec<&str> = nodes.into_iter().map(name).collect();
     let mut outcome = Nodes::default();
-    outcome.not_cleared.extend(silent.iter().map(|node| (name(node).to_owned(), "its kubelet is silent".to_owned())));
+    outcome.not_cleared.extend(silent.iter().map(|node| (name(node).to_owned(), "its kubelet is not responding".to_owned())));
     let send = |verb: &[&str], objects: Vec<Value>| {
         let list = json!({ "apiVersion": "v1", "kind": "List", "items": objects });
         kubectl.feed(&[verb, &["--filename=-"]].concat(), &list.to_string())
@@ -269,7 +269,7 @@ fn report(output: &mut Output, nodes: &Nodes, retry: &str) -> Result<(), Failure
         output.line(&format!("{node} was not cleared: {why}"))?;
     }
     if !nodes.not_cleared.is_empty() {
-        output.line(&format!("once that is put right, run `{retry}`"))?;
+        output.line(&format!("once that is fixed, run `{retry}`"))?;
     }
     output
         .note("running pods have no network now: install another plugin, then restart every pod without hostNetwork")?;

@@ -227,7 +227,7 @@ impl Cluster {
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
         let command = self.pods.command(node, &words).map_err(|why| {
             let next = format!("see `kubectl -n {NAMESPACE} get pods -o wide`, or choose another node with --node");
-            ApiError::new(Code::NotFound, format!("the node `{node}` cannot be asked"), why, next)
+            ApiError::new(Code::NotFound, format!("the node `{node}` cannot be queried"), why, next)
         })?;
         Ok(self.kubectl.pass_through(&command)?)
     }

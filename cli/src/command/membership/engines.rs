@@ -65,7 +65,7 @@ pub(super) fn next_step(context: &Context<'_>) -> &'static str {
 pub(super) fn warning_after_leave() -> Option<&'static str> {
     DockerDns::of_host()
         .is_installed()
-        .then_some("Docker's containers resolve no names now; run `overlayctl plugin docker remove --no-units`, and restart Docker")
+        .then_some("Docker's containers can no longer resolve names; run `overlayctl plugin docker remove --no-units`, and restart Docker")
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use super::target::{Membership, Survey};
 
 /// The longest name of a host, which is a DNS label.
 const MAX_NAME: usize = 63;
-const ADVICE_FOR_COPY: &str = "to make a copy a host of its own, run `overlayctl leave` there, and add it again";
+const ADVICE_FOR_COPY: &str = "to turn a copy into a separate host, run `overlayctl leave` there, and add it again";
 
 /// The origin of the package.
 #[derive(Debug, Clone, Copy)]
@@ -125,7 +125,7 @@ fn standing(survey: &Survey, membership: Option<&Membership>, roster: &Roster) -
             return Err(refusal(Code::AlreadyMember, &format!("it shares a member's state: {sign}"), ADVICE_FOR_COPY));
         }
         if survey.has_saved_membership {
-            let why = "it has the state of a member, but no daemon there says of which cluster";
+            let why = "it has the state of a member, but no daemon there reports which cluster it is in";
             let next = "start overlayd there and see `overlayctl status`; `overlayctl leave` ends that membership";
             return Err(refusal(Code::AlreadyMember, why, next));
         }

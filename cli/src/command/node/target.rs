@@ -103,7 +103,7 @@ impl Target {
             is_root: login.value("user") == Some("0"),
             client: login.value("client").and_then(|address| address.parse().ok()),
         };
-        target.check(&login, "make a temporary directory", "make room in /tmp there")?;
+        target.check(&login, "make a temporary directory", "free up space in /tmp there")?;
 
         let no_root = |why: &str| {
             let next = "log in as root, or as a user who may run any command with sudo; nothing was changed";
@@ -116,7 +116,7 @@ impl Target {
         target.upload("target.sh", SCRIPT.as_bytes(), SCRIPT.len() as u64)?;
         target.upload("sudo.sh", SUDO_SCRIPT.as_bytes(), SUDO_SCRIPT.len() as u64)?;
         let loaded = target.shell.run(". \"$work/sudo.sh\"")?;
-        target.check(&loaded, "make a named pipe", "make room in /tmp there")?;
+        target.check(&loaded, "make a named pipe", "free up space in /tmp there")?;
 
         let trial = target.step(&["true"])?;
         if trial.code != exit::OK {
@@ -264,7 +264,7 @@ impl Target {
 
     fn upload(&mut self, name: &str, data: impl Read + Send + 'static, bytes: u64) -> Result<(), ApiError> {
         let reply = self.shell.upload(&format!("\"$work/{name}\""), data, bytes)?;
-        self.check(&reply, "write a temporary file", "make room in /tmp there")
+        self.check(&reply, "write a temporary file", "free up space in /tmp there")
     }
 
     fn step(&mut self, words: &[&str]) -> Result<Reply, ApiError> {

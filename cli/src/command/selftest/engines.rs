@@ -94,7 +94,7 @@ impl Engine {
 
     fn obstacle(self) -> Option<&'static str> {
         match self {
-            Self::Docker if ask_dockerd("/version").is_none() => Some("dockerd does not run"),
+            Self::Docker if ask_dockerd("/version").is_none() => Some("dockerd is not running"),
             Self::Docker if DockerDns::awaits_restart() => Some("dockerd has yet to be restarted"),
             _ => None,
         }

@@ -39,7 +39,7 @@ pub(super) fn remove(context: &mut Context<'_>, name: &str) -> Outcome {
     if updated.changed.is_empty() {
         let what = format!("there is no defined service `{name}`");
         let why = "no defined service of this name is known here";
-        return Err(ApiError::new(Code::NotFound, what, why, "see what there is with `overlayctl service list`").into());
+        return Err(ApiError::new(Code::NotFound, what, why, "list them with `overlayctl service list`").into());
     }
 
     let mut answer = Done { changed: true, notes: updated.notes };
@@ -49,7 +49,7 @@ pub(super) fn remove(context: &mut Context<'_>, name: &str) -> Outcome {
     if updated.changed == [keys.rules] {
         return context.print_change(answer, "");
     }
-    definition::print_with_notes(context, answer, &format!("service {name} is no more"))
+    definition::print_with_notes(context, answer, &format!("service {name} is removed"))
 }
 
 /// The keys of the definitions that make up a service.
@@ -191,7 +191,7 @@ impl ServiceEdit<'_> {
     fn done(&self, updated: &Updated) -> Option<String> {
         let name = &self.words.name;
         if updated.changed.contains(&self.keys.public) {
-            return self.words.public.no_public.then(|| format!("service {name} has no public address any more"));
+            return self.words.public.no_public.then(|| format!("service {name} no longer has a public address"));
         }
 
         let is_defined = if self.words.public.are_given() {

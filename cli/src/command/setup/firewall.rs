@@ -131,7 +131,7 @@ pub(super) fn opening(firewalls: &[Firewall], needs: &Needs) -> Opening {
             Firewall::Firewalld(firewalld) => firewalld.open(needs, &mut opening),
             Firewall::Iptables(iptables) => iptables.open(needs, &mut opening),
             Firewall::Other(chain) => opening.reminders.push(format!(
-                "the firewall chain {chain} drops by default and is left alone; it must admit {}",
+                "the firewall chain {chain} drops by default and is left alone; it must allow {}",
                 units::list(&needs.ports())
             )),
         }

@@ -150,7 +150,7 @@ pub(super) fn make(request: &Request, survey: &Survey) -> Result<Plan, ApiError>
         Some(engines) => plan.connect(engines),
         None if request.words.steps.no_engines => {}
         None => {
-            plan.notes.push("the engines are left alone, because --socket names another daemon than theirs".to_owned())
+            plan.notes.push("the engines are left alone, because --socket names a daemon that they do not use".to_owned())
         }
     }
     // The proxy comes last, so that the certificate authority finds its ports open.
@@ -254,7 +254,7 @@ fn check_return(request: &Request, removed: &Member) -> Result<(), ApiError> {
 fn check_token(request: &Request, member: &Member) -> Result<(), ApiError> {
     let Member { name, cluster, certificates, .. } = member;
     if request.invitation.as_ref().is_some_and(|invitation| !is_from_cluster(&invitation.token, certificates)) {
-        let why = format!("it is {name} in the cluster {cluster}, and no member of that has made the token");
+        let why = format!("it is {name} in the cluster {cluster}, and the token is not from that cluster");
         let next = "to move it, run `overlayctl leave` first, which cuts its containers off; nothing was changed";
         return Err(ApiError::new(Code::AlreadyMember, "this host is a member of another cluster", why, next));
     }

@@ -100,7 +100,7 @@ fn write(context: &mut Context<'_>, sites: Sites, changes: &Changes) -> Result<V
     let updated = definition::update(context, &keys, None, |_, current| {
         for key in &keys {
             if current.parse::<Table>(key)?.as_ref() != definitions.get(key) {
-                let why = "another command changed it meanwhile";
+                let why = "another command changed it in the meantime";
                 return Err(ApiError::new(Code::Stale, format!("{key} was left alone"), why, "try again").into());
             }
         }
@@ -132,6 +132,6 @@ fn share(context: &mut Context<'_>) -> Option<String> {
     context.disconnect();
     Some(format!(
         "`node add` on other hosts will leave the proxy and the domains alone until you repeat `node add` or `node promote` here, \
-         because the cluster did not take the record of them: {why}"
+         because the cluster did not accept the record of them: {why}"
     ))
 }

@@ -47,7 +47,7 @@ pub(super) fn run(context: &mut Context<'_>, request: &Request, report: &mut Rep
             output.line("")?;
 
             if has_failed {
-                output.line("The setup is not finished. Fix what is bad, and repeat the command.")?;
+                output.line("The setup is not finished. Fix the failed checks, and run the command again.")?;
             } else {
                 print_success(output, request, &status)?;
             }

@@ -33,7 +33,7 @@ pub(in crate::command) fn problems(context: &Context<'_>) -> Vec<Problem> {
 
 fn docker() -> Option<Problem> {
     match fs::metadata(PLUGIN_SOCKET) {
-        Ok(_) if is_plugin_dead() => docker_without_plugin("the plugin has ended, and nothing listens at its socket"),
+        Ok(_) if is_plugin_dead() => docker_without_plugin("the plugin has exited, and nothing listens at its socket"),
         Ok(_) => stopped_dockerd(),
         Err(error) if error.kind() == ErrorKind::NotFound => docker_without_plugin(&format!("{SOCKET_UNIT} is off")),
         Err(_) => None,
@@ -90,7 +90,7 @@ fn docker_without_plugin(symptom: &str) -> Option<Problem> {
         why = symptom.to_owned();
         next = format!("run `{install}`, or `overlayctl setup`");
     } else {
-        why = "overlay-docker does not run".to_owned();
+        why = "overlay-docker is not running".to_owned();
         next = "start `overlay-docker` as root".to_owned();
     }
     missing("Docker", networks, why, next)
@@ -111,7 +111,7 @@ fn stopped_dockerd() -> Option<Problem> {
     let unmask = if state == UnitState::Masked { "systemctl unmask docker && " } else { "" };
     Some(Problem {
         code: ProblemCode::DockerDown.into(),
-        what: format!("Docker does not run, so no container starts in its overlay networks: {networks}"),
+        what: format!("Docker is not running, so no container starts in its overlay networks: {networks}"),
         why: format!("docker.service {state}"),
         next: format!("run `{unmask}systemctl start docker`"),
     })
@@ -134,7 +134,7 @@ fn saved_networks() -> Vec<String> {
 }
 
 fn podman() -> Option<Problem> {
-    let why = "none of podman's directories for plugins has the program".to_owned();
+    let why = "the program is not in any of podman's plugin directories".to_owned();
     let next = "run `overlayctl plugin podman install`, or `overlayctl setup`".to_owned();
     missing("podman", PodmanInstall::networks_without_plugin(), why, next)
 }
@@ -147,7 +147,7 @@ fn cni(context: &Context<'_>) -> Option<Problem> {
 
     let options = CniOptions { name: String::new(), bin_dir: None, conf_dir: CONF_DIR.into() };
     let networks = plugin::plan(context, options).ok()?.networks_without_plugin();
-    let why = format!("{CONF_DIR} names the program overlay-cni, and no directory for plugins has it");
+    let why = format!("{CONF_DIR} names the program overlay-cni, which is not in any plugin directory");
     let next = format!("run `overlayctl plugin cni install --name {}`", networks.first()?);
     missing("CNI", networks, why, next)
 }

@@ -51,7 +51,7 @@ pub(super) fn follow(
     let next = (!is_up).then(|| "see `overlayctl kubernetes status`".to_owned());
     way.add("gateway", if is_up { TraceOutcome::Pass } else { TraceOutcome::PathDown }, text, next);
     if chosen.is_passthrough {
-        way.pass("certificate", "the instance shows its own".to_owned());
+        way.pass("certificate", "the instance presents its own".to_owned());
     } else if is_up && asked.scheme == Scheme::Https {
         let from = if chosen.secrets.is_empty() {
             "no Secret, so clients do not trust it".to_owned()

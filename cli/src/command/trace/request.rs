@@ -204,7 +204,7 @@ fn through_site(
                 format!("to {}, where the proxy sees {}", SocketAddr::new(connection.to, port), asked.client),
             );
         }
-        Some(Connection::Unknown(why)) => trace.missing = Some(format!("the way to the proxy, because {why}")),
+        Some(Connection::Unknown(why)) => trace.missing = Some(format!("the path to the proxy, because {why}")),
         None => {}
     }
 
@@ -309,7 +309,7 @@ fn through_gateways(words: &Words, (head, scheme): (Parts, Scheme), ways: Vec<Ga
         (trace.to, trace.port) = (to.ip(), to.port());
         let next = format!("overlayctl trace NAMESPACE/PROXY-POD {} --port {}", to.ip(), to.port());
         trace.missing = Some(format!(
-            "the packets' way to the instance, which `{next}` shows if the pods use the overlay's network"
+            "the network path to the instance, which `{next}` shows if the pods use the overlay's network"
         ));
     }
     Ok(way.end(trace))
@@ -457,7 +457,7 @@ fn certificate(way: &mut Way, scheme: Scheme, site: &Site, detail: &SiteDetail) 
         }
         (Scheme::Http, _) => {}
         (Scheme::Https, _) if site.settings.passthrough => {
-            way.pass("certificate", "the instance shows its own".to_owned())
+            way.pass("certificate", "the instance presents its own".to_owned())
         }
         (Scheme::Https, Some((state, expires))) => {
             let kind = if state.name.is_empty() {

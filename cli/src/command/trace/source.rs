@@ -21,7 +21,7 @@ pub(super) fn ask(context: &mut Context<'_>, request: TraceRequest) -> Result<Tr
         Ok(source) => ask(context, TraceRequest { from: source.to_string(), to: to.to_string(), ..request }),
         Err(error) => {
             let doubt = format!(
-                "whether {} sends from {}: it has several links, and its routes cannot be asked ({error})",
+                "whether {} sends from {}: it has several links, and its routes cannot be queried ({error})",
                 request.from, trace.from
             );
             trace.missing.get_or_insert(doubt);

@@ -55,7 +55,7 @@ pub(super) fn leave_tunnel(way: &mut Way, device: &DeviceInfo) -> IpAddr {
         None => (ANY_OUTSIDER.into(), "for example"),
     };
     let text = format!(
-        "device:{} gets the name's outside address, and calls past its tunnel from {address}, {source}",
+        "device:{} gets the name's outside address, and connects outside its tunnel from {address}, {source}",
         device.name
     );
     way.pass("name", text);

@@ -80,7 +80,7 @@ impl Way {
             return Some(());
         };
 
-        let cause = format!("The login cannot be asked: {fault}");
+        let cause = format!("The login service cannot be reached: {fault}");
         let next = format!("a working {}, or a correct `forward_auth.to`; see `overlayctl status`", login.service);
         self.refuse("authentication", Reason::AuthUnavailable, &cause, Some(next))
     }
@@ -98,7 +98,7 @@ impl Way {
 
         self.steps.truncate(next_step);
         self.steps
-            .push(TraceStep { text: format!("on the way to the login {service} at {to}: {}", step.text), ..step });
+            .push(TraceStep { text: format!("on the path to the login {service} at {to}: {}", step.text), ..step });
         None
     }
 
@@ -172,7 +172,7 @@ impl Way {
             Ok(packets) => Ok(self.carry(asked, *packets, trace)),
             // Only the hosts at the two ends can trace the packets.
             Err(Failure::Api(error)) if error.code == Code::Invalid.name() => {
-                let missing = Some(format!("the packets' way, because {}; {}", error.what, error.next));
+                let missing = Some(format!("the network path, because {}; {}", error.what, error.next));
                 Ok(self.end(Trace { missing, ..trace }))
             }
             Err(other) => Err(other),

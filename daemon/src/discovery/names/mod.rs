@@ -87,7 +87,7 @@ pub(crate) fn start(
         && let Err(error) =
             leave_to_agent(config, "services.consul_dns").and_then(|()| sockets.add(address, descriptors))
     {
-        tracing::warn!(%address, cause = %error, "clients of Consul get no names here; `services.consul_dns` names another address, or \"off\"");
+        tracing::warn!(%address, cause = %error, "Consul clients cannot resolve names here; `services.consul_dns` names another address, or \"off\"");
     }
     let body = move || {
         let local = tokio::task::LocalSet::new();
@@ -95,7 +95,7 @@ pub(crate) fn start(
         let serve =
             |runtime: tokio::runtime::Runtime| runtime.block_on(local.run_until(server::serve(sockets, parts, halt)));
         if let Err(error) = runtime.and_then(serve) {
-            tracing::error!(cause = %error, "the server of names ended; names are not answered until a restart");
+            tracing::error!(cause = %error, "the DNS server stopped; queries are not answered until a restart");
         }
     };
     Ok((servers, std::thread::Builder::new().name("names".into()).spawn(body)?))

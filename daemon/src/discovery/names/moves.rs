@@ -82,7 +82,7 @@ fn report(events: &EventLog, mut moves: Vec<NameMove>) {
     }
     if moves.len() > MAX_EVENTS {
         let names = first_names(moves[MAX_EVENTS..].iter().map(subject));
-        events.warn(EVENT, None, format!("further names lead somewhere else too: {names}"));
+        events.warn(EVENT, None, format!("other names also resolve differently now: {names}"));
     }
 }
 

@@ -44,7 +44,7 @@ impl Sockets {
             let marked =
                 lanes.iter().try_for_each(|lane| own::mark(lane, *ip)).and_then(|()| own::mark(&listener, *ip));
             if let Err(error) = marked {
-                tracing::warn!(address = %ip, cause = %error, "no names are answered at this address: its sockets cannot be marked as ours");
+                tracing::warn!(address = %ip, cause = %error, "DNS queries are not answered at this address: its sockets cannot be marked as ours");
             }
             Ok(Listeners { lanes, listener })
         };
@@ -53,7 +53,7 @@ impl Sockets {
             match bind(ip) {
                 Ok(listeners) => bound.push(listeners),
                 Err(error) => {
-                    tracing::warn!(address = %ip, cause = %error, "no names are answered at this address");
+                    tracing::warn!(address = %ip, cause = %error, "DNS queries are not answered at this address");
                     refused = Some(error);
                 }
             }

@@ -80,7 +80,7 @@ impl ServiceFlowFile {
     pub(crate) fn restore(&self, capacity: usize, seed: [u8; 16], now: Instant) -> Translator {
         let boot = BootTime::now().map(|clock| clock.boot).ok();
         let file = self.load(capacity).unwrap_or_else(|cause| {
-            tracing::warn!(cause, "connections through virtual addresses begin anew: their file is not used");
+            tracing::warn!(cause, "connections through virtual addresses are not restored: their file is not used");
             None
         });
         let (recent, unsaved) = self.map_recent().map(|memory| RecentFlows::take_over(memory)).unzip();
@@ -101,7 +101,7 @@ impl ServiceFlowFile {
         let flows: Vec<SavedFlow> = file.flows.into_iter().map(flow).collect();
         let count = translator.restore(&merge(unsaved.unwrap_or_default(), flows), now);
         if count > 0 {
-            tracing::info!(count, "flows through virtual addresses are taken up again");
+            tracing::info!(count, "flows through virtual addresses are restored");
         }
         translator
     }

@@ -21,7 +21,7 @@ pub(super) async fn run(probe: &Probe, timeout: Duration, mark: Option<u32>) -> 
     let outcome = match probe {
         Probe::Tcp(address) => tokio::time::timeout(timeout, connect(*address, mark)).await,
         Probe::Http(url) => tokio::time::timeout(timeout, get(url, mark)).await,
-        Probe::Ttl(_) => return (Health::Critical, "it waits to be told".to_owned()),
+        Probe::Ttl(_) => return (Health::Critical, "waiting for a TTL update".to_owned()),
     };
     match outcome {
         Ok(Ok(found)) => found,

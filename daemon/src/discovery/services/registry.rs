@@ -75,7 +75,7 @@ pub enum RegistryError {
     #[error("a container has {} instances at most", guests::MAX_PER_CONTAINER)]
     ShareUsed,
     /// A result was reported for a check without a TTL.
-    #[error("check `{0}` runs by itself: only one with a TTL can be told how it is")]
+    #[error("check `{0}` runs by itself: only a TTL check accepts status updates")]
     NotTtl(String),
     /// The change could not be saved, and was rolled back.
     #[error("{0}")]

@@ -250,7 +250,7 @@ fn carried(asked: &PeerFindings, data: &Data) -> Check {
     }
     let lost = format!("none of {} echoes through {carrier} came back from {peer}", data.sent);
     let direction =
-        if data.heard { "its own packets arrive, so they die on the way there" } else { "nothing comes from it" };
+        if data.heard { "its own packets arrive, so they are dropped on the way there" } else { "nothing comes from it" };
     let Some(protocol) = data.carrier.protocol() else {
         return match asked.udp {
             Some(Udp::Answered { .. }) => Check::advised(
@@ -277,7 +277,7 @@ fn no_data(asked: &PeerFindings) -> String {
         None => {
             format!("{peer} has no address that must answer an echo; try `overlayctl ping ADDRESS` with one of its")
         }
-        Some(_) => format!("{peer} has told no prefix of a family that this host has, so no echo can be sent to it"),
+        Some(_) => format!("{peer} has announced no prefix of a family that this host has, so no echo can be sent to it"),
     }
 }
 
@@ -305,7 +305,7 @@ fn sizes(peer: &str, found: Option<&Sizes>) -> Check {
         "packets of {largest} bytes come back from {peer}, larger ones vanish though up to {advertised} are allowed: a router \
          on the way has a smaller MTU and its \"too big\" messages do not arrive"
     );
-    let let_through = "let ICMP type 3 (IPv4) and ICMPv6 type 2 through on the way";
+    let let_through = "let ICMP type 3 (IPv4) and ICMPv6 type 2 through along the path";
     let advice = match route {
         // The daemon picks up the route's MTU from the kernel within a second.
         Some(route) => format!(

@@ -106,7 +106,7 @@ fn forward_chains(config: &PlumbingConfig, facts: &Facts) -> Vec<Check> {
         return vec![Check::ok(name, "no other firewall drops forwarded overlay packets")];
     }
     let check = |Obstacle { chain, remedy }: &Obstacle| {
-        let why = format!("{chain} drops what it does not know: packets between containers and the overlay die there");
+        let why = format!("{chain} drops by default: packets between containers and the overlay are dropped there");
         Check::fixable(name, why, Action::admit(remedy))
     };
     dropping.iter().map(check).collect()
@@ -185,7 +185,7 @@ fn kernel_tunnel(facts: &Facts) -> Check {
     let name = "kernel-tunnel";
     let tunnels = tunnels_in_the_way(&facts.interfaces);
     if tunnels.is_empty() {
-        return Check::ok(name, "no tunnel of the kernel takes packets meant for overlayd");
+        return Check::ok(name, "no kernel tunnel takes packets meant for overlayd");
     }
     let names: Vec<&str> = tunnels.iter().map(|tunnel| tunnel.name.as_str()).collect();
     let why = format!("{} would decapsulate IPIP or GRE packets without the checks of overlayd", names.join(", "));
@@ -214,7 +214,7 @@ fn clock(facts: &Facts) -> Check {
         (peers, wrong) if wrong > 0 && wrong * 2 >= peers => Check::advised(
             name,
             format!(
-                "this clock is not that of peers: {}; logs do not fit together, validity times are judged wrongly",
+                "this clock differs from the peers' clocks: {}; logs do not line up, and validity checks are wrong",
                 far.join(", ")
             ),
             if peers == 1 { format!("{advice}, on both hosts") } else { advice.to_owned() },
@@ -224,7 +224,7 @@ fn clock(facts: &Facts) -> Check {
         }
         (0, _) => match facts.inputs.asked.as_ref().and_then(|asked| asked.no_clock.clone()) {
             Some(why) => Check::skipped(name, why),
-            None => Check::ok(name, "nothing speaks against the clock; no peer told its own"),
+            None => Check::ok(name, "no sign of clock skew; no peer reported its time"),
         },
         (peers, wrong) => {
             let others = if wrong == 0 { String::new() } else { format!("; {}", far.join(", ")) };
@@ -239,7 +239,7 @@ fn mtu(config: &PlumbingConfig, facts: &Facts) -> Check {
     let mut underlay: Vec<_> = facts.interfaces.iter().filter(|i| facts.underlay.contains(&i.name)).collect();
     underlay.sort_by_key(|interface| interface.mtu);
     let Some(narrow) = underlay.first() else {
-        return Check::skipped(name, "no peer's address is known, so the way to peers is not");
+        return Check::skipped(name, "no peer's address is known, so the path to peers is unknown");
     };
     let room = narrow.mtu.saturating_sub(facts.inputs.overhead);
     if uses(config, Family::V6) && config.mtu < IPV6_MIN_MTU {
@@ -294,7 +294,7 @@ fn machine(config: &PlumbingConfig, facts: &Facts) -> Check {
         let why = "all network interfaces have changed since this identity was first seen: a clone, or new hardware";
         return Check::advised(name, why, advice);
     }
-    Check::ok(name, "this is the machine whose state it is")
+    Check::ok(name, "the state belongs to this machine")
 }
 
 /// How this host gets an identity that no other machine has.

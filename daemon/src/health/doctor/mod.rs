@@ -38,7 +38,7 @@ pub async fn run(mode: DoctorMode, config: &PlumbingConfig, inputs: Inputs) -> V
     let (config, known) = (config.clone(), Facts { interfaces, rule_conflicts, inputs, ..Facts::default() });
     let found = tokio::task::spawn_blocking(move || examine(mode, &config, known)).await;
     found.unwrap_or_else(|error| {
-        let why = format!("it ended before it had looked at everything: {error}");
+        let why = format!("it stopped before finishing all checks: {error}");
         vec![Finding { check: "doctor".to_owned(), status: FindingStatus::Bad, why, fix: None, undo: None }]
     })
 }

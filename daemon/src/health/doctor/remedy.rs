@@ -120,7 +120,7 @@ impl Action {
         if let Self::Accept { handle, .. } = self {
             let number =
                 output.split_once("# handle ").and_then(|(_, rest)| rest.split_whitespace().next()?.parse().ok());
-            *handle = Some(number.ok_or("nft did not say which rule it made")?);
+            *handle = Some(number.ok_or("nft did not report which rule it created")?);
         }
         Ok(())
     }

@@ -173,7 +173,7 @@ fn what_a_peer_did_not_answer_names_protocol_place_and_direction() {
     for (carrier, protocol) in [(Carrier::Gre, 47), (Carrier::Ipv4, 4), (Carrier::Ipv6, 41)] {
         let lost = found("peer-data", |asked| asked.data[0] = Data { carrier, heard: true, ..LOST });
         assert!(lost.why.contains(&format!("IP protocol {protocol} is dropped")), "{}", lost.why);
-        assert!(lost.why.contains("die on the way there"), "{}", lost.why);
+        assert!(lost.why.contains("are dropped on the way there"), "{}", lost.why);
         assert!(lost.advice.unwrap().contains("overlayctl peer set h2 encapsulation=wireguard"));
     }
     let small = found("peer-mtu", |asked| asked.sizes = Some(sizes(1340)));

@@ -113,16 +113,16 @@ metrics! {
             "Reloads of the configuration, applied or refused."
             manual: "`applied` or `refused`.";
         CertificateExpiry = Gauge "overlay_certificate_expiry_time" "seconds" []
-            "When this host's certificate expires, in seconds since 1970; only of a member by certificate."
+            "When this host's certificate expires, in seconds since 1970; only on a member with a certificate."
             manual: "Unix time. Only on a member with a certificate.";
         IssuerRoom = Gauge "overlay_issuer_room" "hosts" []
-            "Hosts that this issuer can still admit; only of an issuer."
+            "Hosts that this issuer can still admit; only on an issuer."
             manual: "Hosts that this issuer can still admit. Only on an issuer.";
         IssuerTokenExpiry = Gauge "overlay_issuer_token_expiry_time" "seconds" []
-            "When the first token in use expires, in seconds since 1970; only of an issuer that has one."
+            "When the first token in use expires, in seconds since 1970; only on an issuer that has one."
             manual: "Unix time. The first expiry among the tokens in use. Only on an issuer that has one.";
         IssuerTokensEnding = Gauge "overlay_issuer_tokens_ending" "" []
-            "Tokens in use that soon admit no more hosts, or have just ended; only of an issuer."
+            "Tokens in use that soon admit no more hosts, or have just ended; only on an issuer."
             manual: "Tokens that `status` warns of. Only on an issuer.";
         PolicyInfo = Gauge "overlay_policy_info" "" ["revision"]
             "Always 1; the label is a hash of the active policy, equal on hosts with the same rules."
@@ -146,7 +146,7 @@ metrics! {
                 `write`. Only on a node.";
         KubernetesFailures = Counter "overlay_kubernetes_api_failures" "" ["program"]
             "Requests that the API server did not answer, or answered with 429 or a server error."
-            manual: "Requests without an answer, or with 429 or 5xx. Only on a node.";
+            manual: "Requests without a response, or with 429 or 5xx. Only on a node.";
         KubernetesProblems = Gauge "overlay_kubernetes_problems" "" ["program"]
             "Problems of the agent or the issuer."
             manual: "Problems of the `agent` or the `issuer`. Absent while it does not run. Only on a node.";
@@ -172,7 +172,7 @@ metrics! {
             "The revision of the cluster's policy in effect here, or 0 if the host's own policy applies."
             manual: "0 if the host's own policy applies.";
         PolicyChanges = Counter "overlay_policy_changes" "" ["outcome"]
-            "Revisions of the cluster's policy that were applied here, refused, or went back unconfirmed (lapsed)."
+            "Revisions of the cluster's policy that were applied here, refused, or rolled back unconfirmed (lapsed)."
             manual: "Revisions `applied`, `refused`, or `lapsed` without confirmation.";
         PolicyAudited = Counter "overlay_policy_audited_connections" "" ["gate"]
             "New connections that passed only because a network policy of Kubernetes is on audit."
@@ -247,7 +247,7 @@ metrics! {
         ConntrackFlows = Gauge "overlay_conntrack_flows" "" []
             "Flows tracked.";
         ConntrackLimit = Gauge "overlay_conntrack_limit_flows" "" []
-            "Flows tracked at most."
+            "The maximum number of tracked flows."
             manual: "`limits.conntrack_entries`.";
         ConntrackSaves = Counter "overlay_conntrack_saves" "" ["outcome"]
             "Attempts to save the flows for a restart, done or failed."
@@ -271,7 +271,7 @@ metrics! {
     }
     "Names and ports" {
         DnsQueries = Counter "overlay_dns_queries" "" ["outcome"]
-            "Questions about names: answered, forwarded, failed after forwarding, refused, or no question at all \
+            "DNS queries: answered, forwarded, failed after forwarding, refused, or not a valid query \
              (malformed)."
             manual: "`answered` locally, `forwarded`, `failed` after forwarding, `refused` or `malformed`.";
         DnsNames = Gauge "overlay_dns_names" "" ["kind"]
@@ -300,7 +300,7 @@ metrics! {
             "Open connections that no instance has answered yet."
             manual: "Connections not yet answered.";
         ServiceConnect = Histogram "overlay_service_connect" "seconds" ["service"]
-            "How long instances took to answer a connect."
+            "How long instances took to accept a connection."
             manual: "Time until an instance answers.";
         ServiceBytes = Counter "overlay_service" "bytes" ["service" "direction"]
             "Bytes sent to the service by its address, and received."
@@ -318,7 +318,7 @@ metrics! {
             "Health checks of this host: 0 passing, 1 warning, 2 critical."
             manual: "Local checks: 0 passing, 1 warning, 2 critical.";
         HttpRequests = Counter "overlay_http_requests" "" ["code"]
-            "Answers of the HTTP server for services, by kind of code."
+            "Responses of the HTTP API for services, by status class."
             manual: "[HTTP API](http-api.md) responses: `2xx`, `4xx` or `5xx`.";
         HttpWaiting = Gauge "overlay_http_blocking_queries" "" []
             "HTTP requests that are waiting for a change."
@@ -360,8 +360,8 @@ metrics! {
             "When a certificate expires, as Unix time."
             manual: "Only on hosts with a proxy. Unix time. The inner authority has no name.";
         ProxyCertificateFailures = Gauge "overlay_proxy_certificate_failures" "" ["name" "source"]
-            "The orders in a row that have failed."
-            manual: "Only on hosts with a proxy. The orders in a row that have failed.";
+            "Consecutive failed certificate orders."
+            manual: "Only on hosts with a proxy. Consecutive failed certificate orders.";
     }
     "The mesh" {
         MeshUp = Gauge "overlay_mesh_up" "" []
@@ -405,8 +405,8 @@ metrics! {
         WorkerTurns = Counter "overlay_worker_turns" "" []
             "Iterations of the workers' loop.";
         WorkerSleeps = Counter "overlay_worker_sleeps" "" []
-            "Turns that ended in waiting for work."
-            manual: "Turns that ended in a wait.";
+            "Loop iterations that ended in waiting for work."
+            manual: "Iterations that ended in a wait.";
         WorkerLockWait = Counter "overlay_worker_lock_wait" "seconds" []
             "Time that threads of the packet path waited for one another at a peer's lock, or to stay within its \
              replay window."

@@ -75,7 +75,7 @@ impl Server {
     pub(crate) fn bind(address: SocketAddr, deadlines: Deadlines, descriptors: &Descriptors) -> Result<Self, Problem> {
         let problem = |error: std::io::Error| Problem {
             code: ProblemCode::MetricsListen.into(),
-            what: format!("the page of figures cannot be served at {address}"),
+            what: format!("metrics cannot be served at {address}"),
             why: error.to_string(),
             next: "free the address, or set metrics.listen to another one or to \"off\", and restart overlayd"
                 .to_owned(),
@@ -112,7 +112,7 @@ impl Server {
                     });
                 }
                 Err(error) => {
-                    tracing::debug!(cause = %error, "a connection to the page of figures was not taken");
+                    tracing::debug!(cause = %error, "a metrics connection could not be accepted");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             }
@@ -140,8 +140,8 @@ async fn serve(stream: TcpStream, router: Router, deadlines: Deadlines) {
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
     match timeout(deadlines.whole, connection).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!(cause = %error, "a request for the page of figures failed"),
-        Err(_) => tracing::debug!("a request for the page of figures took too long"),
+        Ok(Err(error)) => tracing::debug!(cause = %error, "a metrics request failed"),
+        Err(_) => tracing::debug!("a metrics request took too long"),
     }
 }
 

@@ -69,7 +69,7 @@ pub(super) fn routes() -> Router<Arc<HttpState>> {
 fn by_get(method: MethodRouter<Arc<HttpState>>) -> MethodRouter<Arc<HttpState>> {
     method.layer(middleware::from_fn(async |request: Request, next: Next| {
         if is_of_a_browser(request.headers()) {
-            return Refusal::new(StatusCode::FORBIDDEN, "a browser changes nothing here").into_response();
+            return Refusal::new(StatusCode::FORBIDDEN, "changes from a browser are not allowed").into_response();
         }
         if let Err(refusal) = may_change(&request) {
             return refusal.into_response();

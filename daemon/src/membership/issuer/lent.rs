@@ -137,7 +137,7 @@ impl IssuerTask {
         }
         let is_revoked = self.member_state.revoked.load().contains(&self.host_facts.id);
         if is_revoked || !custody::is_current(&issuer, &own, &lending.node) {
-            self.events.warn("node-rejoins", None, "its certificate is of another Node or another authority");
+            self.events.warn("node-rejoins", None, "its certificate is for another Node or from another authority");
             self.member_state.leave_to_rejoin(&config, &lending.node.subnets)?;
             return Ok(CustodyResponse::Pending);
         }
@@ -208,7 +208,7 @@ impl IssuerTask {
 
     async fn set_gateways(&mut self, gateways: &Gateways) -> Result<CustodyResponse, ApiError> {
         let change = self.lent()?.set_gateways(gateways, unix_now()).map_err(|error| {
-            let next = "a certificate has room for six Service ranges outside the pool and a domain of 31 characters; \
+            let next = "a certificate can hold six Service ranges outside the pool and a domain of 31 characters; \
                         check OVERLAY_SERVICE_RANGES and OVERLAY_CLUSTER_DOMAIN";
             ApiError::new(Code::Invalid, "no node can be made a gateway", error.to_string(), next)
         })?;
@@ -233,7 +233,7 @@ impl Custody {
                     REPLACEMENTS.0,
                     wait.div_ceil(3600)
                 ),
-                "keep /var/lib/overlay on a disk that lasts; to admit it now, delete the Node and restart its kubelet",
+                "keep /var/lib/overlay on persistent storage; to admit it now, delete the Node and restart its kubelet",
             ));
         }
         if self.invitations.wait_secs(&node.label, now).is_some() {

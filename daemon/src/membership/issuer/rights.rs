@@ -98,7 +98,7 @@ impl IssuerTask {
         let held = self.held_by(host)?;
         let pending = self.signer()?.renew_with(&held, rights, unix_now()).map_err(|error| refused(&error))?;
         self.reissue(pending).await?;
-        self.events.info("member-promoted", Some(&held.certificate.name), format!("it has the rights {rights:?}"));
+        self.events.info("member-promoted", Some(&held.certificate.name), format!("it has the permissions {rights:?}"));
         Ok(())
     }
 

@@ -40,7 +40,7 @@ impl EndpointRequests {
                         Holder::Reserved => format!("{address} is no longer reserved"),
                         Holder::Proxy => format!("{address} is no longer kept for the proxy"),
                         Holder::Cooling(identity, 0) => format!("{address} no longer waits for {identity}"),
-                        _ => format!("{address} rests no longer"),
+                        _ => format!("{address} is no longer in cooldown"),
                     };
                 Ok(done(true, vec![what]))
             }

@@ -80,7 +80,7 @@ pub(crate) fn problem(name_state: &NameState, settings: &Settings) -> Option<Pro
     let servers = name_state.upstreams.useless().filter(|_| settings.config.load().dns.enabled)?;
     Some(Problem {
         code: ProblemCode::DnsForward.into(),
-        what: "containers get no names of the outside".to_owned(),
+        what: "containers cannot resolve external names".to_owned(),
         why: format!("/etc/resolv.conf names no server that this host can ask: {}", servers.join(", ")),
         next:
             "name one there, or in the file: `forward = [\"192.0.2.53\"]` in [dns]; `forward = []` where none is wanted"

@@ -147,7 +147,7 @@ pub(crate) fn is_of_docker(endpoint: &str) -> bool {
 fn silent_plugin() -> Problem {
     Problem {
         code: ProblemCode::DockerDns.into(),
-        what: "Docker's containers may find no names of other hosts".to_owned(),
+        what: "Docker's containers may fail to resolve names on other hosts".to_owned(),
         why: "the Docker plugin, which takes their queries, is not running or is of an older release".to_owned(),
         next: "run `systemctl restart overlay-docker`".to_owned(),
     }
@@ -163,7 +163,7 @@ fn omitted(omission: Omission, containers: &[(&str, &str)]) -> Option<Problem> {
     let (code, what, next) = match omission {
         Omission::UnknownLabels => (
             ProblemCode::LabelsUnknown,
-            format!("the labels of {names} are unknown, so packets that a rule must judge by label are dropped"),
+            format!("the labels of {names} are unknown, so packets that a rule must match by label are dropped"),
             "create the container again, as with `docker compose up --force-recreate`, or set its labels with \
              `overlayctl endpoint label`",
         ),

@@ -254,12 +254,12 @@ pub(crate) fn problems(gossip_view: &GossipView, name_state: &NameState, setting
     let unfiltered = unfiltered.map(|(name, _)| Problem {
         code: ProblemCode::BridgeUnfiltered.into(),
         what: format!("containers of network {name} on this host are not filtered from each other"),
-        why: "the network is of mode bridge, as it was made".to_owned(),
-        next: "make it anew without --mode bridge where its containers do not trust each other".to_owned(),
+        why: "the network was created in bridge mode".to_owned(),
+        next: "recreate it without --mode bridge if its containers do not trust each other".to_owned(),
     });
     let disputed = disputed.map(|(name, network)| Problem {
         code: ProblemCode::NetworkConflict.into(),
-        what: format!("hosts want different things of network {name}; it is {}", words(&network.options)),
+        what: format!("hosts disagree about network {name}; it is {}", words(&network.options)),
         why: said(&view.networks, name),
         next: format!("on the hosts that differ: `overlayctl network rm {name}` and `overlayctl network add {name}`"),
     });
@@ -294,7 +294,7 @@ fn notes(network: &Network) -> Vec<String> {
     }
     if network.is_disputed() {
         notes.push(
-            "hosts want different things of it: the stricter counts of those that may write for the whole cluster, and the \
+            "hosts disagree about it: the stricter setting wins among those that may write for the whole cluster, and the \
              pool of whoever made it first"
                 .to_owned(),
         );

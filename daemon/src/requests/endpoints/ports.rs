@@ -39,7 +39,7 @@ impl PortRequests {
                 }
                 Ok(done(
                     !gone.is_empty(),
-                    gone.iter().map(|port| format!("{port} is not published any more")).collect(),
+                    gone.iter().map(|port| format!("{port} is no longer published")).collect(),
                 ))
             }
             NatRequest::List => Ok(Response::PublishedPorts(

@@ -153,7 +153,7 @@ impl Examiner {
                     ApiError::new(
                         Code::Timeout,
                         format!("{} could not be asked within {} s", peer.name, ask::LIMIT.as_secs()),
-                        "this host is too busy to keep its own time limits",
+                        "this host is too busy to meet its own deadlines",
                         "try again when it is less busy; `overlayctl doctor` without --peer asks less",
                     )
                 })?;

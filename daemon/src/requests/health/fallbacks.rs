@@ -19,8 +19,8 @@ pub(crate) fn workers_late() -> Problem {
     Problem {
         code: ProblemCode::WorkersLate.into(),
         what: "this status lacks the filter's drop counters".to_owned(),
-        why: "a thread that carries packets did not answer within a second".to_owned(),
-        next: "ask again; if it lasts, check the host's load and the daemon's CPU limit".to_owned(),
+        why: "a packet-forwarding thread did not respond within a second".to_owned(),
+        next: "try again; if it persists, check the host's load and the daemon's CPU limit".to_owned(),
     }
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn all(packet_path: &PacketPath) -> Vec<Problem> {
         all.push(Problem {
             code: ProblemCode::JoiningRefused.into(),
             what: "packets are delivered to containers one by one, which is slower".to_owned(),
-            why: "the kernel refuses joined packets at the TUN device, as some releases of mid-2024 do".to_owned(),
+            why: "the kernel rejects coalesced packets at the TUN device, as some releases of mid-2024 do".to_owned(),
             next: "update the kernel".to_owned(),
         });
     }
@@ -53,7 +53,7 @@ pub(crate) fn all(packet_path: &PacketPath) -> Vec<Problem> {
         all.push(Problem {
             code: ProblemCode::UdpJoiningOff.into(),
             what: "UDP datagrams are delivered to containers one by one, which is slower".to_owned(),
-            why: "this kernel drops joined datagrams that are meant for a tunnel device, such as VXLAN".to_owned(),
+            why: "this kernel drops coalesced datagrams that are meant for a tunnel device, such as VXLAN".to_owned(),
             next: "update the kernel to Linux 6.8.5 or later".to_owned(),
         });
     }
@@ -65,7 +65,7 @@ pub(crate) fn problem(packet_path: &PacketPath) -> Option<Problem> {
     packet_path.shared.offload_faults.inseparable.is_recent(packet_path.shared.millis(Instant::now())).then(|| Problem {
         code: ProblemCode::UdpJoined.into(),
         what: "bursts of UDP that arrive in GRE or IPIP are dropped".to_owned(),
-        why: "their checksums are wrong, as when a network interface has joined them, and without eBPF they cannot be \
+        why: "their checksums are wrong, as when a network interface has coalesced them, and without eBPF they cannot be \
               separated again"
             .to_owned(),
         next: "run `ethtool -K INTERFACE rx-udp-gro-forwarding off rx-gro-list off` for the underlay's interface, or give \
@@ -99,7 +99,7 @@ fn untested_runs(release: Release, snapshot: &Snapshot) -> Option<Finding> {
         check: "offload".to_owned(),
         status: FindingStatus::Bad,
         why: format!(
-            "Linux {release} damages runs of UDP datagrams on some network cards, and the path to {} cannot be probed",
+            "Linux {release} corrupts batches of UDP datagrams on some network cards, and the path to {} cannot be probed",
             list(at_risk)
         ),
         fix: Some(
@@ -120,8 +120,8 @@ fn path_mtu(mtu: u16, names: Vec<&str>) -> Problem {
     Problem {
         code: PATH_MTU.to_owned(),
         what: format!("packets to {} are kept within {mtu} bytes on the underlay", list(names)),
-        why: "larger ones vanish: a link on the way has this MTU, and no ICMP message says so".to_owned(),
-        next: "to remove the cause, let ICMP type 3 and ICMPv6 type 2 through on the way".to_owned(),
+        why: "larger ones are lost: a link on the path has this MTU, and no ICMP message says so".to_owned(),
+        next: "to remove the cause, let ICMP type 3 and ICMPv6 type 2 through along the path".to_owned(),
     }
 }
 

@@ -260,8 +260,8 @@ impl InputChain<'_> {
         };
         let problem = Problem {
             code: ProblemCode::Firewall.into(),
-            what: format!("{self} drops what containers ask {}", server.ip()),
-            why: "they get no answers from this host about names".to_owned(),
+            what: format!("{self} drops containers' queries to {}", server.ip()),
+            why: "they get no DNS responses from this host".to_owned(),
             next: self.opening("udp", server.port()),
         };
         self.drops(PortProtocol::Udp, &query).then_some(Closure { problem, is_by_default: self.drops_by_default })

@@ -38,7 +38,7 @@ pub(crate) fn problem(settings: &Settings) -> Option<Problem> {
 fn in_a_pod(error: &ApiError) -> Problem {
     Problem {
         code: ProblemCode::KubernetesSettings.into(),
-        what: "overlayd's settings have a mistake, so this node keeps the last ones that worked".to_owned(),
+        what: "overlayd's settings contain an error, so this node keeps the last ones that worked".to_owned(),
         why: format!("{}: {}", error.what, error.why),
         next: "correct the chart's values and run `helm upgrade`; or correct the ConfigMap and run `kubectl -n overlay-system \
                rollout restart daemonset/overlayd`"

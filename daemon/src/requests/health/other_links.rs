@@ -23,7 +23,7 @@ pub(super) fn problem(snapshot: &Snapshot, mut leases: Vec<Lease>, residents: &R
     Some(Problem {
         code: ProblemCode::UnfilteredLink.into(),
         what: format!(
-            "{} can get round the rules about domains",
+            "{} can bypass the domain rules",
             first_names(found.iter().map(|(lease, _)| name(lease)))
         ),
         why: format!("{} also has the link {link}, which is not the overlay's and is not filtered", name(first)),

@@ -112,7 +112,7 @@ impl StatusReport {
         for damage in self.member_state.store.damage() {
             problems.push(Problem {
                 code: ProblemCode::StateDamaged.into(),
-                what: "a copy of a state file was damaged and is written anew from the other".to_owned(),
+                what: "a copy of a state file was damaged and is being rewritten from the other".to_owned(),
                 why: damage.clone(),
                 next: "look at the disk; the message goes away with a restart".to_owned(),
             });
@@ -154,8 +154,8 @@ impl StatusReport {
         if self.member_state.is_clock_suspect.load(Relaxed) {
             problems.push(Problem {
                 code: ProblemCode::Clock.into(),
-                what: "this host's clock must be wrong, or all certificates have ended".to_owned(),
-                why: "most certificates are out of their time at once; they all count for now".to_owned(),
+                what: "this host's clock must be wrong, or all certificates have expired".to_owned(),
+                why: "most certificates are outside their validity period; all are accepted for now".to_owned(),
                 next: "set the clock: `timedatectl set-ntp true`; where it is right, as after a month switched off, renew the \
                        certificate of an issuer with `overlayctl cert renew` there, and the others follow"
                     .to_owned(),
@@ -366,7 +366,7 @@ impl StatusReport {
         if config.overlay.offload && self.host_facts.offload == Offload::None {
             problems.push(Problem {
                 code: ProblemCode::NoOffload.into(),
-                what: "the TUN device takes no super-packets".to_owned(),
+                what: "the TUN device does not support offloads".to_owned(),
                 why: "the kernel refused virtio-net headers; throughput is several times lower".to_owned(),
                 next: "use a kernel from Linux 4.x on with TUN offloads, or set overlay.offload = false".to_owned(),
             });

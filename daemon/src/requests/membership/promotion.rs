@@ -28,7 +28,7 @@ impl MembershipRequests {
         let _turn = self.member_state.rights_change.lock().await;
         let (host, held) = self.member_to_change(name).await?;
         if held.is_name_withheld() {
-            let why = "it has picked a name that has rights, and nobody has confirmed that it is that host";
+            let why = "it has picked a name that has permissions, and nobody has confirmed that it is that host";
             let next = format!("if it is, run `overlayctl node grant {name}` first");
             return Err(ApiError::new(Code::Conflict, format!("{name} was not promoted"), why, next));
         }
@@ -127,7 +127,7 @@ impl MembershipRequests {
             return Err(ApiError::new(
                 Code::Conflict,
                 format!("{name} is a Kubernetes node"),
-                "the rights of nodes move with the pod of deployment/overlay-issuer",
+                "the permissions of nodes move with the pod of deployment/overlay-issuer",
                 "name a member outside Kubernetes",
             ));
         }

@@ -252,8 +252,8 @@ fn decode(bytes: &[u8]) -> Result<Record, ApiError> {
 fn not_signed() -> ApiError {
     ApiError::new(
         Code::Conflict,
-        "the recovery key's statement does not count",
-        "it is not a new statement of the key that this host has pinned, which may have changed meanwhile",
+        "the recovery key's statement is not accepted",
+        "it is not a new statement of the key that this host has pinned, which may have changed in the meantime",
         "compare the fingerprint in `overlayctl status`, and try again",
     )
 }

@@ -410,9 +410,9 @@ fn advertised_size(packet_path: &PacketPath, index: PeerIndex) -> Option<(u16, I
 fn no_clock(status: &PeerStatus, udp: Option<Udp>) -> String {
     let name = &status.name;
     match udp {
-        _ if status.kind == ShownKind::Foreign => format!("{name} is a foreign peer and tells no clock"),
+        _ if status.kind == ShownKind::Foreign => format!("{name} is a foreign peer and does not report its time"),
         Some(Udp::Answered { .. }) => {
-            format!("{name} did not tell its clock: its release does not, or the answer was lost")
+            format!("{name} did not report its time: its release cannot, or the response was lost")
         }
         _ => format!("{name} does not answer, so its clock is not known"),
     }

@@ -42,7 +42,7 @@ fn describe(has_instructions: bool, unasked: Vec<&str>, unanswered: Vec<&str>) -
             "remove `cipher` from this host's file",
         )
     } else if !unanswered.is_empty() {
-        let why = "no key is confirmed yet; if that lasts, something on the way passes only WireGuard's own packets";
+        let why = "no key is confirmed yet; if that lasts, something on the path passes only WireGuard's own packets";
         (first_names(unanswered), why, "let the overlay's UDP port pass whatever its datagrams contain")
     } else if !unasked.is_empty() {
         let why = "the other end does not ask for AES, has no AES instructions, or runs an older release";
@@ -56,7 +56,7 @@ fn describe(has_instructions: bool, unasked: Vec<&str>, unanswered: Vec<&str>) -
     };
     Some(Problem {
         code: ProblemCode::AesUnused.into(),
-        what: format!("packets to {whom} are sealed with ChaCha20-Poly1305, which is slower"),
+        what: format!("packets to {whom} are encrypted with ChaCha20-Poly1305, which is slower"),
         why: why.to_owned(),
         next: next.to_owned(),
     })

@@ -71,7 +71,7 @@ pub(crate) fn explain(
         };
     }
     let why = match member.candidates.as_slice() {
-        [] => "no address of it is known, and it has not called".to_owned(),
+        [] => "it has no known address, and has not contacted this host".to_owned(),
         [only] => format!("no answer on {only}"),
         all => {
             let shown: Vec<String> = all.iter().map(ToString::to_string).collect();
@@ -100,7 +100,7 @@ pub(crate) fn explain(
     }
     if member.state == MemberState::Degraded || member.bypass.is_some() {
         return NoPath {
-            why: format!("{why}; other members reach it, so the fault lies on the way between these two hosts"),
+            why: format!("{why}; other members reach it, so the fault is on the path between these two hosts"),
             next: format!(
                 "look at the route and at filters that name one of the two addresses, here and on {name}: `traceroute -U -p {port} \
                  ADDRESS`; where it has another address: `overlayctl peer set {name} endpoint=ADDRESS`"

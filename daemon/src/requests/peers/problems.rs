@@ -67,7 +67,7 @@ pub(crate) fn of_member(
             problems.push(Problem {
                 code: ProblemCode::MemberUnheard.into(),
                 what: format!("{} has not answered since overlayd started here", member.name),
-                why: format!("{why}: it does not run, UDP {port} is closed on the way, {or}"),
+                why: format!("{why}: it is not running, UDP {port} is blocked on the path, {or}"),
                 next: format!("{next}{and}"),
             });
         }
@@ -91,15 +91,15 @@ pub(crate) fn of_member(
             what: format!("gossip reaches {} and packets do not come back", member.name),
             why: match (status.encapsulation, status.arriving == DataState::Up) {
                 (Encapsulation::Wireguard, false) => {
-                    "none of its packets arrive either: the handshake fails, or packets die on the way here".to_owned()
+                    "none of its packets arrive either: the handshake fails, or packets are lost on the path to this host".to_owned()
                 }
                 (Encapsulation::Wireguard, true) => {
-                    "its own packets arrive: ours die on the way there, or the other host does not forward".to_owned()
+                    "its own packets arrive: ours are lost on the path to it, or the other host does not forward".to_owned()
                 }
                 (kind, false) => {
-                    format!("none of its packets arrive either: {kind} packets are dropped on the way, as firewalls often do with protocols 4 and 47")
+                    format!("none of its packets arrive either: {kind} packets are dropped in transit, as firewalls often do with protocols 4 and 47")
                 }
-                (kind, true) => format!("its own packets arrive: {kind} packets die on the way there"),
+                (kind, true) => format!("its own packets arrive: {kind} packets are lost on the path to it"),
             },
             next: format!("run `overlayctl doctor --peer {}` on both hosts", member.name),
         });
@@ -172,7 +172,7 @@ pub(crate) fn of_sizes(
                 inner.get() + 1
             ),
             why: format!(
-                "a link on the way has an MTU of {mtu} and sends no ICMP, so the kernel does not fragment them"
+                "a link on the path has an MTU of {mtu} and sends no ICMP, so the kernel does not fragment them"
             ),
             next: format!("tell the kernel: `ip route replace {outside} via GATEWAY mtu {mtu}`"),
         });
@@ -181,7 +181,7 @@ pub(crate) fn of_sizes(
         code: ProblemCode::Ipv6Fragmented.into(),
         what: format!("IPv6 packets of {} to 1280 bytes travel to {name} in two fragments", inner.get() + 1),
         why: format!(
-            "the way there leaves {inner} bytes inside {}, and IPv6 needs 1280 (RFC 8200, section 5)",
+            "the path to it leaves {inner} bytes inside {}, and IPv6 needs 1280 (RFC 8200, section 5)",
             path.encapsulation
         ),
         next: format!("raise the MTU of the underlay to {} where the network carries it", 1280 + overhead),

@@ -58,7 +58,7 @@ fn check_trial(confirm_s: Option<u32>) -> Result<(), ApiError> {
             Code::Invalid,
             format!("a trial of {seconds} s is refused"),
             format!("it may last from {MIN_TRIAL_SECS} s to a day"),
-            "give a time in these bounds, as in --confirm 60s",
+            "give a duration in this range, as in --confirm 60s",
         )),
         _ => Ok(()),
     }
@@ -137,7 +137,7 @@ impl ClusterPolicyRequests {
             return Err(ApiError::new(
                 Code::Unsupported,
                 "this cluster has no policy for all hosts",
-                "its members stand in the files of the hosts, and a policy for all is signed with a right in a certificate",
+                "its members are listed in each host's file, and signing a policy for all needs a permission in a certificate",
                 "`overlayctl policy apply FILE --local` on each host, or create a cluster with `overlayctl init`",
             ));
         }

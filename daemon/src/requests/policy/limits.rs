@@ -53,7 +53,7 @@ impl LimitRequests {
             return Err(not_found("limit", selector, "overlayctl limit list"));
         }
         self.rebuild().await;
-        Ok(done(true, vec![format!("{selector} is not limited any more")]))
+        Ok(done(true, vec![format!("{selector} is no longer limited")]))
     }
 
     async fn limit_set(
@@ -133,14 +133,14 @@ impl LimitRequests {
 fn check(rate: &LimitRate) -> Result<(), ApiError> {
     let LimitRate { bits, burst, packets } = *rate;
     if bits.is_some_and(|bits| !(MIN_RATE..=MAX_RATE).contains(&bits)) {
-        return Err(invalid("the rate cannot be kept", "it must be from 1kbit to 1tbit", "give another --rate"));
+        return Err(invalid("the rate is invalid", "it must be from 1kbit to 1tbit", "give another --rate"));
     }
     if burst.is_some_and(|burst| burst == 0 || burst > MAX_BURST) || (burst.is_some() && bits.is_none()) {
         let why = "it must be from 1 byte to 4 GiB, and goes with a rate";
-        return Err(invalid("the burst cannot be kept", why, "give another --burst, or none"));
+        return Err(invalid("the burst is invalid", why, "give another --burst, or none"));
     }
     if packets.is_some_and(|packets| packets == 0 || packets > MAX_PACKETS) {
-        return Err(invalid("the packet rate cannot be kept", "it must be from 1 to 10^9", "give another --pps"));
+        return Err(invalid("the packet rate is invalid", "it must be from 1 to 10^9", "give another --pps"));
     }
     Ok(())
 }
@@ -153,8 +153,8 @@ fn too_many() -> ApiError {
     ApiError::new(
         Code::Busy,
         format!("{MAX_LIMITS} limits are set"),
-        "that is as many as the daemon allows",
-        "take some away with `overlayctl limit rm`",
+        "that is the limit for the daemon",
+        "remove some with `overlayctl limit rm`",
     )
 }
 
@@ -163,6 +163,6 @@ fn not_saved(error: StateError) -> ApiError {
         Code::Io,
         "the limit was not changed",
         error.to_string(),
-        "it must be kept on disk; make room or repair the state directory, and try again",
+        "it must be kept on disk; free some space or repair the state directory, and try again",
     )
 }

@@ -132,7 +132,7 @@ impl MembershipRequests {
         }
         Err(ApiError::new(
             Code::Timeout,
-            format!("no new certificate of {name} came into force"),
+            format!("no new certificate of {name} became active"),
             "the issuer refused, or its clock is ahead of this host's",
             "run the same command on an issuer to see why; `overlayctl cert list` names them",
         ))
@@ -173,7 +173,7 @@ impl MembershipRequests {
         let shadowed = view.shadowed.iter().map(|host| Problem {
             code: ProblemCode::CertificateHidden.into(),
             what: format!("the [[member]] entry of {} hides its certificate", self.gossip_view.name_of(*host, &self.peer_table)),
-            why: "this host goes by the entry alone: it ignores the member's grants and rights, and cannot renew it".to_owned(),
+            why: "this host goes by the entry alone: it ignores the member's grants and permissions, and cannot renew it".to_owned(),
             next: "remove the entry and reload; use `overlayctl route grant` for networks and `overlayctl peer set` for an address"
                 .to_owned(),
         });
@@ -214,7 +214,7 @@ impl MembershipRequests {
                 Code::Permission,
                 "this host may not change grants",
                 "its certificate lacks the `policy` permission",
-                "run the command on a host that has it; `overlayctl cert list` shows the rights",
+                "run the command on a host that has it; `overlayctl cert list` shows the permissions",
             )),
             None => Err(no_authority()),
         }

@@ -271,7 +271,7 @@ impl SiteRequests {
         resolved?;
         Err(ApiError::new(
             Code::NotFound,
-            "no server may answer",
+            "no upstream is eligible",
             "no trusted host has a healthy instance with that name and port",
             "name its host in the site's `hosts`, or in the proxy's `otlp_hosts`",
         ))
@@ -301,7 +301,7 @@ impl SiteRequests {
         };
         let slot = Arc::clone(&self.lookups)
             .try_acquire_owned()
-            .map_err(|_| failed("earlier lookups still wait for an answer".into()))?;
+            .map_err(|_| failed("earlier lookups are still waiting for a response".into()))?;
 
         let found = tokio::task::spawn_blocking(move || {
             let _slot = slot;

@@ -67,7 +67,7 @@ impl Tracer {
 
         let outcome = steps.last().map_or(TraceOutcome::Pass, |step| step.outcome);
         let missing =
-            format!("the way behind the filter; trace {} once the container has looked the name up", tuple.dst);
+            format!("the path after the filter; trace {} once the container has looked the name up", tuple.dst);
         Ok(Response::Trace(Box::new(Trace {
             packet: format!("{traffic} {} -> {name}", tuple.src),
             from: tuple.src,
@@ -136,7 +136,7 @@ impl Tracer {
         tuple.dst = found.unwrap_or(assumed);
         let query = match found {
             Some(address) if tables.policy.learned_about(source, address).are_expired => {
-                format!("{name} is {address}; the container's last answer has expired, so it must ask again")
+                format!("{name} is {address}; the container's last DNS response has expired, so it must query again")
             }
             Some(address) => format!("{name} is {address}"),
             None => format!("the container may ask for {name}, but it has no address now; {assumed} stands for it"),

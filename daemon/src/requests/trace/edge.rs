@@ -94,7 +94,7 @@ impl Tracer {
             }
             (None, _) => {
                 let text = format!("{name} serves nothing at this port; a public address does not answer ping");
-                step("service", TraceOutcome::NoRoute, text, Some("ask at a port of the service: -p, --port"))
+                step("service", TraceOutcome::NoRoute, text, Some("use a port of the service: -p, --port"))
             }
         });
         Some(arrival)

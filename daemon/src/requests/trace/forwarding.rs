@@ -93,7 +93,7 @@ impl Tracer {
             };
             match refusals::judge(&tables, &config.plumbing.nft_table, &packet, &ends) {
                 Judgement::Passes => {}
-                Judgement::Unsure(cited) => doubt = Some(format!("whether {cited} drops it cannot be told")),
+                Judgement::Unsure(cited) => doubt = Some(format!("cannot tell whether {cited} drops it")),
                 Judgement::Dropped(cited) => {
                     let permit = Some("a change to that firewall".to_owned());
                     let step = self.own_step("firewall", TraceOutcome::Dropped, format!("{cited} drops it"));

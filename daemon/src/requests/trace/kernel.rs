@@ -72,7 +72,7 @@ impl Tracer {
             return end(
                 "guard",
                 TraceOutcome::Denied,
-                "an internal network has no way to the outside, whatever the rules say",
+                "an internal network has no route to the outside, whatever the rules say",
             );
         }
         if is_to_host && let Some(target) = self.published_target(&tuple_of(packet)).await {

@@ -101,7 +101,7 @@ impl Tracer {
                 }
                 false => (
                     format!("nothing is served there: {} answers", ports.join(", ")),
-                    "ask at such a port: -p, --port".to_owned(),
+                    "use such a port: -p, --port".to_owned(),
                 ),
             };
             return Some((step(TraceOutcome::NoRoute, text, Some(permit)), None));

@@ -105,7 +105,7 @@ impl CaptureRequests {
         if request.back_ms.is_some() && !captures.keeps() {
             return Err(ApiError::new(
                 Code::Unsupported,
-                "nothing is kept to look back at",
+                "no past packets are buffered",
                 "limits.capture_back_seconds is 0",
                 "set it, say to 30, and restart the daemon; or capture without --since",
             ));
@@ -123,7 +123,7 @@ impl CaptureRequests {
             ApiError::new(
                 Code::Busy,
                 format!("{MAX_CAPTURES} captures are under way"),
-                "that is as many as the daemon allows",
+                "that is the limit for the daemon",
                 "end one of them and try again",
             )
         })?;

@@ -251,7 +251,7 @@ impl MemberQueries {
             return Err(refusal("it does not let this host watch it"));
         }
         let question =
-            serde_json::from_slice(question).map_err(|_| refusal("its release does not know this question"))?;
+            serde_json::from_slice(question).map_err(|_| refusal("its release does not support this request"))?;
         let is_issuer =
             self.gossip_view.view.load().member(host).is_some_and(|member| member.authority.has(Rights::ISSUER));
         if matches!(question, Question::AcceptAuthority(_) | Question::ResignAuthority) && !is_issuer {

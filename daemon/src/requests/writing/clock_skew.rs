@@ -14,7 +14,7 @@ pub(crate) fn check_clocks(ahead: &[(String, i64)]) -> Result<(), ApiError> {
         Code::Clock,
         "the service was not changed",
         format!(
-            "the newest definition counts, and this clock is not that of {} of {} hosts asked: that of {host} is {} s {way}",
+            "the newest definition counts, and this host's clock differs from {} of {} hosts queried: the clock of {host} is {} s {way}",
             far.len(),
             ahead.len(),
             by.unsigned_abs()

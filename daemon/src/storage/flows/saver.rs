@@ -131,7 +131,7 @@ impl SaverParts {
             what: "tracked flows cannot be saved for a restart".to_owned(),
             why,
             next: format!(
-                "make room, or make {} writable for the daemon's user; until then a restart forgets what passes by state",
+                "free some space, or make {} writable for the daemon's user; until then a restart forgets established connections",
                 self.state_dir.display()
             ),
         }

@@ -116,7 +116,7 @@ fn saved_flows_come_back_and_the_file_is_private() {
     assert!(matches!(world.load(), Ok(Loaded::Flows { saved: SavedWhile::Stopped, .. })));
     let restored = table();
     let message = world.store.restore(&restored).expect("usable").expect("a file");
-    assert!(message.starts_with("5 flows are taken up again"), "{message}");
+    assert!(message.starts_with("5 flows restored"), "{message}");
     let ports: Vec<u16> = shown(&restored).iter().map(|flow| flow.tuple.src_port).collect();
     assert_eq!(ports, [1, 2, 3, 4, 5]);
     // Packets pass from here on, and the file says so at once.

@@ -7,7 +7,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "No controller of the gateway is ready, so proxies learn of no change"
+          summary: "No controller of the gateway is ready, so proxies receive no updates"
           next: "overlayctl kubernetes status"
 
       - alert: OverlayGatewayNoLeader

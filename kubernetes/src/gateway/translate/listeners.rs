@@ -188,7 +188,7 @@ impl<'a> ListenerState<'a> {
 
         let can_share_port = own.mode == other.mode || own.mode.is_tls() && other.mode.is_tls();
         if !can_share_port {
-            let why = format!("the listener {} has the port with another protocol", other.name);
+            let why = format!("the listener {} uses the same port with another protocol", other.name);
             return Some(Fault::new(Reason::ProtocolConflict, why));
         }
         if own.hostname == other.hostname {

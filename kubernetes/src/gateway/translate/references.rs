@@ -76,7 +76,7 @@ pub(super) fn resolve_authorities(
     wrong_kind: Reason,
 ) -> Result<String, Fault> {
     if references.is_empty() {
-        return Err(Fault::new(Reason::InvalidCACertificateRef, "no authority is named"));
+        return Err(Fault::new(Reason::InvalidCACertificateRef, "no CA certificate is specified"));
     }
 
     let mut pems = Vec::new();

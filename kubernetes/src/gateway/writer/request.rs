@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum WriteError {
-    #[error("somebody else's {0} is in the way of its proxies")]
+    #[error("a {0} with another owner conflicts with its proxies")]
     Foreign(ObjectId),
     #[error("{what}: {why}")]
     Api { what: String, why: String },

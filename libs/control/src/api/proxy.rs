@@ -202,7 +202,7 @@ pub struct CertificateState {
     pub fingerprint: String,
     /// Its expiry.
     pub expires: Option<Timestamp>,
-    /// The orders in a row that have failed.
+    /// Consecutive failed certificate orders.
     pub failures: u32,
     /// The reason why it is not ordered now, or not trusted.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -82,7 +82,7 @@ requests! {
             id: String,
             /// How it is.
             health: Health,
-            /// Anything for people.
+            /// A human-readable note.
             note: String,
         } => changes: true; answer: Done,
         /// The instance that a client would get, and why.

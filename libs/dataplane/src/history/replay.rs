@@ -114,11 +114,11 @@ impl Verdict {
                 format!("{}; it was called after its answer had expired, which needs `renew`", decider(place))
             }
             Self::Passes(place) | Self::Refused(place) => decider(place),
-            Self::Unanswered(place) => format!("no answer from DNS; {}", decider(place)),
+            Self::Unanswered(place) => format!("no DNS response; {}", decider(place)),
             Self::Unknown(Lack::Match(place)) => {
                 format!("the recording lacks an address, alias or sender for {}", decider(Some(place)))
             }
-            Self::Unknown(Lack::Query) => "the recording lacks the address that has asked".to_owned(),
+            Self::Unknown(Lack::Query) => "the recording lacks the address that sent the query".to_owned(),
             Self::Unknown(Lack::Resolver) => {
                 "the container has its own DNS server, and under a rule with this name the host's would answer"
                     .to_owned()

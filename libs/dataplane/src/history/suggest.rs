@@ -179,7 +179,7 @@ fn collect(recordings: &[HostRecording], scope: Scope<'_>, around: &Surroundings
                     "{source} has its own DNS server, but the host's servers answer for the names in rules."
                 ));
             } else if to.circumstance == Some(Circumstance::OwnResolver) {
-                lines.warn(format!("{source} asks a DNS server by itself, so any name can still get out."));
+                lines.warn(format!("{source} queries a DNS server directly, so any name can still get out."));
             }
             if flow.fate == Fate::Needed && from.role == Role::Host {
                 add_checks(&mut lines, flow, ends, destination, &around.hosts);

@@ -80,13 +80,13 @@ impl fmt::Display for Grounds {
             Self::Served => "a program of this host has registered an instance at the port",
             Self::Proxy => "a proxy serves sites at the port",
             Self::Apart => "the two ends are in different networks, and no rule lets them talk",
-            Self::Internal => "an internal network has no way to the outside, whatever the rules say",
+            Self::Internal => "an internal network has no route to the outside, whatever the rules say",
             Self::Node => "a Kubernetes node always reaches its own pods, and endpoints outside the overlay",
             Self::OwnNode => "pods may connect to their own node",
-            Self::Exposed => "the outside may connect to the pods that a Service leads it to",
-            Self::Mesh => "the mesh's proxy carries a connection that is judged by its real ends",
+            Self::Exposed => "the outside may connect to the pods that a Service routes it to",
+            Self::Mesh => "the mesh's proxy carries a connection that is checked by its real source and destination",
             Self::DeviceNetwork => "the destination is in one of the device's networks",
-            Self::DeviceHost => "a device may ping its host and ask it for names",
+            Self::DeviceHost => "a device may ping its host and send it DNS queries",
             Self::DeviceConfined => {
                 "the destination is in none of the device's networks, and no rule about the device allows it"
             }

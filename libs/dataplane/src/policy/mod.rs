@@ -245,7 +245,7 @@ pub enum Warning {
         rule: usize,
     },
     /// An earlier rule matches everything this one does.
-    #[error("rule {}: never decides, because rule {} already matches all it matches", rule + 1, by + 1)]
+    #[error("rule {}: never applies, because rule {} already matches all it matches", rule + 1, by + 1)]
     Shadowed {
         /// The rule's place, counted from 0.
         rule: usize,

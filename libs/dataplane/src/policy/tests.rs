@@ -90,7 +90,7 @@ fn rules_that_cannot_match_give_warnings_and_match_nothing() {
             "rule 2: there is no service `db`, so the rule matches nothing",
             "rule 3: no member is named `nobody`, so the rule matches nothing",
             "rule 4: source and destination have no address family in common, so the rule matches nothing",
-            "rule 6: never decides, because rule 5 already matches all it matches",
+            "rule 6: never applies, because rule 5 already matches all it matches",
         ]
     );
     assert!(!policy.decide(&tuple("10.42.1.1", "10.42.2.1", 17, 1), End::Member, End::Member).allows());

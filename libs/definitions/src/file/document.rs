@@ -224,7 +224,7 @@ fn check_size(text: &str) -> Result<(), Mistake> {
         return Err(Mistake::of_file(format!("it is larger than {} MiB", MAX_FILE_BYTES >> 20)));
     }
     if text.contains('\0') {
-        return Err(Mistake::of_file("it has zero bytes, so it is not text; save it as UTF-8"));
+        return Err(Mistake::of_file("it contains NUL bytes, so it is not text; save it as UTF-8"));
     }
 
     let headers = text.lines().filter(|line| line.starts_with('[') && !line.starts_with("[[")).count();
@@ -232,7 +232,7 @@ fn check_size(text: &str) -> Result<(), Mistake> {
         return Err(Mistake::of_file(format!("it has {headers} tables, and {MAX_HEADERS} are allowed")));
     }
     if text.matches(['[', '{']).count() > MAX_BRACKETS || text.matches([',', '.', '=']).count() > MAX_SEPARATORS {
-        return Err(Mistake::of_file("it has more tables, lists or values than a cluster has room for"));
+        return Err(Mistake::of_file("it has more tables, lists or values than a cluster can store"));
     }
     Ok(())
 }

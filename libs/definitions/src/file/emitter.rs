@@ -55,7 +55,7 @@ pub fn export_with_rights(
 
         let rights = rights.get(&key.name).filter(|_| key.kind == Kind::HOST);
         let comment =
-            rights.map(|it| format!("# Rights, which this file does not grant: {}\n", escaped(&it.join(", "))));
+            rights.map(|it| format!("# Permissions, which this file does not grant: {}\n", escaped(&it.join(", "))));
         paragraphs.push(definition(key, table) + &comment.unwrap_or_default());
     }
 

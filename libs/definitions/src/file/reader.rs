@@ -230,7 +230,7 @@ fn normalise(text: &str) -> String {
 /// Refuses an export that was cut off. It could be valid TOML, and lack definitions or the guards of its last site.
 fn check_whole(text: &str) -> Result<(), Mistake> {
     if text.starts_with(FIRST_LINE) && !text.lines().rev().any(|line| line.trim() == LAST_LINE) {
-        let why = format!("the export was cut off; if nothing is missing, add the line `{LAST_LINE}`");
+        let why = format!("the export is truncated; if nothing is missing, add the line `{LAST_LINE}`");
         return Err(Mistake::new(text.lines().count(), "", why));
     }
     Ok(())
@@ -271,7 +271,7 @@ fn check_limits(entries: &[Entry]) -> Result<(), Mistake> {
 
     let check = |count: usize, limit: usize, unit: &str| {
         if count > limit {
-            return Err(Mistake::of_file(format!("it has {count} {unit}, and a cluster has room for {limit}")));
+            return Err(Mistake::of_file(format!("it has {count} {unit}, and a cluster can store at most {limit}")));
         }
         Ok(())
     };

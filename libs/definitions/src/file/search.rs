@@ -32,7 +32,7 @@ pub(super) fn all_mistakes(key: &Key, table: &Node, first: Invalid) -> Vec<Mista
         mistakes.push(Mistake::new(table.locate(&first.key).line, first.key, first.why));
     }
     if search.budget_bytes == 0 {
-        mistakes.push(Mistake::new(table.line, "", "this table may have more mistakes; correct these first"));
+        mistakes.push(Mistake::new(table.line, "", "this table may have more errors; correct these first"));
     }
     mistakes
 }

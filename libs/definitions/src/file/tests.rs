@@ -61,7 +61,7 @@ fn assert_marked_lines_are_named(text: &str) {
 #[test]
 fn crowd_of_inline_values_is_refused_before_parsing() {
     for items in ["{},".repeat(600_000), "1,".repeat(3_000_000)] {
-        assert!(only_mistake(read(&format!("a = [{items}]"))).contains("than a cluster has room for"));
+        assert!(only_mistake(read(&format!("a = [{items}]"))).contains("than a cluster can store"));
     }
 }
 

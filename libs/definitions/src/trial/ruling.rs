@@ -241,7 +241,7 @@ fn loses_to_other_edit(tried: &Entry, edits: &[Edit]) -> bool {
 }
 
 fn already_kept(id: TrialId) -> String {
-    format!("trial {id} was confirmed already, or a lasting change has replaced it")
+    format!("trial {id} was confirmed already, or a permanent change has replaced it")
 }
 
 fn too_late(store: &Definitions, id: TrialId, now_ms: u64) -> ApiError {

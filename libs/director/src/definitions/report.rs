@@ -29,10 +29,10 @@ pub fn delivery_notes(deliveries: &BTreeMap<HostId, Delivery>, name_of: impl Fn(
 
     let mut notes = Vec::new();
     if let Some(hosts) = hosts_with(Delivery::Unreachable) {
-        notes.push(format!("could not reach {hosts}; the change follows as soon as there is contact"));
+        notes.push(format!("could not reach {hosts}; the change will be delivered once contact is restored"));
     }
     if let Some(hosts) = hosts_with(Delivery::Unconfirmed) {
-        notes.push(format!("could not reach {hosts} in time; the change follows as soon as possible"));
+        notes.push(format!("could not reach {hosts} in time; the change will be delivered as soon as possible"));
     }
     if let Some(hosts) = hosts_with(Delivery::Confirmed(Receipt::Unsaved)) {
         notes.push(format!("{hosts} could not save the change, and would restart without it; check the disk there"));
@@ -69,7 +69,7 @@ impl DefinitionMonitor {
             problems.push(Problem {
                 code: ProblemCode::DefinitionsBehind.into(),
                 what: "members have definitions that this host lacks".to_owned(),
-                why: "they do not arrive, there is no room, or this host does not know their signer's right".to_owned(),
+                why: "they do not arrive, there is no space, or this host does not know their signer's permission".to_owned(),
                 next: "run `overlayctl doctor`, and compare `overlayctl cert list` with another host's".to_owned(),
             });
         }
@@ -93,7 +93,7 @@ fn losses(definitions: &Definitions, now_ms: u64) -> Vec<Problem> {
     let problem = |what: String| Problem {
         code: ProblemCode::DefinitionLost.into(),
         what,
-        why: "another change was made without knowing of it, during a partition or on a restored host".to_owned(),
+        why: "a conflicting change was made independently, during a partition or on a restored host".to_owned(),
         next: "compare them with `overlayctl changes lost`, which shows how to restore or accept it".to_owned(),
     };
 

@@ -134,7 +134,7 @@ impl PublicPorts {
                 if is_local && counts && !usable().any(serves) {
                     wanted
                         .obstacle
-                        .get_or_insert("its traffic is local, and no healthy container of it is on this host");
+                        .get_or_insert("its traffic is local, and none of its healthy containers is on this host");
                 }
             }
         }

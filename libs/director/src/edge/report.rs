@@ -108,7 +108,7 @@ fn vacancy(address: IpAddr, wanted: &Wanted, placement: &Placement, note: &str) 
         };
     }
     let (why, next) = if !placement.standbys.is_empty() {
-        let next = "if it stays so, the announcer does not answer this host: `overlayctl doctor`";
+        let next = "if this persists, the announcer is not responding to this host: `overlayctl doctor`";
         ("its candidates are electing one".to_owned(), next.to_owned())
     } else if wanted.is_unserved {
         (UNSERVED.to_owned(), "start one".to_owned())
@@ -128,7 +128,7 @@ fn split(address: IpAddr, [newer, older]: [String; 2]) -> Problem {
         code: ProblemCode::AddressSplit.into(),
         what: format!("both {newer} and {older} announce {address}"),
         why: "they do not hear each other in its network, so one of them may be cut off from it".to_owned(),
-        next: "check their switch ports and VLANs; meanwhile, set that interface down on the one that is cut off"
+        next: "check their switch ports and VLANs; in the meantime, set that interface down on the one that is cut off"
             .to_owned(),
     }
 }
@@ -139,7 +139,7 @@ pub(crate) fn ignoring_members(members: &[MemberView]) -> Option<Problem> {
     let names: Vec<&str> = members.iter().filter(ignores).map(|it| it.name.as_str()).take(MAX_PROBLEMS).collect();
     (!names.is_empty()).then(|| Problem {
         code: ProblemCode::EgressIgnored.into(),
-        what: format!("egress rules do not hold on {}", names.join(", ")),
+        what: format!("egress rules are not enforced on {}", names.join(", ")),
         why: "an older release runs there, so its containers leave with their host's address".to_owned(),
         next: "upgrade those hosts, or run the chosen containers elsewhere".to_owned(),
     })

@@ -194,8 +194,8 @@ impl EdgeReviewer<'_> {
     /// Returns the hosts of the other user, or the reason why such users cannot share an address.
     fn hosts_to_share<'u>(&self, user: &User, other: &'u User) -> Result<&'u [String], String> {
         let hosts = match (&user.role, &other.role) {
-            (Role::Proxy, _) | (_, Role::Proxy) => return Err("a proxy shares no address".to_owned()),
-            (_, Role::Kubernetes) => return Err("Kubernetes shares no address".to_owned()),
+            (Role::Proxy, _) | (_, Role::Proxy) => return Err("a proxy cannot share an address".to_owned()),
+            (_, Role::Kubernetes) => return Err("Kubernetes cannot share an address".to_owned()),
             (_, Role::Definition { hosts, .. }) => hosts,
         };
 
@@ -364,7 +364,7 @@ mod tests {
         for text in [r#"{"public":"192.0.2.3"}"#, r#"{"public":["192.0.2.3"]}"#] {
             let proxy = (Key::new(Kind::PROXY, "edge"), Some(text.to_owned()));
             let faults = review(ChangeSource::File, &[public("a", 3, &[]), proxy]).faults;
-            assert!(faults[0].error.why.ends_with("a proxy shares no address"));
+            assert!(faults[0].error.why.ends_with("a proxy cannot share an address"));
         }
     }
 

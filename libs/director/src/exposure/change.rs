@@ -129,7 +129,7 @@ pub fn assess(
             hosts_by_reason.entry(&silent.why).or_default().push(&silent.host);
         }
         let missing = hosts_by_reason.into_iter();
-        doubts.extend(missing.map(|(why, hosts)| format!("no ports are known of {}: {why}", first_names(hosts))));
+        doubts.extend(missing.map(|(why, hosts)| format!("no ports are known for {}: {why}", first_names(hosts))));
     }
     ExposureChange { opened, closed, doubts }
 }

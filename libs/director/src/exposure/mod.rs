@@ -96,7 +96,7 @@ fn unjudged_notes(scene: &Scene, reports: &Reports) -> Vec<String> {
     let mut notes = Vec::new();
     let differing = hosts_with(&|report| report.policy != own);
     if !differing.is_empty() {
-        notes.push(format!("another policy is active on {differing}, and this host has judged by its own"));
+        notes.push(format!("another policy is active on {differing}, and this host has evaluated its own"));
     }
     let gated = hosts_with(&|report| report.has_network_policies);
     if !gated.is_empty() {

@@ -163,12 +163,12 @@ fn problems(list: &[MeshServiceInfo], left_out: Vec<(String, String)>, has_room:
     let problem =
         |what, why, next: &str| Problem { code: ProblemCode::MeshUnserved.into(), what, why, next: next.into() };
     let crowded = (!has_room).then(|| {
-        let why = format!("the mesh has room for {MAX_INSTANCES}");
+        let why = format!("the mesh has capacity for {MAX_INSTANCES}");
         problem("some instances get no requests".to_owned(), why, "take some services out of the mesh")
     });
     let absent = left_out.into_iter().map(|(name, why)| {
         problem(
-            format!("requests for {name} do not pass the mesh"),
+            format!("requests for {name} bypass the mesh"),
             why,
             "see its ports with `overlayctl service show`",
         )

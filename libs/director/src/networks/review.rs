@@ -64,11 +64,11 @@ pub fn review(proposal: &Proposal, surroundings: &Surroundings<'_>) -> Review {
 pub fn check_name(name: &str) -> Result<(), ApiError> {
     if name == DEFAULT_NETWORK {
         let why = "it is there from the start: every endpoint without another network is in it";
-        return Err(ApiError::new(Code::Conflict, "the network `default` cannot be made", why, "choose another name"));
+        return Err(ApiError::new(Code::Conflict, "the network `default` cannot be created", why, "choose another name"));
     }
     if !is_network_name(name) {
-        let what = format!("`{name}` is not a name for a network");
-        let next = "use letters, digits, dot, dash and underscore, first a letter or digit, at most 63";
+        let what = format!("`{name}` is not a valid network name");
+        let next = "use letters, digits, dot, dash and underscore, starting with a letter or digit, up to 63 characters";
         return Err(ApiError::new(Code::Invalid, what, "rules and records name it", next));
     }
     Ok(())
@@ -82,7 +82,7 @@ pub fn check_pool(pool: &[Prefix], overlay: &[Prefix]) -> Result<(), ApiError> {
     let invalid = |what: String, why: &str, next: &str| Err(ApiError::new(Code::Invalid, what, why, next));
     if pool.len() > MAX_POOL_PREFIXES {
         let next = "name fewer, wider prefixes";
-        return invalid(format!("{} prefixes are too many for a pool", pool.len()), "at most 4 are possible", next);
+        return invalid(format!("{} prefixes are too many for a pool", pool.len()), "at most 4 are allowed", next);
     }
     if let Some(pair) = pool.windows(2).find(|pair| pair[0].overlaps(&pair[1])) {
         let what = format!("{} and {} overlap", pair[0], pair[1]);

@@ -69,7 +69,7 @@ pub fn no_policy_right(members: &[MemberView]) -> ApiError {
     ApiError::new(
         Code::Permission,
         "this host may not change the cluster's policy",
-        "its certificate does not have the `policy` permission, or is out of its time",
+        "its certificate does not have the `policy` permission, or is outside its validity period",
         next,
     )
 }
@@ -86,7 +86,7 @@ pub(super) fn caught_up(tracker: &PolicyTracker, current: &Definitions, now: Now
 
 fn document_edit(document: &PolicyDocument, current: &Definitions) -> Result<PolicyEdit, ApiError> {
     let text = document.emit().map_err(|error| {
-        let next = "shorten the rules: a prefix or a port list in one rule says what many rules do";
+        let next = "shorten the rules: a prefix or a port list in one rule can replace many rules";
         ApiError::new(Code::Invalid, "the policy is too long for the whole cluster", error.to_string(), next)
     })?;
 
@@ -99,16 +99,16 @@ fn rules_on_trial(tracker: &PolicyTracker) -> Result<Option<String>, ApiError> {
     let conflict = |what: &str, why: &str, next: &str| ApiError::new(Code::Conflict, what, why, next);
     let Some(document) = tracker.document().filter(|document| document.trial.is_some()) else {
         return Err(conflict(
-            "nothing waits for a confirmation",
-            "the newest policy is active for good",
+            "nothing is waiting for confirmation",
+            "the newest policy is permanently active",
             "see `overlayctl policy status`",
         ));
     };
     if tracker.has_lapsed() {
         return Err(conflict(
             "the confirmation comes too late",
-            "the time of the trial is over and the policy before it counts again",
-            "apply the file again, with a longer time: `overlayctl policy apply FILE --confirm 5m`",
+            "the trial has expired and the previous policy is active again",
+            "apply the file again, with a longer duration: `overlayctl policy apply FILE --confirm 5m`",
         ));
     }
     Ok(document.rules.clone())

@@ -293,8 +293,8 @@ impl Builder<'_> {
         (state.tunnel, state.public_key, state.path) = (None, None, None);
         if state.refused_key.replace(*public_key) != Some(*public_key) {
             let cause = format!(
-                "it and {holder} say that they have the same WireGuard key; {holder} is believed, so there is no tunnel with this \
-                 one. Where {holder} is gone for good: overlayctl node rm {holder}"
+                "it and {holder} claim the same WireGuard key; {holder} takes precedence, so there is no tunnel with this \
+                 one. If {holder} is permanently gone: overlayctl node rm {holder}"
             );
             self.out.warn("key-refused", Some(&peer.name), cause);
         }

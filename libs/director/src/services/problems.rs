@@ -37,7 +37,7 @@ fn refused(services: &Services, catalogue: &Catalogue, has_right: bool, granted:
     if !defined.is_empty() {
         problems.push(Problem {
             code: ProblemCode::ServiceRefused.into(),
-            what: format!("what the file says of these services does not count: {}", defined.join(", ")),
+            what: format!("the file's definitions of these services are ignored: {}", defined.join(", ")),
             why: "this host's certificate does not give it permission to write for the whole cluster".to_owned(),
             next: "define them on a host with the `policy` permission (`overlayctl cert list` shows them), and take [service.NAME] \
                    out of the file here"
@@ -47,9 +47,9 @@ fn refused(services: &Services, catalogue: &Catalogue, has_right: bool, granted:
     if !instances.is_empty() {
         problems.push(Problem {
             code: ProblemCode::InstanceRefused.into(),
-            what: format!("nobody is told of these instances of the file: {}", instances.join(", ")),
+            what: format!("these instances in the file are not advertised: {}", instances.join(", ")),
             why: format!("this host's certificate grants it only services like {}", granted.unwrap_or_default()),
-            next: "run them on a host that may, or invite this one anew with another label `services`".to_owned(),
+            next: "run them on a host that may, or invite this one again with a different `services` label".to_owned(),
         });
     }
     problems

@@ -114,7 +114,7 @@ impl Reviewer<'_> {
             } else {
                 continue;
             };
-            let next = "leave the address out to be given one, or take one from `overlayctl config show`";
+            let next = "omit the address to have one assigned, or take one from `overlayctl config show`";
             self.review.refuse(key, Some("vip"), ApiError::new(Code::Invalid, UNCHANGED, why, next));
         }
     }

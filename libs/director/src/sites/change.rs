@@ -113,7 +113,7 @@ impl<'a> Reviewer<'a> {
         }
 
         let what = format!("there is no {} `{}`", key.kind.noun(), key.name);
-        let why = "nothing of this name is defined; a claimed name goes with its label";
+        let why = "nothing of this name is defined; a claimed name is removed with its label";
         let next = "`overlayctl site export` shows all definitions";
         self.review.refuse(key, None, ApiError::new(Code::NotFound, what, why, next));
     }
@@ -282,7 +282,7 @@ impl<'a> Reviewer<'a> {
         let bytes: usize =
             all.iter().map(|(key, content)| ENTRY_BYTES + key.name.len() + text_bytes(key, content)).sum();
         let why = if bytes > MAX_BYTES {
-            format!("all definitions would take {bytes} bytes, and a cluster has room for {MAX_BYTES}")
+            format!("all definitions would take {bytes} bytes, and a cluster can store at most {MAX_BYTES}")
         } else if all.len() > MAX_DEFINITIONS.max(count_before) {
             "a cluster has at most 16,384 sites, proxies and delegations".to_owned()
         } else {

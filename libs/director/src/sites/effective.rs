@@ -33,7 +33,7 @@ impl LackingGuards {
         Problem {
             code: ProblemCode::SiteLacksGuard.into(),
             what: format!("{site} lacks guards of the delegation {delegation}: {}", first_names(guards)),
-            why: "a delegation's keys hold only for the names that labels claim".to_owned(),
+            why: "a delegation's keys apply only to the names that labels claim".to_owned(),
             next: format!(
                 "give them to the site, or to the proxy's `settings`; \
                  if it may be open, run `overlayctl site set '{site}' --set inherit=false`"

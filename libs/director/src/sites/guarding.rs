@@ -190,7 +190,7 @@ fn add_to_claims(name: &str, guards: &[Guard], claims: &mut Claims, owners: &Own
             code: ProblemCode::SiteGuardKept.into(),
             what: format!("{name} keeps {}", first_names(left_behind.into_iter().map(Guard::describe))),
             why: "a label's guard stays when its container stops or loses the name".to_owned(),
-            next: format!("if the name may do without it, run `overlayctl site forget {name}`"),
+            next: format!("if the name no longer needs it, run `overlayctl site forget {name}`"),
         };
         claims.kept_warnings.insert(name.to_owned(), problem);
     }

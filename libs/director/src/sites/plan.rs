@@ -320,7 +320,7 @@ impl Plan {
                 self.tables.pools.insert(key, pool.instances.clone());
             }
             if is_served_here && pool.exceeds_locality {
-                info.notes.push(format!("{target} has no instance within its strict locality, so distant ones serve"));
+                info.notes.push(format!("{target} has no instance within its strict locality, so more distant ones are used"));
             }
             info.notes.extend_from_slice(&pool.notes);
             let (fault, ignored) = (pool.fault.clone(), pool.ignored.clone());
@@ -471,7 +471,7 @@ impl Plan {
         }
 
         let what = format!("`site show` and the other hosts do not know {certificates} certificates of this host");
-        let why = "its proxy uses more than its report has room for".to_owned();
+        let why = "its proxy uses more than fit in its report".to_owned();
         let next = "remove the files that no site needs, or use wildcard certificates".to_owned();
         self.report(ProblemCode::SiteCertificate, what, why, next);
     }

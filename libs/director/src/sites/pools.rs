@@ -210,7 +210,7 @@ pub(super) fn advice(site: &str, target: &Target, pool: &Pool) -> String {
         return MEND_INSTANCE.to_owned();
     }
     if target.is_url() {
-        return format!("mend that on this host, or change the URL, which `overlayctl site show '{site}'` shows");
+        return format!("fix that on this host, or change the URL, which `overlayctl site show '{site}'` shows");
     }
     format!("see `overlayctl site show {site}` and `overlayctl service show {}`", target.service)
 }

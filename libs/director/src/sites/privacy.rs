@@ -31,8 +31,8 @@ pub(super) fn warnings(definitions: &Definitions, proxies: &[Proxy], here: &Surr
         if hosts.iter().any(|host| host.has_old_local_authority()) {
             warnings.push(Problem {
                 code: ProblemCode::OldAuthority.into(),
-                what: format!("the local authority of the proxy {name} has the form of 0.5.0"),
-                why: "Java and Android ignore its limits, so its key could vouch for any name there".to_owned(),
+                what: format!("the local authority of the proxy {name} uses the 0.5.0 format"),
+                why: "Java and Android ignore its name constraints, so its key could vouch for any name there".to_owned(),
                 next: "replace it as docs/reference/proxy.md says, once all hosts of the proxy run 0.6.0".to_owned(),
             });
         }

@@ -132,7 +132,7 @@ impl<'a> UrlPools<'a> {
                 {
                     let what = format!("{key} was refused, and nothing was changed");
                     let why = Invalid::new(&field, why).to_string();
-                    let next = "correct it; docs/reference/url-backends.md says where a URL may lead";
+                    let next = "correct it; docs/reference/url-backends.md says where a URL may point";
                     review.refuse(key, Some(&field), ApiError::new(Code::Invalid, what, why, next));
                 }
             }

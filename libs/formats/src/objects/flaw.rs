@@ -103,7 +103,7 @@ impl fmt::Display for Fallback {
             Self::EntryLeftOut => "that entry allows nothing",
             Self::MatchesNothing => "the rule allows nothing",
             Self::DeniesAll => "the rule denies all traffic",
-            Self::OnlyDenies => "the policy allows nothing, and applies to every pod that it may mean",
+            Self::OnlyDenies => "the policy allows nothing, and applies to every pod that it might select",
         })
     }
 }

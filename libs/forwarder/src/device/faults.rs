@@ -58,7 +58,7 @@ impl OffloadFaults {
     #[must_use]
     pub fn probe(offered: Joining) -> Self {
         let by_release = |error: io::Error| {
-            tracing::debug!(cause = %error, "joined UDP in tunnels cannot be probed; the kernel's release decides");
+            tracing::debug!(cause = %error, "UDP coalescing in tunnels cannot be probed; the kernel version decides");
             Release::running().is_some_and(Release::loses_joined_udp_in_tunnels)
         };
         let loses = offered == Joining::TcpAndUdp && tunnel_gets_joined_udp().unwrap_or_else(by_release);

@@ -122,7 +122,7 @@ impl Queue {
             None => fast::set_filter(&self.fd, None),
         };
         if let Err(error) = filtered {
-            tracing::debug!(device = %config.name, cause = %error, "no program at the entry of the TUN device");
+            tracing::debug!(device = %config.name, cause = %error, "cannot attach a program to the TUN device");
         }
     }
 

@@ -245,7 +245,7 @@ impl FastPath {
 
     fn attach(&self, state: &mut State, now: Instant) {
         if let Err(error) = state.table.hooks.replace_predecessor() {
-            tracing::warn!(cause = %error, "the fast path of the last run stays attached; it ends within 10 s");
+            tracing::warn!(cause = %error, "the previous run's fast path is still attached; it stops within 10 s");
         }
         state.table.hooks.repair();
         state.phase = Phase::Attached(now);

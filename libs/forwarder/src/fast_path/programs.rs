@@ -70,7 +70,7 @@ impl Programs {
     /// When the kernel lacks something that they need (before Linux 5.10), or does not permit them.
     pub fn load(capacity: u32) -> io::Result<Self> {
         if cfg!(target_endian = "big") {
-            return Err(io::Error::new(io::ErrorKind::Unsupported, "they are made for little-endian processors"));
+            return Err(io::Error::new(io::ErrorKind::Unsupported, "they are built for little-endian processors"));
         }
         let settings = SharedArray::<Settings>::new(1)?;
         let ways = HashTable::new(2 * capacity)?;

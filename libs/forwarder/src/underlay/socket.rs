@@ -190,7 +190,7 @@ pub fn steer_lanes(first: &[Option<Arc<OwnedFd>>; 2], workers: usize) {
     }
     for socket in first.iter().flatten() {
         if let Err(error) = steer_by_lane(socket, workers as u32) {
-            tracing::warn!(cause = %error, "packets of one peer may all come to one worker");
+            tracing::warn!(cause = %error, "one worker may receive all packets from a peer");
         }
     }
 }
@@ -233,7 +233,7 @@ fn common(socket: &Socket, family: Family, mark: u32) -> Result<(), SocketError>
     socket.set_nonblocking(true).map_err(fail("make a socket non-blocking"))?;
     socket.set_mark(mark).map_err(fail("mark an underlay socket"))?;
     grow_buffers(socket);
-    set_int(socket, libc::SOL_SOCKET, libc::SO_TIMESTAMPNS, 1).map_err(fail("ask for times of arrival"))?;
+    set_int(socket, libc::SOL_SOCKET, libc::SO_TIMESTAMPNS, 1).map_err(fail("enable receive timestamps"))?;
     let options: &[(libc::c_int, libc::c_int, libc::c_int)] = match family {
         Family::V4 => &[
             (libc::IPPROTO_IP, libc::IP_PKTINFO, 1),

@@ -74,7 +74,7 @@ impl Transmitter {
                 encapsulator
                     .batch(RAW_BATCH_BYTES)
                     .inspect_err(|error| {
-                        tracing::warn!(cause = %error, "no packet socket; super-packets are cut here");
+                        tracing::warn!(cause = %error, "no packet socket; super-packets are segmented here");
                     })
                     .ok()
             }),
@@ -303,7 +303,7 @@ impl Transmitter {
             blocked |= is_full;
             if batch.is_gone() {
                 tracing::warn!(
-                    "the device for GRE and IPIP was taken down; they go by raw sockets until the next start"
+                    "the device for GRE and IPIP was taken down; they use raw sockets until the next start"
                 );
                 self.encapsulator = None;
             }

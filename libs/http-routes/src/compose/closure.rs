@@ -13,9 +13,9 @@ pub enum Closure {
     UnreadableSet(String, Invalid),
     #[error("its claim cannot be read: {0}")]
     BadClaim(String),
-    #[error("two of its sets, labels and definition have values for `{0}` that cannot both hold")]
+    #[error("two of its sets, labels and definition have values for `{0}` that conflict")]
     Conflict(String),
-    #[error("its keys do not go together: {0}")]
+    #[error("its keys are incompatible: {0}")]
     Invalid(#[from] Invalid),
     #[error("the rule for {0} cannot be combined with the paths of its labels and sets")]
     Entangled(String),

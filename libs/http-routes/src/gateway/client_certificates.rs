@@ -79,8 +79,8 @@ impl fmt::Display for ClientCertificates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.verify {
             VerifyClient::On => write!(f, "the client needs one from the Secret {}", self.origin)?,
-            VerifyClient::Optional => write!(f, "the client may show one from the Secret {}", self.origin)?,
-            VerifyClient::OptionalNoCa => write!(f, "the client may show one from any authority")?,
+            VerifyClient::Optional => write!(f, "the client may present one from the Secret {}", self.origin)?,
+            VerifyClient::OptionalNoCa => write!(f, "the client may present one from any authority")?,
             VerifyClient::Off => write!(f, "the client is asked for none")?,
         }
         if self.crl.is_some() {
@@ -115,6 +115,6 @@ pub fn revocation_lists(pem: &str) -> Result<Vec<CertificateRevocationListDer<'s
         Ok(lists) if !lists.is_empty() && lists.iter().all(|list| <[AnyRef<'_>; 3]>::from_der(list).is_ok()) => {
             Ok(lists)
         }
-        _ => Err("it is not revocation lists in PEM; examine it with `openssl crl -text`"),
+        _ => Err("it does not contain PEM revocation lists; examine it with `openssl crl -text`"),
     }
 }

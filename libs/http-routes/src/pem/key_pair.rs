@@ -18,11 +18,11 @@ const EC_PUBLIC_KEY: Tag = Tag::ContextSpecific { constructed: true, number: Tag
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum PairError {
-    #[error("there is no certificate and key in PEM")]
+    #[error("there is no PEM certificate and key")]
     NotPem,
     #[error("only RSA of 2,048 to 4,096 bits, P-256, P-384 and Ed25519 work")]
     Unsupported,
-    #[error("the certificate has another public key")]
+    #[error("the certificate has a different public key")]
     Mismatch,
 }
 

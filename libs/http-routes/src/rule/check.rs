@@ -60,7 +60,7 @@ pub enum Violation {
     UnclearDestination,
     #[error("it replaces the rule's `path`, and does not go with a new `path`, `exact` or `regex`")]
     MisplacedPrefix { key: &'static str },
-    #[error("it changes nothing, so clients would come back for ever")]
+    #[error("it changes nothing, so clients would be redirected in a loop")]
     RedirectLoop,
     #[error("write 301, 302, 303, 307 or 308")]
     RedirectStatus,
@@ -68,7 +68,7 @@ pub enum Violation {
     Percentage { key: &'static str },
     #[error("every website could act for your users; name the origins")]
     CredentialsForAnyOrigin,
-    #[error("clients share a connection of HTTP/2, so it cannot name one")]
+    #[error("clients share an HTTP/2 connection, so it cannot identify one client")]
     ProxyProtocolOverHttp2,
     #[error("give the `name` in the instances' certificates, or skip the check with `verify = false`")]
     NoTlsName,

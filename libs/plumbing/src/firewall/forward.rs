@@ -100,7 +100,7 @@ pub fn problems(tables: &[Table<'_>], ours: &str, tun: &str) -> Vec<Problem> {
         problem(
             "FORWARD_DROPPED",
             format!("{chain} drops forwarded packets"),
-            "packets between containers and the overlay die in it",
+            "packets between containers and the overlay are dropped there",
             format!("{how}: {line}"),
         )
     };

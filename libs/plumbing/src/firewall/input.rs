@@ -26,7 +26,7 @@ pub fn port_problems(tables: &[Table<'_>], ours: &str, port: u16) -> Vec<Problem
         problem(
             INPUT_DROPPED,
             format!("{} on this host has no rule that opens UDP port {port}", firewall(&found)),
-            "it drops by default, so hosts that join here or call from a new address may not get through",
+            "it drops by default, so hosts that join here or connect from a new address may not get through",
             command,
         )
     };
@@ -61,8 +61,8 @@ pub fn server_problems<'a>(
         };
         problem(
             FIREWALL,
-            format!("{} drops what containers ask {address}", firewall(&found)),
-            "they get no answers from this host about names and services",
+            format!("{} drops containers' queries to {address}", firewall(&found)),
+            "they get no responses from this host about names and services",
             command,
         )
     })

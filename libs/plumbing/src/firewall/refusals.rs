@@ -81,7 +81,7 @@ pub(crate) fn bypassed(tables: &[Table<'_>], config: &PlumbingConfig) -> Option<
         ProblemCode::RulesBypassed.name(),
         format!("in {found}, the overlay's packets are accepted before a rule that bans some senders"),
         "that rule does not protect the overlay's containers",
-        "move the rules with the comment overlayd behind it, also in the file that the boot loads",
+        "move the rules with the comment overlayd after it, also in the file loaded at boot",
     ))
 }
 

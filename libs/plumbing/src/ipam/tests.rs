@@ -61,7 +61,7 @@ fn full_prefix_goes_on_in_the_next_and_then_refuses_with_numbers() {
     let error = space(&own, &all).allocate(DEFAULT_NETWORK, &[]).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "no free address for network default in 10.42.9.0/29: 6 in use, 0 resting after use, 0 reserved"
+        "no free address for network default in 10.42.9.0/29: 6 in use, 0 in cooldown, 0 reserved"
     );
     let one = space(&["10.42.1.1/32"], &[]).allocate(DEFAULT_NETWORK, &[]);
     assert!(matches!(one, Err(PlumbingError::PrefixExhausted { .. })));
@@ -76,7 +76,7 @@ fn claims_outside_reserved_or_taken_are_refused_with_the_holder() {
         assert!(matches!(refused, Err(PlumbingError::AddressRefused { .. })), "{bad}");
     }
     let taken = space.claim(DEFAULT_NETWORK, &[], &addresses(&["10.42.1.9"])).unwrap_err();
-    assert_eq!(taken.to_string(), "address 10.42.1.9 cannot be given: endpoint other has it");
+    assert_eq!(taken.to_string(), "address 10.42.1.9 cannot be assigned: endpoint other has it");
     let outside = space.claim(DEFAULT_NETWORK, &[], &addresses(&["10.42.2.9"]));
     assert!(matches!(outside, Err(PlumbingError::AddressElsewhere { .. })));
     assert!(space.claim(DEFAULT_NETWORK, &[], &addresses(&["10.42.1.8"])).is_ok());
@@ -170,7 +170,7 @@ fn default_network_leaves_blocks_alone_and_skips_large_ones_at_once() {
     let got = space.allocate(DEFAULT_NETWORK, &[]).unwrap();
     assert_eq!(got.addresses, addresses(&["10.42.1.6", "fd42:0:0:0:1::"]));
     let refused = space.claim(DEFAULT_NETWORK, &[], &addresses(&["10.42.1.4"])).unwrap_err();
-    assert!(refused.to_string().contains("10.42.1.4/31 is network web's here"), "{refused}");
+    assert!(refused.to_string().contains("10.42.1.4/31 belongs to network web on this host"), "{refused}");
     assert!(space.claim("web", &[], &addresses(&["10.42.1.4"])).is_ok());
 }
 

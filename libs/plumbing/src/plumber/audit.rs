@@ -43,7 +43,7 @@ pub(super) fn disagreements(
             continue;
         }
         if let Some(address) = lease.addresses.iter().find(|address| !is_own(**address)) {
-            let what = format!("endpoint {} has {address}, which is not this host's any more", lease.name);
+            let what = format!("endpoint {} has {address}, which no longer belongs to this host", lease.name);
             found.push((what, Repair::Manual));
         }
     }
@@ -54,7 +54,7 @@ pub(super) fn disagreements(
         }
     }
     for address in reserved.iter().filter(|address| !is_own(**address)) {
-        found.push((format!("{address} is reserved and is not this host's any more"), Repair::Manual));
+        found.push((format!("{address} is reserved and no longer belongs to this host"), Repair::Manual));
     }
     found
 }

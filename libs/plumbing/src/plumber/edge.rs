@@ -140,7 +140,7 @@ impl Edge {
             if before.translations.iter().chain(&now.translations).any(|it| it.address.is_ipv4() == ipv4)
                 && let Err(error) = forget_of_any_protocol(ipv4, is_stale)
             {
-                tracing::warn!(cause = %error, "flows keep their source address until they end by themselves");
+                tracing::warn!(cause = %error, "flows keep their source address until they expire");
             }
         }
     }

@@ -106,7 +106,7 @@ fn forget_stale_flows(before: &ExternalPorts, now: &ExternalPorts, host_addresse
     };
     for ipv4 in [true, false] {
         if let Err(error) = forget(ipv4, overlay_control::api::PortProtocol::Udp, is_stale) {
-            tracing::warn!(cause = %error, "UDP flows to changed ports of Services stay until they end by themselves");
+            tracing::warn!(cause = %error, "UDP flows to changed Service ports remain until they expire");
         }
     }
 }
@@ -127,7 +127,7 @@ fn forget_early_attempts(before: &ExternalPorts, now: &ExternalPorts) {
         |flow: &Flow| !flow.has_reply && flow.answers == flow.to && added.contains(&(flow.protocol, flow.to));
     for ipv4 in added.iter().map(|(_, address)| address.is_ipv4()).collect::<BTreeSet<bool>>() {
         if let Err(error) = forget_of_any_protocol(ipv4, is_early) {
-            tracing::warn!(cause = %error, "clients that called a Service too early get no answer until they change their port");
+            tracing::warn!(cause = %error, "clients that contacted a Service too early get no response until they change their source port");
         }
     }
 }

@@ -192,7 +192,7 @@ impl Guards {
         } else if self.host_policy.list().is_ok_and(|listing| listing.is_none()) {
             let closed = host_policy::script(&self.config, &HostPolicy::closed());
             let result = self.host_policy.ensure(&closed, Verification::Skip).map(drop);
-            outcome.note(result, || "closed the way between containers and this host".to_owned());
+            outcome.note(result, || "blocked traffic between containers and this host".to_owned());
         }
     }
 

@@ -104,7 +104,7 @@ impl Publisher {
         };
         for ipv4 in servers.iter().map(|server| server.address.is_ipv4()).collect::<BTreeSet<bool>>() {
             if let Err(error) = forget_of_any_protocol(ipv4, is_stale) {
-                tracing::warn!(cause = %error, "clients that asked an earlier run get no answer until they change their port");
+                tracing::warn!(cause = %error, "clients that queried an earlier run get no response until they change their source port");
             }
         }
     }
@@ -197,7 +197,7 @@ impl Publisher {
             Vec::new()
         });
         self.note_ended(&gone, leases);
-        outcome.changes.extend(gone.iter().map(|port| format!("ended the published port {port}")));
+        outcome.changes.extend(gone.iter().map(|port| format!("removed the published port {port}")));
         let result = self.install(scope.verification(), restrictions);
         outcome.note_if_changed(result, || format!("installed published ports in {}", table::table(&self.config)));
         outcome.problems.extend(self.are_servers_unguarded.then(|| {
@@ -377,8 +377,8 @@ fn forget_flows<'a>(all: impl Iterator<Item = &'a PublishedPort>, is_selected: i
         };
         match forget(ipv4, protocol, is_one) {
             Ok(0) => {}
-            Ok(count) => tracing::info!(%protocol, count, "the kernel forgot flows to ports"),
-            Err(error) => tracing::warn!(%protocol, cause = %error, "flows to ports stay until they end by themselves"),
+            Ok(count) => tracing::info!(%protocol, count, "flushed conntrack entries for ports"),
+            Err(error) => tracing::warn!(%protocol, cause = %error, "flows to ports remain until they expire"),
         }
     }
 }

@@ -227,7 +227,7 @@ impl Shortcut {
         }
         let failure = result.err().map(|error| error.to_string());
         if let Some(cause) = failure.as_ref().filter(|cause| self.failure.as_ref() != Some(*cause)) {
-            tracing::warn!(cause, "containers' packets take the longer way through the host's IP stack");
+            tracing::warn!(cause, "containers' packets take the slower path through the host's IP stack");
         }
         self.failure = failure;
     }

@@ -433,7 +433,7 @@ impl<'a> Reader<'a> {
                 "draining",
                 "Draining",
                 Health::Critical,
-                "it finishes what it has and takes nothing new",
+                "it is draining and accepts no new connections",
             ));
         }
         checks

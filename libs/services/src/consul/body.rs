@@ -60,7 +60,7 @@ pub fn catalog(bytes: &[u8], by: Registrant<'_>) -> Result<(String, Option<Regis
 pub fn catalog_end(bytes: &[u8]) -> Result<(String, String), SpecError> {
     let mut fields = Fields::parse(bytes)?;
     let (node, id) = (fields.text("Node")?, fields.text("ServiceID")?);
-    if id.is_empty() { Err(refused("ServiceID", "only instances are taken out: name one")) } else { Ok((node, id)) }
+    if id.is_empty() { Err(refused("ServiceID", "only instances can be taken out of rotation: name one")) } else { Ok((node, id)) }
 }
 
 /// Reads the body of a check that is registered by itself, with the id of its instance; without one it is a check of the host.
@@ -70,12 +70,12 @@ pub fn catalog_end(bytes: &[u8]) -> Result<(String, String), SpecError> {
 pub fn check(bytes: &[u8], by: Registrant<'_>) -> Result<(Option<String>, CheckSpec), SpecError> {
     let mut fields = Fields::parse(bytes)?;
     let instance = Some(fields.text("ServiceID")?).filter(|id| !id.is_empty());
-    let mut spec = read_check(fields, by, "")?.ok_or_else(|| refused("TTL", "a check has one of HTTP, TCP and TTL"))?;
+    let mut spec = read_check(fields, by, "")?.ok_or_else(|| refused("TTL", "a check needs exactly one of HTTP, TCP and TTL"))?;
     if spec.id.is_empty() {
         spec.id.clone_from(&spec.name);
     }
     if spec.id.is_empty() {
-        return Err(refused("Name", "a check has a name"));
+        return Err(refused("Name", "a check needs a name"));
     }
     spec.check()?;
     Ok((instance, spec))
@@ -87,7 +87,7 @@ pub fn check(bytes: &[u8], by: Registrant<'_>) -> Result<(Option<String>, CheckS
 /// As [`service`].
 pub fn check_update(bytes: &[u8]) -> Result<CheckUpdate, SpecError> {
     let mut fields = Fields::parse(bytes)?;
-    let health = fields.health("Status")?.ok_or_else(|| refused("Status", "it is passing, warning or critical"))?;
+    let health = fields.health("Status")?.ok_or_else(|| refused("Status", "it must be passing, warning or critical"))?;
     Ok(CheckUpdate { health, output: fields.text("Output")? })
 }
 
@@ -103,16 +103,16 @@ fn read_service(
         return Err(refused(name_field, SpecError::name(&name)));
     }
     for (field, why) in [
-        ("Kind", "there is no mesh of proxies here"),
-        ("Proxy", "there is no mesh of proxies here"),
-        ("Connect", "there is no mesh of proxies here"),
+        ("Kind", "Connect proxies are not supported"),
+        ("Proxy", "Connect proxies are not supported"),
+        ("Connect", "Connect proxies are not supported"),
         ("SocketPath", "instances are reached over the network"),
     ] {
         fields.refuse(field, why)?;
     }
     for field in ["Namespace", "Partition"] {
         if !["", "default"].contains(&fields.text(field)?.as_str()) {
-            return Err(refused(field, "there is one only: leave it out"));
+            return Err(refused(field, "there is only one: leave it out"));
         }
     }
     let written =
@@ -127,7 +127,7 @@ fn read_service(
     if let Some(mut weights) = fields.object("Weights")? {
         let weight = weights.number("Passing")?.unwrap_or(1);
         registration.weight = u16::try_from(weight)
-            .map_err(|_| refused("Weights", format!("{weight} is not a weight: it is from 0 to 256")))?;
+            .map_err(|_| refused("Weights", format!("{weight} is not a valid weight: it must be from 0 to 256")))?;
     }
     let mut checks: Vec<Fields> = fields.object("Check")?.into_iter().collect();
     checks.extend(fields.objects("Checks")?);
@@ -148,16 +148,16 @@ fn read_port(mut fields: Fields) -> Result<NamedPort, SpecError> {
 /// Reads one check, or none if it is empty. `instance` is the address of its instance as it was written.
 fn read_check(mut fields: Fields, by: Registrant<'_>, instance: &str) -> Result<Option<CheckSpec>, SpecError> {
     for field in ["Script", "Args", "ScriptArgs", "DockerContainerID", "Shell"] {
-        fields.refuse(field, "no programs are run for checks: use HTTP, TCP or TTL")?;
+        fields.refuse(field, "script checks are not supported: use HTTP, TCP or TTL")?;
     }
     for field in ["GRPC", "H2PING", "UDP", "OSService", "AliasNode", "AliasService"] {
         fields.refuse(field, "checks are HTTP, TCP or TTL")?;
     }
     for field in ["Header", "Body", "TLSServerName"] {
-        fields.refuse(field, "a page is asked for by GET alone, without anything else")?;
+        fields.refuse(field, "an HTTP check sends only a plain GET request")?;
     }
     if !["", "GET"].contains(&fields.text("Method")?.as_str()) {
-        return Err(refused("Method", "a page is asked for by GET"));
+        return Err(refused("Method", "an HTTP check always uses GET"));
     }
     let (http, tcp, ttl) = (fields.text("HTTP")?, fields.text("TCP")?, fields.time("TTL")?);
     let interval = fields.time("Interval")?;
@@ -167,12 +167,12 @@ fn read_check(mut fields: Fields, by: Registrant<'_>, instance: &str) -> Result<
         (false, true, None) => Probe::Http(by.url(http, instance)),
         (true, false, None) => Probe::Tcp(by.socket(&tcp, instance).map_err(|why| refused("TCP", why))?),
         (true, true, Some(ttl)) => Probe::Ttl(ttl),
-        (_, _, Some(_)) => return Err(refused("TTL", "a check either runs by itself or waits to be told")),
-        (false, false, None) => return Err(refused("TCP", "a check has one of HTTP, TCP and TTL")),
+        (_, _, Some(_)) => return Err(refused("TTL", "a check is either active (HTTP, TCP) or passive (TTL)")),
+        (false, false, None) => return Err(refused("TCP", "a check needs exactly one of HTTP, TCP and TTL")),
     };
     let mut spec = CheckSpec::new(probe);
     if !matches!(spec.probe, Probe::Ttl(_)) {
-        spec.interval = interval.ok_or_else(|| refused("Interval", "a check that runs by itself has one"))?;
+        spec.interval = interval.ok_or_else(|| refused("Interval", "an HTTP or TCP check needs one"))?;
         spec.timeout = timeout.unwrap_or(TIMEOUT).min(spec.interval);
     }
     let row = |number: Option<i64>| number.unwrap_or(0).clamp(1, i64::from(u8::MAX)) as u8;
@@ -237,7 +237,7 @@ impl Fields {
         match self.take(field) {
             None => Ok(String::new()),
             Some(Value::String(text)) => Ok(text),
-            Some(_) => Err(refused(field, "a text is expected")),
+            Some(_) => Err(refused(field, "a string is expected")),
         }
     }
 
@@ -250,7 +250,7 @@ impl Fields {
     fn port(&mut self) -> Result<u16, SpecError> {
         let port = self.number("Port")?.unwrap_or(0);
         u16::try_from(port)
-            .map_err(|_| refused("Port", format!("{port} is not a port: it is from 1 to 65535, or 0 for none")))
+            .map_err(|_| refused("Port", format!("{port} is not a port: it must be from 1 to 65535, or 0 for none")))
     }
 
     fn time(&mut self, field: &'static str) -> Result<Option<Span>, SpecError> {
@@ -273,12 +273,12 @@ impl Fields {
             "passing" => Ok(Some(Health::Passing)),
             "warning" => Ok(Some(Health::Warning)),
             "critical" => Ok(Some(Health::Critical)),
-            other => Err(refused(field, format!("`{}` is none of passing, warning and critical", shown(other)))),
+            other => Err(refused(field, format!("`{}` is not passing, warning or critical", shown(other)))),
         }
     }
 
     fn texts(&mut self, field: &'static str) -> Result<Vec<String>, SpecError> {
-        let refuse = || refused(field, "a list of texts is expected");
+        let refuse = || refused(field, "a list of strings is expected");
         let list = match self.take(field) {
             None => return Ok(Vec::new()),
             Some(Value::Array(list)) => list,
@@ -288,7 +288,7 @@ impl Fields {
     }
 
     fn pairs(&mut self, field: &'static str) -> Result<BTreeMap<String, String>, SpecError> {
-        let refuse = || refused(field, "an object with texts is expected");
+        let refuse = || refused(field, "an object with string values is expected");
         let object = match self.take(field) {
             None => return Ok(BTreeMap::new()),
             Some(Value::Object(object)) => object,

@@ -70,7 +70,7 @@ pub(super) fn keep_ports(body: &Value, registration: &mut Registration) -> Resul
         let is_enabled = enabled.as_bool().or_else(|| enabled.as_str()?.parse().ok()).unwrap_or(is_usually_enabled);
         let number = super::number(&value["$"]).or_else(|| super::number(value));
         match number.and_then(|port| u16::try_from(port).ok()).unwrap_or(0) {
-            0 if is_enabled => Err(SpecError { field, why: "it is from 1 to 65535".to_owned() }),
+            0 if is_enabled => Err(SpecError { field, why: "it must be from 1 to 65535".to_owned() }),
             port => Ok((port, is_enabled)),
         }
     };

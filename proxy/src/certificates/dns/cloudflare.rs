@@ -173,7 +173,7 @@ impl CloudflareApi<'_> {
         body: Option<Value>,
     ) -> Result<T, DnsError> {
         if self.memory.lock().paused_until.is_some_and(|until| Instant::now() < until) {
-            let errors = "it has asked for a pause, which is not over".to_owned();
+            let errors = "its rate limit has not reset yet".to_owned();
             return Err(DnsError::Cloudflare { status: StatusCode::TOO_MANY_REQUESTS, errors });
         }
 

@@ -11,7 +11,7 @@ use crate::certificates::credentials::{FILE_NAME, Fault};
 pub(crate) enum DnsError {
     #[error("{FILE_NAME}: {0}")]
     Credentials(Fault),
-    #[error("the challenge's record cannot be noted on the disk: {0}")]
+    #[error("the challenge's record cannot be saved to disk: {0}")]
     Journal(io::Error),
     #[error("{0} is too long for the DNS")]
     InvalidName(String),
@@ -45,7 +45,7 @@ impl DnsError {
     pub(crate) fn advice(&self) -> &'static str {
         match self {
             Self::Credentials(fault) => fault.advice(),
-            Self::Journal(_) => "make room in the proxy's state directory",
+            Self::Journal(_) => "free up space in the proxy's state directory",
             Self::InvalidName(_) => "give the site a shorter name",
             Self::NoResolver { .. } | Self::NoServers(_) => {
                 "check the name, and set the proxy's `acme.resolvers` to public resolvers that the policy lets it reach"
@@ -66,7 +66,7 @@ impl DnsError {
                 "check that the provider hosts this domain, and that the credentials in acme.env cover it"
             }
             Self::Cloudflare { status, .. } if status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS => {
-                "wait; the request is repeated by itself"
+                "wait; the request is retried automatically"
             }
             Self::Cloudflare { .. } => "check the token in acme.env; it needs Zone:Read and DNS:Edit for the zone",
             Self::Webhook(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {

@@ -45,7 +45,7 @@ pub(super) async fn wait(location: &Location, value: &str, timeout: Duration) ->
         let servers = pending.iter().map(|server| server.name.as_str()).collect::<Vec<_>>().join(", ");
         let only_silent_remain = behind.is_empty() && pending.len() < location.servers.len();
         if only_silent_remain && started.elapsed() >= SILENT_SERVER_GRACE.min(timeout) {
-            tracing::warn!(name, servers, "a challenge goes ahead without name servers that do not answer");
+            tracing::warn!(name, servers, "a challenge proceeds despite unresponsive name servers");
             return Ok(());
         }
         if started.elapsed() >= timeout {

@@ -144,7 +144,7 @@ async fn first_response(servers: &[NameServer], zone: &Name, name: &Name) -> Res
             Ok(response) if response.is_authoritative(name) || referral(&response, zone, name).is_some() => {
                 return Ok(response);
             }
-            Ok(response) => cause = Some(format!("{server} says {} without authority", response.code())),
+            Ok(response) => cause = Some(format!("{server} returned a non-authoritative {}", response.code())),
             Err(error) => cause = cause.or(Some(format!("{server}: {error}"))),
         }
     }

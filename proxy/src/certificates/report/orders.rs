@@ -42,7 +42,7 @@ struct Delay {
 impl Delay {
     fn schedule(&self) -> String {
         if self.until_ms <= unix_ms() {
-            return "the order is repeated soon".to_owned();
+            return "the order will be retried soon".to_owned();
         }
         format!("the next order waits until {}", Timestamp::from_unix_ms(self.until_ms).to_short_string())
     }
@@ -79,7 +79,7 @@ impl OrderReport<'_> {
 
         match (expiry, &delay) {
             (_, Some(delay)) if self.is_replaced_by_single_names(name) => {
-                let what = format!("{name} cannot be had, so each of its sites has a certificate of its own");
+                let what = format!("{name} cannot be obtained, so each of its sites has a certificate of its own");
                 report.fallbacks.push(problem(ProblemCode::CertificatePerName, what, &delay.why, delay.next()));
             }
             (Some(expiry), Some(delay)) => {

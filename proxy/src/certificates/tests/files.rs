@@ -96,7 +96,7 @@ async fn wrong_key_leaves_the_last_good_certificate_also_after_a_restart() {
     install(&mut cluster, "shop.pem", &good).await;
 
     install(&mut cluster, "shop.pem", &Bundle { key: good.key, ..valid_for(DAY) }).await;
-    cluster.hosts[0].assert_problem("the one before stays active", "the key does not belong");
+    cluster.hosts[0].assert_problem("the previous one stays active", "the key does not belong");
     assert_eq!(cluster.hosts[0].chain(SITE), good.chain);
 
     cluster.restart(0);

@@ -164,7 +164,7 @@ async fn full_disk_before_or_after_finalizing_loses_no_certificate() {
         let obstacle = cluster.hosts[0].state_directory.path().join(directory);
         fs::write(&obstacle, "not a directory").unwrap();
         cluster.run(8).await;
-        cluster.hosts[0].assert_advice("make room");
+        cluster.hosts[0].assert_advice("free up space");
         assert_eq!(cluster.issued().len(), issued);
 
         cluster.restart(0);

@@ -104,7 +104,7 @@ fn settle_framing(headers: &mut HeaderMap) -> Result<(), &'static str> {
     if let Some(coding) = headers.get(header::TRANSFER_ENCODING) {
         let is_repeated = headers.get_all(header::TRANSFER_ENCODING).iter().count() > 1;
         if is_repeated || !coding.as_bytes().eq_ignore_ascii_case(b"chunked") {
-            return Err("its response has another transfer coding than one `chunked`");
+            return Err("its response has a transfer coding other than a single `chunked`");
         }
         headers.remove(header::CONTENT_LENGTH);
         return Ok(());

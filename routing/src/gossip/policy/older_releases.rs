@@ -43,7 +43,7 @@ pub(super) fn translate(status: PolicyStatus, policy: &ClusterPolicy) -> PolicyS
         return status;
     }
 
-    let reason = format!("its release takes no policy above {MAX_POLICY_BYTES} bytes: upgrade it");
+    let reason = format!("its release accepts no policy larger than {MAX_POLICY_BYTES} bytes: upgrade it");
     PolicyStatus { hash: policy.hash, reason, ..status }
 }
 

@@ -207,7 +207,7 @@ fn firewall_of_the_reference_plugin_alone_opens_no_dropping_chain_and_the_doctor
     assert!(misses(&overlay.lab, from, to).unwrap(), "the host's own firewall drops it");
     let asked = overlay.lab.ctl("h1", &["doctor"]).unwrap();
     let shown = String::from_utf8_lossy(&asked.stdout).into_owned();
-    assert!(shown.contains("chain FORWARD of table ip filter drops what it does not know"), "{shown}");
+    assert!(shown.contains("chain FORWARD of table ip filter drops by default"), "{shown}");
     let fixed = overlay.lab.ctl("h1", &["doctor", "--fix"]).unwrap();
     assert!(reaches(&overlay, &address(&result, 0)), "{}", String::from_utf8_lossy(&fixed.stdout));
     chain.check(&result).unwrap();

@@ -115,7 +115,7 @@ fn wanted_address_and_hardware_address_are_given_or_refused_with_the_reason() {
     second.call("DEL", &[]).ok();
     // Others wait until it has rested.
     let stranger = ["endpoint", "add", "stranger", "--netns", view.namespace(), "--ip", "10.42.1.77"];
-    assert!(overlay.lab.ctl_ok("h1", &stranger).unwrap_err().to_string().contains("rests"));
+    assert!(overlay.lab.ctl_ok("h1", &stranger).unwrap_err().to_string().contains("in cooldown"));
 }
 
 #[test]

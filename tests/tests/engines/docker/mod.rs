@@ -164,8 +164,8 @@ fn addresses_ranges_and_networks_are_as_asked_for_or_refused_with_the_reason() {
     docker.run("restart -t 0 r3");
     // Other hosts' addresses, and those of others on this host.
     for (subnet, why) in [
-        ("10.42.2.0/24", "not of this host"),
-        ("192.168.9.0/24", "not of this host"),
+        ("10.42.2.0/24", "does not belong to this host"),
+        ("192.168.9.0/24", "does not belong to this host"),
         ("10.42.1.128/25", "overlaps 10.42.1.128/26"),
     ] {
         let said = docker.refused(&format!("network create {DRIVER} --subnet {subnet} other"));

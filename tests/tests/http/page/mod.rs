@@ -82,7 +82,7 @@ fn peer_that_is_cut_off_turns_down_on_the_open_page_and_comes_back() {
     browser.run("window.opened = 'once'");
 
     // The hosts ping each other.
-    for (words, shown) in [("icmp+h2", "10.42.2.1"), ("sctp+h2", "Nothing fits the filter.")] {
+    for (words, shown) in [("icmp+h2", "10.42.2.1"), ("sctp+h2", "Nothing matches the filter.")] {
         visit(&browser, &format!("flows?q={words}"));
         until(&browser, "main", &[shown]);
     }

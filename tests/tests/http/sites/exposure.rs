@@ -178,6 +178,6 @@ fn check_silent_host(lab: &Lab) -> Result<()> {
 
     // The only port that this opens is on h3.
     let open = write(lab, "open.txt", "default members\n")?;
-    ensure_refused(lab, &format!("policy apply {open}"), "no ports are known of h3")?;
+    ensure_refused(lab, &format!("policy apply {open}"), "no ports are known for h3")?;
     lab.start_daemon("h3").map(drop)
 }

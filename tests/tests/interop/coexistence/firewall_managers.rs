@@ -199,7 +199,7 @@ fn firewalld_lets_everything_pass_after_the_commands_in_status_and_no_table_of_o
     until("firewalld to reject a question", || {
         sh(&scene.overlay.container("h1c1").view, question).contains("unreachable")
     });
-    until("status to name the questions", || scene.named().iter().any(|found| found.what.contains("containers ask")));
+    until("status to name the questions", || scene.named().iter().any(|found| found.what.contains("containers' queries")));
     scene.mend("published ports");
     scene.mend("drops IPv6 packets");
     scene.mend_bridge();
@@ -219,8 +219,8 @@ fn ufw_lets_everything_pass_after_the_commands_in_status_also_when_it_is_reloade
     until("advice that does not need the daemon to run ufw", || advises("as root: ufw route allow"));
     scene.mend("drops forwarded packets");
     assert!(scene.lacks_names());
-    scene.mend("containers ask 10.42.1.1");
-    scene.mend("containers ask fd42:0:0:1::1");
+    scene.mend("containers' queries to 10.42.1.1");
+    scene.mend("containers' queries to fd42:0:0:1::1");
     scene.mend_bridge();
     scene.newest.sh("ufw reload").unwrap();
     scene.wait_everything_works();

@@ -72,7 +72,7 @@ fn mistakes_are_refused_and_unusable_devices_are_reported() -> Result<()> {
             (valid.clone() + "expires = '2027-02-30'", "input:5: device.\"a\".expires"),
             (valid.clone() + "expires = 2027-02-01T12:00:00", "expected a time such as"),
             (valid.clone() + "private_key = 'a'", "input:5:"),
-            ("[device.a]".to_owned(), "it has 3 mistakes"),
+            ("[device.a]".to_owned(), "it has 3 errors"),
             (crowd, "a cluster can have 1024"),
         ] {
             site.save(&text)?;

@@ -220,7 +220,7 @@ fn status_names_flushed_routes_a_lost_socket_and_networks_from_before_a_purge() 
     h1.until("overlayctl status --check", LIMIT)?;
 
     h1.sh("apt-get -y purge overlayd; apt-get -y install /srv/kept.deb; overlayctl setup --yes || true")?;
-    says("from an earlier installation, and start no container: p0")?;
+    says("from an earlier installation, and no container can start on them: p0")?;
     h1.sh("docker rm -f p0-db p0-web; docker network rm p0")?;
     h1.until("overlayctl status --check", LIMIT).map(drop)
 }

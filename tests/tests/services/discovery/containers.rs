@@ -69,7 +69,7 @@ fn containers_find_services_and_register_themselves_where_they_may() {
     // Another host's containers have no business here: its own port is closed to them.
     assert!(is_closed(lab, writer.view.namespace(), h1).unwrap());
 
-    // Where it is allowed, a container registers itself and nobody else.
+    // Where it is allowed, a container can only register itself.
     let register = |body: &str| status(writer, h2, "PUT", "/v1/agent/service/register", body);
     assert_eq!(register(web), Some(200));
     let found = || {

@@ -168,7 +168,7 @@ fn mtu(facts: &Facts) -> Finding {
         facts.local_mtus.iter().filter(|(address, _)| is_its(*address)).map(|(_, mtu)| *mtu).min()
     };
     let Some((node, mtu)) = facts.nodes.iter().find_map(|node| Some((node.name(), local_mtu(node)?))) else {
-        let why = format!("the API does not tell the nodes' MTU; pods will get the smallest one less {OVERHEAD} bytes");
+        let why = format!("the API does not report the nodes' MTU; pods will get the smallest one minus {OVERHEAD} bytes");
         return Status::Skipped.because(
             check,
             why,
@@ -231,7 +231,7 @@ fn issuer_node(facts: &Facts) -> Finding {
     }
     let obstacles: Vec<String> = labelled.iter().filter_map(|node| obstacle(node)).collect();
     let next = "bring the node back, or add a toleration to the chart's value issuer.tolerations";
-    Status::Bad.because(check, format!("no control plane node takes the issuer: {}", some_of(&obstacles)), next)
+    Status::Bad.because(check, format!("no control plane node can run the issuer: {}", some_of(&obstacles)), next)
 }
 
 fn network_policies(facts: &Facts) -> Finding {

@@ -139,7 +139,7 @@ pub(super) fn for_gateway(facts: &Facts, values: &mut Value) -> Vec<Finding> {
     let is_installed = !known(&facts.gateway_controller).is_empty();
     if !is_installed && facts.nodes.iter().any(|node| node.name().starts_with("gk3-")) {
         let next = format!("give `helm install` the options `-n {NAMESPACE} --create-namespace`");
-        findings.push(Status::Warning.because("autopilot", "GKE Autopilot lets nobody write to kube-system", next));
+        findings.push(Status::Warning.because("autopilot", "GKE Autopilot does not allow writes to kube-system", next));
     }
     findings
 }

@@ -125,7 +125,7 @@ impl Class<'_> {
     fn note_lenient_defaults(&self, gaps: &[String], report: &mut Report) {
         let annotations = &self.installed.settings["classes"][self.name]["annotations"];
         for (name, value, consequence) in [
-            (BUFFERING, "on", "a backend that needs Content-Length takes a chunked upload for empty"),
+            (BUFFERING, "on", "a backend that needs Content-Length treats a chunked upload as empty"),
             (UNDERSCORES, "false", "a client's X_User reaches backends, which may read it as X-User"),
         ] {
             let is_set = annotations.get(name).or(annotations.get(format!("{NGINX_PREFIX}{name}"))).is_some();

@@ -164,7 +164,7 @@ fn node_subnets(facts: &Facts, pods: Option<&Ranges>) -> Finding {
     let without: Vec<&str> = facts.linux_nodes().filter(|node| node.pod_cidrs().is_empty()).map(Node::name).collect();
     if !without.is_empty() {
         let next = "use `kubeadm init --pod-network-cidr 10.244.0.0/16`; on an existing cluster, start \
-                    kube-controller-manager with --allocate-node-cidrs=true and a --cluster-cidr that has room for all nodes";
+                    kube-controller-manager with --allocate-node-cidrs=true and a --cluster-cidr large enough for all nodes";
         return Status::Bad.because(check, format!("these nodes have no podCIDR: {}", some_of(&without)), next);
     }
     let mut all: Vec<(Prefix, &str)> = facts
@@ -198,7 +198,7 @@ fn overlaps(ranges: &[(String, Prefix)], node_addresses: &[(String, Prefix)]) ->
         }
     }
     if found.is_empty() {
-        return Finding::ok("overlaps", "the known ranges are apart from each other and from the nodes' addresses");
+        return Finding::ok("overlaps", "the known ranges do not overlap each other or the nodes' addresses");
     }
     let next = "change the setting that names the range; the cluster's own ranges are chosen when it is made \
                 (kubeadm's --pod-network-cidr and --service-cidr)";

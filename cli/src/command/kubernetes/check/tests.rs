@@ -199,7 +199,7 @@ fn k3s_has_its_default_range_and_is_told_its_preset() {
 #[test]
 fn narrow_links_and_old_kernels_are_warned_of() {
     finds("mtu warning", "n1 has an MTU of 1300", |facts| facts.nodes[1]["spec"]["podCIDRs"] = json!(["fd00:10::/64"]));
-    finds("mtu skipped", "does not tell", |facts| facts.local_mtus.clear());
+    finds("mtu skipped", "does not report", |facts| facts.local_mtus.clear());
     for release in ["5.15.0-91-generic", ""] {
         let change = |facts: &mut Answers| facts.nodes[1]["status"]["nodeInfo"]["kernelVersion"] = json!(release);
         finds("kernel warning", &format!(": n2 ({release})"), change);

@@ -96,7 +96,7 @@ fn gaps(report: &Report) -> Vec<String> {
         let nodes: Vec<_> = report.nodes.iter().filter(|(_, watch)| count(watch) > 0).map(|(node, _)| node).collect();
         if !nodes.is_empty() {
             let connections = counted(total(report.nodes.values().map(count)), "more connection");
-            gaps.push(format!("{} had no room to {verb} {connections} of the busiest sources", some_of(&nodes)));
+            gaps.push(format!("{} had no capacity to {verb} {connections} of the busiest sources", some_of(&nodes)));
         }
     };
     add(|watch| watch.not_remembered, "remember");

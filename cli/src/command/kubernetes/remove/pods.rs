@@ -141,7 +141,7 @@ impl Progress {
             ("Failed", why) => Self::Failed(why.unwrap_or_else(|| format!("the pod {} failed", name(pod)))),
             (_, Some(why)) => Self::Waiting(format!("its pod did not start: {why}")),
             _ if state.is_null() => Self::Waiting("its kubelet did not answer in time".to_owned()),
-            (_, None) => Self::Waiting("its pod did not end in time".to_owned()),
+            (_, None) => Self::Waiting("its pod did not finish in time".to_owned()),
         }
     }
 }

@@ -63,7 +63,7 @@ fn describe(check: &Check) -> Option<String> {
     match check.spec.probe {
         Probe::Ttl(_) => Some("its TTL check is not reported as passing".to_owned()),
         _ if state.has_failed() => Some(format!("its check says \"{}\"", probe::summary(state.output()))),
-        _ => state.is_flapping().then(|| "its check changes all the time".to_owned()),
+        _ => state.is_flapping().then(|| "its check is flapping".to_owned()),
     }
 }
 

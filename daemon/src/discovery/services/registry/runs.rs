@@ -46,7 +46,7 @@ impl Registry {
             Change::None => return,
             Change::Turned(health) => self.events.info("check", Some(id), format!("it is {}", health.name())),
             Change::Flapping(hold) => {
-                let message = format!("it changes all the time and counts as critical for {} s", hold.as_secs());
+                let message = format!("it is flapping and counts as critical for {} s", hold.as_secs());
                 self.events.warn("check-flapping", Some(id), message);
             }
         }
@@ -109,7 +109,7 @@ impl Registry {
             self.notify_changed();
         }
         for id in back {
-            self.events.info("instance", Some(&id), "its container runs on after all: it gets connections again");
+            self.events.info("instance", Some(&id), "its container is still running: it gets connections again");
         }
         for id in ended {
             self.events.warn("instance-removed", Some(&id), "it was critical for longer than its check allows");

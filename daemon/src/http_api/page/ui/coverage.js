@@ -7,7 +7,7 @@ import { hint } from './widgets.js';
 /** @import { Status } from '../data/types.js' */
 
 const ALL_HOSTS = 'To see all hosts, use the tunnel `ssh -L 8500:/run/overlay/http.sock root@HOST`. '
-  + 'It has an administrator’s rights, so do not open it on a shared machine.';
+  + 'It has administrator permissions, so do not open it on a shared machine.';
 
 /** @param {Status} status */
 export const flowScope = ({ host }) => `${recent.watchesAll ? 'all hosts' : `seen by ${host.name}`}, last 15 minutes`;

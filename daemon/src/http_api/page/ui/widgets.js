@@ -97,7 +97,7 @@ export function expiry(time) {
  * @param {Column<T>[]} columns
  * @param {{ key?: (item: T) => string, empty?: string, rest?: string }} options `rest` says how to see rows beyond the limit.
  */
-export function table(items, columns, { key, empty = 'Nothing fits the filter.', rest = 'Use the filter.' } = {}) {
+export function table(items, columns, { key, empty = 'Nothing matches the filter.', rest = 'Use the filter.' } = {}) {
   if (!items.length) return hint(empty);
 
   const head = columns.map(([title, , style]) => make('th', { scope: 'col', class: style }, title));

@@ -38,7 +38,7 @@ function drawResult(result) {
   if (result instanceof Error) return make('p', null, marked('bad', prose(result.message)));
 
   return [
-    result.unanswered.map(({ host, why }) => make('p', null, marked('warn', `The ways of ${host} are missing: ${why}`))),
+    result.unanswered.map(({ host, why }) => make('p', null, marked('warn', `The entry points of ${host} are missing: ${why}`))),
     table(result.ways, [
       ['Who', ({ openness, who }) => marked(LEVELS[openness], who)],
       ['Way', ({ kind, name, hosts }) => [`${kind.replace('_', ' ')} `, prose(name), note(firstNames(hosts))]],

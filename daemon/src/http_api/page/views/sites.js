@@ -60,7 +60,7 @@ export function linkToTarget(target) {
 
 export function uncountedHint() {
   const hosts = [...uncounted].map(([host, why]) => `${host} (${why})`);
-  return hosts.length > 0 && hint(`The rates lack requests on ${firstNames(hosts)}.`);
+  return hosts.length > 0 && hint(`The rates exclude requests on ${firstNames(hosts)}.`);
 }
 
 /** @param {SiteProxy[]} proxies */

@@ -185,7 +185,7 @@ impl Area for DefinedNetworks {
         let undefined = first_names(in_force.filter(|name| view.networks.definition(name).is_none()));
         if !undefined.is_empty() {
             let why = "an engine, an older release or a host without the `policy` permission made them";
-            let next = "`overlayctl network add NAME` on a host with that right adopts one";
+            let next = "`overlayctl network add NAME` on a host with that permission adopts one";
             notes.push(format!("these networks are left out, because {why}: {undefined}; {next}"));
         }
 

@@ -126,7 +126,7 @@ impl Lines {
             let count = domains.len() + self.literals.get(source).map_or(0, BTreeSet::len);
             if count > MAX_UNRELATED {
                 self.warnings.insert(format!(
-                    "{source} has called {count} unrelated servers, so no list will hold. `allow tcp/443 from {source} to domain:*` \
+                    "{source} has called {count} unrelated servers, so a fixed list will not work. `allow tcp/443 from {source} to domain:*` \
                      lets it reach all public ones."
                 ));
             }
@@ -184,7 +184,7 @@ impl Lines {
         if let Scope::Project { name, .. } = scope {
             if !self.of_devices.is_empty() {
                 text.push_str(
-                    "\n# A rule with a device's address holds only for as long as the device has that network.\n",
+                    "\n# A rule with a device's address is valid only as long as the device has that network.\n",
                 );
                 let _ = writeln!(text, "deny any from net:default to project:{name}");
                 self.of_devices.iter().for_each(|(key, ports)| self.write_rule(text, key, ports));

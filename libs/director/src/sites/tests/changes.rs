@@ -54,7 +54,7 @@ fn host_moves_to_another_proxy_in_one_proposal() {
 #[test]
 fn too_many_or_too_large_definitions_are_refused() {
     let large = format!(r#"{{"redirect":{{"path":"/{}"}}}}"#, "x".repeat(1000));
-    for (count, text, words) in [(16_384, r#"{"to":"a"}"#, "at most 16,384"), (4000, &large, "has room for")] {
+    for (count, text, words) in [(16_384, r#"{"to":"a"}"#, "at most 16,384"), (4000, &large, "can store at most")] {
         let sites = (0..count).map(|number| definition(Subject::Site, &format!("s{number}.test"), text));
 
         let faults = Cluster::new().review(file_of(sites.collect())).faults;

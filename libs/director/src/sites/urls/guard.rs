@@ -25,15 +25,15 @@ const METRICS_PORT: u16 = 9821;
 /// The reason why an address or a name gets no requests. Its text follows that address or name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refusal {
-    #[error("is {0}, which no site may lead to")]
+    #[error("is {0}, which no site may route to")]
     Forbidden(#[from] Forbidden),
-    #[error("is a port of overlayd, which no site may lead to")]
+    #[error("is a port of overlayd, which no site may route to")]
     Daemon,
-    #[error("belongs to a proxy of this cluster, so requests could go in a circle")]
+    #[error("belongs to a proxy of this cluster, so requests could loop")]
     Proxy,
     #[error("is one that any member can answer for; name a service instead, as in `--to SERVICE:PORT`")]
     Shared,
-    #[error("comes from the DNS, which may not lead to loopback; write localhost, or put the name into /etc/hosts")]
+    #[error("comes from the DNS, which may not resolve to loopback; write localhost, or put the name into /etc/hosts")]
     LoopbackFromDns,
     #[error("is on {0}, which the site's `hosts` do not include")]
     Untrusted(String),

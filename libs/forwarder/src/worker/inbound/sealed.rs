@@ -263,7 +263,7 @@ impl<'s> Unsealer<'s> {
         let Some(locked) = self.turn.lock_peer(peer.index, &self.shared.lock_waits) else { return };
         if locked.state.tunnel.as_mut().is_some_and(|tunnel| tunnel.lanes.handle_joined(now)) {
             tracing::warn!(peer = %peer.name,
-        cause = "an old kernel ignores the TTL when it joins datagrams, or a firewall rewrites it",
+        cause = "an old kernel ignores the TTL when it coalesces datagrams, or a firewall rewrites it",
         "one worker receives all packets of this peer");
             wake_handshakes(self.shared, peer);
         }

@@ -61,14 +61,14 @@ pub enum SecretError {
     NotText { secret: Key, field: &'static str },
     #[error("{field} of the {kind} {object}: {why}")]
     Invalid { kind: &'static str, object: Key, field: &'static str, why: &'static str },
-    #[error("the Secret {0} has no certificate and key in PEM")]
+    #[error("the Secret {0} has no PEM certificate and key")]
     NotPem(Key),
     #[error("the Secret {0} does not exist, or has a value that is not a hash of bcrypt, apr1, SHA-1 or SHA-2")]
     NoUserMap(Key),
     #[error("the ConfigMap {0} does not exist, or is not a list of headers within 2 KiB")]
     NoHeaderMap(Key),
     #[error(
-        "the key of the Secret {secret} does not fit its certificate, or is of a kind that is not supported: {why}"
+        "the key of the Secret {secret} does not match its certificate, or is of an unsupported type: {why}"
     )]
     UnusableKey { secret: Key, why: String },
 }

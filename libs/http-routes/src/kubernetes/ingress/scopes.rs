@@ -63,7 +63,7 @@ fn judge_host<'a>(name: &str, host: &'a Host<'a>, warnings: &mut Warnings<'a>) {
     if let Some(holder) = ingresses.iter().find(|location| annotation(location, "ssl-ciphers").is_some())
         && ingresses.len() > 1
     {
-        differs_for_all("ssl-ciphers", holder, "holds for its whole host in ingress-nginx, and has no effect here");
+        differs_for_all("ssl-ciphers", holder, "applies to its whole host in ingress-nginx, and has no effect here");
     }
 
     let mut with_aliases = ingresses.iter().filter(|location| !location.ingress.settings.aliases.is_empty());

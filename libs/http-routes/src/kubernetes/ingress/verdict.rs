@@ -12,12 +12,12 @@ use crate::values::{Invalid, quoted};
 pub const GENERAL_DIFFERENCES: &[&str] = &[
     "unless the class sets proxy-request-buffering, an upload of unknown length has no Content-Length for the backend",
     "unless the class sets enable-underscores-in-headers to false, headers with underscores reach the backend",
-    "the proxy's own errors have other bodies than nginx's",
+    "the proxy's own error pages differ from nginx's",
     "a path that a backend could read as a better protected one, such as /ADMIN for /admin, gets 400",
     "with auth-url, or beside a better protected path of the same Service, only WebSockets can upgrade a connection",
     "with auth-url, the backend gets the path with its double slashes merged",
-    "no verdict of auth-url is cached, and if its service fails, clients get 503 and not 500",
-    "redirects keep the request's query and its final slash",
+    "no auth-url response is cached, and if its service fails, clients get 503 and not 500",
+    "redirects keep the request's query and its trailing slash",
     "a client's own X-Forwarded- headers, Forwarded and X-Original-URL do not reach the backend",
     "a wildcard host covers any number of labels, not only one",
     "/healthz gets 404 under a host name that no Ingress has, so let balancers probe by address",
@@ -25,7 +25,7 @@ pub const GENERAL_DIFFERENCES: &[&str] = &[
     "source ranges and logins come before a redirect",
     "a trusted balancer's X-Forwarded-Host does not replace the Host",
     "headers beyond 8 KiB and TRACE requests reach the backend",
-    "a request that no path takes gets 404, without the redirect or the login of its host's oldest Ingress",
+    "a request that matches no path gets 404, without the redirect or the login of its host's oldest Ingress",
     "the backend's Server and X-Accel- headers reach the client, and X-Accel-Redirect is not followed",
     "a request that times out is not sent to another pod",
     "while a Service has no ready pod, its terminating pods get the requests",
@@ -170,7 +170,7 @@ pub enum Refusal {
     InvalidCanary(Invalid),
     #[error("the backend of {0} is not a Service")]
     NotAService(String),
-    #[error("the path {0} is an expression, so write its spaces and letters beyond ASCII as %XX")]
+    #[error("the path {0} is an expression, so write its spaces and non-ASCII characters as %XX")]
     UnescapedExpression(String),
     #[error("the path {path}: {why}")]
     InvalidPath { path: String, why: String },
@@ -234,7 +234,7 @@ pub enum Warning {
     UnservedRewrite(String),
     #[error("the directive {0} only tunes nginx, and is not needed here")]
     IgnoredDirective(String),
-    #[error("the path {0} is served without its final slash too, where ingress-nginx redirects to it")]
+    #[error("the path {0} is served without its trailing slash too, where ingress-nginx redirects to it")]
     NoSlashRedirect(String),
     #[error("{path} is not redirected, because the Ingress {holder} of another namespace serves it")]
     RedirectTaken { path: String, holder: Key },

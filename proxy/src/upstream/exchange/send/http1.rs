@@ -125,7 +125,7 @@ fn build_request(attempt: &Attempt<'_>, version: Version) -> Request<Payload> {
 
 fn explain_invalid(error: &hyper::Error) -> String {
     if error.is_parse_too_large() {
-        return "the head of its response exceeds 128 KiB or 1,024 fields".to_owned();
+        return "its response header exceeds 128 KiB or 1,024 fields".to_owned();
     }
     format!("its response is not HTTP/1.1 ({error}); if it speaks TLS or HTTP/2, set `tls` or `protocol`")
 }

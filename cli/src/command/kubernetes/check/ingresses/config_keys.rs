@@ -70,7 +70,7 @@ pub(super) fn is_harmless(key: &str, value: &str) -> bool {
 pub(super) fn loss(key: &str) -> (Scope, &'static str) {
     let consequence = match key {
         LIMIT_STATUS => return (Scope::rate_limited(), "a client over its limit gets 503"),
-        "limit-conn-zone-variable" => return (Scope::rate_limited(), "rate limits go by the client's address"),
+        "limit-conn-zone-variable" => return (Scope::rate_limited(), "rate limits are keyed on the client's address"),
         "compute-full-forwarded-for" => "backends get the X-Forwarded-For that the proxy has verified",
         "ssl-reject-handshake" => return (Scope::OtherTraffic, "unknown hosts see the default certificate"),
         "stream-snippet" => return (Scope::OtherTraffic, "its TCP and UDP ports need a Gateway"),
@@ -82,7 +82,7 @@ pub(super) fn loss(key: &str) -> (Scope, &'static str) {
         "service-upstream" => "requests go straight to the pods, and not to the ClusterIP",
         "retry-non-idempotent" | "proxy-next-upstream" => "requests are retried by the proxy's own rules",
         "limit-rate" => "responses are sent at full speed",
-        "large-client-header-buffers" => "the head of a request may have only 64 KiB",
+        "large-client-header-buffers" => "request headers are limited to 64 KiB",
         "proxy-cookie-domain" | "proxy-cookie-path" => "cookies are passed on unchanged",
         "proxy-redirect-from" | "proxy-redirect-to" => "the backend's redirects are passed on unchanged",
         _ if PROTECTIONS.contains(key) => "any protection that it gives is missing",

@@ -186,7 +186,7 @@ fn carry_balancer(keys: &mut Keys<'_>, class: &mut Counterpart) {
     }
     if let Some(header) = header {
         let why = format!(
-            "forwarded-for-header is not carried over, so ranges and limits go by X-Forwarded-For, not {header}"
+            "forwarded-for-header is not carried over, so ranges and limits use X-Forwarded-For, not {header}"
         );
         class.differs(Scope::All, why);
     }

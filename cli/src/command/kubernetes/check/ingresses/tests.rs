@@ -478,7 +478,7 @@ fn default_certificate_counts_only_with_its_own_key() {
     cluster.add_secret("nginx/tls", "tls.key", include_str!("../../../../../../proxy/src/tls/fixtures/ec.key"));
     cluster.expect("web", Same, &[]);
     cluster.add_secret("nginx/tls", "tls.key", include_str!("../../../../../../proxy/src/tls/fixtures/rsa.key"));
-    cluster.expect("web", Different, &["does not fit"]);
+    cluster.expect("web", Different, &["does not match"]);
 }
 
 #[test]

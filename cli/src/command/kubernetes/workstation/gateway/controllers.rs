@@ -39,7 +39,7 @@ pub(in crate::command::kubernetes) fn pod_to_ask(kubectl: &Kubectl) -> Result<St
 
     objects.best_pod().map(str::to_owned).ok_or_else(|| {
         let next = "`overlayctl kubernetes status` shows why";
-        ApiError::new(Code::Io, "the gateway cannot be asked", "none of its controllers is ready", next)
+        ApiError::new(Code::Io, "the gateway cannot be queried", "none of its controllers is ready", next)
     })
 }
 
@@ -50,7 +50,7 @@ pub(super) fn examine(facts: &Facts, findings: &mut Findings) -> Option<Controll
     let wanted = workload.wanted();
 
     if ready == 0 {
-        let what = "no controller is ready, so proxies learn of no change and new ones cannot start";
+        let what = "no controller is ready, so proxies receive no updates and new ones cannot start";
         findings.outage("CONTROLLER_DOWN", what, workload.shortage());
     } else if ready < wanted {
         findings.problem(
@@ -90,7 +90,7 @@ fn leader(facts: &Facts, objects: &ControllerObjects, findings: &mut Findings) -
     let next = format!("if this lasts for a minute, see `kubectl -n {NAMESPACE} logs -l app={GATEWAY_CONTROLLER}`");
     findings.problem(
         "NO_LEADER",
-        "no controller leads, so none writes statuses or starts proxies",
+        "no controller is the leader, so none writes statuses or starts proxies",
         Cause::new(why, next),
     );
     None

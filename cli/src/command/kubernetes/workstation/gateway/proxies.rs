@@ -104,7 +104,7 @@ impl ProxySet {
     fn check_connections(&self, deployment: &Value, findings: &mut Findings) {
         let Some(connected) = self.connected.filter(|connected| *connected < self.ready) else { return };
 
-        let what = format!("{} of {} proxies of {} learn of no change", self.ready - connected, self.ready, self.owner);
+        let what = format!("{} of {} proxies of {} receive no updates", self.ready - connected, self.ready, self.owner);
         let why = "they are not connected to a controller; a NetworkPolicy may forbid its TCP port 9823";
         let namespace = text(&deployment["metadata"]["namespace"]);
         let next = format!("kubectl -n {namespace} logs -l {PROXY_LABEL}={}", name(deployment));

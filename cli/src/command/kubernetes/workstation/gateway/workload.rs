@@ -104,7 +104,7 @@ fn fault_of(pod: &Value) -> Option<Cause> {
     let scheduled = condition(&pod["status"], "PodScheduled");
     if scheduled["status"] == "False" {
         let next =
-            "make room on a node, or correct nodeSelector, tolerations, hostPorts or resources in the chart's values";
+            "free up capacity on a node, or correct nodeSelector, tolerations, hostPorts or resources in the chart's values";
         return cause(format!("cannot be scheduled: {}", text(&scheduled["message"])), next);
     }
 
@@ -113,7 +113,7 @@ fn fault_of(pod: &Value) -> Option<Cause> {
     let message = text(&container["state"]["waiting"]["message"]);
     if IMAGE_REASONS.contains(&reason) {
         let next = "correct the chart's values image and imagePullSecrets, or run `helm rollback`";
-        return cause(format!("cannot get the image {} ({reason}): {message}", text(&container["image"])), next);
+        return cause(format!("cannot pull the image {} ({reason}): {message}", text(&container["image"])), next);
     }
     if !matches!(reason, "" | "ContainerCreating" | "PodInitializing" | "CrashLoopBackOff") {
         return cause(format!("cannot start ({reason}): {message}"), &command("describe pod", pod));

@@ -74,7 +74,7 @@ fn client_demand(reader: &mut Reader<'_>) -> Option<ClientDemand> {
         // ingress-nginx takes 0 for its default too.
         max_intermediates: reader.number("auth-tls-verify-depth").unwrap_or(1).max(1),
         subject: reader.parsed("auth-tls-match-cn", "an expression without look-around", subject_pattern),
-        error_page: reader.parsed_or_ignored("auth-tls-error-page", "a whole URL without variables", error_page),
+        error_page: reader.parsed_or_ignored("auth-tls-error-page", "an absolute URL without variables", error_page),
         passes_certificate: reader.is_on("auth-tls-pass-certificate-to-upstream"),
         ..ClientCertificates::default()
     };

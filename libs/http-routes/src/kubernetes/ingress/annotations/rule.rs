@@ -28,7 +28,7 @@ const CORS_HEADERS: &str =
 const CORS_MAX_AGE_SECONDS: u32 = 1_728_000;
 /// The longest timeout that a rule can have.
 const MAX_SECONDS: u32 = 30 * 86_400;
-const RANGES: &str = "addresses and ranges with commas between";
+const RANGES: &str = "comma-separated addresses and ranges";
 
 pub(super) fn read(reader: &mut Reader<'_>) -> Rule {
     let max_body = max_body(reader);

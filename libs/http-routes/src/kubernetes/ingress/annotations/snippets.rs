@@ -27,7 +27,7 @@ pub(super) fn read(reader: &mut Reader<'_>, settings: &mut Settings) {
     settings.location.request_headers = both_lists(reader, "request-headers", LINES, lines);
     settings.extras.response_headers = both_lists(reader, "response-headers", LINES, lines);
     settings.custom_headers = reader.text("custom-headers").map(str::to_owned);
-    settings.location.hidden_headers = both_lists(reader, "hide-headers", "a list of headers' names", names);
+    settings.location.hidden_headers = both_lists(reader, "hide-headers", "a list of header names", names);
 
     for (scope, name, global_name) in [
         (Scope::Location, "configuration-snippet", "location-snippet"),

@@ -79,7 +79,7 @@ impl<'a> Builder<'a> {
         }
         // A guest of the host must not get the owner's client certificate.
         if holder.namespace != main.object.key.namespace {
-            let consequence = "holds for its whole host in ingress-nginx, but here only in its own namespace";
+            let consequence = "applies to its whole host in ingress-nginx, but here only in its own namespace";
             self.warn(main, Warning::DiffersByOther { name: "proxy-ssl-secret", holder, consequence });
             return None;
         }
