@@ -54,7 +54,7 @@ fn faults_are_explained_without_text_from_the_file() {
         ("CF_DNS_API_TOKEN=Bearer @", "a space"),
         ("CF_DNS_API_TOKEN=${@}", "not expanded"),
         ("CF_DNS_API_TOKEN_FILE=@", "does not exist"),
-        ("CF_DNS_API_TOKEN_FILE=/dev/zero", "no regular file"),
+        ("CF_DNS_API_TOKEN_FILE=/dev/zero", "not a regular file"),
         ("CF_API_KEY=@", "CF_API_EMAIL is missing"),
         ("CF_API_KEY=@\nHTTPREQ_ENDPOINT=https://a.test", "several"),
         ("HTTPREQ_ENDPOINT=@", "write a URL"),
