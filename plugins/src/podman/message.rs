@@ -164,7 +164,7 @@ pub(super) mod tests {
     #[test]
     fn ports_that_cannot_be_are_refused_with_the_reason() {
         assert!(ports("", 80, 1, "sctp").unwrap_err().contains("TCP and UDP"));
-        assert!(ports("here", 80, 1, "tcp").unwrap_err().contains("no address"));
+        assert!(ports("here", 80, 1, "tcp").unwrap_err().contains("not an address"));
         assert!(ports("", 65_535, 2, "tcp").unwrap_err().contains("65535"));
         assert!(ports("", 1, 60_000, "tcp").unwrap_err().contains("at most"));
     }

@@ -101,7 +101,7 @@ fn issuer_left_behind_by_a_rotation_says_so_and_loses_no_revocation() {
     lab.lab.heal("h2").unwrap();
     wait_problem(&lab, "h2", "ISSUER_RETIRED");
     for words in [["cert", "revoke", "h1"], ["node", "forget", "h1"]] {
-        assert!(lab.refused("h2", &words).unwrap().1.contains("no longer counts"));
+        assert!(lab.refused("h2", &words).unwrap().1.contains("no longer trusted"));
     }
     assert!(lab.peer("h1", "h3").is_some(), "the control: the old key revokes nobody");
     second_issuer(&lab, "h2");

@@ -11,7 +11,7 @@ use super::Scope;
 const MAX_NARROWED_PORTS: usize = 16;
 const BEGIN: &str = "# Begin of project ";
 const END: &str = "# End of project ";
-const NO_ANSWERS: &str = "# Other external names do not resolve, because DNS can leak data too.";
+const NO_ANSWERS: &str = "# Other outside names get no answer, because DNS is a way out too.";
 
 /// The author of a line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

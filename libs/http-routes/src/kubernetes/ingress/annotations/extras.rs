@@ -188,7 +188,7 @@ fn limits(reader: &mut Reader<'_>, settings: &mut Settings) {
     });
 
     if settings.is_passthrough && !(settings.rule.sources.is_empty() && settings.rule.deny_sources.is_empty()) {
-        reader.differs("ssl-passthrough", "keeps the active source ranges, so clients outside them are turned away");
+        reader.differs("ssl-passthrough", "keeps the source ranges active, so clients outside them are turned away");
     }
     if settings.rule.rate_limit.is_empty() {
         return;
