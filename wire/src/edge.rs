@@ -277,7 +277,10 @@ impl FromStr for AddressRange {
         let is_range = |(first, last): &(IpAddr, IpAddr)| first.is_ipv4() == last.is_ipv4() && first <= last;
         ends.filter(is_range).map(|(first, last)| Self { first, last }).ok_or_else(|| {
             let shown: String = text.chars().take(96).flat_map(char::escape_debug).collect();
-            SpecError::new("addresses", format!("`{shown}` is not a range; write 192.0.2.80-192.0.2.99 or 192.0.2.80/28"))
+            SpecError::new(
+                "addresses",
+                format!("`{shown}` is not a range; write 192.0.2.80-192.0.2.99 or 192.0.2.80/28"),
+            )
         })
     }
 }

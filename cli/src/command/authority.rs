@@ -36,7 +36,9 @@ pub(super) fn cert(context: &mut Context<'_>, verb: Cert) -> Outcome {
             if context.output.json {
                 context.output.object("cert-list", &serde_json::json!({ "certificates": certificates }))?;
             } else {
-                context.output.table(&table(&certificates), "no certificates: this cluster is defined by configuration files")?;
+                context
+                    .output
+                    .table(&table(&certificates), "no certificates: this cluster is defined by configuration files")?;
             }
             Ok(exit::OK)
         }

@@ -94,10 +94,7 @@ pub(super) fn read_host(path: &Path, name: &str) -> Result<Host, ApiError> {
     };
 
     if let Some(mistake) = file.mistakes.into_iter().next() {
-        return Err(refused(
-            Invalid::from(mistake).to_string(),
-            "correct it; `overlayctl diff` lists all its errors",
-        ));
+        return Err(refused(Invalid::from(mistake).to_string(), "correct it; `overlayctl diff` lists all its errors"));
     }
     if let Some(Definition::Host(host)) = file.definitions.remove(&Key::new(Kind::HOST, name)) {
         return Ok(host);

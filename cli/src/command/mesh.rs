@@ -210,9 +210,9 @@ impl<'a> RulesEdit<'a> {
                 "{name} stays in the mesh, because all its instances have the label overlay.service.http=true"
             )),
             _ if updated.requested_text(&self.key).is_none() => None,
-            None => {
-                Some(format!("there is no service {name} yet; this takes effect with its first instance or `service add`"))
-            }
+            None => Some(format!(
+                "there is no service {name} yet; this takes effect with its first instance or `service add`"
+            )),
             Some(service) if service.vips.is_empty() => {
                 Some(format!("requests for {name} bypass the mesh while it has no virtual address"))
             }

@@ -116,9 +116,13 @@ fn remote_addresses(context: &mut Context<'_>, name: &str) -> Result<Vec<IpAddr>
     let ipv4_count = addresses.iter().filter(|address| address.is_ipv4()).count();
     if ipv4_count > 1 || addresses.len() - ipv4_count > 1 {
         let why = format!("it has several addresses: {}", first_names(addresses.iter().map(IpAddr::to_string)));
-        return Err(
-            ApiError::new(Code::NotFound, format!("a port cannot be forwarded to {name}"), why, "give one of them").into()
-        );
+        return Err(ApiError::new(
+            Code::NotFound,
+            format!("a port cannot be forwarded to {name}"),
+            why,
+            "give one of them",
+        )
+        .into());
     }
     Ok(addresses)
 }

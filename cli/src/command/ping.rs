@@ -52,12 +52,7 @@ pub(super) fn run(context: &mut Context<'_>, target: String, count: u32, size: u
     let summary = match (answered.iter().min(), answered.iter().max()) {
         (Some(min), Some(max)) => {
             let mean = answered.iter().sum::<u64>() / answered.len() as u64;
-            format!(
-                ", round trip {} / {} / {} (min, avg, max)",
-                units::rtt(*min),
-                units::rtt(mean),
-                units::rtt(*max)
-            )
+            format!(", round trip {} / {} / {} (min, avg, max)", units::rtt(*min), units::rtt(mean), units::rtt(*max))
         }
         _ => String::new(),
     };

@@ -144,7 +144,9 @@ fn names_for_docker(context: &mut Context<'_>) -> Result<(Names, Option<String>)
     let Some(first) = status.servers.first() else {
         let why = "this host does not answer DNS queries";
         let next = "join the overlay first (`overlayctl status`), or leave the names out: --no-dns";
-        return Err(ApiError::new(Code::Unsupported, "there is no DNS server to configure in dockerd", why, next).into());
+        return Err(
+            ApiError::new(Code::Unsupported, "there is no DNS server to configure in dockerd", why, next).into()
+        );
     };
     let doubt = host_firewall::check(*first)?;
     // Addresses of the host; dockerd takes either family. Without a search list of its own it passes on the host's.

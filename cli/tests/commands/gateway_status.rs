@@ -153,7 +153,8 @@ fn proxies_that_wait_for_a_crashing_controller_blame_it() {
 fn lease_needs_a_ready_holder_that_renews_it() {
     let cluster = Cluster::new();
     cluster.put("exec c2", report(1, &["lb.example"]));
-    for (holder, year, cause) in [("", 2999, "nobody"), ("gone", 2999, "not a ready pod"), ("c1", 2001, "not renewed")] {
+    for (holder, year, cause) in [("", 2999, "nobody"), ("gone", 2999, "not a ready pod"), ("c1", 2001, "not renewed")]
+    {
         cluster.lease(holder, year);
         cluster.expect(10, &["NO_LEADER"], &[cause]);
     }

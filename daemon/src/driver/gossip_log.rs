@@ -33,9 +33,7 @@ impl GossipLog {
                 (Warn, "member-degraded", *host, "it does not answer this host, but others reach it".to_owned())
             }
             GossipEvent::MemberDown { host, reason } => (Warn, "member-down", *host, reason.name().to_owned()),
-            GossipEvent::KeysChanged { host } => {
-                (Info, "member-keys", *host, "it restarted with new keys".to_owned())
-            }
+            GossipEvent::KeysChanged { host } => (Info, "member-keys", *host, "it restarted with new keys".to_owned()),
             GossipEvent::EndpointChanged { host, endpoint } => {
                 (Info, "member-moved", *host, format!("authentic datagrams come from {endpoint}"))
             }
@@ -61,7 +59,8 @@ impl GossipLog {
                 (Warn, "labels-refused", *host, cause)
             }
             GossipEvent::Equivocation { key, version } => {
-                let cause = format!("it signed two different records with version {version}: two machines have its key");
+                let cause =
+                    format!("it signed two different records with version {version}: two machines have its key");
                 (Error, "equivocation", key.owner, cause)
             }
             GossipEvent::OwnIdentityElsewhere { .. } => {

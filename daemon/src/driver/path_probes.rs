@@ -122,7 +122,9 @@ fn record(events: &EventLog, name: &str, before: Findings, after: Findings) {
         None => events.info("path-mtu", Some(name), "packets as large as the route allows arrive again"),
     }
     match (before.runs == Runs::Spoiled, after.runs == Runs::Spoiled) {
-        (false, true) => events.warn("segmentation-off", Some(name), "batched datagrams are lost; sending them one by one"),
+        (false, true) => {
+            events.warn("segmentation-off", Some(name), "batched datagrams are lost; sending them one by one")
+        }
         (true, false) => events.info("segmentation-on", Some(name), "batched datagrams arrive again"),
         _ => {}
     }

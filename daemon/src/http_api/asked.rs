@@ -72,9 +72,7 @@ impl Question {
         let bad = |message: String| Refusal::new(StatusCode::BAD_REQUEST, message);
         let is_said = |name: &&str| pairs.get(name).is_some_and(|value| !["", "default"].contains(&value));
         if let Some(name) = FILTERS.into_iter().find(|name| is_said(name)) {
-            return Err(bad(format!(
-                "{name}: it is not supported, and ignoring it would give a wrong response"
-            )));
+            return Err(bad(format!("{name}: it is not supported, and ignoring it would give a wrong response")));
         }
         if let Some(other) = pairs.get("dc").filter(|dc| !dc.is_empty() && *dc != datacenter) {
             let message = format!("No path to datacenter {}", other.escape_debug());

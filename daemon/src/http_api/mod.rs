@@ -230,7 +230,9 @@ impl Sockets {
         });
         Ok(Self {
             loopback,
-            file: file.inspect_err(|error| tracing::warn!(cause = %error, "the HTTP API cannot be served on this socket")).ok(),
+            file: file
+                .inspect_err(|error| tracing::warn!(cause = %error, "the HTTP API cannot be served on this socket"))
+                .ok(),
             overlay: overlay.collect(),
         })
     }

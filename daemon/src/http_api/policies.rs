@@ -64,7 +64,8 @@ async fn change(http: &HttpState, request: PolicyRequest) -> Answer {
 
 /// Publishes a policy file's text. With `confirm`, it is rolled back unless confirmed within that many seconds.
 async fn apply(State(http): State<Arc<HttpState>>, pairs: Pairs, body: Bytes) -> Answer {
-    let text = String::from_utf8(body.into()).map_err(|_| Refusal::field("body", "rules must be text, one per line"))?;
+    let text =
+        String::from_utf8(body.into()).map_err(|_| Refusal::field("body", "rules must be text, one per line"))?;
     change(&http, PolicyRequest::Apply { text, confirm_s: value(&pairs, "confirm")? }).await
 }
 

@@ -236,7 +236,9 @@ fn check(local: IpAddr, request: &Request) -> Result<(), Refusal> {
             return Err(Refusal::new(StatusCode::FORBIDDEN, message));
         }
         RequestedHost::Unclear if is_by_file(request) && names_a_file(request.headers()) => {}
-        RequestedHost::Unclear => return Err(Refusal::new(StatusCode::BAD_REQUEST, "a request must name exactly one host")),
+        RequestedHost::Unclear => {
+            return Err(Refusal::new(StatusCode::BAD_REQUEST, "a request must name exactly one host"));
+        }
     }
     if !guest::is_read(request.method()) && is_of_a_page(request.headers()) {
         return Err(Refusal::new(StatusCode::FORBIDDEN, "cross-origin requests may not make changes"));

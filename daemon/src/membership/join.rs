@@ -87,7 +87,12 @@ pub(crate) async fn join(
     let mut seed = [0; 32];
     OsRng.fill_bytes(&mut seed);
     let joiner = Joiner::new(token, identity, name, seed, Instant::now(), JOIN_TIMEOUT).map_err(|error| {
-        ApiError::new(Code::Invalid, "the join cannot begin", error.to_string(), "correct the reported problem and try again")
+        ApiError::new(
+            Code::Invalid,
+            "the join cannot begin",
+            error.to_string(),
+            "correct the reported problem and try again",
+        )
     })?;
     let mut calls = Calls::start(&listeners, proxy, joiner.request(), config.plumbing.mark_socket);
     match exchange(joiner, config, (&mut calls, udp_port)).await? {
@@ -210,9 +215,7 @@ fn refused(refusal: JoinRefusal) -> ApiError {
             "the token was withdrawn or has ended with the authority's old key, or this host's identity was revoked",
             "make a new token; a revoked host comes back with a new identity: move its identity.key away",
         ),
-        JoinRefusal::Full => {
-            ("the cluster has reached its member limit", "`overlayctl node rm` those that are gone")
-        }
+        JoinRefusal::Full => ("the cluster has reached its member limit", "`overlayctl node rm` those that are gone"),
         JoinRefusal::Unavailable => (
             "the issuer could not store the admission",
             "free space on the issuer's disk and try again: the token is still valid",

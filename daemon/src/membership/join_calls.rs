@@ -70,8 +70,10 @@ impl Calls {
             return error;
         }
         let why = format!("{}; TCP failed too ({})", error.why, failures.join("; "));
-        let next =
-            format!("{}; if this network blocks outbound UDP, set relay.listen on a member and invite again", error.next);
+        let next = format!(
+            "{}; if this network blocks outbound UDP, set relay.listen on a member and invite again",
+            error.next
+        );
         ApiError { why, next, ..error }
     }
 }

@@ -53,7 +53,9 @@ pub(super) fn refused(error: &IssuerError) -> ApiError {
         | IssuerError::NameTaken
         | IssuerError::Revoked
         | IssuerError::Rotation(_) => (Code::Conflict, "nothing was changed"),
-        IssuerError::Body(_) | IssuerError::Request(_) => (Code::Invalid, "correct the reported problem; nothing was changed"),
+        IssuerError::Body(_) | IssuerError::Request(_) => {
+            (Code::Invalid, "correct the reported problem; nothing was changed")
+        }
     };
     ApiError::new(code, "the issuer refuses", error.to_string(), next)
 }

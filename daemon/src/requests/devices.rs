@@ -150,7 +150,12 @@ impl DeviceRequests {
 
         if self.gossip_view.view.load().kind == HostKind::Node {
             let next = "join a host outside Kubernetes to the cluster, and add the device there";
-            return Err(ApiError::new(Code::Unsupported, UNCHANGED, "devices cannot be added on a Kubernetes node", next));
+            return Err(ApiError::new(
+                Code::Unsupported,
+                UNCHANGED,
+                "devices cannot be added on a Kubernetes node",
+                next,
+            ));
         }
         if !self.writer.has_right() {
             let why = "a device is added on the host that it connects to, and this host lacks the `policy` permission";

@@ -222,7 +222,9 @@ impl Running {
         parts.coordinator.update(|coordinator| coordinator.handle_daemon_ports(descriptors.listening_ports()));
         servers.extend_from_slice(&self.names.servers);
         if parts.plumbing.serve(servers).await.is_err() {
-            tracing::warn!("containers' queries are not redirected to this host's servers: the host plumbing has stopped");
+            tracing::warn!(
+                "containers' queries are not redirected to this host's servers: the host plumbing has stopped"
+            );
         }
         let check_parts = Arc::new(CheckParts {
             gossip_view: parts.gossip_view.clone(),

@@ -270,10 +270,7 @@ fn summary(restored: Restored, saved: SavedWhile, gap: Duration) -> String {
         SavedWhile::Running => "after they were last saved",
     };
     let Restored { flows, expired, refused } = restored;
-    format!(
-        "{flows} flows restored {:.1} s {how}; {expired} had expired, {refused} did not fit",
-        gap.as_secs_f64()
-    )
+    format!("{flows} flows restored {:.1} s {how}; {expired} had expired, {refused} did not fit", gap.as_secs_f64())
 }
 
 struct Header {

@@ -122,10 +122,7 @@ impl Upkeep<'_> {
         Err(ApiError::new(
             Code::Config,
             format!("members outside the cluster do not reach the Services in {range}"),
-            format!(
-                "a gateway's certificate can hold only {} Service ranges; pods and nodes reach all",
-                granted.len()
-            ),
+            format!("a gateway's certificate can hold only {} Service ranges; pods and nodes reach all", granted.len()),
             "create one ServiceCIDR that covers several of the others",
         ))
     }

@@ -158,5 +158,7 @@ fn difference(key: &Key, member: &Host, wanted: &Host) -> String {
     } else {
         format!("has {}, not {}, so rules and devices with those addresses no longer fit", list(member), list(wanted))
     };
-    format!("warning: {key} {what}; a member keeps the values that it joined with, so correct the file, or replace the host")
+    format!(
+        "warning: {key} {what}; a member keeps the values that it joined with, so correct the file, or replace the host"
+    )
 }

@@ -246,7 +246,9 @@ impl PlumbingError {
             Self::Netlink { .. } | Self::NetlinkSocket(_) => {
                 "see `journalctl -u overlayd`; run `overlayctl doctor`".into()
             }
-            Self::InterfaceMissing(_) => "overlayd recreates it automatically; if this persists, restart overlayd".into(),
+            Self::InterfaceMissing(_) => {
+                "overlayd recreates it automatically; if this persists, restart overlayd".into()
+            }
             Self::NftMissing(_) => "install the package `nftables`".into(),
             Self::NotBound(problem) => problem.next.clone(),
             Self::Unguarded(_) => {

@@ -51,8 +51,7 @@ pub(super) fn of(config: &NetworkConfig, environment: &Environment) -> Result<(L
             labels.insert(key, value);
         }
     }
-    check_labels(&labels)
-        .map_err(|why| CniError::new(error::CONFIG, "the labels are invalid", why.to_string()))?;
+    check_labels(&labels).map_err(|why| CniError::new(error::CONFIG, "the labels are invalid", why.to_string()))?;
     Ok((labels, left_out))
 }
 
@@ -115,7 +114,11 @@ fn annotated(config: &NetworkConfig) -> Result<Vec<(String, String)>, CniError> 
         Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
         None => {
             let shown: String = pair.chars().take(64).collect();
-            Err(CniError::new(error::CONFIG, format!("{shown:?} in {ANNOTATION} is not a label"), "it is not KEY=VALUE"))
+            Err(CniError::new(
+                error::CONFIG,
+                format!("{shown:?} in {ANNOTATION} is not a label"),
+                "it is not KEY=VALUE",
+            ))
         }
     };
     pairs.map(pair).collect()

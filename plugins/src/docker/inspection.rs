@@ -156,7 +156,9 @@ impl Driver {
         let names = first_names(stale().map(|(id, network)| network.name.as_ref().unwrap_or(id).as_str()));
         Some(Problem {
             code: ProblemCode::DockerNetworkStale.into(),
-            what: format!("these Docker networks are from an earlier membership, and no container can start on them: {names}"),
+            what: format!(
+                "these Docker networks are from an earlier membership, and no container can start on them: {names}"
+            ),
             why: staleness(stale().next()?.1, book)?,
             next: CREATE_AGAIN.to_owned(),
         })
@@ -176,7 +178,9 @@ impl Driver {
         let names = first_names(unknown.filter_map(|one| one["Name"].as_str()));
         (!names.is_empty()).then(|| Problem {
             code: ProblemCode::DockerNetworkStale.into(),
-            what: format!("these Docker networks are from an earlier installation, and no container can start on them: {names}"),
+            what: format!(
+                "these Docker networks are from an earlier installation, and no container can start on them: {names}"
+            ),
             why: "the plugin's record of them is gone, as after a purge".to_owned(),
             next: CREATE_AGAIN.to_owned(),
         })

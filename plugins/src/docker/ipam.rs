@@ -102,9 +102,9 @@ impl Driver {
     pub(super) fn request_address(&self, request: &AddressRequest, deadline: &Deadline) -> Result<Value, Refusal> {
         let wanted = match request.address.as_str() {
             "" => None,
-            text => {
-                Some(text.parse::<IpAddr>().map_err(|_| Refusal::unreadable(format_args!("{text:?} is not an address")))?)
-            }
+            text => Some(
+                text.parse::<IpAddr>().map_err(|_| Refusal::unreadable(format_args!("{text:?} is not an address")))?,
+            ),
         };
         let (hold, network) = {
             let mut state = self.state.lock();

@@ -39,7 +39,9 @@ const MAX_PORTS: usize = 4096;
 pub(super) fn check_ids(ids: &[&str]) -> Result<(), Refusal> {
     match ids.iter().find(|id| !is_id(id)) {
         None => Ok(()),
-        Some(id) => Err(Refusal::unreadable(format_args!("{:?} is not an id", id.chars().take(64).collect::<String>()))),
+        Some(id) => {
+            Err(Refusal::unreadable(format_args!("{:?} is not an id", id.chars().take(64).collect::<String>())))
+        }
     }
 }
 

@@ -258,7 +258,10 @@ impl Sandbox {
         if let Err(error) = &routed
             && self.links.iter().all(|link| link.is_named)
         {
-            eprintln!("{:?} may reply to its own host through another network: {error}", ways.first().map(|way| way.address));
+            eprintln!(
+                "{:?} may reply to its own host through another network: {error}",
+                ways.first().map(|way| way.address)
+            );
         }
         for link in self.links.iter().filter(|_| self.links.len() > 1) {
             route_link(&entered.asker, link, blocks.get(&link.network).map_or(&[], Vec::as_slice));

@@ -107,7 +107,8 @@ impl Call {
                 LinkError::new(Cause::Request, format!("port {} cannot be published", range.host_port), why)
             };
             let host_ip = Some(range.host_ip.as_str()).filter(|text| !text.is_empty()).map(str::parse);
-            let host_ip: Option<IpAddr> = host_ip.transpose().map_err(|_| refused("its host address is not an address"))?;
+            let host_ip: Option<IpAddr> =
+                host_ip.transpose().map_err(|_| refused("its host address is not an address"))?;
             let protocol = |word| match word {
                 "" | "tcp" => Ok(PortProtocol::Tcp),
                 "udp" => Ok(PortProtocol::Udp),

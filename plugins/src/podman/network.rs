@@ -76,8 +76,7 @@ impl Options {
         let socket = socket(network);
         let mtu = [options.remove("mtu"), options.remove("com.docker.network.driver.mtu")].into_iter().flatten().next();
         let read = |text: String| text.parse().ok().filter(|mtu| *mtu >= MIN_MTU);
-        let too_small =
-            || refused("the option mtu is invalid", format!("it is a number from {MIN_MTU} to 65535"));
+        let too_small = || refused("the option mtu is invalid", format!("it is a number from {MIN_MTU} to 65535"));
         let mtu = mtu.map(|text| read(text).ok_or_else(too_small)).transpose()?;
         // Networks of the overlay are always isolated from each other.
         options.retain(|key, _| !matches!(key.as_str(), "network" | "socket" | "isolate"));

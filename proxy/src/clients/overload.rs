@@ -112,7 +112,9 @@ impl Limit {
             Self::Client(value) => {
                 format!("a client may have {value} connections by `max_client_connections`, and twice as many requests")
             }
-            Self::Windows { .. } => format!("HTTP/2 is now slower over high-latency links; the largest users are {clients}"),
+            Self::Windows { .. } => {
+                format!("HTTP/2 is now slower over high-latency links; the largest users are {clients}")
+            }
             _ => format!("the largest users are being limited: {clients}"),
         };
         let next = match self {

@@ -130,10 +130,7 @@ impl CheckSpec {
                 let rest = url.strip_prefix("http://").unwrap_or_default();
                 let is_plain = url.len() <= MAX_URL_BYTES && url.bytes().all(|byte| byte.is_ascii_graphic());
                 if !is_plain || rest.is_empty() || rest.starts_with('/') {
-                    return refuse(
-                        "http",
-                        "write a URL, as in http://10.42.1.7:8080/healthz".to_owned(),
-                    );
+                    return refuse("http", "write a URL, as in http://10.42.1.7:8080/healthz".to_owned());
                 }
             }
             Probe::Ttl(ttl) if *ttl < MIN_CHECK_INTERVAL => {

@@ -160,7 +160,9 @@ impl FromStr for Algorithm {
     fn from_str(name: &str) -> Result<Self, SpecError> {
         let found = Self::NAMES.iter().find(|(_, known)| *known == name).map(|(algorithm, _)| *algorithm);
         let names = || Self::NAMES.map(|(_, name)| name).join(", ");
-        found.ok_or_else(|| SpecError::new("lb", format!("`{name}` is not a load balancing method; use one of {}", names())))
+        found.ok_or_else(|| {
+            SpecError::new("lb", format!("`{name}` is not a load balancing method; use one of {}", names()))
+        })
     }
 }
 

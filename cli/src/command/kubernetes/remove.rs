@@ -186,7 +186,9 @@ fn clear_nodes(
     let (silent, nodes): (Vec<&Value>, Vec<&Value>) = nodes.iter().partition(|node| readiness(node) == "Unknown");
     let nodes: Vec<&str> = nodes.into_iter().map(name).collect();
     let mut outcome = Nodes::default();
-    outcome.not_cleared.extend(silent.iter().map(|node| (name(node).to_owned(), "its kubelet is not responding".to_owned())));
+    outcome
+        .not_cleared
+        .extend(silent.iter().map(|node| (name(node).to_owned(), "its kubelet is not responding".to_owned())));
     let send = |verb: &[&str], objects: Vec<Value>| {
         let list = json!({ "apiVersion": "v1", "kind": "List", "items": objects });
         kubectl.feed(&[verb, &["--filename=-"]].concat(), &list.to_string())

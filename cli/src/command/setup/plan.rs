@@ -76,7 +76,9 @@ impl Step {
 
     pub(super) fn title(&self) -> String {
         match self {
-            Self::Found { cluster, pool } => format!("create the cluster {cluster} with the pool {}", units::list(pool)),
+            Self::Found { cluster, pool } => {
+                format!("create the cluster {cluster} with the pool {}", units::list(pool))
+            }
             Self::Leave { name } => format!("give up the membership as {name}, which the cluster has removed"),
             Self::Join { issuer } => format!("join the cluster of the host at {issuer}"),
             Self::Firewall { .. } => "open the firewall".to_owned(),
@@ -149,9 +151,9 @@ pub(super) fn make(request: &Request, survey: &Survey) -> Result<Plan, ApiError>
     match &survey.engines {
         Some(engines) => plan.connect(engines),
         None if request.words.steps.no_engines => {}
-        None => {
-            plan.notes.push("the engines are left alone, because --socket names a daemon that they do not use".to_owned())
-        }
+        None => plan
+            .notes
+            .push("the engines are left alone, because --socket names a daemon that they do not use".to_owned()),
     }
     // The proxy comes last, so that the certificate authority finds its ports open.
     plan.steps.extend(sites_step);

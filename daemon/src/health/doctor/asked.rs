@@ -249,8 +249,11 @@ fn carried(asked: &PeerFindings, data: &Data) -> Check {
         return Check::ok(name, why);
     }
     let lost = format!("none of {} echoes through {carrier} came back from {peer}", data.sent);
-    let direction =
-        if data.heard { "its own packets arrive, so they are dropped on the way there" } else { "nothing comes from it" };
+    let direction = if data.heard {
+        "its own packets arrive, so they are dropped on the way there"
+    } else {
+        "nothing comes from it"
+    };
     let Some(protocol) = data.carrier.protocol() else {
         return match asked.udp {
             Some(Udp::Answered { .. }) => Check::advised(
@@ -277,7 +280,9 @@ fn no_data(asked: &PeerFindings) -> String {
         None => {
             format!("{peer} has no address that must answer an echo; try `overlayctl ping ADDRESS` with one of its")
         }
-        Some(_) => format!("{peer} has announced no prefix of a family that this host has, so no echo can be sent to it"),
+        Some(_) => {
+            format!("{peer} has announced no prefix of a family that this host has, so no echo can be sent to it")
+        }
     }
 }
 

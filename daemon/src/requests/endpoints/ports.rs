@@ -37,10 +37,7 @@ impl PortRequests {
                 for port in &gone {
                     self.events.info("port-unpublished", Some(&port.owner), port.to_string());
                 }
-                Ok(done(
-                    !gone.is_empty(),
-                    gone.iter().map(|port| format!("{port} is no longer published")).collect(),
-                ))
+                Ok(done(!gone.is_empty(), gone.iter().map(|port| format!("{port} is no longer published")).collect()))
             }
             NatRequest::List => Ok(Response::PublishedPorts(
                 plumbing.read(|plumber| plumber.published()).await.map_err(ApiError::from)?,

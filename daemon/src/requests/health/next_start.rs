@@ -29,8 +29,7 @@ pub(crate) fn problem(settings: &Settings) -> Option<Problem> {
             format!("{}: {}", error.what, error.why)
         }
     };
-    let next =
-        "correct the file and run `overlayctl config reload`; until then the running configuration stays active";
+    let next = "correct the file and run `overlayctl config reload`; until then the running configuration stays active";
     Some(stopped_by(path, why, next))
 }
 

@@ -22,10 +22,7 @@ pub(super) fn problem(snapshot: &Snapshot, mut leases: Vec<Lease>, residents: &R
     let (first, link) = found.first()?;
     Some(Problem {
         code: ProblemCode::UnfilteredLink.into(),
-        what: format!(
-            "{} can bypass the domain rules",
-            first_names(found.iter().map(|(lease, _)| name(lease)))
-        ),
+        what: format!("{} can bypass the domain rules", first_names(found.iter().map(|(lease, _)| name(lease)))),
         why: format!("{} also has the link {link}, which is not the overlay's and is not filtered", name(first)),
         next: "take the container out of its other network, as with `docker network disconnect bridge NAME`".to_owned(),
     })

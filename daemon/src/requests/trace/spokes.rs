@@ -75,9 +75,7 @@ impl Tracer {
                 let text = format!("no active route covers {src} ({})", DropReason::ForeignSource);
                 (permit, TraceOutcome::AntiSpoof, text)
             }
-            None => {
-                (self.announcement_advice(dst)?, TraceOutcome::NoRoute, format!("no active route leads to {dst}"))
-            }
+            None => (self.announcement_advice(dst)?, TraceOutcome::NoRoute, format!("no active route leads to {dst}")),
         };
         Some(TraceStep { host: member.to_owned(), step: "path".to_owned(), outcome, text, permit: Some(permit) })
     }

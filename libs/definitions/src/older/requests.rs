@@ -51,7 +51,10 @@ pub fn change_set(definitions: Vec<SiteDefinition>, trial_ms: Option<u64>) -> Re
     let mut texts = BTreeMap::new();
     for SiteDefinition { subject, name, text } in definitions {
         let Some(written) = key_of(subject, &name) else {
-            return Err(refusal(&Key::new(Kind::PROXY, name), &Invalid::new("", "a proxy's state is not a definition")));
+            return Err(refusal(
+                &Key::new(Kind::PROXY, name),
+                &Invalid::new("", "a proxy's state is not a definition"),
+            ));
         };
         texts.insert(key_named(written.kind, &name).map_err(|fault| refusal(&written, &fault))?, text);
     }

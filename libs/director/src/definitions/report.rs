@@ -69,7 +69,8 @@ impl DefinitionMonitor {
             problems.push(Problem {
                 code: ProblemCode::DefinitionsBehind.into(),
                 what: "members have definitions that this host lacks".to_owned(),
-                why: "they do not arrive, there is no space, or this host does not know their signer's permission".to_owned(),
+                why: "they do not arrive, there is no space, or this host does not know their signer's permission"
+                    .to_owned(),
                 next: "run `overlayctl doctor`, and compare `overlayctl cert list` with another host's".to_owned(),
             });
         }

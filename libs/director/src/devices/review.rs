@@ -182,7 +182,10 @@ impl<'a> Reviewer<'a> {
         let host = hosts.name_or_id(device.host);
 
         if nodes.contains(&device.host) {
-            return Err(SpecError { field: "host", why: format!("{host} is a Kubernetes node, and does not accept devices") });
+            return Err(SpecError {
+                field: "host",
+                why: format!("{host} is a Kubernetes node, and does not accept devices"),
+            });
         }
         if hosts.members.iter().any(|member| member.host == device.host && older::lacks_store(member)) {
             return Err(SpecError {

@@ -167,11 +167,7 @@ fn problems(list: &[MeshServiceInfo], left_out: Vec<(String, String)>, has_room:
         problem("some instances get no requests".to_owned(), why, "take some services out of the mesh")
     });
     let absent = left_out.into_iter().map(|(name, why)| {
-        problem(
-            format!("requests for {name} bypass the mesh"),
-            why,
-            "see its ports with `overlayctl service show`",
-        )
+        problem(format!("requests for {name} bypass the mesh"), why, "see its ports with `overlayctl service show`")
     });
     let unserved = list.iter().flat_map(|info| {
         let what = format!("some requests for {}:{} fail", info.name, info.port);

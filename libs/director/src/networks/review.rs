@@ -64,11 +64,17 @@ pub fn review(proposal: &Proposal, surroundings: &Surroundings<'_>) -> Review {
 pub fn check_name(name: &str) -> Result<(), ApiError> {
     if name == DEFAULT_NETWORK {
         let why = "it is there from the start: every endpoint without another network is in it";
-        return Err(ApiError::new(Code::Conflict, "the network `default` cannot be created", why, "choose another name"));
+        return Err(ApiError::new(
+            Code::Conflict,
+            "the network `default` cannot be created",
+            why,
+            "choose another name",
+        ));
     }
     if !is_network_name(name) {
         let what = format!("`{name}` is not a valid network name");
-        let next = "use letters, digits, dot, dash and underscore, starting with a letter or digit, up to 63 characters";
+        let next =
+            "use letters, digits, dot, dash and underscore, starting with a letter or digit, up to 63 characters";
         return Err(ApiError::new(Code::Invalid, what, "rules and records name it", next));
     }
     Ok(())

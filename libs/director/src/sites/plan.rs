@@ -320,7 +320,9 @@ impl Plan {
                 self.tables.pools.insert(key, pool.instances.clone());
             }
             if is_served_here && pool.exceeds_locality {
-                info.notes.push(format!("{target} has no instance within its strict locality, so more distant ones are used"));
+                info.notes.push(format!(
+                    "{target} has no instance within its strict locality, so more distant ones are used"
+                ));
             }
             info.notes.extend_from_slice(&pool.notes);
             let (fault, ignored) = (pool.fault.clone(), pool.ignored.clone());

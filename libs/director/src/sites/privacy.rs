@@ -32,7 +32,8 @@ pub(super) fn warnings(definitions: &Definitions, proxies: &[Proxy], here: &Surr
             warnings.push(Problem {
                 code: ProblemCode::OldAuthority.into(),
                 what: format!("the local authority of the proxy {name} uses the 0.5.0 format"),
-                why: "Java and Android ignore its name constraints, so its key could vouch for any name there".to_owned(),
+                why: "Java and Android ignore its name constraints, so its key could vouch for any name there"
+                    .to_owned(),
                 next: "replace it as docs/reference/proxy.md says, once all hosts of the proxy run 0.6.0".to_owned(),
             });
         }

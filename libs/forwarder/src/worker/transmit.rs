@@ -302,9 +302,7 @@ impl Transmitter {
             self.shared.counters.add(PathDrop::UnderlayRefused, refused);
             blocked |= is_full;
             if batch.is_gone() {
-                tracing::warn!(
-                    "the device for GRE and IPIP was taken down; they use raw sockets until the next start"
-                );
+                tracing::warn!("the device for GRE and IPIP was taken down; they use raw sockets until the next start");
                 self.encapsulator = None;
             }
         }

@@ -60,7 +60,11 @@ pub fn catalog(bytes: &[u8], by: Registrant<'_>) -> Result<(String, Option<Regis
 pub fn catalog_end(bytes: &[u8]) -> Result<(String, String), SpecError> {
     let mut fields = Fields::parse(bytes)?;
     let (node, id) = (fields.text("Node")?, fields.text("ServiceID")?);
-    if id.is_empty() { Err(refused("ServiceID", "only instances can be taken out of rotation: name one")) } else { Ok((node, id)) }
+    if id.is_empty() {
+        Err(refused("ServiceID", "only instances can be taken out of rotation: name one"))
+    } else {
+        Ok((node, id))
+    }
 }
 
 /// Reads the body of a check that is registered by itself, with the id of its instance; without one it is a check of the host.
@@ -70,7 +74,8 @@ pub fn catalog_end(bytes: &[u8]) -> Result<(String, String), SpecError> {
 pub fn check(bytes: &[u8], by: Registrant<'_>) -> Result<(Option<String>, CheckSpec), SpecError> {
     let mut fields = Fields::parse(bytes)?;
     let instance = Some(fields.text("ServiceID")?).filter(|id| !id.is_empty());
-    let mut spec = read_check(fields, by, "")?.ok_or_else(|| refused("TTL", "a check needs exactly one of HTTP, TCP and TTL"))?;
+    let mut spec =
+        read_check(fields, by, "")?.ok_or_else(|| refused("TTL", "a check needs exactly one of HTTP, TCP and TTL"))?;
     if spec.id.is_empty() {
         spec.id.clone_from(&spec.name);
     }
@@ -87,7 +92,8 @@ pub fn check(bytes: &[u8], by: Registrant<'_>) -> Result<(Option<String>, CheckS
 /// As [`service`].
 pub fn check_update(bytes: &[u8]) -> Result<CheckUpdate, SpecError> {
     let mut fields = Fields::parse(bytes)?;
-    let health = fields.health("Status")?.ok_or_else(|| refused("Status", "it must be passing, warning or critical"))?;
+    let health =
+        fields.health("Status")?.ok_or_else(|| refused("Status", "it must be passing, warning or critical"))?;
     Ok(CheckUpdate { health, output: fields.text("Output")? })
 }
 

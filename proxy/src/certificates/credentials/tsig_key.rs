@@ -41,7 +41,8 @@ fn build(name: &Value, secret: &Value, algorithm: Option<&Value>) -> Result<Key,
         // The default of lego.
         None => Algorithm::Sha1,
     };
-    let name = name.text().to_ascii_lowercase().parse().map_err(|_| name.fault("the key's name is not a domain name"))?;
+    let name =
+        name.text().to_ascii_lowercase().parse().map_err(|_| name.fault("the key's name is not a domain name"))?;
 
     Ok(Key::new(algorithm, &secret.base64()?, name, None, None).expect("the default lengths of a signature are valid"))
 }

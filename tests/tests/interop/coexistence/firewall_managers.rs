@@ -199,7 +199,9 @@ fn firewalld_lets_everything_pass_after_the_commands_in_status_and_no_table_of_o
     until("firewalld to reject a question", || {
         sh(&scene.overlay.container("h1c1").view, question).contains("unreachable")
     });
-    until("status to name the questions", || scene.named().iter().any(|found| found.what.contains("containers' queries")));
+    until("status to name the questions", || {
+        scene.named().iter().any(|found| found.what.contains("containers' queries"))
+    });
     scene.mend("published ports");
     scene.mend("drops IPv6 packets");
     scene.mend_bridge();

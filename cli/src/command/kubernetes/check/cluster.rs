@@ -168,7 +168,8 @@ fn mtu(facts: &Facts) -> Finding {
         facts.local_mtus.iter().filter(|(address, _)| is_its(*address)).map(|(_, mtu)| *mtu).min()
     };
     let Some((node, mtu)) = facts.nodes.iter().find_map(|node| Some((node.name(), local_mtu(node)?))) else {
-        let why = format!("the API does not report the nodes' MTU; pods will get the smallest one minus {OVERHEAD} bytes");
+        let why =
+            format!("the API does not report the nodes' MTU; pods will get the smallest one minus {OVERHEAD} bytes");
         return Status::Skipped.because(
             check,
             why,

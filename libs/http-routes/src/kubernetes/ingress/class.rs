@@ -133,7 +133,9 @@ fn scalars<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Annotations, D:
             Value::Null => continue,
             Value::String(text) => text,
             Value::Bool(_) | Value::Number(_) => value.to_string(),
-            _ => return Err(D::Error::custom(format!("the annotation {name} must be a string, not a list or a table"))),
+            _ => {
+                return Err(D::Error::custom(format!("the annotation {name} must be a string, not a list or a table")));
+            }
         };
         annotations.insert(name, text);
     }

@@ -67,8 +67,6 @@ pub enum SecretError {
     NoUserMap(Key),
     #[error("the ConfigMap {0} does not exist, or is not a list of headers within 2 KiB")]
     NoHeaderMap(Key),
-    #[error(
-        "the key of the Secret {secret} does not match its certificate, or is of an unsupported type: {why}"
-    )]
+    #[error("the key of the Secret {secret} does not match its certificate, or is of an unsupported type: {why}")]
     UnusableKey { secret: Key, why: String },
 }

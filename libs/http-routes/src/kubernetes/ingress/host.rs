@@ -223,7 +223,8 @@ impl<'a> Builder<'a> {
         }
 
         for location in self.locations.iter().filter(|it| it.path.path != "/" || it.path.kind == PathKind::Exact) {
-            let consequence = "on its host changes no path, but here makes all paths match as case-insensitive prefixes";
+            let consequence =
+                "on its host changes no path, but here makes all paths match as case-insensitive prefixes";
             self.warn(location, Warning::Differs { name: "rewrite-target".to_owned(), consequence });
         }
     }

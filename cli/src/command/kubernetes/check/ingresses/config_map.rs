@@ -185,9 +185,8 @@ fn carry_balancer(keys: &mut Keys<'_>, class: &mut Counterpart) {
         class.values["proxy"]["keep_forwarded"] = json!(true);
     }
     if let Some(header) = header {
-        let why = format!(
-            "forwarded-for-header is not carried over, so ranges and limits use X-Forwarded-For, not {header}"
-        );
+        let why =
+            format!("forwarded-for-header is not carried over, so ranges and limits use X-Forwarded-For, not {header}");
         class.differs(Scope::All, why);
     }
 }

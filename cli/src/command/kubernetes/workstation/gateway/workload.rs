@@ -103,8 +103,7 @@ fn fault_of(pod: &Value) -> Option<Cause> {
 
     let scheduled = condition(&pod["status"], "PodScheduled");
     if scheduled["status"] == "False" {
-        let next =
-            "free up capacity on a node, or correct nodeSelector, tolerations, hostPorts or resources in the chart's values";
+        let next = "free up capacity on a node, or correct nodeSelector, tolerations, hostPorts or resources in the chart's values";
         return cause(format!("cannot be scheduled: {}", text(&scheduled["message"])), next);
     }
 
