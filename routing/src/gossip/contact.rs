@@ -289,19 +289,22 @@ impl Contacts {
     ///
     /// A member calls a host that is down at all its addresses, and either copy may be read first when the host returns. Following
     /// the other family would move the pair there and back. The host's own first rounds soon show whether that is needed.
-    pub(super) fn prefers_other_family(&self, peers: &Peers, introducer: &Introducer, now: Instant) -> bool {
-        let Some(peer) = peers.get(&introducer.host) else { return false };
-        let addresses = peer.candidates();
-        let is_other_family = addresses.first().is_some_and(|first| first.is_ipv4() != introducer.from.is_ipv4());
-        if !is_other_family || !addresses.contains(&introducer.from) {
+    pub(super) fn defers_other_family(&self, peers: &mut Peers, introducer: &Introducer, now: Instant) -> bool {
+        let Introducer { host, from, .. } = *introducer;
+        let Some(peer) = peers.get_mut(&host) else { return false };
+        let is_other_family = peer.address().is_some_and(|usual| usual.is_ipv4() != from.is_ipv4());
+        if !is_other_family || StreamId::at(from).is_some() {
             return false;
         }
 
-        let is_calling = peer.contact.next.is_some() && peer.contact.turn <= EARLY_ROUNDS && self.crowd < PROBE_CROWD;
+        if peer.contact.next.is_some() && peer.contact.turn <= EARLY_ROUNDS && self.crowd < PROBE_CROWD {
+            // A host that has just started may not know this address, and its next round needs it.
+            peer.add_older_hints(vec![from]);
+            return true;
+        }
+
         // This catches the INTRODUCEs that were under way while the pair found each other.
-        let is_working = peer.is_up_directly()
-            && peer.last_heard.is_some_and(|heard| now.saturating_duration_since(heard) < JUST_HEARD);
-        is_calling || is_working
+        peer.is_up_directly() && peer.last_heard.is_some_and(|heard| now.saturating_duration_since(heard) < JUST_HEARD)
     }
 
     /// Sends the answer to an INTRODUCE.

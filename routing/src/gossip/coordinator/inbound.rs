@@ -210,7 +210,7 @@ impl Gossip {
                 return;
             }
         };
-        if self.contacts.prefers_other_family(&self.transport.peers, &introducer, now) {
+        if self.contacts.defers_other_family(&mut self.transport.peers, &introducer, now) {
             return;
         }
         // The certificate comes first, because it makes an unknown host a member.

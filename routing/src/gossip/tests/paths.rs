@@ -356,8 +356,6 @@ fn return_to_a_call_over_ipv6(seed: u64, broken: &[SocketAddr]) -> Sim {
     sim.restart(0);
     sim.nodes[0].others = vec![v6(0)];
     sim.dead.extend(broken);
-    let (other, now) = (StaticMember { endpoints: vec![address(1), v6(1)], ..member(1) }, sim.now);
-    sim.nodes[0].gossip.set_members(vec![other], now).expect("valid");
     sim.deliver(from, to, &call);
     sim
 }
