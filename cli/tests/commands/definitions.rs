@@ -127,7 +127,7 @@ fn unreached_host_is_named_after_the_line_of_success() {
         ("site add a.test --to web", "the site a.test is active"),
         ("proxy rm edge", "the proxy edge is removed"),
         ("service add new", "service new is defined"),
-        ("service set web --no-public", "service web has no public address"),
+        ("service set web --no-public", "service web no longer has a public address"),
         ("service set web --http", "the rules of service web are active"),
         ("service rm web", "service web is removed"),
         ("egress rm mail", "the egress rule mail is removed"),
