@@ -5,7 +5,6 @@
 mod courtesy;
 
 use std::error::Error;
-use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::networking::v1::ServiceCIDR;
@@ -63,7 +62,8 @@ pub(crate) fn client(mut config: Config) -> Result<Client, ApiError> {
     config.proxy_url = None;
 
     // kube takes the process's provider. rustls chooses none by itself, because a build of the workspace has two.
-    let _ = Arc::unwrap_or_clone(crate::admission::tls::provider()).install_default();
+    #[expect(deprecated, reason = "it lacks post-quantum key exchange, and the other would add a second library")]
+    let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
     let builder = ClientBuilder::try_from(config).map_err(|error| no_credentials(&error))?;
     Ok(builder.with_layer(&tower::layer::layer_fn(Courteous::new)).build())
 }

@@ -37,7 +37,7 @@ mod tests {
             assert_eq!(refused(fine), None, "{fine:?}");
         }
         let why = refused(&[0, -3600, -3601]).unwrap();
-        assert!(why.ends_with("2 of 3 hosts asked: that of h3 is 3600 s behind"), "{why}");
-        assert!(refused(&[61]).unwrap().ends_with("that of h2 is 61 s ahead"));
+        assert!(why.ends_with("2 of 3 hosts queried: the clock of h3 is 3600 s behind"), "{why}");
+        assert!(refused(&[61]).unwrap().ends_with("the clock of h2 is 61 s ahead"));
     }
 }

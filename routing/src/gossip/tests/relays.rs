@@ -150,6 +150,10 @@ fn relay_is_changed_only_for_a_clear_gain() {
 fn routers_without_an_input_filter_are_opened_by_low_ttls() {
     for seed in 0..4 {
         let mut sim = behind(NatKind::Unfiltered, 3, seed);
+        let [first, second] = [1, 2].map(|last| SocketAddr::from(([203, 0, 113, last], address(0).port())));
+        sim.deliver(first, second, b"early");
+        sim.deliver(second, first, b"early");
+
         sim.run_for(SECOND * 30);
         assert!(through(&sim, 2), "early packets have spoiled the ports");
         sim.run_until(SECOND * 60, is_direct);
