@@ -262,7 +262,7 @@ fn thousands_of_mistakes_are_all_named() {
 #[test]
 fn input_beyond_the_limits_is_refused_before_its_tables_are_checked() {
     let many: String = (0..=16_384).map(|number| format!("[site.s{number}]\n")).collect();
-    assert!(parse(&many).unwrap_err()[0].why.contains("room for 16384"));
+    assert!(parse(&many).unwrap_err()[0].why.contains("can store at most 16384"));
 
     let deep = format!("a = {}{}", "[".repeat(40), "]".repeat(40));
     let large = format!("[site.a]\nto = '{}'", "a".repeat(4 << 20));

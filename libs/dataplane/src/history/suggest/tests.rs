@@ -110,7 +110,7 @@ fn replay_lists_what_is_refused_and_newly_allowed_with_the_reason() {
     let expected = [
         (Effect::Forbidden, "any project:shop/web: rule 4: reject tcp/8"),
         (Effect::Forbidden, "h1 project:shop/web: rule 4: reject tcp/8"),
-        (Effect::Forbidden, "project:shop/web domain:nas.lan: no DNS response; "),
+        (Effect::Forbidden, "project:shop/web domain:nas.lan: no DNS response; def"),
         (Effect::Allowed, "project:shop/db 198.51.100.8/32: rule 3: allow tcp/25"),
     ];
     assert_eq!(lines, expected.map(|(effect, line)| (effect, line.to_owned())));
