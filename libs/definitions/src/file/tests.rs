@@ -266,7 +266,7 @@ fn input_beyond_the_limits_is_refused_before_its_tables_are_checked() {
 
     let deep = format!("a = {}{}", "[".repeat(40), "]".repeat(40));
     let large = format!("[site.a]\nto = '{}'", "a".repeat(4 << 20));
-    for (text, words) in [(many.repeat(10), "tables"), (deep, "nested"), (large, "room for 4194304")] {
+    for (text, words) in [(many.repeat(10), "tables"), (deep, "nested"), (large, "can store at most 4194304")] {
         assert!(only_mistake(read(&text)).contains(words), "{words}");
     }
 }
