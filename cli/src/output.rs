@@ -92,7 +92,7 @@ pub(crate) struct Output {
     pub(crate) json: bool,
     pub(crate) quiet: bool,
     terminal: Terminal,
-    /// The lines about the ways that the command has opened and closed.
+    /// The lines about the entry points that the command has opened and closed.
     effects: Vec<String>,
     out: BufWriter<Box<dyn Write + Send + Sync>>,
 }
@@ -112,7 +112,7 @@ impl Output {
         Ok(self.out.flush()?)
     }
 
-    /// Keeps lines about opened and closed ways for the JSON's notes, or for standard error.
+    /// Keeps lines about opened and closed entry points for the JSON's notes, or for standard error.
     pub(crate) fn add_effects(&mut self, mut effects: Vec<String>) {
         // A command may check a change before it makes it.
         effects.retain(|effect| !self.effects.contains(effect));

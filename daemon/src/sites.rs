@@ -24,7 +24,7 @@ const VERSION: u16 = 1;
 pub(crate) struct SiteState {
     /// The last plan.
     pub(crate) plan: ArcSwap<Plan>,
-    /// Wakes the watch for new ways after each plan.
+    /// Wakes the watch for new entry points after each plan.
     pub(crate) planned: Notify,
     /// The director's input.
     pub(crate) facts: watch::Sender<Arc<ProxyFacts>>,

@@ -29,7 +29,7 @@ pub(crate) struct ServiceDefaults {
     pub(crate) member_ports: BTreeMap<Option<u16>, BTreeSet<u16>>,
 }
 
-/// The way in which a container was made.
+/// How a container was made.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) enum Origin {
     /// Without compose.

@@ -23,64 +23,64 @@ use proptest::test_runner::{Config, RngSeed, TestCaseError, TestError, TestRunne
 use self::comparison::Comparison;
 use self::difference::Difference;
 use self::script::{Body, Course, Exchange, Field, Framing, Part};
-use self::setup::{Protocols, Setup, Way};
+use self::setup::{Protocols, Setup, TestMode};
 
 const DEFAULT_CASES: u32 = 24;
 const MAX_SHRINK_STEPS: u32 = 1000;
 
 #[test]
 fn http1_through_a_site_arrives_as_sent() {
-    assert_transparent(Way::Site, Protocols::Http1);
+    assert_transparent(TestMode::Site, Protocols::Http1);
 }
 
 #[test]
 fn http2_through_a_site_arrives_as_sent() {
-    assert_transparent(Way::Site, Protocols::Http2);
+    assert_transparent(TestMode::Site, Protocols::Http2);
 }
 
 #[test]
 fn http2_translated_by_a_site_arrives_as_sent() {
-    assert_transparent(Way::Site, Protocols::Http2ToHttp1);
+    assert_transparent(TestMode::Site, Protocols::Http2ToHttp1);
 }
 
 #[test]
 fn http1_through_a_gateway_arrives_as_sent() {
-    assert_transparent(Way::Gateway, Protocols::Http1);
+    assert_transparent(TestMode::Gateway, Protocols::Http1);
 }
 
 #[test]
 fn http2_through_a_gateway_arrives_as_sent() {
-    assert_transparent(Way::Gateway, Protocols::Http2);
+    assert_transparent(TestMode::Gateway, Protocols::Http2);
 }
 
 #[test]
 fn http2_translated_by_a_gateway_arrives_as_sent() {
-    assert_transparent(Way::Gateway, Protocols::Http2ToHttp1);
+    assert_transparent(TestMode::Gateway, Protocols::Http2ToHttp1);
 }
 
 #[test]
 fn http1_through_the_mesh_arrives_as_sent() {
-    assert_transparent(Way::Mesh, Protocols::Http1);
+    assert_transparent(TestMode::Mesh, Protocols::Http1);
 }
 
 #[test]
 fn http2_through_the_mesh_arrives_as_sent() {
-    assert_transparent(Way::Mesh, Protocols::Http2);
+    assert_transparent(TestMode::Mesh, Protocols::Http2);
 }
 
 #[test]
 fn http2_translated_by_the_mesh_arrives_as_sent() {
-    assert_transparent(Way::Mesh, Protocols::Http2ToHttp1);
+    assert_transparent(TestMode::Mesh, Protocols::Http2ToHttp1);
 }
 
 #[test]
 fn http1_under_a_rule_on_audit_arrives_as_sent() {
-    assert_transparent(Way::Audit, Protocols::Http1);
+    assert_transparent(TestMode::Audit, Protocols::Http1);
 }
 
 #[test]
 fn http2_under_a_rule_on_audit_arrives_as_sent() {
-    assert_transparent(Way::Audit, Protocols::Http2);
+    assert_transparent(TestMode::Audit, Protocols::Http2);
 }
 
 /// Few generated scripts have this order of events.
@@ -96,7 +96,7 @@ fn trailers_long_after_the_response_arrive_in_the_mesh() {
     let script = [exchange];
 
     for protocols in [Protocols::Http1, Protocols::Http2, Protocols::Http2ToHttp1] {
-        let diff = Comparison::start(Setup { way: Way::Mesh, protocols }, "").diff(&script);
+        let diff = Comparison::start(Setup { mode: TestMode::Mesh, protocols }, "").diff(&script);
         assert!(diff.is_empty(), "{protocols:?}:\n{diff}");
     }
 }
@@ -113,7 +113,7 @@ fn rule_that_changes_exchanges_fails_the_comparison() {
 
     for protocols in [Protocols::Http1, Protocols::Http2, Protocols::Http2ToHttp1] {
         for (keys, expected) in changes {
-            let comparison = Comparison::start(Setup { way: Way::Site, protocols }, keys);
+            let comparison = Comparison::start(Setup { mode: TestMode::Site, protocols }, keys);
             let diff = comparison.diff(&[Exchange::get()]);
             assert!(diff.to_lowercase().contains(expected), "{protocols:?} with {keys}:\n{diff}");
         }
@@ -130,8 +130,8 @@ fn manual_lists_exactly_the_allowed_differences() {
     assert_eq!(listed, Difference::ALL.map(Difference::name));
 }
 
-fn assert_transparent(way: Way, protocols: Protocols) {
-    let setup = Setup { way, protocols };
+fn assert_transparent(mode: TestMode, protocols: Protocols) {
+    let setup = Setup { mode, protocols };
     let comparison = Comparison::start(setup, "");
 
     let mut config = Config { failure_persistence: None, max_shrink_iters: MAX_SHRINK_STEPS, ..Config::default() };
@@ -139,10 +139,10 @@ fn assert_transparent(way: Way, protocols: Protocols) {
         config.cases = DEFAULT_CASES;
     }
 
-    // The ways share most of their code, so each gets other scripts.
+    // The modes share most of their code, so each gets other scripts.
     let seed = config.rng_seed;
     if let RngSeed::Fixed(number) = &mut config.rng_seed {
-        *number ^= (way as u64) << 32;
+        *number ^= (mode as u64) << 32;
     }
 
     let result = TestRunner::new(config).run(&generate::script(setup), |script| {

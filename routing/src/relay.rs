@@ -16,7 +16,7 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// The smallest burst, in bytes: four runs of datagrams.
 const MIN_BURST: u64 = 256 << 10;
 
-/// A proven way to a member that needs no relay: its UDP address, or a stream.
+/// A proven path to a member that needs no relay: its UDP address, or a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hop {
     /// Where datagrams go.
@@ -32,7 +32,7 @@ pub struct Hop {
 pub struct Neighbour {
     /// Its id.
     pub host: HostId,
-    /// The way to it, if there is one and it uses relays.
+    /// The path to it, if there is one and it uses relays.
     pub hop: Option<Hop>,
     /// Another address at which it has answered, while it moves between a stream and UDP.
     pub next_address: Option<SocketAddr>,

@@ -128,7 +128,7 @@ pub struct Service {
     pub external: Option<Box<External>>,
 }
 
-/// The ways into a Service from outside the cluster. Each leads to the ClusterIP of its family.
+/// A Service's entry points for clients outside the cluster. Each leads to the ClusterIP of its family.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct External {
     /// Its NodePorts, matched with the Service's ports by name and protocol.

@@ -1,4 +1,4 @@
-//! Has the daemon say which ways a command's changes open and close, or refuse those that open any.
+//! Has the daemon say which entry points a command's changes open and close, or refuse those that open any.
 
 use overlay_control::api::{ApiError, Assessed, Request, Response};
 use overlay_control::codes::Code;
@@ -7,7 +7,7 @@ use super::{Context, retry};
 use crate::args::Command;
 use crate::output::Failure;
 
-/// What a command asks about the ways that it opens.
+/// The check that a command requests for the entry points that it opens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Assessment {
     Off,

@@ -1,8 +1,8 @@
-//! `overlayctl exposure`: every way into the cluster, or all that one source can reach.
+//! `overlayctl exposure`: every entry point of the cluster, or all that one source can reach.
 
 use std::collections::BTreeMap;
 
-use overlay_control::api::{ExposedWay, Exposure, Openness, call};
+use overlay_control::api::{EntryPoint, Exposure, Openness, call};
 use overlay_control::codes::{Code, exit};
 use overlay_control::{ApiError, first_names};
 use serde_json::json;
@@ -46,7 +46,9 @@ pub(super) fn print(output: &mut Output, Exposure { ways, unanswered, mut notes 
     if ways.is_empty() {
         output.note("nothing is open")?;
     } else {
-        let is_open = |who: &str| ways.iter().any(|way| way.openness == Openness::Anybody && way.who == who);
+        let is_open = |who: &str| {
+            ways.iter().any(|entry_point| entry_point.openness == Openness::Anybody && entry_point.who == who)
+        };
         let style =
             |column: &str, cell: &str| if column == "WHO" && is_open(cell) { Style::Warning } else { Style::Plain };
         output.styled_table(&table(&ways), style)?;
@@ -63,16 +65,16 @@ pub(super) fn print(output: &mut Output, Exposure { ways, unanswered, mut notes 
     Ok(code)
 }
 
-fn table(ways: &[ExposedWay]) -> Table {
+fn table(entry_points: &[EntryPoint]) -> Table {
     let mut table = Table::new(&["WHO", "WAY", "HOSTS", "LEADS TO", "DECIDED BY"]).with_optional(&["HOSTS"]);
-    for way in ways {
-        let name = if way.name == way.who { String::new() } else { format!(" {}", way.name) };
+    for entry_point in entry_points {
+        let name = if entry_point.name == entry_point.who { String::new() } else { format!(" {}", entry_point.name) };
         table.row(vec![
-            way.who.clone(),
-            format!("{}{name}", way.kind.name()),
-            first_names(&way.hosts),
-            way.destination(),
-            way.decided_by.join("; "),
+            entry_point.who.clone(),
+            format!("{}{name}", entry_point.kind.name()),
+            first_names(&entry_point.hosts),
+            entry_point.destination(),
+            entry_point.decided_by.join("; "),
         ]);
     }
     table

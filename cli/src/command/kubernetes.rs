@@ -1,7 +1,7 @@
 //! `overlayctl kubernetes`. The cluster is reached through `kubectl`, which knows every way of logging in.
 
 mod check;
-mod ingress_ways;
+mod ingress_exposure;
 mod installed;
 mod kubectl;
 mod node_listeners;
@@ -58,7 +58,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Kubernetes) -> Outcome {
         Kubernetes::SelftestPod => selftest::pod::serve(),
         Kubernetes::SelftestHere => selftest::pod::probe(context.output),
         Kubernetes::GatewayHere => gateway_report(context),
-        Kubernetes::ExposureHere => ingress_ways::run_here(context),
+        Kubernetes::ExposureHere => ingress_exposure::run_here(context),
         Kubernetes::Remove(removal) => remove::run(context.output, &removal),
         Kubernetes::Policy(KubernetesPolicy::Try(words)) => policy::run(context.output, &words),
         Kubernetes::Policy(KubernetesPolicy::TryHere) => policy::run_here(context),

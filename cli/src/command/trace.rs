@@ -6,9 +6,9 @@ mod gateway;
 mod mesh;
 mod request;
 mod source;
+mod tracer;
 mod url;
 mod visitor;
-mod way;
 
 use std::time::Instant;
 
@@ -181,8 +181,12 @@ fn watch(output: &mut Output, client: &mut Client, words: &Words) -> Result<(), 
             if output.json {
                 output.stream("trace-packet", packet)?;
             } else {
-                let way = if packet.outbound { "out" } else { "in" };
-                output.line(&format!("  live  {way:<3} {:>5} bytes  {}", packet.length, capture::describe(packet)))?;
+                let direction = if packet.outbound { "out" } else { "in" };
+                output.line(&format!(
+                    "  live  {direction:<3} {:>5} bytes  {}",
+                    packet.length,
+                    capture::describe(packet)
+                ))?;
             }
         }
         output.flush()?;

@@ -1,6 +1,6 @@
 //! `overlayctl trace` in the pod of the gateway's controller, where no daemon answers.
 
-use overlay_control::api::{ApiError, GatewayWay, Request, Response, SiteRequest};
+use overlay_control::api::{ApiError, GatewayRouting, Request, Response, SiteRequest};
 use overlay_control::codes::{Code, exit};
 use overlay_routes::gateway::{Backend, RouteRule, SiteRules};
 use overlay_routes::matching::RegexOrder;
@@ -19,17 +19,17 @@ fn to_web() -> RouteRule {
 fn expect(rule: RouteRule, request: &str, exit: u8, part: &str) {
     let site = SiteRules::new(RegexOrder::default(), vec![[rule].into()]);
     let instance = json!({ "id": "web-1", "host": "n1", "address": "10.244.0.5:80", "weight": 1 });
-    let way = GatewayWay {
+    let gateway = GatewayRouting {
         gateway: "IngressClass overlay".to_owned(),
         proxies: 2,
         sites: vec![("shop.test".to_owned(), site.text().to_owned())],
         pools: serde_json::from_value(json!({ "shop/web:80": [instance] })).expect("a pool"),
-        ..GatewayWay::default()
+        ..GatewayRouting::default()
     };
     let controller = Daemon::current(move |request| match request {
         Request::Site(SiteRequest::Gateways { host, .. }) => {
-            let ways = Vec::from_iter((host == "shop.test").then(|| way.clone()));
-            Ok(vec![Response::GatewayWays(Some(ways))])
+            let gateways = Vec::from_iter((host == "shop.test").then(|| gateway.clone()));
+            Ok(vec![Response::GatewayWays(Some(gateways))])
         }
         _ => Err(ApiError::new(Code::Usage, "this is not a daemon", "", "")),
     });

@@ -232,7 +232,7 @@ section! {
 }
 
 section! {
-    /// The ways to members without a direct path.
+    /// The indirect paths to members that have no direct one.
     pub struct Relay in "relay" {
         /// Whether this host's traffic may pass through other members.
         uses: bool {

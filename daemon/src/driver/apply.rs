@@ -231,7 +231,7 @@ impl Driver {
         let path = &self.parts.packet_path;
         let tables = &path.shared.snapshot.load().tables;
         let is_meant = |client, server| {
-            tables.egress.way_out(client, server).is_some_and(|way| addresses.contains(&way.address))
+            tables.egress.way_out(client, server).is_some_and(|egress| addresses.contains(&egress.address))
                 && tables.is_own_container(client)
                 && tables.is_outside(server)
         };

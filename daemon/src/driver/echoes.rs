@@ -81,7 +81,7 @@ pub(super) fn probe(
             director.handle_input(Input::DataPathLost(member.host), now);
             gossip.note_data_path(member.host, DataPath::Fails, now);
             if let Some(endpoint) = member.endpoint.filter(|_| member.state.is_reachable()) {
-                // The tunnel may have been led astray by a packet that came another way.
+                // The tunnel may have been redirected by a packet that took another path.
                 move_path(&parts.peer_table, gossip, member.host, endpoint);
             }
             if before != after {

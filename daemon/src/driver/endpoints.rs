@@ -43,7 +43,7 @@ pub(crate) struct Underlay {
     /// Addresses that others may reach.
     found: BTreeSet<IpAddr>,
     /// The source address that the kernel uses towards each address of a member.
-    ways: BTreeMap<SocketAddr, IpAddr>,
+    source_addresses: BTreeMap<SocketAddr, IpAddr>,
     last_scan: Option<Instant>,
     lookups: Lookups,
     slow: SlowListing,
@@ -77,12 +77,17 @@ impl Underlay {
 
     /// This host's endpoints under a configuration that is about to be applied.
     pub(super) fn endpoints_under(&self, config: &Config, parts: &DriverParts) -> Vec<SocketAddr> {
-        self.endpoints(config, parts, &ways(config, &parts.gossip_view.view.load().members))
+        self.endpoints(config, parts, &source_addresses(config, &parts.gossip_view.view.load().members))
     }
 
-    fn endpoints(&self, config: &Config, parts: &DriverParts, ways: &BTreeMap<SocketAddr, IpAddr>) -> Vec<SocketAddr> {
+    fn endpoints(
+        &self,
+        config: &Config,
+        parts: &DriverParts,
+        source_addresses: &BTreeMap<SocketAddr, IpAddr>,
+    ) -> Vec<SocketAddr> {
         let configured = names::configured(config, &self.lookups, &parts.gossip_view.own_endpoints.load());
-        combine(configured, endpoints_of(config, ways, &self.found, &parts.kubernetes.underlay()))
+        combine(configured, endpoints_of(config, source_addresses, &self.found, &parts.kubernetes.underlay()))
     }
 
     /// The time of the scan after a notification.
@@ -96,8 +101,8 @@ impl Underlay {
         self.lookups.point_to_members(parts, gossip, Instant::now());
         let config = parts.settings.config.load_full();
         let view = parts.gossip_view.view.load_full();
-        let ways = ways(&config, &view.members);
-        let sources: BTreeSet<IpAddr> = ways.values().copied().collect();
+        let source_addresses = source_addresses(&config, &view.members);
+        let sources: BTreeSet<IpAddr> = source_addresses.values().copied().collect();
         let began = Instant::now();
         if let Some(uplinks) = &self.uplinks {
             // Members that were reached from an address return to it after an outage, as long as it is published.
@@ -113,10 +118,11 @@ impl Underlay {
         let reflexive = if config.detects_endpoints() { ReflexiveUse::Publish } else { ReflexiveUse::Ignore };
         let local = self.found.union(&sources).copied().collect();
         gossip.set_local_addresses(local, reflexive, now);
-        let endpoints = self.endpoints(&config, parts, &ways);
-        let is_other = |(to, source): (&SocketAddr, &IpAddr)| self.ways.get(to).is_some_and(|before| before != source);
-        let is_rerouted = ways.iter().any(is_other);
-        self.ways = ways;
+        let endpoints = self.endpoints(&config, parts, &source_addresses);
+        let is_other =
+            |(to, source): (&SocketAddr, &IpAddr)| self.source_addresses.get(to).is_some_and(|before| before != source);
+        let is_rerouted = source_addresses.iter().any(is_other);
+        self.source_addresses = source_addresses;
         let is_moved = endpoints != **parts.gossip_view.own_endpoints.load();
         if is_moved {
             if !is_first {
@@ -185,7 +191,7 @@ fn ours(config: &Config) -> Ours {
 }
 
 /// The sources the kernel uses towards the members.
-fn ways(config: &Config, known: &[MemberView]) -> BTreeMap<SocketAddr, IpAddr> {
+fn source_addresses(config: &Config, known: &[MemberView]) -> BTreeMap<SocketAddr, IpAddr> {
     let mut towards: Vec<SocketAddr> = config.members.iter().filter_map(|member| member.endpoint).collect();
     if config.role == Role::Certified {
         // Members that are not known yet come from anywhere.
@@ -200,7 +206,7 @@ fn ways(config: &Config, known: &[MemberView]) -> BTreeMap<SocketAddr, IpAddr> {
 #[must_use]
 pub(crate) fn own_endpoints(config: &Config, earlier: &[SocketAddr], of_node: &[IpAddr]) -> Vec<SocketAddr> {
     let configured = names::configured(config, &Lookups::default(), earlier);
-    combine(configured, endpoints_of(config, &ways(config, &[]), &BTreeSet::new(), of_node))
+    combine(configured, endpoints_of(config, &source_addresses(config, &[]), &BTreeSet::new(), of_node))
 }
 
 /// The configured endpoints, and then as many of the detected ones as there is room for.
@@ -217,7 +223,7 @@ fn combine(mut configured: Vec<SocketAddr>, mut detected: Vec<SocketAddr>) -> Ve
 /// then IPv4.
 fn endpoints_of(
     config: &Config,
-    ways: &BTreeMap<SocketAddr, IpAddr>,
+    source_addresses: &BTreeMap<SocketAddr, IpAddr>,
     found: &BTreeSet<IpAddr>,
     of_node: &[IpAddr],
 ) -> Vec<SocketAddr> {
@@ -226,17 +232,18 @@ fn endpoints_of(
     }
     // The usual route is the default route, or the route to a member if the file lists the members.
     let is_usual = |to: &SocketAddr| config.role != Role::Certified || ANYWHERE.contains(to);
-    let usual: BTreeSet<IpAddr> = ways.iter().filter(|(to, _)| is_usual(to)).map(|(_, source)| *source).collect();
+    let usual: BTreeSet<IpAddr> =
+        source_addresses.iter().filter(|(to, _)| is_usual(to)).map(|(_, source)| *source).collect();
     let is_trusted = |ip: &IpAddr| config.overlay.trusted_underlay.iter().any(|prefix| prefix.contains(*ip));
     let rank = |ip: &IpAddr| (!is_trusted(ip), !of_node.contains(ip), !usual.contains(ip), *ip);
-    let ranked: BTreeSet<_> = ways.values().chain(found).chain(of_node).map(rank).collect();
+    let ranked: BTreeSet<_> = source_addresses.values().chain(found).chain(of_node).map(rank).collect();
     let mut all: Vec<IpAddr> = ranked.into_iter().map(|(.., ip)| ip).collect();
     let of_families = [true, false].map(|ipv4| all.iter().copied().find(|ip| ip.is_ipv4() == ipv4));
     let is_full = all.len() > MAX_OWN;
     // One address per family comes first. Addresses in use are kept if not all fit.
     all.sort_by_key(|ip| {
         let leads = of_families.contains(&Some(*ip));
-        (!leads, !leads && is_full && !ways.values().any(|source| source == ip))
+        (!leads, !leads && is_full && !source_addresses.values().any(|source| source == ip))
     });
     all.truncate(MAX_OWN);
     all.into_iter().map(|ip| SocketAddr::new(ip, config.overlay.listen_port)).collect()
@@ -264,11 +271,12 @@ mod tests {
             config.overlay.trusted_underlay =
                 self.trusted.iter().map(|prefix| prefix.parse().expect("a prefix")).collect();
             let member = |at: usize| SocketAddr::from(([203, 0, 113, at as u8], 51821));
-            let mut ways: BTreeMap<SocketAddr, IpAddr> =
+            let mut source_addresses: BTreeMap<SocketAddr, IpAddr> =
                 addresses(towards_members).into_iter().enumerate().map(|(at, source)| (member(at), source)).collect();
-            ways.extend(addresses(self.default).into_iter().map(|ip| (ANYWHERE[usize::from(ip.is_ipv6())], ip)));
+            source_addresses
+                .extend(addresses(self.default).into_iter().map(|ip| (ANYWHERE[usize::from(ip.is_ipv6())], ip)));
             let found = addresses(self.found).into_iter().collect();
-            endpoints_of(&config, &ways, &found, &[]).iter().map(SocketAddr::ip).collect()
+            endpoints_of(&config, &source_addresses, &found, &[]).iter().map(SocketAddr::ip).collect()
         }
 
         /// The first, wherever members are reached.
@@ -334,8 +342,8 @@ mod tests {
     #[test]
     fn network_on_which_the_file_names_members_leads() {
         let host = Host { trusted: &[], default: &[], found: &FOUND };
-        for way in FOUND {
-            assert_eq!(host.order(Role::Static, &[way])[0], addresses(&[way])[0]);
+        for source in FOUND {
+            assert_eq!(host.order(Role::Static, &[source])[0], addresses(&[source])[0]);
         }
     }
 

@@ -38,12 +38,12 @@ impl GossipLog {
                 (Info, "member-moved", *host, format!("authentic datagrams come from {endpoint}"))
             }
             GossipEvent::PathChanged { host, bypass } => {
-                let way = match bypass {
+                let description = match bypass {
                     Some(Bypass::Relay(relay)) => format!("through the relay {}", name(*relay)),
                     Some(Bypass::Stream(_)) => "over TCP".to_owned(),
                     None => "directly".to_owned(),
                 };
-                (Info, "member-path", *host, format!("it is reached {way}"))
+                (Info, "member-path", *host, format!("it is reached {description}"))
             }
             GossipEvent::StandingChanged { host, standing } => {
                 (Warn, "certificate", *host, format!("its certificate is now {standing:?}").to_lowercase())

@@ -21,7 +21,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(10);
 /// In a large cluster the pause is this much for each member, so that a host makes at most ten checks a second.
 const PER_MEMBER: Duration = Duration::from_millis(100);
 /// The most concurrent checks. After a fault in a large cluster, some paths then recover early rather than all late.
-const UNDER_WAY: usize = 32;
+const MAX_IN_FLIGHT: usize = 32;
 /// The most checks started per turn, which spreads them over time.
 const BEGUN: usize = 8;
 
@@ -44,8 +44,8 @@ impl PathProbes {
         self.next %= paths.len();
         paths.rotate_left(self.next);
         let mut has_changed = false;
-        let under_way = paths.iter().filter(|path| path.is_checking).count();
-        let mut room = UNDER_WAY.saturating_sub(under_way).min(BEGUN);
+        let in_flight = paths.iter().filter(|path| path.is_checking).count();
+        let mut room = MAX_IN_FLIGHT.saturating_sub(in_flight).min(BEGUN);
         for path in &paths {
             let may_begin = room > 0;
             self.next += usize::from(may_begin);

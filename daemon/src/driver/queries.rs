@@ -20,7 +20,7 @@ const AT_ONCE: usize = 8;
 const AT_ONCE_OF_ONE: usize = 4;
 /// The questions that are answered: at most 3.2 MB a second, which leaves gossip its time.
 const QUESTIONS: Rate = Rate { per_second: 200, burst: 200 };
-/// Own questions under way, at most. Their answers fit the queue of gossip's datagrams.
+/// Own questions in flight, at most. Their answers fit the queue of gossip's datagrams.
 const ASKED: usize = 64;
 
 /// Works out the answer to a member's question. An `Err` is a refusal, which is ready at once and takes nothing from the limits.

@@ -22,7 +22,7 @@ pub(crate) struct Traces {
     answer: AnswerTrace,
 }
 
-/// Works out this host's part of the way of a packet that a member asks about.
+/// Works out this host's part of the path of a packet that a member asks about.
 pub(crate) type AnswerTrace =
     Box<dyn Fn(HostId, TracedPacket) -> futures_util::future::BoxFuture<'static, TraceAnswer> + Send + Sync>;
 

@@ -69,7 +69,7 @@ impl FlowWatch {
         Naming { zone: self.name_state.zone.load_full(), identities, services: shared.services.load_full(), shared }
     }
 
-    /// Remembers the workers' sightings, and counts `lost` flows that found no room on their way here.
+    /// Remembers the workers' sightings, and counts `lost` flows that did not fit a table or queue on their way here.
     pub(crate) fn record(&self, batches: &[SightingBatch], lost: u64, tables: &Tables) {
         let (naming, now_ms, mut log) = (self.naming(), unix_ms(), self.log.lock());
         let seen = |tuple: &Tuple, verdict, why, count: u32| Seen {

@@ -138,9 +138,10 @@ mod tests {
 
     #[test]
     fn text_from_elsewhere_never_becomes_markup() {
-        for way in ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write", "DOMParser", "eval(", "Function("]
+        for sink in
+            ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write", "DOMParser", "eval(", "Function("]
         {
-            assert!(FILES.iter().all(|(.., text)| !text.contains(way)), "{way}");
+            assert!(FILES.iter().all(|(.., text)| !text.contains(sink)), "{sink}");
         }
         assert!(FILES.iter().any(|(_, text)| text.contains("createTextNode")));
     }

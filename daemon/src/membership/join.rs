@@ -47,20 +47,20 @@ fn parse(text: &str) -> Result<Token, ApiError> {
     })
 }
 
-/// The ways to ask besides UDP to the token's addresses.
+/// The transports to try besides UDP to the token's addresses.
 #[derive(Debug, Default)]
-pub(crate) struct OtherWays {
+pub(crate) struct JoinFallbacks {
     /// More addresses. Port 0 stands for the token's UDP port and for TCP 443.
     pub(crate) at: Vec<SocketAddr>,
     pub(crate) proxy: Option<Proxy>,
 }
 
-/// Asks the issuer that a token names; nothing is stored yet. Without `other_ways`, only UDP is used.
+/// Asks the issuer that a token names; nothing is stored yet. Without `fallbacks`, only UDP is used.
 ///
 /// # Errors
 /// When the token is invalid, the issuer refuses, or nobody answers.
 pub(crate) async fn join(
-    (text, other_ways): (&str, Option<OtherWays>),
+    (text, fallbacks): (&str, Option<JoinFallbacks>),
     identity: &IdentityKey,
     name: &str,
     config: &Config,
@@ -72,7 +72,7 @@ pub(crate) async fn join(
 
     let udp_port = token.endpoints.first().map_or(config.overlay.listen_port, SocketAddr::port);
     let (mut listeners, mut proxy) = (BTreeSet::new(), None);
-    if let Some(OtherWays { at, proxy: given }) = other_ways {
+    if let Some(JoinFallbacks { at, proxy: given }) = fallbacks {
         let with_port =
             |at: &SocketAddr, usual| SocketAddr::new(at.ip(), if at.port() == 0 { usual } else { at.port() });
         listeners.extend(at.iter().take(MAX_AT).map(|at| with_port(at, HTTPS_PORT)));

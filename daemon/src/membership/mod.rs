@@ -25,7 +25,7 @@ pub(crate) use backup::decode_export;
 pub(crate) use found::{found, restore};
 pub(crate) use issuer::EphemeralWatch;
 pub(crate) use issuer::IssuerTask;
-pub(crate) use join::{OtherWays, is_refusal, join};
+pub(crate) use join::{JoinFallbacks, is_refusal, join};
 pub(crate) use keeper::{keep, save_epoch};
 pub(crate) use leave::leave;
 pub(crate) use messages::{AuthorityPiece, IssuerRequest, IssuerView, RecoveryOrder, RightsWork, Unrenewed, Work};

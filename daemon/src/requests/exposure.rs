@@ -1,4 +1,4 @@
-//! `overlayctl exposure`, and the events about ways that open on this host.
+//! `overlayctl exposure`, and the events about entry points that open on this host.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,9 +19,9 @@ use crate::health::events::EventLog;
 
 /// How long other hosts may take to report.
 const REPORT_TIME: Duration = Duration::from_secs(6);
-/// The time for which changes are gathered before the next look for new ways.
+/// The time for which changes are gathered before the next look for new entry points.
 const GATHER: Duration = Duration::from_secs(1);
-/// The most ways of one look that get an event each.
+/// The most entry points of one look that get an event each.
 const MAX_EVENTS: usize = 20;
 
 #[derive(Debug)]
@@ -78,7 +78,7 @@ impl ExposureRequests {
         Ok(addresses)
     }
 
-    /// Records an event for each way that opens to this host's containers, or through its proxy.
+    /// Records an event for each entry point that opens to this host's containers, or through its proxy.
     pub(crate) async fn watch(self: Arc<Self>, mut stopped: watch::Receiver<bool>) {
         let reader = &self.scene_reader;
         let mut changes = reader.host_reader.subscribe();
@@ -112,8 +112,8 @@ impl ExposureRequests {
         let report = self.scene_reader.report(scene.clone()).await?;
         let (opened, known) = on_thread(move || (known.update(&scene, report, is_planned), known)).await?;
 
-        for way in opened.iter().take(MAX_EVENTS) {
-            self.events.info("way-opened", Some(&way.name), format!("it opens {way}"));
+        for entry_point in opened.iter().take(MAX_EVENTS) {
+            self.events.info("way-opened", Some(&entry_point.name), format!("it opens {entry_point}"));
         }
         if let Some(more) = opened.len().checked_sub(MAX_EVENTS).filter(|more| *more > 0) {
             self.events.info("way-opened", None, format!("{more} more ways have opened; see `overlayctl exposure`"));

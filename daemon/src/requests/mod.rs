@@ -191,9 +191,9 @@ impl Api {
                 Ok(self.policy_requests.policy_test(&test, async |called| self.tracer.at_own_port(&called).await).await)
             }
             Request::DomainTest(test) => {
-                let way = self.tracer.to_domain(&test).await?;
-                let (ends, first) = ([way.tuple.src, way.tuple.dst], vec![format!("dns: {}", way.query)]);
-                Ok(self.policy_requests.verdict(&way.tables, ends, &way.tuple, &way.steps, first))
+                let path = self.tracer.to_domain(&test).await?;
+                let (ends, first) = ([path.tuple.src, path.tuple.dst], vec![format!("dns: {}", path.query)]);
+                Ok(self.policy_requests.verdict(&path.tables, ends, &path.tuple, &path.steps, first))
             }
             Request::Limit(request) => self.rates.limit(request).await,
             Request::Trace(request) => self.tracer.trace(&request).await,

@@ -576,8 +576,8 @@ impl Tracer {
                 Some("attach the container (`overlayctl endpoint add`), or use the address it has".to_owned());
             return refused;
         }
-        if let Some(way) = tables.egress.way_out(src, dst).filter(|_| tables.is_outside(dst)) {
-            return step(name, TraceOutcome::Pass, format!("out of the overlay, with the source {}", way.address));
+        if let Some(egress) = tables.egress.way_out(src, dst).filter(|_| tables.is_outside(dst)) {
+            return step(name, TraceOutcome::Pass, format!("out of the overlay, with the source {}", egress.address));
         }
         if tables.is_on_flannel(dst) {
             return step(name, TraceOutcome::Pass, "to flannel, which carries it unencrypted".to_owned());

@@ -1,4 +1,4 @@
-//! Requests that show traffic: captures, tracked flows, `flow watch`, and the ways that it can take.
+//! Requests that show traffic: captures, tracked flows, `flow watch`, and the paths that it can take.
 
 pub(super) mod assessment;
 pub(super) mod capture;

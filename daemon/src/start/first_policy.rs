@@ -102,7 +102,7 @@ mod tests {
                 kind: HostKind::Plain,
             };
             let table = first_host_policy(&config, &policy.parse().expect("a policy"), own);
-            let rules = table.rules(overlay_dataplane::HostWay::ToHost);
+            let rules = table.rules(overlay_dataplane::HostDirection::ToHost);
             assert_eq!(rules.iter().any(|rule| rule.action == Action::Allow), is_open, "{policy}");
         }
     }

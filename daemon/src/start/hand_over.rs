@@ -92,7 +92,7 @@ pub(super) async fn take(
     driver.load(inheritance.state().await?);
     // Handshakes that went to an outdated key or relay say nothing about this daemon. The trial still tests those members.
     let view = parts.gossip_view.view.load_full();
-    silent.retain(|member| way_to(*member, &view_before) == way_to(*member, &view));
+    silent.retain(|member| handshake_path_to(*member, &view_before) == handshake_path_to(*member, &view));
     inheritance.excuse(&silent)?;
     if process.signals.stop().now_or_never().is_some() {
         return Err(failure("the successor was told to stop", "a signal came before the switch"));
@@ -117,19 +117,19 @@ pub(super) async fn take(
 
 /// The facts that a handshake with a member depends on.
 #[derive(PartialEq, Eq)]
-struct Way {
+struct HandshakePath {
     boot_epoch: Option<u64>,
     bypass: Option<Bypass>,
     relay_boot_epoch: Option<u64>,
 }
 
-fn way_to(host: HostId, view: &View) -> Way {
+fn handshake_path_to(host: HostId, view: &View) -> HandshakePath {
     let member = |host: HostId| view.members.iter().find(|member| member.host == host);
     let boot_epoch = |host: HostId| Some(member(host)?.host_record.as_ref()?.boot_epoch);
 
     let bypass = member(host).and_then(|member| member.bypass);
     let relay_boot_epoch = if let Some(Bypass::Relay(relay)) = bypass { boot_epoch(relay) } else { None };
-    Way { boot_epoch: boot_epoch(host), bypass, relay_boot_epoch }
+    HandshakePath { boot_epoch: boot_epoch(host), bypass, relay_boot_epoch }
 }
 
 /// The members that data probes come back from.

@@ -40,7 +40,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     if let Err(refusal) = process.rivals.check_start(&config, &process.store).await
         && inheritance.is_none()
     {
-        return Ok(give_way(process, refusal));
+        return Ok(yield_identity(process, refusal));
     }
     let Assembled { parts, shared_settings, mut driver, ports, threads, writers, plumbing_thread, left } =
         assemble_member(process, config, inheritance.as_mut()).await?;
@@ -116,7 +116,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
         End::Left => Next::Standby(None),
         End::Displaced(presence) => match process.rivals.reclaim(presence) {
             Ok(()) => Next::TakeBack,
-            Err(refusal) => give_way(process, refusal),
+            Err(refusal) => yield_identity(process, refusal),
         },
         End::Failed(error) => Next::Failed(error),
         End::Replaced(successor, why) => {
@@ -127,7 +127,7 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
     })
 }
 
-fn give_way(process: &Process, refusal: ApiError) -> Next {
+fn yield_identity(process: &Process, refusal: ApiError) -> Next {
     process.events.warn("identity-cloned", None, format!("{}; {}", refusal.what, refusal.next));
     Next::Standby(Some(refusal))
 }

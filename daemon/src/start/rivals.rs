@@ -12,7 +12,7 @@ use crate::membership::Store;
 use crate::membership::copies::{CHECK_INTERVAL, CopyCheck};
 use crate::state::gossip_view::GossipView;
 
-/// A host that is displaced again within this time gives way. Two exact copies would otherwise take turns for ever.
+/// A host that is displaced again within this time yields. Two exact copies would otherwise take turns for ever.
 const RECLAIM_GAP: Duration = Duration::from_secs(600);
 /// The distance of a new boot epoch from the rival's. It exceeds the number of record changes in one run.
 const EPOCH_LEAD: u64 = 1 << 20;
@@ -22,7 +22,7 @@ const EPOCH_LEAD: u64 = 1 << 20;
 pub(super) struct Rivals {
     check: Option<Arc<CopyCheck>>,
     /// Whether the identity is left to another machine.
-    has_given_way: bool,
+    has_yielded: bool,
     reclaimed_at: Option<Instant>,
     /// The newest boot epoch that members have shown.
     newest_epoch: u64,
@@ -33,11 +33,11 @@ impl Rivals {
     pub(super) async fn check_start(&mut self, config: &Config, store: &Store) -> Result<(), ApiError> {
         let endpoints = own_endpoints(config, &[], &[]);
         self.check = CopyCheck::new(config, store.clone(), static_members(config), endpoints).map(Arc::new);
-        self.has_given_way = false;
+        self.has_yielded = false;
         let Some(check) = self.check.as_ref().filter(|check| check.is_new_boot()) else { return Ok(()) };
         let presence = check.ask(0).await;
         self.newest_epoch = presence.newest_epoch;
-        self.has_given_way = presence.running_at.is_some();
+        self.has_yielded = presence.running_at.is_some();
         presence.running_at.map_or(Ok(()), |other| Err(check.refusal(other)))
     }
 
@@ -68,23 +68,23 @@ impl Rivals {
         }
     }
 
-    /// Decides whether a displaced host starts a new run. A machine that began as a copy gives way to a rival that is running.
+    /// Decides whether a displaced host starts a new run. A machine that began as a copy yields to a duplicate that is running.
     pub(super) fn reclaim(&mut self, presence: Presence) -> Result<(), ApiError> {
         self.newest_epoch = presence.newest_epoch;
         let Some((check, other)) = self.check.as_ref().zip(presence.running_at) else { return Ok(()) };
         if check.has_moved() || self.reclaimed_at.is_some_and(|at| at.elapsed() < RECLAIM_GAP) {
             check.unsave();
-            self.has_given_way = true;
+            self.has_yielded = true;
             return Err(check.refusal(other));
         }
         self.reclaimed_at = Some(Instant::now());
         Ok(())
     }
 
-    /// Completes when an original that has given way may start. A copy never starts by itself, or it would use the original's next reboot.
+    /// Completes when an original that has yielded may start. A copy never starts by itself, or it would use the original's next reboot.
     /// It goes on asking, because its questions show in the original's `status`.
     pub(super) fn may_start<F: Fn() -> bool>(&self, is_waiting: F) -> impl Future<Output = ()> + use<F> {
-        let check = self.check.clone().filter(|_| self.has_given_way);
+        let check = self.check.clone().filter(|_| self.has_yielded);
         async move {
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;

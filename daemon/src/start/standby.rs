@@ -26,7 +26,9 @@ use tokio::sync::{Mutex, broadcast, mpsc, watch};
 use crate::control_socket::{Backend, Caller, NoBatches};
 use crate::discovery::services::Registry;
 use crate::health::events::EventLog;
-use crate::membership::{OtherWays, SavedMembership, Store, found, host_name, identity_or_new, join, leave, restore};
+use crate::membership::{
+    JoinFallbacks, SavedMembership, Store, found, host_name, identity_or_new, join, leave, restore,
+};
 use crate::process::errors::{config_error, on_one_line};
 use crate::process::halt::Halt;
 use crate::process::signals::{SignalAction, notify};
@@ -258,7 +260,7 @@ impl Standby {
     fn read_for_founder(&self, text: &mut String) -> Result<Config, ApiError> {
         self.refuse_second()?;
         if self.store.issuer().map_err(|error| error.to_api())?.is_some() {
-            return Err(authority_in_the_way());
+            return Err(authority_exists());
         }
         self.read_for_member(text)
     }
@@ -310,7 +312,7 @@ impl Standby {
 
     async fn join(
         &self,
-        (token, other_ways): (&SecretText, OtherWays),
+        (token, fallbacks): (&SecretText, JoinFallbacks),
         name: Option<&str>,
         trusted_underlay: Vec<Prefix>,
         overlap: Overlap,
@@ -322,12 +324,12 @@ impl Standby {
             && let Ok(token) = token.reveal().parse::<Token>()
             && !issuer.trusted().iter().any(|key| ca_id(key) == token.ca)
         {
-            return Err(authority_in_the_way());
+            return Err(authority_exists());
         }
         let config = self.read_for_member(&mut text)?;
         let name = host_name(name)?;
         let identity = identity_or_new(&config.node.identity_file)?;
-        let mut saved = join((token.reveal(), Some(other_ways)), &identity, &name, &config).await?;
+        let mut saved = join((token.reveal(), Some(fallbacks)), &identity, &name, &config).await?;
         saved.trusted_underlay = trusted_underlay;
         let next = format!(
             "write the cluster's `cidr` under [services] in {} (`overlayctl config show` on a member prints it), and join again with \
@@ -383,7 +385,7 @@ fn not_admitted(problems: &[Problem]) -> Option<ApiError> {
     ))
 }
 
-fn authority_in_the_way() -> ApiError {
+fn authority_exists() -> ApiError {
     ApiError::new(
         Code::Conflict,
         "an authority is kept here already",
@@ -484,9 +486,9 @@ impl Backend for Standby {
                 Err(ApiError { next: next.to_owned(), ..self.refusal() })
             }
             Request::Membership(MembershipRequest::Join { token, name, trusted_underlay, force, at, proxy }) => {
-                let other_ways = OtherWays { at, proxy: proxy.and_then(|url| url.reveal().parse().ok()) };
+                let fallbacks = JoinFallbacks { at, proxy: proxy.and_then(|url| url.reveal().parse().ok()) };
                 let overlap = if force { Overlap::Accept } else { Overlap::Refuse };
-                self.join((&token, other_ways), name.as_deref(), trusted_underlay, overlap).await
+                self.join((&token, fallbacks), name.as_deref(), trusted_underlay, overlap).await
             }
             Request::Membership(MembershipRequest::Leave { keep_identity })
                 if self.store.saved_membership().is_some() =>

@@ -134,12 +134,12 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         drawn(directory.path(), NOW);
         // A directory in the way makes the write fail, even for root.
-        let in_the_way = directory.path().join(FILE).with_extension("new");
-        std::fs::create_dir(&in_the_way).expect("writable");
+        let obstacle = directory.path().join(FILE).with_extension("new");
+        std::fs::create_dir(&obstacle).expect("writable");
         let epoch = next_boot_epoch(directory.path(), NOW + 1).expect("the clock orders the runs");
         assert_eq!((epoch.value, epoch.unsaved.map(|error| error.code)), (NOW + 1, Some("IO".to_owned())));
         assert_eq!(next_boot_epoch(directory.path(), NOW).expect_err("nothing orders them").code, "IO");
-        std::fs::remove_dir(&in_the_way).expect("writable");
+        std::fs::remove_dir(&obstacle).expect("writable");
         save_boot_epoch(directory.path(), epoch.value).expect("the disk takes it again");
         assert_eq!(drawn(directory.path(), NOW), NOW + 1 + AHEAD);
     }

@@ -60,9 +60,9 @@ async fn keep_stream(wanted: Key, local: Arc<Local>) {
         let is_retired = *local.halt.borrow() != Halt::Not;
         let Some(target) = orders.targets.iter().find(|it| key(it) == wanted && !is_retired) else { break };
         let proxies = orders.proxy.iter().map(Some).chain([None]);
-        let ways: Vec<_> = proxies.flat_map(|proxy| target.addresses.iter().map(move |to| (proxy, *to))).collect();
+        let attempts: Vec<_> = proxies.flat_map(|proxy| target.addresses.iter().map(move |to| (proxy, *to))).collect();
         let mut failures = Vec::new();
-        for (proxy, to) in ways {
+        for (proxy, to) in attempts {
             let socket = match connect(to, proxy, local.mark).await {
                 Ok(socket) => socket,
                 Err(error) => {

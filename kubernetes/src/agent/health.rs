@@ -98,8 +98,9 @@ pub(super) async fn run(ports: Ports, state: &State) -> Infallible {
             keeper.open_ports(|failure| is_retry_due || failure.is_none());
             next_refresh = now + INTERVAL;
         }
-        let is_in_the_way = keeper.started.is_none() && keeper.server.ports().any(|port| port != ports.node_health);
-        sleep(if is_in_the_way { ALERT_INTERVAL } else { INTERVAL }).await;
+        let would_block_kube_proxy =
+            keeper.started.is_none() && keeper.server.ports().any(|port| port != ports.node_health);
+        sleep(if would_block_kube_proxy { ALERT_INTERVAL } else { INTERVAL }).await;
     }
 }
 

@@ -27,7 +27,7 @@ pub(super) async fn run(state: &State, outcome: &Mutex<Result<(), ApiError>>) ->
         // overlayd may load saved tables before the agent knows of a migration. The agent sends its own only once it knows.
         let is_informed = matches!(&*answers.borrow(), Some(Ok(status)) if status.position.is_some());
         // A slow disk must not hold up the tables.
-        let progress = if state.store.lock().is_moving() { Move::UnderWay } else { Move::NotSeen };
+        let progress = if state.store.lock().is_moving() { Move::InProgress } else { Move::NotSeen };
         let work = tokio::task::spawn_blocking(move || write(progress)).await;
         let (failure, other) = match work.unwrap_or_else(|error| Err(error.into())) {
             Ok(other) => (None, other),

@@ -7,7 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime};
 
-use overlay_control::api::{GatewayWay, SiteRequest};
+use overlay_control::api::{GatewayRouting, SiteRequest};
 use overlay_control::frame::{MAX_REPLY_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame, RequestFrame};
 use overlay_control::{ApiError, Code, Request, Response};
 use overlay_routes::gateway::{Listener, Mode};
@@ -112,20 +112,20 @@ async fn respond(controller: &Controller, request: Request) -> Result<Response, 
         Request::Site(SiteRequest::Gateways { host, port, is_secure }) => {
             let state = controller.state.borrow();
             let scheme = if is_secure { Scheme::Https } else { Scheme::Http };
-            let ways =
+            let entry_points =
                 state.published.keys().filter_map(|key| trace(&state, &controller.settings, key, scheme, &host, port));
-            Ok(Response::GatewayWays(Some(ways.collect())))
+            Ok(Response::GatewayWays(Some(entry_points.collect())))
         }
         Request::Site(SiteRequest::Listeners) => {
             let state = controller.state.borrow();
-            let mut ways = Vec::new();
+            let mut entry_points = Vec::new();
             for (key, published) in &state.published {
                 let listeners = published.plan.listeners.iter();
-                ways.extend(
+                entry_points.extend(
                     listeners.filter_map(|listener| describe(&state, &controller.settings, key, listener, None)),
                 );
             }
-            Ok(Response::GatewayWays(Some(ways)))
+            Ok(Response::GatewayWays(Some(entry_points)))
         }
         Request::Site(SiteRequest::Report) => {
             Ok(Response::GatewayReport(Some(report::build(&controller.state.borrow(), SystemTime::now().into()))))
@@ -163,7 +163,7 @@ fn trace(
     scheme: Scheme,
     host: &str,
     port: u16,
-) -> Option<GatewayWay> {
+) -> Option<GatewayRouting> {
     let listener = find_listener(&state.published.get(key)?.plan, scheme, host, port)?;
     describe(state, settings, key, listener, Some(host))
 }
@@ -175,7 +175,7 @@ fn describe(
     key: &Key,
     listener: &Listener,
     host: Option<&str>,
-) -> Option<GatewayWay> {
+) -> Option<GatewayRouting> {
     let proxies = state.outcome.proxies.get(key).filter(|proxies| !proxies.ports.is_empty())?;
     let published = state.published.get(key)?;
 
@@ -197,7 +197,7 @@ fn describe(
     let addresses = addresses::of(&state.objects, key).into_iter();
     let sessions = state.sessions.get(key).into_iter().flat_map(|sessions| sessions.keys());
 
-    Some(GatewayWay {
+    Some(GatewayRouting {
         gateway: proxies.owner.to_string(),
         addresses: addresses.map(|address| address.ip.or(address.hostname).unwrap_or_default()).collect(),
         proxies: state.sessions.get(key).map_or(0, |sessions| sessions.len()),

@@ -18,7 +18,7 @@ const COPY: &str = "00-overlay.conflist";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Move {
     /// Nodes have the label.
-    UnderWay,
+    InProgress,
     /// None has it, or that is not known yet.
     NotSeen,
 }
@@ -45,7 +45,7 @@ fn reconcile_in(directory: &Path, state: Move) -> io::Result<bool> {
     let has_flannel = fs::read_dir(directory)?.flatten().any(|entry| is_flannels(&entry.file_name().to_string_lossy()));
     let copy = directory.join(COPY);
     // A node does not fall back to flannel because the labels were removed too early.
-    if has_flannel && (state == Move::UnderWay || copy.exists()) {
+    if has_flannel && (state == Move::InProgress || copy.exists()) {
         // A mesh adds its plugin to the first list, which is this one.
         if !copy.exists() {
             put(&copy, &fs::read(directory.join(NETWORK_LIST))?, 0o644)?;
@@ -74,10 +74,10 @@ mod tests {
         let ours = fs::read_to_string(path.join(NETWORK_LIST)).unwrap();
         fs::write(&flannel, "theirs").unwrap();
         assert_eq!(copy_after(Move::NotSeen), None);
-        assert_eq!(copy_after(Move::UnderWay).as_deref(), Some(&*ours));
+        assert_eq!(copy_after(Move::InProgress).as_deref(), Some(&*ours));
         fs::write(path.join(COPY), ours.replace("1.0.0", "0.4.0")).unwrap();
         assert_eq!(copy_after(Move::NotSeen).as_deref(), Some(&*ours));
         fs::remove_file(flannel).unwrap();
-        assert_eq!(copy_after(Move::UnderWay), None);
+        assert_eq!(copy_after(Move::InProgress), None);
     }
 }

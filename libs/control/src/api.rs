@@ -66,10 +66,11 @@ pub use endpoint::{
 pub use engine::{EngineReport, Omission, StoppedContainer};
 pub use error::{ApiError, Problem};
 pub use exposure::{
-    ExposedWay, Exposure, ExposureChange, ExposureRequest, INGRESSES_ELSEWHERE, Openness, UnansweredHost, WayKind,
+    EntryPoint, EntryPointKind, Exposure, ExposureChange, ExposureRequest, INGRESSES_ELSEWHERE, Openness,
+    UnansweredHost,
 };
 pub use gateway::{
-    GATEWAY_CONTROLLER, GatewayHello, GatewayNews, GatewayUpdate, GatewayWay, MAX_NEWS_BYTES, MAX_UPDATE_BYTES,
+    GATEWAY_CONTROLLER, GatewayHello, GatewayNews, GatewayRouting, GatewayUpdate, MAX_NEWS_BYTES, MAX_UPDATE_BYTES,
 };
 pub use gateway_report::{GatewayReport, ProxySetReport};
 pub use kubernetes::{
@@ -127,3 +128,6 @@ pub use upgrade::{TakeOver, UpgradeStatus};
 pub use watch::{
     EndKind, FlowGap, FlowLine, FlowVerdict, WatchCursor, WatchFilter, WatchRequest, Watched, WatchedEnd, WatchedHosts,
 };
+
+#[doc(hidden)]
+pub use crate::former_names::api::*;

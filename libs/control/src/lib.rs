@@ -8,6 +8,7 @@
 pub mod api;
 pub mod client;
 pub mod codes;
+mod former_names;
 pub mod frame;
 #[cfg(test)]
 #[path = "../../../tests/support/manual.rs"]

@@ -10,6 +10,9 @@ use std::sync::Arc;
 use overlay_wire::PeerIndex;
 use overlay_wire::edge::Exit;
 
+#[doc(hidden)]
+pub use crate::former_names::egress::*;
+
 /// The announcer of an egress address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Gateway {
@@ -23,7 +26,7 @@ pub enum Gateway {
 
 /// An egress route of one container.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct WayOut {
+pub struct EgressRoute {
     /// The name of the rule.
     pub rule: Arc<str>,
     /// The rule's destinations.
@@ -45,7 +48,7 @@ pub fn address_for(exit: &Exit, container: IpAddr) -> Option<IpAddr> {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct EgressTable {
     /// The egress routes of each chosen container, in rule order. Remote containers have only those through this host.
-    pub chosen: BTreeMap<IpAddr, Vec<WayOut>>,
+    pub chosen: BTreeMap<IpAddr, Vec<EgressRoute>>,
     /// The addresses of this host that no rule chooses; `None` if there are no rules.
     pub unchosen: Option<BTreeSet<IpAddr>>,
     /// The rules' destinations.
@@ -64,9 +67,9 @@ impl EgressTable {
 
     /// A container's egress route to a destination outside the cluster; `None` if no rule matches.
     #[must_use]
-    pub fn way_out(&self, container: IpAddr, destination: IpAddr) -> Option<&WayOut> {
-        let ways = self.chosen.get(&container).filter(|_| !self.direct.contains(&destination))?;
-        ways.iter().find(|way| way.exit.covers(destination))
+    pub fn way_out(&self, container: IpAddr, destination: IpAddr) -> Option<&EgressRoute> {
+        let routes = self.chosen.get(&container).filter(|_| !self.direct.contains(&destination))?;
+        routes.iter().find(|route| route.exit.covers(destination))
     }
 
     /// Whether a rule may yet turn out to send a local container's packets to this destination through a gateway.
@@ -80,6 +83,6 @@ impl EgressTable {
 
     /// Whether any of a container's egress routes uses this gateway.
     pub(crate) fn leaves_through(&self, container: IpAddr, gateway: Gateway) -> bool {
-        self.chosen.get(&container).is_some_and(|ways| ways.iter().any(|way| way.gateway == gateway))
+        self.chosen.get(&container).is_some_and(|routes| routes.iter().any(|route| route.gateway == gateway))
     }
 }

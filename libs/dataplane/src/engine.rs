@@ -202,7 +202,7 @@ impl Engine {
         match self.decide(recorder, input, packet) {
             Outcome::Go(path) => {
                 recorder.note(|notes| {
-                    notes.way(&path);
+                    notes.set_path(&path);
                     notes.reached = Stage::Size;
                     notes.size = size_note(input, &path);
                 });
@@ -261,7 +261,7 @@ impl Engine {
             Err(DropReason::NoOwner) => return Outcome::Answer(DropReason::NoOwner, Answer::Unreachable),
             Err(reason) => return Outcome::Drop(reason),
         };
-        recorder.note(|notes| notes.way(&path));
+        recorder.note(|notes| notes.set_path(&path));
         let peer = match (origin, path.exit) {
             (Origin::Peer(peer), _) | (_, Exit::Peer(peer)) => Some(peer),
             (Origin::Tun, Exit::Tun) => tables.spoke(headers.src).or_else(|| tables.spoke(headers.dst)),

@@ -40,20 +40,20 @@ pub fn explain(tables: &Tables, tuple: &Tuple, is_own: impl Fn(IpAddr) -> bool) 
     if !step(Stage::Early, outcome, detail, None) {
         return steps;
     }
-    let (outcome, detail, ways) = match direct(tables, tuple, is_own) {
+    let (outcome, detail, classes) = match direct(tables, tuple, is_own) {
         Some(ends) => {
             let place = |end| if end == End::Host { "this host itself" } else { "a container of this host" };
             let (from, to) = (place(ends.0), place(ends.1));
-            let way = "directly, filtered by the kernel with the same rules";
-            let ways = Some((ends.0, ends.1, LabelUse::Count));
-            (Outcome::Pass, format!("{} is {from}, {} is {to}: {way}", tuple.src, tuple.dst), ways)
+            let route = "directly, filtered by the kernel with the same rules";
+            let classes = Some((ends.0, ends.1, LabelUse::Count));
+            (Outcome::Pass, format!("{} is {from}, {} is {to}: {route}", tuple.src, tuple.dst), classes)
         }
-        None => way(tables, tuple),
+        None => route(tables, tuple),
     };
     if !step(Stage::Path, outcome, detail, None) {
         return steps;
     }
-    let Some((from, to, labels)) = ways else { return steps };
+    let Some((from, to, labels)) = classes else { return steps };
     let decision = tables.policy.decide_with(tuple, from, to, labels);
     let detail = trace::policy_words(tables, tuple, decision.by);
     let outcome = match decision.action {
@@ -85,7 +85,7 @@ pub fn direct(tables: &Tables, tuple: &Tuple, is_own: impl Fn(IpAddr) -> bool) -
 }
 
 /// Looks up the path: whether there is one, a description of it, and what its ends are.
-fn way(tables: &Tables, tuple: &Tuple) -> (Outcome, String, Option<(End, End, LabelUse)>) {
+fn route(tables: &Tables, tuple: &Tuple) -> (Outcome, String, Option<(End, End, LabelUse)>) {
     let source = tables.owner(tuple.src);
     let target = tables.owner(tuple.dst);
     let origin = match source {
@@ -101,7 +101,7 @@ fn way(tables: &Tables, tuple: &Tuple) -> (Outcome, String, Option<(End, End, La
     ) + &trace::domain_words(tables, tuple);
     match path::find(tables, origin, tuple.src, tuple.dst) {
         Ok(path) => {
-            let way = match (origin, path.exit) {
+            let route = match (origin, path.exit) {
                 (_, Exit::Peer(peer)) => format!("forwarded to {}", tables.peer_name(Route::Peer(peer))),
                 _ if tables.spoke(tuple.dst).is_some() => "goes into its tunnel".to_owned(),
                 (Origin::Peer(_), Exit::Tun) => "delivered here".to_owned(),
@@ -110,7 +110,7 @@ fn way(tables: &Tables, tuple: &Tuple) -> (Outcome, String, Option<(End, End, La
                     End::Host | End::Member | End::Behind | End::Foreign => "stays on this host".to_owned(),
                 },
             };
-            (Outcome::Pass, format!("{owners}: {way}"), Some((path.from, path.to, path.labels)))
+            (Outcome::Pass, format!("{owners}: {route}"), Some((path.from, path.to, path.labels)))
         }
         Err(DropReason::NoOwner) => (Outcome::Reject(DropReason::NoOwner), owners, None),
         Err(reason) => (Outcome::Drop(reason), format!("{owners}: this host is not on the path ({reason})"), None),

@@ -21,6 +21,7 @@ mod engine;
 mod explain;
 mod fair;
 mod flow_state;
+mod former_names;
 mod fragment;
 pub mod history;
 mod introductions;
@@ -53,11 +54,14 @@ pub use explain::{direct, explain};
 pub use fair::{EvenShares, FairQueue, QueueKey};
 pub use note::{FlowNote, Notes, SizeNote, Stage};
 pub use policy::{
-    Addresses, CompiledPolicy, DecidedBy, Decision, FlowEnd, Grounds, HostPolicy, HostRule, HostWay, LabelUse, Opening,
-    Published, RuleEvent, Served, Tuple, Warning,
+    Addresses, CompiledPolicy, DecidedBy, Decision, FlowEnd, Grounds, HostDirection, HostPolicy, HostRule, LabelUse,
+    Opening, Published, RuleEvent, Served, Tuple, Warning,
 };
 pub use rate::{Limit, MAX_RATE, MIN_BURST, MIN_RATE, Rate, RateTable};
 pub use reason::{Counters, DropReason, Traffic};
 pub use step::{Outcome, Step};
 pub use tables::{LocalAddresses, PeerInfo, Route, Spoke, SpokeKind, Tables};
 pub use verdict::{Origin, Released, Reply, Verdict};
+
+#[doc(hidden)]
+pub use crate::former_names::root::*;

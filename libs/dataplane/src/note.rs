@@ -90,7 +90,7 @@ pub struct Notes {
 }
 
 impl Notes {
-    pub(crate) fn way(&mut self, path: &Path) {
+    pub(crate) fn set_path(&mut self, path: &Path) {
         self.ends = Some((path.from, path.to));
         if let Exit::Peer(peer) = path.exit {
             self.target = Some(Some(Route::Peer(peer)));

@@ -136,14 +136,14 @@ fn path_words(tables: &Tables, tuple: &Tuple, origin: Origin, notes: &Notes, out
             Origin::Peer(peer) => format!("{owners}: refused from {} ({reason})", tables.peer_name(Route::Peer(peer))),
         };
     }
-    let way = match (origin, notes.target.flatten(), notes.ends) {
+    let text = match (origin, notes.target.flatten(), notes.ends) {
         (_, Some(Route::Peer(peer)), _) => format!("goes to {}", tables.peer_name(Route::Peer(peer))),
         _ if tables.spoke(tuple.dst).is_some() => "goes into its tunnel".to_owned(),
         (_, _, Some((_, End::Outside))) => "leaves through this host".to_owned(),
         (Origin::Peer(_), ..) => "is for this host".to_owned(),
         _ => "stays on this host".to_owned(),
     };
-    format!("{owners}: {way}")
+    format!("{owners}: {text}")
 }
 
 /// The names that the source has asked for. If rules have domains, it also says why none of them can match.
@@ -213,8 +213,8 @@ fn gate_words(tables: &Tables, tuple: &Tuple) -> Vec<String> {
 
 fn flow_words(notes: &Notes, outcome: Outcome) -> Option<String> {
     let flow = notes.flow.map(|flow| {
-        let way = if flow.is_reply { "a reply in a flow" } else { "part of a flow" };
-        format!("{way} that is tracked already ({})", flow.state)
+        let text = if flow.is_reply { "a reply in a flow" } else { "part of a flow" };
+        format!("{text} that is tracked already ({})", flow.state)
     });
     match (flow, outcome.reason()) {
         (Some(flow), None) => Some(flow),

@@ -1,6 +1,6 @@
 //! Says who may use each rule of a site, by the keys that guard it. Sites and Kubernetes' Gateways share this.
 
-use overlay_control::api::{ExposedWay, Openness, WayKind};
+use overlay_control::api::{EntryPoint, EntryPointKind, Openness};
 use overlay_control::first_names;
 use overlay_routes::matching::describe;
 use overlay_routes::site::Settings;
@@ -20,28 +20,29 @@ pub enum NameScope {
     Outer,
 }
 
-/// One way for each rule of a site, in their order. It has no hosts, and its destinations are as the rule names them.
+/// One entry point for each rule of a site, in their order. It has no hosts, and its destinations are as the rule names them.
 #[must_use]
-pub fn site_ways(name: &str, site: &Site, scope: NameScope) -> Vec<ExposedWay> {
-    let way = |rule: &Rule| {
-        let mut way = ExposedWay { kind: WayKind::Site, name: rule_name(name, rule), ..ExposedWay::default() };
-        way.leads_to = rule.to.0.iter().map(|(target, _)| target.to_string()).collect();
+pub fn site_entry_points(name: &str, site: &Site, scope: NameScope) -> Vec<EntryPoint> {
+    let entry_point = |rule: &Rule| {
+        let mut entry_point =
+            EntryPoint { kind: EntryPointKind::Site, name: rule_name(name, rule), ..EntryPoint::default() };
+        entry_point.leads_to = rule.to.0.iter().map(|(target, _)| target.to_string()).collect();
 
         match &rule.respond {
             Some(response) if response.is_refusal() => {
-                way.leads_to.push(format!("status {}", response.status.as_u16()));
-                way.decided_by.push("`respond`".to_owned());
-                return ExposedWay { openness: Openness::Nobody, who: "nobody".to_owned(), ..way };
+                entry_point.leads_to.push(format!("status {}", response.status.as_u16()));
+                entry_point.decided_by.push("`respond`".to_owned());
+                return EntryPoint { openness: Openness::Nobody, who: "nobody".to_owned(), ..entry_point };
             }
-            Some(_) => way.leads_to.push("a fixed response".to_owned()),
-            None => way.leads_to.extend(rule.redirect.as_ref().map(|_| "a redirect".to_owned())),
+            Some(_) => entry_point.leads_to.push("a fixed response".to_owned()),
+            None => entry_point.leads_to.extend(rule.redirect.as_ref().map(|_| "a redirect".to_owned())),
         }
 
-        add_addresses(&mut way, &site.settings, rule, scope);
-        add_logins(&mut way, &site.settings, rule);
-        way
+        add_addresses(&mut entry_point, &site.settings, rule, scope);
+        add_logins(&mut entry_point, &site.settings, rule);
+        entry_point
     };
-    site.rules.iter().map(way).collect()
+    site.rules.iter().map(entry_point).collect()
 }
 
 /// The host name with the rule's path, and any other conditions.
@@ -54,39 +55,39 @@ fn rule_name(site: &str, rule: &Rule) -> String {
     if has_only_prefix { format!("{site}{}", rule.prefix()) } else { format!("{site} ({})", describe(rule)) }
 }
 
-fn add_addresses(way: &mut ExposedWay, settings: &Settings, rule: &Rule, scope: NameScope) {
+fn add_addresses(entry_point: &mut EntryPoint, settings: &Settings, rule: &Rule, scope: NameScope) {
     let visitors = first_names(settings.visitors.iter().map(ToString::to_string));
     let lists_everybody =
         settings.visitors.iter().any(|visitor| matches!(visitor, Visitor::Range(range) if range.is_default_route()));
 
-    (way.openness, way.who) = if settings.private {
-        way.decided_by.push("`private`".to_owned());
+    (entry_point.openness, entry_point.who) = if settings.private {
+        entry_point.decided_by.push("`private`".to_owned());
         (Openness::Restricted, INSIDERS.to_owned())
     } else if !visitors.is_empty() {
-        way.decided_by.push("`visitors`".to_owned());
+        entry_point.decided_by.push("`visitors`".to_owned());
         (if lists_everybody { Openness::Anybody } else { Openness::Restricted }, visitors)
     } else if scope == NameScope::Inner && rule.sources.is_empty() {
-        way.decided_by.push("an inner name".to_owned());
+        entry_point.decided_by.push("an inner name".to_owned());
         (Openness::Restricted, INSIDERS.to_owned())
     } else {
         (Openness::Anybody, "anybody".to_owned())
     };
 
     if !rule.sources.is_empty() {
-        way.decided_by.push("`sources`".to_owned());
+        entry_point.decided_by.push("`sources`".to_owned());
         let sources = ranges(&rule.sources);
-        way.who = if !settings.is_hidden() { sources } else { format!("{} within {sources}", way.who) };
+        entry_point.who = if !settings.is_hidden() { sources } else { format!("{} within {sources}", entry_point.who) };
         if !has_everybody(&rule.sources) {
-            way.openness = Openness::Restricted;
+            entry_point.openness = Openness::Restricted;
         }
     }
     if !rule.deny_sources.is_empty() {
-        way.decided_by.push("`deny_sources`".to_owned());
-        way.who += &format!(" except {}", ranges(&rule.deny_sources));
+        entry_point.decided_by.push("`deny_sources`".to_owned());
+        entry_point.who += &format!(" except {}", ranges(&rule.deny_sources));
     }
 }
 
-fn add_logins(way: &mut ExposedWay, settings: &Settings, rule: &Rule) {
+fn add_logins(entry_point: &mut EntryPoint, settings: &Settings, rule: &Rule) {
     let logins = [
         ("client_ca", "a certificate", settings.client_ca.is_some()),
         ("basic_auth", "a password", !rule.basic_auth.is_empty()),
@@ -95,20 +96,20 @@ fn add_logins(way: &mut ExposedWay, settings: &Settings, rule: &Rule) {
     ];
     let mut demands = Vec::new();
     for (key, demand, _) in logins.into_iter().filter(|(_, _, is_set)| *is_set) {
-        way.decided_by.push(format!("`{key}`"));
+        entry_point.decided_by.push(format!("`{key}`"));
         demands.push(demand);
     }
     if demands.is_empty() {
         return;
     }
 
-    way.who += &format!(" with {}", demands.join(" and "));
+    entry_point.who += &format!(" with {}", demands.join(" and "));
     if rule.authenticates() && !rule.skip_login.is_empty() {
-        way.decided_by.push("`skip_login`".to_owned());
-        way.who += &format!("; {} without a login", ranges(&rule.skip_login));
+        entry_point.decided_by.push("`skip_login`".to_owned());
+        entry_point.who += &format!("; {} without a login", ranges(&rule.skip_login));
     }
     if settings.client_ca.is_some() || !has_everybody(&rule.skip_login) {
-        way.openness = way.openness.max(Openness::Authenticated);
+        entry_point.openness = entry_point.openness.max(Openness::Authenticated);
     }
 }
 

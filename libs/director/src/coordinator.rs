@@ -1,6 +1,6 @@
 //! The coordinator keeps sites and the mesh in effect on one host, and supervises the proxy of each.
 //!
-//! Both work in rounds: plan, open the way, tell the proxy, save, report. Anything slow is a [`Job`] that the driver runs
+//! Both work in rounds: plan, open the packet path, tell the proxy, save, report. Anything slow is a [`Job`] that the driver runs
 //! elsewhere. Sites and the mesh have separate rounds, so a long plan for one never holds up the other.
 //!
 //! Most `handle_*` methods only take note. After any of them, and when [`Coordinator::poll_timeout`] has passed, the driver

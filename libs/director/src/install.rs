@@ -21,7 +21,7 @@ use crate::{HostKind, Step};
 #[derive(Debug, Default)]
 pub(crate) struct Installer {
     pub(crate) revisions: Revisions,
-    /// The ranges of the overlay's own services in the last table, and the ways into those of Kubernetes.
+    /// The ranges of the overlay's own services in the last table, and the entry points of Kubernetes' Services.
     own_ranges: Vec<Prefix>,
     node_ports: Arc<ExternalPorts>,
     desired: Option<Desired>,

@@ -17,6 +17,7 @@ mod edge;
 pub mod elections;
 pub mod exposure;
 mod former_instances;
+mod former_names;
 mod gates;
 mod inputs;
 mod install;

@@ -20,22 +20,22 @@ pub struct MeshFacts {
     /// Its addresses, and those of a proxy that only finishes its connections.
     pub proxies: Vec<IpAddr>,
     /// The places to which it may connect for its clients.
-    pub ways: Ways,
+    pub ways: MeshServicePorts,
 }
 
 /// The ports of services in the mesh, and their instances.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Ways {
+pub struct MeshServicePorts {
     /// The ports.
-    pub ports: Vec<Way>,
+    pub ports: Vec<MeshServicePort>,
     /// The port of a ticket that leads to each instance.
     pub numbers: BTreeMap<SocketAddr, u16>,
 }
 
 /// One port of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Way {
+pub struct MeshServicePort {
     /// Its virtual addresses.
     pub at: Vec<SocketAddr>,
     /// Whether new connections go to the proxy.
@@ -53,10 +53,10 @@ impl MeshFacts {
     /// The packet path's table, on such a host.
     pub(crate) fn table(&self, bridged: &[Prefix], host_addresses: &[IpAddr]) -> Option<Arc<MeshTable>> {
         self.ranges().next()?;
-        let entrances = self.ways.ports.iter().flat_map(|way| {
-            let targets = way.to.iter().filter_map(|to| Some((*self.ways.numbers.get(to)?, *to))).collect();
-            let entrance = Arc::new(Entrance { is_open: way.is_open, targets });
-            way.at.iter().map(move |at| (*at, Arc::clone(&entrance)))
+        let entrances = self.ways.ports.iter().flat_map(|port| {
+            let targets = port.to.iter().filter_map(|to| Some((*self.ways.numbers.get(to)?, *to))).collect();
+            let entrance = Arc::new(Entrance { is_open: port.is_open, targets });
+            port.at.iter().map(move |at| (*at, Arc::clone(&entrance)))
         });
         Some(Arc::new(MeshTable {
             serving: self.serving.clone(),

@@ -1,4 +1,4 @@
-//! The things that proxies need from the packet path: public addresses, names, and a way to the instances of their sites.
+//! The things that proxies need from the packet path: public addresses, names, and access to the instances of their sites.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

@@ -9,7 +9,7 @@ use overlay_wire::PeerIndex;
 use parking_lot::MutexGuard;
 
 use crate::counters::PathDrop;
-use crate::peers::{Peer, PeerKind, PeerState, Way};
+use crate::peers::{Peer, PeerKind, PeerState, SendPath};
 use crate::shared::{Datagram, HandshakeMessage, SharedRef};
 use crate::sibling::{Content, Parcel};
 use crate::snapshot::{PathPeer, Snapshot};
@@ -129,7 +129,7 @@ impl HandshakeThread {
             return;
         }
         let (mut out, header) = ([0; HANDSHAKE_MAX], datagram.answer_header);
-        let back = Way { destination: Destination { to: datagram.from, source: datagram.local, tos: 0 }, header };
+        let back = SendPath { destination: Destination { to: datagram.from, source: datagram.local, tos: 0 }, header };
         let mut admission = self.front.admit(datagram.from, &datagram.bytes, now, &mut out);
         let is_from_device = admission == Admission::WRONG_KEY;
         if is_from_device && let Some(front) = &mut self.device_front {
@@ -189,9 +189,9 @@ impl HandshakeThread {
         }
 
         for _ in 0..LANE_MESSAGES {
-            let (Some(way), Some(tunnel)) = (state.way(), state.tunnel.as_mut()) else { return };
+            let (Some(send_path), Some(tunnel)) = (state.way(), state.tunnel.as_mut()) else { return };
             let Some(datagram) = tunnel.poll_lanes(&self.local, now) else { return };
-            self.send(&way, &datagram);
+            self.send(&send_path, &datagram);
             // Workers wait for one handshake at most.
             MutexGuard::bump(state);
         }
@@ -199,9 +199,9 @@ impl HandshakeThread {
 
     /// Runs the timers of the AES keys, and sends their messages.
     fn send_aes(&mut self, state: &mut PeerState, now: Instant) {
-        let (way, mut out) = (state.way(), [0; HANDSHAKE_MAX]);
+        let (send_path, mut out) = (state.way(), [0; HANDSHAKE_MAX]);
         while let Some(len) = state.tunnel.as_mut().and_then(|tunnel| tunnel.poll_aes(now, &mut out)) {
-            way.iter().for_each(|way| self.send(way, &out[..len]));
+            send_path.iter().for_each(|send_path| self.send(send_path, &out[..len]));
         }
     }
 
@@ -214,7 +214,7 @@ impl HandshakeThread {
     }
 
     fn send_pending(&mut self, path: &PathPeer, inner_mtu: usize, state: &mut PeerState, now: Instant) {
-        let Some(way) = state.way() else { return };
+        let Some(send_path) = state.way() else { return };
         self.drop_aged(state, now);
         let (mut packets, mut bytes) = (0, 0);
         while let Some(mut packet) = state.pop_pending() {
@@ -224,13 +224,13 @@ impl HandshakeThread {
             packet.resize(len.next_multiple_of(16).min(inner_mtu.max(len)), 0);
             let Some(tunnel) = state.tunnel.as_mut() else { return };
             let Ok(sealed) = tunnel.seal(&packet, &mut self.sealed) else { return };
-            push(&mut self.batch, &self.sockets, &self.sealed[..sealed], &way, fragments);
+            push(&mut self.batch, &self.sockets, &self.sealed[..sealed], &send_path, fragments);
             packets += 1;
             bytes += len as u64;
         }
         if let Some(tunnel) = state.tunnel.as_mut() {
             while let Some(len) = tunnel.take_queued(&mut self.sealed) {
-                push(&mut self.batch, &self.sockets, &self.sealed[..len], &way, OuterFragments::Never);
+                push(&mut self.batch, &self.sockets, &self.sealed[..len], &send_path, OuterFragments::Never);
             }
         }
         if packets > 0 {
@@ -243,35 +243,35 @@ impl HandshakeThread {
         let mut state = path.peer.state.lock();
         self.send_lanes(path, &mut state, now);
         let state = &mut *state;
-        let (Some(way), Some(tunnel)) = (state.way(), state.tunnel.as_mut()) else { return };
+        let (Some(send_path), Some(tunnel)) = (state.way(), state.tunnel.as_mut()) else { return };
         if tunnel.has_session() {
             self.send_pending(path, inner_mtu(snapshot, path.peer.index), state, now);
             return self.send_aes(state, now);
         }
         let mut out = [0; HANDSHAKE_MAX];
         if let Some(len) = tunnel.initiate(now, &mut out) {
-            self.send(&way, &out[..len]);
+            self.send(&send_path, &out[..len]);
         }
     }
 
     fn renew(&mut self, path: &PathPeer, now: Instant) {
         let (state, mut out) = (&mut *path.peer.state.lock(), [0; HANDSHAKE_MAX]);
-        let (Some(way), Some(tunnel)) = (state.way(), state.tunnel.as_mut()) else { return };
+        let (Some(send_path), Some(tunnel)) = (state.way(), state.tunnel.as_mut()) else { return };
         let is_in_use =
             tunnel.has_session() || tunnel.last_handshake().is_none() && self.shared.sibling.load().is_some();
         if let Some(len) = is_in_use.then(|| tunnel.renew(now, &mut out)).flatten() {
-            self.send(&way, &out[..len]);
+            self.send(&send_path, &out[..len]);
         }
     }
 
     fn confirm(&mut self, path: &PathPeer, now: Instant) {
         let (mut state, mut out) = (path.peer.state.lock(), [0; HANDSHAKE_MAX]);
-        let way = state.way();
+        let send_path = state.way();
         let tunnel = state.tunnel.as_mut().filter(|tunnel| tunnel.has_session());
-        let (Some(len), Some(way)) = (tunnel.and_then(|it| it.seal(&[], &mut out).ok()), way) else {
+        let (Some(len), Some(send_path)) = (tunnel.and_then(|it| it.seal(&[], &mut out).ok()), send_path) else {
             return;
         };
-        self.send(&way, &out[..len]);
+        self.send(&send_path, &out[..len]);
         self.send_lanes(path, &mut state, now);
         drop(state);
         // Other implementations forget an unconfirmed session at the next handshake, which the predecessor may have made meanwhile.
@@ -286,10 +286,10 @@ impl HandshakeThread {
         let state = &mut *state;
         self.drop_aged(state, now);
         self.send_aes(state, now);
-        let (Some(way), Some(tunnel)) = (state.way(), state.tunnel.as_mut()) else { return };
+        let (Some(send_path), Some(tunnel)) = (state.way(), state.tunnel.as_mut()) else { return };
         let mut out = [0; HANDSHAKE_MAX];
         if let Some(len) = tunnel.tick(now, &mut out) {
-            self.send(&way, &out[..len]);
+            self.send(&send_path, &out[..len]);
         }
         // A responder learns only with the first data packet that it may send.
         if tunnel.has_session() {
@@ -297,8 +297,8 @@ impl HandshakeThread {
         }
     }
 
-    fn send(&mut self, way: &Way, bytes: &[u8]) {
-        push(&mut self.batch, &self.sockets, bytes, way, OuterFragments::Never);
+    fn send(&mut self, send_path: &SendPath, bytes: &[u8]) {
+        push(&mut self.batch, &self.sockets, bytes, send_path, OuterFragments::Never);
     }
 
     fn flush(&mut self) {
@@ -318,10 +318,10 @@ pub(crate) fn push(
     batch: &mut SendBatch,
     sockets: &[Option<Arc<OwnedFd>>; 2],
     bytes: &[u8],
-    way: &Way,
+    send_path: &SendPath,
     fragments: OuterFragments,
 ) {
-    let (destination, wrapped) = (&way.destination, way.header.map(|header| [&header[..], bytes].concat()));
+    let (destination, wrapped) = (&send_path.destination, send_path.header.map(|header| [&header[..], bytes].concat()));
     let bytes = wrapped.as_deref().unwrap_or(bytes);
     if batch.family().is_some_and(|v6| v6 != destination.to.is_ipv6()) || !batch.push(bytes, destination, fragments) {
         flush(batch, sockets);

@@ -12,6 +12,7 @@ pub mod counters;
 pub mod device;
 mod ebpf;
 pub mod fast_path;
+mod former_names;
 pub mod handshake;
 pub mod kernel;
 #[cfg(test)]

@@ -20,6 +20,9 @@ use crate::wireguard::lanes::Label;
 use crate::wireguard::order::Order;
 use crate::wireguard::{Pace, PublicKeyBytes, Tunnel};
 
+#[doc(hidden)]
+pub use crate::former_names::peers::*;
+
 /// How long datagrams may still come over a path that gossip has left.
 const STRAGGLERS_LAST: Duration = Duration::from_secs(1);
 /// Packets queued for a peer while its first handshake is under way, at most.
@@ -88,16 +91,16 @@ impl std::fmt::Debug for TunnelSettings {
     }
 }
 
-/// The way of a peer's WireGuard datagrams.
+/// The path for a peer's WireGuard datagrams.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Way {
+pub struct SendPath {
     /// The peer, its relay, or a stream.
     pub destination: Destination,
     /// The header that goes in front, if the destination is a relay.
     pub header: Option<[u8; HEADER_BYTES]>,
 }
 
-impl Way {
+impl SendPath {
     /// The bytes that go in front of each datagram.
     #[inline]
     #[must_use]
@@ -126,7 +129,7 @@ pub struct PeerState {
     /// The address that gossip has just left, and until when datagrams from there do not move the path.
     former: Option<(SocketAddr, Instant)>,
     /// The relay or stream that gossip has chosen instead. No datagram changes it.
-    pub bypass: Option<Way>,
+    pub bypass: Option<SendPath>,
     /// Which workers have sealed datagrams for it and not sent them yet.
     pub order: Order,
     /// Next sequence number of a GRE peer that has them.
@@ -146,8 +149,8 @@ impl PeerState {
     /// Where the peer's WireGuard datagrams go.
     #[inline]
     #[must_use]
-    pub fn way(&self) -> Option<Way> {
-        self.bypass.or(self.path.map(|destination| Way { destination, header: None }))
+    pub fn way(&self) -> Option<SendPath> {
+        self.bypass.or(self.path.map(|destination| SendPath { destination, header: None }))
     }
 
     /// Reads the tunnel's preshared key; `None` if none is configured. While the file is unreadable, the key last read

@@ -1,6 +1,6 @@
 //! Judges a request by the policy's rules about requests.
 //!
-//! A request passes only if it would in every way that servers read it. It is changed only where an enforced rule depends on that.
+//! A request passes only if every reading that a server may give it would pass. It is changed only where an enforced rule depends on that.
 
 use http::request::Parts;
 use http::{HeaderMap, Method};

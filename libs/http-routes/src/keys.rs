@@ -13,7 +13,7 @@ pub(crate) enum Scope {
     Connection,
 }
 
-/// The way in which a key's value is written.
+/// The form in which a key's value is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Form {
     /// As its type demands.

@@ -122,7 +122,7 @@ pub struct Acme {
     pub email: Option<String>,
     /// The authorities of the directory's own certificate; those of the system if absent.
     pub ca: Option<Certificates>,
-    /// The way in which the proxy proves that a name is its own.
+    /// The method by which the proxy proves that a name is its own.
     pub challenge: Challenge,
     /// The authority's profile for the certificates.
     pub profile: Option<String>,

@@ -5,6 +5,9 @@ use rtnetlink::packet_route::link::InfoKind;
 use crate::PlumbingError;
 use crate::netlink::{Kernel, Link};
 
+#[doc(hidden)]
+pub use crate::former_names::interfaces::*;
+
 /// A tunnel protocol of the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TunnelKind {
@@ -83,6 +86,6 @@ pub async fn interfaces() -> Result<Vec<Interface>, PlumbingError> {
 
 /// The tunnels that are up, and so would receive plain packets that are meant for us.
 #[must_use]
-pub fn tunnels_in_the_way(interfaces: &[Interface]) -> Vec<&Interface> {
+pub fn conflicting_tunnels(interfaces: &[Interface]) -> Vec<&Interface> {
     interfaces.iter().filter(|interface| interface.up && interface.tunnel.is_some()).collect()
 }

@@ -13,6 +13,7 @@ mod error;
 pub mod firewall;
 mod flannel;
 pub mod foreign_rules;
+mod former_names;
 mod holder;
 pub mod host_networks;
 pub mod interfaces;
@@ -133,7 +134,7 @@ pub struct PlumbingConfig {
     pub nft_table: String,
     /// Masquerade of own prefixes towards the outside.
     pub masquerade: Masquerade,
-    /// The ways between the overlay and the outside that are open.
+    /// The paths between the overlay and the outside that are open.
     pub border: Border,
     /// Whether the host is a Kubernetes node.
     pub is_node: bool,

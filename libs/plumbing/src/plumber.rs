@@ -48,7 +48,7 @@ use self::routing::Routing;
 use self::settings::Settings;
 use self::shortcut::Shortcut;
 use crate::desired::Attachment;
-use crate::interfaces::{Interface, tunnels_in_the_way};
+use crate::interfaces::{Interface, conflicting_tunnels};
 use crate::lease::{Lease, OwnLabels};
 use crate::netlink::{Kernel, Link};
 use crate::ports::table::OwnServer;
@@ -353,7 +353,7 @@ impl Plumber {
     pub async fn kernel_tunnels(&self) -> Result<BTreeMap<String, String>, PlumbingError> {
         let links: Vec<Interface> = self.kernel.links().await?.iter().map(Interface::from).collect();
         let kind = |tunnel: &Interface| tunnel.tunnel.map(|kind| (tunnel.name.clone(), kind.name().to_owned()));
-        Ok(tunnels_in_the_way(&links).into_iter().filter_map(kind).collect())
+        Ok(conflicting_tunnels(&links).into_iter().filter_map(kind).collect())
     }
 
     /// Removes all of our plumbing and continues after failures. Containers' veths and leases stay for a later start, but the veths are

@@ -205,7 +205,7 @@ impl Ports {
             .filter(|port| port.target.is_ipv4() && port.host_ip.is_none_or(|ip| ip.is_loopback()));
         let mut names: Vec<String> = reached
             .flat_map(|port| {
-                // The way to a container of this host leads through the TUN too, if a rule is about its requests.
+                // The path to a container of this host leads through the TUN too, if a rule is about its requests.
                 let own = attachments.iter().find(|one| one.addresses.contains(&port.target.ip()));
                 own.map(|own| own.interface().to_owned()).into_iter().chain([config.interface.clone()])
             })

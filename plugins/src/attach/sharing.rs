@@ -153,28 +153,29 @@ impl Sharing {
         lead::sort(&mut links, &found.networks);
         let mut sharing = Self::default();
         for family in [IpAddr::from([0; 4]), IpAddr::from([0u8; 16])] {
-            let ways: Vec<LinkPath<'_>> = links.iter().filter_map(|link| found.way(link, lease, family)).collect();
+            let paths: Vec<LinkPath<'_>> =
+                links.iter().filter_map(|link| found.link_path(link, lease, family)).collect();
             let foreign = found.foreign_default(family);
-            let mut wanted = found.ranked_routes(&ways, foreign);
+            let mut wanted = found.ranked_routes(&paths, foreign);
             let stale = found.stale(&wanted);
-            if ways.len() > 1 {
-                wanted.extend(found.block_routes(&ways));
+            if paths.len() > 1 {
+                wanted.extend(found.block_routes(&paths));
             }
             // Add the new routes first, so that no packet is left without one.
             sharing.changes.extend(wanted.into_iter().map(Change::ReplaceRoute).chain(stale));
-            if ways.len() > 1 || foreign.is_some() {
-                ways.iter().for_each(|way| sharing.answer_by(way));
+            if paths.len() > 1 || foreign.is_some() {
+                paths.iter().for_each(|link_path| sharing.answer_by(link_path));
             }
         }
         sharing
     }
 
     /// Makes packets from a link's address leave through that link.
-    fn answer_by(&mut self, way: &LinkPath<'_>) {
-        let LinkPath { link, gateway, on_link } = way;
+    fn answer_by(&mut self, link_path: &LinkPath<'_>) {
+        let LinkPath { link, gateway, on_link } = link_path;
         let (table, metric) = (own_table(&link.host_interface), metric_at(0, *gateway));
-        let default = way.by_gateway(everything(gateway.is_ipv4()), metric);
-        let routes = [default].into_iter().chain(on_link.iter().map(|near| way.direct(*near, metric)));
+        let default = link_path.by_gateway(everything(gateway.is_ipv4()), metric);
+        let routes = [default].into_iter().chain(on_link.iter().map(|near| link_path.direct(*near, metric)));
         self.changes.extend(routes.map(|route| Change::ReplaceRoute(Route { table, ..route })));
         let addresses = link.addresses.iter().filter(|address| address.is_ipv4() == gateway.is_ipv4());
         self.sources.extend(addresses.map(|address| (*address, table)));
@@ -187,7 +188,7 @@ impl ExistingState {
     }
 
     /// Describes a link in one family, unless it has no default route there.
-    fn way<'a>(&self, link: &'a EndpointInfo, new: &EndpointLease, family: IpAddr) -> Option<LinkPath<'a>> {
+    fn link_path<'a>(&self, link: &'a EndpointInfo, new: &EndpointLease, family: IpAddr) -> Option<LinkPath<'a>> {
         let is_family = |address: IpAddr| address.is_ipv4() == family.is_ipv4();
         if link.name == new.name {
             let gateway = new.gateways.iter().copied().find(|gateway| is_family(*gateway))?;
@@ -215,16 +216,17 @@ impl ExistingState {
 
     /// The routes that every link has, at the metric of its position: one to the gateway and a default route through
     /// it.
-    fn ranked_routes(&self, ways: &[LinkPath<'_>], foreign: Option<u32>) -> Vec<Route> {
+    fn ranked_routes(&self, paths: &[LinkPath<'_>], foreign: Option<u32>) -> Vec<Route> {
         let (mut direct, mut onward) = (Vec::new(), Vec::new());
-        for (way, place) in ways.iter().zip(0u32..) {
-            let (metric, is_ipv4) = (metric_at(place, way.gateway), way.gateway.is_ipv4());
-            if !is_link_local(way.gateway) {
-                direct.push(way.direct(Prefix::host(way.gateway), metric));
+        for (link_path, place) in paths.iter().zip(0u32..) {
+            let (metric, is_ipv4) = (metric_at(place, link_path.gateway), link_path.gateway.is_ipv4());
+            if !is_link_local(link_path.gateway) {
+                direct.push(link_path.direct(Prefix::host(link_path.gateway), metric));
             }
             let overlay = self.overlay.iter().filter(|prefix| foreign.is_some() && prefix.is_ipv4() == is_ipv4);
-            onward.extend(overlay.map(|prefix| way.by_gateway(*prefix, metric)));
-            onward.push(way.by_gateway(everything(is_ipv4), foreign.map_or(metric, |at| at.saturating_add(place))));
+            onward.extend(overlay.map(|prefix| link_path.by_gateway(*prefix, metric)));
+            onward
+                .push(link_path.by_gateway(everything(is_ipv4), foreign.map_or(metric, |at| at.saturating_add(place))));
         }
         [direct, onward].concat()
     }
@@ -241,15 +243,15 @@ impl ExistingState {
     }
 
     /// The routes to the blocks of each link's network. Neighbours on a bridge keep their better metric.
-    fn block_routes(&self, ways: &[LinkPath<'_>]) -> Vec<Route> {
+    fn block_routes(&self, paths: &[LinkPath<'_>]) -> Vec<Route> {
         let mut routes = Vec::new();
-        for (at, way) in ways.iter().enumerate() {
-            let before = ways[..at].iter().filter(|other| other.link.network == way.link.network);
+        for (at, link_path) in paths.iter().enumerate() {
+            let before = paths[..at].iter().filter(|other| other.link.network == link_path.link.network);
             let metric = before.fold(DEFAULT_METRIC + 1, |metric, _| metric + 1);
-            let network = self.networks.iter().find(|network| Some(&network.name) == way.link.network.as_ref());
+            let network = self.networks.iter().find(|network| Some(&network.name) == link_path.link.network.as_ref());
             let blocks = network.into_iter().flat_map(|network| &network.hosts).flat_map(|host| &host.blocks);
-            let blocks = blocks.filter(|block| block.is_ipv4() == way.gateway.is_ipv4());
-            routes.extend(blocks.map(|block| way.by_gateway(*block, metric)));
+            let blocks = blocks.filter(|block| block.is_ipv4() == link_path.gateway.is_ipv4());
+            routes.extend(blocks.map(|block| link_path.by_gateway(*block, metric)));
         }
         routes
     }

@@ -18,7 +18,7 @@ const FIRST_TABLE: u32 = 4242;
 
 /// One overlay link of the container, in one family.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Way {
+pub(super) struct LinkAddress {
     pub(super) address: IpAddr,
     pub(super) gateway: IpAddr,
 }
@@ -28,11 +28,16 @@ pub(super) struct Way {
 pub(super) struct Installed(Vec<Change>);
 
 impl Installed {
-    /// Brings a container up to date. `ways` has the best first, and `overlay` the pool and the ranges of services.
+    /// Brings a container up to date. `link_addresses` has the best first, and `overlay` the pool and the ranges of services.
     /// Returns whether dockerd has set all the links up.
-    pub(super) fn update(&mut self, kernel: &Kernel, ways: &[Way], overlay: &[Prefix]) -> io::Result<bool> {
+    pub(super) fn update(
+        &mut self,
+        kernel: &Kernel,
+        link_addresses: &[LinkAddress],
+        overlay: &[Prefix],
+    ) -> io::Result<bool> {
         let routes = kernel.routes(MAIN_TABLE)?;
-        let wanted = plan(&routes, ways, overlay);
+        let wanted = plan(&routes, link_addresses, overlay);
         if wanted != self.0 {
             let removals = self.0.iter().chain(&wanted).filter_map(|change| match change {
                 Change::AddRule { selector, table, .. } if *table != MAIN_TABLE => {
@@ -50,20 +55,22 @@ impl Installed {
             }
             self.0 = wanted;
         }
-        Ok(ways.iter().all(|way| interface_of(&routes, way).is_some()))
+        Ok(link_addresses.iter().all(|link_address| interface_of(&routes, link_address).is_some()))
     }
 }
 
 /// The interface of a link, which is known from dockerd's route to its gateway.
-fn interface_of<'a>(routes: &'a [Route], way: &Way) -> Option<&'a String> {
-    routes.iter().find(|route| route.to == Prefix::host(way.gateway)).map(|route| &route.interface)
+fn interface_of<'a>(routes: &'a [Route], link_address: &LinkAddress) -> Option<&'a String> {
+    routes.iter().find(|route| route.to == Prefix::host(link_address.gateway)).map(|route| &route.interface)
 }
 
-fn plan(routes: &[Route], ways: &[Way], overlay: &[Prefix]) -> Vec<Change> {
+fn plan(routes: &[Route], link_addresses: &[LinkAddress], overlay: &[Prefix]) -> Vec<Change> {
     let mut changes = Vec::new();
     for is_ipv4 in [true, false] {
-        let ways = ways.iter().filter(|way| way.address.is_ipv4() == is_ipv4);
-        let links: Vec<(&Way, &String)> = ways.filter_map(|way| Some((way, interface_of(routes, way)?))).collect();
+        let link_addresses = link_addresses.iter().filter(|link_address| link_address.address.is_ipv4() == is_ipv4);
+        let links: Vec<(&LinkAddress, &String)> = link_addresses
+            .filter_map(|link_address| Some((link_address, interface_of(routes, link_address)?)))
+            .collect();
         let is_ours = |route: &Route| links.iter().any(|(_, interface)| **interface == route.interface);
         if links.is_empty() || routes.iter().filter(|route| route.to == everything(is_ipv4)).all(is_ours) {
             continue;
@@ -71,10 +78,10 @@ fn plan(routes: &[Route], ways: &[Way], overlay: &[Prefix]) -> Vec<Change> {
 
         let rule = |selector, table, place: u32| Change::AddRule { selector, table, priority: RULE_PRIORITY + place };
         changes.push(rule(Selector::Specific(everything(is_ipv4).addr()), MAIN_TABLE, 0));
-        for ((way, interface), table) in links.iter().zip(FIRST_TABLE..) {
+        for ((link_address, interface), table) in links.iter().zip(FIRST_TABLE..) {
             let direct = Route::direct(everything(is_ipv4), (*interface).clone());
-            changes.push(Change::ReplaceRoute(Route { gateway: Some(way.gateway), table, ..direct }));
-            changes.push(rule(Selector::From(way.address), table, 1));
+            changes.push(Change::ReplaceRoute(Route { gateway: Some(link_address.gateway), table, ..direct }));
+            changes.push(rule(Selector::From(link_address.address), table, 1));
         }
         let ranges = overlay.iter().filter(|range| range.is_ipv4() == is_ipv4);
         changes.extend(ranges.map(|range| rule(Selector::To(*range), FIRST_TABLE, 2)));
@@ -89,9 +96,10 @@ mod tests {
     fn planned(default_by: &str) -> Vec<String> {
         let route = |to: &str, interface: &str| Route::direct(to.parse().unwrap(), interface.to_owned());
         let routes = [route("0.0.0.0/0", default_by), route("172.18.0.0/16", "eth0"), route("10.42.1.4/32", "eth1")];
-        let way = Way { address: "10.42.1.224".parse().unwrap(), gateway: "10.42.1.4".parse().unwrap() };
+        let link_address =
+            LinkAddress { address: "10.42.1.224".parse().unwrap(), gateway: "10.42.1.4".parse().unwrap() };
         let overlay = ["10.42.0.0/16", "fd42::/48"].map(|range| range.parse().unwrap());
-        plan(&routes, &[way], &overlay).iter().map(Change::to_string).collect()
+        plan(&routes, &[link_address], &overlay).iter().map(Change::to_string).collect()
     }
 
     #[test]

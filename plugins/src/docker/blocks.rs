@@ -46,7 +46,7 @@ impl Driver {
 
         let others = splits.map(|splits| elsewhere(&book.pool, &book.own, splits)).unwrap_or_default();
         let mut blocks = blocks_of(&call.network, request.network.as_deref())?;
-        self.sandboxes.clear_way(&call.sandbox_key, &request.addresses, &blocks);
+        self.sandboxes.remove_conflicting_routes(&call.sandbox_key, &request.addresses, &blocks);
 
         let may_be_cut = |block: &Prefix| expects_more && block.is_ipv4() && is_own(block);
         blocks.retain(|block| !others.contains(block) && !may_be_cut(block));

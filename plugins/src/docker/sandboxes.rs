@@ -15,7 +15,7 @@ use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
-use super::beside::{Installed, Way};
+use super::beside::{Installed, LinkAddress};
 use super::dns::{self, Asker, Listeners, Overlay, StoredListeners};
 use super::state::State;
 use crate::attach::Namespace;
@@ -224,10 +224,10 @@ impl Sandboxes {
     }
 
     /// Removes a running container's routes to blocks that its next network has got since, in part or whole.
-    pub(super) fn clear_way(&self, path: &str, addresses: &[IpAddr], blocks: &[Prefix]) {
+    pub(super) fn remove_conflicting_routes(&self, path: &str, addresses: &[IpAddr], blocks: &[Prefix]) {
         let all = self.by_path.lock();
         let Some(Sandbox { entered: Ok(entered), links, .. }) = all.get(path) else { return };
-        let is_in_the_way = |route: &Route| {
+        let conflicts = |route: &Route| {
             let is_ours =
                 links.iter().flat_map(|link| &link.gateways).any(|(_, gateway)| route.gateway == Some(*gateway));
             let is_outdated = blocks.contains(&route.to) || addresses.iter().any(|address| route.to.contains(*address));
@@ -235,7 +235,7 @@ impl Sandboxes {
         };
 
         let kernel = entered.asker.kernel.lock();
-        for route in kernel.routes(MAIN_TABLE).unwrap_or_default().into_iter().filter(is_in_the_way) {
+        for route in kernel.routes(MAIN_TABLE).unwrap_or_default().into_iter().filter(conflicts) {
             // If it stays, dockerd names it in its error.
             let _ = kernel.apply(&Change::RemoveRoute(route));
         }
@@ -246,21 +246,21 @@ impl Sandbox {
     /// Gives the container [its rules](super::beside), and its [routes to blocks](super::blocks), unless they are up to date.
     fn route(&mut self, ranges: &[Prefix], blocks: &BTreeMap<String, Vec<Prefix>>) {
         let Ok(entered @ Entered { is_routed: false, .. }) = &mut self.entered else { return };
-        let mut ways = Vec::new();
+        let mut link_addresses = Vec::new();
         for link in &self.links {
-            let way = |&address: &IpAddr| {
+            let link_address = |&address: &IpAddr| {
                 let (_, gateway) = link.gateways.iter().find(|(pool, _)| pool.contains(address))?;
-                Some(Way { address, gateway: *gateway })
+                Some(LinkAddress { address, gateway: *gateway })
             };
-            ways.extend(link.addresses.iter().filter_map(way));
+            link_addresses.extend(link.addresses.iter().filter_map(link_address));
         }
-        let routed = entered.routes.update(&entered.asker.kernel.lock(), &ways, ranges);
+        let routed = entered.routes.update(&entered.asker.kernel.lock(), &link_addresses, ranges);
         if let Err(error) = &routed
             && self.links.iter().all(|link| link.is_named)
         {
             eprintln!(
                 "{:?} may reply to its own host through another network: {error}",
-                ways.first().map(|way| way.address)
+                link_addresses.first().map(|link_address| link_address.address)
             );
         }
         for link in self.links.iter().filter(|_| self.links.len() > 1) {

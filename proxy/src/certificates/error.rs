@@ -1,4 +1,4 @@
-//! The ways in which an order fails (RFC 8555, section 6.7), and the advice for each.
+//! The reasons why an order fails (RFC 8555, section 6.7), and the advice for each.
 
 use instant_acme::Problem;
 use overlay_routes::proxy::Challenge;

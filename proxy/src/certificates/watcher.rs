@@ -145,7 +145,7 @@ impl Notifications {
                 Ok(descriptor) => {
                     self.names.entry(descriptor).or_default().insert(name.to_owned());
                 }
-                // The name at which the way ends is watched already.
+                // The name at which the path ends is watched already.
                 Err(Errno::NOENT | Errno::NOTDIR) => return Ok(()),
                 Err(error) => return Err(error),
             }

@@ -15,7 +15,7 @@ const SHOWN_MS: u64 = 60_000;
 /// How long a list of clients stands. Each new one is logged.
 const NAMED_MS: u64 = 10_000;
 
-/// The way in which a proxy is run, and so where its limits are set.
+/// How a proxy is run, and so where its limits are set.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Deployment<'a> {
     Sites { proxy: &'a str },
@@ -118,20 +118,20 @@ impl Limit {
             _ => format!("the largest users are being limited: {clients}"),
         };
         let next = match self {
-            Self::Client(_) => format!("if it needs more, {}", deployment.way_to_set("max_client_connections")),
+            Self::Client(_) => format!("if it needs more, {}", deployment.how_to_set("max_client_connections")),
             Self::Descriptors(_) => {
                 "raise the proxy's limit on open files, such as `LimitNOFILE=` of its unit".to_owned()
             }
             Self::Disk => "add proxies, or set `proxy-request-buffering` to `off` for large uploads".to_owned(),
             Self::Service { .. } => "add instances or raise `max_requests`, if these clients are legitimate".to_owned(),
-            _ => format!("if these clients are legitimate, {}", deployment.way_to_set("max_connections")),
+            _ => format!("if these clients are legitimate, {}", deployment.how_to_set("max_connections")),
         };
         problem(code, what, why, next)
     }
 }
 
 impl Deployment<'_> {
-    fn way_to_set(self, key: &str) -> String {
+    fn how_to_set(self, key: &str) -> String {
         match self {
             Self::Sites { proxy } => format!("`overlayctl proxy set {proxy} --set {key}=N`"),
             Self::Gateway => format!("raise `gateway.proxy.{key}` in the chart's values"),

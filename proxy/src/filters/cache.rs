@@ -104,7 +104,7 @@ impl CacheStatus {
     }
 }
 
-/// One request's way through the cache.
+/// The state of one request's lookup in the cache.
 #[derive(Debug)]
 pub(crate) struct Lookup {
     cache: &'static SharedCache,

@@ -117,10 +117,10 @@ pub(crate) async fn ask(
     Err(Refusal::new(with_reason(response, Reason::AuthRefused), cause))
 }
 
-/// The sign-in page with the way back. A page at a path gets a path, because oauth2-proxy ignores a URL by default.
+/// The sign-in page with the return URL. A page at a path gets a path, because oauth2-proxy ignores a URL by default.
 fn sign_in_location(sign_in: &SignIn, target: &str, url: &str) -> Result<HeaderValue, Reason> {
-    let way_back = if is_local_path(&sign_in.0) && is_local_path(target) { target } else { url };
-    let encoded: String = form_urlencoded::byte_serialize(way_back.as_bytes()).collect();
+    let return_url = if is_local_path(&sign_in.0) && is_local_path(target) { target } else { url };
+    let encoded: String = form_urlencoded::byte_serialize(return_url.as_bytes()).collect();
     header_value(&format!("{}{encoded}", sign_in.0))
 }
 

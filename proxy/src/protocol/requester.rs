@@ -1,4 +1,4 @@
-//! The client's end of one request: its body, and the way back for interim responses (RFC 9110, section 15.2).
+//! The client's end of one request: its body, and the return path for interim responses (RFC 9110, section 15.2).
 
 use std::collections::VecDeque;
 use std::pin::Pin;

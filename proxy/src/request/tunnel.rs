@@ -132,7 +132,7 @@ impl Tunnel {
         let result = self
             .permit
             .evicted
-            .unless_raised(pin!(self.copy_both_ways(&mut client, &mut backend, &mut sent_bytes)))
+            .unless_raised(pin!(self.copy_bidirectional(&mut client, &mut backend, &mut sent_bytes)))
             .await;
         if !matches!(result, Some(Ok(()))) {
             client.stream.reset();
@@ -141,7 +141,7 @@ impl Tunnel {
         sent_bytes
     }
 
-    async fn copy_both_ways(
+    async fn copy_bidirectional(
         &self,
         client: &mut TunnelEnd,
         backend: &mut TunnelEnd,

@@ -81,7 +81,7 @@ pub(crate) struct Mirror {
     pub(crate) percent: f64,
 }
 
-/// A service, and the way in which one rule calls it.
+/// A service, and how one rule calls it.
 #[derive(Debug)]
 pub(crate) struct Backend {
     pub(crate) name: Box<str>,

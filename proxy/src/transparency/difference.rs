@@ -92,7 +92,7 @@ impl Difference {
     fn erase_addition(self, setup: Setup, direct: &Head, proxied: &mut Head) {
         let name = match self {
             Self::Framing => "content-length",
-            Self::Date if !setup.way.is_mesh() && direct.status().is_some() => "date",
+            Self::Date if !setup.mode.is_mesh() && direct.status().is_some() => "date",
             _ => return,
         };
         if !direct.has(name) {
@@ -125,7 +125,7 @@ impl Difference {
                 head.fields.sort_by_cached_key(|field| field.name.to_lowercase());
                 trailers.sort_by_cached_key(|field| field.name.to_lowercase());
             }
-            Self::Forwarding if !setup.way.is_mesh() && head.status().is_none() => {
+            Self::Forwarding if !setup.mode.is_mesh() && head.status().is_none() => {
                 head.fields.retain(|field| !is_forwarding_header(field));
             }
             // Scripts stay clear of the remaining differences, and `examples.rs` shows each of them.

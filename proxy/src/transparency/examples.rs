@@ -1,29 +1,29 @@
 //! Examples of the allowed differences that generated scripts stay clear of.
 
-use super::setup::{Deployment, Protocols, Setup, Way};
+use super::setup::{Deployment, Protocols, Setup, TestMode};
 use crate::testing::{OK, sleep_secs, until_idle};
 
-fn deploy(way: Way) -> Deployment {
-    println!("way: {way:?}");
-    Deployment::start(Setup { way, protocols: Protocols::Http1 }, "")
+fn deploy(mode: TestMode) -> Deployment {
+    println!("way: {mode:?}");
+    Deployment::start(Setup { mode, protocols: Protocols::Http1 }, "")
 }
 
 #[tokio::test(start_paused = true)]
 async fn ignored_expect_gets_100_except_in_the_mesh() {
-    for way in Way::ALL {
-        let deployment = deploy(way);
+    for mode in TestMode::ALL {
+        let deployment = deploy(mode);
         let mut wire = deployment.connect();
         wire.begin("POST web", &["Expect: 100-continue", "Content-Length: 1"]).await;
 
         sleep_secs(2).await;
-        assert_eq!(wire.send("x").await.status(), if way.is_mesh() { 200 } else { 100 });
+        assert_eq!(wire.send("x").await.status(), if mode.is_mesh() { 200 } else { 100 });
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn silent_connection_times_out_except_in_the_mesh() {
-    for way in Way::ALL {
-        let deployment = deploy(way);
+    for mode in TestMode::ALL {
+        let deployment = deploy(mode);
         let mut unused = deployment.connect();
         let mut idle = deployment.connect();
         assert_eq!(idle.request("GET web", &[]).await.verdict(), OK);
@@ -32,15 +32,15 @@ async fn silent_connection_times_out_except_in_the_mesh() {
         assert!(!idle.is_closed().await);
 
         sleep_secs(600).await;
-        assert_eq!(unused.is_closed().await, !way.is_mesh());
-        assert_eq!(idle.is_closed().await, !way.is_mesh());
+        assert_eq!(unused.is_closed().await, !mode.is_mesh());
+        assert_eq!(idle.is_closed().await, !mode.is_mesh());
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn stalled_exchange_times_out_except_in_the_mesh() {
-    for way in Way::ALL {
-        let deployment = deploy(way);
+    for mode in TestMode::ALL {
+        let deployment = deploy(mode);
         deployment.backend.set_body("x".repeat(4 << 20));
         let mut download = deployment.connect();
         download.begin("GET web", &[]).await;
@@ -48,8 +48,8 @@ async fn stalled_exchange_times_out_except_in_the_mesh() {
         upload.begin("POST web", &["Content-Length: 1"]).await;
 
         sleep_secs(600).await;
-        assert_eq!(download.read().await.is_some(), way.is_mesh());
-        assert_eq!(upload.send("x").await.status(), if way.is_mesh() { 200 } else { 408 });
+        assert_eq!(download.read().await.is_some(), mode.is_mesh());
+        assert_eq!(upload.send("x").await.status(), if mode.is_mesh() { 200 } else { 408 });
     }
 }
 
@@ -57,8 +57,8 @@ async fn stalled_exchange_times_out_except_in_the_mesh() {
 async fn url_with_a_byte_that_hyper_refuses_gets_400() {
     let targets: [&[u8]; 8] = [b"/<", b"/>", b"/`", b"/\xe9", b"/?\"", b"/?<", b"/?>", b"/?\xe9"];
 
-    for way in Way::ALL {
-        let deployment = deploy(way);
+    for mode in TestMode::ALL {
+        let deployment = deploy(mode);
         for target in targets {
             let request = [b"GET ", target, b" HTTP/1.1\r\nHost: web\r\n\r\n"].concat();
             assert_eq!(deployment.connect().send(request).await.status(), 400, "{}", target.escape_ascii());
@@ -69,8 +69,8 @@ async fn url_with_a_byte_that_hyper_refuses_gets_400() {
 
 #[tokio::test(start_paused = true)]
 async fn oversized_head_gets_431_or_502() {
-    for way in Way::ALL {
-        let deployment = deploy(way);
+    for mode in TestMode::ALL {
+        let deployment = deploy(mode);
         let long_field = format!("X-Long: {}", "x".repeat(200_000));
         assert_eq!(deployment.connect().request("GET web", &[&long_field]).await.status(), 431);
         assert_eq!(deployment.connect().request("GET web", &["X: 1"; 5000]).await.status(), 431);
@@ -82,8 +82,8 @@ async fn oversized_head_gets_431_or_502() {
 
 #[tokio::test(start_paused = true)]
 async fn requests_on_separate_connections_share_one_to_the_instance() {
-    for way in Way::ALL {
-        let deployment = deploy(way);
+    for mode in TestMode::ALL {
+        let deployment = deploy(mode);
         for _ in 0..3 {
             assert_eq!(deployment.connect().request("GET web", &[]).await.verdict(), OK);
             until_idle().await;
@@ -94,22 +94,22 @@ async fn requests_on_separate_connections_share_one_to_the_instance() {
 
 #[tokio::test(start_paused = true)]
 async fn request_without_a_host_or_a_path_passes_only_in_the_mesh() {
-    for way in Way::ALL {
-        let deployment = deploy(way);
+    for mode in TestMode::ALL {
+        let deployment = deploy(mode);
         for request in ["GET / HTTP/1.0\r\n\r\n", "CONNECT web:1 HTTP/1.1\r\nHost: web:1\r\n\r\n"] {
             let mut wire = deployment.connect();
             wire.write(request).await;
-            assert_eq!(wire.read_head().await.unwrap().verdict() == OK, way.is_mesh(), "{request}");
+            assert_eq!(wire.read_head().await.unwrap().verdict() == OK, mode.is_mesh(), "{request}");
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn absolute_target_stays_only_in_the_mesh_and_a_fragment_nowhere() {
-    for way in Way::ALL {
-        let deployment = deploy(way);
+    for mode in TestMode::ALL {
+        let deployment = deploy(mode);
         let response = deployment.connect().send("GET http://web/a#b HTTP/1.1\r\nHost: web\r\n\r\n").await;
-        assert_eq!(response.echoed().target(), if way.is_mesh() { "http://web/a" } else { "/a" });
+        assert_eq!(response.echoed().target(), if mode.is_mesh() { "http://web/a" } else { "/a" });
     }
 }
 
@@ -123,8 +123,8 @@ async fn ambiguous_message_is_refused() {
         "X: 1\r\n 2",
     ];
 
-    for way in Way::ALL {
-        let deployment = deploy(way);
+    for mode in TestMode::ALL {
+        let deployment = deploy(mode);
         for fields in ambiguous {
             assert_ne!(deployment.connect().request("POST web", &[fields]).await.verdict(), OK, "{fields}");
         }

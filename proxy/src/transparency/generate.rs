@@ -112,7 +112,7 @@ fn exchange(setup: Setup) -> BoxedStrategy<Exchange> {
         fit_course(&mut exchange);
         fit_framing(setup, &mut exchange);
 
-        if !setup.way.is_mesh() {
+        if !setup.mode.is_mesh() {
             fit_site_timeouts(&mut exchange);
         }
         exchange
@@ -158,7 +158,7 @@ fn message(setup: Setup, head: BoxedStrategy<Head>, framings: &'static [Framing]
 }
 
 fn request_head(setup: Setup) -> BoxedStrategy<Head> {
-    let hosts = if setup.way.is_mesh() { MESH_HOSTS } else { SITE_HOSTS };
+    let hosts = if setup.mode.is_mesh() { MESH_HOSTS } else { SITE_HOSTS };
     let fields = fields(setup, REQUEST_FIELDS, [CONNECTION_FIELDS, OFFERS].concat());
 
     let head = (select(METHODS), target(), select(hosts), fields).prop_map(|(method, target, host, mut fields)| {
@@ -211,7 +211,7 @@ fn pause_secs(setup: Setup) -> impl Strategy<Value = u64> {
 }
 
 fn long_pause_secs(setup: Setup) -> u64 {
-    if setup.way.is_mesh() { MESH_PAUSE_SECS } else { SITE_PAUSE_SECS }
+    if setup.mode.is_mesh() { MESH_PAUSE_SECS } else { SITE_PAUSE_SECS }
 }
 
 /// Mostly the empty value.

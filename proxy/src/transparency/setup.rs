@@ -1,4 +1,4 @@
-//! The ways through the proxy, and the versions of HTTP on its two sides.
+//! The modes of the proxy, and the versions of HTTP on its two sides.
 
 use overlay_wire::mesh::Side;
 use overlay_wire::policy::{Action, RequestCheck};
@@ -7,12 +7,12 @@ use crate::testing::{Backend, CLIENT, Kind, Proxy, Wire, serve};
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Setup {
-    pub(super) way: Way,
+    pub(super) mode: TestMode,
     pub(super) protocols: Protocols,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Way {
+pub(super) enum TestMode {
     Site,
     Gateway,
     /// The mesh on the client's host, for a service without rules.
@@ -29,7 +29,7 @@ pub(super) enum Protocols {
     Http2ToHttp1,
 }
 
-impl Way {
+impl TestMode {
     pub(super) const ALL: [Self; 4] = [Self::Site, Self::Gateway, Self::Mesh, Self::Audit];
 
     pub(super) fn is_mesh(self) -> bool {
@@ -39,7 +39,7 @@ impl Way {
 
 /// A running proxy with one instance.
 pub(super) struct Deployment {
-    way: Way,
+    mode: TestMode,
     proxy: Proxy,
     pub(super) backend: Backend,
 }
@@ -47,10 +47,10 @@ pub(super) struct Deployment {
 impl Deployment {
     /// Starts the proxy, with further keys of its rule in TOML.
     pub(super) fn start(setup: Setup, keys: &str) -> Self {
-        let kind = match setup.way {
-            Way::Site => Kind::Site,
-            Way::Gateway => Kind::Gateway,
-            Way::Mesh | Way::Audit => Kind::Mesh,
+        let kind = match setup.mode {
+            TestMode::Site => Kind::Site,
+            TestMode::Gateway => Kind::Gateway,
+            TestMode::Mesh | TestMode::Audit => Kind::Mesh,
         };
         let protocol = match setup.protocols {
             Protocols::Http2 if kind != Kind::Mesh => "protocol = 'http2'",
@@ -59,11 +59,11 @@ impl Deployment {
         };
 
         let (proxy, backend) = serve(kind, &format!("{protocol}\n{keys}"));
-        Self { way: setup.way, proxy, backend }
+        Self { mode: setup.mode, proxy, backend }
     }
 
     pub(super) fn connect(&self) -> Wire {
-        if self.way != Way::Audit {
+        if self.mode != TestMode::Audit {
             return self.proxy.connect();
         }
 

@@ -50,7 +50,7 @@ pub(crate) struct Ends {
     pub(crate) server: SocketAddr,
 }
 
-/// The way in which a rule speaks to its instances.
+/// The protocol and the TLS settings with which a rule speaks to its instances.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Transport {
     /// Equal for transports that can share connections of one protocol.

@@ -15,7 +15,7 @@ use tokio::sync::Mutex;
 
 use crate::socket::Socket;
 
-/// Like the namespace, the way out of it belongs to the whole process. The daemon answers at once, so one is enough.
+/// Like the namespace, this connection to the daemon belongs to the whole process. The daemon answers at once, so one is enough.
 static DAEMON: OnceLock<Mutex<Daemon>> = OnceLock::new();
 
 struct Daemon {

@@ -1,7 +1,7 @@
-//! Finds a way around a missing direct path: a relay or a stream.
+//! Finds an indirect path to a member without a direct one: a relay or a stream.
 //!
 //! Each host chooses for its own datagrams, and only by path probes that came back. A datagram that merely arrives never changes the
-//! choice, so a path that works one way cannot make it flap. `punch` finds the way back.
+//! choice, so a path that works in one direction cannot make it flap. `punch` restores the direct path.
 
 use std::time::{Duration, Instant};
 

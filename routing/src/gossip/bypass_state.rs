@@ -12,7 +12,7 @@ const TRIAL_LIFE: Duration = Duration::from_secs(3);
 /// The most trials that await their answers, for one member.
 const MAX_TRIALS: usize = 32;
 
-/// A way to a member without a direct path.
+/// A path to a member through a relay or over TCP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Bypass {
     /// Through this member.
@@ -21,7 +21,7 @@ pub enum Bypass {
     Stream(StreamId),
 }
 
-/// The way that a datagram takes.
+/// The path that a datagram takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Path {
     Direct(SocketAddr),

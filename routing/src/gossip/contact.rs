@@ -196,7 +196,7 @@ impl Contacts {
     }
 
     /// Sends an INTRODUCE that awaits no answer, so its recipient need not be a member. `record` takes the certificate's place.
-    pub(super) fn send_one_way(
+    pub(super) fn send_unacknowledged(
         &mut self,
         transport: &mut Transport,
         store: &Store,

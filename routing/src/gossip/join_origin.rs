@@ -10,11 +10,11 @@ use overlay_wire::relay::StreamId;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct JoinOrigin {
     pub(super) address: SocketAddr,
-    pub(super) way: Way,
+    pub(super) path: JoinPath,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Way {
+pub(super) enum JoinPath {
     /// It arrived at this host, at this address.
     Here(Option<IpAddr>),
     /// This member passed it on, with this ticket.

@@ -14,7 +14,7 @@ use overlay_wire::membership::{Rights, SignedCertificate};
 use overlay_wire::relay::StreamId;
 use rand_core::RngCore as _;
 
-use super::join_origin::{JoinOrigin, Way};
+use super::join_origin::{JoinOrigin, JoinPath};
 use super::limiter::{Bucket, Rate};
 use super::membership::Introduction;
 use super::transport::Transport;
@@ -76,11 +76,11 @@ impl JoinDesk {
 
     /// Returns a request that a member has passed on, once both halves are there.
     pub(super) fn handle_request(&mut self, member: HostId, half: Half, now: Instant) -> Option<(JoinOrigin, Vec<u8>)> {
-        let way = Way::Through(member, half.ticket);
+        let path = JoinPath::Through(member, half.ticket);
         let payload = self.complete(member, half, now)?;
         let mut reader = Reader::new(&payload);
         let address = reader.socket_addr("joiner's address").ok()?;
-        Some((JoinOrigin { address, way }, reader.rest().to_vec()))
+        Some((JoinOrigin { address, path }, reader.rest().to_vec()))
     }
 
     /// Sends an issuer's answer to the joiner, once both halves are there. Returns the joiner if it was admitted.
@@ -114,20 +114,20 @@ impl JoinDesk {
     }
 }
 
-/// Sends an answer the way that its request came. Returns the joiner if it was admitted and gets the answer from this host.
+/// Sends an answer back along its request's path. Returns the joiner if it was admitted and gets the answer from this host.
 pub(super) fn answer(
     transport: &mut Transport,
     origin: JoinOrigin,
     datagram: Vec<u8>,
     admitted: Option<SignedCertificate>,
 ) -> Option<Introduction> {
-    match origin.way {
-        Way::Here(source) => {
+    match origin.path {
+        JoinPath::Here(source) => {
             transport.outbox.transmit(source, origin.address, datagram);
             let endpoints = StreamId::at(origin.address).is_none().then_some(origin.address).into_iter().collect();
             admitted.map(|certificate| Introduction { certificate, endpoints })
         }
-        Way::Through(member, ticket) => {
+        JoinPath::Through(member, ticket) => {
             let certificate = admitted.map(|it| it.to_bytes()).unwrap_or_default();
             let payload = [&(datagram.len() as u16).to_be_bytes()[..], &datagram, &certificate].concat();
             for half in Half::split(ticket, &payload) {

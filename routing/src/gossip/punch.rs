@@ -152,7 +152,7 @@ fn probe(transport: &mut Transport, host: HostId, to: SocketAddr, ttl: u8, now: 
     transport.send_with_ttl(host, &Message::PathProbe { nonce }, to, ttl);
 }
 
-/// Tests the way back, after something came directly from a member that is reached by a bypass.
+/// Tests the direct path, after something came directly from a member that is reached by a bypass.
 pub(super) fn handle_direct_datagram(transport: &mut Transport, host: HostId, from: SocketAddr, now: Instant) {
     let is_worth_it = |peer: &Peer| {
         peer.bypass.in_use.is_some()

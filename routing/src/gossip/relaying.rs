@@ -64,7 +64,7 @@ pub(super) struct Relaying {
 }
 
 impl Peer {
-    /// The way to it without a relay, if it has answered there.
+    /// The path to it without a relay, if it has answered there.
     pub(super) fn hop(&self) -> Option<Hop> {
         let (to, source) = match self.bypass.current() {
             Some(Bypass::Stream(stream)) => (stream.address(), None),

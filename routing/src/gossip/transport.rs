@@ -187,7 +187,7 @@ impl Transport {
         peer.pair.as_mut()?.seal(&bytes, self.local.boot_epoch, &mut self.rng)
     }
 
-    /// The way to a member that may relay for this host.
+    /// The path to a member that may relay for this host.
     pub(super) fn relay_hop(&self, relay: HostId) -> Option<Hop> {
         self.peers.get(&relay).filter(|peer| self.relaying.may_use(peer))?.hop()
     }

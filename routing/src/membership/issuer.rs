@@ -507,7 +507,7 @@ impl Issuer {
             ));
         }
         let subnets = match next.given.get(&host) {
-            _ if request.is_for_node() => nodes::make_way(next, request, host)?,
+            _ if request.is_for_node() => nodes::evict_replaced(next, request, host)?,
             Some(held) => held.clone(),
             None => self.beside_others(next, |next| self.allocate(next, &request.subnets))?,
         };

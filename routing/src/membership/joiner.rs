@@ -169,7 +169,7 @@ impl Joiner {
         }
     }
 
-    /// The request, for a way other than UDP.
+    /// The request, for a transport other than UDP.
     #[must_use]
     pub fn request(&self) -> &[u8] {
         &self.datagram

@@ -17,7 +17,7 @@ use crate::command::definition::{self, Current, Daemon, call_if_known};
 use crate::command::retry::retry_if_stale;
 use crate::output::Failure;
 
-/// The way to treat a file.
+/// The options for submitting a file.
 pub(crate) struct Submission {
     pub(crate) action: Action,
     pub(crate) pruned: Pruned,

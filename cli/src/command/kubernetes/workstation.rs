@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_config::Config;
-use overlay_control::api::{ApiError, ExposedWay, Exposure, Flows, INGRESSES_ELSEWHERE, UnansweredHost};
+use overlay_control::api::{ApiError, EntryPoint, Exposure, Flows, INGRESSES_ELSEWHERE, UnansweredHost};
 use overlay_control::codes::{Code, exit};
 use serde_json::{Map, json};
 
@@ -145,7 +145,7 @@ impl Cluster {
         self.run_on(&self.watching_node()?, &words)
     }
 
-    /// Lists the ways that the nodes know, and those of Ingresses and Gateways.
+    /// Lists the entry points that the nodes know, and those of Ingresses and Gateways.
     pub(super) fn exposure(&self, output: &mut Output, words: &ExposureWords) -> Outcome {
         let mut all = Exposure::default();
         if words.from.is_some() {
@@ -163,7 +163,7 @@ impl Cluster {
             })?;
             all.notes.retain(|note| note != INGRESSES_ELSEWHERE || words.from.is_some());
             if words.from.is_none() {
-                all.ways.extend(node_listeners::ways(&self.kubectl)?);
+                all.ways.extend(node_listeners::entry_points(&self.kubectl)?);
             }
         }
 
@@ -182,7 +182,7 @@ impl Cluster {
                 Err(why) => all.unanswered.push(UnansweredHost { host: "Ingresses and Gateways".to_owned(), why }),
             }
         }
-        all.ways = ExposedWay::joined(all.ways);
+        all.ways = EntryPoint::joined(all.ways);
         exposure::print(output, all)
     }
 

@@ -23,7 +23,7 @@ pub(super) struct Request {
     pub(super) domain: Option<Domain>,
 }
 
-/// The way into an existing cluster.
+/// The token and addresses for joining an existing cluster.
 pub(super) struct Invitation {
     pub(super) text: SecretText,
     pub(super) token: Token,

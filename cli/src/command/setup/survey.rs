@@ -72,9 +72,9 @@ impl Survey {
             survey.engines = Some(Engines::survey(context, dns_servers)?);
         }
         if !request.words.steps.no_firewall {
-            let with_way_out =
+            let with_hint =
                 |error: ApiError| ApiError { next: format!("{}, or add --no-firewall", error.next), ..error };
-            survey.firewalls = firewall::survey().map_err(with_way_out)?;
+            survey.firewalls = firewall::survey().map_err(with_hint)?;
         }
         if survey.sites.own_ports().is_empty() {
             survey.busy_web_ports = WEB_PORTS.into_iter().filter(|port| is_taken(*port)).collect();

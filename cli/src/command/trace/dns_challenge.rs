@@ -6,11 +6,11 @@ use overlay_control::api::SiteDetail;
 use overlay_routes::proxy::{Challenge, ProxyDefinition};
 use overlay_routes::site::Source;
 
-use super::way::Way;
+use super::tracer::RequestTracer;
 use crate::units;
 
 /// Adds the step if the site's certificate is ordered that way.
-pub(super) fn show(way: &mut Way, proxy: &ProxyDefinition, site: &SiteDetail) {
+pub(super) fn show(tracer: &mut RequestTracer, proxy: &ProxyDefinition, site: &SiteDetail) {
     let Some(acme) = proxy.acme.as_ref().filter(|acme| acme.challenge == Challenge::Dns) else { return };
     if !site.info.certificate.split(", ").any(|source| source == Source::Acme.name()) {
         return;
@@ -23,5 +23,5 @@ pub(super) fn show(way: &mut Way, proxy: &ProxyDefinition, site: &SiteDetail) {
         (None, Some(timeout)) => format!("up to {timeout} for the zone's servers"),
         (None, None) => "for the zone's servers".to_owned(),
     };
-    way.pass("acme", format!("orders use dns-01, ask {resolvers}, and wait {wait}"));
+    tracer.pass("acme", format!("orders use dns-01, ask {resolvers}, and wait {wait}"));
 }

@@ -1,4 +1,4 @@
-//! The way from a client to a proxy: the host that answers at the address which it calls, and the source that the proxy sees.
+//! The path from a client to a proxy: the host that answers at the address which it calls, and the source that the proxy sees.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,7 +6,7 @@ use overlay_control::api::{ProxyHost, ProxyInfo, Status, Trace, TraceOutcome};
 use overlay_control::codes::Code;
 
 use super::source;
-use super::way::packet;
+use super::tracer::packet;
 use crate::args::Trace as Words;
 use crate::command::Context;
 use crate::output::Failure;

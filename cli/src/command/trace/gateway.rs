@@ -1,35 +1,35 @@
-//! The way of an HTTP request through a Gateway of Kubernetes, or through the proxies of its Ingresses.
+//! The path of an HTTP request through a Gateway of Kubernetes, or through the proxies of its Ingresses.
 
 use std::net::SocketAddr;
 
-use overlay_control::api::{GatewayWay, TraceOutcome};
+use overlay_control::api::{GatewayRouting, TraceOutcome};
 use overlay_routes::gateway::{self, SitePlan};
 use overlay_routes::normalise::Checked;
 use overlay_routes::rewrite::Scheme;
 use overlay_routes::values::is_in;
 use overlay_routes::{Reason, Rule, Site};
 
-use super::way::{Asked, Way, choose_rule, serve};
+use super::tracer::{Asked, RequestTracer, choose_rule, serve};
 
 /// The advice for a Service without endpoints.
 pub(super) const SHOW_ENDPOINTS: &str = "see the Service's endpoints with `kubectl get endpointslices`";
 
 /// Follows a request through the best of the Gateways that listen for it. Returns the instance, if it gets that far.
 pub(super) fn follow(
-    way: &mut Way,
+    tracer: &mut RequestTracer,
     asked: &mut Asked,
     checked: &Checked,
-    mut all: Vec<GatewayWay>,
+    mut all: Vec<GatewayRouting>,
 ) -> Option<SocketAddr> {
-    let parse = |it: &GatewayWay| {
+    let parse = |it: &GatewayRouting| {
         it.sites.iter().filter_map(|(name, text)| Some((name.clone(), SitePlan::parse(text).ok()?))).collect::<Vec<_>>()
     };
     let takes_request = |site: &Site| site.route(&mut asked.head.clone(), &mut checked.clone(), asked.paths).is_ok();
-    let has_rule = |it: &GatewayWay| parse(it).iter().any(|(_, (_, site))| takes_request(site));
+    let has_rule = |it: &GatewayRouting| parse(it).iter().any(|(_, (_, site))| takes_request(site));
     all.sort_by_cached_key(|it| (!has_rule(it), it.sites.first().is_none_or(|(name, _)| name.starts_with('*'))));
     let Some(chosen) = all.first() else {
         let next = Some("see `kubectl get gateways,ingresses --all-namespaces`".to_owned());
-        way.add(
+        tracer.add(
             "gateway",
             TraceOutcome::NoRoute,
             "no Gateway has a listener for this host, port and scheme".to_owned(),
@@ -37,7 +37,7 @@ pub(super) fn follow(
         );
         return None;
     };
-    way.host.clone_from(&chosen.gateway);
+    tracer.host.clone_from(&chosen.gateway);
     let others: Vec<&str> = all[1..].iter().filter(|it| has_rule(it)).map(|it| it.gateway.as_str()).collect();
     let others = if others.is_empty() { String::new() } else { format!("; {} would serve it too", others.join(", ")) };
     let place = if chosen.addresses.is_empty() {
@@ -49,16 +49,16 @@ pub(super) fn follow(
     let text =
         format!("the listener {} at {place}, with {} connected proxies{others}", chosen.listener, chosen.proxies);
     let next = (!is_up).then(|| "see `overlayctl kubernetes status`".to_owned());
-    way.add("gateway", if is_up { TraceOutcome::Pass } else { TraceOutcome::PathDown }, text, next);
+    tracer.add("gateway", if is_up { TraceOutcome::Pass } else { TraceOutcome::PathDown }, text, next);
     if chosen.is_passthrough {
-        way.pass("certificate", "the instance presents its own".to_owned());
+        tracer.pass("certificate", "the instance presents its own".to_owned());
     } else if is_up && asked.scheme == Scheme::Https {
         let from = if chosen.secrets.is_empty() {
             "no Secret, so clients do not trust it".to_owned()
         } else {
             format!("the Secret {}", chosen.secrets.join(" or "))
         };
-        way.pass("certificate", format!("from {from}"));
+        tracer.pass("certificate", format!("from {from}"));
     }
     let sites = is_up.then(|| parse(chosen))?;
     asked.paths = chosen.normalises_paths.into();
@@ -69,26 +69,26 @@ pub(super) fn follow(
         &mut checked.clone(),
         asked.paths,
     );
-    let ((name, (plan, site)), _) = found.or_else(|| way.refuse("site", Reason::NoSite, "", None))?;
-    way.pass("site", name.clone());
+    let ((name, (plan, site)), _) = found.or_else(|| tracer.refuse("site", Reason::NoSite, "", None))?;
+    tracer.pass("site", name.clone());
 
     // Another listener may have a site of the same name, with other backends.
     let failures =
         chosen.failures.iter().filter(|failure| failure.site == *name && chosen.pools.contains_key(&failure.service));
-    way.note_failures(failures.cloned());
+    tracer.note_failures(failures.cloned());
 
-    let to = through_plan(way, (asked, checked), (plan, site))?;
-    way.instance(chosen.pools.get(&to), "", SHOW_ENDPOINTS.to_owned())
+    let to = through_plan(tracer, (asked, checked), (plan, site))?;
+    tracer.instance(chosen.pools.get(&to), "", SHOW_ENDPOINTS.to_owned())
 }
 
-/// Names the logins of an Ingress that its rule does not show. The way ends if the request cannot have a certificate.
-fn through_logins(way: &mut Way, asked: &Asked, plan: &SitePlan, at: usize, rule: &Rule) -> Option<()> {
+/// Names the logins of an Ingress that its rule does not show. The trace ends if the request cannot have a certificate.
+fn through_logins(tracer: &mut RequestTracer, asked: &Asked, plan: &SitePlan, at: usize, rule: &Rule) -> Option<()> {
     let login = plan.entries[at].login.as_deref();
     if let Some(clients) = &plan.clients {
         if asked.scheme == Scheme::Https {
-            way.pass("client certificate", clients.to_string());
+            tracer.pass("client certificate", clients.to_string());
         } else if clients.is_required() && !gateway::is_open_over_http(rule, login, asked.head.uri.path()) {
-            return way.refuse(
+            return tracer.refuse(
                 "client certificate",
                 Reason::CertificateDenied,
                 "",
@@ -99,35 +99,35 @@ fn through_logins(way: &mut Way, asked: &Asked, plan: &SitePlan, at: usize, rule
 
     if let Some(ranges) = login.and_then(|login| login.satisfy_any.as_ref()) {
         let enough = if is_in(ranges, asked.client) { "the client's address" } else { "any one login" };
-        way.pass("satisfy any", format!("{enough} is enough, in place of all that the next step lists"));
+        tracer.pass("satisfy any", format!("{enough} is enough, in place of all that the next step lists"));
     }
     Some(())
 }
 
 /// Follows a request through the rules that routes have made. Returns the key of its pool.
 pub(super) fn through_plan(
-    way: &mut Way,
+    tracer: &mut RequestTracer,
     (asked, checked): (&mut Asked, &Checked),
     (plan, site): (&SitePlan, &Site),
 ) -> Option<String> {
-    let at = choose_rule(way, site, asked, checked)?;
+    let at = choose_rule(tracer, site, asked, checked)?;
     if let Some(reason) = plan.entries[at].refusal() {
         let cause = &plan.entries[at].closed_because;
         let more = if cause.is_empty() { String::new() } else { format!("The rule is closed: {cause}") };
-        return way.refuse("rule", reason, &more, None);
+        return tracer.refuse("rule", reason, &more, None);
     }
-    through_logins(way, asked, plan, at, &site.rules[at])?;
+    through_logins(tracer, asked, plan, at, &site.rules[at])?;
 
     let sent = asked.head.uri.clone();
-    let to = serve(way, (asked, checked), (site, &site.rules[at]))?;
+    let to = serve(tracer, (asked, checked), (site, &site.rules[at]))?;
     if to.service.is_empty() {
-        return way.refuse("service", Reason::NoBackend, "", None);
+        return tracer.refuse("service", Reason::NoBackend, "", None);
     }
 
     if let Some(query) = plan.entries[at].nginx.as_ref().and_then(|extras| extras.query.as_ref()) {
         match query.apply(site.rules[at].regex.as_ref(), &sent, asked.head.uri.path()) {
-            Ok(target) => way.pass("query", format!("rewrite-target turns that into {target}")),
-            Err(reason) => return way.refuse("query", reason, "", None),
+            Ok(target) => tracer.pass("query", format!("rewrite-target turns that into {target}")),
+            Err(reason) => return tracer.refuse("query", reason, "", None),
         }
     }
     Some(to.service.clone())

@@ -1,4 +1,4 @@
-//! The way of a request between services: the proxy of the client's host, its rule and an instance, the packets from the real client to
+//! The path of a request between services: the proxy of the client's host, its rule and an instance, the packets from the real client to
 //! that instance, and the verdict of the instance's host.
 
 use std::net::{IpAddr, SocketAddr};
@@ -15,7 +15,7 @@ use overlay_routes::{Invalid, Reason, Rule, Site, forwarded, mesh, normalise};
 
 use super::gateway::{SHOW_ENDPOINTS, through_plan};
 use super::source;
-use super::way::{Asked, Way, begin, choose_rule, packet, serve};
+use super::tracer::{Asked, RequestTracer, begin, choose_rule, packet, serve};
 use crate::args::Trace as Words;
 use crate::command::Context;
 use crate::output::Failure;
@@ -82,28 +82,28 @@ pub(super) fn follow(
         ..begin(words, &asked, connection.to)
     };
     let host = connection.steps.first().map(|step| step.host.clone()).unwrap_or_default();
-    let mut way = Way::new(host);
+    let mut tracer = RequestTracer::new(host);
     // A connection reaches the proxy only if an instance would admit it.
     if connection.outcome != TraceOutcome::Pass || connection.steps.first().is_none_or(|step| step.step != MESH_STEP) {
-        return Ok(way.carry(&mut asked, connection, trace));
+        return Ok(tracer.carry(&mut asked, connection, trace));
     }
-    way.steps.push(connection.steps.swap_remove(0));
+    tracer.steps.push(connection.steps.swap_remove(0));
     let tables = context.call(call::mesh::Tables)?;
     let service = tables.services.iter().find(|it| it.port == connection.port && it.addresses.contains(&connection.to));
     let namespace = connection.names.source_pod.as_deref().and_then(|pod| Some(pod.split_once('/')?.0));
     let instance = match service {
         Some(service) => {
             let failures = context.call(call::mesh::Status)?.failures;
-            way.note_failures(failures.into_iter().filter(|failure| concerns(failure, service, &tables)));
-            route(&mut way, &mut asked, (&tables, service), namespace)
+            tracer.note_failures(failures.into_iter().filter(|failure| concerns(failure, service, &tables)));
+            route(&mut tracer, &mut asked, (&tables, service), namespace)
         }
-        None => way.refuse("rule", Reason::NotInMesh, "", None),
+        None => tracer.refuse("rule", Reason::NotInMesh, "", None),
     };
     // The rule may lead to another pod than the connection did.
     trace.names.destination_pod = None;
     match instance {
-        Some(instance) => way.reach(context, (words, &mut asked), (connection.from, instance), trace),
-        None => Ok(way.end(trace)),
+        Some(instance) => tracer.reach(context, (words, &mut asked), (connection.from, instance), trace),
+        None => Ok(tracer.end(trace)),
     }
 }
 
@@ -115,7 +115,7 @@ fn concerns(failure: &UpstreamFailure, service: &MeshService, tables: &MeshTable
 
 /// Follows a request through the client's proxy. Returns its instance, if it gets that far.
 fn route(
-    way: &mut Way,
+    tracer: &mut RequestTracer,
     asked: &mut Asked,
     (tables, service): (&MeshTables, &MeshService),
     namespace: Option<&str>,
@@ -125,35 +125,36 @@ fn route(
     }
 
     let checked =
-        normalise::framing(&mut asked.head).map_or_else(|reason| way.refuse("request", reason, "", None), Some)?;
+        normalise::framing(&mut asked.head).map_or_else(|reason| tracer.refuse("request", reason, "", None), Some)?;
     let (pool, next) = match &service.rules {
         MeshRules::Site(rules) => {
-            let site = readable(way, Site::parse(&rules.name, &rules.text))?;
+            let site = readable(tracer, Site::parse(&rules.name, &rules.text))?;
             let identity: Vec<_> = site.rules.iter().flat_map(Rule::identity_fields).cloned().collect();
             forwarded::remove_alike(&mut asked.head.headers, &identity);
-            let rule = &site.rules[choose_rule(way, &site, asked, &checked)?];
+            let rule = &site.rules[choose_rule(tracer, &site, asked, &checked)?];
             if let Some(auth) = &rule.forward_auth {
-                way.note_login(&auth.to.to_string(), tables.pools.get(&pool_key(&auth.to, &rules.scope)), "", &[]);
+                tracer.note_login(&auth.to.to_string(), tables.pools.get(&pool_key(&auth.to, &rules.scope)), "", &[]);
             }
-            let to = serve(way, (asked, &checked), (&site, rule))?;
+            let to = serve(tracer, (asked, &checked), (&site, rule))?;
             (pool_key(to, &rules.scope), format!("see `overlayctl service show {}`", to.service))
         }
         MeshRules::Plans(plans) => {
             let text = namespace.and_then(|it| plans.get(it)).or_else(|| plans.get(""));
-            let text = text.or_else(|| way.refuse("rule", Reason::NoBackend, "", None))?;
-            let (plan, site) = readable(way, SitePlan::parse(text))?;
-            (through_plan(way, (asked, &checked), (&plan, &site))?, SHOW_ENDPOINTS.to_owned())
+            let text = text.or_else(|| tracer.refuse("rule", Reason::NoBackend, "", None))?;
+            let (plan, site) = readable(tracer, SitePlan::parse(text))?;
+            (through_plan(tracer, (asked, &checked), (&plan, &site))?, SHOW_ENDPOINTS.to_owned())
         }
     };
     let mut instances = tables.pools.get(&pool).cloned().unwrap_or_default();
     instances.retain(|it| it.address.is_ipv4() == asked.client.is_ipv4());
     // A path to another container is more informative than a hairpin.
     instances.sort_by_key(|it| it.address.ip() == asked.client);
-    way.instance(Some(&instances), "", next)
+    tracer.instance(Some(&instances), "", next)
 }
 
-fn readable<T>(way: &mut Way, rules: Result<T, Invalid>) -> Option<T> {
-    let unread =
-        |fault| way.add("rule", TraceOutcome::Dropped, format!("this overlayctl cannot read the rules: {fault}"), None);
+fn readable<T>(tracer: &mut RequestTracer, rules: Result<T, Invalid>) -> Option<T> {
+    let unread = |fault| {
+        tracer.add("rule", TraceOutcome::Dropped, format!("this overlayctl cannot read the rules: {fault}"), None)
+    };
     rules.map_err(unread).ok()
 }

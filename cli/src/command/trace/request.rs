@@ -1,4 +1,4 @@
-//! The way of an HTTP request: proxy, certificate, rule and instance, and then the packets from the proxy to that instance.
+//! The path of an HTTP request: proxy, certificate, rule and instance, and then the packets from the proxy to that instance.
 //!
 //! It runs the proxy's own normalisation and matching on the site's definition, and sends nothing.
 
@@ -6,8 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use http::request::Parts;
 use overlay_control::api::{
-    ApiError, GATEWAY_CONTROLLER, GatewayWay, ProxyHost, ProxyInfo, ProxyRun, RuleOrigin, SiteDetail, Status, Trace,
-    TraceOutcome, call,
+    ApiError, GATEWAY_CONTROLLER, GatewayRouting, ProxyHost, ProxyInfo, ProxyRun, RuleOrigin, SiteDetail, Status,
+    Trace, TraceOutcome, call,
 };
 use overlay_control::codes::Code;
 use overlay_control::{ProblemCode, first_names};
@@ -21,8 +21,8 @@ use overlay_routes::{ProxyDefinition, Reason, Rule, Site, forwarded};
 use overlay_wire::definition::Kind;
 
 use super::entrance::{self, Connection};
+use super::tracer::{Asked, RequestTracer, begin, choose_rule, packet, serve};
 use super::visitor::{self, Asker};
-use super::way::{Asked, Way, begin, choose_rule, packet, serve};
 use super::{dns_challenge, gateway, mesh, url};
 use crate::args::Trace as Words;
 use crate::command::Context;
@@ -37,9 +37,10 @@ pub(super) fn trace(context: &mut Context<'_>, words: &Words) -> Result<Trace, F
     head.uri = normalise::with_path(&head.uri, head.uri.path()).unwrap_or_default();
     let named = http::uri::Authority::try_from(head.headers["host"].as_bytes());
     let site = named.as_ref().map_or(host.as_str(), |named| named.host()).trim_end_matches('.').to_ascii_lowercase();
-    if let Ok(Some(ways)) = context.call(call::site::Gateways { host: site, port, is_secure: scheme == Scheme::Https })
+    if let Ok(Some(gateways)) =
+        context.call(call::site::Gateways { host: site, port, is_secure: scheme == Scheme::Https })
     {
-        return through_gateways(words, (head, scheme), ways);
+        return through_gateways(words, (head, scheme), gateways);
     }
     let status = context.call(call::Status)?;
     let proxies = context.call(call::site::List)?.proxies;
@@ -111,18 +112,18 @@ impl<'a> Cluster<'a> {
         running
     }
 
-    /// Ends the way of a visitor whom this host's firewall keeps from its proxy.
-    fn admit_visitor(self, way: &mut Way, scheme: Scheme) -> Option<()> {
+    /// Ends the trace of a visitor whom this host's firewall keeps from its proxy.
+    fn admit_visitor(self, tracer: &mut RequestTracer, scheme: Scheme) -> Option<()> {
         let port = scheme.port();
         let is_blocked = self.status.sites.iter().any(|sites| sites.blocked_ports.contains(&port));
-        if !is_blocked || way.host != self.status.host.name {
+        if !is_blocked || tracer.host != self.status.host.name {
             return Some(());
         }
 
         let problem = self.status.problems.iter().find(|problem| problem.code == ProblemCode::ProxyBlocked.name());
         let next = problem.map_or("a rule there that opens the port".to_owned(), |problem| problem.next.clone());
         let text = format!("a firewall of this host drops connections to the proxy's port for {}", scheme.name());
-        way.add("firewall", TraceOutcome::Dropped, text, Some(next));
+        tracer.add("firewall", TraceOutcome::Dropped, text, Some(next));
         None
     }
 
@@ -161,14 +162,14 @@ fn through_site(
     };
     let mut serving = cluster.serving(detail.as_deref());
 
-    let mut way = Way::new(cluster.status.host.name.clone());
+    let mut tracer = RequestTracer::new(cluster.status.host.name.clone());
     let mut given = words.from.parse::<IpAddr>().ok();
     if let Some((proxy, host)) =
         serving.first().filter(|_| connection.is_none() && given.is_none_or(|client| cluster.has(client)))
     {
         let asker = Asker::find(context, &words.from, cluster.status);
         match (asker.resolve(detail.as_deref(), host), &asker) {
-            (None, Asker::Device(device)) => given = Some(visitor::leave_tunnel(&mut way, device)),
+            (None, Asker::Device(device)) => given = Some(visitor::leave_tunnel(&mut tracer, device)),
             (addresses, _) => {
                 let addresses = addresses.unwrap_or_else(|| entrance::likely_addresses(proxy, host, cluster.status));
                 connection = Some(entrance::connect(context, words, &addresses, port)?);
@@ -191,7 +192,7 @@ fn through_site(
                 *permit +=
                     "; that opens every private site, while `visitors` in place of `private` opens only this one";
             }
-            return Ok(way.carry(&mut asked, *connection, trace));
+            return Ok(tracer.carry(&mut asked, *connection, trace));
         }
         Some(Connection::Traced(connection)) => {
             if let Some(entrance) = entrance::find(&connection, cluster.proxies) {
@@ -199,7 +200,7 @@ fn through_site(
                 asked.client = entrance.client;
                 asked.is_inside = entrance.is_inner;
             }
-            way.pass(
+            tracer.pass(
                 "connection",
                 format!("to {}, where the proxy sees {}", SocketAddr::new(connection.to, port), asked.client),
             );
@@ -210,48 +211,55 @@ fn through_site(
 
     let Some((proxy, host)) = serving.first() else {
         let next = "`overlayctl proxy list` shows the proxies, and `overlayctl proxy add` adds one";
-        let place = if way.steps.is_empty() { "on any host" } else { "at that address" };
-        way.add("proxy", TraceOutcome::PathDown, format!("no proxy for this name runs {place}"), Some(next.to_owned()));
-        return Ok(way.end(trace));
+        let place = if tracer.steps.is_empty() { "on any host" } else { "at that address" };
+        tracer.add(
+            "proxy",
+            TraceOutcome::PathDown,
+            format!("no proxy for this name runs {place}"),
+            Some(next.to_owned()),
+        );
+        return Ok(tracer.end(trace));
     };
-    if way.steps.is_empty() && !asked.is_inside && cluster.lacks_own_proxy(proxy) {
+    if tracer.steps.is_empty() && !asked.is_inside && cluster.lacks_own_proxy(proxy) {
         let text =
             format!("{} does not run here, so only visitors who call another of its hosts are served", proxy.name);
-        way.add("proxy", TraceOutcome::PathDown, text, Some("`overlayctl status` says why".to_owned()));
-        return Ok(way.end(trace));
+        tracer.add("proxy", TraceOutcome::PathDown, text, Some("`overlayctl status` says why".to_owned()));
+        return Ok(tracer.end(trace));
     }
-    way.host.clone_from(&host.name);
-    if !asked.is_inside && cluster.admit_visitor(&mut way, scheme).is_none() {
-        return Ok(way.end(trace));
+    tracer.host.clone_from(&host.name);
+    if !asked.is_inside && cluster.admit_visitor(&mut tracer, scheme).is_none() {
+        return Ok(tracer.end(trace));
     }
-    way.pass("proxy", cluster.describe(proxy));
+    tracer.pass("proxy", cluster.describe(proxy));
     let settings = read_settings(context, proxy).unwrap_or_default();
     asked.paths = settings.normalise_paths;
 
     let peer = asked.client;
     let is_forwarded = is_in(&settings.trusted, peer);
     if !asked.is_inside || is_forwarded {
-        let Some(shown) = visitor::pass_private_sites(context, &mut way, detail) else { return Ok(way.end(trace)) };
+        let Some(shown) = visitor::pass_private_sites(context, &mut tracer, detail) else {
+            return Ok(tracer.end(trace));
+        };
         detail = shown;
     }
     if let Some(client) = receive_claims(&settings, &mut asked) {
-        way.pass("client", format!("{} is trusted, and speaks for {client}", asked.client));
+        tracer.pass("client", format!("{} is trusted, and speaks for {client}", asked.client));
         asked.client = client;
     }
     if let Some(detail) = &mut detail {
-        if visitor::check_list(context, &mut way, detail, asked.client, is_forwarded).is_none() {
-            return Ok(way.end(trace));
+        if visitor::check_list(context, &mut tracer, detail, asked.client, is_forwarded).is_none() {
+            return Ok(tracer.end(trace));
         }
-        dns_challenge::show(&mut way, &settings, detail);
+        dns_challenge::show(&mut tracer, &settings, detail);
         if let Some(pattern) = detail.info.claimed_under.as_ref().filter(|pattern| is_shared(context, pattern)) {
-            way.pass("share", format!("the delegation {pattern} lets any of its containers take a free path"));
+            tracer.pass("share", format!("the delegation {pattern} lets any of its containers take a free path"));
         }
         detail.refused_devices.retain(|device| device.addresses.contains(&peer));
     }
-    let ends = follow(&mut way, &mut asked, (checked, detail.as_deref()), host);
-    match ends.filter(|_| way.reach_login(context, words).is_some()) {
-        Some(ends) => way.reach(context, (words, &mut asked), ends, trace),
-        None => Ok(way.end(trace)),
+    let ends = follow(&mut tracer, &mut asked, (checked, detail.as_deref()), host);
+    match ends.filter(|_| tracer.reach_login(context, words).is_some()) {
+        Some(ends) => tracer.reach(context, (words, &mut asked), ends, trace),
+        None => Ok(tracer.end(trace)),
     }
 }
 
@@ -285,7 +293,11 @@ fn receive_claims(settings: &ProxyDefinition, asked: &mut Asked) -> Option<IpAdd
 }
 
 /// The trace that the controller of a cluster's Gateways allows. It knows no packets.
-fn through_gateways(words: &Words, (head, scheme): (Parts, Scheme), ways: Vec<GatewayWay>) -> Result<Trace, Failure> {
+fn through_gateways(
+    words: &Words,
+    (head, scheme): (Parts, Scheme),
+    gateways: Vec<GatewayRouting>,
+) -> Result<Trace, Failure> {
     let client = words.from.parse().map_err(|_| {
         let next = "give the address from which the client calls, as in `overlayctl trace 203.0.113.9 URL`";
         ApiError::new(
@@ -296,23 +308,23 @@ fn through_gateways(words: &Words, (head, scheme): (Parts, Scheme), ways: Vec<Ga
         )
     })?;
     let mut asked = Asked { head, scheme, client, is_inside: false, paths: Paths::default() };
-    let mut way = Way::new(GATEWAY_CONTROLLER.to_owned());
+    let mut tracer = RequestTracer::new(GATEWAY_CONTROLLER.to_owned());
     let mut trace = begin(words, &asked, Ipv4Addr::UNSPECIFIED.into());
     if [forwarded::FOR, forwarded::PROTO].iter().any(|name| asked.head.headers.contains_key(name)) {
         let text = "taken to be untrusted; behind a trusted balancer, trace its client's own address and URL";
-        way.pass("client", text.to_owned());
+        tracer.pass("client", text.to_owned());
     }
 
     let checked =
-        normalise::for_site(&mut asked.head).map_or_else(|reason| way.refuse("request", reason, "", None), Some);
-    if let Some(to) = checked.and_then(|checked| gateway::follow(&mut way, &mut asked, &checked, ways)) {
+        normalise::for_site(&mut asked.head).map_or_else(|reason| tracer.refuse("request", reason, "", None), Some);
+    if let Some(to) = checked.and_then(|checked| gateway::follow(&mut tracer, &mut asked, &checked, gateways)) {
         (trace.to, trace.port) = (to.ip(), to.port());
         let next = format!("overlayctl trace NAMESPACE/PROXY-POD {} --port {}", to.ip(), to.port());
         trace.missing = Some(format!(
             "the network path to the instance, which `{next}` shows if the pods use the overlay's network"
         ));
     }
-    Ok(way.end(trace))
+    Ok(tracer.end(trace))
 }
 
 fn parse(words: &Words) -> Result<(Parts, Scheme), ApiError> {
@@ -342,93 +354,93 @@ fn parse(words: &Words) -> Result<(Parts, Scheme), ApiError> {
 
 /// Follows a request through a proxy. Returns the ends of its connection to an instance, if it gets that far.
 fn follow(
-    way: &mut Way,
+    tracer: &mut RequestTracer,
     asked: &mut Asked,
     (checked, detail): (Result<Checked, Reason>, Option<&SiteDetail>),
     proxy: &ProxyHost,
 ) -> Option<(IpAddr, SocketAddr)> {
-    let checked = checked.map_or_else(|reason| way.refuse("request", reason, "", None), Some)?;
+    let checked = checked.map_or_else(|reason| tracer.refuse("request", reason, "", None), Some)?;
     let add = format!(
         "overlayctl site add {} --to SERVICE; if a container's label claims the name, `overlayctl status` on its host says \
          what is wrong",
         checked.host()
     );
-    let detail = detail.or_else(|| way.refuse("site", Reason::NoSite, "", Some(add)))?;
+    let detail = detail.or_else(|| tracer.refuse("site", Reason::NoSite, "", Some(add)))?;
     if detail.info.is_waiting {
         let text = format!("labels claim {}, and it is {}", detail.info.name, detail.info.notes.join("; "));
         let next = "a healthy instance; `overlayctl status` on its host says what to correct".to_owned();
-        way.add("site", TraceOutcome::PathDown, text, Some(next));
+        tracer.add("site", TraceOutcome::PathDown, text, Some(next));
         return None;
     }
     let unread =
-        |fault| way.add("site", TraceOutcome::Dropped, format!("this overlayctl cannot read it: {fault}"), None);
+        |fault| tracer.add("site", TraceOutcome::Dropped, format!("this overlayctl cannot read it: {fault}"), None);
     let site = Site::parse(&detail.info.name, &detail.text).map_err(unread).ok()?;
     let origin = detail
         .info
         .claimed_under
         .as_ref()
         .map_or("defined".to_owned(), |under| format!("claimed by labels under {under}"));
-    way.pass("site", format!("{}, {origin}", detail.info.name));
+    tracer.pass("site", format!("{}, {origin}", detail.info.name));
     // The client's requests may have gone to another host of the proxy, which has the same rules and instances.
-    way.note_failures(detail.failures.values().flatten().cloned());
+    tracer.note_failures(detail.failures.values().flatten().cloned());
     // A site that is closed as a whole may have lost its certificate with its other keys.
     if let ([origin], [rule]) = (&detail.origins[..], &site.rules[..])
         && origin.closed.is_some()
     {
-        shared_settings(way, rule, origin)?;
+        shared_settings(tracer, rule, origin)?;
     }
-    certificate(way, asked.scheme, &site, detail)?;
+    certificate(tracer, asked.scheme, &site, detail)?;
     if let Some(lowest) = site.settings.min_tls.filter(|_| asked.scheme == Scheme::Https) {
-        way.pass("min_tls", format!("the client needs TLS {} or later", lowest.number()));
+        tracer.pass("min_tls", format!("the client needs TLS {} or later", lowest.number()));
     }
     let identity = site.rules.iter().flat_map(Rule::identity_fields);
     let identity: Vec<_> = identity.filter(|name| !forwarded::is_credential(name)).cloned().collect();
     forwarded::remove_alike(&mut asked.head.headers, &identity);
-    let at = choose_rule(way, &site, asked, &checked)?;
+    let at = choose_rule(tracer, &site, asked, &checked)?;
     let rule = &site.rules[at];
     if let Some(origin) = detail.origins.get(at) {
-        shared_settings(way, rule, origin)?;
+        shared_settings(tracer, rule, origin)?;
     }
     if detail.is_inner && !asked.is_inside && rule.sources.is_empty() && site.settings.visitors.is_empty() {
-        return way.deny(asked.client);
+        return tracer.deny(asked.client);
     }
-    visitor::confine(way, rule, &detail.refused_devices, "")?;
+    visitor::confine(tracer, rule, &detail.refused_devices, "")?;
     if let Some(pages) = visitor::login_pages(&site, rule).filter(|_| rule.authenticates_client(asked.client)) {
-        visitor::confine(way, pages, &detail.refused_devices, ", which has the login's pages")?;
+        visitor::confine(tracer, pages, &detail.refused_devices, ", which has the login's pages")?;
     }
     if let Some(login) = rule.forward_auth.as_ref().map(|auth| auth.to.to_string())
         && rule.authenticates_client(asked.client)
     {
         let fault = detail.faults.get(&login).map_or("", String::as_str);
-        way.note_login(&login, detail.pools.get(&login), fault, &proxy.addresses);
+        tracer.note_login(&login, detail.pools.get(&login), fault, &proxy.addresses);
     }
-    let to = serve(way, (asked, &checked), (&site, rule))?;
+    let to = serve(tracer, (asked, &checked), (&site, rule))?;
     let show = if let Some(url) = to.url() {
-        way.pass("url", url::describe(&url, &site, rule));
+        tracer.pass("url", url::describe(&url, &site, rule));
         format!("see `overlayctl status` on {}", proxy.name)
     } else {
         format!("see `overlayctl service show {}`", to.service)
     };
-    let instance = way.instance(detail.pools.get(&to.to_string()), &detail.info.notes.join("; "), show)?;
+    let instance = tracer.instance(detail.pools.get(&to.to_string()), &detail.info.notes.join("; "), show)?;
     if to.is_url() && instance.ip().is_loopback() {
-        way.pass("loopback", format!("overlayd connects the proxy to {instance} on {}", proxy.name));
+        tracer.pass("loopback", format!("overlayd connects the proxy to {instance} on {}", proxy.name));
         return None;
     }
 
     let from = proxy.addresses.iter().find(|address| address.is_ipv4() == instance.is_ipv4());
     Some((
         *from.or_else(|| {
-            way.refuse("instance", Reason::ConnectFailed, "The proxy has no address of its family.", None)
+            tracer.refuse("instance", Reason::ConnectFailed, "The proxy has no address of its family.", None)
         })?,
         instance,
     ))
 }
 
-/// Shows what sets and labels have given a rule. The way ends if they could not be applied.
-fn shared_settings(way: &mut Way, rule: &Rule, origin: &RuleOrigin) -> Option<()> {
+/// Shows what sets and labels have given a rule. The trace ends if they could not be applied.
+fn shared_settings(tracer: &mut RequestTracer, rule: &Rule, origin: &RuleOrigin) -> Option<()> {
     if let Some(why) = &origin.closed {
         let next = "other labels or shared settings; `overlayctl site settings list` shows the sets".to_owned();
-        way.add("settings", TraceOutcome::Denied, format!("the proxy answers 403 to everybody: {why}"), Some(next));
+        tracer.add("settings", TraceOutcome::Denied, format!("the proxy answers 403 to everybody: {why}"), Some(next));
         return None;
     }
 
@@ -438,26 +450,26 @@ fn shared_settings(way: &mut Way, rule: &Rule, origin: &RuleOrigin) -> Option<()
         facts.push(format!("{} HTTPS to the instance", if tls.verify { "verified" } else { "unverified" }));
     }
     if !facts.is_empty() {
-        way.pass("settings", facts.join(", "));
+        tracer.pass("settings", facts.join(", "));
     }
     Some(())
 }
 
-fn certificate(way: &mut Way, scheme: Scheme, site: &Site, detail: &SiteDetail) -> Option<()> {
-    let (source, state) = (detail.info.certificate.as_str(), detail.certificates.get(&way.host));
+fn certificate(tracer: &mut RequestTracer, scheme: Scheme, site: &Site, detail: &SiteDetail) -> Option<()> {
+    let (source, state) = (detail.info.certificate.as_str(), detail.certificates.get(&tracer.host));
     match (scheme, state.and_then(|state| Some((state, state.expires?)))) {
         (Scheme::Http, _) if state.is_some_and(|state| state.source == Source::None.name()) => {
-            way.pass("https", "plain HTTP is served until the site has its first certificate".to_owned());
+            tracer.pass("https", "plain HTTP is served until the site has its first certificate".to_owned());
         }
         (Scheme::Http, _)
             if (state.is_some() || !source.split(", ").any(|source| source == Source::None.name()))
                 && site.settings.http == Plain::Redirect =>
         {
-            return way.refuse("https", Reason::HttpsOnly, "", None);
+            return tracer.refuse("https", Reason::HttpsOnly, "", None);
         }
         (Scheme::Http, _) => {}
         (Scheme::Https, _) if site.settings.passthrough => {
-            way.pass("certificate", "the instance presents its own".to_owned())
+            tracer.pass("certificate", "the instance presents its own".to_owned())
         }
         (Scheme::Https, Some((state, expires))) => {
             let kind = if state.name.is_empty() {
@@ -469,7 +481,7 @@ fn certificate(way: &mut Way, scheme: Scheme, site: &Site, detail: &SiteDetail) 
             };
             let outcome =
                 if expires < std::time::SystemTime::now().into() { TraceOutcome::Dropped } else { TraceOutcome::Pass };
-            way.add(
+            tracer.add(
                 "certificate",
                 outcome,
                 format!("{kind} {}, valid until {}", state.fingerprint, expires.to_short_string()),
@@ -483,7 +495,7 @@ fn certificate(way: &mut Way, scheme: Scheme, site: &Site, detail: &SiteDetail) 
             } else {
                 state.and_then(|state| state.note.as_deref()).unwrap_or("`overlayctl status` there says why")
             };
-            way.add(
+            tracer.add(
                 "certificate",
                 TraceOutcome::Dropped,
                 format!("there is none, so the handshake fails (source: {source})"),

@@ -6,7 +6,7 @@ use overlay_control::api::{DeviceInfo, ProxyHost, RefusedDevice, SiteDetail, Sta
 use overlay_routes::{Reason, Rule, Site};
 use overlay_wire::service::visitor::Visitor;
 
-use super::way::Way;
+use super::tracer::RequestTracer;
 use crate::command::Context;
 
 /// Stands for the outside address of a device that this host has not heard (RFC 5737).
@@ -49,7 +49,7 @@ impl Asker {
 }
 
 /// Shows that a device does not use its tunnel, and returns the address from which it calls.
-pub(super) fn leave_tunnel(way: &mut Way, device: &DeviceInfo) -> IpAddr {
+pub(super) fn leave_tunnel(tracer: &mut RequestTracer, device: &DeviceInfo) -> IpAddr {
     let (address, source) = match device.endpoint {
         Some(endpoint) => (endpoint.ip().to_canonical(), "where it was last seen"),
         None => (ANY_OUTSIDER.into(), "for example"),
@@ -58,14 +58,14 @@ pub(super) fn leave_tunnel(way: &mut Way, device: &DeviceInfo) -> IpAddr {
         "device:{} gets the name's outside address, and connects outside its tunnel from {address}, {source}",
         device.name
     );
-    way.pass("name", text);
+    tracer.pass("name", text);
     address
 }
 
-/// Returns the site that a client outside the overlay gets. `None` ends the way, because only private sites have the name.
+/// Returns the site that a client outside the overlay gets. `None` ends the trace, because only private sites have the name.
 pub(super) fn pass_private_sites(
     context: &mut Context<'_>,
-    way: &mut Way,
+    tracer: &mut RequestTracer,
     mut detail: Option<Box<SiteDetail>>,
 ) -> Option<Option<Box<SiteDetail>>> {
     while let Some(site) = detail.take_if(|site| site.info.is_private) {
@@ -78,18 +78,18 @@ pub(super) fn pass_private_sites(
         let text = format!("{name} is private, so this client is answered as if it did not exist");
         let Some(wider) = &detail else {
             let next = "a device or a container that asks the overlay's DNS for the name".to_owned();
-            way.add("site", TraceOutcome::Denied, text, Some(next));
+            tracer.add("site", TraceOutcome::Denied, text, Some(next));
             return None;
         };
-        way.pass("private", format!("{text}, and {} gets the request", wider.info.name));
+        tracer.pass("private", format!("{text}, and {} gets the request", wider.info.name));
     }
     Some(detail)
 }
 
-/// Ends the way unless the site's list has the client. Behind a trusted proxy, only ranges count.
+/// Ends the trace unless the site's list has the client. Behind a trusted proxy, only ranges count.
 pub(super) fn check_list(
     context: &mut Context<'_>,
-    way: &mut Way,
+    tracer: &mut RequestTracer,
     site: &SiteDetail,
     client: IpAddr,
     is_forwarded: bool,
@@ -104,7 +104,7 @@ pub(super) fn check_list(
     let is_in_range = list.iter().flat_map(|text| text.parse::<Visitor>()).any(|visitor| visitor.has_address(client));
     let name = device.map_or(client.to_string(), |device| format!("device:{}", device.name));
     if !is_forwarded && site.listed.contains(&client) || device.is_none() && is_in_range {
-        way.pass("visitors", format!("{name} is on the list: {}", list.join(", ")));
+        tracer.pass("visitors", format!("{name} is on the list: {}", list.join(", ")));
         return Some(());
     }
 
@@ -113,7 +113,7 @@ pub(super) fn check_list(
         site.info.name,
         list.join(", ")
     );
-    way.add("visitors", TraceOutcome::Denied, text, Some("an entry for this client in `visitors`".to_owned()));
+    tracer.add("visitors", TraceOutcome::Denied, text, Some("an entry for this client in `visitors`".to_owned()));
     None
 }
 
@@ -124,8 +124,8 @@ pub(super) fn login_pages<'a>(site: &'a Site, rule: &Rule) -> Option<&'a Rule> {
     site.rules.get(site.find(&head).ok().filter(|_| head.uri.host().is_none())?)
 }
 
-/// Ends the way if one of the client's `refusals` is about a service of the rule. `role` describes that service.
-pub(super) fn confine(way: &mut Way, rule: &Rule, refusals: &[RefusedDevice], role: &str) -> Option<()> {
+/// Ends the trace if one of the client's `refusals` is about a service of the rule. `role` describes that service.
+pub(super) fn confine(tracer: &mut RequestTracer, rule: &Rule, refusals: &[RefusedDevice], role: &str) -> Option<()> {
     for (target, _) in &rule.to.0 {
         let refusal = refusals.iter().find(|refusal| refusal.service == target.to_string());
         let Some(RefusedDevice { name, addresses, instance, why, .. }) = refusal else { continue };
@@ -138,7 +138,7 @@ pub(super) fn confine(way: &mut Way, rule: &Rule, refusals: &[RefusedDevice], ro
         let selector = if target.is_url() { instance.ip().to_string() } else { format!("service:{}", target.service) };
         let rule = format!("allow tcp/{} from {client} to {selector}", instance.port());
         let permit = format!("the rule `{rule}`, in front of any that refuses it (`overlayctl policy apply FILE`)");
-        return way.refuse(step, Reason::SourceDenied, &cause, Some(permit));
+        return tracer.refuse(step, Reason::SourceDenied, &cause, Some(permit));
     }
     Some(())
 }

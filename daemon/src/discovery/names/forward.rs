@@ -54,7 +54,7 @@ pub(super) struct Forwarding {
 
 /// The transport of the client's query.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Way {
+pub(super) enum ClientTransport {
     /// UDP: a truncated response is passed on, and the client retries.
     Datagram,
     /// TCP: the client needs the whole response.
@@ -87,13 +87,13 @@ pub(super) async fn ask(
     asked: &Question,
     query: &[u8],
     client: IpAddr,
-    way: Way,
+    transport: ClientTransport,
 ) -> Result<Vec<u8>, Unanswered> {
     let counters = &state.parts.counters;
     let servers =
         state.parts.upstreams.servers_for(asked, &engine_servers(&state.parts.internal_clients.plumbing, client));
     // Clients with different servers must not get each other's responses.
-    let mut essence = [&essence(query)[..], &[u8::from(way == Way::Connection)]].concat();
+    let mut essence = [&essence(query)[..], &[u8::from(transport == ClientTransport::Connection)]].concat();
     servers.iter().for_each(|server| put_ip(&mut essence, server.ip()));
     let slot = state.slots.take(client);
     let seat = slot.as_ref().and_then(|_| state.flights.board(asked.clone(), essence, client));
@@ -105,7 +105,9 @@ pub(super) async fn ask(
     counters.forwarded.fetch_add(1, Ordering::Relaxed);
     let work = seat.answer.get_or_init(|| async {
         let _turn = seat.turn.lock().await;
-        client::ask_in_turn(&servers, SERVER_TIMEOUT, |server| ask_one(state, server, asked, query, way)).await.ok()
+        client::ask_in_turn(&servers, SERVER_TIMEOUT, |server| ask_one(state, server, asked, query, transport))
+            .await
+            .ok()
     });
     let answer = timeout(QUERY_TIMEOUT, work).await.ok().and_then(|answer| Some(as_asked(answer.as_deref()?, query)));
     answer.ok_or_else(|| {
@@ -120,7 +122,10 @@ pub(super) async fn exists_outside(state: &Forwarding, asked: &Question, client:
         let domains = state.parts.upstreams.search_domains();
         for query in domains.iter().map(String::as_str).chain([""]).filter_map(|domain| asked.searched_in(domain)) {
             let Some((_, searched)) = question(&query) else { continue };
-            if ask(state, &searched, &query, client, Way::Datagram).await.is_ok_and(|response| has_records(&response)) {
+            if ask(state, &searched, &query, client, ClientTransport::Datagram)
+                .await
+                .is_ok_and(|response| has_records(&response))
+            {
                 return true;
             }
         }
@@ -140,7 +145,13 @@ pub(super) fn has_records(response: &[u8]) -> bool {
 }
 
 /// Queries one server.
-async fn ask_one(state: &Forwarding, to: SocketAddr, asked: &Question, query: &[u8], way: Way) -> io::Result<Vec<u8>> {
+async fn ask_one(
+    state: &Forwarding,
+    to: SocketAddr,
+    asked: &Question,
+    query: &[u8],
+    transport: ClientTransport,
+) -> io::Result<Vec<u8>> {
     let server = to.ip();
     let id = (OsRng.next_u32() >> 16) as u16;
     let folds = state.folds(server);
@@ -158,9 +169,9 @@ async fn ask_one(state: &Forwarding, to: SocketAddr, asked: &Question, query: &[
     };
 
     let exchange = async {
-        match way {
-            Way::Datagram => client::over_udp(to, &own, is_wanted).await,
-            Way::Connection => client::exchange(to, &own, is_wanted).await,
+        match transport {
+            ClientTransport::Datagram => client::over_udp(to, &own, is_wanted).await,
+            ClientTransport::Connection => client::exchange(to, &own, is_wanted).await,
         }
     };
     // A server that has answered in the wrong case is not slow, so it does not get the whole time.

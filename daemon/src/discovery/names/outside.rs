@@ -11,7 +11,7 @@ use overlay_services::{
 };
 use overlay_wire::dns_relay::{Handling, PlainQuery};
 
-use super::forward::{self, Forwarding, NXDOMAIN, REFUSED, SERVFAIL, Unanswered, Way, has_records};
+use super::forward::{self, ClientTransport, Forwarding, NXDOMAIN, REFUSED, SERVFAIL, Unanswered, has_records};
 use super::{NameParts, NotedLookup};
 
 /// The types of records that give addresses: A, AAAA, SVCB and HTTPS.
@@ -107,11 +107,15 @@ impl Outside {
     }
 
     async fn forward(&self, query: &OutsideQuery<'_>, addresses: &[IpAddr], noted: NotedLookup) -> Option<Vec<u8>> {
-        let way = if query.asker.transport == Transport::Tcp { Way::Connection } else { Way::Datagram };
+        let transport = if query.asker.transport == Transport::Tcp {
+            ClientTransport::Connection
+        } else {
+            ClientTransport::Datagram
+        };
         let without_links = PlainQuery::parse(query.bytes).filter(|_| query.is_relayed).map(|it| it.with_options(&[]));
         let bytes = without_links.as_deref().unwrap_or(query.bytes);
         // Resolvers try again soon after SERVFAIL, but late or never after REFUSED.
-        let response = match forward::ask(&self.forwarding, &query.question, bytes, query.client, way).await {
+        let response = match forward::ask(&self.forwarding, &query.question, bytes, query.client, transport).await {
             Ok(response) => response,
             Err(Unanswered::OverLimit) => return query.failure(SERVFAIL, Handling::Repeat),
             Err(Unanswered::Silence) => return query.failure(SERVFAIL, Handling::PassOn),

@@ -101,14 +101,14 @@ impl Lookups {
                 known.pause = PAUSE.0;
             }
         }
-        let under_way = self.names.values().filter(|known| known.is_asked).count();
+        let in_flight = self.names.values().filter(|known| known.is_asked).count();
         let is_due = |known: &Resolution| {
             !known.is_asked && known.next <= now && (known.standing != Standing::Answers || known.address.is_none())
         };
         let mut due: Vec<_> = self.names.iter_mut().filter(|(_, known)| is_due(known)).collect();
         // Members choose their names, and slow ones must not keep the others waiting for ever.
         due.sort_by_key(|(_, known)| known.next);
-        due.truncate(AT_ONCE.saturating_sub(under_way));
+        due.truncate(AT_ONCE.saturating_sub(in_flight));
         due.into_iter()
             .map(|(name, known)| {
                 known.is_asked = true;

@@ -185,11 +185,13 @@ fn udp(asked: &PeerFindings) -> Check {
     match asked.udp {
         None => Check::skipped(name, format!("{peer} is a foreign peer and answers no probes of overlayd")),
         Some(Udp::Answered { round_trip }) if asked.bypass.is_some() => {
-            let (way, ms) = (asked.bypass.as_deref().unwrap_or_default(), round_trip.as_secs_f64() * 1000.0);
+            let (path, ms) = (asked.bypass.as_deref().unwrap_or_default(), round_trip.as_secs_f64() * 1000.0);
             let (why, next) = asked.no_path.as_ref().map_or(("", ""), |no| (&no.why, &no.next));
             Check::ok(
                 name,
-                format!("{peer} answers ({way}) within {ms:.1} ms, but not directly: {why}; for a direct path, {next}"),
+                format!(
+                    "{peer} answers ({path}) within {ms:.1} ms, but not directly: {why}; for a direct path, {next}"
+                ),
             )
         }
         _ if asked.endpoint.is_none() => Check::advised(

@@ -5,7 +5,7 @@ use overlay_formats::ruleset::tables;
 use overlay_plumbing::PlumbingConfig;
 use overlay_plumbing::desired::{Family, uses};
 use overlay_plumbing::firewall::forward::{Obstacle, obstacles};
-use overlay_plumbing::interfaces::tunnels_in_the_way;
+use overlay_plumbing::interfaces::conflicting_tunnels;
 use overlay_plumbing::sysctl::FOR_OVERLAY;
 
 use super::asked;
@@ -183,7 +183,7 @@ fn reach(config: &PlumbingConfig, facts: &Facts) -> Check {
 
 fn kernel_tunnel(facts: &Facts) -> Check {
     let name = "kernel-tunnel";
-    let tunnels = tunnels_in_the_way(&facts.interfaces);
+    let tunnels = conflicting_tunnels(&facts.interfaces);
     if tunnels.is_empty() {
         return Check::ok(name, "no kernel tunnel takes packets meant for overlayd");
     }

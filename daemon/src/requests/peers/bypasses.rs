@@ -76,9 +76,9 @@ pub(crate) fn fallbacks(gossip_view: &GossipView, config: &Config) -> Vec<Proble
 
 /// The fallback of members that are reached through this relay, or else over TCP.
 pub(crate) fn fallback(relay: Option<&str>, names: Vec<&str>, NoPath { why, next, .. }: NoPath) -> Problem {
-    let (code, way) = match relay {
+    let (code, via) = match relay {
         Some(relay) => (ProblemCode::Relayed, format!("through the relay {relay}")),
         None => (ProblemCode::OverTcp, "over TCP, which is slower".to_owned()),
     };
-    Problem { code: code.into(), what: format!("packets to {} go {way}", first_names(names)), why, next }
+    Problem { code: code.into(), what: format!("packets to {} go {via}", first_names(names)), why, next }
 }

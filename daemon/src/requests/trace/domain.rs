@@ -1,4 +1,4 @@
-//! The way from a container to a domain: the decision on its query, and then the filter's on a connection to the answer.
+//! The path from a container to a domain: the decision on its query, and then the filter's on a connection to the answer.
 //!
 //! This host looks the name up itself, and shows the answer to a copy of its tables. So a trace opens nothing.
 
@@ -25,7 +25,7 @@ const ASSUMED_V4: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
 const ASSUMED_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
 
 /// The decisions on the way to a domain.
-pub(crate) struct DomainWay {
+pub(crate) struct DomainPath {
     /// The fate of the query, in words.
     pub(crate) query: String,
     pub(crate) tuple: Tuple,
@@ -45,7 +45,7 @@ impl Tracer {
     pub(super) async fn trace_domain(&self, request: &TraceRequest) -> Result<Response, ApiError> {
         let protocol = request.protocol.unwrap_or(ICMP);
         let test = DomainTest { from: request.from.clone(), to: request.to.clone(), protocol, port: request.port };
-        let DomainWay { query, tuple, steps, is_answered, .. } = self.to_domain(&test).await?;
+        let DomainPath { query, tuple, steps, is_answered, .. } = self.to_domain(&test).await?;
 
         let traffic = if has_ports(protocol) {
             format!("{}/{}", Protocol::Number(protocol), tuple.dst_port)
@@ -87,7 +87,7 @@ impl Tracer {
         })))
     }
 
-    pub(crate) async fn to_domain(&self, test: &DomainTest) -> Result<DomainWay, ApiError> {
+    pub(crate) async fn to_domain(&self, test: &DomainTest) -> Result<DomainPath, ApiError> {
         let unknown = || not_found("container, host, service or domain", &test.to, "overlayctl endpoint list");
         let name = name_in(&test.to).filter(|_| self.is_domain(&test.to)).ok_or_else(unknown)?;
         let source = self.own_container(&test.from).await?;
@@ -125,7 +125,7 @@ impl Tracer {
                 detail: query.clone(),
                 decided_by,
             };
-            return Ok(DomainWay { query, tuple, steps: vec![step], tables, is_answered: false });
+            return Ok(DomainPath { query, tuple, steps: vec![step], tables, is_answered: false });
         }
 
         let response = lookups.ask(source, &name, source.is_ipv4()).await.unwrap_or_default();
@@ -150,7 +150,7 @@ impl Tracer {
         learned.handle_answer(&addresses, &response, Instant::now());
         tables.policy = tables.policy.with_learned(Some(Arc::new(learned)), &tables.owners);
         let steps = explain(&tables, &tuple, |address| self.is_own(address));
-        Ok(DomainWay { query, tuple, steps, tables, is_answered: true })
+        Ok(DomainPath { query, tuple, steps, tables, is_answered: true })
     }
 
     /// The first address of a word that is one of this host's containers. Only their own host judges their queries.

@@ -103,27 +103,27 @@ impl Tracer {
     /// The member through which a local container's packet leaves the cluster.
     pub(super) fn egress_gateway(&self, packet: &TracedPacket) -> Option<HostId> {
         let snapshot = self.packet_path.shared.snapshot.load();
-        let way =
+        let egress =
             snapshot.tables.egress.way_out(packet.src, packet.dst).filter(|_| snapshot.tables.is_outside(packet.dst));
-        let Gateway::Peer(index) = way?.gateway else { return None };
+        let Gateway::Peer(index) = egress?.gateway else { return None };
         let peer = self.peer_table.all_peers().into_iter().find(|peer| peer.index == index)?;
         if let PeerKind::Member(host) = peer.kind { Some(host) } else { None }
     }
 
     /// Advice for a container that has no egress gateway.
     pub(super) fn gateway_advice(&self, tables: &Tables, src: IpAddr, dst: IpAddr) -> Option<String> {
-        let way = tables.egress.way_out(src, dst)?;
+        let egress = tables.egress.way_out(src, dst)?;
         let report = self.edge.report.load();
-        let found = report.addresses.iter().find(|it| it.address == way.address);
+        let found = report.addresses.iter().find(|it| it.address == egress.address);
         let why = found.map_or("the rule is invalid, see `overlayctl status`", |it| &it.note);
-        Some(format!("a host that announces {} for the egress rule {}: {why}", way.address, way.rule))
+        Some(format!("a host that announces {} for the egress rule {}: {why}", egress.address, egress.rule))
     }
 }
 
 /// Describes the egress rule that applies to a packet, and names the peer that it goes to.
 pub(super) fn egress_words(tables: &Tables, src: IpAddr, dst: IpAddr) -> Option<(String, Option<String>)> {
-    let way = tables.egress.way_out(src, dst).filter(|_| tables.is_outside(dst))?;
-    let peer = if let Gateway::Peer(peer) = way.gateway { Some(tables.peer_name(Route::Peer(peer))) } else { None };
+    let egress = tables.egress.way_out(src, dst).filter(|_| tables.is_outside(dst))?;
+    let peer = if let Gateway::Peer(peer) = egress.gateway { Some(tables.peer_name(Route::Peer(peer))) } else { None };
     let through = peer.as_deref().unwrap_or("this host");
-    Some((format!("rule {}: it leaves through {through} with the source {}", way.rule, way.address), peer))
+    Some((format!("rule {}: it leaves through {through} with the source {}", egress.rule, egress.address), peer))
 }

@@ -35,10 +35,10 @@ impl Tracer {
             }
             _ => None,
         };
-        let way_in = outside(called.src);
-        let way_out = outside(led.dst).filter(|_| way_in.is_none() && self.sender(led.src) != Sender::Host);
-        let way_out = way_out.filter(|_| self.egress_gateway(led).is_none());
-        if let Some(bridge) = &way_out
+        let in_link = outside(called.src);
+        let out_link = outside(led.dst).filter(|_| in_link.is_none() && self.sender(led.src) != Sender::Host);
+        let out_link = out_link.filter(|_| self.egress_gateway(led).is_none());
+        if let Some(bridge) = &out_link
             && self.is_closed_bridge(bridge, led.dst).await
         {
             let text = format!(
@@ -53,9 +53,9 @@ impl Tracer {
         let tracking = if called.dst == led.dst { Tracking::New } else { Tracking::Translated };
         let mut legs = Vec::new();
         legs.extend(
-            way_in.as_deref().filter(|_| outside(led.dst).is_none()).map(|link| (link, tun.as_str(), tracking)),
+            in_link.as_deref().filter(|_| outside(led.dst).is_none()).map(|link| (link, tun.as_str(), tracking)),
         );
-        legs.extend(way_out.as_deref().map(|link| (tun.as_str(), link, tracking)));
+        legs.extend(out_link.as_deref().map(|link| (tun.as_str(), link, tracking)));
         // The shortcut skips the forward chains.
         if self.plumbing.read(|plumber| plumber.shortcut_obstacle().is_some()).await.unwrap_or(true) {
             let link_of =

@@ -58,7 +58,7 @@ struct Assessment {
 /// Begins to assess a change that was made from these definitions, if the current request wants that.
 ///
 /// # Errors
-/// When the request refuses openings, and the change opens a way or might.
+/// When the request refuses openings, and the change opens an entry point or might.
 pub(crate) async fn assess_change(
     current: &Definitions,
     candidate: impl FnOnce() -> Candidate,
@@ -75,7 +75,7 @@ async fn assess(describe: impl FnOnce(Scene) -> (Scene, Candidate)) -> Result<()
     let Ok(assessment) = ASSESSMENT.try_with(Arc::clone) else { return Ok(()) };
     let assessor = Arc::clone(&assessment.assessor);
     let (scene, candidate) = describe(assessor.scene_reader.scene());
-    if !candidate.concerns_ways() {
+    if !candidate.concerns_entry_points() {
         return Ok(());
     }
 

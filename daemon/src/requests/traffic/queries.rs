@@ -103,7 +103,7 @@ pub(crate) struct MemberQueries {
     pub(crate) counters: AnswerCache<SiteCounters>,
 }
 
-/// The latest answers to a question that every local user can ask. The lock keeps one such question under way at most.
+/// The latest answers to a question that every local user can ask. The lock keeps one such question in flight at most.
 type AnswerCache<T> = tokio::sync::Mutex<HashMap<HostId, (Instant, Result<T, String>)>>;
 
 /// The output of a member's failing checks, by their ids.

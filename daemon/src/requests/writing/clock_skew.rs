@@ -9,12 +9,12 @@ pub(crate) fn check_clocks(ahead: &[(String, i64)]) -> Result<(), ApiError> {
     let is_far = |ahead: i64| ahead.unsigned_abs() * 1000 > u64::from(MAX_SKEW.as_millis());
     let far: Vec<&(String, i64)> = ahead.iter().filter(|(_, ahead)| is_far(*ahead)).collect();
     let Some((host, by)) = far.first().filter(|_| far.len() * 2 > ahead.len()) else { return Ok(()) };
-    let way = if *by > 0 { "ahead" } else { "behind" };
+    let direction = if *by > 0 { "ahead" } else { "behind" };
     Err(ApiError::new(
         Code::Clock,
         "the service was not changed",
         format!(
-            "the newest definition counts, and this host's clock differs from {} of {} hosts queried: the clock of {host} is {} s {way}",
+            "the newest definition counts, and this host's clock differs from {} of {} hosts queried: the clock of {host} is {} s {direction}",
             far.len(),
             ahead.len(),
             by.unsigned_abs()

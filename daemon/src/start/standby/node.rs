@@ -15,7 +15,7 @@ use overlay_wire::gossip::codec::Reader;
 use overlay_wire::membership::JoinRefusal;
 use overlay_wire::{HostId, Prefix};
 
-use super::{Standby, authority_in_the_way, clear_host, leaves_services, refuse_overlap};
+use super::{Standby, authority_exists, clear_host, leaves_services, refuse_overlap};
 use crate::membership::{Bytes, SavedMembership, SavedPeer, custody, identity_or_new, is_refusal, join, leave};
 use crate::process::clock::unix_now;
 
@@ -121,7 +121,7 @@ impl Standby {
     fn prepare(&self, text: &mut String) -> Result<(Config, IdentityKey), ApiError> {
         self.refuse_second()?;
         if self.store.issuer().map_err(|error| error.to_api())?.is_some() {
-            return Err(authority_in_the_way());
+            return Err(authority_exists());
         }
         let config = self.read_for_member(text)?;
         let identity = identity_or_new(&config.node.identity_file)?;

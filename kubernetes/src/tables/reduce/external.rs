@@ -1,4 +1,4 @@
-//! Reduces the ways into a Service from outside the cluster: NodePorts, `externalIPs` and load balancers.
+//! Reduces a Service's entry points from outside the cluster: NodePorts, `externalIPs` and load balancers.
 
 use std::net::IpAddr;
 

@@ -11,7 +11,7 @@ fn older(object: Value) -> Value {
 }
 
 /// The entrances of `shop/web` in the tables, and the findings.
-fn ways_in(services: &[Value]) -> (Value, Vec<String>) {
+fn entry_points(services: &[Value]) -> (Value, Vec<String>) {
     let (tables, reported) = outcome(services, &[]);
     (tables["services"]["shop/web"]["external"].clone(), reported)
 }
@@ -31,9 +31,9 @@ fn load_balancer_has_its_node_ports_and_the_addresses_that_are_not_proxied() {
         "node_ports": [{"name": "a", "protocol": "tcp", "port": 30080}, {"name": "b", "protocol": "udp", "port": 30080}],
         "addresses": ["203.0.113.9"], "balancer_addresses": ["203.0.113.1"], "traffic": "local",
     });
-    assert_eq!(ways_in(std::slice::from_ref(&web)), (expected, vec![]));
+    assert_eq!(entry_points(std::slice::from_ref(&web)), (expected, vec![]));
     let plain = with(with(web, &["spec", "type"], json!("ClusterIP")), &["spec", "externalIPs"], Value::Null);
-    assert_eq!(ways_in(&[plain]), (Value::Null, vec![]));
+    assert_eq!(entry_points(&[plain]), (Value::Null, vec![]));
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn source_ranges_come_from_the_field_or_else_the_annotation_and_malformed_ones_a
     let sources = |field: Value, annotation: &str| {
         let web = with(balanced("web", "10.96.0.5", 0), &["spec", "loadBalancerSourceRanges"], field);
         let path = ["metadata", "annotations", "service.beta.kubernetes.io/load-balancer-source-ranges"];
-        let (external, reported) = ways_in(&[with(web, &path, json!(annotation))]);
+        let (external, reported) = entry_points(&[with(web, &path, json!(annotation))]);
         (external["balancer_sources"].clone(), reported.len())
     };
     assert_eq!(sources(json!([]), " "), (Value::Null, 0));
@@ -56,7 +56,7 @@ fn external_address_that_cannot_be_served_is_left_out_and_reported() {
     for bad in
         ["0.0.0.0", "127.0.0.1", "169.254.1.1", "224.0.0.1", "10.96.0.10", "2001:db8::1", "::ffff:10.96.0.1", "x"]
     {
-        let (external, reported) = ways_in(&[with_external_ips("web", "10.96.0.5", &[bad, "203.0.113.1"])]);
+        let (external, reported) = entry_points(&[with_external_ips("web", "10.96.0.5", &[bad, "203.0.113.1"])]);
         assert_eq!(external["addresses"], json!(["203.0.113.1"]), "{bad}");
         assert!(matches!(&reported[..], [what] if what.contains(bad)), "{bad}: {reported:?}");
     }
@@ -93,7 +93,7 @@ fn services_share_an_address_unless_a_port_is_the_same_and_then_the_older_keeps_
 #[test]
 fn older_service_keeps_a_node_port_and_a_health_port() {
     let services = [balanced("web", "10.96.0.5", 32_000), older(balanced("a", "10.96.0.6", 32_000))];
-    let (external, reported) = ways_in(&services);
+    let (external, reported) = entry_points(&services);
     assert_eq!(external, json!({"traffic": "local"}));
     assert_eq!(
         reported,
@@ -107,7 +107,7 @@ fn addresses_times_ports_are_bounded() {
     let addresses: Vec<_> = (0..20).map(|last| format!("203.0.113.{last}")).collect();
     let ports: Vec<_> = (1..=4096).map(|port| json!({"port": port})).collect();
     let web = with(service("web", "10.96.0.5"), &["spec", "externalIPs"], json!(addresses));
-    let (external, reported) = ways_in(&[with(web, &["spec", "ports"], json!(ports))]);
+    let (external, reported) = entry_points(&[with(web, &["spec", "ports"], json!(ports))]);
     assert_eq!(external["addresses"].as_array().unwrap().len(), 4);
     assert_eq!(reported, ["some external addresses of Service shop/web are left out"]);
 }
@@ -162,8 +162,8 @@ fn behind_balancer(address: &str) -> Value {
 #[test]
 fn external_ips_cannot_take_the_address_of_a_load_balancer() {
     let thief = older(with_external_ips("thief", "10.96.0.6", &["203.0.113.1"]));
-    let (ways, reported) = ways_in(&[thief, behind_balancer("203.0.113.1")]);
-    assert_eq!(ways["balancer_addresses"], json!(["203.0.113.1"]));
+    let (entries, reported) = entry_points(&[thief, behind_balancer("203.0.113.1")]);
+    assert_eq!(entries["balancer_addresses"], json!(["203.0.113.1"]));
     assert!(matches!(&reported[..], [what] if what.contains("shop/thief")), "{reported:?}");
 }
 
@@ -172,6 +172,6 @@ fn load_balancer_with_too_many_ports_and_source_ranges_loses_its_address() {
     let ports: Value = (1..=200).map(|port| json!({"name": format!("p{port}"), "port": port})).collect();
     let ranges: Value = (0..200).map(|number| json!(format!("198.18.{number}.1/32"))).collect();
     let web = with(behind_balancer("203.0.113.1"), &["spec", "ports"], ports);
-    let (ways, reported) = ways_in(&[with(web, &["spec", "loadBalancerSourceRanges"], ranges)]);
-    assert_eq!((ways, reported.len()), (Value::Null, 1));
+    let (entries, reported) = entry_points(&[with(web, &["spec", "loadBalancerSourceRanges"], ranges)]);
+    assert_eq!((entries, reported.len()), (Value::Null, 1));
 }

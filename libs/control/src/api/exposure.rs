@@ -1,4 +1,4 @@
-//! The ways into the cluster, what one source can reach, and the ways that a change opens or closes.
+//! The entry points of the cluster, what one source can reach, and the entry points that a change opens or closes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::request_table::requests;
 use crate::name_list::first_names;
 
-/// The most ways that a change names as opened, and as closed.
+/// The most entry points that a change names as opened, and as closed.
 const MAX_NOTED: usize = 5;
 
 /// The note in the lists of a Kubernetes node.
@@ -19,7 +19,7 @@ requests! {
     #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum ExposureRequest, mod calls {
-        /// Every way into the cluster.
+        /// Every entry point of the cluster.
         List => changes: false; answer: Exposure,
         /// Everything that one source can reach.
         Reach {
@@ -29,12 +29,12 @@ requests! {
     }
 }
 
-/// A list of ways, and how far it can be trusted.
+/// A list of entry points, and how far it can be trusted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exposure {
-    /// The ways, the most open first.
-    pub ways: Vec<ExposedWay>,
-    /// The hosts whose ways are missing.
+    /// The entry points, the most open first.
+    pub ways: Vec<EntryPoint>,
+    /// The hosts whose entry points are missing.
     pub unanswered: Vec<UnansweredHost>,
     /// Other limits of the list.
     pub notes: Vec<String>,
@@ -49,15 +49,15 @@ pub struct UnansweredHost {
     pub why: String,
 }
 
-/// One way to something in the cluster, or from a container to the outside.
+/// One entry point to something in the cluster, or a path from a container to the outside.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ExposedWay {
+pub struct EntryPoint {
     /// How widely it is open.
     pub openness: Openness,
     /// Its kind.
-    pub kind: WayKind,
-    /// The name, address or port that is called. For a way that begins at a source, the name of that source.
+    pub kind: EntryPointKind,
+    /// The name, address or port that is called. For an entry point that begins at a source, the name of that source.
     pub name: String,
     /// The hosts at which it begins; none if that can be any.
     pub hosts: Vec<String>,
@@ -65,7 +65,7 @@ pub struct ExposedWay {
     pub who: String,
     /// The containers, services, networks or servers behind it.
     pub leads_to: Vec<String>,
-    /// For a way that begins at a source, the protocols and ports, such as `tcp/80`; none if all are open.
+    /// For an entry point that begins at a source, the protocols and ports, such as `tcp/80`; none if all are open.
     pub traffic: Vec<String>,
     /// Whether rules refuse some of its HTTP requests.
     pub limits_requests: bool,
@@ -73,7 +73,7 @@ pub struct ExposedWay {
     pub decided_by: Vec<String>,
 }
 
-/// How widely a way is open, from the most to the least.
+/// How widely an entry point is open, from the most to the least.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Openness {
@@ -88,10 +88,10 @@ pub enum Openness {
     Nobody,
 }
 
-/// The kind of a way.
+/// The kind of an entry point.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum WayKind {
+pub enum EntryPointKind {
     /// A rule of a site.
     #[default]
     Site,
@@ -117,7 +117,7 @@ pub enum WayKind {
     Direct,
 }
 
-impl WayKind {
+impl EntryPointKind {
     /// Its name in tables and JSON.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -137,7 +137,7 @@ impl WayKind {
     }
 }
 
-impl ExposedWay {
+impl EntryPoint {
     /// Its first destinations, with the traffic that reaches them.
     #[must_use]
     pub fn destination(&self) -> String {
@@ -148,47 +148,52 @@ impl ExposedWay {
         if limits.is_empty() { names } else { format!("{names} ({})", limits.join(", ")) }
     }
 
-    /// Sorts ways, and joins those that differ only in their hosts. A port on all addresses of both families gets the name `*:PORT`.
+    /// Sorts entry points, and joins those that differ only in their hosts. A port on all addresses of both families gets the name `*:PORT`.
     #[must_use]
-    pub fn joined(ways: impl IntoIterator<Item = Self>) -> Vec<Self> {
-        let mut ways = BTreeSet::from_iter(ways);
-        let of_ipv4 = Vec::from_iter(ways.iter().filter(|way| way.name.starts_with("0.0.0.0:")).cloned());
-        for way in of_ipv4 {
-            let named = |address| Self { name: way.name.replacen("0.0.0.0", address, 1), ..way.clone() };
-            if ways.remove(&named("[::]")) {
-                ways.remove(&way);
-                ways.insert(named("*"));
+    pub fn joined(entry_points: impl IntoIterator<Item = Self>) -> Vec<Self> {
+        let mut entry_points = BTreeSet::from_iter(entry_points);
+        let of_ipv4 =
+            Vec::from_iter(entry_points.iter().filter(|entry_point| entry_point.name.starts_with("0.0.0.0:")).cloned());
+        for entry_point in of_ipv4 {
+            let named =
+                |address| Self { name: entry_point.name.replacen("0.0.0.0", address, 1), ..entry_point.clone() };
+            if entry_points.remove(&named("[::]")) {
+                entry_points.remove(&entry_point);
+                entry_points.insert(named("*"));
             }
         }
 
         let mut hosts_of = BTreeMap::<Self, BTreeSet<String>>::new();
-        for mut way in ways {
-            let hosts = std::mem::take(&mut way.hosts);
-            hosts_of.entry(way).or_default().extend(hosts);
+        for mut entry_point in entry_points {
+            let hosts = std::mem::take(&mut entry_point.hosts);
+            hosts_of.entry(entry_point).or_default().extend(hosts);
         }
-        hosts_of.into_iter().map(|(way, hosts)| Self { hosts: hosts.into_iter().collect(), ..way }).collect()
+        hosts_of
+            .into_iter()
+            .map(|(entry_point, hosts)| Self { hosts: hosts.into_iter().collect(), ..entry_point })
+            .collect()
     }
 }
 
 /// As in `shop to anybody, by site shop.example.com on h1`.
-impl fmt::Display for ExposedWay {
+impl fmt::Display for EntryPoint {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{} to {}", self.destination(), self.who)?;
-        if self.kind < WayKind::Device {
+        if self.kind < EntryPointKind::Device {
             write!(out, ", by {} {}", self.kind.name(), self.name)?;
         }
         if self.hosts.is_empty() { Ok(()) } else { write!(out, " on {}", first_names(&self.hosts)) }
     }
 }
 
-/// The effect of a change on the ways into the cluster.
+/// The effect of a change on the entry points of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ExposureChange {
-    /// The ways that it opens, each with the clients that gain it.
-    pub opened: Vec<ExposedWay>,
-    /// The ways that it closes, each with the clients that lose it.
-    pub closed: Vec<ExposedWay>,
+    /// The entry points that it opens, each with the clients that gain it.
+    pub opened: Vec<EntryPoint>,
+    /// The entry points that it closes, each with the clients that lose it.
+    pub closed: Vec<EntryPoint>,
     /// The reasons why it may open more.
     pub doubts: Vec<String>,
 }
@@ -204,9 +209,12 @@ impl ExposureChange {
     #[must_use]
     pub fn notes(&self) -> Vec<String> {
         let mut notes = Vec::new();
-        for (verb, ways) in [("opens", &self.opened), ("closes", &self.closed)] {
-            notes.extend(ways.iter().take(MAX_NOTED).map(|way| format!("{verb} {way}")));
-            notes.extend((ways.len() > MAX_NOTED).then(|| format!("{verb} {} more ways", ways.len() - MAX_NOTED)));
+        for (verb, entry_points) in [("opens", &self.opened), ("closes", &self.closed)] {
+            notes.extend(entry_points.iter().take(MAX_NOTED).map(|entry_point| format!("{verb} {entry_point}")));
+            notes.extend(
+                (entry_points.len() > MAX_NOTED)
+                    .then(|| format!("{verb} {} more ways", entry_points.len() - MAX_NOTED)),
+            );
         }
         notes.extend(self.doubts.iter().map(|why| format!("cannot tell all that this opens: {why}")));
         notes

@@ -65,7 +65,7 @@ pub struct GatewayUpdate {
 
 /// The listener and the sites for one host and port, at a Gateway or at the proxies of the Ingresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GatewayWay {
+pub struct GatewayRouting {
     /// The Gateway in words.
     pub gateway: String,
     /// Its addresses.

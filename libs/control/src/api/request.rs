@@ -18,7 +18,7 @@ use super::edge::{EdgeReport, EdgeRequest};
 use super::endpoint::{EndpointInfo, EndpointLease, EndpointRequest, LabelChange};
 use super::engine::EngineReport;
 use super::exposure::{Exposure, ExposureChange, ExposureRequest};
-use super::gateway::GatewayWay;
+use super::gateway::GatewayRouting;
 use super::gateway_report::GatewayReport;
 use super::kubernetes::{KubernetesRequest, KubernetesStatus};
 use super::limit::{LimitInfo, LimitRequest};
@@ -148,7 +148,7 @@ requests! {
         Trace(request: TraceRequest) => changes: request.send; answer: Box<Trace> as Trace,
         /// What is open.
         Exposure(request: ExposureRequest) => changes: request.is_change(),
-        /// Carries out a request for which [`Request::can_be_assessed`] holds, and says which ways it opens and closes.
+        /// Carries out a request for which [`Request::can_be_assessed`] holds, and says which entry points it opens and closes.
         Assess {
             /// The request.
             request: Box<Request>,
@@ -311,7 +311,7 @@ requests! {
         Flows { flows: Vec<Flow>, more: bool },
         /// Flows cut.
         Killed { count: u64 },
-        /// Open ways.
+        /// Open entry points.
         Exposure(Exposure),
         /// Published ports.
         PublishedPorts(Vec<PublishedPort>),
@@ -342,7 +342,7 @@ requests! {
         /// Their definitions.
         SiteDefinitions(Vec<SiteDefinition>),
         /// The Gateways of Kubernetes that listen for a request.
-        GatewayWays(Option<Vec<GatewayWay>>),
+        GatewayWays(Option<Vec<GatewayRouting>>),
         /// The report of their controller.
         GatewayReport(Option<GatewayReport>),
         /// The counters of a proxy.
@@ -436,7 +436,7 @@ impl Row for Request {
 }
 
 impl Request {
-    /// Whether the daemon can work out which ways it opens: it changes definitions or the host's own policy, or checks such a change.
+    /// Whether the daemon can work out which entry points it opens: it changes definitions or the host's own policy, or checks such a change.
     #[must_use]
     pub fn can_be_assessed(&self) -> bool {
         match self {

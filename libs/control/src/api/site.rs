@@ -8,7 +8,7 @@ use overlay_wire::gossip::sites::Subject;
 use serde::{Deserialize, Serialize};
 
 use super::answer::Done;
-use super::gateway::GatewayWay;
+use super::gateway::GatewayRouting;
 use super::gateway_report::GatewayReport;
 use super::proxy::{CertificateState, PoolInstance, ProxyHost, RequestLine, SiteFigure, UpstreamFailure};
 use super::request_table::requests;
@@ -34,9 +34,9 @@ requests! {
             port: u16,
             /// Whether it uses TLS.
             is_secure: bool,
-        } => changes: true; answer: Option<Vec<GatewayWay>>,
+        } => changes: true; answer: Option<Vec<GatewayRouting>>,
         /// All their listeners, each with all its sites.
-        Listeners => changes: true; answer: Option<Vec<GatewayWay>>,
+        Listeners => changes: true; answer: Option<Vec<GatewayRouting>>,
         /// The state of the Gateways and Ingresses of Kubernetes. Only their controller answers with one.
         Report => changes: true; answer: Option<GatewayReport>,
         /// The active definitions.

@@ -151,7 +151,7 @@ impl PeerStatus {
         if self.uses_aes() { Cipher::Aes256Gcm.name() } else { self.encapsulation.name() }
     }
 
-    /// The way to it in a few words: its endpoint, `via h1`, or `tcp 192.0.2.1:443`.
+    /// The path to it in a few words: its endpoint, `via h1`, or `tcp 192.0.2.1:443`.
     #[must_use]
     pub fn way(&self) -> Option<String> {
         match (&self.relay, self.over_tcp) {

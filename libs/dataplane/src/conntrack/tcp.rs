@@ -22,7 +22,7 @@ const MIN_ACK_WINDOW: u32 = 66_000;
 /// section 2.3).
 const LATE_ACK_WINDOW: u32 = 1 << 30;
 
-/// Which way a packet of a flow goes.
+/// The direction of a packet within its flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Direction {
     Original,

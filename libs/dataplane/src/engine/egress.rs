@@ -38,11 +38,11 @@ pub(super) fn path(conntrack: &Conntrack, input: &Input<'_>, bytes: &[u8]) -> Op
         };
         return (egress.leaves_through(container, gateway) && (is_later || is_reply())).then(|| path(exit));
     }
-    let gateway = egress.way_out(container, headers.dst).map(|way| way.gateway);
+    let gateway = egress.way_out(container, headers.dst).map(|route| route.gateway);
     match (origin, owner) {
         (Origin::Peer(peer), Route::Peer(host)) if peer == host => (gateway? == Gateway::Here).then(|| path(Exit::Tun)),
         (Origin::Tun, Route::Local) if !is_later => {
-            let way = match gateway {
+            let route = match gateway {
                 Some(Gateway::Here) => path(Exit::Tun),
                 Some(Gateway::Peer(peer)) if tables.peer(peer).is_some() => path(Exit::Peer(peer)),
                 Some(Gateway::Peer(_) | Gateway::Missing) => Err(DropReason::NoGateway),
@@ -51,7 +51,7 @@ pub(super) fn path(conntrack: &Conntrack, input: &Input<'_>, bytes: &[u8]) -> Op
                 }
                 None => return None,
             };
-            (!is_reply()).then_some(way)
+            (!is_reply()).then_some(route)
         }
         _ => None,
     }
@@ -66,7 +66,7 @@ pub(super) mod tests {
 
     use super::*;
     use crate::Verdict;
-    use crate::egress::{EgressTable, WayOut};
+    use crate::egress::{EgressRoute, EgressTable};
     use crate::testing::*;
 
     const OWN: &str = "10.42.1.5";
@@ -77,9 +77,9 @@ pub(super) mod tests {
 
     fn choose(world: &mut World, container: &str, gateway: Gateway) {
         let exit = Arc::new(edge::Exit { except: vec![prefix("203.0.113.0/24")], ..edge::Exit::default() });
-        let way = WayOut { rule: "mail".into(), exit: Arc::clone(&exit), address: ip("192.0.2.90"), gateway };
+        let route = EgressRoute { rule: "mail".into(), exit: Arc::clone(&exit), address: ip("192.0.2.90"), gateway };
         world.tables.egress = EgressTable {
-            chosen: [(ip(container), vec![way])].into(),
+            chosen: [(ip(container), vec![route])].into(),
             unchosen: Some([ip(UNCHOSEN)].into()),
             exits: vec![exit],
             direct: [ip(A_HOST)].into(),
@@ -100,14 +100,14 @@ pub(super) mod tests {
     #[test]
     fn only_what_a_rule_covers_goes_to_the_gateway() {
         let mut world = world("", OWN, Gateway::Peer(H3));
-        let mut way = |from, to| world.out(&mut udp(from, 1, to, 53, 0));
-        assert_eq!(way(OWN, SERVER), Verdict::Forward(H3));
-        assert_eq!(way(OWN, OF_H2), Verdict::Forward(H2));
+        let mut route = |from, to| world.out(&mut udp(from, 1, to, 53, 0));
+        assert_eq!(route(OWN, SERVER), Verdict::Forward(H3));
+        assert_eq!(route(OWN, OF_H2), Verdict::Forward(H2));
         for (from, to) in [(OWN, "203.0.113.9"), (OWN, A_HOST), (OWN, "192.168.7.9"), (UNCHOSEN, SERVER)] {
-            assert_eq!(way(from, to), Verdict::Deliver, "{from} {to}");
+            assert_eq!(route(from, to), Verdict::Deliver, "{from} {to}");
         }
-        assert_eq!(way("10.42.1.77", SERVER), Verdict::Drop(DropReason::IdentityUnknown));
-        assert_eq!(way("10.42.1.77", "203.0.113.9"), Verdict::Deliver, "no rule could choose it for this");
+        assert_eq!(route("10.42.1.77", SERVER), Verdict::Drop(DropReason::IdentityUnknown));
+        assert_eq!(route("10.42.1.77", "203.0.113.9"), Verdict::Deliver, "no rule could choose it for this");
     }
 
     #[test]

@@ -97,9 +97,9 @@ fn exceptions(file: &File, recordings: &[HostRecording]) -> Exceptions {
     let whole = file.policy(|_, _| true);
     let refusals =
         file.policy(|_, line| matches!(line.ownership, Ownership::User | Ownership::ClosesProject) && line.restricts());
-    let closes_open_ways = file.closes_open_ways();
+    let closes_entry_points = file.closes_entry_points();
     let mut exceptions = Exceptions::default();
-    if refusals.rules.is_empty() && !closes_open_ways {
+    if refusals.rules.is_empty() && !closes_entry_points {
         return exceptions;
     }
 
@@ -110,14 +110,14 @@ fn exceptions(file: &File, recordings: &[HostRecording]) -> Exceptions {
         let [mut of_whole, mut of_refusals] = filters.each_ref().map(|filter| Judge::new(filter, recording));
         for (flow, ends) in recording.flows().filter(|(flow, _)| flow.fate.is_wanted()) {
             let without = of_refusals.decide(flow, ends);
-            let is_open_way = closes_open_ways && flow.passes_under(DefaultPolicy::Deny);
-            if !is_open_way && matches!(without, Verdict::Passes(_) | Verdict::Refused(None) | Verdict::Unneeded) {
+            let is_entry_point = closes_entry_points && flow.passes_under(DefaultPolicy::Deny);
+            if !is_entry_point && matches!(without, Verdict::Passes(_) | Verdict::Refused(None) | Verdict::Unneeded) {
                 continue;
             }
             if let Verdict::Passes(Some(place)) = of_whole.decide(flow, ends) {
                 exceptions.all.insert(place as usize);
                 exceptions.ports.entry(place as usize).or_default().insert(flow.port);
-                exceptions.for_open_ways.extend(is_open_way.then_some(place as usize));
+                exceptions.for_entry_points.extend(is_entry_point.then_some(place as usize));
             }
             names.extend(ends[1].domains.iter().filter(|_| matches!(without, Verdict::Unanswered(_))));
         }

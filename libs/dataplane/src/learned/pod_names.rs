@@ -35,7 +35,7 @@ const RENEWAL_PAUSE: Seconds = 30;
 /// The most targets of aliases that are remembered.
 const MAX_TARGETS: usize = 128;
 
-/// The way by which an answer has come.
+/// Where an answer came from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Provenance {
     /// From a server that is trusted.

@@ -18,14 +18,14 @@ use crate::end::End;
 
 /// Which end opened a flow between this host and one of its containers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum HostWay {
+pub enum HostDirection {
     /// A container opened it.
     ToHost,
     /// The host opened it.
     ToContainer,
 }
 
-impl HostWay {
+impl HostDirection {
     /// Both ways.
     pub const ALL: [Self; 2] = [Self::ToHost, Self::ToContainer];
 }
@@ -292,15 +292,15 @@ impl HostPolicy {
 
     /// The explicit rules, which come before the gates. On a node too, they include those for flows to its pods.
     #[must_use]
-    pub fn written_rules(&self, way: HostWay) -> &[HostRule] {
-        let rules = if way == HostWay::ToHost { &self.to_host } else { &self.to_container };
+    pub fn written_rules(&self, direction: HostDirection) -> &[HostRule] {
+        let rules = if direction == HostDirection::ToHost { &self.to_host } else { &self.to_container };
         &rules[..rules.partition_point(|rule| rule.number < self.next_number)]
     }
 
     /// The refusal of a container's call to this host's HTTP API, which is open unless a rule refuses.
     #[must_use]
     pub fn api_refusal(&self, called: &Tuple) -> Option<Decision> {
-        self.written_rules(HostWay::ToHost).iter().find(|rule| rule.matches(called))?.refusal()
+        self.written_rules(HostDirection::ToHost).iter().find(|rule| rule.matches(called))?.refusal()
     }
 
     /// The rules on the containers, of any engine, that call a published port of this host's containers.
@@ -329,23 +329,23 @@ impl HostPolicy {
 
     /// The rules for flows of one way, first match first.
     #[must_use]
-    pub fn rules(&self, way: HostWay) -> &[HostRule] {
-        match way {
-            HostWay::ToHost => &self.to_host,
-            HostWay::ToContainer if self.is_node => &[],
-            HostWay::ToContainer => &self.to_container,
+    pub fn rules(&self, direction: HostDirection) -> &[HostRule] {
+        match direction {
+            HostDirection::ToHost => &self.to_host,
+            HostDirection::ToContainer if self.is_node => &[],
+            HostDirection::ToContainer => &self.to_container,
         }
     }
 
     /// The action for a flow that no rule matches. ICMP stands for echo, as everywhere in the filter.
     #[must_use]
-    pub fn default_action(&self, way: HostWay, protocol: u8) -> Action {
-        if self.is_node && (way == HostWay::ToContainer || default::admits(self.default, End::Member)) {
+    pub fn default_action(&self, direction: HostDirection, protocol: u8) -> Action {
+        if self.is_node && (direction == HostDirection::ToContainer || default::admits(self.default, End::Member)) {
             return Action::Allow;
         }
-        let (from, to) = match way {
-            HostWay::ToHost => (End::Member, End::Host),
-            HostWay::ToContainer => (End::Host, End::Member),
+        let (from, to) = match direction {
+            HostDirection::ToHost => (End::Member, End::Host),
+            HostDirection::ToContainer => (End::Host, End::Member),
         };
         default::decide(self.default, protocol, from, to).0
     }
@@ -381,8 +381,8 @@ mod tests {
         HostPolicy::new(&text.parse().expect("a valid policy in a test"), &hosts, &containers)
     }
 
-    fn numbers(policy: &HostPolicy, way: HostWay) -> Vec<u32> {
-        policy.rules(way).iter().map(|rule| rule.number).collect()
+    fn numbers(policy: &HostPolicy, direction: HostDirection) -> Vec<u32> {
+        policy.rules(direction).iter().map(|rule| rule.number).collect()
     }
 
     #[test]
@@ -392,9 +392,9 @@ mod tests {
              deny any from app=web to any\nallow tcp/80 from 10.42.0.0/16 to any\ndeny any from any to fd42:0:0:1::7\n\
              allow any from host:nobody to any\nallow udp from host:h1 to 10.42.2.0/24",
         );
-        assert_eq!(numbers(&policy, HostWay::ToHost), [0, 2, 4, 5, 7]);
+        assert_eq!(numbers(&policy, HostDirection::ToHost), [0, 2, 4, 5, 7]);
         // The address at the host's end is not known here, so only the container's end leaves rules out.
-        assert_eq!(numbers(&policy, HostWay::ToContainer), [0, 1, 4, 5]);
+        assert_eq!(numbers(&policy, HostDirection::ToContainer), [0, 1, 4, 5]);
     }
 
     #[test]
@@ -417,33 +417,33 @@ mod tests {
                    deny any from role=host to role=db\ndeny any from role=web to any\ndeny any from any to role=db";
         let (set, containers) = (set.parse().unwrap(), ["10.42.1.0/24".parse().unwrap()]);
         let plain = HostPolicy::new(&set, &hosts, &containers);
-        assert_eq!(numbers(&plain, HostWay::ToHost), [1, 3]);
-        assert_eq!(numbers(&plain, HostWay::ToContainer), [2, 4]);
+        assert_eq!(numbers(&plain, HostDirection::ToHost), [1, 3]);
+        assert_eq!(numbers(&plain, HostDirection::ToContainer), [2, 4]);
         let node = HostPolicy::of_node(&set, &hosts, &containers, &Networks::default());
-        assert_eq!(node.written_rules(HostWay::ToContainer).len(), 5);
+        assert_eq!(node.written_rules(HostDirection::ToContainer).len(), 5);
     }
 
     #[test]
     fn prefixes_and_ports_are_kept_without_overlap() {
         let policy = policy("allow tcp/90-95,80,81-85,83,100,96 from host:h1 to any");
-        let rule = &policy.rules(HostWay::ToHost)[0];
+        let rule = &policy.rules(HostDirection::ToHost)[0];
         let ports: Vec<String> = rule.ports.iter().map(ToString::to_string).collect();
         assert_eq!(ports, ["80-85", "90-96", "100"]);
         let expected = ["10.42.1.0/24", "fd42:0:0:1::/64"].map(|text| text.parse().expect("a prefix")).to_vec();
         assert_eq!(rule.from, Addresses::Prefixes(expected));
-        let all = policy.rules(HostWay::ToContainer);
+        let all = policy.rules(HostDirection::ToContainer);
         assert_eq!(all.len(), 1, "the host's own end may be in any prefix");
     }
 
     #[test]
     fn default_is_that_of_the_filter() {
         let members = policy("default members");
-        assert_eq!(members.default_action(HostWay::ToHost, 6), Action::Reject);
-        assert_eq!(members.default_action(HostWay::ToHost, 1), Action::Allow);
-        assert_eq!(members.default_action(HostWay::ToContainer, 6), Action::Allow);
-        for way in HostWay::ALL {
-            assert_eq!(policy("default deny").default_action(way, 1), Action::Deny);
-            assert_eq!(HostPolicy::closed().default_action(way, 58), Action::Deny);
+        assert_eq!(members.default_action(HostDirection::ToHost, 6), Action::Reject);
+        assert_eq!(members.default_action(HostDirection::ToHost, 1), Action::Allow);
+        assert_eq!(members.default_action(HostDirection::ToContainer, 6), Action::Allow);
+        for direction in HostDirection::ALL {
+            assert_eq!(policy("default deny").default_action(direction, 1), Action::Deny);
+            assert_eq!(HostPolicy::closed().default_action(direction, 58), Action::Deny);
         }
     }
 }

@@ -47,7 +47,7 @@ use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Rule, Se
 
 pub use default::Grounds;
 pub use devices::{DeviceAccess, DeviceTable, SITE_PORTS};
-pub use host::{Guarded, HostPolicy, HostWay};
+pub use host::{Guarded, HostDirection, HostPolicy};
 pub use host_rule::HostRule;
 pub use labels::LabelUse;
 pub use learned_names::Answers;
@@ -71,6 +71,9 @@ use networks::NetworkIndex;
 pub use record::RuleEvent;
 pub(crate) use record::RuleLog;
 use selector::{ResolvedNames, is_name};
+
+#[doc(hidden)]
+pub use crate::former_names::policy::*;
 
 /// The most possible matches that are examined for one flow.
 const MAX_OPEN_RULES: usize = 64;

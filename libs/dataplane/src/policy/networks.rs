@@ -98,7 +98,7 @@ mod tests {
     use overlay_wire::policy::Action;
 
     use super::*;
-    use crate::policy::{Addresses, CompiledPolicy, DecidedBy, HostPolicy, HostWay, Published, Served};
+    use crate::policy::{Addresses, CompiledPolicy, DecidedBy, HostDirection, HostPolicy, Published, Served};
 
     const HOST: &str = "10.42.1.1";
     const DEFAULT: &str = "10.42.1.5";
@@ -206,7 +206,7 @@ mod tests {
                 let expected = if passes { Action::Allow } else { Action::Reject };
                 assert_eq!(decide(&policy, (from, End::Member), (HOST, End::Host)).0, expected, "{text}: {from}");
                 let source = Addresses::Prefixes(vec![Prefix::host(address(from))]);
-                let first = kernel.rules(HostWay::ToHost).iter().find(|rule| rule.from.covers(&source));
+                let first = kernel.rules(HostDirection::ToHost).iter().find(|rule| rule.from.covers(&source));
                 assert_eq!(first.map(|rule| rule.action), Some(expected), "{text}: {from}");
             }
         }

@@ -65,7 +65,7 @@ impl Served {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{CompiledPolicy, HostPolicy, HostWay};
+    use super::super::{CompiledPolicy, HostDirection, HostPolicy};
     use super::*;
     use crate::end::End;
     use crate::testing::ip;
@@ -78,7 +78,7 @@ mod tests {
             HostPolicy::new(&set, &none, &["10.42.1.0/24".parse().unwrap()]).with_served(&served, &Default::default());
         let tuple = Tuple { src: ip("10.42.2.4"), dst: ip("10.42.1.1"), protocol: number, src_port: 40_000, dst_port };
         let decision = CompiledPolicy::compile(&set, &none).with_served(served).decide(&tuple, from, End::Host);
-        (decision.allows(), kernel.rules(HostWay::ToHost).len())
+        (decision.allows(), kernel.rules(HostDirection::ToHost).len())
     }
 
     #[test]

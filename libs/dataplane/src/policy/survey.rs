@@ -1,4 +1,4 @@
-//! What a survey of open ways needs beside the filter's decisions: the rules at whose addresses and ports a decision can change.
+//! What a survey of open entry points needs beside the filter's decisions: the rules at whose addresses and ports a decision can change.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -22,13 +22,13 @@ struct Bench {
     now: Instant,
     /// Ticks that an answer takes.
     lag: usize,
-    under_way: Vec<(usize, u16)>,
+    in_flight: Vec<(usize, u16)>,
     packets: usize,
 }
 
 impl Bench {
     fn new() -> Self {
-        Self { prober: PathProber::default(), path: PATH, now: Instant::now(), lag: 0, under_way: vec![], packets: 0 }
+        Self { prober: PathProber::default(), path: PATH, now: Instant::now(), lag: 0, in_flight: vec![], packets: 0 }
     }
 
     /// Runs for some seconds. `arrives` gets a run and a place in it.
@@ -38,9 +38,9 @@ impl Bench {
             for run in self.prober.handle_timeout(&self.path, pace, self.now).unwrap_or_default() {
                 self.packets += run.len();
                 let arrived = (0..run.len()).filter(|place| arrives(&run, *place));
-                self.under_way.extend(arrived.map(|place| (self.lag, run[place].sequence)));
+                self.in_flight.extend(arrived.map(|place| (self.lag, run[place].sequence)));
             }
-            self.under_way.retain_mut(|(ticks, sequence)| {
+            self.in_flight.retain_mut(|(ticks, sequence)| {
                 if *ticks == 0 {
                     self.prober.handle_answer(*sequence);
                 }

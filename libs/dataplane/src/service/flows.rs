@@ -555,11 +555,11 @@ impl Shard {
         for _ in 0..SWEEP.min(self.flows.len()) {
             let at = self.swept % self.flows.len();
             self.swept = at + 1;
-            let gives_way = |flow: &Flow| {
+            let is_evictable = |flow: &Flow| {
                 let is_rival = is_full || is_outside_full && flow.is_outside || flow.holder() == new.holder();
                 flow.phase == Phase::Closing || is_rival && (flow.is_abandoned(now_ms) || flow.is_unconfirmed())
             };
-            if let Some(flow) = self.flows[at].as_mut().filter(|flow| gives_way(flow)) {
+            if let Some(flow) = self.flows[at].as_mut().filter(|flow| is_evictable(flow)) {
                 flow.enter(Phase::Closing);
                 self.remove(at as u32);
                 if self.has_room(new) {

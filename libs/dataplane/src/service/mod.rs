@@ -42,10 +42,13 @@ pub use table::{
     NodeAddresses, Outlier, ServiceCounts, ServiceTable, Unlisted,
 };
 pub use tickets::Ticket;
-pub use translator::{Back, Ending, Translator, Way};
+pub use translator::{Back, Ending, ForwardOutcome, Translator};
 pub use unchecked::{SweepResult, UncheckedSweep};
 
 pub use crate::conntrack::Resets;
+
+#[doc(hidden)]
+pub use crate::former_names::service::*;
 
 /// The tables that decide a packet to or from a virtual address.
 #[derive(Clone, Copy, Debug)]

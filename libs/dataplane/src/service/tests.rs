@@ -104,13 +104,13 @@ impl Host {
         Scene { tables: &self.world.tables, services: &self.services, conntrack: self.world.engine.conntrack() }
     }
 
-    fn forward(&mut self, packet: &mut [u8]) -> Way {
+    fn forward(&mut self, packet: &mut [u8]) -> ForwardOutcome {
         let headers = Headers::parse(packet).expect("a valid packet");
-        let way = self.translator.forward(self.scene(), &headers, packet, Sums::Complete, self.world.now);
-        if way == Way::Translated {
+        let outcome = self.translator.forward(self.scene(), &headers, packet, Sums::Complete, self.world.now);
+        if outcome == ForwardOutcome::Translated {
             check(packet);
         }
-        way
+        outcome
     }
 
     fn backward(&mut self, packet: &mut [u8]) -> Back {
@@ -125,7 +125,7 @@ impl Host {
     /// Sends a SYN through translation and filter; the backend it goes to.
     fn connect(&mut self, port: u16) -> SocketAddr {
         let mut syn = segment(CLIENT, port, VIP, 80, SYN, 1000, 0, 0);
-        assert_eq!(self.forward(&mut syn), Way::Translated);
+        assert_eq!(self.forward(&mut syn), ForwardOutcome::Translated);
         let headers = Headers::parse(&syn).expect("a packet");
         assert!(matches!(self.world.out(&mut syn), Verdict::Forward(_)));
         SocketAddr::new(headers.dst, headers.ports().expect("ports").1)
@@ -175,7 +175,7 @@ fn connection_goes_to_a_backend_and_comes_back_from_the_virtual_address() {
     assert_eq!(ends(&packet), (at("10.96.0.1:80"), at("10.42.1.5:1000")));
     // Later segments follow; data both ways.
     let mut data = segment(CLIENT, 1000, VIP, 80, ACK, 1001, 5001, 400);
-    assert_eq!(host.forward(&mut data), Way::Translated);
+    assert_eq!(host.forward(&mut data), ForwardOutcome::Translated);
     assert_eq!(ends(&data).1, first);
     assert_eq!(host.world.out(&mut data), Verdict::Forward(H2));
     // The same backend, spoken to directly, is not disturbed.
@@ -190,14 +190,14 @@ fn flows_end_when_both_sides_are_done_and_their_port_can_be_used_again() {
     let mut host = Host::new(&TWO, &with(Algorithm::RoundRobin));
     let first = host.connect(1000);
     host.answer(first, 1000, SYN | ACK);
-    assert_eq!(host.forward(&mut segment(CLIENT, 1000, VIP, 80, FIN | ACK, 1001, 5001, 0)), Way::Translated);
+    assert_eq!(host.forward(&mut segment(CLIENT, 1000, VIP, 80, FIN | ACK, 1001, 5001, 0)), ForwardOutcome::Translated);
     let from = first.ip().to_string();
     let mut fin = segment(&from, 8080, CLIENT, 1000, FIN | ACK, 5001, 1002, 0);
     assert_eq!(host.backward(&mut fin), Back::Translated);
-    assert_eq!(host.forward(&mut segment(CLIENT, 1000, VIP, 80, ACK, 1002, 5002, 0)), Way::Translated);
+    assert_eq!(host.forward(&mut segment(CLIENT, 1000, VIP, 80, ACK, 1002, 5002, 0)), ForwardOutcome::Translated);
     // The next connection from the same port is a new flow.
     let mut again = segment(CLIENT, 1000, VIP, 80, SYN, 90_000, 0, 0);
-    assert_eq!(host.forward(&mut again), Way::Translated);
+    assert_eq!(host.forward(&mut again), ForwardOutcome::Translated);
     assert_ne!(ends(&again).1, first);
     assert_eq!(host.translator.len(), 1);
     // An opening flow is given up after 30 s, and looking for others is enough to end it.
@@ -226,7 +226,7 @@ fn connection_lasts_as_long_without_a_packet_as_a_straight_one() {
     host.translator.expire(host.world.now);
     assert_eq!(host.translator.len(), 1, "the other one was silent for more than a day");
     // One end is done, and the other one has an hour for its answer.
-    assert_eq!(host.forward(&mut segment(CLIENT, 1000, VIP, 80, FIN | ACK, 1001, 5010, 0)), Way::Translated);
+    assert_eq!(host.forward(&mut segment(CLIENT, 1000, VIP, 80, FIN | ACK, 1001, 5010, 0)), ForwardOutcome::Translated);
     host.advance(Duration::from_secs(3601));
     host.translator.expire(host.world.now);
     assert!(host.translator.is_empty());
@@ -239,7 +239,7 @@ fn refused_connect_moves_to_another_backend_and_the_client_sees_nothing() {
     let (back, _) = host.answer(first, 1000, RST | ACK);
     let Back::Retry(mut syn) = back else { panic!("{back:?}") };
     assert_eq!(ends(&syn), (at("10.42.1.5:1000"), at("10.96.0.1:80")));
-    assert_eq!(host.forward(&mut syn), Way::Translated);
+    assert_eq!(host.forward(&mut syn), ForwardOutcome::Translated);
     let second = ends(&syn).1;
     assert_ne!(second, first);
     assert!(matches!(host.world.out(&mut syn), Verdict::Forward(_)));
@@ -306,7 +306,7 @@ fn backend_that_fails_again_and_again_gets_no_flows_for_a_while_and_one_always_s
 #[test]
 fn what_leads_nowhere_is_refused_with_its_reason() {
     let mut host = Host::new(&[], &FrontendOptions::default());
-    let refused = |reason| Way::Refused(reason);
+    let refused = |reason| ForwardOutcome::Refused(reason);
     let mut syn = segment(CLIENT, 1000, VIP, 80, SYN, 1000, 0, 0);
     assert_eq!(host.forward(&mut syn), refused(DropReason::NoBackend));
     let mut other = segment(CLIENT, 1000, VIP, 81, SYN, 1000, 0, 0);
@@ -317,10 +317,10 @@ fn what_leads_nowhere_is_refused_with_its_reason() {
     assert_eq!(host.forward(&mut middle), refused(DropReason::TcpNoFlow));
     // From nobody of this host.
     let mut foreign = segment("10.42.2.9", 1000, VIP, 80, SYN, 1000, 0, 0);
-    assert_eq!(host.forward(&mut foreign), Way::Dropped(DropReason::SpoofedSource));
+    assert_eq!(host.forward(&mut foreign), ForwardOutcome::Dropped(DropReason::SpoofedSource));
     assert!(host.translator.is_empty());
     let mut plain = segment(CLIENT, 1000, "10.42.2.5", 80, SYN, 1000, 0, 0);
-    assert_eq!(host.forward(&mut plain), Way::Direct);
+    assert_eq!(host.forward(&mut plain), ForwardOutcome::Direct);
 }
 
 #[test]
@@ -332,7 +332,7 @@ fn draining_backend_keeps_its_flows_and_one_that_is_gone_does_not() {
     let place = TWO.iter().position(|address| at(address) == first).expect("one of the two");
     host.serve(&TWO, &with(Algorithm::RoundRobin), &[place], 2);
     let mut data = segment(CLIENT, 1000, VIP, 80, ACK, 1001, 5001, 10);
-    assert_eq!(host.forward(&mut data), Way::Translated);
+    assert_eq!(host.forward(&mut data), ForwardOutcome::Translated);
     assert!((2000..2020).all(|port| host.connect(port) == second));
     // Now it leaves for good.
     let rest = [TWO[1 - place]];
@@ -341,21 +341,21 @@ fn draining_backend_keeps_its_flows_and_one_that_is_gone_does_not() {
     assert_eq!(host.answer(first, 1000, ACK).0, Back::Dropped(DropReason::BackendGone));
     assert_eq!(host.answer(second, 1001, ACK).0, Back::Translated);
     let mut data = segment(CLIENT, 1000, VIP, 80, ACK, 1011, 5001, 10);
-    assert_eq!(host.forward(&mut data), Way::Refused(DropReason::BackendGone));
+    assert_eq!(host.forward(&mut data), ForwardOutcome::Refused(DropReason::BackendGone));
     let mut data = segment(CLIENT, 1001, VIP, 80, ACK, 1001, 5001, 10);
-    assert_eq!(host.forward(&mut data), Way::Translated);
+    assert_eq!(host.forward(&mut data), ForwardOutcome::Translated);
 }
 
 #[test]
 fn datagrams_find_another_backend_at_once_and_fragments_stay_together() {
     let mut host = Host::new(&TWO, &with(Algorithm::RoundRobin));
     let mut datagram = udp(CLIENT, 1000, VIP, 80, 100);
-    assert_eq!(host.forward(&mut datagram), Way::Translated);
+    assert_eq!(host.forward(&mut datagram), ForwardOutcome::Translated);
     let first = ends(&datagram).1;
     let rest: Vec<&str> = TWO.into_iter().filter(|address| at(address) != first).collect();
     host.serve(&rest, &with(Algorithm::RoundRobin), &[], 2);
     let mut datagram = udp(CLIENT, 1000, VIP, 80, 100);
-    assert_eq!(host.forward(&mut datagram), Way::Translated);
+    assert_eq!(host.forward(&mut datagram), ForwardOutcome::Translated);
     assert_eq!(ends(&datagram).1, at(rest[0]));
 
     let fragment = |offset: u16, more: bool| {
@@ -367,10 +367,10 @@ fn datagrams_find_another_backend_at_once_and_fragments_stay_together() {
         packet
     };
     // Its first one has not been seen: nobody knows where it goes.
-    assert_eq!(host.forward(&mut fragment(504, false)), Way::Dropped(DropReason::FragmentRefused));
+    assert_eq!(host.forward(&mut fragment(504, false)), ForwardOutcome::Dropped(DropReason::FragmentRefused));
     let (mut first, mut later) = (fragment(0, true), fragment(504, false));
-    assert_eq!(host.forward(&mut first), Way::Translated);
-    assert_eq!(host.forward(&mut later), Way::Translated);
+    assert_eq!(host.forward(&mut first), ForwardOutcome::Translated);
+    assert_eq!(host.forward(&mut later), ForwardOutcome::Translated);
     let to = |packet: &[u8]| Headers::parse(packet).expect("a packet").dst;
     assert_eq!((to(&first), to(&later)), (at(rest[0]).ip(), at(rest[0]).ip()));
 }
@@ -391,25 +391,25 @@ fn thousands_of_datagrams_pass_in_fragments_and_no_source_takes_the_room_of_all(
     let mut host = Host::new(&TWO, &FrontendOptions::default());
     for id in 0..10_000 {
         for mut fragment in fragments(id) {
-            assert_eq!(host.forward(&mut fragment), Way::Translated, "datagram {id}");
+            assert_eq!(host.forward(&mut fragment), ForwardOutcome::Translated, "datagram {id}");
         }
         host.advance(Duration::from_micros(500));
     }
     // One that the last has overtaken.
     let [_, late] = fragments(9999);
     host.advance(Duration::from_millis(50));
-    assert_eq!(host.forward(&mut late.clone()), Way::Translated);
+    assert_eq!(host.forward(&mut late.clone()), ForwardOutcome::Translated);
     host.advance(Duration::from_millis(50));
-    assert_eq!(host.forward(&mut late.clone()), Way::Dropped(DropReason::FragmentRefused));
+    assert_eq!(host.forward(&mut late.clone()), ForwardOutcome::Dropped(DropReason::FragmentRefused));
 
     for id in 10_000..20_000 {
         let [mut first, _] = fragments(id);
-        assert_eq!(host.forward(&mut first), Way::Translated);
+        assert_eq!(host.forward(&mut first), ForwardOutcome::Translated);
     }
     for mut fragment in fragments(1) {
         fragment[12..16].copy_from_slice(&[10, 42, 1, 6]);
         checksum::fill_ipv4_header(&mut fragment, 20);
-        assert_eq!(host.forward(&mut fragment), Way::Translated, "of another container");
+        assert_eq!(host.forward(&mut fragment), ForwardOutcome::Translated, "of another container");
     }
 }
 
@@ -418,7 +418,7 @@ fn datagrams_leave_a_backend_that_says_that_nobody_takes_them() {
     let mut host = Host::new(&TWO, &FrontendOptions::default());
     let send = |host: &mut Host| {
         let mut datagram = udp(CLIENT, 1000, VIP, 80, 40);
-        assert_eq!(host.forward(&mut datagram), Way::Translated);
+        assert_eq!(host.forward(&mut datagram), ForwardOutcome::Translated);
         (ends(&datagram).1, datagram)
     };
     // Where the next one goes after an error about the last.
@@ -458,7 +458,7 @@ fn errors_about_the_backend_speak_of_the_virtual_address() {
     host.answer(backend, 1000, SYN | ACK);
     // Too big for the peer: the packet path's own answer names the backend at first.
     let mut large = segment(CLIENT, 1000, VIP, 80, ACK, 1001, 5001, 1400);
-    assert_eq!(host.forward(&mut large), Way::Translated);
+    assert_eq!(host.forward(&mut large), ForwardOutcome::Translated);
     assert_eq!(host.world.out(&mut large), Verdict::DropWithReply(DropReason::TooBig));
     let mut error = host.world.reply.packet().to_vec();
     let headers = Headers::parse(&error).expect("a packet");
@@ -479,7 +479,7 @@ fn backend_that_would_answer_past_the_packet_path_sees_the_service_address() {
         let listens = format!("{backend}:8080");
         let mut host = Host::new(&[&listens], &FrontendOptions::default());
         let mut syn = segment(client, 1000, VIP, 80, SYN, 1000, 0, 0);
-        assert_eq!(host.forward(&mut syn), Way::Translated);
+        assert_eq!(host.forward(&mut syn), ForwardOutcome::Translated);
         let (src, dst) = ends(&syn);
         assert_eq!((src.ip(), dst), (ip(MASK), at(&listens)), "{client}");
         assert_eq!(host.world.out(&mut syn), Verdict::Deliver);
@@ -491,7 +491,7 @@ fn backend_that_would_answer_past_the_packet_path_sees_the_service_address() {
     // A neighbour in routed mode answers through the packet path and sees the client.
     let mut host = Host::new(&["10.42.1.6:8080"], &FrontendOptions::default());
     let mut syn = segment(CLIENT, 1000, VIP, 80, SYN, 1000, 0, 0);
-    assert_eq!(host.forward(&mut syn), Way::Translated);
+    assert_eq!(host.forward(&mut syn), ForwardOutcome::Translated);
     assert_eq!(ends(&syn).0, at("10.42.1.5:1000"));
 }
 
@@ -500,7 +500,7 @@ fn client_that_the_filter_keeps_from_the_host_is_not_let_in_as_another() {
     let mut host = Host::new(&["10.42.1.1:8080"], &FrontendOptions::default());
     host.world.set_policy("deny any from 10.42.1.5 to any\nallow any from any to any");
     let mut syn = segment(CLIENT, 1000, VIP, 80, SYN, 1000, 0, 0);
-    assert_eq!(host.forward(&mut syn), Way::Translated);
+    assert_eq!(host.forward(&mut syn), ForwardOutcome::Translated);
     assert_eq!(host.world.out(&mut syn), Verdict::Drop(DropReason::PolicyDeny));
 }
 
@@ -509,17 +509,17 @@ fn client_that_may_not_reach_the_host_any_more_loses_its_connection_to_an_instan
     for client_speaks in [true, false] {
         let mut host = Host::new(&["10.42.1.1:8080"], &FrontendOptions::default());
         let mut syn = segment(CLIENT, 1000, VIP, 80, SYN, 1000, 0, 0);
-        assert_eq!(host.forward(&mut syn), Way::Translated);
+        assert_eq!(host.forward(&mut syn), ForwardOutcome::Translated);
         let shown = ends(&syn).0;
         assert_eq!(shown.ip(), ip(MASK));
         let from_backend = |flags| segment("10.42.1.1", 8080, MASK, shown.port(), flags, 5000, 1001, 0);
         assert_eq!(host.backward(&mut from_backend(SYN | ACK)), Back::Translated);
         let data = || segment(CLIENT, 1000, VIP, 80, ACK, 1001, 5001, 10);
         host.world.set_policy("deny any from 10.42.1.6 to any\nallow any from any to any");
-        assert_eq!(host.forward(&mut data()), Way::Translated, "it is about another one");
+        assert_eq!(host.forward(&mut data()), ForwardOutcome::Translated, "it is about another one");
         host.world.set_policy("deny any from 10.42.1.5 to any\nallow any from any to any");
         if client_speaks {
-            assert_eq!(host.forward(&mut data()), Way::Refused(DropReason::PolicyRevoked));
+            assert_eq!(host.forward(&mut data()), ForwardOutcome::Refused(DropReason::PolicyRevoked));
         } else {
             assert_eq!(host.backward(&mut from_backend(ACK)), Back::Dropped(DropReason::PolicyRevoked));
         }
@@ -536,7 +536,7 @@ fn only_neighbours_on_the_same_bridge_are_taken_for_the_host() {
     // The filter must know who the other one is: it may be in another network.
     for (client, shown) in [(CLIENT, MASK), ("10.42.1.9", "10.42.1.9")] {
         let mut syn = segment(client, 1000, VIP, 80, SYN, 1000, 0, 0);
-        assert_eq!(host.forward(&mut syn), Way::Translated);
+        assert_eq!(host.forward(&mut syn), ForwardOutcome::Translated);
         assert_eq!(ends(&syn).0.ip(), ip(shown), "{client}");
     }
 }
@@ -547,7 +547,7 @@ fn port_that_is_shown_for_a_client_rests_as_long_as_there_are_others() {
     let mut shown = std::collections::BTreeSet::new();
     for port in (1000..1400).step_by(2) {
         let mut syn = segment(CLIENT, port, VIP, 80, SYN, 1000, 0, 0);
-        assert_eq!(host.forward(&mut syn), Way::Translated);
+        assert_eq!(host.forward(&mut syn), ForwardOutcome::Translated);
         let (mask, _) = ends(&syn);
         assert!(shown.insert(mask), "{mask} is waited for by the backend: its connection ended a moment ago");
         let mut reset = segment("10.42.1.5", 8080, MASK, mask.port(), RST | ACK, 0, 1001, 0);
@@ -581,15 +581,17 @@ fn limits_hold_and_no_client_fills_the_table() {
         host.connect(port);
     }
     let mut one_more = segment(CLIENT, 1010, VIP, 80, SYN, 1000, 0, 0);
-    assert_eq!(host.forward(&mut one_more), Way::Refused(DropReason::ServiceLimit));
+    assert_eq!(host.forward(&mut one_more), ForwardOutcome::Refused(DropReason::ServiceLimit));
 
     let mut host = Host::new(&TWO, &FrontendOptions::default());
     let opened = (1000..20_000)
-        .filter(|port| host.forward(&mut segment(CLIENT, *port, VIP, 80, SYN, 1000, 0, 0)) == Way::Translated)
+        .filter(|port| {
+            host.forward(&mut segment(CLIENT, *port, VIP, 80, SYN, 1000, 0, 0)) == ForwardOutcome::Translated
+        })
         .count();
     assert!((1900..=2000).contains(&opened), "{opened} of 16,000");
     let mut other = segment("10.42.1.6", 1000, VIP, 80, SYN, 1000, 0, 0);
-    assert_eq!(host.forward(&mut other), Way::Translated);
+    assert_eq!(host.forward(&mut other), ForwardOutcome::Translated);
 }
 
 #[test]
@@ -598,7 +600,7 @@ fn connections_that_are_done_make_room_for_new_ones_of_a_busy_client() {
     // Far more than its share, all within moments.
     for port in 1000..20_000 {
         let mut syn = segment(CLIENT, port, VIP, 80, SYN, 1000, 0, 0);
-        assert_eq!(host.forward(&mut syn), Way::Translated, "port {port}");
+        assert_eq!(host.forward(&mut syn), ForwardOutcome::Translated, "port {port}");
         host.backward(&mut segment("10.42.2.5", 8080, CLIENT, port, SYN | ACK, 5000, 1001, 0));
         host.forward(&mut segment(CLIENT, port, VIP, 80, FIN | ACK, 1001, 5001, 0));
         host.backward(&mut segment("10.42.2.5", 8080, CLIENT, port, FIN | ACK, 5001, 1002, 0));
@@ -645,7 +647,7 @@ fn drained_backend_keeps_its_connections_until_the_time_is_over() {
     let now = host.translator.now_ms(host.world.now);
     host.serve_until(&TWO, now + 5000);
     let mut data = segment(CLIENT, 1000, VIP, 80, ACK, 1001, 5001, 10);
-    assert_eq!(host.forward(&mut data), Way::Translated);
+    assert_eq!(host.forward(&mut data), ForwardOutcome::Translated);
     host.advance(Duration::from_secs(5));
     let ended: usize = (0..)
         .map_while(|part| host.translator.end_orphaned_flows(&host.services, part, host.world.now))
@@ -661,7 +663,7 @@ fn many_short_questions_of_one_client_leave_room_for_the_next() {
     for port in 1000..9000 {
         host.advance(Duration::from_millis(10));
         let mut question = udp(CLIENT, port, VIP, 80, 40);
-        assert_eq!(host.forward(&mut question), Way::Translated, "port {port}");
+        assert_eq!(host.forward(&mut question), ForwardOutcome::Translated, "port {port}");
         let backend = ends(&question).1;
         let mut answer = udp(&backend.ip().to_string(), backend.port(), CLIENT, port, 100);
         assert_eq!(host.backward(&mut answer), Back::Translated, "port {port}");
@@ -679,7 +681,7 @@ fn answered_questions_use_no_connections_up_and_their_flows_may_go_on() {
         host.advance(Duration::from_millis(125));
         host.translator.expire(host.world.now);
         let mut question = udp(CLIENT, port, VIP, 80, 40);
-        assert_eq!(host.forward(&mut question), Way::Translated, "port {port}");
+        assert_eq!(host.forward(&mut question), ForwardOutcome::Translated, "port {port}");
         let backend = ends(&question).1;
         let mut answer = udp(&backend.ip().to_string(), backend.port(), CLIENT, port, 100);
         assert_eq!(host.backward(&mut answer), Back::Translated, "port {port}");
@@ -689,7 +691,7 @@ fn answered_questions_use_no_connections_up_and_their_flows_may_go_on() {
     host.translator.expire(host.world.now);
     assert_eq!(active(&host), 0);
     let mut question = udp(CLIENT, 1999, VIP, 80, 40);
-    assert_eq!(host.forward(&mut question), Way::Translated);
+    assert_eq!(host.forward(&mut question), ForwardOutcome::Translated);
     assert_eq!((Some(ends(&question).1), active(&host)), (last, 1));
 }
 
@@ -707,13 +709,13 @@ fn flows_are_taken_up_by_a_later_run_before_others_are_heard() {
     later.services = ServiceTable::new(vec![prefix("10.96.0.0/16")], Vec::new(), Vec::new(), 1);
     later.services.has_heard_members = false;
     let mut data = segment(CLIENT, 1000, VIP, 80, ACK, 1001, 5001, 10);
-    assert_eq!(later.forward(&mut data), Way::Translated);
+    assert_eq!(later.forward(&mut data), ForwardOutcome::Translated);
     assert_eq!(ends(&data).1, first);
     let mut new = segment(CLIENT, 1002, VIP, 80, SYN, 1000, 0, 0);
-    assert_eq!(later.forward(&mut new), Way::Dropped(DropReason::NoService), "it may be there in a moment");
+    assert_eq!(later.forward(&mut new), ForwardOutcome::Dropped(DropReason::NoService), "it may be there in a moment");
     // Once its service is heard of, it counts there as it did before.
     later.serve(&TWO, &with(Algorithm::RoundRobin), &[], 2);
-    assert_eq!(later.forward(&mut segment(CLIENT, 1000, VIP, 80, ACK, 1011, 5001, 10)), Way::Translated);
+    assert_eq!(later.forward(&mut segment(CLIENT, 1000, VIP, 80, ACK, 1011, 5001, 10)), ForwardOutcome::Translated);
     let active: u32 = later.states.iter().map(|state| state.active.load(Ordering::Relaxed)).sum();
     assert_eq!(active, 1);
 }
@@ -724,7 +726,8 @@ fn rates_of_connections_and_bytes_are_held() {
     let mut host = Host::new(&TWO, &FrontendOptions { limits, ..FrontendOptions::default() });
     let mut opened = 0;
     for port in 1000..3000 {
-        opened += u32::from(host.forward(&mut segment(CLIENT, port, VIP, 80, SYN, 1, 0, 0)) == Way::Translated);
+        opened +=
+            u32::from(host.forward(&mut segment(CLIENT, port, VIP, 80, SYN, 1, 0, 0)) == ForwardOutcome::Translated);
         host.advance(Duration::from_millis(5));
     }
     // A second's worth at once, and then as they come: ten seconds.
@@ -735,7 +738,7 @@ fn rates_of_connections_and_bytes_are_held() {
     for _ in 0..2000 {
         let mut datagram = udp(CLIENT, 1000, VIP, 80, 1000);
         let bytes = datagram.len();
-        passed += if host.forward(&mut datagram) == Way::Translated { bytes } else { 0 };
+        passed += if host.forward(&mut datagram) == ForwardOutcome::Translated { bytes } else { 0 };
         host.advance(Duration::from_millis(5));
     }
     assert!((1_045_000..=1_155_000).contains(&passed), "{passed} bytes in ten seconds");
@@ -749,8 +752,8 @@ fn connections_of_one_port_by_both_addresses_are_told_apart() {
     // The same port to the instance itself: it sees another one, and the client does not.
     let mut direct = segment(CLIENT, 1000, "10.42.2.5", 8080, SYN, 1000, 0, 0);
     let headers = Headers::parse(&direct).unwrap();
-    let way = host.translator.direct(host.scene(), &headers, &mut direct, Sums::Complete, host.world.now);
-    assert_eq!(way, Way::Translated);
+    let outcome = host.translator.direct(host.scene(), &headers, &mut direct, Sums::Complete, host.world.now);
+    assert_eq!(outcome, ForwardOutcome::Translated);
     let (shown, to) = ends(&direct);
     assert!(shown.ip() == ip(CLIENT) && shown.port() != 1000 && to == backend, "{shown} {to}");
     host.world.out(&mut direct);
@@ -767,8 +770,8 @@ fn connections_of_one_port_by_both_addresses_are_told_apart() {
     host.forward(&mut segment(CLIENT, 1000, VIP, 80, RST | ACK, 1001, 5001, 0));
     let mut direct = segment(CLIENT, 1000, "10.42.2.5", 8080, SYN, 1000, 0, 0);
     let headers = Headers::parse(&direct).unwrap();
-    let way = host.translator.direct(host.scene(), &headers, &mut direct, Sums::Complete, host.world.now);
-    assert_eq!(way, Way::Direct);
+    let outcome = host.translator.direct(host.scene(), &headers, &mut direct, Sums::Complete, host.world.now);
+    assert_eq!(outcome, ForwardOutcome::Direct);
     let mut answer = segment("10.42.2.5", 8080, CLIENT, 1000, SYN | ACK, 9000, 7001, 0);
     assert_eq!(host.backward(&mut answer), Back::Direct);
 
@@ -777,6 +780,6 @@ fn connections_of_one_port_by_both_addresses_are_told_apart() {
     let mut direct = segment(CLIENT, 1000, "10.42.2.5", 8080, SYN, 1000, 0, 0);
     assert!(matches!(host.world.out(&mut direct), Verdict::Forward(_)));
     let mut syn = segment(CLIENT, 1000, VIP, 80, SYN, 1000, 0, 0);
-    assert_eq!(host.forward(&mut syn), Way::Translated);
+    assert_eq!(host.forward(&mut syn), ForwardOutcome::Translated);
     assert_ne!(ends(&syn).0.port(), 1000);
 }

@@ -38,7 +38,7 @@ const MAX_INIT: usize = 256;
 
 /// The result of translating a packet from the TUN.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Way {
+pub enum ForwardOutcome {
     /// It is not to a virtual address; nothing was changed.
     Direct,
     /// It was translated and must be parsed again.
@@ -147,12 +147,19 @@ impl Translator {
     }
 
     /// Translates a packet from the TUN to a backend. `sums` says what its transport checksum field holds.
-    pub fn forward(&self, scene: Scene<'_>, headers: &Headers, packet: &mut [u8], sums: Sums, now: Instant) -> Way {
+    pub fn forward(
+        &self,
+        scene: Scene<'_>,
+        headers: &Headers,
+        packet: &mut [u8],
+        sums: Sums,
+        now: Instant,
+    ) -> ForwardOutcome {
         if !scene.services.is_virtual(headers.dst) {
-            return Way::Direct;
+            return ForwardOutcome::Direct;
         }
         if scene.tables.owner(headers.src) != Some(Route::Local) && !scene.is_outside_client(headers.src) {
-            return Way::Dropped(DropReason::SpoofedSource);
+            return ForwardOutcome::Dropped(DropReason::SpoofedSource);
         }
         if scene.services.mesh().is_some() && is_ticket(headers.dst) {
             return self.to_ticket(scene, headers, packet, sums, now);
@@ -160,23 +167,30 @@ impl Translator {
         self.translate(scene, headers, packet, sums, now)
     }
 
-    fn translate(&self, scene: Scene<'_>, headers: &Headers, packet: &mut [u8], sums: Sums, now: Instant) -> Way {
+    fn translate(
+        &self,
+        scene: Scene<'_>,
+        headers: &Headers,
+        packet: &mut [u8],
+        sums: Sums,
+        now: Instant,
+    ) -> ForwardOutcome {
         let (now_ms, now) = self.both(now);
         if headers.is_later_fragment() {
             return match self.later_fragment(headers, packet, now_ms) {
-                true => Way::Translated,
-                false => Way::Dropped(DropReason::FragmentRefused),
+                true => ForwardOutcome::Translated,
+                false => ForwardOutcome::Dropped(DropReason::FragmentRefused),
             };
         }
         if matches!(headers.transport, Transport::Icmp(icmp) if icmp.is_error) {
             return self.forward_error(headers, packet, now_ms);
         }
-        let Some((src_port, dst_port)) = headers.ports() else { return Way::Refused(DropReason::NoService) };
+        let Some((src_port, dst_port)) = headers.ports() else { return ForwardOutcome::Refused(DropReason::NoService) };
         let (src, dst) = (SocketAddr::new(headers.src, src_port), SocketAddr::new(headers.dst, dst_port));
         let key = NatKey { protocol: headers.protocol, src, dst };
         let ends = match self.backend_of(scene, headers, &key, packet, now) {
             Ok(ends) => ends,
-            Err(way) => return way,
+            Err(outcome) => return outcome,
         };
         self.change(headers, packet, &ends, sums, now_ms)
     }
@@ -206,11 +220,18 @@ impl Translator {
     /// Checks a packet that is not for a virtual address. It may be for a service's external address, and is then translated.
     ///
     /// Otherwise it may need another source: a free port, or the address that its container has in the destination's network.
-    pub fn direct(&self, scene: Scene<'_>, headers: &Headers, packet: &mut [u8], sums: Sums, now: Instant) -> Way {
+    pub fn direct(
+        &self,
+        scene: Scene<'_>,
+        headers: &Headers,
+        packet: &mut [u8],
+        sums: Sums,
+        now: Instant,
+    ) -> ForwardOutcome {
         if self.flows.tickets.has_servers()
-            && let Some(way) = self.inward_reply(headers, packet, sums, now)
+            && let Some(outcome) = self.inward_reply(headers, packet, sums, now)
         {
-            return way;
+            return outcome;
         }
         if scene.services.is_external(headers.dst) && self.is_for_service(scene, headers, packet, self.now_ms(now)) {
             return self.translate(scene, headers, packet, sums, now);
@@ -226,7 +247,7 @@ impl Translator {
         key: &NatKey,
         packet: &[u8],
         now: Now,
-    ) -> Result<Ends, Way> {
+    ) -> Result<Ends, ForwardOutcome> {
         let (is_first, now_ms) = (opens(headers), now.ms);
         let mut shard = self.flows.shard(key.src);
         if let Some((at, flow)) = shard.find(key, now_ms) {
@@ -234,10 +255,10 @@ impl Translator {
                 && let Some(reason) = opening::recheck(scene, flow)
             {
                 if !reason.is_denial() {
-                    return Err(Way::Dropped(reason));
+                    return Err(ForwardOutcome::Dropped(reason));
                 }
                 shard.remove(at);
-                return Err(Way::Refused(reason));
+                return Err(ForwardOutcome::Refused(reason));
             }
             let here = keeps_backend(scene.services, flow, now_ms);
             // SCTP clients often have a fixed port. One that starts again must not stay with a backend that has left.
@@ -251,7 +272,7 @@ impl Translator {
                     adopt(scene.services, flow);
                 }
                 if !passes(flow, headers, Side::Client, now_ms) {
-                    return Err(Way::Dropped(DropReason::RateLimit));
+                    return Err(ForwardOutcome::Dropped(DropReason::RateLimit));
                 }
                 note_client(flow, headers);
                 flow.touch(now_ms);
@@ -259,7 +280,7 @@ impl Translator {
             }
             if is_connection && !is_first {
                 shard.remove(at);
-                return Err(Way::Refused(DropReason::BackendGone));
+                return Err(ForwardOutcome::Refused(DropReason::BackendGone));
             }
             if is_connection && flow.phase == Phase::Opening && here {
                 // The client retransmits and the backend has not answered: move to another backend, or stay with this
@@ -278,30 +299,34 @@ impl Translator {
             drop(shard);
             if !is_first {
                 let is_tcp = headers.protocol == protocol::TCP;
-                return Err(Way::Refused(if is_tcp { DropReason::TcpNoFlow } else { DropReason::SctpNoFlow }));
+                return Err(ForwardOutcome::Refused(if is_tcp {
+                    DropReason::TcpNoFlow
+                } else {
+                    DropReason::SctpNoFlow
+                }));
             }
         }
         if is_ticket(key.dst.ip()) {
-            return self.open_for_client(scene, key, now).map_err(Way::Refused);
+            return self.open_for_client(scene, key, now).map_err(ForwardOutcome::Refused);
         }
         let is_sure = || scene.services.has_heard_members || scene.services.has_address(key.dst.ip());
-        let refuse = |reason| if is_sure() { Way::Refused(reason) } else { Way::Dropped(reason) };
+        let refuse = |reason| if is_sure() { ForwardOutcome::Refused(reason) } else { ForwardOutcome::Dropped(reason) };
         let frontend = scene.services.find_for(key.src.ip(), key.dst, key.protocol);
         let frontend = frontend.ok_or_else(|| refuse(DropReason::NoService))?;
         if !frontend.clients.are_outside() && scene.is_outside_client(key.src.ip()) {
-            return Err(Way::Dropped(DropReason::SpoofedSource));
+            return Err(ForwardOutcome::Dropped(DropReason::SpoofedSource));
         }
         if !frontend.admits(key.src.ip()) {
-            return Err(Way::Dropped(DropReason::SourceRange));
+            return Err(ForwardOutcome::Dropped(DropReason::SourceRange));
         }
         if frontend.clients == Clients::InsideAtProxy
             && let Some(refusal) = scene.refusal_at_proxy(key.protocol, key.src, key.dst)
         {
             // The filter refuses it untranslated, and counts that. One that waits there for labels might leave as it is.
             return Err(if refusal.missing().is_some() {
-                Way::Dropped(DropReason::IdentityUnknown)
+                ForwardOutcome::Dropped(DropReason::IdentityUnknown)
             } else {
-                Way::Direct
+                ForwardOutcome::Direct
             });
         }
         if let Some(opened) = self.open_to_proxy(scene, frontend, key, now) {
@@ -309,10 +334,10 @@ impl Translator {
         }
         let opened = opening::open(&self.flows, scene, frontend, key, now);
         let mut flow = opened.map_err(|reason| match (reason, frontend.limits.over) {
-            (DropReason::ServiceLimit, Over::Drop) => Way::Dropped(reason),
+            (DropReason::ServiceLimit, Over::Drop) => ForwardOutcome::Dropped(reason),
             // The client repeats its packet, and a load balancer may then choose a node that has an endpoint.
-            (DropReason::NoBackend, _) if frontend.clients == Clients::Outside => Way::Dropped(reason),
-            (DropReason::NoBackend, _) if frontend.awaits_backend => Way::Dropped(reason),
+            (DropReason::NoBackend, _) if frontend.clients == Clients::Outside => ForwardOutcome::Dropped(reason),
+            (DropReason::NoBackend, _) if frontend.awaits_backend => ForwardOutcome::Dropped(reason),
             _ => refuse(reason),
         })?;
         // A SYN with data is not kept: its data may have been delivered.
@@ -326,11 +351,14 @@ impl Translator {
         }
         let inserted = opening::insert(&self.flows, scene, frontend, flow, now);
         inserted.map_err(|reason| match reason {
-            DropReason::ServiceFlowsFull => Way::Dropped(reason),
-            _ => Way::Refused(reason),
+            DropReason::ServiceFlowsFull => ForwardOutcome::Dropped(reason),
+            _ => ForwardOutcome::Refused(reason),
         })?;
         let mut shard = self.flows.shard(key.src);
-        shard.find(key, now_ms).map(|(_, flow)| forward_ends(flow)).ok_or(Way::Dropped(DropReason::ServiceFlowsFull))
+        shard
+            .find(key, now_ms)
+            .map(|(_, flow)| forward_ends(flow))
+            .ok_or(ForwardOutcome::Dropped(DropReason::ServiceFlowsFull))
     }
 
     /// Records that the first packet of a connection was translated and then dropped on this host. The backend never
@@ -354,7 +382,7 @@ impl Translator {
     }
 
     /// Translates a client's ICMP error about a packet from a virtual address.
-    fn forward_error(&self, headers: &Headers, packet: &mut [u8], now_ms: u64) -> Way {
+    fn forward_error(&self, headers: &Headers, packet: &mut [u8], now_ms: u64) -> ForwardOutcome {
         let quote = Quote::parse(packet, headers).filter(|quote| quote.src == headers.dst);
         let found = quote.and_then(|quote| {
             let (src, dst) = quoted_ends(&quote)?;
@@ -363,10 +391,10 @@ impl Translator {
             let (_, flow) = shard.find(&key, now_ms)?;
             Some((quote, flow.backend, flow.mask))
         });
-        let Some((quote, backend, mask)) = found else { return Way::Dropped(DropReason::IcmpUnrelated) };
+        let Some((quote, backend, mask)) = found else { return ForwardOutcome::Dropped(DropReason::IcmpUnrelated) };
         rewrite::quoted_ends(packet, headers, &quote, &Ends { src: Some(backend), dst: mask });
         rewrite::ends(packet, headers, &Ends { src: mask, dst: Some(backend) }, Sums::Complete);
-        Way::Translated
+        ForwardOutcome::Translated
     }
 
     /// Makes a packet for the TUN come from its virtual address. `is_answer`: it is this host's own answer to a packet that was
@@ -446,8 +474,8 @@ impl Translator {
         let ends = Ends { src: Some(flow.vip), dst: flow.mask.map(|_| flow.client) };
         drop(shard);
         match self.change(headers, packet, &ends, sums, now_ms) {
-            Way::Pending => Back::Pending,
-            Way::Dropped(reason) => Back::Dropped(reason),
+            ForwardOutcome::Pending => Back::Pending,
+            ForwardOutcome::Dropped(reason) => Back::Dropped(reason),
             _ => Back::Translated,
         }
     }
@@ -497,32 +525,39 @@ impl Translator {
     }
 
     /// Rewrites the ends, and remembers the translation for the datagram's later fragments.
-    fn change(&self, headers: &Headers, packet: &mut [u8], ends: &Ends, sums: Sums, now_ms: u64) -> Way {
+    fn change(&self, headers: &Headers, packet: &mut [u8], ends: &Ends, sums: Sums, now_ms: u64) -> ForwardOutcome {
         if headers.is_partial() {
             return self.change_first_fragment(headers, packet, ends, sums, now_ms);
         }
         rewrite::ends(packet, headers, ends, sums);
-        Way::Translated
+        ForwardOutcome::Translated
     }
 
     #[cold]
-    fn change_first_fragment(&self, headers: &Headers, packet: &mut [u8], ends: &Ends, sums: Sums, now_ms: u64) -> Way {
+    fn change_first_fragment(
+        &self,
+        headers: &Headers,
+        packet: &mut [u8],
+        ends: &Ends,
+        sums: Sums,
+        now_ms: u64,
+    ) -> ForwardOutcome {
         let mut fragmented = self.fragmented.lock();
         let moves = |end: Option<SocketAddr>, port| end.is_some_and(|end| end.port() != port);
         let Some(sctp) = headers.sctp().filter(|it| moves(ends.src, it.src_port) || moves(ends.dst, it.dst_port))
         else {
             rewrite::ends(packet, headers, ends, sums);
             fragmented.remember(headers, ends, now_ms);
-            return Way::Translated;
+            return ForwardOutcome::Translated;
         };
         let Some(len) = fragmented.take_len(headers) else {
             let is_kept = fragmented.keep(headers, packet, ends, now_ms);
-            return if is_kept { Way::Pending } else { Way::Dropped(DropReason::FragmentLimit) };
+            return if is_kept { ForwardOutcome::Pending } else { ForwardOutcome::Dropped(DropReason::FragmentLimit) };
         };
         rewrite::ends(packet, headers, ends, sums);
         let header = packet.get_mut(headers.l4_offset.into()..).unwrap_or_default();
         crc32c::update_ports(header, (sctp.src_port, sctp.dst_port), len);
-        Way::Translated
+        ForwardOutcome::Translated
     }
 
     /// Takes the first fragment that has waited for this packet, whose headers are those from before its translation. The caller

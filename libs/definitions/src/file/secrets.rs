@@ -158,7 +158,7 @@ pub(super) fn redact(key: &Key, table: &Node, mistakes: &mut [Mistake]) {
 
 /// A place that can hold a secret.
 struct Slot {
-    /// The way to it from the definition's table.
+    /// The path to it from the definition's table.
     steps: Vec<Step>,
     /// Its dotted key inside its rule.
     path: String,

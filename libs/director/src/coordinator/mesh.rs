@@ -228,7 +228,7 @@ impl Feature for Mesh {
         }))
     }
 
-    fn open_way(&mut self, turn: &mut Turn<'_>) -> Option<Job> {
+    fn open_path(&mut self, turn: &mut Turn<'_>) -> Option<Job> {
         self.follow_residents(turn);
         self.update_demand(turn.host, turn.now.instant);
 

@@ -60,7 +60,7 @@ pub(super) trait Feature {
     fn plan(&mut self, turn: &mut Turn<'_>) -> Option<Job>;
 
     /// Hands new facts to the packet path, if there are any.
-    fn open_way(&mut self, turn: &mut Turn<'_>) -> Option<Job>;
+    fn open_path(&mut self, turn: &mut Turn<'_>) -> Option<Job>;
 
     /// Sends the proxy its tables, if they have changed.
     fn tell_proxy(&mut self, turn: &mut Turn<'_>);
@@ -78,7 +78,7 @@ pub(super) trait Feature {
 #[derive(Debug, Clone, Copy)]
 enum Step {
     Plan,
-    OpenWay,
+    OpenPath,
     TellProxy,
     StartProxy,
     Save,
@@ -86,7 +86,7 @@ enum Step {
 }
 
 /// The steps of every round.
-const ORDER: [Step; 6] = [Step::Plan, Step::OpenWay, Step::TellProxy, Step::StartProxy, Step::Save, Step::Report];
+const ORDER: [Step; 6] = [Step::Plan, Step::OpenPath, Step::TellProxy, Step::StartProxy, Step::Save, Step::Report];
 
 /// The rounds of one feature.
 #[derive(Debug, Default)]
@@ -200,7 +200,7 @@ impl Rounds {
     fn run_step<F: Feature>(&self, step: Step, feature: &mut F, turn: &mut Turn<'_>) -> Option<Job> {
         match step {
             Step::Plan => feature.plan(turn),
-            Step::OpenWay => feature.open_way(turn),
+            Step::OpenPath => feature.open_path(turn),
             Step::TellProxy => {
                 feature.tell_proxy(turn);
                 None

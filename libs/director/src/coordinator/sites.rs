@@ -64,7 +64,7 @@ struct Progress {
     inputs: Option<SiteInputs>,
     /// The last write that the newest plan includes.
     planned_write: WriteId,
-    /// A plan whose way is not open yet.
+    /// A plan for which the packet path is not open yet.
     pending_plan: Option<Plan>,
     /// Whether the packet path and the proxy may act on the newest plan.
     is_plan_complete: bool,
@@ -304,7 +304,7 @@ impl Feature for Sites {
         Some(Job::PlanSites { inputs, unread: take(&mut self.unread) })
     }
 
-    fn open_way(&mut self, _: &mut Turn<'_>) -> Option<Job> {
+    fn open_path(&mut self, _: &mut Turn<'_>) -> Option<Job> {
         let progress = &mut self.progress;
         let plan = progress.pending_plan.as_mut()?;
 

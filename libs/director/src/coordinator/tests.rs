@@ -218,7 +218,7 @@ fn serving(connections: u32) -> ProxyReport {
     ProxyReport { state: Some((state, Vec::new())), connections: Some(connections), ..ProxyReport::default() }
 }
 
-fn opens_way(job: &Job) -> bool {
+fn opens_path(job: &Job) -> bool {
     matches!(job, Job::OpenSiteWays { .. } | Job::OpenMeshWays(_))
 }
 
@@ -263,7 +263,7 @@ fn proxies_and_writers_hear_nothing_until_the_way_is_open() {
     driver.host.has_request_rules = true;
     driver.seen = Seen::default();
 
-    driver.run_except(opens_way);
+    driver.run_except(opens_path);
     assert_eq!(driver.seen.site_tables.revision, 0);
     assert_eq!(driver.seen.mesh_tables.revision, 0);
     assert_eq!(driver.seen.signals, []);
@@ -280,7 +280,7 @@ fn proxies_and_writers_hear_nothing_until_the_way_is_open() {
 fn plan_begun_before_the_members_were_heard_reaches_no_proxy() {
     let mut driver = Driver::load(SavedSites::default(), SavedMesh::default());
     driver.define_proxy();
-    driver.run_except(opens_way);
+    driver.run_except(opens_path);
 
     driver.coordinator.handle_input(Input::MembersHeard);
     driver.run_except(plans_sites);
@@ -323,9 +323,9 @@ fn slow_plan_of_sites_does_not_delay_the_mesh() {
 #[test]
 fn write_during_a_round_is_acknowledged_by_the_next() {
     let mut driver = Driver::busy();
-    // An inner name changes the facts, so its round has a way to open.
+    // An inner name changes the facts, so its round has a path to open.
     let first = driver.define_site("a.site.overlay.internal", None);
-    driver.run_except(opens_way);
+    driver.run_except(opens_path);
 
     let second = driver.define_site("b.test", None);
     driver.run_except(plans_sites);

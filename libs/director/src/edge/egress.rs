@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_control::api::EgressInfo;
-use overlay_dataplane::egress::{EgressTable, Gateway, WayOut, address_for};
+use overlay_dataplane::egress::{EgressRoute, EgressTable, Gateway, address_for};
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::tables::edge::Translation;
 use overlay_wire::edge::{EdgeDefinition, Exit, Purpose};
@@ -137,22 +137,22 @@ pub(crate) fn table(
     choice: &Choice,
     gateway: impl Fn(IpAddr, IpAddr, &Exit) -> Gateway,
 ) -> EgressTable {
-    let ways = |container: IpAddr, indices: &[usize]| {
-        let way = |rule: &Rule| {
+    let paths = |container: IpAddr, indices: &[usize]| {
+        let path = |rule: &Rule| {
             let address = address_for(&rule.exit, container)?;
             let gateway =
                 if rule.usable.contains(&address) { gateway(container, address, &rule.exit) } else { Gateway::Missing };
-            Some(WayOut { rule: Arc::clone(&rule.name), exit: Arc::clone(&rule.exit), address, gateway })
+            Some(EgressRoute { rule: Arc::clone(&rule.name), exit: Arc::clone(&rule.exit), address, gateway })
         };
-        indices.iter().filter_map(|index| way(&rules[*index])).collect::<Vec<_>>()
+        indices.iter().filter_map(|index| path(&rules[*index])).collect::<Vec<_>>()
     };
-    let own = choice.own.iter().map(|(it, indices)| (*it, ways(*it, indices)));
+    let own = choice.own.iter().map(|(it, indices)| (*it, paths(*it, indices)));
     let others = choice.others.iter().map(|(it, indices)| {
-        (*it, ways(*it, indices).into_iter().filter(|way| way.gateway == Gateway::Here).collect::<Vec<_>>())
+        (*it, paths(*it, indices).into_iter().filter(|path| path.gateway == Gateway::Here).collect::<Vec<_>>())
     });
     let unchosen = choice.own.iter().filter(|(_, indices)| indices.is_empty()).map(|(it, _)| *it);
     EgressTable {
-        chosen: own.chain(others).filter(|(_, ways)| !ways.is_empty()).collect(),
+        chosen: own.chain(others).filter(|(_, paths)| !paths.is_empty()).collect(),
         unchosen: (!rules.is_empty()).then(|| unchosen.collect()),
         exits: rules.iter().map(|rule| Arc::clone(&rule.exit)).collect(),
         direct: BTreeSet::new(),

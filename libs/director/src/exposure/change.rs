@@ -1,9 +1,9 @@
-//! Works out the ways that a change opens and closes, by surveying each state of the cluster beyond the other.
+//! Works out the entry points that a change opens and closes, by surveying each state of the cluster beyond the other.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use overlay_control::api::{ExposedWay, ExposureChange, Openness, WayKind};
+use overlay_control::api::{EntryPoint, EntryPointKind, ExposureChange, Openness};
 use overlay_control::first_names;
 use overlay_definitions::stored::StoredText;
 use overlay_routing::definitions::{Definitions, Edit, Verdict};
@@ -31,7 +31,7 @@ pub enum Candidate {
 impl Candidate {
     /// Whether it can open or close anything.
     #[must_use]
-    pub fn concerns_ways(&self) -> bool {
+    pub fn concerns_entry_points(&self) -> bool {
         let kinds = [Kind::POLICY, Kind::DEVICE, Kind::PUBLIC_ADDRESS, Kind::SERVICE, Kind::GRANT, Kind::NETWORK];
         matches!(self, Self::OwnPolicy(_)) || self.needs_planner() || self.changes(&kinds)
     }
@@ -104,19 +104,20 @@ pub fn assess(
     let after = Cluster::new(scene, reports, proposed);
 
     let has_new_policy = policy != scene.policy;
-    let ways = |survey: &Survey<'_>| {
-        let mut ways = [survey.public_ways(), survey.site_ways(), grants(survey, candidate)].concat();
+    let entry_points = |survey: &Survey<'_>| {
+        let mut entry_points =
+            [survey.public_entry_points(), survey.site_entry_points(), grants(survey, candidate)].concat();
         if has_new_policy {
-            ways.extend(survey.host_port_ways());
+            entry_points.extend(survey.host_port_entry_points());
         }
         if has_new_policy || candidate.changes(&[Kind::DEVICE]) {
-            ways.extend(survey.tunnel_ways());
+            entry_points.extend(survey.tunnel_entry_points());
         }
-        ways.retain(|way| way.openness != Openness::Nobody);
-        ExposedWay::joined(ways)
+        entry_points.retain(|entry_point| entry_point.openness != Openness::Nobody);
+        EntryPoint::joined(entry_points)
     };
     let opening = Survey::of(&after).beyond(&before);
-    let (opened, closed) = (ways(&opening), ways(&Survey::of(&before).beyond(&after)));
+    let (opened, closed) = (entry_points(&opening), entry_points(&Survey::of(&before).beyond(&after)));
 
     let mut doubts = changed_networks(scene, candidate, &definitions);
     if has_new_policy {
@@ -182,20 +183,20 @@ fn plans(
 }
 
 /// The grants that only the surveyed state has. Each lets the members accept a network, once its host announces that.
-fn grants(survey: &Survey<'_>, candidate: &Candidate) -> Vec<ExposedWay> {
+fn grants(survey: &Survey<'_>, candidate: &Candidate) -> Vec<EntryPoint> {
     let is_in = |cluster: &Cluster<'_>, key| cluster.state.definitions.text(key, cluster.scene.now_ms).is_some();
     let granted = candidate.keys().filter(|key| key.kind == Kind::GRANT && is_in(survey.cluster, key));
 
-    let way = |key: &Key| ExposedWay {
+    let entry_point = |key: &Key| EntryPoint {
         openness: Openness::Restricted,
-        kind: WayKind::Network,
+        kind: EntryPointKind::Network,
         name: key.name.clone(),
         who: key.name.split(' ').next().unwrap_or_default().to_owned(),
         leads_to: vec!["all that the policy allows".to_owned()],
         decided_by: vec!["a grant".to_owned()],
-        ..ExposedWay::default()
+        ..EntryPoint::default()
     };
-    granted.filter(|key| !survey.baseline.is_some_and(|baseline| is_in(baseline, key))).map(way).collect()
+    granted.filter(|key| !survey.baseline.is_some_and(|baseline| is_in(baseline, key))).map(entry_point).collect()
 }
 
 /// The doubts about internal networks that may cease to be so. That depends on what their hosts announce afterwards.

@@ -1,4 +1,4 @@
-//! Finds out what is open: every way into the cluster, all that one source can reach, and the ways that a change opens or closes.
+//! Finds out what is open: every entry point into the cluster, all that one source can reach, and the entry points that a change opens or closes.
 //!
 //! Nothing here matches a rule. A survey divides addresses and ports into ranges that no rule tells apart, and puts one flow of each
 //! range to the packet filter. Sites are judged by the functions that their proxies' tables come from.
@@ -17,7 +17,7 @@ mod watch;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_control::api::{EdgeReport, ExposedWay, Exposure, INGRESSES_ELSEWHERE};
+use overlay_control::api::{EdgeReport, EntryPoint, Exposure, INGRESSES_ELSEWHERE};
 use overlay_control::first_names;
 use overlay_routing::definitions::Definitions;
 use overlay_services::Zone;
@@ -51,29 +51,29 @@ pub struct Scene {
     pub now_ms: u64,
 }
 
-/// Lists every way into the cluster.
+/// Lists every entry point into the cluster.
 #[must_use]
 pub fn list(scene: &Scene, reports: &Reports) -> Exposure {
     let cluster = Cluster::in_force(scene, reports);
     let survey = Survey::of(&cluster);
 
     // Each host has judged its own ports, with its own policy and its own pods' network policies.
-    let mut ways: Vec<ExposedWay> = reports.answered.values().flat_map(|report| report.ways.clone()).collect();
-    ways.extend(survey.public_ways());
-    ways.extend(survey.site_ways());
-    ways.extend(survey.tunnel_ways());
+    let mut entry_points: Vec<EntryPoint> = reports.answered.values().flat_map(|report| report.ways.clone()).collect();
+    entry_points.extend(survey.public_entry_points());
+    entry_points.extend(survey.site_entry_points());
+    entry_points.extend(survey.tunnel_entry_points());
 
     let has_tunnels = cluster.tunnels().next().is_some();
     let mut notes = if has_tunnels { unjudged_notes(scene, reports) } else { Vec::new() };
     notes.extend(ingress_note(scene));
-    Exposure { ways: ExposedWay::joined(ways), unanswered: reports.unanswered.clone(), notes }
+    Exposure { ways: EntryPoint::joined(entry_points), unanswered: reports.unanswered.clone(), notes }
 }
 
 /// Lists all that these addresses can reach.
 #[must_use]
 pub fn reach(scene: &Scene, reports: &Reports, sources: &[IpAddr]) -> Exposure {
     let cluster = Cluster::in_force(scene, reports);
-    let ways = Survey::of(&cluster).ways_from(sources);
+    let ways = Survey::of(&cluster).entry_points_from(sources);
     let notes = unjudged_notes(scene, reports).into_iter().chain(ingress_note(scene)).collect();
     Exposure { ways, unanswered: reports.unanswered.clone(), notes }
 }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use overlay_config::{Config, ForeignKind};
-use overlay_control::api::{ExposedWay, Openness, WayKind};
+use overlay_control::api::{EntryPoint, EntryPointKind, Openness};
 use overlay_control::first_names;
 use overlay_dataplane::service::{Clients, ServiceTable};
 use overlay_plumbing::desired::Family;
@@ -43,7 +43,7 @@ impl HostReport {
         };
 
         let alone = report.clone().alone(scene);
-        report.ways = Survey::of(&Cluster::in_force(scene, &alone)).host_port_ways();
+        report.ways = Survey::of(&Cluster::in_force(scene, &alone)).host_port_entry_points();
         report.ways.extend(listeners(config));
         report
     }
@@ -66,9 +66,9 @@ fn service_ports(scene: &Scene, external: &ExternalPorts, services: &ServiceTabl
     let mut ports = Vec::new();
     for ((protocol, entrance), destination) in &external.entrances {
         let (kind, at) = match *entrance {
-            Entrance::NodePort(Family::V4, port) => (WayKind::NodePort, (Ipv4Addr::UNSPECIFIED, port).into()),
-            Entrance::NodePort(Family::V6, port) => (WayKind::NodePort, (Ipv6Addr::UNSPECIFIED, port).into()),
-            Entrance::Address(at) => (WayKind::Balancer, at),
+            Entrance::NodePort(Family::V4, port) => (EntryPointKind::NodePort, (Ipv4Addr::UNSPECIFIED, port).into()),
+            Entrance::NodePort(Family::V6, port) => (EntryPointKind::NodePort, (Ipv6Addr::UNSPECIFIED, port).into()),
+            Entrance::Address(at) => (EntryPointKind::Balancer, at),
         };
         let key = if destination.sources.is_some() { "`loadBalancerSourceRanges`" } else { "the Service" };
         let mut port = ForwardedPort {
@@ -95,31 +95,32 @@ fn service_ports(scene: &Scene, external: &ExternalPorts, services: &ServiceTabl
 }
 
 /// The daemon's own ports outside loopback.
-fn listeners(config: &Config) -> Vec<ExposedWay> {
-    let listener = |name: String, server: &str, key: &str, openness, who: &str| ExposedWay {
+fn listeners(config: &Config) -> Vec<EntryPoint> {
+    let listener = |name: String, server: &str, key: &str, openness, who: &str| EntryPoint {
         openness,
-        kind: WayKind::Listener,
+        kind: EntryPointKind::Listener,
         name,
         who: who.to_owned(),
         leads_to: vec![server.to_owned()],
         decided_by: vec![format!("`{key}`")],
-        ..ExposedWay::default()
+        ..EntryPoint::default()
     };
     let with_key = "anybody with a key or token";
     let is_outer = |at: &SocketAddr| !at.ip().is_loopback();
 
     let underlay = format!("*:{}/udp", config.overlay.listen_port);
-    let mut ways = vec![listener(underlay, "overlayd", "overlay.listen_port", Openness::Authenticated, with_key)];
+    let mut entry_points =
+        vec![listener(underlay, "overlayd", "overlay.listen_port", Openness::Authenticated, with_key)];
     if let Some(at) = config.relay.listen.filter(is_outer) {
-        ways.push(listener(format!("{at}/tcp"), "overlayd", "relay.listen", Openness::Authenticated, with_key));
+        entry_points.push(listener(format!("{at}/tcp"), "overlayd", "relay.listen", Openness::Authenticated, with_key));
     }
     if let Some(at) = config.metrics.listen.filter(is_outer) {
-        ways.push(listener(format!("{at}/tcp"), "metrics", "metrics.listen", Openness::Anybody, "anybody"));
+        entry_points.push(listener(format!("{at}/tcp"), "metrics", "metrics.listen", Openness::Anybody, "anybody"));
     }
     if !config.overlay.trusted_underlay.is_empty() {
         let ranges = first_names(config.overlay.trusted_underlay.iter().map(ToString::to_string));
         let name = "gre, ipip".to_owned();
-        ways.push(listener(name, "overlayd", "overlay.trusted_underlay", Openness::Restricted, &ranges));
+        entry_points.push(listener(name, "overlayd", "overlay.trusted_underlay", Openness::Restricted, &ranges));
     }
-    ways
+    entry_points
 }

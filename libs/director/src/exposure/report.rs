@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use overlay_control::api::{ExposedWay, PublishedPort, UnansweredHost, WayKind};
+use overlay_control::api::{EntryPoint, EntryPointKind, PublishedPort, UnansweredHost};
 use overlay_plumbing::tables::external_ports::ExternalPorts;
 use overlay_routing::policy::stored::policy_hash;
 use overlay_wire::Prefix;
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 #[serde(default)]
 pub struct HostReport {
     /// Its ports and listeners, as it has judged them itself.
-    pub(crate) ways: Vec<ExposedWay>,
+    pub(crate) ways: Vec<EntryPoint>,
     pub(crate) published: Vec<PublishedPort>,
     /// Its NodePorts and the addresses of load balancers.
     pub(crate) service_ports: Vec<ForwardedPort>,
@@ -39,7 +39,7 @@ pub struct HostReport {
 /// A port outside the overlay that leads to containers or other servers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ForwardedPort {
-    pub(crate) kind: WayKind,
+    pub(crate) kind: EntryPointKind,
     /// An unspecified address stands for all of the host's. The port is 0 for a service that has none yet.
     pub(crate) at: SocketAddr,
     pub(crate) protocol: u8,
@@ -94,10 +94,10 @@ impl Reports {
         match report {
             Ok(mut report) => {
                 // A host speaks only for itself.
-                for way in
-                    report.ways.iter_mut().filter(|way| !matches!(way.kind, WayKind::NodePort | WayKind::Balancer))
-                {
-                    way.hosts = vec![host.clone()];
+                for entry_point in report.ways.iter_mut().filter(|entry_point| {
+                    !matches!(entry_point.kind, EntryPointKind::NodePort | EntryPointKind::Balancer)
+                }) {
+                    entry_point.hosts = vec![host.clone()];
                 }
                 self.answered.insert(host, report);
             }

@@ -154,14 +154,14 @@ impl Cluster<'_> {
 /// How much a list says about one source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Detail {
-    /// Its way into the cluster.
-    WayIn,
+    /// Its entry point into the cluster.
+    EntryPoint,
     /// Only the containers of this host that rules open to it, each by name.
     OwnContainers,
     Everything,
 }
 
-/// Lists the ways of one state of the cluster.
+/// Lists the entry points of one state of the cluster.
 pub(crate) struct Survey<'a> {
     pub(crate) cluster: &'a Cluster<'a>,
     /// Whatever is open in this state too is left out.

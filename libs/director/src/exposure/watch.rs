@@ -1,18 +1,18 @@
-//! Notices the ways that open on one host, as when a container starts.
+//! Notices the entry points that open on one host, as when a container starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_control::api::{ExposedWay, Openness, WayKind};
+use overlay_control::api::{EntryPoint, EntryPointKind, Openness};
 
 use super::cluster::Cluster;
 use super::survey::{Detail, Survey};
 use super::{HostReport, Scene};
 
-/// Remembers the ways that lead to this host's containers or through its proxy.
+/// Remembers the entry points that lead to this host's containers or through its proxy.
 #[derive(Debug, Default)]
 pub struct OpeningWatch {
-    /// The open ways, apart from sites. `None` before the first look.
-    ways: Option<BTreeSet<ExposedWay>>,
+    /// The open entry points, apart from sites. `None` before the first look.
+    entry_points: Option<BTreeSet<EntryPoint>>,
     /// The sites that had an instance. `None` before the first complete plan.
     sites: Option<BTreeMap<String, KnownSite>>,
 }
@@ -23,33 +23,43 @@ struct KnownSite {
     /// The targets that have an instance.
     targets: Vec<String>,
     is_served: bool,
-    ways: BTreeSet<ExposedWay>,
+    entry_points: BTreeSet<EntryPoint>,
 }
 
 impl OpeningWatch {
-    /// Returns the ways that have opened since the last call. Sites count once their plan `is_complete`.
-    pub fn update(&mut self, scene: &Scene, report: HostReport, is_complete: bool) -> Vec<ExposedWay> {
-        let mut ways = report.ways.clone();
+    /// Returns the entry points that have opened since the last call. Sites count once their plan `is_complete`.
+    pub fn update(&mut self, scene: &Scene, report: HostReport, is_complete: bool) -> Vec<EntryPoint> {
+        let mut entry_points = report.ways.clone();
         let reports = report.alone(scene);
         let cluster = Cluster::in_force(scene, &reports);
         let survey = Survey::of(&cluster);
 
         let is_own = |address| scene.host.snapshot.tables.is_own_container(address);
-        ways.extend(survey.port_ways(|it| it.kind == WayKind::Public && it.targets.iter().any(|to| is_own(to.ip()))));
-        for way in survey.tunnel_ways_in(Detail::OwnContainers) {
-            ways.extend(way.leads_to.iter().map(|name| ExposedWay { leads_to: vec![name.clone()], ..way.clone() }));
+        entry_points.extend(
+            survey.port_entry_points(|it| {
+                it.kind == EntryPointKind::Public && it.targets.iter().any(|to| is_own(to.ip()))
+            }),
+        );
+        for entry_point in survey.tunnel_entry_points_in(Detail::OwnContainers) {
+            entry_points.extend(
+                entry_point
+                    .leads_to
+                    .iter()
+                    .map(|name| EntryPoint { leads_to: vec![name.clone()], ..entry_point.clone() }),
+            );
         }
 
-        let ways = open_ways(ways);
-        let mut opened = Vec::from_iter(self.ways.iter().flat_map(|before| ways.difference(before)).cloned());
-        self.ways = Some(ways);
+        let entry_points = open_entry_points(entry_points);
+        let mut opened =
+            Vec::from_iter(self.entry_points.iter().flat_map(|before| entry_points.difference(before)).cloned());
+        self.entry_points = Some(entry_points);
         if is_complete {
             opened.extend(self.update_sites(&survey));
         }
-        ExposedWay::joined(opened)
+        EntryPoint::joined(opened)
     }
 
-    fn update_sites(&mut self, survey: &Survey<'_>) -> Vec<ExposedWay> {
+    fn update_sites(&mut self, survey: &Survey<'_>) -> Vec<EntryPoint> {
         let cluster = survey.cluster;
         let (own, has_proxy) = (&cluster.scene.host.config.node.name, cluster.state.plan.proxy_ports.is_some());
         let mut before = self.sites.take();
@@ -68,9 +78,9 @@ impl OpeningWatch {
 
             // Parsing every site after each start of a container would cost too much.
             if known.text != site.detail.text || known.targets != targets || known.is_served != is_served {
-                let ways = open_ways(survey.current_ways(site));
-                opened.extend(ways.difference(&known.ways).filter(|_| before.is_some()).cloned());
-                known = KnownSite { text: site.detail.text.clone(), targets, is_served, ways };
+                let entry_points = open_entry_points(survey.current_entry_points(site));
+                opened.extend(entry_points.difference(&known.entry_points).filter(|_| before.is_some()).cloned());
+                known = KnownSite { text: site.detail.text.clone(), targets, is_served, entry_points };
             }
             sites.insert((*name).to_owned(), known);
         }
@@ -79,8 +89,8 @@ impl OpeningWatch {
     }
 }
 
-/// The open ways, without the parts that change while a way stays the same.
-fn open_ways(ways: Vec<ExposedWay>) -> BTreeSet<ExposedWay> {
-    let open = ways.into_iter().filter(|way| way.openness != Openness::Nobody);
-    open.map(|way| ExposedWay { hosts: Vec::new(), decided_by: Vec::new(), ..way }).collect()
+/// The open entry points, without the parts that change while an entry point stays the same.
+fn open_entry_points(entry_points: Vec<EntryPoint>) -> BTreeSet<EntryPoint> {
+    let open = entry_points.into_iter().filter(|entry_point| entry_point.openness != Openness::Nobody);
+    open.map(|entry_point| EntryPoint { hosts: Vec::new(), decided_by: Vec::new(), ..entry_point }).collect()
 }

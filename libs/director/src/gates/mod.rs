@@ -54,14 +54,14 @@ struct Basis {
 #[derive(Debug, Default)]
 struct KernelPart {
     rules: HostPolicy,
-    ways: WaysIn,
+    entry_points: NodeEntryPoints,
     /// Absent when it has to be computed again.
     gated: Option<HostPolicy>,
 }
 
 /// Where pods can address this node.
 #[derive(Debug, Default, PartialEq)]
-struct WaysIn {
+struct NodeEntryPoints {
     addresses: Vec<IpAddr>,
     /// Its hostPorts.
     published: Published,
@@ -155,16 +155,16 @@ impl PodGates {
 
     /// Adds the gates to the active rules, and remembers the result.
     pub(crate) fn gated_host_policy(&mut self, turn: &Turn<'_>, rules: &HostPolicy) -> &HostPolicy {
-        let (ways, gates, kernel) = (ways_in(turn), self.current(), &mut self.kernel);
-        if (&kernel.rules, &kernel.ways) != (rules, &ways) {
-            *kernel = KernelPart { rules: rules.clone(), ways, gated: None };
+        let (entry_points, gates, kernel) = (node_entry_points(turn), self.current(), &mut self.kernel);
+        if (&kernel.rules, &kernel.entry_points) != (rules, &entry_points) {
+            *kernel = KernelPart { rules: rules.clone(), entry_points, gated: None };
         }
-        kernel.gated.get_or_insert_with(|| behind_gates(rules.clone(), gates.as_deref(), &kernel.ways))
+        kernel.gated.get_or_insert_with(|| behind_gates(rules.clone(), gates.as_deref(), &kernel.entry_points))
     }
 
     /// Adds the gates to rules that are only tried.
     pub(crate) fn added_to(&self, turn: &Turn<'_>, rules: HostPolicy) -> HostPolicy {
-        behind_gates(rules, self.current().as_deref(), &ways_in(turn))
+        behind_gates(rules, self.current().as_deref(), &node_entry_points(turn))
     }
 
     pub(crate) fn build(&mut self, turn: &mut Turn<'_>) {
@@ -236,9 +236,9 @@ fn pod_count(occupants: &[(IpAddr, Occupant)]) -> usize {
     names.collect::<HashSet<_>>().len()
 }
 
-fn ways_in(turn: &Turn<'_>) -> WaysIn {
+fn node_entry_points(turn: &Turn<'_>) -> NodeEntryPoints {
     let openings = &turn.inputs.openings;
-    WaysIn {
+    NodeEntryPoints {
         addresses: [&openings.addresses[..], &turn.facts.addresses].concat(),
         published: openings.published.clone(),
     }
@@ -249,15 +249,16 @@ fn ways_in(turn: &Turn<'_>) -> WaysIn {
 pub fn with_first_gates(rules: HostPolicy, config: &Config, leases: &OwnLabels, policies: &NodePolicies) -> HostPolicy {
     let own = Roster::default().join(leases, policies);
     let build = || GateBuilder::default().build(&policies.compiled, &own.population(&config.node.prefixes));
-    // The plumbing finds the other ways, which stay closed to restricted pods until the director begins.
-    let ways = WaysIn { addresses: host_addresses(&config.node.prefixes), ..WaysIn::default() };
-    behind_gates(rules, own.need_gates(policies).then(build).as_ref(), &ways)
+    // The plumbing finds the other entry points, which stay closed to restricted pods until the director begins.
+    let entry_points =
+        NodeEntryPoints { addresses: host_addresses(&config.node.prefixes), ..NodeEntryPoints::default() };
+    behind_gates(rules, own.need_gates(policies).then(build).as_ref(), &entry_points)
 }
 
 /// Adds the gates of this node's pods to the policy between containers and this host.
-fn behind_gates(rules: HostPolicy, gates: Option<&Gates>, ways: &WaysIn) -> HostPolicy {
+fn behind_gates(rules: HostPolicy, gates: Option<&Gates>, entry_points: &NodeEntryPoints) -> HostPolicy {
     match gates {
-        Some(gates) => rules.with_gates(gates, &ways.addresses).with_host_ports(gates, &ways.published),
+        Some(gates) => rules.with_gates(gates, &entry_points.addresses).with_host_ports(gates, &entry_points.published),
         None => rules,
     }
 }

@@ -9,7 +9,7 @@ use overlay_services::kubernetes::{Share, Target};
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::{External, Port, ServiceProtocol};
 
-/// The facts that the ways into a Service depend on, besides the tables.
+/// The state that a Service's external ports depend on, besides the tables.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct ThisNode<'a> {
     /// The prefixes of its pods.

@@ -19,7 +19,7 @@ use super::external::{self, ThisNode};
 /// Entries for the kernel's maps.
 type Entrances = Vec<((ServiceProtocol, Entrance), Destination)>;
 
-/// The frontends of all Services, the ranges of their addresses, and the ways to them from outside.
+/// The frontends of all Services, the ranges of their addresses, and their external ports.
 #[derive(Debug, Default)]
 pub(crate) struct Frontends {
     by_service: BTreeMap<String, Vec<Arc<Frontend>>>,

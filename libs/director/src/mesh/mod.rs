@@ -20,7 +20,10 @@ pub use self::job::{MeshPlanJob, PlannedMesh};
 pub use self::pairs::Pairs;
 pub use self::switched::Switched;
 use crate::former_instances::FormerInstances;
-pub use crate::mesh_facts::{MeshFacts, Way, Ways};
+pub use crate::mesh_facts::{MeshFacts, MeshServicePort, MeshServicePorts};
+
+#[doc(hidden)]
+pub use crate::former_names::mesh::*;
 
 /// How long a port that has left the mesh still serves its connections. The proxy closes idle ones sooner.
 const ENDING_MS: u64 = 90_000;
@@ -39,7 +42,7 @@ pub struct MeshPlan {
     /// Their instances.
     pub pools: BTreeMap<String, Vec<PoolInstance>>,
     /// The same for the packet path.
-    pub ways: Ways,
+    pub ways: MeshServicePorts,
     /// The shares, for the pools in which they differ from the weights.
     pub shares: BTreeMap<String, PoolShares>,
     /// The instances that have left the pools.
@@ -73,8 +76,8 @@ struct Known {
 impl MeshPlanner {
     /// A planner that keeps the numbers of an earlier run, which the proxy still uses.
     #[must_use]
-    pub fn after(ways: &Ways) -> Self {
-        Self { numbers: ways.numbers.clone(), ..Self::default() }
+    pub fn after(ports: &MeshServicePorts) -> Self {
+        Self { numbers: ports.numbers.clone(), ..Self::default() }
     }
 
     /// Works out everything that follows from the ports that are in the mesh now.
@@ -113,7 +116,7 @@ impl MeshPlanner {
         for Known { service, ends_ms, targets } in self.ports.values() {
             plan.services.push(service.clone());
             let (at, to) = (addresses(service).collect(), targets.keys().copied().collect());
-            plan.ways.ports.push(Way { at, is_open: !service.is_ending, to });
+            plan.ways.ports.push(MeshServicePort { at, is_open: !service.is_ending, to });
             plan.due_ms = plan.due_ms.into_iter().chain(*ends_ms).chain(targets.values().flatten().copied()).min();
         }
         (plan.ways.numbers, plan.pools, self.pools) = (self.numbers.clone(), pools.clone(), pools);

@@ -9,7 +9,7 @@ use overlay_config::{Config, ForeignKind, ForeignPeer};
 use overlay_dataplane::probing::{ProbedPath, Runs};
 use overlay_dataplane::{LocalAddresses, PeerInfo, Route, Spoke, SpokeKind, Tables};
 use overlay_forwarder::aes::{Own, Parties, Party};
-use overlay_forwarder::peers::{Peer, PeerKind, PeerState, TunnelSettings, Way};
+use overlay_forwarder::peers::{Peer, PeerKind, PeerState, SendPath, TunnelSettings};
 use overlay_forwarder::probe::ProbeState;
 use overlay_forwarder::sizes;
 use overlay_forwarder::snapshot::{GreOptions, PathPeer, Relaying, Sending, Snapshot};
@@ -52,7 +52,7 @@ pub(super) struct MemberInput<'a> {
     /// Whether it may refuse plain packets at any moment, because this host replaces its box key.
     pub(super) is_plain_paused: bool,
     /// Its relay or stream.
-    pub(super) bypass: Option<Way>,
+    pub(super) bypass: Option<SendPath>,
 }
 
 pub(super) struct Built {
@@ -169,7 +169,7 @@ impl Builder<'_> {
         let view = input.view;
         let peer = self.host.peers().peer(&PeerKind::Member(view.host), &view.name, || self.host.random());
         let endpoint = view.validated_source.or(view.endpoint);
-        let first_hop = input.bypass.map(|way| way.destination.to).or(endpoint);
+        let first_hop = input.bypass.map(|indirect| indirect.destination.to).or(endpoint);
         let mut route = first_hop.and_then(|to| self.host.route_to(to));
         if let Some(route) = route.as_mut().filter(|_| first_hop.and_then(StreamId::at).is_some()) {
             route.mtu = ASSUMED_MTU;
@@ -461,9 +461,9 @@ fn set_bypass(peer: &Peer, input: &MemberInput<'_>, endpoint: Option<SocketAddr>
     if let (Some(_), None, Some(to)) = (before, input.bypass, endpoint) {
         Peer::learn_path(state, to, input.source);
     }
-    let Some(way) = input.bypass.filter(|way| way.header.is_some()) else { return 0 };
+    let Some(indirect) = input.bypass.filter(|indirect| indirect.header.is_some()) else { return 0 };
     // The relay may reach the member over IPv6, whose header has 20 bytes more.
-    let may_grow = way.destination.to.is_ipv4() && input.view.candidates.iter().any(SocketAddr::is_ipv6);
+    let may_grow = indirect.destination.to.is_ipv4() && input.view.candidates.iter().any(SocketAddr::is_ipv6);
     HEADER_BYTES as u16 + if may_grow { 20 } else { 0 }
 }
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use overlay_config::Member;
 use overlay_dataplane::policy::Node;
 use overlay_dataplane::{HostPolicy, Served};
-use overlay_forwarder::peers::{Peer, Way};
+use overlay_forwarder::peers::{Peer, SendPath};
 use overlay_forwarder::snapshot::Snapshot;
 use overlay_forwarder::underlay::Destination;
 use overlay_plumbing::{LearnedRoutes, Openings};
@@ -167,11 +167,11 @@ fn member_inputs<'a>(turn: &Turn<'_>, members: &'a [MemberView]) -> Vec<MemberIn
             None => config.certified.get(&view.name).copied(),
         };
         let source = view.validated_source.and_then(|to| turn.gossip.source_towards(view.host, to));
-        let way = |(hop, header): (Hop, Option<RelayHeader>)| Way {
+        let path = |(hop, header): (Hop, Option<RelayHeader>)| SendPath {
             destination: Destination { to: hop.to, source: hop.source, tos: 0 },
             header: header.map(|header| header.emit()),
         };
-        let (gre, bypass) = (turn.gossip.gre_keys(view.host, turn.now), turn.gossip.bypass_route(view.host).map(way));
+        let (gre, bypass) = (turn.gossip.gre_keys(view.host, turn.now), turn.gossip.bypass_route(view.host).map(path));
         let is_plain_paused = turn.gossip.pauses_plain(view.host);
         Some(MemberInput { view, source, encapsulation, gre, is_plain_paused, bypass })
     };

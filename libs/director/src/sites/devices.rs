@@ -139,7 +139,7 @@ impl Client {
         // This host ignores labels over its plain links, which a direct call may not use.
         let ends = (End::Member, End::Member);
         for decision in [tables.decide_again(&direct), tables.policy.decide(&direct, ends.0, ends.1)] {
-            if !(decision.allows() || self.is_listed && gives_way_to_a_list(decision)) {
+            if !(decision.allows() || self.is_listed && is_overridden_by_list(decision)) {
                 return Err(Refusal::Connection(direct, decision.by));
             }
         }
@@ -170,7 +170,7 @@ impl Refusal {
 }
 
 /// Whether a refusal only says that nothing has allowed the call.
-fn gives_way_to_a_list(refusal: Decision) -> bool {
+fn is_overridden_by_list(refusal: Decision) -> bool {
     let DecidedBy::Default(grounds) = refusal.by else { return false };
     !matches!(grounds, Grounds::DeviceExpired | Grounds::DeviceUnreserved | Grounds::DeviceUnknownThere)
 }

@@ -3,6 +3,7 @@
 //! This work grows with the number of sites, so it is not a step of the director. The coordinator has it run as a job, and hands the
 //! director only the [`ProxyFacts`](crate::ProxyFacts).
 
+mod backend_access;
 mod change;
 mod claims;
 mod composition;
@@ -30,7 +31,6 @@ mod servers;
 pub(crate) mod tests;
 mod urls;
 mod visitors;
-mod ways;
 mod weak_hashes;
 
 use std::collections::BTreeSet;

@@ -20,6 +20,7 @@ use overlay_wire::gossip::sites::Parts;
 use overlay_wire::service::visitor::Visitor;
 use overlay_wire::{HostId, Prefix};
 
+use super::backend_access::{self, BackendAccess, MAX_RULES};
 use super::claims::Claims;
 use super::definitions::{Definitions, MeshDefinitions, Outline};
 use super::effective::LackingGuards;
@@ -27,7 +28,6 @@ use super::findings::{self, Finding};
 use super::pools::{self, Pool, Scope};
 use super::proxies::Proxy;
 use super::urls::{UrlNeeds, UrlPools};
-use super::ways::{self, MAX_RULES, Ways};
 use super::{Surroundings, composition, visitors};
 use crate::{ProxyFacts, PublicProxy, host_addresses};
 
@@ -97,7 +97,7 @@ type Held<'a> = BTreeMap<(&'a str, &'a str, &'a str), &'a CertificateState>;
 
 impl Plan {
     pub(super) fn new(
-        (definitions, ways): (&mut Definitions, &mut Ways),
+        (definitions, backend_access): (&mut Definitions, &mut BackendAccess),
         urls: &mut UrlPools<'_>,
         proxies: &[Proxy],
         claims: Claims,
@@ -114,7 +114,7 @@ impl Plan {
             host.presence.state.certificates.iter().map(move |it| ((&*host.name, &*it.source, &*it.name), it))
         });
         let (held, mut opened): (Held<'_>, _) = (held.collect(), BTreeSet::new());
-        ways.begin_plan(here);
+        backend_access.begin_plan(here);
         let all: BTreeMap<_, _> = definitions.sites.iter().chain(&definitions.composed).collect();
         for (name, outline) in all {
             let claim = claims.held.get(name).or(claims.starting.get(name));
@@ -137,7 +137,7 @@ impl Plan {
                         .sets_naming(target)
                         .next()
                         .map_or(scope, |(_, set)| Scope { hosts: set.hosts(), ..scope });
-                    urls.add(&url, key, trusted, &serving, &mut plan.pools, ways);
+                    urls.add(&url, key, trusted, &serving, &mut plan.pools, backend_access);
                     continue;
                 }
 
@@ -147,9 +147,9 @@ impl Plan {
                     .or_insert_with(|| composition::pool(outline, claim, target, scope, here));
                 found.extend(findings::unguarded(name, outline, target, pool, here));
                 for proxy in serving.iter().filter(|proxy| opened.insert((key.clone(), &proxy.name))) {
-                    pool.destinations.iter().for_each(|to| ways.open(&proxy.name, to, here));
+                    pool.destinations.iter().for_each(|to| backend_access.open(&proxy.name, to, here));
                     for to in pool.destinations.iter().filter(|to| urls.is_own_server(to)) {
-                        ways.open_locally(&proxy.name, to);
+                        backend_access.open_locally(&proxy.name, to);
                     }
                 }
             }
@@ -194,7 +194,7 @@ impl Plan {
         }
         plan.warnings = definitions.lacking_guards.iter().map(LackingGuards::problem).collect();
         plan.warnings.extend(claims.kept_warnings.values().take(MAX_SHOWN).cloned());
-        plan.add_rules(ways.rules(proxies, host));
+        plan.add_rules(backend_access.rules(proxies, host));
         plan.tables.delegations = own.map(|own| acme_delegations(own, definitions, &plan.list)).unwrap_or_default();
         plan.add_faults(definitions, claims);
         plan.named_hosts = definitions.named_hosts();
@@ -269,7 +269,7 @@ impl Plan {
                 .tables
                 .streams
                 .iter()
-                .flat_map(|to| here.endpoint.iter().filter_map(|from| ways::rule(*from, *to)));
+                .flat_map(|to| here.endpoint.iter().filter_map(|from| backend_access::rule(*from, *to)));
             self.facts.rules.extend(rules);
         }
     }

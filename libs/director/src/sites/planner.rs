@@ -12,6 +12,7 @@ use overlay_wire::definition::Author;
 use overlay_wire::gossip::sites::{self, Parts};
 use serde::{Deserialize, Serialize};
 
+use super::backend_access::{BackendAccess, SavedAccess};
 use super::definitions::Definitions;
 use super::holders::Holders;
 use super::inputs::{SiteInputs, SiteNews};
@@ -22,7 +23,6 @@ use super::presence::{Presence, Presences};
 use super::proxies::{self, Proxy};
 use super::recovery::{Dependencies, Recovery};
 use super::urls::UrlPools;
-use super::ways::{SavedWay, Ways};
 use super::{Surroundings, claims, devices, exposure, listeners, privacy, visitors};
 use crate::ProxyFacts;
 use crate::definitions::{Proposal, Review};
@@ -42,7 +42,7 @@ pub struct Planner {
     presences: Presences,
     importer: Importer,
     former: FormerInstances,
-    ways: Ways,
+    backend_access: BackendAccess,
     recovery: Recovery,
     checkpoint: Checkpoint,
     is_unsaved: bool,
@@ -69,7 +69,7 @@ pub struct Checkpoint {
     pub facts: ProxyFacts,
     pub(crate) proxy: ProxyState,
     presences: BTreeMap<HostId, Presence>,
-    ways: Vec<SavedWay>,
+    ways: Vec<SavedAccess>,
     dependencies: Option<Dependencies>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) lookups: Lookups,
@@ -101,7 +101,7 @@ impl Planner {
         let mut planner = Self {
             holders: checkpoint.holders.clone(),
             guards: checkpoint.guards.clone(),
-            ways: Ways::load(checkpoint.ways.clone()),
+            backend_access: BackendAccess::load(checkpoint.ways.clone()),
             ..Self::default()
         };
         planner.remember(checkpoint);
@@ -132,7 +132,7 @@ impl Planner {
             self.guards.apply(labelled, claims, &self.definitions, &news.definitions, &here);
         });
         let mut urls = UrlPools::new(inputs, &news.definitions, &proxies, &here);
-        let mut plan = Plan::new((&mut self.definitions, &mut self.ways), &mut urls, &proxies, claims, &here);
+        let mut plan = Plan::new((&mut self.definitions, &mut self.backend_access), &mut urls, &proxies, claims, &here);
         plan.urls = urls.needs;
         plan.facts.listeners =
             listeners::assemble(&proxies, &self.checkpoint.facts.listeners, &inputs.own_addresses, &here);
@@ -240,7 +240,7 @@ impl Planner {
     }
 
     fn due_ms(&self, inputs: &SiteInputs, now_ms: u64) -> Option<u64> {
-        let mut due = vec![self.ways.due_ms(), self.importer.due_ms(now_ms)];
+        let mut due = vec![self.backend_access.due_ms(), self.importer.due_ms(now_ms)];
 
         // Names expire only once the members have been heard.
         if inputs.has_heard_members {
@@ -274,7 +274,7 @@ impl Planner {
             facts: plan.facts.clone(),
             proxy,
             presences,
-            ways: self.ways.save(&here.config.node.name, own_proxy),
+            ways: self.backend_access.save(&here.config.node.name, own_proxy),
             dependencies: (!proxies.is_empty()).then(|| Dependencies::of(proxies, &plan.tables, here.own)),
             lookups: plan.urls.lookups.clone(),
         }

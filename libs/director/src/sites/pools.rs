@@ -16,8 +16,8 @@ use overlay_services::lifecycle::{Phase, phases};
 use overlay_services::locality::shares_among;
 use overlay_wire::service::{Health, LocalityMode, PortProtocol, ServicePort, UDP_META};
 
+use super::backend_access::Destination;
 use super::claims::{is_listed, names_of};
-use super::ways::Destination;
 
 /// The longest cause that is taken from another host.
 const MAX_CAUSE_CHARS: usize = 200;

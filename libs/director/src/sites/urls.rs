@@ -23,12 +23,12 @@ use serde_json::Value;
 
 use self::guard::{Guard, Refusal};
 use super::Surroundings;
+use super::backend_access::{BackendAccess, Destination};
 use super::devices::call;
 use super::inputs::SiteInputs;
 use super::lookups::{Lookup, Lookups, Resolved};
 use super::pools::{Pool, Scope};
 use super::proxies::{Host, Proxy};
-use super::ways::{Destination, Ways};
 use crate::definitions::{Proposal, Review};
 
 /// Returns the rule or default that keeps the proxy with these addresses from a port on loopback.
@@ -74,7 +74,7 @@ impl<'a> UrlPools<'a> {
         Self { needs: UrlNeeds::default(), inputs, store, proxies, here, guard: OnceCell::new() }
     }
 
-    /// Adds the pool of a URL that these proxies call, and opens their ways to it.
+    /// Adds the pool of a URL that these proxies call, and gives them access to it.
     pub(super) fn add(
         &mut self,
         url: &BackendUrl,
@@ -82,7 +82,7 @@ impl<'a> UrlPools<'a> {
         scope: Scope<'_>,
         serving: &[&Proxy],
         pools: &mut BTreeMap<String, Pool>,
-        ways: &mut Ways,
+        backend_access: &mut BackendAccess,
     ) {
         let Some((proxy, caller)) = self.caller(serving) else { return };
         let pool = self.pool(url, scope, proxy, caller);
@@ -95,11 +95,11 @@ impl<'a> UrlPools<'a> {
             if let backend_url::Host::Address(literal) = url.host
                 && let Some(owner) = self.owner(literal)
             {
-                serving.iter().for_each(|proxy| ways.open(&proxy.name, &destination(owner), self.here));
+                serving.iter().for_each(|proxy| backend_access.open(&proxy.name, &destination(owner), self.here));
             } else if is_called_here && address.ip().is_loopback() {
                 self.needs.loopback.insert(address);
             } else if is_called_here && self.guard().is_own(address.ip()) {
-                ways.open_locally(&proxy.name, &destination(&caller.name));
+                backend_access.open_locally(&proxy.name, &destination(&caller.name));
             }
         }
 

@@ -233,7 +233,9 @@ impl Packet<'_> {
                 ["ct", "original", "ip" | "ip6", "daddr", rest @ ..] | ["ct", "original", "daddr", rest @ ..] => {
                     compare(rest, |text| Some(network(text)?.contains(ends?.called?.ip())))
                 }
-                ["ct", "direction", rest @ ..] => compare(rest, |way| ends?.called.map(|_| way == "original")),
+                ["ct", "direction", rest @ ..] => {
+                    compare(rest, |direction| ends?.called.map(|_| direction == "original"))
+                }
                 ["ip" | "ip6", "daddr", rest @ ..] => compare(rest, |text| Some(network(text)?.contains(local?))),
                 ["ip" | "ip6", "saddr", rest @ ..] => compare(rest, |text| {
                     let from = network(text)?;

@@ -8,13 +8,13 @@ mod admission;
 mod hooks;
 #[rustfmt::skip]
 mod instructions;
+mod action;
 mod next_hops;
 mod programs;
 mod silence;
 mod table;
 #[cfg(test)]
 mod tests;
-mod way;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

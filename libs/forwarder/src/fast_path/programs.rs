@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use overlay_dataplane::slots::{Slot, SlotMemory, Slots};
 
+use super::action::{ACTION_BYTES, KEY_BYTES};
 use super::instructions::{INBOUND, OUTBOUND};
-use super::way::{KEY_BYTES, WAY_BYTES};
 use crate::ebpf::{self, Atomics, HashTable, Kind, SharedArray};
 
 /// The opcode that loads a constant of 64 bits, in two instructions.
@@ -52,7 +52,7 @@ impl SlotMemory for SharedArray<Slot> {
 #[derive(Debug)]
 pub struct Programs {
     settings: SharedArray<Settings>,
-    pub(super) ways: HashTable<KEY_BYTES, WAY_BYTES>,
+    pub(super) actions: HashTable<KEY_BYTES, ACTION_BYTES>,
     pub(super) slots: Slots,
     pub(super) capacity: u32,
     pub(super) outbound: OwnedFd,
@@ -73,9 +73,9 @@ impl Programs {
             return Err(io::Error::new(io::ErrorKind::Unsupported, "they are built for little-endian processors"));
         }
         let settings = SharedArray::<Settings>::new(1)?;
-        let ways = HashTable::new(2 * capacity)?;
+        let actions = HashTable::new(2 * capacity)?;
         let slots = SharedArray::<Slot>::new(capacity)?;
-        let maps = [settings.as_fd(), ways.as_fd(), slots.as_fd()];
+        let maps = [settings.as_fd(), actions.as_fd(), slots.as_fd()];
         let load = |name, instructions| {
             let instructions = with_maps(instructions, &maps);
             ebpf::load(Kind::Classifier, name, &instructions)
@@ -83,7 +83,7 @@ impl Programs {
         };
         let (outbound, inbound) = (load("overlay_out", OUTBOUND)?, load("overlay_in", INBOUND)?);
         let (slots, fingerprint, firewall_changed_ms) = (Slots::new(Arc::new(slots)), 0.into(), 0.into());
-        let programs = Self { settings, ways, slots, capacity, outbound, inbound, fingerprint, firewall_changed_ms };
+        let programs = Self { settings, actions, slots, capacity, outbound, inbound, fingerprint, firewall_changed_ms };
         programs.next_generation();
         Ok(programs)
     }
@@ -133,9 +133,10 @@ mod tests {
     #[ignore = "needs the lab: cargo lab test"]
     fn programs_also_load_without_the_exchange() {
         let settings = SharedArray::<Settings>::new(1).expect("eBPF is permitted");
-        let (ways, slots) = (HashTable::<KEY_BYTES, WAY_BYTES>::new(2).unwrap(), SharedArray::<Slot>::new(1).unwrap());
+        let (actions, slots) =
+            (HashTable::<KEY_BYTES, ACTION_BYTES>::new(2).unwrap(), SharedArray::<Slot>::new(1).unwrap());
         for program in [OUTBOUND, INBOUND] {
-            let program = with_maps(program, &[settings.as_fd(), ways.as_fd(), slots.as_fd()]);
+            let program = with_maps(program, &[settings.as_fd(), actions.as_fd(), slots.as_fd()]);
             let older = without_exchange(&program);
             assert_ne!(older, program);
             ebpf::load(Kind::Classifier, "overlay_test", &older).unwrap();

@@ -12,12 +12,12 @@ use overlay_dataplane::service::{Scene, ServiceTable, Translation};
 use overlay_dataplane::{Conntrack, Counters, Origin, Traffic, Tuple};
 use overlay_wire::Mtu;
 
+use super::action::{Allowed, FlowAction};
 use super::admission::Admission;
 use super::hooks::Hooks;
 use super::next_hops::NextHops;
 use super::programs::Programs;
 use super::silence::Silence;
-use super::way::{Allowed, Way};
 use crate::clock::since_boot;
 use crate::peers::PeerKind;
 use crate::shared::SharedRef;
@@ -55,14 +55,14 @@ struct Carried {
     entry: Entry,
     origins: FlowOrigins,
     translation: Translation,
-    /// When its ways were last those of the tables.
+    /// When its actions last matched the tables.
     confirmed_at: Instant,
     /// When its peer was last seen without an agreed encapsulation.
     awaited_at: Option<Instant>,
-    /// The peer's underlay address in its ways.
+    /// The peer's underlay address in its actions.
     remote: Option<IpAddr>,
     /// The entry in the programs' table for each direction.
-    ways: [Option<Way>; 2],
+    actions: [Option<FlowAction>; 2],
     /// The traffic already added to the daemon's counters.
     counted: [Traffic; 2],
     silence: Silence,
@@ -71,7 +71,7 @@ struct Carried {
 }
 
 impl Carried {
-    /// Whether the flow keeps ways that the tables no longer give it. It does while its peer's daemon restarts, because that
+    /// Whether the flow keeps actions that the tables no longer give it. It does while its peer's daemon restarts, because that
     /// host's kernel carries the flow as before.
     fn outlasts_restart(&mut self, snapshot: &Snapshot, now: Instant) -> bool {
         let Some(path) = peer_of(self.origins, snapshot) else { return false };
@@ -186,9 +186,11 @@ impl Table {
         if !self.conntrack.hand_over(&tuple, slot, basis.now) {
             return None;
         }
-        let planned = self.allowed(&tuple, slot, basis).map(|allowed| (allowed, self.ways(&allowed, basis)));
-        let is_taken = |(_, ways): &(_, [Option<Way>; 2])| ways.iter().any(Option::is_some) && self.insert_ways(ways);
-        let Some((Allowed { origins, translation, .. }, ways)) = planned.filter(is_taken) else {
+        let planned = self.allowed(&tuple, slot, basis).map(|allowed| (allowed, self.actions(&allowed, basis)));
+        let is_taken = |(_, actions): &(_, [Option<FlowAction>; 2])| {
+            actions.iter().any(Option::is_some) && self.insert_actions(actions)
+        };
+        let Some((Allowed { origins, translation, .. }, actions)) = planned.filter(is_taken) else {
             self.conntrack.take_back(&tuple, slot, basis.now + Duration::from_secs(1), basis.now);
             return None;
         };
@@ -202,19 +204,19 @@ impl Table {
             confirmed_at: basis.now,
             awaited_at: None,
             remote: peer_of(origins, &basis.snapshot).and_then(|path| Some(path.plain?.to.ip())),
-            ways,
+            actions,
             counted,
             silence,
             stopped: None,
         })
     }
 
-    /// Inserts both ways, or neither.
-    fn insert_ways(&self, ways: &[Option<Way>; 2]) -> bool {
-        let (table, all) = (&self.programs.ways, || ways.iter().flatten());
-        let inserted = all().take_while(|way| table.insert(&way.key, &way.value).is_ok()).count();
+    /// Inserts both actions, or neither.
+    fn insert_actions(&self, actions: &[Option<FlowAction>; 2]) -> bool {
+        let (table, all) = (&self.programs.actions, || actions.iter().flatten());
+        let inserted = all().take_while(|action| table.insert(&action.key, &action.value).is_ok()).count();
         if inserted < all().count() {
-            all().take(inserted).for_each(|way| table.remove(&way.key));
+            all().take(inserted).for_each(|action| table.remove(&action.key));
             return false;
         }
         true
@@ -253,15 +255,16 @@ impl Table {
         let now = basis.now;
         let allowed = flow.stopped.is_none().then(|| self.allowed(&flow.tuple, flow.slot, basis)).flatten();
         let allowed = allowed.filter(|it| it.origins == flow.origins && it.translation == flow.translation);
-        let is_confirmed = allowed.is_some_and(|allowed| self.ways(&allowed, basis) == flow.ways);
+        let is_confirmed = allowed.is_some_and(|allowed| self.actions(&allowed, basis) == flow.actions);
         if is_confirmed {
             flow.confirmed_at = now;
         }
         let is_bridged = allowed.is_some() && !is_confirmed && flow.outlasts_restart(&basis.snapshot, now);
         let is_allowed = is_confirmed || is_bridged;
         let generations = [0, 1].map(|side| {
-            let runs =
-                is_allowed && flow.ways[side].is_some() && self.passes_firewall(flow.origins[side], basis, is_bridged);
+            let runs = is_allowed
+                && flow.actions[side].is_some()
+                && self.passes_firewall(flow.origins[side], basis, is_bridged);
             if runs { basis.generation } else { 0 }
         });
         let carried = self.count(flow, basis);
@@ -284,7 +287,7 @@ impl Table {
         if let Some(slot) = self.programs.slots.get(flow.slot) {
             slot.stop();
         }
-        flow.ways.iter().flatten().for_each(|way| self.programs.ways.remove(&way.key));
+        flow.actions.iter().flatten().for_each(|action| self.programs.actions.remove(&action.key));
         flow.stopped = Some((now, offer_at));
     }
 
@@ -302,11 +305,11 @@ impl Table {
         Some(Allowed { tuple: *tuple, origins, translation, slot })
     }
 
-    /// The ways that such a flow can have now.
-    fn ways(&mut self, allowed: &Allowed, basis: &Basis) -> [Option<Way>; 2] {
+    /// The actions that such a flow can have now.
+    fn actions(&mut self, allowed: &Allowed, basis: &Basis) -> [Option<FlowAction>; 2] {
         [0, 1].map(|direction| {
-            let way = allowed.way(direction, &basis.snapshot, self.tun_mtu, &mut self.next_hops);
-            way.filter(|way| self.hooks.serve(way.arrives_at.or(way.leaves_by)))
+            let action = allowed.action(direction, &basis.snapshot, self.tun_mtu, &mut self.next_hops);
+            action.filter(|action| self.hooks.serve(action.arrives_at.or(action.leaves_by)))
         })
     }
 

@@ -3,7 +3,7 @@
 use std::io::IoSlice;
 use std::time::Instant;
 
-use overlay_dataplane::service::{Back, Scene, Way};
+use overlay_dataplane::service::{Back, ForwardOutcome, Scene};
 use overlay_dataplane::{DropReason, Origin, Tuple, Verdict};
 use overlay_wire::icmp;
 use overlay_wire::offload::{GsoKind, VnetHeader};
@@ -78,26 +78,28 @@ impl Worker {
         let (tables, now, headers) = (&turn.snapshot.tables, turn.now, packet.headers);
         let Segmentation { vnet, segments, .. } = packet.segmentation;
         let bytes = packet.head_mut();
-        let way = if self.services.is_virtual(headers.dst) {
+        let outcome = if self.services.is_virtual(headers.dst) {
             self.shared.translator.forward(self.scene(turn), headers, bytes, sums(&vnet), now)
         } else {
             self.shared.translator.direct(self.scene(turn), headers, bytes, sums(&vnet), now)
         };
-        let reason = match way {
-            Way::Direct => return Some(*headers),
-            Way::Translated => {
+        let reason = match outcome {
+            ForwardOutcome::Direct => return Some(*headers),
+            ForwardOutcome::Translated => {
                 if let Some(first) = self.shared.translator.take_first_fragment(headers) {
                     self.connects.push(first);
                 }
                 return Headers::parse(bytes).ok();
             }
-            Way::Pending => return None,
-            Way::Refused(_) | Way::Dropped(_) if self.answers_outside_client(headers, now) => return Some(*headers),
-            Way::Dropped(reason) => {
+            ForwardOutcome::Pending => return None,
+            ForwardOutcome::Refused(_) | ForwardOutcome::Dropped(_) if self.answers_outside_client(headers, now) => {
+                return Some(*headers);
+            }
+            ForwardOutcome::Dropped(reason) => {
                 self.engine.count_drop(reason, segments);
                 reason
             }
-            Way::Refused(reason) => {
+            ForwardOutcome::Refused(reason) => {
                 if reason == DropReason::NoService && self.answer_echo(turn, headers, bytes) {
                     return None;
                 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 use overlay_wire::PeerIndex;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::peers::{LockWaits, PeerState, Way};
+use crate::peers::{LockWaits, PeerState, SendPath};
 use crate::snapshot::{PathPeer, Sending, Snapshot};
 use crate::wireguard::lanes::{FlowHash, SendingSession, SendingSessions};
 
@@ -37,7 +37,7 @@ pub(super) struct LockedPeer<'s> {
 
 /// How a peer's WireGuard datagrams leave.
 pub(super) struct Exit {
-    pub way: Way,
+    pub path: SendPath,
     pub is_direct: bool,
     pub sending: Sending,
 }
@@ -56,7 +56,7 @@ impl LockedPeer<'_> {
         if !self.usable {
             return None;
         }
-        Some(Exit { way: self.state.way()?, is_direct: self.state.bypass.is_none(), sending: self.sending })
+        Some(Exit { path: self.state.way()?, is_direct: self.state.bypass.is_none(), sending: self.sending })
     }
 
     /// `None` unless the flow's lane has a session of its own.

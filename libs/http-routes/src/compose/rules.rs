@@ -347,7 +347,7 @@ fn check_identities(choices: &[Choice<'_>]) -> Result<(), Closure> {
     Ok(())
 }
 
-/// Leads a rule to the service of a part, in the way that its labels ask for.
+/// Routes a rule to the service of a part, as its labels ask.
 fn lead_to(keys: &mut Table, part: &Part, region: &Region) -> Result<(), Closure> {
     keys.insert("to".to_owned(), json!(part.to));
     if part.speaks_http2 {

@@ -21,7 +21,7 @@ pub struct ServiceSpec {
     /// The addresses outside the cluster that are routed to the nodes for it.
     #[serde(rename = "externalIPs")]
     pub external_ips: Vec<String>,
-    /// The way in which it is reached.
+    /// How it is reached.
     pub r#type: ServiceType,
     external_name: String,
 }
@@ -127,7 +127,7 @@ impl fmt::Display for Transport {
     }
 }
 
-/// The way in which a reference names a port.
+/// A reference to a port of a Service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PortRef {
     /// By its number.

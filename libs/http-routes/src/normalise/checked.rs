@@ -29,7 +29,7 @@ pub struct Checked {
     pub upgrade: Option<HeaderValue>,
 }
 
-/// The way in which a request names its host.
+/// The form in which a request names its host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HostForm {
     Valid,

@@ -56,9 +56,9 @@ pub struct Obstacle {
 #[must_use]
 pub fn obstacles(tables: &[Table<'_>], ours: &str, tun: &str) -> Vec<Obstacle> {
     let closed = closed_chains(tables, ours, tun);
-    let ways = [(Some(tun), None), (None, Some(tun))];
+    let directions = [(Some(tun), None), (None, Some(tun))];
     let mut all: Vec<Obstacle> =
-        closed.map(|found| Obstacle { chain: found.to_string(), remedy: remedy(&found, tun, &ways) }).collect();
+        closed.map(|found| Obstacle { chain: found.to_string(), remedy: remedy(&found, tun, &directions) }).collect();
     // ufw has a chain for each family and one command for both.
     all.dedup_by(|one, other| one.remedy == other.remedy);
     all
@@ -82,11 +82,11 @@ pub fn must_see(tables: &[Table<'_>], ours: &str, tun: &str) -> bool {
 
 /// Whether a chain is open for the TUN. How much an `accept` rule admits is the administrator's decision.
 fn is_open(found: &Foreign<'_>, tun: &str) -> bool {
-    let ways = [(CONTAINER, Link::Named(tun)), (Link::Named(tun), CONTAINER)];
+    let directions = [(CONTAINER, Link::Named(tun)), (Link::Named(tun), CONTAINER)];
     let passes = |(input, output)| !drops(found, input, output, Tracking::Untracked);
     has_rules_for(found.table, tun, |word| word == "accept")
         || has_rules_for(found.table, tun, |word| matches!(word, "accept" | "jump" | "goto"))
-            && ways.into_iter().all(passes)
+            && directions.into_iter().all(passes)
 }
 
 /// Reports the [`obstacles`] as problems.
@@ -160,9 +160,9 @@ fn has_rules_for(table: &Table<'_>, tun: &str, is_verdict: impl Fn(&str) -> bool
 }
 
 /// The remedy that admits the packets of an interface. Each of `ways` names an input interface, an output interface, or both.
-fn remedy(found: &Foreign<'_>, interface: &str, ways: &[(Option<&str>, Option<&str>)]) -> Remedy {
+fn remedy(found: &Foreign<'_>, interface: &str, directions: &[(Option<&str>, Option<&str>)]) -> Remedy {
     let matches = |[from, to]: [&'static str; 2]| {
-        ways.iter().map(move |(input, output)| {
+        directions.iter().map(move |(input, output)| {
             let sides = [input.map(|name| format!("{from} {name}")), output.map(|name| format!("{to} {name}"))];
             sides.into_iter().flatten().collect::<Vec<_>>().join(" ")
         })

@@ -18,20 +18,22 @@ const ON_BRIDGES: &str = "iifname \"ob*\" oifname \"ob*\"";
 /// # Errors
 /// When `nft` cannot be run or refuses.
 pub fn open(tables: &[Table<'_>], ours: &str, tun: &str) -> Result<bool, PlumbingError> {
-    let ways = [format!("iifname \"{tun}\""), format!("oifname \"{tun}\"")];
-    accept(closed_chains(tables, ours, tun), &ways)
+    let directions = [format!("iifname \"{tun}\""), format!("oifname \"{tun}\"")];
+    accept(closed_chains(tables, ours, tun), &directions)
 }
 
 /// The same for Docker's chain alone.
 pub(crate) fn open_dockers(tables: &[Table<'_>], ours: &str, tun: &str) -> Result<bool, PlumbingError> {
-    let ways = [format!("iifname \"{tun}\""), format!("oifname \"{tun}\""), ON_BRIDGES.to_owned()];
-    accept(closed_chains(tables, ours, tun).filter(|found| found.manager() == Manager::Docker), &ways)
+    let directions = [format!("iifname \"{tun}\""), format!("oifname \"{tun}\""), ON_BRIDGES.to_owned()];
+    accept(closed_chains(tables, ours, tun).filter(|found| found.manager() == Manager::Docker), &directions)
 }
 
-fn accept<'a>(chains: impl Iterator<Item = Foreign<'a>>, ways: &[String]) -> Result<bool, PlumbingError> {
+fn accept<'a>(chains: impl Iterator<Item = Foreign<'a>>, directions: &[String]) -> Result<bool, PlumbingError> {
     let mut script = String::new();
     for found in chains.filter(|found| (found.table.name, found.name) == ("filter", "FORWARD")) {
-        script.extend(ways.iter().map(|way| format!("{} {way} counter accept {COMMENT}\n", found.add_rule())));
+        script.extend(
+            directions.iter().map(|direction| format!("{} {direction} counter accept {COMMENT}\n", found.add_rule())),
+        );
     }
     apply(&script).map(|()| !script.is_empty())
 }

@@ -167,13 +167,13 @@ impl Links {
         let mut unguarded = 0;
         for veth in veths {
             let Some(link) = links.iter().find(|link| link.name == veth.lease.host_ifname) else { continue };
-            // The guard checks its sources. The kernel's check would ask for the way back from another engine's bridge, and find the TUN.
+            // The guard checks its sources. The kernel's check would ask for the return route from another engine's bridge, and find the TUN.
             if !link.up && settings.sysctl().rp_filter_is_strict(&link.name) {
                 outcome.note(self.kernel.loosen_rp_filter(link.index).await, || {
                     format!("set rp_filter of {} to loose", link.name)
                 });
             }
-            // The way back to a port under rules about requests is the TUN too, which would drop the replies to health checks.
+            // The return path to a port under rules about requests is the TUN too, which would drop the replies to health checks.
             let bridge = veth.lease.bridge.as_ref().filter(|bridge| settings.sysctl().rp_filter_is_strict(bridge));
             if let Some(bridge) = bridge.and_then(|name| links.iter().find(|link| link.name == *name)) {
                 outcome.note(self.kernel.loosen_rp_filter(bridge.index).await, || {

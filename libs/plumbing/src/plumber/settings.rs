@@ -90,8 +90,8 @@ impl Settings {
 
     /// Returns the addresses at which a container can be reached.
     pub(super) fn working_addresses(&self, lease: &Lease) -> impl Iterator<Item = IpAddr> {
-        let on_the_way = [lease.interface_on_host(), &self.config.interface];
-        let has_ipv6 = !on_the_way.into_iter().any(|interface| self.without_ipv6.contains(interface));
+        let on_path = [lease.interface_on_host(), &self.config.interface];
+        let has_ipv6 = !on_path.into_iter().any(|interface| self.without_ipv6.contains(interface));
         lease.addresses.iter().copied().filter(move |address| has_ipv6 || address.is_ipv4())
     }
 }

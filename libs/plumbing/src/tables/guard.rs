@@ -319,7 +319,7 @@ pub(super) fn diverted_reply(config: &PlumbingConfig) -> String {
 
 fn nat_chain(text: &mut String, config: &PlumbingConfig, exceptions: &[String]) {
     let sources = match config.masquerade {
-        // Machines in a network that this host announces know no way back to other hosts' containers either.
+        // Machines in a network that this host announces know no route back to other hosts' containers either.
         Masquerade::On => "overlay",
         Masquerade::OwnOnly => "own",
         Masquerade::Off => return,
@@ -332,7 +332,7 @@ fn nat_chain(text: &mut String, config: &PlumbingConfig, exceptions: &[String]) 
     ];
     let mut last = vec![format!("  ip saddr @{sources}4 masquerade"), format!("  ip6 saddr @{sources}6 masquerade")];
     if config.masquerade == Masquerade::On {
-        // Nor do they know the way to networks behind other hosts, or to foreign peers.
+        // Nor do they know the route to networks behind other hosts, or to foreign peers.
         let behind = |(ip, n)| format!("  iifname \"{}\" {ip} daddr @behind{n} masquerade", config.interface);
         last.extend([("ip", 4), ("ip6", 6)].map(behind));
     }

@@ -1,9 +1,9 @@
 //! The nft rules that keep connections from getting around the policy's rules about requests.
 //!
-//! Two ways lead to a container without passing the daemon. The host's own packets are routed into the TUN instead, and those of a
+//! Two paths lead to a container without passing the daemon. The host's own packets are routed into the TUN instead, and those of a
 //! neighbour on a bridge are dropped.
 //!
-//! A connection cannot change its way. So one that the daemon has answered is marked in conntrack, and stays with the daemon
+//! A connection cannot change its path. So one that the daemon has answered is marked in conntrack, and stays with the daemon
 //! whatever becomes of the rule. An older one stays direct under a rule on audit, and can only finish its response under any other.
 
 mod refused;

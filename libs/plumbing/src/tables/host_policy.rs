@@ -24,7 +24,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::IpAddr;
 
 use overlay_dataplane::policy::gates::Crossing;
-use overlay_dataplane::{Addresses, HostPolicy, HostRule, HostWay};
+use overlay_dataplane::{Addresses, HostDirection, HostPolicy, HostRule};
 use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, PortRange, Protocol};
 
@@ -132,8 +132,8 @@ pub(crate) fn script_after(
     let mut sets = Sets::default();
     let mut chains = String::new();
     gates::write(&mut chains, &mut sets, config, policy);
-    for way in HostWay::ALL {
-        policy_chain(&mut chains, &mut sets, policy, way);
+    for host_direction in HostDirection::ALL {
+        policy_chain(&mut chains, &mut sets, policy, host_direction);
     }
     if policy.is_node() {
         untracked_chain(&mut chains, &mut sets, policy);
@@ -158,8 +158,8 @@ pub(crate) fn script_after(
     // Flows that pass a pod's ingress gates are not cached.
     let deciding = sets.text.lines().chain(chains.lines()).filter(|line| !line.starts_with("  map from_"));
     deciding.for_each(|line| line.hash(&mut stamp));
-    for way in HostWay::ALL {
-        memory(&mut text, way, stamp.finish());
+    for host_direction in HostDirection::ALL {
+        memory(&mut text, host_direction, stamp.finish());
     }
     text.push_str(&chains);
     entrances(&mut text, config, policy, to_api);
@@ -171,10 +171,10 @@ pub(crate) fn script_after(
     text
 }
 
-fn chain_of(way: HostWay) -> &'static str {
-    match way {
-        HostWay::ToHost => "container_to_host",
-        HostWay::ToContainer => "host_to_container",
+fn chain_of(host_direction: HostDirection) -> &'static str {
+    match host_direction {
+        HostDirection::ToHost => "container_to_host",
+        HostDirection::ToContainer => "host_to_container",
     }
 }
 
@@ -237,11 +237,11 @@ fn entrances(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy, to
     let untracked =
         |verdict: &str| policy.is_node().then(|| format!("  ct state untracked meta l4proto {{ 6, 17 }} {verdict}"));
     let neighbours = "  icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept";
-    let ways = [
+    let state_rules = [
         "  ct state { invalid, untracked } counter drop comment \"no connection\"".to_owned(),
         "  ct state { new, related } jump opening".to_owned(),
     ];
-    let directions = |original: HostWay, reply: HostWay| {
+    let directions = |original: HostDirection, reply: HostDirection| {
         [
             format!("  ct direction original goto {}", chain_of(original)),
             format!("  goto {}", chain_of(reply)),
@@ -254,9 +254,9 @@ fn entrances(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy, to
     contents.push("  ct status & dnat == dnat ct direction reply accept".to_owned());
     contents.extend(to_api);
     contents.extend(questions(config, question_verdict));
-    contents.extend(untracked("goto untracked_to_host").into_iter().chain(ways.clone()));
+    contents.extend(untracked("goto untracked_to_host").into_iter().chain(state_rules.clone()));
     contents.extend(translated::to_public(policy, "original"));
-    contents.extend(directions(HostWay::ToHost, HostWay::ToContainer));
+    contents.extend(directions(HostDirection::ToHost, HostDirection::ToContainer));
     contents.extend(["chain to_container {".to_owned(), neighbours.to_owned()]);
     // Errors are made by this host's kernel, also about packets that are not tracked; so are resets for refused segments.
     contents.extend(ERRORS.iter().map(|errors| format!("  {errors} accept")));
@@ -264,9 +264,9 @@ fn entrances(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy, to
     // The hook still names the container's link, but these are on their way to the daemon, which judges them.
     contents.push(format!("  {} accept", guard::diverted_reply(config)));
     contents.extend(questions(config, question_verdict));
-    contents.extend(untracked("accept").into_iter().chain(ways));
+    contents.extend(untracked("accept").into_iter().chain(state_rules));
     contents.extend(translated::to_public(policy, "reply"));
-    contents.extend(directions(HostWay::ToContainer, HostWay::ToHost));
+    contents.extend(directions(HostDirection::ToContainer, HostDirection::ToHost));
     for (hook, side, target) in [("input", "iifgroup", "from_container"), ("output", "oifgroup", "to_container")] {
         contents.push(format!("chain {hook} {{"));
         contents.push(format!("  type filter hook {hook} priority filter; policy accept;"));
@@ -280,8 +280,8 @@ fn entrances(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy, to
 ///
 /// Only TCP and UDP are cached; their ports have the same offset. At both hooks the headers hold the addresses to which
 /// the rules refer, because DNAT is done and SNAT is still to come.
-fn memory(text: &mut String, way: HostWay, stamp: u64) {
-    let chain = chain_of(way);
+fn memory(text: &mut String, host_direction: HostDirection, stamp: u64) {
+    let chain = chain_of(host_direction);
     let (mut known, mut allowed) = (Vec::new(), Vec::new());
     for (ip, kind, version) in [("ip", "ipv4_addr", 4), ("ip6", "ipv6_addr", 6)] {
         let set = format!("allowed{version}_{chain}_{stamp:x}");
@@ -312,10 +312,10 @@ fn memory(text: &mut String, way: HostWay, stamp: u64) {
 }
 
 /// The rules and the default verdict for flows of one direction.
-fn policy_chain(text: &mut String, sets: &mut Sets, policy: &HostPolicy, way: HostWay) {
-    let chain = chain_of(way);
-    let rules = policy.rules(way);
-    let (written, openings) = rules.split_at(policy.written_rules(way).len().min(rules.len()));
+fn policy_chain(text: &mut String, sets: &mut Sets, policy: &HostPolicy, host_direction: HostDirection) {
+    let chain = chain_of(host_direction);
+    let rules = policy.rules(host_direction);
+    let (written, openings) = rules.split_at(policy.written_rules(host_direction).len().min(rules.len()));
     let written: Vec<&HostRule> = written.iter().collect();
     let first = rule_chains(text, chain, &written, |text, rule| {
         rule_lines(text, sets, rule, &verdict(rule.action, chain), DELIVERED_TO);
@@ -323,28 +323,28 @@ fn policy_chain(text: &mut String, sets: &mut Sets, policy: &HostPolicy, way: Ho
     line(text, 1, format_args!("chain {chain} {{"));
     line(text, 2, format_args!("meta l4proto {{ 6, 17 }} jump known_{chain}"));
     text.push_str(&first);
-    if way == HostWay::ToHost {
+    if host_direction == HostDirection::ToHost {
         lines(text, &gates::lookups(policy, Crossing::ToNode));
     }
     for rule in openings {
         rule_lines(text, sets, rule, &verdict(rule.action, chain), DELIVERED_TO);
     }
     for (family, number) in [("ipv4", 1), ("ipv6", 58)] {
-        let verdict = verdict(policy.default_action(way, number), chain);
+        let verdict = verdict(policy.default_action(host_direction, number), chain);
         let comment = "comment \"default\"";
         line(text, 2, format_args!("meta nfproto {family} meta l4proto {number} counter {verdict} {comment}"));
     }
     // The default treats all other protocols alike, so TCP stands for them.
-    let verdict = verdict(policy.default_action(way, 6), chain);
+    let verdict = verdict(policy.default_action(host_direction, 6), chain);
     line(text, 2, format_args!("counter {verdict} comment \"default\""));
     line(text, 1, format_args!("}}"));
 }
 
 /// The rules for a pod's packets to its node that have no flow. Each is judged as if it opened one.
 fn untracked_chain(text: &mut String, sets: &mut Sets, policy: &HostPolicy) {
-    let (chain, way) = ("untracked_to_host", HostWay::ToHost);
-    let rules = policy.rules(way);
-    let (written, openings) = rules.split_at(policy.written_rules(way).len().min(rules.len()));
+    let (chain, host_direction) = ("untracked_to_host", HostDirection::ToHost);
+    let rules = policy.rules(host_direction);
+    let (written, openings) = rules.split_at(policy.written_rules(host_direction).len().min(rules.len()));
     let mut write =
         |text: &mut String, rule: &HostRule| rule_lines(text, sets, rule, &uncached(rule.action), UNTRACKED);
     let first = rule_chains(text, chain, &written.iter().collect::<Vec<_>>(), &mut write);
@@ -352,7 +352,7 @@ fn untracked_chain(text: &mut String, sets: &mut Sets, policy: &HostPolicy) {
     text.push_str(&first);
     lines(text, &gates::untracked_lookups(policy));
     openings.iter().for_each(|rule| write(text, rule));
-    line(text, 2, format_args!("counter {} comment \"default\"", uncached(policy.default_action(way, 6))));
+    line(text, 2, format_args!("counter {} comment \"default\"", uncached(policy.default_action(host_direction, 6))));
     line(text, 1, format_args!("}}"));
 }
 
@@ -383,7 +383,7 @@ fn rule_chains(
 fn bridge_chains(text: &mut String, sets: &mut Sets, config: &PlumbingConfig, policy: &HostPolicy) {
     let overlay: Vec<Prefix> = config.pool.iter().chain(&config.own_prefixes).copied().collect();
     let names_host = |rule: &&HostRule| may_be_host(config, &rule.to);
-    let rules: Vec<&HostRule> = policy.written_rules(HostWay::ToHost).iter().filter(names_host).collect();
+    let rules: Vec<&HostRule> = policy.written_rules(HostDirection::ToHost).iter().filter(names_host).collect();
     let first = rule_chains(text, "container_to_bridge", &rules, |text, rule| {
         rule_lines(text, sets, rule, &uncached(rule.action), ASKED_FOR);
     });
@@ -392,7 +392,7 @@ fn bridge_chains(text: &mut String, sets: &mut Sets, config: &PlumbingConfig, po
     text.push_str(&first);
     let group = config.group;
     let mut contents = vec![
-        format!("  counter {} comment \"default\"", uncached(policy.default_action(HostWay::ToHost, 6))),
+        format!("  counter {} comment \"default\"", uncached(policy.default_action(HostDirection::ToHost, 6))),
         "}".to_owned(),
         "chain other_bridges {".to_owned(),
         "  type filter hook forward priority filter; policy accept;".to_owned(),

@@ -119,14 +119,14 @@ fn sets(text: &mut String, family: Family, attachments: &[Attachment], here: &[I
     let bound = list_of(&bindings(&bridged, is_of_family));
     line(text, 1, format_args!("set bound{version} {{ typeof iifname . {header} saddr;{bound} }}"));
 
-    let mut ways = Vec::new();
+    let mut link_entries = Vec::new();
     for link in attachments {
         let Some(index) = link.index else { continue };
         let addresses = link.addresses.iter().copied().filter(is_of_family);
-        ways.extend(addresses.map(|ip| format!("{ip} : goto to_link{index}")));
+        link_entries.extend(addresses.map(|ip| format!("{ip} : goto to_link{index}")));
     }
     let declaration = format!("type ipv{version}_addr : verdict; size {MAX_CONTAINER_ADDRESSES};");
-    line(text, 1, format_args!("map way{version} {{ {declaration}{} }}", list_of(&ways)));
+    line(text, 1, format_args!("map way{version} {{ {declaration}{} }}", list_of(&link_entries)));
 }
 
 fn chain(text: &mut String, name: &str, rules: &[String]) {

@@ -1,4 +1,4 @@
-//! The ways of a host whose ruleset has been flushed.
+//! The paths of a host whose ruleset has been flushed.
 
 use overlay_dataplane::HostPolicy;
 

@@ -1,4 +1,4 @@
-//! Kubernetes' network policies in a real kernel, on the ways that the packet path cannot judge. The TUN passes everything.
+//! Kubernetes' network policies in a real kernel, for the traffic that the packet path cannot judge. The TUN passes everything.
 
 use std::fs::File;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};

@@ -68,7 +68,7 @@ pub(in crate::docker) enum Server {
     At(IpAddr),
 }
 
-/// The way to the daemon, which all containers share.
+/// The connection to the daemon, which all containers share.
 #[derive(Debug, Default)]
 pub(in crate::docker) struct Overlay {
     pub(in crate::docker) server: Mutex<Server>,

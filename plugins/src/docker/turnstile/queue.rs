@@ -57,8 +57,8 @@ impl<T> Queue<T> {
     pub(super) fn admit(&mut self, now: Instant) -> Vec<T> {
         let mut calls = Vec::new();
         for waiting in std::mem::take(&mut self.waiting) {
-            let is_in_the_way = |pass: &Pass| pass.holds_up(&waiting.networks, now);
-            if self.passes.values().any(is_in_the_way) {
+            let blocks = |pass: &Pass| pass.holds_up(&waiting.networks, now);
+            if self.passes.values().any(blocks) {
                 self.waiting.push(waiting);
                 continue;
             }

@@ -65,7 +65,7 @@ async fn session_cookie_reaches_the_client_and_no_shared_cache() {
 
 #[test]
 fn way_back_is_a_path_only_if_it_cannot_lead_to_another_host() {
-    for (page, target, way_back) in [
+    for (page, target, return_url) in [
         ("/start?rd=", "/a?b=1&c", "%2Fa%3Fb%3D1%26c"),
         ("https://login.test/?rd=", "/a", "URL"),
         ("//login.test/?rd=", "/a", "URL"),
@@ -74,16 +74,16 @@ fn way_back_is_a_path_only_if_it_cannot_lead_to_another_host() {
         ("/start?rd=", "/%2fother.test", "URL"),
     ] {
         let location = sign_in_location(&SignIn(page.to_owned()), target, "URL").unwrap();
-        assert_eq!(location, format!("{page}{way_back}"));
+        assert_eq!(location, format!("{page}{return_url}"));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn sign_in_page_gets_the_whole_url_on_request() {
-    for (key, way_back) in [("", "%2Fa"), ("return_url = true", "http%3A%2F%2Fweb%2Fa")] {
+    for (key, return_url) in [("", "%2Fa"), ("return_url = true", "http%3A%2F%2Fweb%2Fa")] {
         let (mut proxy, _backend) = serve(Kind::Site, &format!("{RULE}\n{key}"));
         proxy.add_backend("auth").behave("401");
-        assert_eq!(proxy.request("GET web/a", &[]).await.header("location"), format!("/start?rd={way_back}"));
+        assert_eq!(proxy.request("GET web/a", &[]).await.header("location"), format!("/start?rd={return_url}"));
     }
 }
 

@@ -140,7 +140,7 @@ impl IngressExchange<'_> {
         variables::expand(text, self.context, self.route)
     }
 
-    /// Puts the host before a way back such as `//other.example`, which would send the client there after signing in.
+    /// Puts the host before a return URL such as `//other.example`, which would send the client there after signing in.
     fn expand_in_url(&self, text: &Text) -> Vec<u8> {
         let value = |variable: &Variable| variables::value(variable, self.context, self.route).unwrap_or_default();
         let could_leave = !forward_auth::is_local_path(self.context.head.uri.path());

@@ -1,4 +1,4 @@
-//! The ways in which an attempt can fail, and what each means for the client and for the instance.
+//! The reasons why an attempt can fail, and what each means for the client and for the instance.
 
 use hyper::Response;
 

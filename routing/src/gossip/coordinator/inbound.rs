@@ -12,7 +12,7 @@ use overlay_wire::relay::{FROM_RELAY, HELLO, TO_RELAY};
 use crate::crypto::Sealed;
 use crate::gossip::bypass_state::{Aim, Bypass, Path};
 use crate::gossip::contact::FirstContact;
-use crate::gossip::join_origin::{JoinOrigin, Way};
+use crate::gossip::join_origin::{JoinOrigin, JoinPath};
 use crate::gossip::replication::Budget;
 use crate::gossip::spread::VersionList;
 use crate::gossip::view::{DownReason, GossipEvent, MemberState};
@@ -47,7 +47,7 @@ impl Gossip {
                 }
             }
             Ok(Envelope::Join { token, .. }) => {
-                self.handle_join(JoinOrigin { address: from, way: Way::Here(own) }, &token, bytes, now);
+                self.handle_join(JoinOrigin { address: from, path: JoinPath::Here(own) }, &token, bytes, now);
             }
             // A joiner has its own state machine, so a member is never waiting for this answer.
             Ok(Envelope::JoinAck { .. }) => self.transport.outbox.counters.unknown_sender += 1,

@@ -169,7 +169,7 @@ impl Gossip {
         }
     }
 
-    /// Applies a newly stored record that affects membership, the policy, a document or the ways to a member.
+    /// Applies a newly stored record that affects membership, the policy, a document or the paths to a member.
     pub(super) fn note_membership_record(&mut self, key: RecordKey, now: Instant) {
         match key.kind {
             RecordKind::CERTIFICATE => {

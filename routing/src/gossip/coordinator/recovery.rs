@@ -145,7 +145,14 @@ impl Gossip {
         let identity = peer.member.identity;
         let addresses = peer.candidates();
         for statement in recovery.chain() {
-            self.contacts.send_one_way(&mut self.transport, &self.store, &identity, &addresses, Some(statement), now);
+            self.contacts.send_unacknowledged(
+                &mut self.transport,
+                &self.store,
+                &identity,
+                &addresses,
+                Some(statement),
+                now,
+            );
         }
     }
 
@@ -186,7 +193,14 @@ impl Gossip {
         for former in calls.waiting.split_off(calls.waiting.len().saturating_sub(CALLS_PER_TICK)) {
             if let Ok(identity) = IdentityPublic::from_bytes(&former.certificate.certificate.identity) {
                 let addresses = &former.contact.endpoints;
-                self.contacts.send_one_way(&mut self.transport, &self.store, &identity, addresses, certificate, now);
+                self.contacts.send_unacknowledged(
+                    &mut self.transport,
+                    &self.store,
+                    &identity,
+                    addresses,
+                    certificate,
+                    now,
+                );
             }
         }
     }

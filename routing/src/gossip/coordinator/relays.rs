@@ -13,7 +13,7 @@ use overlay_wire::relay::{Leg, RelayHeader, ShortId, StreamId, parse_hello};
 
 use crate::crypto::Sealed;
 use crate::gossip::bypass_state::{Bypass, Path};
-use crate::gossip::join_origin::{JoinOrigin, Way};
+use crate::gossip::join_origin::{JoinOrigin, JoinPath};
 use crate::gossip::joins::JoinBudget;
 use crate::gossip::reflexive::is_reachable_from_elsewhere;
 use crate::gossip::relaying::{RelaySettings, StreamTarget};
@@ -54,7 +54,7 @@ impl Gossip {
         &self.transport.relaying.streams
     }
 
-    /// The way of a member's datagrams while it has no direct path, with the header that they need for a relay.
+    /// The route of a member's datagrams while it has no direct path, with the header that they need for a relay.
     #[must_use]
     pub fn bypass_route(&self, member: HostId) -> Option<(Hop, Option<RelayHeader>)> {
         self.transport.route(member, self.transport.peers.get(&member)?.bypass.current()?)
@@ -121,7 +121,7 @@ impl Gossip {
 
     /// Applies the rate limit to a JOIN, and gives it to this host's issuer or to the member that has its token.
     pub(super) fn handle_join(&mut self, origin: JoinOrigin, token: &[u8; 8], datagram: &[u8], now: Instant) {
-        let is_own = self.transport.relaying.tokens.contains(token) || matches!(origin.way, Way::Through(..));
+        let is_own = self.transport.relaying.tokens.contains(token) || matches!(origin.path, JoinPath::Through(..));
         let elsewhere = self.joins.issuer_of(&self.transport, token).filter(|_| !is_own);
         let issues = self.issuer.is_issuer() && !self.issuer.is_clock_doubted(&self.trust, &self.transport.peers, now);
         if elsewhere.is_none() && !issues {

@@ -148,10 +148,10 @@ impl Issuer {
             None => {
                 check(&next, node)?;
                 // Nobody else could remove a deleted Node whose subnets this one has inherited.
-                let in_the_way =
+                let conflicting =
                     nodes(&next).filter(|(other, held)| *other != host && overlap(held, &node.subnets).is_some());
-                let in_the_way: Vec<HostId> = in_the_way.map(|(other, _)| other).collect();
-                evict(&mut next, &in_the_way)?;
+                let conflicting: Vec<HostId> = conflicting.map(|(other, _)| other).collect();
+                evict(&mut next, &conflicting)?;
                 prune(&mut next, Some(&node.name), unix_now);
                 self.certify(&mut next, identity, &node.name, &node.request(rights), unix_now)?;
             }
@@ -223,8 +223,12 @@ pub(super) fn replaced_by(state: &State, request: &TokenRequest, host: HostId) -
     namesakes.map(|(other, _)| other).collect()
 }
 
-/// Clears the way for a node, and returns its subnets.
-pub(super) fn make_way(next: &mut State, request: &TokenRequest, host: HostId) -> Result<Vec<Prefix>, IssuerError> {
+/// Evicts the nodes that a new one replaces, and returns its subnets.
+pub(super) fn evict_replaced(
+    next: &mut State,
+    request: &TokenRequest,
+    host: HostId,
+) -> Result<Vec<Prefix>, IssuerError> {
     let replaced = replaced_by(next, request, host);
     evict(next, &replaced)?;
     for (_, held) in nodes(next).filter(|(other, _)| *other != host) {

@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_control::api::{Exposure, PortProtocol, PublishedPort, WayKind};
+use overlay_control::api::{EntryPointKind, Exposure, PortProtocol, PublishedPort};
 use overlay_dataplane::Tuple;
 use overlay_dataplane::service::ServiceTable;
 use overlay_director::exposure::{self, Candidate, HostReport, KernelPorts, Reports, Scene};
@@ -73,7 +73,7 @@ pub(super) fn run(request: &Request) -> Result<Outcome, Box<Violation>> {
 
     let count = |kind| all.ways.iter().filter(|way| way.kind == kind).count();
     let missing = size.hosts * (SITES_PER_HOST + size.containers.div_ceil(10)) + 1;
-    let missing = missing.abs_diff(count(WayKind::Site) + count(WayKind::Port));
+    let missing = missing.abs_diff(count(EntryPointKind::Site) + count(EntryPointKind::Port));
     let comparison = compare(world, size, &scene, &reports);
     let rows = vec![
         Row::shown("containers", (size.hosts * size.containers) as f64, ""),
@@ -256,7 +256,7 @@ fn compare(world: &World, size: Size, scene: &Scene, reports: &Reports) -> Compa
             let (dst, name) = (size.container(far, number), container_name(far, number));
             // The simulator gives a host no names of its own containers.
             let names = [&name, &dst.to_string(), "net:default"];
-            let rows = ways.iter().filter(|way| way.kind == WayKind::Direct && leads_to(way, &names));
+            let rows = ways.iter().filter(|way| way.kind == EntryPointKind::Direct && leads_to(way, &names));
             let rows: Vec<_> = rows.collect();
 
             for dst_port in PORTS.into_iter().filter(|_| src != dst) {

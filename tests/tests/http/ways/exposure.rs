@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_control::api::{ExposedWay, Exposure, Openness, PROXY_NAME, WayKind};
+use overlay_control::api::{EntryPoint, EntryPointKind, Exposure, Openness, PROXY_NAME};
 use overlay_tests::exposure::{carries, leads_to};
 
 use super::cluster::{Cluster, PORT};
@@ -32,14 +32,14 @@ pub(super) fn compare(cluster: &Cluster) -> Result<()> {
 }
 
 /// Whether some request of a caller reaches the server of a guard, by any way of a kind.
-fn expected_rows() -> BTreeMap<(Caller, Guard, WayKind), bool> {
+fn expected_rows() -> BTreeMap<(Caller, Guard, EntryPointKind), bool> {
     let mut expected = BTreeMap::new();
     for case in Case::all() {
         let kind = match case.way {
-            Way::Address | Way::Name | Way::Service | Way::Mesh => WayKind::Direct,
-            Way::PublishedOnSegment | Way::PublishedInOverlay => WayKind::Port,
-            Way::Public => WayKind::Public,
-            _ => WayKind::Site,
+            Way::Address | Way::Name | Way::Service | Way::Mesh => EntryPointKind::Direct,
+            Way::PublishedOnSegment | Way::PublishedInOverlay => EntryPointKind::Port,
+            Way::Public => EntryPointKind::Public,
+            _ => EntryPointKind::Site,
         };
         // That rule refuses only one path.
         let guard = if case.guard == Guard::DeniedRequest { Guard::AllowedRequest } else { case.guard };
@@ -55,17 +55,17 @@ fn expected_rows() -> BTreeMap<(Caller, Guard, WayKind), bool> {
     expected
 }
 
-fn is_row_of(way: &ExposedWay, guard: Guard, kind: WayKind) -> bool {
+fn is_row_of(way: &EntryPoint, guard: Guard, kind: EntryPointKind) -> bool {
     let name = guard.name();
     let has_server = match kind {
-        WayKind::Direct => leads_to(way, &[&name, &format!("net:{}", guard.network())]) && carries(way, PORT),
-        WayKind::Port => leads_to(way, &[&format!("{name}:{PORT}")]),
+        EntryPointKind::Direct => leads_to(way, &[&name, &format!("net:{}", guard.network())]) && carries(way, PORT),
+        EntryPointKind::Port => leads_to(way, &[&format!("{name}:{PORT}")]),
         _ => leads_to(way, &[&name]),
     };
     way.kind == kind && has_server
 }
 
-fn ask(cluster: &Cluster, words: &[&str]) -> Result<Vec<ExposedWay>> {
+fn ask(cluster: &Cluster, words: &[&str]) -> Result<Vec<EntryPoint>> {
     let mut printed = String::new();
     await_success("all hosts to answer", || {
         printed = cluster.lab().ctl_ok("h2", &[&["--json", "exposure"], words].concat())?;
@@ -75,7 +75,7 @@ fn ask(cluster: &Cluster, words: &[&str]) -> Result<Vec<ExposedWay>> {
 }
 
 /// Asks h2, which has neither servers nor a proxy.
-fn reach(cluster: &Cluster, caller: Caller) -> Result<Vec<ExposedWay>> {
+fn reach(cluster: &Cluster, caller: Caller) -> Result<Vec<EntryPoint>> {
     let word = |&family: &Family| cluster.word(Case { caller, way: Way::Address, guard: Guard::None, family });
     let words = match caller {
         Caller::OwnProxy | Caller::OtherProxy => [cluster.endpoint(caller.host(), PROXY_NAME)?.0[0].to_string()].into(),
@@ -90,25 +90,31 @@ fn reach(cluster: &Cluster, caller: Caller) -> Result<Vec<ExposedWay>> {
 }
 
 /// The list of all ways has a row for whatever a caller from outside the cluster reaches.
-fn compare_list(cluster: &Cluster, expected: &BTreeMap<(Caller, Guard, WayKind), bool>) -> Result<()> {
+fn compare_list(cluster: &Cluster, expected: &BTreeMap<(Caller, Guard, EntryPointKind), bool>) -> Result<()> {
     let ways = ask(cluster, &[])?;
     let table = cluster.ctl("h2", "exposure")?;
     ensure!(ways.is_sorted_by_key(|way| way.openness), "{table}");
 
     for (&(caller, guard, kind), arrives) in expected {
         let is_listed = match (caller, kind) {
-            (Caller::Outside, WayKind::Port | WayKind::Public | WayKind::Site) => {
-                let admits = |way: &ExposedWay| way.openness == Openness::Anybody || way.who.contains("192.0.2.0/24");
+            (Caller::Outside, EntryPointKind::Port | EntryPointKind::Public | EntryPointKind::Site) => {
+                let admits = |way: &EntryPoint| way.openness == Openness::Anybody || way.who.contains("192.0.2.0/24");
                 ways.iter().any(|way| is_row_of(way, guard, kind) && admits(way))
             }
-            (_, WayKind::Direct) if caller.is_device() || caller.is_foreign() => {
+            (_, EntryPointKind::Direct) if caller.is_device() || caller.is_foreign() => {
                 let (kind, who) = match caller {
-                    Caller::Foreign => (WayKind::Peer, "10.99.0.".to_owned()),
-                    Caller::Announced => (WayKind::Peer, "10.99.1.".to_owned()),
-                    device => (WayKind::Device, format!("device:{}", device.name())),
+                    Caller::Foreign => (EntryPointKind::Peer, "10.99.0.".to_owned()),
+                    Caller::Announced => (EntryPointKind::Peer, "10.99.1.".to_owned()),
+                    device => (EntryPointKind::Device, format!("device:{}", device.name())),
                 };
                 let mut own = ways.iter().filter(|way| way.kind == kind && way.who.starts_with(&who));
-                own.any(|way| is_row_of(&ExposedWay { kind: WayKind::Direct, ..way.clone() }, guard, WayKind::Direct))
+                own.any(|way| {
+                    is_row_of(
+                        &EntryPoint { kind: EntryPointKind::Direct, ..way.clone() },
+                        guard,
+                        EntryPointKind::Direct,
+                    )
+                })
             }
             _ => continue,
         };

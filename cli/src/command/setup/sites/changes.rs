@@ -252,8 +252,8 @@ fn with_hosts(key: Key, mut table: Table, hosts: &[&str]) -> Edit {
 fn ordering(acme: &Table) -> String {
     let authority = acme.get("directory").and_then(Value::as_str).unwrap_or("Let's Encrypt");
     let is_by_dns = acme.get("challenge").is_some_and(|challenge| challenge == "dns-01");
-    let way = if is_by_dns { " by DNS, with /etc/overlay-proxy/acme.env," } else { "" };
-    format!("orders certificates{way} from {authority}, whose terms you accept")
+    let method = if is_by_dns { " by DNS, with /etc/overlay-proxy/acme.env," } else { "" };
+    format!("orders certificates{method} from {authority}, whose terms you accept")
 }
 
 fn advice_to_add(key: &Key, table: &Table, host: &str) -> String {

@@ -31,7 +31,7 @@ fn instance(id: &str, address: IpAddr, checks: &[CheckSpec]) -> Registration {
     Registration { checks: checks.to_vec(), ..Registration::new(id, address, 80) }.complete().unwrap()
 }
 
-/// Registers an instance in one of the host's ways.
+/// Registers an instance from one of the host's sources.
 fn by_host(registry: &Registry, origin: Origin, instance: Registration) {
     match origin {
         Origin::File => {
@@ -74,14 +74,14 @@ fn what_the_file_says_is_in_force_also_where_the_disk_takes_nothing() {
     let open = || Registry::open(&directory, EventLog::default(), Instant::now()).unwrap();
     let registry = open();
     // A directory in the way makes the write fail, even for root.
-    let in_the_way = place.path().join("services.a.new");
-    std::fs::create_dir(&in_the_way).unwrap();
+    let obstacle = place.path().join("services.a.new");
+    std::fs::create_dir(&obstacle).unwrap();
     let definitions = BTreeMap::from([("web".to_owned(), Definition::default())]);
     let file = Services { definitions, ..Services::default() };
     registry.apply(&file, &Catalogue::default(), 1000).unwrap_err();
     assert_eq!(registry.definitions().0["web"].at_ms, 1000);
     assert!(open().definitions().0.is_empty(), "the control: it is not on disk");
-    std::fs::remove_dir(&in_the_way).unwrap();
+    std::fs::remove_dir(&obstacle).unwrap();
     registry.flush();
     assert_eq!(open().definitions().0["web"].at_ms, 1000);
 }

@@ -69,7 +69,7 @@ impl Line {
 pub(super) struct Exceptions {
     pub(super) all: BTreeSet<usize>,
     /// Those for published ports and devices. A suggested rule in their place could be wider.
-    pub(super) for_open_ways: BTreeSet<usize>,
+    pub(super) for_entry_points: BTreeSet<usize>,
     /// The ports of the flows that need each.
     pub(super) ports: BTreeMap<usize, BTreeSet<u16>>,
 }
@@ -106,8 +106,8 @@ impl File {
         Self { lines, default }
     }
 
-    /// Whether it closes ways that are open under every default, such as published ports.
-    pub(super) fn closes_open_ways(&self) -> bool {
+    /// Whether it closes entry points that are open under every default, such as published ports.
+    pub(super) fn closes_entry_points(&self) -> bool {
         self.lines.iter().any(|line| line.closes_published() || line.ownership == Ownership::ClosesAll)
     }
 
@@ -122,7 +122,7 @@ impl File {
         let rule_lines = Vec::from_iter((0..self.lines.len()).filter(|at| self.lines[*at].rule.is_some()));
         let lines_of =
             |rules: &BTreeSet<usize>| BTreeSet::from_iter(rules.iter().filter_map(|it| rule_lines.get(*it).copied()));
-        let opening_ways = lines_of(&exceptions.for_open_ways);
+        let entry_point_lines = lines_of(&exceptions.for_entry_points);
         let used_ports = &exceptions.ports;
         let exceptions = lines_of(&exceptions.all);
         let is_refusal = |line: &Line| line.ownership == Ownership::User && line.restricts();
@@ -140,7 +140,7 @@ impl File {
             Scope::Project { name, .. } => {
                 let is_own = |line: &Line| line.project.as_deref() == Some(name);
                 let former = self.lines.iter().position(is_own).unwrap_or(0);
-                let opens_port = |at, line: &Line| line.project.is_none() && opening_ways.contains(&at);
+                let opens_port = |at, line: &Line| line.project.is_none() && entry_point_lines.contains(&at);
 
                 let former_places = self.retain(is_own, |_, line| is_refusal(line));
                 let comes_first =

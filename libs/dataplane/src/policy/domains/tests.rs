@@ -34,7 +34,7 @@ impl Host {
         Self { tables, learned, start }
     }
 
-    /// Gives `web` an address, by way of an alias.
+    /// Gives `web` an address, through an alias.
     fn answer(&self, name: &str, address: &str) {
         let message = response(name, &[(name, 60, "edge.cdn.test"), ("edge.cdn.test", 1, address)]);
         self.learned.handle_answer(&WEB.map(ip), &message, self.start);

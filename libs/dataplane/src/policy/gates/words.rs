@@ -75,10 +75,10 @@ impl Gates {
     #[must_use]
     pub fn passage_words(&self, tuple: &Tuple, passage: &Passage) -> Vec<String> {
         let describe = |(gate, ruling)| {
-            let (way, address) = if gate == Gate::Egress { ("from", tuple.src) } else { ("to", tuple.dst) };
+            let (preposition, address) = if gate == Gate::Egress { ("from", tuple.src) } else { ("to", tuple.dst) };
             let pod =
                 self.pod(address).map_or_else(|| address.to_string(), |it| format!("{}/{}", it.namespace, it.name));
-            format!("{gate} {way} {pod}: {}", self.policies.ruling_words(gate, ruling))
+            format!("{gate} {preposition} {pod}: {}", self.policies.ruling_words(gate, ruling))
         };
         match passage.obstacle() {
             Some(obstacle) => vec![describe(obstacle)],

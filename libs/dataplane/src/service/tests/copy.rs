@@ -54,7 +54,7 @@ fn client_keeps_its_backend() {
 fn successor_does_not_reuse_the_ports_of_connections_that_have_just_closed() {
     let connect_and_close = |host: &mut Host, port: u16| {
         let mut syn = segment(CLIENT, port, VIP, 80, SYN, 1000, 0, 0);
-        assert_eq!(host.forward(&mut syn), Way::Translated);
+        assert_eq!(host.forward(&mut syn), ForwardOutcome::Translated);
         let (mask, _) = ends(&syn);
         let mut reset = segment(CLIENT, 8080, MASK, mask.port(), RST | ACK, 0, 1001, 0);
         assert_eq!(host.backward(&mut reset), Back::Translated);

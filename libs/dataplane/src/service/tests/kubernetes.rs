@@ -6,9 +6,10 @@ use crate::service::Unlisted;
 
 #[test]
 fn connection_outlives_an_unlisted_backend_only_where_its_service_says_so() {
-    for (unlisted, expected) in
-        [(Unlisted::Keep, Way::Translated), (Unlisted::Reset, Way::Refused(DropReason::BackendGone))]
-    {
+    for (unlisted, expected) in [
+        (Unlisted::Keep, ForwardOutcome::Translated),
+        (Unlisted::Reset, ForwardOutcome::Refused(DropReason::BackendGone)),
+    ] {
         let options = FrontendOptions { unlisted, ..FrontendOptions::default() };
         let mut host = Host::new(&TWO[..1], &options);
         let backend = host.connect(1000);
@@ -27,7 +28,7 @@ fn client_is_masked_where_the_kernel_would_drop_its_packet_or_bypass_the_answer(
         let node = Node { pods: vec![prefix("10.42.1.0/24")], addresses: vec![ip("192.0.2.1")] };
         host.world.tables.policy = host.world.tables.policy.clone().with_node(Some(node));
         let mut syn = segment(client, 1000, VIP, 80, SYN, 1000, 0, 0);
-        assert_eq!(host.forward(&mut syn), Way::Translated);
+        assert_eq!(host.forward(&mut syn), ForwardOutcome::Translated);
         let (seen, backend) = ends(&syn);
         assert_eq!(host.translator.vip_of(protocol::TCP, seen, backend, host.world.now), Some(at("10.96.0.1:80")));
         seen.ip().to_string()
@@ -56,11 +57,11 @@ fn node_with(clients: Clients, address: &str, backends: &[&str]) -> Host {
 }
 
 /// The source address and the destination that a client's SYN gets.
-fn translated(host: &mut Host, client: &str) -> Result<(IpAddr, SocketAddr), Way> {
+fn translated(host: &mut Host, client: &str) -> Result<(IpAddr, SocketAddr), ForwardOutcome> {
     let mut syn = segment(client, 1000, VIP, 80, SYN, 1000, 0, 0);
-    let way = host.forward(&mut syn);
+    let outcome = host.forward(&mut syn);
     let (seen, backend) = ends(&syn);
-    if way == Way::Translated { Ok((seen.ip(), backend)) } else { Err(way) }
+    if outcome == ForwardOutcome::Translated { Ok((seen.ip(), backend)) } else { Err(outcome) }
 }
 
 #[test]
@@ -76,7 +77,7 @@ fn each_kind_of_client_gets_its_own_backends() {
 fn masked_client_from_outside_gets_its_answers() {
     let mut host = node_with(Clients::OutsideMasked, VIP, &TWO[1..]);
     let mut syn = segment(OUTSIDE, 1000, VIP, 80, SYN, 1000, 0, 0);
-    assert_eq!(host.forward(&mut syn), Way::Translated);
+    assert_eq!(host.forward(&mut syn), ForwardOutcome::Translated);
     let (seen, backend) = ends(&syn);
     assert_eq!((seen.ip(), backend), (ip(GATEWAY), at(TWO[1])));
     let mut answer = segment(&backend.ip().to_string(), backend.port(), GATEWAY, seen.port(), SYN | ACK, 5000, 1001, 0);
@@ -86,11 +87,11 @@ fn masked_client_from_outside_gets_its_answers() {
 
 #[test]
 fn outside_gets_nothing_but_what_is_meant_for_it() {
-    let spoofed = Err(Way::Dropped(DropReason::SpoofedSource));
+    let spoofed = Err(ForwardOutcome::Dropped(DropReason::SpoofedSource));
     assert_eq!(translated(&mut node_with(Clients::Gateway, VIP, &TWO[1..]), OUTSIDE), spoofed);
     assert_eq!(translated(&mut node_with(Clients::Outside, VIP, &[OWN_POD]), "10.42.2.7"), spoofed);
     let without_endpoint = translated(&mut node_with(Clients::Outside, VIP, &[]), OUTSIDE);
-    assert_eq!(without_endpoint, Err(Way::Dropped(DropReason::NoBackend)));
+    assert_eq!(without_endpoint, Err(ForwardOutcome::Dropped(DropReason::NoBackend)));
 }
 
 #[test]
@@ -99,19 +100,20 @@ fn external_address_is_translated_at_the_ports_of_its_service_alone() {
     let sent_to = |source_port, port, flags| {
         let mut packet = segment(CLIENT, source_port, "203.0.113.1", port, flags, 1000, 0, 0);
         let headers = Headers::parse(&packet).unwrap();
-        let way = host.translator.direct(host.scene(), &headers, &mut packet, Sums::Complete, host.world.now);
-        (way, ends(&packet).1)
+        let outcome = host.translator.direct(host.scene(), &headers, &mut packet, Sums::Complete, host.world.now);
+        (outcome, ends(&packet).1)
     };
-    assert_eq!([sent_to(1000, 80, SYN), sent_to(1000, 80, ACK)], [(Way::Translated, at(TWO[1])); 2]);
-    assert_eq!(sent_to(1000, 22, SYN), (Way::Direct, at("203.0.113.1:22")));
-    assert_eq!(sent_to(1001, 80, ACK), (Way::Direct, at("203.0.113.1:80")), "it began before the Service");
+    assert_eq!([sent_to(1000, 80, SYN), sent_to(1000, 80, ACK)], [(ForwardOutcome::Translated, at(TWO[1])); 2]);
+    assert_eq!(sent_to(1000, 22, SYN), (ForwardOutcome::Direct, at("203.0.113.1:22")));
+    assert_eq!(sent_to(1001, 80, ACK), (ForwardOutcome::Direct, at("203.0.113.1:80")), "it began before the Service");
 }
 
 #[test]
 fn pod_outside_the_source_ranges_is_dropped_and_does_not_leave_as_its_node() {
-    for (range, expected) in
-        [("10.42.0.0/16", Way::Translated), ("192.0.2.0/24", Way::Dropped(DropReason::SourceRange))]
-    {
+    for (range, expected) in [
+        ("10.42.0.0/16", ForwardOutcome::Translated),
+        ("192.0.2.0/24", ForwardOutcome::Dropped(DropReason::SourceRange)),
+    ] {
         let mut host = node_with(Clients::InsideAtExternalAddress, "203.0.113.1", &TWO[1..]);
         let open = host.services.find(at("203.0.113.1:80"), protocol::TCP).unwrap();
         let guarded = open.variant(open.vip, open.clients, |_| true, Arc::clone(&open.state));
@@ -124,11 +126,11 @@ fn pod_outside_the_source_ranges_is_dropped_and_does_not_leave_as_its_node() {
 }
 
 /// An outside client connects to a pod of this node and is answered. It then sends an ACK with this number; the right one is 5001.
-fn handshake(host: &mut Host, client: &str, ack: u32) -> Way {
-    let way = host.forward(&mut segment(client, 1000, VIP, 80, SYN, 1000, 0, 0));
+fn handshake(host: &mut Host, client: &str, ack: u32) -> ForwardOutcome {
+    let outcome = host.forward(&mut segment(client, 1000, VIP, 80, SYN, 1000, 0, 0));
     host.backward(&mut segment("10.42.1.9", 8080, client, 1000, SYN | ACK, 5000, 1001, 0));
     host.forward(&mut segment(client, 1000, VIP, 80, ACK, 1001, ack, 0));
-    way
+    outcome
 }
 
 #[test]
@@ -138,14 +140,14 @@ fn flood_from_forged_addresses_locks_nobody_out() {
     handshake(&mut host, OUTSIDE, 5001);
     for number in 0..5000 {
         let forged = format!("198.18.{}.{}", number / 256, number % 256);
-        assert_eq!(handshake(&mut host, &forged, 999_999), Way::Translated);
+        assert_eq!(handshake(&mut host, &forged, 999_999), ForwardOutcome::Translated);
     }
     assert_eq!(host.translator.len(), 800);
     assert_eq!(host.translator.save(host.world.now).len(), 1, "only the real connection is saved");
     host.advance(Duration::from_secs(61));
     host.translator.expire(host.world.now);
     assert_eq!(host.translator.len(), 1);
-    assert_eq!(host.forward(&mut segment(OUTSIDE, 1000, VIP, 80, ACK, 1001, 5001, 9)), Way::Translated);
+    assert_eq!(host.forward(&mut segment(OUTSIDE, 1000, VIP, 80, ACK, 1001, 5001, 9)), ForwardOutcome::Translated);
 }
 
 #[test]
@@ -155,6 +157,6 @@ fn outside_clients_leave_half_of_the_table_to_pods() {
     for number in 0..5000 {
         handshake(&mut host, &format!("198.18.{}.{}", number / 256, number % 256), 5001);
     }
-    assert_eq!(handshake(&mut host, OUTSIDE, 5001), Way::Dropped(DropReason::ServiceFlowsFull));
+    assert_eq!(handshake(&mut host, OUTSIDE, 5001), ForwardOutcome::Dropped(DropReason::ServiceFlowsFull));
     assert_eq!(translated(&mut host, CLIENT), Ok((ip(CLIENT), at(TWO[0]))));
 }

@@ -107,7 +107,7 @@ impl Host {
             let (headers, now) = (Headers::parse(bytes).unwrap(), self.world.now);
             let translate = if self.services.is_virtual(dst.ip()) { Translator::forward } else { Translator::direct };
             match translate(&self.translator, self.scene(), &headers, bytes, Sums::Complete, now) {
-                Way::Refused(reason) | Way::Dropped(reason) => return Fate::Lost(reason),
+                ForwardOutcome::Refused(reason) | ForwardOutcome::Dropped(reason) => return Fate::Lost(reason),
                 _ => self.world.out(bytes),
             }
         };

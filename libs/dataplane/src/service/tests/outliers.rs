@@ -16,7 +16,7 @@ fn spread(host: &mut Host, client: &str, ports: Range<u16>, refusing: &[&str]) -
     let mut counts = [0; 2];
     for port in ports {
         let mut syn = segment(client, port, VIP, 80, SYN, 1000, 0, 0);
-        assert_eq!(host.forward(&mut syn), Way::Translated);
+        assert_eq!(host.forward(&mut syn), ForwardOutcome::Translated);
         let backend = ends(&syn).1;
         assert!(matches!(host.world.out(&mut syn), Verdict::Forward(_)));
         let place = TWO.iter().position(|it| at(it) == backend).expect("one of the backends");

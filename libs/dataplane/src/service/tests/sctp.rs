@@ -12,10 +12,10 @@ fn host() -> Host {
 }
 
 /// The pod sends a chunk with the tag 11, or an INIT; the backend that gets it.
-fn send(host: &mut Host, chunk: u8) -> Result<String, Way> {
+fn send(host: &mut Host, chunk: u8) -> Result<String, ForwardOutcome> {
     let mut packet = sctp(POD, SERVICE, chunk, if chunk == Sctp::INIT { 0 } else { 11 });
-    let way = host.forward(&mut packet);
-    if way == Way::Translated { Ok(ends(&packet).1.to_string()) } else { Err(way) }
+    let outcome = host.forward(&mut packet);
+    if outcome == ForwardOutcome::Translated { Ok(ends(&packet).1.to_string()) } else { Err(outcome) }
 }
 
 fn answer(host: &mut Host, backend: &str, chunk: u8) {
@@ -44,7 +44,7 @@ fn idle_association_keeps_its_backend_and_half_a_handshake_does_not() {
     let backend = send(&mut host, Sctp::INIT).unwrap();
     answer(&mut host, &backend, Sctp::INIT_ACK);
     host.advance(Duration::from_secs(61));
-    assert_eq!(send(&mut host, Sctp::COOKIE_ECHO), Err(Way::Refused(DropReason::SctpNoFlow)));
+    assert_eq!(send(&mut host, Sctp::COOKIE_ECHO), Err(ForwardOutcome::Refused(DropReason::SctpNoFlow)));
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn client_that_restarts_on_the_same_port_keeps_only_a_backend_that_still_serves(
 fn pod_that_is_its_own_backend_is_masked() {
     let mut host = Host::new(&["10.42.1.5:9000"], &FrontendOptions::default());
     let mut init = sctp(POD, SERVICE, Sctp::INIT, 0);
-    assert_eq!(host.forward(&mut init), Way::Translated);
+    assert_eq!(host.forward(&mut init), ForwardOutcome::Translated);
     let (mask, backend) = ends(&init);
     assert_eq!(mask.ip(), ip(MASK));
     let mut answer = sctp(&backend.to_string(), &mask.to_string(), Sctp::INIT_ACK, 22);
@@ -132,10 +132,13 @@ fn first_fragment_waits_for_the_last_and_gets_the_right_checksum() {
     let backend = associate(&mut host);
     let [mut first, mut last] = fragments(&sctp(POD, SERVICE, Sctp::DATA, 11));
     let headers = Headers::parse(&last).unwrap();
-    assert_eq!([host.forward(&mut first), host.forward(&mut last)], [Way::Pending, Way::Translated]);
+    assert_eq!(
+        [host.forward(&mut first), host.forward(&mut last)],
+        [ForwardOutcome::Pending, ForwardOutcome::Translated]
+    );
     let mut first = host.translator.take_first_fragment(&headers).unwrap();
     assert_eq!(host.translator.take_first_fragment(&headers), None);
-    assert_eq!(host.forward(&mut first), Way::Translated);
+    assert_eq!(host.forward(&mut first), ForwardOutcome::Translated);
     assert_eq!([first.into_vec(), last], fragments(&sctp(POD, &backend, Sctp::DATA, 11)));
 
     let [mut first, mut last] = fragments(&sctp(&backend, POD, Sctp::DATA, 22));
@@ -156,9 +159,9 @@ fn flood_of_first_fragments_is_bounded_and_forgotten() {
         first[2..6].copy_from_slice(&[60_020u16.to_be_bytes(), id.to_be_bytes()].concat());
         host.forward(&mut first)
     };
-    assert_eq!((0..100).filter(|id| first(&mut host, *id) == Way::Pending).count(), 69);
-    assert_eq!(first(&mut host, 100), Way::Dropped(DropReason::FragmentLimit));
+    assert_eq!((0..100).filter(|id| first(&mut host, *id) == ForwardOutcome::Pending).count(), 69);
+    assert_eq!(first(&mut host, 100), ForwardOutcome::Dropped(DropReason::FragmentLimit));
     host.advance(Duration::from_secs(6));
     host.translator.expire(host.world.now);
-    assert_eq!(first(&mut host, 101), Way::Pending);
+    assert_eq!(first(&mut host, 101), ForwardOutcome::Pending);
 }

@@ -21,7 +21,7 @@ fn open_connection_outlives_two_kills_and_one_that_has_ended_does_not() {
     for _ in 0..2 {
         let (mut later, count) = start();
         let mut data = segment(CLIENT, 1001, VIP, 80, ACK, 1001, 5001, 10);
-        assert_eq!((count, later.forward(&mut data)), (1, Way::Translated));
+        assert_eq!((count, later.forward(&mut data)), (1, ForwardOutcome::Translated));
         assert_eq!(ends(&data).1, open);
     }
 }
@@ -31,7 +31,7 @@ fn mask_avoids_a_connection_that_only_the_filter_tracks() {
     let start = || Host::new(&["10.42.1.5:8080"], &FrontendOptions::default());
     let mask = |host: &mut Host| {
         let mut syn = segment(CLIENT, 1000, VIP, 80, SYN, 1000, 0, 0);
-        assert_eq!(host.forward(&mut syn), Way::Translated);
+        assert_eq!(host.forward(&mut syn), ForwardOutcome::Translated);
         ends(&syn).0
     };
     let first = mask(&mut start());
@@ -58,6 +58,6 @@ fn connection_that_was_given_another_port_goes_on_after_a_restart() {
     assert_eq!(later.translator.restore(&saved, later.world.now), 2);
     let mut data = segment(CLIENT, 1000, "10.42.2.5", 8080, ACK, 1001, 5001, 10);
     let headers = Headers::parse(&data).unwrap();
-    let way = later.translator.direct(later.scene(), &headers, &mut data, Sums::Complete, later.world.now);
-    assert_eq!((way, ends(&data)), (Way::Translated, (shown, backend)));
+    let outcome = later.translator.direct(later.scene(), &headers, &mut data, Sums::Complete, later.world.now);
+    assert_eq!((outcome, ends(&data)), (ForwardOutcome::Translated, (shown, backend)));
 }

@@ -15,7 +15,7 @@ use super::super::echoes::EchoKey;
 use super::super::flows::{Flow, NatKey, Phase};
 use super::super::opening::{self, Now};
 use super::super::progress::note_client;
-use super::{Back, Translator, Way, forward_ends, opens};
+use super::{Back, ForwardOutcome, Translator, forward_ends, opens};
 use crate::reason::DropReason;
 
 /// The protocol and type of echo requests and replies (RFC 792, RFC 4443).
@@ -32,20 +32,20 @@ impl Translator {
         packet: &mut [u8],
         sums: Sums,
         now: Instant,
-    ) -> Way {
+    ) -> ForwardOutcome {
         if !opens(headers) && self.detours.load(Ordering::Relaxed) == 0 {
-            return Way::Direct;
+            return ForwardOutcome::Direct;
         }
         let is_linked = || scene.services.linked_with(headers.src).is_some();
         let Some((src_port, dst_port)) = headers.ports() else {
             return if is_linked() {
                 self.detour_without_ports(scene, headers, packet, self.now_ms(now))
             } else {
-                Way::Direct
+                ForwardOutcome::Direct
             };
         };
         if self.is_empty() && !is_linked() {
-            return Way::Direct;
+            return ForwardOutcome::Direct;
         }
 
         let key = NatKey {
@@ -56,8 +56,8 @@ impl Translator {
         let (now_ms, now) = self.both(now);
         match self.detour_ends(scene, headers, &key, now) {
             Ok(Some(ends)) => self.change(headers, packet, &ends, sums, now_ms),
-            Ok(None) => Way::Direct,
-            Err(reason) => Way::Dropped(reason),
+            Ok(None) => ForwardOutcome::Direct,
+            Err(reason) => ForwardOutcome::Dropped(reason),
         }
     }
 
@@ -106,12 +106,18 @@ impl Translator {
 
     /// Translates a later fragment, an ICMP error or a ping from a container with several links.
     #[cold]
-    fn detour_without_ports(&self, scene: Scene<'_>, headers: &Headers, packet: &mut [u8], now_ms: u64) -> Way {
+    fn detour_without_ports(
+        &self,
+        scene: Scene<'_>,
+        headers: &Headers,
+        packet: &mut [u8],
+        now_ms: u64,
+    ) -> ForwardOutcome {
         let sibling = scene.sibling_towards(headers.protocol, (headers.src, 0).into(), (headers.dst, 0).into());
         let is_translated = match (headers.transport, sibling) {
             _ if headers.is_later_fragment() => self.later_fragment(headers, packet, now_ms),
             (Transport::Icmp(icmp), Some(_)) if icmp.is_error => {
-                self.forward_error(headers, packet, now_ms) == Way::Translated
+                self.forward_error(headers, packet, now_ms) == ForwardOutcome::Translated
             }
             (Transport::Icmp(Icmp { kind, id: Some(id), .. }), Some(shown))
                 if ECHO_REQUESTS.contains(&(headers.protocol, kind)) =>
@@ -124,7 +130,7 @@ impl Translator {
             }
             _ => false,
         };
-        if is_translated { Way::Translated } else { Way::Direct }
+        if is_translated { ForwardOutcome::Translated } else { ForwardOutcome::Direct }
     }
 
     /// Gives the reply to such a ping the address that the container has sent it from.

@@ -10,7 +10,7 @@
 //! | server | to the proxy | client → instance | ticket → proxy | after the filter |
 //! | server | from the proxy | proxy → ticket | client → instance | after the filter |
 //!
-//! Replies take the reverse way. Flows that are translated after the filter are called *inward*.
+//! Replies take the reverse path. Flows that are translated after the filter are called *inward*.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use super::super::opening::{self, Now};
 use super::super::progress::{note_backend, note_client};
 use super::super::table::Frontend;
 use super::super::tickets::{Leg, Ticket};
-use super::{Back, Translator, Way, forward_ends, opens, quoted_ends};
+use super::{Back, ForwardOutcome, Translator, forward_ends, opens, quoted_ends};
 use crate::policy::{Inspection, Tuple};
 use crate::reason::DropReason;
 
@@ -58,15 +58,17 @@ impl Translator {
         packet: &mut [u8],
         sums: Sums,
         now: Instant,
-    ) -> Way {
+    ) -> ForwardOutcome {
         let is_from_proxy = scene.services.mesh().is_some_and(|mesh| mesh.proxies.contains(&headers.src));
-        let Some(tcp) = headers.tcp().filter(|_| is_from_proxy) else { return Way::Dropped(DropReason::NoTicket) };
+        let Some(tcp) = headers.tcp().filter(|_| is_from_proxy) else {
+            return ForwardOutcome::Dropped(DropReason::NoTicket);
+        };
         match (Side::of(headers.dst), tcp.src_port == PROXY_PORT) {
             (Some(Side::Client), false) => self.translate(scene, headers, packet, sums, now),
             (Some(Side::Server), true) => {
-                self.inward_reply(headers, packet, sums, now).unwrap_or(Way::Refused(DropReason::NoTicket))
+                self.inward_reply(headers, packet, sums, now).unwrap_or(ForwardOutcome::Refused(DropReason::NoTicket))
             }
-            _ => Way::Direct,
+            _ => ForwardOutcome::Direct,
         }
     }
 
@@ -91,7 +93,7 @@ impl Translator {
         self.add_leg(scene, Flow::unlisted(key, instance, mask, now.at), Leg::FromProxy(client), now)
     }
 
-    /// Leads a new connection to a service to the proxy, if that is the way for it now.
+    /// Leads a new connection to a service to the proxy, if that is its path now.
     ///
     /// A client that no instance admits must not get a connection from the proxy either, and only the instance's host knows all rules.
     /// So the first SYN goes to an instance as usual, and [`Self::turn_to_proxy`] follows its answer.
@@ -101,13 +103,15 @@ impl Translator {
         frontend: &Frontend,
         key: &NatKey,
         now: Now,
-    ) -> Option<Result<Ends, Way>> {
+    ) -> Option<Result<Ends, ForwardOutcome>> {
         let mesh = opening::mesh_for(scene, frontend, key)?;
         let Some(proxy) = mesh.proxy_for(key.src.ip()) else {
-            return Some(Err(if mesh.is_starting { Way::Dropped } else { Way::Refused }(DropReason::MeshDown)));
+            return Some(Err(if mesh.is_starting { ForwardOutcome::Dropped } else { ForwardOutcome::Refused }(
+                DropReason::MeshDown,
+            )));
         };
         let Some(ticket) = self.issue(Side::Client, key) else {
-            return Some(Err(Way::Dropped(DropReason::ServiceFlowsFull)));
+            return Some(Err(ForwardOutcome::Dropped(DropReason::ServiceFlowsFull)));
         };
         let has_instance = frontend.awaits_backend || frontend.backends().iter().any(|it| it.share() > 0);
         let needs_admission = has_instance || scene.tables.spoke(key.src.ip()).is_some();
@@ -119,8 +123,10 @@ impl Translator {
             self.add_leg(scene, flow, Leg::ToProxy(ticket), now)
         });
         Some(opened.map_err(|reason| match (reason, frontend.limits.over) {
-            (DropReason::ServiceLimit, Over::Drop) | (DropReason::ServiceFlowsFull, _) => Way::Dropped(reason),
-            _ => Way::Refused(reason),
+            (DropReason::ServiceLimit, Over::Drop) | (DropReason::ServiceFlowsFull, _) => {
+                ForwardOutcome::Dropped(reason)
+            }
+            _ => ForwardOutcome::Refused(reason),
         }))
     }
 
@@ -277,7 +283,13 @@ impl Translator {
     }
 
     /// Translates a reply of an inward flow, before the filter sees it. `None` if it is no such reply.
-    pub(super) fn inward_reply(&self, headers: &Headers, packet: &mut [u8], sums: Sums, now: Instant) -> Option<Way> {
+    pub(super) fn inward_reply(
+        &self,
+        headers: &Headers,
+        packet: &mut [u8],
+        sums: Sums,
+        now: Instant,
+    ) -> Option<ForwardOutcome> {
         let ((now_ms, now), tcp) = (self.both(now), headers.tcp()?);
         let key = key_of(headers, (tcp.src_port, tcp.dst_port));
         let mut shard = self.flows.shard(key.dst);
@@ -301,7 +313,7 @@ impl Translator {
             let key = NatKey { protocol: protocol::TCP, src: dst, dst: src };
             self.flows.shard(dst).find(&key, now_ms).is_some_and(|(_, flow)| flow.is_inward() && flow.client == dst)
         });
-        let is_translated = is_inward && self.forward_error(headers, packet, now_ms) == Way::Translated;
+        let is_translated = is_inward && self.forward_error(headers, packet, now_ms) == ForwardOutcome::Translated;
         if is_translated { Back::Translated } else { Back::Direct }
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use overlay_control::api::{PublishedPort, WayKind};
+use overlay_control::api::{EntryPointKind, PublishedPort};
 use overlay_dataplane::Opening;
 use overlay_definitions::stored::StoredText;
 use overlay_routing::ownership::Owner;
@@ -50,7 +50,8 @@ pub(super) fn collect(cluster: &Cluster<'_>) -> Vec<HostedPort> {
 
 /// The instances that see the addresses of a public address's clients.
 pub(super) fn exposed(ports: &[HostedPort]) -> Vec<Opening> {
-    let unmasked = ports.iter().map(|it| &it.port).filter(|port| port.kind == WayKind::Public && port.mask.is_none());
+    let unmasked =
+        ports.iter().map(|it| &it.port).filter(|port| port.kind == EntryPointKind::Public && port.mask.is_none());
     unmasked.flat_map(|port| port.targets.iter().map(|to| (port.protocol, to.ip(), to.port()))).collect()
 }
 
@@ -58,7 +59,7 @@ fn published(port: &PublishedPort, host: &Host<'_>) -> ForwardedPort {
     let target = port.target.ip();
     let is_near = host.prefixes.iter().any(|prefix| prefix.contains(target));
     ForwardedPort {
-        kind: WayKind::Port,
+        kind: EntryPointKind::Port,
         at: SocketAddr::new(port.host_ip.unwrap_or(everywhere(target).addr()), port.host_port),
         protocol: port.protocol.number(),
         label: String::new(),
@@ -83,7 +84,8 @@ fn public_ports(cluster: &Cluster<'_>, name: &str, public: &Public) -> Vec<Hoste
         let mut add = |number, protocol, targets| {
             let at = SocketAddr::new(*address, number);
             let (label, key) = (name.to_owned(), "`public`".to_owned());
-            let port = ForwardedPort { kind: WayKind::Public, at, protocol, label, targets, sources: None, mask, key };
+            let port =
+                ForwardedPort { kind: EntryPointKind::Public, at, protocol, label, targets, sources: None, mask, key };
             let outage = announcer.is_none().then(|| "no host announces it".to_owned());
             ports.push(HostedPort { port, host, shown_hosts: announcer.into_iter().cloned().collect(), outage });
         };
@@ -134,12 +136,12 @@ fn service_in(cluster: &Cluster<'_>, name: &str) -> Service {
 
 impl HostedPort {
     /// What tells it from every other port, in any state of the cluster.
-    pub(crate) fn identity(&self) -> (WayKind, SocketAddr, u8, Option<Owner>) {
+    pub(crate) fn identity(&self) -> (EntryPointKind, SocketAddr, u8, Option<Owner>) {
         (
             self.port.kind,
             self.port.at,
             self.port.protocol,
-            Some(self.host).filter(|_| self.port.kind != WayKind::Public),
+            Some(self.host).filter(|_| self.port.kind != EntryPointKind::Public),
         )
     }
 }

@@ -4,8 +4,8 @@ use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use overlay_control::api::{ExposedWay, SiteDetail};
-use overlay_definitions::exposure::{NameScope, site_ways};
+use overlay_control::api::{EntryPoint, SiteDetail};
+use overlay_definitions::exposure::{NameScope, site_entry_points};
 use overlay_routes::{Rule, Site};
 
 use crate::sites::Plan;
@@ -29,22 +29,24 @@ impl ServedSite {
     }
 
     /// Each rule with its row.
-    pub(crate) fn ways(&self) -> Vec<(&Rule, ExposedWay)> {
+    pub(crate) fn entry_points(&self) -> Vec<(&Rule, EntryPoint)> {
         let Some(site) = self.site() else { return Vec::new() };
         let scope = if self.detail.is_inner { NameScope::Inner } else { NameScope::Outer };
-        let mut ways = site_ways(&self.detail.info.name, site, scope);
+        let mut entry_points = site_entry_points(&self.detail.info.name, site, scope);
 
         let origins = self.detail.origins.iter().map(Some).chain(std::iter::repeat(None));
-        for (way, origin) in ways.iter_mut().zip(origins) {
+        for (entry_point, origin) in entry_points.iter_mut().zip(origins) {
             let sets = origin.iter().flat_map(|origin| &origin.settings).map(|set| format!("settings {set}"));
-            way.decided_by.extend(sets.chain(origin.and_then(|origin| origin.closed.clone())));
+            entry_point.decided_by.extend(sets.chain(origin.and_then(|origin| origin.closed.clone())));
             match &self.detail.info.claimed_under {
-                Some(delegation) => way.decided_by.push(format!("a label under {delegation}")),
-                None if way.decided_by.is_empty() => way.decided_by.push("the site has no guard".to_owned()),
+                Some(delegation) => entry_point.decided_by.push(format!("a label under {delegation}")),
+                None if entry_point.decided_by.is_empty() => {
+                    entry_point.decided_by.push("the site has no guard".to_owned())
+                }
                 None => {}
             }
         }
-        site.rules.iter().zip(ways).collect()
+        site.rules.iter().zip(entry_points).collect()
     }
 
     /// The instances that a rule leads to.

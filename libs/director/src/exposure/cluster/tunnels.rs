@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use overlay_control::api::WayKind;
+use overlay_control::api::EntryPointKind;
 use overlay_routing::ownership::Owner;
 use overlay_wire::Prefix;
 
@@ -15,7 +15,7 @@ use crate::host_addresses;
 /// Addresses that send into the cluster through one host.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Tunnel {
-    pub(crate) kind: WayKind,
+    pub(crate) kind: EntryPointKind,
     pub(crate) name: String,
     pub(crate) prefix: Prefix,
     pub(crate) host: Owner,
@@ -47,7 +47,13 @@ impl Tunnel {
             tunnels.extend(device.addresses.iter().map(|address| Self {
                 key: Some(device.public_key),
                 networks: device.networks.clone(),
-                ..tunnel(WayKind::Device, name, Prefix::host(*address), cluster.owner_of(device.host), Role::Device)
+                ..tunnel(
+                    EntryPointKind::Device,
+                    name,
+                    Prefix::host(*address),
+                    cluster.owner_of(device.host),
+                    Role::Device,
+                )
             }));
         }
 
@@ -58,11 +64,13 @@ impl Tunnel {
             for (peer, prefix) in report.peers.iter().flat_map(|peer| peer.prefixes.iter().map(move |it| (peer, *it))) {
                 let is_announced = of_host.iter().any(|wider| !wider.is_default_route() && wider.covers(&prefix));
                 let role = if is_announced { Role::Spoke } else { Role::Foreign };
-                tunnels
-                    .push(Self { is_plain: peer.is_plain, ..tunnel(WayKind::Peer, &peer.name, prefix, owner, role) });
+                tunnels.push(Self {
+                    is_plain: peer.is_plain,
+                    ..tunnel(EntryPointKind::Peer, &peer.name, prefix, owner, role)
+                });
             }
 
-            let trusted = |name: &str, prefix| tunnel(WayKind::Network, name, prefix, owner, Role::Outside);
+            let trusted = |name: &str, prefix| tunnel(EntryPointKind::Network, name, prefix, owner, Role::Outside);
             tunnels.extend(report.trusted_sources.iter().map(|prefix| trusted("`trusted_sources`", *prefix)));
             for interface in &report.trusted_interfaces {
                 let families = host_addresses(cluster.hosts[&owner].prefixes).into_iter().map(everywhere);
@@ -72,7 +80,7 @@ impl Tunnel {
 
         for (prefix, owner) in announced {
             if !tunnels.iter().any(|it| it.role == Role::Spoke && it.prefix == prefix) {
-                tunnels.push(tunnel(WayKind::Network, &prefix_name(&prefix), prefix, owner, Role::Behind));
+                tunnels.push(tunnel(EntryPointKind::Network, &prefix_name(&prefix), prefix, owner, Role::Behind));
             }
         }
         tunnels

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_control::api::{ExposedWay, Openness, WayKind};
+use overlay_control::api::{EntryPoint, EntryPointKind, Openness};
 use overlay_dataplane::{DecidedBy, Grounds};
 use overlay_routing::ownership::Owner;
 use overlay_wire::Prefix;
@@ -15,7 +15,7 @@ use crate::exposure::report::ForwardedPort;
 
 impl HostedPort {
     /// Its row, without anything about clients.
-    fn way(&self, cluster: &Cluster<'_>) -> ExposedWay {
+    fn entry_point(&self, cluster: &Cluster<'_>) -> EntryPoint {
         let ForwardedPort { kind, at, protocol, label, targets, key, .. } = &self.port;
         let name = match at.port() {
             0 => at.ip().to_string(),
@@ -26,7 +26,7 @@ impl HostedPort {
             service => vec![service.to_owned()],
         };
         let hosts = self.shown_hosts.clone();
-        ExposedWay { kind: *kind, name, hosts, leads_to, decided_by: vec![key.clone()], ..ExposedWay::default() }
+        EntryPoint { kind: *kind, name, hosts, leads_to, decided_by: vec![key.clone()], ..EntryPoint::default() }
     }
 
     /// The flow that the filter sees for an outside client.
@@ -57,7 +57,7 @@ impl Cluster<'_> {
         if mask.is_none() && flow.to.role != Role::Container {
             return Verdict::unfiltered(true);
         }
-        let is_masked_port = *kind == WayKind::Port && mask.is_some();
+        let is_masked_port = *kind == EntryPointKind::Port && mask.is_some();
         self.refusal_of_sender(flow, client).filter(|_| is_masked_port).unwrap_or_else(|| self.judge(flow))
     }
 
@@ -76,7 +76,7 @@ impl Cluster<'_> {
         let judged = |flow: Flow| (flow, self.judge(flow));
 
         // A container's own host translates the address of a service. Networks are not kept apart there.
-        if kind != WayKind::Port {
+        if kind != EntryPointKind::Port {
             let (flow, mut verdict) = judged(direct);
             let is_confined =
                 self.judge(Flow { to: Place { address: at.ip(), host: None, role: Role::Outside }, ..direct });
@@ -129,42 +129,47 @@ impl Cluster<'_> {
 
 impl Survey<'_> {
     /// The ports of the hosts that have reported.
-    pub(crate) fn host_port_ways(&self) -> Vec<ExposedWay> {
-        self.port_ways(|port| port.kind != WayKind::Public)
+    pub(crate) fn host_port_entry_points(&self) -> Vec<EntryPoint> {
+        self.port_entry_points(|port| port.kind != EntryPointKind::Public)
     }
 
-    pub(crate) fn public_ways(&self) -> Vec<ExposedWay> {
-        self.port_ways(|port| port.kind == WayKind::Public)
+    pub(crate) fn public_entry_points(&self) -> Vec<EntryPoint> {
+        self.port_entry_points(|port| port.kind == EntryPointKind::Public)
     }
 
-    pub(crate) fn port_ways(&self, is_wanted: impl Fn(&ForwardedPort) -> bool) -> Vec<ExposedWay> {
+    pub(crate) fn port_entry_points(&self, is_wanted: impl Fn(&ForwardedPort) -> bool) -> Vec<EntryPoint> {
         let mut divisions = HashMap::new();
         let wanted = self.cluster.ports.iter().filter(|hosted| is_wanted(&hosted.port));
-        let ways = wanted.map(|hosted| self.port_way(hosted, &mut divisions));
-        ways.filter(|way| self.baseline.is_none() || way.openness != Openness::Nobody).collect()
+        let entry_points = wanted.map(|hosted| self.port_entry_point(hosted, &mut divisions));
+        entry_points.filter(|entry_point| self.baseline.is_none() || entry_point.openness != Openness::Nobody).collect()
     }
 
     /// `divisions` keeps the ranges of clients for each list of prefixes, which most ports share.
-    fn port_way(&self, hosted: &HostedPort, divisions: &mut HashMap<Vec<Prefix>, Vec<AddressRange>>) -> ExposedWay {
+    fn port_entry_point(
+        &self,
+        hosted: &HostedPort,
+        divisions: &mut HashMap<Vec<Prefix>, Vec<AddressRange>>,
+    ) -> EntryPoint {
         let (cluster, port) = (self.cluster, &hosted.port);
-        let mut way = hosted.way(cluster);
-        let closed = |way, who: &str| ExposedWay { openness: Openness::Nobody, who: who.to_owned(), ..way };
+        let mut entry_point = hosted.entry_point(cluster);
+        let closed =
+            |entry_point, who: &str| EntryPoint { openness: Openness::Nobody, who: who.to_owned(), ..entry_point };
 
         if port.at.ip().is_loopback() {
-            return closed(way, "only its host");
+            return closed(entry_point, "only its host");
         }
         if cluster.tables.in_pool(port.at.ip()) {
-            return closed(way, "only the overlay");
+            return closed(entry_point, "only the overlay");
         }
         match (self.baseline, &hosted.outage) {
-            (None, Some(outage)) => return closed(way, &format!("nobody: {outage}")),
-            (None, None) if port.targets.is_empty() => return closed(way, "nobody: it has no instance"),
+            (None, Some(outage)) => return closed(entry_point, &format!("nobody: {outage}")),
+            (None, None) if port.targets.is_empty() => return closed(entry_point, "nobody: it has no instance"),
             // It opens with its first instance, and no further change.
             (Some(baseline), _) if port.targets.is_empty() => {
                 let is_known =
                     |other: &HostedPort| other.identity() == hosted.identity() && other.port.label == port.label;
-                way.who = "anybody".to_owned();
-                return if baseline.ports.iter().any(is_known) { closed(way, "nobody") } else { way };
+                entry_point.who = "anybody".to_owned();
+                return if baseline.ports.iter().any(is_known) { closed(entry_point, "nobody") } else { entry_point };
             }
             _ => {}
         }
@@ -189,24 +194,24 @@ impl Survey<'_> {
                 .map(|target| (*target, self.verdict(|state| state.judge_port(hosted, client.sample, *target))));
             let (target, verdict) = best(judged, |(_, verdict)| verdict.is_open).expect("the port has a target");
 
-            way.limits_requests |= verdict.is_open && !verdict.checks.is_empty();
+            entry_point.limits_requests |= verdict.is_open && !verdict.checks.is_empty();
             is_open.push(verdict.is_open);
             let is_exception = client.parent.is_none_or(|wider| is_open[wider] != verdict.is_open);
             let is_usual =
                 verdict.is_open && verdict.checks.is_empty() && matches!(verdict.by, Some(DecidedBy::Default(_)));
             if is_exception && !is_usual && !deciders.contains(&verdict.by) {
                 deciders.push(verdict.by);
-                way.decided_by.extend(cluster.words(hosted.flow(cluster, client.sample, target), &verdict));
+                entry_point.decided_by.extend(cluster.words(hosted.flow(cluster, client.sample, target), &verdict));
             }
         }
-        (way.openness, way.who) = ranges::audience(clients, &is_open);
-        way
+        (entry_point.openness, entry_point.who) = ranges::audience(clients, &is_open);
+        entry_point
     }
 
     /// The ports that a source can use.
-    pub(crate) fn ports_from(&self, from: Place) -> Vec<ExposedWay> {
+    pub(crate) fn ports_from(&self, from: Place) -> Vec<EntryPoint> {
         let cluster = self.cluster;
-        let mut ways = Vec::new();
+        let mut entry_points = Vec::new();
 
         for hosted in &cluster.ports {
             let at = hosted.port.at.ip();
@@ -229,14 +234,14 @@ impl Survey<'_> {
             });
 
             let Some((flow, verdict)) = judged.into_iter().find(|(_, verdict)| verdict.is_open) else { continue };
-            let mut way = hosted.way(cluster);
-            way.limits_requests = !verdict.checks.is_empty();
+            let mut entry_point = hosted.entry_point(cluster);
+            entry_point.limits_requests = !verdict.checks.is_empty();
             if !matches!(verdict.by, Some(DecidedBy::Default(_))) {
-                way.decided_by.extend(cluster.words(flow, &verdict));
+                entry_point.decided_by.extend(cluster.words(flow, &verdict));
             }
-            ways.push(way);
+            entry_points.push(entry_point);
         }
-        ways
+        entry_points
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_control::api::{ExposedWay, Openness, WayKind};
+use overlay_control::api::{EntryPoint, EntryPointKind, Openness};
 use overlay_control::first_names;
 use overlay_dataplane::policy::gates::{FlowAge, LearnedNames};
 use overlay_dataplane::policy::{Lookup, SITE_PORTS, UNNAMED};
@@ -26,7 +26,7 @@ use crate::host_addresses;
 const DNS_PORT: u16 = 53;
 /// The most destinations that one row of a tunnel names.
 const MAX_DESTINATIONS: usize = 200;
-/// The grounds for ping and DNS at a host, which the list of all ways leaves out.
+/// The grounds for ping and DNS at a host, which the list of all entry points leaves out.
 const TRIVIAL: [Grounds; 2] = [Grounds::HostEcho, Grounds::DeviceHost];
 
 /// The traffic that one decision lets through to a destination.
@@ -42,31 +42,34 @@ struct Access {
 type Sampled = (Access, Flow, Verdict);
 
 impl Survey<'_> {
-    /// The ways of all devices, networks and foreign peers.
-    pub(crate) fn tunnel_ways(&self) -> Vec<ExposedWay> {
-        self.tunnel_ways_in(Detail::WayIn)
+    /// The entry points of all devices, networks and foreign peers.
+    pub(crate) fn tunnel_entry_points(&self) -> Vec<EntryPoint> {
+        self.tunnel_entry_points_in(Detail::EntryPoint)
     }
 
-    pub(crate) fn tunnel_ways_in(&self, detail: Detail) -> Vec<ExposedWay> {
-        let mut ways = Vec::new();
+    pub(crate) fn tunnel_entry_points_in(&self, detail: Detail) -> Vec<EntryPoint> {
+        let mut entry_points = Vec::new();
         for tunnel in self.cluster.tunnels() {
             // All that a new tunnel reaches is new, whatever the baseline would allow its address.
             match self.baseline.map(|baseline| baseline.tunnels().find(|other| other.is_same(tunnel))) {
-                Some(None) => ways.extend(Survey::of(self.cluster).ways_of(tunnel, &BTreeSet::new(), detail)),
-                Some(Some(before)) => ways.extend(self.ways_of(tunnel, &before.networks, detail)),
-                None => ways.extend(self.ways_of(tunnel, &BTreeSet::new(), detail)),
+                Some(None) => {
+                    entry_points.extend(Survey::of(self.cluster).entry_points_of(tunnel, &BTreeSet::new(), detail))
+                }
+                Some(Some(before)) => entry_points.extend(self.entry_points_of(tunnel, &before.networks, detail)),
+                None => entry_points.extend(self.entry_points_of(tunnel, &BTreeSet::new(), detail)),
             }
         }
 
         // A device has a row that leads nowhere only if none of its addresses leads anywhere.
-        let open =
-            BTreeSet::from_iter(ways.iter().filter(|it| it.openness != Openness::Nobody).map(|it| it.who.clone()));
-        ways.retain(|way| way.openness != Openness::Nobody || !open.contains(&way.who));
-        ways
+        let open = BTreeSet::from_iter(
+            entry_points.iter().filter(|it| it.openness != Openness::Nobody).map(|it| it.who.clone()),
+        );
+        entry_points.retain(|entry_point| entry_point.openness != Openness::Nobody || !open.contains(&entry_point.who));
+        entry_points
     }
 
     /// The rows of a tunnel. `known_networks` are those that a device has in the baseline too.
-    fn ways_of(&self, tunnel: &Tunnel, known_networks: &BTreeSet<String>, detail: Detail) -> Vec<ExposedWay> {
+    fn entry_points_of(&self, tunnel: &Tunnel, known_networks: &BTreeSet<String>, detail: Detail) -> Vec<EntryPoint> {
         let cluster = self.cluster;
         let cuts = self.filters().flat_map(|filter| {
             filter.rules().iter().filter_map(|rule| prefix_of(&rule.from)).chain(gate_blocks(filter))
@@ -76,78 +79,78 @@ impl Survey<'_> {
         excluded.extend(others);
         let ranges = divide(tunnel.prefix, cuts, &excluded);
 
-        let reached: Vec<Vec<ExposedWay>> =
-            ranges.iter().map(|range| self.direct_ways(tunnel.place(range.sample), detail)).collect();
+        let reached: Vec<Vec<EntryPoint>> =
+            ranges.iter().map(|range| self.direct_entry_points(tunnel.place(range.sample), detail)).collect();
         let is_like_parent = |at: usize| ranges[at].parent.is_some_and(|parent| reached[parent] == reached[at]);
 
-        let mut ways = Vec::new();
+        let mut entry_points = Vec::new();
         for (at, range) in ranges.iter().enumerate().filter(|(at, _)| !is_like_parent(*at)) {
             let mut own = reached[at].clone();
             // The network of a device may have no container yet.
             let containers = &cluster.containers().by_network;
             let empty = tunnel.networks.difference(known_networks).filter(|name| !containers.contains_key(*name));
-            own.extend(empty.filter(|_| detail == Detail::WayIn).map(|name| ExposedWay {
+            own.extend(empty.filter(|_| detail == Detail::EntryPoint).map(|name| EntryPoint {
                 leads_to: vec![format!("net:{name}")],
                 decided_by: vec![Grounds::DeviceNetwork.to_string()],
-                ..ExposedWay::default()
+                ..EntryPoint::default()
             }));
-            own.iter_mut().for_each(|way| way.openness = Openness::Restricted);
-            if own.is_empty() && self.baseline.is_none() && range.parent.is_none() && detail == Detail::WayIn {
+            own.iter_mut().for_each(|entry_point| entry_point.openness = Openness::Restricted);
+            if own.is_empty() && self.baseline.is_none() && range.parent.is_none() && detail == Detail::EntryPoint {
                 let leads_to = vec!["nothing".to_owned()];
-                own.push(ExposedWay { openness: Openness::Nobody, leads_to, ..ExposedWay::default() });
+                own.push(EntryPoint { openness: Openness::Nobody, leads_to, ..EntryPoint::default() });
             }
 
             let inner =
                 ranges.iter().enumerate().filter(|(inner, it)| it.parent == Some(at) && !is_like_parent(*inner));
             let exceptions: Vec<Prefix> = inner.map(|(_, it)| it.prefix).collect();
             let who = match tunnel.kind {
-                WayKind::Device => format!("device:{}", tunnel.name),
+                EntryPointKind::Device => format!("device:{}", tunnel.name),
                 _ if exceptions.is_empty() => prefix_name(&range.prefix),
                 _ => format!("{} except {}", prefix_name(&range.prefix), prefix_names(&exceptions)),
             };
             let hosts = Vec::from_iter(cluster.hosts.get(&tunnel.host).map(|host| host.name.to_owned()));
-            ways.extend(own.into_iter().map(|way| ExposedWay {
+            entry_points.extend(own.into_iter().map(|entry_point| EntryPoint {
                 kind: tunnel.kind,
                 name: tunnel.name.clone(),
                 hosts: hosts.clone(),
                 who: who.clone(),
-                ..way
+                ..entry_point
             }));
         }
-        ways
+        entry_points
     }
 
     /// All that some addresses can reach. Those with the same result share a row.
-    pub(crate) fn ways_from(&self, sources: &[IpAddr]) -> Vec<ExposedWay> {
-        let mut users: BTreeMap<ExposedWay, BTreeSet<String>> = BTreeMap::new();
+    pub(crate) fn entry_points_from(&self, sources: &[IpAddr]) -> Vec<EntryPoint> {
+        let mut users: BTreeMap<EntryPoint, BTreeSet<String>> = BTreeMap::new();
         for address in sources {
             let from = self.cluster.place(*address);
-            let mut ways = self.direct_ways(from, Detail::Everything);
+            let mut entry_points = self.direct_entry_points(from, Detail::Everything);
             if from.role == Role::Container {
-                ways.extend(self.own_servers(from));
-                ways.extend(self.instances_from(from));
-                ways.extend(self.range_ways(from, everywhere(*address), Role::Outside, None));
-                ways.extend(self.domain_ways(from));
+                entry_points.extend(self.own_servers(from));
+                entry_points.extend(self.instances_from(from));
+                entry_points.extend(self.range_entry_points(from, everywhere(*address), Role::Outside, None));
+                entry_points.extend(self.domain_entry_points(from));
             }
-            ways.extend(self.ports_from(from));
+            entry_points.extend(self.ports_from(from));
 
-            for mut way in ways {
-                way.openness = way.openness.max(Openness::Restricted);
-                users.entry(way).or_default().insert(self.cluster.name_at(*address));
+            for mut entry_point in entry_points {
+                entry_point.openness = entry_point.openness.max(Openness::Restricted);
+                users.entry(entry_point).or_default().insert(self.cluster.name_at(*address));
             }
         }
 
-        let ways = users.into_iter().map(|(way, users)| {
+        let entry_points = users.into_iter().map(|(entry_point, users)| {
             let who = first_names(users);
-            let name = if way.kind == WayKind::Direct { who.clone() } else { way.name.clone() };
-            let who = if way.openness == Openness::Nobody { format!("not {who}") } else { who };
-            ExposedWay { name, who, ..way }
+            let name = if entry_point.kind == EntryPointKind::Direct { who.clone() } else { entry_point.name.clone() };
+            let who = if entry_point.openness == Openness::Nobody { format!("not {who}") } else { who };
+            EntryPoint { name, who, ..entry_point }
         });
-        ExposedWay::joined(ways)
+        EntryPoint::joined(entry_points)
     }
 
     /// The containers, hosts, devices, networks and sites that a source reaches through the overlay.
-    fn direct_ways(&self, from: Place, detail: Detail) -> Vec<ExposedWay> {
+    fn direct_entry_points(&self, from: Place, detail: Detail) -> Vec<EntryPoint> {
         let cluster = self.cluster;
         let containers = cluster.containers();
         let of_gates = TrafficCuts::of_gates(&cluster.tables.policy);
@@ -164,7 +167,7 @@ impl Survey<'_> {
             }
             for (access, flow, verdict) in self.access(from, *to, of_gates.clone(), |state, flow| state.judge(flow)) {
                 let is_wanted = match detail {
-                    Detail::WayIn => !verdict.has_grounds(&TRIVIAL),
+                    Detail::EntryPoint => !verdict.has_grounds(&TRIVIAL),
                     Detail::OwnContainers => matches!(verdict.by, Some(DecidedBy::Rule(_))),
                     Detail::Everything => true,
                 };
@@ -177,22 +180,22 @@ impl Survey<'_> {
             }
         }
 
-        let mut ways = Vec::new();
+        let mut entry_points = Vec::new();
         for (access, (words, members)) in groups {
             let names = self.destination_names(from, &places, members, &access, detail);
-            ways.push(way(&access, names, words));
+            entry_points.push(entry_point(&access, names, words));
         }
         if detail != Detail::OwnContainers {
             for tunnel in cluster.tunnels().filter(|it| matches!(it.role, Role::Behind | Role::Spoke | Role::Foreign)) {
                 // A default route is the outside.
                 if !tunnel.prefix.is_default_route() && !tunnel.prefix.contains(from.address) {
-                    ways.extend(self.range_ways(from, tunnel.prefix, tunnel.role, Some(tunnel.host)));
+                    entry_points.extend(self.range_entry_points(from, tunnel.prefix, tunnel.role, Some(tunnel.host)));
                 }
             }
-            ways.extend(self.sites_from(from, detail));
+            entry_points.extend(self.sites_from(from, detail));
         }
-        ways.sort();
-        ways
+        entry_points.sort();
+        entry_points
     }
 
     /// Names the destinations at some positions. A network stands for its containers if it has no others.
@@ -218,7 +221,7 @@ impl Survey<'_> {
         }
         names.extend(members.into_iter().map(|at| self.cluster.name_at(places[at].address)));
 
-        let more = names.len().saturating_sub(if detail == Detail::WayIn { MAX_DESTINATIONS } else { usize::MAX });
+        let more = names.len().saturating_sub(if detail == Detail::EntryPoint { MAX_DESTINATIONS } else { usize::MAX });
         let mut names: Vec<String> = names.into_iter().collect();
         names.truncate(names.len() - more);
         names.extend((more > 0).then(|| format!("~{more} more; use --from")));
@@ -294,7 +297,7 @@ impl Survey<'_> {
     }
 
     /// The parts of a network or of the outside that a source reaches. A part that differs from the one around it gets its own rows.
-    fn range_ways(&self, from: Place, whole: Prefix, role: Role, host: Option<Owner>) -> Vec<ExposedWay> {
+    fn range_entry_points(&self, from: Place, whole: Prefix, role: Role, host: Option<Owner>) -> Vec<EntryPoint> {
         let cluster = self.cluster;
         if !from.has_path_to(Place { address: whole.addr(), host, role }) {
             return Vec::new();
@@ -310,7 +313,7 @@ impl Survey<'_> {
 
         let of_gates = TrafficCuts::of_gates(&cluster.tables.policy);
         let mut reached: Vec<Vec<Access>> = Vec::new();
-        let mut ways = Vec::new();
+        let mut entry_points = Vec::new();
         for range in &ranges {
             let to = Place { address: range.sample, host, role };
             let found = self.access(from, to, of_gates.clone(), |state, flow| state.judge(flow));
@@ -320,33 +323,40 @@ impl Survey<'_> {
             if around != reached[reached.len() - 1] {
                 let name =
                     if range.prefix.is_default_route() { "the outside".to_owned() } else { prefix_name(&range.prefix) };
-                ways.extend(self.ways_or_refusal(&name, found, Flow { from, to, protocol: TCP, port: 1 }, None));
+                entry_points.extend(self.entry_points_or_refusal(
+                    &name,
+                    found,
+                    Flow { from, to, protocol: TCP, port: 1 },
+                    None,
+                ));
             }
         }
-        ways
+        entry_points
     }
 
     /// The rows of a destination that is an exception from a wider one. If nothing reaches it, one row says why.
-    fn ways_or_refusal(
+    fn entry_points_or_refusal(
         &self,
         name: &str,
         found: Vec<Sampled>,
         flow: Flow,
         refusal: Option<Verdict>,
-    ) -> Vec<ExposedWay> {
+    ) -> Vec<EntryPoint> {
         let cluster = self.cluster;
         if found.is_empty() && self.baseline.is_none() {
             let verdict = refusal.unwrap_or_else(|| cluster.judge(flow));
             let refused = Access { traffic: Vec::new(), by: verdict.by, limits_requests: false };
-            let row = way(&refused, vec![name.to_owned()], cluster.words(flow, &verdict));
-            return vec![ExposedWay { openness: Openness::Nobody, ..row }];
+            let row = entry_point(&refused, vec![name.to_owned()], cluster.words(flow, &verdict));
+            return vec![EntryPoint { openness: Openness::Nobody, ..row }];
         }
-        let row = |(access, flow, verdict): Sampled| way(&access, vec![name.to_owned()], cluster.words(flow, &verdict));
+        let row = |(access, flow, verdict): Sampled| {
+            entry_point(&access, vec![name.to_owned()], cluster.words(flow, &verdict))
+        };
         found.into_iter().map(row).collect()
     }
 
     /// The domains that rules name for a container, and its queries for other names.
-    fn domain_ways(&self, from: Place) -> Vec<ExposedWay> {
+    fn domain_entry_points(&self, from: Place) -> Vec<EntryPoint> {
         let cluster = self.cluster;
         let policy = &cluster.tables.policy;
         let network = cluster.scene.host.view.networks.get(cluster.scene.zone.network_of(from.address));
@@ -355,18 +365,23 @@ impl Survey<'_> {
         }
 
         let may_ask = |name: &str| !matches!(policy.judge_lookup(&[from.address], name), Lookup::Refused(_));
-        let mut ways = Vec::new();
+        let mut entry_points = Vec::new();
 
         if may_ask(UNNAMED) && self.servers_of(from).iter().any(|(_, port)| *port == DNS_PORT) {
             let (leads_to, decided_by) =
                 (vec!["DNS for outside names".to_owned()], vec!["no rule refuses it".to_owned()]);
-            ways.push(ExposedWay { kind: WayKind::Direct, leads_to, decided_by, ..ExposedWay::default() });
+            entry_points.push(EntryPoint {
+                kind: EntryPointKind::Direct,
+                leads_to,
+                decided_by,
+                ..EntryPoint::default()
+            });
         }
 
         let rules: Vec<_> = policy.rules_from(from.address).filter(|it| matches!(it.to, Selector::Domain(_))).collect();
         let prefixes = policy.rules_from(from.address).filter_map(|rule| prefix_of(&rule.to));
         let outside = divide(everywhere(from.address), prefixes, &cluster.inner_ranges());
-        let Some(unnamed) = outside.first().filter(|_| !rules.is_empty()) else { return ways };
+        let Some(unnamed) = outside.first().filter(|_| !rules.is_empty()) else { return entry_points };
         let to = Place { address: unnamed.sample, host: None, role: Role::Outside };
 
         let mut cuts = TrafficCuts::default();
@@ -385,7 +400,7 @@ impl Survey<'_> {
             found.retain(|(access, ..)| rule.action != Action::Allow || matches!(access.by, Some(DecidedBy::Rule(_))));
             if !found.is_empty() || rule.action != Action::Allow {
                 let flow = Flow { from, to, protocol: TCP, port: 1 };
-                ways.extend(self.ways_or_refusal(
+                entry_points.extend(self.entry_points_or_refusal(
                     &format!("domain:{pattern}"),
                     found,
                     flow,
@@ -393,11 +408,11 @@ impl Survey<'_> {
                 ));
             }
         }
-        ways
+        entry_points
     }
 
     /// The daemon's servers on a container's host. No default closes them, and only the API can be closed by a rule.
-    fn own_servers(&self, from: Place) -> Option<ExposedWay> {
+    fn own_servers(&self, from: Place) -> Option<EntryPoint> {
         let cluster = self.cluster;
         let to = cluster.place(cluster.hosts[&from.host?].numbered(1, from.address)?);
         let is_open = |(protocol, port): &&(u8, u16)| {
@@ -410,7 +425,7 @@ impl Survey<'_> {
             ports.into_iter().map(|&(protocol, port)| TrafficRange::Ports { protocol, first: port, last: port });
         let access = Access { traffic: traffic.collect(), by: None, limits_requests: false };
         let words = vec!["a host serves DNS and its API to its containers".to_owned()];
-        (!access.traffic.is_empty()).then(|| way(&access, vec![cluster.name_at(to.address)], words))
+        (!access.traffic.is_empty()).then(|| entry_point(&access, vec![cluster.name_at(to.address)], words))
     }
 
     fn servers_of(&self, place: Place) -> &[(u8, u16)] {
@@ -418,17 +433,17 @@ impl Survey<'_> {
     }
 }
 
-fn way(access: &Access, leads_to: Vec<String>, mut decided_by: Vec<String>) -> ExposedWay {
+fn entry_point(access: &Access, leads_to: Vec<String>, mut decided_by: Vec<String>) -> EntryPoint {
     if decided_by.is_empty() {
         decided_by.push("containers on one bridge are not filtered".to_owned());
     }
-    ExposedWay {
-        kind: WayKind::Direct,
+    EntryPoint {
+        kind: EntryPointKind::Direct,
         leads_to,
         traffic: access.traffic.iter().map(ToString::to_string).collect(),
         limits_requests: access.limits_requests,
         decided_by,
-        ..ExposedWay::default()
+        ..EntryPoint::default()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_control::api::{ExposedWay, Openness, ProxyHost, ProxyInfo, ProxyRun, WayKind};
+use overlay_control::api::{EntryPoint, EntryPointKind, Openness, ProxyHost, ProxyInfo, ProxyRun};
 use overlay_dataplane::DecidedBy;
 use overlay_routes::proxy::ProxyDefinition;
 use overlay_routes::{Rule, guards};
@@ -132,42 +132,54 @@ impl Cluster<'_> {
 
 impl Survey<'_> {
     /// The rules of all sites, and the ports of their proxies.
-    pub(crate) fn site_ways(&self) -> Vec<ExposedWay> {
-        let mut ways = self.proxy_ways();
+    pub(crate) fn site_entry_points(&self) -> Vec<EntryPoint> {
+        let mut entry_points = self.proxy_entry_points();
         for (name, site) in self.cluster.sites() {
             match self.baseline {
-                None => ways.extend(self.current_ways(site)),
-                Some(baseline) => ways.extend(self.opened_ways(site, baseline, baseline.sites().get(name))),
+                None => entry_points.extend(self.current_entry_points(site)),
+                Some(baseline) => {
+                    entry_points.extend(self.opened_entry_points(site, baseline, baseline.sites().get(name)))
+                }
             }
         }
-        ways
+        entry_points
     }
 
     /// The rules of a site. One that cannot answer at the moment is open to nobody.
-    pub(crate) fn current_ways(&self, site: &ServedSite) -> Vec<ExposedWay> {
+    pub(crate) fn current_entry_points(&self, site: &ServedSite) -> Vec<EntryPoint> {
         let cluster = self.cluster;
         let hosts: Vec<String> = cluster.running_proxies(site).map(|host| host.name.clone()).collect();
 
-        let describe = |(rule, mut way): (&Rule, ExposedWay)| {
+        let describe = |(rule, mut entry_point): (&Rule, EntryPoint)| {
             let instances = site.instances(rule);
             let outage = if hosts.is_empty() {
                 "no proxy runs"
             } else if !rule.to.0.is_empty() && (instances.is_empty() || site.detail.info.is_waiting) {
                 "it has no instance"
             } else if let Some((flow, verdict)) = cluster.refusal_behind(site, &instances) {
-                way.decided_by.extend(cluster.words(flow, &verdict));
+                entry_point.decided_by.extend(cluster.words(flow, &verdict));
                 "the policy refuses the proxy"
             } else {
-                way.limits_requests = !cluster.checks_behind(site, &instances).checks.is_empty();
-                return ExposedWay { hosts: hosts.clone(), ..way };
+                entry_point.limits_requests = !cluster.checks_behind(site, &instances).checks.is_empty();
+                return EntryPoint { hosts: hosts.clone(), ..entry_point };
             };
-            ExposedWay { openness: Openness::Nobody, who: format!("nobody: {outage}"), hosts: hosts.clone(), ..way }
+            EntryPoint {
+                openness: Openness::Nobody,
+                who: format!("nobody: {outage}"),
+                hosts: hosts.clone(),
+                ..entry_point
+            }
         };
-        site.ways().into_iter().map(describe).collect()
+        site.entry_points().into_iter().map(describe).collect()
     }
 
     /// The rules of a site that admit more than the baseline does. They count before they have an instance, or their proxy runs.
-    fn opened_ways(&self, site: &ServedSite, baseline: &Cluster<'_>, before: Option<&ServedSite>) -> Vec<ExposedWay> {
+    fn opened_entry_points(
+        &self,
+        site: &ServedSite,
+        baseline: &Cluster<'_>,
+        before: Option<&ServedSite>,
+    ) -> Vec<EntryPoint> {
         let cluster = self.cluster;
         let hosts_in = |state: &Cluster<'_>, site| {
             BTreeSet::from_iter(state.proxies_of(site).flat_map(|proxy| &proxy.hosts).map(|host| host.name.clone()))
@@ -182,13 +194,17 @@ impl Survey<'_> {
 
         let sites = before.and_then(ServedSite::site).zip(site.site());
         let loosened = sites.map(|(old, new)| guards::opened_rules(old, new));
-        let ways_before: Vec<ExposedWay> = before.iter().flat_map(|it| it.ways()).map(|(_, way)| way).collect();
+        let entry_points_before: Vec<EntryPoint> =
+            before.iter().flat_map(|it| it.entry_points()).map(|(_, entry_point)| entry_point).collect();
 
         let mut opened = Vec::new();
-        for (at, (rule, way)) in site.ways().into_iter().enumerate().filter(|(_, (rule, _))| !rule.to.0.is_empty()) {
+        for (at, (rule, entry_point)) in
+            site.entry_points().into_iter().enumerate().filter(|(_, (rule, _))| !rule.to.0.is_empty())
+        {
             let instances = site.instances(rule);
             // `sources` and `visitors` open an inner name to the outside, where they would narrow any other.
-            let has_same_clients = ways_before.iter().any(|old| (&old.name, &old.who) == (&way.name, &way.who));
+            let has_same_clients =
+                entry_points_before.iter().any(|old| (&old.name, &old.who) == (&entry_point.name, &entry_point.who));
             let has_other_clients = site.detail.is_inner && !has_same_clients;
             let is_open = if has_other_clients || loosened.as_ref().is_none_or(|rules| rules.contains(&at)) {
                 cluster.judge_rule(site, &instances).is_open
@@ -197,29 +213,34 @@ impl Survey<'_> {
             };
 
             // If only the site has changed, and the same clients have this rule in both states, just some of their requests differ.
-            let limits_requests =
-                has_same_policy && has_same_clients && ways_before.iter().any(|old| old.leads_to == way.leads_to);
-            opened.extend(is_open.then(|| ExposedWay {
+            let limits_requests = has_same_policy
+                && has_same_clients
+                && entry_points_before.iter().any(|old| old.leads_to == entry_point.leads_to);
+            opened.extend(is_open.then(|| EntryPoint {
                 hosts: hosts.iter().cloned().collect(),
                 limits_requests,
-                ..way
+                ..entry_point
             }));
         }
         opened
     }
 
-    fn proxy_ways(&self) -> Vec<ExposedWay> {
+    fn proxy_entry_points(&self) -> Vec<EntryPoint> {
         let known = self.baseline.map(listeners).unwrap_or_default();
-        let all = listeners(self.cluster).into_iter().filter(|(way, _)| !known.iter().any(|(other, _)| other == way));
-        let ways = all.map(|(way, is_running)| match is_running || self.baseline.is_some() {
-            true => way,
-            false => ExposedWay { openness: Openness::Nobody, who: "nobody: it does not run".to_owned(), ..way },
+        let all = listeners(self.cluster)
+            .into_iter()
+            .filter(|(entry_point, _)| !known.iter().any(|(other, _)| other == entry_point));
+        let entry_points = all.map(|(entry_point, is_running)| match is_running || self.baseline.is_some() {
+            true => entry_point,
+            false => {
+                EntryPoint { openness: Openness::Nobody, who: "nobody: it does not run".to_owned(), ..entry_point }
+            }
         });
-        ways.collect()
+        entry_points.collect()
     }
 
     /// The instances that a proxy reaches only because it serves their sites.
-    pub(crate) fn instances_from(&self, from: Place) -> Vec<ExposedWay> {
+    pub(crate) fn instances_from(&self, from: Place) -> Vec<EntryPoint> {
         let cluster = self.cluster;
         let mut names_by_port: BTreeMap<u16, BTreeSet<String>> = BTreeMap::new();
         for site in cluster.sites().values().filter(|site| cluster.proxy_addresses(site).contains(&from.address)) {
@@ -232,18 +253,18 @@ impl Survey<'_> {
             }
         }
 
-        let way = |(port, names): (u16, BTreeSet<String>)| ExposedWay {
-            kind: WayKind::Direct,
+        let entry_point = |(port, names): (u16, BTreeSet<String>)| EntryPoint {
+            kind: EntryPointKind::Direct,
             leads_to: names.into_iter().collect(),
             traffic: vec![format!("tcp/{port}")],
             decided_by: vec!["a proxy may call the instances of its sites".to_owned()],
-            ..ExposedWay::default()
+            ..EntryPoint::default()
         };
-        names_by_port.into_iter().map(way).collect()
+        names_by_port.into_iter().map(entry_point).collect()
     }
 
-    /// The rules of sites that a source can use. As part of a way into the cluster, only those count that strangers cannot.
-    pub(crate) fn sites_from(&self, from: Place, detail: Detail) -> Vec<ExposedWay> {
+    /// The rules of sites that a source can use. As part of an entry point into the cluster, only those count that strangers cannot.
+    pub(crate) fn sites_from(&self, from: Place, detail: Detail) -> Vec<EntryPoint> {
         let cluster = self.cluster;
         let entrances_in = |state: &Cluster<'_>| {
             let mut by_proxy: BTreeMap<String, Vec<Entrance>> = BTreeMap::new();
@@ -261,15 +282,15 @@ impl Survey<'_> {
             open.any(|entrance| state.admits(site, rule, from, *entrance))
         };
 
-        let mut ways = Vec::new();
+        let mut entry_points = Vec::new();
         for (name, site) in cluster.sites() {
             let info = &site.detail.info;
             if detail == Detail::Everything {
-                let rows = site.ways().into_iter().zip(self.current_ways(site));
-                let usable = rows.filter(|((rule, _), way)| {
-                    way.openness != Openness::Nobody && can_use(cluster, &entrances, site, rule)
+                let rows = site.entry_points().into_iter().zip(self.current_entry_points(site));
+                let usable = rows.filter(|((rule, _), entry_point)| {
+                    entry_point.openness != Openness::Nobody && can_use(cluster, &entrances, site, rule)
                 });
-                ways.extend(usable.map(|(_, way)| way));
+                entry_points.extend(usable.map(|(_, entry_point)| entry_point));
             } else if info.is_private || !info.visitors.is_empty() || site.detail.is_inner {
                 // A change of the site itself has its own row.
                 let before = self.baseline.map(|state| (state, state.sites().get(name)));
@@ -283,44 +304,44 @@ impl Survey<'_> {
                     site.site().into_iter().flat_map(|site| &site.rules).filter(|rule| !rule.to.0.is_empty());
                 if rules.any(|rule| can_use(cluster, &entrances, site, rule) && is_new(rule)) {
                     let (leads_to, decided_by) = (vec![format!("site {name}")], vec!["the site's keys".to_owned()]);
-                    ways.push(ExposedWay { leads_to, decided_by, ..ExposedWay::default() });
+                    entry_points.push(EntryPoint { leads_to, decided_by, ..EntryPoint::default() });
                 }
             }
         }
 
-        if detail == Detail::Everything || ways.is_empty() {
-            return ways;
+        if detail == Detail::Everything || entry_points.is_empty() {
+            return entry_points;
         }
-        let leads_to = ways.iter().flat_map(|way| way.leads_to.clone()).collect();
-        vec![ExposedWay { leads_to, ..ways.swap_remove(0) }]
+        let leads_to = entry_points.iter().flat_map(|entry_point| entry_point.leads_to.clone()).collect();
+        vec![EntryPoint { leads_to, ..entry_points.swap_remove(0) }]
     }
 }
 
 /// The ports of all proxies, by host and by public address, each with whether it answers.
-fn listeners(cluster: &Cluster<'_>) -> Vec<(ExposedWay, bool)> {
-    let mut ways = Vec::new();
+fn listeners(cluster: &Cluster<'_>) -> Vec<(EntryPoint, bool)> {
+    let mut entry_points = Vec::new();
     for proxy in &cluster.state.plan.list.proxies {
         let text = cluster.state.definitions.text(&Key::new(Kind::PROXY, &proxy.name), cluster.scene.now_ms);
         let ports = text.and_then(|text| ProxyDefinition::parse(text).ok()).map_or(PUBLIC_PORTS, |it| it.ports);
-        let way = |name, hosts, key: &str| ExposedWay {
-            kind: WayKind::Listener,
+        let entry_point = |name, hosts, key: &str| EntryPoint {
+            kind: EntryPointKind::Listener,
             name,
             hosts,
             who: "anybody".to_owned(),
             leads_to: vec![format!("proxy {}", proxy.name)],
             decided_by: vec![format!("the proxy's `{key}`")],
-            ..ExposedWay::default()
+            ..EntryPoint::default()
         };
 
         for host in &proxy.hosts {
             let name = format!("*:{},{}/tcp", ports[0], ports[1]);
-            ways.push((way(name, vec![host.name.clone()], "hosts"), host.state == ProxyRun::Running));
+            entry_points.push((entry_point(name, vec![host.name.clone()], "hosts"), host.state == ProxyRun::Running));
         }
         let is_running = proxy.hosts.iter().any(|host| host.state == ProxyRun::Running);
         for address in &proxy.public {
             let name = format!("{},{}/tcp", SocketAddr::new(*address, PUBLIC_PORTS[0]), PUBLIC_PORTS[1]);
-            ways.push((way(name, Vec::new(), "public"), is_running));
+            entry_points.push((entry_point(name, Vec::new(), "public"), is_running));
         }
     }
-    ways
+    entry_points
 }

@@ -189,14 +189,14 @@ fn rekeying_replaces_the_sessions_and_loses_nothing_that_is_under_way() {
     pair.make_busy(0..2);
     // The receiver's numbers wrap around.
     for _ in 0..140 {
-        let under_way = pair.sender.seal(0, pair.now).unwrap();
+        let in_flight = pair.sender.seal(0, pair.now).unwrap();
         pair.now += Duration::from_secs(1);
         pair.rekey();
         assert_eq!(pair.sessions(), 0);
 
         pair.make_busy(0..2);
         assert!(pair.carries(0) && pair.carries(1));
-        pair.receiver.open(&under_way).unwrap();
+        pair.receiver.open(&in_flight).unwrap();
     }
 }
 
@@ -237,7 +237,7 @@ fn successor_gets_no_label_until_it_has_answered_itself() {
     let confirmation = successor.shake_hands(&mut pair.sender);
     pair.make_busy(0..2);
     assert!(pair.carries(0), "the predecessor still works");
-    let under_way = pair.sender.seal(1, pair.now).unwrap();
+    let in_flight = pair.sender.seal(1, pair.now).unwrap();
 
     pair.sender.open(&confirmation).unwrap();
     let mut straggler = [0; size_of::<LaneDatagram>()];
@@ -246,7 +246,7 @@ fn successor_gets_no_label_until_it_has_answered_itself() {
     pair.sender.messages(pair.now);
     assert!(pair.sender.tunnel.lanes.sender.is_none());
 
-    pair.receiver.open(&under_way).expect("the predecessor opens it for the successor");
+    pair.receiver.open(&in_flight).expect("the predecessor opens it for the successor");
     pair.receiver = successor;
     pair.exchange();
     pair.make_busy(0..4);

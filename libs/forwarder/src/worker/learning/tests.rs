@@ -1,4 +1,4 @@
-//! Each way on which an answer reaches a pod applies its addresses first.
+//! Each path by which an answer reaches a pod applies its addresses first.
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::net::UnixDatagram;

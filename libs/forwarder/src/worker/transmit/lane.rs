@@ -11,7 +11,7 @@ use super::outlet::{Outlet, UDP_BATCH_BYTES};
 use crate::aes::{Load, Reservation};
 use crate::counters::PathDrop;
 use crate::device::QueueIndex;
-use crate::peers::Way;
+use crate::peers::SendPath;
 use crate::shared::Shared;
 use crate::sizes::PADDING;
 use crate::snapshot::Sending;
@@ -25,7 +25,7 @@ const REOPEN_AFTER: Duration = Duration::from_secs(60);
 /// Everything that sealing needs from under the peer's lock.
 pub(super) struct Grant {
     reservation: Reservation,
-    way: Way,
+    path: SendPath,
     sending: Sending,
 }
 
@@ -52,12 +52,12 @@ impl Lane {
     ) -> Option<Grant> {
         let state = &mut *locked.state;
         state.tunnel.as_ref().filter(|tunnel| locked.usable && tunnel.aes.is_wanted())?;
-        let mut way = state.way()?;
-        way.destination.tos = ecn::encapsulate(tos);
+        let mut path = state.way()?;
+        path.destination.tos = ecn::encapsulate(tos);
         let (count, longest) = (outgoing.count() as u32, outgoing.longest().next_multiple_of(PADDING));
         let load =
-            Load { lane: self.number, count, longest, direct: state.bypass.is_none().then_some(way.destination.to) };
-        Some(Grant { reservation: state.tunnel.as_mut()?.aes.reserve(&load, now)?, way, sending: locked.sending })
+            Load { lane: self.number, count, longest, direct: state.bypass.is_none().then_some(path.destination.to) };
+        Some(Grant { reservation: state.tunnel.as_mut()?.aes.reserve(&load, now)?, path, sending: locked.sending })
     }
 
     /// Seals the packets straight into a socket's batch. Returns how many there were, and their bytes.
@@ -65,11 +65,11 @@ impl Lane {
         &mut self,
         shared: &Shared,
         listening: &mut [Option<Outlet>; 2],
-        Grant { reservation: Reservation { mut run, check }, way, sending }: Grant,
+        Grant { reservation: Reservation { mut run, check }, path, sending }: Grant,
         outgoing: &Outgoing<'_>,
         inner_mtu: usize,
     ) -> (u64, u64) {
-        let (family, count) = (usize::from(way.destination.to.is_ipv6()), outgoing.count());
+        let (family, count) = (usize::from(path.destination.to.is_ipv6()), outgoing.count());
         if let (Some(mut check), Some(like)) = (check, &listening[family])
             && let Some(outlet) = self.open_port(family, like)
             && let Some(out) = outlet.room(HEADER_BYTES + inner_mtu + TAG_BYTES, shared)
@@ -78,7 +78,7 @@ impl Lane {
             check.seal(out);
             outlet.commit(
                 HEADER_BYTES + inner_mtu + TAG_BYTES,
-                &way.destination,
+                &path.destination,
                 OuterFragments::Never,
                 Sending::OneByOne,
             );
@@ -88,8 +88,8 @@ impl Lane {
             shared.counters.add(PathDrop::NoPath, count as u64);
             return (0, 0);
         };
-        outlet.batch.set_lane(way.header.is_none().then_some(self.number));
-        let (fragments, in_front) = (outgoing.fragments(inner_mtu), way.in_front().len());
+        outlet.batch.set_lane(path.header.is_none().then_some(self.number));
+        let (fragments, in_front) = (outgoing.fragments(inner_mtu), path.in_front().len());
         let (at, mut bytes) = (in_front + HEADER_BYTES, 0);
         let room = at + padded(outgoing.longest(), inner_mtu) + TAG_BYTES;
         for i in 0..count {
@@ -97,14 +97,14 @@ impl Lane {
                 shared.counters.add(PathDrop::UnderlayFull, (count - i) as u64);
                 return (i as u64, bytes);
             };
-            if let Some(header) = &way.header {
+            if let Some(header) = &path.header {
                 out[..in_front].copy_from_slice(header);
             }
             let len = outgoing.emit(i, &mut out[at..]);
             let end = at + padded(len, inner_mtu);
             out[at + len..end].fill(0);
             run.seal(&mut out[in_front..end + TAG_BYTES]);
-            outlet.commit(end + TAG_BYTES, &way.destination, fragments, sending);
+            outlet.commit(end + TAG_BYTES, &path.destination, fragments, sending);
             bytes += len as u64;
         }
         (count as u64, bytes)

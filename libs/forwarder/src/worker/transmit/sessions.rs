@@ -78,7 +78,7 @@ impl Transmitter {
         packets: usize,
         now: Instant,
     ) -> bool {
-        let to = route.exit.is_direct.then_some(route.exit.way.destination.to);
+        let to = route.exit.is_direct.then_some(route.exit.path.destination.to);
         let PortChoice { is_own, check } = route.sessions.choose_port(self.lane.number, to, packets as u32, now);
         if let Some(check) = check {
             self.send_check(route, lane, check, inner.mtu);
@@ -89,7 +89,7 @@ impl Transmitter {
     /// A check is as long as the MTU, because the port may take another path.
     #[cold]
     fn send_check(&mut self, route: &LaneRoute, lane: &Mutex<SendingSession>, check: Check, inner_mtu: usize) {
-        let family = usize::from(route.exit.way.destination.to.is_ipv6());
+        let family = usize::from(route.exit.path.destination.to.is_ipv6());
         if self.udp[family].as_ref().is_some_and(|listening| self.lane.open_port(family, listening).is_some()) {
             let mut padded = Message::Check(check).emit().to_vec();
             padded.resize(inner_mtu.max(padded.len()), 0);
@@ -129,7 +129,7 @@ impl Transmitter {
         mut seal: impl FnMut(&[u8], &mut [u8]) -> Result<usize, SealError>,
     ) -> (u64, u64) {
         let count = outgoing.count() as u64;
-        let destination = Destination { tos: ecn::encapsulate(inner.tos), ..exit.way.destination };
+        let destination = Destination { tos: ecn::encapsulate(inner.tos), ..exit.path.destination };
         let outlets = if label.is_from_own_port { &mut self.lane.ports } else { &mut self.udp };
         let Some(outlet) = &mut outlets[usize::from(destination.to.is_ipv6())] else {
             self.shared.counters.add(PathDrop::NoPath, count);
@@ -141,7 +141,7 @@ impl Transmitter {
         }
         outlet.batch.set_lane(label.lane);
 
-        let in_front = exit.way.in_front().len();
+        let in_front = exit.path.in_front().len();
         let fragments = outgoing.fragments(inner.mtu);
         let mut packets = 0;
         let mut bytes = 0;
@@ -161,7 +161,7 @@ impl Transmitter {
                 return ControlFlow::Break(());
             };
             let (front, datagram) = out.split_at_mut(in_front);
-            if let Some(header) = &exit.way.header {
+            if let Some(header) = &exit.path.header {
                 front.copy_from_slice(header);
             }
             let Ok(sealed) = seal(packet, datagram) else {

@@ -89,7 +89,7 @@ impl Layout<'_> {
         rules
     }
 
-    /// The ways in which requests find other rules than in nginx.
+    /// The cases in which requests find other rules than in nginx.
     pub(super) fn warnings(&self) -> Vec<(Key, Warning)> {
         let Some(widest) = self.blocks.last() else { return Vec::new() };
         let unserved_by_server: Vec<_> =

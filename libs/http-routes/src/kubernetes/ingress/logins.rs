@@ -69,7 +69,7 @@ pub(crate) struct Passwords {
     pub(crate) realm: Option<String>,
 }
 
-/// The way in which a Secret holds users.
+/// The format in which a Secret holds users.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum UserFormat {
     /// As the lines of its key `auth`.

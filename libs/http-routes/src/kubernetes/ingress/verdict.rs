@@ -1,4 +1,4 @@
-//! The ways in which an Ingress is refused, or served differently than it asks.
+//! The reasons why an Ingress is refused, or served differently than it asks.
 
 use std::collections::BTreeSet;
 

@@ -1,13 +1,13 @@
 //! The ports under rules about requests at which the policy refuses the host itself.
 //!
 //! nftables would refuse those calls, but only until somebody flushes the ruleset. Routing them into the daemon outlasts that. Calls
-//! that the policy allows stay direct, because a connection breaks when its way changes.
+//! that the policy allows stay direct, because a connection breaks when its path changes.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use overlay_dataplane::policy::Guarded;
-use overlay_dataplane::{Addresses, HostPolicy, HostRule, HostWay};
+use overlay_dataplane::{Addresses, HostDirection, HostPolicy, HostRule};
 use overlay_wire::Prefix;
 use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, PortRange, Protocol};
@@ -20,12 +20,12 @@ use crate::PlumbingConfig;
 pub(super) fn ports(config: &PlumbingConfig, policy: &HostPolicy) -> Vec<Guarded> {
     let enforced = policy.guarded().iter().filter(|rule| !rule.is_audited);
     let targets: BTreeSet<Target> = enforced.flat_map(|rule| Target::product(&rule.to, &rule.ports)).collect();
-    let default = policy.default_action(HostWay::ToContainer, protocol::TCP);
+    let default = policy.default_action(HostDirection::ToContainer, protocol::TCP);
 
     let mut refused = BTreeSet::new();
     for host in &config.host_addresses {
         let rules: Vec<&HostRule> =
-            policy.rules(HostWay::ToContainer).iter().filter(|rule| matches_tcp_from(rule, *host)).collect();
+            policy.rules(HostDirection::ToContainer).iter().filter(|rule| matches_tcp_from(rule, *host)).collect();
         for target in targets.iter().filter(|target| target.to.is_ipv4() == host.is_ipv4()) {
             refused.extend(target.refused_parts(&rules, default));
         }

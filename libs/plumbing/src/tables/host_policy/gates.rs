@@ -1,4 +1,4 @@
-//! The part of `inet NAME-host` that holds Kubernetes' network policies, on the ways that the packet path cannot judge.
+//! The part of `inet NAME-host` that holds Kubernetes' network policies, for the traffic that the packet path cannot judge.
 //!
 //! A map leads from a pod's address to the chain of its group. That chain returns for what may pass, and drops the rest. Like the rules, it
 //! looks at the flow's tuples, so it holds for every packet in both directions. Nothing is written while no pod is restricted.
@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 
 use overlay_dataplane::policy::gates::{Crossing, Permit, PodGroup};
-use overlay_dataplane::{Addresses, HostPolicy, HostWay};
+use overlay_dataplane::{Addresses, HostDirection, HostPolicy};
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::policy::PolicyProtocol;
 use overlay_wire::policy::Action;
@@ -30,17 +30,17 @@ struct Layout {
     other: CtAddress,
     destination: FlowFields,
     /// The hand-written rules that stand before the gate.
-    way: HostWay,
+    host_direction: HostDirection,
 }
 
 impl Layout {
-    /// The way to the node for packets without a conntrack entry.
+    /// The path to the node for packets without a conntrack entry.
     const UNTRACKED: Self = Self {
         name: "untracked",
         pod: UNTRACKED.source,
         other: UNTRACKED.address,
         destination: UNTRACKED,
-        way: HostWay::ToHost,
+        host_direction: HostDirection::ToHost,
     };
 
     fn lookups(&self) -> Vec<String> {
@@ -54,7 +54,7 @@ impl Layout {
             pod: DELIVERED_TO.address,
             other: SOURCE,
             destination: DELIVERED_TO,
-            way: HostWay::ToContainer,
+            host_direction: HostDirection::ToContainer,
         };
         match crossing {
             Crossing::ToNode => Self {
@@ -62,7 +62,7 @@ impl Layout {
                 pod: SOURCE,
                 other: ASKED_FOR.address,
                 destination: ASKED_FOR,
-                way: HostWay::ToHost,
+                host_direction: HostDirection::ToHost,
             },
             Crossing::FromOverlay => inward("from_overlay"),
             Crossing::FromNeighbour => inward("from_neighbour"),
@@ -152,10 +152,10 @@ fn maps(name: &str, crossing: Crossing, groups: &[PodGroup]) -> [String; 2] {
 }
 
 /// The chain for flows that the kernel has translated. A hand-written rule that allows one exempts it from the gate. One that denies it
-/// leaves it to the gate, because it is not the kernel that enforces such rules on these ways.
+/// leaves it to the gate, because it is not the kernel that enforces such rules on these paths.
 fn translated_chains(sets: &mut Sets, policy: &HostPolicy, crossing: Crossing) -> Vec<String> {
-    let Layout { name, pod, destination, way, .. } = Layout::of(crossing);
-    let rules = policy.written_rules(way);
+    let Layout { name, pod, destination, host_direction, .. } = Layout::of(crossing);
+    let rules = policy.written_rules(host_direction);
     let (mut contents, mut exemptions) = (Vec::new(), Vec::new());
     if let Some(last) = rules.iter().rposition(|rule| rule.action == Action::Allow) {
         contents.push(format!("chain exempt_{name} {{"));

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_dataplane::policy::{Destination, SenderRule, SenderRules};
-use overlay_dataplane::{HostPolicy, HostRule, HostWay};
+use overlay_dataplane::{HostDirection, HostPolicy, HostRule};
 use overlay_wire::policy::{Action, Protocol};
 
 use super::translated::family;
@@ -110,7 +110,7 @@ fn api_rules<'p>(config: &PlumbingConfig, policy: &'p HostPolicy) -> Vec<&'p Hos
             && (rule.ports.is_empty() || rule.ports.iter().any(|range| range.contains(SERVICES_PORT)))
             && config.host_addresses.iter().any(|own| rule.to.contains(*own))
     };
-    let mut rules: Vec<&HostRule> = policy.written_rules(HostWay::ToHost).iter().filter(can_match).collect();
+    let mut rules: Vec<&HostRule> = policy.written_rules(HostDirection::ToHost).iter().filter(can_match).collect();
     rules.truncate(rules.iter().rposition(|rule| rule.action != Action::Allow).map_or(0, |last| last + 1));
     rules
 }

@@ -77,8 +77,8 @@ struct Packet {
 
 impl Packet {
     /// A packet of a flow, its first or a later one, in one direction.
-    fn of(flow: Tuple, way: HostWay, state: &'static str, direction: &'static str) -> Self {
-        let opened_by_container = (way == HostWay::ToHost) == (direction == "original");
+    fn of(flow: Tuple, host_direction: HostDirection, state: &'static str, direction: &'static str) -> Self {
+        let opened_by_container = (host_direction == HostDirection::ToHost) == (direction == "original");
         Self {
             hook: if opened_by_container { "input" } else { "output" },
             state,
@@ -336,10 +336,10 @@ fn in_range(value: &str, port: u16) -> bool {
 
 /// Every packet must get the compiled policy's verdict on its flow, and from the same rule unless the flow is cached.
 /// While labels are pending, only passing or not must agree.
-fn check(set: &PolicySet, ruleset: &Ruleset, compiled: &CompiledPolicy, flow: Tuple, way: HostWay) {
-    let (from, to) = match way {
-        HostWay::ToHost => (End::Member, End::Host),
-        HostWay::ToContainer => (End::Host, End::Member),
+fn check(set: &PolicySet, ruleset: &Ruleset, compiled: &CompiledPolicy, flow: Tuple, host_direction: HostDirection) {
+    let (from, to) = match host_direction {
+        HostDirection::ToHost => (End::Member, End::Host),
+        HostDirection::ToContainer => (End::Host, End::Member),
     };
     let decision = compiled.decide(&flow, from, to);
     let fate = match decision.action {
@@ -350,7 +350,7 @@ fn check(set: &PolicySet, ruleset: &Ruleset, compiled: &CompiledPolicy, flow: Tu
     let is_awaited = |address: IpAddr| AWAITED.iter().any(|awaited| awaited.parse() == Ok(address));
     if is_awaited(flow.src) || is_awaited(flow.dst) {
         for (state, direction) in [("new", "original"), ("established", "original"), ("established", "reply")] {
-            let packet = Packet::of(flow, way, state, direction);
+            let packet = Packet::of(flow, host_direction, state, direction);
             let (found, by) = ruleset.judge(&packet);
             assert_eq!(found == Fate::Accept, decision.allows(), "{packet:?} by {by}, not {decision:?}\n{set}");
         }
@@ -366,7 +366,7 @@ fn check(set: &PolicySet, ruleset: &Ruleset, compiled: &CompiledPolicy, flow: Tu
         DecidedBy::Labels { .. } => panic!("a host knows the labels of its containers: {decision:?}"),
     };
     for (state, direction) in [("new", "original"), ("established", "original"), ("established", "reply")] {
-        let packet = Packet::of(flow, way, state, direction);
+        let packet = Packet::of(flow, host_direction, state, direction);
         let (found, by) = ruleset.judge(&packet);
         assert_eq!(found, fate, "{packet:?} by {by}\n{set}");
         assert!(by == comment || (by.is_empty() && fate == Fate::Accept), "{packet:?} by {by}, not {comment}\n{set}");
@@ -441,15 +441,15 @@ proptest! {
         let compiled = CompiledPolicy::compile(&set, &known());
         let ruleset = Ruleset::read(&script_of(&set));
         for ((container, host), opened_by_host, protocol, port) in flows {
-            let (way, src, dst) = if opened_by_host {
-                (HostWay::ToContainer, host, container)
+            let (host_direction, src, dst) = if opened_by_host {
+                (HostDirection::ToContainer, host, container)
             } else {
-                (HostWay::ToHost, container, host)
+                (HostDirection::ToHost, container, host)
             };
             let protocol = if protocol == 1 && src.is_ipv6() { 58 } else { protocol };
             let dst_port = if matches!(protocol, 6 | 17) { port } else { 0 };
             let flow = Tuple { src, dst, protocol, src_port: 40_000, dst_port };
-            check(&set, &ruleset, &compiled, flow, way);
+            check(&set, &ruleset, &compiled, flow, host_direction);
         }
     }
 }
@@ -461,10 +461,10 @@ fn flow(src: &str, dst: &str, protocol: u8, dst_port: u16) -> Tuple {
 #[test]
 fn what_no_rule_can_allow_opens_no_flow() {
     let ruleset = Ruleset::read(&script_of(&"allow any from any to any".parse().unwrap()));
-    let new = |flow, way| Packet::of(flow, way, "new", "original");
+    let new = |flow, host_direction| Packet::of(flow, host_direction, "new", "original");
     let fate = |packet: Packet| ruleset.judge(&packet).0;
     let container = "10.42.1.4";
-    assert_eq!(fate(new(flow(container, NIC, 6, 22), HostWay::ToHost)), Fate::Accept);
+    assert_eq!(fate(new(flow(container, NIC, 6, 22), HostDirection::ToHost)), Fate::Accept);
     for (src, dst, protocol) in [
         (container, "127.0.0.1", 6),
         (container, "169.254.169.254", 6),
@@ -473,14 +473,14 @@ fn what_no_rule_can_allow_opens_no_flow() {
         (container, NIC, 58),
         ("fd42:0:0:1::4", "fd42:0:0:1::1", 1),
     ] {
-        assert_eq!(fate(new(flow(src, dst, protocol, 0), HostWay::ToHost)), Fate::Drop, "{src} {dst} {protocol}");
+        assert_eq!(fate(new(flow(src, dst, protocol, 0), HostDirection::ToHost)), Fate::Drop, "{src} {dst} {protocol}");
     }
-    assert_eq!(fate(new(flow(NIC, "224.0.0.251", 17, 5353), HostWay::ToContainer)), Fate::Drop);
-    let tcp = new(flow(container, NIC, 6, 22), HostWay::ToHost);
+    assert_eq!(fate(new(flow(NIC, "224.0.0.251", 17, 5353), HostDirection::ToContainer)), Fate::Drop);
+    let tcp = new(flow(container, NIC, 6, 22), HostDirection::ToHost);
     assert_eq!(fate(Packet { syn: false, ..tcp }), Fate::Drop, "a segment in mid-stream");
     assert_eq!(fate(Packet { state: "invalid", ..tcp }), Fate::Drop);
     assert_eq!(fate(Packet { state: "untracked", ..tcp }), Fate::Drop);
-    let timestamp = new(flow(container, NIC, 1, 0), HostWay::ToHost);
+    let timestamp = new(flow(container, NIC, 1, 0), HostDirection::ToHost);
     assert_eq!(fate(Packet { icmp: "timestamp-request", ..timestamp }), Fate::Drop);
 }
 
@@ -489,34 +489,37 @@ fn container_whose_labels_are_awaited_is_denied_what_its_labels_may_forbid() {
     let rules = "deny tcp/22 from app=web to any\nreject tcp from any to app=web\nallow tcp/23 from app=web to any\n\
                  allow tcp from any to any";
     let ruleset = Ruleset::read(&script_of(&rules.parse().unwrap()));
-    let fate = |src, dst, port, way| ruleset.judge(&Packet::of(flow(src, dst, 6, port), way, "new", "original")).0;
+    let fate = |src, dst, port, host_direction| {
+        ruleset.judge(&Packet::of(flow(src, dst, 6, port), host_direction, "new", "original")).0
+    };
     let (awaited, other) = (AWAITED[0], "10.42.1.7");
-    assert_eq!(fate(awaited, NIC, 22, HostWay::ToHost), Fate::Drop);
-    assert_eq!(fate(awaited, NIC, 23, HostWay::ToHost), Fate::Accept);
-    assert_eq!(fate(NIC, awaited, 80, HostWay::ToContainer), Fate::Drop);
-    assert_eq!(fate(NIC, "10.42.1.4", 80, HostWay::ToContainer), Fate::Refuse, "it has the label");
-    assert_eq!(fate(other, NIC, 22, HostWay::ToHost), Fate::Accept);
-    assert_eq!(fate(NIC, other, 80, HostWay::ToContainer), Fate::Accept);
+    assert_eq!(fate(awaited, NIC, 22, HostDirection::ToHost), Fate::Drop);
+    assert_eq!(fate(awaited, NIC, 23, HostDirection::ToHost), Fate::Accept);
+    assert_eq!(fate(NIC, awaited, 80, HostDirection::ToContainer), Fate::Drop);
+    assert_eq!(fate(NIC, "10.42.1.4", 80, HostDirection::ToContainer), Fate::Refuse, "it has the label");
+    assert_eq!(fate(other, NIC, 22, HostDirection::ToHost), Fate::Accept);
+    assert_eq!(fate(NIC, other, 80, HostDirection::ToContainer), Fate::Accept);
 }
 
 #[test]
 fn allowed_flow_is_known_in_both_directions_and_to_its_own_way_only() {
     let ruleset = Ruleset::read(&script_of(&"allow any from any to any".parse().unwrap()));
     let flow = flow("10.42.1.4", NIC, 6, 22);
-    let by = |flow, way, state, direction| ruleset.judge(&Packet::of(flow, way, state, direction)).1;
-    assert_eq!(by(flow, HostWay::ToHost, "new", "original"), "rule 1");
-    assert_eq!(by(flow, HostWay::ToHost, "established", "reply"), "");
-    assert_eq!(by(flow, HostWay::ToHost, "established", "original"), "");
-    assert_eq!(by(flow.reversed(), HostWay::ToContainer, "established", "original"), "rule 1");
-    assert_eq!(by(Tuple { src_port: 1, ..flow }, HostWay::ToHost, "established", "reply"), "rule 1");
-    assert_eq!(by(Tuple { src_port: 1, ..flow }, HostWay::ToHost, "established", "original"), "");
+    let by =
+        |flow, host_direction, state, direction| ruleset.judge(&Packet::of(flow, host_direction, state, direction)).1;
+    assert_eq!(by(flow, HostDirection::ToHost, "new", "original"), "rule 1");
+    assert_eq!(by(flow, HostDirection::ToHost, "established", "reply"), "");
+    assert_eq!(by(flow, HostDirection::ToHost, "established", "original"), "");
+    assert_eq!(by(flow.reversed(), HostDirection::ToContainer, "established", "original"), "rule 1");
+    assert_eq!(by(Tuple { src_port: 1, ..flow }, HostDirection::ToHost, "established", "reply"), "rule 1");
+    assert_eq!(by(Tuple { src_port: 1, ..flow }, HostDirection::ToHost, "established", "original"), "");
 }
 
 #[test]
 fn errors_pass_with_a_flow_from_containers_and_always_from_the_host() {
     let ruleset = Ruleset::read(&script_of(&"default deny".parse().unwrap()));
     let error = |hook, state| {
-        let packet = Packet::of(flow("10.42.1.4", NIC, 1, 0), HostWay::ToHost, state, "reply");
+        let packet = Packet::of(flow("10.42.1.4", NIC, 1, 0), HostDirection::ToHost, state, "reply");
         ruleset.judge(&Packet { hook, icmp: "time-exceeded", ..packet }).0
     };
     assert_eq!(error("input", "related"), Fate::Accept);

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use overlay_dataplane::{Addresses, HostPolicy, HostRule, HostWay};
+use overlay_dataplane::{Addresses, HostDirection, HostPolicy, HostRule};
 use overlay_wire::Prefix;
 use overlay_wire::policy::Action;
 
@@ -34,7 +34,7 @@ pub(super) fn public_chain(text: &mut String, sets: &mut Sets, policy: &HostPoli
         return;
     }
     let may_match = |rule: &&HostRule| policy.public_ports().iter().any(|port| rule.to.contains(port.ip()));
-    let rules: Vec<&HostRule> = policy.written_rules(HostWay::ToHost).iter().filter(may_match).collect();
+    let rules: Vec<&HostRule> = policy.written_rules(HostDirection::ToHost).iter().filter(may_match).collect();
     let first = rule_chains(text, TO_PUBLIC, &rules, |text, rule| {
         rule_lines(text, sets, rule, &uncached(rule.action), ASKED_FOR)
     });
@@ -51,7 +51,7 @@ pub(super) fn public_chain(text: &mut String, sets: &mut Sets, policy: &HostPoli
 /// Writes the chains for the host's flows to its own published ports, which are open unless a rule refuses. The output hook still
 /// names the interface from before the translation, so the other chains do not see them.
 pub(super) fn published_chains(text: &mut String, sets: &mut Sets, config: &PlumbingConfig, policy: &HostPolicy) {
-    let rules = policy.rules(HostWay::ToContainer);
+    let rules = policy.rules(HostDirection::ToContainer);
     let Some(last_refusal) = rules.iter().rposition(|rule| rule.action != Action::Allow) else { return };
     let rules: Vec<&HostRule> = rules[..=last_refusal].iter().collect();
     let first = rule_chains(text, TO_PUBLISHED, &rules, |text, rule| {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_control::api::{ExposedWay, Exposure, WayKind};
+use overlay_control::api::{EntryPoint, EntryPointKind, Exposure};
 use overlay_netns_harness::machine::Machine;
 use overlay_tests::exposure::{carries, leads_to};
 
@@ -23,18 +23,18 @@ const PUBLISHED: [u16; 2] = [8080, 5442];
 
 /// Every way of the overlay that has answered over IPv4 is listed, and every listed one has answered.
 pub(super) fn compare(machine: &Machine, places: &[Place], scan: &BTreeSet<Way>) -> Result<()> {
-    let ask = |words: &str| -> Result<Vec<ExposedWay>> {
+    let ask = |words: &str| -> Result<Vec<EntryPoint>> {
         let printed = machine.sh(&format!("overlayctl --json exposure {words} || [ $? = 10 ]"))?;
         Ok(serde_json::from_str::<Exposure>(&printed).context(printed)?.ways)
     };
-    let has_port = |ways: &[ExposedWay], port| {
+    let has_port = |ways: &[EntryPoint], port| {
         ways.iter().any(|way| {
-            way.kind == WayKind::Port && ["*", "0.0.0.0"].iter().any(|at| way.name == format!("{at}:{port}/tcp"))
+            way.kind == EntryPointKind::Port && ["*", "0.0.0.0"].iter().any(|at| way.name == format!("{at}:{port}/tcp"))
         })
     };
 
     let all = ask("")?;
-    let ports = all.iter().filter(|way| way.kind == WayKind::Port && !way.name.starts_with('['));
+    let ports = all.iter().filter(|way| way.kind == EntryPointKind::Port && !way.name.starts_with('['));
     ensure!(ports.count() == PUBLISHED.len() && PUBLISHED.iter().all(|port| has_port(&all, *port)), "{all:#?}");
 
     for (from, word) in SOURCES {
@@ -46,7 +46,7 @@ pub(super) fn compare(machine: &Machine, places: &[Place], scan: &BTreeSet<Way>)
         for to in places.iter().map(|place| place.name.as_str()).filter(|to| to.starts_with("overlay") && *to != from) {
             let network = if to == "overlay1" { "net:default".to_owned() } else { format!("net:{to}") };
             for port in CONTAINER_PORTS {
-                let is_row = |way: &ExposedWay| way.kind == WayKind::Direct && leads_to(way, &[to, &network]);
+                let is_row = |way: &EntryPoint| way.kind == EntryPointKind::Direct && leads_to(way, &[to, &network]);
                 let is_listed = ways.iter().any(|way| is_row(way) && carries(way, port));
                 let has_answered = scan.contains(&Way { from: from.into(), to: to.into(), is_ipv4: true, port });
                 ensure!(is_listed == has_answered, "{from} -> {to}:{port} answers: {has_answered}\n{ways:#?}");

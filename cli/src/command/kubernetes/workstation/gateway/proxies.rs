@@ -1,4 +1,4 @@
-//! Judges the proxies of each class and Gateway: their pods, their address and their way to a controller.
+//! Judges the proxies of each class and Gateway: their pods, their address and their connection to a controller.
 
 use overlay_control::api::GATEWAY_CONTROLLER;
 use serde::Serialize;

@@ -1,4 +1,4 @@
-//! The way from a path to its backend: the Service's port, and TLS to it.
+//! Resolves the backend of a path: the Service's port, and TLS to it.
 
 use std::sync::Arc;
 

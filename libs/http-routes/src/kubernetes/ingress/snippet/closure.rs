@@ -16,7 +16,7 @@ use crate::rewrite::{Redirect, Template};
 use crate::rule::Rule;
 use crate::values::Pattern;
 
-/// Some paths whose requests do not go their usual way.
+/// Paths whose requests get a fixed response, a redirect or a rewrite instead of their usual route.
 #[derive(Debug, Clone)]
 pub(crate) struct Closure {
     pub(crate) precedence: Precedence,

@@ -104,13 +104,13 @@ proptest! {
             let protocol = if protocol == 1 && src.is_ipv6() { 58 } else { protocol };
             let dst_port = if matches!(protocol, 6 | 17 | 132) { port } else { 0 };
             let flow = Tuple { src, dst, protocol, src_port: 40_000, dst_port };
-            check(&set, &ruleset, &compiled, flow, HostWay::ToHost);
+            check(&set, &ruleset, &compiled, flow, HostDirection::ToHost);
             let is_gated = !matches!(compiled.decide(&flow, End::Member, End::Host).by, DecidedBy::Rule(_));
             let is_audited = is_gated && matches!(gates.judge(&flow, FlowAge::New).egress, Some(Ruling::Audited(_)));
             // A flow that is remembered does not get to the gate again.
             prop_assert!(ruleset.audited.take() == is_audited || !seen.insert(flow), "{flow}");
             seen.insert(flow);
-            check(&set, &ruleset, &compiled, flow.reversed(), HostWay::ToContainer);
+            check(&set, &ruleset, &compiled, flow.reversed(), HostDirection::ToContainer);
         }
     }
 

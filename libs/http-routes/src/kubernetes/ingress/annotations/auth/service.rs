@@ -42,7 +42,7 @@ const TUNING: [&str; 6] = [
 const USUAL_HEADERS: [(&str, &str); 3] =
     [("x-sent-from", "nginx-ingress-controller"), ("x-scheme", "$scheme"), (REDIRECT_HEADER, "$request_uri")];
 const REDIRECT_HEADER: &str = "x-auth-request-redirect";
-const WAY_BACK: &str = "$pass_access_scheme://$http_host$escaped_request_uri";
+const RETURN_URL: &str = "$pass_access_scheme://$http_host$escaped_request_uri";
 
 pub(super) fn read(reader: &mut Reader<'_>) -> Option<AuthService> {
     choose_source(reader);
@@ -176,7 +176,7 @@ fn sign_in(reader: &mut Reader<'_>, captures: &Captures, subrequest: &mut Subreq
     let page = reader.parsed("auth-signin", "a URL or a path", |value| is_url(value).then_some(value))?;
 
     let plain = plain_sign_in(page, parameter);
-    match captures.pieces(&with_way_back(page, parameter)) {
+    match captures.pieces(&with_return_url(page, parameter)) {
         Ok(pieces) => subrequest.sign_in = Some(pieces),
         Err(_) if plain.is_some() => {
             reader.differs("auth-signin", "has an unknown variable in its way back, so the page gets the client's URL");
@@ -187,7 +187,7 @@ fn sign_in(reader: &mut Reader<'_>, captures: &Captures, subrequest: &mut Subreq
 }
 
 /// Appends the client's URL, unless the parameter for it has a value.
-fn with_way_back(page: &str, parameter: &str) -> String {
+fn with_return_url(page: &str, parameter: &str) -> String {
     let query = page.split_once('?').map_or("", |(_, query)| query);
     let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
     if pairs.any(|(name, value)| name == parameter && !value.is_empty()) {
@@ -196,13 +196,13 @@ fn with_way_back(page: &str, parameter: &str) -> String {
 
     // An empty parameter at the end is filled, because most pages read only the first of two.
     if query.rsplit('&').next() == Some(&format!("{parameter}=")) {
-        return format!("{page}{WAY_BACK}");
+        return format!("{page}{RETURN_URL}");
     }
     let separator = if page.contains('?') { '&' } else { '?' };
-    format!("{page}{separator}{parameter}={WAY_BACK}")
+    format!("{page}{separator}{parameter}={RETURN_URL}")
 }
 
-/// The URL up to the parameter after which the proxy appends the way back, if it has no other variables.
+/// The URL up to the parameter after which the proxy appends the return URL, if it has no other variables.
 fn plain_sign_in(page: &str, parameter: &str) -> Option<SignIn> {
     let mut url = with_fixed_origin(page);
     for scheme in ["https", "http"] {

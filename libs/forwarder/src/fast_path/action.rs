@@ -14,7 +14,7 @@ use super::next_hops::{NextHops, Path};
 use crate::snapshot::Snapshot;
 
 pub(super) const KEY_BYTES: usize = ENDS_BYTES + 12;
-pub(super) const WAY_BYTES: usize = NEXT_HOP_AT + NEXT_HOP_BYTES;
+pub(super) const ACTION_BYTES: usize = NEXT_HOP_AT + NEXT_HOP_BYTES;
 const OUTER_AT: usize = 16 + ENDS_BYTES + 4;
 const NEXT_HOP_AT: usize = OUTER_AT + OUTER_BYTES;
 /// A family, an address, and padding to a whole word of 64 bits.
@@ -25,7 +25,7 @@ const OUTER_BYTES: usize = 48;
 
 /// In a key's kind.
 const IS_IPV6: u32 = 1 << 8;
-/// Flags of a way.
+/// Flags of an action.
 const IS_REPLY: u32 = 1;
 const TRANSLATES: u32 = 2;
 
@@ -43,9 +43,9 @@ pub(super) struct Allowed {
 
 /// One entry of the programs' table.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Way {
+pub(super) struct FlowAction {
     pub(super) key: [u8; KEY_BYTES],
-    pub(super) value: [u8; WAY_BYTES],
+    pub(super) value: [u8; ACTION_BYTES],
     /// The underlay device at which its packets arrive; `None` for the TUN.
     pub(super) arrives_at: Option<u32>,
     /// The underlay device by which they leave; `None` for the TUN.
@@ -60,14 +60,14 @@ struct Tunnel {
 }
 
 impl Allowed {
-    /// The way of one direction: 0 is the original one. `None` if the daemon has to carry it.
-    pub(super) fn way(
+    /// The action for one direction: 0 is the original one. `None` if the daemon has to carry it.
+    pub(super) fn action(
         &self,
         direction: usize,
         snapshot: &Snapshot,
         tun_mtu: Mtu,
         next_hops: &mut NextHops,
-    ) -> Option<Way> {
+    ) -> Option<FlowAction> {
         let Self { tuple, origins, translation, slot } = *self;
         let ends = [SocketAddr::new(tuple.src, tuple.src_port), SocketAddr::new(tuple.dst, tuple.dst_port)];
         let tracked = (ends[direction], ends[1 - direction]);
@@ -105,7 +105,7 @@ impl Allowed {
         let kind = u32::from(tuple.protocol) | flag(tuple.src.is_ipv6(), IS_IPV6);
         emit_ends(arriving, &mut key[..ENDS_BYTES]);
         emit_words(&[kind, arrives_at.unwrap_or(0)], &mut key[ENDS_BYTES..]);
-        let mut value = [0; WAY_BYTES];
+        let mut value = [0; ACTION_BYTES];
         emit_words(&[slot, flags, leaves_by.unwrap_or(0), largest.get().into()], &mut value);
         emit_ends(leaving, &mut value[16..]);
         if let Some(tunnel) = tunnel {
@@ -117,7 +117,7 @@ impl Allowed {
                 emit_next_hop(next_hop, &mut value[NEXT_HOP_AT..]);
             }
         }
-        Some(Way { key, value, arrives_at, leaves_by })
+        Some(FlowAction { key, value, arrives_at, leaves_by })
     }
 
     /// The tunnel of packets that come `from` this host or the peer.

@@ -14,7 +14,7 @@ use super::Surroundings;
 use super::proxies::Proxy;
 use crate::proxy_facts::RULE_NAME;
 
-/// How long a way stays open after its site has stopped using it, if the instance lasts as long.
+/// How long access stays open after its site has stopped using it, if the instance lasts as long.
 const LINGER_MS: u64 = 3_600_000;
 /// The most rules on one host.
 pub(super) const MAX_RULES: usize = 4096;
@@ -48,38 +48,38 @@ impl Destination {
     }
 }
 
-/// Each destination with a proxy's name, and since when no site has used that way.
+/// Each destination with a proxy's name, and since when no site has used that access.
 #[derive(Debug, Default)]
-pub(super) struct Ways(BTreeMap<(Destination, String), Option<u64>>);
+pub(super) struct BackendAccess(BTreeMap<(Destination, String), Option<u64>>);
 
-/// A way as it is saved.
+/// One entry as it is saved.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct SavedWay {
+pub(super) struct SavedAccess {
     to: Destination,
     proxy: String,
     unused_ms: Option<u64>,
 }
 
-impl Ways {
-    pub(super) fn load(saved: Vec<SavedWay>) -> Self {
-        Self(saved.into_iter().map(|way| ((way.to, way.proxy), way.unused_ms)).collect())
+impl BackendAccess {
+    pub(super) fn load(saved: Vec<SavedAccess>) -> Self {
+        Self(saved.into_iter().map(|entry| ((entry.to, entry.proxy), entry.unused_ms)).collect())
     }
 
-    /// Returns the ways that end on this host, or begin at its proxy.
-    pub(super) fn save(&self, host: &str, own_proxy: Option<&String>) -> Vec<SavedWay> {
+    /// Returns the entries for instances on this host, and those for its proxy.
+    pub(super) fn save(&self, host: &str, own_proxy: Option<&String>) -> Vec<SavedAccess> {
         let own = self.0.iter().filter(|((to, proxy), _)| to.host == host || Some(proxy) == own_proxy);
-        own.map(|((to, proxy), unused_ms)| SavedWay { to: to.clone(), proxy: proxy.clone(), unused_ms: *unused_ms })
+        own.map(|((to, proxy), unused_ms)| SavedAccess { to: to.clone(), proxy: proxy.clone(), unused_ms: *unused_ms })
             .collect()
     }
 
-    /// Notes that no way is in use, until [`Ways::open`] says so again.
+    /// Notes that no entry is in use, until [`BackendAccess::open`] says so again.
     pub(super) fn begin_plan(&mut self, here: &Surroundings<'_>) {
         self.0.retain(|(to, _), unused_ms| {
             to.may_exist(here) && here.now_ms < *unused_ms.get_or_insert(here.now_ms) + LINGER_MS
         });
     }
 
-    /// Opens a way, if a container of the default network would need a rule for it.
+    /// Opens access, if a container of the default network would need a rule for it.
     pub(super) fn open(&mut self, proxy: &str, to: &Destination, here: &Surroundings<'_>) {
         let (networks, address) = (&here.view.networks, to.address.ip());
         let is_own = *to.host == *here.config.node.name;
@@ -101,7 +101,7 @@ impl Ways {
         self.0.insert((Destination { is_local: true, ..to.clone() }, proxy.to_owned()), None);
     }
 
-    /// The rules for the ways that begin or end on this host; those in use first if there are too many.
+    /// The rules for the connections that begin or end on this host; those in use first if there are too many.
     pub(super) fn rules(&self, proxies: &[Proxy], host: &str) -> Vec<Rule> {
         let mut pairs: Vec<(bool, IpAddr, SocketAddr)> = Vec::new();
         for ((to, proxy), unused_ms) in &self.0 {

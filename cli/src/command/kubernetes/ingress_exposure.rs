@@ -1,9 +1,9 @@
 //! The rules of Ingresses and Gateways as rows of `overlayctl exposure`. It runs in the pod of their controller.
 
-use overlay_control::api::{ExposedWay, Exposure, GatewayWay, Openness, WayKind, call};
+use overlay_control::api::{EntryPoint, EntryPointKind, Exposure, GatewayRouting, Openness, call};
 use overlay_control::codes::exit;
 use overlay_control::first_names;
-use overlay_definitions::exposure::{NameScope, site_ways};
+use overlay_definitions::exposure::{NameScope, site_entry_points};
 use overlay_routes::gateway::{Entry, SitePlan, VerifyClient};
 
 use crate::command::Context;
@@ -13,8 +13,8 @@ pub(super) fn run_here(context: &mut Context<'_>) -> Outcome {
     let mut exposure = Exposure::default();
     for listener in context.call(call::site::Listeners)?.unwrap_or_default() {
         for (host, text) in &listener.sites {
-            match ways_of(&listener, host, text) {
-                Some(ways) => exposure.ways.extend(ways),
+            match entry_points_of(&listener, host, text) {
+                Some(entry_points) => exposure.ways.extend(entry_points),
                 None => exposure.notes.push(format!("the rules of {host} at {} cannot be read", listener.gateway)),
             }
         }
@@ -23,20 +23,20 @@ pub(super) fn run_here(context: &mut Context<'_>) -> Outcome {
     Ok(exit::OK)
 }
 
-fn ways_of(listener: &GatewayWay, host: &str, text: &str) -> Option<Vec<ExposedWay>> {
+fn entry_points_of(listener: &GatewayRouting, host: &str, text: &str) -> Option<Vec<EntryPoint>> {
     let (plan, site) = SitePlan::parse(text).ok()?;
     let demands_certificate =
         listener.demands_certificate || plan.clients.as_ref().is_some_and(|it| it.verify == VerifyClient::On);
-    let mut ways = site_ways(&format!("{host}:{}", listener.port), &site, NameScope::Outer);
+    let mut entry_points = site_entry_points(&format!("{host}:{}", listener.port), &site, NameScope::Outer);
 
-    for (way, entry) in ways.iter_mut().zip(&plan.entries) {
-        way.kind = WayKind::Ingress;
-        way.decided_by.insert(0, listener.gateway.clone());
-        add_entry(way, entry);
+    for (entry_point, entry) in entry_points.iter_mut().zip(&plan.entries) {
+        entry_point.kind = EntryPointKind::Ingress;
+        entry_point.decided_by.insert(0, listener.gateway.clone());
+        add_entry(entry_point, entry);
 
         if demands_certificate && !entry.login.as_ref().is_some_and(|login| login.is_challenge) {
-            way.openness = way.openness.max(Openness::Authenticated);
-            way.who += " with a certificate";
+            entry_point.openness = entry_point.openness.max(Openness::Authenticated);
+            entry_point.who += " with a certificate";
         }
         let mut pools = entry.backends.iter().filter_map(|backend| listener.pools.get(backend.pool.as_ref()?));
         let outage = if listener.proxies == 0 {
@@ -48,21 +48,21 @@ fn ways_of(listener: &GatewayWay, host: &str, text: &str) -> Option<Vec<ExposedW
         } else {
             continue;
         };
-        (way.openness, way.who) = (Openness::Nobody, format!("nobody: {outage}"));
+        (entry_point.openness, entry_point.who) = (Openness::Nobody, format!("nobody: {outage}"));
     }
-    Some(ways)
+    Some(entry_points)
 }
 
 /// Adds the ranges that `satisfy: any` lets past the login.
-fn add_entry(way: &mut ExposedWay, entry: &Entry) {
+fn add_entry(entry_point: &mut EntryPoint, entry: &Entry) {
     let ranges = entry.login.as_ref().and_then(|login| login.satisfy_any.as_deref()).unwrap_or_default();
-    if ranges.is_empty() || way.openness != Openness::Authenticated {
+    if ranges.is_empty() || entry_point.openness != Openness::Authenticated {
         return;
     }
 
-    way.who += &format!("; {} without a login", first_names(ranges.iter().map(|range| range.0.to_string())));
-    way.decided_by.push("`satisfy`".to_owned());
+    entry_point.who += &format!("; {} without a login", first_names(ranges.iter().map(|range| range.0.to_string())));
+    entry_point.decided_by.push("`satisfy`".to_owned());
     if ranges.iter().any(|range| range.0.is_default_route()) {
-        way.openness = Openness::Anybody;
+        entry_point.openness = Openness::Anybody;
     }
 }

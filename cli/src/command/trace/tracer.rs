@@ -23,7 +23,7 @@ use crate::units;
 const MAX_LOSERS: usize = 12;
 
 /// The steps so far, all on the proxy's host.
-pub(super) struct Way {
+pub(super) struct RequestTracer {
     pub(super) host: String,
     pub(super) steps: Vec<TraceStep>,
     /// The failures that the proxy reports for the site, and later only those for the chosen rule.
@@ -44,7 +44,7 @@ struct Login {
     next_step: Option<usize>,
 }
 
-impl Way {
+impl RequestTracer {
     pub(super) fn new(host: String) -> Self {
         Self { host, steps: Vec::new(), failures: Vec::new(), failed_step: None, login: None }
     }
@@ -72,7 +72,7 @@ impl Way {
         });
     }
 
-    /// Ends the way if the login has no instance.
+    /// Ends the trace if the login has no instance.
     fn ask_login(&mut self) -> Option<()> {
         let Some(login) = &mut self.login else { return Some(()) };
         let Err(fault) = &login.instance else {
@@ -85,7 +85,7 @@ impl Way {
         self.refuse("authentication", Reason::AuthUnavailable, &cause, Some(next))
     }
 
-    /// Follows the packets from the proxy to the login. If they are stopped, the way ends there instead.
+    /// Follows the packets from the proxy to the login. If they are stopped, the trace ends there instead.
     pub(super) fn reach_login(&mut self, context: &mut Context<'_>, words: &Words) -> Option<()> {
         let Some(Login { service, instance: Ok(to), sources, next_step: Some(next_step) }) = self.login.take() else {
             return Some(());
@@ -110,7 +110,7 @@ impl Way {
         self.add(step, TraceOutcome::Pass, text, None);
     }
 
-    /// Ends the way with an answer of the proxy's own.
+    /// Ends the trace with an answer of the proxy's own.
     pub(super) fn refuse<T>(&mut self, step: &str, reason: Reason, more: &str, permit: Option<String>) -> Option<T> {
         let outcome = match reason {
             Reason::Closed | Reason::SourceDenied | Reason::RequestDenied | Reason::CertificateDenied => {
@@ -127,7 +127,7 @@ impl Way {
         None
     }
 
-    /// Ends the way because of the client's address.
+    /// Ends the trace because of the client's address.
     pub(super) fn deny<T>(&mut self, client: IpAddr) -> Option<T> {
         let permit = format!("add {client} to the `sources` of the rule or the site, or take it out of `deny_sources`");
         self.refuse("source", Reason::SourceDenied, "", Some(permit))
@@ -277,36 +277,36 @@ pub(super) struct Asked {
 
 /// Follows a request from its rule to the service that gets most such requests, and rewrites it as the rule does.
 pub(super) fn serve<'a>(
-    way: &mut Way,
+    tracer: &mut RequestTracer,
     (asked, checked): (&mut Asked, &Checked),
     (site, rule): (&Site, &'a Rule),
 ) -> Option<&'a Target> {
     if !rule.admits(asked.client) {
         if rule.name.as_deref() == Some(CLOSING_RULE) {
             let cause = "A later release has written the site, so it is closed here.";
-            return way.refuse("source", Reason::Closed, cause, Some("an upgrade of this host".to_owned()));
+            return tracer.refuse("source", Reason::Closed, cause, Some("an upgrade of this host".to_owned()));
         }
-        return way.deny(asked.client);
+        return tracer.deny(asked.client);
     }
     if rule.cors.is_some() && cors::is_preflight(&asked.head) {
-        return way.refuse("cors", Reason::Preflight, "", None);
+        return tracer.refuse("cors", Reason::Preflight, "", None);
     }
-    filters(way, site, rule, asked.client);
-    way.ask_login()?;
+    filters(tracer, site, rule, asked.client);
+    tracer.ask_login()?;
     // Without an instance of its own, the rule can only have failed at its login.
     if rule.respond.is_some() || rule.redirect.is_some() {
-        way.show_failure();
+        tracer.show_failure();
     }
     if let Some(fixed) = &rule.respond {
         let outcome = if fixed.is_refusal() { TraceOutcome::Denied } else { TraceOutcome::Pass };
         let text = format!("the proxy answers {} itself, with {} bytes", fixed.status.as_u16(), fixed.body.len());
-        way.add("respond", outcome, text, fixed.is_refusal().then(|| "a rule without `respond`".to_owned()));
+        tracer.add("respond", outcome, text, fixed.is_refusal().then(|| "a rule without `respond`".to_owned()));
         return None;
     }
     if let Some(redirect) = &rule.redirect {
         let place = redirect.location(rule.matched(), (asked.scheme, checked), &asked.head.uri);
-        let place = place.map_or_else(|reason| way.refuse("redirect", reason, "", None), Some)?;
-        way.pass(
+        let place = place.map_or_else(|reason| tracer.refuse("redirect", reason, "", None), Some)?;
+        tracer.pass(
             "redirect",
             format!(
                 "the proxy answers {} with {}",
@@ -320,7 +320,7 @@ pub(super) fn serve<'a>(
         .rewrite
         .as_ref()
         .map_or(Ok(asked.head.uri.clone()), |rewrite| rewrite.apply(rule.matched(), &asked.head.uri));
-    let target = target.map_or_else(|reason| way.refuse("rewrite", reason, "", None), Some)?;
+    let target = target.map_or_else(|reason| tracer.refuse("rewrite", reason, "", None), Some)?;
     let total: u32 = rule.to.0.iter().map(|(_, weight)| weight).sum();
     let shares: Vec<String> = rule
         .to
@@ -330,13 +330,13 @@ pub(super) fn serve<'a>(
         .collect();
     let (to, _) = rule.to.0.iter().rev().max_by_key(|(_, weight)| *weight)?;
     let service = if shares.len() > 1 { format!("{}; following {to}", shares.join(", ")) } else { to.to_string() };
-    way.pass("service", if site.settings.passthrough { service } else { format!("{service}, which gets {target}") });
+    tracer.pass("service", if site.settings.passthrough { service } else { format!("{service}, which gets {target}") });
     asked.head.uri = target;
-    inject(way, rule).map(|()| to)
+    inject(tracer, rule).map(|()| to)
 }
 
-/// Shows a rule's fault. The way ends if no request gets past it.
-fn inject(way: &mut Way, rule: &Rule) -> Option<()> {
+/// Shows a rule's fault. The trace ends if no request gets past it.
+fn inject(tracer: &mut RequestTracer, rule: &Rule) -> Option<()> {
     let Some(fault) = &rule.fault else { return Some(()) };
     let percent = fault.percent.unwrap_or(100.0);
     let is_late = fault.delay.is_some_and(|delay| delay.duration() >= rule.timeout());
@@ -345,20 +345,25 @@ fn inject(way: &mut Way, rule: &Rule) -> Option<()> {
     let effects: Vec<String> = effects.into_iter().flatten().collect();
     let text = format!("{} of these requests get {}", units::percent(percent), effects.join(" and "));
     if status.is_some() && percent >= 100.0 {
-        way.add("fault", TraceOutcome::Dropped, text, Some("a rule without `fault`".to_owned()));
+        tracer.add("fault", TraceOutcome::Dropped, text, Some("a rule without `fault`".to_owned()));
         return None;
     }
-    way.pass("fault", text);
+    tracer.pass("fault", text);
     Some(())
 }
 
 /// Routes a request, and returns the position of its rule.
-pub(super) fn choose_rule(way: &mut Way, site: &Site, asked: &mut Asked, checked: &Checked) -> Option<usize> {
+pub(super) fn choose_rule(
+    tracer: &mut RequestTracer,
+    site: &Site,
+    asked: &mut Asked,
+    checked: &Checked,
+) -> Option<usize> {
     let found = site.route(&mut asked.head, &mut checked.clone(), asked.paths);
     if let Err(reason) = found
         && reason != Reason::NoRule
     {
-        return way.refuse("rule", reason, "", None);
+        return tracer.refuse("rule", reason, "", None);
     }
 
     let head = &asked.head;
@@ -368,23 +373,23 @@ pub(super) fn choose_rule(way: &mut Way, site: &Site, asked: &mut Asked, checked
     // Those with the right path come first, because they are what people wonder about.
     losers.sort_by_key(|(.., (_, has_path))| !has_path);
     if let Ok(at) = found {
-        way.failures.retain(|failure| failure.rules.contains(&at));
-        way.pass("rule", format!("{} wins: {}", site.rule_name(at), describe(&site.rules[at])));
+        tracer.failures.retain(|failure| failure.rules.contains(&at));
+        tracer.pass("rule", format!("{} wins: {}", site.rule_name(at), describe(&site.rules[at])));
     }
     losers.iter().take(MAX_LOSERS).for_each(|(at, rule, (why, _))| {
-        way.pass("other rule", format!("{} ({}): {why}", site.rule_name(*at), describe(rule)))
+        tracer.pass("other rule", format!("{} ({}): {why}", site.rule_name(*at), describe(rule)))
     });
     if losers.len() > MAX_LOSERS {
-        way.pass("other rule", format!("{} more lose too", losers.len() - MAX_LOSERS));
+        tracer.pass("other rule", format!("{} more lose too", losers.len() - MAX_LOSERS));
     }
-    found.ok().or_else(|| way.refuse("rule", Reason::NoRule, "", None))
+    found.ok().or_else(|| tracer.refuse("rule", Reason::NoRule, "", None))
 }
 
 /// Names the filters whose outcome only a real request shows.
-fn filters(way: &mut Way, site: &Site, rule: &Rule, client: IpAddr) {
+fn filters(tracer: &mut RequestTracer, site: &Site, rule: &Rule, client: IpAddr) {
     let logs_in = rule.authenticates_client(client);
     if rule.authenticates() && !logs_in {
-        way.pass("skip_login", format!("{client} needs no login"));
+        tracer.pass("skip_login", format!("{client} needs no login"));
     }
 
     let demands = [
@@ -408,7 +413,7 @@ fn filters(way: &mut Way, site: &Site, rule: &Rule, client: IpAddr) {
     for (step, start, listed) in [("authentication", "the client needs ", &demands[..]), ("filters", "", &others[..])] {
         let names: Vec<&str> = listed.iter().filter(|(is_on, _)| *is_on).map(|(_, name)| *name).collect();
         if !names.is_empty() {
-            way.pass(step, format!("{start}{}", names.join(", ")));
+            tracer.pass(step, format!("{start}{}", names.join(", ")));
         }
     }
 }

@@ -1,0 +1,17 @@
+//! The names that public items had in earlier releases. Each module re-exports its part, hidden, so that outside programs keep compiling.
+
+pub(crate) mod egress {
+    pub use crate::egress::EgressRoute as WayOut;
+}
+
+pub(crate) mod policy {
+    pub use crate::policy::HostDirection as HostWay;
+}
+
+pub(crate) mod root {
+    pub use crate::HostDirection as HostWay;
+}
+
+pub(crate) mod service {
+    pub use crate::service::ForwardOutcome as Way;
+}
