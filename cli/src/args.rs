@@ -40,7 +40,7 @@ use overlay_wire::{Encapsulation, Prefix};
 pub(crate) use container::Container;
 pub(crate) use device::{Device, DeviceAdd, DeviceSet};
 pub(crate) use dns::Dns;
-pub(crate) use edge::{Edge, Egress, EgressWords, PublicWords};
+pub(crate) use edge::{Edge, Egress, EgressArgs, PublicAddressArgs};
 pub(crate) use nat::{HostPort, Nat, Target};
 pub(crate) use plugin::{Cni, CniOptions, Docker, DockerParts, Plugin, Podman, PodmanOptions};
 
@@ -48,22 +48,22 @@ pub(crate) use capture::{Capture, CaptureVerdictWord, Trace};
 pub(crate) use changes::{Changes, LostChoice};
 pub(crate) use cluster_access::{ClusterAccess, NodeChoice};
 pub(crate) use cluster_file::{Apply, Diff};
-pub(crate) use exposure::ExposureWords;
+pub(crate) use exposure::ExposureArgs;
 pub(crate) use flow::{FlowWatch, VerdictWord};
 #[cfg(test)]
 pub(crate) use groups::GROUPS;
 pub(crate) use kubernetes::{ClusterCheck, Kubernetes, KubernetesPolicy, PolicyTry, Removal};
 pub(crate) use limit::{Limit, LimitDirection};
 pub(crate) use membership::{Ca, Cert, Init, Invite, Join, Leave, NewRecoveryKey, Node, NodeAdd, Recover, Token};
-pub(crate) use mesh::{HttpWords, Mesh};
+pub(crate) use mesh::{HttpArgs, Mesh};
 pub(crate) use name::{NameOr, is_name, name_or_address, name_or_prefix};
 pub(crate) use network::{Ipam, Network};
 pub(crate) use policy::Policy;
 pub(crate) use route::Route;
-pub(crate) use service::{Check, Instance, InstanceWords, Lb, Service, ServiceWords};
+pub(crate) use service::{Check, Instance, InstanceArgs, Lb, Service, ServiceArgs};
 pub(crate) use setup::{NewMember, Setup, SetupSteps};
 pub(crate) use site::{
-    Proxy, ProxyWords, RemovalWords, SettingWords, SharedSettings, SharedWords, Site, SiteWords, Tap, Top, TrialWords,
+    Proxy, ProxyArgs, RemoveArgs, SettingArgs, SharedSettings, SharedSettingsArgs, Site, SiteArgs, Tap, Top, TrialArgs,
 };
 pub(crate) use tree::{parse, tree, usage_error};
 
@@ -245,7 +245,7 @@ pub(crate) enum Command {
     /// List every entry point to the cluster, and who may use it.
     ///
     /// It asks all hosts, and exits with 10 if one does not answer. What is open to anybody comes first.
-    Exposure(ExposureWords),
+    Exposure(ExposureArgs),
     /// Explain what happens to a packet or an HTTP request.
     ///
     /// It shows every decision in order, on this host and on the other.

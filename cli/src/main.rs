@@ -22,9 +22,9 @@ use overlay_control::codes::exit;
 use crate::output::Output;
 
 fn main() -> ExitCode {
-    let words: Vec<_> = std::env::args_os().collect();
-    let json_wanted = words.iter().any(|word| word == "--json" || word == "-j");
-    let args = match args::parse(&words) {
+    let argv: Vec<_> = std::env::args_os().collect();
+    let json_wanted = argv.iter().any(|word| word == "--json" || word == "-j");
+    let args = match args::parse(&argv) {
         Ok(args) => args,
         Err(error) if !error.use_stderr() => {
             // Help and version were explicitly requested, so they go to standard output.
@@ -32,7 +32,7 @@ fn main() -> ExitCode {
             return ExitCode::from(exit::OK);
         }
         Err(error) => {
-            let error = args::usage_error(&error, &words);
+            let error = args::usage_error(&error, &argv);
             output::print_error_text(&if json_wanted { output::error_json(&error) } else { error.to_string() });
             return ExitCode::from(error.exit());
         }

@@ -10,6 +10,7 @@ pub mod discovery;
 mod driver;
 mod edge;
 mod flow_watch;
+mod former_names;
 pub mod health;
 pub mod http_api;
 mod kubernetes;

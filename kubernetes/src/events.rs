@@ -146,10 +146,10 @@ fn name(key: Key) -> String {
 }
 
 /// A hash that is stable across nodes and releases, unlike those of the standard library.
-fn key(object: &ObjectReference, words: &[&str]) -> Key {
+fn key(object: &ObjectReference, texts: &[&str]) -> Key {
     let identity =
         [&object.kind, &object.namespace, &object.name, &object.uid].map(|part| part.as_deref().unwrap_or(""));
-    let digest = Blake2s256::digest([&identity[..], words].concat().join("\0"));
+    let digest = Blake2s256::digest([&identity[..], texts].concat().join("\0"));
     digest.iter().take(8).fold(0, |key, byte| (key << 8) | Key::from(*byte))
 }
 

@@ -343,12 +343,12 @@ mod tests {
     #[test]
     fn other_node_subnet_or_authority_outdates_a_membership() {
         let with_node = |node| Seen { node: OwnNode::Exists(node), ..Seen::default() };
-        for (seen, words) in [
+        for (seen, expected) in [
             (with_node(facts("new", "10.42.1.0/24")), "earlier Node"),
             (with_node(facts("uid", "10.42.2.0/24")), "podCIDRs"),
             (with_authorities(&["b"]), "authority"),
         ] {
-            assert!(outdated(&member(), &seen).is_some_and(|cause| cause.contains(words)), "{words}");
+            assert!(outdated(&member(), &seen).is_some_and(|cause| cause.contains(expected)), "{expected}");
         }
         assert!(outdated(&NodeMembership { is_revoked: true, ..member() }, &Seen::default()).is_some());
     }

@@ -149,7 +149,7 @@ pub(crate) fn parse_ranges(text: &str) -> Result<Vec<Prefix>, String> {
         Ok(range) => Ok(range),
         Err(error) => Err(format!("{word} is not a range like 10.96.0.0/12 ({error})")),
     };
-    words(text).map(parse).collect()
+    list_items(text).map(parse).collect()
 }
 
 /// As [`parse_ranges`], but `0.0.0.0/0` and `::/0` are allowed: they stand for all addresses of the node.
@@ -162,10 +162,10 @@ fn parse_node_port_ranges(text: &str) -> Result<Vec<Prefix>, String> {
         Ok(range) => Ok(range),
         Err(error) => Err(format!("{word} is not a range like 192.0.2.0/24 ({error})")),
     };
-    words(text).map(parse).collect()
+    list_items(text).map(parse).collect()
 }
 
-fn words(text: &str) -> impl Iterator<Item = &str> {
+fn list_items(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| c == ',' || c.is_whitespace()).filter(|word| !word.is_empty())
 }
 
@@ -248,9 +248,10 @@ mod tests {
             ("OVERLAY_OUTSIDE_POOL", "10.42.128.0/17"),
         ])
         .unwrap_err();
-        for words in ["NODE_NAME is not set", "https://", "reserved", "10.42.128.0/17 of OVERLAY_OUTSIDE_POOL overlaps"]
+        for list_items in
+            ["NODE_NAME is not set", "https://", "reserved", "10.42.128.0/17 of OVERLAY_OUTSIDE_POOL overlaps"]
         {
-            assert!(error.why.contains(words), "{words} is not in {}", error.why);
+            assert!(error.why.contains(list_items), "{list_items} is not in {}", error.why);
         }
     }
 }

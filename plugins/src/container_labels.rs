@@ -6,7 +6,7 @@ use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::identities::{MAX_LABELS, MAX_LABELS_BYTES};
 use overlay_wire::policy::{Selector, is_label, project};
 
-use crate::service_words::{DOUBT_KEY, GUARD_WORDS, split};
+use crate::service_labels::{DOUBT_KEY, GUARD_FIELDS, split};
 
 /// A network or link option with this prefix sets a label, as in `overlay.label.role=web`.
 pub(crate) const OPTION: &str = "overlay.label.";
@@ -28,7 +28,7 @@ pub(crate) fn leave_out_image(labels: &mut BTreeMap<String, String>, image: &BTr
     }
 
     // The person may have written the same, and an image must not cancel a guard.
-    if let Some(key) = inherited.keys().find(|key| split(key).is_some_and(|(_, word)| GUARD_WORDS.contains(&word))) {
+    if let Some(key) = inherited.keys().find(|key| split(key).is_some_and(|(_, word)| GUARD_FIELDS.contains(&word))) {
         let why = format!("the image has the same label {key}, so it does not count; remove it from the image");
         labels.insert(DOUBT_KEY.to_owned(), why);
     }
@@ -36,7 +36,7 @@ pub(crate) fn leave_out_image(labels: &mut BTreeMap<String, String>, image: &BTr
 
 /// Whether a label can mean something to the overlay: to a rule, or as a service.
 pub(crate) fn counts(key: &str) -> bool {
-    key.starts_with(crate::service_words::PREFIX) || !is_reserved(key)
+    key.starts_with(crate::service_labels::PREFIX) || !is_reserved(key)
 }
 
 /// The labels by which rules name a container's compose project and service.

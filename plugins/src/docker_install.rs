@@ -126,13 +126,13 @@ fn is_running(manager: ServiceManager) -> bool {
     }
 }
 
-fn run(words: &[&str]) -> Result<(), ApiError> {
+fn run(args: &[&str]) -> Result<(), ApiError> {
     let failed = |why: String| {
         let next =
             format!("run as root on a host with systemd or OpenRC, or start `{PROGRAM}` before dockerd yourself");
-        ApiError::new(Code::Io, format!("`{}` failed", words.join(" ")), why, next)
+        ApiError::new(Code::Io, format!("`{}` failed", args.join(" ")), why, next)
     };
-    let output = Command::new(words[0]).args(&words[1..]).stdin(Stdio::null()).output();
+    let output = Command::new(args[0]).args(&args[1..]).stdin(Stdio::null()).output();
     let output = output.map_err(|error| failed(error.to_string()))?;
     if output.status.success() {
         return Ok(());

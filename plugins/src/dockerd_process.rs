@@ -47,11 +47,11 @@ fn processes() -> impl Iterator<Item = PathBuf> {
 }
 
 fn option_in<'a>(command_line: &'a str, name: &str) -> Option<&'a str> {
-    let mut words = command_line.split('\0');
+    let mut args = command_line.split('\0');
     let mut value = None;
-    while let Some(word) = words.next() {
+    while let Some(word) = args.next() {
         match word.strip_prefix(name) {
-            Some("") => value = words.next(),
+            Some("") => value = args.next(),
             Some(rest) => value = rest.strip_prefix('=').or(value),
             None => {}
         }
@@ -65,13 +65,13 @@ mod tests {
 
     #[test]
     fn last_absolute_value_of_an_option_counts_in_both_spellings() {
-        for (words, expected) in [
+        for (args, expected) in [
             ("dockerd --config-file /a --debug", Some("/a")),
             ("dockerd --config-file=/a --config-file=/b --config-files=/c", Some("/b")),
             ("dockerd --config-file daemon.json", None),
             ("dockerd --config-file", None),
         ] {
-            assert_eq!(option_in(&words.replace(' ', "\0"), "--config-file"), expected, "{words}");
+            assert_eq!(option_in(&args.replace(' ', "\0"), "--config-file"), expected, "{args}");
         }
     }
 }

@@ -66,9 +66,9 @@ pub fn check(server: IpAddr) -> Result<Option<String>, ApiError> {
 }
 
 /// A program's output, or nothing if it cannot run, in which case no obstacle is known.
-fn printed(program: &str, words: &[&str]) -> String {
+fn printed(program: &str, args: &[&str]) -> String {
     let mut command = Command::new(program);
-    command.args(words).stdin(Stdio::null()).stderr(Stdio::null());
+    command.args(args).stdin(Stdio::null()).stderr(Stdio::null());
     command.env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
     command.output().map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
 }

@@ -10,7 +10,7 @@ use overlay_wire::gossip::names::MAX_LABEL_BYTES;
 use overlay_wire::service::is_service_name;
 use siphasher::sip::SipHasher13;
 
-use crate::service_words::{DOUBT_KEY, GUARD_WORDS, key_of, split};
+use crate::service_labels::{DOUBT_KEY, GUARD_FIELDS, key_of, split};
 
 /// The prefix of the labels that Docker's compose and podman-compose set.
 const COMPOSE: &str = "com.docker.compose.";
@@ -68,7 +68,7 @@ impl ServiceDefaults {
             match ports.first() {
                 Some(port) if ports.len() == 1 => _ = labels.insert(port_key, port.to_string()),
                 _ => {
-                    if GUARD_WORDS.iter().any(|word| labels.contains_key(&key_of(number, word))) {
+                    if GUARD_FIELDS.iter().any(|word| labels.contains_key(&key_of(number, word))) {
                         labels.insert(DOUBT_KEY.to_owned(), format!("the service that lacks {port_key} may guard it"));
                     }
                     remove_service(labels, number);
@@ -159,8 +159,8 @@ fn altered(text: &str) -> String {
     hasher.write(text.as_bytes());
     let hash = format!("{:016x}", hasher.finish());
 
-    let words: Vec<&str> = text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
-    let mut readable = words.join("-").to_ascii_lowercase();
+    let parts: Vec<&str> = text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
+    let mut readable = parts.join("-").to_ascii_lowercase();
     readable.truncate(MAX_LABEL_BYTES - HASH_DIGITS - 1);
     format!("{}-{hash:.HASH_DIGITS$}", readable.trim_end_matches('-')).trim_start_matches('-').to_owned()
 }
@@ -178,10 +178,10 @@ fn port_refusal(key: &str, ports: &BTreeSet<u16>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::service_words::PREFIX;
+    use crate::service_labels::PREFIX;
 
-    fn labels(prefix: &str, words: &str) -> BTreeMap<String, String> {
-        let pairs = words.split_whitespace().map(|word| word.split_once('=').unwrap());
+    fn labels(prefix: &str, parts: &str) -> BTreeMap<String, String> {
+        let pairs = parts.split_whitespace().map(|word| word.split_once('=').unwrap());
         pairs.map(|(key, value)| (format!("{prefix}{key}"), value.to_owned())).collect()
     }
 

@@ -29,7 +29,7 @@ mod lead;
 mod link;
 mod netlink;
 pub mod podman;
+mod service_labels;
 pub mod service_manager;
-mod service_words;
 
 pub use answer::Answer;

@@ -23,7 +23,7 @@ pub(crate) enum Edge {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Egress {
     /// Give containers a fixed source address for egress traffic. A rule of the same name is replaced.
-    Add(Box<EgressWords>),
+    Add(Box<EgressArgs>),
     /// Remove a rule. Its containers use their host's source address again.
     Rm {
         /// Its name.
@@ -39,7 +39,7 @@ pub(crate) enum Egress {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct EgressWords {
+pub(crate) struct EgressArgs {
     /// The rule's name.
     pub(crate) name: String,
     /// A label that a container must have; with several, it must have all.
@@ -61,7 +61,7 @@ pub(crate) struct EgressWords {
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Public address")]
-pub(crate) struct PublicWords {
+pub(crate) struct PublicAddressArgs {
     /// A free address in the hosts' own network, at which machines outside reach it. One of each family, with a comma.
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
     pub(crate) public: Vec<IpAddr>,

@@ -41,8 +41,8 @@ mod tests {
             let help = command.clone().term_width(100).render_help().to_string();
 
             for line in text.lines().filter(|line| !line.starts_with('#')) {
-                let words: Vec<_> = line.split(' ').map(|word| word.trim_matches('\'').into()).collect();
-                parse(&words).unwrap_or_else(|error| panic!("{line}: {error}"));
+                let argv: Vec<_> = line.split(' ').map(|word| word.trim_matches('\'').into()).collect();
+                parse(&argv).unwrap_or_else(|error| panic!("{line}: {error}"));
                 assert!(help.contains(line), "{help}");
             }
         }

@@ -7,7 +7,7 @@ use clap::{ArgGroup, Subcommand};
 use overlay_control::api::MESH_NAME;
 
 use super::duration;
-use super::site::SettingWords;
+use super::site::SettingArgs;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Mesh {
@@ -15,7 +15,7 @@ pub(crate) enum Mesh {
     Status,
     /// Change the settings of all hosts' mesh proxies.
     #[command(group(ArgGroup::new("settings").args(["set", "unset"]).required(true).multiple(true)))]
-    Set(SettingWords),
+    Set(SettingArgs),
     /// Prepare the network namespace of this host's mesh proxy. systemd runs this.
     Attach(MeshNamespace),
     /// Remove that namespace. systemd runs this.
@@ -32,7 +32,7 @@ pub(crate) struct MeshNamespace {
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Mesh")]
 #[command(group(ArgGroup::new("in_mesh").args(["http", "no_http", "rules", "http_set", "http_unset"]).multiple(true)))]
-pub(crate) struct HttpWords {
+pub(crate) struct HttpArgs {
     /// Put it into the mesh: its TCP ports speak HTTP or gRPC, and each request is routed on its own.
     #[arg(long)]
     pub(crate) http: bool,
@@ -53,7 +53,7 @@ pub(crate) struct HttpWords {
     pub(crate) confirm: Option<Duration>,
 }
 
-impl HttpWords {
+impl HttpArgs {
     pub(crate) fn are_given(&self) -> bool {
         self.no_http || self.turns_on() || !self.http_unset.is_empty()
     }

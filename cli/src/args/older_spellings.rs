@@ -55,8 +55,8 @@ mod tests {
     use crate::args::parse;
 
     fn help_of_trace(flag: &str) -> String {
-        let words = ["overlayctl".into(), "trace".into(), flag.into()];
-        parse(&words).expect_err("clap returns the help as an error").to_string()
+        let argv = ["overlayctl".into(), "trace".into(), flag.into()];
+        parse(&argv).expect_err("clap returns the help as an error").to_string()
     }
 
     #[test]

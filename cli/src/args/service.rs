@@ -10,9 +10,9 @@ use super::{NameOr, name_or_address};
 #[derive(Debug, Subcommand)]
 pub(crate) enum Service {
     /// Define a service for the whole cluster. One of the same name is replaced.
-    Add(Box<ServiceWords>),
+    Add(Box<ServiceArgs>),
     /// Change some settings of a service.
-    Set(Box<ServiceWords>),
+    Set(Box<ServiceArgs>),
     /// Remove a service. Its rules for requests go too, and its instances stay registered.
     Rm {
         /// Its name.
@@ -30,7 +30,7 @@ pub(crate) enum Service {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct ServiceWords {
+pub(crate) struct ServiceArgs {
     /// Its name: one label of a domain name.
     pub(crate) name: String,
     /// A port, as `[NAME=]PORT[:TARGET][/tcp|udp]`; several with commas. Without one, those of its instances.
@@ -67,12 +67,12 @@ pub(crate) struct ServiceWords {
     #[arg(long, value_name = "COUNT")]
     pub(crate) connects_per_sec: Option<u32>,
     #[command(flatten)]
-    pub(crate) public: super::PublicWords,
+    pub(crate) public: super::PublicAddressArgs,
     #[command(flatten)]
-    pub(crate) mesh: super::HttpWords,
+    pub(crate) mesh: super::HttpArgs,
 }
 
-impl ServiceWords {
+impl ServiceArgs {
     /// Whether any option concerns the service's definition.
     pub(crate) fn are_about_definition(&self) -> bool {
         let Self {
@@ -139,7 +139,7 @@ impl From<OnFailWord> for OnFail {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Instance {
     /// Register an instance on this host, or replace it whole.
-    Add(Box<InstanceWords>),
+    Add(Box<InstanceArgs>),
     /// Remove an instance from this host.
     Rm {
         /// Its id.
@@ -185,7 +185,7 @@ pub(crate) enum Instance {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct InstanceWords {
+pub(crate) struct InstanceArgs {
     /// The service.
     pub(crate) service: String,
     /// Where it listens: a container of this host or its address, with a port unless the service has one.

@@ -12,11 +12,11 @@ use super::duration;
 #[derive(Debug, Subcommand)]
 pub(crate) enum Site {
     /// Serve a name from a service. A site of the same name is replaced.
-    Add(SiteWords),
+    Add(SiteArgs),
     /// Change some settings of a site.
-    Set(SiteWords),
+    Set(SiteArgs),
     /// Remove a site.
-    Rm(RemovalWords),
+    Rm(RemoveArgs),
     /// Every site, and the names that labels may claim.
     List,
     /// One site, with its instances and certificates.
@@ -32,10 +32,10 @@ pub(crate) enum Site {
         #[arg(long, value_name = "HOST", value_delimiter = ',', required = true)]
         hosts: Vec<String>,
         #[command(flatten)]
-        settings: SettingWords,
+        settings: SettingArgs,
     },
     /// Stop labels from claiming a name.
-    Disallow(RemovalWords),
+    Disallow(RemoveArgs),
     /// Drop the guards that stopped or displaced containers have left on a name.
     Forget {
         /// The name, or a wildcard for all names below it.
@@ -53,7 +53,7 @@ pub(crate) enum Site {
         #[arg(long)]
         prune: bool,
         #[command(flatten)]
-        trial: TrialWords,
+        trial: TrialArgs,
     },
     /// Check a TOML file of definitions, without a daemon.
     Check {
@@ -69,7 +69,7 @@ pub(crate) enum Site {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct SiteWords {
+pub(crate) struct SiteArgs {
     /// The site's name, such as shop.example.com or '*.example.com'.
     pub(crate) name: String,
     /// The service that gets its requests, or a URL such as `https://nas.lan:5001`; several with weights, as in shop=90,shop-next=10.
@@ -79,17 +79,17 @@ pub(crate) struct SiteWords {
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     pub(crate) hosts: Vec<String>,
     #[command(flatten)]
-    pub(crate) settings: SettingWords,
+    pub(crate) settings: SettingArgs,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SharedSettings {
     /// Define a set. One of the same name is replaced.
-    Add(SharedWords),
+    Add(SharedSettingsArgs),
     /// Change some keys of a set.
-    Set(SharedWords),
+    Set(SharedSettingsArgs),
     /// Remove a set. The sites that still name it refuse all requests.
-    Rm(RemovalWords),
+    Rm(RemoveArgs),
     /// Every set.
     List,
     /// One set.
@@ -100,18 +100,18 @@ pub(crate) enum SharedSettings {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct SharedWords {
+pub(crate) struct SharedSettingsArgs {
     /// The set's name, such as login.
     pub(crate) name: String,
     /// The hosts whose instances may serve the services that it names, with commas, or `all`; default: as for a site.
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     pub(crate) hosts: Vec<String>,
     #[command(flatten)]
-    pub(crate) settings: SettingWords,
+    pub(crate) settings: SettingArgs,
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct SettingWords {
+pub(crate) struct SettingArgs {
     /// Set a key, as a line of TOML. KEY=@FILE reads the value from a file.
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
@@ -119,19 +119,19 @@ pub(crate) struct SettingWords {
     #[arg(long, value_name = "KEY")]
     pub(crate) unset: Vec<String>,
     #[command(flatten)]
-    pub(crate) trial: TrialWords,
+    pub(crate) trial: TrialArgs,
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct RemovalWords {
+pub(crate) struct RemoveArgs {
     /// Its name.
     pub(crate) name: String,
     #[command(flatten)]
-    pub(crate) trial: TrialWords,
+    pub(crate) trial: TrialArgs,
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct TrialWords {
+pub(crate) struct TrialArgs {
     /// Roll the change back after this time, unless `changes confirm` is run.
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub(crate) confirm: Option<Duration>,
@@ -140,11 +140,11 @@ pub(crate) struct TrialWords {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Proxy {
     /// Run a proxy on some hosts, at their ports 80 and 443. A proxy of the same name is replaced.
-    Add(Box<ProxyWords>),
+    Add(Box<ProxyArgs>),
     /// Change some settings of a proxy.
-    Set(Box<ProxyWords>),
+    Set(Box<ProxyArgs>),
     /// Stop a proxy on all its hosts. Its sites and certificates stay.
-    Rm(RemovalWords),
+    Rm(RemoveArgs),
     /// Every proxy, with the state of its hosts.
     List,
     /// One proxy.
@@ -179,7 +179,7 @@ pub(crate) struct ProxyNamespace {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct ProxyWords {
+pub(crate) struct ProxyArgs {
     /// The proxy's name.
     pub(crate) name: String,
     /// The hosts that run it, with commas.
@@ -196,7 +196,7 @@ pub(crate) struct ProxyWords {
     #[arg(long)]
     pub(crate) acme_dns: bool,
     #[command(flatten)]
-    pub(crate) settings: SettingWords,
+    pub(crate) settings: SettingArgs,
 }
 
 #[derive(Debug, clap::Args)]

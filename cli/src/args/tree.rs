@@ -22,15 +22,15 @@ pub(crate) fn tree() -> Command {
 }
 
 /// Parses a command line, the program's name included.
-pub(crate) fn parse(words: &[OsString]) -> Result<Args, clap::Error> {
-    Args::from_arg_matches(&tree().try_get_matches_from(words)?)
+pub(crate) fn parse(argv: &[OsString]) -> Result<Args, clap::Error> {
+    Args::from_arg_matches(&tree().try_get_matches_from(argv)?)
 }
 
 /// Explains why a command line was refused, and names the help of the command that was meant.
-pub(crate) fn usage_error(error: &clap::Error, words: &[OsString]) -> ApiError {
+pub(crate) fn usage_error(error: &clap::Error, argv: &[OsString]) -> ApiError {
     let tree = tree();
     let (mut command, mut path) = (&tree, String::new());
-    for word in words.iter().skip(1) {
+    for word in argv.iter().skip(1) {
         if let Some(inner) = command.find_subcommand(word) {
             command = inner;
             path = format!("{path} {}", inner.get_name());

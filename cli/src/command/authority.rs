@@ -106,11 +106,11 @@ pub(super) fn ca(context: &mut Context<'_>, verb: Ca) -> Outcome {
             let request = call::membership::CaImport { export, passphrase };
             context.change_membership(request, "this host is an issuer now")
         }
-        Ca::RecoveryKey(words) => recovery::new_key(context, &words),
+        Ca::RecoveryKey(args) => recovery::new_key(context, &args),
         Ca::Pin { fingerprint } => {
             context.change_membership(call::membership::RecoveryKeyPin { key: fingerprint }, "the key is pinned")
         }
-        Ca::Recover(words) => recovery::recover(context, words),
+        Ca::Recover(args) => recovery::recover(context, args),
         Ca::Rotate { finish, force } => {
             let done = if finish { "the old key is retired" } else { "the authority has a new key" };
             context.change_membership(call::membership::CaRotate { finish, force }, done)

@@ -21,36 +21,35 @@ use crate::pcapng::{Packet, Writer};
 /// How often to check whether the time is up.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(super) fn run(context: &mut Context<'_>, words: &Capture) -> Outcome {
+pub(super) fn run(context: &mut Context<'_>, args: &Capture) -> Outcome {
     let request = CaptureRequest {
-        filter: filter::with_addresses(&words.filter.join(" "), |name| names::all_addresses(context, name).ok()),
-        peer: words.peer.clone(),
-        container: words.container.clone(),
-        verdict: words.verdict.map(|verdict| match verdict {
+        filter: filter::with_addresses(&args.filter.join(" "), |name| names::all_addresses(context, name).ok()),
+        peer: args.peer.clone(),
+        container: args.container.clone(),
+        verdict: args.verdict.map(|verdict| match verdict {
             CaptureVerdictWord::Allow => CaptureVerdict::Allow,
             CaptureVerdictWord::Deny => CaptureVerdict::Deny,
         }),
-        back_ms: words.since.map(|since| since.as_millis() as u64),
-        snaplen: words.snaplen,
+        back_ms: args.since.map(|since| since.as_millis() as u64),
+        snaplen: args.snaplen,
     };
     let mut client = begin(context, request)?;
-    let is_stdout = words.write == Path::new("-");
+    let is_stdout = args.write == Path::new("-");
     let out: Box<dyn Write> = if is_stdout {
         Box::new(io::stdout())
     } else {
-        Box::new(File::create(&words.write).map_err(|error| {
-            let what = format!("cannot write {}", words.write.display());
+        Box::new(File::create(&args.write).map_err(|error| {
+            let what = format!("cannot write {}", args.write.display());
             ApiError::new(Code::Io, what, error.to_string(), "check the path and the space on the disk")
         })?)
     };
-    let mut writer = Writer::new(BufWriter::new(out), "overlay", words.snaplen)?;
+    let mut writer = Writer::new(BufWriter::new(out), "overlay", args.snaplen)?;
     // A reader at the other end of a pipe needs the header right away.
     writer.flush()?;
-    let end = words.duration.map(|duration| Instant::now() + duration);
+    let end = args.duration.map(|duration| Instant::now() + duration);
     let (mut written, mut lost) = (0u64, 0);
-    let done = |written: u64| {
-        words.count.is_some_and(|count| written >= count) || end.is_some_and(|end| Instant::now() >= end)
-    };
+    let done =
+        |written: u64| args.count.is_some_and(|count| written >= count) || end.is_some_and(|end| Instant::now() >= end);
     let mut closed = None;
     while !done(written) {
         let wait = if end.is_some() { Some(POLL_INTERVAL) } else { None };
@@ -65,7 +64,7 @@ pub(super) fn run(context: &mut Context<'_>, words: &Capture) -> Outcome {
         };
         lost = captured.lost;
         for packet in &captured.packets {
-            if words.count.is_some_and(|count| written >= count) {
+            if args.count.is_some_and(|count| written >= count) {
                 break;
             }
             write(&mut writer, packet)?;
@@ -79,7 +78,7 @@ pub(super) fn run(context: &mut Context<'_>, words: &Capture) -> Outcome {
         return Err(error.into());
     }
     if !is_stdout {
-        let place = words.write.display();
+        let place = args.write.display();
         if context.output.json {
             let done = serde_json::json!({ "file": place.to_string(), "packets": written, "lost": lost });
             context.output.object("capture", &done)?;
@@ -109,24 +108,24 @@ fn write(writer: &mut Writer<impl Write>, packet: &CapturedPacket) -> Result<(),
 
 /// Describes a packet in one line.
 pub(super) fn describe(packet: &CapturedPacket) -> String {
-    let mut words = packet.verdict.clone();
+    let mut args = packet.verdict.clone();
     if let Some(rule) = &packet.rule {
-        words.push_str(&format!("; {rule}"));
+        args.push_str(&format!("; {rule}"));
     }
     if let Some(peer) = &packet.peer {
-        words.push_str(&format!("; {} {peer}", if packet.outbound { "to peer" } else { "from peer" }));
+        args.push_str(&format!("; {} {peer}", if packet.outbound { "to peer" } else { "from peer" }));
     }
     if let Some(names) = describe_names(&packet.names) {
-        words.push_str(&format!("; {names}"));
+        args.push_str(&format!("; {names}"));
     }
     for (role, name) in
         [("from", &packet.containers.source_container), ("to", &packet.containers.destination_container)]
     {
         if let Some(name) = name {
-            words.push_str(&format!("; {role} container {name}"));
+            args.push_str(&format!("; {role} container {name}"));
         }
     }
-    words
+    args
 }
 
 /// Describes the pods and the Service of a packet; `None` if it has none.

@@ -53,25 +53,25 @@ pub(super) fn export(context: &mut Context<'_>) -> Outcome {
     Ok(exit::OK)
 }
 
-pub(super) fn diff(context: &mut Context<'_>, words: &Diff) -> Outcome {
-    compare(context, words).or_else(|failure| match failure.report(context.output) {
+pub(super) fn diff(context: &mut Context<'_>, args: &Diff) -> Outcome {
+    compare(context, args).or_else(|failure| match failure.report(context.output) {
         DIFFERENT => Ok(exit::USAGE),
         code => Ok(code),
     })
 }
 
-pub(super) fn apply(context: &mut Context<'_>, words: &Apply) -> Outcome {
-    let pruned = if words.prune { Pruned::All } else { Pruned::Kinds(Vec::new()) };
-    let submission = Submission { action: Action::Write, pruned, trial: words.confirm, source: ChangeSource::File };
-    let accepted = match submission.run(context, &words.file)? {
+pub(super) fn apply(context: &mut Context<'_>, args: &Apply) -> Outcome {
+    let pruned = if args.prune { Pruned::All } else { Pruned::Kinds(Vec::new()) };
+    let submission = Submission { action: Action::Write, pruned, trial: args.confirm, source: ChangeSource::File };
+    let accepted = match submission.run(context, &args.file)? {
         Verdict::Accepted(accepted) => accepted,
-        Verdict::Refused(mistakes) => return Ok(mistakes::report(context.output, &words.file, &mistakes)),
+        Verdict::Refused(mistakes) => return Ok(mistakes::report(context.output, &args.file, &mistakes)),
     };
 
     let mut notes = accepted.notes.clone();
     notes.extend(mesh_warnings(context, &accepted));
     // A daemon that gives trials no id has no note on them either.
-    if let Some(trial) = words.confirm
+    if let Some(trial) = args.confirm
         && accepted.trial.is_none()
         && !accepted.effects.is_empty()
     {
@@ -107,12 +107,12 @@ pub(super) fn read_host(path: &Path, name: &str) -> Result<Host, ApiError> {
     Err(refused(format!("it has no table [host.{name}]"), &format!("give --name one of {hosts}")))
 }
 
-fn compare(context: &mut Context<'_>, words: &Diff) -> Outcome {
-    let pruned = if words.prune { Pruned::All } else { Pruned::Kinds(Vec::new()) };
+fn compare(context: &mut Context<'_>, args: &Diff) -> Outcome {
+    let pruned = if args.prune { Pruned::All } else { Pruned::Kinds(Vec::new()) };
     let submission = Submission { action: Action::Check, pruned, trial: None, source: ChangeSource::File };
-    let mut accepted = match submission.run(context, &words.file)? {
+    let mut accepted = match submission.run(context, &args.file)? {
         Verdict::Accepted(accepted) => accepted,
-        Verdict::Refused(mistakes) => return Ok(mistakes::report(context.output, &words.file, &mistakes)),
+        Verdict::Refused(mistakes) => return Ok(mistakes::report(context.output, &args.file, &mistakes)),
     };
 
     let ended = first_names(

@@ -21,7 +21,7 @@ pub(super) use self::files::read_text;
 pub(super) use self::older_releases::{call_if_known, read_http};
 pub(super) use self::update::{Updated, read_current, send, update};
 use super::{Context, not_listed};
-use crate::args::TrialWords;
+use crate::args::TrialArgs;
 use crate::output::{Failure, Outcome};
 
 /// A definition with its keys.
@@ -120,7 +120,7 @@ pub(super) fn set_list(table: &mut Table, key: &str, values: &[impl ToString]) {
 pub(super) fn write(
     context: &mut Context<'_>,
     key: &Key,
-    trial: &TrialWords,
+    trial: &TrialArgs,
     done: &str,
     edit: impl Fn(&mut Context<'_>, &Current) -> Result<Option<String>, Failure>,
 ) -> Outcome {
@@ -130,7 +130,7 @@ pub(super) fn write(
     context.print_change(updated.into_done(done), done)
 }
 
-pub(super) fn remove(context: &mut Context<'_>, kind: Kind, name: &str, trial: &TrialWords) -> Outcome {
+pub(super) fn remove(context: &mut Context<'_>, kind: Kind, name: &str, trial: &TrialArgs) -> Outcome {
     let key = key(kind, name)?;
     let done = format!("the {} {} is removed", kind.noun(), key.name);
     write(context, &key, trial, &done, |_, _| Ok(None))

@@ -17,10 +17,10 @@ use crate::units;
 
 pub(super) fn run(context: &mut Context<'_>, verb: Device) -> Outcome {
     let outcome = match verb {
-        Device::Add(words) => add::run(context, &words),
+        Device::Add(args) => add::run(context, &args),
         Device::List => list(context),
         Device::Show { name } => show(context, &name),
-        Device::Set(words) => set(context, words),
+        Device::Set(args) => set(context, args),
         Device::Rm { name } => context.change(call::device::Remove { name, public_key: None }, "device removed"),
     };
 
@@ -34,10 +34,10 @@ pub(super) fn run(context: &mut Context<'_>, verb: Device) -> Outcome {
     }
 }
 
-fn set(context: &mut Context<'_>, words: DeviceSet) -> Outcome {
-    let changes_networks = words.no_networks || !words.networks.is_empty();
-    let networks = changes_networks.then(|| words.networks.into_iter().collect());
-    context.change(call::device::Set { name: words.name, networks, expiry: words.expires }, "device changed")
+fn set(context: &mut Context<'_>, args: DeviceSet) -> Outcome {
+    let changes_networks = args.no_networks || !args.networks.is_empty();
+    let networks = changes_networks.then(|| args.networks.into_iter().collect());
+    context.change(call::device::Set { name: args.name, networks, expiry: args.expires }, "device changed")
 }
 
 fn list(context: &mut Context<'_>) -> Outcome {

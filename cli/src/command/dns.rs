@@ -71,9 +71,9 @@ fn host(context: &mut Context<'_>, undo: bool) -> Outcome {
                 vec!["default-route".to_owned(), interface, "false".to_owned()],
             ];
         }
-        for words in commands {
-            resolvectl(&words)?;
-            context.output.note(&format!("resolvectl {}", words.join(" ")))?;
+        for args in commands {
+            resolvectl(&args)?;
+            context.output.note(&format!("resolvectl {}", args.join(" ")))?;
         }
         return Ok(exit::OK);
     }
@@ -93,12 +93,12 @@ fn host(context: &mut Context<'_>, undo: bool) -> Outcome {
     Ok(exit::OK)
 }
 
-fn resolvectl(words: &[String]) -> Result<(), ApiError> {
+fn resolvectl(args: &[String]) -> Result<(), ApiError> {
     let failed = |why: String| {
         let next = remedy(&why);
-        ApiError::new(Code::Io, format!("`resolvectl {}` failed", words.join(" ")), why, next)
+        ApiError::new(Code::Io, format!("`resolvectl {}` failed", args.join(" ")), why, next)
     };
-    let output = Command::new("resolvectl").args(words).stdin(Stdio::null()).output();
+    let output = Command::new("resolvectl").args(args).stdin(Stdio::null()).output();
     let output = output.map_err(|error| failed(error.to_string()))?;
     if output.status.success() {
         Ok(())

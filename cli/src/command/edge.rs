@@ -9,7 +9,7 @@ use overlay_wire::edge::{self, Exit, Public, Purpose, TrafficPolicy};
 
 use super::definition::{self, to_json};
 use super::{Context, endpoint, not_listed};
-use crate::args::{Edge, Egress, EgressWords, NameOr, PublicWords};
+use crate::args::{Edge, Egress, EgressArgs, NameOr, PublicAddressArgs};
 use crate::output::{Failure, Outcome, Output};
 use crate::table::Table;
 use crate::units;
@@ -57,8 +57,8 @@ fn find(output: &Output, addresses: Vec<EdgeAddress>, wanted: &NameOr<IpAddr>) -
 
 pub(super) fn egress(context: &mut Context<'_>, verb: Egress) -> Outcome {
     match verb {
-        Egress::Add(words) => {
-            let EgressWords { name, labels, addresses, via, to, except } = *words;
+        Egress::Add(args) => {
+            let EgressArgs { name, labels, addresses, via, to, except } = *args;
             let exit = Exit { addresses, gateways: via, to, except };
             let rule = edge::Egress { labels: endpoint::labels(labels)?, exit };
             // The daemon's first note names the gateway, which is the line of success.
@@ -121,7 +121,7 @@ fn remove_rule(context: &mut Context<'_>, name: &str) -> Outcome {
     definition::print_with_notes(context, answer, &format!("the egress rule {name} is removed"))
 }
 
-impl PublicWords {
+impl PublicAddressArgs {
     /// Whether any of them is given.
     pub(super) fn are_given(&self) -> bool {
         self.no_public || !self.public.is_empty() || !self.public_hosts.is_empty() || self.public_traffic.is_some()

@@ -204,17 +204,17 @@ pub(super) fn link(
 }
 
 /// Parses labels from the command line.
-pub(super) fn labels(words: Vec<String>) -> Result<Labels, ApiError> {
+pub(super) fn labels(args: Vec<String>) -> Result<Labels, ApiError> {
     let pair = |word: String| match word.split_once('=') {
         Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
         None => Err(no_label(&word, "a label is KEY=VALUE")),
     };
-    words.into_iter().map(pair).collect()
+    args.into_iter().map(pair).collect()
 }
 
 /// Parses which labels to add and which to remove.
-fn change(endpoint: String, words: Vec<String>) -> Result<LabelChange, ApiError> {
-    let (given, taken): (Vec<String>, Vec<String>) = words.into_iter().partition(|word| word.contains('='));
+fn change(endpoint: String, args: Vec<String>) -> Result<LabelChange, ApiError> {
+    let (given, taken): (Vec<String>, Vec<String>) = args.into_iter().partition(|word| word.contains('='));
     let key = |word: String| match word.strip_suffix('-') {
         Some(key) if !key.is_empty() => Ok(key.to_owned()),
         _ => Err(no_label(&word, "a label is KEY=VALUE, and KEY- removes it")),

@@ -9,15 +9,15 @@ use serde_json::json;
 
 use super::Context;
 use super::definition::call_if_known;
-use crate::args::ExposureWords;
+use crate::args::ExposureArgs;
 use crate::output::{Outcome, Output};
 use crate::table::Table;
 use crate::terminal::Style;
 
 const OTHER_FIREWALLS: &str = "other firewalls may close more, and the ports of other programs are not listed";
 
-pub(super) fn run(context: &mut Context<'_>, words: &ExposureWords) -> Outcome {
-    let exposure = match words.from.clone() {
+pub(super) fn run(context: &mut Context<'_>, args: &ExposureArgs) -> Outcome {
+    let exposure = match args.from.clone() {
         Some(from) => call_if_known(context, call::exposure::Reach { from })?,
         None => call_if_known(context, call::exposure::List)?,
     };

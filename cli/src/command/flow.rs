@@ -29,7 +29,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: args::Flow) -> Outcome {
             }
             Ok(exit::OK)
         }
-        args::Flow::Watch(words) => watch::run(context, *words),
+        args::Flow::Watch(args) => watch::run(context, *args),
         args::Flow::Kill { select, all } => {
             let selection = Selection::resolve(context, &select)?;
             if selection.is_everything() && !all {

@@ -28,21 +28,21 @@ pub(super) fn run_on_nodes(context: &mut Context<'_>, command: Option<&Command>)
         Some(Command::Kubernetes(Kubernetes::Status(choice))) => {
             Cluster::meant_by(context, choice)?.map(|cluster| cluster.status(context.output))
         }
-        Some(Command::Trace(words) | Command::Kubernetes(Kubernetes::Trace(words))) => {
-            Cluster::meant_by(context, &words.choice)?.map(|cluster| cluster.trace(context.output, words))
+        Some(Command::Trace(args) | Command::Kubernetes(Kubernetes::Trace(args))) => {
+            Cluster::meant_by(context, &args.choice)?.map(|cluster| cluster.trace(context.output, args))
         }
         Some(Command::Tap(Tap { access, mesh, .. }) | Command::Top(Top { access, mesh, .. })) => {
             let cluster = Cluster::with_access(context, access)?;
             cluster.map(|cluster| if *mesh { cluster.mesh_is_by_node() } else { cluster.run_at_gateways() })
         }
-        Some(Command::Exposure(words)) => {
-            Cluster::with_access(context, &words.access)?.map(|cluster| cluster.exposure(context.output, words))
+        Some(Command::Exposure(args)) => {
+            Cluster::with_access(context, &args.access)?.map(|cluster| cluster.exposure(context.output, args))
         }
         Some(Command::Flow(Flow::List { choice, .. })) => {
             Cluster::meant_by(context, choice)?.map(|cluster| cluster.flows(context.output))
         }
-        Some(Command::Flow(Flow::Watch(words))) => {
-            Cluster::meant_by(context, &words.choice)?.map(|cluster| cluster.watch(words))
+        Some(Command::Flow(Flow::Watch(args))) => {
+            Cluster::meant_by(context, &args.choice)?.map(|cluster| cluster.watch(args))
         }
         _ => None,
     }
@@ -51,16 +51,16 @@ pub(super) fn run_on_nodes(context: &mut Context<'_>, command: Option<&Command>)
 
 pub(super) fn run(context: &mut Context<'_>, verb: Kubernetes) -> Outcome {
     match verb {
-        Kubernetes::Check(words) => check::run(context.output, &words),
+        Kubernetes::Check(args) => check::run(context.output, &args),
         Kubernetes::Status(_) => status(context),
-        Kubernetes::Trace(words) => trace::run(context, &words),
+        Kubernetes::Trace(args) => trace::run(context, &args),
         Kubernetes::Selftest { access, timeout } => selftest::run(context.output, &access, timeout),
         Kubernetes::SelftestPod => selftest::pod::serve(),
         Kubernetes::SelftestHere => selftest::pod::probe(context.output),
         Kubernetes::GatewayHere => gateway_report(context),
         Kubernetes::ExposureHere => ingress_exposure::run_here(context),
         Kubernetes::Remove(removal) => remove::run(context.output, &removal),
-        Kubernetes::Policy(KubernetesPolicy::Try(words)) => policy::run(context.output, &words),
+        Kubernetes::Policy(KubernetesPolicy::Try(args)) => policy::run(context.output, &args),
         Kubernetes::Policy(KubernetesPolicy::TryHere) => policy::run_here(context),
     }
 }

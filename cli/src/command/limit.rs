@@ -66,9 +66,9 @@ fn show_one(context: &mut Context<'_>, limit: &LimitInfo, containers: &Container
     if context.output.json {
         return context.output.object("limit", &with_container(limit, containers));
     }
-    let direction = |rate: LimitRate, dropped: u64| match words(rate).as_str() {
+    let direction = |rate: LimitRate, dropped: u64| match rate_text(rate).as_str() {
         "" => "not limited".to_owned(),
-        words => format!("{words}; {dropped} packets dropped"),
+        rate_text => format!("{rate_text}; {dropped} packets dropped"),
     };
     let mut fields = Vec::new();
     fields.extend(containers.of(&limit.selector).map(|name| ("container", name)));
@@ -88,16 +88,16 @@ fn table(limits: &[LimitInfo], containers: &Containers) -> Table {
             containers.of(&limit.selector).unwrap_or_default(),
             limit.kind.clone(),
             units::list(&limit.prefixes),
-            words(limit.from),
+            rate_text(limit.from),
             limit.dropped_from.to_string(),
-            words(limit.to),
+            rate_text(limit.to),
             limit.dropped_to.to_string(),
         ]);
     }
     containers.trim(table)
 }
 
-fn words(rate: LimitRate) -> String {
+fn rate_text(rate: LimitRate) -> String {
     let bits = rate.bits.map(units::bit_rate);
     let burst = rate.burst.map(|burst| format!("burst {}", units::bytes(burst)));
     let packets = rate.packets.map(|packets| format!("{packets} packets/s"));

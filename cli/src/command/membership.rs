@@ -52,12 +52,12 @@ impl Context<'_> {
     }
 }
 
-pub(super) fn init(context: &mut Context<'_>, words: Init) -> Outcome {
-    if let Some(backup) = words.restore.clone() {
-        return restore(context, &backup, words);
+pub(super) fn init(context: &mut Context<'_>, args: Init) -> Outcome {
+    if let Some(backup) = args.restore.clone() {
+        return restore(context, &backup, args);
     }
 
-    let Init { cluster, pool, member: NewMember { name, force }, underlay, encapsulation, policy, .. } = words;
+    let Init { cluster, pool, member: NewMember { name, force }, underlay, encapsulation, policy, .. } = args;
     let trusted_underlay = underlay.trusted;
     let cluster = cluster.expect("the parser requires a name without --restore");
     let is_named = name.is_some();
@@ -77,8 +77,8 @@ pub(super) fn init(context: &mut Context<'_>, words: Init) -> Outcome {
     report(context, &joined, next)
 }
 
-fn restore(context: &mut Context<'_>, backup: &Path, words: Init) -> Outcome {
-    let Init { member: NewMember { name, force }, mut subnets, underlay, passphrase_file, file, .. } = words;
+fn restore(context: &mut Context<'_>, backup: &Path, args: Init) -> Outcome {
+    let Init { member: NewMember { name, force }, mut subnets, underlay, passphrase_file, file, .. } = args;
     let recorded = file.zip(name.as_deref()).map(|(path, name)| super::cluster_file::read_host(&path, name));
     let Host { subnets: recorded_subnets, labels } = recorded.transpose()?.unwrap_or_default();
     subnets.extend(recorded_subnets);
@@ -106,8 +106,8 @@ fn restore(context: &mut Context<'_>, backup: &Path, words: Init) -> Outcome {
     )
 }
 
-pub(super) fn join(context: &mut Context<'_>, words: Join) -> Outcome {
-    let Join { token, member: NewMember { name, force }, underlay, at, proxy, timeout } = words;
+pub(super) fn join(context: &mut Context<'_>, args: Join) -> Outcome {
+    let Join { token, member: NewMember { name, force }, underlay, at, proxy, timeout } = args;
     let trusted_underlay = underlay.trusted;
     let token = read_token(&token)?;
     let at = at.iter().map(|text| addresses_of(text)).collect::<Result<Vec<_>, _>>()?.concat();
@@ -129,8 +129,8 @@ pub(super) fn addresses_of(text: &str) -> Result<Vec<SocketAddr>, ApiError> {
     })
 }
 
-pub(super) fn leave(context: &mut Context<'_>, words: &Leave) -> Outcome {
-    let code = removal::leave(context, words)?;
+pub(super) fn leave(context: &mut Context<'_>, args: &Leave) -> Outcome {
+    let code = removal::leave(context, args)?;
     if let Some(warning) = engines::warning_after_leave() {
         context.output.remark(warning);
     }
@@ -140,8 +140,8 @@ pub(super) fn leave(context: &mut Context<'_>, words: &Leave) -> Outcome {
 /// The most hosts of one token that stay in the issuer's ledger.
 const MAX_LASTING_USES: u32 = 1024;
 
-pub(super) fn invite(context: &mut Context<'_>, words: Invite) -> Outcome {
-    let Invite { uses, ephemeral, ttl, labels, subnets, name, allow_policy } = words;
+pub(super) fn invite(context: &mut Context<'_>, args: Invite) -> Outcome {
+    let Invite { uses, ephemeral, ttl, labels, subnets, name, allow_policy } = args;
     if uses > MAX_LASTING_USES && ephemeral.is_none() {
         let why = format!("a token admits at most {MAX_LASTING_USES} lasting hosts");
         return Err(ApiError::new(Code::Usage, "--uses is too large", why, "lower it, or add --ephemeral").into());

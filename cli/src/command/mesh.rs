@@ -23,7 +23,7 @@ use serde_json::json;
 use super::Context;
 use super::definition::{self, Current, Draft, Settings, Updated};
 use super::proxy::{self, Home, REUSE_PORTS};
-use crate::args::{HttpWords, Mesh, ServiceWords, SettingWords};
+use crate::args::{HttpArgs, Mesh, ServiceArgs, SettingArgs};
 use crate::output::{Failure, Outcome};
 use crate::table::Table;
 use crate::units;
@@ -31,7 +31,7 @@ use crate::units;
 pub(super) fn run(context: &mut Context<'_>, verb: Mesh) -> Outcome {
     match verb {
         Mesh::Status => status(context)?,
-        Mesh::Set(SettingWords { set, unset, trial }) => {
+        Mesh::Set(SettingArgs { set, unset, trial }) => {
             let key = definition::key(Kind::MESH, mesh::NAME)?;
             let settings = Settings::parse(Kind::MESH, &set, &unset)?;
             return definition::write(context, &key, &trial, "the mesh's settings are active", |_, current| {
@@ -152,27 +152,27 @@ pub(super) fn warnings_for_file(context: &mut Context<'_>, file: &DefinitionSet)
 /// The options about a service's rules. Files that they name have been read.
 pub(super) struct RulesEdit<'a> {
     key: Key,
-    words: &'a HttpWords,
+    args: &'a HttpArgs,
     replacement: Option<Keys>,
     settings: Settings<'a>,
 }
 
 impl<'a> RulesEdit<'a> {
-    pub(super) fn parse(name: &str, words: &'a HttpWords) -> Result<Self, ApiError> {
+    pub(super) fn parse(name: &str, args: &'a HttpArgs) -> Result<Self, ApiError> {
         Ok(Self {
             key: definition::key(Kind::SERVICE_RULES, name)?,
-            words,
-            replacement: words.rules.as_deref().map(read_rules).transpose()?,
-            settings: Settings::parse(Kind::SERVICE_RULES, &words.http_set, &words.http_unset)?,
+            args,
+            replacement: args.rules.as_deref().map(read_rules).transpose()?,
+            settings: Settings::parse(Kind::SERVICE_RULES, &args.http_set, &args.http_unset)?,
         })
     }
 
     /// Applies the options to the active rules, and checks the result.
     pub(super) fn change(&self, current: &Current) -> Result<Option<DefinitionChange>, ApiError> {
-        if current.text(&self.key).is_none() && !self.words.turns_on() {
+        if current.text(&self.key).is_none() && !self.args.turns_on() {
             return Ok(None);
         }
-        if self.words.no_http {
+        if self.args.no_http {
             return Ok(Some(current.change(&self.key, None)));
         }
 
@@ -197,7 +197,7 @@ impl<'a> RulesEdit<'a> {
         let name = &self.key.name;
         Some(match updated.before.text(&self.key) {
             None => format!("service {name} is in the mesh"),
-            Some(_) if self.words.no_http => format!("the rules of service {name} are removed"),
+            Some(_) if self.args.no_http => format!("the rules of service {name} are removed"),
             Some(_) => format!("the rules of service {name} are active"),
         })
     }
@@ -206,7 +206,7 @@ impl<'a> RulesEdit<'a> {
     pub(super) fn caveat(&self, updated: &Updated, service: Option<&ServiceInfo>) -> Option<String> {
         let name = &self.key.name;
         match service {
-            Some(service) if self.words.no_http && is_labelled(service) => Some(format!(
+            Some(service) if self.args.no_http && is_labelled(service) => Some(format!(
                 "{name} stays in the mesh, because all its instances have the label overlay.service.http=true"
             )),
             _ if updated.requested_text(&self.key).is_none() => None,
@@ -227,7 +227,7 @@ fn misplaced(service: &str, key: &str) -> ApiError {
         format!("{key}: --set changes the rules for requests in the mesh, and this is a setting of the service itself");
     let option = key.replace('_', "-");
 
-    let options = ServiceWords::augment_args(clap::Command::new("set"));
+    let options = ServiceArgs::augment_args(clap::Command::new("set"));
     let next = if options.get_arguments().any(|argument| argument.get_long() == Some(&option)) {
         format!("use `overlayctl service set {service} --{option} VALUE`")
     } else {

@@ -16,11 +16,11 @@ use crate::units;
 
 pub(super) fn run(context: &mut Context<'_>, verb: Network) -> Outcome {
     match verb {
-        Network::Add(words) => {
-            let warning = lookalike(&context.call(call::network::List)?, &words.name);
-            let done = format!("network {} made", words.name);
-            let mode = words.mode.map(Into::into);
-            let create = NetworkCreate { name: words.name, pool: words.pool, internal: words.internal, mode };
+        Network::Add(args) => {
+            let warning = lookalike(&context.call(call::network::List)?, &args.name);
+            let done = format!("network {} made", args.name);
+            let mode = args.mode.map(Into::into);
+            let create = NetworkCreate { name: args.name, pool: args.pool, internal: args.internal, mode };
             let code = change(context, call::network::Define(create.clone()), call::network::Create(create), &done)?;
             if let Some(text) = warning {
                 context.output.remark(&text);

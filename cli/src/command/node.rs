@@ -46,7 +46,7 @@ pub(super) fn run(context: &mut Context<'_>, verb: Node) -> Outcome {
     match verb {
         Node::List => list(context),
         Node::Show { member } => show(context, member.as_deref()),
-        Node::Add(words) => add::run(context, &words),
+        Node::Add(args) => add::run(context, &args),
         Node::Grant { member } => {
             let done = format!("{member} has the permissions granted to its name");
             context.change_membership(call::membership::NodeGrant { member }, &done)

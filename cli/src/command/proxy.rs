@@ -17,7 +17,7 @@ use serde_json::json;
 
 use super::definition::{self, Current, Draft, Settings, Start};
 use super::{Context, endpoint, not_listed};
-use crate::args::{Proxy, ProxyWords, RemovalWords};
+use crate::args::{Proxy, ProxyArgs, RemoveArgs};
 use crate::output::{Failure, Outcome};
 use crate::table::Table;
 use crate::units;
@@ -42,9 +42,9 @@ pub(super) struct Home<'a> {
 
 pub(super) fn run(context: &mut Context<'_>, verb: Proxy) -> Outcome {
     match verb {
-        Proxy::Add(words) => return define(context, Start::Empty, &words),
-        Proxy::Set(words) => return define(context, Start::InForce, &words),
-        Proxy::Rm(RemovalWords { name, trial }) => return definition::remove(context, Kind::PROXY, &name, &trial),
+        Proxy::Add(args) => return define(context, Start::Empty, &args),
+        Proxy::Set(args) => return define(context, Start::InForce, &args),
+        Proxy::Rm(RemoveArgs { name, trial }) => return definition::remove(context, Kind::PROXY, &name, &trial),
         Proxy::List => {
             let proxies = context.call(call::site::List)?.proxies;
             if context.output.json {
@@ -78,22 +78,22 @@ pub(super) fn run(context: &mut Context<'_>, verb: Proxy) -> Outcome {
     Ok(exit::OK)
 }
 
-fn define(context: &mut Context<'_>, start: Start, words: &ProxyWords) -> Outcome {
-    let key = definition::key(Kind::PROXY, &words.name)?;
-    let settings = Settings::parse(Kind::PROXY, &words.settings.set, &words.settings.unset)?;
+fn define(context: &mut Context<'_>, start: Start, args: &ProxyArgs) -> Outcome {
+    let key = definition::key(Kind::PROXY, &args.name)?;
+    let settings = Settings::parse(Kind::PROXY, &args.settings.set, &args.settings.unset)?;
     let done = format!("the proxy {} is defined; `overlayctl proxy list` shows where it runs", key.name);
 
     let text_with = |hosts: &[String], current: &Current| {
         let mut table = match start {
             Start::Empty => Keys::new(),
-            Start::InForce => current.parse(&key)?.ok_or_else(|| not_listed("proxy", &words.name))?,
+            Start::InForce => current.parse(&key)?.ok_or_else(|| not_listed("proxy", &args.name))?,
         };
         definition::set_list(&mut table, "hosts", hosts);
-        definition::set_list(&mut table, "public", &words.public);
-        if (words.acme || words.acme_dns) && !table.get("acme").is_some_and(serde_json::Value::is_object) {
+        definition::set_list(&mut table, "public", &args.public);
+        if (args.acme || args.acme_dns) && !table.get("acme").is_some_and(serde_json::Value::is_object) {
             table.insert("acme".to_owned(), json!({}));
         }
-        if words.acme_dns {
+        if args.acme_dns {
             table["acme"]["challenge"] = "dns-01".into();
         }
 
@@ -105,10 +105,10 @@ fn define(context: &mut Context<'_>, start: Start, words: &ProxyWords) -> Outcom
     };
 
     // Only the hosts of a proxy get its keys, so the last one that has them stays until a new one does.
-    let holders = if words.hosts.is_empty() { Vec::new() } else { authority_holders(context, &key.name) };
-    let has_new_holder = |holders: &[String]| words.hosts.iter().any(|host| holders.contains(host));
-    if !holders.is_empty() && !has_new_holder(&holders) && words.settings.trial.confirm.is_none() {
-        let both: Vec<String> = holders.iter().take(1).chain(&words.hosts).take(MAX_HOSTS).cloned().collect();
+    let holders = if args.hosts.is_empty() { Vec::new() } else { authority_holders(context, &key.name) };
+    let has_new_holder = |holders: &[String]| args.hosts.iter().any(|host| holders.contains(host));
+    if !holders.is_empty() && !has_new_holder(&holders) && args.settings.trial.confirm.is_none() {
+        let both: Vec<String> = holders.iter().take(1).chain(&args.hosts).take(MAX_HOSTS).cloned().collect();
         let updated = definition::update(context, std::slice::from_ref(&key), None, |_, current| {
             Ok(vec![current.change(&key, text_with(&both, current)?)])
         })?;
@@ -120,7 +120,7 @@ fn define(context: &mut Context<'_>, start: Start, words: &ProxyWords) -> Outcom
             std::thread::sleep(HAND_OVER_POLL);
         }
     }
-    definition::write(context, &key, &words.settings.trial, &done, |_, current| text_with(&words.hosts, current))
+    definition::write(context, &key, &args.settings.trial, &done, |_, current| text_with(&args.hosts, current))
 }
 
 fn authority_holders(context: &mut Context<'_>, name: &str) -> Vec<String> {

@@ -23,28 +23,28 @@ pub(super) fn revoke(context: &mut Context<'_>, member: &str, request: impl Call
     change_after_warnings(context, warnings, request, &format!("{member} is permanently revoked"))
 }
 
-pub(super) fn leave(context: &mut Context<'_>, words: &Leave) -> Outcome {
-    if words.retire {
+pub(super) fn leave(context: &mut Context<'_>, args: &Leave) -> Outcome {
+    if args.retire {
         // Keys are deleted next, so a failure must not pass for "no proxies".
         let own = match Holder::ask_daemon(context, None) {
             Err(Failure::Api(error)) if error.code == Code::NotMember.name() => Holder::default(),
             found => found?,
         };
-        return retire(context, &own, &words.proxy_state);
+        return retire(context, &own, &args.proxy_state);
     }
 
     let own = Holder::find(context, None);
     let mut warnings = Vec::new();
-    for proxy in own.proxies.iter().filter(|_| !words.keep_identity) {
+    for proxy in own.proxies.iter().filter(|_| !args.keep_identity) {
         let remedy = if proxy.sole_key_holders.contains(&own.name) {
-            format!("no other running host has them all, so keep {}", words.proxy_state.display())
+            format!("no other running host has them all, so keep {}", args.proxy_state.display())
         } else {
             format!("to avoid that, run `overlayctl leave --retire` here, and {}", own.forget_advice())
         };
         warnings
             .push(format!("this host keeps its proxy's keys, so once it is revoked, {}; {remedy}", replacement(proxy)));
     }
-    change_after_warnings(context, warnings, call::membership::Leave { keep_identity: words.keep_identity }, LEFT)
+    change_after_warnings(context, warnings, call::membership::Leave { keep_identity: args.keep_identity }, LEFT)
 }
 
 /// A host with the proxies whose keys it has had.

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::definition::{Draft, Start};
 use super::{Context, mesh, names, not_listed};
-use crate::args::{Check, Instance, InstanceWords, Lb, Service};
+use crate::args::{Check, Instance, InstanceArgs, Lb, Service};
 use crate::output::{Failure, Outcome};
 use crate::table::Table;
 use crate::units;
@@ -42,8 +42,8 @@ impl<'a> Shown<'a> {
 
 pub(super) fn service(context: &mut Context<'_>, verb: Service) -> Outcome {
     match verb {
-        Service::Add(words) => change::define(context, Start::Empty, &words),
-        Service::Set(words) => change::define(context, Start::InForce, &words),
+        Service::Add(args) => change::define(context, Start::Empty, &args),
+        Service::Set(args) => change::define(context, Start::InForce, &args),
         Service::Rm { name } => change::remove(context, &name),
         Service::List => {
             let (list, ports) = (context.call(call::service::List)?, mesh::ports(context));
@@ -229,9 +229,9 @@ fn show_instance(context: &mut Context<'_>, id: &str, host: Option<&str>) -> Out
 
 pub(super) fn instance(context: &mut Context<'_>, verb: Instance) -> Outcome {
     match verb {
-        Instance::Add(words) => {
-            let registration = registration(context, &words)?;
-            let done = format!("an instance of {} is registered", words.service);
+        Instance::Add(args) => {
+            let registration = registration(context, &args)?;
+            let done = format!("an instance of {} is registered", args.service);
             context.change(call::service::Register(Box::new(registration)), &done)
         }
         Instance::Rm { id } => {
@@ -267,18 +267,18 @@ pub(super) fn instance(context: &mut Context<'_>, verb: Instance) -> Outcome {
     }
 }
 
-fn registration(context: &mut Context<'_>, words: &InstanceWords) -> Result<Registration, Failure> {
+fn registration(context: &mut Context<'_>, args: &InstanceArgs) -> Result<Registration, Failure> {
     let refuse = |why: String, next: &str| {
         Failure::Api(ApiError::new(Code::Usage, "the instance was not registered", why, next))
     };
-    let (address, port) = listener::resolve(context, &words.address)?;
+    let (address, port) = listener::resolve(context, &args.address)?;
     let is_at_its_own =
-        words.check_tcp.as_deref() == Some("-") || words.check_http.as_ref().is_some_and(|url| url.starts_with('/'));
+        args.check_tcp.as_deref() == Some("-") || args.check_http.as_ref().is_some_and(|url| url.starts_with('/'));
     // An instance without a port of its own listens on the service's port.
     let checked = if port == 0 && is_at_its_own {
-        let known = context.call(call::service::Show { name: words.service.clone() }).unwrap_or_default();
+        let known = context.call(call::service::Show { name: args.service.clone() }).unwrap_or_default();
         known.iter().flat_map(|service| &service.definition.ports).map(ServicePort::target).next().ok_or_else(|| {
-            let why = format!("no port of {} is known on this host, so nothing can be checked", words.service);
+            let why = format!("no port of {} is known on this host, so nothing can be checked", args.service);
             refuse(why, "add the port after the address, as in 10.42.1.7:8080, or define the service first")
         })?
     } else {
@@ -286,7 +286,7 @@ fn registration(context: &mut Context<'_>, words: &InstanceWords) -> Result<Regi
     };
     let own = std::net::SocketAddr::new(address, checked);
     let mut probes = Vec::new();
-    if let Some(to) = &words.check_tcp {
+    if let Some(to) = &args.check_tcp {
         let to = if to == "-" {
             own
         } else {
@@ -297,26 +297,26 @@ fn registration(context: &mut Context<'_>, words: &InstanceWords) -> Result<Regi
         };
         probes.push(Probe::Tcp(to));
     }
-    if let Some(url) = &words.check_http {
+    if let Some(url) = &args.check_http {
         probes.push(Probe::Http(if url.starts_with('/') { format!("http://{own}{url}") } else { url.clone() }));
     }
-    probes.extend(words.check_ttl.map(Probe::Ttl));
+    probes.extend(args.check_ttl.map(Probe::Ttl));
     let check = |probe| CheckSpec {
-        interval: words.interval,
-        timeout: words.timeout.min(words.interval),
-        fall: words.fall,
-        rise: words.rise,
+        interval: args.interval,
+        timeout: args.timeout.min(args.interval),
+        fall: args.fall,
+        rise: args.rise,
         ..CheckSpec::new(probe)
     };
-    let claim = site_claim(&words.site).map_err(|why| refuse(why, "write --site host=NAME --site path=/api"))?;
+    let claim = site_claim(&args.site).map_err(|why| refuse(why, "write --site host=NAME --site path=/api"))?;
     Ok(Registration {
-        id: words.id.clone().unwrap_or_default(),
-        weight: words.weight,
-        tags: words.tags.clone(),
-        external: words.external,
+        id: args.id.clone().unwrap_or_default(),
+        weight: args.weight,
+        tags: args.tags.clone(),
+        external: args.external,
         meta: claim.iter().map(SiteClaim::emit).collect(),
         checks: probes.into_iter().map(check).collect(),
-        ..Registration::new(&words.service, address, port)
+        ..Registration::new(&args.service, address, port)
     })
 }
 

@@ -35,8 +35,8 @@ use crate::output::{Failure, Outcome, Output};
 /// The longest answer that is read, which is a terminal's limit for a line.
 const MAX_ANSWER_BYTES: u64 = 4096;
 
-pub(super) fn run(context: &mut Context<'_>, words: Setup) -> Outcome {
-    let request = Request::check(words)?;
+pub(super) fn run(context: &mut Context<'_>, args: Setup) -> Outcome {
+    let request = Request::check(args)?;
     if !rustix::process::geteuid().is_root() {
         let why = "it reads and changes the settings of the firewall and of the container engines";
         return Err(ApiError::new(Code::Permission, "setup needs root", why, "run it with sudo").into());
@@ -44,7 +44,7 @@ pub(super) fn run(context: &mut Context<'_>, words: Setup) -> Outcome {
 
     let survey = Survey::take(context, &request)?;
     let mut report = Report::new(plan::make(&request, &survey)?, &survey);
-    if request.words.steps.no_restart {
+    if request.args.steps.no_restart {
         report.decline_restart();
     }
 
@@ -54,7 +54,7 @@ pub(super) fn run(context: &mut Context<'_>, words: Setup) -> Outcome {
 }
 
 fn carry_out(context: &mut Context<'_>, request: &Request, report: &mut Report) -> Outcome {
-    let SetupSteps { dry_run, yes, .. } = request.words.steps;
+    let SetupSteps { dry_run, yes, .. } = request.args.steps;
     let must_ask = !yes && report.has(State::Planned);
     if dry_run || must_ask || !context.output.quiet {
         report.print_plan(context.output);

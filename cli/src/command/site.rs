@@ -20,18 +20,18 @@ use super::cluster_file::submission::{Action, InForce, Pruned, Submission};
 use super::definition::{self, Settings, Start};
 use super::retry::retry_if_stale;
 use super::{Context, changes, mesh, not_listed};
-use crate::args::{RemovalWords, SettingWords, Site, SiteWords, TrialWords};
+use crate::args::{RemoveArgs, SettingArgs, Site, SiteArgs, TrialArgs};
 use crate::output::{Failure, Outcome, Output};
 use crate::table::Table;
 use crate::units;
 
 pub(super) fn run(context: &mut Context<'_>, verb: Site) -> Outcome {
     match verb {
-        Site::Add(words) => define(context, Start::Empty, &words),
-        Site::Set(words) => define(context, Start::InForce, &words),
-        Site::Rm(RemovalWords { name, trial }) => definition::remove(context, Kind::SITE, &name, &trial),
+        Site::Add(args) => define(context, Start::Empty, &args),
+        Site::Set(args) => define(context, Start::InForce, &args),
+        Site::Rm(RemoveArgs { name, trial }) => definition::remove(context, Kind::SITE, &name, &trial),
         Site::Allow { name, hosts, settings } => allow(context, &name, &hosts, &settings),
-        Site::Disallow(RemovalWords { name, trial }) => definition::remove(context, Kind::DELEGATION, &name, &trial),
+        Site::Disallow(RemoveArgs { name, trial }) => definition::remove(context, Kind::DELEGATION, &name, &trial),
         Site::Forget { name } => {
             let done = format!("{name} has only the guards of its definitions and running containers");
             let answer = context.call(call::site::Forget { name })?;
@@ -68,33 +68,33 @@ pub(super) fn run(context: &mut Context<'_>, verb: Site) -> Outcome {
     }
 }
 
-fn allow(context: &mut Context<'_>, name: &str, hosts: &[String], words: &SettingWords) -> Outcome {
+fn allow(context: &mut Context<'_>, name: &str, hosts: &[String], args: &SettingArgs) -> Outcome {
     let key = definition::key(Kind::DELEGATION, name)?;
-    let settings = Settings::parse(Kind::DELEGATION, &words.set, &words.unset)?;
+    let settings = Settings::parse(Kind::DELEGATION, &args.set, &args.unset)?;
     let done = format!("labels on {} may claim {}", units::list(hosts), key.name);
 
-    definition::write(context, &key, &words.trial, &done, |_, current| {
+    definition::write(context, &key, &args.trial, &done, |_, current| {
         let mut table = current.parse(&key)?.unwrap_or_default();
         definition::set_list(&mut table, "hosts", hosts);
         Ok(Some(settings.apply(table)))
     })
 }
 
-fn define(context: &mut Context<'_>, start: Start, words: &SiteWords) -> Outcome {
-    let key = definition::key(Kind::SITE, &words.name)?;
-    let settings = Settings::parse(Kind::SITE, &words.settings.set, &words.settings.unset)?;
+fn define(context: &mut Context<'_>, start: Start, args: &SiteArgs) -> Outcome {
+    let key = definition::key(Kind::SITE, &args.name)?;
+    let settings = Settings::parse(Kind::SITE, &args.settings.set, &args.settings.unset)?;
     let name = &key.name;
     let done = format!("the site {name} is active");
 
-    let code = definition::write(context, &key, &words.settings.trial, &done, |context, current| {
+    let code = definition::write(context, &key, &args.settings.trial, &done, |context, current| {
         let mut table = match start {
             Start::Empty => Keys::new(),
-            Start::InForce => current.parse(&key)?.ok_or_else(|| undefined(context, words))?,
+            Start::InForce => current.parse(&key)?.ok_or_else(|| undefined(context, args))?,
         };
-        if let Some(targets) = targets(&words.to) {
+        if let Some(targets) = targets(&args.to) {
             table.insert("to".to_owned(), targets);
         }
-        definition::set_list(&mut table, "hosts", &words.hosts);
+        definition::set_list(&mut table, "hosts", &args.hosts);
         Ok(Some(settings.apply(table)))
     })?;
 
@@ -124,21 +124,21 @@ fn define(context: &mut Context<'_>, start: Start, words: &SiteWords) -> Outcome
 }
 
 /// The error of `site set` for a name without a definition.
-fn undefined(context: &mut Context<'_>, words: &SiteWords) -> Failure {
-    match claimed::refusal(context, words) {
+fn undefined(context: &mut Context<'_>, args: &SiteArgs) -> Failure {
+    match claimed::refusal(context, args) {
         Ok(Some(refusal)) => refusal.into(),
-        Ok(None) => not_listed("site", &words.name),
+        Ok(None) => not_listed("site", &args.name),
         Err(failure) => failure,
     }
 }
 
 /// The value of the key `to`, if `--to` is given.
-fn targets(words: &[String]) -> Option<Value> {
+fn targets(args: &[String]) -> Option<Value> {
     let weighted = |word: &String| {
         let (service, weight) = word.split_once('=').unwrap_or((word, "1"));
         (service.to_owned(), weight.parse::<u64>().map_or_else(|_| Value::from(weight), Value::from))
     };
-    match words {
+    match args {
         [] => None,
         [one] if !one.contains('=') => Some(one.as_str().into()),
         several => Some(several.iter().map(weighted).collect::<Keys>().into()),
@@ -169,7 +169,7 @@ fn kinds_to_prune(wanted: &DefinitionSet) -> Vec<Kind> {
 }
 
 /// Applies a site file as `apply` would, but reports as the commands for single sites do.
-fn apply(context: &mut Context<'_>, file: &ClusterFile, prune: bool, trial: &TrialWords) -> Outcome {
+fn apply(context: &mut Context<'_>, file: &ClusterFile, prune: bool, trial: &TrialArgs) -> Outcome {
     let pruned = Pruned::Kinds(if prune { kinds_to_prune(&file.definitions) } else { Vec::new() });
     let submission = Submission { action: Action::Write, pruned, trial: trial.confirm, source: ChangeSource::Command };
     let warnings = mesh::warnings_for_file(context, &file.definitions)?;

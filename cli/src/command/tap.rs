@@ -12,9 +12,9 @@ use crate::args::{Tap, is_name};
 use crate::output::{Failure, Outcome};
 use crate::units;
 
-pub(super) fn run(context: &mut Context<'_>, words: &Tap) -> Outcome {
-    let mut left = words.count.unwrap_or(u64::MAX);
-    let client_addresses = match &words.client {
+pub(super) fn run(context: &mut Context<'_>, args: &Tap) -> Outcome {
+    let mut left = args.count.unwrap_or(u64::MAX);
+    let client_addresses = match &args.client {
         // A client that has yet to start has no address, but the mesh will report its name.
         Some(name) if is_name(name) => names::all_addresses(context, name).unwrap_or_default(),
         address => address.iter().filter_map(|text| text.parse().ok()).collect(),
@@ -24,16 +24,16 @@ pub(super) fn run(context: &mut Context<'_>, words: &Tap) -> Outcome {
             || line.client.is_some_and(|client| client_addresses.contains(&client))
     };
     let is_wanted = |line: &&RequestLine| {
-        words.site.as_ref().is_none_or(|site| line.site.as_ref() == Some(site) || line.host == *site)
-            && words
+        args.site.as_ref().is_none_or(|site| line.site.as_ref() == Some(site) || line.host == *site)
+            && args
                 .service
                 .as_deref()
                 .is_none_or(|wanted| line.service.as_ref().and_then(|it| it.split(':').next()) == Some(wanted))
-            && words.client.as_ref().is_none_or(|wanted| is_client(line, wanted))
-            && (!words.errors || line.status >= 400)
+            && args.client.as_ref().is_none_or(|wanted| is_client(line, wanted))
+            && (!args.errors || line.status >= 400)
     };
     let (sender, batches) = sync_channel(1);
-    for (proxy, first) in first_batches(context, words)? {
+    for (proxy, first) in first_batches(context, args)? {
         let socket = context.socket.clone();
         let sender = sender.clone();
         std::thread::spawn(move || {
@@ -78,15 +78,14 @@ impl Proxy {
 }
 
 /// Chooses the proxies, and asks each once. A service or a client may have requests in both.
-fn first_batches(context: &mut Context<'_>, words: &Tap) -> Result<Vec<(Proxy, Tapped)>, Failure> {
+fn first_batches(context: &mut Context<'_>, args: &Tap) -> Result<Vec<(Proxy, Tapped)>, Failure> {
     let client = context.client()?;
     let mut first = |proxy: Proxy| proxy.tap(client, None).map(|tapped| (proxy, tapped));
-    if words.mesh {
+    if args.mesh {
         return Ok(vec![first(Proxy::Mesh)?]);
     }
-    let may_be_in_mesh = words.service.is_some()
-        || words.client.is_some()
-        || words.site.as_ref().is_some_and(|name| !name.contains('.'));
+    let may_be_in_mesh =
+        args.service.is_some() || args.client.is_some() || args.site.as_ref().is_some_and(|name| !name.contains('.'));
     match first(Proxy::Sites) {
         Ok(sites) if may_be_in_mesh => Ok([sites].into_iter().chain(first(Proxy::Mesh)).collect()),
         // Without either proxy, the error is that about sites.

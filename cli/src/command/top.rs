@@ -27,11 +27,11 @@ struct Reading {
     at: Instant,
 }
 
-pub(super) fn run(context: &mut Context<'_>, words: &Top) -> Outcome {
-    let (mut before, is_screen) = (read(context, words)?, std::io::stdout().is_terminal());
-    for _ in 0..words.count.unwrap_or(u64::MAX) {
-        std::thread::sleep(words.interval.max(std::time::Duration::from_secs(1)));
-        let now = read(context, words)?;
+pub(super) fn run(context: &mut Context<'_>, args: &Top) -> Outcome {
+    let (mut before, is_screen) = (read(context, args)?, std::io::stdout().is_terminal());
+    for _ in 0..args.count.unwrap_or(u64::MAX) {
+        std::thread::sleep(args.interval.max(std::time::Duration::from_secs(1)));
+        let now = read(context, args)?;
         let seconds = (now.at - before.at).as_secs_f64();
         let [sites, mesh] = [(&now.sites, &before.sites), (&now.mesh, &before.mesh)]
             .map(|(now, before)| Some(rows(now.as_ref()?, before.as_ref(), seconds)));
@@ -60,7 +60,7 @@ pub(super) fn run(context: &mut Context<'_>, words: &Top) -> Outcome {
     Ok(exit::OK)
 }
 
-fn read(context: &mut Context<'_>, words: &Top) -> Result<Reading, Failure> {
+fn read(context: &mut Context<'_>, args: &Top) -> Result<Reading, Failure> {
     // The daemon closes a connection that is idle for a minute.
     context.disconnect();
     let of_site = |it: SiteFigure| ((Origin::Site { site: it.site.clone() }, it.service.clone()), it);
@@ -68,7 +68,7 @@ fn read(context: &mut Context<'_>, words: &Top) -> Result<Reading, Failure> {
         ((Origin::Mesh { client, side: side.map(|side| side.name()) }, counts.service.clone()), counts)
     };
     let sites =
-        (!words.mesh).then(|| context.call(call::site::Figures).map(|all| all.into_iter().map(of_site).collect()));
+        (!args.mesh).then(|| context.call(call::site::Figures).map(|all| all.into_iter().map(of_site).collect()));
     let mesh = context.call(call::mesh::Figures).map(|all| all.into_iter().map(of_pair).collect());
     let (sites, mesh) = match (sites, mesh) {
         (None, mesh) => (None, Some(mesh?)),

@@ -21,19 +21,19 @@ use super::{Context, capture, flow, policy};
 use crate::args::Trace as Words;
 use crate::output::{Failure, Outcome, Output};
 
-pub(super) fn run(context: &mut Context<'_>, words: &Words) -> Outcome {
-    if words.to.contains("://") {
-        let trace = request::trace(context, words)?;
-        return show(context.output, &trace, words).map(|()| exit_code(trace.outcome));
+pub(super) fn run(context: &mut Context<'_>, args: &Words) -> Outcome {
+    if args.to.contains("://") {
+        let trace = request::trace(context, args)?;
+        return show(context.output, &trace, args).map(|()| exit_code(trace.outcome));
     }
-    let protocol = match words.protocol.as_deref() {
-        None if words.dport.is_some() => Some(6),
+    let protocol = match args.protocol.as_deref() {
+        None if args.dport.is_some() => Some(6),
         None => None,
         Some(name) => Some(flow::protocol(name)?),
     };
     let has_ports = protocol.is_some_and(overlay_wire::packet::protocol::has_ports);
     // SCTP by its number has never needed a port.
-    if has_ports != words.dport.is_some() && words.protocol.as_deref() != Some("132") {
+    if has_ports != args.dport.is_some() && args.protocol.as_deref() != Some("132") {
         let (what, next) = if has_ports {
             ("tcp, udp and sctp need a port", "add --port PORT")
         } else {
@@ -43,18 +43,18 @@ pub(super) fn run(context: &mut Context<'_>, words: &Words) -> Outcome {
         return Err(ApiError::new(Code::Usage, what, why, next).into());
     }
     let request = TraceRequest {
-        from: words.from.clone(),
-        to: words.to.clone(),
+        from: args.from.clone(),
+        to: args.to.clone(),
         protocol,
-        source_port: words.sport,
-        port: words.dport.unwrap_or(0),
-        size: words.size,
-        may_fragment: words.fragment,
+        source_port: args.sport,
+        port: args.dport.unwrap_or(0),
+        size: args.size,
+        may_fragment: args.fragment,
         send: false,
     };
     let trace = ask(context, request.clone())?;
     let code = exit_code(trace.outcome);
-    if words.live {
+    if args.live {
         // Start capturing before the packet is sent, so that it is not missed.
         let mut watched = capture::begin(context, flow_of(&trace))?;
         let is_echo = matches!(trace.protocol, 1 | 58);
@@ -63,11 +63,11 @@ pub(super) fn run(context: &mut Context<'_>, words: &Words) -> Outcome {
         } else {
             None
         };
-        show(context.output, &Trace { sent, ..trace.clone() }, words)?;
-        watch(context.output, &mut watched, words)?;
+        show(context.output, &Trace { sent, ..trace.clone() }, args)?;
+        watch(context.output, &mut watched, args)?;
         return Ok(code);
     }
-    show(context.output, &trace, words)?;
+    show(context.output, &trace, args)?;
     Ok(code)
 }
 
@@ -93,12 +93,12 @@ fn flow_of(trace: &Trace) -> CaptureRequest {
     CaptureRequest { filter, peer: None, container: None, verdict: None, back_ms: None, snaplen: 64 }
 }
 
-fn show(output: &mut Output, trace: &Trace, words: &Words) -> Result<(), Failure> {
+fn show(output: &mut Output, trace: &Trace, args: &Words) -> Result<(), Failure> {
     if output.json {
         return output.object("trace", trace);
     }
     let last = trace.steps.last().filter(|step| step.outcome != TraceOutcome::Pass);
-    if words.why_not {
+    if args.why_not {
         match last {
             Some(step) => {
                 output.line(&format!("{} by {} on {}: {}", verdict(step.outcome), step.step, step.host, step.text))?;
@@ -162,8 +162,8 @@ fn verdict(outcome: TraceOutcome) -> &'static str {
 }
 
 /// Shows the verdicts on real packets of the flow.
-fn watch(output: &mut Output, client: &mut Client, words: &Words) -> Result<(), Failure> {
-    let end = Instant::now() + words.watch;
+fn watch(output: &mut Output, client: &mut Client, args: &Words) -> Result<(), Failure> {
+    let end = Instant::now() + args.watch;
     let mut seen = 0;
     output.flush()?;
     loop {

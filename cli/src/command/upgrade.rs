@@ -162,9 +162,9 @@ fn software(daemon: &VersionInfo) -> String {
 }
 
 /// What `systemctl` prints, or why it failed.
-fn systemctl(words: &[&str]) -> Result<String, String> {
+fn systemctl(args: &[&str]) -> Result<String, String> {
     let output =
-        Command::new("systemctl").args(words).stdin(Stdio::null()).output().map_err(|error| error.to_string())?;
+        Command::new("systemctl").args(args).stdin(Stdio::null()).output().map_err(|error| error.to_string())?;
     let text = |bytes| String::from_utf8_lossy(bytes).trim().replace('\n', " ");
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }

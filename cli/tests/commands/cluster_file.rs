@@ -168,8 +168,8 @@ fn edited_file_is_shown_by_diff_and_listed_by_apply() {
     let file = "[network.new]\n[site.a]\nto = 'two'";
 
     let shown = cluster.expect(1, "diff -", file);
-    for words in ["+ [network.new]", "--prune` removes it\n- [network.old]", "- to = \"one\"\n+ to = \"two\""] {
-        assert!(shown.contains(words), "{shown}");
+    for expected in ["+ [network.new]", "--prune` removes it\n- [network.old]", "- to = \"one\"\n+ to = \"two\""] {
+        assert!(shown.contains(expected), "{shown}");
     }
     assert!(cluster.expect(0, "apply -", file).starts_with("added the network new\nchanged the site a\n"));
 

@@ -145,7 +145,7 @@ fn write_is_repeated_only_if_it_was_not_handled() {
     let fault = DefinitionFault { key: Key::new(Kind::SITE, "a.test"), field: None, error: refusal(Code::Conflict) };
     let faulty = Response::DefinitionChanges(ChangeReport { faults: vec![fault], ..ChangeReport::default() });
 
-    for (answer, attempts, exit, words) in [
+    for (answer, attempts, exit, expected_text) in [
         (Err(no_room()), 2, 0, ""),
         (Err(refusal(Code::Busy)), 1, 1, "it is refused"),
         (Ok(vec![faulty]), 1, 5, "it is refused"),
@@ -155,7 +155,7 @@ fn write_is_repeated_only_if_it_was_not_handled() {
         let output = run(&daemon, "site set a.test --set compress=true");
 
         assert_eq!(writes.try_iter().count(), attempts, "{output:?}");
-        assert!(code(&output) == exit && stderr(&output).contains(words), "{output:?}");
+        assert!(code(&output) == exit && stderr(&output).contains(expected_text), "{output:?}");
     }
 }
 
@@ -207,7 +207,7 @@ fn lost_version_is_chosen_only_without_doubt() {
         answers::answer(request)
     });
 
-    for (command, exit, words) in [
+    for (command, exit, expected_text) in [
         ("changes accept", 2, "444444444444 (the policy, from h1)"),
         ("changes accept A.test", 2, "111111111111 (the site a.test, from h1), 222222222222"),
         ("changes restore 111111 222222", 2, "only one version of the site a.test"),
@@ -216,7 +216,7 @@ fn lost_version_is_chosen_only_without_doubt() {
         ("changes accept ", 4, "no lost version ``"),
     ] {
         let output = run(&daemon, command);
-        assert!(code(&output) == exit && stderr(&output).contains(words), "{command}: {output:?}");
+        assert!(code(&output) == exit && stderr(&output).contains(expected_text), "{command}: {output:?}");
         assert!(requests.try_recv().is_err(), "{command}");
     }
 

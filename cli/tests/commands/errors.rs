@@ -243,9 +243,9 @@ fn setting_a_claimed_site_names_the_command_for_its_delegation() {
     });
 
     let command = "`overlayctl site allow '*.test' --hosts h1,h2 --set timeout=5m`";
-    for (name, words) in [("A.test", command), ("*.test", command), ("b.test", "there is no site")] {
+    for (name, expected) in [("A.test", command), ("*.test", command), ("b.test", "there is no site")] {
         let error = stderr(&daemon.ctl(&["site", "set", name, "--set", "timeout=5m"]));
-        assert!(error.contains(words), "{error}");
+        assert!(error.contains(expected), "{error}");
     }
 }
 

@@ -90,11 +90,11 @@ impl Cluster {
         self.put("get leases", json!({ "spec": { "holderIdentity": holder, "renewTime": renewed } }));
     }
 
-    fn run(&self, words: &str) -> Output {
+    fn run(&self, args: &str) -> Output {
         let _alone = SPAWNING.lock().unwrap_or_else(PoisonError::into_inner);
         let mut command = Command::new(env!("CARGO_BIN_EXE_overlayctl"));
         command.env("PATH", format!("{}:/usr/bin:/bin", self.0.path().display()));
-        command.args(words.split(' ')).arg("--context=test").output().expect("it runs")
+        command.args(args.split(' ')).arg("--context=test").output().expect("it runs")
     }
 
     /// Checks the exit code and the codes of all problems and warnings, and that the text has these parts.
@@ -211,13 +211,13 @@ fn account_with_few_rights_gets_neither_a_failure_nor_healthy() {
 #[test]
 fn without_the_network_requests_go_to_the_leader_and_packets_are_declined() {
     let cluster = Cluster::new();
-    for words in ["trace 203.0.113.9 http://a.test/", "tap", "top"] {
-        assert_eq!(code(&cluster.run(words)), 0);
+    for args in ["trace 203.0.113.9 http://a.test/", "tap", "top"] {
+        assert_eq!(code(&cluster.run(args)), 0);
         let calls = std::fs::read_to_string(cluster.0.path().join("calls")).unwrap();
-        assert!(calls.ends_with(&format!(" c1 -- overlayctl {words}\n")), "{calls}");
+        assert!(calls.ends_with(&format!(" c1 -- overlayctl {args}\n")), "{calls}");
     }
 
-    for words in [
+    for args in [
         "trace a/web b/db",
         "flow list",
         "flow watch",
@@ -227,8 +227,8 @@ fn without_the_network_requests_go_to_the_leader_and_packets_are_declined() {
         "kubernetes policy try -",
         "kubernetes remove --yes --image o:1",
     ] {
-        let said = stderr(&cluster.run(words));
-        assert!(said.contains("network.enabled=false"), "{words}: {said}");
+        let said = stderr(&cluster.run(args));
+        assert!(said.contains("network.enabled=false"), "{args}: {said}");
     }
 }
 

@@ -175,9 +175,9 @@ fn tables_are_as_committed() {
 #[test]
 fn json_is_as_committed_and_names_its_schema() {
     for_each_case(|daemon, name, arguments, exit| {
-        let mut words = vec!["-j"];
-        words.extend(arguments);
-        let output = daemon.ctl(&words);
+        let mut args = vec!["-j"];
+        args.extend(arguments);
+        let output = daemon.ctl(&args);
         assert_eq!((code(&output), stderr(&output).as_str()), (exit, ""), "{name}");
         let text = stdout(&output);
         let mut objects = 0;

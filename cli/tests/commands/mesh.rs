@@ -145,8 +145,8 @@ fn changes(command: &str, text: &str) -> (Vec<String>, String) {
     });
     let file = daemon.socket.with_file_name("file.toml");
     std::fs::write(&file, text).expect("a file");
-    let words = command.split(' ').map(|word| if word == "FILE" { file.to_str().expect("text") } else { word });
-    let output = daemon.ctl(&words.collect::<Vec<_>>());
+    let args = command.split(' ').map(|word| if word == "FILE" { file.to_str().expect("text") } else { word });
+    let output = daemon.ctl(&args.collect::<Vec<_>>());
     (changes.try_iter().collect(), stdout(&output) + &stderr(&output))
 }
 
@@ -204,8 +204,8 @@ fn services_show_their_part_in_the_mesh_and_do_without_on_an_older_daemon() {
         Request::Mesh(_) | Request::Site(_) => refused(Code::BadFrame),
         _ => answer(request),
     });
-    for words in [&["service", "list"][..], &["service", "show", "web"], &["service", "rm", "web"]] {
-        let output = older.ctl(words);
+    for args in [&["service", "list"][..], &["service", "show", "web"], &["service", "rm", "web"]] {
+        let output = older.ctl(args);
         assert!(code(&output) == 0 && !stdout(&output).to_lowercase().contains("mesh"), "{output:?}");
     }
 }
@@ -253,7 +253,7 @@ fn trace_follows_a_request_through_both_hosts() {
     ] {
         let output = daemon.ctl(&["trace"].into_iter().chain(command.split(' ')).collect::<Vec<_>>());
         let text = stdout(&output);
-        let in_order = wanted.iter().try_fold(text.as_str(), |rest, words| Some(rest.split_once(words)?.1));
+        let in_order = wanted.iter().try_fold(text.as_str(), |rest, args| Some(rest.split_once(args)?.1));
         assert!(in_order.is_some() && code(&output) == exit, "{command}: {}\n{text}{}", code(&output), stderr(&output));
         assert_eq!(text.contains("delivery"), exit == 0, "{text}");
     }

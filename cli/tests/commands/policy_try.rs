@@ -196,7 +196,7 @@ fn file_that_cannot_be_tried_is_refused_with_its_reason_before_any_node_is_asked
         "kind": "NetworkPolicy", "metadata": { "name": "x" },
         "spec": { "podSelector": { "matchExpressions": [{ "key": "a", "operator": "In", "values": names }] } },
     });
-    for (file, content, exit, words) in [
+    for (file, content, exit, expected) in [
         ("policy.yaml", " \n".to_owned(), 2, "policy.yaml holds no object"),
         ("create.error", "error: no objects passed to create".to_owned(), 2, "policy.yaml holds no object"),
         ("create", calico.to_string(), 2, "NetworkPolicy x (projectcalico.org/v3)"),
@@ -209,7 +209,7 @@ fn file_that_cannot_be_tried_is_refused_with_its_reason_before_any_node_is_asked
         let cluster = Cluster::new();
         cluster.put(file, content);
         let output = cluster.try_file(&[]);
-        assert!(code(&output) == exit && stderr(&output).contains(words), "{words}: {output:?}");
+        assert!(code(&output) == exit && stderr(&output).contains(expected), "{expected}: {output:?}");
         assert!(!cluster.read("calls").contains("exec"));
     }
 }

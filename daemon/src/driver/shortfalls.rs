@@ -15,7 +15,7 @@ use crate::health::problem_board::Reporter;
 /// How long a document may take to arrive. The largest takes 90 s from a single member.
 const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The kinds of entries that a host publishes: a label for metrics, the words for them, and what follows where they are missing.
+/// The kinds of entries that a host publishes: a label for metrics, their description, and what follows where they are missing.
 pub(crate) const SUBJECTS: [(RecordKind, &str, &str, &str); 13] = [
     (RecordKind::POLICY, "policy", "rules of the cluster's policy", "the previous rules stay active"),
     (RecordKind::NAMES, "names", "names of containers", "they do not resolve"),
@@ -58,7 +58,7 @@ pub(super) fn report(parts: &DriverParts, gossip: &Gossip) {
 
 fn problems(found: &Shortfalls, name_of: impl Fn(HostId) -> String, now: Instant) -> Vec<Problem> {
     let full = found.left_out.iter().map(|(kind, count)| {
-        let (subject, effect) = words(*kind);
+        let (subject, effect) = subject_and_effect(*kind);
         Problem {
             code: ProblemCode::RecordsFull.into(),
             what: format!("{count} {subject} do not reach other hosts, so {effect} there"),
@@ -73,7 +73,7 @@ fn problems(found: &Shortfalls, name_of: impl Fn(HostId) -> String, now: Instant
         .iter()
         .filter(|kind| **kind != RecordKind::POLICY)
         .map(|kind| {
-            let (subject, effect) = words(*kind);
+            let (subject, effect) = subject_and_effect(*kind);
             format!("{subject} ({effect})")
         })
         .collect();
@@ -88,7 +88,7 @@ fn problems(found: &Shortfalls, name_of: impl Fn(HostId) -> String, now: Instant
     });
     let is_overdue = |it: &&MissingDocument| !it.has_room || now.saturating_duration_since(it.since) > DOCUMENT_TIMEOUT;
     let missing = found.missing.iter().find(is_overdue).map(|first| {
-        let (subject, effect) = words(first.kind);
+        let (subject, effect) = subject_and_effect(first.kind);
         let owners = found.missing.iter().filter(is_overdue).filter(|it| it.kind == first.kind);
         let (why, next) = if first.has_room {
             ("no member that answers has them", format!("`overlayctl doctor --peer {}`", name_of(first.owner)))
@@ -108,7 +108,7 @@ fn problems(found: &Shortfalls, name_of: impl Fn(HostId) -> String, now: Instant
     full.chain(too_old).chain(missing).collect()
 }
 
-fn words(kind: RecordKind) -> (&'static str, &'static str) {
+fn subject_and_effect(kind: RecordKind) -> (&'static str, &'static str) {
     let found = SUBJECTS.iter().find(|(known, ..)| *known == kind);
     found.map_or(("records", "they are unknown"), |(_, _, subject, effect)| (subject, effect))
 }

@@ -1,6 +1,6 @@
 //! The flows and drops that this host remembers for `flow watch` and the status page.
 //!
-//! Workers only fill their tables of sightings. Names and the words of rules are added here, on a blocking thread.
+//! Workers only fill their tables of sightings. Names and the text of rules are added here, on a blocking thread.
 
 mod describe;
 mod kept;
@@ -89,7 +89,7 @@ impl FlowWatch {
             for flow in batch.sightings.iter().filter(|it| !is_inner(it.fate.decision.by)) {
                 let verdict = if flow.fate.decision.allows() { FlowVerdict::Allowed } else { FlowVerdict::Denied };
                 log.insert(
-                    seen(&flow.tuple, verdict, rule_words(tables, batch.gates.as_deref(), flow), flow.count),
+                    seen(&flow.tuple, verdict, describe_rules(tables, batch.gates.as_deref(), flow), flow.count),
                     now_ms,
                 );
             }
@@ -147,22 +147,22 @@ impl FlowWatch {
 }
 
 /// Describes a decision. `gates` are those at the start of its batch: policies may have changed since, or a pod may have ended.
-fn rule_words(tables: &Tables, gates: Option<&Gates>, flow: &Sighting<Ruled>) -> String {
+fn describe_rules(tables: &Tables, gates: Option<&Gates>, flow: &Sighting<Ruled>) -> String {
     let (tuple, Ruled { decision, list, .. }) = (&flow.tuple, flow.fate);
     let earlier = |is_closed: bool| {
         let passage = gates?.judge(tuple, FlowAge::New);
         (passage.obstacle().is_some() == is_closed).then_some(gates?.passage_words(tuple, &passage))
     };
-    let words = match decision.by {
+    let texts = match decision.by {
         DecidedBy::Rule(place) if list != tables.policy.list() => {
             Some(vec![format!("rule {} of the previous policy", place + 1)])
         }
         DecidedBy::Gate(_) => earlier(true),
         DecidedBy::Default(Grounds::Hosts | Grounds::Node | Grounds::Internal) => None,
-        DecidedBy::Default(grounds) => earlier(false).map(|words| [words, vec![grounds.to_string()]].concat()),
+        DecidedBy::Default(grounds) => earlier(false).map(|texts| [texts, vec![grounds.to_string()]].concat()),
         _ => None,
     };
-    words.map_or_else(|| trace::policy_words(tables, tuple, decision.by), |words| words.join("; "))
+    texts.map_or_else(|| trace::describe_policy(tables, tuple, decision.by), |texts| texts.join("; "))
 }
 
 fn line(record: &Record, naming: &Naming<'_>, now_ms: u64) -> FlowLine {

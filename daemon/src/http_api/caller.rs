@@ -234,9 +234,9 @@ fn listed(address: SocketAddr, wide: bool) -> String {
         IpAddr::V4(ip) => ip.octets().to_vec(),
         IpAddr::V6(ip) => ip.octets().to_vec(),
     };
-    let words: String =
+    let hex: String =
         bytes.as_chunks::<4>().0.iter().map(|word| format!("{:08X}", u32::from_ne_bytes(*word))).collect();
-    format!("{words}:{:04X}", address.port())
+    format!("{hex}:{:04X}", address.port())
 }
 
 #[cfg(test)]

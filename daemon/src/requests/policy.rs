@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use overlay_config::OriginLayer;
 use overlay_control::api::{PolicyTest, PolicyView, Response, RuleMatch, TestVerdict, Verdict};
-use overlay_dataplane::trace::policy_words;
+use overlay_dataplane::trace::describe_policy;
 use overlay_dataplane::{CompiledPolicy, DecidedBy, Decision, Outcome, Stage, Step, Tables, Tuple, explain};
 use overlay_definitions::older;
 use overlay_director::rules::{Known, Names};
@@ -148,15 +148,15 @@ impl PolicyRequests {
                 let reason = refusal.drop_reason();
                 let outcome =
                     if refusal.action == Action::Reject { Outcome::Reject(reason) } else { Outcome::Drop(reason) };
-                let words = policy_words(&snapshot.tables, &called, refusal.by);
-                steps = vec![step(Stage::Policy, outcome, words, Some(refusal.by))];
+                let text = describe_policy(&snapshot.tables, &called, refusal.by);
+                steps = vec![step(Stage::Policy, outcome, text, Some(refusal.by))];
             }
             None => {}
         }
         self.verdict(&snapshot.tables, [test.from, test.to], &tuple, &steps, Vec::new())
     }
 
-    /// The answer for the steps of a test between two addresses. `first` are steps in words that come before them.
+    /// The answer for the steps of a test between two addresses. `first` are textual steps that come before them.
     pub(super) fn verdict(
         &self,
         tables: &Tables,

@@ -483,7 +483,7 @@ impl Tracer {
         path: &mut Vec<TraceStep>,
         step: &impl Fn(&str, TraceOutcome, String) -> TraceStep,
     ) -> Option<String> {
-        if let Some((text, peer)) = edge::egress_words(tables, src, dst) {
+        if let Some((text, peer)) = edge::describe_egress(tables, src, dst) {
             path.push(step("egress", TraceOutcome::Pass, text));
             return peer;
         }

@@ -115,12 +115,12 @@ fn load(config: &Config) -> Result<Programs, String> {
             return "eBPF is not permitted: it needs CAP_BPF, and before Linux 5.11 also LimitMEMLOCK=32M".to_owned();
         }
         tracing::debug!(cause = %error, "the programs of the fast path were refused");
-        format!("the kernel refuses the programs, which need Linux 5.10 or later: {}", last_words(&error))
+        format!("the kernel refuses the programs, which need Linux 5.10 or later: {}", cause_line(&error))
     })
 }
 
 /// The line of an error that says what is wrong. The verifier puts a trace in front of it, and statistics behind it.
-fn last_words(error: &io::Error) -> String {
+fn cause_line(error: &io::Error) -> String {
     let text = error.to_string();
     text.lines().rfind(|line| !line.starts_with("processed ")).unwrap_or_default().chars().take(200).collect()
 }

@@ -53,8 +53,8 @@ impl Bed {
         self.until(address, || first() == address).await;
     }
 
-    async fn until_problem(&self, words: &str) {
-        self.until(words, || self.daemon.get().problems.iter().any(|problem| problem.what.contains(words))).await;
+    async fn until_problem(&self, expected: &str) {
+        self.until(expected, || self.daemon.get().problems.iter().any(|problem| problem.what.contains(expected))).await;
     }
 
     async fn until_no_problem(&self) {
@@ -133,10 +133,10 @@ async fn failures_are_reported_leave_the_tables_alone_and_end_by_themselves() {
     ];
     bed.run(async {
         bed.until_endpoint("10.42.0.5").await;
-        for (last, (fault, words)) in (6..).zip(failures) {
+        for (last, (fault, expected)) in (6..).zip(failures) {
             let (before, address) = (bed.daemon.get().tables, format!("10.42.0.{last}"));
             bed.api.fail("endpointslices", Some(fault));
-            bed.until_problem(words).await;
+            bed.until_problem(expected).await;
             assert!(bed.daemon.get().tables == before && bed.is_ready());
             bed.api.put("endpointslices", slice("web", &[&address]));
             bed.api.fail("endpointslices", None);

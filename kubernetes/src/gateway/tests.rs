@@ -157,11 +157,11 @@ impl Cluster {
     /// A condition of a route, as `STATUS REASON: MESSAGE`.
     fn condition(&mut self, name: &str, kind: &str) -> String {
         self.acknowledge();
-        words(&self.status(Kind::HttpRoute, name).unwrap()["parents"][0], kind)
+        condition_text(&self.status(Kind::HttpRoute, name).unwrap()["parents"][0], kind)
     }
 }
 
-fn words(status: &Value, kind: &str) -> String {
+fn condition_text(status: &Value, kind: &str) -> String {
     let found = status["conditions"].as_array().unwrap().iter().find(|it| it["type"] == kind).unwrap_or(&Value::Null);
     let [status, reason, message] = ["status", "reason", "message"].map(|field| found[field].as_str().unwrap_or("-"));
     format!("{status} {reason}: {message}")
@@ -177,12 +177,15 @@ fn route_is_accepted_only_once_a_proxy_has_it_and_others_entries_stay() {
         json!({ "spec": route("shop.test", "web"), "status": { "parents": [foreign] } }),
     );
     let status = cluster.status(Kind::HttpRoute, "a/shop").unwrap();
-    assert!(status["parents"][0] == foreign && words(&status["parents"][1], "Accepted").starts_with("Unknown Pending"));
+    assert!(
+        status["parents"][0] == foreign
+            && condition_text(&status["parents"][1], "Accepted").starts_with("Unknown Pending")
+    );
     cluster.state.sessions.insert(key("infra/edge-overlay"), [(1, cluster.state.revision - 1)].into());
     assert_eq!(cluster.status(Kind::HttpRoute, "a/shop"), None);
     cluster.acknowledge();
     let status = cluster.status(Kind::HttpRoute, "a/shop").unwrap();
-    assert!(words(&status["parents"][1], "Accepted").starts_with("True"));
+    assert!(condition_text(&status["parents"][1], "Accepted").starts_with("True"));
 
     cluster.put_whole(Kind::HttpRoute, "a/shop", json!({ "spec": route("shop.test", "web"), "status": status }));
     cluster.state.sessions.clear();
@@ -354,7 +357,7 @@ fn policies_of_a_gateway_and_a_route_apply_together_or_close_the_route() {
         assert!(cluster.condition("a/shop", "PartiallyInvalid").contains("RoutePolicy a/own"));
     }
     cluster.secret("infra/users", &[("auth", "ann:hunter2")]);
-    let told = words(&cluster.status(Kind::RoutePolicy, "infra/all").unwrap()["ancestors"][0], "Accepted");
+    let told = condition_text(&cluster.status(Kind::RoutePolicy, "infra/all").unwrap()["ancestors"][0], "Accepted");
     assert!(told.starts_with("False Invalid") && told.contains("bcrypt") && !told.contains("hunter2"), "{told}");
 }
 

@@ -165,9 +165,9 @@ mod tests {
     use super::*;
 
     /// The changes after the grace period. Each word is a node: up or down, perhaps with an unready pod, and with `!` if it has the condition. The first is the own.
-    fn changes(words: &str) -> Vec<String> {
+    fn changes(description: &str) -> Vec<String> {
         let (mut nodes, mut seen, mut pods) = (Vec::new(), BTreeMap::new(), Pods::new());
-        for (number, word) in words.split(' ').enumerate() {
+        for (number, word) in description.split(' ').enumerate() {
             let node = NodeInfo::example(&format!("n{number}"), 0, &[]);
             let (is_ready, is_on_flannel) = (!word.contains("off"), word.contains("flannel"));
             seen.insert(node.name.clone(), if word.starts_with("up") { Network::Works } else { Network::Down });

@@ -110,11 +110,11 @@ impl std::str::FromStr for Filter {
             return Err(FilterError::TooLong);
         }
         let spaced = text.replace('(', " ( ").replace(')', " ) ");
-        let words: Vec<&str> = spaced.split_ascii_whitespace().collect();
-        if words.is_empty() {
+        let tokens: Vec<&str> = spaced.split_ascii_whitespace().collect();
+        if tokens.is_empty() {
             return Ok(Self::default());
         }
-        let mut parser = Parser { words: &words, at: 0, parts: 0 };
+        let mut parser = Parser { tokens: &tokens, at: 0, parts: 0 };
         let part = parser.any(0)?;
         match parser.peek() {
             None => Ok(Self(part)),
@@ -126,14 +126,14 @@ impl std::str::FromStr for Filter {
 const PART: &str = "host, net, port, proto, from, to, tcp, udp, sctp, icmp, not or a parenthesis";
 
 struct Parser<'a> {
-    words: &'a [&'a str],
+    tokens: &'a [&'a str],
     at: usize,
     parts: usize,
 }
 
 impl<'a> Parser<'a> {
     fn peek(&self) -> Option<&'a str> {
-        self.words.get(self.at).copied()
+        self.tokens.get(self.at).copied()
     }
 
     fn next(&mut self, expected: &'static str) -> Result<&'a str, FilterError> {

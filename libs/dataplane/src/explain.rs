@@ -12,7 +12,7 @@ use crate::policy::{LabelUse, Tuple};
 use crate::reason::DropReason;
 use crate::step::{Outcome, Step};
 use crate::tables::{Route, Tables};
-use crate::trace::{self, end_words};
+use crate::trace::{self, describe_end};
 use crate::verdict::Origin;
 
 /// Explains what happens here to the first packet of a flow; the last step decides. The packet is taken to come from the
@@ -55,7 +55,7 @@ pub fn explain(tables: &Tables, tuple: &Tuple, is_own: impl Fn(IpAddr) -> bool) 
     }
     let Some((from, to, labels)) = classes else { return steps };
     let decision = tables.policy.decide_with(tuple, from, to, labels);
-    let detail = trace::policy_words(tables, tuple, decision.by);
+    let detail = trace::describe_policy(tables, tuple, decision.by);
     let outcome = match decision.action {
         Action::Allow => Outcome::Pass,
         Action::Deny => Outcome::Drop(decision.drop_reason()),
@@ -95,10 +95,10 @@ fn route(tables: &Tables, tuple: &Tuple) -> (Outcome, String, Option<(End, End, 
     let owners = format!(
         "{} is {}, {} is {}",
         tuple.src,
-        end_words(tables, tuple.src, source),
+        describe_end(tables, tuple.src, source),
         tuple.dst,
-        end_words(tables, tuple.dst, target)
-    ) + &trace::domain_words(tables, tuple);
+        describe_end(tables, tuple.dst, target)
+    ) + &trace::describe_domains(tables, tuple);
     match path::find(tables, origin, tuple.src, tuple.dst) {
         Ok(path) => {
             let route = match (origin, path.exit) {

@@ -4,6 +4,10 @@ pub(crate) mod egress {
     pub use crate::egress::EgressRoute as WayOut;
 }
 
+pub(crate) mod history {
+    pub use crate::history::describe_traffic as traffic_words;
+}
+
 pub(crate) mod policy {
     pub use crate::policy::HostDirection as HostWay;
 }
@@ -14,4 +18,8 @@ pub(crate) mod root {
 
 pub(crate) mod service {
     pub use crate::service::ForwardOutcome as Way;
+}
+
+pub(crate) mod trace {
+    pub use crate::trace::describe_policy as policy_words;
 }

@@ -33,7 +33,7 @@ pub struct Step {
     pub stage: Stage,
     /// How it ends.
     pub outcome: Outcome,
-    /// The finding, in words.
+    /// The finding, as text.
     pub detail: String,
     /// The source of the decision, if the check is the packet filter.
     pub decided_by: Option<DecidedBy>,

@@ -1,4 +1,4 @@
-//! Describes in words the steps of one packet through this host, from what the packet path recorded about it.
+//! Describes the steps of one packet through this host, from what the packet path recorded about it.
 
 use std::net::IpAddr;
 
@@ -16,6 +16,9 @@ use crate::reason::DropReason;
 use crate::step::{Outcome, Step};
 use crate::tables::{Route, Tables};
 use crate::verdict::{Origin, Verdict};
+
+#[doc(hidden)]
+pub use crate::former_names::trace::*;
 
 /// The smallest packet that [`sample`] makes of a protocol and family, in bytes.
 #[must_use]
@@ -105,12 +108,12 @@ pub fn steps(tables: &Tables, tuple: &Tuple, origin: Origin, notes: &Notes, verd
                 None => "addresses and protocol may appear on the overlay".to_owned(),
                 Some(reason) => format!("{tuple} never belongs on the overlay ({reason})"),
             }),
-            Stage::Path => Some(path_words(tables, tuple, origin, notes, outcome)),
-            Stage::Policy => notes.decision.map(|decision| policy_words(tables, tuple, decision.by)),
-            Stage::Flow => flow_words(notes, outcome),
+            Stage::Path => Some(describe_path(tables, tuple, origin, notes, outcome)),
+            Stage::Policy => notes.decision.map(|decision| describe_policy(tables, tuple, decision.by)),
+            Stage::Flow => describe_flow(notes, outcome),
             Stage::Table => outcome.reason().map(|reason| format!("no capacity for another flow ({reason})")),
-            Stage::Size => size_words(tuple, notes, verdict),
-            Stage::Rate => rate_words(tables, notes, outcome),
+            Stage::Size => describe_size(tuple, notes, verdict),
+            Stage::Rate => describe_rate(tables, notes, outcome),
             Stage::Fragment => None,
         };
         let by = if stage == Stage::Policy { notes.decision.map(|decision| decision.by) } else { None };
@@ -121,14 +124,14 @@ pub fn steps(tables: &Tables, tuple: &Tuple, origin: Origin, notes: &Notes, verd
     steps
 }
 
-fn path_words(tables: &Tables, tuple: &Tuple, origin: Origin, notes: &Notes, outcome: Outcome) -> String {
+fn describe_path(tables: &Tables, tuple: &Tuple, origin: Origin, notes: &Notes, outcome: Outcome) -> String {
     let owners = format!(
         "{} is {}, {} is {}",
         tuple.src,
-        end_words(tables, tuple.src, notes.source.flatten()),
+        describe_end(tables, tuple.src, notes.source.flatten()),
         tuple.dst,
-        end_words(tables, tuple.dst, notes.target.flatten().filter(|_| tables.owner(tuple.dst).is_some())),
-    ) + &domain_words(tables, tuple);
+        describe_end(tables, tuple.dst, notes.target.flatten().filter(|_| tables.owner(tuple.dst).is_some())),
+    ) + &describe_domains(tables, tuple);
     if let Some(reason) = outcome.reason() {
         return match origin {
             Origin::Tun if tables.spoke(tuple.src).is_some() => format!("{owners}: refused from its tunnel ({reason})"),
@@ -147,7 +150,7 @@ fn path_words(tables: &Tables, tuple: &Tuple, origin: Origin, notes: &Notes, out
 }
 
 /// The names that the source has asked for. If rules have domains, it also says why none of them can match.
-pub(crate) fn domain_words(tables: &Tables, tuple: &Tuple) -> String {
+pub(crate) fn describe_domains(tables: &Tables, tuple: &Tuple) -> String {
     let names = tables.policy.asked_names(tuple.src, tuple.dst);
     let matters = tables.policy.has_domain_rules() && tables.is_own_container(tuple.src);
     match names.join(", ") {
@@ -164,16 +167,16 @@ pub(crate) fn domain_words(tables: &Tables, tuple: &Tuple) -> String {
 
 /// Describes the source of a decision.
 #[must_use]
-pub fn policy_words(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String {
+pub fn describe_policy(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String {
     let is_allowing =
         |place: u32| tables.policy.rules().get(place as usize).is_some_and(|it| it.action == Action::Allow);
     let may_be_refusal = !matches!(by, DecidedBy::Rule(place) if is_allowing(place));
-    let expiry = (may_be_refusal && tables.policy.has_domain_rules()).then(|| expiry_words(tables, tuple));
-    decider_words(tables, tuple, by) + &expiry.flatten().unwrap_or_default()
+    let expiry = (may_be_refusal && tables.policy.has_domain_rules()).then(|| describe_expiry(tables, tuple));
+    describe_decider(tables, tuple, by) + &expiry.flatten().unwrap_or_default()
 }
 
 /// Says that a flow is refused only because the answer for its destination has expired.
-fn expiry_words(tables: &Tables, tuple: &Tuple) -> Option<String> {
+fn describe_expiry(tables: &Tables, tuple: &Tuple) -> Option<String> {
     let (ends, labels) = tables.ends_of(tuple);
     let place = tables.policy.expired_rule(tuple, ends, labels)?;
     let name = tables.policy.learned_about(tuple.src, tuple.dst).asked.into_iter().next()?;
@@ -184,19 +187,21 @@ fn expiry_words(tables: &Tables, tuple: &Tuple) -> Option<String> {
     Some(format!("; rule {} allows {name}, but its answer has expired: {next}", place + 1))
 }
 
-fn decider_words(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String {
+fn describe_decider(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String {
     match by {
         DecidedBy::Rule(place) => match tables.policy.rules().get(place as usize) {
             Some(rule) => format!("rule {}: {rule}", place + 1),
             None => format!("rule {}", place + 1),
         },
         DecidedBy::Default(grounds @ (Grounds::Hosts | Grounds::Node | Grounds::Internal)) => grounds.to_string(),
-        DecidedBy::Default(grounds) => [gate_words(tables, tuple), vec![grounds.to_string()]].concat().join("; "),
-        DecidedBy::Gate(_) | DecidedBy::PodLabels(_) => gate_words(tables, tuple).join("; "),
+        DecidedBy::Default(grounds) => {
+            [describe_pod_policy(tables, tuple), vec![grounds.to_string()]].concat().join("; ")
+        }
+        DecidedBy::Gate(_) | DecidedBy::PodLabels(_) => describe_pod_policy(tables, tuple).join("; "),
         DecidedBy::Labels { rule, of } => {
             let address = of.of(tuple);
-            let host = owner_words(tables, tables.owner(address));
-            let rule = decider_words(tables, tuple, DecidedBy::Rule(rule));
+            let host = describe_owner(tables, tables.owner(address));
+            let rule = describe_decider(tables, tuple, DecidedBy::Rule(rule));
             format!(
                 "{rule}: the labels of {address}, {host}, are not known here; packets wait up to {} s for them, then they are \
                  denied",
@@ -207,11 +212,11 @@ fn decider_words(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String {
 }
 
 /// Describes the rulings of Kubernetes' network policies on this node.
-fn gate_words(tables: &Tables, tuple: &Tuple) -> Vec<String> {
+fn describe_pod_policy(tables: &Tables, tuple: &Tuple) -> Vec<String> {
     tables.policy.gates().map_or_else(Vec::new, |gates| gates.passage_words(tuple, &gates.judge(tuple, FlowAge::New)))
 }
 
-fn flow_words(notes: &Notes, outcome: Outcome) -> Option<String> {
+fn describe_flow(notes: &Notes, outcome: Outcome) -> Option<String> {
     let flow = notes.flow.map(|flow| {
         let text = if flow.is_reply { "a reply in a flow" } else { "part of a flow" };
         format!("{text} that is tracked already ({})", flow.state)
@@ -224,7 +229,7 @@ fn flow_words(notes: &Notes, outcome: Outcome) -> Option<String> {
     }
 }
 
-fn size_words(tuple: &Tuple, notes: &Notes, verdict: Verdict) -> Option<String> {
+fn describe_size(tuple: &Tuple, notes: &Notes, verdict: Verdict) -> Option<String> {
     let size = notes.size?;
     let (len, mtu) = (size.size, size.mtu.get());
     Some(match verdict {
@@ -237,7 +242,7 @@ fn size_words(tuple: &Tuple, notes: &Notes, verdict: Verdict) -> Option<String> 
     })
 }
 
-fn rate_words(tables: &Tables, notes: &Notes, outcome: Outcome) -> Option<String> {
+fn describe_rate(tables: &Tables, notes: &Notes, outcome: Outcome) -> Option<String> {
     match (outcome.reason(), notes.limit) {
         (Some(reason), Some(place)) => {
             let name = tables.rates.limits().get(place as usize).map_or("", |limit| limit.name());
@@ -248,16 +253,16 @@ fn rate_words(tables: &Tables, notes: &Notes, outcome: Outcome) -> Option<String
 }
 
 /// Describes one end of a packet, whose owner is `route`.
-pub(crate) fn end_words(tables: &Tables, address: IpAddr, route: Option<Route>) -> String {
+pub(crate) fn describe_end(tables: &Tables, address: IpAddr, route: Option<Route>) -> String {
     match (tables.policy.device_name(address).zip(route), tables.spoke(address)) {
         (Some((name, host)), _) => format!("device:{name} at {}", tables.peer_name(host)),
         (None, Some(peer)) => format!("behind this host's peer {}", tables.peer_name(Route::Peer(peer))),
-        (None, None) => owner_words(tables, route),
+        (None, None) => describe_owner(tables, route),
     }
 }
 
-/// The owner of an address, in words.
-fn owner_words(tables: &Tables, route: Option<Route>) -> String {
+/// Describes the owner of an address.
+fn describe_owner(tables: &Tables, route: Option<Route>) -> String {
     match route {
         Some(Route::Local) => "on this host".to_owned(),
         Some(route) => format!("owned by {}", tables.peer_name(route)),

@@ -169,7 +169,7 @@ impl Policy {
     }
 }
 
-/// How a revision came to be, in words.
+/// Describes how a revision came to be.
 #[must_use]
 pub fn describe_origin(made: PolicyMade) -> String {
     match made {

@@ -4,8 +4,8 @@
 #[must_use]
 pub fn search_domains(text: &str) -> Vec<String> {
     let last = text.lines().rev().find_map(|line| {
-        let mut words = line.split(['#', ';']).next()?.split_whitespace();
-        matches!(words.next(), Some("search" | "domain")).then_some(words)
+        let mut tokens = line.split(['#', ';']).next()?.split_whitespace();
+        matches!(tokens.next(), Some("search" | "domain")).then_some(tokens)
     });
     last.into_iter().flatten().filter(|word| *word != ".").map(str::to_owned).collect()
 }

@@ -64,16 +64,16 @@ impl<'a> Table<'a> {
 
 /// Says whether a rule drops or rejects packets unconditionally.
 #[must_use]
-pub fn only_drops(words: &[&str]) -> bool {
-    match words {
+pub fn only_drops(tokens: &[&str]) -> bool {
+    match tokens {
         ["counter", "packets", _, "bytes", _, rest @ ..] | ["counter", rest @ ..] => is_drop(rest),
-        _ => is_drop(words),
+        _ => is_drop(tokens),
     }
 }
 
 /// An `nft` that was built without the libraries of iptables prints only the name of a target.
-fn is_drop(words: &[&str]) -> bool {
-    matches!(words, ["drop" | "reject", ..] | ["xt", "target", "REJECT", ..])
+fn is_drop(tokens: &[&str]) -> bool {
+    matches!(tokens, ["drop" | "reject", ..] | ["xt", "target", "REJECT", ..])
 }
 
 /// Splits a listing into its tables.
@@ -83,32 +83,32 @@ pub fn tables(listing: &str) -> Vec<Table<'_>> {
     // The chain that is being read, and how many chains without a name are open inside it.
     let (mut current, mut nested) = (None, 0_usize);
     for line in listing.lines() {
-        let words = words(line);
-        if let ["table", family, name, "{", ..] = words[..] {
+        let tokens = tokens(line);
+        if let ["table", family, name, "{", ..] = tokens[..] {
             tables.push(Table { family, name, chains: BTreeMap::new() });
             (current, nested) = (None, 0);
             continue;
         }
         let Some(table) = tables.last_mut() else { continue };
-        if let ["chain", name, "{", ..] = words[..] {
+        if let ["chain", name, "{", ..] = tokens[..] {
             table.chains.insert(name, Chain::default());
             current = Some(name);
             continue;
         }
         let Some(chain) = current.and_then(|name| table.chains.get_mut(name)) else { continue };
-        let opens = usize::from(words.last() == Some(&"{"));
-        match words[..] {
+        let opens = usize::from(tokens.last() == Some(&"{"));
+        match tokens[..] {
             [] => {}
             ["}", ..] if nested > 0 => nested -= 1,
             ["}", ..] => current = None,
             _ if nested > 0 => nested += opens,
             ["type", kind, "hook", hook, ..] => {
                 chain.hook = (kind == "filter").then_some(hook);
-                chain.policy_drops = words.contains(&"drop;");
+                chain.policy_drops = tokens.contains(&"drop;");
             }
             _ => {
                 nested = opens;
-                chain.rules.push(words);
+                chain.rules.push(tokens);
             }
         }
     }
@@ -116,21 +116,21 @@ pub fn tables(listing: &str) -> Vec<Table<'_>> {
 }
 
 /// Splits a line into words. Quoted text is one word, and a closing brace directly after a value is a separate word.
-fn words(line: &str) -> Vec<&str> {
-    let mut words = Vec::new();
+fn tokens(line: &str) -> Vec<&str> {
+    let mut tokens = Vec::new();
     for (at, part) in line.split('"').enumerate() {
         if at % 2 == 1 {
-            words.push(part);
+            tokens.push(part);
             continue;
         }
         for word in part.split_whitespace() {
             match word.strip_suffix('}') {
-                Some(value) if !value.is_empty() => words.extend([value, "}"]),
-                _ => words.push(word),
+                Some(value) if !value.is_empty() => tokens.extend([value, "}"]),
+                _ => tokens.push(word),
             }
         }
     }
-    words
+    tokens
 }
 
 #[cfg(test)]

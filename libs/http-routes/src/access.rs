@@ -206,7 +206,7 @@ mod tests {
     use super::*;
     use crate::normalise::{self, tests::head};
 
-    /// Checks from words such as `allow GET /items` or `audit deny`.
+    /// Checks from text such as `allow GET /items` or `audit deny`.
     fn checks(lines: &[&str]) -> Vec<RequestCheck> {
         let check = |line: &&str| {
             let rest = line.trim_start_matches("audit ");

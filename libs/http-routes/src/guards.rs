@@ -12,7 +12,7 @@ use crate::site::{Plain, Source};
 use crate::values::{Range, Target};
 use crate::{Rule, Site};
 
-/// The protections that are removed or loosened when one site takes the place of another, in words.
+/// The protections that are removed or loosened when one site takes the place of another.
 #[must_use]
 pub fn lost(before: &Site, after: &Site) -> BTreeSet<String> {
     let mut lost = BTreeSet::new();
@@ -211,7 +211,7 @@ mod tests {
         let admin = r#","rule":[{"path":"/admin","deny_sources":"10.0.0.1"}]"#;
         let login = r#","forward_auth":{"to":"auth","path":"/"}"#;
         let exception = format!(r#"{sources},"rule":[{{"path":"/open","sources":false}}]"#);
-        for (before, after, words) in [
+        for (before, after, args) in [
             (sources, "", "`sources` (any path)"),
             (sources, r#","sources":"10.0.0.0/8""#, "`sources` (any path)"),
             (sources, r#","sources":"10.0.1.0/24""#, ""),
@@ -234,7 +234,7 @@ mod tests {
             ("", r#","http":"serve""#, "the redirect to HTTPS"),
         ] {
             let site = |keys: &str| Site::parse("a.test", &format!(r#"{{"to":"a"{keys}}}"#)).unwrap();
-            assert_eq!(String::from_iter(lost(&site(before), &site(after))), words, "{before} to {after}");
+            assert_eq!(String::from_iter(lost(&site(before), &site(after))), args, "{before} to {after}");
         }
     }
 }

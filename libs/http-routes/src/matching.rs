@@ -173,7 +173,7 @@ fn parameter(query: &str, name: &str) -> Option<Vec<u8>> {
     pairs.find(|(key, _)| decode(key) == name.as_bytes()).map(|(_, value)| decode(value))
 }
 
-/// A rule's conditions in words.
+/// Describes a rule's conditions.
 #[must_use]
 pub fn describe(rule: &Rule) -> String {
     let path = match (&rule.exact, &rule.regex, rule.prefix()) {

@@ -27,7 +27,7 @@ const MAX_LOCAL_DOMAINS: usize = 16;
 pub const LOCAL_AUTHORITY: &str = "local ";
 const SEND_TIMEOUTS: RangeInclusive<Span> = Span::from_secs(1)..=Span::from_secs(86_400);
 /// Parts of the names under which people may try to give credentials. No key has one.
-const CREDENTIAL_WORDS: [&str; 12] = [
+const CREDENTIAL_KEYWORDS: [&str; 12] = [
     "token",
     "secret",
     "password",
@@ -220,7 +220,7 @@ impl TryFrom<String> for Challenge {
 pub fn refuse_credentials(table: &Table) -> Result<(), Invalid> {
     for (key, value) in table {
         let name = key.to_ascii_lowercase();
-        if CREDENTIAL_WORDS.iter().any(|word| name.contains(word)) {
+        if CREDENTIAL_KEYWORDS.iter().any(|word| name.contains(word)) {
             let why = "every member stores a definition, so the DNS provider and all credentials belong in \
                        /etc/overlay-proxy/acme.env on the proxy's hosts";
             return Err(Invalid::new(key, why));

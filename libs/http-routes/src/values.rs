@@ -55,12 +55,12 @@ impl Invalid {
 pub fn read<T: DeserializeOwned>(value: Value) -> Result<T, Invalid> {
     serde_path_to_error::deserialize(value).map_err(|error| {
         let key = error.path().to_string();
-        Invalid::new(if key == "." { String::new() } else { key }, in_words_of_toml(error.into_inner().to_string()))
+        Invalid::new(if key == "." { String::new() } else { key }, in_toml_terms(error.into_inner().to_string()))
     })
 }
 
 /// Replaces the Rust type at the end of serde's message by what the user has to write.
-fn in_words_of_toml(message: String) -> String {
+fn in_toml_terms(message: String) -> String {
     let Some((found, expected)) = message.rsplit_once(", expected ") else { return message };
     let expected = match expected {
         "a sequence" => "a list, as in [\"a\", \"b\"]",

@@ -9,7 +9,7 @@ use crate::message::{Message, Request, attribute, messages, number, text};
 
 /// The kernel fills the datagrams of a dump up to this size, if the reader offers the room.
 const DATAGRAM_BYTES: usize = 32 << 10;
-/// The attribute of an error that explains it in words.
+/// The attribute of an error that holds its message.
 const NLMSGERR_ATTR_MSG: u16 = 1;
 const DUMP_ATTEMPTS: usize = 8;
 

@@ -17,7 +17,7 @@ pub enum PlumbingError {
     /// The kernel refused a netlink request.
     #[error("the kernel refused to {what}: {source}")]
     Netlink {
-        /// The request in words.
+        /// A description of the request.
         what: String,
         /// The kernel's answer.
         source: Box<rtnetlink::Error>,

@@ -79,7 +79,7 @@ mod tests {
         let script = |learned| guard::script(&config(Path::new("/nowhere")), &learned, &[], &[], &BTreeSet::new());
         assert_eq!(script(moving(&[])), script(LearnedRoutes::default()));
         let open = script(moving(&["10.42.2.0/24"]));
-        let place = |words| open.find(words).unwrap_or_else(|| panic!("no {words:?} in {open}"));
+        let place = |text| open.find(text).unwrap_or_else(|| panic!("no {text:?} in {open}"));
         assert!(place("iifname \"flannel*\" ip saddr @unmoved4") < place("overlay address from outside"));
         assert!(place("ip daddr @unmoved4 accept") < place("masquerade"));
         assert!(place("udp dport 8472") < place("  fib daddr type local accept"));

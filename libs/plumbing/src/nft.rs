@@ -403,7 +403,7 @@ mod tests {
             let names = std::mem::replace(&mut tables.tables, vec![("inet", "absent".to_owned())]);
             assert!(!tables.ensure(script, Verification::Compare).unwrap());
             tables.tables = names;
-            let change = |words: &str| assert!(run(&["-f", "-"], words).unwrap().status.success());
+            let change = |commands: &str| assert!(run(&["-f", "-"], commands).unwrap().status.success());
             change("add table inet other");
             assert!(!tables.ensure(script, Verification::Compare).unwrap());
             assert_eq!(tables.installed.as_ref().unwrap().generation, generation());

@@ -28,11 +28,11 @@ impl Settings {
         let search = own_name.split_once('.').map(|(_, domain)| domain.to_owned()).into_iter().collect();
         let mut settings = Self { servers: Vec::new(), search, ndots: 1, timeout: Duration::from_secs(5), attempts: 2 };
         for line in text.lines() {
-            let mut words = line.split(['#', ';']).next().unwrap_or_default().split_ascii_whitespace();
-            match words.next() {
-                Some("nameserver") => settings.servers.extend(words.next().and_then(|word| literal(word, PORT))),
-                Some("search" | "domain") => settings.search = words.map(str::to_owned).collect(),
-                Some("options") => words.for_each(|option| settings.set(option)),
+            let mut fields = line.split(['#', ';']).next().unwrap_or_default().split_ascii_whitespace();
+            match fields.next() {
+                Some("nameserver") => settings.servers.extend(fields.next().and_then(|word| literal(word, PORT))),
+                Some("search" | "domain") => settings.search = fields.map(str::to_owned).collect(),
+                Some("options") => fields.for_each(|option| settings.set(option)),
                 _ => {}
             }
         }
@@ -68,9 +68,9 @@ impl Settings {
 /// The addresses that the text of `/etc/hosts` gives a name.
 pub(crate) fn in_hosts(text: &str, name: &str) -> Vec<IpAddr> {
     let address = |line: &str| {
-        let mut words = line.split('#').next()?.split_ascii_whitespace();
-        let address = words.next()?.parse().ok()?;
-        words.any(|word| word.eq_ignore_ascii_case(name)).then_some(address)
+        let mut fields = line.split('#').next()?.split_ascii_whitespace();
+        let address = fields.next()?.parse().ok()?;
+        fields.any(|word| word.eq_ignore_ascii_case(name)).then_some(address)
     };
     text.lines().filter_map(address).collect()
 }

@@ -25,8 +25,8 @@ fn main() -> ExitCode {
         docker: docker::DOCKER_SOCKET.into(),
         state: docker::STATE_DIR.into(),
     };
-    let mut words = std::env::args().skip(1);
-    while let Some(word) = words.next() {
+    let mut args = std::env::args().skip(1);
+    while let Some(word) = args.next() {
         let place = match word.as_str() {
             "--version" | "-V" => {
                 println!("overlay-docker {}", env!("CARGO_PKG_VERSION"));
@@ -45,7 +45,7 @@ fn main() -> ExitCode {
                 return ExitCode::from(2);
             }
         };
-        let Some(value) = words.next() else {
+        let Some(value) = args.next() else {
             eprintln!("error[USAGE]: {word} needs a value\nnext:  overlay-docker --help");
             return ExitCode::from(2);
         };

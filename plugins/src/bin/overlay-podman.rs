@@ -6,11 +6,11 @@ use std::process::ExitCode;
 use overlay_plugins::podman;
 
 fn main() -> ExitCode {
-    let words: Vec<String> = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
-    let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    if matches!(words[..], ["--version" | "-V"]) {
+    let args: Vec<String> = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    if matches!(args[..], ["--version" | "-V"]) {
         println!("overlay-podman {}", env!("CARGO_PKG_VERSION"));
         return ExitCode::SUCCESS;
     }
-    podman::answer(&words, &mut io::stdin().lock()).print()
+    podman::answer(&args, &mut io::stdin().lock()).print()
 }

@@ -82,7 +82,7 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
         netns: netns.to_owned(),
         container: services::short_id(container),
         ports: config.mappings()?.into_iter().collect(),
-        services: services::words(config)?,
+        services: services::declarations(config)?,
         recovered: Vec::new(),
         refused: Vec::new(),
     };

@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 use super::config::NetworkConfig;
 use super::environment::Environment;
 use super::error::{self, CniError};
-use crate::service_words::PREFIX;
+use crate::service_labels::PREFIX;
 
 /// Arguments that do not describe the container: instructions to plugins, and ids that no one would put in a rule.
 const IGNORED_ARGUMENTS: [&str; 6] =

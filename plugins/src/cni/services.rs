@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 use super::config::NetworkConfig;
 use super::error::{self, CniError};
 use super::{labels, names};
-use crate::service_words::{PREFIX, select};
+use crate::service_labels::{PREFIX, select};
 
 /// How many characters of a container's id are used to make its instance ids unique.
 const SHORT_ID: usize = 12;
@@ -17,20 +17,25 @@ const SHORT_ID: usize = 12;
 const MAX_DEPTH: usize = 5;
 
 /// The keys and values that declare services.
-pub(super) fn words(config: &NetworkConfig) -> Result<BTreeMap<String, String>, CniError> {
-    let mut words = BTreeMap::new();
+pub(super) fn declarations(config: &NetworkConfig) -> Result<BTreeMap<String, String>, CniError> {
+    let mut declarations = BTreeMap::new();
     for (key, value) in config.overlay.iter().flatten() {
-        flatten(&format!("overlay.{key}"), value, MAX_DEPTH, &mut words)?;
+        flatten(&format!("overlay.{key}"), value, MAX_DEPTH, &mut declarations)?;
     }
-    if let Some(word) = words.keys().find(|word| !word.starts_with(PREFIX)) {
+    if let Some(word) = declarations.keys().find(|word| !word.starts_with(PREFIX)) {
         return Err(refused(word, "only `service` is known in `overlay`"));
     }
-    words.extend(labels::listed(config.args.as_ref())?);
-    Ok(select(&words))
+    declarations.extend(labels::listed(config.args.as_ref())?);
+    Ok(select(&declarations))
 }
 
 /// Flattens nested objects into dotted keys, and lists into comma-separated values.
-fn flatten(key: &str, value: &Value, depth: usize, words: &mut BTreeMap<String, String>) -> Result<(), CniError> {
+fn flatten(
+    key: &str,
+    value: &Value,
+    depth: usize,
+    declarations: &mut BTreeMap<String, String>,
+) -> Result<(), CniError> {
     let text = |value: &Value| match value {
         Value::String(text) => Some(text.clone()),
         Value::Number(number) => Some(number.to_string()),
@@ -38,11 +43,11 @@ fn flatten(key: &str, value: &Value, depth: usize, words: &mut BTreeMap<String, 
         _ => None,
     };
     let found = match value {
-        Value::Object(map) if depth > 0 => return flatten_map(key, map, depth - 1, words),
+        Value::Object(map) if depth > 0 => return flatten_map(key, map, depth - 1, declarations),
         Value::Array(list) => list.iter().map(text).collect::<Option<Vec<_>>>().map(|list| list.join(",")),
         other => text(other),
     };
-    words.insert(key.to_owned(), found.ok_or_else(|| refused(key, "it is neither a string nor a number"))?);
+    declarations.insert(key.to_owned(), found.ok_or_else(|| refused(key, "it is neither a string nor a number"))?);
     Ok(())
 }
 
@@ -50,9 +55,9 @@ fn flatten_map(
     key: &str,
     map: &Map<String, Value>,
     depth: usize,
-    words: &mut BTreeMap<String, String>,
+    declarations: &mut BTreeMap<String, String>,
 ) -> Result<(), CniError> {
-    map.iter().try_for_each(|(inner, value)| flatten(&format!("{key}.{inner}"), value, depth, words))
+    map.iter().try_for_each(|(inner, value)| flatten(&format!("{key}.{inner}"), value, depth, declarations))
 }
 
 fn refused(word: &str, why: &str) -> CniError {
@@ -71,7 +76,7 @@ mod tests {
 
     fn read(text: &str) -> Result<String, CniError> {
         let config = NetworkConfig::parse(format!(r#"{{"cniVersion":"1.0.0","name":"n"{text}}}"#).as_bytes()).unwrap();
-        Ok(words(&config)?.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" "))
+        Ok(declarations(&config)?.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" "))
     }
 
     #[test]

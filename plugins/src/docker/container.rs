@@ -15,7 +15,7 @@ use super::member::identity_of;
 use super::state::Network;
 use super::store::is_id;
 use crate::container_labels::{counts, for_rules, leave_out_image, of_project};
-use crate::service_words;
+use crate::service_labels;
 
 /// The shortest prefix of a network's id that is accepted in its place.
 const SHORT_ID: usize = 12;
@@ -89,7 +89,7 @@ pub(super) fn check_parsing(answer: &[u8]) {
     let listed = read_list(answer, "web").ok().flatten().and_then(|(container, _)| container.labels);
     for labels in listed.into_iter().chain(read_image(answer).ok().flatten()) {
         let _ = for_rules(&Labels::new(), &labels);
-        let _ = service_words::read(&service_words::select(&labels), IpAddr::V4(Ipv4Addr::LOCALHOST), "look");
+        let _ = service_labels::read(&service_labels::select(&labels), IpAddr::V4(Ipv4Addr::LOCALHOST), "look");
     }
 }
 

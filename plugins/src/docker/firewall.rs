@@ -57,7 +57,7 @@ fn admit() {
         // Without the chain, Docker has no rules here.
         let Some(listing) = list(program).filter(|listing| listing.contains(USER_CHAIN)) else { continue };
         let commands = repairs(&listing, &device);
-        if !commands.iter().all(|words| run(program, words)) {
+        if !commands.iter().all(|args| run(program, args)) {
             continue;
         }
         if !commands.is_empty() {
@@ -147,13 +147,13 @@ fn list(program: &str) -> Option<String> {
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-fn run(program: &str, words: &[impl AsRef<OsStr>]) -> bool {
-    command(program, words).status().is_ok_and(|status| status.success())
+fn run(program: &str, args: &[impl AsRef<OsStr>]) -> bool {
+    command(program, args).status().is_ok_and(|status| status.success())
 }
 
-fn command(program: &str, words: &[impl AsRef<OsStr>]) -> Command {
+fn command(program: &str, args: &[impl AsRef<OsStr>]) -> Command {
     let mut command = Command::new(program);
-    command.args(["-w", "2"]).args(words).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    command.args(["-w", "2"]).args(args).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     command.env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
     command
 }
@@ -168,7 +168,7 @@ mod tests {
             rules.iter().map(|rule| format!("-A FORWARD {}\n", rule.replace("OURS", &ours))).collect();
         repairs(&(listing + "-A LOGDROP -j LOG\n-A LOGDROP -j DROP\n-A DOCKER-USER -j DROP\n"), "ov0")
             .iter()
-            .map(|words| words.join(" ").replace(&ours, "OURS"))
+            .map(|args| args.join(" ").replace(&ours, "OURS"))
             .collect()
     }
 

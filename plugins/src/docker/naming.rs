@@ -20,7 +20,7 @@ use crate::container_labels::{for_rules, unnameable};
 use crate::daemon::Daemon;
 use crate::dns_names::sort_out;
 use crate::implied_service::ServiceDefaults;
-use crate::service_words;
+use crate::service_labels;
 
 /// The length of the short container id that serves as a name.
 const SHORT_ID: usize = 12;
@@ -196,7 +196,7 @@ impl Driver {
         let short: String = container.chars().take(SHORT_ID).collect();
         let mut labels = endpoint.services.clone();
         let incomplete = defaults.complete(&mut labels);
-        let asked = service_words::read(&labels, *address, &short);
+        let asked = service_labels::read(&labels, *address, &short);
         let services = EndpointServices {
             endpoint: endpoint_name(id),
             engine: EngineKind::Docker,
@@ -228,7 +228,7 @@ impl Driver {
     /// Tells the daemon whether a container's services should get new connections, unless it asks for no checks.
     fn send_fitness(&self, id: &str, endpoint: &Endpoint, fault: Option<&str>) -> Result<(), Refusal> {
         let is_unchecked =
-            endpoint.services.get(&format!("{}check", service_words::PREFIX)).is_some_and(|it| it == "none");
+            endpoint.services.get(&format!("{}check", service_labels::PREFIX)).is_some_and(|it| it == "none");
         if endpoint.services.is_empty() || is_unchecked {
             return Ok(());
         }

@@ -14,7 +14,7 @@ use super::dockerd::{DockerContainer, ImageLabels};
 use super::member::Member;
 use super::message::PortBinding;
 use super::store::Store;
-use crate::service_words;
+use crate::service_labels;
 
 /// Seconds since 1970.
 pub(super) fn now_unix() -> u64 {
@@ -251,7 +251,7 @@ impl State {
             endpoint.priority = priority.unwrap_or_default();
             endpoint.accompanied = container.networks.len() > 1;
             endpoint.container = Some(container.id);
-            endpoint.services = service_words::select(&container.labels.unwrap_or_default());
+            endpoint.services = service_labels::select(&container.labels.unwrap_or_default());
         })
     }
 

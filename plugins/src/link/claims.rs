@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::attach::{Namespace, RUN_DIRECTORY};
 use crate::daemon::Daemon;
-use crate::service_words::{self, DeclaredServices};
+use crate::service_labels::{self, DeclaredServices};
 
 /// A host port to publish for the container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -86,7 +86,7 @@ impl Claims {
     /// The instances of a link with these addresses.
     pub(crate) fn instances(&self, addresses: &[IpAddr]) -> DeclaredServices {
         let address = addresses.iter().min_by_key(|address| address.is_ipv6());
-        let asked = address.map(|address| service_words::read(&self.services, *address, &self.container));
+        let asked = address.map(|address| service_labels::read(&self.services, *address, &self.container));
         let mut asked = asked.unwrap_or_default();
         asked.instances.extend(self.recovered.iter().cloned());
         asked.refused.extend(self.refused.iter().cloned());

@@ -1,5 +1,5 @@
 //! The changes that are made inside a container's namespace. Each is shown as the arguments of the `ip` command that would do
-//! the same, so that an error says what failed in familiar words.
+//! the same, so that an error says what failed in familiar terms.
 
 use std::fmt;
 use std::net::IpAddr;

@@ -74,9 +74,9 @@ impl Caller {
 
     /// Runs a command with the same podman and returns its output. During a start the caller holds the locks of the
     /// container and of all networks, so only a command that takes neither answers immediately.
-    pub(super) fn ask(&self, words: &[&str], timeout: Duration) -> io::Result<Vec<u8>> {
+    pub(super) fn ask(&self, args: &[&str], timeout: Duration) -> io::Result<Vec<u8>> {
         let mut command = Command::new(self.program.as_deref().unwrap_or(Path::new("podman")));
-        command.arg("--remote=false").args(&self.options).args(words);
+        command.arg("--remote=false").args(&self.options).args(args);
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
         let (answer, complaint) =
             (child.stdout.take().map(read_in_background), child.stderr.take().map(read_in_background));
@@ -128,12 +128,12 @@ fn arguments(process: u32) -> Vec<String> {
 /// Considers only the arguments before podman's command. After it, `--root` may be meant for the container's own
 /// program.
 fn storage_options(arguments: &[String]) -> Vec<String> {
-    let (mut words, mut options) = (arguments.iter(), Vec::new());
-    while let Some(word) = words.next().filter(|word| word.starts_with('-')) {
+    let (mut args, mut options) = (arguments.iter(), Vec::new());
+    while let Some(word) = args.next().filter(|word| word.starts_with('-')) {
         let (name, value) = match word.split_once('=') {
             Some(pair) => pair,
             None if SWITCHES.contains(&word.as_str()) => (word.as_str(), "true"),
-            None => (word.as_str(), words.next().map_or("", String::as_str)),
+            None => (word.as_str(), args.next().map_or("", String::as_str)),
         };
         if STORAGE_OPTIONS.contains(&name) {
             options.push(format!("{name}={value}"));

@@ -152,11 +152,11 @@ impl Container {
 
     /// Waits until the start has finished, then fetches only the labels.
     pub(super) fn after_start(caller: &Caller, source: &LateSource) -> Result<Self, LinkError> {
-        let words = match source {
+        let args = match source {
             LateSource::Container(id) => ["container", "inspect", INSPECTED, "--", id],
             LateSource::Pod(id) => ["pod", "inspect", r#"--format={"labels":{{json .Labels}}}"#, "--", id],
         };
-        let mut container: Self = ask(caller, &words, START_TIMEOUT).map_err(|error| unanswered(&error))?;
+        let mut container: Self = ask(caller, &args, START_TIMEOUT).map_err(|error| unanswered(&error))?;
         container.defaults = container.service_defaults();
         container.keep_own_labels(caller)?;
         Ok(container)
@@ -173,9 +173,9 @@ impl Container {
 
     /// The servers that `--dns` names; none if one of them is not an address, as in `--dns none`.
     pub(super) fn dns_servers(&self) -> Vec<IpAddr> {
-        let words = self.options();
-        let values = words.iter().enumerate().filter_map(|(at, word)| match word.as_str() {
-            "--dns" => words.get(at + 1).map(String::as_str),
+        let args = self.options();
+        let values = args.iter().enumerate().filter_map(|(at, word)| match word.as_str() {
+            "--dns" => args.get(at + 1).map(String::as_str),
             word => word.strip_prefix("--dns="),
         });
         values.flat_map(|value| value.split(',')).map(str::parse).collect::<Result<_, _>>().unwrap_or_default()
@@ -199,9 +199,9 @@ impl Container {
         if self.labels.is_empty() || self.image.is_empty() {
             return Ok(());
         }
-        let words = ["image", "inspect", "--format={{json .Labels}}", "--", &self.image];
+        let args = ["image", "inspect", "--format={{json .Labels}}", "--", &self.image];
         let brought: Option<BTreeMap<String, String>> =
-            ask(caller, &words, ANSWER_TIMEOUT).map_err(|error| unanswered(&error))?;
+            ask(caller, &args, ANSWER_TIMEOUT).map_err(|error| unanswered(&error))?;
         let mut brought = brought.unwrap_or_default();
         brought.retain(|key, value| !self.was_given_label(&format!("{key}={value}")));
         leave_out_image(&mut self.labels, &brought);
@@ -209,9 +209,9 @@ impl Container {
     }
 
     fn was_given_label(&self, label: &str) -> bool {
-        let words = self.options();
-        words.windows(2).any(|pair| matches!(pair[0].as_str(), "--label" | "-l") && pair[1] == label)
-            || words
+        let args = self.options();
+        args.windows(2).any(|pair| matches!(pair[0].as_str(), "--label" | "-l") && pair[1] == label)
+            || args
                 .iter()
                 .any(|word| ["--label=", "-l=", "-l"].iter().any(|flag| word.strip_prefix(flag) == Some(label)))
     }
@@ -232,8 +232,8 @@ fn is_id(id: &str) -> bool {
     id.len() == ID_DIGITS && id.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
-fn ask<T: DeserializeOwned>(caller: &Caller, words: &[&str], timeout: Duration) -> io::Result<T> {
-    Ok(serde_json::from_slice(&caller.ask(words, timeout)?)?)
+fn ask<T: DeserializeOwned>(caller: &Caller, args: &[&str], timeout: Duration) -> io::Result<T> {
+    Ok(serde_json::from_slice(&caller.ask(args, timeout)?)?)
 }
 
 fn unanswered(error: &io::Error) -> LinkError {
@@ -257,8 +257,8 @@ mod tests {
 
     #[test]
     fn arguments_of_the_containers_program_are_no_options_of_podman() {
-        let words = |line: &str| line.split(' ').map(str::to_owned).collect();
-        let (made_by, command) = (words("podman run --dns-search=a box server --dns"), words("server --dns"));
+        let args = |line: &str| line.split(' ').map(str::to_owned).collect();
+        let (made_by, command) = (args("podman run --dns-search=a box server --dns"), args("server --dns"));
         let container = Container { made_by, command, ..Container::default() };
         assert!(container.was_made_with("--dns-search") && !container.was_made_with("--dns"));
     }

@@ -40,9 +40,9 @@ const MAX_INPUT_BYTES: u64 = 4 << 20;
 /// The maximum length of an error, in characters, so that input is never quoted in full.
 const MAX_ERROR_CHARS: usize = 1000;
 
-/// Carries out one call; `words` are the program's arguments.
-pub fn answer(words: &[&str], input: &mut dyn Read) -> Answer {
-    match run(words, input) {
+/// Carries out one call; `args` are the program's arguments.
+pub fn answer(args: &[&str], input: &mut dyn Read) -> Answer {
+    match run(args, input) {
         Ok(text) => Answer { text, failed: false },
         Err(error) => Answer { text: json!({ "error": error_text(&error) }).to_string(), failed: true },
     }
@@ -60,9 +60,9 @@ pub fn check_input(bytes: &[u8]) -> Result<(), String> {
     wanted.map_err(|error| error_text(&error))
 }
 
-fn run(words: &[&str], input: &mut dyn Read) -> Result<String, LinkError> {
+fn run(args: &[&str], input: &mut dyn Read) -> Result<String, LinkError> {
     let nothing = |()| String::new();
-    match words {
+    match args {
         ["info"] => Ok(json!({ "version": env!("CARGO_PKG_VERSION"), "api_version": "1.0.0" }).to_string()),
         ["create"] => read(input).and_then(|bytes| check_root().and_then(|()| network::create(&bytes))),
         ["setup", netns] => read(input).and_then(|bytes| check_root().and_then(|()| setup::setup(netns, &bytes))),
@@ -129,11 +129,11 @@ mod tests {
         let long = format!(r#"{{"container_id":["{}"]}}"#, "x".repeat(100_000));
         let endless = "x".repeat(5 << 20);
         let inputs = ["", "[]", "{}", "\u{feff}{}", r#"{"name":7}"#, &long, &endless];
-        for words in [&["create"][..], &["setup", "/none"], &["teardown", "/none"], &["setup"], &[]] {
+        for args in [&["create"][..], &["setup", "/none"], &["teardown", "/none"], &["setup"], &[]] {
             for input in inputs {
-                let answer = answer(words, &mut input.as_bytes());
+                let answer = answer(args, &mut input.as_bytes());
                 let error: Value = serde_json::from_str(&answer.text).unwrap();
-                assert!(answer.failed && answer.text.len() < 2 * MAX_ERROR_CHARS, "{words:?}: {}", answer.text);
+                assert!(answer.failed && answer.text.len() < 2 * MAX_ERROR_CHARS, "{args:?}: {}", answer.text);
                 // podman refuses an error with any other field.
                 assert!(error["error"].is_string() && error.as_object().unwrap().len() == 1, "{error}");
             }

@@ -16,7 +16,7 @@ use super::message::{self, Network, cluster_name};
 use crate::daemon::timeouts::Timeouts;
 use crate::daemon::{self, Daemon};
 use crate::link::{Cause, LinkError};
-use crate::{container_labels, service_words};
+use crate::{container_labels, service_labels};
 
 /// The longest silence before the daemon's first answer, chosen so that podman reports a hang within 3 s.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,7 +32,7 @@ pub(super) struct Options {
     pub(super) socket: PathBuf,
     pub(super) mtu: Option<u16>,
     /// The options for all its containers.
-    pub(super) words: DeclaredOptions,
+    pub(super) declared: DeclaredOptions,
 }
 
 /// Labels and services that are given as options, of a network or of one container in it.
@@ -45,20 +45,20 @@ pub(super) struct DeclaredOptions {
 impl DeclaredOptions {
     /// Reads options that must all be labels or services; `others` names those that the caller has taken out.
     pub(super) fn of(options: &BTreeMap<String, String>, others: &str) -> Result<Self, LinkError> {
-        let mut words = Self::default();
+        let mut declared = Self::default();
         for (key, value) in options {
             if let Some(label) = key.strip_prefix(container_labels::OPTION) {
-                words.labels.insert(label.to_owned(), value.clone());
-            } else if key.starts_with(service_words::PREFIX) {
-                words.services.insert(key.clone(), value.clone());
+                declared.labels.insert(label.to_owned(), value.clone());
+            } else if key.starts_with(service_labels::PREFIX) {
+                declared.services.insert(key.clone(), value.clone());
             } else {
                 let shown: String = key.chars().take(64).collect();
                 let why = format!("there are {others}, overlay.label.KEY and overlay.service.WORD");
                 return Err(refused(format!("the option {shown:?} is unknown"), why));
             }
         }
-        check_labels(&words.labels).map_err(|why| refused("the labels are invalid", why.to_string()))?;
-        Ok(words)
+        check_labels(&declared.labels).map_err(|why| refused("the labels are invalid", why.to_string()))?;
+        Ok(declared)
     }
 }
 
@@ -80,7 +80,7 @@ impl Options {
         let mtu = mtu.map(|text| read(text).ok_or_else(too_small)).transpose()?;
         // Networks of the overlay are always isolated from each other.
         options.retain(|key, _| !matches!(key.as_str(), "network" | "socket" | "isolate"));
-        Ok(Self { cluster, socket, mtu, words: DeclaredOptions::of(&options, "network, mtu, socket")? })
+        Ok(Self { cluster, socket, mtu, declared: DeclaredOptions::of(&options, "network, mtu, socket")? })
     }
 
     /// Looks up the cluster network at the daemon. Every call starts with this read-only request, because a hung daemon
@@ -157,9 +157,9 @@ mod tests {
     fn network_is_the_clusters_of_its_name_unless_an_option_names_another() {
         assert_eq!(options(r#","options":null,"ipam_options":{"driver":"host-local"}"#).unwrap().cluster, "front");
         let given = r#","options":{"network":"web","mtu":"1300","overlay.label.a":"b","overlay.service.name":"c"}"#;
-        let Options { cluster, mtu, words, .. } = options(given).unwrap();
-        assert_eq!((cluster.as_str(), mtu, words.labels["a"].as_str()), ("web", Some(1300), "b"));
-        assert_eq!(words.services["overlay.service.name"], "c");
+        let Options { cluster, mtu, declared, .. } = options(given).unwrap();
+        assert_eq!((cluster.as_str(), mtu, declared.labels["a"].as_str()), ("web", Some(1300), "b"));
+        assert_eq!(declared.services["overlay.service.name"], "c");
     }
 
     #[test]

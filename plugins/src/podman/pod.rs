@@ -14,7 +14,7 @@ use super::message::Call;
 use super::{settings, setup};
 use crate::attach::Namespace;
 use crate::link::LinkError;
-use crate::service_words::PREFIX;
+use crate::service_labels::PREFIX;
 
 /// The polling interval for the run directory.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -79,7 +79,7 @@ fn add_member(pod: &mut Container, member: Container) {
 }
 
 fn service_numbers(labels: &BTreeMap<String, String>) -> BTreeSet<Option<u16>> {
-    labels.keys().filter_map(|key| Some(crate::service_words::split(key)?.0)).collect()
+    labels.keys().filter_map(|key| Some(crate::service_labels::split(key)?.0)).collect()
 }
 
 /// Adds a container's labels to its pod's, and returns the keys that the pod has with another value. Its services get
@@ -88,24 +88,24 @@ fn merge(pod: &mut BTreeMap<String, String>, member: BTreeMap<String, String>) -
     let mut services: BTreeMap<Option<u16>, Vec<(String, String)>> = BTreeMap::new();
     let mut conflicts = Vec::new();
     for (key, value) in member {
-        if let Some((number, word)) = crate::service_words::split(&key) {
+        if let Some((number, word)) = crate::service_labels::split(&key) {
             services.entry(number).or_default().push((word.to_owned(), value));
         } else if *pod.entry(key.clone()).or_insert_with(|| value.clone()) != value {
             conflicts.push(key);
         }
     }
-    for (number, words) in services {
+    for (number, fields) in services {
         let prefix = |number: Option<u16>| number.map_or(PREFIX.to_owned(), |number| format!("{PREFIX}{number}."));
         // `podman kube play` copies the pod's labels to its containers.
         let has =
-            |number| words.iter().all(|(word, value)| pod.get(&format!("{}{word}", prefix(number))) == Some(value));
+            |number| fields.iter().all(|(word, value)| pod.get(&format!("{}{word}", prefix(number))) == Some(value));
         let used = service_numbers(pod);
         if used.iter().any(|number| has(*number)) {
             continue;
         }
         let free = std::iter::once(number).chain((1..=u16::MAX).map(Some)).find(|number| !used.contains(number));
         let prefix = prefix(free.flatten());
-        pod.extend(words.into_iter().map(|(word, value)| (format!("{prefix}{word}"), value)));
+        pod.extend(fields.into_iter().map(|(word, value)| (format!("{prefix}{word}"), value)));
     }
     conflicts
 }

@@ -71,7 +71,7 @@ impl ResolvConf {
     /// The server that is asked first.
     pub(super) fn first_server(&self) -> Option<IpAddr> {
         let text = read(&File::open(&self.0).ok()?).ok()?;
-        text.lines().find_map(|line| words(line, "nameserver")?.next()?.parse().ok())
+        text.lines().find_map(|line| values(line, "nameserver")?.next()?.parse().ok())
     }
 
     /// Whether podman has written it, for this start of the container or an earlier one.
@@ -161,10 +161,10 @@ fn read(file: &File) -> io::Result<String> {
     Ok(text)
 }
 
-/// The words of a line that begins with a keyword.
-fn words<'a>(line: &'a str, keyword: &str) -> Option<impl Iterator<Item = &'a str> + use<'a>> {
-    let mut words = line.split_ascii_whitespace();
-    (words.next() == Some(keyword)).then_some(words)
+/// The values of a line that begins with a keyword.
+fn values<'a>(line: &'a str, keyword: &str) -> Option<impl Iterator<Item = &'a str> + use<'a>> {
+    let mut values = line.split_ascii_whitespace();
+    (values.next() == Some(keyword)).then_some(values)
 }
 
 /// Returns the file with our server first, our domain after podman's, no duplicates, and all other lines unchanged.
@@ -174,18 +174,18 @@ fn repaired(text: &str, wanted: &Wanted) -> String {
         all.into_iter().filter(|word| seen.insert(*word)).map(str::to_owned).collect()
     };
     let server = wanted.server.to_string();
-    let servers = text.lines().filter_map(|line| words(line, "nameserver")?.next());
+    let servers = text.lines().filter_map(|line| values(line, "nameserver")?.next());
     let servers = once([server.as_str()].into_iter().chain(servers).collect());
     // The last line counts.
     let mut search: Vec<&str> =
-        text.lines().rev().find_map(|line| words(line, "search")).into_iter().flatten().collect();
+        text.lines().rev().find_map(|line| values(line, "search")).into_iter().flatten().collect();
     if let Some(domain) = &wanted.domain {
         let first = search.contains(&PODMAN_DOMAIN).then_some(PODMAN_DOMAIN);
         search.splice(..0, first.into_iter().chain([domain.as_str()]));
     }
     let search = Some(once(search)).filter(|all| !all.is_empty()).map(|all| format!("search {}", all.join(" ")));
     let servers = servers.into_iter().map(|server| format!("nameserver {server}"));
-    let rest = text.lines().filter(|line| words(line, "nameserver").is_none() && words(line, "search").is_none());
+    let rest = text.lines().filter(|line| values(line, "nameserver").is_none() && values(line, "search").is_none());
     search.into_iter().chain(servers).chain(rest.map(str::to_owned)).map(|line| line + "\n").collect()
 }
 

@@ -22,7 +22,7 @@ use crate::daemon::{self, Daemon};
 use crate::docker_dns::Names;
 use crate::link::claims::Claims;
 use crate::link::{self, AttachedLink, Cause, Control, LinkError, Wanted, inspect, naming};
-use crate::service_words;
+use crate::service_labels;
 
 /// How many characters of a container's id are used to make its instance ids unique.
 const SHORT_ID: usize = 12;
@@ -134,17 +134,17 @@ fn endpoint(call: &Call) -> Result<String, LinkError> {
 /// network override the container's labels, which override the network's options.
 fn wanted(netns: &str, call: &Call, options: &Options, container: &Container) -> Result<Wanted, LinkError> {
     let own = DeclaredOptions::of(&call.link.options, "alias, interface_name, ip, ip6, mac")?;
-    let mut given = options.words.labels.clone();
+    let mut given = options.declared.labels.clone();
     given.retain(|key, _| !container.labels.contains_key(key));
     given.extend(own.labels);
     let (labels, mut labels_left_out) = for_rules(&given, &container.labels);
     let conflicts = container.conflicts.iter().filter(|key| labels.contains_key(*key));
     labels_left_out
         .extend(conflicts.map(|key| format!("the containers of the pod differ in {key}, and the first value counts")));
-    let mut services = options.words.services.clone();
+    let mut services = options.declared.services.clone();
     services.extend(container.labels.clone());
     services.extend(own.services);
-    let mut services = service_words::select(&services);
+    let mut services = service_labels::select(&services);
     let refused = container.defaults.complete(&mut services);
     let request = EndpointRequest {
         name: endpoint(call)?,

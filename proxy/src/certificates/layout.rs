@@ -10,7 +10,7 @@ use super::reading::{FilePair, read_pem};
 
 /// The directories in which Caddy, lego and certbot collect their certificates.
 const COLLECTIONS: [&str; 2] = ["certificates", "live"];
-/// The words in the names of the directories that contain such a collection.
+/// The keywords in the names of the directories that contain such a collection.
 const TOOLS: [&str; 4] = ["caddy", "lego", "letsencrypt", "certbot"];
 /// The levels of directories in a collection. Caddy has one for the authority, and one for the name.
 const COLLECTION_DEPTH: usize = 2;

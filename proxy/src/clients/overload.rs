@@ -1,4 +1,4 @@
-//! Remembers the limits that were reached, and words them for `status`.
+//! Remembers the limits that were reached, and describes them for `status`.
 
 use std::collections::BTreeMap;
 

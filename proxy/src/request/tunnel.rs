@@ -187,7 +187,7 @@ impl Tunnel {
     }
 }
 
-/// Copies one direction, and fails only if reading does. A peer that takes no more may still have sent last words.
+/// Copies one direction, and fails only if reading does. A peer that takes no more may still have sent some final bytes.
 async fn copy(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,

@@ -95,10 +95,10 @@ fn speak_tls(backend: &Backend, chain: &str) {
     });
 }
 
-async fn assert_cause(proxy: &Proxy, request: &str, words: &str) {
+async fn assert_cause(proxy: &Proxy, request: &str, phrase: &str) {
     assert_eq!(proxy.request(request, &[]).await.verdict(), (502, "backend_tls"));
     let cause = proxy.last_logged().await.cause.unwrap();
-    assert!(cause.contains(words), "{cause}");
+    assert!(cause.contains(phrase), "{cause}");
 }
 
 #[tokio::test]
@@ -123,7 +123,7 @@ async fn certificates_with_the_defaults_of_openssl_pass() {
 
 #[tokio::test]
 async fn faulty_certificates_are_refused_with_their_cause() {
-    for (listed, shown, words) in [
+    for (listed, shown, phrase) in [
         ("ca", "self-signed", "unknown authority"),
         ("rsa-ca", "v1-by-ca ca", "unknown authority"),
         ("ca", "v1-by-intermediate", "unknown authority"),
@@ -144,7 +144,7 @@ async fn faulty_certificates_are_refused_with_their_cause() {
         ("ca", "v1-by-too-deep too-deep intermediate", "not allowed to sign"),
     ] {
         let cause = failure(listed, identity(shown)).await.expect(shown).to_string();
-        assert!(cause.contains(words), "{shown} under {listed}: {cause}");
+        assert!(cause.contains(phrase), "{shown} under {listed}: {cause}");
     }
 }
 
@@ -167,10 +167,10 @@ async fn no_chain_passes_that_openssl_refuses() {
 
         for listed in issuers.iter().chain(&["regular"]).filter(|listed| **listed != leaf) {
             std::fs::write(directory.path().join("listed"), pem(listed)).unwrap();
-            let words = "verify -partial_chain -auth_level 1 -purpose sslserver -verify_hostname box.test \
+            let phrase = "verify -partial_chain -auth_level 1 -purpose sslserver -verify_hostname box.test \
                          -no-CApath -no-CAstore -CAfile listed -untrusted shown shown";
             let openssl =
-                std::process::Command::new("openssl").args(words.split(' ')).current_dir(&directory).output().unwrap();
+                std::process::Command::new("openssl").args(phrase.split(' ')).current_dir(&directory).output().unwrap();
 
             let config = for_servers(Some(&authorities(&pem(listed)).unwrap()), HTTP1).unwrap();
             let ours = server_failure(config, "box.test", server(identity(&shown), &version::TLS13)).await;
@@ -230,7 +230,7 @@ async fn unverified_rule_takes_any_certificate_and_shares_no_connection_with_a_v
 
 #[tokio::test(start_paused = true)]
 async fn server_that_fails_the_handshake_is_explained() {
-    for (reply, words) in [
+    for (reply, phrase) in [
         (&b"HTTP/1.1 400 Bad Request\r\n\r\n"[..], "does not speak TLS; check the port"),
         (b"", "has closed the connection"),
         // The alerts `handshake_failure` and `no_application_protocol`.
@@ -248,7 +248,7 @@ async fn server_that_fails_the_handshake_is_explained() {
             }
         });
 
-        assert_cause(&proxy, "GET web", words).await;
+        assert_cause(&proxy, "GET web", phrase).await;
     }
 }
 

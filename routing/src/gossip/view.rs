@@ -59,7 +59,7 @@ pub enum DownReason {
 }
 
 impl DownReason {
-    /// The words used in output.
+    /// The description used in output.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {

@@ -211,7 +211,7 @@ impl MemberGrants {
     }
 }
 
-/// Returns the member that a stored text names. Later releases may add words.
+/// Returns the member that a stored text names. Later releases may add fields.
 fn holder(text: &str) -> Option<HostId> {
     text.split_whitespace().next()?.parse().ok()
 }

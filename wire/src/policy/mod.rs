@@ -206,7 +206,7 @@ impl Selector {
     }
 }
 
-/// The words after a rule's selectors.
+/// The options after a rule's selectors.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct RuleOptions {
     /// Log new flows that match.

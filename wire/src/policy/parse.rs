@@ -96,12 +96,12 @@ pub enum RuleError {
     Families,
 }
 
-struct Words<'a> {
+struct WordReader<'a> {
     rest: std::str::SplitAsciiWhitespace<'a>,
     position: usize,
 }
 
-impl<'a> Words<'a> {
+impl<'a> WordReader<'a> {
     fn next(&mut self, expected: &'static str) -> Result<&'a str, RuleError> {
         let word = self.rest.next().ok_or(RuleError::Incomplete { position: self.position, expected })?;
         self.position += 1;
@@ -125,7 +125,7 @@ impl FromStr for Rule {
         if text.len() > MAX_RULE_BYTES {
             return Err(RuleError::TooLong { length: text.len() });
         }
-        let mut words = Words { rest: text.split_ascii_whitespace(), position: 0 };
+        let mut words = WordReader { rest: text.split_ascii_whitespace(), position: 0 };
         if words.rest.clone().next() == Some("published") {
             return published(&mut words);
         }
@@ -156,7 +156,7 @@ impl FromStr for Rule {
 }
 
 /// The line `published closed`.
-fn published(words: &mut Words<'_>) -> Result<Rule, RuleError> {
+fn published(words: &mut WordReader<'_>) -> Result<Rule, RuleError> {
     words.keyword("published", "published")?;
     words.keyword("closed", "closed; without this line, published ports are open")?;
     if let Ok(word) = words.next("") {
@@ -174,7 +174,7 @@ fn published(words: &mut Words<'_>) -> Result<Rule, RuleError> {
     })
 }
 
-fn action(words: &mut Words<'_>) -> Result<Action, RuleError> {
+fn action(words: &mut WordReader<'_>) -> Result<Action, RuleError> {
     const EXPECTED: &str = "allow, deny or reject";
     let word = words.next(EXPECTED)?;
     [Action::Allow, Action::Deny, Action::Reject]
@@ -183,7 +183,7 @@ fn action(words: &mut Words<'_>) -> Result<Action, RuleError> {
         .ok_or_else(|| words.unexpected(word, EXPECTED))
 }
 
-fn traffic(words: &mut Words<'_>) -> Result<(Protocol, Vec<PortRange>), RuleError> {
+fn traffic(words: &mut WordReader<'_>) -> Result<(Protocol, Vec<PortRange>), RuleError> {
     let word = words.next(PROTOCOL)?;
     let (name, list) = word.split_once('/').map_or((word, None), |(name, list)| (name, Some(list)));
     let protocol = protocol(name).ok_or_else(|| words.unexpected(name, PROTOCOL))?;
@@ -225,7 +225,7 @@ fn number(text: &str, digits: usize) -> Option<u32> {
     valid.then(|| text.parse().ok()).flatten()
 }
 
-fn selector(words: &mut Words<'_>) -> Result<Selector, RuleError> {
+fn selector(words: &mut WordReader<'_>) -> Result<Selector, RuleError> {
     let word = words.next(SELECTOR)?;
     if word == "any" {
         return Ok(Selector::Any);
@@ -268,11 +268,11 @@ fn selector(words: &mut Words<'_>) -> Result<Selector, RuleError> {
     Err(words.unexpected(word, SELECTOR))
 }
 
-fn named(words: &Words<'_>, name: &str, expected: &'static str) -> Result<String, RuleError> {
+fn named(words: &WordReader<'_>, name: &str, expected: &'static str) -> Result<String, RuleError> {
     if is_name(name) { Ok(name.to_owned()) } else { Err(words.unexpected(name, expected)) }
 }
 
-fn requests(words: &mut Words<'_>) -> Result<Requests, RuleError> {
+fn requests(words: &mut WordReader<'_>) -> Result<Requests, RuleError> {
     let word = words.next(METHODS)?;
     let requests = Requests::with_methods(word).ok_or_else(|| words.unexpected(word, METHODS))?;
     if !words.rest.clone().next().is_some_and(|word| word.contains('/')) {
@@ -282,7 +282,7 @@ fn requests(words: &mut Words<'_>) -> Result<Requests, RuleError> {
     requests.with_paths(word).ok_or_else(|| words.unexpected(word, PATHS))
 }
 
-fn options(words: &mut Words<'_>, has_tcp_ports: bool) -> Result<RuleOptions, RuleError> {
+fn options(words: &mut WordReader<'_>, has_tcp_ports: bool) -> Result<RuleOptions, RuleError> {
     let mut options = RuleOptions::default();
     while let Some(word) = words.rest.next() {
         words.position += 1;

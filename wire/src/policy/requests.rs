@@ -138,7 +138,7 @@ impl From<Requests> for String {
 /// One of the rules that cover a connection. The first that covers a request decides it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestCheck {
-    /// The rule in words, such as `rule 3`.
+    /// A description of the rule, such as `rule 3`.
     pub by: String,
     /// Its action.
     pub action: Action,

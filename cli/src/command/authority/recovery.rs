@@ -26,13 +26,13 @@ use crate::units;
 
 const GIVE_THE_FILE: &str = "give the file that `overlayctl ca recovery-key` wrote";
 
-pub(super) fn new_key(context: &mut Context<'_>, words: &NewRecoveryKey) -> Outcome {
+pub(super) fn new_key(context: &mut Context<'_>, args: &NewRecoveryKey) -> Outcome {
     let pinned = context.membership(call::membership::RecoveryKeyShow)?;
     // Typing a passphrase may take longer than the daemon keeps an idle connection.
     context.disconnect();
-    let old = match (&words.replace, pinned.key) {
-        (Some(file), _) => Some(open(context, file, words.old_passphrase_file.as_deref(), &pinned)?),
-        (None, Some(key)) if !words.force => {
+    let old = match (&args.replace, pinned.key) {
+        (Some(file), _) => Some(open(context, file, args.old_passphrase_file.as_deref(), &pinned)?),
+        (None, Some(key)) if !args.force => {
             let why = "only that key can name its replacement";
             let next = "add `--replace FILE` with its file; if that is lost or not yours, add --force";
             return Err(
@@ -42,10 +42,10 @@ pub(super) fn new_key(context: &mut Context<'_>, words: &NewRecoveryKey) -> Outc
         (None, _) => None,
     };
 
-    if words.passphrase.path.is_none() {
-        context.output.remark(&format!("choose a passphrase for {}", words.file.display()));
+    if args.passphrase.path.is_none() {
+        context.output.remark(&format!("choose a passphrase for {}", args.file.display()));
     }
-    let passphrase = passphrase::read(words.passphrase.path.as_deref(), Use::New)?;
+    let passphrase = passphrase::read(args.passphrase.path.as_deref(), Use::New)?;
     let key = RecoveryKey::generate(&mut OsRng);
     let mut random = [0; 40];
     OsRng.fill_bytes(&mut random);
@@ -53,7 +53,7 @@ pub(super) fn new_key(context: &mut Context<'_>, words: &NewRecoveryKey) -> Outc
         ApiError::new(Code::Invalid, "the recovery key cannot be encrypted", error.to_string(), "try again")
     })?;
     // The file comes first: a key that hosts have pinned must never be lost.
-    write_whole(create(&words.file)?, &words.file, &STANDARD.encode(sealed))?;
+    write_whole(create(&args.file)?, &args.file, &STANDARD.encode(sealed))?;
 
     let cluster = cluster_id(&pinned.cluster);
     let last = old.as_ref().and_then(|_| last_statement(&pinned));
@@ -66,40 +66,40 @@ pub(super) fn new_key(context: &mut Context<'_>, words: &NewRecoveryKey) -> Outc
     };
     let mut notes = match context.membership(request) {
         Ok(answer) => answer.notes,
-        Err(Failure::Api(error)) if is_refusal(&error) => return Err(undone(&words.file, Failure::Api(error))),
+        Err(Failure::Api(error)) if is_refusal(&error) => return Err(undone(&args.file, Failure::Api(error))),
         // The daemon may have announced the key all the same.
         Err(failure) => {
             context.output.warn(&format!(
                 "keep {} if `overlayctl status` shows the key {}",
-                words.file.display(),
+                args.file.display(),
                 key.id()
             ));
             return Err(failure);
         }
     };
-    if words.force && pinned.key.is_some() {
+    if args.force && pinned.key.is_some() {
         notes.push(format!("run `overlayctl ca pin {}` on every other host", key.id()));
     }
 
     if context.output.json {
-        let answer = serde_json::json!({ "file": words.file, "fingerprint": key.id(), "notes": notes });
+        let answer = serde_json::json!({ "file": args.file, "fingerprint": key.id(), "notes": notes });
         context.output.object("ca-recovery-key", &answer)?;
         return Ok(exit::OK);
     }
-    context.output.note(&format!("the recovery key {} is in {}", key.id(), words.file.display()))?;
+    context.output.note(&format!("the recovery key {} is in {}", key.id(), args.file.display()))?;
     notes.iter().try_for_each(|note| context.output.note(note))?;
     context.output.note("next: move the file off all hosts, and keep its passphrase elsewhere")?;
     Ok(exit::OK)
 }
 
-pub(super) fn recover(context: &mut Context<'_>, words: Recover) -> Outcome {
-    let mut request = RecoverRequest { since: words.since, keep: words.keep, without: words.without, authority: None };
+pub(super) fn recover(context: &mut Context<'_>, args: Recover) -> Outcome {
+    let mut request = RecoverRequest { since: args.since, keep: args.keep, without: args.without, authority: None };
     let mut recovery = context.membership(call::membership::CaRecover(request.clone()))?;
 
-    if !words.dry_run {
+    if !args.dry_run {
         let pinned = context.membership(call::membership::RecoveryKeyShow)?;
         context.disconnect();
-        let key = open(context, &words.file, words.passphrase.path.as_deref(), &pinned)?;
+        let key = open(context, &args.file, args.passphrase.path.as_deref(), &pinned)?;
 
         let authority = CaKey::generate(&mut OsRng);
         let now_ms = Timestamp::from(SystemTime::now()).unix_ms();
@@ -111,13 +111,13 @@ pub(super) fn recover(context: &mut Context<'_>, words: Recover) -> Outcome {
     }
 
     if context.output.json {
-        let answer = serde_json::json!({ "changed": !words.dry_run, "hosts": recovery.hosts, "notes": recovery.notes });
+        let answer = serde_json::json!({ "changed": !args.dry_run, "hosts": recovery.hosts, "notes": recovery.notes });
         context.output.object("ca-recover", &answer)?;
         return Ok(exit::OK);
     }
     context.output.table(&table(&recovery.hosts), "no hosts")?;
     recovery.notes.iter().for_each(|note| context.output.warn(note));
-    if words.dry_run {
+    if args.dry_run {
         context.output.note("nothing was changed")?;
     } else {
         context.output.note("the authority is replaced, and this host is its only issuer")?;

@@ -18,45 +18,45 @@ use crate::output::{Failure, Outcome, Output};
 
 const NOT_ADDED: &str = "the device was not added";
 
-pub(super) fn run(context: &mut Context<'_>, words: &DeviceAdd) -> Outcome {
-    if words.qr && context.output.json {
+pub(super) fn run(context: &mut Context<'_>, args: &DeviceAdd) -> Outcome {
+    if args.qr && context.output.json {
         let why = "--qr and --json ask for different output";
         return Err(ApiError::new(Code::Usage, NOT_ADDED, why, "leave one out").into());
     }
 
     let mut tunnel = context.call(call::device::Tunnel)?;
-    let endpoint = choose_endpoint(words, &tunnel)?;
-    check_routes(&words.routes, &endpoint)?;
+    let endpoint = choose_endpoint(args, &tunnel)?;
+    check_routes(&args.routes, &endpoint)?;
 
-    let (public_key, private_key) = match words.public_key {
+    let (public_key, private_key) = match args.public_key {
         Some(public_key) => (public_key, None),
         None => {
             let private_key = StaticSecret::random_from_rng(OsRng);
             (PublicKey(x25519_dalek::PublicKey::from(&private_key).to_bytes()), Some(private_key))
         }
     };
-    let networks = words.networks.iter().cloned().collect();
-    let device = NewDevice { name: words.name.clone(), public_key, networks, expiry: words.expires };
+    let networks = args.networks.iter().cloned().collect();
+    let device = NewDevice { name: args.name.clone(), public_key, networks, expiry: args.expires };
     let mut added = context.call(call::device::Add(device))?;
 
-    added.notes.extend(notes(words, &tunnel));
+    added.notes.extend(notes(args, &tunnel));
     if private_key.is_some() && !restrict_standard_output() {
         added
             .notes
             .push("other users can read the output file, which has the private key; run `chmod 600` on it".into());
     }
 
-    tunnel.ranges.extend(&words.routes);
-    if words.no_dns {
+    tunnel.ranges.extend(&args.routes);
+    if args.no_dns {
         tunnel.dns_servers.clear();
     }
     let file = ClientFile { private_key, addresses: &added.device.addresses, tunnel: &tunnel, endpoint };
 
-    if let Err(failure) = print(context.output, words, &added, &file.emit()) {
+    if let Err(failure) = print(context.output, args, &added, &file.emit()) {
         context.output.discard();
-        let undo = call::device::Remove { name: words.name.clone(), public_key: Some(public_key) };
+        let undo = call::device::Remove { name: args.name.clone(), public_key: Some(public_key) };
         let undo = vec![overlay_control::Call::into_request(undo)];
-        return Err(context.roll_back("device", &words.name, undo, unwritten(failure)));
+        return Err(context.roll_back("device", &args.name, undo, unwritten(failure)));
     }
 
     for note in &added.notes {
@@ -65,10 +65,10 @@ pub(super) fn run(context: &mut Context<'_>, words: &DeviceAdd) -> Outcome {
     Ok(exit::OK)
 }
 
-fn choose_endpoint(words: &DeviceAdd, tunnel: &DeviceTunnel) -> Result<Endpoint, ApiError> {
+fn choose_endpoint(args: &DeviceAdd, tunnel: &DeviceTunnel) -> Result<Endpoint, ApiError> {
     const NEXT: &str = "give --endpoint a name or an address of this host, as in vpn.example.com or 192.0.2.1:51821";
 
-    let endpoint = match &words.endpoint {
+    let endpoint = match &args.endpoint {
         Some(text) => Endpoint::parse(text, tunnel.listen_port).map_err(|why| format!("--endpoint is invalid: {why}")),
         None => tunnel.endpoint.clone().ok_or_else(|| "this host has found no address of its own".to_owned()),
     };
@@ -99,26 +99,26 @@ fn contains(range: &Prefix, endpoint: &Endpoint) -> bool {
     matches!(endpoint, Endpoint::Address(address) if range.contains(address.ip()))
 }
 
-fn notes(words: &DeviceAdd, tunnel: &DeviceTunnel) -> Vec<String> {
-    let name = &words.name;
+fn notes(args: &DeviceAdd, tunnel: &DeviceTunnel) -> Vec<String> {
+    let name = &args.name;
     let mut notes = Vec::new();
 
-    if words.networks.is_empty() {
+    if args.networks.is_empty() {
         notes.push(format!(
             "{name} reaches no container or service yet, unless a rule about `device:{name}` allows it; \
              `overlayctl device set {name} --network NETWORK` opens one of `overlayctl network list`"
         ));
     }
-    if words.endpoint.is_none() {
+    if args.endpoint.is_none() {
         notes.extend(tunnel.endpoint_note.clone());
     }
-    if tunnel.dns_servers.is_empty() && !words.no_dns {
+    if tunnel.dns_servers.is_empty() && !args.no_dns {
         notes.push(format!("{name} will not resolve the cluster's names, because this host's DNS server is off"));
     }
 
-    let next_step = if words.public_key.is_some() {
+    let next_step = if args.public_key.is_some() {
         "add the private key on the device: `echo \"PrivateKey = $(cat KEY_FILE)\" >> FILE`"
-    } else if words.qr {
+    } else if args.qr {
         "scan this with the WireGuard app, then clear the screen: it has the only copy of the private key"
     } else {
         "import this file into a WireGuard client, and keep it secret: it has the only copy of the private key"
@@ -141,11 +141,11 @@ fn restrict_standard_output() -> bool {
     status.st_size == 0 && rustix::fs::fchmod(&stdout, Mode::RUSR | Mode::WUSR).is_ok()
 }
 
-fn print(output: &mut Output, words: &DeviceAdd, added: &DeviceAdded, file: &str) -> Result<(), Failure> {
+fn print(output: &mut Output, args: &DeviceAdd, added: &DeviceAdded, file: &str) -> Result<(), Failure> {
     if output.json {
-        let object = json!({ "name": words.name, "device": added.device, "file": file, "notes": added.notes });
+        let object = json!({ "name": args.name, "device": added.device, "file": file, "notes": added.notes });
         output.object("device-added", &object)?;
-    } else if words.qr {
+    } else if args.qr {
         qr::print(output, file)?;
     } else {
         output.text(file)?;

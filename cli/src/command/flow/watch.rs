@@ -29,9 +29,9 @@ const NOTED_FOR: Duration = Duration::from_secs(30);
 /// The hosts that a note names before it counts the rest.
 const MAX_NAMES: usize = 5;
 
-pub(super) fn run(context: &mut Context<'_>, words: FlowWatch) -> Outcome {
-    let (mut left, is_once) = (words.count.unwrap_or(u64::MAX), words.once);
-    let (mut request, mut known) = (request(words)?, BTreeMap::<FlowGap, Instant>::new());
+pub(super) fn run(context: &mut Context<'_>, args: FlowWatch) -> Outcome {
+    let (mut left, is_once) = (args.count.unwrap_or(u64::MAX), args.once);
+    let (mut request, mut known) = (request(args)?, BTreeMap::<FlowGap, Instant>::new());
     let mut answered: Option<Instant> = None;
     let (began, first_back_ms) = (Instant::now(), request.back_ms);
     let (mut gathered, mut is_gathering) = (Watched::default(), true);
@@ -80,21 +80,21 @@ pub(super) fn run(context: &mut Context<'_>, words: FlowWatch) -> Outcome {
     Ok(exit::OK)
 }
 
-fn request(words: FlowWatch) -> Result<WatchRequest, Failure> {
-    let FlowWatch { names, from, to, namespace, network, port, host, .. } = words;
+fn request(args: FlowWatch) -> Result<WatchRequest, Failure> {
+    let FlowWatch { names, from, to, namespace, network, port, host, .. } = args;
     let verdict = |word: &VerdictWord| match word {
         VerdictWord::Allowed => FlowVerdict::Allowed,
         VerdictWord::Denied => FlowVerdict::Denied,
         VerdictWord::Dropped => FlowVerdict::Dropped,
     };
-    let protocol = words.protocol.as_deref().map(super::protocol).transpose()?;
-    let verdicts = words.verdict.iter().map(verdict).collect();
-    let hosts = match (words.local, host.is_empty()) {
+    let protocol = args.protocol.as_deref().map(super::protocol).transpose()?;
+    let verdicts = args.verdict.iter().map(verdict).collect();
+    let hosts = match (args.local, host.is_empty()) {
         (true, _) => WatchedHosts::Local,
         (false, true) => WatchedHosts::All,
         (false, false) => WatchedHosts::Named(host),
     };
-    let back = words.since.or(words.once.then_some(USUAL_PAST)).unwrap_or_default();
+    let back = args.since.or(args.once.then_some(USUAL_PAST)).unwrap_or_default();
     let filter = WatchFilter { names, from, to, namespace, network, protocol, port, verdicts };
     Ok(WatchRequest { filter, hosts, back_ms: back.as_millis() as u64, cursors: Vec::new() })
 }

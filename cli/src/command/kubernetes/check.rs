@@ -37,14 +37,14 @@ enum Parts {
     GatewayOnly,
 }
 
-pub(super) fn run(output: &mut Output, words: &ClusterCheck) -> Outcome {
-    let kubectl = Kubectl::new(&words.access);
-    let asked = if words.gateway_only { Parts::GatewayOnly } else { Parts::All };
+pub(super) fn run(output: &mut Output, args: &ClusterCheck) -> Outcome {
+    let kubectl = Kubectl::new(&args.access);
+    let asked = if args.gateway_only { Parts::GatewayOnly } else { Parts::All };
     let mut facts = Facts::read(&gather(&kubectl, asked)?);
     let mut report = assess(&mut facts, |references| named::fetch(&kubectl, references));
     let findings = judge(&facts, asked, &mut report);
 
-    if words.print_values
+    if args.print_values
         && let Some(why) = &report.incomplete
     {
         let next = "use an administrator's kubeconfig; without --print-values, the check shows what it could read";
@@ -52,14 +52,14 @@ pub(super) fn run(output: &mut Output, words: &ClusterCheck) -> Outcome {
     }
 
     let bad = findings.iter().filter(|finding| finding.status == Status::Bad).count();
-    let fails_strictly = words.strict && !report.is_all_same();
+    let fails_strictly = args.strict && !report.is_all_same();
     if output.json {
         print_json(output, &findings, &report)?;
-    } else if words.print_values {
+    } else if args.print_values {
         print::values_file(output, &report)?;
     } else {
         print::findings(output, &findings)?;
-        if !report.is_empty() || words.gateway_only {
+        if !report.is_empty() || args.gateway_only {
             print::report_lines(&report).iter().try_for_each(|line| output.line(line))?;
         }
         output.note(&conclusion(&findings, bad, &report))?;
@@ -68,7 +68,7 @@ pub(super) fn run(output: &mut Output, words: &ClusterCheck) -> Outcome {
     if fails_strictly {
         output.remark("--strict fails, because something is different, refused, not compared or not verified");
     }
-    Ok(if fails_strictly || bad > 0 && !words.print_values { exit::FAILED } else { exit::OK })
+    Ok(if fails_strictly || bad > 0 && !args.print_values { exit::FAILED } else { exit::OK })
 }
 
 fn print_json(output: &mut Output, findings: &[Finding], report: &Report) -> Result<(), Failure> {

@@ -52,13 +52,13 @@ impl Kubectl {
     }
 
     /// Runs a command and returns what it printed.
-    pub(super) fn run(&self, words: &[&str]) -> Result<String, ApiError> {
-        self.feed(words, "")
+    pub(super) fn run(&self, args: &[&str]) -> Result<String, ApiError> {
+        self.feed(args, "")
     }
 
     /// Runs a command with this standard input, and returns what it printed.
-    pub(super) fn feed(&self, words: &[&str], input: &str) -> Result<String, ApiError> {
-        let mut child = self.spawn(words)?;
+    pub(super) fn feed(&self, args: &[&str], input: &str) -> Result<String, ApiError> {
+        let mut child = self.spawn(args)?;
         let pipe = child.stdin.take();
         let output = std::thread::scope(|scope| {
             // If it ends without reading everything, its own message says why.
@@ -76,7 +76,7 @@ impl Kubectl {
         } else {
             (Code::Io, "check that `kubectl get nodes` works; --kubeconfig and --context choose the cluster")
         };
-        let shown: Vec<&str> = words.iter().copied().take_while(|word| !word.starts_with("--")).collect();
+        let shown: Vec<&str> = args.iter().copied().take_while(|word| !word.starts_with("--")).collect();
         Err(ApiError::new(code, format!("`kubectl {}` failed", shown.join(" ")), why, next))
     }
 
@@ -84,22 +84,22 @@ impl Kubectl {
     /// error output if it failed.
     pub(super) fn attempt(
         &self,
-        words: &[&str],
+        args: &[&str],
         input: &Arc<[u8]>,
         limit: Duration,
     ) -> Result<Result<Vec<u8>, String>, ApiError> {
-        let (printed, failure) = self.output_within(words, input, limit)?;
+        let (printed, failure) = self.output_within(args, input, limit)?;
         Ok(failure.map_or(Ok(printed), Err))
     }
 
     /// Like [`Self::attempt`], but also returns the output of a command that failed.
     pub(super) fn output_within(
         &self,
-        words: &[&str],
+        args: &[&str],
         input: &Arc<[u8]>,
         limit: Duration,
     ) -> Result<(Vec<u8>, Option<String>), ApiError> {
-        let (mut child, deadline) = (self.spawn(words)?, Instant::now() + limit);
+        let (mut child, deadline) = (self.spawn(args)?, Instant::now() + limit);
         let (pipe, input) = (child.stdin.take(), Arc::clone(input));
         std::thread::spawn(move || pipe.map(|mut pipe| pipe.write_all(&input)));
         let streams = [read_all(child.stdout.take()), read_all(child.stderr.take())];
@@ -116,15 +116,15 @@ impl Kubectl {
     }
 
     /// Runs a command when the returned value is dropped, or when this process dies.
-    pub(super) fn defer(&self, words: &[&str]) -> Result<Deferred, ApiError> {
-        Deferred::start(Command::new("sh").args(Deferred::SCRIPT).arg("kubectl").args(&self.0).args(words))
+    pub(super) fn defer(&self, args: &[&str]) -> Result<Deferred, ApiError> {
+        Deferred::start(Command::new("sh").args(Deferred::SCRIPT).arg("kubectl").args(&self.0).args(args))
             .map_err(not_run)
     }
 
     /// Runs `kubectl exec` with this program's standard output, and returns the exit code of the command.
-    pub(super) fn pass_through(&self, words: &[&str]) -> Result<u8, ApiError> {
+    pub(super) fn pass_through(&self, args: &[&str]) -> Result<u8, ApiError> {
         let mut command = Command::new("kubectl");
-        command.args(&self.0).args(words).stdin(Stdio::null()).stdout(Stdio::inherit());
+        command.args(&self.0).args(args).stdin(Stdio::null()).stdout(Stdio::inherit());
         let output = command.stderr(Stdio::piped()).output().map_err(not_run)?;
         let said = String::from_utf8_lossy(&output.stderr);
         for line in said.lines().filter(|line| !line.starts_with("command terminated with exit code")) {
@@ -134,9 +134,9 @@ impl Kubectl {
         Ok(output.status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(exit::FAILED))
     }
 
-    fn spawn(&self, words: &[&str]) -> Result<Child, ApiError> {
+    fn spawn(&self, args: &[&str]) -> Result<Child, ApiError> {
         let mut command = Command::new("kubectl");
-        command.args(&self.0).args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command.args(&self.0).args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command.spawn().map_err(not_run)
     }
 }

@@ -51,10 +51,10 @@ impl Pods {
     }
 
     /// The arguments of `kubectl` that run `overlayctl` on a node.
-    pub(super) fn command<'a>(&'a self, node: &str, words: &[&'a str]) -> Result<Vec<&'a str>, String> {
+    pub(super) fn command<'a>(&'a self, node: &str, args: &[&'a str]) -> Result<Vec<&'a str>, String> {
         let pod = self.by_node.get(node).ok_or("no overlayd pod runs on it")?.as_ref().map_err(String::clone)?;
         let exec = ["exec", "--stdin", "--namespace", NAMESPACE, "--container", DAEMON_SET, pod, "--", "overlayctl"];
-        Ok([&exec[..], words].concat())
+        Ok([&exec[..], args].concat())
     }
 }
 
@@ -74,13 +74,13 @@ pub(super) fn ask_each<T: DeserializeOwned + Send>(
     kubectl: &Kubectl,
     nodes: &Value,
     pods: &Pods,
-    words: &[&str],
+    args: &[&str],
     input: &Arc<[u8]>,
 ) -> Answers<T> {
     let nodes: Vec<_> = items(nodes).iter().filter(|node| is_linux(node)).map(name).collect();
     let next = AtomicUsize::new(0);
     let ask = |node: &str| {
-        let printed = kubectl.attempt(&pods.command(node, words)?, input, TIMEOUT).map_err(|error| error.why)?;
+        let printed = kubectl.attempt(&pods.command(node, args)?, input, TIMEOUT).map_err(|error| error.why)?;
         let printed = printed.map_err(|said| reason(&said))?;
         serde_json::from_slice(&printed).map_err(|error| format!("its answer cannot be read: {error}"))
     };
@@ -99,10 +99,10 @@ pub(super) fn ask_all<T: DeserializeOwned + Send>(
     kubectl: &Kubectl,
     nodes: &Value,
     pods: &Pods,
-    words: &[&str],
+    args: &[&str],
     input: &Arc<[u8]>,
 ) -> Result<Answers<T>, ApiError> {
-    let answers = ask_each(kubectl, nodes, pods, words, input);
+    let answers = ask_each(kubectl, nodes, pods, args, input);
     if answers.values().any(Result::is_ok) {
         return Ok(answers);
     }

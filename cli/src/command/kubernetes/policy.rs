@@ -23,17 +23,17 @@ use report::Report;
 /// How long a daemon may take. It compiles all policies twice, and other trials may be ahead in its queue.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(25);
 
-pub(super) fn run(output: &mut Output, words: &PolicyTry) -> Outcome {
-    let kubectl = Kubectl::new(&words.access);
+pub(super) fn run(output: &mut Output, args: &PolicyTry) -> Outcome {
+    let kubectl = Kubectl::new(&args.access);
     if installed::is_gateway_only(&kubectl) {
         return Err(installed::needs_network("trying a NetworkPolicy").into());
     }
 
-    let mut change = change::read(&kubectl, words)?;
+    let mut change = change::read(&kubectl, args)?;
     let nodes = kubectl.get(&["nodes"])?;
     change.add_selected_nodes(&nodes);
-    let (request, words) = (change.encode()?, ["--json", "kubernetes", "policy", "try-here"]);
-    let answers = nodes::ask_all(&kubectl, &nodes, &Pods::find(&kubectl)?, &words, &request)?;
+    let (request, args) = (change.encode()?, ["--json", "kubernetes", "policy", "try-here"]);
+    let answers = nodes::ask_all(&kubectl, &nodes, &Pods::find(&kubectl)?, &args, &request)?;
     let report = Report::merge(change, answers);
     if output.json {
         output.object("kubernetes-policy-try", &report)?;

@@ -20,7 +20,7 @@ use super::kubectl::Kubectl;
 use super::node_listeners;
 use super::nodes::{self, Pods};
 use super::objects::{NAMESPACE, items, text};
-use crate::args::{ClusterAccess, ExposureWords, FlowWatch, NodeChoice, Trace};
+use crate::args::{ClusterAccess, ExposureArgs, FlowWatch, NodeChoice, Trace};
 use crate::command::{Context, exposure, flow};
 use crate::output::{Failure, Outcome, Output};
 
@@ -77,7 +77,7 @@ impl Cluster {
     /// Shows the health of all nodes and of the gateway, or the tables of the chosen node.
     pub(super) fn status(&self, output: &mut Output) -> Outcome {
         match &self.node {
-            Some(node) => self.run_on(node, &own_words()),
+            Some(node) => self.run_on(node, &own_args()),
             None => overview::print(output, &self.kubectl, (!self.is_gateway_only).then_some(&self.pods)),
         }
     }
@@ -96,23 +96,23 @@ impl Cluster {
         let node = node.as_deref().or(self.pods.first_node()).unwrap_or_default();
         output.remark(&format!("asking the node {node}"));
         // Older releases lack `kubernetes trace`.
-        let mut words = own_words();
-        let command = words.iter().position(|word| !word.starts_with('-'));
-        command.filter(|at| words[*at] == "kubernetes").map(|at| words.remove(at));
-        self.run_on(node, &words)
+        let mut args = own_args();
+        let command = args.iter().position(|word| !word.starts_with('-'));
+        command.filter(|at| args[*at] == "kubernetes").map(|at| args.remove(at));
+        self.run_on(node, &args)
     }
 
     /// Lists the flows of all nodes, or of the chosen one.
     pub(super) fn flows(&self, output: &mut Output) -> Outcome {
         self.require_network("listing flows")?;
-        let mut words = own_words();
+        let mut args = own_args();
         if let Some(node) = &self.node {
-            return self.run_on(node, &words);
+            return self.run_on(node, &args);
         }
-        words.extend((!output.json).then(|| "--json".to_owned()));
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
+        args.extend((!output.json).then(|| "--json".to_owned()));
+        let args: Vec<&str> = args.iter().map(String::as_str).collect();
         let answers =
-            nodes::ask_all::<Flows>(&self.kubectl, &self.kubectl.get(&["nodes"])?, &self.pods, &words, &Arc::from([]))?;
+            nodes::ask_all::<Flows>(&self.kubectl, &self.kubectl.get(&["nodes"])?, &self.pods, &args, &Arc::from([]))?;
         let code = if answers.values().all(Result::is_ok) { exit::OK } else { exit::FAILED };
         if output.json {
             let shown = |(node, answer): (String, Result<Flows, String>)| {
@@ -137,39 +137,39 @@ impl Cluster {
     /// Watches the chosen node, or all of them from the issuer's node, which has the right to.
     pub(super) fn watch(&self, watch: &FlowWatch) -> Outcome {
         self.require_network("watching flows")?;
-        let mut words = own_words();
+        let mut args = own_args();
         if let Some(node) = &self.node {
-            words.extend((watch.host.is_empty() && !watch.local).then(|| "--local".to_owned()));
-            return self.run_on(node, &words);
+            args.extend((watch.host.is_empty() && !watch.local).then(|| "--local".to_owned()));
+            return self.run_on(node, &args);
         }
-        self.run_on(&self.watching_node()?, &words)
+        self.run_on(&self.watching_node()?, &args)
     }
 
     /// Lists the entry points that the nodes know, and those of Ingresses and Gateways.
-    pub(super) fn exposure(&self, output: &mut Output, words: &ExposureWords) -> Outcome {
+    pub(super) fn exposure(&self, output: &mut Output, args: &ExposureArgs) -> Outcome {
         let mut all = Exposure::default();
-        if words.from.is_some() {
+        if args.from.is_some() {
             self.require_network("listing what a source reaches")?;
         }
 
         if !self.is_gateway_only {
             let node = self.watching_node()?;
             let mut command = vec!["--json", "exposure"];
-            command.extend(words.from.iter().flat_map(|from| ["--from", from]));
+            command.extend(args.from.iter().flat_map(|from| ["--from", from]));
             let answer = self.pods.command(&node, &command).and_then(|command| self.ask_exposure(&command));
             all = answer.map_err(|why| {
                 let next = format!("see `kubectl -n {NAMESPACE} get pods -o wide`");
                 ApiError::new(Code::Io, format!("the node {node} has not answered"), why, next)
             })?;
-            all.notes.retain(|note| note != INGRESSES_ELSEWHERE || words.from.is_some());
-            if words.from.is_none() {
+            all.notes.retain(|note| note != INGRESSES_ELSEWHERE || args.from.is_some());
+            if args.from.is_none() {
                 all.ways.extend(node_listeners::entry_points(&self.kubectl)?);
             }
         }
 
         let controller = gateway::pod_to_ask(&self.kubectl);
         let has_gateway = !controller.as_ref().is_err_and(|error| error.code == Code::NotFound.name());
-        if has_gateway && words.from.is_none() {
+        if has_gateway && args.from.is_none() {
             let answer = controller.map_err(|error| error.why).and_then(|pod| {
                 let exec = ["exec", "--namespace", NAMESPACE, &pod, "--"];
                 self.ask_exposure(&[&exec[..], &["overlayctl", "kubernetes", "exposure-here"]].concat())
@@ -204,9 +204,9 @@ impl Cluster {
     /// Runs the command in the pod of the controller of the Gateways.
     pub(super) fn run_at_gateways(&self) -> Outcome {
         let controller = gateway::pod_to_ask(&self.kubectl)?;
-        let (start, own) = (["exec", "--namespace", NAMESPACE, &controller, "--", "overlayctl"], own_words());
-        let words: Vec<&str> = start.into_iter().chain(own.iter().map(String::as_str)).collect();
-        Ok(self.kubectl.pass_through(&words)?)
+        let (start, own) = (["exec", "--namespace", NAMESPACE, &controller, "--", "overlayctl"], own_args());
+        let args: Vec<&str> = start.into_iter().chain(own.iter().map(String::as_str)).collect();
+        Ok(self.kubectl.pass_through(&args)?)
     }
 
     /// The answer to `top --mesh` and `tap --mesh` on a machine that is not a node.
@@ -222,10 +222,10 @@ impl Cluster {
         if self.is_gateway_only { Err(installed::needs_network(command)) } else { Ok(()) }
     }
 
-    fn run_on(&self, node: &str, words: &[String]) -> Outcome {
+    fn run_on(&self, node: &str, args: &[String]) -> Outcome {
         self.require_network("asking a node")?;
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        let command = self.pods.command(node, &words).map_err(|why| {
+        let args: Vec<&str> = args.iter().map(String::as_str).collect();
+        let command = self.pods.command(node, &args).map_err(|why| {
             let next = format!("see `kubectl -n {NAMESPACE} get pods -o wide`, or choose another node with --node");
             ApiError::new(Code::NotFound, format!("the node `{node}` cannot be queried"), why, next)
         })?;
@@ -234,15 +234,15 @@ impl Cluster {
 }
 
 /// This program's arguments, for the same program on a node.
-fn own_words() -> Vec<String> {
+fn own_args() -> Vec<String> {
     without_options(std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()))
 }
 
-fn without_options(mut words: impl Iterator<Item = String>) -> Vec<String> {
+fn without_options(mut args: impl Iterator<Item = String>) -> Vec<String> {
     let mut kept = Vec::new();
-    while let Some(word) = words.next() {
+    while let Some(word) = args.next() {
         if OPTIONS.contains(&word.as_str()) {
-            words.next();
+            args.next();
         } else if !word.split_once('=').is_some_and(|(option, _)| OPTIONS.contains(&option)) {
             kept.push(word);
         }
@@ -256,7 +256,7 @@ mod tests {
 
     #[test]
     fn options_that_choose_the_node_are_not_passed_on() {
-        let words = "-j trace --context=a=b shop/web --kubeconfig /k shop/db --dport=80 --node n1".split(' ');
-        assert_eq!(without_options(words.map(str::to_owned)).join(" "), "-j trace shop/web shop/db --dport=80");
+        let args = "-j trace --context=a=b shop/web --kubeconfig /k shop/db --dport=80 --node n1".split(' ');
+        assert_eq!(without_options(args.map(str::to_owned)).join(" "), "-j trace shop/web shop/db --dport=80");
     }
 }

@@ -43,7 +43,7 @@ struct Summary {
 
 /// A run from the moment that it has a plan.
 struct Addition<'a> {
-    words: &'a NodeAdd,
+    args: &'a NodeAdd,
     interrupt: Interrupt,
     target: Target,
     plan: Plan,
@@ -52,35 +52,35 @@ struct Addition<'a> {
     summary: Summary,
 }
 
-pub(super) fn run(context: &mut Context<'_>, words: &NodeAdd) -> Outcome {
-    let given = words.package.as_deref().map(Package::open).transpose()?;
+pub(super) fn run(context: &mut Context<'_>, args: &NodeAdd) -> Outcome {
+    let given = args.package.as_deref().map(Package::open).transpose()?;
     let source = match &given {
         Some(package) => Source::Given(package.format),
         None if package::is_from_deb() => Source::InstalledDeb,
         None => Source::Installed,
     };
-    check_caller(context.output, words)?;
+    check_caller(context.output, args)?;
     let roster = admission::roster(context)?;
 
     let interrupt = Interrupt::catch()?;
     let messages = if context.output.json { Messages::InErrorsOnly } else { Messages::Shown };
-    let shell = Shell::open(&words.destination, messages, interrupt.clone(), |command| ssh::start(words, command))?;
-    let mut target = Target::prepare(shell, &words.destination)?;
+    let shell = Shell::open(&args.destination, messages, interrupt.clone(), |command| ssh::start(args, command))?;
+    let mut target = Target::prepare(shell, &args.destination)?;
 
     let survey = target.survey()?;
     let membership = target.membership()?;
-    let login_host = ssh::short_host(&words.destination);
-    let plan = Plan::decide(&survey, membership.as_ref(), &roster, source, words.member.name.as_deref(), login_host)?;
+    let login_host = ssh::short_host(&args.destination);
+    let plan = Plan::decide(&survey, membership.as_ref(), &roster, source, args.member.name.as_deref(), login_host)?;
 
     let recorded = if plan.standing == Standing::Member { setup::recorded_role(context, &plan.name)? } else { None };
-    let role = if words.no_sites { SiteRole::Excluded } else { recorded.unwrap_or(SiteRole::Proxy) };
+    let role = if args.no_sites { SiteRole::Excluded } else { recorded.unwrap_or(SiteRole::Proxy) };
     context.disconnect();
 
     let summary = Summary { name: plan.name.clone(), cluster: roster.cluster.clone(), ..Summary::default() };
-    let mut addition = Addition { words, interrupt, target, plan, role, summary };
+    let mut addition = Addition { args, interrupt, target, plan, role, summary };
     addition.show_plan(context.output, &survey, &roster);
 
-    if !words.steps.dry_run {
+    if !args.steps.dry_run {
         if !addition.agrees("Go ahead?".to_owned())? {
             say(context.output, "nothing was changed");
             return Ok(exit::FAILED);
@@ -95,8 +95,8 @@ pub(super) fn run(context: &mut Context<'_>, words: &NodeAdd) -> Outcome {
     Ok(exit::OK)
 }
 
-fn check_caller(output: &Output, words: &NodeAdd) -> Result<(), ApiError> {
-    if !words.steps.yes && !words.steps.dry_run && (output.json || !io::stdin().is_terminal()) {
+fn check_caller(output: &Output, args: &NodeAdd) -> Result<(), ApiError> {
+    if !args.steps.yes && !args.steps.dry_run && (output.json || !io::stdin().is_terminal()) {
         let why = "node add asks before it changes a host, and can do so only on a terminal and without --json";
         let next = "read the plan with --dry-run, and add --yes to carry it out";
         return Err(ApiError::new(Code::Usage, "nothing was changed", why, next));
@@ -111,9 +111,9 @@ fn check_caller(output: &Output, words: &NodeAdd) -> Result<(), ApiError> {
 
 impl Addition<'_> {
     fn show_plan(&mut self, output: &mut Output, survey: &Survey, roster: &Roster) {
-        let words = self.words;
+        let args = self.args;
         let mut steps = self.plan.steps(survey, &roster.cluster);
-        steps.extend(setup_steps(words, survey));
+        steps.extend(setup_steps(args, survey));
         if roster.has_proxy {
             let step = match self.role {
                 SiteRole::Proxy => "let it serve the domains from `setup`, on ports 80 and 443 if they are free",
@@ -126,12 +126,10 @@ impl Addition<'_> {
         }
         steps.push("run the self-test".to_owned());
 
-        if !output.json && (words.steps.dry_run || !words.steps.yes || !output.quiet) {
+        if !output.json && (args.steps.dry_run || !args.steps.yes || !output.quiet) {
             print(output, |output| {
-                output.styled(&[(
-                    Style::Heading,
-                    &format!("The plan for {} ({}):", self.plan.name, words.destination),
-                )])?;
+                output
+                    .styled(&[(Style::Heading, &format!("The plan for {} ({}):", self.plan.name, args.destination))])?;
                 for (index, step) in steps.iter().enumerate() {
                     output.line(&format!("  {}. {step}", index + 1))?;
                 }
@@ -169,19 +167,19 @@ impl Addition<'_> {
         say(context.output, "joining");
 
         let name = self.plan.name.as_str();
-        let seen_as = self.target.client.filter(|address| self.words.at.is_empty() && is_public_v4(*address));
-        let addresses = self.words.at.iter().cloned().chain(seen_as.map(|address| address.to_string()));
+        let seen_as = self.target.client.filter(|address| self.args.at.is_empty() && is_public_v4(*address));
+        let addresses = self.args.at.iter().cloned().chain(seen_as.map(|address| address.to_string()));
         let at_flags: Vec<String> = addresses.map(|address| format!("--at={address}")).collect();
 
-        let mut flags = setup_flags(self.words);
-        if self.words.steps.no_restart || !self.words.steps.yes {
+        let mut flags = setup_flags(self.args);
+        if self.args.steps.no_restart || !self.args.steps.yes {
             flags.push("--no-restart");
         }
         flags.extend(["--name", name]);
         flags.extend(at_flags.iter().map(String::as_str));
 
         // A machine must not gain rights by the name that it reports.
-        let is_typed = self.words.member.name.is_some() || ssh::short_host(&self.words.destination) == name;
+        let is_typed = self.args.member.name.is_some() || ssh::short_host(&self.args.destination) == name;
         let report = admission::admit(context, &mut self.target, is_typed.then_some(name), &flags)?;
         self.record(context.output, report);
         Ok(())
@@ -192,11 +190,11 @@ impl Addition<'_> {
         let name = self.plan.name.clone();
         let unfinished =
             |error: ApiError| ApiError { what: format!("{}; {}", error.what, admission::UNFINISHED), ..error };
-        let mut flags = setup_flags(self.words);
+        let mut flags = setup_flags(self.args);
         let preview = self.target.complete(&[&flags[..], &["--dry-run"]].concat()).map_err(unfinished)?;
 
         let may_restart = match preview.steps.iter().find(|step| step.restarts_docker()) {
-            Some(step) if !self.words.steps.no_restart => {
+            Some(step) if !self.args.steps.no_restart => {
                 let effect = crate::output::printable_lines(&step.details.join("; "));
                 self.agrees(format!("Restart Docker on {name} ({effect})?")).map_err(unfinished)?
             }
@@ -260,7 +258,7 @@ impl Addition<'_> {
     }
 
     fn agrees(&self, question: String) -> Result<bool, ApiError> {
-        if self.words.steps.yes { Ok(true) } else { self.interrupt.ask(move || setup::ask(&question)) }
+        if self.args.steps.yes { Ok(true) } else { self.interrupt.ask(move || setup::ask(&question)) }
     }
 
     fn record(&mut self, output: &mut Output, report: SetupReport) {
@@ -284,18 +282,18 @@ impl Addition<'_> {
 }
 
 /// The changes that `setup` may make. It cannot be asked before it is installed.
-fn setup_steps(words: &NodeAdd, survey: &Survey) -> Vec<String> {
+fn setup_steps(args: &NodeAdd, survey: &Survey) -> Vec<String> {
     let mut steps = Vec::new();
-    if !words.steps.no_firewall {
+    if !args.steps.no_firewall {
         steps.push("open its firewall for the overlay, if that is closed");
         if survey.has_firewalld {
             steps.push("reload firewalld in that case, which drops any rules that were added without --permanent");
         }
     }
-    if !words.steps.no_engines {
+    if !args.steps.no_engines {
         steps.push("connect its container engines");
         // Without --yes, the restart has a question of its own.
-        if survey.has_docker && !words.steps.no_restart && (words.steps.yes || words.steps.dry_run) {
+        if survey.has_docker && !args.steps.no_restart && (args.steps.yes || args.steps.dry_run) {
             steps.push("restart Docker only if its DNS settings must change, which stops its containers");
         }
     }
@@ -303,11 +301,11 @@ fn setup_steps(words: &NodeAdd, survey: &Survey) -> Vec<String> {
 }
 
 /// The flags for every run of `setup` there.
-fn setup_flags(words: &NodeAdd) -> Vec<&'static str> {
+fn setup_flags(args: &NodeAdd) -> Vec<&'static str> {
     let mut flags = vec!["--yes"];
-    flags.extend(words.steps.no_firewall.then_some("--no-firewall"));
-    flags.extend(words.steps.no_engines.then_some("--no-engines"));
-    flags.extend(words.member.force.then_some("--force"));
+    flags.extend(args.steps.no_firewall.then_some("--no-firewall"));
+    flags.extend(args.steps.no_engines.then_some("--no-engines"));
+    flags.extend(args.member.force.then_some("--force"));
     flags
 }
 

@@ -83,7 +83,7 @@ fn withdraw(context: &mut Context<'_>, id: &str) -> Result<Option<HostId>, Failu
     Ok(token.and_then(|token| token.redeemed_by.first().copied()))
 }
 
-/// After a failure, forgets a host that was admitted and does not work. Returns the result in words.
+/// After a failure, forgets a host that was admitted and does not work. Returns a description of the result.
 fn settle(context: &mut Context<'_>, target: &mut Target, admitted: Option<HostId>) -> Result<&'static str, Failure> {
     let Some(host) = admitted else { return Ok("the host has not joined, and its token is withdrawn") };
 

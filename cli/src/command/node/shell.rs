@@ -21,7 +21,7 @@ use crate::output::print_error_line;
 
 /// The time for one command. It covers an upload over a slow link, and a wait for the package manager's lock.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-/// The time that `ssh` gets to deliver its last words, or to log out.
+/// The time that `ssh` gets to deliver its last output, or to log out.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest reply. The status of a host with 1,000 peers has about 1 MiB.
 const MAX_REPLY_BYTES: usize = 8 << 20;

@@ -20,16 +20,16 @@ const OPTIONS: [&str; 4] =
 const MAX_ANCESTORS: usize = 32;
 
 /// Starts `ssh` with a command for the other host. All three streams are pipes.
-pub(super) fn start(words: &NodeAdd, remote_command: &str) -> io::Result<Child> {
+pub(super) fn start(args: &NodeAdd, remote_command: &str) -> io::Result<Child> {
     let mut command = Command::new("ssh");
-    if let Some(key) = &words.ssh_key {
+    if let Some(key) = &args.ssh_key {
         command.arg("-i").arg(key);
     }
     // The first value of an option counts.
-    for option in words.ssh_options.iter().map(String::as_str).chain(OPTIONS) {
+    for option in args.ssh_options.iter().map(String::as_str).chain(OPTIONS) {
         command.args(["-o", option]);
     }
-    command.args(["-T", "--", &for_ssh(&words.destination), remote_command]);
+    command.args(["-T", "--", &for_ssh(&args.destination), remote_command]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
 
     match SudoUser::find() {

@@ -267,8 +267,8 @@ impl Target {
         self.check(&reply, "write a temporary file", "free up space in /tmp there")
     }
 
-    fn step(&mut self, words: &[&str]) -> Result<Reply, ApiError> {
-        let quoted: Vec<String> = words.iter().map(|word| quote(word)).collect();
+    fn step(&mut self, args: &[&str]) -> Result<Reply, ApiError> {
+        let quoted: Vec<String> = args.iter().map(|word| quote(word)).collect();
         let command = format!("/bin/sh \"$work/target.sh\" {}", quoted.join(" "));
         if self.is_root { self.shell.run(&command) } else { self.shell.run_with_sudo(&command) }
     }

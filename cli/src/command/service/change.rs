@@ -5,21 +5,21 @@ use overlay_control::codes::Code;
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::service::{Definition, ServiceMode};
 
-use crate::args::ServiceWords;
+use crate::args::ServiceArgs;
 use crate::command::Context;
 use crate::command::definition::{self, Current, Start, Updated, to_json};
 use crate::command::mesh::{self, RulesEdit};
 use crate::output::{Failure, Outcome};
 
-pub(super) fn define(context: &mut Context<'_>, start: Start, words: &ServiceWords) -> Outcome {
-    if words.mesh.confirm.is_some() && (words.are_about_definition() || words.public.are_given()) {
+pub(super) fn define(context: &mut Context<'_>, start: Start, args: &ServiceArgs) -> Outcome {
+    if args.mesh.confirm.is_some() && (args.are_about_definition() || args.public.are_given()) {
         let why = "--confirm rolls back only the rules for requests";
         let next = "give the other options in a command of their own";
         return Err(ApiError::new(Code::Usage, "nothing was changed", why, next).into());
     }
 
-    let rules = if words.mesh.are_given() { Some(RulesEdit::parse(&words.name, &words.mesh)?) } else { None };
-    let edit = ServiceEdit { keys: ServiceKeys::of(&words.name), start, words, rules };
+    let rules = if args.mesh.are_given() { Some(RulesEdit::parse(&args.name, &args.mesh)?) } else { None };
+    let edit = ServiceEdit { keys: ServiceKeys::of(&args.name), start, args, rules };
     let updated = edit.write(context)?;
     edit.print(context, &updated)
 }
@@ -77,14 +77,14 @@ impl ServiceKeys {
 struct ServiceEdit<'a> {
     keys: ServiceKeys,
     start: Start,
-    words: &'a ServiceWords,
+    args: &'a ServiceArgs,
     rules: Option<RulesEdit<'a>>,
 }
 
 impl ServiceEdit<'_> {
     fn write(&self, context: &mut Context<'_>) -> Result<Updated, Failure> {
         let keys = self.keys.all();
-        let trial = self.words.mesh.confirm;
+        let trial = self.args.mesh.confirm;
 
         let mut updated = definition::update(context, &keys, trial, |context, current| {
             let mut changes = Vec::new();
@@ -112,14 +112,14 @@ impl ServiceEdit<'_> {
 
     fn changed_in_part(&self, failure: Failure) -> Failure {
         let Failure::Api(error) = failure else { return failure };
-        let what = format!("the rules of service {} are on trial, but defining it failed", self.words.name);
+        let what = format!("the rules of service {} are on trial, but defining it failed", self.args.name);
         ApiError { what, ..error }.into()
     }
 
     /// Returns the changes of the definition and the public address, which are never on trial.
     fn lasting_changes(&self, context: &mut Context<'_>, current: &Current) -> Result<Vec<DefinitionChange>, Failure> {
-        let Self { keys, words, .. } = self;
-        let is_only_about_rules = words.mesh.are_given() && !words.are_about_definition() && !words.public.are_given();
+        let Self { keys, args, .. } = self;
+        let is_only_about_rules = args.mesh.are_given() && !args.are_about_definition() && !args.public.are_given();
         let before = match self.start {
             Start::Empty => None,
             Start::InForce if is_only_about_rules => return Ok(Vec::new()),
@@ -127,15 +127,15 @@ impl ServiceEdit<'_> {
         };
 
         let mut changes = Vec::new();
-        let definition = with_options(before.clone().unwrap_or_default(), words);
+        let definition = with_options(before.clone().unwrap_or_default(), args);
         // A service that has only instances stays undefined when it gets an address, so that it keeps following their ports.
-        if !words.public.are_given() || before.as_ref() != Some(&definition) {
+        if !args.public.are_given() || before.as_ref() != Some(&definition) {
             changes.push(current.change(&keys.service, Some(to_json(&definition))));
         }
 
-        if words.public.are_given() {
+        if args.public.are_given() {
             let before = if self.start == Start::InForce { current.parse(&keys.public)? } else { None };
-            let public = words.public.apply(&words.name, before)?;
+            let public = args.public.apply(&args.name, before)?;
             changes.push(current.change(&keys.public, public.as_ref().map(to_json)));
         }
         Ok(changes)
@@ -147,12 +147,12 @@ impl ServiceEdit<'_> {
             return Ok(definition);
         }
 
-        let mut shown = context.call(call::service::Show { name: self.words.name.clone() })?;
+        let mut shown = context.call(call::service::Show { name: self.args.name.clone() })?;
         Ok(shown.pop().map(|service| service.definition).unwrap_or_default())
     }
 
     fn print(&self, context: &mut Context<'_>, updated: &Updated) -> Outcome {
-        let name = &self.words.name;
+        let name = &self.args.name;
         let written: Option<Definition> =
             updated.requested_text(&self.keys.service).and_then(|text| serde_json::from_str(text).ok());
         // The change is active, so a failed lookup must not fail the command.
@@ -189,12 +189,12 @@ impl ServiceEdit<'_> {
 
     /// The line of success for the lasting changes. For a new public address, that is the daemon's note about its announcer.
     fn done(&self, updated: &Updated) -> Option<String> {
-        let name = &self.words.name;
+        let name = &self.args.name;
         if updated.changed.contains(&self.keys.public) {
-            return self.words.public.no_public.then(|| format!("service {name} no longer has a public address"));
+            return self.args.public.no_public.then(|| format!("service {name} no longer has a public address"));
         }
 
-        let is_defined = if self.words.public.are_given() {
+        let is_defined = if self.args.public.are_given() {
             updated.changed.contains(&self.keys.service)
         } else {
             // Scripts may rely on a repeated definition being reported like a new one.
@@ -204,28 +204,28 @@ impl ServiceEdit<'_> {
     }
 }
 
-fn with_options(mut definition: Definition, words: &ServiceWords) -> Definition {
-    if !words.ports.is_empty() {
-        definition.ports.clone_from(&words.ports);
+fn with_options(mut definition: Definition, args: &ServiceArgs) -> Definition {
+    if !args.ports.is_empty() {
+        definition.ports.clone_from(&args.ports);
     }
-    if words.headless {
+    if args.headless {
         definition.mode = ServiceMode::Headless;
         definition.vip.clear();
     }
-    if !words.vip.is_empty() {
+    if !args.vip.is_empty() {
         definition.mode = ServiceMode::Vip;
-        definition.vip.clone_from(&words.vip);
+        definition.vip.clone_from(&args.vip);
     }
 
-    definition.lb = words.lb.unwrap_or(definition.lb);
-    definition.affinity.timeout = words.affinity.unwrap_or(definition.affinity.timeout);
-    definition.locality.mode = words.locality.map_or(definition.locality.mode, Into::into);
-    definition.drain = words.drain.unwrap_or(definition.drain);
-    definition.on_fail = words.on_fail.map_or(definition.on_fail, Into::into);
-    definition.connect_retries = words.connect_retries.unwrap_or(definition.connect_retries);
+    definition.lb = args.lb.unwrap_or(definition.lb);
+    definition.affinity.timeout = args.affinity.unwrap_or(definition.affinity.timeout);
+    definition.locality.mode = args.locality.map_or(definition.locality.mode, Into::into);
+    definition.drain = args.drain.unwrap_or(definition.drain);
+    definition.on_fail = args.on_fail.map_or(definition.on_fail, Into::into);
+    definition.connect_retries = args.connect_retries.unwrap_or(definition.connect_retries);
 
     let limits = &mut definition.limits;
-    limits.max_connections = words.max_connections.unwrap_or(limits.max_connections);
-    limits.connects_per_sec = words.connects_per_sec.unwrap_or(limits.connects_per_sec);
+    limits.max_connections = args.max_connections.unwrap_or(limits.max_connections);
+    limits.connects_per_sec = args.connects_per_sec.unwrap_or(limits.connects_per_sec);
     definition
 }

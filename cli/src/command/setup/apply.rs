@@ -71,14 +71,14 @@ fn take(context: &mut Context<'_>, request: &Request, step: &Step) -> Result<Vec
 fn found(context: &mut Context<'_>, request: &Request, cluster: &str, pool: &[Prefix]) -> Result<(), Failure> {
     let init = InitRequest {
         cluster: cluster.to_owned(),
-        name: request.words.member.name.clone(),
+        name: request.args.member.name.clone(),
         pool: pool.to_vec(),
         trusted_underlay: Vec::new(),
         encapsulation: Encapsulation::Wireguard,
         policy: DefaultPolicy::Members,
-        force: request.words.member.force,
+        force: request.args.member.force,
     };
-    membership::joined(context, call::membership::Init(init), request.words.member.name.is_some())?;
+    membership::joined(context, call::membership::Init(init), request.args.member.name.is_some())?;
     membership::await_member(context, START_TIMEOUT, Wait::Ready)
 }
 
@@ -102,13 +102,13 @@ fn join(context: &mut Context<'_>, request: &Request) -> Result<Vec<String>, Fai
     let invitation = request.invitation.as_ref().expect("a join is planned only with a token");
     let join = call::membership::Join {
         token: invitation.text.clone(),
-        name: request.words.member.name.clone(),
+        name: request.args.member.name.clone(),
         trusted_underlay: Vec::new(),
-        force: request.words.member.force,
+        force: request.args.member.force,
         at: invitation.at.clone(),
         proxy: overlay_config::Proxy::from_environment().map(|proxy| SecretText::new(proxy.reveal())),
     };
-    membership::joined(context, join, request.words.member.name.is_some())?;
+    membership::joined(context, join, request.args.member.name.is_some())?;
     membership::await_member(context, START_TIMEOUT, Wait::Packets)?;
 
     let pool = context.call(call::AddressList)?.pool;

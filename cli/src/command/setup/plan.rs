@@ -150,7 +150,7 @@ pub(super) fn make(request: &Request, survey: &Survey) -> Result<Plan, ApiError>
     plan.open_firewall(survey, web_ports);
     match &survey.engines {
         Some(engines) => plan.connect(engines),
-        None if request.words.steps.no_engines => {}
+        None if request.args.steps.no_engines => {}
         None => plan
             .notes
             .push("the engines are left alone, because --socket names a daemon that they do not use".to_owned()),
@@ -177,12 +177,12 @@ impl Plan {
             return Ok(());
         }
 
-        let mut pool = request.words.pool.clone();
+        let mut pool = request.args.pool.clone();
         if pool.is_empty() {
             pool.push(pool::choose(&survey.used_ranges).ok_or_else(no_free_pool)?);
         }
         let collision = survey.used_ranges.iter().find(|used| pool.iter().any(|range| range.overlaps(used)));
-        if let Some(used) = collision.filter(|_| !request.words.member.force) {
+        if let Some(used) = collision.filter(|_| !request.args.member.force) {
             let why = format!("a route, an address, an engine or the range of services has {used}");
             let next = "leave --pool out to get a free one, or add --force; nothing was changed";
             return Err(ApiError::new(Code::Conflict, "this host already uses a part of the pool", why, next));
@@ -190,7 +190,7 @@ impl Plan {
 
         self.notes.extend(pool_warnings(&pool));
         self.notes.push("to join an existing cluster instead, add --join TOKEN".to_owned());
-        let cluster = request.words.cluster.as_deref().unwrap_or(DEFAULT_CLUSTER).to_owned();
+        let cluster = request.args.cluster.as_deref().unwrap_or(DEFAULT_CLUSTER).to_owned();
         self.steps.push(Step::Found { cluster, pool });
         Ok(())
     }
@@ -270,14 +270,14 @@ fn check_member(request: &Request, member: &Member) -> Result<(), ApiError> {
     let own = certificates.iter().find(|certificate| certificate.own);
     let is_named = |asked: &String| asked == name || own.is_some_and(|own| distinct_name(asked, own.id) == *name);
 
-    let words = &request.words;
+    let args = &request.args;
     let is_same_pool =
-        words.pool.iter().all(|range| pool.contains(range)) && pool.iter().all(|range| words.pool.contains(range));
-    let (flag, why) = if words.cluster.as_ref().is_some_and(|asked| asked != cluster) {
+        args.pool.iter().all(|range| pool.contains(range)) && pool.iter().all(|range| args.pool.contains(range));
+    let (flag, why) = if args.cluster.as_ref().is_some_and(|asked| asked != cluster) {
         ("--cluster", format!("it is already a member of the cluster {cluster}"))
-    } else if words.member.name.as_ref().is_some_and(|asked| !is_named(asked)) {
+    } else if args.member.name.as_ref().is_some_and(|asked| !is_named(asked)) {
         ("--name", format!("it is already a member with the name {name}"))
-    } else if !words.pool.is_empty() && !is_same_pool {
+    } else if !args.pool.is_empty() && !is_same_pool {
         ("--pool", format!("its cluster has the pool {}, which cannot be changed", units::list(pool)))
     } else {
         return Ok(());

@@ -18,7 +18,7 @@ use crate::output::Failure;
 
 #[derive(Default)]
 pub(super) struct Request {
-    pub(super) words: Setup,
+    pub(super) args: Setup,
     pub(super) invitation: Option<Invitation>,
     pub(super) domain: Option<Domain>,
 }
@@ -32,13 +32,13 @@ pub(super) struct Invitation {
 }
 
 impl Request {
-    pub(super) fn check(words: Setup) -> Result<Self, Failure> {
-        let invitation = words.join.as_deref().map(|source| invitation(source, &words.at)).transpose()?;
-        let domain = match &words.domain {
-            Some(name) => Some(Domain { name: domain_name(name)?, acme: acme_settings(&words)? }),
+    pub(super) fn check(args: Setup) -> Result<Self, Failure> {
+        let invitation = args.join.as_deref().map(|source| invitation(source, &args.at)).transpose()?;
+        let domain = match &args.domain {
+            Some(name) => Some(Domain { name: domain_name(name)?, acme: acme_settings(&args)? }),
             None => None,
         };
-        Ok(Self { words, invitation, domain })
+        Ok(Self { args, invitation, domain })
     }
 }
 
@@ -67,15 +67,15 @@ fn domain_name(text: &str) -> Result<String, ApiError> {
 }
 
 /// The keys below `acme` that the user has given.
-fn acme_settings(words: &Setup) -> Result<Table, ApiError> {
+fn acme_settings(args: &Setup) -> Result<Table, ApiError> {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let default_directory = variable("OVERLAY_ACME_DIRECTORY").map(|url| url.to_string_lossy().into_owned());
-    let directory = words.acme_directory.clone().or(default_directory);
-    let ca_file = words.acme_ca.clone().or(variable("OVERLAY_ACME_CA").map(PathBuf::from));
+    let directory = args.acme_directory.clone().or(default_directory);
+    let ca_file = args.acme_ca.clone().or(variable("OVERLAY_ACME_CA").map(PathBuf::from));
     let ca = ca_file.as_deref().map(definition::read_text).transpose()?;
-    let challenge = words.acme_dns.then(|| "dns-01".to_owned());
+    let challenge = args.acme_dns.then(|| "dns-01".to_owned());
 
-    let given = [("email", words.acme_email.clone()), ("directory", directory), ("ca", ca), ("challenge", challenge)];
+    let given = [("email", args.acme_email.clone()), ("directory", directory), ("ca", ca), ("challenge", challenge)];
     let settings: Table = given.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?.into()))).collect();
 
     let sample = Table::from_iter([("hosts".to_owned(), json!(["sample"])), ("acme".to_owned(), json!(settings))]);

@@ -63,15 +63,15 @@ impl Survey {
                 Self { removed, ..Self::of_standby(context, &[])? }
             }
             Some(status) => Self::of_member(context, *status)?,
-            None => Self::of_standby(context, &request.words.pool)?,
+            None => Self::of_standby(context, &request.args.pool)?,
         };
         survey.kubernetes = engines::sign_of_kubernetes();
 
-        if !request.words.steps.no_engines && context.serves_engines() {
+        if !request.args.steps.no_engines && context.serves_engines() {
             let dns_servers = survey.member.as_ref().map(|member| member.dns_servers.as_slice());
             survey.engines = Some(Engines::survey(context, dns_servers)?);
         }
-        if !request.words.steps.no_firewall {
+        if !request.args.steps.no_firewall {
             let with_hint =
                 |error: ApiError| ApiError { next: format!("{}, or add --no-firewall", error.next), ..error };
             survey.firewalls = firewall::survey().map_err(with_hint)?;

@@ -21,7 +21,7 @@ const POLL: Duration = Duration::from_millis(200);
 
 pub(super) fn run(context: &mut Context<'_>, request: &Request, report: &mut Report) -> Outcome {
     settle(context, |status| unfinished(status, request, report))?;
-    let engines = if request.words.steps.no_engines { Vec::new() } else { selftest::connected_engines(context) };
+    let engines = if request.args.steps.no_engines { Vec::new() } else { selftest::connected_engines(context) };
     report.findings = selftest::findings(context, &engines)?;
 
     let status = context.call(call::Status)?;

@@ -3,22 +3,22 @@
 use overlay_control::api::{ApiError, SiteList, call};
 use overlay_control::codes::Code;
 
-use crate::args::{SettingWords, SiteWords};
+use crate::args::{SettingArgs, SiteArgs};
 use crate::command::Context;
 use crate::output::Failure;
 
 /// The error with the command that works, if the name is claimed or is that of a delegation.
-pub(super) fn refusal(context: &mut Context<'_>, words: &SiteWords) -> Result<Option<ApiError>, Failure> {
-    let name = words.name.trim_end_matches('.').to_ascii_lowercase();
+pub(super) fn refusal(context: &mut Context<'_>, args: &SiteArgs) -> Result<Option<ApiError>, Failure> {
+    let name = args.name.trim_end_matches('.').to_ascii_lowercase();
     let SiteList { sites, delegations, .. } = &context.call(call::site::List)?;
     let claimed_under = sites.iter().find(|site| site.name == name).and_then(|site| site.claimed_under.as_ref());
     let delegation = claimed_under.unwrap_or(&name);
     let Some(hosts) = delegations.get(delegation) else { return Ok(None) };
 
-    let hosts = if words.hosts.is_empty() { hosts } else { &words.hosts };
-    let options = options(hosts, &words.settings);
-    let next = if !words.to.is_empty() {
-        let command = format!("overlayctl site add {} --to {} {options}", quote(&name), quote(&words.to.join(",")));
+    let hosts = if args.hosts.is_empty() { hosts } else { &args.hosts };
+    let options = options(hosts, &args.settings);
+    let next = if !args.to.is_empty() {
+        let command = format!("overlayctl site add {} --to {} {options}", quote(&name), quote(&args.to.join(",")));
         format!("`{command}` defines a site in its place, without the delegation's keys")
     } else {
         // A narrower delegation would lack the guards of this one.
@@ -30,7 +30,7 @@ pub(super) fn refusal(context: &mut Context<'_>, words: &SiteWords) -> Result<Op
     Ok(Some(ApiError::new(Code::NotFound, what, why, next)))
 }
 
-fn options(hosts: &[String], settings: &SettingWords) -> String {
+fn options(hosts: &[String], settings: &SettingArgs) -> String {
     let mut options = vec![format!("--hosts {}", quote(&hosts.join(",")))];
     options.extend(settings.set.iter().map(|setting| format!("--set {}", quote(setting))));
     options.extend(settings.unset.iter().map(|key| format!("--unset {}", quote(key))));

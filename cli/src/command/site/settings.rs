@@ -7,7 +7,7 @@ use overlay_routes::site::Table as Keys;
 use overlay_wire::definition::Kind;
 use serde_json::json;
 
-use crate::args::{RemovalWords, SharedSettings, SharedWords};
+use crate::args::{RemoveArgs, SharedSettings, SharedSettingsArgs};
 use crate::command::Context;
 use crate::command::definition::{self, Draft, Settings, Start};
 use crate::output::{Failure, Outcome};
@@ -15,24 +15,24 @@ use crate::table::Table;
 
 pub(super) fn run(context: &mut Context<'_>, verb: SharedSettings) -> Outcome {
     match verb {
-        SharedSettings::Add(words) => define(context, Start::Empty, &words),
-        SharedSettings::Set(words) => define(context, Start::InForce, &words),
-        SharedSettings::Rm(RemovalWords { name, trial }) => definition::remove(context, Kind::SETTINGS, &name, &trial),
+        SharedSettings::Add(args) => define(context, Start::Empty, &args),
+        SharedSettings::Set(args) => define(context, Start::InForce, &args),
+        SharedSettings::Rm(RemoveArgs { name, trial }) => definition::remove(context, Kind::SETTINGS, &name, &trial),
         SharedSettings::List => list(context).map(|()| exit::OK),
         SharedSettings::Show { name } => show(context, &name).map(|()| exit::OK),
     }
 }
 
-fn define(context: &mut Context<'_>, start: Start, words: &SharedWords) -> Outcome {
-    let key = definition::key(Kind::SETTINGS, &words.name)?;
-    let settings = Settings::parse(Kind::SETTINGS, &words.settings.set, &words.settings.unset)?;
+fn define(context: &mut Context<'_>, start: Start, args: &SharedSettingsArgs) -> Outcome {
+    let key = definition::key(Kind::SETTINGS, &args.name)?;
+    let settings = Settings::parse(Kind::SETTINGS, &args.settings.set, &args.settings.unset)?;
 
-    definition::write(context, &key, &words.settings.trial, &format!("{key} is active"), |_, current| {
+    definition::write(context, &key, &args.settings.trial, &format!("{key} is active"), |_, current| {
         let mut table = match start {
             Start::Empty => Keys::new(),
-            Start::InForce => current.parse(&key)?.ok_or_else(|| undefined(&words.name))?,
+            Start::InForce => current.parse(&key)?.ok_or_else(|| undefined(&args.name))?,
         };
-        definition::set_list(&mut table, "hosts", &words.hosts);
+        definition::set_list(&mut table, "hosts", &args.hosts);
         Ok(Some(settings.apply(table)))
     })
 }

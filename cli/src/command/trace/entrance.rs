@@ -29,13 +29,13 @@ pub(super) struct Entrance {
 /// Traces the connection to the first of some addresses that the client can call.
 pub(super) fn connect(
     context: &mut Context<'_>,
-    words: &Words,
+    args: &Words,
     addresses: &[IpAddr],
     port: u16,
 ) -> Result<Connection, Failure> {
     let mut reason = "the proxy has no address".to_owned();
     for address in addresses {
-        match source::ask(context, packet(words, &words.from, (&address.to_string(), port)).0) {
+        match source::ask(context, packet(args, &args.from, (&address.to_string(), port)).0) {
             Ok(trace) => return Ok(Connection::Traced(Box::new(trace))),
             Err(Failure::Api(error)) if error.code == Code::Invalid.name() => {
                 reason = format!("{}; {}", error.what, error.next)

@@ -23,17 +23,17 @@ use crate::output::Failure;
 /// Traces the connection for a URL's host and port. `None` if they are those of no service and no container.
 pub(super) fn connect(
     context: &mut Context<'_>,
-    words: &Words,
+    args: &Words,
     (host, port): (&str, u16),
     is_inside: impl Fn(IpAddr) -> bool,
 ) -> Result<Option<Trace>, Failure> {
     let host = host.trim_matches(['[', ']']).trim_end_matches('.');
     let mut refusal = None;
-    for to in meanings(context, &words.from, host) {
-        match source::ask(context, packet(words, &words.from, (&to, port)).0) {
+    for to in meanings(context, &args.from, host) {
+        match source::ask(context, packet(args, &args.from, (&to, port)).0) {
             Ok(mut trace) => {
                 let is_service = trace.steps.first().is_some_and(|it| [MESH_STEP, "service"].contains(&&*it.step));
-                if is_service && !host.contains('.') && trace.names.source_pod.is_none() && !words.from.contains('/') {
+                if is_service && !host.contains('.') && trace.names.source_pod.is_none() && !args.from.contains('/') {
                     trace.missing.get_or_insert(format!("whether the client resolves `{host}`: no container has that name, and the service's is below `svc`"));
                 }
                 return Ok((is_service || is_inside(trace.to)).then_some(trace));
@@ -46,7 +46,7 @@ pub(super) fn connect(
     refusal.map_or(Ok(None), |error| Err(error.into()))
 }
 
-/// The daemon's words for what a host name may mean, the likeliest first.
+/// The names under which the daemon may know a host name, the likeliest first.
 fn meanings(context: &mut Context<'_>, client: &str, host: &str) -> Vec<String> {
     if host.parse::<IpAddr>().is_ok() {
         return vec![host.to_owned()];
@@ -69,7 +69,7 @@ fn meanings(context: &mut Context<'_>, client: &str, host: &str) -> Vec<String> 
 /// Follows a request on a traced connection.
 pub(super) fn follow(
     context: &mut Context<'_>,
-    words: &Words,
+    args: &Words,
     head: Parts,
     mut connection: Trace,
 ) -> Result<Trace, Failure> {
@@ -79,7 +79,7 @@ pub(super) fn follow(
         port: connection.port,
         names: connection.names.clone(),
         missing: connection.missing.clone().filter(|_| connection.steps.len() > 1),
-        ..begin(words, &asked, connection.to)
+        ..begin(args, &asked, connection.to)
     };
     let host = connection.steps.first().map(|step| step.host.clone()).unwrap_or_default();
     let mut tracer = RequestTracer::new(host);
@@ -102,7 +102,7 @@ pub(super) fn follow(
     // The rule may lead to another pod than the connection did.
     trace.names.destination_pod = None;
     match instance {
-        Some(instance) => tracer.reach(context, (words, &mut asked), (connection.from, instance), trace),
+        Some(instance) => tracer.reach(context, (args, &mut asked), (connection.from, instance), trace),
         None => Ok(tracer.end(trace)),
     }
 }

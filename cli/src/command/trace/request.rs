@@ -28,8 +28,8 @@ use crate::args::Trace as Words;
 use crate::command::Context;
 use crate::output::Failure;
 
-pub(super) fn trace(context: &mut Context<'_>, words: &Words) -> Result<Trace, Failure> {
-    let (mut head, scheme) = parse(words)?;
+pub(super) fn trace(context: &mut Context<'_>, args: &Words) -> Result<Trace, Failure> {
+    let (mut head, scheme) = parse(args)?;
     let (host, port) =
         (head.uri.host().unwrap_or_default().to_ascii_lowercase(), head.uri.port_u16().unwrap_or(scheme.port()));
     // As with curl, the URL says where to connect, and a `Host` header may name another site.
@@ -40,7 +40,7 @@ pub(super) fn trace(context: &mut Context<'_>, words: &Words) -> Result<Trace, F
     if let Ok(Some(gateways)) =
         context.call(call::site::Gateways { host: site, port, is_secure: scheme == Scheme::Https })
     {
-        return through_gateways(words, (head, scheme), gateways);
+        return through_gateways(args, (head, scheme), gateways);
     }
     let status = context.call(call::Status)?;
     let proxies = context.call(call::site::List)?.proxies;
@@ -50,28 +50,28 @@ pub(super) fn trace(context: &mut Context<'_>, words: &Words) -> Result<Trace, F
         let is_site = context.call(call::site::Show { name: host.trim_end_matches('.').to_owned() }).is_ok();
         if scheme == Scheme::Http
             && !is_site
-            && let Some(connection) = mesh::connect(context, words, (&host, port), |address| cluster.has(address))?
+            && let Some(connection) = mesh::connect(context, args, (&host, port), |address| cluster.has(address))?
         {
-            return mesh::follow(context, words, head, connection);
+            return mesh::follow(context, args, head, connection);
         }
-        return through_site(context, words, cluster, head, scheme, port, None);
+        return through_site(context, args, cluster, head, scheme, port, None);
     };
 
-    match entrance::connect(context, words, &[address], port)? {
+    match entrance::connect(context, args, &[address], port)? {
         // Neither end is ours, so a router in front may lead the address to a proxy.
         Connection::Traced(connection)
             if connection.outcome == TraceOutcome::AntiSpoof && !cluster.has(address) && !proxies.is_empty() =>
         {
-            through_site(context, words, cluster, head, scheme, port, None)
+            through_site(context, args, cluster, head, scheme, port, None)
         }
         Connection::Traced(connection) if entrance::find(&connection, &proxies).is_none() => {
-            mesh::follow(context, words, head, *connection)
+            mesh::follow(context, args, head, *connection)
         }
         Connection::Unknown(_) if !cluster.has_proxy_at(address) && !names_site => {
-            let connection = context.call(packet(words, &words.from, (&address.to_string(), port)))?;
-            mesh::follow(context, words, head, *connection)
+            let connection = context.call(packet(args, &args.from, (&address.to_string(), port)))?;
+            mesh::follow(context, args, head, *connection)
         }
-        connection => through_site(context, words, cluster, head, scheme, port, Some(connection)),
+        connection => through_site(context, args, cluster, head, scheme, port, Some(connection)),
     }
 }
 
@@ -148,7 +148,7 @@ impl<'a> Cluster<'a> {
 /// Follows a request to a site. Without a connection, a client in the overlay is taken to call the site's likeliest address.
 fn through_site(
     context: &mut Context<'_>,
-    words: &Words,
+    args: &Words,
     cluster: Cluster<'_>,
     mut head: Parts,
     scheme: Scheme,
@@ -163,16 +163,16 @@ fn through_site(
     let mut serving = cluster.serving(detail.as_deref());
 
     let mut tracer = RequestTracer::new(cluster.status.host.name.clone());
-    let mut given = words.from.parse::<IpAddr>().ok();
+    let mut given = args.from.parse::<IpAddr>().ok();
     if let Some((proxy, host)) =
         serving.first().filter(|_| connection.is_none() && given.is_none_or(|client| cluster.has(client)))
     {
-        let asker = Asker::find(context, &words.from, cluster.status);
+        let asker = Asker::find(context, &args.from, cluster.status);
         match (asker.resolve(detail.as_deref(), host), &asker) {
             (None, Asker::Device(device)) => given = Some(visitor::leave_tunnel(&mut tracer, device)),
             (addresses, _) => {
                 let addresses = addresses.unwrap_or_else(|| entrance::likely_addresses(proxy, host, cluster.status));
-                connection = Some(entrance::connect(context, words, &addresses, port)?);
+                connection = Some(entrance::connect(context, args, &addresses, port)?);
             }
         }
     }
@@ -180,11 +180,11 @@ fn through_site(
     let client = match (&connection, given) {
         (Some(Connection::Traced(connection)), _) => connection.from,
         (_, Some(client)) => client,
-        (_, None) => context.call(packet(words, &words.from, (&own.to_string(), port)))?.from,
+        (_, None) => context.call(packet(args, &args.from, (&own.to_string(), port)))?.from,
     };
 
     let mut asked = Asked { head, scheme, client, is_inside: cluster.has(client), paths: Paths::default() };
-    let mut trace = begin(words, &asked, own);
+    let mut trace = begin(args, &asked, own);
     match connection {
         Some(Connection::Traced(mut connection)) if connection.outcome != TraceOutcome::Pass => {
             let permit = connection.steps.last_mut().and_then(|step| step.permit.as_mut());
@@ -257,8 +257,8 @@ fn through_site(
         detail.refused_devices.retain(|device| device.addresses.contains(&peer));
     }
     let ends = follow(&mut tracer, &mut asked, (checked, detail.as_deref()), host);
-    match ends.filter(|_| tracer.reach_login(context, words).is_some()) {
-        Some(ends) => tracer.reach(context, (words, &mut asked), ends, trace),
+    match ends.filter(|_| tracer.reach_login(context, args).is_some()) {
+        Some(ends) => tracer.reach(context, (args, &mut asked), ends, trace),
         None => Ok(tracer.end(trace)),
     }
 }
@@ -294,22 +294,22 @@ fn receive_claims(settings: &ProxyDefinition, asked: &mut Asked) -> Option<IpAdd
 
 /// The trace that the controller of a cluster's Gateways allows. It knows no packets.
 fn through_gateways(
-    words: &Words,
+    args: &Words,
     (head, scheme): (Parts, Scheme),
     gateways: Vec<GatewayRouting>,
 ) -> Result<Trace, Failure> {
-    let client = words.from.parse().map_err(|_| {
+    let client = args.from.parse().map_err(|_| {
         let next = "give the address from which the client calls, as in `overlayctl trace 203.0.113.9 URL`";
         ApiError::new(
             Code::Usage,
-            format!("`{}` is not an address", words.from),
+            format!("`{}` is not an address", args.from),
             "a Gateway knows its clients by address",
             next,
         )
     })?;
     let mut asked = Asked { head, scheme, client, is_inside: false, paths: Paths::default() };
     let mut tracer = RequestTracer::new(GATEWAY_CONTROLLER.to_owned());
-    let mut trace = begin(words, &asked, Ipv4Addr::UNSPECIFIED.into());
+    let mut trace = begin(args, &asked, Ipv4Addr::UNSPECIFIED.into());
     if [forwarded::FOR, forwarded::PROTO].iter().any(|name| asked.head.headers.contains_key(name)) {
         let text = "taken to be untrusted; behind a trusted balancer, trace its client's own address and URL";
         tracer.pass("client", text.to_owned());
@@ -327,7 +327,7 @@ fn through_gateways(
     Ok(tracer.end(trace))
 }
 
-fn parse(words: &Words) -> Result<(Parts, Scheme), ApiError> {
+fn parse(args: &Words) -> Result<(Parts, Scheme), ApiError> {
     let usage = |why: String| {
         ApiError::new(
             Code::Usage,
@@ -336,14 +336,14 @@ fn parse(words: &Words) -> Result<(Parts, Scheme), ApiError> {
             "write it as https://shop.example.com/api -X POST -H 'name: value'",
         )
     };
-    let uri: http::Uri = words.to.parse().map_err(|error| usage(format!("{error}")))?;
+    let uri: http::Uri = args.to.parse().map_err(|error| usage(format!("{error}")))?;
     let scheme = [Scheme::Http, Scheme::Https].into_iter().find(|it| uri.scheme_str() == Some(it.name()));
-    let mut request = http::Request::builder().method(words.method.as_deref().unwrap_or("GET"));
+    let mut request = http::Request::builder().method(args.method.as_deref().unwrap_or("GET"));
     request = request.uri(&uri);
-    if !words.header.iter().any(|header| header.to_ascii_lowercase().starts_with("host:")) {
+    if !args.header.iter().any(|header| header.to_ascii_lowercase().starts_with("host:")) {
         request = request.header("host", uri.authority().map_or("", |it| it.as_str()));
     }
-    for header in &words.header {
+    for header in &args.header {
         let (name, value) =
             header.split_once(':').ok_or_else(|| usage(format!("the header `{header}` has no colon")))?;
         request = request.header(name.trim(), value.trim());

@@ -86,12 +86,12 @@ impl RequestTracer {
     }
 
     /// Follows the packets from the proxy to the login. If they are stopped, the trace ends there instead.
-    pub(super) fn reach_login(&mut self, context: &mut Context<'_>, words: &Words) -> Option<()> {
+    pub(super) fn reach_login(&mut self, context: &mut Context<'_>, args: &Words) -> Option<()> {
         let Some(Login { service, instance: Ok(to), sources, next_step: Some(next_step) }) = self.login.take() else {
             return Some(());
         };
         let from = sources.iter().find(|from| from.is_ipv4() == to.is_ipv4() && !to.ip().is_loopback());
-        let question = from.map(|from| packet(words, &from.to_string(), (&to.ip().to_string(), to.port())));
+        let question = from.map(|from| packet(args, &from.to_string(), (&to.ip().to_string(), to.port())));
         // Only the hosts at the two ends can trace the packets.
         let last = question.and_then(|question| context.call(question).ok()?.steps.pop());
         let Some(step) = last.filter(|step| step.outcome != TraceOutcome::Pass) else { return Some(()) };
@@ -163,12 +163,12 @@ impl RequestTracer {
     pub(super) fn reach(
         self,
         context: &mut Context<'_>,
-        (words, asked): (&Words, &mut Asked),
+        (args, asked): (&Words, &mut Asked),
         (from, to): (IpAddr, SocketAddr),
         trace: Trace,
     ) -> Result<Trace, Failure> {
         let trace = Trace { to: to.ip(), port: to.port(), ..trace };
-        match context.call(packet(words, &from.to_string(), (&to.ip().to_string(), to.port()))) {
+        match context.call(packet(args, &from.to_string(), (&to.ip().to_string(), to.port()))) {
             Ok(packets) => Ok(self.carry(asked, *packets, trace)),
             // Only the hosts at the two ends can trace the packets.
             Err(Failure::Api(error)) if error.code == Code::Invalid.name() => {
@@ -230,8 +230,8 @@ impl RequestTracer {
 }
 
 /// The question about the first packet of a connection.
-pub(super) fn packet(words: &Words, from: &str, (to, port): (&str, u16)) -> call::Trace {
-    let (from, to, source_port) = (from.to_owned(), to.to_owned(), words.sport);
+pub(super) fn packet(args: &Words, from: &str, (to, port): (&str, u16)) -> call::Trace {
+    let (from, to, source_port) = (from.to_owned(), to.to_owned(), args.sport);
     call::Trace(TraceRequest {
         from,
         to,
@@ -245,13 +245,13 @@ pub(super) fn packet(words: &Words, from: &str, (to, port): (&str, u16)) -> call
 }
 
 /// A trace without steps.
-pub(super) fn begin(words: &Words, asked: &Asked, to: IpAddr) -> Trace {
+pub(super) fn begin(args: &Words, asked: &Asked, to: IpAddr) -> Trace {
     Trace {
-        packet: format!("{} {} from {}", asked.head.method, words.to, asked.client),
+        packet: format!("{} {} from {}", asked.head.method, args.to, asked.client),
         from: asked.client,
         to,
         protocol: 6,
-        source_port: words.sport,
+        source_port: args.sport,
         port: asked.scheme.port(),
         steps: Vec::new(),
         outcome: TraceOutcome::Pass,

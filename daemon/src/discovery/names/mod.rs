@@ -36,7 +36,7 @@ use overlay_plumbing::ports::table::OwnServer;
 pub(crate) use internal_clients::InternalClients;
 pub(crate) use lookups::{Lookups, NotedLookup};
 pub(crate) use moves::MoveReporter;
-pub(crate) use outside::refusal_words;
+pub(crate) use outside::refusal_text;
 pub(crate) use own_lookups::OwnLookups;
 pub use state::NameState;
 pub(crate) use upstream::{ClusterDns, Upstreams};

@@ -92,7 +92,7 @@ impl Outside {
             QueryVerdict::Undecided => query.failure(SERVFAIL, Handling::Repeat),
             QueryVerdict::Refuse(place) => {
                 counters.refused.fetch_add(1, Relaxed);
-                noted.refused_by = Some(refusal_words(&shared.snapshot.load().tables.policy, place));
+                noted.refused_by = Some(refusal_text(&shared.snapshot.load().tables.policy, place));
                 self.parts.lookups.note(noted);
                 // After REFUSED, some resolvers give up on the rest of their search list, and others try the next server.
                 query.failure(NXDOMAIN, if question.is_bare() { Handling::AskForNeighbour } else { Handling::PassOn })
@@ -185,7 +185,7 @@ impl Outside {
 }
 
 /// Names the rule at this place, or else the default, that refuses a query.
-pub(crate) fn refusal_words(policy: &CompiledPolicy, place: Option<u32>) -> String {
+pub(crate) fn refusal_text(policy: &CompiledPolicy, place: Option<u32>) -> String {
     let rule = place.and_then(|place| Some(format!("rule {}: {}", place + 1, policy.rules().get(place as usize)?)));
     rule.unwrap_or_else(|| "default deny: no rule allows it".to_owned())
 }

@@ -123,8 +123,8 @@ impl Upstreams {
 /// The values of the `nameserver` lines in a resolv.conf(5).
 fn parse(text: &str) -> impl Iterator<Item = &str> {
     text.lines().filter_map(|line| {
-        let mut words = line.split_ascii_whitespace();
-        words.next().filter(|word| *word == "nameserver").and_then(|_| words.next())
+        let mut fields = line.split_ascii_whitespace();
+        fields.next().filter(|word| *word == "nameserver").and_then(|_| fields.next())
     })
 }
 

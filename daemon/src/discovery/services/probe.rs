@@ -11,7 +11,7 @@ use overlay_services::health::MAX_OUTPUT_BYTES;
 use overlay_wire::service::{Health, Probe};
 use tokio::net::{TcpSocket, TcpStream};
 
-/// The words around the URL and the status in the output of an HTTP check.
+/// The text around the URL and the status in the output of an HTTP check.
 const BEFORE_URL: &str = "HTTP GET ";
 const BEFORE_BODY: &str = " Output: ";
 

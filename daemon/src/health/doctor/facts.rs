@@ -24,6 +24,9 @@ use super::asked::{PeerFindings, Sizes};
 use super::networkd::Networkd;
 use crate::process::clock::unix_now;
 
+#[doc(hidden)]
+pub use crate::former_names::health_doctor_facts::*;
+
 /// Facts that only the running daemon knows.
 #[derive(Debug, Clone, Default)]
 pub struct Inputs {
@@ -208,10 +211,10 @@ fn interface_name(index: u32) -> Option<String> {
 
 /// The route to an address in `ip route` syntax, for a command that changes its MTU.
 #[must_use]
-pub fn route_words(addr: IpAddr, mark: u32) -> Option<String> {
+pub fn describe_route(addr: IpAddr, mark: u32) -> Option<String> {
     let text = output_of("ip", &["-o", "route", "get", &addr.to_string(), "mark", &mark.to_string()])?;
-    let words: Vec<&str> = text.split_whitespace().collect();
-    let behind = |key: &str| words.windows(2).find(|pair| pair[0] == key).map(|pair| pair[1]);
+    let fields: Vec<&str> = text.split_whitespace().collect();
+    let behind = |key: &str| fields.windows(2).find(|pair| pair[0] == key).map(|pair| pair[1]);
     let device = behind("dev")?;
     // A gateway need not lie in a prefix of the device, as with a default route set `onlink`.
     Some(match behind("via") {

@@ -18,12 +18,15 @@ use overlay_control::api::{DoctorMode, Finding, FindingStatus};
 use parking_lot::Mutex;
 
 pub use asked::{Carrier, Cause, Data, NoPath, PeerFindings, Sizes, Udp};
-pub use facts::{Facts, Inputs, Reach, Transport, gather, outgoing_interfaces, route_words};
+pub use facts::{Facts, Inputs, Reach, Transport, describe_route, gather, outgoing_interfaces};
 pub use outcome::{Check, Outcome};
 pub use remedy::{Action, Remedies};
 
 use overlay_plumbing::interfaces::interfaces;
 use overlay_plumbing::{PlumbingConfig, foreign_rules};
+
+#[doc(hidden)]
+pub use crate::former_names::health_doctor::*;
 
 /// The overhead of the largest encapsulation, WireGuard over IPv6 with padding, in bytes.
 pub const OVERHEAD_BYTES: u32 = 80;

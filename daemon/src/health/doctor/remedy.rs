@@ -14,8 +14,8 @@ pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin
 /// Version of the undo log.
 const VERSION: u32 = 1;
 
-/// The words that name a chain: family, table and name.
-const CHAIN_WORDS: usize = 3;
+/// The arguments that name a chain: family, table and name.
+const CHAIN_ARGS: usize = 3;
 
 /// One change that can be undone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,36 +58,35 @@ impl Action {
     /// The actions that admit the TUN's packets in a chain that drops by default.
     #[must_use]
     pub fn admit(remedy: &Remedy) -> Vec<Self> {
-        let words = |command: &String| command.split_whitespace().map(str::to_owned).collect();
+        let args = |command: &String| command.split_whitespace().map(str::to_owned).collect();
         match remedy {
             Remedy::Commands(pairs) => {
-                pairs.iter().map(|(apply, undo)| Self::Run { apply: words(apply), undo: words(undo) }).collect()
+                pairs.iter().map(|(apply, undo)| Self::Run { apply: args(apply), undo: args(undo) }).collect()
             }
-            Remedy::Rules { place, matches } => matches
-                .iter()
-                .map(|on| Self::Accept { chain: words(place), matches: words(on), handle: None })
-                .collect(),
+            Remedy::Rules { place, matches } => {
+                matches.iter().map(|on| Self::Accept { chain: args(place), matches: args(on), handle: None }).collect()
+            }
         }
     }
 
     /// The command a person would type.
     #[must_use]
     pub fn command(&self) -> String {
-        self.apply_words().join(" ")
+        self.apply_args().join(" ")
     }
 
     /// The command that undoes it.
     #[must_use]
     pub fn undo_command(&self) -> String {
-        self.undo_words().join(" ")
+        self.undo_args().join(" ")
     }
 
-    fn apply_words(&self) -> Vec<String> {
+    fn apply_args(&self) -> Vec<String> {
         match self {
             Self::Sysctl { key, value, .. } => ["sysctl", "-w", &format!("{key}={value}")].map(str::to_owned).to_vec(),
             Self::Run { apply, .. } => apply.clone(),
             Self::Accept { chain, matches, .. } => {
-                let verb = if chain.len() > CHAIN_WORDS { "insert" } else { "add" };
+                let verb = if chain.len() > CHAIN_ARGS { "insert" } else { "add" };
                 let start = ["nft", verb, "rule"].map(str::to_owned);
                 let end = ["accept", "comment", "\"overlayd\""].map(str::to_owned);
                 [&start[..], chain, matches, &end[..]].concat()
@@ -95,14 +94,14 @@ impl Action {
         }
     }
 
-    fn undo_words(&self) -> Vec<String> {
+    fn undo_args(&self) -> Vec<String> {
         match self {
             Self::Sysctl { key, old, .. } => ["sysctl", "-w", &format!("{key}={old}")].map(str::to_owned).to_vec(),
             Self::Run { undo, .. } => undo.clone(),
             Self::Accept { chain, handle, .. } => {
                 let start = ["nft", "delete", "rule"].map(str::to_owned);
                 let handle = handle.map_or_else(|| "HANDLE".to_owned(), |handle| handle.to_string());
-                [&start[..], &chain[..chain.len().min(CHAIN_WORDS)], &["handle".to_owned(), handle]].concat()
+                [&start[..], &chain[..chain.len().min(CHAIN_ARGS)], &["handle".to_owned(), handle]].concat()
             }
         }
     }
@@ -111,12 +110,12 @@ impl Action {
         if let Self::Sysctl { key, value, .. } = self {
             return write_sysctl(key, value);
         }
-        let mut words = self.apply_words();
+        let mut args = self.apply_args();
         if matches!(self, Self::Accept { .. }) {
             // Echo the rule with its handle, so that exactly this rule can be taken back.
-            words.splice(1..1, ["-e", "-a"].map(str::to_owned));
+            args.splice(1..1, ["-e", "-a"].map(str::to_owned));
         }
-        let output = run(&words)?;
+        let output = run(&args)?;
         if let Self::Accept { handle, .. } = self {
             let number =
                 output.split_once("# handle ").and_then(|(_, rest)| rest.split_whitespace().next()?.parse().ok());
@@ -129,7 +128,7 @@ impl Action {
         match self {
             Self::Sysctl { key, old, .. } => write_sysctl(key, old),
             Self::Accept { handle: None, .. } => Ok(()),
-            _ => run(&self.undo_words()).map(drop),
+            _ => run(&self.undo_args()).map(drop),
         }
     }
 }
@@ -139,8 +138,8 @@ fn write_sysctl(key: &str, value: &str) -> Result<(), String> {
     fs::write(&path, value).map_err(|error| format!("{}: {error}", path.display()))
 }
 
-fn run(words: &[String]) -> Result<String, String> {
-    let (program, arguments) = words.split_first().ok_or("an empty command")?;
+fn run(args: &[String]) -> Result<String, String> {
+    let (program, arguments) = args.split_first().ok_or("an empty command")?;
     let output = Command::new(program)
         .args(arguments)
         .env("PATH", PATH)
@@ -149,7 +148,7 @@ fn run(words: &[String]) -> Result<String, String> {
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    Err(format!("`{}`: {}", words.join(" "), String::from_utf8_lossy(&output.stderr).trim()))
+    Err(format!("`{}`: {}", args.join(" "), String::from_utf8_lossy(&output.stderr).trim()))
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -1,7 +1,7 @@
 //! Every metric there is: name, unit, labels and meaning. The tables of docs/reference/metrics.md are generated from this file.
 //!
 //! Names are `overlay_<subsystem>_<what>_<unit>`; a counter ends in `_total` on the page. Labels take few values: names of
-//! peers and services, ids of instances and checks, and words from this program; never an address, a port or a flow.
+//! peers and services, ids of instances and checks, and fixed strings from this program; never an address, a port or a flow.
 
 /// The type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

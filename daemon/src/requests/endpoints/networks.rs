@@ -149,7 +149,7 @@ impl NetworkRequests {
         let said = said(&view.networks, name);
         ApiError::new(
             Code::Conflict,
-            format!("network {name} exists and is not {}", words(&wanted)),
+            format!("network {name} exists and is not {}", description(&wanted)),
             said,
             format!(
                 "leave the options out to take part in it (`overlayctl network add {name}`), or choose another name"
@@ -259,7 +259,7 @@ pub(crate) fn problems(gossip_view: &GossipView, name_state: &NameState, setting
     });
     let disputed = disputed.map(|(name, network)| Problem {
         code: ProblemCode::NetworkConflict.into(),
-        what: format!("hosts disagree about network {name}; it is {}", words(&network.options)),
+        what: format!("hosts disagree about network {name}; it is {}", description(&network.options)),
         why: said(&view.networks, name),
         next: format!("on the hosts that differ: `overlayctl network rm {name}` and `overlayctl network add {name}`"),
     });
@@ -270,7 +270,7 @@ fn hosts(network: &Network) -> Vec<NetworkHost> {
     let host = |said: &overlay_routing::networks::NetworkClaim| NetworkHost {
         host: said.name.clone(),
         blocks: said.blocks.clone(),
-        wants: words(&said.options),
+        wants: description(&said.options),
     };
     network.said.iter().map(host).collect()
 }
@@ -279,8 +279,8 @@ fn hosts(network: &Network) -> Vec<NetworkHost> {
 fn said(networks: &Networks, name: &str) -> String {
     let claims = networks.get(name).into_iter().flat_map(|network| &network.said);
     let mut said: Vec<String> =
-        claims.map(|claim| format!("{} wants it {}", claim.name, words(&claim.options))).collect();
-    said.extend(networks.definition(name).map(|defined| format!("it is defined as {}", words(&defined.options))));
+        claims.map(|claim| format!("{} wants it {}", claim.name, description(&claim.options))).collect();
+    said.extend(networks.definition(name).map(|defined| format!("it is defined as {}", description(&defined.options))));
     said.join("; ")
 }
 
@@ -303,15 +303,15 @@ fn notes(network: &Network) -> Vec<String> {
 }
 
 /// Describes a network's options.
-fn words(options: &NetworkOptions) -> String {
-    let mut words = vec![options.mode.name().to_owned()];
+fn description(options: &NetworkOptions) -> String {
+    let mut description = vec![options.mode.name().to_owned()];
     if options.internal {
-        words.push("internal".to_owned());
+        description.push("internal".to_owned());
     }
     if !options.pool.is_empty() {
-        words.push(format!("in {}", options.pool.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")));
+        description.push(format!("in {}", options.pool.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")));
     }
-    words.join(" ")
+    description.join(" ")
 }
 
 async fn wait_until_aware(are_aware: impl Fn() -> bool) {

@@ -76,11 +76,11 @@ pub(crate) fn put_mesh(page: &mut Page, state: &MeshState, coordinator: &SharedC
 fn put_pair(page: &mut Page, MeshFigure { side, client, counts }: &MeshFigure) {
     let (side, client, service) = (side.map_or("", |side| side.name()), &*plain(client), &*plain(&counts.service));
     let statuses = CLASSES.into_iter().zip(counts.statuses).map(|(class, count)| (Metric::MeshRequests, class, count));
-    let words = [(Metric::MeshAnswers, &counts.reasons), (Metric::MeshEvents, &counts.events)];
-    let words = words
+    let by_label = [(Metric::MeshAnswers, &counts.reasons), (Metric::MeshEvents, &counts.events)];
+    let by_label = by_label
         .into_iter()
         .flat_map(|(metric, all)| all.iter().map(move |(word, count)| (metric, word.as_str(), *count)));
-    for (metric, word, count) in statuses.chain(words).filter(|(.., count)| *count > 0) {
+    for (metric, word, count) in statuses.chain(by_label).filter(|(.., count)| *count > 0) {
         page.count(metric, &[side, client, service, &plain(word)], count);
     }
     if counts.waits.iter().any(|count| *count > 0) {

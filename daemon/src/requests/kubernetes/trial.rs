@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use overlay_control::api::{PolicyTrial, Response, TrialEffect, TrialRequest, TriedFlow};
 use overlay_control::{ApiError, Code};
-use overlay_dataplane::history::{Effect, Finding, Recollection, WINDOW, traffic_words, try_policies};
+use overlay_dataplane::history::{Effect, Finding, Recollection, WINDOW, describe_traffic, try_policies};
 use overlay_wire::kubernetes::policy::PolicyTables;
 
 use crate::kubernetes::{HistoryKeeper, KubernetesState};
@@ -77,7 +77,7 @@ fn tried_flow(Finding { flow, effect, why }: Finding) -> TriedFlow {
         },
         from: flow.from.to_string(),
         to: flow.to.to_string(),
-        port: traffic_words(flow.tuple.protocol, flow.tuple.dst_port),
+        port: describe_traffic(flow.tuple.protocol, flow.tuple.dst_port),
         addresses: (flow.tuple.src, flow.tuple.dst),
         names: flow.names,
         sent: if flow.from.is_own() { flow.connections } else { 0 },

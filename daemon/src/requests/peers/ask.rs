@@ -284,7 +284,7 @@ impl Prober {
         if self.largest_of(target, &[advertised], wait).await.is_some() {
             return Some(Sizes { largest: advertised, ..sizes });
         }
-        sizes.route = doctor::route_words(outside, self.settings.config.load().plumbing.mark_socket);
+        sizes.route = doctor::describe_route(outside, self.settings.config.load().plumbing.mark_socket);
         let mut refused = advertised;
         for _ in 0..2 * SIZE_ROUNDS {
             let gap = refused - sizes.largest;

@@ -267,7 +267,7 @@ impl MembershipRequests {
             GrantAction::Give => ("may announce", announced.is_none().then(|| format!("add {prefix}"))),
             GrantAction::End => ("may no longer announce", announced.map(|claim| format!("rm {}", claim.prefix))),
         };
-        let next = next.map(|words| format!("next: `overlayctl route {words}` on {name}"));
+        let next = next.map(|args| format!("next: `overlayctl route {args}` on {name}"));
         let others = self.other_gateways(member, prefix).into_iter().filter(|_| action == GrantAction::Give);
         let shared = others.map(|(_, other)| {
             format!("{other} has this grant too, so both must be in the same network; one stands by for the other")

@@ -16,7 +16,7 @@ use overlay_wire::packet::protocol::{ICMP, ICMPV6, has_ports};
 use overlay_wire::policy::{Protocol, domain};
 
 use super::{End, Tracer};
-use crate::discovery::names::{OwnLookups, refusal_words};
+use crate::discovery::names::{OwnLookups, refusal_text};
 use crate::requests::not_found;
 
 const PREFIX: &str = "domain:";
@@ -26,7 +26,7 @@ const ASSUMED_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
 
 /// The decisions on the way to a domain.
 pub(crate) struct DomainPath {
-    /// The fate of the query, in words.
+    /// The fate of the query, as text.
     pub(crate) query: String,
     pub(crate) tuple: Tuple,
     /// The last one decides. If the query is refused, there is only one.
@@ -112,7 +112,7 @@ impl Tracer {
         let mut tuple = Tuple { src: source, dst: assumed, protocol, src_port: 0, dst_port: test.port };
 
         let refusal = match tables.policy.judge_query(&query) {
-            QueryVerdict::Refuse(place) => Some((refusal_words(&tables.policy, place), place)),
+            QueryVerdict::Refuse(place) => Some((refusal_text(&tables.policy, place), place)),
             QueryVerdict::Undecided => Some(("the container's labels are not known yet".to_owned(), None)),
             QueryVerdict::Forward | QueryVerdict::LeaveToEngine => None,
         };

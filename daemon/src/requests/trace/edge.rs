@@ -121,7 +121,7 @@ impl Tracer {
 }
 
 /// Describes the egress rule that applies to a packet, and names the peer that it goes to.
-pub(super) fn egress_words(tables: &Tables, src: IpAddr, dst: IpAddr) -> Option<(String, Option<String>)> {
+pub(super) fn describe_egress(tables: &Tables, src: IpAddr, dst: IpAddr) -> Option<(String, Option<String>)> {
     let egress = tables.egress.way_out(src, dst).filter(|_| tables.is_outside(dst))?;
     let peer = if let Gateway::Peer(peer) = egress.gateway { Some(tables.peer_name(Route::Peer(peer))) } else { None };
     let through = peer.as_deref().unwrap_or("this host");

@@ -39,11 +39,11 @@ pub(super) fn opening(gates: &Gates, gate: Gate, packet: &TracedPacket) -> Optio
         rule_text(gate, &gates.pod(other).map_or_else(|| block_text(other), |other| pod_text(other, pod)), packet)
     );
     let Source::Rule(rule) = source else { return Some(policy) };
-    let words = policies.rule_words(gate, rule);
+    let text = policies.rule_words(gate, rule);
     Some(match policies.policy(rule.policy)?.1.tier {
-        Tier::Admin(_) => format!("an Accept or Pass rule ahead of {words}; no NetworkPolicy overrides the Admin tier"),
+        Tier::Admin(_) => format!("an Accept or Pass rule ahead of {text}; no NetworkPolicy overrides the Admin tier"),
         Tier::Namespace | Tier::Baseline(_) => {
-            format!("{policy}, which also closes the pod's other {gate}; or an Accept rule ahead of {words}")
+            format!("{policy}, which also closes the pod's other {gate}; or an Accept rule ahead of {text}")
         }
     })
 }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use overlay_control::api::{TraceOutcome, TraceStep};
-use overlay_dataplane::trace::policy_words;
+use overlay_dataplane::trace::describe_policy;
 use overlay_dataplane::{Decision, Tuple};
 use overlay_plumbing::ports::table::NAMES_PORT;
 
@@ -91,7 +91,7 @@ impl Tracer {
     /// The step at which a rule refuses the real sender.
     pub(super) fn refusal_step(&self, called: &Tuple, refusal: Decision) -> TraceStep {
         let tables = &self.packet_path.shared.snapshot.load().tables;
-        let step = self.own_step("policy", TraceOutcome::Denied, policy_words(tables, called, refusal.by));
+        let step = self.own_step("policy", TraceOutcome::Denied, describe_policy(tables, called, refusal.by));
         TraceStep { permit: Some("a rule that allows this sender, in front of any that refuses it".to_owned()), ..step }
     }
 }

@@ -1,4 +1,4 @@
-//! The words by which a suggested rule names an end. A container's address changes at its next start, so it comes last.
+//! The selectors by which a suggested rule names an end. A container's address changes at its next start, so it comes last.
 
 use std::net::IpAddr;
 

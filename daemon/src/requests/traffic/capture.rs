@@ -207,7 +207,7 @@ fn shown(shared: &SharedRef, index: &NameIndex, containers: &ContainerIndex, pac
         dropped: packet.verdict.drop_reason().map(|reason| reason.name().to_owned()),
         rule: decision
             .zip(packet.headers.as_ref())
-            .map(|(decision, headers)| trace::policy_words(tables, &tuple_of(headers), decision.by)),
+            .map(|(decision, headers)| trace::describe_policy(tables, &tuple_of(headers), decision.by)),
         peer: peer_of(packet.origin, &packet.notes).map(name),
         data: STANDARD.encode(&packet.bytes),
         containers: tuple.as_ref().map(|tuple| containers.ends(tuple, &names)).unwrap_or_default(),

@@ -151,8 +151,8 @@ impl Responder {
     }
 
     fn response(&self, port: u16, request_line: &str) -> Option<String> {
-        let mut words = request_line.split_ascii_whitespace();
-        let (method, path) = (words.next()?, words.next()?.split('?').next()?);
+        let mut parts = request_line.split_ascii_whitespace();
+        let (method, path) = (parts.next()?, parts.next()?.split('?').next()?);
         let facts = self.facts.lock();
         let answer = if port == self.node_health_port {
             facts.about_node(path, SystemTime::now().into())

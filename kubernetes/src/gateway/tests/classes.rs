@@ -201,7 +201,7 @@ fn no_two_sets_of_proxies_have_one_name() {
 
     cluster.gateway("overlay-system/overlay-ingress-x", &[]);
     let status = cluster.status(Kind::Gateway, "overlay-system/overlay-ingress-x").unwrap();
-    assert!(words(&status, "Accepted").starts_with("False"));
+    assert!(condition_text(&status, "Accepted").starts_with("False"));
 }
 
 #[test]

@@ -33,8 +33,11 @@ fn unknown_protocol_refuses_only_its_listener() {
     cluster.gateway("infra/edge", &[json!({ "name": "quic", "port": 443, "protocol": "example.com/QUIC" })]);
 
     let status = cluster.status(Kind::Gateway, "infra/edge").unwrap();
-    assert!(words(&status, "Accepted").starts_with("True ListenersNotValid"));
-    assert!(words(&status["listeners"][1], "Accepted").contains("UnsupportedProtocol: the protocol example.com/QUIC"));
+    assert!(condition_text(&status, "Accepted").starts_with("True ListenersNotValid"));
+    assert!(
+        condition_text(&status["listeners"][1], "Accepted")
+            .contains("UnsupportedProtocol: the protocol example.com/QUIC")
+    );
 }
 
 #[test]

@@ -25,7 +25,7 @@ impl Cluster {
 
     fn resolved_refs(&self, kind: Kind, name: &str) -> String {
         let status = self.status(kind, name).unwrap();
-        words(status.pointer("/parents/0").unwrap_or(&status), "ResolvedRefs")
+        condition_text(status.pointer("/parents/0").unwrap_or(&status), "ResolvedRefs")
     }
 
     fn ancestors(&self, policy: &str) -> Vec<Value> {
@@ -49,7 +49,7 @@ fn rule_is_closed_while_its_demanded_policy_is_missing_invalid_or_deleted() {
 
         cluster.put(Kind::RoutePolicy, "a/staff", json!({ "basicAuth": { "secretName": "users" } }));
         assert_closed(&cluster, "PolicyNotValid", "a/users");
-        assert!(words(&cluster.ancestors("a/staff")[0], "Accepted").starts_with("False Invalid"));
+        assert!(condition_text(&cluster.ancestors("a/staff")[0], "Accepted").starts_with("False Invalid"));
 
         cluster.secret("a/users", &[("auth", ANN)]);
         assert_eq!(cluster.sent_rule()["basic_auth"], json!([ANN]));
@@ -59,7 +59,7 @@ fn rule_is_closed_while_its_demanded_policy_is_missing_invalid_or_deleted() {
             ancestor["ancestorRef"],
             json!({ "group": GROUP, "kind": kind.name(), "namespace": "a", "name": "shop" })
         );
-        assert!(words(ancestor, "Accepted").starts_with("True"));
+        assert!(condition_text(ancestor, "Accepted").starts_with("True"));
 
         cluster.delete(Kind::RoutePolicy, "a/staff");
         assert_closed(&cluster, "PolicyNotFound", "a/staff does not exist");

@@ -10,7 +10,7 @@ impl Cluster {
     }
 
     fn programmed(&self) -> String {
-        words(&self.status(Kind::Gateway, "infra/edge").unwrap(), "Programmed")
+        condition_text(&self.status(Kind::Gateway, "infra/edge").unwrap(), "Programmed")
     }
 }
 
@@ -33,9 +33,9 @@ fn conflicting_listeners_of_one_gateway_both_lose() {
     cluster.gateway("infra/edge", &[json!({ "name": "tcp", "port": 80, "protocol": "TCP" })]);
 
     let status = cluster.status(Kind::Gateway, "infra/edge").unwrap();
-    assert!(words(&status, "Accepted").starts_with("False ListenersNotValid"));
+    assert!(condition_text(&status, "Accepted").starts_with("False ListenersNotValid"));
     for index in [0, 1] {
-        assert!(words(&status["listeners"][index], "Conflicted").starts_with("True ProtocolConflict"));
+        assert!(condition_text(&status["listeners"][index], "Conflicted").starts_with("True ProtocolConflict"));
     }
 }
 

@@ -58,7 +58,7 @@ impl Cluster {
         });
         self.put(Kind::Gateway, "infra/edge", spec);
         self.put_whole(Kind::ConfigMap, "infra/size", json!({ "data": { "proxies.yaml": text } }));
-        words(&self.status(Kind::Gateway, "infra/edge").unwrap(), "Accepted")
+        condition_text(&self.status(Kind::Gateway, "infra/edge").unwrap(), "Accepted")
     }
 
     fn node(&mut self, name: &str, addresses: &[(&str, &str)]) {
@@ -111,7 +111,9 @@ fn refused_change_is_in_the_status_and_is_written_over_once_taken_back() {
     assert_eq!(cluster.applied_over(Kind::Service, EDGE, &Value::Null), None);
 
     cluster.state.write_errors.insert(ObjectId::new(Kind::Service, &key(EDGE)), "may not change".to_owned());
-    assert!(words(&cluster.status(Kind::Gateway, "infra/edge").unwrap(), "Programmed").ends_with("may not change"));
+    assert!(
+        condition_text(&cluster.status(Kind::Gateway, "infra/edge").unwrap(), "Programmed").ends_with("may not change")
+    );
     assert!(cluster.applied_over(Kind::Service, EDGE, &Value::Null).is_some());
 }
 

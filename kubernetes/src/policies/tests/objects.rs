@@ -162,8 +162,9 @@ fn odd_rule_of_a_cluster_policy_fails_closed_and_keeps_its_place() {
     let rules = json!([{"action": "Log", "to": [fine]}, {"action": "Deny", "to": [{"domainNames": ["a.com"]}]}]);
     let Reduced { policy, flaws, .. } = cluster_wide(fine, rules);
     assert_eq!(policy.egress.unwrap(), [(); 2].map(|()| PolicyRule::denying_all(String::new())));
-    let words = "spec.egress[0] has the action \"Log\" instead of Accept, Deny or Pass, so the rule denies all traffic";
-    assert_eq!(flaws[0].to_string(), words);
+    let expected =
+        "spec.egress[0] has the action \"Log\" instead of Accept, Deny or Pass, so the rule denies all traffic";
+    assert_eq!(flaws[0].to_string(), expected);
 }
 
 #[test]
@@ -189,7 +190,7 @@ fn node_has_the_addresses_of_its_status_and_the_first_of_each_pod_range() {
     );
 }
 
-/// A NetworkPolicy with one ingress rule, the number of that rule's ports, and the flaws in words.
+/// A NetworkPolicy with one ingress rule, the number of that rule's ports, and the diagnostics as text.
 fn annotated(annotations: &Value, ports: &Value) -> (Policy, usize, Vec<String>) {
     let (metadata, spec) = (json!({"name": "p", "annotations": annotations}), json!({"ingress": [{"ports": ports}]}));
     let Reduced { policy, flaws, .. } = reduce(json!({"kind": "NetworkPolicy", "metadata": metadata, "spec": spec}));

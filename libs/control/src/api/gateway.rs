@@ -66,7 +66,7 @@ pub struct GatewayUpdate {
 /// The listener and the sites for one host and port, at a Gateway or at the proxies of the Ingresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GatewayRouting {
-    /// The Gateway in words.
+    /// A description of the Gateway.
     pub gateway: String,
     /// Its addresses.
     pub addresses: Vec<String>,

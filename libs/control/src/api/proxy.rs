@@ -65,7 +65,7 @@ pub struct SiteText {
     pub name: String,
     /// Its definition.
     pub text: String,
-    /// The instances that may serve it, in words. Sites with the same scope share their pools.
+    /// A description of the instances that may serve it. Sites with the same scope share their pools.
     pub scope: String,
 }
 
@@ -261,7 +261,7 @@ pub struct UpstreamFailure {
     pub more: usize,
     /// The name of the reason, as in the proxy's own responses.
     pub reason: String,
-    /// The cause, in words. It may quote the instance.
+    /// A description of the cause. It may quote the instance.
     pub cause: String,
     /// Whether other instances take the requests, so that clients see no error.
     pub is_bypassed: bool,
@@ -380,7 +380,7 @@ pub struct SiteFigure {
 
 impl SiteFigure {
     /// The most reasons, and the most kinds of event.
-    const MAX_WORDS: usize = 64;
+    const MAX_COUNTER_KEYS: usize = 64;
 
     /// Adds the counts of another.
     pub fn add(&mut self, more: &Self) {
@@ -389,7 +389,7 @@ impl SiteFigure {
         own.zip(added).for_each(|(count, more)| *count = count.saturating_add(*more));
         for (own, more) in [(&mut self.reasons, &more.reasons), (&mut self.events, &more.events)] {
             for (word, more) in more.iter().filter(|(word, _)| word.len() <= 64) {
-                if own.len() < Self::MAX_WORDS || own.contains_key(word) {
+                if own.len() < Self::MAX_COUNTER_KEYS || own.contains_key(word) {
                     let count = own.entry(word.clone()).or_default();
                     *count = count.saturating_add(*more);
                 }
@@ -422,7 +422,7 @@ pub struct RequestLine {
     pub status: u16,
     /// The reason, if the proxy has answered itself.
     pub reason: Option<String>,
-    /// The cause of a refusal or of a failed attempt, in words.
+    /// The cause of a refusal or of a failed attempt, as text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
     /// The site.

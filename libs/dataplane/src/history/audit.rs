@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use overlay_wire::bucket::{Rate, TokenBucket};
 use overlay_wire::kubernetes::policy::Gate;
 
-use super::ends::traffic_words;
+use super::ends::describe_traffic;
 use crate::policy::Tuple;
 use crate::policy::gates::{FlowAge, Gates, Holder, Ruling};
 
@@ -78,7 +78,7 @@ struct Logged {
 struct Waiting {
     until: Instant,
     tuple: Tuple,
-    /// Source and destination in words, once they are known.
+    /// Source and destination as text, once they are known.
     ends: [Option<String>; 2],
     cause: String,
 }
@@ -173,14 +173,14 @@ impl Audit {
         let mut lines = Vec::new();
         self.waiting.retain_mut(|Waiting { until, tuple, ends, cause }| {
             for (end, address) in ends.iter_mut().zip([tuple.src, tuple.dst]) {
-                *end = end.take().or_else(|| end_words(gates, address));
+                *end = end.take().or_else(|| describe_end(gates, address));
             }
             if ends.contains(&None) && now < *until {
                 return true;
             }
             let from = ends[0].take().unwrap_or_else(|| tuple.src.to_string());
             let to = ends[1].take().unwrap_or_else(|| tuple.dst.to_string());
-            let subject = format!("{from} -> {to} {}", traffic_words(tuple.protocol, tuple.dst_port));
+            let subject = format!("{from} -> {to} {}", describe_traffic(tuple.protocol, tuple.dst_port));
             lines.push(AuditLine::Flow { subject, cause: std::mem::take(cause) });
             false
         });
@@ -202,7 +202,7 @@ impl Audit {
             return false;
         }
         self.want_ends(gates, &tuple);
-        let ends = [tuple.src, tuple.dst].map(|address| end_words(gates, address));
+        let ends = [tuple.src, tuple.dst].map(|address| describe_end(gates, address));
         self.waiting.push(Waiting { until: now + NAME_WAIT, tuple, ends, cause: format!("{fate}: {why}") });
         self.recent.entry(tuple.src).or_default().push(Logged { at: now, tuple, why });
         true
@@ -230,8 +230,8 @@ fn findings(gates: &Gates, tuple: &Tuple, age: FlowAge) -> Vec<(Gate, String)> {
     audited.collect()
 }
 
-/// One end of a flow in words; `None` for a pod that is not known.
-fn end_words(gates: &Gates, address: IpAddr) -> Option<String> {
+/// Describes one end of a flow; `None` for a pod that is not known.
+fn describe_end(gates: &Gates, address: IpAddr) -> Option<String> {
     match gates.holder(address) {
         Holder::OwnPod(pod, _) | Holder::OtherPod(pod, _) => {
             Some(format!("{}/{} ({address})", pod.namespace, pod.name))

@@ -149,7 +149,7 @@ pub(super) fn workload_stem(pod: &Pod) -> Option<&str> {
 
 /// The protocol and destination port of a flow, as in `tcp/80` or `icmp`.
 #[must_use]
-pub fn traffic_words(protocol: u8, port: u16) -> String {
+pub fn describe_traffic(protocol: u8, port: u16) -> String {
     match PolicyProtocol::from_number(protocol) {
         Some(PolicyProtocol::Sctp) => format!("sctp/{port}"),
         Some(PolicyProtocol::Tcp | PolicyProtocol::Udp) => format!("{}/{port}", Protocol::Number(protocol)),

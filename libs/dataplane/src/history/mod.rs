@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub use audit::AuditLine;
-pub use ends::{Profile, Side, traffic_words};
+pub use ends::{Profile, Side, describe_traffic};
 pub use naming::HostRecording;
 pub use recording::{Baseline, Described, Description, Recording, SCAN_INTERVAL};
 pub use replay::{Replay, Replayed, findings, replay, replay_all};
@@ -45,6 +45,9 @@ use crate::tables::{Route, Tables};
 use crate::verdict::Origin;
 use audit::Audit;
 use store::{Count, Store};
+
+#[doc(hidden)]
+pub use crate::former_names::history::*;
 
 /// How often the flow table is searched for long connections, and the store for entries that are too old.
 const SCAN_EVERY: Duration = Duration::from_secs(60);

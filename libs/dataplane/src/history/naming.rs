@@ -1,4 +1,4 @@
-//! Names the ends of recordings in the words of rules.
+//! Names the ends of recordings with the selectors of rules.
 //!
 //! Recordings come from other hosts, and their names from containers and DNS. So a selector is used only if its text reads back as
 //! itself.

@@ -46,13 +46,13 @@ fn rule() -> impl Strategy<Value = Rule> {
         "domain:*.cdn.test",
         "domain:nas.test",
     ];
-    let words = (
+    let parts = (
         select(vec!["allow", "allow", "deny", "reject"]),
         select(vec!["any", "any", "udp", "udp/443", "tcp/443"]),
         select(sources.to_vec()),
         select(destinations.to_vec()),
     );
-    words.prop_filter_map("one family", |(action, traffic, from, to)| {
+    parts.prop_filter_map("one family", |(action, traffic, from, to)| {
         format!("{action} {traffic} from {from} to {to}").parse().ok()
     })
 }

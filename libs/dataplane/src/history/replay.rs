@@ -1,4 +1,4 @@
-//! Lists the recorded flows that another policy treats differently. The filter decides; this only asks it, and words its answers.
+//! Lists the recorded flows that another policy treats differently. The filter decides; this only asks it, and describes its answers.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -7,7 +7,7 @@ use overlay_wire::policy::PolicySet;
 use overlay_wire::policy::recorded::{ANY_PROTOCOL, Circumstance, Fate, RecordedEnd, RecordedFlow, Role};
 
 use super::naming::{HostRecording, Namer};
-use super::{Effect, traffic_words};
+use super::{Effect, describe_traffic};
 use crate::policy::{DecidedBy, FilteredEnd, FlowEnd, Lookup, RecordedFilter, UNNAMED};
 
 /// Flows that another policy treats differently.
@@ -61,7 +61,7 @@ pub fn replay_all(recordings: &[HostRecording], policy: &PolicySet) -> Replay {
                 (Verdict::Refused(_) | Verdict::Unanswered(_), Effect::Forbidden) => &mut changed,
                 _ => continue,
             };
-            lines.insert(effect, flow, ends[1], &names, || verdict.words(policy, ends[1]));
+            lines.insert(effect, flow, ends[1], &names, || verdict.describe(policy, ends[1]));
         }
     }
     Replay { changed: changed.into_sorted(), unknown: unknown.into_sorted() }
@@ -75,7 +75,7 @@ pub fn findings(recordings: &[HostRecording], shadow: &PolicySet) -> Vec<Replaye
         let names = Vec::from_iter(recording.recorded.ends.iter().map(|end| shown(end, &namer)));
         for (flow, [_, to]) in recording.flows().filter(|(flow, _)| flow.fate != Fate::Refused) {
             let verdict = if to.role == Role::Name { Verdict::Unanswered } else { Verdict::Refused };
-            lines.insert(Effect::Forbidden, flow, to, &names, || verdict(flow.refused_by).words(shadow, to));
+            lines.insert(Effect::Forbidden, flow, to, &names, || verdict(flow.refused_by).describe(shadow, to));
         }
     }
     lines.into_sorted()
@@ -105,7 +105,7 @@ pub(super) enum Lack {
 }
 
 impl Verdict {
-    fn words(self, policy: &PolicySet, to: &RecordedEnd) -> String {
+    fn describe(self, policy: &PolicySet, to: &RecordedEnd) -> String {
         let rule = |place: u32| Some(format!("rule {}: {}", place + 1, policy.rules.get(place as usize)?));
         let decider =
             |place: Option<u32>| place.and_then(rule).unwrap_or_else(|| format!("default {}", policy.default));
@@ -260,6 +260,6 @@ fn traffic(flow: &RecordedFlow, to: &RecordedEnd) -> String {
     match flow.protocol {
         _ if to.role == Role::Name => QUERY.to_owned(),
         ANY_PROTOCOL => "any".to_owned(),
-        protocol => traffic_words(protocol, flow.port),
+        protocol => describe_traffic(protocol, flow.port),
     }
 }

@@ -120,19 +120,21 @@ impl Versions {
             ([_, Some(false)], Some((gate, ruling))) if before.obstacle().is_none() => {
                 Comparison::Differs(Effect::Forbidden, self.after.policies.ruling_words(gate, ruling))
             }
-            ([Some(false), Some(true)], _) => Comparison::Differs(Effect::Allowed, self.opening_words(&before, &after)),
+            ([Some(false), Some(true)], _) => {
+                Comparison::Differs(Effect::Allowed, self.describe_opening(&before, &after))
+            }
             _ => Comparison::UnknownPod,
         }
     }
 
     /// Says why the gates that were closed are open.
-    fn opening_words(&self, before: &Passage, after: &Passage) -> String {
+    fn describe_opening(&self, before: &Passage, after: &Passage) -> String {
         let opened = before.rulings().zip(after.rulings()).filter(|((_, before), _)| !before.allows());
-        let words = opened.map(|(_, (gate, ruling))| match ruling {
+        let reasons = opened.map(|(_, (gate, ruling))| match ruling {
             Ruling::Open => format!("no policy would restrict its {gate}"),
             ruling => self.after.policies.ruling_words(gate, ruling),
         });
-        words.collect::<Vec<_>>().join("; ")
+        reasons.collect::<Vec<_>>().join("; ")
     }
 }
 

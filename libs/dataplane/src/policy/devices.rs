@@ -40,12 +40,12 @@ impl DeviceAccess {
     /// Hashes the parts of a definition on which a device's rights depend. Hosts compare the result, so it must never change.
     #[must_use]
     pub fn fingerprint_of(name: &str, device: &Device) -> u64 {
-        let mut words = vec![name.to_owned()];
-        words.extend(device.addresses.iter().map(IpAddr::to_string));
-        words.extend(device.networks.iter().cloned());
+        let mut parts = vec![name.to_owned()];
+        parts.extend(device.addresses.iter().map(IpAddr::to_string));
+        parts.extend(device.networks.iter().cloned());
 
         let mut hasher = SipHasher13::new();
-        hasher.write(words.join(" ").as_bytes());
+        hasher.write(parts.join(" ").as_bytes());
         hasher.finish()
     }
 }

@@ -1,6 +1,6 @@
 //! Converts between a definition and its table in the cluster's file.
 //!
-//! Tables use the words of the commands' options, and leave default values out.
+//! Tables use the names of the commands' options, and leave default values out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

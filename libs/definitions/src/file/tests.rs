@@ -79,8 +79,8 @@ fn every_faulty_definition_is_named() {
     let text = "[site.shop.example.com]\nto = 'a'\n[site.'A.com']\nto = 'a'\n\
                 [site.'a.com']\nto = 'a'\n[allow.'*.b.com']\n[sites]";
     let faults: Vec<String> = parse(text).unwrap_err().iter().map(ToString::to_string).collect();
-    for words in ["in quotes", "this name twice", "allow.\"*.b.com\".hosts", "sites: the tables"] {
-        assert!(faults.iter().any(|fault| fault.contains(words)), "{words}: {faults:#?}");
+    for expected in ["in quotes", "this name twice", "allow.\"*.b.com\".hosts", "sites: the tables"] {
+        assert!(faults.iter().any(|fault| fault.contains(expected)), "{expected}: {faults:#?}");
     }
     assert_eq!(parse("\n\nto = ").unwrap_err()[0].key, "line 3");
 }
@@ -266,8 +266,8 @@ fn input_beyond_the_limits_is_refused_before_its_tables_are_checked() {
 
     let deep = format!("a = {}{}", "[".repeat(40), "]".repeat(40));
     let large = format!("[site.a]\nto = '{}'", "a".repeat(4 << 20));
-    for (text, words) in [(many.repeat(10), "tables"), (deep, "nested"), (large, "can store at most 4194304")] {
-        assert!(only_mistake(read(&text)).contains(words), "{words}");
+    for (text, expected) in [(many.repeat(10), "tables"), (deep, "nested"), (large, "can store at most 4194304")] {
+        assert!(only_mistake(read(&text)).contains(expected), "{expected}");
     }
 }
 

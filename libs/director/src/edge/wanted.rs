@@ -43,7 +43,7 @@ impl Wanted {
         self.users.iter().any(|(of, _)| *of == purpose)
     }
 
-    /// Its users in words, as in "the public address of web and the egress address of mail".
+    /// A description of its users, as in "the public address of web and the egress address of mail".
     pub(crate) fn describe(&self) -> String {
         let users = self.users.iter().map(|(purpose, name)| format!("the {purpose} address of {name}"));
         users.collect::<Vec<_>>().join(" and ")

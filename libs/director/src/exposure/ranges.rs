@@ -1,4 +1,4 @@
-//! Divides addresses and traffic into ranges that some rules treat alike, and puts sets of those ranges into words.
+//! Divides addresses and traffic into ranges that some rules treat alike, and describes sets of those ranges.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -69,17 +69,17 @@ pub(crate) fn audience(ranges: &[AddressRange], is_open: &[bool]) -> (Openness, 
         }
     }
 
-    let (openness, mut words) = match allowed.first() {
+    let (openness, mut description) = match allowed.first() {
         None => return (Openness::Nobody, "nobody".to_owned()),
         Some(widest) if widest.is_default_route() => (Openness::Anybody, "anybody".to_owned()),
         Some(_) => (Openness::Restricted, prefix_names(&allowed)),
     };
     for (joint, prefixes) in [(" except ", refused), ("; also ", allowed_again)] {
         if !prefixes.is_empty() {
-            words = words + joint + &prefix_names(&prefixes);
+            description = description + joint + &prefix_names(&prefixes);
         }
     }
-    (openness, words)
+    (openness, description)
 }
 
 pub(crate) fn prefix_name(prefix: &Prefix) -> String {

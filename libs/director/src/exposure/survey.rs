@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::net::IpAddr;
 
 use overlay_dataplane::policy::Inspection;
-use overlay_dataplane::trace::policy_words;
+use overlay_dataplane::trace::describe_policy;
 use overlay_dataplane::{CompiledPolicy, DecidedBy, End, Grounds, LabelUse, Tuple};
 use overlay_routing::ownership::Owner;
 use overlay_wire::gossip::networks::NetworkMode;
@@ -144,10 +144,10 @@ impl Cluster<'_> {
     }
 
     /// Says what has decided about a flow.
-    pub(crate) fn words(&self, flow: Flow, verdict: &Verdict) -> Vec<String> {
+    pub(crate) fn describe(&self, flow: Flow, verdict: &Verdict) -> Vec<String> {
         let Some(by) = verdict.by else { return Vec::new() };
         let checks = verdict.checks.iter().filter(|check| check.requests.is_some()).map(|check| check.by.clone());
-        [policy_words(&self.tables, &flow.tuple(), by)].into_iter().chain(checks).collect()
+        [describe_policy(&self.tables, &flow.tuple(), by)].into_iter().chain(checks).collect()
     }
 }
 

@@ -29,19 +29,19 @@ struct Pair {
     wait_us: u64,
     sent_bytes: u64,
     /// Its reasons and events. Most pairs have none.
-    words: Option<Box<[BTreeMap<String, u64>; 2]>>,
+    named_counters: Option<Box<[BTreeMap<String, u64>; 2]>>,
 }
 
 impl Pair {
     fn new(figure: SiteFigure, counted: Instant) -> Self {
         let SiteFigure { service, statuses, waits, wait_us, sent_bytes, reasons, events, .. } = figure;
-        let words = (!reasons.is_empty() || !events.is_empty()).then(|| Box::new([reasons, events]));
-        Self { service: service.into(), counted, statuses, waits, wait_us, sent_bytes, words }
+        let named_counters = (!reasons.is_empty() || !events.is_empty()).then(|| Box::new([reasons, events]));
+        Self { service: service.into(), counted, statuses, waits, wait_us, sent_bytes, named_counters }
     }
 
     fn figure(&self, client: &str) -> SiteFigure {
         let Self { statuses, waits, wait_us, sent_bytes, .. } = *self;
-        let [reasons, events] = self.words.as_deref().cloned().unwrap_or_default();
+        let [reasons, events] = self.named_counters.as_deref().cloned().unwrap_or_default();
         let (site, service) = (client.to_owned(), self.service.to_string());
         SiteFigure { site, service, statuses, waits, wait_us, sent_bytes, reasons, events }
     }

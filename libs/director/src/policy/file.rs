@@ -109,7 +109,7 @@ fn canonical(rules: &str) -> String {
 
 /// Describes the first mistake of a text, and the wrong lines after it.
 fn mistakes(text: &str, first: &PolicyFileError) -> Vec<String> {
-    let mistake_in = |(line, words): (usize, &str)| match words.parse::<PolicyFile>() {
+    let mistake_in = |(line, line_text): (usize, &str)| match line_text.parse::<PolicyFile>() {
         Err(PolicyFileError::Line(PolicySetError::Rule { source, .. })) => Some(PolicySetError::Rule { line, source }),
         Err(PolicyFileError::Line(PolicySetError::Default { source, .. })) => {
             Some(PolicySetError::Default { line, source })

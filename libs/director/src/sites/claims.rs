@@ -66,8 +66,8 @@ pub fn has_claims(catalogue: &Catalogue) -> bool {
 /// The names that an instance claims.
 pub(super) fn names_of(member: &Member) -> impl Iterator<Item = &str> {
     let meta = &member.instance.meta;
-    let words = meta.get(SITE_META).into_iter().flat_map(|claim| claim.split_whitespace());
-    let lists = words.filter_map(|word| word.strip_prefix("host=")).chain(meta.get(HOSTS_META).map(String::as_str));
+    let claims = meta.get(SITE_META).into_iter().flat_map(|claim| claim.split_whitespace());
+    let lists = claims.filter_map(|word| word.strip_prefix("host=")).chain(meta.get(HOSTS_META).map(String::as_str));
     lists.flat_map(|names| names.split(',')).take(MAX_NAMES + 1)
 }
 

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use overlay_control::api::{DeviceGroup, PoolInstance, RefusedDevice};
 use overlay_dataplane::policy::{DecidedBy, Decision, Grounds, Inspection, LabelUse, SITE_PORTS};
-use overlay_dataplane::trace::policy_words;
+use overlay_dataplane::trace::describe_policy;
 use overlay_dataplane::{End, Tables, Tuple};
 use overlay_routing::ownership::Owner;
 use overlay_wire::packet::protocol;
@@ -163,7 +163,7 @@ impl Refusal {
     fn describe(&self, tables: &Tables) -> String {
         match self {
             Self::Family => "the device has no address of that family".to_owned(),
-            Self::Connection(tuple, by) => policy_words(tables, tuple, *by),
+            Self::Connection(tuple, by) => describe_policy(tables, tuple, *by),
             Self::Requests => "rules limit the device's requests, and the proxy's differ".to_owned(),
         }
     }

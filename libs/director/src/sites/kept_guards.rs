@@ -123,11 +123,12 @@ impl Guard {
 
     pub(super) fn describe(&self) -> String {
         let ClaimOptions { settings, is_private, visitors, .. } = &self.options;
-        let mut words: Vec<String> = settings.iter().map(|set| format!("the set {set}")).collect();
-        words.extend(is_private.then(|| "`private`".to_owned()));
-        words.extend(visitors.as_ref().map(|_| "`visitors`".to_owned()));
+        let mut descriptions: Vec<String> = settings.iter().map(|set| format!("the set {set}")).collect();
+        descriptions.extend(is_private.then(|| "`private`".to_owned()));
+        descriptions.extend(visitors.as_ref().map(|_| "`visitors`".to_owned()));
 
-        let guards = if words.is_empty() { "the delegation's guards".to_owned() } else { words.join(" and ") };
+        let guards =
+            if descriptions.is_empty() { "the delegation's guards".to_owned() } else { descriptions.join(" and ") };
         format!("{guards} of {}{} on {}", self.service, self.path, self.host)
     }
 }

@@ -131,7 +131,7 @@ impl Plan {
             found.extend(findings::proxies_without_lists(name, outline, claim, &serving));
             let targets = outline.services(here);
             for target in &targets {
-                let key = pool_key(target, &scope.words());
+                let key = pool_key(target, &scope.describe());
                 if let Some(url) = target.url() {
                     let trusted = outline
                         .sets_naming(target)
@@ -158,7 +158,7 @@ impl Plan {
                 at: plan.list.sites.len(),
                 outline: Arc::clone(outline),
                 targets,
-                scope: scope.words(),
+                scope: scope.describe(),
                 is_inner,
                 certificates: BTreeMap::new(),
             };

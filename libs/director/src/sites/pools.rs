@@ -38,7 +38,7 @@ pub(super) struct Scope<'a> {
 }
 
 impl Scope<'_> {
-    pub(super) fn words(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         format!("{}/{}", self.hosts.join(","), self.claim.unwrap_or_default())
     }
 

@@ -11,7 +11,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::api::{PoolInstance, ProxyRun};
 use overlay_control::{ApiError, Code};
-use overlay_dataplane::trace::policy_words;
+use overlay_dataplane::trace::describe_policy;
 use overlay_dataplane::{End, Tables};
 use overlay_routes::Invalid;
 use overlay_routes::backend_url::{self, BackendUrl, SERVER_ID};
@@ -38,7 +38,7 @@ use crate::definitions::{Proposal, Review};
 pub fn loopback_refusal(tables: &Tables, proxy: &[IpAddr], to: SocketAddr) -> Option<String> {
     let Some(tuple) = call(proxy, to) else { return Some("the proxy has no address".to_owned()) };
     let decision = tables.policy.decide(&tuple, End::Member, End::Outside);
-    (!decision.allows()).then(|| policy_words(tables, &tuple, decision.by))
+    (!decision.allows()).then(|| describe_policy(tables, &tuple, decision.by))
 }
 
 /// The things that the URLs of this host's proxy depend on.

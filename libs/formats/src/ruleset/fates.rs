@@ -207,15 +207,15 @@ impl Packet<'_> {
         let is_translated = self.tracking == Tracking::Translated;
         let state = if self.tracking == Tracking::Untracked { "untracked" } else { "new" };
         let local = if let Destination::Local(address) = self.destination { Some(address) } else { None };
-        let (mut words, mut is_sure) = (rule, true);
+        let (mut tokens, mut is_sure) = (rule, true);
         loop {
-            let (holds, rest) = match words {
+            let (holds, rest) = match tokens {
                 [] => return None,
                 [header @ ("tcp" | "udp" | "icmp" | "icmpv6"), ..] if *header != protocol.name => return None,
-                ["accept" | "return" | "jump" | "goto", ..] => return Some((is_sure, words)),
-                _ if is_drop(words) => return Some((is_sure, words)),
+                ["accept" | "return" | "jump" | "goto", ..] => return Some((is_sure, tokens)),
+                _ if is_drop(tokens) => return Some((is_sure, tokens)),
                 ["ct", "state", "vmap", "{", map @ ..] if !map.contains(&state) => return None,
-                ["vmap", ..] => return Some((false, words)),
+                ["vmap", ..] => return Some((false, tokens)),
                 ["counter" | "log" | "}", rest @ ..]
                 | ["prefix" | "level" | "group" | "flags" | "comment" | "packets" | "bytes", _, rest @ ..]
                 | ["xt", "match", "comment", rest @ ..] => (Some(true), rest),
@@ -262,23 +262,23 @@ impl Packet<'_> {
                 Some(false) => return None,
                 None => is_sure = false,
             }
-            words = rest;
+            tokens = rest;
         }
     }
 }
 
-/// Whether a condition matches, given what is known about each of the values at the start of `words`. Also returns the
+/// Whether a condition matches, given what is known about each of the values at the start of `tokens`. Also returns the
 /// remaining words.
-fn compare<'r, 'w>(words: &'r [&'w str], is_own: impl Fn(&str) -> Option<bool>) -> (Option<bool>, &'r [&'w str]) {
-    let (is_negated, words) = match words {
+fn compare<'r, 'w>(tokens: &'r [&'w str], is_own: impl Fn(&str) -> Option<bool>) -> (Option<bool>, &'r [&'w str]) {
+    let (is_negated, tokens) = match tokens {
         ["!=", rest @ ..] => (true, rest),
-        _ => (false, words),
+        _ => (false, tokens),
     };
-    let (values, rest) = match words {
+    let (values, rest) = match tokens {
         // Several conditions in one, several verdicts, or the result of `fib`.
-        [] | ["." | "vmap" | "oif" | "check" | "missing" | "exists", ..] => return (None, words),
+        [] | ["." | "vmap" | "oif" | "check" | "missing" | "exists", ..] => return (None, tokens),
         ["{", rest @ ..] => rest.split_at(rest.iter().position(|word| *word == "}").unwrap_or(rest.len())),
-        _ => words.split_at(1),
+        _ => tokens.split_at(1),
     };
     let values = values.iter().flat_map(|word| word.split(',')).filter(|value| !value.is_empty());
     // Named sets, and anything else that is not a plain value, tell us nothing.

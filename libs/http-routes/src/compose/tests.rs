@@ -11,15 +11,15 @@ use super::*;
 use crate::Rule;
 use crate::normalise::tests::head;
 
-/// `claims` has the words of each part, whose services are s0, s1 and so on.
+/// `claims` has the arguments of each part, whose services are s0, s1 and so on.
 fn recipe(base: &Value, sets: &Value, claims: &[&str]) -> Recipe {
     let parse =
         |(name, set): (&String, &Value)| (name.clone(), SettingSet::parse(name, &set.to_string()).map(Arc::new));
     let sets = sets.as_object().unwrap().iter().map(parse).collect();
 
     let mut parts = Vec::new();
-    for (number, words) in claims.iter().enumerate() {
-        let meta = [("overlay-site".to_owned(), format!("host=a.test {words}"))].into();
+    for (number, args) in claims.iter().enumerate() {
+        let meta = [("overlay-site".to_owned(), format!("host=a.test {args}"))].into();
         let SiteClaim { path, options, .. } = SiteClaim::parse(&meta).unwrap();
         parts.push(Part { path, to: format!("s{number}").try_into().unwrap(), speaks_http2: false, options });
     }
@@ -110,7 +110,7 @@ fn defined_site_keeps_its_backend_keys_from_the_pages_of_its_login() {
 
 #[test]
 fn unusable_claim_closes_only_its_path() {
-    for (words, closure) in [
+    for (args, closure) in [
         ("settings=logn", "MissingSet"),
         ("settings=later", "UnreadableSet"),
         ("setings=login", "BadClaim"),
@@ -118,7 +118,7 @@ fn unusable_claim_closes_only_its_path() {
         ("settings=login,other", "Conflict"),
         ("settings=login,pose", "Conflict"),
     ] {
-        let site = composed(json!({}), &["", &format!("path=/app {words}")]);
+        let site = composed(json!({}), &["", &format!("path=/app {args}")]);
         site.assert_outcomes(&[("/", "s0 /"), ("/app/x", closure), ("/APP", "bad_path")]);
     }
 }
@@ -158,8 +158,8 @@ fn limit_that_a_label_splits_keeps_one_group() {
 
 #[test]
 fn passthrough_takes_only_guards_of_connections() {
-    for (words, outcome) in [("settings=lan", "s0 / sources"), ("settings=other", "Invalid"), ("path=/a", "Invalid")] {
-        assert_eq!(composed(json!({ "passthrough": true }), &[words]).outcome("/"), outcome);
+    for (args, outcome) in [("settings=lan", "s0 / sources"), ("settings=other", "Invalid"), ("path=/a", "Invalid")] {
+        assert_eq!(composed(json!({ "passthrough": true }), &[args]).outcome("/"), outcome);
     }
 }
 
@@ -181,7 +181,7 @@ fn set_refuses_the_keys_that_could_loosen_a_site() {
 #[test]
 fn set_raises_the_version_of_tls_but_never_lowers_it() {
     let sets = json!({ "old": { "min_tls": 1.2 }, "new": { "min_tls": "1.3" } });
-    let version = |words| compose(&recipe(&json!({}), &sets, &[words])).site.settings.min_tls;
+    let version = |args| compose(&recipe(&json!({}), &sets, &[args])).site.settings.min_tls;
     assert_eq!([version("settings=old"), version("settings=old,new")], [None, Some(site::TlsVersion::Tls13)]);
 }
 
@@ -306,7 +306,7 @@ proptest! {
         claims in prop::collection::btree_map("(/[abA]){0,2}/", "(strip=true )?(settings=x )?(settings=y)?", 1..4),
         requests in prop::collection::vec(("GET|POST", "(/[abA]){1,4}/?(\\?q=1)?"), 40),
     ) {
-        let claims: Vec<String> = claims.iter().map(|(path, words)| format!("path={path} {words}")).collect();
+        let claims: Vec<String> = claims.iter().map(|(path, args)| format!("path={path} {args}")).collect();
         let recipe = recipe(&base, &json!({ "x": x, "y": y }), &Vec::from_iter(claims.iter().map(String::as_str)));
         let Composed { site, text, .. } = compose(&recipe);
         let layers = [("", base), ("x", x), ("y", y)].map(|(name, mut layer)| {

@@ -209,8 +209,8 @@ fn check_transfer_coding(headers: &HeaderMap) -> Result<(), Reason> {
 
 /// Looks at each word, because tolerant servers also find `h2c` in `h2c-14` or `x h2c`.
 fn carries_http(protocol: &str) -> bool {
-    let words = protocol.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '-');
-    let mut names = words.filter_map(|word| word.split('-').next());
+    let tokens = protocol.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '-');
+    let mut names = tokens.filter_map(|word| word.split('-').next());
     names.any(|name| HTTP_PROTOCOLS.iter().any(|known| name.eq_ignore_ascii_case(known)))
 }
 

@@ -46,7 +46,7 @@ impl Remedy {
 /// A chain that drops packets between containers and the overlay.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Obstacle {
-    /// The chain, in words.
+    /// A description of the chain.
     pub chain: String,
     /// The change that opens it.
     pub remedy: Remedy,
@@ -192,7 +192,7 @@ fn remedy(found: &Foreign<'_>, interface: &str, directions: &[(Option<&str>, Opt
 /// Commands for a zone that admits the packets of an interface, and a policy for traffic into that zone. firewalld
 /// refuses to create either twice, so those that exist are left out.
 fn firewalld(table: &Table<'_>, interface: &str) -> Vec<(String, String)> {
-    let permanent = |words: String| format!("firewall-cmd --permanent {words}");
+    let permanent = |args: String| format!("firewall-cmd --permanent {args}");
     let pair = |apply, undo| (permanent(apply), permanent(undo));
     let reload = || "firewall-cmd --reload".to_owned();
     let (zone, policy) = (format!("--zone={COMMENT}"), format!("--policy={COMMENT}-in"));

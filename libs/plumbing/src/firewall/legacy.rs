@@ -59,8 +59,8 @@ fn rewrite(family: &str, saved: &str) -> String {
     for line in saved.lines() {
         // Comments and log prefixes are quoted if they contain spaces.
         let parts = line.split('"').enumerate();
-        let words = parts.flat_map(|(at, part)| if at % 2 == 0 { part } else { "text" }.split_whitespace());
-        match &words.collect::<Vec<_>>()[..] {
+        let args = parts.flat_map(|(at, part)| if at % 2 == 0 { part } else { "text" }.split_whitespace());
+        match &args.collect::<Vec<_>>()[..] {
             ["-A", chain, rule @ ..] => {
                 let rule = rewrite_rule(family, rule, |target| chains.contains_key(target));
                 chains.entry(chain).or_default().push(rule);
@@ -78,15 +78,15 @@ fn rewrite(family: &str, saved: &str) -> String {
     format!("table {family} {TABLE} {{\n{}}}\n", chains.concat())
 }
 
-fn rewrite_rule(family: &str, mut words: &[&str], is_chain: impl Fn(&str) -> bool) -> String {
+fn rewrite_rule(family: &str, mut args: &[&str], is_chain: impl Fn(&str) -> bool) -> String {
     let mut rule = Vec::new();
     let mut protocol = "th";
     loop {
-        let not = if words.first() == Some(&"!") { "!= " } else { "" };
-        let Some([option, rest @ ..]) = words.get(usize::from(!not.is_empty())..) else { break };
+        let not = if args.first() == Some(&"!") { "!= " } else { "" };
+        let Some([option, rest @ ..]) = args.get(usize::from(!not.is_empty())..) else { break };
         let count = rest.iter().take_while(|word| !word.starts_with(['-', '!'])).count();
         let value = rest.first().filter(|_| count > 0).copied().unwrap_or_default();
-        words = &rest[count..];
+        args = &rest[count..];
         let condition = match *option {
             "-m" | "--comment" => continue,
             "-j" | "-g" => {

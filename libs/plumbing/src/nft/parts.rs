@@ -60,8 +60,8 @@ pub(crate) fn difference(old: &str, new: &str) -> Option<String> {
     Some(text)
 }
 
-fn command(text: &mut String, words: std::fmt::Arguments<'_>) {
-    text.push_str(&words.to_string());
+fn command(text: &mut String, args: std::fmt::Arguments<'_>) {
+    text.push_str(&args.to_string());
     text.push('\n');
 }
 
@@ -72,8 +72,8 @@ impl<'a> Table<'a> {
         let (mut sets, mut chains) = (BTreeMap::new(), Vec::new());
         loop {
             let line = lines.next()?;
-            let mut words = line.split(' ');
-            match (words.next()?, words.next()) {
+            let mut args = line.split(' ');
+            match (args.next()?, args.next()) {
                 ("}", None) => {
                     return lines.next().is_none().then(|| Self { name, sets, chains: chains.into_iter().collect() });
                 }

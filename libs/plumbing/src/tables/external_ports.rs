@@ -134,7 +134,7 @@ pub fn script(config: &PlumbingConfig, ports: &ExternalPorts, outward: &BTreeSet
 }
 
 /// The `nft` names of a family and its address type, and the suffix of our sets for it.
-fn words(family: Family) -> (&'static str, &'static str, u8) {
+fn family_names(family: Family) -> (&'static str, &'static str, u8) {
     match family {
         Family::V4 => ("ip", "ipv4_addr", 4),
         Family::V6 => ("ip6", "ipv6_addr", 6),
@@ -151,7 +151,7 @@ fn node_port_map(text: &mut String, family: Family, ports: &ExternalPorts) {
         }
     }
 
-    let (_, address, n) = words(family);
+    let (_, address, n) = family_names(family);
     let kind = format!("inet_proto . inet_service : {address} . inet_service");
     line(text, 1, format_args!("map node_ports{n} {{ type {kind};{} }}", list_of(&elements)));
 }
@@ -168,7 +168,7 @@ fn address_map(text: &mut String, family: Family, protocol: ServiceProtocol, por
         }
     }
 
-    let (_, address, n) = words(family);
+    let (_, address, n) = family_names(family);
     let name = protocol.name();
     let kind = format!("{address} . inet_service");
     line(text, 1, format_args!("map addresses_{name}{n} {{ type {kind} : {kind};{} }}", list_of(&elements)));
@@ -186,7 +186,7 @@ fn source_sets(text: &mut String, family: Family, protocol: ServiceProtocol, por
             restricted.push(key);
         }
     }
-    let (_, address, n) = words(family);
+    let (_, address, n) = family_names(family);
     let (name, kind) = (protocol.name(), format!("{address} . inet_service"));
     line(text, 1, format_args!("set restricted_{name}{n} {{ type {kind};{} }}", list_of(&restricted)));
     line(
@@ -211,7 +211,7 @@ fn destinations(config: &PlumbingConfig) -> Vec<String> {
         "  ip6 daddr ::1 return".to_owned(),
     ];
     for family in Family::ALL {
-        let (ip, _, n) = words(family);
+        let (ip, _, n) = family_names(family);
         for name in ServiceProtocol::ALL.map(ServiceProtocol::name) {
             let key = format!("{ip} daddr . {name} dport");
             let drop = "counter drop comment \"outside loadBalancerSourceRanges\"";
@@ -251,7 +251,7 @@ fn sources(config: &PlumbingConfig, ports: &ExternalPorts) -> Vec<String> {
         let (Some(host), Some(gateway)) = (source_for(config, family), gateway_address(config, family)) else {
             continue;
         };
-        let (ip, _, n) = words(family);
+        let (ip, _, n) = family_names(family);
         let translated = format!("ct status & dnat == dnat {ip} saddr != {host}");
         // A packet of this host has no incoming interface, and so no group to compare.
         let outside =

@@ -97,9 +97,9 @@ pub(super) mod tests {
             zone.add_block(&"back".into(), block.parse().unwrap());
         }
         for line in lines {
-            let words: Vec<&str> = line.split(' ').collect();
-            let names = words[2..].iter().map(|name| ((*name).to_owned(), vec![words[1].parse().unwrap()]));
-            zone.add_names_of_host(words[0], names.collect());
+            let fields: Vec<&str> = line.split(' ').collect();
+            let names = fields[2..].iter().map(|name| ((*name).to_owned(), vec![fields[1].parse().unwrap()]));
+            zone.add_names_of_host(fields[0], names.collect());
         }
         zone
     }

@@ -20,9 +20,9 @@ pub(super) fn read(variables: &Variables) -> Result<Key, Fault> {
 fn parse_file(file: &Value) -> Result<Key, Fault> {
     let is_separator = |character: char| character.is_whitespace() || "\"{};".contains(character);
     let lines = file.text().lines().map(str::trim).filter(|line| !line.starts_with('#') && !line.starts_with("//"));
-    let words: Vec<&str> = lines.flat_map(|line| line.split(is_separator)).filter(|word| !word.is_empty()).collect();
+    let tokens: Vec<&str> = lines.flat_map(|line| line.split(is_separator)).filter(|word| !word.is_empty()).collect();
 
-    match words[..] {
+    match tokens[..] {
         ["key", name, "algorithm", algorithm, "secret", secret]
         | ["key", name, "secret", secret, "algorithm", algorithm] => {
             build(&file.part(name), &file.part(secret), Some(&file.part(algorithm)))

@@ -265,7 +265,7 @@ impl Host {
         self.files.path().join(name)
     }
 
-    /// Asserts that it reports a problem with these words in its subject and its cause.
+    /// Asserts that it reports a problem with these phrases in its subject and its cause.
     #[track_caller]
     pub(super) fn assert_problem(&self, what: &str, why: &str) {
         let is_reported = self.problems.iter().any(|problem| problem.what.contains(what) && problem.why.contains(why));
@@ -273,8 +273,8 @@ impl Host {
     }
 
     #[track_caller]
-    pub(super) fn assert_advice(&self, words: &str) {
-        assert!(self.problems.iter().any(|problem| problem.next.contains(words)), "{:#?}", self.problems);
+    pub(super) fn assert_advice(&self, phrases: &str) {
+        assert!(self.problems.iter().any(|problem| problem.next.contains(phrases)), "{:#?}", self.problems);
     }
 
     fn as_peer(&self) -> ProxyPeer {

@@ -121,7 +121,7 @@ async fn refused_token_names_the_failed_check_to_the_client_and_in_the_log() {
             key.authorization(claims)
         };
 
-        for (authorization, words) in [
+        for (authorization, text) in [
             (with_claim("aud", json!("bank")), "(aud)"),
             (with_claim("iss", json!("other")), "(iss)"),
             (with_claim("exp", json!(1000)), "has expired"),
@@ -133,7 +133,7 @@ async fn refused_token_names_the_failed_check_to_the_client_and_in_the_log() {
         ] {
             let response = proxy.request("GET web", &[&authorization]).await;
             let cause = proxy.last_logged().await.cause.unwrap();
-            assert!(cause.contains(words), "{cause}");
+            assert!(cause.contains(text), "{cause}");
 
             let challenge = format!(r#"Bearer realm="web", error="invalid_token", error_description="{cause}""#);
             assert_eq!(response.header("www-authenticate"), challenge);

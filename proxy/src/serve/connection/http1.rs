@@ -79,12 +79,12 @@ pub(super) async fn serve(shared: &'static Shared, stream: Stream, caller: Arc<C
         return stream.reset();
     }
 
-    let last_words = match (result, withheld_status) {
+    let final_response = match (result, withheld_status) {
         (Some(Err(error)), Some(status)) => refuse_unparsable(shared, &caller, status, &error),
         _ if control.is_receiving() || peeked.is_some() || !parts.read_buf.is_empty() => Vec::new(),
         _ => return,
     };
-    let closing = Box::pin(timeout(LINGER_TIMEOUT, linger(stream, last_words)));
+    let closing = Box::pin(timeout(LINGER_TIMEOUT, linger(stream, final_response)));
     caller.permit.evicted.unless_raised(closing).await;
 }
 
@@ -160,8 +160,8 @@ fn refuse_unparsable(shared: &'static Shared, caller: &Caller, status: StatusCod
 }
 
 /// Closes the sending side, and reads on. Unread bytes would cause a reset, which can destroy the response.
-async fn linger(mut stream: Stream, last_words: Vec<u8>) -> io::Result<()> {
-    stream.write_all(&last_words).await?;
+async fn linger(mut stream: Stream, final_response: Vec<u8>) -> io::Result<()> {
+    stream.write_all(&final_response).await?;
     let _ = stream.shutdown().await;
 
     let mut discarded = vec![0; 16 * 1024];

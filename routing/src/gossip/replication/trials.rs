@@ -67,7 +67,7 @@ impl TrialClock {
         self.announced.insert(id, now + left);
     }
 
-    /// Forgets those words, once no versions are arriving.
+    /// Forgets those reports, once no versions are arriving.
     pub(super) fn forget_announcements(&mut self) {
         self.announced.clear();
     }

@@ -46,9 +46,9 @@ fn prepared(count: usize, seed: u64) -> Sim {
 }
 
 fn plan(sim: &Sim, at: usize, keep: &[&str], without: &[&str]) -> Result<RecoveryPlan, RecoveryError> {
-    let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
+    let names = |names: &[&str]| names.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
     let members = sim.nodes[at].gossip.members_since(THEFT).expect("the history began before");
-    RecoveryPlan::new(sim.id(at), members, &words(keep), &words(without))
+    RecoveryPlan::new(sim.id(at), members, &names(keep), &names(without))
 }
 
 /// Does what the daemon does for `ca recover`.

@@ -191,7 +191,7 @@ pub(super) struct Container {
 
 impl Container {
     /// Its command with the arguments.
-    pub(super) fn words(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn command_line(&self) -> impl Iterator<Item = &str> {
         self.command.iter().chain(&self.args).map(String::as_str)
     }
 }

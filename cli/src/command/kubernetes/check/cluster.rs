@@ -128,7 +128,7 @@ fn kube_proxy(facts: &Facts) -> Finding {
 fn kube_proxy_mode<'a>(set: &'a Workload, facts: &'a Facts) -> Option<&'a str> {
     let files = known(&facts.kube_proxy).iter().flat_map(|map| map.data.values());
     let configured = files.flat_map(|file| file.lines()).filter_map(|line| line.strip_prefix("mode:"));
-    let words = set.spec.template.spec.containers.iter().flat_map(|container| container.words());
+    let words = set.spec.template.spec.containers.iter().flat_map(|container| container.command_line());
     let given = words.filter_map(|word| Some(word.split_once("--proxy-mode=")?.1));
     let values = configured.chain(given).filter_map(|rest| rest.split_whitespace().next());
     values.map(|value| value.trim_matches(['"', '\''])).find(|mode| !mode.is_empty())

@@ -106,9 +106,9 @@ fn fetch_batch(kubectl: &Kubectl, batch: &[Reference]) -> Vec<Data> {
     // kubectl goes on after a failure only within a list.
     let stubs = json!({ "apiVersion": "v1", "kind": "List", "items": Vec::from_iter(batch.iter().map(stub)) });
 
-    let words = ["get", "--filename=-", "--ignore-not-found", "--output=json"];
+    let args = ["get", "--filename=-", "--ignore-not-found", "--output=json"];
     let (printed, mut failure) = kubectl
-        .output_within(&words, &Arc::from(stubs.to_string().into_bytes()), BATCH_TIMEOUT)
+        .output_within(&args, &Arc::from(stubs.to_string().into_bytes()), BATCH_TIMEOUT)
         .unwrap_or_else(|error| (Vec::new(), Some(error.why)));
 
     let found: Value = serde_json::from_slice(&printed).unwrap_or_default();

@@ -56,7 +56,7 @@ pub(super) fn report_lines(report: &Report) -> Vec<String> {
 
     let count = |verdict: Fidelity| {
         let count = report.ingresses.iter().filter(|ingress| ingress.verdict == verdict).count();
-        format!("{count} {}", words(verdict))
+        format!("{count} {}", verdict_text(verdict))
     };
     let mut counts = Vec::from([Fidelity::Same, Fidelity::Different, Fidelity::Refused].map(count));
     if report.ingresses.iter().any(|ingress| ingress.verdict == Fidelity::NotCompared) {
@@ -75,8 +75,9 @@ fn verdict_lines(ingresses: &[&Assessment]) -> Vec<String> {
 
     let mut lines = Vec::new();
     for ((verdict, details), names) in groups {
-        lines
-            .extend(names.chunks(NAMES_PER_LINE).map(|names| format!("  {:<9}  {}", words(verdict), names.join(", "))));
+        lines.extend(
+            names.chunks(NAMES_PER_LINE).map(|names| format!("  {:<9}  {}", verdict_text(verdict), names.join(", "))),
+        );
         lines.extend(details.iter().map(|detail| format!("             - {detail}")));
         lines.push(String::new());
     }
@@ -96,7 +97,7 @@ fn details(ingress: &Assessment) -> Vec<String> {
     details
 }
 
-fn words(verdict: Fidelity) -> &'static str {
+fn verdict_text(verdict: Fidelity) -> &'static str {
     match verdict {
         Fidelity::Same => "the same",
         Fidelity::NotCompared => "not compared",

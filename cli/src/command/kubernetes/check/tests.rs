@@ -75,9 +75,9 @@ fn after(change: impl FnOnce(&mut Answers)) -> Vec<String> {
 }
 
 #[track_caller]
-fn finds(start: &str, words: &str, change: impl FnOnce(&mut Answers)) {
+fn finds(start: &str, expected: &str, change: impl FnOnce(&mut Answers)) {
     let found = after(change);
-    assert!(matches!(&found[..], [only] if only.starts_with(start) && only.contains(words)), "{found:#?}");
+    assert!(matches!(&found[..], [only] if only.starts_with(start) && only.contains(expected)), "{found:#?}");
 }
 
 #[test]

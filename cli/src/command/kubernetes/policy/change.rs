@@ -37,26 +37,26 @@ pub(super) struct Change {
     pub(super) warnings: Vec<String>,
 }
 
-pub(super) fn read(kubectl: &Kubectl, words: &PolicyTry) -> Result<Change, ApiError> {
-    let source = if words.file == Path::new("-") { "standard input".into() } else { words.file.display().to_string() };
-    let bytes = read_file(&words.file, &source)?;
-    let namespace = words.namespace.as_ref().map(|name| format!("--namespace={name}"));
+pub(super) fn read(kubectl: &Kubectl, args: &PolicyTry) -> Result<Change, ApiError> {
+    let source = if args.file == Path::new("-") { "standard input".into() } else { args.file.display().to_string() };
+    let bytes = read_file(&args.file, &source)?;
+    let namespace = args.namespace.as_ref().map(|name| format!("--namespace={name}"));
     let ask = |verb: &[&str]| {
-        let words: Vec<_> =
+        let args: Vec<_> =
             verb.iter().copied().chain(["--filename=-", "--output=json"]).chain(namespace.as_deref()).collect();
-        let printed = kubectl.attempt(&words, &bytes, TIMEOUT)?.map_err(|said| refusal(&source, &said))?;
+        let printed = kubectl.attempt(&args, &bytes, TIMEOUT)?.map_err(|said| refusal(&source, &said))?;
         objects(&printed, &source)
     };
     // First without sending the objects, so that other kinds never reach the server and its webhooks.
     check_kinds(&ask(&["create", "--dry-run=client", "--validate=false"])?, &source)?;
     let mut change = Change::default();
-    for object in ask(if words.delete { &["get"] } else { &["apply", "--dry-run=server"] })? {
+    for object in ask(if args.delete { &["get"] } else { &["apply", "--dry-run=server"] })? {
         let reduced = PolicyObject::deserialize(&object).map_err(|error| not_understood(&error))?.reduce();
         let (kind, key) = (reduced.policy.kind(), reduced.key);
-        if !words.delete {
+        if !args.delete {
             change.warnings.extend(reduced.flaws.iter().map(|flaw| format!("{kind} {key}: {flaw}")));
         }
-        if change.request.policies.insert(key.clone(), (!words.delete).then_some(reduced.policy)).is_some() {
+        if change.request.policies.insert(key.clone(), (!args.delete).then_some(reduced.policy)).is_some() {
             change.warnings.push(format!("{kind} {key} is there more than once; the last one counts"));
         }
     }
@@ -140,7 +140,7 @@ fn check_kinds(objects: &[Value], source: &str) -> Result<(), ApiError> {
 
 /// Explains kubectl's error about the file.
 fn refusal(source: &str, said: &str) -> ApiError {
-    let has = |words: &[&str]| words.iter().any(|word| said.contains(word));
+    let has = |args: &[&str]| args.iter().any(|word| said.contains(word));
     let (code, next) = if has(&["no objects passed"]) {
         return empty(source);
     } else if has(&["no matches for kind \"ClusterNetworkPolicy\""]) {

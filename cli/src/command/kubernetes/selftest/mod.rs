@@ -87,8 +87,8 @@ impl Selftest {
     }
 
     /// Runs `overlayctl` in a node's overlayd pod. The exit code of `trace` is its verdict, so only the output counts.
-    fn ask<T: DeserializeOwned>(&self, node: &str, words: &[&str]) -> Result<T, String> {
-        let command = self.daemons.command(node, &[&["--json"], words].concat())?;
+    fn ask<T: DeserializeOwned>(&self, node: &str, args: &[&str]) -> Result<T, String> {
+        let command = self.daemons.command(node, &[&["--json"], args].concat())?;
         let (printed, failure) =
             self.kubectl.output_within(&command, &Arc::from([]), ASK_WITHIN).map_err(|error| error.why)?;
         serde_json::from_slice(&printed).map_err(|error| failure.unwrap_or_else(|| error.to_string()))
@@ -143,8 +143,8 @@ impl Selftest {
     fn cause(&self, node: &str, packet: Option<Packet>) -> Option<(String, Option<String>)> {
         let trace = packet.and_then(|(to, protocol, size)| {
             let from = self.addresses.get(node)?.iter().find(|own| own.is_ipv4() == to.is_ipv4())?;
-            let words = format!("trace {from} {to} --protocol {protocol} --dport {OPEN_PORT} --size {size}");
-            self.ask::<Trace>(node, &words.split(' ').collect::<Vec<_>>()).ok()
+            let args = format!("trace {from} {to} --protocol {protocol} --dport {OPEN_PORT} --size {size}");
+            self.ask::<Trace>(node, &args.split(' ').collect::<Vec<_>>()).ok()
         });
         if let Some(step) = trace.iter().flat_map(|trace| &trace.steps).find(|step| step.outcome != TraceOutcome::Pass)
         {
@@ -168,10 +168,10 @@ impl Selftest {
             pods: self.addresses.values().flatten().copied().collect(),
         };
         let nodes: Vec<Value> = self.addresses.keys().map(|node| json!({ "metadata": { "name": node } })).collect();
-        let (words, input) =
+        let (args, input) =
             (["--json", "kubernetes", "selftest-here"], Arc::from(json!(targets).to_string().into_bytes()));
         let answers =
-            nodes::ask_each::<Results>(&self.kubectl, &json!({ "items": nodes }), &Pods::of(pods), &words, &input);
+            nodes::ask_each::<Results>(&self.kubectl, &json!({ "items": nodes }), &Pods::of(pods), &args, &input);
         nodes::ensure_permitted(&answers)?;
         let mut all = Vec::new();
         for (node, answer) in answers {

@@ -14,8 +14,8 @@ fn member() -> Survey {
     Survey { member: Some(member), ..Survey::default() }
 }
 
-fn asking(words: Setup) -> Request {
-    Request { words, ..Request::default() }
+fn asking(args: Setup) -> Request {
+    Request { args, ..Request::default() }
 }
 
 fn with_domain() -> Request {
@@ -58,21 +58,21 @@ fn flags_must_agree_with_the_membership() {
     };
     assert_eq!(kinds(&asking(same()), &member()), "");
 
-    for (flag, words) in [
+    for (flag, args) in [
         ("--cluster", Setup { cluster: Some("test".into()), ..same() }),
         ("--name", Setup { member: NewMember { name: Some("h2".into()), force: false }, ..same() }),
         ("--pool", Setup { pool: prefixes("10.52.0.0/16"), ..same() }),
     ] {
-        assert!(make(&asking(words), &member()).unwrap_err().what.starts_with(flag));
+        assert!(make(&asking(args), &member()).unwrap_err().what.starts_with(flag));
     }
 }
 
 #[test]
 fn pool_in_use_needs_force() {
     let survey = Survey { used_ranges: prefixes("10.42.7.0/24"), ..Survey::default() };
-    let words = || Setup { pool: prefixes("10.42.0.0/16"), ..Setup::default() };
-    assert!(make(&asking(words()), &survey).unwrap_err().why.contains("10.42.7.0/24"));
-    assert_eq!(kinds(&asking(Setup { member: NewMember { name: None, force: true }, ..words() }), &survey), "found");
+    let args = || Setup { pool: prefixes("10.42.0.0/16"), ..Setup::default() };
+    assert!(make(&asking(args()), &survey).unwrap_err().why.contains("10.42.7.0/24"));
+    assert_eq!(kinds(&asking(Setup { member: NewMember { name: None, force: true }, ..args() }), &survey), "found");
 }
 
 #[test]

@@ -9,7 +9,7 @@ use overlay_wire::policy::{DefaultPolicy, MAX_PORT_RANGES, PortRange, Protocol, 
 
 use super::Scope;
 use super::wildcards;
-use crate::history::traffic_words;
+use crate::history::describe_traffic;
 
 pub(super) const UNANSWERED: &str = "nobody answered. One-way traffic such as syslog needs a rule of your own.";
 /// The most flows that the file lists for one reason to leave them out.
@@ -226,7 +226,7 @@ impl Lines {
             }
             for ((from, protocol, port), to) in flows.iter().take(MAX_LEFT_OUT) {
                 let traffic = if let Protocol::Number(number) = protocol {
-                    traffic_words(*number, *port)
+                    describe_traffic(*number, *port)
                 } else {
                     "any".to_owned()
                 };
@@ -267,8 +267,8 @@ fn protocol_of(flow: &RecordedFlow) -> Protocol {
     if flow.protocol == ANY_PROTOCOL { Protocol::Any } else { Protocol::Number(flow.protocol) }
 }
 
-pub(super) fn comment(text: &mut String, words: &str) {
-    let harmless = words.chars().map(|c| if c == ' ' || c.is_ascii_graphic() && c != '#' { c } else { '?' });
+pub(super) fn comment(text: &mut String, content: &str) {
+    let harmless = content.chars().map(|c| if c == ' ' || c.is_ascii_graphic() && c != '#' { c } else { '?' });
     let _ = writeln!(text, "# {}", String::from_iter(harmless.take(400)));
 }
 

@@ -90,7 +90,7 @@ impl Host {
 
     fn why_not(&self) -> String {
         let tuple = to(WEB[0], SERVER, 443);
-        crate::trace::policy_words(&self.tables, &tuple, self.tables.decide_new(&tuple).by)
+        crate::trace::describe_policy(&self.tables, &tuple, self.tables.decide_new(&tuple).by)
     }
 }
 

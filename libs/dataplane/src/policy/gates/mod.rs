@@ -5,6 +5,7 @@
 //! policies there are.
 
 mod class;
+mod describe;
 mod holder;
 mod judge;
 mod kernel;
@@ -14,7 +15,6 @@ mod requests;
 mod rule_list;
 #[cfg(test)]
 pub(crate) mod tests;
-mod words;
 
 use std::collections::HashMap;
 use std::net::IpAddr;

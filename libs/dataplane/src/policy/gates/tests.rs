@@ -184,10 +184,10 @@ fn policy_on_audit_never_holds_a_packet_back() {
 fn explanation_names_the_policy_and_the_rule() {
     let ssh = PolicyRule { name: "no-ssh".to_owned(), ..rule(RuleAction::Deny, Party::Anyone, 22) };
     let world = node_with("", vec![web_to_db(), into_db(Tier::Admin(7), vec![ssh])]);
-    let words = |port| explain(&world.tables, &tuple(WEB_THERE, DB, port), |_| false).pop().unwrap().detail;
-    assert!(words(5432).starts_with("ingress to shop/db: NetworkPolicy shop/p0, ingress rule 1 allows it; "));
-    assert_eq!(words(80), "ingress to shop/db: NetworkPolicy shop/p0 isolates the pod, and no ingress rule allows it");
-    assert!(words(22).ends_with("shop/p1 (Admin, priority 7), ingress rule 1 \"no-ssh\" denies it"), "{}", words(22));
+    let text = |port| explain(&world.tables, &tuple(WEB_THERE, DB, port), |_| false).pop().unwrap().detail;
+    assert!(text(5432).starts_with("ingress to shop/db: NetworkPolicy shop/p0, ingress rule 1 allows it; "));
+    assert_eq!(text(80), "ingress to shop/db: NetworkPolicy shop/p0 isolates the pod, and no ingress rule allows it");
+    assert!(text(22).ends_with("shop/p1 (Admin, priority 7), ingress rule 1 \"no-ssh\" denies it"), "{}", text(22));
 }
 
 /// A NetworkPolicy that allows a party only some requests at port 80 of `db`.
@@ -204,18 +204,18 @@ fn on_port_80(tier: Tier, action: RuleAction, party: Party) -> Policy {
     into_db(tier, vec![rule(action, party, 80)])
 }
 
-/// The inspection of a connection to port 80 of `db`, and its checks in words.
+/// The inspection of a connection to port 80 of `db`, and its checks as text.
 fn checks(policies: Vec<Policy>, src: &str) -> (Inspection, Vec<String>) {
     let (tables, tuple) = (node_with("", policies).tables, tuple(src, DB, 80));
-    let words = tables.request_checks(&tuple).into_iter().map(|it| {
+    let text = tables.request_checks(&tuple).into_iter().map(|it| {
         let requests = it.requests.map_or_else(|| "the rest".to_owned(), |it| it.to_string());
         format!("{} {requests}{}", it.action, if it.is_audited { " on audit" } else { "" })
     });
-    (tables.inspection(&tuple), words.collect())
+    (tables.inspection(&tuple), text.collect())
 }
 
-fn expected(inspection: Inspection, words: &[&str]) -> (Inspection, Vec<String>) {
-    (inspection, words.iter().map(|it| (*it).to_owned()).collect())
+fn expected(inspection: Inspection, text: &[&str]) -> (Inspection, Vec<String>) {
+    (inspection, text.iter().map(|it| (*it).to_owned()).collect())
 }
 
 #[test]
@@ -259,8 +259,8 @@ fn limit_on_audit_refuses_nothing_even_beside_an_enforced_one() {
     let http = web_reads().http.map(|limit| RequestLimit { audit: true, ..limit });
     for audited in [Policy { audit: true, ..web_reads() }, Policy { http, ..web_reads() }] {
         let both = || vec![audited.clone(), limited(Party::Anyone, &["HEAD"])];
-        let words = ["allow GET /items on audit", "allow HEAD on audit", "deny the rest"];
-        assert_eq!(checks(both(), WEB), expected(Inspection::Audited, &words));
+        let text = ["allow GET /items on audit", "allow HEAD on audit", "deny the rest"];
+        assert_eq!(checks(both(), WEB), expected(Inspection::Audited, &text));
         assert_eq!(checks(both(), JOB_THERE).0, Inspection::Enforced);
     }
 }

@@ -201,7 +201,7 @@ impl Survey<'_> {
                 verdict.is_open && verdict.checks.is_empty() && matches!(verdict.by, Some(DecidedBy::Default(_)));
             if is_exception && !is_usual && !deciders.contains(&verdict.by) {
                 deciders.push(verdict.by);
-                entry_point.decided_by.extend(cluster.words(hosted.flow(cluster, client.sample, target), &verdict));
+                entry_point.decided_by.extend(cluster.describe(hosted.flow(cluster, client.sample, target), &verdict));
             }
         }
         (entry_point.openness, entry_point.who) = ranges::audience(clients, &is_open);
@@ -237,7 +237,7 @@ impl Survey<'_> {
             let mut entry_point = hosted.entry_point(cluster);
             entry_point.limits_requests = !verdict.checks.is_empty();
             if !matches!(verdict.by, Some(DecidedBy::Default(_))) {
-                entry_point.decided_by.extend(cluster.words(flow, &verdict));
+                entry_point.decided_by.extend(cluster.describe(flow, &verdict));
             }
             entry_points.push(entry_point);
         }

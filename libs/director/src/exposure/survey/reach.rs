@@ -175,15 +175,15 @@ impl Survey<'_> {
                 let is_listed_apart = verdict.has_grounds(&[Grounds::Proxy])
                     || to.role == Role::Host && verdict.has_grounds(&[Grounds::Published]);
                 if is_wanted && !is_listed_apart {
-                    groups.entry(access).or_insert_with(|| (cluster.words(flow, &verdict), Vec::new())).1.push(at);
+                    groups.entry(access).or_insert_with(|| (cluster.describe(flow, &verdict), Vec::new())).1.push(at);
                 }
             }
         }
 
         let mut entry_points = Vec::new();
-        for (access, (words, members)) in groups {
+        for (access, (description, members)) in groups {
             let names = self.destination_names(from, &places, members, &access, detail);
-            entry_points.push(entry_point(&access, names, words));
+            entry_points.push(entry_point(&access, names, description));
         }
         if detail != Detail::OwnContainers {
             for tunnel in cluster.tunnels().filter(|it| matches!(it.role, Role::Behind | Role::Spoke | Role::Foreign)) {
@@ -346,11 +346,11 @@ impl Survey<'_> {
         if found.is_empty() && self.baseline.is_none() {
             let verdict = refusal.unwrap_or_else(|| cluster.judge(flow));
             let refused = Access { traffic: Vec::new(), by: verdict.by, limits_requests: false };
-            let row = entry_point(&refused, vec![name.to_owned()], cluster.words(flow, &verdict));
+            let row = entry_point(&refused, vec![name.to_owned()], cluster.describe(flow, &verdict));
             return vec![EntryPoint { openness: Openness::Nobody, ..row }];
         }
         let row = |(access, flow, verdict): Sampled| {
-            entry_point(&access, vec![name.to_owned()], cluster.words(flow, &verdict))
+            entry_point(&access, vec![name.to_owned()], cluster.describe(flow, &verdict))
         };
         found.into_iter().map(row).collect()
     }
@@ -424,8 +424,8 @@ impl Survey<'_> {
         let traffic =
             ports.into_iter().map(|&(protocol, port)| TrafficRange::Ports { protocol, first: port, last: port });
         let access = Access { traffic: traffic.collect(), by: None, limits_requests: false };
-        let words = vec!["a host serves DNS and its API to its containers".to_owned()];
-        (!access.traffic.is_empty()).then(|| entry_point(&access, vec![cluster.name_at(to.address)], words))
+        let description = vec!["a host serves DNS and its API to its containers".to_owned()];
+        (!access.traffic.is_empty()).then(|| entry_point(&access, vec![cluster.name_at(to.address)], description))
     }
 
     fn servers_of(&self, place: Place) -> &[(u8, u16)] {

@@ -157,7 +157,7 @@ impl Survey<'_> {
             } else if !rule.to.0.is_empty() && (instances.is_empty() || site.detail.info.is_waiting) {
                 "it has no instance"
             } else if let Some((flow, verdict)) = cluster.refusal_behind(site, &instances) {
-                entry_point.decided_by.extend(cluster.words(flow, &verdict));
+                entry_point.decided_by.extend(cluster.describe(flow, &verdict));
                 "the policy refuses the proxy"
             } else {
                 entry_point.limits_requests = !cluster.checks_behind(site, &instances).checks.is_empty();

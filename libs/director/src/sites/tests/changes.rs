@@ -22,8 +22,8 @@ fn file_is_stored_as_it_is_with_notes_and_changes_nothing_the_second_time() {
     ];
 
     let review = cluster.review(file_of(definitions.clone()));
-    for words in ["no member is called h9", "b does not run there", "instances on h2 get no requests"] {
-        assert!(review.notes.iter().any(|note| note.contains(words)), "{words}: {review:?}");
+    for expected_text in ["no member is called h9", "b does not run there", "instances on h2 get no requests"] {
+        assert!(review.notes.iter().any(|note| note.contains(expected_text)), "{expected_text}: {review:?}");
     }
 
     commit(&mut cluster.store, review, 0).unwrap();
@@ -54,10 +54,12 @@ fn host_moves_to_another_proxy_in_one_proposal() {
 #[test]
 fn too_many_or_too_large_definitions_are_refused() {
     let large = format!(r#"{{"redirect":{{"path":"/{}"}}}}"#, "x".repeat(1000));
-    for (count, text, words) in [(16_384, r#"{"to":"a"}"#, "at most 16,384"), (4000, &large, "can store at most")] {
+    for (count, text, expected_text) in
+        [(16_384, r#"{"to":"a"}"#, "at most 16,384"), (4000, &large, "can store at most")]
+    {
         let sites = (0..count).map(|number| definition(Subject::Site, &format!("s{number}.test"), text));
 
         let faults = Cluster::new().review(file_of(sites.collect())).faults;
-        assert!(faults[0].error.why.contains(words), "{:?}", faults[0]);
+        assert!(faults[0].error.why.contains(expected_text), "{:?}", faults[0]);
     }
 }

@@ -98,7 +98,7 @@ fn commands_say_what_becomes_public_and_whom_a_site_shuts_out() {
     };
 
     assert!(!notes(Subject::Site, "example.net", r#"{"to":"web","visitors":"devices"}"#).contains("public logs"));
-    for (subject, name, text, words) in [
+    for (subject, name, text, expected_text) in [
         (
             Subject::Proxy,
             "edge",
@@ -133,7 +133,7 @@ fn commands_say_what_becomes_public_and_whom_a_site_shuts_out() {
         ),
     ] {
         let said = notes(subject, name, text);
-        assert!(said.contains(words), "{text}: {said}");
+        assert!(said.contains(expected_text), "{text}: {said}");
     }
 
     let change = SiteDefinition {

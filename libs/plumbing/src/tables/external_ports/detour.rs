@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::{Entrance, ExternalPorts, words};
+use super::{Entrance, ExternalPorts, family_names};
 use crate::PlumbingConfig;
 use crate::desired::Family;
 use crate::nft::list_of;
@@ -18,7 +18,7 @@ pub(super) fn lines(config: &PlumbingConfig, ports: &ExternalPorts) -> Vec<Strin
     for family in Family::ALL {
         lines.extend(sets(config, ports, family));
 
-        let (ip, _, n) = words(family);
+        let (ip, _, n) = family_names(family);
         let key = format!("{ip} daddr . meta l4proto . th dport");
         before.push(format!("  {key} @external{n} fib daddr type local {ip} daddr set {ip} daddr map @aliases{n}"));
         // A pod may send to an alias itself, and must not reach the node's other ports that way.
@@ -57,7 +57,7 @@ fn sets(config: &PlumbingConfig, ports: &ExternalPorts, family: Family) -> [Stri
         originals.push(format!("{} : {address}", alias(family, number)));
     }
 
-    let (_, kind, n) = words(family);
+    let (_, kind, n) = family_names(family);
     [
         format!("set external{n} {{ type {kind} . inet_proto . inet_service;{} }}", list_of(&keys)),
         format!("map aliases{n} {{ type {kind} : {kind};{} }}", list_of(&aliases)),

@@ -168,12 +168,12 @@ impl Ruleset {
             }
             let (text, comment) = line.split_once(" comment ").unwrap_or((line, ""));
             let comment = comment.trim_matches('"').to_owned();
-            let mut words = text.split_whitespace();
+            let mut tokens = text.split_whitespace();
             if let Some((_, log)) = text.split_once("log ") {
                 assert!(log.starts_with("prefix \"overlayd ") && log.ends_with(": \" level info"), "{line}");
                 continue;
             }
-            match self.line(&mut words, packet) {
+            match self.line(&mut tokens, packet) {
                 None => {}
                 Some(("return", _)) => return None,
                 Some(("goto", "audited")) => {
@@ -201,13 +201,13 @@ impl Ruleset {
     }
 
     /// The verdict of a line that matches, with the chain it names.
-    fn line<'a>(&'a self, words: &mut impl Iterator<Item = &'a str>, packet: &Packet) -> Option<(&'a str, &'a str)> {
+    fn line<'a>(&'a self, tokens: &mut impl Iterator<Item = &'a str>, packet: &Packet) -> Option<(&'a str, &'a str)> {
         let ipv4 = packet.flow.src.is_ipv4();
         let ports = matches!(packet.flow.protocol, 6 | 17 | 132);
         let (src, dst) = packet.ends();
         loop {
-            let word = words.next()?;
-            let mut next = || words.next().unwrap();
+            let word = tokens.next()?;
+            let mut next = || tokens.next().unwrap();
             let matches = match word {
                 "counter" => true,
                 "accept" | "drop" | "return" => return Some((word, "")),
@@ -216,7 +216,7 @@ impl Ruleset {
                 "oifgroup" => next() == "42" && packet.hook == "output",
                 "meta" => match next() {
                     "l4proto" => {
-                        let mut rest = words.by_ref().peekable();
+                        let mut rest = tokens.by_ref().peekable();
                         let negated = rest.next_if_eq(&"!=").is_some();
                         self.any(&mut rest, |value| value.parse() == Ok(packet.flow.protocol)) != negated
                     }
@@ -226,12 +226,12 @@ impl Ruleset {
                 "icmp" | "icmpv6" => {
                     assert_eq!(next(), "type");
                     let is_icmp = packet.flow.protocol == if word == "icmp" { 1 } else { 58 };
-                    let mut rest = words.by_ref().peekable();
+                    let mut rest = tokens.by_ref().peekable();
                     let negated = rest.next_if_eq(&"!=").is_some();
                     is_icmp && self.any(&mut rest, |value| value == packet.icmp) != negated
                 }
                 "tcp" => {
-                    let condition: Vec<&str> = words.by_ref().take_while(|word| *word != "counter").collect();
+                    let condition: Vec<&str> = tokens.by_ref().take_while(|word| *word != "counter").collect();
                     // Behind it comes a verdict for what opens no connection, or for resets.
                     let flags = condition.join(" ");
                     let rst = condition.last() == Some(&"accept");
@@ -245,7 +245,7 @@ impl Ruleset {
                 "ip" | "ip6" => {
                     let field = next();
                     let address = if field == "saddr" { src } else { dst };
-                    let mut rest = words.by_ref().peekable();
+                    let mut rest = tokens.by_ref().peekable();
                     if rest.peek() == Some(&".") {
                         let (key, set) = rest.by_ref().fold((format!("{word} {field}"), ""), |(key, set), word| {
                             match word.strip_prefix('@') {
@@ -261,22 +261,22 @@ impl Ruleset {
                 }
                 "add" => {
                     let set = next().strip_prefix('@').unwrap();
-                    let key: Vec<&str> = words.by_ref().filter(|word| !matches!(*word, "{" | "}")).collect();
+                    let key: Vec<&str> = tokens.by_ref().filter(|word| !matches!(*word, "{" | "}")).collect();
                     if let Some(key) = packet.key(&key.join(" ")) {
                         self.memory.borrow_mut().get_mut(set).unwrap().insert(key);
                     }
                     return None;
                 }
                 "ct" => match next() {
-                    "state" => self.any(words, |value| value == packet.state),
+                    "state" => self.any(tokens, |value| value == packet.state),
                     "direction" => next() == packet.direction,
                     // No packet of these tests was sent to a published port, or diverted to the host.
                     "status" | "mark" => false,
                     "original" => match next() {
-                        "proto-dst" => ports && self.any(words, |value| in_range(value, packet.flow.dst_port)),
+                        "proto-dst" => ports && self.any(tokens, |value| in_range(value, packet.flow.dst_port)),
                         family => {
                             let address = if next() == "saddr" { packet.flow.src } else { packet.flow.dst };
-                            let mut rest = words.by_ref().peekable();
+                            let mut rest = tokens.by_ref().peekable();
                             if rest.next_if_eq(&"vmap").is_some() {
                                 let map = self.sets[&rest.next().unwrap()[1..]].iter();
                                 let mut jumps = map.map(|element| element.split_once(" : jump ").unwrap());
@@ -287,10 +287,10 @@ impl Ruleset {
                         }
                     },
                     "reply" => match next() {
-                        "proto-src" => ports && self.any(words, |value| in_range(value, packet.flow.dst_port)),
+                        "proto-src" => ports && self.any(tokens, |value| in_range(value, packet.flow.dst_port)),
                         family => {
                             assert_eq!(next(), "saddr");
-                            ipv4 == (family == "ip") && self.any(words, |value| holds(value, packet.flow.dst))
+                            ipv4 == (family == "ip") && self.any(tokens, |value| holds(value, packet.flow.dst))
                         }
                     },
                     other => panic!("ct {other}"),
@@ -304,10 +304,10 @@ impl Ruleset {
     }
 
     /// Whether any value of a list, a named set or a single value is the one.
-    fn any<'a>(&self, words: &mut impl Iterator<Item = &'a str>, is: impl Fn(&str) -> bool) -> bool {
-        match words.next().unwrap() {
+    fn any<'a>(&self, tokens: &mut impl Iterator<Item = &'a str>, is: impl Fn(&str) -> bool) -> bool {
+        match tokens.next().unwrap() {
             "{" => {
-                let list: Vec<&str> = words.take_while(|word| *word != "}").collect();
+                let list: Vec<&str> = tokens.take_while(|word| *word != "}").collect();
                 list.iter().any(|word| is(word.trim_end_matches(',')))
             }
             word => match word.strip_prefix('@') {

@@ -18,7 +18,7 @@ struct Case<'a> {
     class: Value,
     ingresses: Vec<Value>,
     steps: Vec<Step<'a>>,
-    /// Words of the difference that `check` reports.
+    /// A phrase from the difference that `check` reports.
     said: Option<&'a str>,
 }
 
@@ -90,27 +90,27 @@ impl<'a> Case<'a> {
         }
 
         let holds = match self.said {
-            Some(words) => reported
+            Some(phrase) => reported
                 .iter()
                 .map(String::as_str)
                 .chain(GENERAL_DIFFERENCES.iter().copied())
-                .any(|it| it.contains(words)),
+                .any(|it| it.contains(phrase)),
             None => reported.is_empty() && self.steps.iter().all(|step| step.here.is_none()),
         };
         (!holds).then(|| format!("check says {reported:?}"))
     }
 }
 
-fn ingress_of(words: &str, number: usize) -> Value {
+fn ingress_of(phrase: &str, number: usize) -> Value {
     fn path(spec: &mut Value) -> &mut Value {
         &mut spec["rules"][0]["http"]["paths"][0]
     }
-    let mut words = words.split(' ');
-    let place = words.next().unwrap();
+    let mut phrase = phrase.split(' ');
+    let place = phrase.next().unwrap();
     let mut object = ingress(place, &[]);
     object["metadata"]["name"] = format!("i{number}").into();
 
-    for word in words {
+    for word in phrase {
         let spec = &mut object["spec"];
         match word.split_once('=').unwrap_or((word, "")) {
             ("to", service) => path(spec)["backend"]["service"]["name"] = service.into(),
@@ -255,7 +255,7 @@ async fn each_behaviour_of_ingress_nginx_is_the_same_or_reported() {
     println!("{same} of {} behaviours are the same", cases.len());
     assert!(faults.is_empty(), "{}", faults.join("\n"));
     for difference in GENERAL_DIFFERENCES {
-        let has_case = cases.iter().any(|case| case.said.is_some_and(|words| difference.contains(words)));
+        let has_case = cases.iter().any(|case| case.said.is_some_and(|phrase| difference.contains(phrase)));
         assert!(has_case, "no case shows that {difference}");
     }
 }

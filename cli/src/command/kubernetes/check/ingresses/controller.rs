@@ -35,11 +35,11 @@ pub(super) fn find(facts: &Facts) -> Vec<Controller<'_>> {
 impl<'a> Controller<'a> {
     fn read(workload: &'a Workload) -> Option<Self> {
         workload.spec.template.spec.containers.iter().find_map(|container| {
-            let words = command_line(workload, container);
-            let arguments = parse_flags(&words);
+            let args = command_line(workload, container);
+            let arguments = parse_flags(&args);
 
             let runs_program =
-                words.iter().any(|word| word.starts_with('/') && word.rsplit('/').next() == Some(PROGRAM));
+                args.iter().any(|word| word.starts_with('/') && word.rsplit('/').next() == Some(PROGRAM));
             let has_class = arguments.get("controller-class").is_some_and(|class| class.contains("nginx"));
             let is_nginx = runs_program || has_class || IMAGES.contains(&container.image);
             let is_default_backend = container.image.contains("defaultbackend");
@@ -103,7 +103,7 @@ pub(super) fn parse_bool(text: &str) -> Option<bool> {
     }
 }
 
-/// The words of a container's command, with its variables filled in. A shell's script is split at white space.
+/// The arguments of a container's command, with its variables filled in. A shell's script is split at white space.
 fn command_line(workload: &Workload, container: &Container) -> Vec<String> {
     let namespace = workload.metadata.namespace.as_str();
     let mut variables = BTreeMap::from([("POD_NAMESPACE", namespace)]);
@@ -114,8 +114,8 @@ fn command_line(workload: &Workload, container: &Container) -> Vec<String> {
         }
     }
 
-    let words = container.words().flat_map(str::split_whitespace).filter(|word| *word != "\\");
-    words.map(|word| expand(&word.replace(['"', '\''], ""), &variables)).collect()
+    let args = container.command_line().flat_map(str::split_whitespace).filter(|word| *word != "\\");
+    args.map(|word| expand(&word.replace(['"', '\''], ""), &variables)).collect()
 }
 
 /// Replaces `$(NAME)` and `${NAME}`. A value longer than an object's name is of no use here, and is left out.
@@ -132,15 +132,15 @@ fn expand(word: &str, variables: &BTreeMap<&str, &str>) -> String {
     expanded
 }
 
-fn parse_flags(words: &[String]) -> BTreeMap<String, String> {
+fn parse_flags(args: &[String]) -> BTreeMap<String, String> {
     let mut flags = BTreeMap::new();
-    let mut words = words.iter().peekable();
-    while let Some(word) = words.next() {
+    let mut args = args.iter().peekable();
+    while let Some(word) = args.next() {
         let Some(flag) = word.strip_prefix("--").filter(|flag| !flag.is_empty()) else { continue };
 
         let (name, value) = match flag.split_once('=') {
             Some(pair) => pair,
-            None => (flag, words.next_if(|next| !next.starts_with('-')).map_or("true", String::as_str)),
+            None => (flag, args.next_if(|next| !next.starts_with('-')).map_or("true", String::as_str)),
         };
         flags.insert(name.to_owned(), value.to_owned());
     }

@@ -116,17 +116,17 @@ impl Cluster {
 
     /// Asserts the verdict on an Ingress, and that it has one reason for each of these words.
     #[track_caller]
-    fn expect(&self, name: &str, verdict: Fidelity, words: &[&str]) {
+    fn expect(&self, name: &str, verdict: Fidelity, expected: &[&str]) {
         let report = self.check();
         let found = report.ingresses.iter().find(|ingress| ingress.name == format!("a/{name}")).unwrap();
-        assert_eq!((found.verdict, found.reasons.len()), (verdict, words.len()), "{found:#?}");
-        assert!(words.iter().all(|word| found.reasons.concat().contains(word)), "{found:#?}");
+        assert_eq!((found.verdict, found.reasons.len()), (verdict, expected.len()), "{found:#?}");
+        assert!(expected.iter().all(|word| found.reasons.concat().contains(word)), "{found:#?}");
     }
 
     #[track_caller]
-    fn expect_finding(&self, words: &str) {
+    fn expect_finding(&self, expected: &str) {
         let findings = self.check().findings;
-        assert!(findings.iter().any(|finding| finding.why.contains(words)), "{findings:#?}");
+        assert!(findings.iter().any(|finding| finding.why.contains(expected)), "{findings:#?}");
     }
 }
 
@@ -212,7 +212,7 @@ fn keys_for_uploads_headers_and_tls_are_carried_unless_ingress_nginx_rejects_the
 
 #[test]
 fn ingress_that_the_old_controller_may_have_left_out_is_never_the_same() {
-    for (config, verdict, words) in [
+    for (config, verdict, expected) in [
         (json!({ "allow-snippet-annotations": "true", "annotations-risk-level": "Critical" }), Same, &[][..]),
         (json!({}), NotCompared, &["allow-snippet-annotations"]),
         (json!({ "allow-snippet-annotations": "false" }), Different, &["allow-snippet-annotations"]),
@@ -225,7 +225,7 @@ fn ingress_that_the_old_controller_may_have_left_out_is_never_the_same() {
     ] {
         let mut cluster = Cluster::with(config);
         cluster.add_ingress("other", "nginx", &[("configuration-snippet", "add_header X 1;")]);
-        cluster.expect("other", verdict, words);
+        cluster.expect("other", verdict, expected);
         cluster.expect("web", Same, &[]);
         assert_eq!(cluster.check().is_all_same(), verdict == Same);
     }

@@ -94,8 +94,8 @@ impl ControllerObjects {
             Cause::new(format!("the controller {pod} gave no report: {why}"), next)
         };
 
-        let words = ["exec", pod, "--namespace", NAMESPACE, "--", "overlayctl", "--json", "kubernetes", "gateway-here"];
-        let printed = kubectl.attempt(&words, &Arc::from([]), REPORT_TIMEOUT).map_err(|error| no_report(&error.why))?;
+        let args = ["exec", pod, "--namespace", NAMESPACE, "--", "overlayctl", "--json", "kubernetes", "gateway-here"];
+        let printed = kubectl.attempt(&args, &Arc::from([]), REPORT_TIMEOUT).map_err(|error| no_report(&error.why))?;
         let printed = printed.map_err(|said| no_report(&nodes::reason(&said)))?;
         serde_json::from_slice(&printed).map_err(|error| no_report(&error.to_string()))
     }

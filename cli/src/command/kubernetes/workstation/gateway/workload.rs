@@ -126,11 +126,11 @@ fn fault_of(pod: &Value) -> Option<Cause> {
 
     let code = end["exitCode"].as_i64()?;
     let lines: Vec<&str> = text(&end["message"]).trim().lines().map(str::trim).collect();
-    let last_words = if lines.is_empty() {
+    let log_tail = if lines.is_empty() {
         "it left no message".to_owned()
     } else {
         lines[lines.len().saturating_sub(LAST_LINES)..].join("; ")
     };
     let next = format!("correct the cause, or run `helm rollback`; `{}` shows more", command("logs", pod));
-    cause(format!("exits with {code}: {last_words}"), &next)
+    cause(format!("exits with {code}: {log_tail}"), &next)
 }

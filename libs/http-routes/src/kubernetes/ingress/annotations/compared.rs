@@ -15,7 +15,7 @@ enum Form {
     Flag,
     Number,
     Size,
-    /// One of these words.
+    /// One of these keywords.
     Word(&'static str),
     /// `NAMESPACE/NAME`.
     Object,
@@ -135,7 +135,7 @@ impl Form {
             Self::Flag => is_flag(value),
             Self::Number => is_number(value),
             Self::Size => is_number(trimmed.strip_suffix(['k', 'K', 'm', 'M', 'g', 'G']).unwrap_or(trimmed)),
-            Self::Word(words) => words.split(' ').any(|word| word == trimmed),
+            Self::Word(keywords) => keywords.split(' ').any(|word| word == trimmed),
             Self::Object => value.contains('/'),
             Self::List => value.split(',').all(|item| !item.trim().is_empty()),
             Self::Text(more) => {

@@ -69,11 +69,11 @@ fn class_without_a_known_service_stays_inside_until_the_user_chooses() {
 fn host_port_at_one_address_is_a_difference() {
     let mut cluster = Cluster::with(json!({}));
     cluster.set("Service", "nginx/controller", json!({ "spec": { "type": "ClusterIP" } }));
-    for (address, verdict, words) in [("0.0.0.0", Same, &[][..]), ("10.0.0.1", Different, &["hostIP 10.0.0.1"])] {
+    for (address, verdict, expected) in [("0.0.0.0", Same, &[][..]), ("10.0.0.1", Different, &["hostIP 10.0.0.1"])] {
         let port = &mut cluster.objects[0]["spec"]["template"]["spec"]["containers"][0]["ports"][0];
         merge(port, &json!({ "hostPort": 80, "hostIP": address }));
 
-        cluster.expect("web", verdict, words);
+        cluster.expect("web", verdict, expected);
         assert_eq!(cluster.values("overlay")["service"], json!({ "type": "ClusterIP" }));
     }
 }

@@ -14,11 +14,11 @@ use crate::variables::{MAX_VARIABLES, Text, TextError};
 
 /// The script in oauth2-proxy's guide that passes a session's second cookie on. The proxy passes all of them on.
 static COOKIE_SCRIPT: LazyLock<Regex> = LazyLock::new(|| {
-    let words = [
+    let tokens = [
         r#"access_by_lua_block \{ if ngx\.var\.\w+ ~= "" then ngx\.header\["Set-Cookie"\] = "[\w-]+=""#,
         r#"\.\. ngx\.var\.\w+ \.\. ngx\.var\.auth_cookie:match\("\(; \.\*\)"\) end \}"#,
     ];
-    Regex::new(&words.join(" ").replace(' ', r"\s*")).expect("the expression is valid")
+    Regex::new(&tokens.join(" ").replace(' ', r"\s*")).expect("the expression is valid")
 });
 static VARIABLE: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"\$(?:\w+|\{\w+\})").expect("the expression is valid"));
 
@@ -78,7 +78,7 @@ pub(super) fn apply(text: &str, subrequest: &mut Subrequest, captures: &mut Capt
 
     let mut faults = Vec::new();
     for directive in directives {
-        match words(&directive)[..] {
+        match tokens(&directive)[..] {
             ["proxy_set_header", name, value] => faults.extend(set_header(subrequest, name, value).err()),
             // Vouch's guide has these. nginx never evaluates them in this place.
             ["auth_request_set", variable, _] => {
@@ -131,7 +131,7 @@ impl Captures {
     }
 
     fn take_definition(&mut self, directive: &Directive) -> Option<()> {
-        let ["auth_request_set", variable, source] = words(directive)[..] else { return None };
+        let ["auth_request_set", variable, source] = tokens(directive)[..] else { return None };
         // nginx lets a snippet redefine variables such as `$args`.
         if Text::parse(variable).is_ok() || VARIABLE.find(source)?.len() != source.len() {
             return None;
@@ -147,7 +147,7 @@ impl Captures {
     }
 
     fn take_use(&mut self, directive: &Directive) -> Option<()> {
-        match words(directive)[..] {
+        match tokens(directive)[..] {
             // A line beyond the limit is left over, and its unknown variable refuses the Ingress.
             ["proxy_set_header", name, value] if self.identity.len() < MAX_EFFECTS => {
                 let pieces = self.pieces(value).ok().filter(|pieces| pieces.len() > 1)?;
@@ -172,7 +172,7 @@ fn variable_name(variable: &str) -> String {
 }
 
 /// The name and the arguments of a directive; none if it has a block.
-fn words(directive: &Directive) -> Vec<&str> {
+fn tokens(directive: &Directive) -> Vec<&str> {
     if directive.block.is_some() {
         return Vec::new();
     }

@@ -13,29 +13,32 @@ use super::{DOUBT_KEY, DeclaredServices, bad, key_of};
 pub(super) struct Service {
     pub(super) number: Option<u16>,
     pub(super) instance: Registration,
-    pub(super) site: SiteWords,
+    pub(super) site: SiteFields,
 }
 
-pub(super) struct SiteWords {
+pub(super) struct SiteFields {
     claim: SiteClaim,
     /// Whether it is open on purpose.
     is_unguarded: bool,
 }
 
-impl SiteWords {
+impl SiteFields {
     /// The daemon judges the names, and says in `status` why it refuses one. The instance still serves its service then.
-    pub(super) fn parse(words: &BTreeMap<&str, &str>) -> Result<Self, String> {
+    pub(super) fn parse(fields: &BTreeMap<&str, &str>) -> Result<Self, String> {
         let mut claim = SiteClaim::default();
         for &word in ["host"].iter().chain(SiteClaim::WORDS) {
-            let Some(value) = words.get(word) else { continue };
-            claim.set(word, value).map_err(|error| bad(words, word, &error.to_string()))?;
+            let Some(value) = fields.get(word) else { continue };
+            claim.set(word, value).map_err(|error| bad(fields, word, &error.to_string()))?;
             if claim.names.is_empty() {
-                return Err(bad(words, word, "it needs the label `host` beside it"));
+                return Err(bad(fields, word, "it needs the label `host` beside it"));
             }
         }
 
-        let is_unguarded = words.get("unguarded").map_or(Ok(false), |value| value.parse());
-        Ok(Self { claim, is_unguarded: is_unguarded.map_err(|_| bad(words, "unguarded", "it must be true or false"))? })
+        let is_unguarded = fields.get("unguarded").map_or(Ok(false), |value| value.parse());
+        Ok(Self {
+            claim,
+            is_unguarded: is_unguarded.map_err(|_| bad(fields, "unguarded", "it must be true or false"))?,
+        })
     }
 }
 
@@ -51,7 +54,7 @@ pub(super) fn declare(
         let claim = with_siblings(service, services);
 
         if !claim.names.is_empty() {
-            let needs_refused = refused.iter().any(|words| may_guard(words, &claim));
+            let needs_refused = refused.iter().any(|fields| may_guard(fields, &claim));
             let doubt = needs_refused.then_some("the refused labels may be meant to guard it");
             match notes.get(DOUBT_KEY).copied().or(doubt) {
                 Some(why) => declared.refused.push(format!("{} is left out: {why}", key_of(service.number, "host"))),
@@ -98,12 +101,12 @@ fn with_siblings(service: &Service, all: &[Service]) -> SiteClaim {
 }
 
 /// Whether the words of a refused service could be about the sites of a claim.
-fn may_guard(words: &BTreeMap<&str, &str>, claim: &SiteClaim) -> bool {
-    if !words.keys().any(|word| SiteClaim::WORDS.contains(word)) {
+fn may_guard(fields: &BTreeMap<&str, &str>, claim: &SiteClaim) -> bool {
+    if !fields.keys().any(|word| SiteClaim::WORDS.contains(word)) {
         return false;
     }
 
-    let Some(hosts) = words.get("host") else {
+    let Some(hosts) = fields.get("host") else {
         return true;
     };
     let mut refused = SiteClaim::default();
@@ -115,7 +118,7 @@ mod tests {
     use super::*;
     use crate::container_labels::leave_out_image;
     use crate::implied_service::ServiceDefaults;
-    use crate::service_words::{PREFIX, read, select};
+    use crate::service_labels::{PREFIX, read, select};
 
     /// `@` stands for the prefix.
     fn labels(text: &str) -> BTreeMap<String, String> {

@@ -14,13 +14,13 @@ use overlay_wire::service::claim::FOREIGN_GUARDS_META;
 use overlay_wire::service::claim::SiteClaim;
 use overlay_wire::service::{CheckSpec, HTTP2_META, MESH_META, Probe, Registration, Span, UDP_META};
 
-use self::sites::{Service, SiteWords};
+use self::sites::{Service, SiteFields};
 use crate::foreign_guards;
 
 /// The prefix of the keys.
 pub(crate) const PREFIX: &str = "overlay.service.";
 /// The recognised words, beside the [options of a claim](SiteClaim::WORDS).
-const KNOWN_WORDS: [&str; 13] = [
+const KNOWN_FIELDS: [&str; 13] = [
     "name",
     "port",
     "host",
@@ -36,7 +36,7 @@ const KNOWN_WORDS: [&str; 13] = [
     "unguarded",
 ];
 /// The words without which a site would be more open.
-pub(crate) const GUARD_WORDS: [&str; 5] = ["settings", "path", "except", "private", "visitors"];
+pub(crate) const GUARD_FIELDS: [&str; 5] = ["settings", "path", "except", "private", "visitors"];
 /// The key of a note among the labels, which says why one of those words may have been lost.
 pub(crate) const DOUBT_KEY: &str = "overlay.doubt";
 /// The maximum number of services per container. Any beyond that are rejected together.
@@ -70,13 +70,13 @@ pub(crate) fn select(labels: &BTreeMap<String, String>) -> BTreeMap<String, Stri
     selected
 }
 
-/// Whether a key looks like one of the [`GUARD_WORDS`] with a wrong prefix.
+/// Whether a key looks like one of the [`GUARD_FIELDS`] with a wrong prefix.
 fn is_misspelt_guard(key: &str) -> bool {
     let lower = key.trim().to_ascii_lowercase();
     match lower.split('.').collect::<Vec<_>>()[..] {
         _ if key.starts_with(PREFIX) => false,
         ["overlay", "label", ..] => false,
-        ["overlay" | "overlayd", .., word] => GUARD_WORDS.contains(&word),
+        ["overlay" | "overlayd", .., word] => GUARD_FIELDS.contains(&word),
         [first, "service", .., "settings" | "private" | "visitors"] => first.starts_with('o') && first.contains('y'),
         _ => false,
     }
@@ -104,18 +104,18 @@ pub(crate) fn read<'w>(
 
     let mut valid = Vec::new();
     let mut refused = Vec::from_iter(services.values().skip(MAX_SERVICES).cloned());
-    for (number, words) in services.into_iter().take(MAX_SERVICES) {
-        let parsed = service(&words, address).and_then(|mut instance| {
+    for (number, fields) in services.into_iter().take(MAX_SERVICES) {
+        let parsed = service(&fields, address).and_then(|mut instance| {
             let tail = number.map_or_else(String::new, |number| format!("-{number}"));
             instance.id = format!("{}-{container}{tail}", instance.service);
             instance.clone().complete().map_err(|error| error.to_string())?;
-            Ok(Service { number, instance, site: SiteWords::parse(&words)? })
+            Ok(Service { number, instance, site: SiteFields::parse(&fields)? })
         });
         match parsed {
             Ok(service) => valid.push(service),
             Err(why) => {
                 asked.refused.push(refusal(number, &why));
-                refused.push(words);
+                refused.push(fields);
             }
         }
     }
@@ -141,80 +141,80 @@ fn refusal(number: Option<u16>, why: &str) -> String {
     key_of(number, why)
 }
 
-fn service(words: &BTreeMap<&str, &str>, address: IpAddr) -> Result<Registration, String> {
-    let known = [&KNOWN_WORDS[..], SiteClaim::WORDS].concat();
-    if let Some(word) = words.keys().find(|word| !known.contains(*word)) {
+fn service(fields: &BTreeMap<&str, &str>, address: IpAddr) -> Result<Registration, String> {
+    let known = [&KNOWN_FIELDS[..], SiteClaim::WORDS].concat();
+    if let Some(word) = fields.keys().find(|word| !known.contains(*word)) {
         return Err(format!("{}: unknown key; the valid keys are {}", shown(word), known.join(", ")));
     }
-    let name = words.get("name").ok_or("name is missing: it says which service this is")?;
-    let (port, is_tcp) = match words.get("port").map(|text| text.split_once('/').unwrap_or((text, "tcp"))) {
+    let name = fields.get("name").ok_or("name is missing: it says which service this is")?;
+    let (port, is_tcp) = match fields.get("port").map(|text| text.split_once('/').unwrap_or((text, "tcp"))) {
         None => (0, false),
-        Some((port, protocol @ ("tcp" | "udp"))) => (number(words, "port", port)?, protocol == "tcp"),
-        Some(_) => return Err(bad(words, "port", "write it as 8080 or 53/udp")),
+        Some((port, protocol @ ("tcp" | "udp"))) => (number(fields, "port", port)?, protocol == "tcp"),
+        Some(_) => return Err(bad(fields, "port", "write it as 8080 or 53/udp")),
     };
     let mut instance = Registration::new(name, address, port);
     if port != 0 && !is_tcp {
         instance.meta.insert(UDP_META.0.to_owned(), UDP_META.1.to_owned());
     }
-    if let Some(weight) = words.get("weight") {
-        instance.weight = number(words, "weight", weight)?;
+    if let Some(weight) = fields.get("weight") {
+        instance.weight = number(fields, "weight", weight)?;
     }
-    match words.get("protocol") {
+    match fields.get("protocol") {
         None | Some(&"http1") => {}
         Some(&("http2" | "grpc")) => _ = instance.meta.insert(HTTP2_META.0.to_owned(), HTTP2_META.1.to_owned()),
-        Some(_) => return Err(bad(words, "protocol", "it must be http1, http2 or grpc")),
+        Some(_) => return Err(bad(fields, "protocol", "it must be http1, http2 or grpc")),
     }
-    match words.get("http") {
+    match fields.get("http") {
         None | Some(&"false") => {}
-        Some(&"true") if port != 0 && !is_tcp => return Err(bad(words, "http", "a UDP port cannot speak HTTP")),
+        Some(&"true") if port != 0 && !is_tcp => return Err(bad(fields, "http", "a UDP port cannot speak HTTP")),
         Some(&"true") => _ = instance.meta.insert(MESH_META.0.to_owned(), MESH_META.1.to_owned()),
-        Some(_) => return Err(bad(words, "http", "it must be true or false")),
+        Some(_) => return Err(bad(fields, "http", "it must be true or false")),
     }
-    let tags = words.get("tags").into_iter().flat_map(|tags| tags.split(',')).map(str::trim);
+    let tags = fields.get("tags").into_iter().flat_map(|tags| tags.split(',')).map(str::trim);
     instance.tags = tags.filter(|tag| !tag.is_empty()).map(str::to_owned).collect();
-    instance.checks = checks(words, SocketAddr::new(address, port), is_tcp)?;
+    instance.checks = checks(fields, SocketAddr::new(address, port), is_tcp)?;
     Ok(instance)
 }
 
 /// The requested checks. The default for a TCP port is to connect to it.
-fn checks(words: &BTreeMap<&str, &str>, at: SocketAddr, is_tcp: bool) -> Result<Vec<CheckSpec>, String> {
+fn checks(fields: &BTreeMap<&str, &str>, at: SocketAddr, is_tcp: bool) -> Result<Vec<CheckSpec>, String> {
     let at_port = |key, port: &str| match port {
         "" => Ok(at),
-        port => Ok::<_, String>(SocketAddr::new(at.ip(), number(words, key, port)?)),
+        port => Ok::<_, String>(SocketAddr::new(at.ip(), number(fields, key, port)?)),
     };
     let mut probes = Vec::new();
-    if let Some(page) = words.get("check.http") {
+    if let Some(page) = fields.get("check.http") {
         let (port, path) =
-            page.split_once('/').ok_or_else(|| bad(words, "check.http", "write it as /healthz or 8081/healthz"))?;
+            page.split_once('/').ok_or_else(|| bad(fields, "check.http", "write it as /healthz or 8081/healthz"))?;
         probes.push(Probe::Http(format!("http://{}/{path}", at_port("check.http", port)?)));
     }
-    if let Some(port) = words.get("check.tcp") {
+    if let Some(port) = fields.get("check.tcp") {
         probes.push(Probe::Tcp(at_port("check.tcp", if *port == "true" { "" } else { port })?));
     }
-    if let Some(ttl) = words.get("check.ttl") {
-        probes.push(Probe::Ttl(span(words, "check.ttl", ttl)?));
+    if let Some(ttl) = fields.get("check.ttl") {
+        probes.push(Probe::Ttl(span(fields, "check.ttl", ttl)?));
     }
-    match words.get("check") {
+    match fields.get("check") {
         None if probes.is_empty() && is_tcp => probes.push(Probe::Tcp(at)),
         None => {}
         Some(&"none") if probes.is_empty() => {}
-        Some(_) => return Err(bad(words, "check", "it is `none`, without any other check, or left out")),
+        Some(_) => return Err(bad(fields, "check", "it is `none`, without any other check, or left out")),
     }
-    let interval = words.get("check.interval").map_or(Ok(INTERVAL), |text| span(words, "check.interval", text))?;
+    let interval = fields.get("check.interval").map_or(Ok(INTERVAL), |text| span(fields, "check.interval", text))?;
     let check = |probe| CheckSpec { interval, timeout: TIMEOUT.min(interval), rise: 1, ..CheckSpec::new(probe) };
     Ok(probes.into_iter().map(check).collect())
 }
 
-fn number<T: FromStr>(words: &BTreeMap<&str, &str>, key: &str, text: &str) -> Result<T, String> {
-    text.parse().map_err(|_| bad(words, key, "there is no such number"))
+fn number<T: FromStr>(fields: &BTreeMap<&str, &str>, key: &str, text: &str) -> Result<T, String> {
+    text.parse().map_err(|_| bad(fields, key, "there is no such number"))
 }
 
-fn span(words: &BTreeMap<&str, &str>, key: &str, text: &str) -> Result<Span, String> {
-    text.parse().map_err(|_| bad(words, key, "write it as 500ms, 2s or 1m"))
+fn span(fields: &BTreeMap<&str, &str>, key: &str, text: &str) -> Result<Span, String> {
+    text.parse().map_err(|_| bad(fields, key, "write it as 500ms, 2s or 1m"))
 }
 
-fn bad(words: &BTreeMap<&str, &str>, key: &str, why: &str) -> String {
-    format!("{key}={}: {why}", shown(words.get(key).copied().unwrap_or_default()))
+fn bad(fields: &BTreeMap<&str, &str>, key: &str, why: &str) -> String {
+    format!("{key}={}: {why}", shown(fields.get(key).copied().unwrap_or_default()))
 }
 
 fn shown(text: &str) -> String {
@@ -225,9 +225,9 @@ fn shown(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn asked(words: &[(&str, &str)]) -> DeclaredServices {
+    fn asked(fields: &[(&str, &str)]) -> DeclaredServices {
         let labels: BTreeMap<String, String> =
-            words.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+            fields.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
         read(&labels, "10.42.1.4".parse().unwrap(), "c0ffee")
     }
 
@@ -274,16 +274,16 @@ mod tests {
             ("overlay.service.check.http", "http://192.0.2.1/", "check.http"),
             ("overlay.service.check", "all", "check=all"),
         ] {
-            let mut words = vec![(key, value)];
+            let mut fields = vec![(key, value)];
             if key != "overlay.service.name" && word != "name is missing" {
-                words.push(if key.contains(".1.") {
+                fields.push(if key.contains(".1.") {
                     ("overlay.service.1.name", "web")
                 } else {
                     ("overlay.service.name", "web")
                 });
             }
-            words.extend(good);
-            let found = asked(&words);
+            fields.extend(good);
+            let found = asked(&fields);
             assert_eq!(found.instances.len(), 1, "{key}={value}: {found:?}");
             assert!(found.refused.len() == 1 && found.refused[0].contains(word), "{key}={value}: {found:?}");
         }

@@ -1,4 +1,4 @@
-//! Rulings in words, for `trace`, the log and `policy try`.
+//! Describes verdicts, for `trace`, the log and `policy try`.
 
 use overlay_wire::kubernetes::policy::{Gate, HTTP_ANNOTATION, Tier};
 
@@ -12,7 +12,7 @@ impl Policies {
     pub fn rule_words(&self, gate: Gate, rule: RuleRef) -> String {
         let name = self.rule(gate, rule).map(|rule| &rule.name).filter(|name| !name.is_empty());
         let name = name.map_or_else(String::new, |name| format!(" {name:?}"));
-        format!("{}, {gate} rule {}{name}", self.policy_words(rule.policy), rule.place + 1)
+        format!("{}, {gate} rule {}{name}", self.describe_policy(rule.policy), rule.place + 1)
     }
 
     /// Says why a gate denies a flow, or would without audit.
@@ -21,7 +21,7 @@ impl Policies {
         match source {
             Source::Rule(rule) => format!("{} denies it", self.rule_words(gate, rule)),
             Source::Isolation(policy) => {
-                format!("{} isolates the pod, and no {gate} rule allows it", self.policy_words(policy))
+                format!("{} isolates the pod, and no {gate} rule allows it", self.describe_policy(policy))
             }
         }
     }
@@ -60,7 +60,7 @@ impl Policies {
         }
     }
 
-    fn policy_words(&self, number: u32) -> String {
+    fn describe_policy(&self, number: u32) -> String {
         let Some((key, policy)) = self.policy(number) else { return format!("policy {number}") };
         match policy.tier {
             Tier::Admin(priority) => format!("{} {key} (Admin, priority {priority})", policy.kind()),
