@@ -1,9 +1,17 @@
 //! The names that public items had in earlier releases. Each module re-exports its part, hidden, so that outside programs keep compiling.
 
 pub(crate) mod health_doctor {
-    pub use crate::health::doctor::describe_route as route_words;
+    pub use crate::health::doctor::{CheckContext as Facts, context as facts, describe_route as route_words};
 }
 
-pub(crate) mod health_doctor_facts {
-    pub use crate::health::doctor::facts::describe_route as route_words;
+pub(crate) mod health_doctor_context {
+    pub use crate::health::doctor::context::{CheckContext as Facts, describe_route as route_words};
+}
+
+pub(crate) mod state {
+    pub use crate::state::host_info as host_facts;
+}
+
+pub(crate) mod state_host_info {
+    pub use crate::state::host_info::StaticHostInfo as HostFacts;
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use overlay_control::ApiError;
 use overlay_control::api::ProxyTables;
-use overlay_director::ProxyFacts;
+use overlay_director::ProxyRequirements;
 use overlay_director::sites::{Checkpoint, Plan, Planner, SavedSites};
 use overlay_wire::HostId;
 use overlay_wire::definition::Author;
@@ -27,7 +27,7 @@ pub(crate) struct SiteState {
     /// Wakes the watch for new entry points after each plan.
     pub(crate) planned: Notify,
     /// The director's input.
-    pub(crate) facts: watch::Sender<Arc<ProxyFacts>>,
+    pub(crate) requirements: watch::Sender<Arc<ProxyRequirements>>,
     /// The proxy's tables. Their revision is 0 until the first complete plan.
     pub(crate) tables: watch::Sender<Arc<ProxyTables>>,
     /// Only blocking threads lock it, because it is held while planning and saving.
@@ -59,7 +59,7 @@ impl SiteState {
         let checkpoint = saved.checkpoint;
         let state = Self {
             plan: ArcSwap::default(),
-            facts: watch::Sender::new(Arc::new(checkpoint.facts.clone())),
+            requirements: watch::Sender::new(Arc::new(checkpoint.facts.clone())),
             planned: Notify::new(),
             tables: watch::Sender::default(),
             planner: Mutex::new(Planner::load(checkpoint.clone())),

@@ -160,9 +160,10 @@ async fn lend(cluster: &Cluster, daemon: &Daemon, vault: &mut Vault, state: Secr
     *cluster.pod_ranges.lock() = ranges;
     let mut others: Vec<_> = nodes.values().collect();
     others.sort_by_key(|node| (!node.is_ready, node.created));
-    let seeds = others.iter().take(SEEDS).map(|node| (node.facts.name.clone(), node.addresses.clone())).collect();
+    let seeds =
+        others.iter().take(SEEDS).map(|node| (node.certificate_info.name.clone(), node.addresses.clone())).collect();
     let session = OsRng.next_u64();
-    let mut lending = Lending { session, state, node: own.facts, addresses: own.addresses, seeds };
+    let mut lending = Lending { session, state, node: own.certificate_info, addresses: own.addresses, seeds };
     for _ in 0..LENDING_STEPS {
         match ask_daemon(daemon, CustodyRequest::Lend(Box::new(lending.clone()))).await? {
             CustodyResponse::Lent => return Ok(session),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use overlay_control::api::{
-    CustodyRequest, CustodyResponse, NodeFacts, NodeMembership, NodeStanding, SecretText, call,
+    CertifiedNode, CustodyRequest, CustodyResponse, NodeMembership, NodeStanding, SecretText, call,
 };
 use overlay_control::{ApiError, Code};
 use overlay_wire::{HostId, Prefix};
@@ -54,7 +54,7 @@ enum OwnNode {
     #[default]
     Unknown,
     Deleted,
-    Exists(NodeFacts),
+    Exists(CertifiedNode),
 }
 
 /// Keeps this node a member, for ever.
@@ -69,7 +69,8 @@ pub(crate) async fn run(settings: Settings, watcher: Watcher, daemon: Daemon) ->
         update(Seen { issuer: object.as_ref().and_then(Published::parse), ..present() });
     });
     let node = watcher.follow_one(Collection::of::<Node>().named(&settings.node_name), "watch Nodes", |object| {
-        let node = object.as_ref().map_or(OwnNode::Deleted, |node| OwnNode::Exists(NodeInfo::of(node).facts));
+        let node =
+            object.as_ref().map_or(OwnNode::Deleted, |node| OwnNode::Exists(NodeInfo::of(node).certificate_info));
         update(Seen { node, ..present() });
     });
     tokio::join!(issuer, node, joiner.run(changes, &watcher.problems)).2
@@ -307,14 +308,14 @@ fn jittered(pause: Duration) -> Duration {
 mod tests {
     use super::*;
 
-    fn facts(uid: &str, subnet: &str) -> NodeFacts {
-        NodeFacts { name: "n1".to_owned(), ..NodeInfo::example(uid, 0, &[subnet]).facts }
+    fn info(uid: &str, subnet: &str) -> CertifiedNode {
+        CertifiedNode { name: "n1".to_owned(), ..NodeInfo::example(uid, 0, &[subnet]).certificate_info }
     }
 
     fn member() -> NodeMembership {
         NodeMembership {
             host: HostId([1; 16]),
-            node: facts("uid", "10.42.1.0/24"),
+            node: info("uid", "10.42.1.0/24"),
             authorities: vec!["a".to_owned()],
             is_revoked: false,
             reaches_issuer: false,
@@ -344,8 +345,8 @@ mod tests {
     fn other_node_subnet_or_authority_outdates_a_membership() {
         let with_node = |node| Seen { node: OwnNode::Exists(node), ..Seen::default() };
         for (seen, expected) in [
-            (with_node(facts("new", "10.42.1.0/24")), "earlier Node"),
-            (with_node(facts("uid", "10.42.2.0/24")), "podCIDRs"),
+            (with_node(info("new", "10.42.1.0/24")), "earlier Node"),
+            (with_node(info("uid", "10.42.2.0/24")), "podCIDRs"),
             (with_authorities(&["b"]), "authority"),
         ] {
             assert!(outdated(&member(), &seen).is_some_and(|cause| cause.contains(expected)), "{expected}");

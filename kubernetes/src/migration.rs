@@ -45,7 +45,7 @@ enum Side {
 impl Side {
     fn of(node: &Node) -> Self {
         match node.labels().get(LABEL) {
-            Some(value) if value == PENDING => Self::Flannel(NodeInfo::of(node).facts.subnets),
+            Some(value) if value == PENDING => Self::Flannel(NodeInfo::of(node).certificate_info.subnets),
             _ => Self::Overlay,
         }
     }

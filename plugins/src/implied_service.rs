@@ -19,7 +19,7 @@ const HASH_DIGITS: usize = 6;
 /// The most ports that a refusal lists.
 const MAX_PORTS_SHOWN: usize = 8;
 
-/// The facts about a container that stand in for missing labels.
+/// The properties of a container that supply defaults for missing labels.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ServiceDefaults {
     pub(crate) origin: Origin,

@@ -239,7 +239,7 @@ pub struct MeshPort {
 /// Changes to the tables. An entry replaces the one with its key, and `None` removes it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableChanges {
-    /// The facts about the cluster, if they have changed.
+    /// The cluster-wide settings, if they have changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<Cluster>,
     /// Services.

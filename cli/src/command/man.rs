@@ -52,8 +52,8 @@ fn entry(key: &Key) -> String {
         Applies::Live => "reload",
         Applies::Restart => "restart",
     };
-    let facts = format!("Default: {default}.{range} Applies at a {applies}.");
-    format!(".TP\n\\fB{}\\fR\n{}\n.br\n{}\n", key.name, roff(key.manual), roff(&facts))
+    let details = format!("Default: {default}.{range} Applies at a {applies}.");
+    format!(".TP\n\\fB{}\\fR\n{}\n.br\n{}\n", key.name, roff(key.manual), roff(&details))
 }
 
 /// One line of Markdown as roff. Code becomes bold, and a link becomes its text.

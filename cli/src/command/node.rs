@@ -21,7 +21,7 @@ use crate::output::{Failure, Outcome};
 use crate::table::Table;
 use crate::units;
 
-/// The facts that are known both of this host and of other members.
+/// The information that is known about this host and other members alike.
 #[derive(Debug, Serialize)]
 struct Member {
     name: String,

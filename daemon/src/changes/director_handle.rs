@@ -58,7 +58,7 @@ pub enum Change {
     Turn(oneshot::Sender<()>),
     /// Read these members' documents about sites. Changes nothing.
     ReadSites(BTreeSet<HostId>, oneshot::Sender<SiteNews>),
-    /// Publish this host's, and import older members' definitions. The reply comes once the facts about proxies are active.
+    /// Publish this host's, and import older members' definitions. The reply comes once the proxies' requirements are active.
     PublishSites(Publication, oneshot::Sender<()>),
     /// Apply the Kubernetes tables, and reply once the packet path has them.
     Kubernetes(oneshot::Sender<()>),

@@ -12,14 +12,14 @@ use crate::discovery::services::ServiceState;
 use crate::kubernetes::KubernetesState;
 use crate::mesh::{FilterState, MeshState};
 use crate::state::gossip_view::GossipView;
-use crate::state::host_facts::HostFacts;
+use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 
 #[derive(Debug)]
 pub(crate) struct HostReader {
     pub(crate) gossip_view: Arc<GossipView>,
-    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) kubernetes: Arc<KubernetesState>,
     pub(crate) mesh: Arc<MeshState>,
     pub(crate) packet_path: Arc<PacketPath>,
@@ -41,7 +41,7 @@ impl HostReader {
         let own_addresses = self.plumbing.openings().borrow().addresses.clone();
 
         HostState {
-            id: self.host_facts.id,
+            id: self.host_info.id,
             config: self.settings.config.load_full(),
             view: self.gossip_view.view.load_full(),
             catalogue: Arc::clone(&self.service_state.catalogue.load().catalogue),

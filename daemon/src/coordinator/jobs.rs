@@ -32,7 +32,7 @@ impl JobRunner {
             }
             Job::OpenSiteWays { facts, publication } => {
                 if let Some(facts) = facts {
-                    self.sites.facts.send_replace(facts);
+                    self.sites.requirements.send_replace(facts);
                 }
                 self.director.call(|done| Change::PublishSites(publication, done)).await?;
                 Ok(JobResult::WayOpened(ProxyKind::Sites))
@@ -44,7 +44,7 @@ impl JobRunner {
                 Ok(JobResult::MeshPlanned(Box::new(planned)))
             }
             Job::OpenMeshWays(facts) => {
-                self.mesh.facts.send_replace(facts);
+                self.mesh.requirements.send_replace(facts);
                 self.director.call(Change::Turn).await?;
                 Ok(JobResult::WayOpened(ProxyKind::Mesh))
             }

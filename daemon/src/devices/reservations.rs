@@ -21,7 +21,7 @@ use tokio::sync::Mutex;
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::process::clock::unix_ms;
 use crate::state::definitions::DefinitionState;
-use crate::state::host_facts::HostFacts;
+use crate::state::host_info::StaticHostInfo;
 
 /// Corrections per turn of the plumbing. Each turn rebuilds the routes, and new containers wait while it writes its files.
 const BATCH_SIZE: usize = 128;
@@ -30,7 +30,7 @@ const BATCH_SIZE: usize = 128;
 pub(crate) struct Reservations {
     pub(crate) definitions: Arc<DefinitionState>,
     pub(crate) director: Arc<DirectorHandle>,
-    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) plumbing: PlumbingHandle,
     /// Held during a correction, and from an allocation until its definition is stored.
     pub(crate) changing: Mutex<()>,
@@ -92,7 +92,7 @@ impl Reservations {
     fn wanted(&self, current: &Definitions) -> BTreeMap<IpAddr, String> {
         let mut wanted = BTreeMap::new();
         for key in current.of_kind(Kind::DEVICE).map(|entry| entry.key()) {
-            let device = Device::in_force(current, key, unix_ms()).filter(|device| device.host == self.host_facts.id);
+            let device = Device::in_force(current, key, unix_ms()).filter(|device| device.host == self.host_info.id);
             for address in device.into_iter().flat_map(|device| device.addresses) {
                 wanted.entry(address).or_insert_with(|| key.name.clone());
             }

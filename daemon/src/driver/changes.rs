@@ -169,7 +169,7 @@ impl Driver {
             .set_members(static_members(&next), now)
             .and_then(|()| self.gossip.announce(announcements(&next), now))
             .and_then(|()| {
-                endpoints::set_own(&mut self.gossip, &next, own_host(&self.parts.host_facts, &next, &endpoints), now)
+                endpoints::set_own(&mut self.gossip, &next, own_host(&self.parts.host_info, &next, &endpoints), now)
             });
         if let Err(error) = steps {
             let _ = self.gossip.set_members(static_members(&old), now);

@@ -14,7 +14,7 @@ use overlay_wire::gossip::body::{
     FEATURE_TRACE, FEATURE_TRIALS, FEATURE_UNFINISHED_UDP, FEATURE_USES_RELAYS,
 };
 
-use crate::state::host_facts::{HostFacts, offers_aes};
+use crate::state::host_info::{StaticHostInfo, offers_aes};
 
 /// The members as gossip wants them; an identity that does not parse was refused with the configuration already.
 #[must_use]
@@ -59,13 +59,13 @@ pub(crate) fn expired_members(config: &Config) -> ExpiredMembers {
 
 /// This host's own record.
 #[must_use]
-pub(crate) fn own_host(host_facts: &HostFacts, config: &Config, endpoints: &[SocketAddr]) -> OwnHost {
+pub(crate) fn own_host(host_info: &StaticHostInfo, config: &Config, endpoints: &[SocketAddr]) -> OwnHost {
     OwnHost {
         name: config.node.name.clone(),
         endpoints: endpoints.to_vec(),
-        wireguard_key: host_facts.keys.public(),
+        wireguard_key: host_info.keys.public(),
         encapsulation: config.overlay.encapsulation,
-        mtu: host_facts.mtu,
+        mtu: host_info.mtu,
         features: FEATURE_CLOCK
             | FEATURE_PATHS
             | FEATURE_TRACE
@@ -88,7 +88,7 @@ pub(crate) fn own_host(host_facts: &HostFacts, config: &Config, endpoints: &[Soc
             | if offers_aes(config) { FEATURE_AES } else { 0 }
             | if config.relay.uses { FEATURE_USES_RELAYS } else { 0 }
             | if config.relay.serve { FEATURE_RELAYS } else { 0 }
-            | if host_facts.tells_joined_udp { FEATURE_UNFINISHED_UDP } else { 0 },
+            | if host_info.tells_joined_udp { FEATURE_UNFINISHED_UDP } else { 0 },
         software: crate::process::release::software(),
         prefixes: config.node.prefixes.clone(),
     }

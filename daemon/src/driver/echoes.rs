@@ -71,7 +71,7 @@ pub(super) fn probe(
     let (now, view) = (Instant::now(), parts.gossip_view.view.load_full());
     for member in view.members.iter().filter(|member| wanted(member.host)) {
         let Some(peer) = parts.peer_table.member(member.host) else { continue };
-        let Some((from, to)) = echo_ends(&parts.host_facts, member) else { continue };
+        let Some((from, to)) = echo_ends(&parts.host_info, member) else { continue };
         let (before, is_late, shortest, sequence, after) = {
             let mut probes = peer.probes.lock();
             (probes.state(), probes.is_late(now), probes.shortest_round_trip(), probes.send(now), probes.state())

@@ -19,7 +19,7 @@ use overlay_wire::gossip::body::{BodyError, MAX_ENDPOINTS};
 use tokio::sync::Notify;
 
 use super::DriverParts;
-use crate::state::host_facts::plumbing_config;
+use crate::state::host_info::plumbing_config;
 use lookup::Lookups;
 pub(crate) use names::publish_names;
 use slow::SlowListing;
@@ -53,7 +53,7 @@ impl Underlay {
     /// Opens netlink, and returns the signal for its notifications. Without netlink, only the timer causes scans.
     pub(super) fn open(&mut self, parts: &DriverParts) -> Arc<Notify> {
         let changed = Arc::clone(&parts.director.underlay_changed);
-        let config = plumbing_config(&parts.settings.config.load(), parts.host_facts.mtu);
+        let config = plumbing_config(&parts.settings.config.load(), parts.host_info.mtu);
         let opened = watch(&config, Arc::clone(&changed)).and_then(|()| Uplinks::open());
         match opened {
             Ok(uplinks) => self.uplinks = Some(uplinks),
@@ -129,7 +129,7 @@ impl Underlay {
                 parts.events.info("underlay-changed", None, format!("own endpoints are now {endpoints:?}"));
             }
             parts.gossip_view.own_endpoints.store(Arc::new(endpoints.clone()));
-            let own = super::own_host(&parts.host_facts, &config, &endpoints);
+            let own = super::own_host(&parts.host_info, &config, &endpoints);
             if let Err(error) = set_own(gossip, &config, own, now) {
                 parts.events.warn("own-record", None, error.to_string());
             }

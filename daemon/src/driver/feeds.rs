@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_director::elections::Outcomes;
-use overlay_director::mesh::MeshFacts;
-use overlay_director::{Input, NodePolicies, ProxyFacts};
+use overlay_director::mesh::MeshRequirements;
+use overlay_director::{Input, NodePolicies, ProxyRequirements};
 use overlay_plumbing::Openings;
 use overlay_plumbing::lease::OwnLabels;
 use overlay_plumbing::resident::{Residents, linked};
@@ -27,8 +27,8 @@ pub(super) struct Feeds {
     edge_rules: Feed<Arc<EdgeRules>>,
     policies: Feed<NodePolicies>,
     registry: Feed<u64>,
-    proxies: Feed<Arc<ProxyFacts>>,
-    mesh: Feed<Arc<MeshFacts>>,
+    proxies: Feed<Arc<ProxyRequirements>>,
+    mesh: Feed<Arc<MeshRequirements>>,
 }
 
 impl Feeds {
@@ -44,8 +44,8 @@ impl Feeds {
             edge_rules: Feed::new(parts.plumbing.edge_rules()),
             policies: Feed::new(parts.kubernetes.policies.subscribe()),
             registry: Feed::new(parts.service_state.registry.subscribe()),
-            proxies: Feed::new(parts.sites.facts.subscribe()),
-            mesh: Feed::new(parts.mesh.facts.subscribe()),
+            proxies: Feed::new(parts.sites.requirements.subscribe()),
+            mesh: Feed::new(parts.mesh.requirements.subscribe()),
         }
     }
 
@@ -73,7 +73,7 @@ impl Feeds {
             // A new instance may be at a container's address, and a change that was taken back may have revived one.
             let residents = self.residents.0.borrow().clone();
             registry.keep_attached(&residents);
-            registry.follow_host(&parts.host_facts.addresses, &parts.settings.config.load().node.prefixes);
+            registry.follow_host(&parts.host_info.addresses, &parts.settings.config.load().node.prefixes);
             Input::Registry
         });
         let inputs = [

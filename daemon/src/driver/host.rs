@@ -39,7 +39,7 @@ use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::coordinator::SharedCoordinator;
 use crate::state::definitions::DefinitionState;
 use crate::state::gossip_view::GossipView;
-use crate::state::host_facts::{HostFacts, offers_aes};
+use crate::state::host_info::{StaticHostInfo, offers_aes};
 use crate::state::limits::Limits;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
@@ -52,7 +52,7 @@ pub(crate) struct DriverParts {
     pub(crate) edge: Arc<EdgeState>,
     pub(crate) events: EventLog,
     pub(crate) gossip_view: Arc<GossipView>,
-    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) kubernetes: Arc<KubernetesState>,
     pub(crate) limits: Arc<Limits>,
     pub(crate) member_state: Arc<MembershipState>,
@@ -146,7 +146,7 @@ impl Host for DriverParts {
 
     fn tunnel(&self, peer: &Peer, public_key: &[u8; 32], settings: &TunnelSettings) -> Tunnel {
         let is_device = matches!(peer.kind, PeerKind::Device(_));
-        let keys = if is_device { &self.host_facts.device_keys } else { &self.host_facts.keys };
+        let keys = if is_device { &self.host_info.device_keys } else { &self.host_info.keys };
         Tunnel::new(keys, public_key, settings.preshared, settings.keepalive, peer.receiver)
     }
 
@@ -154,7 +154,7 @@ impl Host for DriverParts {
         let config = self.settings.config.load();
         offers_aes(&config).then(|| Own {
             cluster: overlay_routing::gossip::cluster_id(&config.overlay.cluster),
-            party: Party { id: self.host_facts.id, key: self.host_facts.keys.public() },
+            party: Party { id: self.host_info.id, key: self.host_info.keys.public() },
             lanes: self.packet_path.workers.count() as u8,
         })
     }

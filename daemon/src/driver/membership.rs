@@ -284,7 +284,7 @@ impl MembershipLink {
             GossipEvent::ClockSuspected { suspected: false } => events.info("clock", None, "certificate validity is checked again"),
             GossipEvent::RecordChanged { key } => {
                 self.has_unsaved_changes = true;
-                if key.kind == RecordKind::HOST && key.owner != parts.host_facts.id && !self.must_save {
+                if key.kind == RecordKind::HOST && key.owner != parts.host_info.id && !self.must_save {
                     self.must_save = self.address_saves.take(ADDRESS_SAVES, 1, Instant::now());
                 }
                 if FOR_ISSUERS.contains(&key.kind) {

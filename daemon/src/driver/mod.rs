@@ -104,8 +104,8 @@ impl Driver {
         let start = Start {
             at: parts.packet_path.shared.start,
             config: parts.settings.config.load_full(),
-            mtu: parts.host_facts.mtu,
-            has_kernel_tunnels: !parts.host_facts.kernel_tunnels.is_empty(),
+            mtu: parts.host_info.mtu,
+            has_kernel_tunnels: !parts.host_info.kernel_tunnels.is_empty(),
             policy: PolicyState::clone(&parts.policy_state.state.load()),
             catalogue: Watched::clone(&parts.service_state.catalogue.load()),
             learned_names: Some(parts.packet_path.shared.learned.clone()),

@@ -13,7 +13,7 @@ use overlay_wire::Prefix;
 
 use crate::driver::DriverParts;
 use crate::health::events::EventLog;
-use crate::state::host_facts::HostFacts;
+use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
 
 /// The shortest pause between two checks of one path.
@@ -77,7 +77,7 @@ impl<'a> Path<'a> {
             let probes = peer.probes.lock();
             (probes.state() == DataState::Up).then(|| probes.path.is_checking())?
         };
-        Some(Self { member, peer, probed, ends: echo_ends(&parts.host_facts, member)?, is_checking })
+        Some(Self { member, peer, probed, ends: echo_ends(&parts.host_info, member)?, is_checking })
     }
 
     /// Sends what is due. Returns the findings before, whether anything was sent, and the findings after.
@@ -98,9 +98,9 @@ impl<'a> Path<'a> {
 }
 
 /// An address of this host and one of the member that an echo can pass between.
-pub(super) fn echo_ends(host_facts: &HostFacts, member: &MemberView) -> Option<(IpAddr, IpAddr)> {
+pub(super) fn echo_ends(host_info: &StaticHostInfo, member: &MemberView) -> Option<(IpAddr, IpAddr)> {
     member.host_record.as_ref()?.prefixes.iter().map(Prefix::host_address).find_map(|to| {
-        let from = host_facts.addresses.iter().find(|from| from.is_ipv4() == to.is_ipv4())?;
+        let from = host_info.addresses.iter().find(|from| from.is_ipv4() == to.is_ipv4())?;
         Some((*from, to))
     })
 }

@@ -65,7 +65,7 @@ impl Entrance {
                 let (stream, peer) = listener.accept().await?;
                 let address = peer.ip().to_canonical();
                 // The host's users may connect here too, but only to read: redirection hides their socket from the owner lookup.
-                if parts.host_facts.addresses.contains(&address) {
+                if parts.host_info.addresses.contains(&address) {
                     return Ok((Stream::Tcp(stream), Client::User(User::with(Right::Read)), None));
                 }
                 // The source address was checked when the packet left the container. Strangers and containers over quota are disconnected.

@@ -1,4 +1,4 @@
-//! Host facts for registrations: this host's names and addresses, and name lookups.
+//! Host information for registrations: this host's names and addresses, and name lookups.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -38,7 +38,7 @@ impl ThisHost {
     fn new(parts: &HttpParts) -> Self {
         let kernel = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         let names = [parts.settings.config.load().node.name.clone(), kernel.trim().to_owned()];
-        Self { addresses: parts.host_facts.addresses.clone(), names, resolved: RefCell::default() }
+        Self { addresses: parts.host_info.addresses.clone(), names, resolved: RefCell::default() }
     }
 }
 
@@ -103,7 +103,7 @@ impl HttpState {
         unnamed: UnnamedChecks,
     ) -> Result<(), Refusal> {
         let (parts, address) = (&self.parts, registration.address);
-        if by.container().is_some() || !(parts.host_facts.addresses.contains(&address) || is_local(address)) {
+        if by.container().is_some() || !(parts.host_info.addresses.contains(&address) || is_local(address)) {
             return self.register(by, registration, unnamed).await;
         }
         let external = !parts.settings.config.load().node.prefixes.iter().any(|prefix| prefix.contains(address));

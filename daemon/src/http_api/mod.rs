@@ -57,7 +57,7 @@ use crate::process::descriptors::{Descriptors, Lifetime};
 use crate::process::halt::{Halt, halted};
 use crate::requests::{Api, MetricsPage, ServiceRequests};
 use crate::state::gossip_view::GossipView;
-use crate::state::host_facts::HostFacts;
+use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 use entrance::{Entrance, per_client};
@@ -80,7 +80,7 @@ const WARM_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) struct HttpParts {
     pub(crate) director: Arc<DirectorHandle>,
     pub(crate) gossip_view: Arc<GossipView>,
-    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) http_figures: Arc<HttpFigures>,
     pub(crate) name_state: Arc<NameState>,
     pub(crate) packet_path: Arc<PacketPath>,
@@ -224,7 +224,7 @@ impl Sockets {
         // Without an address on the overlay the host itself is still served.
         let refused =
             |error: &std::io::Error| tracing::warn!(cause = %error, "containers cannot ask for services here");
-        let overlay = parts.host_facts.addresses.iter().filter(|_| is_open);
+        let overlay = parts.host_info.addresses.iter().filter(|_| is_open);
         let overlay = overlay.filter_map(|own| {
             descriptors.listen(&format!("http-{own}"), SocketAddr::new(*own, 0)).inspect_err(refused).ok()
         });

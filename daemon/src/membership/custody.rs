@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use overlay_config::Config;
-use overlay_control::api::{CustodyResponse, Lending, MembershipResponse, NodeFacts, Response, SecretText};
+use overlay_control::api::{CertifiedNode, CustodyResponse, Lending, MembershipResponse, Response, SecretText};
 use overlay_control::{ApiError, Code};
 use overlay_plumbing::host_networks::HostNetworks;
 use overlay_routing::gossip::Introduction;
@@ -125,23 +125,23 @@ pub(crate) fn holder(signed: &SignedCertificate) -> Option<HostId> {
     IdentityPublic::from_bytes(&signed.certificate.identity).ok().map(|identity| identity.host_id())
 }
 
-/// The node facts in a certificate; `None` for other members.
-pub(crate) fn facts(signed: &SignedCertificate, pool: &[Prefix]) -> Option<NodeFacts> {
-    Node::of(&signed.certificate, pool).map(|Node { name, label, subnets }| NodeFacts { name, label, subnets })
+/// The node information in a certificate; `None` for other members.
+pub(crate) fn node_info(signed: &SignedCertificate, pool: &[Prefix]) -> Option<CertifiedNode> {
+    Node::of(&signed.certificate, pool).map(|Node { name, label, subnets }| CertifiedNode { name, label, subnets })
 }
 
 /// A node as the issuer takes it.
-pub(crate) fn node(facts: &NodeFacts) -> Node {
-    let NodeFacts { name, label, mut subnets } = facts.clone();
+pub(crate) fn node(node_info: &CertifiedNode) -> Node {
+    let CertifiedNode { name, label, mut subnets } = node_info.clone();
     subnets.sort_unstable();
     Node { name, label, subnets }
 }
 
 /// Whether an issuer accepts a certificate as that of a node.
-pub(crate) fn is_current(issuer: &Issuer, signed: &SignedCertificate, facts: &NodeFacts) -> bool {
+pub(crate) fn is_current(issuer: &Issuer, signed: &SignedCertificate, node_info: &CertifiedNode) -> bool {
     let holder = verify_certificate(signed, &issuer.cluster(), &issuer.trusted());
     holder.is_ok_and(|identity| !issuer.revoked().contains(&identity.host_id()))
-        && Node::of(&signed.certificate, &issuer.settings().pool) == Some(node(facts))
+        && Node::of(&signed.certificate, &issuer.settings().pool) == Some(node(node_info))
 }
 
 /// The nodes in the ledger whose addresses the issuer's pod knows.

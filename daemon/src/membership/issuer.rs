@@ -50,7 +50,7 @@ use crate::membership::{MembershipState, NamedHosts};
 use crate::process::clock::{unix_ms, unix_now};
 use crate::state::definitions::DefinitionState;
 use crate::state::gossip_view::GossipView;
-use crate::state::host_facts::HostFacts;
+use crate::state::host_info::StaticHostInfo;
 use crate::state::settings::Settings;
 pub(crate) use ephemeral::EphemeralWatch;
 use lent::Custody;
@@ -64,7 +64,7 @@ pub(crate) struct IssuerTask {
     pub(crate) director: Arc<DirectorHandle>,
     pub(crate) events: EventLog,
     pub(crate) gossip_view: Arc<GossipView>,
-    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) member_state: Arc<MembershipState>,
     pub(crate) named_hosts: NamedHosts,
     pub(crate) peer_table: Arc<PeerTable>,
@@ -292,7 +292,7 @@ impl IssuerTask {
         let view = self.gossip_view.view.load();
         let mut names: BTreeMap<String, HostId> =
             view.members.iter().map(|member| (member.name.clone(), member.host)).collect();
-        names.insert(self.settings.config.load().node.name.clone(), self.host_facts.id);
+        names.insert(self.settings.config.load().node.name.clone(), self.host_info.id);
         names
     }
 
@@ -425,7 +425,7 @@ impl IssuerTask {
             GrantAction::Give => "route-granted",
             GrantAction::End => "route-revoked",
         };
-        let asker = if asker == self.host_facts.id {
+        let asker = if asker == self.host_info.id {
             "this host".to_owned()
         } else {
             self.gossip_view.name_of(asker, &self.peer_table)

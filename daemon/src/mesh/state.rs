@@ -6,7 +6,7 @@ use arc_swap::ArcSwap;
 use overlay_control::ApiError;
 use overlay_control::api::{MeshRun, MeshServiceInfo, MeshStatus, MeshTables};
 use overlay_director::coordinator::{ProxyKind, SavedMesh};
-use overlay_director::mesh::MeshFacts;
+use overlay_director::mesh::MeshRequirements;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -20,7 +20,7 @@ const VERSION: u16 = 1;
 #[derive(Debug)]
 pub(crate) struct MeshState {
     /// The director's input.
-    pub(crate) facts: watch::Sender<Arc<MeshFacts>>,
+    pub(crate) requirements: watch::Sender<Arc<MeshRequirements>>,
     /// The proxy's tables. Their revision is 0 until this host has heard from the members.
     pub(crate) tables: watch::Sender<Arc<MeshTables>>,
     pub(crate) filter: watch::Sender<FilterState>,
@@ -50,7 +50,7 @@ impl MeshState {
         });
 
         let state = Self {
-            facts: watch::Sender::new(Arc::new(saved.facts.clone())),
+            requirements: watch::Sender::new(Arc::new(saved.facts.clone())),
             tables: watch::Sender::default(),
             filter: watch::Sender::default(),
             services: ArcSwap::default(),
@@ -60,13 +60,13 @@ impl MeshState {
     }
 
     pub(crate) fn status(&self, coordinator: &SharedCoordinator) -> MeshStatus {
-        let facts = Arc::clone(&self.facts.borrow());
+        let requirements = Arc::clone(&self.requirements.borrow());
         let connections = coordinator.read().supervisor(ProxyKind::Mesh).connections();
         let failures = coordinator.read().mesh_failures().to_vec();
 
         MeshStatus {
-            proxy: facts.run,
-            addresses: facts.serving.clone(),
+            proxy: requirements.run,
+            addresses: requirements.serving.clone(),
             connections,
             has_request_rules: self.filter.borrow().has_request_rules,
             services: Vec::clone(&self.services.load()),

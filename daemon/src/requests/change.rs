@@ -18,7 +18,7 @@ use crate::requests::traffic::assessment::assess_own_policy;
 use crate::requests::{done, not_found};
 use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::gossip_view::GossipView;
-use crate::state::host_facts::HostFacts;
+use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 
@@ -30,7 +30,7 @@ const PLUMBING_WAIT: Duration = Duration::from_secs(3);
 pub(crate) struct ConfigRequests {
     pub(super) director: Arc<DirectorHandle>,
     pub(super) gossip_view: Arc<GossipView>,
-    pub(super) host_facts: Arc<HostFacts>,
+    pub(super) host_info: Arc<StaticHostInfo>,
     pub(super) packet_path: Arc<PacketPath>,
     pub(super) plumbing: PlumbingHandle,
     pub(super) policy_state: Arc<ClusterPolicy>,
@@ -102,7 +102,7 @@ impl ConfigRequests {
             EncapsulationSetting::Use(kind) => Some(kind),
         };
         if let (Some(kind), Some(tunnel)) =
-            (wanted.filter(|kind| !kind.is_encrypted()), self.host_facts.kernel_tunnels.keys().next())
+            (wanted.filter(|kind| !kind.is_encrypted()), self.host_info.kernel_tunnels.keys().next())
         {
             return Err(ApiError::new(
                 Code::KernelTunnel,

@@ -27,7 +27,7 @@ use crate::requests::endpoints::dns::DnsRequests;
 use crate::requests::writing::{Area as _, DefinitionWriter, Transaction};
 use crate::requests::{done, not_found};
 use crate::state::gossip_view::GossipView;
-use crate::state::host_facts::HostFacts;
+use crate::state::host_info::StaticHostInfo;
 use crate::state::settings::Settings;
 
 const UNCHANGED: &str = "nothing was changed";
@@ -39,7 +39,7 @@ pub(crate) struct DeviceRequests {
     pub(crate) device_keeper: Arc<DeviceKeeper>,
     pub(crate) events: EventLog,
     pub(crate) gossip_view: Arc<GossipView>,
-    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) name_requests: Arc<DnsRequests>,
     pub(crate) reservations: Arc<Reservations>,
     pub(crate) settings: Arc<Settings>,
@@ -74,7 +74,7 @@ impl DeviceRequests {
         let changing = self.reservations.changing.lock().await;
         self.device_keeper.wake.notify_one();
         let device = Device {
-            host: self.host_facts.id,
+            host: self.host_info.id,
             public_key: public_key.0,
             addresses: self.reservations.allocate(&name).await?,
             networks,
@@ -175,7 +175,7 @@ impl DeviceRequests {
         ranges.retain(|range| config.node.prefixes.iter().any(|own| own.is_ipv4() == range.is_ipv4()));
 
         DeviceTunnel {
-            public_key: PublicKey(self.host_facts.device_keys.public()),
+            public_key: PublicKey(self.host_info.device_keys.public()),
             listen_port: config.overlay.listen_port,
             endpoint,
             endpoint_note: endpoint_note.flatten(),

@@ -28,7 +28,7 @@ use crate::requests::traffic::queries::MemberQueries;
 use crate::requests::writing::DefinitionWriter;
 use crate::requests::{done, not_found};
 use crate::state::gossip_view::GossipView;
-use crate::state::host_facts::HostFacts;
+use crate::state::host_info::StaticHostInfo;
 use crate::state::settings::Settings;
 
 /// The timeout for a manual certificate renewal.
@@ -41,7 +41,7 @@ const POLL: Duration = Duration::from_millis(50);
 pub(crate) struct MembershipRequests {
     pub(crate) director: Arc<DirectorHandle>,
     pub(crate) gossip_view: Arc<GossipView>,
-    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) member_state: Arc<MembershipState>,
     pub(super) named_hosts: Arc<NamedHosts>,
     pub(super) peer_table: Arc<PeerTable>,
@@ -218,7 +218,7 @@ impl MembershipRequests {
             // A host that nobody has seen for long may be known by its id alone.
             None => member.parse().map_err(|_| not_found("member", member, "overlayctl cert list"))?,
         };
-        if host == self.host_facts.id {
+        if host == self.host_info.id {
             return Err(ApiError::new(
                 Code::Invalid,
                 "this host cannot cut itself off",
@@ -248,13 +248,13 @@ impl MembershipRequests {
             }
         }
         if let Some(own) = self.member_state.certificate() {
-            known.insert(self.host_facts.id, (own, None));
+            known.insert(self.host_info.id, (own, None));
         }
         let mut shown: Vec<CertificateInfo> = known
             .into_iter()
             .map(|(host, (signed, standing))| {
                 let mut info = certificate_info(host, &signed, standing, now);
-                info.own = host == self.host_facts.id;
+                info.own = host == self.host_info.id;
                 // A certificate from a retired authority counts as revoked.
                 if revoked.contains(&host) || !authorities.contains(&signed.certificate.ca) {
                     info.state = Validity::Revoked.name().to_owned();

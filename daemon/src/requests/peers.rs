@@ -24,7 +24,7 @@ use overlay_wire::{Cipher, HostId, Prefix};
 
 use crate::requests::peers::problems::Here;
 use crate::state::gossip_view::GossipView;
-use crate::state::host_facts::HostFacts;
+use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 
@@ -40,7 +40,7 @@ const FOREIGN_IDLE: Duration = Duration::from_secs(180);
 #[derive(Debug)]
 pub(crate) struct PeerReport {
     pub(super) gossip_view: Arc<GossipView>,
-    pub(super) host_facts: Arc<HostFacts>,
+    pub(super) host_info: Arc<StaticHostInfo>,
     pub(super) packet_path: Arc<PacketPath>,
     pub(super) peer_table: Arc<PeerTable>,
     pub(super) settings: Arc<Settings>,
@@ -95,7 +95,7 @@ impl PeerReport {
             };
             status.problems = problems::of_member(member, &status, asked, here);
             let theirs = member.host_record.as_ref().map(|record| record.mtu);
-            status.problems.extend(problems::of_sizes(&self.host_facts, &self.settings, path, &status, theirs));
+            status.problems.extend(problems::of_sizes(&self.host_info, &self.settings, path, &status, theirs));
             shown.push(status);
         }
         shown.sort_by(|a, b| a.name.cmp(&b.name));
@@ -114,7 +114,7 @@ impl PeerReport {
             status.data = foreign_state(&self.packet_path, &peer, now);
             status.arriving = status.data;
             status.problems =
-                problems::of_sizes(&self.host_facts, &self.settings, path, &status, None).into_iter().collect();
+                problems::of_sizes(&self.host_info, &self.settings, path, &status, None).into_iter().collect();
             status.problems.extend(preshared_problem(&peer, &configured.name));
             foreign.push(status);
         }

@@ -52,7 +52,7 @@ use crate::requests::not_found;
 use crate::requests::peers::PeerReport;
 use crate::sites::SiteState;
 use crate::state::gossip_view::GossipView;
-use crate::state::host_facts::HostFacts;
+use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 
@@ -84,7 +84,7 @@ pub(crate) struct Tracer {
     pub(super) engine_requests: Arc<EngineRequests>,
     pub(super) firewalls: Arc<FirewallReader>,
     pub(super) gossip_view: Arc<GossipView>,
-    pub(super) host_facts: Arc<HostFacts>,
+    pub(super) host_info: Arc<StaticHostInfo>,
     pub(super) kubernetes: Arc<KubernetesState>,
     pub(super) packet_path: Arc<PacketPath>,
     pub(super) peer_table: Arc<PeerTable>,
@@ -302,7 +302,7 @@ impl Tracer {
             (None, _) => {}
         }
         if word == self.settings.config.load().node.name {
-            return Ok(Some(self.host_facts.addresses.clone()));
+            return Ok(Some(self.host_info.addresses.clone()));
         }
         let view = self.gossip_view.view.load();
         let named =

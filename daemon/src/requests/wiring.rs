@@ -70,7 +70,7 @@ use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::coordinator::SharedCoordinator;
 use crate::state::definitions::DefinitionState;
 use crate::state::gossip_view::GossipView;
-use crate::state::host_facts::HostFacts;
+use crate::state::host_info::StaticHostInfo;
 use crate::state::limits::Limits;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
@@ -80,7 +80,7 @@ use crate::storage::flows::SaveFigures;
 #[derive(Debug)]
 pub(crate) struct Parts {
     pub(crate) settings: Arc<Settings>,
-    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) member_state: Arc<MembershipState>,
@@ -123,7 +123,7 @@ impl Api {
             flow_history,
             flow_saves,
             gossip_view,
-            host_facts,
+            host_info,
             http_figures,
             kubernetes,
             limits,
@@ -142,16 +142,16 @@ impl Api {
             upgrades,
         } = parts;
         let layer_editor = handler! { LayerEditor: director, settings };
-        let peer_report = handler! { PeerReport: gossip_view, host_facts, packet_path, peer_table, settings };
+        let peer_report = handler! { PeerReport: gossip_view, host_info, packet_path, peer_table, settings };
         let prober = handler! { Prober:
-            director, gossip_view, host_facts, packet_path, peer_table, settings, peer_report
+            director, gossip_view, host_info, packet_path, peer_table, settings, peer_report
         };
-        let own_trials = overlay_definitions::trial::OwnTrials::recall(&definitions.current(), host_facts.id);
+        let own_trials = overlay_definitions::trial::OwnTrials::recall(&definitions.current(), host_info.id);
         let writer = handler! { DefinitionWriter:
             definitions, director, prober, service_state; queue: Arc::default(), own_trials: own_trials.into()
         };
         let configuration = handler! { ConfigRequests:
-            director, gossip_view, host_facts, packet_path, plumbing, policy_state, settings, layer_editor
+            director, gossip_view, host_info, packet_path, plumbing, policy_state, settings, layer_editor
         };
         let containers = handler! { ContainerLookup: name_state, plumbing, settings };
         let captures = handler! { CaptureRequests: containers, director, gossip_view, packet_path, plumbing };
@@ -162,7 +162,7 @@ impl Api {
             directory: Arc::clone(member_state.store.directory()), state: Default::default(), changed: Default::default()
         };
         let host_reader = handler! { HostReader:
-            gossip_view, host_facts, kubernetes, mesh, packet_path, plumbing, service_state, settings
+            gossip_view, host_info, kubernetes, mesh, packet_path, plumbing, service_state, settings
         };
         let scene_reader = handler! { SceneReader: definitions, edge, host_reader, name_state, policy_state, sites };
         let member_queries = handler! { MemberQueries:
@@ -185,16 +185,16 @@ impl Api {
             director, gossip_view, packet_path, policy_state, service_state, settings
         };
         let cluster_requests = handler! { ClusterPolicyRequests:
-            writer, gossip_view, host_facts, member_state, peer_table, policy_state, settings, policy_requests
+            writer, gossip_view, host_info, member_state, peer_table, policy_state, settings, policy_requests
         };
         let name_requests =
-            handler! { DnsRequests: host_facts, name_state, packet_path, plumbing, problem_board, settings };
+            handler! { DnsRequests: host_info, name_state, packet_path, plumbing, problem_board, settings };
         let named_hosts = handler! { NamedHosts: edge, policy_state, settings, sites };
         let member_requests = handler! { MembershipRequests:
-            director, gossip_view, host_facts, member_state, named_hosts, peer_table, settings, member_queries, writer
+            director, gossip_view, host_info, member_state, named_hosts, peer_table, settings, member_queries, writer
         };
         let grant_area = handler! { GrantArea: member_requests };
-        let pings = handler! { PingRequests: gossip_view, host_facts, packet_path, settings, peer_report };
+        let pings = handler! { PingRequests: gossip_view, host_info, packet_path, settings, peer_report };
         let ports = handler! { PortRequests: director, events, plumbing, sites };
         let route_requests = handler! { RouteRequests: gossip_view, settings, layer_editor, member_requests };
         let edge_requests = handler! { EdgeRequests:
@@ -216,7 +216,7 @@ impl Api {
             link: ProxyLink::new(ProxyKind::Sites, coordinator), lookups: Arc::new(tokio::sync::Semaphore::new(8))
         };
         let reservations = handler! { Reservations:
-            definitions, director, host_facts, plumbing; changing: Default::default()
+            definitions, director, host_info, plumbing; changing: Default::default()
         };
         let contacts = handler! { Contacts:
             events, gossip_view, packet_path, peer_table;
@@ -226,10 +226,10 @@ impl Api {
             contacts, gossip_view, problem_board, reservations, service_state; wake: Default::default()
         };
         let device_area = handler! { DeviceArea:
-            device_keeper, gossip_view, host_facts, member_state, plumbing, settings
+            device_keeper, gossip_view, host_info, member_state, plumbing, settings
         };
         let device_requests = handler! { DeviceRequests:
-            contacts, device_area, device_keeper, events, gossip_view, host_facts, name_requests, reservations,
+            contacts, device_area, device_keeper, events, gossip_view, host_info, name_requests, reservations,
             settings, writer
         };
         let areas: Vec<Arc<dyn Area>> = vec![
@@ -247,20 +247,20 @@ impl Api {
             plumbing, settings, sites; read_at: Arc::default(), latest: Default::default()
         };
         let tracer = handler! { Tracer:
-            containers, edge, director, gossip_view, host_facts, kubernetes, packet_path, peer_table, plumbing,
+            containers, edge, director, gossip_view, host_info, kubernetes, packet_path, peer_table, plumbing,
             settings, sites, peer_report, service_requests, engine_requests, firewalls
         };
         let status_report = handler! { StatusReport:
-            edge, gossip_view, host_facts, kubernetes, member_state, name_state, packet_path, peer_table, plumbing,
+            edge, gossip_view, host_info, kubernetes, member_state, name_state, packet_path, peer_table, plumbing,
             problem_board, settings, sites, mesh, coordinator, cluster_requests, member_requests, peer_report, upgrades,
             firewalls; engines: Arc::clone(&engine_requests), was_ready: Default::default()
         };
         let examiner = handler! { Examiner:
-            problem_board, gossip_view, host_facts, packet_path, peer_table, settings, peer_report, prober,
+            problem_board, gossip_view, host_info, packet_path, peer_table, settings, peer_report, prober,
             status_report
         };
         let metrics_page = handler! { MetricsPage:
-            edge, kubernetes, flow_history, flow_saves, gossip_view, host_facts, http_figures, member_state, name_state,
+            edge, kubernetes, flow_history, flow_saves, gossip_view, host_info, http_figures, member_state, name_state,
             packet_path, peer_table, plumbing, policy_state, service_state, settings, sites, mesh, coordinator,
             status_report
         };
@@ -286,7 +286,7 @@ impl Api {
             member_queries,
             kubernetes: KubernetesRequests {
                 in_force,
-                file: TableFile::new(member_state.store.directory(), host_facts.id),
+                file: TableFile::new(member_state.store.directory(), host_info.id),
                 director: director.clone(),
                 gossip_view: gossip_view.clone(),
                 problem_board: problem_board.clone(),

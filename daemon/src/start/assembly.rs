@@ -60,7 +60,7 @@ use crate::sites::SiteState;
 use crate::state::cluster_policy::restore_policy;
 use crate::state::definitions::DefinitionState;
 use crate::state::fast_path::Offloader;
-use crate::state::host_facts::plumbing_config;
+use crate::state::host_info::plumbing_config;
 use crate::state::limits::Limits;
 use crate::state::packet_path::PacketPath;
 use crate::state::rule_names::RuleNames;
@@ -438,7 +438,7 @@ fn restore_flows(parts: &Parts) {
 }
 
 pub(super) fn learned_file(parts: &Parts) -> LearnedFile {
-    LearnedFile::new(parts.member_state.store.directory(), parts.host_facts.id)
+    LearnedFile::new(parts.member_state.store.directory(), parts.host_info.id)
 }
 
 pub(super) async fn stop_plumbing(plumbing: &PlumbingHandle) {
@@ -476,7 +476,7 @@ fn issuer(parts: &Parts, identity: &IdentityKey, work: mpsc::Receiver<Work>) -> 
         director: parts.director.clone(),
         events: parts.events.clone(),
         gossip_view: parts.gossip_view.clone(),
-        host_facts: parts.host_facts.clone(),
+        host_info: parts.host_info.clone(),
         member_state: parts.member_state.clone(),
         peer_table: parts.peer_table.clone(),
         problem_board: parts.problem_board.clone(),
@@ -524,7 +524,7 @@ fn gossip(
     let gossip_config = GossipConfig {
         identity,
         cluster: cluster_id(&config.overlay.cluster),
-        own: own_host(&parts.host_facts, &config, &endpoints),
+        own: own_host(&parts.host_info, &config, &endpoints),
         members: static_members(&config),
         foreign: foreign_prefixes(&config),
     };
@@ -539,7 +539,7 @@ fn gossip(
         None => Gossip::new(gossip_config, seed, now, inputs.boot_epoch),
     };
     let mut gossip = gossip.map_err(refused)?;
-    gossip.set_wireguard_secret(parts.host_facts.keys.secret());
+    gossip.set_wireguard_secret(parts.host_info.keys.secret());
     // Loading the membership withdraws the saved records that this run has not published.
     publish_names(&mut gossip, &config, now);
     gossip.set_expired_members(expired_members(&config), now);
@@ -570,7 +570,7 @@ fn driver(
         edge: parts.edge.clone(),
         events: parts.events.clone(),
         gossip_view: parts.gossip_view.clone(),
-        host_facts: parts.host_facts.clone(),
+        host_info: parts.host_info.clone(),
         kubernetes: parts.kubernetes.clone(),
         limits: parts.limits.clone(),
         member_state: parts.member_state.clone(),

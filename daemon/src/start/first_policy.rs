@@ -43,7 +43,7 @@ pub(super) fn remembered_host_policy(
     let remembered = Remembered { networks: ledger.networks(), labels: labels.clone(), services, served, kind };
     let more = Circumstances {
         containers: leases.containers(),
-        proxies: Arc::clone(&sites.facts.borrow()),
+        proxies: Arc::clone(&sites.requirements.borrow()),
         withheld: own.filter(Certificate::is_name_withheld).map(|own| own.name),
     };
     let rules = first_host_policy_in(config, policy.rules.as_deref().unwrap_or(&config.policy), remembered, more);

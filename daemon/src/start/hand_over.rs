@@ -115,7 +115,7 @@ pub(super) async fn take(
     Ok((threads, took_over))
 }
 
-/// The facts that a handshake with a member depends on.
+/// The state that a handshake with a member depends on.
 #[derive(PartialEq, Eq)]
 struct HandshakePath {
     boot_epoch: Option<u64>,
@@ -153,7 +153,7 @@ pub(super) async fn give(
     durable::forbid_writes();
     path.offloader.get().inspect(|fast_path| fast_path.hold());
     let run = Run {
-        wireguard_secret: parts.host_facts.keys.secret().into(),
+        wireguard_secret: parts.host_info.keys.secret().into(),
         translator_seed: path.shared.translator.seed(),
         age: Duration::from_millis(path.shared.translator.now_ms(Instant::now())),
         probe_id: path.shared.probe_id,

@@ -179,7 +179,7 @@ async fn stop(process: &Process, running: Running, plumbing_thread: JoinHandle<(
     if leaves {
         learned_file(&parts).remove();
         // A file that stays does no harm: it names the identity that wrote it.
-        let _ = TableFile::new(parts.member_state.store.directory(), parts.host_facts.id).remove();
+        let _ = TableFile::new(parts.member_state.store.directory(), parts.host_info.id).remove();
         stop_plumbing(&parts.plumbing).await;
         let _ = tokio::task::spawn_blocking(move || plumbing_thread.join()).await;
     } else if how == Halt::Gently {

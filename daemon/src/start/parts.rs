@@ -33,7 +33,7 @@ use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::coordinator::SharedCoordinator;
 use crate::state::definitions::DefinitionState;
 use crate::state::gossip_view::GossipView;
-use crate::state::host_facts::HostFacts;
+use crate::state::host_info::StaticHostInfo;
 use crate::state::limits::Limits;
 use crate::state::packet_path::PacketPath;
 use crate::state::rule_names::RuleNames;
@@ -106,7 +106,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
             layer_lock: Default::default(),
             reloads: Default::default(),
         }),
-        host_facts: Arc::new(HostFacts {
+        host_info: Arc::new(StaticHostInfo {
             id: identity.host_id(),
             identity,
             keys,

@@ -11,7 +11,7 @@ use overlay_wire::Mtu;
 
 use super::peek_layer;
 use crate::process::errors::internal;
-use crate::state::host_facts::plumbing_config;
+use crate::state::host_info::plumbing_config;
 use crate::state::settings::load_text;
 
 /// Removes links, routes, rules, tables and the device, and returns whether there were any. It works with a broken

@@ -546,7 +546,7 @@ async fn clear_host(state_dir: &Path) {
 mod tests {
     use std::path::Path;
 
-    use overlay_control::api::{CustodyRequest, CustodyResponse, Lending, NodeFacts};
+    use overlay_control::api::{CertifiedNode, CustodyRequest, CustodyResponse, Lending};
     use overlay_wire::Encapsulation;
     use overlay_wire::policy::DefaultPolicy;
 
@@ -670,7 +670,7 @@ mod tests {
         };
         let [pods, outside, subnets] =
             [FREE, "198.19.0.0/16", "198.18.7.0/25"].map(|text| vec![text.parse().expect("a prefix")]);
-        let node = NodeFacts { name: "n1".to_owned(), label: "uid".to_owned(), subnets: subnets.clone() };
+        let node = CertifiedNode { name: "n1".to_owned(), label: "uid".to_owned(), subnets: subnets.clone() };
         let lend = |state| {
             let lending = Lending { session: 1, state, node: node.clone(), addresses: Vec::new(), seeds: Vec::new() };
             CustodyRequest::Lend(Box::new(lending))

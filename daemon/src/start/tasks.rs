@@ -78,7 +78,7 @@ impl Streams {
             None
         });
         let board = Arc::clone(&parts.gossip_view.streams);
-        let thread = streams::start(board, (parts.host_facts.id, &config), listener, halted);
+        let thread = streams::start(board, (parts.host_info.id, &config), listener, halted);
         let failed = |error: &_| tracing::error!(cause = %error, "nothing can be carried over TCP");
         Self { halt, thread: thread.inspect_err(failed).ok() }
     }
@@ -154,13 +154,13 @@ impl Running {
             keep(events.clone(), board.clone(), process.store.clone(), inputs.membership.clone(), stopped.clone());
         let kubernetes = KubernetesTask {
             state: parts.kubernetes.clone(),
-            file: TableFile::new(directory, parts.host_facts.id),
+            file: TableFile::new(directory, parts.host_info.id),
             member_state: parts.member_state.clone(),
             problem_board: board.clone(),
         };
         let learned = LearnedTask {
             packet_path: parts.packet_path.clone(),
-            file: LearnedFile::new(directory, parts.host_facts.id),
+            file: LearnedFile::new(directory, parts.host_info.id),
             events: events.clone(),
             lookups: OwnLookups::new(&parts.name_state, &parts.plumbing),
         };
@@ -208,7 +208,7 @@ impl Running {
         let wg = Arc::new(WgDevice {
             events: events.clone(),
             gossip_view: parts.gossip_view.clone(),
-            host_facts: parts.host_facts.clone(),
+            host_info: parts.host_info.clone(),
             peer_table: parts.peer_table.clone(),
             settings: parts.settings.clone(),
             layer_editor: Arc::clone(&backend.layer_editor),
@@ -337,7 +337,7 @@ fn serve_names(
         counters: Arc::clone(&parts.name_state.counters),
         upstreams: Arc::clone(&parts.name_state.upstreams),
         lookups: Arc::clone(&parts.name_state.lookups),
-        addresses: parts.host_facts.addresses.clone(),
+        addresses: parts.host_info.addresses.clone(),
         internal_clients: InternalClients {
             gossip_view: parts.gossip_view.clone(),
             packet_path: parts.packet_path.clone(),
@@ -374,7 +374,7 @@ fn serve_http(
     let http_parts = Arc::new(HttpParts {
         director: parts.director.clone(),
         gossip_view: parts.gossip_view.clone(),
-        host_facts: parts.host_facts.clone(),
+        host_info: parts.host_info.clone(),
         http_figures: parts.http_figures.clone(),
         name_state: parts.name_state.clone(),
         packet_path: parts.packet_path.clone(),

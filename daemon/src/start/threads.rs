@@ -82,7 +82,7 @@ impl Threads {
         }
 
         let thread = HandshakeThread::new(Arc::clone(shared), keys, handshake_messages, sockets.first())
-            .with_device_keys(parts.host_facts.device_keys.clone())
+            .with_device_keys(parts.host_info.device_keys.clone())
             .with_workers(workers.len());
         let handshakes = std::thread::Builder::new()
             .name("handshakes".into())
@@ -150,5 +150,5 @@ impl Threads {
 /// The file of this host's flows.
 pub(super) fn flow_store(parts: &Parts) -> FlowStore {
     let state_dir = &parts.settings.config.load().paths.state_dir;
-    FlowStore::new(state_dir, parts.host_facts.id, overlay_forwarder::device::own_uid())
+    FlowStore::new(state_dir, parts.host_info.id, overlay_forwarder::device::own_uid())
 }

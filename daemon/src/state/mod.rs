@@ -5,9 +5,12 @@ pub(crate) mod coordinator;
 pub(crate) mod definitions;
 pub(crate) mod fast_path;
 pub mod gossip_view;
-pub mod host_facts;
+pub mod host_info;
 pub mod limits;
 pub mod packet_path;
 pub(crate) mod rule_names;
 pub mod settings;
 pub(crate) mod streams;
+
+#[doc(hidden)]
+pub use crate::former_names::state::*;

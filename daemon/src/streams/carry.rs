@@ -34,7 +34,7 @@ const BATCH: usize = 64;
 const STRANGER_MESSAGES: u32 = 32;
 const STRANGER_TIME: Duration = Duration::from_secs(20);
 
-/// The facts of this host that every stream needs.
+/// The information about this host that every stream needs.
 #[derive(Debug)]
 pub(super) struct Local {
     pub(super) host: HostId,

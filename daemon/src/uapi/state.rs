@@ -23,7 +23,7 @@ use super::show::{Device, Preshared, Shown};
 use crate::changes::layer_editor::LayerEditor;
 use crate::health::events::EventLog;
 use crate::state::gossip_view::GossipView;
-use crate::state::host_facts::HostFacts;
+use crate::state::host_info::StaticHostInfo;
 use crate::state::settings::Settings;
 
 /// The subdirectory of the state directory that holds preshared keys.
@@ -47,7 +47,7 @@ fn current_endpoint(peer: Option<&Peer>) -> Option<SocketAddr> {
 pub(crate) struct WgDevice {
     pub(crate) events: EventLog,
     pub(crate) gossip_view: Arc<GossipView>,
-    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) peer_table: Arc<PeerTable>,
     pub(crate) settings: Arc<Settings>,
     pub(crate) layer_editor: Arc<LayerEditor>,
@@ -149,7 +149,7 @@ impl WgDevice {
         }
         let names = config.members.iter().map(|member| &member.name).chain(config.peers.iter().map(|peer| &peer.name));
         Present {
-            public_key: self.host_facts.keys.public(),
+            public_key: self.host_info.keys.public(),
             listen_port: config.overlay.listen_port,
             fwmark: config.plumbing.mark_socket,
             has_key_file: config.overlay.private_key_file.is_some(),

@@ -113,7 +113,7 @@ impl GrantReconciler {
 
     fn earlier_runs(&self) -> EarlierRuns {
         let current = self.member_requests.writer.current();
-        let own = self.member_requests.host_facts.id;
+        let own = self.member_requests.host_info.id;
         let written = current.of_kind(Kind::GRANT).filter(|entry| entry.version().author.host == own);
         EarlierRuns { ended_at: unix_now(), written: written.map(|entry| entry.id()).collect() }
     }

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use blake2::{Blake2s256, Digest as _};
 use k8s_openapi::api::core::v1::Node;
-use overlay_control::api::NodeFacts;
+use overlay_control::api::CertifiedNode;
 use overlay_wire::Prefix;
 
 use crate::api::parse_cidr;
@@ -29,8 +29,8 @@ pub(crate) struct NodeInfo {
     pub(crate) name: String,
     /// When it was created, in Unix seconds.
     pub(crate) created: i64,
-    /// The facts for its certificate.
-    pub(crate) facts: NodeFacts,
+    /// The fields that go into its certificate.
+    pub(crate) certificate_info: CertifiedNode,
     /// Its addresses, internal ones first.
     pub(crate) addresses: Vec<IpAddr>,
     /// Whether its condition `Ready` is true.
@@ -63,7 +63,7 @@ impl NodeInfo {
             |key: &str, value: &str| metadata.labels.as_ref().and_then(|it| it.get(key)).is_some_and(|it| it == value);
         Self {
             created: metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),
-            facts: NodeFacts {
+            certificate_info: CertifiedNode {
                 name: host_name(&name),
                 label: label(metadata.uid.as_deref().unwrap_or_default()),
                 subnets,
@@ -103,11 +103,11 @@ impl NodeInfo {
     /// A Ready Node whose UID is its name.
     pub(crate) fn example(name: &str, created: i64, subnets: &[&str]) -> Self {
         let subnets = subnets.iter().map(|text| text.parse().unwrap()).collect();
-        let facts = NodeFacts { name: host_name(name), label: label(name), subnets };
+        let certificate_info = CertifiedNode { name: host_name(name), label: label(name), subnets };
         Self {
             name: name.to_owned(),
             created,
-            facts,
+            certificate_info,
             addresses: Vec::new(),
             is_ready: true,
             is_labelled: false,
@@ -152,7 +152,7 @@ mod tests {
             },
         });
         let info = NodeInfo::of(&serde_json::from_value(node).unwrap());
-        assert_eq!(info.facts.subnets, ["10.42.1.0/25", "fd42::/64"].map(|text| text.parse().unwrap()));
+        assert_eq!(info.certificate_info.subnets, ["10.42.1.0/25", "fd42::/64"].map(|text| text.parse().unwrap()));
         assert_eq!(info.addresses, ["192.0.2.1", "203.0.113.1"].map(|text| text.parse::<IpAddr>().unwrap()));
         assert!(info.is_labelled && !info.is_ready);
     }

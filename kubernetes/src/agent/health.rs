@@ -23,7 +23,7 @@ use overlay_control::api::{KubeProxyMode, Problem};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use self::answers::Facts;
+use self::answers::HealthState;
 use self::server::Server;
 use super::readiness;
 use super::state::State;
@@ -65,8 +65,8 @@ struct Failure {
 struct Keeper<'a> {
     ports: Ports,
     state: &'a State,
-    facts: Arc<Mutex<Facts>>,
-    /// The revision of the store that the facts are from.
+    health: Arc<Mutex<HealthState>>,
+    /// The revision of the store that the health state is from.
     revision: Option<u64>,
     server: Server,
     failures: BTreeMap<u16, Failure>,
@@ -79,11 +79,11 @@ struct Keeper<'a> {
 
 /// Keeps the right ports open, and tells the other tasks whether kube-proxy runs.
 pub(super) async fn run(ports: Ports, state: &State) -> Infallible {
-    let facts = Arc::new(Mutex::new(Facts::default()));
-    let server = Server::new(Arc::clone(&facts), ports.node_health);
+    let health = Arc::new(Mutex::new(HealthState::default()));
+    let server = Server::new(Arc::clone(&health), ports.node_health);
     let (failures, released) = (BTreeMap::new(), BTreeSet::new());
     let mut keeper =
-        Keeper { ports, state, facts, revision: None, server, failures, kube_proxy: None, started: None, released };
+        Keeper { ports, state, health, revision: None, server, failures, kube_proxy: None, started: None, released };
     let (mut next_refresh, mut next_retry) = (Instant::now(), Instant::now());
     loop {
         let now = Instant::now();
@@ -94,7 +94,7 @@ pub(super) async fn run(ports: Ports, state: &State) -> Infallible {
             next_retry = now + RETRY_INTERVAL;
         }
         if is_retry_due || now >= next_refresh {
-            keeper.refresh_facts();
+            keeper.refresh_health();
             keeper.open_ports(|failure| is_retry_due || failure.is_none());
             next_refresh = now + INTERVAL;
         }
@@ -120,7 +120,7 @@ impl Keeper<'_> {
 
     /// Reopens the released ports that kube-proxy failed to bind.
     async fn take_back_missed_ports(&mut self) {
-        let addresses = self.facts.lock().node_addresses();
+        let addresses = self.health.lock().node_addresses();
         if self.released.is_empty()
             || self.kube_proxy.is_none()
             || !kube_proxy::has_synced(&addresses, self.ports.metrics).await
@@ -142,7 +142,7 @@ impl Keeper<'_> {
     /// Finds out whether kube-proxy runs. One whose metrics are turned off is known by its answer at the node's health port.
     async fn identify(&mut self) {
         let Ports { metrics, node_health } = self.ports;
-        let addresses = self.facts.lock().node_addresses();
+        let addresses = self.health.lock().node_addresses();
         let mut found = None;
         if kube_proxy::is_taken(metrics) {
             // One that is too busy to answer still runs.
@@ -160,30 +160,30 @@ impl Keeper<'_> {
         *self.state.kube_proxy.lock() = found;
     }
 
-    fn refresh_facts(&mut self) {
-        let mut facts = self.facts.lock();
-        facts.has_tables = readiness::has_tables(&self.state.daemon.borrow(), &[]).is_ok();
+    fn refresh_health(&mut self) {
+        let mut health = self.health.lock();
+        health.has_tables = readiness::has_tables(&self.state.daemon.borrow(), &[]).is_ok();
         let store = self.state.store.lock();
         if store.is_complete() && self.revision.replace(store.revision()) != Some(store.revision()) {
-            facts.checks = store.health_checks();
-            facts.balancer_addresses = store.balancer_addresses();
-            facts.node_port_ranges = store.node_port_ranges().to_vec();
-            facts.is_node_leaving = store.is_node_leaving();
+            health.checks = store.health_checks();
+            health.balancer_addresses = store.balancer_addresses();
+            health.node_port_ranges = store.node_port_ranges().to_vec();
+            health.is_node_leaving = store.is_node_leaving();
         }
     }
 
     /// Closes the ports that are no longer wanted, and opens those that are missing and due.
     fn open_ports(&mut self, is_due: impl Fn(Option<&Failure>) -> bool) {
-        let facts = self.facts.lock();
+        let health = self.health.lock();
         // The addresses to answer at are unknown until the first lists arrive.
         let is_needed =
-            |port| self.revision.is_some() && (port == self.ports.node_health || facts.checks.contains_key(&port));
+            |port| self.revision.is_some() && (port == self.ports.node_health || health.checks.contains_key(&port));
         let is_starting = self.started.is_some_and(|started| started.elapsed() < HANDOVER);
         let is_our_turn = self.kube_proxy.is_none() && !is_starting;
         let is_wanted = |port| is_our_turn && is_needed(port);
         self.server.retain(|port| is_needed(port) && (is_our_turn || is_starting || port != self.ports.node_health));
         self.failures.retain(|port, _| is_wanted(*port));
-        for port in facts.checks.keys().copied().chain([self.ports.node_health]).filter(|port| is_wanted(*port)) {
+        for port in health.checks.keys().copied().chain([self.ports.node_health]).filter(|port| is_wanted(*port)) {
             if self.server.has(port) || !is_due(self.failures.get(&port)) {
                 continue;
             }
@@ -195,13 +195,13 @@ impl Keeper<'_> {
         let lasting = self.failures.iter().filter(|(_, failure)| failure.since.elapsed() >= GRACE).take(SHOWN_PORTS);
         self.state
             .problems
-            .set("health", lasting.map(|(port, failure)| problem(*port, &failure.error, &facts)).collect());
+            .set("health", lasting.map(|(port, failure)| problem(*port, &failure.error, &health)).collect());
     }
 }
 
-fn problem(port: u16, error: &io::Error, facts: &Facts) -> Problem {
+fn problem(port: u16, error: &io::Error, health: &HealthState) -> Problem {
     let subject =
-        facts.checks.get(&port).map_or_else(|| "this node".to_owned(), |it| format!("Service {}", it.service));
+        health.checks.get(&port).map_or_else(|| "this node".to_owned(), |it| format!("Service {}", it.service));
     Problem {
         code: ProblemCode::KubernetesHealthPort.into(),
         what: format!("the health checks for {subject} are not answered"),

@@ -116,15 +116,16 @@ impl Tracker {
         let mut has_ready_pod = BTreeMap::new();
         pods.values().for_each(|(node, is_ready)| *has_ready_pod.entry(node).or_default() |= *is_ready);
         let is_failing = |node: &NodeInfo| has_ready_pod.get(&node.name) == Some(&false);
-        let others = nodes.iter().filter(|node| node.is_ready && node.facts.name != own && !is_failing(node));
-        let others: Vec<Network> = others.filter_map(|node| seen.get(&node.facts.name).copied()).collect();
+        let others =
+            nodes.iter().filter(|node| node.is_ready && node.certificate_info.name != own && !is_failing(node));
+        let others: Vec<Network> = others.filter_map(|node| seen.get(&node.certificate_info.name).copied()).collect();
         // A node that reaches none of several others whose pods are well is cut off itself. Marking those would leave the cluster without any.
         if others.len() > 1 && !others.contains(&Network::Works) {
             seen = [(own.to_owned(), Network::Down)].into();
         }
         let (before, mut changes) = (std::mem::take(&mut self.0), Vec::new());
         for node in nodes {
-            match if is_failing(node) { Some(&Network::Down) } else { seen.get(&node.facts.name) } {
+            match if is_failing(node) { Some(&Network::Down) } else { seen.get(&node.certificate_info.name) } {
                 Some(Network::Works) if node.is_unavailable => changes.push((node, Network::Works)),
                 // Kubernetes keeps pods off a node that is not Ready.
                 Some(Network::Down) if node.is_ready => {

@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use self::allocator::{Allocator, Change, Facts, Plan};
+use self::allocator::{AllocationInputs, Allocator, Change, Plan};
 use self::claim::{Claim, list};
 use super::cluster::{Cluster, Nodes, request};
 use crate::api;
@@ -118,13 +118,13 @@ impl Objects {
     fn plan(&self, allocator: &mut Allocator, nodes: &Nodes) -> Option<Plan> {
         let (pools, egress, services) = (self.pools.lock(), self.egress.lock(), self.services.lock());
         let [pools, _] = edge::pools_in_force(pools.as_ref()?.iter().map(|(name, pool)| (name.as_str(), pool)));
-        let facts = Facts {
+        let inputs = AllocationInputs {
             pools,
             egress: owners(egress.as_ref()?.iter()),
             nodes: owners(nodes.iter().map(|(name, node)| (name, &node.addresses))),
             services: services.as_ref()?,
         };
-        Some(allocator.plan(&facts))
+        Some(allocator.plan(&inputs))
     }
 }
 

@@ -49,7 +49,7 @@ fn pod_ranges(stated: Vec<Prefix>, own: &NodeInfo) -> Result<Vec<Prefix>, ApiErr
     let ranges = if is_guess { parse_ranges(K3S_PODS).unwrap_or_default() } else { stated };
     super::review::check_subnets(own, [], &ranges)?;
     let is_outside = |subnet: &&Prefix| !ranges.iter().any(|range| range.covers(subnet));
-    let Some(subnet) = own.facts.subnets.iter().find(is_outside) else { return Ok(ranges) };
+    let Some(subnet) = own.certificate_info.subnets.iter().find(is_outside) else { return Ok(ranges) };
     let why = if is_guess {
         format!("the pod range is unknown: kubeadm has stated none, and the podCIDR {subnet} is not in that of k3s")
     } else {

@@ -25,7 +25,8 @@ impl Chooser {
     pub(super) fn choose(&mut self, members: &[LedgerNode], nodes: &[&NodeInfo], now: Instant) -> Vec<HostId> {
         let is_restricted = nodes.iter().any(|node| node.is_labelled);
         let eligible = nodes.iter().filter(|node| node.is_labelled || !is_restricted);
-        let eligible: BTreeMap<&str, &NodeInfo> = eligible.map(|node| (node.facts.label.as_str(), *node)).collect();
+        let eligible: BTreeMap<&str, &NodeInfo> =
+            eligible.map(|node| (node.certificate_info.label.as_str(), *node)).collect();
         let before = std::mem::take(&mut self.not_ready);
         let mut ranked = Vec::new();
         for member in members {
@@ -69,7 +70,7 @@ mod tests {
     fn choose(chooser: &mut Chooser, nodes: &[NodeInfo], gateways: &[u8], now: Instant) -> Vec<u8> {
         let member = |(number, node): (u8, NodeInfo)| LedgerNode {
             host: HostId([number; 16]),
-            node: node.facts,
+            node: node.certificate_info,
             is_gateway: gateways.contains(&number),
         };
         let members: Vec<_> = (0..).zip(self::nodes()).map(member).collect();

@@ -59,12 +59,12 @@ pub(super) fn check_subnets<'a>(
     all: impl IntoIterator<Item = &'a NodeInfo>,
     ranges: &[Prefix],
 ) -> Result<(), ApiError> {
-    if node.facts.subnets.is_empty() {
+    if node.certificate_info.subnets.is_empty() {
         let next = "run kube-controller-manager with --allocate-node-cidrs and a --cluster-cidr that has space (kubeadm: \
                     --pod-network-cidr), or set spec.podCIDRs of the Node";
         return Err(refusal(&node.name, "it has no podCIDR".to_owned(), next));
     }
-    if let Some(subnet) = node.facts.subnets.iter().find(|subnet| is_too_large(subnet, ranges)) {
+    if let Some(subnet) = node.certificate_info.subnets.iter().find(|subnet| is_too_large(subnet, ranges)) {
         let why = format!("its podCIDR {subnet} is the whole pod range, which leaves nothing for other nodes");
         return Err(refusal(&node.name, why, "delete the Node, and create it again with a smaller podCIDR"));
     }
@@ -72,7 +72,7 @@ pub(super) fn check_subnets<'a>(
         |other: &&NodeInfo| other.name != node.name && (other.created, &other.name) < (node.created, &node.name);
     let fits = |subnet: &Prefix| ranges.iter().any(|range| range.covers(subnet)) && !is_too_large(subnet, ranges);
     let mut older: Vec<_> =
-        all.into_iter().filter(is_older).filter(|other| other.facts.subnets.iter().all(fits)).collect();
+        all.into_iter().filter(is_older).filter(|other| other.certificate_info.subnets.iter().all(fits)).collect();
     // The usual case, which spares comparing each Node with every other.
     if older.iter().all(|other| overlap(node, other).is_none()) {
         return Ok(());
@@ -101,8 +101,9 @@ fn is_too_large(subnet: &Prefix, ranges: &[Prefix]) -> bool {
 
 /// A podCIDR of each of two Nodes, if they overlap.
 fn overlap(node: &NodeInfo, other: &NodeInfo) -> Option<(Prefix, Prefix)> {
-    let theirs = |subnet: &Prefix| other.facts.subnets.iter().copied().find(|theirs| theirs.overlaps(subnet));
-    node.facts.subnets.iter().find_map(|subnet| Some((*subnet, theirs(subnet)?)))
+    let theirs =
+        |subnet: &Prefix| other.certificate_info.subnets.iter().copied().find(|theirs| theirs.overlaps(subnet));
+    node.certificate_info.subnets.iter().find_map(|subnet| Some((*subnet, theirs(subnet)?)))
 }
 
 async fn authenticate(cluster: &Cluster, token: &SecretText) -> Result<Bearer, ApiError> {
@@ -152,9 +153,9 @@ async fn admit(cluster: &Cluster, bearer: &Bearer, host: Option<HostId>) -> Resu
     check_binding(bearer, pod.as_ref(), &node)?;
     let nodes = cluster.nodes().await?;
     check_subnets(&node, nodes.values(), &cluster.pod_ranges.lock())?;
-    let subnets = node.facts.subnets.clone();
+    let subnets = node.certificate_info.subnets.clone();
     // All admissions share one connection, so that a crowd of nodes leaves room on the control socket.
-    match ask_daemon(&cluster.daemon, CustodyRequest::Admit { node: node.facts, host }).await? {
+    match ask_daemon(&cluster.daemon, CustodyRequest::Admit { node: node.certificate_info, host }).await? {
         CustodyResponse::Member(contact) => Ok(Answer::Member(contact)),
         CustodyResponse::Invitation(token) => {
             tracing::info!(node = node.name, "invited a node");
@@ -175,7 +176,7 @@ fn take_turn<'a>(admissions: &'a Semaphore, node: &str) -> Result<SemaphorePermi
 /// The API server checks that a token's pod exists, but not that its Node does.
 fn check_binding(bearer: &Bearer, pod: Option<&Pod>, node: &NodeInfo) -> Result<(), ApiError> {
     let next = format!("wait up to 10 minutes for the kubelet to renew the token, or delete the pod {}", bearer.pod);
-    if label(&bearer.node_uid) != node.facts.label {
+    if label(&bearer.node_uid) != node.certificate_info.label {
         return Err(refusal(&node.name, "its token is that of an earlier Node with this name".to_owned(), &next));
     }
     let is_bound = pod.is_some_and(|pod| {

@@ -86,7 +86,7 @@ impl Upkeep<'_> {
 
     /// Removes deleted Nodes. The watch may lag, so a list read after the ledger confirms each deletion.
     async fn remove_deleted(&self, ledger: &Ledger, nodes: &Nodes) -> Result<(), ApiError> {
-        if deleted(ledger, nodes.values().map(|node| node.facts.label.clone())).is_empty() {
+        if deleted(ledger, nodes.values().map(|node| node.certificate_info.label.clone())).is_empty() {
             return Ok(());
         }
         let (objects, all) = (Api::<Node>::all(self.cluster.client.clone()), ListParams::default());
@@ -114,7 +114,7 @@ impl Upkeep<'_> {
         let hosts = self.chooser.choose(&ledger.nodes, &nodes.values().collect::<Vec<_>>(), Instant::now());
         let granted = self.certify(&hosts, &ranges, dns).await?;
         for member in ledger.nodes.iter().filter(|member| member.is_gateway != hosts.contains(&member.host)) {
-            let Some(node) = nodes.values().find(|node| node.facts == member.node) else { continue };
+            let Some(node) = nodes.values().find(|node| node.certificate_info == member.node) else { continue };
             let verb = if member.is_gateway { "no longer translates" } else { "translates" };
             self.cluster.note(&node.name, "OverlayGateway", &format!("The node {verb} Services for outside members"));
         }
@@ -173,8 +173,11 @@ mod tests {
 
     #[test]
     fn node_that_was_created_again_counts_as_deleted() {
-        let member =
-            |name| LedgerNode { host: HostId([0; 16]), node: NodeInfo::example(name, 0, &[]).facts, is_gateway: false };
+        let member = |name| LedgerNode {
+            host: HostId([0; 16]),
+            node: NodeInfo::example(name, 0, &[]).certificate_info,
+            is_gateway: false,
+        };
         let ledger =
             Ledger { issuer: HostId([0; 16]), authorities: Vec::new(), nodes: vec![member("n1"), member("n2")] };
         assert_eq!(deleted(&ledger, ["n1", "another UID"].into_iter().map(label)), [&member("n2")]);

@@ -47,7 +47,7 @@ pub use capture::{CaptureRequest, CaptureVerdict, Captured, CapturedPacket, MAX_
 pub use container::{ContainerEnds, ContainerMatch, display_name, short_id};
 pub use container_list::{ContainerHealth, ContainerHost, ContainerInfo, ContainerList};
 pub use custody::{
-    Contact, CustodyRequest, CustodyResponse, Ledger, LedgerNode, Lending, NodeFacts, NodeMembership, NodeStanding,
+    CertifiedNode, Contact, CustodyRequest, CustodyResponse, Ledger, LedgerNode, Lending, NodeMembership, NodeStanding,
 };
 pub use definition::{
     Base, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionFault, DefinitionInfo, DefinitionList,

@@ -42,7 +42,7 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    /// Creates a stopped coordinator from the saved state. The director must start with the same facts.
+    /// Creates a stopped coordinator from the saved state. The director must start with the same requirements.
     #[must_use]
     pub fn new(sites: Checkpoint, mesh: SavedMesh) -> Self {
         Self {

@@ -50,7 +50,7 @@ pub(crate) fn filter_table(
         access_by_address(
             devices,
             names,
-            |known| if known.is_here { turn.facts.addresses.clone() } else { Vec::new() },
+            |known| if known.is_here { turn.host_info.addresses.clone() } else { Vec::new() },
         );
 
     let unreserved = devices.by_name.values().filter(|known| known.is_here && known.state == DeviceState::Unreserved);
@@ -62,7 +62,7 @@ pub(crate) fn filter_table(
     let rib = turn.gossip.rib();
     table.on_older_hosts = index(rib.best().filter(|claim| older.contains(&claim.owner)).map(|claim| claim.prefix));
     table.has_request_rules = policy.rules.iter().any(|rule| rule.names_device() && rule.options.http.is_some());
-    table.is_dns_off = !turn.facts.config.dns.enabled;
+    table.is_dns_off = !turn.host_info.config.dns.enabled;
     table.proxies.clone_from(&turn.inputs.proxies.addresses);
     table.confirmed.clone_from(&turn.inputs.proxies.confirmed_devices);
     table
@@ -125,7 +125,7 @@ impl DeviceFeed {
             let Some(device) = version.timed.definition.clone() else { continue };
             let is_here = device.host == turn.gossip.host_id();
             let (owner, host_name) = if is_here {
-                (Owner::Local, Some(turn.facts.config.node.name.clone()))
+                (Owner::Local, Some(turn.host_info.config.node.name.clone()))
             } else {
                 let member = members.iter().find(|member| member.host == device.host);
                 (Owner::Member(device.host), member.map(|member| member.name.clone()))

@@ -14,13 +14,13 @@ use serde::{Deserialize, Serialize};
 use crate::agenda::Agenda;
 use crate::edge::{Edge, SavedEdge};
 use crate::gates::{PodGates, Roster, SavedRoster};
-use crate::inputs::{Facts, Inputs, LISTENING_TIME};
+use crate::inputs::{Inputs, LISTENING_TIME, LocalHostInfo};
 use crate::install::{Installer, Revisions};
 use crate::kubernetes::{Kubernetes, SavedGateway};
 use crate::memory::Memory;
 use crate::networks::NetworkFeed;
 use crate::policy::Policy;
-use crate::proxy_facts::Extended;
+use crate::proxy_requirements::Extended;
 use crate::routes::Routes;
 use crate::services::{self, SavedServices, Services};
 use crate::turn::Turn;
@@ -33,7 +33,7 @@ const MAX_STEPS: usize = 100;
 /// The state machine that turns configuration, gossip and the state of the host into tables.
 #[derive(Debug)]
 pub struct Director {
-    facts: Facts,
+    host_info: LocalHostInfo,
     inputs: Inputs,
     agenda: Agenda,
     out: Outputs,
@@ -71,7 +71,7 @@ pub struct SavedDirector {
 impl Parts {
     fn run(&mut self, step: Step, turn: &mut Turn<'_>) {
         let Self { kubernetes, services, zone, gates, routes, edge, installer, policy, extended, networks: _ } = self;
-        let mut in_force = || extended.of(policy.in_force(turn.facts), &turn.inputs.proxies.rules);
+        let mut in_force = || extended.of(policy.in_force(turn.host_info), &turn.inputs.proxies.rules);
         match step {
             Step::Labels => {
                 turn.gossip.await_labels(&turn.inputs.labels.awaited);
@@ -116,22 +116,23 @@ impl Director {
     pub fn new(start: Start) -> Self {
         let Start { at, config, mtu, has_kernel_tunnels, policy, catalogue, learned_names } = start;
         let addresses = host_addresses(&config.node.prefixes);
-        let facts = Facts { config, addresses, mtu, has_kernel_tunnels, listening_until: at + LISTENING_TIME };
+        let host_info =
+            LocalHostInfo { config, addresses, mtu, has_kernel_tunnels, listening_until: at + LISTENING_TIME };
         let gates = learned_names.map(PodGates::new).unwrap_or_default();
         let parts =
             Parts { services: Services::new(catalogue), gates, policy: Policy::new(policy), ..Parts::default() };
         let mut agenda = Agenda::new(at);
         agenda.mark(&[Step::Labels, Step::Names, Step::Instances, Step::Frontends, Step::Catalogue]);
         agenda.mark(&[Step::Networks, Step::Zone, Step::Routes, Step::Policy]);
-        Self { facts, inputs: Inputs::default(), agenda, out: Outputs::default(), parts }
+        Self { host_info, inputs: Inputs::default(), agenda, out: Outputs::default(), parts }
     }
 
     /// Stores an input, and marks the steps that read it.
     pub fn handle_input(&mut self, input: Input, now: Instant) {
-        let Self { facts, inputs, agenda, out, parts } = self;
+        let Self { host_info, inputs, agenda, out, parts } = self;
         let stale: &[Step] = match input {
             Input::Config(config) => {
-                facts.config = config;
+                host_info.config = config;
                 return self.handle_input(Input::Host, now);
             }
             Input::Openings(openings) => {
@@ -228,10 +229,10 @@ impl Director {
 
     /// Takes gossip's events, and runs every step that is stale or due. Call [`Self::end_turn`] once the result is applied.
     pub fn recompute(&mut self, gossip: &mut Gossip, host: &dyn Host, now: Now) -> Outputs {
-        let Self { facts, inputs, agenda, out, parts } = self;
+        let Self { host_info, inputs, agenda, out, parts } = self;
         gossip.set_wall_clock(now.unix_ms, now.instant);
         parts.policy.handle_timeout(agenda, out, now);
-        let mut turn = Turn { facts, inputs, host, now: now.instant, unix_ms: now.unix_ms, gossip, agenda, out };
+        let mut turn = Turn { host_info, inputs, host, now: now.instant, unix_ms: now.unix_ms, gossip, agenda, out };
         for _ in 0..MAX_STEPS {
             // A step that publishes causes events too.
             while let Some(event) = turn.gossip.poll_event() {
@@ -316,7 +317,7 @@ impl Director {
             networks: _,
         } = &self.parts;
         SavedDirector {
-            listening_for: self.facts.listening_until.saturating_duration_since(now),
+            listening_for: self.host_info.listening_until.saturating_duration_since(now),
             gateway: kubernetes.save(now),
             services: services.save(host, now),
             zone: zone.clone(),
@@ -331,7 +332,7 @@ impl Director {
     pub fn load(start: Start, saved: SavedDirector, host: &dyn Host) -> Self {
         let SavedDirector { listening_for, gateway, services, zone, pods, edge, revisions } = saved;
         let (now, mut director) = (start.at, Self::new(start));
-        director.facts.listening_until = now + listening_for.min(LISTENING_TIME);
+        director.host_info.listening_until = now + listening_for.min(LISTENING_TIME);
         let parts = &mut director.parts;
         parts.kubernetes.load(gateway, now);
         parts.services.load(services, host, now);

@@ -1,4 +1,4 @@
-//! Everything that the director learns about its own host: facts at the start, inputs, and answers to its questions.
+//! Everything that the director learns about its own host: its state at the start, inputs, and answers to its questions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -28,8 +28,8 @@ use overlay_wire::{HostId, Mtu, Prefix};
 use parking_lot::Mutex;
 
 use crate::elections::Outcomes;
-use crate::mesh_facts::MeshFacts;
-use crate::{NameMemory, NodePolicies, PeerTable, PolicyState, PolicyTrial, ProxyFacts};
+use crate::mesh_requirements::MeshRequirements;
+use crate::{NameMemory, NodePolicies, PeerTable, PolicyState, PolicyTrial, ProxyRequirements};
 
 /// How long a host needs after its start to hear from the members.
 pub(crate) const LISTENING_TIME: Duration = Duration::from_secs(5);
@@ -87,10 +87,10 @@ pub enum Input {
     Remembered(Arc<NameMemory>),
     /// The compiled network policies.
     NodePolicies(NodePolicies),
-    /// The facts about the cluster's proxies.
-    Proxies(Arc<ProxyFacts>),
-    /// The facts about its mesh proxy.
-    Mesh(Arc<MeshFacts>),
+    /// The requirements of the cluster's proxies.
+    Proxies(Arc<ProxyRequirements>),
+    /// The requirements of its mesh proxy.
+    Mesh(Arc<MeshRequirements>),
     /// The kernel's answer to a trial.
     PolicyTried(PolicyTrial, Result<(), PolicyRefusal>),
     /// Probes of a member's data path fail.
@@ -150,9 +150,9 @@ pub trait Host {
     fn random(&self) -> u32;
 }
 
-/// The facts of the start, and the configuration.
+/// The configuration, and what was known about this host at the start.
 #[derive(Debug)]
-pub(crate) struct Facts {
+pub(crate) struct LocalHostInfo {
     pub(crate) config: Arc<Config>,
     pub(crate) addresses: Vec<IpAddr>,
     pub(crate) mtu: Mtu,
@@ -173,8 +173,8 @@ pub(crate) struct Inputs {
     pub(crate) edge_rules: Arc<EdgeRules>,
     pub(crate) elections: Outcomes,
     pub(crate) policies: NodePolicies,
-    pub(crate) proxies: Arc<ProxyFacts>,
-    pub(crate) mesh: Arc<MeshFacts>,
+    pub(crate) proxies: Arc<ProxyRequirements>,
+    pub(crate) mesh: Arc<MeshRequirements>,
 }
 
 /// The host's addresses: that of the first prefix of each family.

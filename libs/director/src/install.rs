@@ -45,7 +45,7 @@ impl Installer {
     ) {
         let frontends = &kubernetes.frontends;
         self.revisions.services += 1;
-        self.proxies.update(&turn.inputs.proxies, &turn.facts.config.node.name, &edge.public.of_proxies);
+        self.proxies.update(&turn.inputs.proxies, &turn.host_info.config.node.name, &edge.public.of_proxies);
         // A service at the same address and port comes later, and wins as it does in the kernel.
         let further = self.proxies.all().chain(frontends.all()).chain(edge.public.frontends());
         let table = services
@@ -53,7 +53,7 @@ impl Installer {
             .joined(frontends.ranges(), further, self.revisions.services)
             .awaiting(edge.public.awaited.clone());
         let has_outside_clients = !frontends.ranges().is_empty() || edge.public.entrances.is_some();
-        let addresses = has_outside_clients.then(|| node_addresses(&turn.facts.config));
+        let addresses = has_outside_clients.then(|| node_addresses(&turn.host_info.config));
         let mesh = turn.inputs.mesh.table(&services.bridged, &turn.inputs.openings.addresses);
         turn.out.services =
             Some(table.on_node(addresses.unwrap_or_default()).with_mesh(mesh).with_linked(&turn.inputs.linked));

@@ -25,15 +25,15 @@ mod known_devices;
 mod kubernetes;
 mod memory;
 pub mod mesh;
-mod mesh_facts;
+mod mesh_requirements;
 mod name_memory;
 pub mod networks;
 mod node_policies;
 mod outputs;
 mod peer_table;
 mod policy;
-mod proxy_facts;
 mod proxy_frontends;
+mod proxy_requirements;
 pub mod revocation;
 mod routes;
 pub mod rules;
@@ -59,7 +59,12 @@ pub use policy::{
     PolicyChange, PolicyEdit, Revision, describe_origin, end_policy_trial, no_policy_right, plain_policy, policy_edit,
     review_policy,
 };
-pub use proxy_facts::{ListedName, ProxyFacts, ProxyListener, PublicProxy, address_user, policy_warnings};
+pub use proxy_requirements::{
+    ListedName, ProxyListener, ProxyRequirements, PublicProxy, address_user, policy_warnings,
+};
 pub use routes::{foreign_address, move_path};
 pub use services::{configured_services, exported_services, review_services};
 pub use view::{Gateways, HostKind, View};
+
+#[doc(hidden)]
+pub use crate::former_names::root::*;

@@ -67,12 +67,12 @@ impl Memory {
             }
             for (host, prefixes) in self.loaded.selectors.get(selector).into_iter().flatten() {
                 hosts.entry(*host).or_default().extend(prefixes);
-                turn.agenda.mark_at(Step::Routes, turn.facts.listening_until);
+                turn.agenda.mark_at(Step::Routes, turn.host_info.listening_until);
             }
         }
         selectors.retain(|_, hosts| !hosts.is_empty());
 
-        let names = privileged_hosts(policy).chain(privileged_hosts(&turn.facts.config.policy));
+        let names = privileged_hosts(policy).chain(privileged_hosts(&turn.host_info.config.policy));
         let next = NameMemory { hosts: self.identities(names.collect(), members), selectors };
         if next != *self.current {
             self.current = Arc::new(next);
@@ -153,7 +153,7 @@ fn announced(
             _ => continue,
         };
     }
-    if turn.inputs.proxies.listeners.iter().any(|listener| listener.host == turn.facts.config.node.name) {
+    if turn.inputs.proxies.listeners.iter().any(|listener| listener.host == turn.host_info.config.node.name) {
         let hosts = selectors.entry(INTERNAL_NETWORKS.to_owned()).or_default();
         let internal = networks.iter().filter(|(_, network)| network.options.internal);
         for (host, blocks) in internal.flat_map(|(name, _)| of_network(name)) {

@@ -22,7 +22,7 @@ pub use self::file::{end_policy_trial, plain_policy, review_policy};
 use crate::agenda::Agenda;
 use crate::definitions::refusal;
 use crate::gates::PodGates;
-use crate::inputs::Facts;
+use crate::inputs::LocalHostInfo;
 use crate::rules::{Known, Names, host_policy};
 use crate::services::Services;
 use crate::turn::Turn;
@@ -47,8 +47,8 @@ impl Policy {
     }
 
     /// The cluster's rules, or else this host's own.
-    pub(crate) fn in_force(&self, facts: &Facts) -> Arc<PolicySet> {
-        Arc::clone(self.rules.as_ref().unwrap_or(&facts.config.policy))
+    pub(crate) fn in_force(&self, host_info: &LocalHostInfo) -> Arc<PolicySet> {
+        Arc::clone(self.rules.as_ref().unwrap_or(&host_info.config.policy))
     }
 
     pub(crate) fn handle_event(&mut self, event: &GossipEvent, turn: &mut Turn<'_>, view: &View) {
@@ -74,7 +74,7 @@ impl Policy {
         }
 
         let by = if policy.author == turn.gossip.host_id() {
-            turn.facts.config.node.name.clone()
+            turn.host_info.config.node.name.clone()
         } else {
             view.name_of(policy.author, turn.host.peers())
         };
@@ -126,7 +126,7 @@ impl Policy {
             Ok(parsed) => parsed.map(Arc::new),
             Err(refusal) => return self.tracker.handle_outcome(rules, Err(refusal), turn.now),
         };
-        let (config, gossip) = (&turn.facts.config, &*turn.gossip);
+        let (config, gossip) = (&turn.host_info.config, &*turn.gossip);
         let (rib, networks, identities) = (&gossip.rib(), &gossip.networks(), &gossip.identities());
         let kind = HostKind::in_gossip(gossip);
         let known = Known { rib, networks, identities, services: &services.watched.catalogue, kind };

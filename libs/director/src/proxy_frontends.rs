@@ -9,8 +9,8 @@ use std::sync::Arc;
 use overlay_dataplane::service::{Backend, Clients, Frontend, FrontendOptions, Unlisted};
 use overlay_wire::packet::protocol;
 
-use crate::proxy_facts::PUBLIC_PORTS;
-use crate::{ProxyFacts, ProxyListener, address_user};
+use crate::proxy_requirements::PUBLIC_PORTS;
+use crate::{ProxyListener, ProxyRequirements, address_user};
 
 #[derive(Debug, Default)]
 pub(crate) struct ProxyFrontends(BTreeMap<SocketAddr, Arc<Frontend>>);
@@ -24,9 +24,9 @@ impl ProxyFrontends {
     }
 
     /// Builds them for the host `own`. `usable` are the public addresses that belong to their proxies.
-    pub(crate) fn update(&mut self, facts: &ProxyFacts, own: &str, usable: &[IpAddr]) {
+    pub(crate) fn update(&mut self, requirements: &ProxyRequirements, own: &str, usable: &[IpAddr]) {
         let mut before = std::mem::take(&mut self.0);
-        for (called, (proxy, hosts)) in targets(facts, own, usable) {
+        for (called, (proxy, hosts)) in targets(requirements, own, usable) {
             let has_running = hosts.iter().any(|(listener, _)| listener.is_running);
             let chosen = hosts.into_iter().filter(|(listener, _)| listener.is_running || !has_running);
             let backends = chosen.map(|(listener, address)| Backend {
@@ -59,12 +59,12 @@ impl ProxyFrontends {
     }
 }
 
-fn targets<'a>(facts: &'a ProxyFacts, own: &str, usable: &[IpAddr]) -> BTreeMap<SocketAddr, Target<'a>> {
+fn targets<'a>(requirements: &'a ProxyRequirements, own: &str, usable: &[IpAddr]) -> BTreeMap<SocketAddr, Target<'a>> {
     let mut targets = BTreeMap::<SocketAddr, Target<'a>>::new();
-    for proxy in &facts.public {
+    for proxy in &requirements.public {
         // A proxy that runs only on older releases is still reached by the underlay.
         if proxy.is_served
-            && !facts.listeners.iter().any(|listener| listener.proxy == proxy.name && listener.is_running)
+            && !requirements.listeners.iter().any(|listener| listener.proxy == proxy.name && listener.is_running)
         {
             continue;
         }
@@ -75,8 +75,8 @@ fn targets<'a>(facts: &'a ProxyFacts, own: &str, usable: &[IpAddr]) -> BTreeMap<
     }
 
     // The kernel leads containers to the proxy of their own host.
-    for listener in facts.listeners.iter().filter(|listener| listener.host != own) {
-        for port in facts.ports_of(listener) {
+    for listener in requirements.listeners.iter().filter(|listener| listener.host != own) {
+        for port in requirements.ports_of(listener) {
             let public = port.public.filter(|public| targets.contains_key(public) && !port.on_host.contains(public));
             for called in port.on_host.into_iter().chain(public) {
                 targets.entry(called).or_insert((&listener.proxy, Vec::new())).1.push((listener, port.at));

@@ -18,9 +18,9 @@ use overlay_wire::gossip::NetworkEntry;
 use overlay_wire::policy::{Action, PolicySet, Rule, Selector};
 
 use crate::known_devices::Devices;
-use crate::{HostKind, NameMemory, ProxyFacts};
+use crate::{HostKind, NameMemory, ProxyRequirements};
 
-/// The facts about the overlay's addresses.
+/// The current state of the overlay's addresses.
 #[derive(Debug, Clone, Copy)]
 pub struct Known<'a> {
     /// Their owners.
@@ -182,7 +182,7 @@ pub(crate) fn host_policy(
     policy: &PolicySet,
     names: &Names<'_>,
     served: &Served,
-    proxies: &ProxyFacts,
+    proxies: &ProxyRequirements,
 ) -> HostPolicy {
     let policy = if names.kind == HostKind::Node {
         HostPolicy::of_node(policy, names, &config.node.prefixes, names.networks)
@@ -212,8 +212,8 @@ pub struct Remembered {
 pub struct Circumstances {
     /// The addresses of each container.
     pub containers: Vec<Vec<IpAddr>>,
-    /// The facts about proxies.
-    pub proxies: Arc<ProxyFacts>,
+    /// The requirements of proxies.
+    pub proxies: Arc<ProxyRequirements>,
     /// Its own name, if it gets no rights by it.
     pub withheld: Option<String>,
 }

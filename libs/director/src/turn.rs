@@ -6,12 +6,12 @@ use overlay_definitions::older::Exchange;
 use overlay_routing::gossip::Gossip;
 
 use crate::agenda::Agenda;
-use crate::inputs::{Facts, Inputs};
+use crate::inputs::{Inputs, LocalHostInfo};
 use crate::{Host, Outputs};
 
 /// A part reads the inputs and the time, publishes records to gossip, marks other steps, and adds to the outputs.
 pub(crate) struct Turn<'a> {
-    pub(crate) facts: &'a Facts,
+    pub(crate) host_info: &'a LocalHostInfo,
     pub(crate) inputs: &'a Inputs,
     pub(crate) host: &'a dyn Host,
     pub(crate) now: Instant,
@@ -27,7 +27,7 @@ impl Turn<'_> {
         let has_heard_members = self.has_heard_members();
         Exchange {
             gossip: self.gossip,
-            config: &self.facts.config,
+            config: &self.host_info.config,
             now: self.now,
             unix_ms: self.unix_ms,
             has_heard_members,
@@ -36,6 +36,6 @@ impl Turn<'_> {
 
     /// Whether this host has run long enough to have heard from the members.
     pub(crate) fn has_heard_members(&self) -> bool {
-        self.now >= self.facts.listening_until
+        self.now >= self.host_info.listening_until
     }
 }

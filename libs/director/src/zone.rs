@@ -42,12 +42,12 @@ impl ZoneBuilder {
     }
 
     pub(crate) fn build(&mut self, turn: &mut Turn<'_>, services: &Services, devices: &Devices) {
-        let config = &turn.facts.config;
+        let config = &turn.host_info.config;
         let prefixes = config.overlay.pool.iter().chain(&config.node.prefixes).chain(&config.services.cidr);
         let prefixes: Vec<_> = prefixes.copied().collect();
         self.count = self.count.wrapping_add(1);
         let serial = self.count.wrapping_add(1);
-        let Ok(mut zone) = Zone::new(&config.dns.domain, &prefixes, &turn.facts.addresses, serial) else {
+        let Ok(mut zone) = Zone::new(&config.dns.domain, &prefixes, &turn.host_info.addresses, serial) else {
             // The configuration was checked.
             return;
         };
@@ -57,7 +57,7 @@ impl ZoneBuilder {
         }
         turn.inputs.linked.iter().for_each(|addresses| zone.add_linked(addresses));
         devices.served_here().for_each(|(_, device)| zone.add_device(&device.addresses, &device.networks));
-        zone.add_host(&config.node.name, &turn.facts.addresses);
+        zone.add_host(&config.node.name, &turn.host_info.addresses);
         let mut published = turn.gossip.names();
         let (members, now) = (turn.gossip.members(), turn.now);
         let own = &turn.inputs.names;

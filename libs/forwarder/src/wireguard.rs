@@ -166,7 +166,7 @@ pub struct HandshakeOutcome {
     pub is_answer: bool,
 }
 
-/// The facts about a main session that the library does not give.
+/// The state of a main session that the library does not expose.
 struct SessionState {
     began: Instant,
     /// The peer's process, by the upper 24 bits of its index.

@@ -103,7 +103,7 @@ pub enum Source {
     None,
 }
 
-/// The facts that choose a source of certificates.
+/// The inputs to the choice of a source of certificates.
 #[derive(Debug, Clone, Copy)]
 pub struct Supply {
     /// Whether a file covers the name.

@@ -85,7 +85,7 @@ pub struct Plumber {
     seen: Option<Seen>,
 }
 
-/// The facts that a reconcile of [`Scope::Changes`] does not read again.
+/// The state that a reconcile of [`Scope::Changes`] does not read again.
 #[derive(Debug)]
 struct Seen {
     /// The links, without veths that were made since.

@@ -45,7 +45,7 @@ pub struct Dockerd {
     settings: Mutex<Option<DockerDns>>,
 }
 
-/// The facts that decide where dockerd keeps a container's files.
+/// The settings that decide where dockerd keeps a container's files.
 #[derive(Debug, Clone)]
 pub(super) struct Layout {
     pub(super) root: PathBuf,

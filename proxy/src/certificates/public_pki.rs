@@ -1,4 +1,4 @@
-//! Facts about the public authorities: which directories are theirs, and how they count names.
+//! The public authorities: which directories are theirs, and how they count names.
 
 use hyper::Uri;
 

@@ -18,7 +18,7 @@ use super::roster::Roster;
 use crate::clock::now_ms;
 use crate::signal::Signal;
 
-/// The facts that let a client into a site. Only the tables, which are built on this module, know their type.
+/// The inputs on which a client was admitted to a site. Only the tables, which are built on this module, know their type.
 type Admission = Arc<dyn std::any::Any + Send + Sync>;
 
 /// The daemon's name for the clients that are not in the cluster.

@@ -64,7 +64,7 @@ impl SharedCache {
     }
 }
 
-/// The facts about a request that decide which responses it may share.
+/// The properties of a request that decide which responses it may share.
 #[derive(Debug)]
 pub(crate) struct CacheKey {
     /// `AUTHORITY/TARGET`, with the normal form of the client's path.

@@ -1,4 +1,4 @@
-//! The facts about a client's connection that all its requests share.
+//! The state of a client's connection that all its requests share.
 
 use std::sync::Arc;
 

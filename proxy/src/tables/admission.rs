@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::{CompiledSite, Network, SiteClient, Tables};
 use crate::clients::Clients;
 
-/// The facts that let a request, or a connection that is passed through, into a site.
+/// The inputs on which a request, or a connection that is passed through, was admitted to a site.
 #[derive(Debug)]
 pub(crate) struct Admission {
     pub(crate) client: SiteClient,

@@ -3,8 +3,8 @@
 mod api;
 mod cluster;
 mod distribution;
-mod facts;
 mod ingresses;
+mod model;
 mod named;
 mod neighbours;
 mod print;
@@ -22,8 +22,8 @@ use super::kubectl::Kubectl;
 use super::objects::{NAMESPACE, items};
 use crate::args::ClusterCheck;
 use crate::output::{Failure, Outcome, Output};
-use facts::{Answer, Answers, Facts, Finding, Status};
 use ingresses::Report;
+use model::{Answer, Answers, ClusterObjects, Finding, Status};
 use named::Reference;
 
 const INGRESSES: &[&str] = &["ingresses.networking.k8s.io", "--all-namespaces"];
@@ -40,9 +40,9 @@ enum Parts {
 pub(super) fn run(output: &mut Output, args: &ClusterCheck) -> Outcome {
     let kubectl = Kubectl::new(&args.access);
     let asked = if args.gateway_only { Parts::GatewayOnly } else { Parts::All };
-    let mut facts = Facts::read(&gather(&kubectl, asked)?);
-    let mut report = assess(&mut facts, |references| named::fetch(&kubectl, references));
-    let findings = judge(&facts, asked, &mut report);
+    let mut cluster = ClusterObjects::read(&gather(&kubectl, asked)?);
+    let mut report = assess(&mut cluster, |references| named::fetch(&kubectl, references));
+    let findings = judge(&cluster, asked, &mut report);
 
     if args.print_values
         && let Some(why) = &report.incomplete
@@ -123,33 +123,33 @@ fn gather(kubectl: &Kubectl, parts: Parts) -> Result<Answers, ApiError> {
 }
 
 /// Checks the Ingresses. Each round reads the ConfigMaps and Secrets that the one before has asked for.
-fn assess(facts: &mut Facts, read: impl Fn(&[Reference]) -> Vec<Answer>) -> Report {
+fn assess(cluster: &mut ClusterObjects, read: impl Fn(&[Reference]) -> Vec<Answer>) -> Report {
     loop {
-        let report = ingresses::check(facts);
-        if !facts.named.read_wanted(&read) {
+        let report = ingresses::check(cluster);
+        if !cluster.named.read_wanted(&read) {
             return report;
         }
     }
 }
 
 /// Returns all findings but those about single Ingresses, and settles whether the values leave the network out.
-fn judge(facts: &Facts, asked: Parts, report: &mut Report) -> Vec<Finding> {
+fn judge(cluster: &ClusterObjects, asked: Parts, report: &mut Report) -> Vec<Finding> {
     let check = "gateway-only";
     let mut findings = Vec::new();
 
-    if asked == Parts::All && !facts.has_only_gateway() {
-        findings.extend(ranges::check(facts));
-        findings.extend(cluster::check(facts));
-        findings.extend(distribution::for_network(facts, &mut report.values));
-        findings.extend(neighbours::check(facts));
-        if cluster::has_other_network(facts) {
+    if asked == Parts::All && !cluster.has_only_gateway() {
+        findings.extend(ranges::check(cluster));
+        findings.extend(cluster::check(cluster));
+        findings.extend(distribution::for_network(cluster, &mut report.values));
+        findings.extend(neighbours::check(cluster));
+        if cluster::has_other_network(cluster) {
             let next = "see docs/guide/kubernetes-gateway.md";
             report.findings.insert(0, Status::Skipped.because(check, OTHER_NETWORK_HINT, next));
         }
-    } else if facts.own_pod().is_some() {
+    } else if cluster.own_pod().is_some() {
         let why = "the overlay is this cluster's network, so the values do not switch that off";
         report.findings.insert(0, Status::Warning.because(check, why, "leave --gateway-only out"));
-    } else if let Err(why) = &facts.daemon_sets {
+    } else if let Err(why) = &cluster.daemon_sets {
         // The overlay may be the network, and the value would remove it.
         report.findings.insert(0, Finding::unreadable(check, why));
         report.incomplete = Some(why.clone());
@@ -158,8 +158,8 @@ fn judge(facts: &Facts, asked: Parts, report: &mut Report) -> Vec<Finding> {
         report.findings.insert(0, Finding::ok(check, "the cluster keeps its network plugin"));
     }
 
-    if asked == Parts::GatewayOnly || !report.is_empty() || facts.has_only_gateway() {
-        report.findings.extend(distribution::for_gateway(facts, &mut report.values));
+    if asked == Parts::GatewayOnly || !report.is_empty() || cluster.has_only_gateway() {
+        report.findings.extend(distribution::for_gateway(cluster, &mut report.values));
     }
     findings.extend(report.findings.iter().cloned());
     findings

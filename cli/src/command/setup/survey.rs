@@ -1,4 +1,4 @@
-//! Gathers the facts that a plan is made from. It changes nothing.
+//! Gathers the information that a plan is made from. It changes nothing.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener};

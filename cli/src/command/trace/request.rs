@@ -444,13 +444,13 @@ fn shared_settings(tracer: &mut RequestTracer, rule: &Rule, origin: &RuleOrigin)
         return None;
     }
 
-    let mut facts: Vec<String> = origin.settings.iter().map(|set| format!("the set {set}")).collect();
-    facts.extend(rule.timeout.map(|timeout| format!("timeout {timeout}")));
+    let mut details: Vec<String> = origin.settings.iter().map(|set| format!("the set {set}")).collect();
+    details.extend(rule.timeout.map(|timeout| format!("timeout {timeout}")));
     if let Some(tls) = &rule.tls {
-        facts.push(format!("{} HTTPS to the instance", if tls.verify { "verified" } else { "unverified" }));
+        details.push(format!("{} HTTPS to the instance", if tls.verify { "verified" } else { "unverified" }));
     }
-    if !facts.is_empty() {
-        tracer.pass("settings", facts.join(", "));
+    if !details.is_empty() {
+        tracer.pass("settings", details.join(", "));
     }
     Some(())
 }

@@ -1,4 +1,4 @@
-//! The checks: pure functions from [`Facts`] to a verdict with its reason, fix and undo.
+//! The checks: pure functions from [`CheckContext`] to a verdict with its reason, fix and undo.
 
 use overlay_control::api::Problem;
 use overlay_formats::ruleset::tables;
@@ -9,7 +9,7 @@ use overlay_plumbing::interfaces::conflicting_tunnels;
 use overlay_plumbing::sysctl::FOR_OVERLAY;
 
 use super::asked;
-use super::facts::{Facts, Inputs, Machine, NeighbourTable};
+use super::context::{CheckContext, Inputs, Machine, NeighbourTable};
 use super::outcome::Check;
 use super::remedy::Action;
 use crate::process::clock::EARLIEST_UNIX;
@@ -22,27 +22,31 @@ const IPV6_MIN_MTU: u32 = 1280;
 
 /// Every check, in the order they are shown.
 #[must_use]
-pub fn all(config: &PlumbingConfig, facts: &Facts) -> Vec<Check> {
-    let mut checks = vec![forwarding_v4(config, facts), forwarding_v6(config, facts), rp_filter(config, facts)];
-    checks.extend(forward_chains(config, facts));
-    checks.extend(input_chains(facts));
-    checks.extend(routing_rules(facts));
+pub fn all(config: &PlumbingConfig, context: &CheckContext) -> Vec<Check> {
+    let mut checks = vec![forwarding_v4(config, context), forwarding_v6(config, context), rp_filter(config, context)];
+    checks.extend(forward_chains(config, context));
+    checks.extend(input_chains(context));
+    checks.extend(routing_rules(context));
     checks.extend(
-        facts.neighbour_tables.iter().max_by_key(|table| table.entries * 100 / table.limit.max(1)).map(neighbour_table),
+        context
+            .neighbour_tables
+            .iter()
+            .max_by_key(|table| table.entries * 100 / table.limit.max(1))
+            .map(neighbour_table),
     );
-    checks.extend(facts.networkd.as_ref().map(|networkd| networkd.check(&config.interface)));
-    match &facts.inputs.asked {
+    checks.extend(context.networkd.as_ref().map(|networkd| networkd.check(&config.interface)));
+    match &context.inputs.asked {
         Some(peer) => checks.extend(asked::checks(peer)),
-        None => checks.push(reach(config, facts)),
+        None => checks.push(reach(config, context)),
     }
-    checks.extend(asked::paths(&facts.inputs.paths));
-    checks.extend([kernel_tunnel(facts), clock(facts), mtu(config, facts), machine(config, facts)]);
+    checks.extend(asked::paths(&context.inputs.paths));
+    checks.extend([kernel_tunnel(context), clock(context), mtu(config, context), machine(config, context)]);
     checks
 }
 
-fn forwarding_v4(config: &PlumbingConfig, facts: &Facts) -> Check {
+fn forwarding_v4(config: &PlumbingConfig, context: &CheckContext) -> Check {
     let name = "forwarding-ipv4";
-    match facts.ip_forward.as_deref() {
+    match context.ip_forward.as_deref() {
         _ if !uses(config, Family::V4) => Check::skipped(name, "the overlay has no IPv4 prefix"),
         Some("1") => Check::ok(name, "packets between interfaces are forwarded"),
         Some(FOR_OVERLAY) => Check::ok(name, "the overlay's packets are forwarded, and no others"),
@@ -58,9 +62,9 @@ fn forwarding_v4(config: &PlumbingConfig, facts: &Facts) -> Check {
     }
 }
 
-fn forwarding_v6(config: &PlumbingConfig, facts: &Facts) -> Check {
+fn forwarding_v6(config: &PlumbingConfig, context: &CheckContext) -> Check {
     let name = "forwarding-ipv6";
-    match facts.ipv6_forwarding.as_deref() {
+    match context.ipv6_forwarding.as_deref() {
         _ if !uses(config, Family::V6) => Check::skipped(name, "the overlay has no IPv6 prefix"),
         Some("1") => Check::ok(name, "packets between interfaces are forwarded"),
         Some(FOR_OVERLAY) => Check::ok(name, "the overlay's packets are forwarded, and no others"),
@@ -84,19 +88,19 @@ fn forwarding_value(config: &PlumbingConfig) -> &'static str {
     if config.is_node { "1" } else { FOR_OVERLAY }
 }
 
-fn rp_filter(config: &PlumbingConfig, facts: &Facts) -> Check {
+fn rp_filter(config: &PlumbingConfig, context: &CheckContext) -> Check {
     let name = "rp-filter";
-    if !facts.rp_filter_strict {
+    if !context.rp_filter_strict {
         return Check::ok(name, "reverse path filtering lets replies in over the overlay interface");
     }
     let key = format!("net.ipv4.conf.{}.rp_filter", config.interface);
     let why = format!("{key} is strict: containers' packets to the outside are dropped behind the filter");
-    Check::fixable(name, why, vec![Action::sysctl(&key, "2", facts.rp_filter.as_deref().unwrap_or("1"))])
+    Check::fixable(name, why, vec![Action::sysctl(&key, "2", context.rp_filter.as_deref().unwrap_or("1"))])
 }
 
-fn forward_chains(config: &PlumbingConfig, facts: &Facts) -> Vec<Check> {
+fn forward_chains(config: &PlumbingConfig, context: &CheckContext) -> Vec<Check> {
     let name = "forward-chain";
-    let ruleset = match &facts.ruleset {
+    let ruleset = match &context.ruleset {
         Some(Ok(ruleset)) => ruleset,
         Some(Err(why)) => return vec![Check::skipped(name, why.clone())],
         None => return vec![Check::skipped(name, "the ruleset was not read")],
@@ -112,10 +116,10 @@ fn forward_chains(config: &PlumbingConfig, facts: &Facts) -> Vec<Check> {
     dropping.iter().map(check).collect()
 }
 
-fn routing_rules(facts: &Facts) -> Vec<Check> {
+fn routing_rules(context: &CheckContext) -> Vec<Check> {
     let name = "routing-rules";
     let bad = |Problem { what, why, next, .. }: &Problem| Check::advised(name, format!("{what}: {why}"), next);
-    match &facts.rule_conflicts {
+    match &context.rule_conflicts {
         Some(Ok(found)) if found.is_empty() => {
             vec![Check::ok(name, "no routing rule of another program takes the overlay's packets")]
         }
@@ -139,10 +143,10 @@ fn neighbour_table(&NeighbourTable { family, entries, limit }: &NeighbourTable) 
 }
 
 /// Opening a port is the administrator's decision, so `--fix` leaves it alone.
-fn input_chains(facts: &Facts) -> impl Iterator<Item = Check> {
+fn input_chains(context: &CheckContext) -> impl Iterator<Item = Check> {
     let name = "input-chain";
-    let all_answer = facts.inputs.reach.iter().all(|reach| reach.arrived || !reach.is_udp());
-    facts.closed_input.iter().map(move |Problem { what, why, next, .. }| {
+    let all_answer = context.inputs.reach.iter().all(|reach| reach.arrived || !reach.is_udp());
+    context.closed_input.iter().map(move |Problem { what, why, next, .. }| {
         if all_answer {
             Check::ok(name, format!("no member is cut off, but {what}; before another host joins here, run `{next}`"))
         } else {
@@ -151,9 +155,9 @@ fn input_chains(facts: &Facts) -> impl Iterator<Item = Check> {
     })
 }
 
-fn reach(config: &PlumbingConfig, facts: &Facts) -> Check {
+fn reach(config: &PlumbingConfig, context: &CheckContext) -> Check {
     let name = "reachable";
-    let reach = &facts.inputs.reach;
+    let reach = &context.inputs.reach;
     if reach.is_empty() {
         return Check::skipped(name, "no peer was asked; `doctor --peer NAME` asks one");
     }
@@ -181,15 +185,15 @@ fn reach(config: &PlumbingConfig, facts: &Facts) -> Check {
     )
 }
 
-fn kernel_tunnel(facts: &Facts) -> Check {
+fn kernel_tunnel(context: &CheckContext) -> Check {
     let name = "kernel-tunnel";
-    let tunnels = conflicting_tunnels(&facts.interfaces);
+    let tunnels = conflicting_tunnels(&context.interfaces);
     if tunnels.is_empty() {
         return Check::ok(name, "no kernel tunnel takes packets meant for overlayd");
     }
     let names: Vec<&str> = tunnels.iter().map(|tunnel| tunnel.name.as_str()).collect();
     let why = format!("{} would decapsulate IPIP or GRE packets without the checks of overlayd", names.join(", "));
-    if !facts.inputs.plain_in_use {
+    if !context.inputs.plain_in_use {
         return Check::ok(name, format!("{why}; no peer uses them, so nothing is lost"));
     }
     let set = |name: &&str, state: &str| ["ip", "link", "set", name, state].map(str::to_owned).to_vec();
@@ -197,13 +201,13 @@ fn kernel_tunnel(facts: &Facts) -> Check {
     Check::fixable(name, why, actions)
 }
 
-fn clock(facts: &Facts) -> Check {
+fn clock(context: &CheckContext) -> Check {
     let name = "clock";
     let advice = "turn on time synchronisation: timedatectl set-ntp true";
-    if facts.now_unix < EARLIEST_UNIX {
+    if context.now_unix < EARLIEST_UNIX {
         return Check::advised(name, "the clock is years behind; logs and validity times are wrong", advice);
     }
-    let offsets = &facts.inputs.clock_offsets;
+    let offsets = &context.inputs.clock_offsets;
     let far: Vec<String> = offsets
         .iter()
         .filter(|(_, offset)| offset.abs() > CLOCK_TOLERANCE)
@@ -219,10 +223,10 @@ fn clock(facts: &Facts) -> Check {
             ),
             if peers == 1 { format!("{advice}, on both hosts") } else { advice.to_owned() },
         ),
-        _ if facts.clock_synchronised == Some(false) => {
+        _ if context.clock_synchronised == Some(false) => {
             Check::advised(name, "the system says that its clock is not synchronised", advice)
         }
-        (0, _) => match facts.inputs.asked.as_ref().and_then(|asked| asked.no_clock.clone()) {
+        (0, _) => match context.inputs.asked.as_ref().and_then(|asked| asked.no_clock.clone()) {
             Some(why) => Check::skipped(name, why),
             None => Check::ok(name, "no sign of clock skew; no peer reported its time"),
         },
@@ -234,14 +238,14 @@ fn clock(facts: &Facts) -> Check {
     }
 }
 
-fn mtu(config: &PlumbingConfig, facts: &Facts) -> Check {
+fn mtu(config: &PlumbingConfig, context: &CheckContext) -> Check {
     let name = "mtu";
-    let mut underlay: Vec<_> = facts.interfaces.iter().filter(|i| facts.underlay.contains(&i.name)).collect();
+    let mut underlay: Vec<_> = context.interfaces.iter().filter(|i| context.underlay.contains(&i.name)).collect();
     underlay.sort_by_key(|interface| interface.mtu);
     let Some(narrow) = underlay.first() else {
         return Check::skipped(name, "no peer's address is known, so the path to peers is unknown");
     };
-    let room = narrow.mtu.saturating_sub(facts.inputs.overhead);
+    let room = narrow.mtu.saturating_sub(context.inputs.overhead);
     if uses(config, Family::V6) && config.mtu < IPV6_MIN_MTU {
         let why = format!("the overlay MTU {} is below {IPV6_MIN_MTU}: the kernel has IPv6 off on it", config.mtu);
         let advice = format!("set mtu = {IPV6_MIN_MTU} or more under [overlay] and restart, or leave it out");
@@ -254,7 +258,7 @@ fn mtu(config: &PlumbingConfig, facts: &Facts) -> Check {
             narrow.mtu,
             room + 1
         );
-        let enough = IPV6_MIN_MTU + facts.inputs.overhead;
+        let enough = IPV6_MIN_MTU + context.inputs.overhead;
         let advice = format!("ip link set {} mtu {enough}, or more, if the network carries it", narrow.name);
         return Check::advised(name, why, advice);
     }
@@ -268,29 +272,29 @@ fn mtu(config: &PlumbingConfig, facts: &Facts) -> Check {
     Check::ok(name, format!("the overlay MTU {} fits {} (MTU {})", config.mtu, narrow.name, narrow.mtu))
 }
 
-fn machine(config: &PlumbingConfig, facts: &Facts) -> Check {
+fn machine(config: &PlumbingConfig, context: &CheckContext) -> Check {
     let name = "machine-id";
-    let own_identity = own_identity(&facts.inputs);
+    let own_identity = own_identity(&context.inputs);
     let is_set = |id: &str| !id.is_empty() && id != "uninitialized";
-    if let Some(place) = &facts.inputs.duplicate_identity {
+    if let Some(place) = &context.inputs.duplicate_identity {
         let why = format!("another host at {place} has the identity of this one: a cloned machine");
         return Check::advised(name, why, own_identity);
     }
-    if !is_set(&facts.machine.id) {
+    if !is_set(&context.machine.id) {
         let advice = "rm /etc/machine-id && systemd-machine-id-setup, then restart";
         return Check::advised(name, "/etc/machine-id is empty: clones of this machine cannot be told apart", advice);
     }
-    let Some(first) = &facts.first_machine else {
+    let Some(first) = &context.first_machine else {
         return Check::skipped(name, "this state directory remembers no machine yet");
     };
     let record = Machine::path(&config.state_dir);
     let advice = format!("on a clone: {own_identity}; on the same machine as before: rm {}", record.display());
-    if is_set(&first.id) && first.id != facts.machine.id {
+    if is_set(&first.id) && first.id != context.machine.id {
         let why = "/etc/machine-id has changed since this identity was first seen: a clone, or a new machine-id";
         return Check::advised(name, why, advice);
     }
-    let known = !first.hardware.is_empty() && !facts.machine.hardware.is_empty();
-    if known && first.hardware.is_disjoint(&facts.machine.hardware) {
+    let known = !first.hardware.is_empty() && !context.machine.hardware.is_empty();
+    if known && first.hardware.is_disjoint(&context.machine.hardware) {
         let why = "all network interfaces have changed since this identity was first seen: a clone, or new hardware";
         return Check::advised(name, why, advice);
     }

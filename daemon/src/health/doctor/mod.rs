@@ -1,11 +1,11 @@
 //! `doctor`: what is wrong around the daemon, why it matters, the exact fix and its undo.
 //!
-//! Three parts: [`facts`] looks (and changes nothing), [`checks`] and [`asked`] are pure functions from facts to findings, [`remedy`]
+//! Three parts: [`context`] looks (and changes nothing), [`checks`] and [`asked`] are pure functions from that state to findings, [`remedy`]
 //! applies fixes and journals how to take them back before it does so.
 
 pub mod asked;
 pub mod checks;
-pub mod facts;
+pub mod context;
 pub mod networkd;
 mod outcome;
 pub mod remedy;
@@ -18,7 +18,7 @@ use overlay_control::api::{DoctorMode, Finding, FindingStatus};
 use parking_lot::Mutex;
 
 pub use asked::{Carrier, Cause, Data, NoPath, PeerFindings, Sizes, Udp};
-pub use facts::{Facts, Inputs, Reach, Transport, describe_route, gather, outgoing_interfaces};
+pub use context::{CheckContext, Inputs, Reach, Transport, describe_route, gather, outgoing_interfaces};
 pub use outcome::{Check, Outcome};
 pub use remedy::{Action, Remedies};
 
@@ -38,7 +38,8 @@ static RUNNING: Mutex<()> = Mutex::new(());
 pub async fn run(mode: DoctorMode, config: &PlumbingConfig, inputs: Inputs) -> Vec<Finding> {
     let interfaces = interfaces().await.unwrap_or_default();
     let rule_conflicts = Some(foreign_rules::conflicts(config).await.map_err(|error| error.to_string()));
-    let (config, known) = (config.clone(), Facts { interfaces, rule_conflicts, inputs, ..Facts::default() });
+    let (config, known) =
+        (config.clone(), CheckContext { interfaces, rule_conflicts, inputs, ..CheckContext::default() });
     let found = tokio::task::spawn_blocking(move || examine(mode, &config, known)).await;
     found.unwrap_or_else(|error| {
         let why = format!("it stopped before finishing all checks: {error}");
@@ -46,14 +47,14 @@ pub async fn run(mode: DoctorMode, config: &PlumbingConfig, inputs: Inputs) -> V
     })
 }
 
-fn examine(mode: DoctorMode, config: &PlumbingConfig, known: Facts) -> Vec<Finding> {
+fn examine(mode: DoctorMode, config: &PlumbingConfig, known: CheckContext) -> Vec<Finding> {
     let _running = RUNNING.lock();
     let mut remedies = Remedies::open(&config.state_dir);
     if mode == DoctorMode::Undo {
         return undo(&mut remedies);
     }
-    let facts = gather(config, known);
-    let found = checks::all(config, &facts);
+    let context = gather(config, known);
+    let found = checks::all(config, &context);
     if mode == DoctorMode::Check {
         return found.into_iter().map(|check| finding(&check, check.status())).collect();
     }

@@ -1,4 +1,4 @@
-//! Each check with facts that satisfy it and facts that do not; fixes and undo on a real kernel.
+//! Each check with a state that satisfies it and one that does not; fixes and undo on a real kernel.
 
 use std::path::Path;
 use std::sync::mpsc;
@@ -8,7 +8,7 @@ use overlay_control::api::{DoctorMode, FindingStatus};
 use overlay_wire::HostId;
 
 use super::checks::all;
-use super::facts::{Facts, Machine, Reach, first_machine};
+use super::context::{CheckContext, Machine, Reach, first_machine};
 use super::*;
 use crate::test_host::config;
 use crate::test_host::{on_host, run as sh_result, sh};
@@ -18,9 +18,9 @@ fn interface(name: &str, mtu: u32) -> Interface {
     Interface { name: name.into(), up: true, mtu, tunnel: None, hardware: Some(vec![2, 0, 0, 0, 0, 1]) }
 }
 
-fn healthy() -> Facts {
+fn healthy() -> CheckContext {
     let machine = Machine { id: "m1".into(), hardware: [vec![2, 0, 0, 0, 0, 1]].into(), identity: None };
-    Facts {
+    CheckContext {
         neighbour_tables: Vec::new(),
         ip_forward: Some("1".into()),
         ipv6_forwarding: Some("1".into()),
@@ -57,7 +57,7 @@ fn sizes(largest: u16) -> Sizes {
 }
 
 /// Adds a peer that answered every probe, modified by `change`.
-fn ask(facts: &mut Facts, change: impl FnOnce(&mut PeerFindings)) {
+fn ask(context: &mut CheckContext, change: impl FnOnce(&mut PeerFindings)) {
     let mut asked = PeerFindings {
         peer: "h2".into(),
         endpoint: Some("192.0.2.2:51821".parse().unwrap()),
@@ -70,20 +70,20 @@ fn ask(facts: &mut Facts, change: impl FnOnce(&mut PeerFindings)) {
         no_clock: None,
     };
     change(&mut asked);
-    facts.inputs.asked = Some(asked);
+    context.inputs.asked = Some(asked);
 }
 
 fn found(name: &str, change: impl FnOnce(&mut PeerFindings)) -> Check {
-    let mut facts = healthy();
-    ask(&mut facts, change);
-    let checks = all(&config(Path::new("/nowhere")), &facts);
+    let mut context = healthy();
+    ask(&mut context, change);
+    let checks = all(&config(Path::new("/nowhere")), &context);
     checks.into_iter().find(|check| check.name == name).unwrap()
 }
 
-fn bad(change: impl FnOnce(&mut Facts)) -> Vec<Check> {
-    let mut facts = healthy();
-    change(&mut facts);
-    all(&config(Path::new("/nowhere")), &facts).into_iter().filter(|check| check.outcome == Outcome::Bad).collect()
+fn bad(change: impl FnOnce(&mut CheckContext)) -> Vec<Check> {
+    let mut context = healthy();
+    change(&mut context);
+    all(&config(Path::new("/nowhere")), &context).into_iter().filter(|check| check.outcome == Outcome::Bad).collect()
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn healthy_host_has_only_good_findings() {
 
 #[test]
 fn each_fault_is_found_by_its_own_check_with_a_way_out() {
-    type Fault = (&'static str, fn(&mut Facts));
+    type Fault = (&'static str, fn(&mut CheckContext));
     let faults: Vec<Fault> = vec![
         ("forwarding-ipv4", |f| f.ip_forward = Some("0".into())),
         ("forwarding-ipv6", |f| f.ipv6_forwarding = Some("0".into())),
@@ -130,7 +130,7 @@ fn each_fault_is_found_by_its_own_check_with_a_way_out() {
         }),
         ("machine-id", |f| f.inputs.duplicate_identity = Some("192.0.2.7:51821".into())),
         ("neighbour-table", |f| {
-            f.neighbour_tables = vec![super::facts::NeighbourTable { family: "ipv4", entries: 900, limit: 1024 }]
+            f.neighbour_tables = vec![super::context::NeighbourTable { family: "ipv4", entries: 900, limit: 1024 }]
         }),
         ("machine-id", |f| f.machine.id.clear()),
         ("machine-id", |f| f.machine.id = "m2".into()),
@@ -146,9 +146,9 @@ fn each_fault_is_found_by_its_own_check_with_a_way_out() {
 
 #[test]
 fn peer_that_answers_everything_has_only_good_findings() {
-    let mut facts = healthy();
-    ask(&mut facts, |_| {});
-    let checks = all(&config(Path::new("/nowhere")), &facts);
+    let mut context = healthy();
+    ask(&mut context, |_| {});
+    let checks = all(&config(Path::new("/nowhere")), &context);
     assert_eq!(checks.len(), 11);
     assert!(checks.iter().all(|check| check.outcome == Outcome::Ok), "{checks:?}");
 }
@@ -195,20 +195,20 @@ fn what_follows_from_another_fault_or_cannot_be_asked_is_skipped() {
     skipped("peer-mtu", |asked| asked.sizes = None);
     skipped("peer-udp", |asked| asked.udp = None);
     skipped("peer-data", |asked| asked.data.clear());
-    let mut facts = healthy();
-    ask(&mut facts, |asked| asked.no_clock = Some("h2 does not answer, so its clock is not known".into()));
-    facts.inputs.clock_offsets.clear();
-    let checks = all(&config(Path::new("/nowhere")), &facts);
+    let mut context = healthy();
+    ask(&mut context, |asked| asked.no_clock = Some("h2 does not answer, so its clock is not known".into()));
+    context.inputs.clock_offsets.clear();
+    let checks = all(&config(Path::new("/nowhere")), &context);
     assert_eq!(checks.iter().find(|check| check.name == "clock").unwrap().outcome, Outcome::Skipped);
 }
 
 #[test]
 fn clock_apart_by_a_minute_is_still_good_and_the_direction_is_said() {
     let clock = |ahead: i64| {
-        let mut facts = healthy();
-        ask(&mut facts, |_| {});
-        facts.inputs.clock_offsets = vec![("h2".into(), ahead)];
-        all(&config(Path::new("/nowhere")), &facts).into_iter().find(|check| check.name == "clock").unwrap()
+        let mut context = healthy();
+        ask(&mut context, |_| {});
+        context.inputs.clock_offsets = vec![("h2".into(), ahead)];
+        all(&config(Path::new("/nowhere")), &context).into_iter().find(|check| check.name == "clock").unwrap()
     };
     assert_eq!([60, -60].map(|ahead| clock(ahead).outcome), [Outcome::Ok; 2]);
     assert!(clock(3600).why.contains("h2 is 3600 s ahead"), "{}", clock(3600).why);
@@ -218,7 +218,8 @@ fn clock_apart_by_a_minute_is_still_good_and_the_direction_is_said() {
 #[test]
 fn tunnel_nobody_needs_and_one_wrong_clock_among_many_are_no_faults() {
     assert_eq!(bad(|f| f.interfaces.push(Interface { tunnel: Some(TunnelKind::Gre), ..interface("gre0", 1480) })), []);
-    let offsets = |f: &mut Facts| f.inputs.clock_offsets = vec![("a".into(), 9000), ("b".into(), 0), ("c".into(), 0)];
+    let offsets =
+        |f: &mut CheckContext| f.inputs.clock_offsets = vec![("a".into(), 9000), ("b".into(), 0), ("c".into(), 0)];
     assert_eq!(bad(offsets), []);
     assert_eq!(bad(|f| f.machine.hardware.clear()), []);
 }

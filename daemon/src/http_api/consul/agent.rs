@@ -32,9 +32,9 @@ const API_VERSION: &str = "1.19.0";
 pub(super) async fn own(State(http): State<Arc<HttpState>>, question: Question) -> Answer {
     let parts = &http.parts;
     let config = parts.settings.config.load_full();
-    let (name, id, dns) = (&config.node.name, parts.host_facts.id.to_string(), config.services.consul_dns);
+    let (name, id, dns) = (&config.node.name, parts.host_info.id.to_string(), config.services.consul_dns);
     let render = |reader: &Reader<'_>| {
-        let address = parts.host_facts.addresses.first().map(IpAddr::to_string).unwrap_or_default();
+        let address = parts.host_info.addresses.first().map(IpAddr::to_string).unwrap_or_default();
         let body = json!({
             "Config": {
                 "Datacenter": reader.datacenter,

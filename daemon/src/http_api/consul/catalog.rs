@@ -103,7 +103,7 @@ pub(super) async fn state(State(http): State<Arc<HttpState>>, Path(state): Path<
 
 /// There is no leader: each host answers for itself.
 fn own_server(http: &HttpState) -> String {
-    let address = http.parts.host_facts.addresses.first().copied().unwrap_or(IpAddr::from([127, 0, 0, 1]));
+    let address = http.parts.host_info.addresses.first().copied().unwrap_or(IpAddr::from([127, 0, 0, 1]));
     SocketAddr::new(address, SERVER_PORT).to_string()
 }
 

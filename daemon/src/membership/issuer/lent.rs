@@ -6,7 +6,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use overlay_control::api::{
-    Contact, CustodyRequest, CustodyResponse, Ledger, LedgerNode, Lending, NodeFacts, SecretText,
+    CertifiedNode, Contact, CustodyRequest, CustodyResponse, Ledger, LedgerNode, Lending, SecretText,
 };
 use overlay_control::{ApiError, Code};
 use overlay_routing::membership::{Gateways, Issuer, Quota, ca_id};
@@ -118,7 +118,7 @@ impl IssuerTask {
     }
 
     fn own_in_ledger(&self) -> Option<&SignedCertificate> {
-        self.lent().ok()?.nodes().find(|(host, _)| *host == self.host_facts.id).map(|(_, signed)| signed)
+        self.lent().ok()?.nodes().find(|(host, _)| *host == self.host_info.id).map(|(_, signed)| signed)
     }
 
     fn lent(&self) -> Result<&Issuer, ApiError> {
@@ -135,7 +135,7 @@ impl IssuerTask {
         if issuer.is_retired(&self.member_state.trusted.load(), &heard.authority) {
             return Err(custody::retired());
         }
-        let is_revoked = self.member_state.revoked.load().contains(&self.host_facts.id);
+        let is_revoked = self.member_state.revoked.load().contains(&self.host_info.id);
         if is_revoked || !custody::is_current(&issuer, &own, &lending.node) {
             self.events.warn("node-rejoins", None, "its certificate is for another Node or from another authority");
             self.member_state.leave_to_rejoin(&config, &lending.node.subnets)?;
@@ -166,23 +166,23 @@ impl IssuerTask {
         let issuer = self.lent()?;
         let entry = |(host, signed): (HostId, &SignedCertificate)| {
             let is_gateway = signed.certificate.labels.contains_key(GATEWAY_LABEL);
-            Some(LedgerNode { host, node: custody::facts(signed, &issuer.settings().pool)?, is_gateway })
+            Some(LedgerNode { host, node: custody::node_info(signed, &issuer.settings().pool)?, is_gateway })
         };
         Ok(Ledger {
-            issuer: self.host_facts.id,
+            issuer: self.host_info.id,
             authorities: issuer.trusted().iter().map(|key| ca_id(key).to_string()).collect(),
             nodes: issuer.nodes().filter_map(entry).collect(),
         })
     }
 
-    async fn admit_node(&mut self, node: &NodeFacts, host: Option<HostId>) -> Result<CustodyResponse, ApiError> {
+    async fn admit_node(&mut self, node: &CertifiedNode, host: Option<HostId>) -> Result<CustodyResponse, ApiError> {
         let (issuer, endpoints, now) = (self.lent()?, self.endpoints(), unix_now());
         let present = issuer.nodes().find(|(_, signed)| signed.certificate.name == node.name);
         if present.is_some_and(|(known, signed)| Some(known) == host && custody::is_current(issuer, signed, node)) {
             let own = self.member_state.certificate().ok_or_else(not_lent)?;
             return Ok(CustodyResponse::Member(Contact { certificate: STANDARD.encode(own.to_bytes()), endpoints }));
         }
-        if present.is_some_and(|(known, _)| known == self.host_facts.id) {
+        if present.is_some_and(|(known, _)| known == self.host_info.id) {
             let (why, next) = ("the issuer runs on a node with that name", "the node keeps trying");
             return Err(ApiError::new(Code::Busy, format!("the node {} has to wait", node.name), why, next));
         }
@@ -200,7 +200,7 @@ impl IssuerTask {
         let pending = self.lent()?.remove_nodes(hosts, unix_now()).map_err(|error| refused(&error))?;
         self.commit(pending).await?;
         self.follow().await;
-        if hosts.contains(&self.host_facts.id) {
+        if hosts.contains(&self.host_info.id) {
             self.end_loan("its own Node was deleted").await;
         }
         Ok(CustodyResponse::Done)
@@ -222,7 +222,7 @@ impl IssuerTask {
 }
 
 impl Custody {
-    fn check_quotas(&self, node: &NodeFacts, is_known: bool, now: u64) -> Result<(), ApiError> {
+    fn check_quotas(&self, node: &CertifiedNode, is_known: bool, now: u64) -> Result<(), ApiError> {
         let name = &node.name;
         if let Some(wait) = self.replacements.wait_secs(&node.label, now).filter(|_| is_known) {
             return Err(ApiError::new(
@@ -251,7 +251,7 @@ mod tests {
 
     #[test]
     fn node_that_keeps_losing_its_identity_waits_unless_its_node_is_new() {
-        let node = |label: &str| NodeFacts { name: "n1".to_owned(), label: label.to_owned(), subnets: Vec::new() };
+        let node = |label: &str| CertifiedNode { name: "n1".to_owned(), label: label.to_owned(), subnets: Vec::new() };
         let mut custody = Custody::default();
         for _ in 0..REPLACEMENTS.0 {
             custody.check_quotas(&node("a"), true, 1000).expect("within the quota");

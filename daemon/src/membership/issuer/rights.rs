@@ -172,7 +172,7 @@ impl IssuerTask {
     }
 
     fn refuse_on_node(&self) -> Result<(), ApiError> {
-        if custody::is_node(&self.held_by(self.host_facts.id)?) { Err(custody::kept_in_secret()) } else { Ok(()) }
+        if custody::is_node(&self.held_by(self.host_info.id)?) { Err(custody::kept_in_secret()) } else { Ok(()) }
     }
 
     fn held_by(&self, host: HostId) -> Result<SignedCertificate, ApiError> {

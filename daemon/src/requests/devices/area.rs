@@ -21,14 +21,14 @@ use crate::devices::{DeviceKeeper, device_of};
 use crate::membership::MembershipState;
 use crate::requests::writing::{Area, AreaFuture};
 use crate::state::gossip_view::GossipView;
-use crate::state::host_facts::HostFacts;
+use crate::state::host_info::StaticHostInfo;
 use crate::state::settings::Settings;
 
 #[derive(Debug)]
 pub(crate) struct DeviceArea {
     pub(crate) device_keeper: Arc<DeviceKeeper>,
     pub(crate) gossip_view: Arc<GossipView>,
-    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) member_state: Arc<MembershipState>,
     pub(crate) plumbing: PlumbingHandle,
     pub(crate) settings: Arc<Settings>,
@@ -53,7 +53,7 @@ impl DeviceArea {
     }
 
     fn hosts<'a>(&self, own_name: &'a str, view: &'a View) -> DeviceHosts<'a> {
-        DeviceHosts { own: self.host_facts.id, own_name, members: &view.members }
+        DeviceHosts { own: self.host_info.id, own_name, members: &view.members }
     }
 
     fn nodes(&self, view: &View) -> Vec<HostId> {
@@ -61,7 +61,7 @@ impl DeviceArea {
             let signed = self.member_state.certificate_of(*host, &self.gossip_view);
             HostKind::of(signed.as_ref().map(|signed| &signed.certificate)) == HostKind::Node
         };
-        view.members.iter().map(|member| member.host).chain([self.host_facts.id]).filter(is_node).collect()
+        view.members.iter().map(|member| member.host).chain([self.host_info.id]).filter(is_node).collect()
     }
 
     async fn used_addresses(&self) -> Result<Vec<IpAddr>, ApiError> {
@@ -73,7 +73,7 @@ impl DeviceArea {
     }
 
     fn used_keys(&self) -> Vec<PublicKeyBytes> {
-        let mut keys = vec![self.host_facts.keys.public(), self.host_facts.device_keys.public()];
+        let mut keys = vec![self.host_info.keys.public(), self.host_info.device_keys.public()];
         for peer in &self.settings.config.load().peers {
             if let ForeignKind::Wireguard { public_key, .. } = &peer.kind {
                 keys.push(public_key.0);

@@ -12,13 +12,13 @@ use overlay_plumbing::PlumbingHandle;
 use crate::discovery::names::NameState;
 use crate::health::problem_board::{ProblemBoard, Reporter};
 use crate::requests::done;
-use crate::state::host_facts::HostFacts;
+use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 
 #[derive(Debug)]
 pub(crate) struct DnsRequests {
-    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) name_state: Arc<NameState>,
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) plumbing: PlumbingHandle,
@@ -62,7 +62,7 @@ impl DnsRequests {
             enabled,
             domain: config.dns.domain.clone(),
             cluster_domain: self.name_state.upstreams.cluster.load().as_ref().map(|dns| dns.domain.clone()),
-            servers: self.host_facts.addresses.iter().filter(|_| enabled).filter(is_served).copied().collect(),
+            servers: self.host_info.addresses.iter().filter(|_| enabled).filter(is_served).copied().collect(),
             forward: self.name_state.upstreams.servers().iter().map(SocketAddr::ip).collect(),
             hosts: hosts as u64,
             containers: containers as u64,

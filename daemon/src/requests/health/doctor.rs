@@ -25,7 +25,7 @@ use crate::requests::peers::PeerReport;
 use crate::requests::peers::ask;
 use crate::requests::peers::ask::Prober;
 use crate::state::gossip_view::GossipView;
-use crate::state::host_facts::{HostFacts, plumbing_config};
+use crate::state::host_info::{StaticHostInfo, plumbing_config};
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 
@@ -48,7 +48,7 @@ const ASKED_FOR: [&str; 11] = [
 #[derive(Debug)]
 pub(crate) struct Examiner {
     pub(crate) gossip_view: Arc<GossipView>,
-    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) peer_table: Arc<PeerTable>,
     pub(crate) problem_board: Arc<ProblemBoard>,
@@ -96,14 +96,14 @@ impl Examiner {
             overhead: self.largest_overhead(),
             reach: self.reach_of_all(),
             duplicate_identity: self.problem_board.duplicate_identity(),
-            identity: Some(self.host_facts.id),
+            identity: Some(self.host_info.id),
             identity_file: (config.role == Role::Static).then(|| config.node.identity_file.clone()),
             ..doctor::Inputs::default()
         };
         if mode != DoctorMode::Undo {
             self.ask(named.as_ref(), &mut inputs).await?;
         }
-        let plumbing = plumbing_config(&config, self.host_facts.mtu);
+        let plumbing = plumbing_config(&config, self.host_info.mtu);
         let mut findings = doctor::run(mode, &plumbing, inputs).await;
         if mode != DoctorMode::Undo {
             findings.extend(fallbacks::findings(&self.packet_path));

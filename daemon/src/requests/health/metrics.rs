@@ -33,7 +33,7 @@ use crate::sites::SiteState;
 use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::coordinator::SharedCoordinator;
 use crate::state::gossip_view::GossipView;
-use crate::state::host_facts::HostFacts;
+use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 use crate::storage::flows::SaveFigures;
@@ -52,7 +52,7 @@ pub(crate) struct MetricsPage {
     pub(crate) flow_history: Arc<FlowHistory>,
     pub(crate) flow_saves: Arc<SaveFigures>,
     pub(crate) gossip_view: Arc<GossipView>,
-    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) http_figures: Arc<HttpFigures>,
     pub(crate) kubernetes: Arc<KubernetesState>,
     pub(crate) member_state: Arc<MembershipState>,
@@ -97,7 +97,7 @@ impl Source for MetricsPage {
 impl MetricsPage {
     fn put_daemon(&self, page: &mut Page) {
         page.put(Metric::BuildInfo, &[env!("CARGO_PKG_VERSION")], 1.0);
-        let started = self.host_facts.started.duration_since(UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64());
+        let started = self.host_info.started.duration_since(UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64());
         page.put(Metric::DaemonStart, &[], started);
         page.put(Metric::DaemonReady, &[], if self.status_report.missing().is_empty() { 1.0 } else { 0.0 });
         for (kind, name, ..) in crate::driver::shortfalls::SUBJECTS {

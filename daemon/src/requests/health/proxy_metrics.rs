@@ -57,7 +57,7 @@ pub(crate) fn put(page: &mut Page, state: &SiteState, coordinator: &SharedCoordi
 }
 
 pub(crate) fn put_mesh(page: &mut Page, state: &MeshState, coordinator: &SharedCoordinator) {
-    let run = state.facts.borrow().run;
+    let run = state.requirements.borrow().run;
     if run == MeshRun::Unneeded {
         return;
     }

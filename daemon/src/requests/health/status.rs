@@ -43,7 +43,7 @@ use crate::requests::policy::cluster_policy::ClusterPolicyRequests;
 use crate::sites::SiteState;
 use crate::state::coordinator::SharedCoordinator;
 use crate::state::gossip_view::GossipView;
-use crate::state::host_facts::HostFacts;
+use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 
@@ -60,7 +60,7 @@ pub(crate) struct StatusReport {
     pub(crate) mesh: Arc<MeshState>,
     pub(crate) coordinator: Arc<SharedCoordinator>,
     pub(crate) gossip_view: Arc<GossipView>,
-    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) kubernetes: Arc<KubernetesState>,
     pub(crate) member_state: Arc<MembershipState>,
     pub(crate) name_state: Arc<NameState>,
@@ -138,7 +138,7 @@ impl StatusReport {
                 why: "it joined with a token of `invite --ephemeral`, and stayed silent for too long or was retired; its subnets may be another host's now".to_owned(),
                 next: "run `overlayctl setup --join TOKEN`, which joins again".to_owned(),
             });
-        } else if self.member_state.revoked.load().contains(&self.host_facts.id) {
+        } else if self.member_state.revoked.load().contains(&self.host_info.id) {
             problems.push(Problem {
                 code: ProblemCode::Revoked.into(),
                 what: "this host is revoked".to_owned(),
@@ -189,7 +189,7 @@ impl StatusReport {
             commit: crate::process::release::commit(),
             protocol: PROTOCOL_VERSION,
             pid: std::process::id(),
-            started: self.host_facts.started.into(),
+            started: self.host_info.started.into(),
         }
     }
 
@@ -307,14 +307,14 @@ impl StatusReport {
             daemon: self.version(),
             host: HostInfo {
                 name: config.node.name.clone(),
-                id: self.host_facts.id,
-                identity: PublicKey(*self.host_facts.identity.as_bytes()),
+                id: self.host_info.id,
+                identity: PublicKey(*self.host_info.identity.as_bytes()),
                 cluster: config.overlay.cluster.clone(),
-                addresses: self.host_facts.addresses.clone(),
+                addresses: self.host_info.addresses.clone(),
                 prefixes: config.node.prefixes.clone(),
                 announce: config.node.announce.clone(),
                 interface: config.overlay.interface.clone(),
-                mtu: self.host_facts.mtu.get(),
+                mtu: self.host_info.mtu.get(),
                 listen_port: config.overlay.listen_port,
                 encapsulation: config.overlay.encapsulation,
                 endpoints: endpoints as u32,
@@ -363,7 +363,7 @@ impl StatusReport {
         problems.extend(slow_disk::of_current_write(&config.paths.state_dir));
         problems.extend(fallbacks::problem(&self.packet_path));
         problems.extend(crate::requests::health::next_start::problem(&self.settings));
-        if config.overlay.offload && self.host_facts.offload == Offload::None {
+        if config.overlay.offload && self.host_info.offload == Offload::None {
             problems.push(Problem {
                 code: ProblemCode::NoOffload.into(),
                 what: "the TUN device does not support offloads".to_owned(),
@@ -381,10 +381,10 @@ impl StatusReport {
         } else {
             problems.extend(trust::clock_gone_back(&self.member_state, unix_ms()));
         }
-        if self.host_facts.mtu < Mtu::IPV6_MIN && config.node.prefixes.iter().any(|prefix| !prefix.is_ipv4()) {
+        if self.host_info.mtu < Mtu::IPV6_MIN && config.node.prefixes.iter().any(|prefix| !prefix.is_ipv4()) {
             problems.push(Problem {
                 code: ProblemCode::MtuIpv6.into(),
-                what: format!("the overlay's MTU of {} is too small for IPv6", self.host_facts.mtu),
+                what: format!("the overlay's MTU of {} is too small for IPv6", self.host_info.mtu),
                 why: "the kernel turns IPv6 off on a device of less than 1280 bytes (RFC 8200, section 5)".to_owned(),
                 next: "set overlay.mtu to 1280 or more, or leave it out; or use IPv4 prefixes only".to_owned(),
             });

@@ -31,7 +31,7 @@ impl MembershipRequests {
             }
             CustodyRequest::Join { .. } => return Err(self.already_member()),
             CustodyRequest::Leave { host, subnets } => {
-                if host == self.host_facts.id {
+                if host == self.host_info.id {
                     self.member_state.leave_to_rejoin(&config, &subnets)?;
                 }
                 CustodyResponse::Done
@@ -52,8 +52,8 @@ impl MembershipRequests {
     }
 
     fn standing(&self, issuer: Option<HostId>) -> NodeStanding {
-        let (config, host) = (self.settings.config.load(), self.host_facts.id);
-        let node = self.member_state.certificate().and_then(|own| custody::facts(&own, &config.overlay.pool));
+        let (config, host) = (self.settings.config.load(), self.host_info.id);
+        let node = self.member_state.certificate().and_then(|own| custody::node_info(&own, &config.overlay.pool));
         let Some(node) = node else { return NodeStanding::Foreign(config.overlay.cluster.clone()) };
         let view = self.gossip_view.view.load();
         let answers = |issuer| view.member(issuer).is_some_and(|member| member.state.is_reachable());

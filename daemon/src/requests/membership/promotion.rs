@@ -58,7 +58,7 @@ impl MembershipRequests {
         let _turn = self.member_state.rights_change.lock().await;
         let (host, held) = self.member_to_change(name).await?;
         let name = &held.name;
-        if host == self.host_facts.id {
+        if host == self.host_info.id {
             let why = "the cluster could be left without an issuer";
             let next = format!("run `overlayctl node demote {name}` on another issuer");
             return Err(ApiError::new(Code::Invalid, "this host cannot demote itself", why, next));

@@ -170,7 +170,7 @@ impl MembershipRequests {
             }
         }
 
-        let plan = RecoveryPlan::new(self.host_facts.id, members, &keep, &request.without).map_err(|error| {
+        let plan = RecoveryPlan::new(self.host_info.id, members, &keep, &request.without).map_err(|error| {
             let next = "`--dry-run` without --keep and --without lists the hosts; name one by its id";
             ApiError::new(Code::Invalid, what, error.to_string(), next)
         })?;
@@ -216,7 +216,7 @@ impl MembershipRequests {
             };
             let answering: BTreeSet<HostId> =
                 members.iter().filter(|member| member.state.is_reachable()).map(|member| member.host).collect();
-            let expected = hosts.iter().filter(|host| host.kept && !host.too_old && host.id != self.host_facts.id);
+            let expected = hosts.iter().filter(|host| host.kept && !host.too_old && host.id != self.host_info.id);
             let silent: Vec<&String> =
                 expected.filter(|host| !answering.contains(&host.id)).map(|host| &host.name).collect();
             if silent.is_empty() || tokio::time::Instant::now() >= deadline {

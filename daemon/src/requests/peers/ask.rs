@@ -20,7 +20,7 @@ use crate::health::doctor::{self, Carrier, Data, PeerFindings, Sizes, Udp};
 use crate::requests::peers::PeerReport;
 use crate::requests::peers::bypasses;
 use crate::state::gossip_view::GossipView;
-use crate::state::host_facts::HostFacts;
+use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 
@@ -72,7 +72,7 @@ struct Target {
 pub(crate) struct Prober {
     pub(crate) director: Arc<DirectorHandle>,
     pub(crate) gossip_view: Arc<GossipView>,
-    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) peer_table: Arc<PeerTable>,
     pub(crate) settings: Arc<Settings>,
@@ -89,7 +89,7 @@ impl Prober {
         };
         let endpoint = view.as_ref().and_then(|view| view.endpoint);
         let targets =
-            view.as_ref().map(|view| targets(&self.host_facts, view, status.encapsulation)).unwrap_or_default();
+            view.as_ref().map(|view| targets(&self.host_info, view, status.encapsulation)).unwrap_or_default();
         let (udp, data, clock) =
             tokio::join!(self.ask_port(member, endpoint), self.echo(&targets), self.ask_clock(member));
         let heard = self.peer_report.data_heard(member);
@@ -171,7 +171,7 @@ impl Prober {
     /// Measures one path, unless it loses small packets too.
     async fn measure(&self, member: &MemberView) -> Option<(String, Sizes)> {
         // The first target has the same addresses for every encapsulation.
-        let target = *targets(&self.host_facts, member, Encapsulation::Wireguard).first()?;
+        let target = *targets(&self.host_info, member, Encapsulation::Wireguard).first()?;
         self.largest_of(target, &[SMALLEST], LAST_ANSWER).await?;
         Some((member.name.clone(), self.find_size(Some(member.host), target).await?))
     }
@@ -380,9 +380,9 @@ impl Echoes {
 }
 
 /// The addresses of a member that must answer, one for each protocol that carries packets to it.
-fn targets(host_facts: &HostFacts, view: &MemberView, encapsulation: Encapsulation) -> Vec<Target> {
+fn targets(host_info: &StaticHostInfo, view: &MemberView, encapsulation: Encapsulation) -> Vec<Target> {
     let prefixes = view.host_record.iter().flat_map(|record| &record.prefixes);
-    let own = |ipv4: bool| host_facts.addresses.iter().copied().find(|own| own.is_ipv4() == ipv4);
+    let own = |ipv4: bool| host_info.addresses.iter().copied().find(|own| own.is_ipv4() == ipv4);
     let mut found: Vec<Target> = Vec::new();
     for to in prefixes.map(Prefix::host_address) {
         let carrier = match (encapsulation, to.is_ipv4()) {

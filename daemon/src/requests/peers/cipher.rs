@@ -11,7 +11,7 @@ use overlay_wire::Cipher;
 use overlay_wire::gossip::body::FEATURE_AES;
 
 use crate::state::gossip_view::GossipView;
-use crate::state::host_facts::offers_aes;
+use crate::state::host_info::offers_aes;
 use crate::state::packet_path::PacketPath;
 
 /// The fallback about the members that packets reach, but not with AES.

@@ -14,7 +14,7 @@ use rand_core::RngCore;
 use crate::requests::not_found;
 use crate::requests::peers::PeerReport;
 use crate::state::gossip_view::GossipView;
-use crate::state::host_facts::HostFacts;
+use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 
@@ -27,7 +27,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub(crate) struct PingRequests {
     pub(crate) gossip_view: Arc<GossipView>,
-    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) packet_path: Arc<PacketPath>,
     pub(crate) settings: Arc<Settings>,
     pub(crate) peer_report: Arc<PeerReport>,
@@ -65,17 +65,16 @@ impl PingRequests {
             )
         })?;
         let status = self.peer_report.peers().into_iter().find(|peer| peer.name == claim.name);
-        let from =
-            self.host_facts.addresses.iter().copied().find(|own| own.is_ipv4() == address.is_ipv4()).ok_or_else(
-                || {
-                    ApiError::new(
-                        Code::Invalid,
-                        format!("this host has no overlay address of the family of {address}"),
-                        "node.prefixes holds no prefix of that family",
-                        "ping an address of the other family, or add a prefix and restart",
-                    )
-                },
-            )?;
+        let from = self.host_info.addresses.iter().copied().find(|own| own.is_ipv4() == address.is_ipv4()).ok_or_else(
+            || {
+                ApiError::new(
+                    Code::Invalid,
+                    format!("this host has no overlay address of the family of {address}"),
+                    "node.prefixes holds no prefix of that family",
+                    "ping an address of the other family, or add a prefix and restart",
+                )
+            },
+        )?;
         let id = (rand_core::OsRng.next_u32() >> 16) as u16;
         let count = count.clamp(1, MAX_ECHOES);
         let progress = PingProgress {

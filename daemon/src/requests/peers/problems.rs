@@ -11,10 +11,10 @@ use overlay_wire::{Encapsulation, Mtu, Prefix};
 use crate::health::doctor::NoPath;
 use crate::requests::peers::bypasses;
 use crate::state::gossip_view::GossipView;
-use crate::state::host_facts::HostFacts;
+use crate::state::host_info::StaticHostInfo;
 use crate::state::settings::Settings;
 
-/// Local facts that gossip does not supply.
+/// Local information that gossip does not supply.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Here<'a> {
     pub gossip_view: &'a GossipView,
@@ -140,7 +140,7 @@ pub(crate) fn of_member(
 
 /// Problems with the size of IPv6 packets to a peer. `theirs` is the MTU of its TUN, if it announces one.
 pub(crate) fn of_sizes(
-    host_facts: &HostFacts,
+    host_info: &StaticHostInfo,
     settings: &Settings,
     path: &PathPeer,
     status: &PeerStatus,
@@ -150,7 +150,7 @@ pub(crate) fn of_sizes(
     let both_speak_it = settings.config.load().node.prefixes.iter().any(is_ipv6) && status.subnets.iter().any(is_ipv6);
     let inner = Mtu::new(status.mtu?).ok()?;
     // A TUN of our own that is too small is a problem of this host, not of the peer.
-    if inner >= Mtu::IPV6_MIN || host_facts.mtu < Mtu::IPV6_MIN || !both_speak_it {
+    if inner >= Mtu::IPV6_MIN || host_info.mtu < Mtu::IPV6_MIN || !both_speak_it {
         return None;
     }
     let name = &status.name;

@@ -32,7 +32,7 @@ use crate::requests::policy::policy_notes::lost_protection;
 use crate::requests::writing::{Area, AreaFuture, Committed, DefinitionWriter};
 use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::gossip_view::GossipView;
-use crate::state::host_facts::HostFacts;
+use crate::state::host_info::StaticHostInfo;
 use crate::state::settings::Settings;
 
 /// The shortest trial. It leaves time to type and deliver a confirmation.
@@ -85,7 +85,7 @@ fn widened(before: DefaultPolicy) -> Option<String> {
 #[derive(Debug)]
 pub(crate) struct ClusterPolicyRequests {
     pub(crate) gossip_view: Arc<GossipView>,
-    pub(crate) host_facts: Arc<HostFacts>,
+    pub(crate) host_info: Arc<StaticHostInfo>,
     pub(crate) member_state: Arc<MembershipState>,
     pub(crate) peer_table: Arc<PeerTable>,
     pub(crate) policy_state: Arc<ClusterPolicy>,
@@ -272,7 +272,7 @@ impl ClusterPolicyRequests {
     }
 
     fn policy_author(&self, host: HostId) -> String {
-        if host == self.host_facts.id {
+        if host == self.host_info.id {
             self.settings.config.load().node.name.clone()
         } else {
             self.gossip_view.name_of(host, &self.peer_table)
@@ -284,7 +284,7 @@ impl ClusterPolicyRequests {
             (self.policy_state.state.load(), self.policy_state.heard.load(), self.gossip_view.view.load());
         let Some(newest) = state.tracker.newest() else { return Vec::new() };
         let own_name = self.settings.config.load().node.name.clone();
-        let own = std::iter::once((self.host_facts.id, own_name, true));
+        let own = std::iter::once((self.host_info.id, own_name, true));
         let members = view.members.iter().map(|member| {
             let is_live = matches!(member.state, MemberState::Up | MemberState::Degraded);
             (member.host, member.name.clone(), is_live)
@@ -296,7 +296,7 @@ impl ClusterPolicyRequests {
             let state = match of_newest.map(|(status, _)| status.outcome) {
                 _ if !is_live => PolicyHostState::Unreachable,
                 // Success is not reported until the revision is on disk.
-                _ if host == self.host_facts.id && !is_saved => PolicyHostState::Waiting,
+                _ if host == self.host_info.id && !is_saved => PolicyHostState::Waiting,
                 Some(PolicyOutcome::Applied) => PolicyHostState::InForce,
                 Some(PolicyOutcome::Lapsed) => PolicyHostState::WentBack,
                 Some(PolicyOutcome::Refused) => PolicyHostState::Refused,
@@ -316,7 +316,7 @@ impl ClusterPolicyRequests {
     /// Names the members that have been reachable for long without reporting the newest revision.
     fn lagging_hosts(&self) -> Option<Problem> {
         let heard = self.policy_state.heard.load();
-        let (own, known_since) = heard.get(&self.host_facts.id)?;
+        let (own, known_since) = heard.get(&self.host_info.id)?;
         let is_lagging = |member: &&MemberView| {
             let has_it = heard
                 .get(&member.host)
@@ -355,7 +355,7 @@ impl ClusterPolicyRequests {
                     .to_owned(),
             });
         }
-        if newest.author == self.host_facts.id {
+        if newest.author == self.host_info.id {
             let hosts = self.policy_hosts(Instant::now());
             let mut refusing: Vec<String> = hosts
                 .iter()

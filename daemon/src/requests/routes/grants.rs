@@ -92,7 +92,7 @@ impl MembershipRequests {
             .members
             .iter()
             .filter_map(|member| Some((member.host, member.authority.certificate()?.certificate.clone())));
-        let own = self.member_state.certificate().map(|own| (self.host_facts.id, own.certificate));
+        let own = self.member_state.certificate().map(|own| (self.host_info.id, own.certificate));
         members.chain(own).collect()
     }
 
@@ -236,7 +236,7 @@ impl MembershipRequests {
     /// Asks one issuer, and gives it time to answer.
     async fn request(&self, request: Regrant, attempt: usize) -> Result<(), ApiError> {
         if self.member_state.issuer.load().is_some() {
-            return self.ask_issuer(IssuerRequest::Regrant(self.host_facts.id, request)).await.map(drop);
+            return self.ask_issuer(IssuerRequest::Regrant(self.host_info.id, request)).await.map(drop);
         }
         let (sent, was_sent) = oneshot::channel();
         let change = Change::Membership(MembershipChange::RequestRegrant { request, attempt, sent });
@@ -260,7 +260,7 @@ impl MembershipRequests {
     }
 
     fn outcome(&self, member: HostId, name: &str, prefix: Prefix, action: GrantAction) -> Vec<String> {
-        let owner = if member == self.host_facts.id { Owner::Local } else { Owner::Member(member) };
+        let owner = if member == self.host_info.id { Owner::Local } else { Owner::Member(member) };
         let view = self.gossip_view.view.load();
         let announced = view.rib.claims().iter().find(|claim| claim.owner == owner && prefix.covers(&claim.prefix));
         let (said, next) = match action {

@@ -54,7 +54,7 @@ impl MeshRequests {
 
     /// Refuses on a host that needs no proxy.
     fn check_proxy(&self) -> Result<(), ApiError> {
-        if self.mesh.facts.borrow().run != MeshRun::Unneeded {
+        if self.mesh.requirements.borrow().run != MeshRun::Unneeded {
             return Ok(());
         }
 

@@ -280,7 +280,7 @@ impl SiteRequests {
     /// The proxies that serve an inner name.
     fn inner_site(&self, host: &str) -> Option<Vec<IpAddr>> {
         let label = host.strip_suffix(&format!(".site.{}", self.sites.tables.borrow().domain))?;
-        self.sites.facts.borrow().names.get(label).cloned()
+        self.sites.requirements.borrow().names.get(label).cloned()
     }
 
     async fn lookup(&self, host: String) -> Result<Vec<IpAddr>, ApiError> {

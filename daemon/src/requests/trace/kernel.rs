@@ -20,7 +20,7 @@ const BY_OWN_ROUTES: &str = "by the host's own routes, on which the policy has n
 impl Tracer {
     /// Whether an interface of this host has an address.
     pub(super) fn is_own(&self, address: IpAddr) -> bool {
-        self.host_facts.addresses.contains(&address)
+        self.host_info.addresses.contains(&address)
             || self.plumbing.openings().borrow().addresses.contains(&address)
             || self.source_towards(address) == Some(address)
     }

@@ -26,8 +26,7 @@ impl Tracer {
         }
 
         // The guard keeps an internal network from the host's other addresses.
-        if self.plumbing.internal_addresses().contains(&called.src) && !self.host_facts.addresses.contains(&called.dst)
-        {
+        if self.plumbing.internal_addresses().contains(&called.src) && !self.host_info.addresses.contains(&called.dst) {
             return None;
         }
         let target = self.published_target(called).await?;

@@ -14,7 +14,7 @@ use crate::requests::policy::OwnPort;
 impl Tracer {
     /// Ends the path of a peer's packet to one of those servers. The kernel leads only the DNS queries of spokes there.
     pub(super) async fn stop_stranger(&self, packet: &TracedPacket, steps: &mut [TraceStep]) {
-        let is_to_host = self.host_facts.addresses.contains(&packet.dst);
+        let is_to_host = self.host_info.addresses.contains(&packet.dst);
         let Some(last) = steps.last_mut().filter(|step| is_to_host && step.outcome == TraceOutcome::Pass) else {
             return;
         };

@@ -21,7 +21,7 @@ impl Tracer {
             return Some(self.settings.config.load().node.name.clone());
         }
         if let Some(listener) =
-            self.sites.facts.borrow().listeners.iter().find(|listener| listener.addresses.contains(&address))
+            self.sites.requirements.borrow().listeners.iter().find(|listener| listener.addresses.contains(&address))
         {
             return Some(listener.host.clone());
         }
@@ -40,7 +40,7 @@ impl Tracer {
     pub(super) fn is_for_own_proxy(&self, packet: &TracedPacket) -> bool {
         let has_address = self
             .sites
-            .facts
+            .requirements
             .borrow()
             .public
             .iter()

@@ -180,7 +180,7 @@ impl DefinitionWriter {
             let Some((place, tried)) = versions.find(|(_, entry)| entry.id() == *version) else { continue };
 
             let author = &tried.version().author;
-            authors.extend((author.host != self.prober.host_facts.id).then_some(&author.name));
+            authors.extend((author.host != self.prober.host_info.id).then_some(&author.name));
             in_force.extend((place == 0).then(|| edit.clone()));
         }
 

@@ -13,7 +13,7 @@ use crate::tables::HealthCheck;
 pub(super) const SERVER_HEADER: &str = "Server: overlayd";
 
 #[derive(Debug, Default)]
-pub(super) struct Facts {
+pub(super) struct HealthState {
     /// Whether overlayd runs and has the tables.
     pub(super) has_tables: bool,
     pub(super) is_node_leaving: bool,
@@ -31,7 +31,7 @@ pub(super) struct Answer {
     body: Value,
 }
 
-impl Facts {
+impl HealthState {
     /// Whether checks are answered at this address: where NodePorts are, and at the address of a load balancer, since some
     /// send their checks there.
     pub(super) fn is_served(&self, address: IpAddr) -> bool {

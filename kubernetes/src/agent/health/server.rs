@@ -16,7 +16,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use super::answers::Facts;
+use super::answers::HealthState;
 
 /// The most connections at all ports together. One more closes the oldest, so idle clients cannot keep a check out.
 pub(super) const MAX_CONNECTIONS: usize = 256;
@@ -41,7 +41,7 @@ impl Drop for Task {
 /// Answers single connections.
 #[derive(Clone)]
 struct Responder {
-    facts: Arc<Mutex<Facts>>,
+    health: Arc<Mutex<HealthState>>,
     node_health_port: u16,
 }
 
@@ -54,9 +54,9 @@ pub(super) struct Server {
 }
 
 impl Server {
-    pub(super) fn new(facts: Arc<Mutex<Facts>>, node_health_port: u16) -> Self {
+    pub(super) fn new(health: Arc<Mutex<HealthState>>, node_health_port: u16) -> Self {
         Self {
-            responder: Responder { facts, node_health_port },
+            responder: Responder { health, node_health_port },
             listeners: BTreeMap::new(),
             connections: Arc::default(),
         }
@@ -131,7 +131,7 @@ async fn accept(listener: TcpListener, responder: Responder, connections: Arc<Mu
 impl Responder {
     async fn serve(self, mut stream: TcpStream) -> io::Result<()> {
         let local = stream.local_addr()?;
-        if !self.facts.lock().is_served(local.ip().to_canonical()) {
+        if !self.health.lock().is_served(local.ip().to_canonical()) {
             return Ok(());
         }
         let mut reader = BufReader::new((&mut stream).take(REQUEST_BYTES));
@@ -153,11 +153,11 @@ impl Responder {
     fn response(&self, port: u16, request_line: &str) -> Option<String> {
         let mut parts = request_line.split_ascii_whitespace();
         let (method, path) = (parts.next()?, parts.next()?.split('?').next()?);
-        let facts = self.facts.lock();
+        let health = self.health.lock();
         let answer = if port == self.node_health_port {
-            facts.about_node(path, SystemTime::now().into())
+            health.about_node(path, SystemTime::now().into())
         } else {
-            facts.about_service(port)?
+            health.about_service(port)?
         };
         Some(answer.emit(method))
     }

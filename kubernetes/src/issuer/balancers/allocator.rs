@@ -21,7 +21,7 @@ const COUNTED: usize = 1024;
 const SEARCHED: usize = 1 << 16;
 
 /// The objects that a plan is made from.
-pub(super) struct Facts<'a> {
+pub(super) struct AllocationInputs<'a> {
     /// The pools in effect by name, the oldest first.
     pub(super) pools: Vec<(&'a str, &'a Pool)>,
     /// The names of EgressAddresses, by address.
@@ -87,9 +87,9 @@ impl Applicant<'_> {
 
 impl Allocator {
     /// Plans the changes that these objects call for. Planning again from the same objects gives the same addresses.
-    pub(super) fn plan(&mut self, facts: &Facts<'_>) -> Plan {
-        self.planned.retain(|key, (version, _)| facts.services.get(key).is_some_and(|it| it.version == *version));
-        let (mut round, mut applicants) = Round::begin(facts);
+    pub(super) fn plan(&mut self, inputs: &AllocationInputs<'_>) -> Plan {
+        self.planned.retain(|key, (version, _)| inputs.services.get(key).is_some_and(|it| it.version == *version));
+        let (mut round, mut applicants) = Round::begin(inputs);
         let held =
             applicants.iter().flat_map(|it| it.claim.assigned.iter().map(|address| (*address, it.key.to_owned())));
         self.note_freed(held.collect());
@@ -113,13 +113,13 @@ impl Allocator {
         for applicant in &mut applicants {
             round.grant_any(applicant, &self.freed);
         }
-        let (mut plan, is_automatic) = (Plan::default(), facts.pools.iter().any(|(_, pool)| pool.is_automatic));
-        plan.pools = facts.pools.iter().map(|(name, pool)| ((*name).to_owned(), round.usage(pool))).collect();
+        let (mut plan, is_automatic) = (Plan::default(), inputs.pools.iter().any(|(_, pool)| pool.is_automatic));
+        plan.pools = inputs.pools.iter().map(|(name, pool)| ((*name).to_owned(), round.usage(pool))).collect();
         for Applicant { key, claim, mut granted, released, refusals } in applicants {
             // Another controller may still serve a Service that does not ask for the overlay.
             let is_for_us = is_automatic || claim.wish.as_ref().is_some_and(|wish| wish.is_explicit);
             let is_told =
-                |refusal: &Refusal| is_for_us || !facts.pools.is_empty() && !matches!(refusal, Refusal::NoPool(..));
+                |refusal: &Refusal| is_for_us || !inputs.pools.is_empty() && !matches!(refusal, Refusal::NoPool(..));
             let refusals = refusals.into_iter().filter(is_told);
             plan.refusals.extend(refusals.map(|refusal| (claim.reference(), refusal)));
             let primary = claim.wish.as_ref().and_then(|wish| wish.families.first().copied());
@@ -152,7 +152,7 @@ type FreeAddresses = VecDeque<(Option<usize>, IpAddr)>;
 
 /// The addresses while one plan is made.
 struct Round<'a> {
-    facts: &'a Facts<'a>,
+    inputs: &'a AllocationInputs<'a>,
     /// The Service that has each address for good: one that is not ours, or one that was granted it.
     owners: BTreeMap<IpAddr, &'a str>,
     /// All Services that were granted each address.
@@ -169,17 +169,17 @@ struct Round<'a> {
 
 impl<'a> Round<'a> {
     /// Excludes addresses that others own, and returns our Services, oldest first.
-    fn begin(facts: &'a Facts<'a>) -> (Self, Vec<Applicant<'a>>) {
-        let is_pooled = |address: &IpAddr| facts.pools.iter().any(|(_, pool)| pool.contains(*address));
+    fn begin(inputs: &'a AllocationInputs<'a>) -> (Self, Vec<Applicant<'a>>) {
+        let is_pooled = |address: &IpAddr| inputs.pools.iter().any(|(_, pool)| pool.contains(*address));
         let (mut owners, mut external) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
         let (mut applicants, mut uses) = (Vec::new(), BTreeMap::<IpAddr, usize>::new());
-        facts.services.values().flat_map(|claim| &claim.ingress).for_each(|it| *uses.entry(*it).or_default() += 1);
+        inputs.services.values().flat_map(|claim| &claim.ingress).for_each(|it| *uses.entry(*it).or_default() += 1);
         // Another controller's address is taken over only if the Service can keep it. That controller would write it back.
         let is_adoptable = |address: &IpAddr| {
-            let is_taken = facts.nodes.contains_key(address) || facts.egress.contains_key(address);
+            let is_taken = inputs.nodes.contains_key(address) || inputs.egress.contains_key(address);
             is_pooled(address) && is_usable(*address) && !is_taken && uses.get(address) == Some(&1)
         };
-        for (key, claim) in facts.services {
+        for (key, claim) in inputs.services {
             let key = key.as_str();
             for address in claim.external.iter().filter(|address| is_pooled(address)) {
                 external.entry(*address).or_default().push(key);
@@ -194,10 +194,10 @@ impl<'a> Round<'a> {
         }
         applicants.sort_by_key(|applicant| &applicant.claim.created);
         // The nodes announce every address in the pools, whoever has assigned it.
-        let room = MAX_ADDRESSES.saturating_sub(facts.egress.len() + owners.len());
+        let room = MAX_ADDRESSES.saturating_sub(inputs.egress.len() + owners.len());
         (
             Self {
-                facts,
+                inputs,
                 owners,
                 holders: BTreeMap::new(),
                 leaving: BTreeSet::new(),
@@ -297,7 +297,7 @@ impl<'a> Round<'a> {
     /// The addresses that a Service asks for, unless it asks for something that makes no sense.
     fn requested(&self, wish: &'a Wish) -> Result<&'a [IpAddr], Refusal> {
         match &wish.pool {
-            Some(name) if self.facts.pools.iter().all(|(other, _)| other != name) => {
+            Some(name) if self.inputs.pools.iter().all(|(other, _)| other != name) => {
                 Err(Refusal::UnknownPool(name.clone()))
             }
             _ => wish.addresses.as_deref().map_err(Refusal::clone),
@@ -307,7 +307,7 @@ impl<'a> Round<'a> {
     /// Whether a Service may have an address. `externalIPs` do not count here: anybody may write them, and they must not take a
     /// load balancer's address away.
     fn check(&self, claim: &Claim, wish: &Wish, address: IpAddr) -> Result<(), Refusal> {
-        let mut pools = self.facts.pools.iter().filter(|(name, _)| wish.pool.as_ref().is_none_or(|it| it == name));
+        let mut pools = self.inputs.pools.iter().filter(|(name, _)| wish.pool.as_ref().is_none_or(|it| it == name));
         if !pools.any(|(_, pool)| pool.contains(address)) {
             return Err(Refusal::Outside(address, wish.pool.clone()));
         }
@@ -325,17 +325,17 @@ impl<'a> Round<'a> {
 
     /// The kind and the name of the object that has an address.
     fn owner(&self, address: IpAddr) -> Option<(&'static str, &'a str)> {
-        let all = [("Node", &self.facts.nodes), ("EgressAddress", &self.facts.egress), ("Service", &self.owners)];
+        let all = [("Node", &self.inputs.nodes), ("EgressAddress", &self.inputs.egress), ("Service", &self.owners)];
         all.into_iter().find_map(|(kind, names)| Some((kind, *names.get(&address)?)))
     }
 
     /// The free address that has been free for longest, in the pools that a Service may use.
     fn pick(&mut self, wish: &Wish, family: Family, freed: &VecDeque<IpAddr>) -> Result<IpAddr, Refusal> {
-        let facts = self.facts;
+        let inputs = self.inputs;
         let is_eligible = |(name, pool): &&(&str, &Pool)| {
             wish.pool.as_ref().map_or(pool.is_automatic, |it| it == name) && ranges(pool, family).next().is_some()
         };
-        let pools: Vec<_> = facts.pools.iter().filter(is_eligible).collect();
+        let pools: Vec<_> = inputs.pools.iter().filter(is_eligible).collect();
         if pools.is_empty() {
             return Err(Refusal::NoPool(family, wish.pool.clone()));
         }

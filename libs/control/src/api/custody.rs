@@ -14,7 +14,7 @@ use super::secret::SecretText;
 
 /// A Node object as a certificate describes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeFacts {
+pub struct CertifiedNode {
     /// Its name as a host.
     pub name: String,
     /// The value of its node label, which is derived from its UID.
@@ -31,7 +31,7 @@ pub struct Lending {
     /// The issuer's state, in base64.
     pub state: SecretText,
     /// The node that the daemon runs on.
-    pub node: NodeFacts,
+    pub node: CertifiedNode,
     /// That node's addresses.
     pub addresses: Vec<IpAddr>,
     /// Some other nodes by their names as hosts, with their addresses. Gossip starts with them.
@@ -77,7 +77,7 @@ pub enum CustodyRequest {
     /// Admits a node whose Node object has been checked. Answer: `Member` or `Invitation`.
     Admit {
         /// The node.
-        node: NodeFacts,
+        node: CertifiedNode,
         /// The host id under which it is a member now, if it is one.
         host: Option<HostId>,
     },
@@ -124,7 +124,7 @@ pub struct LedgerNode {
     /// Its host id.
     pub host: HostId,
     /// The node as its certificate describes it.
-    pub node: NodeFacts,
+    pub node: CertifiedNode,
     /// Whether it is a gateway.
     pub is_gateway: bool,
 }
@@ -158,7 +158,7 @@ pub struct NodeMembership {
     /// Its host id.
     pub host: HostId,
     /// The node as its certificate describes it.
-    pub node: NodeFacts,
+    pub node: CertifiedNode,
     /// The ids of the authorities that it trusts.
     pub authorities: Vec<String>,
     /// Whether it knows that it is revoked.

@@ -252,12 +252,12 @@ impl Recording {
 impl Described {
     /// Chooses between this description and an earlier one. A container that is starting or stopping may lack its services.
     fn or(self, earlier: Self) -> Self {
-        let facts = |it: &Description| it.ends.iter().map(|end| end.services.len() + end.domains.len()).sum::<usize>();
+        let detail = |it: &Description| it.ends.iter().map(|end| end.services.len() + end.domains.len()).sum::<usize>();
         match (&self, &earlier) {
             (Self::Unknown, _) => earlier,
             // Only a sighting can tell that the flow was opened too late.
             (_, Self::Known(before)) if before.ends[1].circumstance == Some(Circumstance::Expired) => earlier,
-            (Self::Known(now), Self::Known(before)) if facts(now) < facts(before) => earlier,
+            (Self::Known(now), Self::Known(before)) if detail(now) < detail(before) => earlier,
             _ => self,
         }
     }

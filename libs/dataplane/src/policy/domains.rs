@@ -26,7 +26,7 @@ pub(crate) struct DomainIndex {
 
 /// What the filter needs to know beside the rules.
 #[derive(Clone, Debug, Default)]
-pub(super) struct DomainFacts {
+pub(super) struct DomainContext {
     learned: Option<Arc<dyn LearnedNames>>,
     /// Empty unless a rule has a domain.
     owners: Fib<Route>,
@@ -98,7 +98,7 @@ impl CompiledPolicy {
     #[must_use]
     pub fn with_learned(self, learned: Option<Arc<dyn LearnedNames>>, owners: &Fib<Route>) -> Self {
         let owners = if self.has_domain_rules() { owners.clone() } else { Fib::default() };
-        Self { domain_facts: DomainFacts { learned, owners }, ..self }
+        Self { domain_context: DomainContext { learned, owners }, ..self }
     }
 
     /// Whether any rule has a domain.
@@ -122,7 +122,7 @@ impl CompiledPolicy {
     /// The names that a container of this host has asked for and got an address for, the latest first.
     #[must_use]
     pub fn asked_names(&self, container: IpAddr, address: IpAddr) -> Vec<String> {
-        self.domain_facts.learned.as_ref().map_or_else(Vec::new, |learned| learned.asked(container, address))
+        self.domain_context.learned.as_ref().map_or_else(Vec::new, |learned| learned.asked(container, address))
     }
 
     /// The rules whose domain a flow's destination has; `None` if no rule has one.
@@ -133,7 +133,7 @@ impl CompiledPolicy {
 
     #[cold]
     fn matching_domains(&self, index: &DomainIndex, tuple: &Tuple, ends: (End, End), age: FlowAge) -> Option<RuleBits> {
-        let DomainFacts { learned, owners } = &self.domain_facts;
+        let DomainContext { learned, owners } = &self.domain_context;
         if ends.0 != End::Member || matches!(ends.1, End::Member | End::Host) {
             return None;
         }
@@ -184,11 +184,11 @@ impl CompiledPolicy {
     /// All that a container of this host has learned about an address.
     #[must_use]
     pub fn learned_about(&self, container: IpAddr, address: IpAddr) -> Answers {
-        self.domain_facts.learned.as_ref().map(|learned| learned.answers(container, address)).unwrap_or_default()
+        self.domain_context.learned.as_ref().map(|learned| learned.answers(container, address)).unwrap_or_default()
     }
 
     pub(super) fn learned(&self) -> Option<Arc<dyn LearnedNames>> {
-        self.domain_facts.learned.clone()
+        self.domain_context.learned.clone()
     }
 }
 

@@ -314,7 +314,7 @@ pub struct CompiledPolicy {
     served: Served,
     proxies: ProxyPorts,
     devices: DeviceTable,
-    domain_facts: domains::DomainFacts,
+    domain_context: domains::DomainContext,
     hosts: HashSet<IpAddr>,
     node: Option<Node>,
     gates: Option<Arc<Gates>>,

@@ -10,7 +10,7 @@ use overlay_wire::service::LocalityMode;
 
 use crate::{Definition, DefinitionSet};
 
-/// The facts about an upgraded host that decide which warnings concern it.
+/// The properties of an upgraded host that decide which warnings concern it.
 #[derive(Debug, Default)]
 pub struct UpgradedHost {
     /// The cluster's definitions.

@@ -15,7 +15,7 @@ use super::mesh_problems;
 use super::messages::{Action, HostState, Input, Job, SavedMesh};
 use super::round::{Due, Feature, Turn};
 use super::supervisor::{Demand, Phase, ProxyEndpoint, ProxyKind, ProxySupervisor, Receipt};
-use crate::mesh::{MeshFacts, MeshPlan, MeshPlanJob, MeshPlanner, Pairs, PlannedMesh};
+use crate::mesh::{MeshPlan, MeshPlanJob, MeshPlanner, MeshRequirements, Pairs, PlannedMesh};
 use crate::sites::MeshDefinitions;
 
 /// How long a proxy that nothing needs any more may finish its connections.
@@ -31,8 +31,8 @@ pub(super) struct Mesh {
     pub(super) failures: Vec<UpstreamFailure>,
     /// `None` until this host has heard from the members.
     definitions: Option<Arc<MeshDefinitions>>,
-    /// The director's facts.
-    facts: Arc<MeshFacts>,
+    /// The requirements that the director has been given.
+    requirements: Arc<MeshRequirements>,
     /// The proxy's tables. Their revision is 0 until the first plan.
     tables: Arc<MeshTables>,
     progress: Progress,
@@ -50,7 +50,7 @@ struct Progress {
     settings: Option<String>,
     /// The residents in the last round.
     residents: Residents,
-    /// The proxy's endpoints that go with the facts.
+    /// The proxy's endpoints that go with the requirements.
     endpoints: Vec<ProxyEndpoint>,
     /// When a service or a rule last needed the proxy.
     last_needed: Option<Instant>,
@@ -64,14 +64,14 @@ impl Mesh {
             metrics: Pairs::default(),
             failures: Vec::new(),
             definitions: None,
-            facts: Arc::new(saved.facts),
+            requirements: Arc::new(saved.facts),
             tables: Arc::default(),
             progress: Progress::default(),
         }
     }
 
     pub(super) fn start(&mut self, now: Instant) {
-        self.supervisor.start(match self.facts.run {
+        self.supervisor.start(match self.requirements.run {
             MeshRun::Unneeded => Phase::Unneeded,
             MeshRun::Starting => Phase::Starting { since: now },
             MeshRun::Running => Phase::Running,
@@ -80,7 +80,7 @@ impl Mesh {
 
         self.progress = Progress {
             is_plan_outdated: true,
-            planner: MeshPlanner::after(&self.facts.ways),
+            planner: MeshPlanner::after(&self.requirements.ways),
             endpoints: self.supervisor.endpoints(),
             ..Progress::default()
         };
@@ -174,8 +174,8 @@ impl Mesh {
         self.supervisor.handle_demand(demand, now);
     }
 
-    fn current_facts(&self) -> MeshFacts {
-        MeshFacts {
+    fn current_requirements(&self) -> MeshRequirements {
+        MeshRequirements {
             run: match self.supervisor.phase() {
                 Phase::Unneeded => MeshRun::Unneeded,
                 Phase::Starting { .. } => MeshRun::Starting,
@@ -184,7 +184,7 @@ impl Mesh {
             },
             serving: self.supervisor.serving_addresses().to_vec(),
             proxies: self.progress.endpoints.iter().flat_map(|endpoint| &endpoint.addresses).copied().collect(),
-            ways: self.progress.plan.as_ref().map_or(&self.facts.ways, |plan| &plan.ways).clone(),
+            ways: self.progress.plan.as_ref().map_or(&self.requirements.ways, |plan| &plan.ways).clone(),
         }
     }
 }
@@ -197,7 +197,7 @@ impl Feature for Mesh {
     }
 
     fn is_in_use(&self) -> bool {
-        self.facts.run != MeshRun::Unneeded
+        self.requirements.run != MeshRun::Unneeded
     }
 
     fn due(&self, turn: &Turn<'_>) -> Due {
@@ -238,14 +238,14 @@ impl Feature for Mesh {
             self.progress.must_save = true;
         }
 
-        let facts = self.current_facts();
-        if facts == *self.facts {
+        let requirements = self.current_requirements();
+        if requirements == *self.requirements {
             return None;
         }
 
-        self.facts = Arc::new(facts);
+        self.requirements = Arc::new(requirements);
         self.progress.must_save = true;
-        Some(Job::OpenMeshWays(Arc::clone(&self.facts)))
+        Some(Job::OpenMeshWays(Arc::clone(&self.requirements)))
     }
 
     fn tell_proxy(&mut self, turn: &mut Turn<'_>) {
@@ -294,7 +294,8 @@ impl Feature for Mesh {
             return None;
         }
 
-        let saved = SavedMesh { facts: MeshFacts::clone(&self.facts), proxies: self.progress.endpoints.clone() };
+        let saved =
+            SavedMesh { facts: MeshRequirements::clone(&self.requirements), proxies: self.progress.endpoints.clone() };
         Some(Job::SaveMesh(saved))
     }
 

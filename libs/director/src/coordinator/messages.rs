@@ -17,9 +17,9 @@ use overlay_wire::gossip::sites::{Parts, Sites};
 use serde::{Deserialize, Serialize};
 
 use super::supervisor::{Demand, ProxyEndpoint, ProxyKind};
-use crate::mesh::{MeshFacts, MeshPlanJob, PlannedMesh};
+use crate::mesh::{MeshPlanJob, MeshRequirements, PlannedMesh};
 use crate::sites::{Plan, PlannedSites, SiteInputs};
-use crate::{Now, ProxyFacts, View};
+use crate::{Now, ProxyRequirements, View};
 
 /// The host as it is now. The driver reads it afresh for every turn.
 #[derive(Debug, Clone)]
@@ -96,10 +96,10 @@ pub enum Job {
         /// The members whose documents must be read.
         unread: BTreeSet<HostId>,
     },
-    /// Have the director apply facts, and publish this host's document.
+    /// Have the director apply the proxies' requirements, and publish this host's document.
     OpenSiteWays {
-        /// The facts, if they have changed.
-        facts: Option<Arc<ProxyFacts>>,
+        /// The requirements, if they have changed.
+        facts: Option<Arc<ProxyRequirements>>,
         /// The changes for gossip.
         publication: Publication,
     },
@@ -107,8 +107,8 @@ pub enum Job {
     SaveSites,
     /// Call [`MeshPlanJob::run`].
     PlanMesh(MeshPlanJob),
-    /// Have the director apply these facts.
-    OpenMeshWays(Arc<MeshFacts>),
+    /// Have the director apply these requirements.
+    OpenMeshWays(Arc<MeshRequirements>),
     /// Save this state.
     SaveMesh(SavedMesh),
 }
@@ -141,7 +141,7 @@ pub enum JobResult {
     SitesPlanned(Box<PlannedSites>),
     /// The plan of the mesh is ready.
     MeshPlanned(Box<PlannedMesh>),
-    /// The packet path has the new facts.
+    /// The packet path has the new requirements.
     WayOpened(ProxyKind),
     /// The state is on disk, or could not be written.
     Saved(ProxyKind, Result<(), ApiError>),
@@ -151,7 +151,7 @@ pub enum JobResult {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SavedMesh {
-    /// The facts that were active.
-    pub facts: MeshFacts,
+    /// The requirements that were active.
+    pub facts: MeshRequirements,
     pub(super) proxies: Vec<ProxyEndpoint>,
 }

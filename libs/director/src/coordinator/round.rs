@@ -59,13 +59,13 @@ pub(super) trait Feature {
     /// Asks for a new plan, if the last one is outdated.
     fn plan(&mut self, turn: &mut Turn<'_>) -> Option<Job>;
 
-    /// Hands new facts to the packet path, if there are any.
+    /// Hands new requirements to the packet path, if there are any.
     fn open_path(&mut self, turn: &mut Turn<'_>) -> Option<Job>;
 
     /// Sends the proxy its tables, if they have changed.
     fn tell_proxy(&mut self, turn: &mut Turn<'_>);
 
-    /// Whether it has made tables from current facts, and so knows whether this host needs the proxy.
+    /// Whether it has made tables from current requirements, and so knows whether this host needs the proxy.
     fn has_tables(&self) -> bool;
 
     /// Asks for its state to be saved, if that has changed.

@@ -18,7 +18,7 @@ use overlay_wire::gossip::sites::Parts;
 use super::messages::{Action, HostState, Input, Job, Publication, WriteId};
 use super::round::{Due, Feature, Turn};
 use super::supervisor::{Demand, Phase, ProxyEndpoint, ProxyKind, ProxySupervisor, Receipt};
-use crate::ProxyFacts;
+use crate::ProxyRequirements;
 use crate::sites::{
     Checkpoint, LookupSchedule, MeshDefinitions, Plan, PlannedSites, Resolved, SiteInputs, has_claims, has_same_sites,
 };
@@ -47,8 +47,8 @@ pub(super) struct Sites {
     mirror: Mirror,
     /// The plan in effect, without its tables and document.
     plan: Arc<Plan>,
-    /// The director's facts.
-    facts: Arc<ProxyFacts>,
+    /// The requirements that the director has been given.
+    requirements: Arc<ProxyRequirements>,
     /// The proxy's tables. Their revision is 0 until the first complete plan.
     tables: Arc<ProxyTables>,
     progress: Progress,
@@ -93,7 +93,7 @@ impl Sites {
             definitions: Definitions::default(),
             mirror: Mirror::Nothing,
             plan: Arc::default(),
-            facts: Arc::new(saved.facts),
+            requirements: Arc::new(saved.facts),
             tables: Arc::default(),
             progress: Progress::default(),
         }
@@ -182,7 +182,7 @@ impl Sites {
 
     pub(super) fn inputs(&self, host: &HostState) -> SiteInputs {
         let has_devices = !host.snapshot.tables.policy.devices().is_empty();
-        let has_lists = !self.facts.listed_names.is_empty();
+        let has_lists = !self.requirements.listed_names.is_empty();
         SiteInputs {
             own: host.id,
             config: Arc::clone(&host.config),
@@ -309,9 +309,9 @@ impl Feature for Sites {
         let plan = progress.pending_plan.as_mut()?;
 
         let mut facts = None;
-        if progress.is_plan_complete && plan.facts != *self.facts {
-            self.facts = Arc::new(plan.facts.clone());
-            facts = Some(Arc::clone(&self.facts));
+        if progress.is_plan_complete && plan.facts != *self.requirements {
+            self.requirements = Arc::new(plan.facts.clone());
+            facts = Some(Arc::clone(&self.requirements));
         }
 
         // The members keep the document of the last run until this host is sure that it has none.

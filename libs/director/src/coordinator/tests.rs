@@ -173,8 +173,8 @@ impl Driver {
                 JobResult::Saved(ProxyKind::Sites, self.planner.save(OWN, self.now.unix_ms, |_| self.disk.clone()))
             }
             Job::PlanMesh(job) => JobResult::MeshPlanned(Box::new(job.run(&Mutex::default(), self.now.unix_ms))),
-            Job::OpenMeshWays(facts) => {
-                self.seen.mesh_run = facts.run;
+            Job::OpenMeshWays(requirements) => {
+                self.seen.mesh_run = requirements.run;
                 JobResult::WayOpened(ProxyKind::Mesh)
             }
             Job::SaveMesh(_) => JobResult::Saved(ProxyKind::Mesh, self.disk.clone()),
@@ -323,7 +323,7 @@ fn slow_plan_of_sites_does_not_delay_the_mesh() {
 #[test]
 fn write_during_a_round_is_acknowledged_by_the_next() {
     let mut driver = Driver::busy();
-    // An inner name changes the facts, so its round has a path to open.
+    // An inner name changes the requirements, so its round has a path to open.
     let first = driver.define_site("a.site.overlay.internal", None);
     driver.run_except(opens_path);
 

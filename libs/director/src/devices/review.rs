@@ -25,7 +25,7 @@ use overlay_definitions::stored::{StoredText as _, malformed};
 const MAX_DEVICES: usize = 1024;
 const UNCHANGED: &str = "nothing was changed";
 
-/// The facts beside the store that a review depends on.
+/// The state outside the store that a review depends on.
 #[derive(Debug)]
 pub struct Surroundings<'a> {
     /// The cluster's hosts.

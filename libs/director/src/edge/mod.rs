@@ -181,7 +181,7 @@ impl Edge {
             return turn.agenda.mark(&[Step::Catalogue, Step::Edge]);
         }
 
-        let config = &turn.facts.config;
+        let config = &turn.host_info.config;
         let inputs = turn.inputs;
         let members = &*view.listed_members();
         let own_name = view.listed_name(&config.node.name);
@@ -212,10 +212,10 @@ impl Edge {
 
         self.find_obstacles(turn, &mut wanted, members);
         let is_own_container = |address| {
-            config.node.prefixes.iter().any(|own| own.contains(address)) && !turn.facts.addresses.contains(&address)
+            config.node.prefixes.iter().any(|own| own.contains(address)) && !turn.host_info.addresses.contains(&address)
         };
         let mut public = self.public.next(&definitions, &services.table, &mut wanted, is_own_container);
-        inputs.proxies.public.iter().for_each(|proxy| public.add_proxy(proxy, &turn.facts.addresses, &mut wanted));
+        inputs.proxies.public.iter().for_each(|proxy| public.add_proxy(proxy, &turn.host_info.addresses, &mut wanted));
         if public.exposed != self.public.exposed {
             turn.agenda.defer(Step::Routes);
         }
@@ -251,7 +251,7 @@ impl Edge {
     }
 
     fn report(&mut self, turn: &mut Turn<'_>, plan: &Plan, view: &View) {
-        let (own, name) = (turn.gossip.host_id(), &turn.facts.config.node.name);
+        let (own, name) = (turn.gossip.host_id(), &turn.host_info.config.node.name);
         let name_of = |host| if host == own { name.clone() } else { view.name_of(host, turn.host.peers()) };
         let (addresses, mut problems) = self.reporting.report(plan, &turn.inputs.elections, name_of, turn.now);
         problems.extend(report::ignoring_members(&view.members).filter(|_| !plan.rules.is_empty()));
@@ -392,7 +392,7 @@ impl Edge {
 
     fn choose_containers(&self, turn: &Turn<'_>, rules: &[Rule], view: &View, pods: Option<&OwnPods>) -> Choice {
         let mut choice = Choice::new(rules, &turn.inputs.labels, pods.zip(turn.inputs.policies.tables.as_deref()));
-        let own_name = view.listed_name(&turn.facts.config.node.name);
+        let own_name = view.listed_name(&turn.host_info.config.node.name);
         for (host, records) in &self.members {
             for (container, uses) in &records.sources {
                 if view.rib.owner(*container) == Some(Owner::Member(*host)) {
@@ -472,7 +472,7 @@ impl Plan {
 
     fn kernel_rules(&self, turn: &Turn<'_>, view: &View) -> EdgeRules {
         let translations =
-            egress::kernel_rules(&self.rules, &self.choice, &view.listed_name(&turn.facts.config.node.name));
+            egress::kernel_rules(&self.rules, &self.choice, &view.listed_name(&turn.host_info.config.node.name));
         let is_elsewhere = |address: &IpAddr| self.announcer(*address).is_some_and(|it| it != turn.gossip.host_id());
         let behind = announced_in_use(&view.rib).into_iter().chain(view.gateways.translated.iter().copied());
         let direct = self.direct.iter().copied().map(Prefix::host).chain(behind.filter(|it| !it.is_default_route()));
@@ -499,7 +499,7 @@ impl Plan {
             EgressTable { direct: self.direct.clone(), ..egress::table(&self.rules, &self.choice, gateway) };
         if let Some(unchosen) = &mut table.unchosen {
             // The addresses that stand for the clients of services.
-            unchosen.extend(turn.facts.config.node.prefixes.iter().flat_map(|it| [it.nth(2), it.nth(3)]).flatten());
+            unchosen.extend(turn.host_info.config.node.prefixes.iter().flat_map(|it| [it.nth(2), it.nth(3)]).flatten());
         }
         table
     }

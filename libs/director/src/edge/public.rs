@@ -11,7 +11,7 @@ use overlay_wire::edge::{EdgeDefinition, Public, Purpose, TrafficPolicy};
 use overlay_wire::kubernetes::ServiceProtocol;
 
 use super::WantedAddresses;
-use crate::proxy_facts::PUBLIC_PORTS;
+use crate::proxy_requirements::PUBLIC_PORTS;
 use crate::{PublicProxy, address_user};
 
 type Key = (SocketAddr, u8, Clients);

@@ -22,7 +22,7 @@ use overlay_definitions::stored::{StoredText as _, edge_key, invalid};
 
 const UNCHANGED: &str = "nothing was changed";
 
-/// A proposal, with the facts that its edge addresses are checked against.
+/// A proposal, with the state that its edge addresses are checked against.
 #[derive(Debug)]
 pub struct EdgeReviewer<'a> {
     /// The proposal.

@@ -69,7 +69,7 @@ pub fn common_hosts(one: &[String], other: &[String]) -> Option<Vec<String>> {
     Some(one.iter().filter(|host| other.contains(host)).cloned().collect::<Vec<_>>()).filter(|both| !both.is_empty())
 }
 
-/// The facts that make an address unusable, or this host no candidate.
+/// The state that can make an address unusable, or this host no candidate.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Surroundings<'a> {
     /// This host's name.

@@ -28,7 +28,7 @@ use super::Scene;
 use super::report::{HostReport, Reports};
 use crate::devices::{Devices, access_by_address};
 use crate::host_addresses;
-use crate::proxy_facts::Extended;
+use crate::proxy_requirements::Extended;
 use crate::rules::{Known, Names};
 use crate::sites::Plan;
 

@@ -186,7 +186,7 @@ impl PodGates {
         let basis = own.filter(|own| own.need_gates(policies)).map(|own| Basis {
             policies: Arc::clone(&policies.compiled),
             own,
-            own_prefixes: turn.facts.config.node.prefixes.clone(),
+            own_prefixes: turn.host_info.config.node.prefixes.clone(),
             node_prefixes: turn.gossip.node_prefixes(),
         });
         let remote = std::mem::take(&mut self.remote_pods);
@@ -239,7 +239,7 @@ fn pod_count(occupants: &[(IpAddr, Occupant)]) -> usize {
 fn node_entry_points(turn: &Turn<'_>) -> NodeEntryPoints {
     let openings = &turn.inputs.openings;
     NodeEntryPoints {
-        addresses: [&openings.addresses[..], &turn.facts.addresses].concat(),
+        addresses: [&openings.addresses[..], &turn.host_info.addresses].concat(),
         published: openings.published.clone(),
     }
 }

@@ -78,7 +78,7 @@ impl Kubernetes {
 
     /// Builds the frontends of the Services that have changed.
     pub(crate) fn update_frontends(&mut self, turn: &mut Turn<'_>) {
-        let (config, mut receiver) = (&turn.facts.config, turn.host.kubernetes().lock());
+        let (config, mut receiver) = (&turn.host_info.config, turn.host.kubernetes().lock());
         let (mut changed, ranges) = (receiver.poll_changed(), self.frontends.ranges().to_vec());
         if std::mem::take(&mut self.is_loaded) {
             changed.extend(receiver.tables().keys().map(str::to_owned));
@@ -114,7 +114,7 @@ impl Kubernetes {
 
     /// Notes the members whose endpoints a node avoids. The kubelet of such a member may still report them ready.
     pub(crate) fn follow_members(&mut self, turn: &mut Turn<'_>, members: &[MemberView], lost: &BTreeSet<HostId>) {
-        if !turn.facts.config.node.is_kubernetes_node {
+        if !turn.host_info.config.node.is_kubernetes_node {
             return;
         }
         // One that has never answered is not probed, and so never counts as down.
@@ -125,7 +125,7 @@ impl Kubernetes {
         awaited.iter().for_each(|member| turn.agenda.mark_at(Step::Catalogue, member.since + FIRST_ANSWER));
         let silent = members.iter().filter(|it| it.state == MemberState::Down).chain(unheard).map(|it| it.host);
         let hosts: BTreeSet<HostId> = silent.chain(lost.iter().copied()).collect();
-        let (rib, pool) = (turn.gossip.rib(), &turn.facts.config.overlay.pool);
+        let (rib, pool) = (turn.gossip.rib(), &turn.host_info.config.overlay.pool);
         let claims = rib.best().filter(|claim| matches!(claim.owner, Owner::Member(host) if hosts.contains(&host)));
         let down = claims.map(|claim| claim.prefix).filter(|it| pool.iter().any(|range| range.covers(it))).collect();
         turn.agenda.mark_if(std::mem::replace(&mut self.down, down) != self.down, Step::Frontends);
@@ -133,7 +133,7 @@ impl Kubernetes {
 
     /// Follows the certificates and the health of the gateways. `lost` are the members without a data path.
     pub(crate) fn follow_gateways(&mut self, turn: &mut Turn<'_>, members: &[MemberView], lost: &BTreeSet<HostId>) {
-        let (own, pool) = (turn.gossip.host_id(), &turn.facts.config.overlay.pool);
+        let (own, pool) = (turn.gossip.host_id(), &turn.host_info.config.overlay.pool);
         let of_member = |member: &MemberView| match &member.authority {
             Authority::Certificate(signed) => Gateway::of(member.host, &signed.certificate, pool),
             Authority::Static => None,

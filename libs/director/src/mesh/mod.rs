@@ -1,7 +1,7 @@
 //! The mesh: which ports of services go through this host's proxy, and which instances that may then connect to.
 //!
 //! Like the work on sites, this is not a step of the director. The coordinator has it run as a job, and hands the director only the
-//! [`MeshFacts`].
+//! [`MeshRequirements`].
 
 mod job;
 mod kubernetes;
@@ -20,7 +20,7 @@ pub use self::job::{MeshPlanJob, PlannedMesh};
 pub use self::pairs::Pairs;
 pub use self::switched::Switched;
 use crate::former_instances::FormerInstances;
-pub use crate::mesh_facts::{MeshFacts, MeshServicePort, MeshServicePorts};
+pub use crate::mesh_requirements::{MeshRequirements, MeshServicePort, MeshServicePorts};
 
 #[doc(hidden)]
 pub use crate::former_names::mesh::*;

@@ -14,7 +14,7 @@ use overlay_wire::gossip::networks::{DEFAULT_NETWORK, MAX_POOL_PREFIXES, is_netw
 use super::stored::{MAX_DEFINED_NETWORKS, defined_networks, options_of, stored_text};
 use crate::definitions::{Proposal, Review};
 
-/// The facts beside the store that a review depends on.
+/// The state outside the store that a review depends on.
 #[derive(Debug)]
 pub struct Surroundings<'a> {
     /// The networks in effect.

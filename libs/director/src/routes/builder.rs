@@ -31,7 +31,7 @@ use overlay_wire::{Encapsulation, HostId, Mtu, PeerIndex, Prefix};
 
 use super::flannel;
 use crate::devices::Devices;
-use crate::inputs::Facts;
+use crate::inputs::LocalHostInfo;
 use crate::kubernetes::Kubernetes;
 use crate::turn::Turn;
 use crate::view::announced_in_use;
@@ -72,12 +72,12 @@ pub(super) fn build(
     devices: &Devices,
     kubernetes: &Kubernetes,
 ) -> Built {
-    let (facts, host, rib) = (turn.facts, turn.host, turn.gossip.rib());
-    let (config, has_kernel_tunnels) = (&*facts.config, facts.has_kernel_tunnels);
+    let (host_info, host, rib) = (turn.host_info, turn.host, turn.gossip.rib());
+    let (config, has_kernel_tunnels) = (&*host_info.config, host_info.has_kernel_tunnels);
     let underlay = Underlay { trusted: &config.overlay.trusted_underlay, has_kernel_tunnels };
     let validated_sources = members.iter().filter_map(|member| member.view.validated_source);
     let mut builder = Builder {
-        facts,
+        host_info,
         tickets: turn.inputs.mesh.ranges().collect(),
         host,
         out: turn.out,
@@ -140,7 +140,7 @@ fn sending_where_untested(peer_table: &PeerTable, members: &[MemberInput<'_>]) -
 }
 
 struct Builder<'a> {
-    facts: &'a Facts,
+    host_info: &'a LocalHostInfo,
     /// The ranges of the mesh's tickets, which are this host's.
     tickets: Vec<Prefix>,
     host: &'a dyn Host,
@@ -316,7 +316,7 @@ impl Builder<'_> {
         let route_mtu = route.map_or(ASSUMED_MTU, |route| route.mtu);
         let path_mtu = findings.path_mtu.map_or(route_mtu, |found| found.min(route_mtu));
         let [ceiling, inner_mtu] =
-            [route_mtu, path_mtu].map(|mtu| sizes::inner_mtu(mtu, overhead, self.facts.mtu, theirs));
+            [route_mtu, path_mtu].map(|mtu| sizes::inner_mtu(mtu, overhead, self.host_info.mtu, theirs));
         let is_wireguard = encapsulation == Encapsulation::Wireguard;
         let tcp_mtu =
             if is_wireguard { sizes::tcp_mtu(inner_mtu, path_mtu.saturating_sub(overhead), theirs) } else { inner_mtu };
@@ -406,7 +406,7 @@ impl Builder<'_> {
         // A member's host address counts only if the member owns it.
         self.hosts.retain(|(address, peer)| owners.lookup(*address) == Some(&Route::Peer(*peer)));
         let hosts =
-            self.hosts.iter().map(|(address, _)| *address).chain(self.facts.addresses.iter().copied()).collect();
+            self.hosts.iter().map(|(address, _)| *address).chain(self.host_info.addresses.iter().copied()).collect();
         let learned = LearnedRoutes {
             remote,
             announced: announced_in_use(rib),
@@ -426,7 +426,7 @@ impl Builder<'_> {
                 link_local: self.config.plumbing.link_local.clone(),
                 is_node: self.config.node.is_kubernetes_node,
                 local: LocalAddresses {
-                    host: self.facts.addresses.clone(),
+                    host: self.host_info.addresses.clone(),
                     prefixes: self.config.node.prefixes.clone(),
                     pool,
                     announced: [&learned.announced[..], &gateways.translated].concat(),
@@ -444,7 +444,7 @@ impl Builder<'_> {
                     (path, info)
                 }
                 // Removed from the configuration: it keeps its index and nothing else.
-                _ => gone(peer, self.facts.mtu),
+                _ => gone(peer, self.host_info.mtu),
             };
             snapshot.peers.push(path);
             snapshot.tables.peers.push(info);

@@ -79,7 +79,7 @@ impl Routes {
         services: &Services,
         policy: &Arc<PolicySet>,
     ) {
-        let (config, members) = (&turn.facts.config, turn.gossip.members());
+        let (config, members) = (&turn.host_info.config, turn.gossip.members());
         let devices = Arc::new(self.devices.refresh(turn, &members));
         turn.agenda.mark_if(devices.served_here().ne(self.view.devices.served_here()), Step::Zone);
         let Built { mut snapshot, plain, learned, hosts } =
@@ -156,7 +156,7 @@ impl Routes {
 }
 
 fn member_inputs<'a>(turn: &Turn<'_>, members: &'a [MemberView]) -> Vec<MemberInput<'a>> {
-    let config = &turn.facts.config;
+    let config = &turn.host_info.config;
     let id = |member: &Member| Some(IdentityPublic::from_bytes(&member.identity.0).ok()?.host_id());
     let in_file: BTreeMap<HostId, &Member> = config.members.iter().filter_map(|it| Some((id(it)?, it))).collect();
     let input = |view: &'a MemberView| {

@@ -8,7 +8,7 @@ use overlay_routing::gossip::Gossip;
 use overlay_routing::policy::stored;
 use overlay_wire::policy::{PolicySet, Rule};
 
-use crate::proxy_facts::Extended;
+use crate::proxy_requirements::Extended;
 use crate::rules::Names;
 use crate::services::Services;
 use crate::turn::Turn;

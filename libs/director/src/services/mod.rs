@@ -90,7 +90,7 @@ impl Services {
     }
 
     pub(crate) fn assemble(&mut self, turn: &mut Turn<'_>, kubernetes: &mut Kubernetes, policy: &PolicySet) {
-        let (config, now, members) = (&turn.facts.config, turn.now, turn.gossip.members());
+        let (config, now, members) = (&turn.host_info.config, turn.now, turn.gossip.members());
         let known: BTreeSet<HostId> = members.iter().map(|member| member.host).collect();
         self.lost.retain(|host| known.contains(host));
         self.distances.retain(|host, _| known.contains(host));
@@ -146,7 +146,7 @@ impl Services {
         // New backends need the routes to their hosts.
         turn.agenda.hurry();
         let deadlines = restarting().map(|member| member.since + RESTART_TIME).chain(self.assembler.poll_timeout());
-        for deadline in deadlines.chain((!has_heard_members).then_some(turn.facts.listening_until + GATHER)) {
+        for deadline in deadlines.chain((!has_heard_members).then_some(turn.host_info.listening_until + GATHER)) {
             turn.agenda.mark_at(Step::Catalogue, deadline);
         }
     }
@@ -163,7 +163,7 @@ impl Services {
 
         self.definitions.refresh(turn.gossip.definitions(), turn.unix_ms);
 
-        let place = own_zone(&turn.facts.config);
+        let place = own_zone(&turn.host_info.config);
         let file = self.mirror.export(&mut turn.exchange(), &self.definitions, &saved, place);
         turn.out.service_definitions = file.map(|file| (file.definitions, file.copies));
         own_versions(&turn.exchange(), &saved)
@@ -186,7 +186,7 @@ impl Services {
     }
 
     fn balance(&mut self, turn: &mut Turn<'_>, catalogue: &Catalogue, ranges: &[Prefix]) {
-        let (networks, node) = (turn.gossip.networks(), &turn.facts.config.node);
+        let (networks, node) = (turn.gossip.networks(), &turn.host_info.config.node);
         let is_own = |block: &Prefix| node.prefixes.iter().any(|prefix| prefix.covers(block));
         let bridged = networks.iter().filter(|(_, network)| network.options.mode == NetworkMode::Bridge);
         let bridged: Vec<_> = bridged.flat_map(|(_, network)| network.blocks()).filter(is_own).collect();
@@ -244,10 +244,10 @@ fn own_services(turn: &Turn<'_>, versions: PlainServices) -> HostServices {
     let id = turn.gossip.host_id();
     let PlainServices { definitions, copies } = versions;
     HostServices {
-        name: turn.facts.config.node.name.as_str().into(),
+        name: turn.host_info.config.node.name.as_str().into(),
         id: id.to_string().into(),
-        addresses: turn.facts.addresses.clone(),
-        place: own_zone(&turn.facts.config),
+        addresses: turn.host_info.addresses.clone(),
+        place: own_zone(&turn.host_info.config),
         instances: own_instances(turn),
         definitions,
         copies,

@@ -13,7 +13,7 @@ use crate::kubernetes::Kubernetes;
 use crate::turn::Turn;
 
 pub(super) fn find(turn: &Turn<'_>, kubernetes: &Kubernetes, catalogue: &Catalogue) -> Vec<Problem> {
-    let (config, granted) = (&turn.facts.config, turn.gossip.service_patterns(turn.gossip.host_id()));
+    let (config, granted) = (&turn.host_info.config, turn.gossip.service_patterns(turn.gossip.host_id()));
     // An expired certificate and a revoked host are problems of their own.
     let has_right = turn.gossip.certificate().is_none_or(|own| own.certificate.rights.contains(DEFINING_RIGHT));
     let mut found = refused(&config.services, catalogue, has_right, granted);

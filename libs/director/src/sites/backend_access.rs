@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Surroundings;
 use super::proxies::Proxy;
-use crate::proxy_facts::RULE_NAME;
+use crate::proxy_requirements::RULE_NAME;
 
 /// How long access stays open after its site has stopped using it, if the instance lasts as long.
 const LINGER_MS: u64 = 3_600_000;

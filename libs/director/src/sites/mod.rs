@@ -1,7 +1,7 @@
 //! Sites: which definitions are active, who owns a claimed name, which instances may serve it, and what each proxy is told.
 //!
 //! This work grows with the number of sites, so it is not a step of the director. The coordinator has it run as a job, and hands the
-//! director only the [`ProxyFacts`](crate::ProxyFacts).
+//! director only the [`ProxyRequirements`](crate::ProxyRequirements).
 
 mod backend_access;
 mod change;

@@ -1,4 +1,4 @@
-//! Everything that follows from the definitions: the tables of this host's proxy, the reports, and the facts for the packet path.
+//! Everything that follows from the definitions: the tables of this host's proxy, the reports, and the requirements for the packet path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -29,7 +29,7 @@ use super::pools::{self, Pool, Scope};
 use super::proxies::Proxy;
 use super::urls::{UrlNeeds, UrlPools};
 use super::{Surroundings, composition, visitors};
-use crate::{ProxyFacts, PublicProxy, host_addresses};
+use crate::{ProxyRequirements, PublicProxy, host_addresses};
 
 /// The most problems of one kind that `status` shows. `site list` has the rest.
 const MAX_SHOWN: usize = 10;
@@ -45,8 +45,8 @@ const UNKNOWN_SOURCE: &str = "unknown";
 pub struct Plan {
     /// The tables of this host's proxy, without their revisions.
     pub tables: ProxyTables,
-    /// The facts for the director.
-    pub facts: ProxyFacts,
+    /// The requirements to pass to the director.
+    pub facts: ProxyRequirements,
     /// The definitions of the mesh, which is planned apart.
     pub mesh: MeshDefinitions,
     /// The problems that concern this host.

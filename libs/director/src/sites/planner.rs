@@ -24,7 +24,7 @@ use super::proxies::{self, Proxy};
 use super::recovery::{Dependencies, Recovery};
 use super::urls::UrlPools;
 use super::{Surroundings, claims, devices, exposure, listeners, privacy, visitors};
-use crate::ProxyFacts;
+use crate::ProxyRequirements;
 use crate::definitions::{Proposal, Review};
 use crate::former_instances::FormerInstances;
 use overlay_definitions::older::sites::{self as older, Importer, OlderEntry};
@@ -65,8 +65,8 @@ pub struct Checkpoint {
     holders: Holders,
     #[serde(skip_serializing_if = "KeptGuards::is_empty")]
     guards: KeptGuards,
-    /// The facts that were active.
-    pub facts: ProxyFacts,
+    /// The requirements that were active.
+    pub facts: ProxyRequirements,
     pub(crate) proxy: ProxyState,
     presences: BTreeMap<HostId, Presence>,
     ways: Vec<SavedAccess>,

@@ -1,4 +1,4 @@
-//! Decides when a restarted host knows enough to replace the facts and tables of its last run.
+//! Decides when a restarted host knows enough to replace the requirements and tables of its last run.
 //!
 //! That is as soon as it has heard again of everything that those relied on. If something stays away, it is when the members
 //! have had their time to speak.
@@ -17,7 +17,7 @@ use super::proxies::Proxy;
 /// The longest wait for a member's large list of instances. It arrives at 48 KiB/s.
 const MAX_DOWNLOAD_MS: u64 = 30_000;
 
-/// The facts about the cluster that a plan relied on.
+/// The state of the cluster that a plan relied on.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Dependencies {

@@ -15,8 +15,8 @@ use overlay_wire::policy::{Action, Selector, project};
 use overlay_wire::service::visitor::Visitor;
 
 use super::devices::{self, Client};
-use crate::proxy_facts::PUBLIC_PORTS;
-use crate::{ListedName, ProxyFacts, View};
+use crate::proxy_requirements::PUBLIC_PORTS;
+use crate::{ListedName, ProxyRequirements, View};
 
 /// The devices and containers that lists can name.
 struct Population<'a> {
@@ -61,7 +61,7 @@ impl<'a> Population<'a> {
 /// Builds the table of this host's proxy, which has these addresses.
 pub(super) fn table<'a>(
     lists: impl Iterator<Item = (&'a [Visitor], Vec<&'a Vec<PoolInstance>>)>,
-    facts: &ProxyFacts,
+    requirements: &ProxyRequirements,
     tables: &Tables,
     view: &View,
     proxy: &[IpAddr],
@@ -79,7 +79,7 @@ pub(super) fn table<'a>(
         return None;
     }
 
-    let population = Population::new(tables, view, &facts.addresses);
+    let population = Population::new(tables, view, &requirements.addresses);
     let can_refuse =
         tables.policy.rules().iter().any(|rule| rule.action != Action::Allow || rule.options.http.is_some());
     let mut table = ListedClients::default();
@@ -151,7 +151,7 @@ pub(super) fn addresses(
     visitors: &[Visitor],
     proxies: &[String],
     list: &SiteList,
-    facts: &ProxyFacts,
+    requirements: &ProxyRequirements,
     pool: &[Prefix],
 ) -> ListedName {
     let hosts = list.proxies.iter().filter(|proxy| proxies.contains(&proxy.name)).flat_map(|proxy| &proxy.hosts);
@@ -162,8 +162,8 @@ pub(super) fn addresses(
         Visitor::Range(range) => pool.iter().any(|pool| pool.overlaps(range)),
         _ => matches!(visitor, Visitor::Network(_) | Visitor::Project(..)),
     });
-    let listeners = facts.listeners.iter().filter(|it| it.is_running && proxies.contains(&it.proxy));
-    let public = facts.public.iter().filter(|it| it.is_served && proxies.contains(&it.name));
+    let listeners = requirements.listeners.iter().filter(|it| it.is_running && proxies.contains(&it.proxy));
+    let public = requirements.public.iter().filter(|it| it.is_served && proxies.contains(&it.name));
     // A URL has no room for other ports. The proxy's own addresses are the last resort, since other networks need a rule for them.
     let choices: [Vec<IpAddr>; 3] = [
         listeners.filter(|it| it.ports == PUBLIC_PORTS).flat_map(|it| it.overlay.clone()).collect(),

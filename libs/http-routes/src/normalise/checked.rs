@@ -16,7 +16,7 @@ use crate::reason::Reason;
 /// After an upgrade to one of these protocols, further requests would pass unseen.
 const HTTP_PROTOCOLS: [&str; 4] = ["h2c", "h2", "http", "tls"];
 
-/// The facts about a request whose framing is safe.
+/// The host and the upgrade of a request whose framing is safe.
 #[derive(Debug, Clone)]
 pub struct Checked {
     /// The host with its port, in its normal form; empty if the request names no valid one.

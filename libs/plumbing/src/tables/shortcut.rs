@@ -49,7 +49,7 @@ const MAX_COMPARISONS: usize = 4;
 /// The size of the maps of containers, far above what a host runs. A map with a size gets the kernel's quickest hash table.
 const MAX_CONTAINER_ADDRESSES: u32 = 16_384;
 
-/// The facts about the host that the script needs.
+/// The information about the host that the script needs.
 #[derive(Debug)]
 pub struct Host {
     /// Its own addresses.

@@ -70,7 +70,7 @@ impl Tables {
         self.keys().flat_map(|key| self.slices(key)).map(|slice| slice.endpoints.len()).sum()
     }
 
-    /// The facts about the cluster.
+    /// The cluster-wide settings.
     #[must_use]
     pub fn cluster(&self) -> &Cluster {
         &self.cluster

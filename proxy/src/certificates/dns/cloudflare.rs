@@ -29,7 +29,7 @@ const PAUSE_S: u64 = 300;
 const MAX_PAUSE_S: u64 = 3600;
 const MAX_ZONES: usize = 4096;
 
-/// The facts that spare requests. They last as long as the credentials.
+/// Cached state that saves requests. It lasts as long as the credentials.
 #[derive(Default)]
 pub(super) struct Memory {
     /// The ids of zones, by the name of a record.

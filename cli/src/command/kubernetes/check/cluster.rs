@@ -4,7 +4,7 @@ use overlay_wire::Prefix;
 
 use super::api::{Node, Taint, Workload};
 use super::distribution::Preset;
-use super::facts::{Facts, Finding, Status, how_to_set, known};
+use super::model::{ClusterObjects, Finding, Status, how_to_set, known};
 use crate::command::kubernetes::objects::some_of;
 
 /// The names of other network plugins' DaemonSets. Distributions add endings, such as `-ds-amd64`.
@@ -41,22 +41,28 @@ const TESTED_KERNEL: (u32, u32) = (6, 1);
 /// The overhead of WireGuard over IPv6, in bytes.
 const OVERHEAD: u32 = 80;
 
-pub(super) fn check(facts: &Facts) -> Vec<Finding> {
-    let mut findings =
-        vec![other_plugin(facts), kube_proxy(facts), node_ports(facts), mtu(facts), kernels(facts), issuer_node(facts)];
-    findings.push(network_policies(facts));
-    findings.extend(node_addresses(facts));
+pub(super) fn check(cluster: &ClusterObjects) -> Vec<Finding> {
+    let mut findings = vec![
+        other_plugin(cluster),
+        kube_proxy(cluster),
+        node_ports(cluster),
+        mtu(cluster),
+        kernels(cluster),
+        issuer_node(cluster),
+    ];
+    findings.push(network_policies(cluster));
+    findings.extend(node_addresses(cluster));
     findings
 }
 
 /// Whether another plugin, and not ours, gives pods their network.
-pub(super) fn has_other_network(facts: &Facts) -> bool {
-    facts.own_pod().is_none() && matches!(other_plugin(facts).status, Status::Warning | Status::Bad)
+pub(super) fn has_other_network(cluster: &ClusterObjects) -> bool {
+    cluster.own_pod().is_none() && matches!(other_plugin(cluster).status, Status::Warning | Status::Bad)
 }
 
-fn other_plugin(facts: &Facts) -> Finding {
+fn other_plugin(cluster: &ClusterObjects) -> Finding {
     let check = "other-plugin";
-    let sets = match &facts.daemon_sets {
+    let sets = match &cluster.daemon_sets {
         Ok(sets) => sets,
         Err(why) => return Finding::unreadable(check, why),
     };
@@ -66,13 +72,13 @@ fn other_plugin(facts: &Facts) -> Finding {
     };
     let others: Vec<String> = sets.iter().filter(is_plugin).map(Workload::full_name).collect();
     if !others.is_empty() && sets.iter().filter(is_plugin).all(|set| set.name().contains("flannel")) {
-        let is_prepared = facts.linux_nodes().all(|node| node.metadata.labels.contains_key(FLANNEL_LABEL));
+        let is_prepared = cluster.linux_nodes().all(|node| node.metadata.labels.contains_key(FLANNEL_LABEL));
         let status = if is_prepared { Status::Warning } else { Status::Bad };
         let why = format!("flannel is installed: {}", some_of(&others));
         return status.because(check, why, "follow docs/guide/kubernetes-move.md, which moves the nodes one by one");
     }
     if !others.is_empty() {
-        let next = match Preset::of(facts) {
+        let next = match Preset::of(cluster) {
             Some(Preset::Kind) => {
                 "create the cluster again, with `networking.disableDefaultCNI: true` in kind's configuration"
             }
@@ -80,25 +86,25 @@ fn other_plugin(facts: &Facts) -> Finding {
         };
         return Status::Bad.because(check, format!("another network plugin is installed: {}", some_of(&others)), next);
     }
-    if facts.own_pod().is_some() {
+    if cluster.own_pod().is_some() {
         return Finding::ok(check, "the overlay is installed, and no other known network plugin");
     }
     let ready: Vec<&str> =
-        facts.linux_nodes().filter(|node| node.true_condition("Ready").is_some()).map(Node::name).collect();
+        cluster.linux_nodes().filter(|node| node.true_condition("Ready").is_some()).map(Node::name).collect();
     if ready.is_empty() {
         return Finding::ok(check, "no node has a pod network yet");
     }
     let why = format!("these nodes are Ready, so they have a pod network already: {}", some_of(&ready));
-    if Preset::of(facts) == Some(Preset::K3s) {
+    if Preset::of(cluster) == Some(Preset::K3s) {
         let next = "start the k3s servers with `--flannel-backend=none --disable-network-policy`, and reboot the nodes";
         return Status::Bad.because(check, why, next);
     }
     Status::Warning.because(check, why, "move the files in /etc/cni/net.d away on these nodes, and restart their pods")
 }
 
-fn kube_proxy(facts: &Facts) -> Finding {
+fn kube_proxy(cluster: &ClusterObjects) -> Finding {
     let check = "kube-proxy";
-    let sets = match &facts.daemon_sets {
+    let sets = match &cluster.daemon_sets {
         Ok(sets) => sets,
         Err(why) => return Finding::unreadable(check, why),
     };
@@ -108,7 +114,7 @@ fn kube_proxy(facts: &Facts) -> Finding {
             "there is no kube-proxy DaemonSet; the overlay serves Services and NodePorts itself",
         );
     };
-    let mode = kube_proxy_mode(set, facts);
+    let mode = kube_proxy_mode(set, cluster);
     if mode == Some("ipvs") {
         let namespace = &set.metadata.namespace;
         let next = format!(
@@ -125,8 +131,8 @@ fn kube_proxy(facts: &Facts) -> Finding {
 }
 
 /// The mode in kube-proxy's configuration file, or else on its command line.
-fn kube_proxy_mode<'a>(set: &'a Workload, facts: &'a Facts) -> Option<&'a str> {
-    let files = known(&facts.kube_proxy).iter().flat_map(|map| map.data.values());
+fn kube_proxy_mode<'a>(set: &'a Workload, cluster: &'a ClusterObjects) -> Option<&'a str> {
+    let files = known(&cluster.kube_proxy).iter().flat_map(|map| map.data.values());
     let configured = files.flat_map(|file| file.lines()).filter_map(|line| line.strip_prefix("mode:"));
     let words = set.spec.template.spec.containers.iter().flat_map(|container| container.command_line());
     let given = words.filter_map(|word| Some(word.split_once("--proxy-mode=")?.1));
@@ -135,9 +141,9 @@ fn kube_proxy_mode<'a>(set: &'a Workload, facts: &'a Facts) -> Option<&'a str> {
 }
 
 /// A malformed setting would keep the agents from starting.
-fn node_ports(facts: &Facts) -> Finding {
+fn node_ports(cluster: &ClusterObjects) -> Finding {
     let (check, key) = ("node-ports", "OVERLAY_NODE_PORT_RANGES");
-    let Some(setting) = facts.setting(key) else {
+    let Some(setting) = cluster.setting(key) else {
         return Finding::ok(
             check,
             format!("served at 127.0.0.1, the InternalIP and the ExternalIP; {key} chooses others"),
@@ -152,7 +158,7 @@ fn node_ports(facts: &Facts) -> Finding {
     }
     let is_served =
         |node: &Node| node.ip_addresses().any(|own| words().filter_map(parse).any(|range| range.contains(own)));
-    let others: Vec<&str> = facts.linux_nodes().filter(|node| !is_served(node)).map(Node::name).collect();
+    let others: Vec<&str> = cluster.linux_nodes().filter(|node| !is_served(node)).map(Node::name).collect();
     if others.is_empty() {
         return Finding::ok(check, format!("served at each node's addresses in {setting}"));
     }
@@ -161,13 +167,13 @@ fn node_ports(facts: &Facts) -> Finding {
 }
 
 /// The API does not tell a node's MTU, so it is only known where this command runs on a node.
-fn mtu(facts: &Facts) -> Finding {
+fn mtu(cluster: &ClusterObjects) -> Finding {
     let check = "mtu";
     let local_mtu = |node: &Node| {
         let is_its = |address| node.ip_addresses().any(|own| own == address);
-        facts.local_mtus.iter().filter(|(address, _)| is_its(*address)).map(|(_, mtu)| *mtu).min()
+        cluster.local_mtus.iter().filter(|(address, _)| is_its(*address)).map(|(_, mtu)| *mtu).min()
     };
-    let Some((node, mtu)) = facts.nodes.iter().find_map(|node| Some((node.name(), local_mtu(node)?))) else {
+    let Some((node, mtu)) = cluster.nodes.iter().find_map(|node| Some((node.name(), local_mtu(node)?))) else {
         let why =
             format!("the API does not report the nodes' MTU; pods will get the smallest one minus {OVERHEAD} bytes");
         return Status::Skipped.because(
@@ -176,7 +182,7 @@ fn mtu(facts: &Facts) -> Finding {
             "run this check on a node, or `overlayctl doctor` there afterwards",
         );
     };
-    let has_ipv6 = facts.nodes.iter().flat_map(Node::pod_cidrs).any(|cidr| !cidr.is_ipv4());
+    let has_ipv6 = cluster.nodes.iter().flat_map(Node::pod_cidrs).any(|cidr| !cidr.is_ipv4());
     let needed = OVERHEAD + if has_ipv6 { 1280 } else { 576 };
     if mtu < needed {
         let why = format!("{node} has an MTU of {mtu}, so the largest packets of pods are sent in fragments");
@@ -185,7 +191,7 @@ fn mtu(facts: &Facts) -> Finding {
     Finding::ok(check, format!("{node} has {mtu}; pods get {} if no other node has less", mtu.min(9000) - OVERHEAD))
 }
 
-fn kernels(facts: &Facts) -> Finding {
+fn kernels(cluster: &ClusterObjects) -> Finding {
     let (check, (major, minor)) = ("kernel", TESTED_KERNEL);
     let release = |node: &Node| node.status.node_info.kernel_version.clone();
     let is_tested = |node: &Node| {
@@ -200,7 +206,7 @@ fn kernels(facts: &Facts) -> Finding {
             if node.is_linux() { release(node) } else { "not Linux, gets no network".into() }
         )
     };
-    let others: Vec<String> = facts.nodes.iter().filter(|node| !is_tested(node)).map(shown).collect();
+    let others: Vec<String> = cluster.nodes.iter().filter(|node| !is_tested(node)).map(shown).collect();
     if others.is_empty() {
         return Finding::ok(check, format!("every node has Linux {major}.{minor} or later"));
     }
@@ -212,10 +218,10 @@ fn kernels(facts: &Facts) -> Finding {
     )
 }
 
-fn issuer_node(facts: &Facts) -> Finding {
+fn issuer_node(cluster: &ClusterObjects) -> Finding {
     let check = "issuer-node";
     let labelled: Vec<&Node> =
-        facts.linux_nodes().filter(|node| node.metadata.labels.contains_key(CONTROL_PLANE)).collect();
+        cluster.linux_nodes().filter(|node| node.metadata.labels.contains_key(CONTROL_PLANE)).collect();
     let obstacle = |node: &Node| {
         let keeps_off = |taint: &&Taint| taint.effect != "PreferNoSchedule" && !TOLERATED.contains(&taint.key.as_str());
         let taint = node.spec.taints.iter().find(keeps_off)?;
@@ -235,16 +241,16 @@ fn issuer_node(facts: &Facts) -> Finding {
     Status::Bad.because(check, format!("no control plane node can run the issuer: {}", some_of(&obstacles)), next)
 }
 
-fn network_policies(facts: &Facts) -> Finding {
+fn network_policies(cluster: &ClusterObjects) -> Finding {
     let check = "network-policies";
-    let names: Vec<String> = match &facts.network_policies {
+    let names: Vec<String> = match &cluster.network_policies {
         Ok(policies) => policies.iter().map(|policy| policy.full_name()).collect(),
         Err(why) => return Finding::unreadable(check, why),
     };
     if names.is_empty() {
         return Finding::ok(check, "there are no NetworkPolicy objects");
     }
-    if facts.own_pod().is_some() {
+    if cluster.own_pod().is_some() {
         return Finding::ok(check, format!("the overlay enforces the NetworkPolicy objects: {}", some_of(&names)));
     }
     let why = format!("the overlay will enforce these, even if nothing does today: {}", some_of(&names));
@@ -254,9 +260,9 @@ fn network_policies(facts: &Facts) -> Finding {
 }
 
 /// A cloud's controller gives Nodes their addresses, and may itself wait for the pod network.
-fn node_addresses(facts: &Facts) -> Option<Finding> {
+fn node_addresses(cluster: &ClusterObjects) -> Option<Finding> {
     let without: Vec<&str> =
-        facts.linux_nodes().filter(|node| node.ip_addresses().next().is_none()).map(Node::name).collect();
+        cluster.linux_nodes().filter(|node| node.ip_addresses().next().is_none()).map(Node::name).collect();
     let why = format!("the overlay's pods cannot start on these Nodes, which have no address: {}", some_of(&without));
     let next = "start their kubelets with `--node-ip`, or run the cloud's controller with hostNetwork";
     (!without.is_empty()).then(|| Status::Bad.because("node-addresses", why, next))

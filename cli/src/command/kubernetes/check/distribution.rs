@@ -4,7 +4,7 @@ use overlay_wire::Prefix;
 use serde_json::{Value, json};
 
 use super::api::{Node, NodeInfo, Workload};
-use super::facts::{Facts, Finding, Status, known};
+use super::model::{ClusterObjects, Finding, Status, known};
 use crate::command::kubernetes::objects::NAMESPACE;
 
 /// The default pod range of Talos, which no object of its clusters names.
@@ -23,9 +23,9 @@ pub(super) enum Preset {
 }
 
 impl Preset {
-    pub(super) fn of(facts: &Facts) -> Option<Self> {
+    pub(super) fn of(cluster: &ClusterObjects) -> Option<Self> {
         let all = [Self::K3s, Self::Rke2, Self::Talos, Self::Kind, Self::Crio, Self::Debian];
-        all.into_iter().find(|preset| facts.nodes.iter().any(|node| preset.fits(node)))
+        all.into_iter().find(|preset| cluster.nodes.iter().any(|node| preset.fits(node)))
     }
 
     fn fits(self, node: &Node) -> bool {
@@ -52,10 +52,10 @@ impl Preset {
     }
 
     /// The reason why the overlay would not work without it, unless it is installed so that it does.
-    fn obstacle(self, facts: &Facts) -> Option<&'static str> {
-        let pod = facts.own_pod();
+    fn obstacle(self, cluster: &ClusterObjects) -> Option<&'static str> {
+        let pod = cluster.own_pod();
         let mounts = |part| pod.is_some_and(|pod| pod.host_paths().any(|path| path.contains(part)));
-        let finds_server = facts.setting("OVERLAY_API_SERVER").is_some()
+        let finds_server = cluster.setting("OVERLAY_API_SERVER").is_some()
             || mounts("/var/lib/rancher/")
             || mounts("/kubeconfig-kubelet");
         let is_privileged = pod.is_some_and(|pod| pod.containers.iter().any(|it| it.security_context.privileged));
@@ -74,36 +74,36 @@ impl Preset {
 }
 
 /// The default pod range of Talos, if the nodes run that and have their podCIDRs from it.
-pub(super) fn talos_pods(facts: &Facts) -> Option<Prefix> {
+pub(super) fn talos_pods(cluster: &ClusterObjects) -> Option<Prefix> {
     let range: Prefix = TALOS_PODS.parse().ok()?;
-    let fits = facts.linux_nodes().flat_map(Node::pod_cidrs).all(|cidr| range.covers(&cidr));
-    (Preset::of(facts) == Some(Preset::Talos) && fits).then_some(range)
+    let fits = cluster.linux_nodes().flat_map(Node::pod_cidrs).all(|cidr| range.covers(&cidr));
+    (Preset::of(cluster) == Some(Preset::Talos) && fits).then_some(range)
 }
 
 /// Adds the preset to the values, and says why.
-pub(super) fn for_network(facts: &Facts, values: &mut Value) -> Option<Finding> {
-    let preset = Preset::of(facts)?;
+pub(super) fn for_network(cluster: &ClusterObjects, values: &mut Value) -> Option<Finding> {
+    let preset = Preset::of(cluster)?;
     let mut options = format!("--set preset={}", preset.name());
     // An engine that already runs the overlay needs no change, and the preset of CRI-O would give it more privileges.
-    if facts.own_pod().is_none() || !matches!(preset, Preset::Crio | Preset::Debian) {
+    if cluster.own_pod().is_none() || !matches!(preset, Preset::Crio | Preset::Debian) {
         values["preset"] = json!(preset.name());
     }
     if let Some(range) =
-        talos_pods(facts).filter(|_| facts.setting("OVERLAY_POD_RANGES").is_none_or(|set| set == TALOS_PODS))
+        talos_pods(cluster).filter(|_| cluster.setting("OVERLAY_POD_RANGES").is_none_or(|set| set == TALOS_PODS))
     {
         values["ranges"]["pods"] = json!([range.to_string()]);
         options += &format!(" --set 'ranges.pods={{{range}}}'");
     }
 
-    match preset.obstacle(facts) {
+    match preset.obstacle(cluster) {
         Some(why) => Some(Status::Warning.because(preset.name(), why, format!("add `{options}` to `helm install`"))),
         None => (preset == Preset::Kind).then(|| Finding::ok("kind", format!("the nodes are kind's; use `{options}`"))),
     }
 }
 
 /// The DaemonSet by which the load balancer of k3s holds port 80 or 443 of the nodes for somebody else's Service.
-pub(super) fn holder_of_web_ports(facts: &Facts) -> Option<&Workload> {
-    known(&facts.daemon_sets).iter().find(|set| {
+pub(super) fn holder_of_web_ports(cluster: &ClusterObjects) -> Option<&Workload> {
+    known(&cluster.daemon_sets).iter().find(|set| {
         let mut ports = set.spec.template.spec.containers.iter().flat_map(|container| &container.ports);
         let is_foreign = set.name().starts_with("svclb-") && !set.name().starts_with("svclb-overlay-");
         is_foreign && ports.any(|port| matches!(port.host_port, Some(80 | 443)))
@@ -111,16 +111,16 @@ pub(super) fn holder_of_web_ports(facts: &Facts) -> Option<&Workload> {
 }
 
 /// Adds the values that the gateway needs here, and says why.
-pub(super) fn for_gateway(facts: &Facts, values: &mut Value) -> Vec<Finding> {
+pub(super) fn for_gateway(cluster: &ClusterObjects, values: &mut Value) -> Vec<Finding> {
     let mut findings = Vec::new();
-    if facts.nodes.is_empty() {
+    if cluster.nodes.is_empty() {
         findings.push(Finding::unreadable(
             "distribution",
             "no Node could be read, so OpenShift and GKE Autopilot are not recognised",
         ));
     }
 
-    if let Some(holder) = holder_of_web_ports(facts) {
+    if let Some(holder) = holder_of_web_ports(cluster) {
         values["gateway"]["service"]["type"] = json!("NodePort");
         let why = format!(
             "{} holds port 80 or 443 of the nodes, so a second LoadBalancer would get no address; the values use node ports",
@@ -130,14 +130,14 @@ pub(super) fn for_gateway(facts: &Facts, values: &mut Value) -> Vec<Finding> {
         findings.push(Status::Warning.because("k3s-ports", why, next));
     }
 
-    if facts.nodes.iter().any(|node| node.metadata.labels.contains_key("node.openshift.io/os_id")) {
+    if cluster.nodes.iter().any(|node| node.metadata.labels.contains_key("node.openshift.io/os_id")) {
         values["gateway"]["assignedUserIds"] = json!(true);
         findings
             .push(Finding::ok("openshift", "OpenShift assigns the user ids of pods, and the values leave them to it"));
     }
 
-    let is_installed = !known(&facts.gateway_controller).is_empty();
-    if !is_installed && facts.nodes.iter().any(|node| node.name().starts_with("gk3-")) {
+    let is_installed = !known(&cluster.gateway_controller).is_empty();
+    if !is_installed && cluster.nodes.iter().any(|node| node.name().starts_with("gk3-")) {
         let next = format!("give `helm install` the options `-n {NAMESPACE} --create-namespace`");
         findings.push(Status::Warning.because("autopilot", "GKE Autopilot does not allow writes to kube-system", next));
     }

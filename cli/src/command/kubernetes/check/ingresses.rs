@@ -30,24 +30,24 @@ use self::origins::{Origin, Placement};
 use self::report::CHECK;
 pub(super) use self::report::Report;
 use super::api::Ingress;
-use super::facts::{Facts, Finding, known};
+use super::model::{ClusterObjects, Finding, known};
 use crate::command::kubernetes::objects::{list, some_of, text};
 
-pub(super) fn check(facts: &Facts) -> Report {
-    let installed = Installed::read(facts);
-    let origins = origins::find(facts, &installed);
+pub(super) fn check(cluster: &ClusterObjects) -> Report {
+    let installed = Installed::read(cluster);
+    let origins = origins::find(cluster, &installed);
     let mut report = Report::new();
     for origin in &origins {
         report.add_origin(origin);
     }
 
-    let ingresses = known(&facts.ingresses).iter();
+    let ingresses = known(&cluster.ingresses).iter();
     let placements: Vec<_> = ingresses.map(|ingress| origins::place(ingress, &origins, &installed)).collect();
     let mut classes = BTreeMap::new();
     for placement in &placements {
         let name = placement.target.as_str();
         let origin = origins.iter().find(|origin| origin.target == name);
-        let class = Class { facts, installed: &installed, name, origin, members: Vec::new() };
+        let class = Class { cluster, installed: &installed, name, origin, members: Vec::new() };
         classes.entry(name).or_insert(class).members.push(placement);
     }
 
@@ -58,13 +58,13 @@ pub(super) fn check(facts: &Facts) -> Report {
         class.assess(&settings, &mut report);
     }
 
-    note_unreadable_lists(facts, &mut report);
+    note_unreadable_lists(cluster, &mut report);
     report
 }
 
 /// A class of ours, with the Ingresses that it has after the move.
 struct Class<'a> {
-    facts: &'a Facts,
+    cluster: &'a ClusterObjects,
     installed: &'a Installed<'a>,
     name: &'a str,
     origin: Option<&'a Origin<'a>>,
@@ -73,7 +73,7 @@ struct Class<'a> {
 
 impl Class<'_> {
     fn translate(&self, settings: &Value, members: &[&Placement<'_>]) -> Trial {
-        listed::translate(self.facts, self.installed, settings, self.name, members)
+        listed::translate(self.cluster, self.installed, settings, self.name, members)
     }
 
     /// `settings` is the chart's value `gateway` once the printed values are installed.
@@ -97,7 +97,7 @@ impl Class<'_> {
                 assessment.verdict = Fidelity::Refused;
                 assessment.reasons.insert(0, "its class is missing from the chart's value gateway.classes".to_owned());
             }
-            if self.facts.services.is_err() {
+            if self.cluster.services.is_err() {
                 assessment.unverified.push("its Services".to_owned());
             }
             report.ingresses.push(assessment);
@@ -183,15 +183,15 @@ fn allow_external_names(classes: &BTreeMap<&str, Class<'_>>, settings: &mut Valu
     }
 }
 
-fn note_unreadable_lists(facts: &Facts, report: &mut Report) {
-    let mut causes = vec![facts.ingresses.as_ref().err()];
+fn note_unreadable_lists(cluster: &ClusterObjects, report: &mut Report) {
+    let mut causes = vec![cluster.ingresses.as_ref().err()];
     if !report.is_empty() {
         causes.extend([
-            facts.services.as_ref().err(),
-            facts.ingress_classes.as_ref().err(),
-            facts.deployments.as_ref().err(),
-            facts.daemon_sets.as_ref().err(),
-            facts.gateway_controller.as_ref().err(),
+            cluster.services.as_ref().err(),
+            cluster.ingress_classes.as_ref().err(),
+            cluster.deployments.as_ref().err(),
+            cluster.daemon_sets.as_ref().err(),
+            cluster.gateway_controller.as_ref().err(),
         ]);
     }
 

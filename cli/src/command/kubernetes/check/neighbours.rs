@@ -1,12 +1,12 @@
 //! Checks what works with other networks as it is, and needs a setting or an exemption with the overlay.
 
 use super::api::{Entries, Node, Webhook, WebhookRule};
-use super::facts::{Facts, Finding, Status, known};
+use super::model::{ClusterObjects, Finding, Status, known};
 use crate::command::kubernetes::objects::{DAEMON_SET, NAMESPACE, some_of};
 
-pub(super) fn check(facts: &Facts) -> Vec<Finding> {
-    let always = [webhooks(facts), routing(facts), link_local(facts), masquerading(facts)];
-    always.into_iter().chain(conditions(facts)).collect()
+pub(super) fn check(cluster: &ClusterObjects) -> Vec<Finding> {
+    let always = [webhooks(cluster), routing(cluster), link_local(cluster), masquerading(cluster)];
+    always.into_iter().chain(conditions(cluster)).collect()
 }
 
 fn set_it(key: &str, example: &str) -> String {
@@ -14,14 +14,15 @@ fn set_it(key: &str, example: &str) -> String {
 }
 
 /// A webhook that runs in pods cannot approve the pod that its own network needs.
-fn webhooks(facts: &Facts) -> Finding {
+fn webhooks(cluster: &ClusterObjects) -> Finding {
     let check = "webhooks";
-    let configurations = match &facts.webhooks {
+    let configurations = match &cluster.webhooks {
         Ok(found) => found,
         Err(why) => return Finding::unreadable(check, why),
     };
     let label = |key: &str, value: &str| Entries::from([(key.to_owned(), value.to_owned())]);
-    let of_namespace = known(&facts.namespace).first().map(|it| it.metadata.labels.clone()).filter(|it| !it.is_empty());
+    let of_namespace =
+        known(&cluster.namespace).first().map(|it| it.metadata.labels.clone()).filter(|it| !it.is_empty());
     let of_namespace = of_namespace.unwrap_or_else(|| label("kubernetes.io/metadata.name", NAMESPACE));
 
     let has =
@@ -49,13 +50,13 @@ fn webhooks(facts: &Facts) -> Finding {
     Status::Warning.because(check, why, format!("exempt the namespace {NAMESPACE} in their namespaceSelector"))
 }
 
-fn routing(facts: &Facts) -> Finding {
+fn routing(cluster: &ClusterObjects) -> Finding {
     let check = "routing";
-    let endpoints = known(&facts.api_servers).iter().flat_map(|slice| &slice.endpoints);
+    let endpoints = known(&cluster.api_servers).iter().flat_map(|slice| &slice.endpoints);
     let servers = endpoints.flat_map(|endpoint| &endpoint.addresses).filter_map(|it| it.parse().ok());
     let apart: Vec<std::net::IpAddr> =
-        servers.filter(|server| !facts.nodes.iter().flat_map(Node::ip_addresses).any(|own| own == *server)).collect();
-    let Some(first) = apart.first().filter(|_| !facts.configures("trusted_sources")) else {
+        servers.filter(|server| !cluster.nodes.iter().flat_map(Node::ip_addresses).any(|own| own == *server)).collect();
+    let Some(first) = apart.first().filter(|_| !cluster.configures("trusted_sources")) else {
         let why = "machines that route to pods or ClusterIPs through a node need plumbing.trusted_sources or trusted_interfaces";
         return Finding::ok(check, why);
     };
@@ -66,10 +67,10 @@ fn routing(facts: &Facts) -> Finding {
     Status::Warning.because(check, why, set_it("trusted_sources", &first.to_string()))
 }
 
-fn link_local(facts: &Facts) -> Finding {
+fn link_local(cluster: &ClusterObjects) -> Finding {
     let check = "link-local";
-    let cloud = facts.nodes.iter().filter_map(Node::provider).find(|name| !["k3s", "rke2", "kind"].contains(name));
-    let Some(cloud) = cloud.filter(|_| !facts.configures("link_local")) else {
+    let cloud = cluster.nodes.iter().filter_map(Node::provider).find(|name| !["k3s", "rke2", "kind"].contains(name));
+    let Some(cloud) = cloud.filter(|_| !cluster.configures("link_local")) else {
         return Finding::ok(
             check,
             "pods reach their node's own link-local addresses, and others in plumbing.link_local",
@@ -79,19 +80,19 @@ fn link_local(facts: &Facts) -> Finding {
     Status::Warning.because(check, why, format!("if they need it, {}", set_it("link_local", "169.254.169.254")))
 }
 
-fn masquerading(facts: &Facts) -> Finding {
+fn masquerading(cluster: &ClusterObjects) -> Finding {
     let check = "masquerading";
-    let has_agent = known(&facts.daemon_sets).iter().any(|set| set.name().contains("ip-masq-agent"));
-    if !has_agent || facts.configures("masquerade_except") {
+    let has_agent = known(&cluster.daemon_sets).iter().any(|set| set.name().contains("ip-masq-agent"));
+    if !has_agent || cluster.configures("masquerade_except") {
         return Finding::ok(check, "pods leave with their node's address, except to plumbing.masquerade_except");
     }
     let why = "ip-masq-agent runs, and the overlay also masquerades towards its nonMasqueradeCIDRs";
     Status::Warning.because(check, why, set_it("masquerade_except", "RANGE"))
 }
 
-fn conditions(facts: &Facts) -> Option<Finding> {
+fn conditions(cluster: &ClusterObjects) -> Option<Finding> {
     let shown = |node: &Node| Some(format!("{} ({})", node.name(), node.true_condition("NetworkUnavailable")?.reason));
-    let nodes: Vec<String> = facts.linux_nodes().filter_map(shown).collect();
+    let nodes: Vec<String> = cluster.linux_nodes().filter_map(shown).collect();
     (!nodes.is_empty()).then(|| {
         let why =
             format!("these nodes have the condition NetworkUnavailable, and get no ordinary pods: {}", some_of(&nodes));

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use overlay_routes::kubernetes::ingress::{Fidelity, GENERAL_DIFFERENCES};
 
-use super::facts::{Finding, Status};
 use super::ingresses::{Assessment, Report};
+use super::model::{Finding, Status};
 use super::yaml;
 use crate::output::{Failure, Output};
 

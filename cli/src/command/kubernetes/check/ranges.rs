@@ -4,7 +4,7 @@ use overlay_wire::Prefix;
 
 use super::api::Node;
 use super::distribution;
-use super::facts::{Facts, Finding, Status, how_to_set, known};
+use super::model::{ClusterObjects, Finding, Status, how_to_set, known};
 use crate::command::kubernetes::objects::some_of;
 use crate::units;
 
@@ -23,24 +23,24 @@ struct Ranges {
     source: &'static str,
 }
 
-pub(super) fn check(facts: &Facts) -> Vec<Finding> {
-    let (pods, services) = (pod_ranges(facts), service_ranges(facts));
+pub(super) fn check(cluster: &ClusterObjects) -> Vec<Finding> {
+    let (pods, services) = (pod_ranges(cluster), service_ranges(cluster));
     let mut taken = [named("the pod range", &pods), named("the Service range", &services)].concat();
-    let node_addresses: Vec<(String, Prefix)> = (facts.nodes.iter())
+    let node_addresses: Vec<(String, Prefix)> = (cluster.nodes.iter())
         .flat_map(|node| {
             node.ip_addresses().map(move |address| (format!("node {} at", node.name()), Prefix::host(address)))
         })
         .collect();
-    let outside = outside_pool(facts, &[&taken[..], &node_addresses].concat());
+    let outside = outside_pool(cluster, &[&taken[..], &node_addresses].concat());
     taken.extend(named("the outside pool", &outside));
     let shown = |check, found: Found| match found {
         Ok(Ranges { prefixes, source }) => Finding::ok(check, format!("{} ({source})", units::list(&prefixes))),
         Err(finding) => finding,
     };
     vec![
-        node_subnets(facts, pods.as_ref().ok()),
+        node_subnets(cluster, pods.as_ref().ok()),
         shown("pod-range", pods),
-        contradiction(facts, services.as_ref().ok()).unwrap_or_else(|| shown("service-ranges", services)),
+        contradiction(cluster, services.as_ref().ok()).unwrap_or_else(|| shown("service-ranges", services)),
         shown("outside-pool", outside),
         overlaps(&taken, &node_addresses),
     ]
@@ -57,30 +57,30 @@ fn parse(text: &str) -> Option<Vec<Prefix>> {
 }
 
 /// The ranges in a setting, if it is set.
-fn configured(facts: &Facts, check: &'static str, key: &'static str) -> Option<Found> {
-    let value = facts.setting(key)?;
+fn configured(cluster: &ClusterObjects, check: &'static str, key: &'static str) -> Option<Found> {
+    let value = cluster.setting(key)?;
     Some(parse(value).map(|prefixes| Ranges { prefixes, source: key }).ok_or_else(|| {
         let why = format!("{key} is {value:?}, which is not a list of usable ranges such as 10.244.0.0/16");
         Status::Bad.because(check, why, how_to_set(key, "RANGE"))
     }))
 }
 
-fn pod_ranges(facts: &Facts) -> Found {
+fn pod_ranges(cluster: &ClusterObjects) -> Found {
     let (check, key) = ("pod-range", "OVERLAY_POD_RANGES");
-    if let Some(found) = configured(facts, check, key) {
+    if let Some(found) = configured(cluster, check, key) {
         return found;
     }
-    let kubeadm = facts.kubeadm.as_ref().map_err(|why| Finding::unreadable(check, why))?;
+    let kubeadm = cluster.kubeadm.as_ref().map_err(|why| Finding::unreadable(check, why))?;
     let mut lines = kubeadm.iter().filter_map(|map| map.data.get("ClusterConfiguration")).flat_map(|text| text.lines());
     let subnet = lines.find_map(|line| line.trim().strip_prefix("podSubnet:"));
     if let Some(prefixes) = subnet.and_then(|subnet| parse(subnet.trim().trim_matches(['"', '\'']))) {
         return Ok(Ranges { prefixes, source: "kubeadm-config" });
     }
-    if let Some(range) = distribution::talos_pods(facts).filter(|_| facts.own_pod().is_none()) {
+    if let Some(range) = distribution::talos_pods(cluster).filter(|_| cluster.own_pod().is_none()) {
         return Ok(Ranges { prefixes: vec![range], source: "the default of Talos, once ranges.pods names it" });
     }
 
-    let cidrs: Vec<Prefix> = facts.linux_nodes().flat_map(Node::pod_cidrs).collect();
+    let cidrs: Vec<Prefix> = cluster.linux_nodes().flat_map(Node::pod_cidrs).collect();
     let fits = |range: &Prefix| !cidrs.is_empty() && cidrs.iter().all(|cidr| range.covers(cidr));
     let assumed = K3S_PODS.parse().ok().filter(fits);
     assumed.map(|range| Ranges { prefixes: vec![range], source: "the default of k3s" }).ok_or_else(|| {
@@ -89,17 +89,17 @@ fn pod_ranges(facts: &Facts) -> Found {
     })
 }
 
-fn service_ranges(facts: &Facts) -> Found {
+fn service_ranges(cluster: &ClusterObjects) -> Found {
     let (check, key) = ("service-ranges", SERVICE_RANGES);
-    if let Some(found) = configured(facts, check, key) {
+    if let Some(found) = configured(cluster, check, key) {
         return found;
     }
-    if let Err(why) = &facts.service_cidrs
+    if let Err(why) = &cluster.service_cidrs
         && !why.contains("have a resource type")
     {
         return Err(Finding::unreadable(check, why));
     }
-    let prefixes = service_cidrs(facts);
+    let prefixes = service_cidrs(cluster);
     if prefixes.is_empty() {
         let why = "the cluster has no ServiceCIDR objects (they came with Kubernetes 1.33) to name kube-apiserver's \
                    --service-cluster-ip-range";
@@ -108,8 +108,8 @@ fn service_ranges(facts: &Facts) -> Found {
     Ok(Ranges { prefixes, source: "ServiceCIDR objects" })
 }
 
-fn service_cidrs(facts: &Facts) -> Vec<Prefix> {
-    let cidrs = known(&facts.service_cidrs).iter().flat_map(|object| &object.spec.cidrs);
+fn service_cidrs(cluster: &ClusterObjects) -> Vec<Prefix> {
+    let cidrs = known(&cluster.service_cidrs).iter().flat_map(|object| &object.spec.cidrs);
     let mut prefixes: Vec<Prefix> = cidrs.filter_map(|cidr| cidr.parse().ok()).collect();
     prefixes.sort();
     prefixes.dedup();
@@ -117,10 +117,10 @@ fn service_cidrs(facts: &Facts) -> Vec<Prefix> {
 }
 
 /// Compares Service ranges that a setting names with the cluster's ClusterIPs and ServiceCIDR objects.
-fn contradiction(facts: &Facts, services: Option<&Ranges>) -> Option<Finding> {
+fn contradiction(cluster: &ClusterObjects, services: Option<&Ranges>) -> Option<Finding> {
     let Ranges { prefixes, source } = services.filter(|ranges| ranges.source == SERVICE_RANGES)?;
     let is_covered = |other: &Prefix| prefixes.iter().any(|range| range.covers(other));
-    let cidrs = service_cidrs(facts);
+    let cidrs = service_cidrs(cluster);
     let finding = |status: Status, what: String| {
         let wanted = if cidrs.is_empty() { "RANGE".to_owned() } else { units::list(&cidrs).replace(' ', "") };
         let why = format!("{source} is {}, but {what}", units::list(prefixes));
@@ -128,7 +128,7 @@ fn contradiction(facts: &Facts, services: Option<&Ranges>) -> Option<Finding> {
     };
 
     let mut outside = Vec::new();
-    for (service, spec) in &facts.service_specs {
+    for (service, spec) in &cluster.service_specs {
         if spec.cluster_ip.parse().is_ok_and(|address| !is_covered(&Prefix::host(address))) {
             outside.push(format!("{service} at {}", spec.cluster_ip));
         }
@@ -145,9 +145,9 @@ fn contradiction(facts: &Facts, services: Option<&Ranges>) -> Option<Finding> {
     finding(status, format!("the cluster's ServiceCIDR objects have {}", units::list(&cidrs)))
 }
 
-fn outside_pool(facts: &Facts, taken: &[(String, Prefix)]) -> Found {
+fn outside_pool(cluster: &ClusterObjects, taken: &[(String, Prefix)]) -> Found {
     let (check, key) = ("outside-pool", "OVERLAY_OUTSIDE_POOL");
-    configured(facts, check, key).unwrap_or_else(|| {
+    configured(cluster, check, key).unwrap_or_else(|| {
         let mut pools = OUTSIDE_POOLS.iter().filter_map(|pool| pool.parse::<Prefix>().ok());
         let free = pools.find(|pool| taken.iter().all(|(_, other)| !other.overlaps(pool)));
         let source = "the default, for machines outside the cluster; OVERLAY_OUTSIDE_POOL sets another";
@@ -159,15 +159,15 @@ fn outside_pool(facts: &Facts, taken: &[(String, Prefix)]) -> Found {
 }
 
 /// Every node needs podCIDRs of its own inside the pod range.
-fn node_subnets(facts: &Facts, pods: Option<&Ranges>) -> Finding {
+fn node_subnets(cluster: &ClusterObjects, pods: Option<&Ranges>) -> Finding {
     let check = "pod-cidrs";
-    let without: Vec<&str> = facts.linux_nodes().filter(|node| node.pod_cidrs().is_empty()).map(Node::name).collect();
+    let without: Vec<&str> = cluster.linux_nodes().filter(|node| node.pod_cidrs().is_empty()).map(Node::name).collect();
     if !without.is_empty() {
         let next = "use `kubeadm init --pod-network-cidr 10.244.0.0/16`; on an existing cluster, start \
                     kube-controller-manager with --allocate-node-cidrs=true and a --cluster-cidr large enough for all nodes";
         return Status::Bad.because(check, format!("these nodes have no podCIDR: {}", some_of(&without)), next);
     }
-    let mut all: Vec<(Prefix, &str)> = facts
+    let mut all: Vec<(Prefix, &str)> = cluster
         .linux_nodes()
         .flat_map(|node| node.pod_cidrs().into_iter().map(move |cidr| (cidr, node.name())))
         .collect();

@@ -16,15 +16,15 @@ fn node(number: u8) -> Value {
     })
 }
 
-fn one(namespace: &str, name: &str, spec: Value) -> facts::Answer {
+fn one(namespace: &str, name: &str, spec: Value) -> model::Answer {
     Ok(json!({ "items": [{ "metadata": { "namespace": namespace, "name": name }, "spec": spec }] }))
 }
 
-fn config_map(key: &str, value: &str) -> facts::Answer {
+fn config_map(key: &str, value: &str) -> model::Answer {
     Ok(json!({ "data": { key: value } }))
 }
 
-fn setting(key: &str, value: &str) -> facts::Answer {
+fn setting(key: &str, value: &str) -> model::Answer {
     Ok(json!({ "items": [{ "metadata": { "name": "overlay-settings" }, "data": { key: value } }] }))
 }
 
@@ -35,7 +35,7 @@ pub(super) fn controller_with(settings: &Value) -> Answer {
 }
 
 pub(super) fn fresh_cluster() -> Answers {
-    let mut facts = Answers {
+    let mut cluster = Answers {
         nodes: vec![node(1), node(2)],
         daemon_sets: Ok(Value::Null),
         kube_proxy: Ok(Value::Null),
@@ -53,18 +53,18 @@ pub(super) fn fresh_cluster() -> Answers {
         gateway_controller: Ok(Value::Null),
         local_mtus: vec![("192.0.2.1".parse().unwrap(), 1300)],
     };
-    facts.nodes[0]["metadata"]["labels"]["node-role.kubernetes.io/control-plane"] = json!("");
-    facts.nodes[0]["spec"]["taints"] = json!([{ "key": "node.kubernetes.io/not-ready", "effect": "NoSchedule" }]);
-    facts
+    cluster.nodes[0]["metadata"]["labels"]["node-role.kubernetes.io/control-plane"] = json!("");
+    cluster.nodes[0]["spec"]["taints"] = json!([{ "key": "node.kubernetes.io/not-ready", "effect": "NoSchedule" }]);
+    cluster
 }
 
 /// The findings that are not fine, each as `CHECK STATUS: WHY`.
 fn after(change: impl FnOnce(&mut Answers)) -> Vec<String> {
-    let mut facts = fresh_cluster();
-    change(&mut facts);
-    let mut facts = Facts::read(&facts);
-    let mut report = assess(&mut facts, |references| vec![Ok(Value::Null); references.len()]);
-    let findings = judge(&facts, Parts::All, &mut report).into_iter().chain(report.verdict_findings());
+    let mut cluster = fresh_cluster();
+    change(&mut cluster);
+    let mut cluster = ClusterObjects::read(&cluster);
+    let mut report = assess(&mut cluster, |references| vec![Ok(Value::Null); references.len()]);
+    let findings = judge(&cluster, Parts::All, &mut report).into_iter().chain(report.verdict_findings());
 
     let findings = findings.filter(|finding| finding.status != Status::Ok && finding.check != "gateway-only");
     let shown = |finding: Finding| {
@@ -87,21 +87,21 @@ fn fresh_cluster_is_fine() {
 
 #[test]
 fn missing_shared_or_stray_pod_cidrs_are_bad() {
-    finds("pod-cidrs bad", "no podCIDR: n2", |facts| facts.nodes[1]["spec"] = Value::Null);
-    let give = |cidr: &'static str| move |facts: &mut Answers| facts.nodes[1]["spec"]["podCIDRs"] = json!([cidr]);
+    finds("pod-cidrs bad", "no podCIDR: n2", |cluster| cluster.nodes[1]["spec"] = Value::Null);
+    let give = |cidr: &'static str| move |cluster: &mut Answers| cluster.nodes[1]["spec"]["podCIDRs"] = json!([cidr]);
     finds("pod-cidrs bad", "10.244.0.0/23 of n2 overlaps 10.244.1.0/24 of n1", give("10.244.0.0/23"));
     finds("pod-cidrs bad", "outside the pod range: 10.9.0.0/24 of n2", give("10.9.0.0/24"));
 }
 
 #[test]
 fn unknown_or_malformed_ranges_are_bad_until_a_setting_names_them() {
-    finds("pod-range bad", "nothing names", |facts| facts.kubeadm = Ok(Value::Null));
-    finds("pod-range bad", "\"10.244/16\"", |facts| facts.config_maps = setting("OVERLAY_POD_RANGES", "10.244/16"));
+    finds("pod-range bad", "nothing names", |cluster| cluster.kubeadm = Ok(Value::Null));
+    finds("pod-range bad", "\"10.244/16\"", |cluster| cluster.config_maps = setting("OVERLAY_POD_RANGES", "10.244/16"));
     let too_old = || Err("the server doesn't have a resource type \"servicecidrs\"".to_owned());
-    finds("service-ranges bad", "no ServiceCIDR", |facts| facts.service_cidrs = too_old());
-    let named = |facts: &mut Answers| {
-        facts.service_cidrs = too_old();
-        facts.config_maps = setting("OVERLAY_SERVICE_RANGES", "10.96.0.0/12");
+    finds("service-ranges bad", "no ServiceCIDR", |cluster| cluster.service_cidrs = too_old());
+    let named = |cluster: &mut Answers| {
+        cluster.service_cidrs = too_old();
+        cluster.config_maps = setting("OVERLAY_SERVICE_RANGES", "10.96.0.0/12");
     };
     assert_eq!(after(named), [""; 0]);
 }
@@ -109,10 +109,10 @@ fn unknown_or_malformed_ranges_are_bad_until_a_setting_names_them() {
 #[test]
 fn overlapping_ranges_are_bad_and_the_default_pool_avoids_them() {
     let set = |key, value| {
-        move |facts: &mut Answers| {
-            facts.config_maps = setting(key, value);
+        move |cluster: &mut Answers| {
+            cluster.config_maps = setting(key, value);
             if key == "OVERLAY_SERVICE_RANGES" {
-                facts.service_cidrs = one("", "kubernetes", json!({ "cidrs": [value] }));
+                cluster.service_cidrs = one("", "kubernetes", json!({ "cidrs": [value] }));
             }
         }
     };
@@ -124,26 +124,26 @@ fn overlapping_ranges_are_bad_and_the_default_pool_avoids_them() {
 
 #[test]
 fn service_range_of_a_setting_is_compared_with_the_cluster() {
-    let set = |value| move |facts: &mut Answers| facts.config_maps = setting("OVERLAY_SERVICE_RANGES", value);
+    let set = |value| move |cluster: &mut Answers| cluster.config_maps = setting("OVERLAY_SERVICE_RANGES", value);
     finds("service-ranges bad", "ServiceCIDR objects have 10.96.0.0/12", set("10.43.0.0/16"));
     finds("service-ranges warning", "ServiceCIDR objects have 10.96.0.0/12", set("10.96.0.0/16"));
-    finds("service-ranges bad", "a/web at 10.43.0.9", |facts| {
-        set("10.96.0.0/12")(facts);
-        facts.service_cidrs = Ok(Value::Null);
-        facts.services = one("a", "web", json!({ "clusterIP": "10.43.0.9" }));
+    finds("service-ranges bad", "a/web at 10.43.0.9", |cluster| {
+        set("10.96.0.0/12")(cluster);
+        cluster.service_cidrs = Ok(Value::Null);
+        cluster.services = one("a", "web", json!({ "clusterIP": "10.43.0.9" }));
     });
 }
 
 #[test]
 fn other_networks_are_named() {
-    let runs = |name| move |facts: &mut Answers| facts.daemon_sets = one("kube-system", name, Value::Null);
+    let runs = |name| move |cluster: &mut Answers| cluster.daemon_sets = one("kube-system", name, Value::Null);
     finds("other-plugin bad", "kube-system/kube-flannel-ds", runs("kube-flannel-ds"));
     assert_eq!(after(runs("aws-node-termination-handler")), [""; 0]);
-    let ready = |facts: &mut Answers| facts.nodes[1]["status"]["conditions"][0]["status"] = json!("True");
+    let ready = |cluster: &mut Answers| cluster.nodes[1]["status"]["conditions"][0]["status"] = json!("True");
     finds("other-plugin warning", "already: n2", ready);
-    let installed = |facts: &mut Answers| {
-        ready(facts);
-        facts.daemon_sets = one("overlay-system", "overlayd", Value::Null);
+    let installed = |cluster: &mut Answers| {
+        ready(cluster);
+        cluster.daemon_sets = one("overlay-system", "overlayd", Value::Null);
     };
     assert_eq!(after(installed), [""; 0]);
 }
@@ -151,9 +151,9 @@ fn other_networks_are_named() {
 #[test]
 fn flannel_is_only_warned_of_once_every_node_is_labelled_for_the_move() {
     let labelled = |count| {
-        move |facts: &mut Answers| {
-            facts.daemon_sets = one("kube-flannel", "kube-flannel-ds", Value::Null);
-            for node in facts.nodes.iter_mut().take(count) {
+        move |cluster: &mut Answers| {
+            cluster.daemon_sets = one("kube-flannel", "kube-flannel-ds", Value::Null);
+            for node in cluster.nodes.iter_mut().take(count) {
                 node["metadata"]["labels"]["node-restriction.kubernetes.io/overlay-flannel"] = json!("pending");
             }
         }
@@ -165,10 +165,10 @@ fn flannel_is_only_warned_of_once_every_node_is_labelled_for_the_move() {
 #[test]
 fn kube_proxy_may_stay_unless_it_uses_ipvs() {
     let runs = |file: &'static str, argument: &'static str| {
-        move |facts: &mut Answers| {
+        move |cluster: &mut Answers| {
             let spec = json!({ "template": { "spec": { "containers": [{ "command": ["kube-proxy", argument] }] } } });
-            facts.daemon_sets = one("kube-system", "kube-proxy", spec);
-            facts.kube_proxy = config_map("config.conf", file);
+            cluster.daemon_sets = one("kube-system", "kube-proxy", spec);
+            cluster.kube_proxy = config_map("config.conf", file);
         }
     };
     assert_eq!(after(runs("ipvs:\n  scheduler: rr\nmode: \"\"\n", "--v=2")), [""; 0]);
@@ -179,7 +179,7 @@ fn kube_proxy_may_stay_unless_it_uses_ipvs() {
 
 #[test]
 fn node_port_ranges_must_be_usable_and_should_cover_every_node() {
-    let set = |value| move |facts: &mut Answers| facts.config_maps = setting("OVERLAY_NODE_PORT_RANGES", value);
+    let set = |value| move |cluster: &mut Answers| cluster.config_maps = setting("OVERLAY_NODE_PORT_RANGES", value);
     assert_eq!(after(set("0.0.0.0/0, ::/0")), [""; 0]);
     assert_eq!(after(set("192.0.2.0/24,127.0.0.0/8")), [""; 0]);
     finds("node-ports bad", "169.254.0.0/16", set("192.0.2.0/24,169.254.0.0/16"));
@@ -188,29 +188,31 @@ fn node_port_ranges_must_be_usable_and_should_cover_every_node() {
 
 #[test]
 fn k3s_has_its_default_range_and_is_told_its_preset() {
-    finds("k3s warning", "API server", |facts| {
-        facts.kubeadm = Ok(Value::Null);
-        facts.nodes.truncate(1);
-        facts.nodes[0]["spec"]["podCIDRs"] = json!(["10.42.0.0/24"]);
-        facts.nodes[0]["status"]["nodeInfo"]["kubeletVersion"] = json!("v1.34.1+k3s1");
+    finds("k3s warning", "API server", |cluster| {
+        cluster.kubeadm = Ok(Value::Null);
+        cluster.nodes.truncate(1);
+        cluster.nodes[0]["spec"]["podCIDRs"] = json!(["10.42.0.0/24"]);
+        cluster.nodes[0]["status"]["nodeInfo"]["kubeletVersion"] = json!("v1.34.1+k3s1");
     });
 }
 
 #[test]
 fn narrow_links_and_old_kernels_are_warned_of() {
-    finds("mtu warning", "n1 has an MTU of 1300", |facts| facts.nodes[1]["spec"]["podCIDRs"] = json!(["fd00:10::/64"]));
-    finds("mtu skipped", "does not report", |facts| facts.local_mtus.clear());
+    finds("mtu warning", "n1 has an MTU of 1300", |cluster| {
+        cluster.nodes[1]["spec"]["podCIDRs"] = json!(["fd00:10::/64"])
+    });
+    finds("mtu skipped", "does not report", |cluster| cluster.local_mtus.clear());
     for release in ["5.15.0-91-generic", ""] {
-        let change = |facts: &mut Answers| facts.nodes[1]["status"]["nodeInfo"]["kernelVersion"] = json!(release);
+        let change = |cluster: &mut Answers| cluster.nodes[1]["status"]["nodeInfo"]["kernelVersion"] = json!(release);
         finds("kernel warning", &format!(": n2 ({release})"), change);
     }
 }
 
 #[test]
 fn issuer_needs_a_control_plane_node_that_takes_it() {
-    finds("issuer-node bad", "there is none", |facts| facts.nodes[0]["metadata"]["labels"] = Value::Null);
-    finds("issuer-node bad", "n1 has the taint mine", |facts| {
-        facts.nodes[0]["spec"]["taints"][0]["key"] = json!("mine")
+    finds("issuer-node bad", "there is none", |cluster| cluster.nodes[0]["metadata"]["labels"] = Value::Null);
+    finds("issuer-node bad", "n1 has the taint mine", |cluster| {
+        cluster.nodes[0]["spec"]["taints"][0]["key"] = json!("mine")
     });
     let manifest = include_str!("../../../../../dist/kubernetes/overlayd.yaml");
     for key in cluster::TOLERATED {
@@ -220,13 +222,13 @@ fn issuer_needs_a_control_plane_node_that_takes_it() {
 
 #[test]
 fn network_policies_are_warned_of_and_a_refusal_skips_the_check() {
-    finds("network-policies warning", "shop/db", |facts| facts.network_policies = one("shop", "db", Value::Null));
-    finds("network-policies skipped", "Forbidden", |facts| facts.network_policies = Err("Forbidden".into()));
+    finds("network-policies warning", "shop/db", |cluster| cluster.network_policies = one("shop", "db", Value::Null));
+    finds("network-policies skipped", "Forbidden", |cluster| cluster.network_policies = Err("Forbidden".into()));
 }
 
 #[test]
 fn node_that_waits_for_its_cloud_is_told_to_name_its_address() {
-    finds("node-addresses bad", "no address", |facts| facts.nodes[1]["status"]["addresses"] = json!([]));
+    finds("node-addresses bad", "no address", |cluster| cluster.nodes[1]["status"]["addresses"] = json!([]));
 }
 
 #[test]
@@ -237,7 +239,7 @@ fn other_kinds_of_nodes_are_told_their_presets() {
         ("crio warning", "containerRuntimeVersion", "cri-o://1.34.0"),
         ("debian warning", "containerRuntimeVersion", "containerd://1.7.24~ds1"),
     ] {
-        finds(start, "", |facts| facts.nodes[1]["status"]["nodeInfo"][field] = json!(value));
+        finds(start, "", |cluster| cluster.nodes[1]["status"]["nodeInfo"][field] = json!(value));
     }
 }
 
@@ -245,23 +247,23 @@ fn other_kinds_of_nodes_are_told_their_presets() {
 fn printed(parts: Parts, change: impl FnOnce(&mut Answers)) -> (Vec<&'static str>, Value) {
     let mut answers = fresh_cluster();
     change(&mut answers);
-    let facts = Facts::read(&answers);
-    let mut report = ingresses::check(&facts);
-    let findings = judge(&facts, parts, &mut report).into_iter().filter(|finding| finding.status != Status::Ok);
+    let cluster = ClusterObjects::read(&answers);
+    let mut report = ingresses::check(&cluster);
+    let findings = judge(&cluster, parts, &mut report).into_iter().filter(|finding| finding.status != Status::Ok);
     (findings.map(|finding| finding.check).collect(), report.values)
 }
 
 #[test]
 fn talos_and_kind_get_their_values() {
-    let (checks, values) = printed(Parts::All, |facts| {
-        facts.kubeadm = Ok(Value::Null);
-        facts.nodes[0]["status"]["nodeInfo"]["osImage"] = json!("Talos (v1.11.2)");
+    let (checks, values) = printed(Parts::All, |cluster| {
+        cluster.kubeadm = Ok(Value::Null);
+        cluster.nodes[0]["status"]["nodeInfo"]["osImage"] = json!("Talos (v1.11.2)");
     });
     assert_eq!(checks, ["talos"]);
     assert_eq!([&values["preset"], &values["ranges"]["pods"][0]], ["talos", "10.244.0.0/16"]);
 
     let (checks, values) =
-        printed(Parts::All, |facts| facts.nodes[0]["spec"]["providerID"] = json!("kind://docker/a/n1"));
+        printed(Parts::All, |cluster| cluster.nodes[0]["spec"]["providerID"] = json!("kind://docker/a/n1"));
     assert_eq!((checks, values["preset"].as_str()), (vec![], Some("kind")));
 }
 
@@ -271,38 +273,39 @@ fn gateway_alone_gets_the_values_of_its_distribution() {
         let containers = json!([{ "ports": [{ "hostPort": 443 }] }]);
         one("kube-system", name, json!({ "template": { "spec": { "containers": containers } } }))
     };
-    let (checks, values) = printed(Parts::GatewayOnly, |facts| facts.daemon_sets = relay("svclb-traefik-1a"));
+    let (checks, values) = printed(Parts::GatewayOnly, |cluster| cluster.daemon_sets = relay("svclb-traefik-1a"));
     assert_eq!((checks, values["gateway"]["service"]["type"].as_str()), (vec!["k3s-ports"], Some("NodePort")));
-    let (checks, _) = printed(Parts::GatewayOnly, |facts| facts.daemon_sets = relay("svclb-overlay-ingress-1a"));
+    let (checks, _) = printed(Parts::GatewayOnly, |cluster| cluster.daemon_sets = relay("svclb-overlay-ingress-1a"));
     assert_eq!(checks, [""; 0]);
 
     let labels = json!({ "node.openshift.io/os_id": "rhcos" });
-    let (_, values) = printed(Parts::GatewayOnly, |facts| facts.nodes[0]["metadata"]["labels"] = labels);
+    let (_, values) = printed(Parts::GatewayOnly, |cluster| cluster.nodes[0]["metadata"]["labels"] = labels);
     assert_eq!(values["gateway"]["assignedUserIds"], true);
 
-    let (checks, _) = printed(Parts::GatewayOnly, |facts| facts.nodes[0]["metadata"]["name"] = json!("gk3-a-pool-1"));
+    let (checks, _) =
+        printed(Parts::GatewayOnly, |cluster| cluster.nodes[0]["metadata"]["name"] = json!("gk3-a-pool-1"));
     assert_eq!(checks, ["autopilot"]);
-    assert_eq!(printed(Parts::GatewayOnly, |facts| facts.nodes.clear()).0, ["distribution"]);
+    assert_eq!(printed(Parts::GatewayOnly, |cluster| cluster.nodes.clear()).0, ["distribution"]);
 }
 
 #[test]
 fn values_of_the_chart_override_the_settings() {
-    finds("overlaps bad", "10.244.128.0/17", |facts| {
+    finds("overlaps bad", "10.244.128.0/17", |cluster| {
         let containers = json!([{ "env": [{ "name": "OVERLAY_OUTSIDE_POOL", "value": "10.244.128.0/17" }] }]);
-        facts.daemon_sets =
+        cluster.daemon_sets =
             one("overlay-system", "overlayd", json!({ "template": { "spec": { "containers": containers } } }));
-        facts.config_maps = setting("OVERLAY_OUTSIDE_POOL", "10.9.0.0/16");
+        cluster.config_maps = setting("OVERLAY_OUTSIDE_POOL", "10.9.0.0/16");
     });
 }
 
 #[test]
 fn webhook_is_named_only_if_it_can_refuse_our_pods() {
     let with = |field: &'static str, value: Value| {
-        move |facts: &mut Answers| {
+        move |cluster: &mut Answers| {
             let rules = json!([{ "apiGroups": ["*"], "resources": ["pods"], "operations": ["CREATE"] }]);
             let mut hook = json!({ "clientConfig": { "service": {} }, "rules": rules });
             hook[field] = value;
-            facts.webhooks = Ok(json!({ "items": [{ "metadata": { "name": "engine" }, "webhooks": [hook] }] }));
+            cluster.webhooks = Ok(json!({ "items": [{ "metadata": { "name": "engine" }, "webhooks": [hook] }] }));
         }
     };
     let except = |name| json!({ "matchExpressions": [{ "key": "kubernetes.io/metadata.name", "operator": "NotIn", "values": [name] }] });
@@ -330,9 +333,9 @@ fn what_needs_a_setting_is_named_until_it_has_one() {
     ];
     for (check, key, change) in cases {
         finds(&format!("{check} warning"), "", change);
-        let configured = |facts: &mut Answers| {
-            change(facts);
-            facts.config_maps = setting("overlayd.toml", &format!("plumbing.{key} = []"));
+        let configured = |cluster: &mut Answers| {
+            change(cluster);
+            cluster.config_maps = setting("overlayd.toml", &format!("plumbing.{key} = []"));
         };
         assert_eq!(after(configured), [""; 0]);
     }
@@ -340,8 +343,8 @@ fn what_needs_a_setting_is_named_until_it_has_one() {
 
 #[test]
 fn condition_that_another_plugin_left_is_named() {
-    finds("conditions warning", "n2 (CalicoIsDown)", |facts| {
-        facts.nodes[1]["status"]["conditions"][0] =
+    finds("conditions warning", "n2 (CalicoIsDown)", |cluster| {
+        cluster.nodes[1]["status"]["conditions"][0] =
             json!({ "type": "NetworkUnavailable", "status": "True", "reason": "CalicoIsDown" });
     });
 }
@@ -351,15 +354,15 @@ fn shared_cases() -> Value {
     serde_json::from_str(include_str!("../../../../../tests/support/ingress-verdicts.json")).unwrap()
 }
 
-fn add_shared_cases(facts: &mut Answers) {
+fn add_shared_cases(cluster: &mut Answers) {
     let mut ingresses = shared_cases()["ingresses"].take();
     for ingress in ingresses.as_array_mut().unwrap() {
         ingress["spec"]["ingressClassName"] = json!("overlay");
     }
 
-    facts.gateway_controller = controller_with(&json!({}));
-    facts.ingresses = Ok(json!({ "items": ingresses }));
-    facts.services = Ok(json!({ "items": shared_cases()["services"] }));
+    cluster.gateway_controller = controller_with(&json!({}));
+    cluster.ingresses = Ok(json!({ "items": ingresses }));
+    cluster.services = Ok(json!({ "items": shared_cases()["services"] }));
 }
 
 #[test]
@@ -378,18 +381,18 @@ fn shared_ingresses_get_the_verdicts_of_the_controller() {
 
 #[test]
 fn external_name_that_the_installed_controller_allows_is_fine() {
-    let found = after(|facts| {
-        add_shared_cases(facts);
-        facts.gateway_controller = controller_with(&json!({ "externalNames": ["*"] }));
+    let found = after(|cluster| {
+        add_shared_cases(cluster);
+        cluster.gateway_controller = controller_with(&json!({ "externalNames": ["*"] }));
     });
     assert!(!found.concat().contains("externalNames"), "{found:#?}");
 }
 
 #[test]
 fn unreadable_services_are_reported_and_not_taken_for_missing() {
-    let found = after(|facts| {
-        add_shared_cases(facts);
-        facts.services = Err("forbidden".to_owned());
+    let found = after(|cluster| {
+        add_shared_cases(cluster);
+        cluster.services = Err("forbidden".to_owned());
     });
     assert!(found.contains(&"ingresses skipped: forbidden".to_owned()), "{found:#?}");
     assert!(!found.concat().contains("the Service"), "{found:#?}");
@@ -398,21 +401,21 @@ fn unreadable_services_are_reported_and_not_taken_for_missing() {
 #[test]
 fn gateway_alone_skips_the_network_and_never_switches_a_running_one_off() {
     let outcome = |answers: &Answers, parts| {
-        let facts = &Facts::read(answers);
-        let mut report = ingresses::check(facts);
-        let mut findings = judge(facts, parts, &mut report);
+        let cluster = &ClusterObjects::read(answers);
+        let mut report = ingresses::check(cluster);
+        let mut findings = judge(cluster, parts, &mut report);
         findings.retain(|finding| finding.status != Status::Ok);
         (Vec::from_iter(findings.iter().map(|finding| finding.check)), report.values["network"]["enabled"].as_bool())
     };
 
-    let mut facts = fresh_cluster();
-    facts.daemon_sets = one("kube-system", "cilium", Value::Null);
-    assert_eq!(outcome(&facts, Parts::All), (vec!["other-plugin", "gateway-only"], None));
-    assert_eq!(outcome(&facts, Parts::GatewayOnly), (vec![], Some(false)));
+    let mut cluster = fresh_cluster();
+    cluster.daemon_sets = one("kube-system", "cilium", Value::Null);
+    assert_eq!(outcome(&cluster, Parts::All), (vec!["other-plugin", "gateway-only"], None));
+    assert_eq!(outcome(&cluster, Parts::GatewayOnly), (vec![], Some(false)));
 
-    facts.gateway_controller = controller_with(&json!({}));
-    assert_eq!(outcome(&facts, Parts::All), (vec![], Some(false)));
+    cluster.gateway_controller = controller_with(&json!({}));
+    assert_eq!(outcome(&cluster, Parts::All), (vec![], Some(false)));
 
-    facts.daemon_sets = one("overlay-system", "overlayd", Value::Null);
-    assert_eq!(outcome(&facts, Parts::GatewayOnly), (vec!["gateway-only"], None));
+    cluster.daemon_sets = one("overlay-system", "overlayd", Value::Null);
+    assert_eq!(outcome(&cluster, Parts::GatewayOnly), (vec!["gateway-only"], None));
 }

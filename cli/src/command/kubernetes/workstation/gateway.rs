@@ -3,9 +3,9 @@
 //! Workloads and routes are read from the API server, so that their faults show when no controller runs.
 
 mod controllers;
-mod facts;
 mod findings;
 mod proxies;
+mod state;
 mod tenants;
 mod workload;
 
@@ -17,9 +17,9 @@ use serde::Serialize;
 
 use self::controllers::Controllers;
 pub(super) use self::controllers::pod_to_ask;
-use self::facts::Facts;
 use self::findings::Findings;
 use self::proxies::ProxySet;
+use self::state::ObservedGateway;
 use crate::command::kubernetes::kubectl::Kubectl;
 use crate::command::status;
 use crate::output::{Failure, Output};
@@ -41,12 +41,12 @@ impl Gateway {
     /// Returns `None` for a cluster without controllers and proxies.
     pub(super) fn examine(kubectl: &Kubectl) -> Option<Self> {
         let mut findings = Findings::default();
-        let facts = Facts::read(kubectl, &mut findings)?;
-        let controllers = controllers::examine(&facts, &mut findings);
-        let proxies = proxies::examine(&facts, &mut findings);
-        tenants::examine(kubectl, &facts, &mut findings);
+        let state = ObservedGateway::read(kubectl, &mut findings)?;
+        let controllers = controllers::examine(&state, &mut findings);
+        let proxies = proxies::examine(&state, &mut findings);
+        tenants::examine(kubectl, &state, &mut findings);
 
-        let is_complete = facts.controllers.is_some() && facts.proxies.is_some();
+        let is_complete = state.controllers.is_some() && state.proxies.is_some();
         Some(Self {
             health: Some(findings.health()).filter(|health| is_complete || *health != Health::Healthy),
             controllers,

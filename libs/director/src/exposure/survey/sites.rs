@@ -13,7 +13,7 @@ use overlay_wire::policy::DefaultPolicy;
 
 use super::{Detail, Flow, Survey, Verdict};
 use crate::exposure::cluster::{Cluster, Place, Role, ServedSite};
-use crate::proxy_facts::PUBLIC_PORTS;
+use crate::proxy_requirements::PUBLIC_PORTS;
 use crate::sites::admits_client;
 
 /// The address at which a client calls a proxy.

@@ -39,7 +39,7 @@ enum Came {
     Relayed,
 }
 
-/// A lane's session, with the facts that were read under its peer's lock.
+/// A lane's session, with the state that was read under its peer's lock.
 struct CachedLane {
     number: NonZeroU8,
     session: ReceivingSession,

@@ -10,7 +10,7 @@ use crate::sizes::PADDING;
 use crate::underlay::OuterFragments;
 use crate::wireguard::lanes::FlowHash;
 
-/// The facts about inner packets that shape their outer ones.
+/// The properties of inner packets that shape their outer ones.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::worker) struct Inner {
     /// DSCP and ECN.

@@ -1,4 +1,4 @@
-//! The facts about a cluster that the translation of Ingresses looks up.
+//! The objects of a cluster that the translation of Ingresses looks up.
 
 use std::collections::BTreeSet;
 

@@ -18,7 +18,7 @@ use crate::ports::table::SERVICES_PORT;
 
 const TO_API: &str = "container_to_api";
 
-/// The facts that tell calls to published ports from other translated flows.
+/// The information that tells calls to published ports from other translated flows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Callers {
     /// The bridges whose machines are not masked, so that the packet path judges them.

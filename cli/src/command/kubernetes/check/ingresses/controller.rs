@@ -6,7 +6,7 @@ use overlay_routes::kubernetes::Key;
 
 use super::patterns::Patterns;
 use crate::command::kubernetes::check::api::{Container, IngressClass, Object, PodSpec, Workload};
-use crate::command::kubernetes::check::facts::{Facts, known};
+use crate::command::kubernetes::check::model::{ClusterObjects, known};
 
 /// The defaults of `--controller-class` and `--ingress-class`.
 const NGINX_CONTROLLER: &str = "k8s.io/ingress-nginx";
@@ -23,8 +23,8 @@ pub(super) struct Controller<'a> {
     pub(super) arguments: BTreeMap<String, String>,
 }
 
-pub(super) fn find(facts: &Facts) -> Vec<Controller<'_>> {
-    let workloads = known(&facts.deployments).iter().chain(known(&facts.daemon_sets));
+pub(super) fn find(cluster: &ClusterObjects) -> Vec<Controller<'_>> {
+    let workloads = known(&cluster.deployments).iter().chain(known(&cluster.daemon_sets));
     let mut controllers: Vec<_> = workloads.filter_map(Controller::read).collect();
 
     // Of two with the same class, the one that runs counts.

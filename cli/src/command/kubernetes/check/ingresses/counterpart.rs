@@ -5,7 +5,7 @@ use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use crate::command::kubernetes::check::api::Ingress;
-use crate::command::kubernetes::check::facts::{Facts, known};
+use crate::command::kubernetes::check::model::{ClusterObjects, known};
 use crate::command::kubernetes::objects::text;
 
 pub(super) const NGINX_PREFIX: &str = "nginx.ingress.kubernetes.io/";
@@ -78,15 +78,15 @@ impl Counterpart {
     }
 
     /// The defaults of ingress-nginx that are not ours.
-    pub(super) fn of_nginx(facts: &Facts) -> Self {
+    pub(super) fn of_nginx(cluster: &ClusterObjects) -> Self {
         let annotations = json!({ "hsts": "true", BUFFERING: "on", UNDERSCORES: "false" });
         let mut values = json!({ "annotations": annotations, "proxy": { "access_log": true } });
-        if known(&facts.ingresses).iter().any(|ingress| Scope::rate_limited().covers(ingress)) {
+        if known(&cluster.ingresses).iter().any(|ingress| Scope::rate_limited().covers(ingress)) {
             values["annotations"][LIMIT_STATUS] = json!("503");
         }
         let mut counterpart = Self { values, ..Self::new() };
 
-        if known(&facts.ingresses).iter().any(has_https_login_elsewhere) {
+        if known(&cluster.ingresses).iter().any(has_https_login_elsewhere) {
             counterpart.leave_logins_unverified();
         }
         counterpart

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::counterpart::{NGINX_PREFIX, entries};
 use super::exposure::parse_range;
 use crate::command::kubernetes::check::api::IngressClass;
-use crate::command::kubernetes::check::facts::{Facts, known};
+use crate::command::kubernetes::check::model::{ClusterObjects, known};
 use crate::command::kubernetes::objects::{list, text};
 
 /// The class that always exists.
@@ -35,9 +35,9 @@ pub(super) struct Installed<'a> {
 }
 
 impl<'a> Installed<'a> {
-    pub(super) fn read(facts: &'a Facts) -> Self {
-        let settings = settings(facts).unwrap_or_default();
-        let classes = || known(&facts.ingress_classes).iter();
+    pub(super) fn read(cluster: &'a ClusterObjects) -> Self {
+        let settings = settings(cluster).unwrap_or_default();
+        let classes = || known(&cluster.ingress_classes).iter();
 
         let without_values = |controller: &str| -> BTreeSet<&'a str> {
             let names = classes().filter(|class| class.spec.controller == controller).map(IngressClass::name);
@@ -55,9 +55,9 @@ impl<'a> Installed<'a> {
         let default_class =
             classes().filter(is_our_default).map(IngressClass::name).min_by_key(|name| shared_classes.contains(name));
 
-        let mut used = known(&facts.ingresses).iter().filter_map(|ingress| ingress.class().or(default_class));
+        let mut used = known(&cluster.ingresses).iter().filter_map(|ingress| ingress.class().or(default_class));
         let is_main_in_use = settings["classes"][MAIN_CLASS].is_object()
-            || known(&facts.services).iter().any(|service| service.full_name() == MAIN_SERVICE)
+            || known(&cluster.services).iter().any(|service| service.full_name() == MAIN_SERVICE)
             || !settings.is_null() && used.any(|class| shared_classes.contains(class));
         Self { settings, shared_classes, removed_classes, is_main_in_use, default_class }
     }
@@ -162,8 +162,8 @@ fn is_set(value: &Value) -> bool {
     ![Value::Null, json!(false), json!(""), json!([]), json!({})].contains(value)
 }
 
-fn settings(facts: &Facts) -> Option<Value> {
-    let pod = &known(&facts.gateway_controller).first()?.spec.template.spec;
+fn settings(cluster: &ClusterObjects) -> Option<Value> {
+    let pod = &known(&cluster.gateway_controller).first()?.spec.template.spec;
     let settings: Value = serde_json::from_str(pod.variable(SETTINGS_VARIABLE)?).ok()?;
     (settings.is_object() && settings["isMeshOnly"] != true).then_some(settings)
 }

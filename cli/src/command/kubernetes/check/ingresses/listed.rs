@@ -20,7 +20,7 @@ use serde_json::Value;
 
 use super::installed::{Installed, MAIN_CLASS};
 use super::origins::Placement;
-use crate::command::kubernetes::check::facts::Facts;
+use crate::command::kubernetes::check::model::ClusterObjects;
 use crate::command::kubernetes::check::named::{Kind, NamedObjects, Reference};
 use crate::command::kubernetes::objects::text;
 
@@ -41,7 +41,7 @@ pub(super) struct Trial {
 
 /// Translates Ingresses as members of one class. `settings` is the chart's value `gateway`.
 pub(super) fn translate(
-    facts: &Facts,
+    inputs: &ClusterObjects,
     installed: &Installed<'_>,
     settings: &Value,
     class: &str,
@@ -52,8 +52,8 @@ pub(super) fn translate(
         domains.overlay_domain = DEFAULT_DOMAIN.to_owned();
     }
     let mut cluster = ListedCluster {
-        services: facts.services.is_ok().then_some(&facts.service_specs),
-        named: &facts.named,
+        services: inputs.services.is_ok().then_some(&inputs.service_specs),
+        named: &inputs.named,
         domains,
         classes: if class == MAIN_CLASS { installed.shared_classes.clone() } else { BTreeSet::new() },
         trial: RefCell::default(),
@@ -61,7 +61,7 @@ pub(super) fn translate(
 
     let class_settings = class_settings(&settings["classes"][class]);
     let settings_error = class_settings.as_ref().err().cloned();
-    let objects: Vec<_> = members.iter().filter_map(|member| object_of(member, facts)).collect();
+    let objects: Vec<_> = members.iter().filter_map(|member| object_of(member, inputs)).collect();
     let translation =
         ingress::translate(&objects, &class_settings.unwrap_or_default(), &mut cluster, &mut IngressCache::default());
     Trial { verdicts: translation.verdicts, settings_error, ..cluster.trial.into_inner() }
@@ -77,9 +77,9 @@ fn class_settings(values: &Value) -> Result<ClassSettings, String> {
     Ok(settings)
 }
 
-fn object_of<'a>(placement: &Placement<'a>, facts: &'a Facts) -> Option<IngressObject<'a>> {
+fn object_of<'a>(placement: &Placement<'a>, inputs: &'a ClusterObjects) -> Option<IngressObject<'a>> {
     let ingress = placement.ingress;
-    let (key, spec) = facts.ingress_specs.get_key_value(&ingress.key())?;
+    let (key, spec) = inputs.ingress_specs.get_key_value(&ingress.key())?;
     Some(IngressObject {
         key,
         created: &ingress.metadata.creation_timestamp,

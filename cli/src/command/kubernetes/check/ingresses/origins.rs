@@ -12,7 +12,7 @@ use super::installed::{Installed, MAIN_CLASS, REPLACES};
 use super::{arguments, exposure};
 use crate::command::kubernetes::check::api::{Ingress, IngressClass};
 use crate::command::kubernetes::check::distribution;
-use crate::command::kubernetes::check::facts::{Facts, known};
+use crate::command::kubernetes::check::model::{ClusterObjects, known};
 
 /// Leaves room for the prefixes of a class and its Service, and for a number.
 const MAX_STEM_BYTES: usize = 28;
@@ -39,14 +39,14 @@ pub(super) struct Placement<'a> {
     pub(super) difference: Option<String>,
 }
 
-pub(super) fn find<'a>(facts: &'a Facts, installed: &Installed<'a>) -> Vec<Origin<'a>> {
+pub(super) fn find<'a>(cluster: &'a ClusterObjects, installed: &Installed<'a>) -> Vec<Origin<'a>> {
     let mut origins = Vec::new();
-    for controller in controller::find(facts) {
-        origins.push(Origin::new(classes_of(&controller, facts), Some(controller)));
+    for controller in controller::find(cluster) {
+        origins.push(Origin::new(classes_of(&controller, cluster), Some(controller)));
     }
 
-    let implied = implied_class(&origins, facts, installed);
-    let unclaimed = known(&facts.ingresses).iter();
+    let implied = implied_class(&origins, cluster, installed);
+    let unclaimed = known(&cluster.ingresses).iter();
     let unclaimed = unclaimed.filter(|ingress| !origins.iter().any(|origin| origin.serves(ingress)));
     let used: BTreeSet<_> = unclaimed.filter_map(|ingress| ingress.class().or(implied)).collect();
     for class in used {
@@ -55,15 +55,15 @@ pub(super) fn find<'a>(facts: &'a Facts, installed: &Installed<'a>) -> Vec<Origi
         }
     }
 
-    let main = main_origin(&origins, facts, installed);
+    let main = main_origin(&origins, cluster, installed);
     choose_targets(&mut origins, main, installed);
     for origin in &mut origins {
         origin.is_default = implied.is_some_and(|class| origin.has_class(class));
         origin.counterpart = match &origin.controller {
-            Some(controller) => counterpart_of_nginx(controller, facts),
-            None => counterpart_of_class(origin, facts),
+            Some(controller) => counterpart_of_nginx(controller, cluster),
+            None => counterpart_of_class(origin, cluster),
         };
-        if distribution::holder_of_web_ports(facts).is_some() {
+        if distribution::holder_of_web_ports(cluster).is_some() {
             exposure::avoid_balancer(&mut origin.counterpart);
         }
         exposure::settle_type(&installed.settings["classes"][&origin.target], &mut origin.counterpart);
@@ -153,8 +153,8 @@ impl<'a> Origin<'a> {
     }
 }
 
-fn classes_of(controller: &Controller<'_>, facts: &Facts) -> Vec<String> {
-    let owned = known(&facts.ingress_classes).iter().filter(|class| controller.owns(class));
+fn classes_of(controller: &Controller<'_>, cluster: &ClusterObjects) -> Vec<String> {
+    let owned = known(&cluster.ingress_classes).iter().filter(|class| controller.owns(class));
     let mut classes: Vec<_> = owned.map(|class| class.name().to_owned()).collect();
 
     classes.sort_by_key(|class| class != controller.class());
@@ -165,9 +165,13 @@ fn classes_of(controller: &Controller<'_>, facts: &Facts) -> Vec<String> {
 }
 
 /// The old class of the Ingresses that name none: the cluster's default, or `nginx` if nothing else can be serving them.
-fn implied_class<'a>(controllers: &[Origin<'_>], facts: &'a Facts, installed: &Installed<'a>) -> Option<&'a str> {
+fn implied_class<'a>(
+    controllers: &[Origin<'_>],
+    cluster: &'a ClusterObjects,
+    installed: &Installed<'a>,
+) -> Option<&'a str> {
     let is_unserved = controllers.is_empty() && installed.serving(None).is_none();
-    let default = default_classes(facts).find(|class| installed.serving(Some(class)).is_none());
+    let default = default_classes(cluster).find(|class| installed.serving(Some(class)).is_none());
     default.or(is_unserved.then_some(NGINX_CLASS))
 }
 
@@ -196,7 +200,7 @@ fn choose_targets(origins: &mut [Origin<'_>], main: Option<usize>, installed: &I
 /// The origin that becomes [`MAIN_CLASS`]: the only one, the cluster's default, the class `nginx`, or the only ingress-nginx.
 ///
 /// Once that class is in use, its address may be public, so only the origin that its values name can have it.
-fn main_origin(origins: &[Origin<'_>], facts: &Facts, installed: &Installed<'_>) -> Option<usize> {
+fn main_origin(origins: &[Origin<'_>], cluster: &ClusterObjects, installed: &Installed<'_>) -> Option<usize> {
     let position = |class: &str| {
         let as_main_class = origins.iter().position(|origin| origin.class() == class);
         as_main_class.or_else(|| origins.iter().position(|origin| origin.has_class(class)))
@@ -208,21 +212,21 @@ fn main_origin(origins: &[Origin<'_>], facts: &Facts, installed: &Installed<'_>)
 
     // Controllers come first in the list.
     let is_alone = origins.len() == 1 || origins.iter().filter(|origin| origin.controller.is_some()).count() == 1;
-    default_classes(facts).chain([NGINX_CLASS]).find_map(position).or(is_alone.then_some(0))
+    default_classes(cluster).chain([NGINX_CLASS]).find_map(position).or(is_alone.then_some(0))
 }
 
-fn default_classes(facts: &Facts) -> impl Iterator<Item = &str> {
-    known(&facts.ingress_classes).iter().filter(|class| class.is_default()).map(IngressClass::name)
+fn default_classes(cluster: &ClusterObjects) -> impl Iterator<Item = &str> {
+    known(&cluster.ingress_classes).iter().filter(|class| class.is_default()).map(IngressClass::name)
 }
 
-fn counterpart_of_nginx(controller: &Controller<'_>, facts: &Facts) -> Counterpart {
-    let mut class = Counterpart::of_nginx(facts);
-    arguments::carry(controller, &facts.named, &mut class);
-    match &facts.services {
+fn counterpart_of_nginx(controller: &Controller<'_>, cluster: &ClusterObjects) -> Counterpart {
+    let mut class = Counterpart::of_nginx(cluster);
+    arguments::carry(controller, &cluster.named, &mut class);
+    match &cluster.services {
         Ok(services) => exposure::carry(controller, services, &mut class),
         Err(why) => class.could_not_read("the controller's Service", why),
     }
-    exposure::check_policies(controller, known(&facts.network_policies), &mut class);
+    exposure::check_policies(controller, known(&cluster.network_policies), &mut class);
 
     if controller.has_own_template() {
         class.differs(Scope::All, "a custom template of nginx is not carried over, so any protection in it is missing");
@@ -230,26 +234,26 @@ fn counterpart_of_nginx(controller: &Controller<'_>, facts: &Facts) -> Counterpa
     class
 }
 
-fn counterpart_of_class(origin: &Origin<'_>, facts: &Facts) -> Counterpart {
-    let object = known(&facts.ingress_classes).iter().find(|class| class.name() == origin.class());
+fn counterpart_of_class(origin: &Origin<'_>, cluster: &ClusterObjects) -> Counterpart {
+    let object = known(&cluster.ingress_classes).iter().find(|class| class.name() == origin.class());
     let owner = object.map(|class| class.spec.controller.as_str());
 
-    let mut class = Counterpart::of_nginx(facts);
+    let mut class = Counterpart::of_nginx(cluster);
     if let Some(owner) = owner.filter(|owner| !owner.contains("ingress-nginx")) {
         // Only nginx limits bodies by default.
         class.values =
             if owner.contains("nginx") { json!({}) } else { json!({ "annotations": { "proxy-body-size": "0" } }) };
         class
             .differs(Scope::All, format!("the settings of {owner} are not read, so any protection in them is missing"));
-    } else if let Err(why) = facts.deployments.as_ref().and(facts.daemon_sets.as_ref()) {
+    } else if let Err(why) = cluster.deployments.as_ref().and(cluster.daemon_sets.as_ref()) {
         class.could_not_read("the old controller", why);
     } else {
         let why = "no old controller was found, so the defaults of ingress-nginx are assumed";
         class.advise(why, "if one runs elsewhere, add its settings and protections to the values");
     }
 
-    let ingresses: Vec<_> = known(&facts.ingresses).iter().filter(|ingress| origin.serves(ingress)).collect();
-    if let Some(service) = exposure::service_of(&ingresses, known(&facts.services)) {
+    let ingresses: Vec<_> = known(&cluster.ingresses).iter().filter(|ingress| origin.serves(ingress)).collect();
+    if let Some(service) = exposure::service_of(&ingresses, known(&cluster.services)) {
         exposure::carry_service(service, &mut class);
     }
     class

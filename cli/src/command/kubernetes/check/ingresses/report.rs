@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::assessment::Assessment;
 use super::counterpart::{Difference, Scope};
 use super::origins::Origin;
-use crate::command::kubernetes::check::facts::{Finding, Status};
+use crate::command::kubernetes::check::model::{Finding, Status};
 use crate::command::kubernetes::objects::some_of;
 
 pub(super) const CHECK: &str = "ingresses";

@@ -8,7 +8,7 @@ use overlay_routes::kubernetes::ingress::Fidelity::{self, Different, NotCompared
 use serde_json::{Value, json};
 
 use super::{NGINX_PREFIX, Report, merge};
-use crate::command::kubernetes::check::facts::Facts;
+use crate::command::kubernetes::check::model::ClusterObjects;
 use crate::command::kubernetes::check::named::Reference;
 use crate::command::kubernetes::check::tests::{controller_with, fresh_cluster};
 use crate::command::kubernetes::check::{assess, print};
@@ -92,22 +92,22 @@ impl Cluster {
 
     fn check(&self) -> Report {
         let list = |kind| self.list(kind).map(|items| json!({ "items": items }));
-        let mut facts = fresh_cluster();
-        facts.deployments = list("Deployment");
-        facts.daemon_sets = list("DaemonSet");
-        facts.services = list("Service");
-        facts.ingresses = list("Ingress");
-        facts.ingress_classes = list("IngressClass");
-        facts.network_policies = list("NetworkPolicy");
+        let mut cluster = fresh_cluster();
+        cluster.deployments = list("Deployment");
+        cluster.daemon_sets = list("DaemonSet");
+        cluster.services = list("Service");
+        cluster.ingresses = list("Ingress");
+        cluster.ingress_classes = list("IngressClass");
+        cluster.network_policies = list("NetworkPolicy");
         if let Some(settings) = &self.installed {
-            facts.gateway_controller = controller_with(settings);
+            cluster.gateway_controller = controller_with(settings);
         }
 
         let data = |Reference { kind, key }: &Reference| {
             let object = self.list(kind.name())?.into_iter().find(|object| full_name(object) == key.to_string());
             Ok(object.map_or(Value::Null, |object| object["data"].clone()))
         };
-        assess(&mut Facts::read(&facts), |references| references.iter().map(data).collect())
+        assess(&mut ClusterObjects::read(&cluster), |references| references.iter().map(data).collect())
     }
 
     fn values(&self, class: &str) -> Value {

@@ -7,8 +7,8 @@ use overlay_control::api::{ApiError, GATEWAY_CONTROLLER};
 use overlay_control::codes::Code;
 use serde::Serialize;
 
-use super::facts::{ControllerObjects, Facts};
 use super::findings::{Cause, Findings};
+use super::state::{ControllerObjects, ObservedGateway};
 use crate::command::kubernetes::kubectl::Kubectl;
 use crate::command::kubernetes::objects::{NAMESPACE, name, text};
 
@@ -43,8 +43,8 @@ pub(in crate::command::kubernetes) fn pod_to_ask(kubectl: &Kubectl) -> Result<St
     })
 }
 
-pub(super) fn examine(facts: &Facts, findings: &mut Findings) -> Option<Controllers> {
-    let objects = facts.controllers.as_ref().filter(|objects| !objects.deployment.is_null())?;
+pub(super) fn examine(state: &ObservedGateway, findings: &mut Findings) -> Option<Controllers> {
+    let objects = state.controllers.as_ref().filter(|objects| !objects.deployment.is_null())?;
     let workload = objects.workload();
     let ready = workload.ready_pods().count();
     let wanted = workload.wanted();
@@ -63,14 +63,14 @@ pub(super) fn examine(facts: &Facts, findings: &mut Findings) -> Option<Controll
     }
 
     let has_election = ready > 0 && workload.ready_pods().all(|pod| pod["metadata"]["labels"][ELECTED_LABEL] == "true");
-    let leader = if has_election { leader(facts, objects, findings) } else { None };
+    let leader = if has_election { leader(state, objects, findings) } else { None };
     Some(Controllers { ready, wanted, leader })
 }
 
-fn leader(facts: &Facts, objects: &ControllerObjects, findings: &mut Findings) -> Option<String> {
+fn leader(state: &ObservedGateway, objects: &ControllerObjects, findings: &mut Findings) -> Option<String> {
     let lease = findings.known("the Lease and its holder", objects.lease.clone())?;
     // The report is newer than the Lease that was read, and depends on no clock.
-    if facts.report.as_ref().is_some_and(|report| report.is_leader) {
+    if state.report.as_ref().is_some_and(|report| report.is_leader) {
         return objects.lease_holder().map(str::to_owned);
     }
 

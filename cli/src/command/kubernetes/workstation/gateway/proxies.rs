@@ -4,8 +4,8 @@ use overlay_control::api::GATEWAY_CONTROLLER;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::facts::Facts;
 use super::findings::{Cause, Findings};
+use super::state::ObservedGateway;
 use super::workload::{Workload, command};
 use crate::command::kubernetes::installed::PROXY_LABEL;
 use crate::command::kubernetes::objects::{NAMESPACE, full_name, items, list, name, some_of, text};
@@ -22,12 +22,12 @@ pub(super) struct ProxySet {
     pub(super) addresses: Vec<String>,
 }
 
-pub(super) fn examine(facts: &Facts, findings: &mut Findings) -> Vec<ProxySet> {
-    let Some(objects) = facts.proxies.as_ref().map(items) else { return Vec::new() };
+pub(super) fn examine(state: &ObservedGateway, findings: &mut Findings) -> Vec<ProxySet> {
+    let Some(objects) = state.proxies.as_ref().map(items) else { return Vec::new() };
     let deployments = objects.iter().filter(|object| object["kind"] == "Deployment");
-    let mut sets: Vec<_> = deployments.map(|deployment| examine_set(facts, deployment, objects, findings)).collect();
+    let mut sets: Vec<_> = deployments.map(|deployment| examine_set(state, deployment, objects, findings)).collect();
 
-    for (name, reported) in facts.report.iter().flat_map(|report| &report.proxies) {
+    for (name, reported) in state.report.iter().flat_map(|report| &report.proxies) {
         if sets.iter().all(|set| set.name != *name) {
             let cause = Cause::new(format!("the Deployment {name} does not exist"), see_controller());
             findings.outage("PROXIES_DOWN", &format!("{} has no proxies", reported.owner), cause);
@@ -35,7 +35,7 @@ pub(super) fn examine(facts: &Facts, findings: &mut Findings) -> Vec<ProxySet> {
         }
     }
 
-    if !sets.is_empty() && facts.controllers.as_ref().is_some_and(|controllers| !controllers.serve_proxies()) {
+    if !sets.is_empty() && state.controllers.as_ref().is_some_and(|controllers| !controllers.serve_proxies()) {
         let owners: Vec<&str> = sets.iter().map(|set| set.owner.as_str()).collect();
         let why = "the gateway is switched off or uninstalled; they serve their last routes, and cannot restart";
         let next = format!(
@@ -47,7 +47,7 @@ pub(super) fn examine(facts: &Facts, findings: &mut Findings) -> Vec<ProxySet> {
     sets
 }
 
-fn examine_set(facts: &Facts, deployment: &Value, objects: &[Value], findings: &mut Findings) -> ProxySet {
+fn examine_set(state: &ObservedGateway, deployment: &Value, objects: &[Value], findings: &mut Findings) -> ProxySet {
     let own = |kind: &'static str| {
         objects.iter().filter(move |object| {
             object["kind"] == kind
@@ -57,7 +57,7 @@ fn examine_set(facts: &Facts, deployment: &Value, objects: &[Value], findings: &
     };
     let workload = Workload::new(deployment, own("Pod"));
     let service = own("Service").find(|service| name(service) == name(deployment));
-    let reported = facts.report.as_ref().and_then(|report| report.proxies.get(&full_name(deployment)));
+    let reported = state.report.as_ref().and_then(|report| report.proxies.get(&full_name(deployment)));
 
     let set = ProxySet {
         name: full_name(deployment),
@@ -70,17 +70,17 @@ fn examine_set(facts: &Facts, deployment: &Value, objects: &[Value], findings: &
             None => service.map(|service| addresses(service, &workload)).unwrap_or_default(),
         },
     };
-    set.check_pods(facts, &workload, findings);
+    set.check_pods(state, &workload, findings);
     set.check_connections(deployment, findings);
     set.check_address(service, findings);
     set
 }
 
 impl ProxySet {
-    fn check_pods(&self, facts: &Facts, workload: &Workload<'_>, findings: &mut Findings) {
+    fn check_pods(&self, state: &ObservedGateway, workload: &Workload<'_>, findings: &mut Findings) {
         let Self { owner, ready, wanted, .. } = self;
         let lacks_controller =
-            facts.controllers.as_ref().is_some_and(|objects| !objects.serve_proxies() || objects.best_pod().is_none());
+            state.controllers.as_ref().is_some_and(|objects| !objects.serve_proxies() || objects.best_pod().is_none());
         let shortage = if lacks_controller && workload.has_waiting_program() {
             Cause::new("new proxies wait for their routes, and no controller is ready", "bring a controller back first")
         } else {

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use overlay_control::api::ApiError;
 use serde_json::Value;
 
-use super::facts::Facts;
 use super::findings::{Cause, Findings};
+use super::state::ObservedGateway;
 use super::workload::command;
 use crate::command::kubernetes::kubectl::Kubectl;
 use crate::command::kubernetes::objects::{condition, full_name, items, list, name, some_of, text};
@@ -27,7 +27,7 @@ const CRDS: [&str; 10] = [
     "routepolicies.overlay.internal",
 ];
 
-pub(super) fn examine(kubectl: &Kubectl, facts: &Facts, findings: &mut Findings) {
+pub(super) fn examine(kubectl: &Kubectl, state: &ObservedGateway, findings: &mut Findings) {
     if let Some(objects) = findings.known("Gateways and routes", custom_objects(kubectl)) {
         for object in items(&objects) {
             check_conditions(object, &own_statuses(object, items(&objects)), findings);
@@ -35,7 +35,7 @@ pub(super) fn examine(kubectl: &Kubectl, facts: &Facts, findings: &mut Findings)
     }
 
     // A report has these, and is more exact.
-    if facts.report.is_none() {
+    if state.report.is_none() {
         let checked = check_classes(kubectl, findings).and_then(|()| check_ingresses(kubectl, findings));
         findings.known("Ingresses", checked);
     }

@@ -1,4 +1,4 @@
-//! Facts about this host that are fixed when it starts as a member.
+//! Information about this host that is fixed when it starts as a member.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,6 +10,9 @@ use overlay_forwarder::wireguard::Keys;
 use overlay_plumbing::{self, Border, Masquerade, PlumbingConfig, UnderlayTracking};
 use overlay_routing::identity::IdentityPublic;
 use overlay_wire::{Cipher, HostId, Mtu};
+
+#[doc(hidden)]
+pub use crate::former_names::state_host_info::*;
 
 /// Length of the TUN's queue, in packets or super-packets.
 const TX_QUEUE_LEN: u32 = 1000;
@@ -60,9 +63,9 @@ pub(crate) fn offers_aes(config: &Config) -> bool {
     config.overlay.cipher == Cipher::Aes256Gcm && overlay_forwarder::aes::has_instructions()
 }
 
-/// The facts that stay fixed while this host is a member.
+/// The information that stays fixed while this host is a member.
 #[derive(Debug)]
-pub struct HostFacts {
+pub struct StaticHostInfo {
     /// Whether the raw sockets tell joined UDP from single datagrams.
     pub(crate) tells_joined_udp: bool,
     pub(crate) id: HostId,

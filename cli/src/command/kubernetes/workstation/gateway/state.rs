@@ -16,7 +16,7 @@ use crate::command::kubernetes::objects::{NAMESPACE, items, list, name, text};
 const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Each is `None` if it could not be read.
-pub(super) struct Facts {
+pub(super) struct ObservedGateway {
     pub(super) controllers: Option<ControllerObjects>,
     /// The Deployments, Services and pods of all proxies.
     pub(super) proxies: Option<Value>,
@@ -30,7 +30,7 @@ pub(super) struct ControllerObjects {
     pods: Value,
 }
 
-impl Facts {
+impl ObservedGateway {
     /// Returns `None` for a cluster without controllers and proxies.
     pub(super) fn read(kubectl: &Kubectl, findings: &mut Findings) -> Option<Self> {
         let controllers = ControllerObjects::read(kubectl);

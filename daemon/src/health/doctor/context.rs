@@ -1,4 +1,4 @@
-//! The facts that the checks judge, and the gatherer that looks them up without changing anything.
+//! The state that the checks judge, and the gatherer that looks it up without changing anything.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -25,9 +25,9 @@ use super::networkd::Networkd;
 use crate::process::clock::unix_now;
 
 #[doc(hidden)]
-pub use crate::former_names::health_doctor_facts::*;
+pub use crate::former_names::health_doctor_context::*;
 
-/// Facts that only the running daemon knows.
+/// Inputs that only the running daemon knows.
 #[derive(Debug, Clone, Default)]
 pub struct Inputs {
     /// Underlay addresses of peers.
@@ -125,7 +125,7 @@ impl NeighbourTable {
 
 /// Everything the checks look at.
 #[derive(Debug, Clone, Default)]
-pub struct Facts {
+pub struct CheckContext {
     /// `net.ipv4.ip_forward`.
     pub ip_forward: Option<String>,
     /// `net.ipv6.conf.all.forwarding`; absent without IPv6.
@@ -156,39 +156,39 @@ pub struct Facts {
     pub machine: Machine,
     /// The machine that first used the state directory with this identity.
     pub first_machine: Option<Machine>,
-    /// Facts that only the running daemon knows.
+    /// Inputs that only the running daemon knows.
     pub inputs: Inputs,
 }
 
-/// Completes `facts` by inspecting the host, blocking on external programs. The first run saves the machine in the state directory.
+/// Completes `context` by inspecting the host, blocking on external programs. The first run saves the machine in the state directory.
 #[must_use]
-pub fn gather(config: &PlumbingConfig, mut facts: Facts) -> Facts {
+pub fn gather(config: &PlumbingConfig, mut context: CheckContext) -> CheckContext {
     if let Ok(sysctl) = Sysctl::open(&config.state_dir) {
-        facts.ip_forward = sysctl.get("net/ipv4/ip_forward");
-        facts.ipv6_forwarding = sysctl.get("net/ipv6/conf/all/forwarding");
-        facts.rp_filter_strict = sysctl.rp_filter_is_strict(&config.interface);
-        facts.rp_filter = sysctl.get(&format!("net/ipv4/conf/{}/rp_filter", config.interface));
+        context.ip_forward = sysctl.get("net/ipv4/ip_forward");
+        context.ipv6_forwarding = sysctl.get("net/ipv6/conf/all/forwarding");
+        context.rp_filter_strict = sysctl.rp_filter_is_strict(&config.interface);
+        context.rp_filter = sysctl.get(&format!("net/ipv4/conf/{}/rp_filter", config.interface));
     }
     let tables = [NeighbourTable::read("ipv4", "arp_cache"), NeighbourTable::read("ipv6", "ndisc_cache")];
-    facts.neighbour_tables = tables.into_iter().flatten().collect();
-    facts.ruleset = Some(firewall::ruleset().map_err(|error| error.to_string()));
-    if let Some(Ok(text)) = &facts.ruleset {
-        facts.closed_input =
+    context.neighbour_tables = tables.into_iter().flatten().collect();
+    context.ruleset = Some(firewall::ruleset().map_err(|error| error.to_string()));
+    if let Some(Ok(text)) = &context.ruleset {
+        context.closed_input =
             firewall::input::port_problems(&ruleset::tables(text), &config.nft_table, config.listen_port);
     }
-    let names = facts.interfaces.iter().map(|interface| interface.name.as_str());
-    facts.networkd =
+    let names = context.interfaces.iter().map(|interface| interface.name.as_str());
+    context.networkd =
         Networkd::read(Path::new("/"), names.filter(|name| *name == config.interface || is_link_name(name)));
-    facts.underlay = outgoing_interfaces(&facts.inputs.endpoints, config.mark_socket);
-    facts.now_unix = unix_now();
-    facts.clock_synchronised = clock_synchronised();
-    facts.machine = Machine {
+    context.underlay = outgoing_interfaces(&context.inputs.endpoints, config.mark_socket);
+    context.now_unix = unix_now();
+    context.clock_synchronised = clock_synchronised();
+    context.machine = Machine {
         id: fs::read_to_string("/etc/machine-id").unwrap_or_default().trim().to_owned(),
-        hardware: facts.interfaces.iter().filter_map(|interface| interface.hardware.clone()).collect(),
-        identity: facts.inputs.identity,
+        hardware: context.interfaces.iter().filter_map(|interface| interface.hardware.clone()).collect(),
+        identity: context.inputs.identity,
     };
-    facts.first_machine = first_machine(&config.state_dir, &facts.machine);
-    facts
+    context.first_machine = first_machine(&config.state_dir, &context.machine);
+    context
 }
 
 /// The names of the interfaces by which packets to these addresses leave.

@@ -53,7 +53,7 @@ pub(super) type Listed<T> = Result<Vec<T>, String>;
 
 /// The objects in the [`Answers`] of the same names.
 #[derive(Debug)]
-pub(super) struct Facts {
+pub(super) struct ClusterObjects {
     pub(super) nodes: Vec<Node>,
     pub(super) daemon_sets: Listed<Workload>,
     pub(super) kube_proxy: Listed<ConfigMap>,
@@ -94,7 +94,7 @@ pub(super) fn known<T>(listed: &Listed<T>) -> &[T] {
     listed.as_deref().unwrap_or_default()
 }
 
-impl Facts {
+impl ClusterObjects {
     pub(super) fn read(answers: &Answers) -> Self {
         Self {
             nodes: answers.nodes.iter().map(lenient::read).collect(),

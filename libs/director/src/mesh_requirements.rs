@@ -9,10 +9,10 @@ use overlay_dataplane::service::{Entrance, MeshTable};
 use overlay_wire::Prefix;
 use serde::{Deserialize, Serialize};
 
-/// The facts about the mesh on this host. A restarted daemon goes by them until it has heard from the members.
+/// The requirements of the mesh on this host. A restarted daemon goes by them until it has heard from the members.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct MeshFacts {
+pub struct MeshRequirements {
     /// The state of the proxy.
     pub run: MeshRun,
     /// The addresses at which it gets new connections.
@@ -44,7 +44,7 @@ pub struct MeshServicePort {
     pub to: Vec<SocketAddr>,
 }
 
-impl MeshFacts {
+impl MeshRequirements {
     /// The ranges of tickets, on a host that needs the proxy.
     pub(crate) fn ranges(&self) -> impl Iterator<Item = Prefix> {
         overlay_wire::mesh::ticket_ranges().into_iter().filter(|_| self.run != MeshRun::Unneeded)

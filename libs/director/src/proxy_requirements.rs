@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::NameMemory;
 
-/// The facts about the cluster's proxies.
+/// The requirements of the cluster's proxies.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ProxyFacts {
+pub struct ProxyRequirements {
     /// The proxies that have public addresses.
     pub public: Vec<PublicProxy>,
     /// The addresses of all their endpoints.
@@ -68,7 +68,7 @@ pub struct ProxyListener {
 /// The ports for HTTP and HTTPS at a public address.
 pub(crate) const PUBLIC_PORTS: [u16; 2] = [80, 443];
 
-impl ProxyFacts {
+impl ProxyRequirements {
     /// The ports of a listener, each with the addresses that lead to it.
     #[must_use]
     pub fn ports_of(&self, listener: &ProxyListener) -> Vec<ProxyPort> {
