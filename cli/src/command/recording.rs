@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use overlay_control::api::{ApiError, PeerKind, RecordingAction, RecordingAnswer, RecordingRequest, call};
 use overlay_control::codes::{Code, exit};
 use overlay_control::{Timestamp, first_names};
-use overlay_dataplane::history::{self, Effect, HostRecording, Replay, Replayed, Scope, Surroundings};
+use overlay_dataplane::history::{self, Effect, HostRecording, Replay, Replayed, Scope, SuggestionContext};
 use overlay_dataplane::policy::RecordedFilter;
 use overlay_wire::Prefix;
 use overlay_wire::membership::document::MAX_RULES_BYTES;
@@ -216,7 +216,7 @@ fn print_suggestion(context: &mut Context<'_>, fetched: Fetched, scope: Scope<'_
     let notes =
         Vec::from_iter([format!("Suggested from {summary}")].iter().chain(&warnings).map(|note| format!("{note}.")));
 
-    let suggestion = history::suggest_in(&recordings, scope, &surroundings(context, current)?, &notes);
+    let suggestion = history::suggest_in(&recordings, scope, &fetch_environment(context, current)?, &notes);
     warnings.extend(suggestion.warnings);
     if suggestion.text.len() > MAX_RULES_BYTES {
         warnings.push(format!(
@@ -239,7 +239,7 @@ fn print_suggestion(context: &mut Context<'_>, fetched: Fetched, scope: Scope<'_
     Ok(exit::OK)
 }
 
-fn surroundings(context: &mut Context<'_>, current: &str) -> Result<Surroundings, Failure> {
+fn fetch_environment(context: &mut Context<'_>, current: &str) -> Result<SuggestionContext, Failure> {
     let status = context.call(call::Status)?;
     let pool = context.call(call::AddressList)?.pool;
     let members =
@@ -250,7 +250,7 @@ fn surroundings(context: &mut Context<'_>, current: &str) -> Result<Surroundings
         let own = subnets.iter().filter(|subnet| pool.iter().any(|range| range.covers(subnet)));
         hosts.extend(own.map(Prefix::host_address).map(|address| (name.clone(), address)));
     }
-    Ok(Surroundings { current: current.to_owned(), hosts, pool })
+    Ok(SuggestionContext { current: current.to_owned(), hosts, pool })
 }
 
 fn has_project(recordings: &[HostRecording], name: &str) -> bool {

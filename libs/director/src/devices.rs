@@ -22,11 +22,14 @@ use overlay_wire::device::Device;
 use overlay_wire::policy::PolicySet;
 
 pub use self::plain::DeviceHosts;
-pub use self::review::{Surroundings, check_name, review};
+pub use self::review::{DeviceReviewContext, check_name, review};
 use crate::Step;
 pub use crate::known_devices::{DeviceState, Devices, KnownDevice};
 use crate::turn::Turn;
 use overlay_definitions::stored::ParsedDefinitions;
+
+#[doc(hidden)]
+pub use crate::former_names::devices::*;
 
 /// The longest sleep before an expiry. The wall clock may be set meanwhile.
 const MAX_SLEEP: Duration = Duration::from_secs(30);

@@ -1,9 +1,21 @@
 //! The names that public items had in earlier releases. Each module re-exports its part, hidden, so that outside programs keep compiling.
 
+pub(crate) mod devices {
+    pub use crate::devices::DeviceReviewContext as Surroundings;
+}
+
 pub(crate) mod mesh {
     pub use crate::mesh::{MeshRequirements as MeshFacts, MeshServicePort as Way, MeshServicePorts as Ways};
 }
 
+pub(crate) mod networks {
+    pub use crate::networks::NetworkReviewContext as Surroundings;
+}
+
 pub(crate) mod root {
     pub use crate::ProxyRequirements as ProxyFacts;
+}
+
+pub(crate) mod sites {
+    pub use crate::sites::SiteContext as Surroundings;
 }

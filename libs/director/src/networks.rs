@@ -9,10 +9,13 @@ use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::{GossipEvent, Mirror};
 use overlay_wire::definition::Kind;
 
-pub use self::review::{Surroundings, check_name, check_pool, review};
+pub use self::review::{NetworkReviewContext, check_name, check_pool, review};
 pub use self::stored::{Correction, MAX_DEFINED_NETWORKS, StoredNetwork, defined_networks, plain_text};
 use crate::Step;
 use crate::turn::Turn;
+
+#[doc(hidden)]
+pub use crate::former_names::networks::*;
 
 /// Gives gossip the defined networks whenever they change.
 #[derive(Debug, Default)]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use overlay_control::api::SiteDefinition;
 use overlay_director::Now;
 use overlay_director::definitions::{Proposal, Review};
-use overlay_director::sites::{KINDS, Surroundings, Verdict, change_set, review, review_verdict};
+use overlay_director::sites::{KINDS, SiteContext, Verdict, change_set, review, review_verdict};
 use overlay_routing::definitions::Definitions;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::body::{FEATURE_DOCUMENTS, FEATURE_MESH};
@@ -162,7 +162,7 @@ impl HttpCluster {
     fn write(
         &mut self,
         author: usize,
-        decide: impl FnOnce(&Definitions, &Surroundings<'_>) -> Review,
+        decide: impl FnOnce(&Definitions, &SiteContext<'_>) -> Review,
     ) -> Result<(), Box<Violation>> {
         let instant = self.world.nodes[author].clock(self.world.base, self.world.now);
         let now = Now { instant, unix_ms: self.world.unix_ms(author) };

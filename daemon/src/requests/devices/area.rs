@@ -7,7 +7,7 @@ use overlay_config::{ForeignKind, Role};
 use overlay_control::api::{AddressState, DeviceDefinition};
 use overlay_control::{ApiError, Code};
 use overlay_director::definitions::{Proposal, Review};
-use overlay_director::devices::{self, DeviceHosts, Surroundings};
+use overlay_director::devices::{self, DeviceHosts, DeviceReviewContext};
 use overlay_director::{HostKind, StoredText as _, View};
 use overlay_forwarder::wireguard::PublicKeyBytes;
 use overlay_plumbing::PlumbingHandle;
@@ -95,7 +95,7 @@ impl Area for DeviceArea {
 
             let config = self.settings.config.load();
             let view = self.gossip_view.view.load();
-            let surroundings = Surroundings {
+            let context = DeviceReviewContext {
                 hosts: self.hosts(&config.node.name, &view),
                 nodes: self.nodes(&view),
                 rib: &view.rib,
@@ -103,7 +103,7 @@ impl Area for DeviceArea {
                 used_addresses,
                 used_keys: self.used_keys(),
             };
-            Ok(devices::review(proposal, &surroundings))
+            Ok(devices::review(proposal, &context))
         })
     }
 

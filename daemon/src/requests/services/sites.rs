@@ -11,7 +11,7 @@ use overlay_definitions::older::meaning;
 use overlay_director::address_user;
 use overlay_director::coordinator::Coordinator;
 use overlay_director::definitions::{Proposal, Review, Verdict, no_right};
-use overlay_director::sites::{self, Planner, SiteInputs, SiteNews, Surroundings, trusted_servers};
+use overlay_director::sites::{self, Planner, SiteContext, SiteInputs, SiteNews, trusted_servers};
 use overlay_routing::definitions::{Definitions, Edit, Entry};
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{EdgeDefinition, Public};
@@ -180,7 +180,7 @@ impl SiteRequests {
     async fn consult<T: Send + 'static>(
         &self,
         now_ms: u64,
-        question: impl FnOnce(&Surroundings<'_>) -> T + Send + 'static,
+        question: impl FnOnce(&SiteContext<'_>) -> T + Send + 'static,
     ) -> Result<T, ApiError> {
         let (inputs, news) = self.read_inputs().await?;
         let thread = tokio::task::spawn_blocking(move || question(&inputs.surroundings(&news, now_ms)));

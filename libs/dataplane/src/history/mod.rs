@@ -33,7 +33,7 @@ pub use naming::HostRecording;
 pub use recording::{Baseline, Described, Description, Recording, SCAN_INTERVAL};
 pub use replay::{Replay, Replayed, findings, replay, replay_all};
 pub use store::{Remembered, WINDOW};
-pub use suggest::{Scope, Suggestion, Surroundings, suggest, suggest_in};
+pub use suggest::{Scope, Suggestion, SuggestionContext, suggest, suggest_in};
 pub use trial::{Effect, Finding, Trial, try_policies};
 
 use crate::conntrack::{Conntrack, FlowSnapshot};

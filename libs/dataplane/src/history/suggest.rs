@@ -42,7 +42,7 @@ pub enum Scope<'a> {
 
 /// What a suggestion must know beside the recordings.
 #[derive(Debug, Clone, Default)]
-pub struct Surroundings {
+pub struct SuggestionContext {
     /// The text of the present policy.
     pub current: String,
     /// The names and overlay addresses of the hosts, any of which may come to run a container.
@@ -65,7 +65,7 @@ pub struct Suggestion {
 /// Makes the file. `notes` become comments at its top.
 #[must_use]
 pub fn suggest(recordings: &[HostRecording], scope: Scope<'_>, notes: &[String]) -> Suggestion {
-    suggest_in(recordings, scope, &Surroundings::default(), notes)
+    suggest_in(recordings, scope, &SuggestionContext::default(), notes)
 }
 
 /// The same for a cluster that has a policy already.
@@ -73,7 +73,7 @@ pub fn suggest(recordings: &[HostRecording], scope: Scope<'_>, notes: &[String])
 pub fn suggest_in(
     recordings: &[HostRecording],
     scope: Scope<'_>,
-    around: &Surroundings,
+    around: &SuggestionContext,
     notes: &[String],
 ) -> Suggestion {
     let current = if let Scope::Project { current, .. } = scope { current } else { &around.current };
@@ -130,7 +130,13 @@ fn exceptions(file: &File, recordings: &[HostRecording]) -> Exceptions {
 }
 
 /// Finds the flows that need a line at `place` in the file.
-fn collect(recordings: &[HostRecording], scope: Scope<'_>, around: &Surroundings, file: &File, place: usize) -> Lines {
+fn collect(
+    recordings: &[HostRecording],
+    scope: Scope<'_>,
+    around: &SuggestionContext,
+    file: &File,
+    place: usize,
+) -> Lines {
     let above = file.policy(|at, line| at < place || line.closes_published());
     let is_missing = matches!(scope, Scope::Missing);
     let without_lines = if is_missing { file.policy(|_, _| true) } else { scope.closed(&above) };

@@ -367,7 +367,7 @@ impl CompiledPolicy {
         }
     }
 
-    /// The same surroundings with no rule, no network policy, and this default.
+    /// The same context with no rule, no network policy, and this default.
     pub(crate) fn without_rules(&self, default: DefaultPolicy) -> Self {
         let set = Arc::new(PolicySet { default, rules: Vec::new() });
         let (matcher, guarded_ports, warnings, named_allows) = Default::default();

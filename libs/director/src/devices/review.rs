@@ -27,7 +27,7 @@ const UNCHANGED: &str = "nothing was changed";
 
 /// The state outside the store that a review depends on.
 #[derive(Debug)]
-pub struct Surroundings<'a> {
+pub struct DeviceReviewContext<'a> {
     /// The cluster's hosts.
     pub hosts: DeviceHosts<'a>,
     /// Those that are Kubernetes nodes.
@@ -44,11 +44,11 @@ pub struct Surroundings<'a> {
 
 /// Reviews a proposal's changes of devices.
 #[must_use]
-pub fn review(proposal: &Proposal, surroundings: &Surroundings<'_>) -> Review {
+pub fn review(proposal: &Proposal, context: &DeviceReviewContext<'_>) -> Review {
     let Proposal { current, now_ms, .. } = proposal;
     let keys = current.of_kind(Kind::DEVICE).map(|entry| entry.key());
     let devices = keys.filter_map(|key| Some((key, Device::in_force(current, key, *now_ms)?))).collect();
-    let mut reviewer = Reviewer { proposal, surroundings, devices, changed: Vec::new(), review: Review::default() };
+    let mut reviewer = Reviewer { proposal, context, devices, changed: Vec::new(), review: Review::default() };
 
     for (key, text) in proposal.of_kind(Kind::DEVICE) {
         let Some(text) = text else {
@@ -90,7 +90,7 @@ fn invalid(error: &SpecError) -> ApiError {
 
 struct Reviewer<'a> {
     proposal: &'a Proposal,
-    surroundings: &'a Surroundings<'a>,
+    context: &'a DeviceReviewContext<'a>,
     /// All devices, with the changes that have passed so far.
     devices: BTreeMap<&'a Key, Device>,
     /// The devices that are new, or have another host, key or address.
@@ -152,7 +152,7 @@ impl<'a> Reviewer<'a> {
         let no_time = || SpecError { field: "expires", why: "expected a time such as 2027-01-31T12:00:00Z".to_owned() };
         let expires_unix = expires.map(|text| parse_expiry(&text).ok_or_else(no_time)).transpose()?;
 
-        let hosts = &self.surroundings.hosts;
+        let hosts = &self.context.hosts;
         let same_host = self.devices.get(key).map(|old| old.host).filter(|old| hosts.name_or_id(*old) == host_name);
         let Some(host) = same_host.or_else(|| hosts.find(&host_name)) else {
             let next = "apply the file again once it has joined";
@@ -169,7 +169,7 @@ impl<'a> Reviewer<'a> {
         // X25519 never sets the last bit (RFC 7748, section 5).
         let why = if is_low_order(public_key) || public_key[31] & 0x80 != 0 {
             "no private key has this public key"
-        } else if self.surroundings.used_keys.contains(public_key) {
+        } else if self.context.used_keys.contains(public_key) {
             "this host or one of its peers has that key"
         } else {
             return Ok(());
@@ -178,7 +178,7 @@ impl<'a> Reviewer<'a> {
     }
 
     fn check_host(&self, device: &Device) -> Result<(), SpecError> {
-        let Surroundings { hosts, nodes, .. } = self.surroundings;
+        let DeviceReviewContext { hosts, nodes, .. } = self.context;
         let host = hosts.name_or_id(device.host);
 
         if nodes.contains(&device.host) {
@@ -197,7 +197,7 @@ impl<'a> Reviewer<'a> {
     }
 
     fn check_addresses(&self, device: &Device) -> Result<(), SpecError> {
-        let Surroundings { hosts, rib, used_addresses, .. } = self.surroundings;
+        let DeviceReviewContext { hosts, rib, used_addresses, .. } = self.context;
         let host = hosts.name_or_id(device.host);
         let owner = if device.host == hosts.own { Owner::Local } else { Owner::Member(device.host) };
         for address in &device.addresses {
@@ -234,7 +234,7 @@ impl<'a> Reviewer<'a> {
     fn note_unknown_networks(&mut self, key: &Key, device: &Device) {
         let exists = |name: &str| {
             name == DEFAULT_NETWORK
-                || self.surroundings.networks.get(name).is_some()
+                || self.context.networks.get(name).is_some()
                 || self.proposal.changes.get(&Key::new(Kind::NETWORK, name)).is_some_and(Option::is_some)
         };
 
@@ -246,7 +246,7 @@ impl<'a> Reviewer<'a> {
     }
 
     fn note_older_hosts(&mut self) {
-        let older = self.surroundings.hosts.members.iter().filter(|member| older::lacks_store(member));
+        let older = self.context.hosts.members.iter().filter(|member| older::lacks_store(member));
         let older = first_names(older.map(|member| &member.name));
         if !older.is_empty() && !self.changed.is_empty() {
             let note = format!("these hosts do not know devices, and may refuse them until they are upgraded: {older}");

@@ -31,7 +31,7 @@ use self::public::PublicPorts;
 use self::report::Reporting;
 pub use self::review::EdgeReviewer;
 pub use self::wanted::common_hosts;
-use self::wanted::{Surroundings, WantedAddresses};
+use self::wanted::{EdgeContext, WantedAddresses};
 use crate::elections::{Order, Orders, Outcome, Outcomes};
 use crate::gates::OwnPods;
 use crate::services::Services;
@@ -195,7 +195,7 @@ impl Edge {
             let receiver = turn.host.kubernetes().lock();
             let tables = receiver.tables();
             let overlay = [&config.overlay.pool, &config.node.prefixes, &config.services.cidr, tables.service_ranges()];
-            let here = Surroundings { name: &own_name, overlay: &overlay.concat() };
+            let here = EdgeContext { name: &own_name, overlay: &overlay.concat() };
             let mut wanted =
                 WantedAddresses { blocked: self.blocked.clone(), ..WantedAddresses::new(tables, &definitions, here) };
             inputs.proxies.public.iter().for_each(|proxy| wanted.insert_proxy(proxy, here));

@@ -71,7 +71,7 @@ pub fn common_hosts(one: &[String], other: &[String]) -> Option<Vec<String>> {
 
 /// The state that can make an address unusable, or this host no candidate.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Surroundings<'a> {
+pub(crate) struct EdgeContext<'a> {
     /// This host's name.
     pub(crate) name: &'a str,
     /// The ranges of containers and of virtual addresses.
@@ -90,7 +90,7 @@ pub(crate) struct WantedAddresses {
 
 impl WantedAddresses {
     /// Those of Kubernetes come first, and then the definitions in their order.
-    pub(crate) fn new(tables: &Tables, definitions: &[(String, EdgeDefinition)], here: Surroundings<'_>) -> Self {
+    pub(crate) fn new(tables: &Tables, definitions: &[(String, EdgeDefinition)], here: EdgeContext<'_>) -> Self {
         let mut all = Self::default();
         for (name, egress) in tables.cluster().egress.iter().filter(|(_, it)| it.exit.check().is_ok()) {
             for address in &egress.exit.addresses {
@@ -102,7 +102,7 @@ impl WantedAddresses {
         all
     }
 
-    fn insert_definition(&mut self, (name, definition): &(String, EdgeDefinition), here: Surroundings<'_>) {
+    fn insert_definition(&mut self, (name, definition): &(String, EdgeDefinition), here: EdgeContext<'_>) {
         for address in definition.addresses() {
             let wanted = Wanted::new(definition.purpose(), name, definition.hosts(), here.name);
             self.insert(*address, Wanted { is_shareable: true, ..wanted }, here);
@@ -110,7 +110,7 @@ impl WantedAddresses {
     }
 
     /// Adds the addresses of a proxy. Older releases do not know them, so they are shared with nothing.
-    pub(crate) fn insert_proxy(&mut self, proxy: &PublicProxy, here: Surroundings<'_>) {
+    pub(crate) fn insert_proxy(&mut self, proxy: &PublicProxy, here: EdgeContext<'_>) {
         let name = address_user(&proxy.name);
         for address in &proxy.public.addresses {
             let wanted = Wanted::new(Purpose::Public, &name, &proxy.public.hosts, here.name);
@@ -131,7 +131,7 @@ impl WantedAddresses {
         }
     }
 
-    fn insert_balancers(&mut self, tables: &Tables, here: Surroundings<'_>) {
+    fn insert_balancers(&mut self, tables: &Tables, here: EdgeContext<'_>) {
         let cluster = tables.cluster();
         if cluster.balancer_ranges.is_empty() {
             return;
@@ -166,7 +166,7 @@ impl WantedAddresses {
         }
     }
 
-    fn insert(&mut self, address: IpAddr, wanted: Wanted, here: Surroundings<'_>) {
+    fn insert(&mut self, address: IpAddr, wanted: Wanted, here: EdgeContext<'_>) {
         let why = if let Some(first) = self.usable.get_mut(&address) {
             let may_share = first.is_shareable
                 && wanted.is_shareable
@@ -206,7 +206,7 @@ mod tests {
         };
         let overlay = ["10.42.0.0/16".parse().unwrap()];
         let definitions: Vec<_> = definitions.iter().map(definition).collect();
-        WantedAddresses::new(&all, &definitions, Surroundings { name: "h1", overlay: &overlay })
+        WantedAddresses::new(&all, &definitions, EdgeContext { name: "h1", overlay: &overlay })
     }
 
     #[test]

@@ -16,7 +16,7 @@ use crate::definitions::{Proposal, Review};
 
 /// The state outside the store that a review depends on.
 #[derive(Debug)]
-pub struct Surroundings<'a> {
+pub struct NetworkReviewContext<'a> {
     /// The networks in effect.
     pub networks: &'a Networks,
     /// The networks that have endpoints on this host.
@@ -25,7 +25,7 @@ pub struct Surroundings<'a> {
     pub overlay: Vec<Prefix>,
 }
 
-impl Surroundings<'_> {
+impl NetworkReviewContext<'_> {
     /// Names the hosts that may run containers in a network. Of other hosts, only the blocks are known.
     fn users(&self, name: &str) -> Option<String> {
         let is_user = |claim: &&NetworkClaim| match claim.host {
@@ -39,8 +39,8 @@ impl Surroundings<'_> {
 
 /// Reviews a proposal's changes of networks.
 #[must_use]
-pub fn review(proposal: &Proposal, surroundings: &Surroundings<'_>) -> Review {
-    let mut reviewer = Reviewer { proposal, surroundings, review: Review::default() };
+pub fn review(proposal: &Proposal, context: &NetworkReviewContext<'_>) -> Review {
+    let mut reviewer = Reviewer { proposal, context, review: Review::default() };
     for (key, text) in proposal.of_kind(Kind::NETWORK) {
         match text.map(serde_json::from_str) {
             Some(Ok(definition)) => reviewer.define(key, definition),
@@ -104,7 +104,7 @@ pub fn check_pool(pool: &[Prefix], overlay: &[Prefix]) -> Result<(), ApiError> {
 
 struct Reviewer<'a> {
     proposal: &'a Proposal,
-    surroundings: &'a Surroundings<'a>,
+    context: &'a NetworkReviewContext<'a>,
     review: Review,
 }
 
@@ -112,7 +112,7 @@ impl Reviewer<'_> {
     fn define(&mut self, key: &Key, definition: NetworkDefinition) {
         let Proposal { current, now_ms, .. } = self.proposal;
         let stored = current.current(key).and_then(|entry| options_of(entry, *now_ms));
-        let in_force = self.surroundings.networks.get(&key.name).map(|network| &network.options);
+        let in_force = self.context.networks.get(&key.name).map(|network| &network.options);
 
         let NetworkDefinition { mode, internal, mut pool } = definition;
         pool.sort_unstable();
@@ -134,7 +134,7 @@ impl Reviewer<'_> {
         if let Err(error) = check_name(&key.name) {
             self.review.refuse(key, None, error);
         }
-        if let Err(error) = check_pool(&wanted.pool, &self.surroundings.overlay) {
+        if let Err(error) = check_pool(&wanted.pool, &self.context.overlay) {
             self.review.refuse(key, Some("pool"), error);
         }
         if let Some(in_force) = in_force {
@@ -160,7 +160,7 @@ impl Reviewer<'_> {
             });
         }
 
-        let Some(users) = self.surroundings.users(&key.name) else { return };
+        let Some(users) = self.context.users(&key.name) else { return };
         let mut refuse = |field: &str| {
             let what = format!("the {field} of {key} cannot change");
             let why = format!("running containers keep their links and addresses, and it has addresses on {users}");
@@ -179,7 +179,7 @@ impl Reviewer<'_> {
         let Some(edit) = self.proposal.edit(key, None) else { return };
         self.review.edits.push(edit);
 
-        if let Some(users) = self.surroundings.users(&key.name) {
+        if let Some(users) = self.context.users(&key.name) {
             self.review.notes.push(format!("{key} stays on {users} as long as containers or an engine use it there"));
         }
     }

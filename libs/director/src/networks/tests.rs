@@ -9,7 +9,7 @@ use overlay_wire::definition::{Author, Content, Key, Kind, Trial};
 use overlay_wire::gossip::{NetworkEntry, NetworkOptions};
 
 use super::stored::stored_text;
-use super::{Correction, StoredNetwork, Surroundings, plain_text, review};
+use super::{Correction, NetworkReviewContext, StoredNetwork, plain_text, review};
 use crate::definitions::{Proposal, Review};
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -32,7 +32,7 @@ fn propose(current: &Definitions, text: Option<&str>, trial_ms: Option<u64>) -> 
 
     let changes = [(key(), text.map(str::to_owned))].into();
     let proposal = Proposal { current: current.clone(), changes, trial_ms, source: ChangeSource::File, now_ms: NOW_MS };
-    review(&proposal, &Surroundings { networks: &networks, used_here: [key().name].into(), overlay })
+    review(&proposal, &NetworkReviewContext { networks: &networks, used_here: [key().name].into(), overlay })
 }
 
 fn commit(current: &mut Definitions, edits: impl IntoIterator<Item = Edit>) {

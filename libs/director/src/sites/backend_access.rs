@@ -10,7 +10,7 @@ use overlay_routing::ownership::Owner;
 use overlay_wire::policy::Rule;
 use serde::{Deserialize, Serialize};
 
-use super::Surroundings;
+use super::SiteContext;
 use super::proxies::Proxy;
 use crate::proxy_requirements::RULE_NAME;
 
@@ -36,7 +36,7 @@ impl Destination {
         Self { service: url.to_string(), host: host.to_owned(), id: String::new(), address, is_local: false }
     }
 
-    fn may_exist(&self, here: &Surroundings<'_>) -> bool {
+    fn may_exist(&self, here: &SiteContext<'_>) -> bool {
         // A host keeps its address, but that of a container may pass to another unnoticed.
         if is_url(&self.service) {
             return self.is_local || here.view.networks.hosts().contains(&self.address.ip());
@@ -73,14 +73,14 @@ impl BackendAccess {
     }
 
     /// Notes that no entry is in use, until [`BackendAccess::open`] says so again.
-    pub(super) fn begin_plan(&mut self, here: &Surroundings<'_>) {
+    pub(super) fn begin_plan(&mut self, here: &SiteContext<'_>) {
         self.0.retain(|(to, _), unused_ms| {
             to.may_exist(here) && here.now_ms < *unused_ms.get_or_insert(here.now_ms) + LINGER_MS
         });
     }
 
     /// Opens access, if a container of the default network would need a rule for it.
-    pub(super) fn open(&mut self, proxy: &str, to: &Destination, here: &Surroundings<'_>) {
+    pub(super) fn open(&mut self, proxy: &str, to: &Destination, here: &SiteContext<'_>) {
         let (networks, address) = (&here.view.networks, to.address.ip());
         let is_own = *to.host == *here.config.node.name;
         // Any host can register any address as an external instance, also one in another host's network.

@@ -19,7 +19,7 @@ use serde_json::Value;
 
 use super::definitions::Outline;
 use super::proxies::lacks_lists;
-use super::{KINDS, Surroundings, exposure, weak_hashes};
+use super::{KINDS, SiteContext, exposure, weak_hashes};
 use crate::definitions::{Proposal, Review, Verdict, end_trials};
 
 /// The most definitions. Older hosts have room for no more.
@@ -33,7 +33,7 @@ const SHRINK: &str = "remove some sites, or use wildcards";
 
 /// Checks a proposal's changes of these kinds, except for the proxies' [`public_addresses`].
 #[must_use]
-pub fn review(proposal: &Proposal, here: &Surroundings<'_>) -> Review {
+pub fn review(proposal: &Proposal, here: &SiteContext<'_>) -> Review {
     let mut reviewer =
         Reviewer { proposal, here, definers: here.definer_names(), noted: BTreeSet::new(), review: Review::default() };
     for (key, text) in proposal.changes.iter().filter(|(key, _)| key.kind.is_http()) {
@@ -62,14 +62,14 @@ pub fn review(proposal: &Proposal, here: &Surroundings<'_>) -> Review {
 
 /// Returns the edits that end the running trials, with warnings about protection that this removes.
 #[must_use]
-pub fn review_verdict(current: &Definitions, verdict: Verdict, here: &Surroundings<'_>) -> Review {
+pub fn review_verdict(current: &Definitions, verdict: Verdict, here: &SiteContext<'_>) -> Review {
     let edits = end_trials(current, &KINDS, verdict, here.now_ms);
     Review { notes: verdict_notes(current, &edits, here), edits, faults: Vec::new() }
 }
 
 /// Returns the warnings about protection that the end of trials removes.
 #[must_use]
-pub fn verdict_notes(current: &Definitions, edits: &[Edit], here: &Surroundings<'_>) -> Vec<String> {
+pub fn verdict_notes(current: &Definitions, edits: &[Edit], here: &SiteContext<'_>) -> Vec<String> {
     exposure::notes(current, edits, here)
 }
 
@@ -90,7 +90,7 @@ pub fn public_addresses(edits: &[Edit]) -> BTreeMap<Key, Public> {
 
 struct Reviewer<'a> {
     proposal: &'a Proposal,
-    here: &'a Surroundings<'a>,
+    here: &'a SiteContext<'a>,
     /// The names of the hosts whose instances serve a site without `hosts`.
     definers: BTreeSet<&'a str>,
     /// The objections to hosts that have a note already.

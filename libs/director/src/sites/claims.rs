@@ -12,7 +12,7 @@ use overlay_services::catalogue::Member;
 use overlay_wire::service::HOSTS_META;
 use overlay_wire::service::claim::{ClaimOptions, SITE_META, SiteClaim};
 
-use super::Surroundings;
+use super::SiteContext;
 use super::definitions::{Definitions, Outline};
 use super::holders::{ByService, Claimant, Contests, Holder, Holders, MAX_CLAIMED};
 use super::paths::{ClaimedPath, Division, MAX_PATHS};
@@ -86,7 +86,7 @@ pub(super) fn assign(
     holders: &mut Holders,
     definitions: &Definitions,
     proxies: &[Proxy],
-    here: &Surroundings<'_>,
+    here: &SiteContext<'_>,
     add_guards: impl FnOnce(&Contests<'_>, &mut Claims),
 ) -> Claims {
     let delegated = definitions.delegated();

@@ -11,7 +11,7 @@ use overlay_routes::values::Target;
 use overlay_services::catalogue::Member;
 use overlay_wire::service::claim::{ClaimOptions, SITE_META};
 
-use super::Surroundings;
+use super::SiteContext;
 use super::claims::{Claim, Claims};
 use super::definitions::{Definitions, Outline};
 use super::paths::ClaimedPath;
@@ -95,7 +95,7 @@ pub(super) fn pool(
     claim: Option<&Claim>,
     target: &Target,
     scope: Scope<'_>,
-    here: &Surroundings<'_>,
+    here: &SiteContext<'_>,
 ) -> Pool {
     let paths = claim.map_or(&[][..], |claim| &claim.paths);
     let claimed = claim.and_then(|claim| paths.iter().find(|claimed| target_of(claim, claimed) == *target));

@@ -21,7 +21,7 @@ use overlay_routing::definitions::Definitions as Store;
 use overlay_wire::definition::{Key, Kind};
 
 use super::effective::{LackingGuards, Texts};
-use super::{Surroundings, has_same_sites};
+use super::{SiteContext, has_same_sites};
 
 /// The parts of a site that concern the daemon.
 #[derive(Debug, Default)]
@@ -147,7 +147,7 @@ impl Outline {
     }
 
     /// Every service that the site has to trust: its targets, and those that supply its keys.
-    pub(super) fn services(&self, here: &Surroundings<'_>) -> BTreeSet<Target> {
+    pub(super) fn services(&self, here: &SiteContext<'_>) -> BTreeSet<Target> {
         let keys = self.key_servers.iter().filter_map(|(host, port)| service_at(host, *port, here));
         self.targets.iter().cloned().chain(keys).collect()
     }
@@ -333,7 +333,7 @@ fn replace<T>(all: &mut Parsed<T>, name: &str, parsed: Result<T, Invalid>) {
 }
 
 /// The service that has a name or a virtual address.
-pub(super) fn service_at(host: &str, port: u16, here: &Surroundings<'_>) -> Option<Target> {
+pub(super) fn service_at(host: &str, port: u16, here: &SiteContext<'_>) -> Option<Target> {
     let service = match host.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(address) => {
             here.catalogue.services.values().find(|service| service.vips.contains(&address))?.name.to_string()

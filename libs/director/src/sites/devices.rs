@@ -14,7 +14,7 @@ use overlay_routing::ownership::Owner;
 use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, RequestCheck};
 
-use super::Surroundings;
+use super::SiteContext;
 use super::proxies::Proxy;
 use crate::host_addresses;
 
@@ -71,7 +71,7 @@ pub(super) fn groups(tables: &Tables, pools: &Pools, proxy: &[IpAddr]) -> Vec<De
 }
 
 /// Lists the overlay's ports that serve sites, each with the fingerprints that its proxy has reported.
-pub(super) fn confirmed(proxies: &[Proxy], here: &Surroundings<'_>) -> BTreeMap<SocketAddr, BTreeSet<u64>> {
+pub(super) fn confirmed(proxies: &[Proxy], here: &SiteContext<'_>) -> BTreeMap<SocketAddr, BTreeSet<u64>> {
     let mut confirmed = BTreeMap::new();
     for (proxy, host) in proxies.iter().flat_map(|proxy| proxy.hosts.iter().map(move |host| (proxy, host))) {
         let mut add = |addresses: &[IpAddr], ports: [u16; 2]| {

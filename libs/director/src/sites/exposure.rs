@@ -17,13 +17,13 @@ use super::definitions::Definitions;
 use super::effective::Texts;
 use super::listeners::takes_containers;
 use super::proxies::Proxy;
-use super::{Surroundings, privacy};
+use super::{SiteContext, privacy};
 use crate::definitions::{Proposal, Review};
 
 const NAME_BALANCERS: &str = "list only the addresses of your load balancers";
 
 /// The ways around `sources` and `deny_sources` at this host's proxy.
-pub(super) fn problems(definitions: &Definitions, proxies: &[Proxy], here: &Surroundings<'_>) -> Vec<Problem> {
+pub(super) fn problems(definitions: &Definitions, proxies: &[Proxy], here: &SiteContext<'_>) -> Vec<Problem> {
     let mut hosts = proxies.iter().flat_map(|proxy| proxy.hosts.iter().map(move |host| (proxy, host)));
     let Some((proxy, host)) = hosts.find(|(_, host)| host.id == Some(here.own)) else { return Vec::new() };
     let name = &proxy.name;
@@ -58,7 +58,7 @@ pub(super) fn problems(definitions: &Definitions, proxies: &[Proxy], here: &Surr
 }
 
 /// Describes the ranges of load balancers that also cover containers or members.
-fn wide_trust(proxy: &ProxyDefinition, here: &Surroundings<'_>) -> Vec<String> {
+fn wide_trust(proxy: &ProxyDefinition, here: &SiteContext<'_>) -> Vec<String> {
     let others = here.view.members.iter().flat_map(|member| member.candidates.iter().map(|at| (at.ip(), &member.name)));
     let own = here.view.observed.iter().map(|at| (at.ip(), &here.config.node.name));
     let members: Vec<(IpAddr, &String)> = others.chain(own).filter(|(address, _)| !address.is_loopback()).collect();
@@ -82,7 +82,7 @@ fn wide_trust(proxy: &ProxyDefinition, here: &Surroundings<'_>) -> Vec<String> {
 }
 
 /// Names the hosts that newly need credentials for the DNS challenge, and those whose release does not have it.
-fn dns_challenge_notes(old: Option<&ProxyDefinition>, new: &ProxyDefinition, here: &Surroundings<'_>) -> Vec<String> {
+fn dns_challenge_notes(old: Option<&ProxyDefinition>, new: &ProxyDefinition, here: &SiteContext<'_>) -> Vec<String> {
     let hosts_by_dns = |proxy: &ProxyDefinition| match &proxy.acme {
         Some(acme) if acme.challenge == Challenge::Dns => proxy.hosts.iter().cloned().collect(),
         _ => BTreeSet::new(),
@@ -109,7 +109,7 @@ fn dns_challenge_notes(old: Option<&ProxyDefinition>, new: &ProxyDefinition, her
 }
 
 /// The warnings for the author of these edits.
-pub(super) fn notes(store: &Store, edits: &[Edit], here: &Surroundings<'_>) -> Vec<String> {
+pub(super) fn notes(store: &Store, edits: &[Edit], here: &SiteContext<'_>) -> Vec<String> {
     let mut written = BTreeMap::new();
     let mut on_trial = BTreeSet::new();
     for edit in edits {

@@ -9,7 +9,7 @@ use overlay_routes::compose::Closure;
 use overlay_routes::values::Target;
 use overlay_wire::service::claim::{ClaimOptions, FOREIGN_GUARDS_META, FOREIGN_LIMITS_META};
 
-use super::Surroundings;
+use super::SiteContext;
 use super::claims::Claim;
 use super::definitions::{Outline, Protection};
 use super::pools::Pool;
@@ -49,7 +49,7 @@ pub(super) fn closures(name: &str, outline: &Outline, claim: Option<&Claim>) -> 
 }
 
 /// Names the hosts of proxies that do not see a claim, because it has more than names.
-pub(super) fn older_proxies(name: &str, claim: &Claim, serving: &[&Proxy], here: &Surroundings<'_>) -> Option<Finding> {
+pub(super) fn older_proxies(name: &str, claim: &Claim, serving: &[&Proxy], here: &SiteContext<'_>) -> Option<Finding> {
     if claim.paths.iter().all(|claimed| claimed.path.is_empty() && claimed.options == ClaimOptions::default()) {
         return None;
     }
@@ -99,7 +99,7 @@ pub(super) fn unguarded(
     outline: &Outline,
     target: &Target,
     pool: &Pool,
-    here: &Surroundings<'_>,
+    here: &SiteContext<'_>,
 ) -> Option<Finding> {
     let keys: &[&str] = match outline.protection.get(target)? {
         Protection::None => &[FOREIGN_GUARDS_META, FOREIGN_LIMITS_META],

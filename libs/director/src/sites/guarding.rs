@@ -8,7 +8,7 @@ use overlay_routes::names::Names;
 use overlay_routing::definitions::Definitions as Store;
 use overlay_wire::service::claim::ClaimOptions;
 
-use super::Surroundings;
+use super::SiteContext;
 use super::claims::{Claim, Claims, rival_site};
 use super::definitions::{Definitions, Outline};
 use super::holders::{ByService, Claimant, Contests};
@@ -61,7 +61,7 @@ impl KeptGuards {
         claims: &mut Claims,
         definitions: &Definitions,
         store: &Store,
-        here: &Surroundings<'_>,
+        here: &SiteContext<'_>,
     ) {
         let owners = Owners { definitions, defined: definitions.defined(), delegated: definitions.delegated() };
         for (name, guards) in &mut self.0 {

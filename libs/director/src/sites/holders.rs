@@ -11,7 +11,7 @@ use overlay_wire::service::HTTP2_META;
 use overlay_wire::service::claim::{ClaimOptions, SiteClaim};
 use serde::{Deserialize, Serialize};
 
-use super::Surroundings;
+use super::SiteContext;
 use super::proxies::Proxy;
 
 /// How long a name stays with its holder after the last claim, so that a restart does not lose it.
@@ -63,7 +63,7 @@ impl Holder {
 }
 
 impl Holders {
-    pub(super) fn follow(&mut self, valid: &Contests<'_>, proxies: &[Proxy], here: &Surroundings<'_>) {
+    pub(super) fn follow(&mut self, valid: &Contests<'_>, proxies: &[Proxy], here: &SiteContext<'_>) {
         self.0.retain(|name, holder| {
             let services = valid.get(name.as_str());
             let is_claiming = services.is_some_and(|services| services.contains_key(holder.service.as_str()));

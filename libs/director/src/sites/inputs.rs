@@ -14,11 +14,11 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::RecordKind;
 use overlay_wire::gossip::sites::{Parts, Sites};
 
-use super::Surroundings;
+use super::SiteContext;
 use super::lookups::Lookups;
 use crate::View;
 
-/// The inputs that come from this host. [`Surroundings`] describes them.
+/// The inputs that come from this host. [`SiteContext`] describes them.
 #[derive(Debug, Clone)]
 pub struct SiteInputs {
     pub(crate) own: HostId,
@@ -59,8 +59,8 @@ pub struct SiteNews {
 impl SiteInputs {
     /// Combines the inputs from both sources.
     #[must_use]
-    pub fn surroundings<'a>(&'a self, news: &'a SiteNews, now_ms: u64) -> Surroundings<'a> {
-        Surroundings {
+    pub fn surroundings<'a>(&'a self, news: &'a SiteNews, now_ms: u64) -> SiteContext<'a> {
+        SiteContext {
             own: self.own,
             config: &self.config,
             view: &self.view,

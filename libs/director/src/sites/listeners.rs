@@ -7,7 +7,7 @@ use overlay_control::api::ProxyRun;
 use overlay_routing::ownership::Owner;
 use overlay_wire::edge::is_announceable;
 
-use super::Surroundings;
+use super::SiteContext;
 use super::proxies::{Host, Proxy};
 use crate::{ProxyListener, host_addresses};
 
@@ -19,7 +19,7 @@ pub(super) fn assemble(
     proxies: &[Proxy],
     before: &[ProxyListener],
     own_addresses: &[IpAddr],
-    here: &Surroundings<'_>,
+    here: &SiteContext<'_>,
 ) -> Vec<ProxyListener> {
     let mut listeners = Vec::new();
     for proxy in proxies {
@@ -46,7 +46,7 @@ fn listener(
     host: &Host,
     known: Option<&ProxyListener>,
     own_addresses: &[IpAddr],
-    here: &Surroundings<'_>,
+    here: &SiteContext<'_>,
 ) -> Option<ProxyListener> {
     let mut addresses = host.presence.host_addresses.clone()?;
     let mut overlay = host_addresses(&here.config.node.prefixes);

@@ -64,6 +64,9 @@ pub(crate) use self::visitors::admits_client;
 use crate::View;
 pub use crate::definitions::Verdict;
 
+#[doc(hidden)]
+pub use crate::former_names::sites::*;
+
 /// The kinds of definition that belong to sites and the mesh.
 pub const KINDS: [Kind; 6] = Kind::HTTP;
 
@@ -74,7 +77,7 @@ pub(crate) fn has_same_sites(store: &Definitions, other: &Definitions) -> bool {
 
 /// The state of the cluster and of this host.
 #[derive(Debug, Clone, Copy)]
-pub struct Surroundings<'a> {
+pub struct SiteContext<'a> {
     /// This host's id.
     pub own: HostId,
     /// Its configuration.
@@ -97,7 +100,7 @@ pub struct Surroundings<'a> {
     pub now_ms: u64,
 }
 
-impl Surroundings<'_> {
+impl SiteContext<'_> {
     /// The names of the hosts that may write for the whole cluster.
     fn definer_names(&self) -> BTreeSet<&str> {
         let members = self.view.members.iter().map(|member| (member.host, member.name.as_str()));

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use overlay_services::catalogue::Member;
 use overlay_wire::service::claim::ClaimOptions;
 
-use super::Surroundings;
+use super::SiteContext;
 use super::holders::{ByService, Claimant, Contests, Holder, speak_http2};
 use super::proxies::Proxy;
 
@@ -37,7 +37,7 @@ pub(super) struct Division<'a> {
 
 impl<'a> Division<'a> {
     /// Updates the holders of the paths.
-    pub(super) fn follow(&self, owner: &mut Holder, proxies: &[Proxy], here: &Surroundings<'_>) {
+    pub(super) fn follow(&self, owner: &mut Holder, proxies: &[Proxy], here: &SiteContext<'_>) {
         self.hand_over(owner);
 
         let guests = self.invited_by(owner);

@@ -28,7 +28,7 @@ use super::findings::{self, Finding};
 use super::pools::{self, Pool, Scope};
 use super::proxies::Proxy;
 use super::urls::{UrlNeeds, UrlPools};
-use super::{Surroundings, composition, visitors};
+use super::{SiteContext, composition, visitors};
 use crate::{ProxyRequirements, PublicProxy, host_addresses};
 
 /// The most problems of one kind that `status` shows. `site list` has the rest.
@@ -101,7 +101,7 @@ impl Plan {
         urls: &mut UrlPools<'_>,
         proxies: &[Proxy],
         claims: Claims,
-        here: &Surroundings<'_>,
+        here: &SiteContext<'_>,
     ) -> Self {
         let (host, mut plan) = (&here.config.node.name, Self::default());
         let own = proxies.iter().find(|proxy| proxy.hosts.iter().any(|it| it.id == Some(here.own)));
@@ -203,7 +203,7 @@ impl Plan {
         plan
     }
 
-    fn add_proxies(&mut self, proxies: &[Proxy], own: Option<&Proxy>, here: &Surroundings<'_>) {
+    fn add_proxies(&mut self, proxies: &[Proxy], own: Option<&Proxy>, here: &SiteContext<'_>) {
         let (config, hosts) = (here.config, || proxies.iter().flat_map(|proxy| &proxy.hosts));
         self.list.proxies = proxies.iter().map(Proxy::info).collect();
         self.waiting = hosts().filter_map(|host| host.id).filter(|id| *id != here.own).collect();

@@ -23,7 +23,7 @@ use super::presence::{Presence, Presences};
 use super::proxies::{self, Proxy};
 use super::recovery::{Dependencies, Recovery};
 use super::urls::UrlPools;
-use super::{Surroundings, claims, devices, exposure, listeners, privacy, visitors};
+use super::{SiteContext, claims, devices, exposure, listeners, privacy, visitors};
 use crate::ProxyRequirements;
 use crate::definitions::{Proposal, Review};
 use crate::former_instances::FormerInstances;
@@ -203,7 +203,7 @@ impl Planner {
         Ok(())
     }
 
-    fn read(&mut self, news: &SiteNews, here: &Surroundings<'_>) {
+    fn read(&mut self, news: &SiteNews, here: &SiteContext<'_>) {
         for (member, document) in &news.documents {
             self.handle_parts(*member, document);
         }
@@ -214,7 +214,7 @@ impl Planner {
     }
 
     /// The record of a host that is away may be out of date, so it does not count.
-    fn adopt_guards(&mut self, proxies: &[Proxy], news: &SiteNews, here: &Surroundings<'_>) {
+    fn adopt_guards(&mut self, proxies: &[Proxy], news: &SiteNews, here: &SiteContext<'_>) {
         let of_proxies = proxies.iter().flat_map(|proxy| &proxy.hosts).filter_map(|host| host.id);
         for host in of_proxies.chain(here.definers.iter().copied()) {
             if here.view.member(host).is_some_and(|member| member.state.is_reachable())
@@ -225,7 +225,7 @@ impl Planner {
         }
     }
 
-    fn document(&self, proxies: &[Proxy], lookups: &Lookups, news: &SiteNews, here: &Surroundings<'_>) -> Parts {
+    fn document(&self, proxies: &[Proxy], lookups: &Lookups, news: &SiteNews, here: &SiteContext<'_>) -> Parts {
         let mut document = older::mirrored(&news.definitions, news.mirror, here.own, here.now_ms);
 
         let mut hosts = proxies.iter().flat_map(|proxy| &proxy.hosts);
@@ -252,7 +252,7 @@ impl Planner {
         due.into_iter().flatten().min()
     }
 
-    fn checkpoint_of(&self, plan: &Plan, proxies: &[Proxy], here: &Surroundings<'_>) -> Checkpoint {
+    fn checkpoint_of(&self, plan: &Plan, proxies: &[Proxy], here: &SiteContext<'_>) -> Checkpoint {
         // Failures come and go too often to be saved.
         let mut proxy = here.proxy.clone();
         proxy.failures.clear();

@@ -15,7 +15,7 @@ use overlay_wire::gossip::services::Timed;
 use overlay_wire::gossip::sites::{Entries, Subject, Version};
 use serde::{Deserialize, Serialize};
 
-use super::Surroundings;
+use super::SiteContext;
 use super::kept_guards::KeptGuards;
 use super::lookups::Lookups;
 
@@ -90,7 +90,7 @@ impl Presences {
         self.published.insert(host, (text, OnceLock::new()));
     }
 
-    pub(super) fn forget_revoked(&mut self, here: &Surroundings<'_>) {
+    pub(super) fn forget_revoked(&mut self, here: &SiteContext<'_>) {
         self.published.retain(|host, _| !here.revoked.contains(host));
     }
 
@@ -101,7 +101,7 @@ impl Presences {
     }
 
     /// Returns the newest presence of a member.
-    pub(super) fn of(&self, member: &MemberView, here: &Surroundings<'_>) -> Presence {
+    pub(super) fn of(&self, member: &MemberView, here: &SiteContext<'_>) -> Presence {
         if member.lacks(FEATURE_DOCUMENTS) || here.revoked.contains(&member.host) {
             return Presence::default();
         }

@@ -14,7 +14,7 @@ use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 use overlay_wire::policy::{Action, Rule, Selector};
 use overlay_wire::service::visitor::Visitor;
 
-use super::Surroundings;
+use super::SiteContext;
 use super::definitions::{Definitions, Outline};
 use super::effective::Texts;
 use super::plan::Plan;
@@ -25,7 +25,7 @@ use crate::definitions::Proposal;
 const PROXY_LABEL: &str = "proxy";
 
 /// The warnings about the proxies that every host shows.
-pub(super) fn warnings(definitions: &Definitions, proxies: &[Proxy], here: &Surroundings<'_>) -> Vec<Problem> {
+pub(super) fn warnings(definitions: &Definitions, proxies: &[Proxy], here: &SiteContext<'_>) -> Vec<Problem> {
     let mut warnings = Vec::new();
     for Proxy { name, hosts, .. } in proxies {
         if hosts.iter().any(|host| host.has_old_local_authority()) {
@@ -55,7 +55,7 @@ pub(super) fn warnings(definitions: &Definitions, proxies: &[Proxy], here: &Surr
 }
 
 /// Whether a site is private although it names addresses outside the overlay.
-fn shuts_out(settings: &Settings, sources: &[Range], here: &Surroundings<'_>) -> bool {
+fn shuts_out(settings: &Settings, sources: &[Range], here: &SiteContext<'_>) -> bool {
     let is_outside = |range| !here.config.overlay.pool.iter().any(|pool| pool.overlaps(range));
     let has_only_outside_sources = !sources.is_empty() && sources.iter().all(|range| is_outside(&range.0));
     let lists_outside = settings.visitors.iter().any(|it| matches!(it, Visitor::Range(range) if is_outside(range)));
@@ -63,7 +63,7 @@ fn shuts_out(settings: &Settings, sources: &[Range], here: &Surroundings<'_>) ->
 }
 
 /// The warnings for the author of a site or a delegation.
-pub(super) fn site_notes(name: &str, site: &Site, here: &Surroundings<'_>) -> Vec<String> {
+pub(super) fn site_notes(name: &str, site: &Site, here: &SiteContext<'_>) -> Vec<String> {
     let settings = &site.settings;
     let sources: Vec<Range> = site.rules.iter().flat_map(|rule| rule.sources.clone()).collect();
     let needs_rules =

@@ -12,7 +12,7 @@ use overlay_routes::site::{Settings, Source};
 use overlay_routing::gossip::MemberView;
 use overlay_wire::HostId;
 
-use super::Surroundings;
+use super::SiteContext;
 use super::definitions::Definitions;
 use super::presence::{MAX_ADDRESSES, Presence, Presences};
 
@@ -41,7 +41,7 @@ pub(super) fn assemble(
     definitions: &Definitions,
     presences: &Presences,
     own_addresses: &[IpAddr],
-    here: &Surroundings<'_>,
+    here: &SiteContext<'_>,
 ) -> Vec<Proxy> {
     let host = |name: &String| {
         let (id, is_reachable, mut presence) = if here.view.withheld.contains(name) {
@@ -139,7 +139,7 @@ impl Proxy {
 
 impl Host {
     /// Whether it runs a release without the store of definitions.
-    pub(super) fn is_older(&self, here: &Surroundings<'_>) -> bool {
+    pub(super) fn is_older(&self, here: &SiteContext<'_>) -> bool {
         self.id.and_then(|id| here.view.member(id)).is_some_and(overlay_definitions::older::lacks_store)
     }
 

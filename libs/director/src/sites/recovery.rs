@@ -10,7 +10,7 @@ use overlay_routes::backend_url::is_url;
 use overlay_wire::HostId;
 use serde::{Deserialize, Serialize};
 
-use super::Surroundings;
+use super::SiteContext;
 use super::inputs::SiteNews;
 use super::proxies::Proxy;
 
@@ -50,7 +50,7 @@ impl Dependencies {
         }
     }
 
-    fn are_proxy_hosts_back(&self, here: &Surroundings<'_>) -> bool {
+    fn are_proxy_hosts_back(&self, here: &SiteContext<'_>) -> bool {
         self.proxy_hosts.iter().all(|(host, run)| {
             let Some(member) = here.view.member(*host) else { return false };
             *run == ProxyRun::Unreachable || member.state.is_reachable() && member.host_record.is_some()
@@ -58,7 +58,7 @@ impl Dependencies {
     }
 
     /// Returns the hosts with an instance that is not known yet, or that does not get requests again.
-    fn awaited_hosts(&self, here: &Surroundings<'_>) -> BTreeSet<&str> {
+    fn awaited_hosts(&self, here: &SiteContext<'_>) -> BTreeSet<&str> {
         let members = here.catalogue.services.values().flat_map(|service| &service.members);
         let known: BTreeMap<_, _> = members.map(|member| ((&*member.node, &member.instance.id), member)).collect();
 
@@ -83,7 +83,7 @@ pub(super) enum Recovery {
 
 impl Recovery {
     /// Moves on. `saved` is absent if the last run had no proxies, or has not recorded its dependencies.
-    pub(super) fn advance(&mut self, saved: Option<&Dependencies>, news: &SiteNews, here: &Surroundings<'_>) {
+    pub(super) fn advance(&mut self, saved: Option<&Dependencies>, news: &SiteNews, here: &SiteContext<'_>) {
         let since_ms = match *self {
             Self::Starting => here.now_ms,
             Self::Waiting { since_ms } => since_ms,
@@ -95,7 +95,7 @@ impl Recovery {
     }
 }
 
-fn knows_enough(saved: Option<&Dependencies>, news: &SiteNews, here: &Surroundings<'_>, waited_ms: u64) -> bool {
+fn knows_enough(saved: Option<&Dependencies>, news: &SiteNews, here: &SiteContext<'_>, waited_ms: u64) -> bool {
     if overlay_definitions::http_entries(&news.definitions).next().is_none() {
         return here.has_heard_members && !news.is_receiving_definitions;
     }

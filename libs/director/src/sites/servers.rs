@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_routing::ownership::Owner;
 
-use super::Surroundings;
+use super::SiteContext;
 use super::definitions::service_at;
 use super::pools::{Pool, Scope};
 
@@ -19,7 +19,7 @@ pub fn trusted_servers(
     port: u16,
     resolved: &[IpAddr],
     trusted: &[String],
-    here: &Surroundings<'_>,
+    here: &SiteContext<'_>,
 ) -> Vec<SocketAddr> {
     let definers = here.definer_names();
     let scope = Scope { hosts: trusted, definers: &definers, withheld: &here.view.withheld, claim: None };

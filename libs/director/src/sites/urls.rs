@@ -22,7 +22,7 @@ use overlay_routing::ownership::Owner;
 use serde_json::Value;
 
 use self::guard::{Guard, Refusal};
-use super::Surroundings;
+use super::SiteContext;
 use super::backend_access::{BackendAccess, Destination};
 use super::devices::call;
 use super::inputs::SiteInputs;
@@ -59,7 +59,7 @@ pub(super) struct UrlPools<'a> {
     inputs: &'a SiteInputs,
     store: &'a Definitions,
     proxies: &'a [Proxy],
-    here: &'a Surroundings<'a>,
+    here: &'a SiteContext<'a>,
     /// It grows with the cluster, and most plans do not need it.
     guard: OnceCell<Guard<'a>>,
 }
@@ -69,7 +69,7 @@ impl<'a> UrlPools<'a> {
         inputs: &'a SiteInputs,
         store: &'a Definitions,
         proxies: &'a [Proxy],
-        here: &'a Surroundings<'a>,
+        here: &'a SiteContext<'a>,
     ) -> Self {
         Self { needs: UrlNeeds::default(), inputs, store, proxies, here, guard: OnceCell::new() }
     }

@@ -10,7 +10,7 @@ use overlay_control::api::Problem;
 use overlay_director::coordinator::{Coordinator, HostState, Input, Job, JobResult, ProxyKind, SavedMesh};
 use overlay_director::definitions::Review;
 use overlay_director::exposure::Scene;
-use overlay_director::sites::{Plan, Planner, SavedSites, SiteNews, Surroundings};
+use overlay_director::sites::{Plan, Planner, SavedSites, SiteContext, SiteNews};
 use overlay_director::{Director, Input as DirectorInput, Now, Outputs};
 use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::{Gossip, GossipEvent};
@@ -179,7 +179,7 @@ impl Daemon {
         &mut self,
         gossip: &mut Gossip,
         now: Now,
-        decide: impl FnOnce(&Definitions, &Surroundings<'_>) -> Review,
+        decide: impl FnOnce(&Definitions, &SiteContext<'_>) -> Review,
     ) {
         let inputs = self.coordinator.site_inputs(&self.host);
         let news = SiteNews::read(gossip, &self.host.view, &BTreeSet::new());

@@ -9,7 +9,7 @@ use overlay_dataplane::Tuple;
 use overlay_director::coordinator::{Action, HostState, ProxyKind};
 use overlay_director::definitions::Review;
 use overlay_director::exposure::Scene;
-use overlay_director::sites::Surroundings;
+use overlay_director::sites::SiteContext;
 use overlay_director::{Director, Now, Outputs};
 use overlay_plumbing::resident::Resident;
 use overlay_routing::definitions::Definitions;
@@ -69,7 +69,7 @@ impl HttpHost {
         &mut self,
         gossip: &mut Gossip,
         now: Now,
-        decide: impl FnOnce(&Definitions, &Surroundings<'_>) -> Review,
+        decide: impl FnOnce(&Definitions, &SiteContext<'_>) -> Review,
     ) {
         self.daemon.as_mut().expect("the daemon runs").write(gossip, now, decide);
     }

@@ -7,7 +7,7 @@ use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::older;
 use overlay_director::definitions::{Proposal, Review};
 use overlay_director::networks::{
-    self, Correction, MAX_DEFINED_NETWORKS, StoredNetwork, Surroundings, defined_networks,
+    self, Correction, MAX_DEFINED_NETWORKS, NetworkReviewContext, StoredNetwork, defined_networks,
 };
 use overlay_plumbing::PlumbingHandle;
 use overlay_routing::definitions::{Definitions, Edit, Entry};
@@ -164,8 +164,8 @@ impl Area for DefinedNetworks {
             let used_here = leases.iter().map(|lease| lease.network_name().to_owned()).collect();
 
             let view = self.gossip_view.view.load();
-            let surroundings = Surroundings { networks: &view.networks, used_here, overlay: self.overlay_ranges() };
-            Ok(networks::review(proposal, &surroundings))
+            let context = NetworkReviewContext { networks: &view.networks, used_here, overlay: self.overlay_ranges() };
+            Ok(networks::review(proposal, &context))
         })
     }
 

@@ -121,7 +121,7 @@ fn allow_before_a_refusal_keeps_only_the_ports_that_were_used() {
     let refusal = "reject any from any to project:shop/db";
     for traffic in ["tcp/5000-6000,6379", "tcp"] {
         let current = format!("allow {traffic} from project:shop/web to project:shop/db # ours\n{refusal}\n");
-        let around = Surroundings { current, ..Surroundings::default() };
+        let around = SuggestionContext { current, ..SuggestionContext::default() };
         let text = suggest_in(&recording(shop()), Scope::Cluster, &around, &[]).text;
         let narrowed = "allow tcp/5432,5433 from project:shop/web to project:shop/db # ours";
         assert_eq!(rules(&text)[..2], [narrowed, refusal]);
@@ -137,9 +137,13 @@ fn scattered_ports_still_make_one_rule() {
     assert_eq!((policy.rules.len(), replay(&recordings, &policy)), (2, Vec::new()));
 }
 
-fn around(current: &str) -> Surroundings {
+fn around(current: &str) -> SuggestionContext {
     let hosts = [("h1", "10.42.1.1"), ("h2", "10.42.2.1")].map(|(name, address)| (name.to_owned(), ip(address)));
-    Surroundings { current: current.to_owned(), hosts: hosts.to_vec(), pool: vec!["10.42.0.0/16".parse().unwrap()] }
+    SuggestionContext {
+        current: current.to_owned(),
+        hosts: hosts.to_vec(),
+        pool: vec!["10.42.0.0/16".parse().unwrap()],
+    }
 }
 
 /// The suggestions for the cluster and for the project `shop`.

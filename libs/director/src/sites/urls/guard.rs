@@ -14,7 +14,7 @@ use overlay_wire::edge::Public;
 use overlay_wire::mesh::{PROXY_PORT, is_ticket};
 
 use crate::host_addresses;
-use crate::sites::Surroundings;
+use crate::sites::SiteContext;
 use crate::sites::definitions::service_at;
 use crate::sites::inputs::SiteInputs;
 use crate::sites::proxies::Proxy;
@@ -45,7 +45,7 @@ pub(super) enum Refusal {
 
 /// The cluster's own addresses and ports.
 pub(super) struct Guard<'a> {
-    here: &'a Surroundings<'a>,
+    here: &'a SiteContext<'a>,
     proxies: &'a [Proxy],
     /// The hosts that have each address. Behind NATs, several may.
     hosts: BTreeMap<IpAddr, BTreeSet<&'a str>>,
@@ -60,7 +60,7 @@ impl<'a> Guard<'a> {
         inputs: &'a SiteInputs,
         store: &Definitions,
         proxies: &'a [Proxy],
-        here: &'a Surroundings<'a>,
+        here: &'a SiteContext<'a>,
     ) -> Self {
         let mut hosts: BTreeMap<IpAddr, BTreeSet<&str>> = BTreeMap::new();
         let mut add = |name: &'a str, addresses: &[IpAddr]| {
