@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 use overlay_control::api::{Exposure, ExposureRequest};
 use overlay_control::{ApiError, Code};
-use overlay_director::exposure::{self, OpeningWatch, Scene};
+use overlay_director::exposure::{self, ExposureContext, OpeningWatch};
 use overlay_wire::policy::{Selector, project};
 use tokio::sync::{Mutex, watch};
 
 use super::not_found;
 use super::trace::Tracer;
+use super::traffic::exposure_context::{ExposureReader, on_thread};
 use super::traffic::queries::MemberQueries;
-use super::traffic::scene::{SceneReader, on_thread};
 use crate::health::events::EventLog;
 
 /// How long other hosts may take to report.
@@ -28,7 +28,7 @@ const MAX_EVENTS: usize = 20;
 pub(crate) struct ExposureRequests {
     pub(crate) events: EventLog,
     pub(crate) member_queries: Arc<MemberQueries>,
-    pub(crate) scene_reader: Arc<SceneReader>,
+    pub(crate) exposure_reader: Arc<ExposureReader>,
     pub(crate) tracer: Arc<Tracer>,
     /// A survey can take a core for seconds, so only one runs at a time.
     pub(crate) turn: Arc<Mutex<()>>,
@@ -37,29 +37,29 @@ pub(crate) struct ExposureRequests {
 impl ExposureRequests {
     pub(crate) async fn handle(&self, request: ExposureRequest) -> Result<Exposure, ApiError> {
         let turn = Arc::clone(&self.turn).lock_owned().await;
-        let scene = self.scene_reader.scene();
+        let context = self.exposure_reader.exposure_context();
         let sources = match request {
             ExposureRequest::List => None,
-            ExposureRequest::Reach { from } => Some(self.sources(&from, &scene).await?),
+            ExposureRequest::Reach { from } => Some(self.sources(&from, &context).await?),
         };
 
-        let mut reports = self.scene_reader.report(scene.clone()).await?.alone(&scene);
+        let mut reports = self.exposure_reader.report(context.clone()).await?.alone(&context);
         self.member_queries.add_reports(&mut reports, REPORT_TIME).await;
         on_thread(move || {
             let _turn = turn;
             match sources {
-                None => exposure::list(&scene, &reports),
-                Some(sources) => exposure::reach(&scene, &reports, &sources),
+                None => exposure::list(&context, &reports),
+                Some(sources) => exposure::reach(&context, &reports, &sources),
             }
         })
         .await
     }
 
     /// The addresses that a word stands for: whatever `trace` takes, or else a project.
-    async fn sources(&self, word: &str, scene: &Scene) -> Result<Vec<IpAddr>, ApiError> {
+    async fn sources(&self, word: &str, context: &ExposureContext) -> Result<Vec<IpAddr>, ApiError> {
         match self.tracer.all_addresses(word).await {
             Ok(addresses) => {
-                let links = addresses.iter().flat_map(|address| scene.zone.links_of(address));
+                let links = addresses.iter().flat_map(|address| context.zone.links_of(address));
                 return Ok(BTreeSet::from_iter(links.copied()).into_iter().collect());
             }
             Err(error) if error.code != Code::NotFound.name() || word.starts_with("device:") => return Err(error),
@@ -69,7 +69,7 @@ impl ExposureRequests {
         let name = word.strip_prefix("project:").unwrap_or(word);
         let (name, service) = name.split_once('/').map_or((name, None), |(name, service)| (name, Some(service)));
         let addresses: Vec<IpAddr> = match project::selector(name, service) {
-            Some(Selector::Label { key, value }) => scene.host.view.identities.carrying(&key, &value).collect(),
+            Some(Selector::Label { key, value }) => context.host.view.identities.carrying(&key, &value).collect(),
             _ => Vec::new(),
         };
         if addresses.is_empty() {
@@ -80,7 +80,7 @@ impl ExposureRequests {
 
     /// Records an event for each entry point that opens to this host's containers, or through its proxy.
     pub(crate) async fn watch(self: Arc<Self>, mut stopped: watch::Receiver<bool>) {
-        let reader = &self.scene_reader;
+        let reader = &self.exposure_reader;
         let mut changes = reader.host_reader.subscribe();
         let mut openings = reader.host_reader.plumbing.openings();
 
@@ -108,9 +108,9 @@ impl ExposureRequests {
     }
 
     async fn look(&self, mut known: OpeningWatch, is_planned: bool) -> Result<OpeningWatch, ApiError> {
-        let scene = self.scene_reader.scene();
-        let report = self.scene_reader.report(scene.clone()).await?;
-        let (opened, known) = on_thread(move || (known.update(&scene, report, is_planned), known)).await?;
+        let context = self.exposure_reader.exposure_context();
+        let report = self.exposure_reader.report(context.clone()).await?;
+        let (opened, known) = on_thread(move || (known.update(&context, report, is_planned), known)).await?;
 
         for entry_point in opened.iter().take(MAX_EVENTS) {
             self.events.info("way-opened", Some(&entry_point.name), format!("it opens {entry_point}"));

@@ -2,9 +2,9 @@
 
 pub(super) mod assessment;
 pub(super) mod capture;
+pub(super) mod exposure_context;
 pub(super) mod flows;
 pub(super) mod queries;
 pub(super) mod recordings;
-pub(super) mod scene;
 mod site_counters;
 pub(super) mod watch;

@@ -60,9 +60,9 @@ use crate::requests::setup_record::SetupRecordArea;
 use crate::requests::trace::Tracer;
 use crate::requests::traffic::assessment::Assessor;
 use crate::requests::traffic::capture::CaptureRequests;
+use crate::requests::traffic::exposure_context::ExposureReader;
 use crate::requests::traffic::flows::FlowRequests;
 use crate::requests::traffic::queries::MemberQueries;
-use crate::requests::traffic::scene::SceneReader;
 use crate::requests::writing::{Area, DefinitionWriter};
 use crate::requests::{MetricsPage, ServiceRequests};
 use crate::sites::SiteState;
@@ -164,9 +164,10 @@ impl Api {
         let host_reader = handler! { HostReader:
             gossip_view, host_info, kubernetes, mesh, packet_path, plumbing, service_state, settings
         };
-        let scene_reader = handler! { SceneReader: definitions, edge, host_reader, name_state, policy_state, sites };
+        let exposure_reader =
+            handler! { ExposureReader: definitions, edge, host_reader, name_state, policy_state, sites };
         let member_queries = handler! { MemberQueries:
-            coordinator, director, flow_watch, gossip_view, member_state, recorder, scene_reader, service_state;
+            coordinator, director, flow_watch, gossip_view, member_state, recorder, exposure_reader, service_state;
             pace: Default::default(), outputs: Default::default(), counters: Default::default()
         };
         let rates = handler! { LimitRequests: containers, director, limits, packet_path, plumbing };
@@ -268,7 +269,7 @@ impl Api {
             events: events.clone(),
             packet_path: packet_path.clone(),
             settings: settings.clone(),
-            assessor: handler! { Assessor: coordinator, member_queries, scene_reader },
+            assessor: handler! { Assessor: coordinator, member_queries, exposure_reader },
             captures,
             cluster_requests,
             configuration,
@@ -281,7 +282,7 @@ impl Api {
             endpoint_requests,
             engine_requests,
             examiner,
-            exposure: handler! { ExposureRequests: events, member_queries, scene_reader, tracer; turn: Arc::default() },
+            exposure: handler! { ExposureRequests: events, member_queries, exposure_reader, tracer; turn: Arc::default() },
             flows,
             member_queries,
             kubernetes: KubernetesRequests {

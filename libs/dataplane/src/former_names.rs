@@ -17,7 +17,7 @@ pub(crate) mod root {
 }
 
 pub(crate) mod service {
-    pub use crate::service::ForwardOutcome as Way;
+    pub use crate::service::{ForwardOutcome as Way, NatContext as Scene};
 }
 
 pub(crate) mod trace {

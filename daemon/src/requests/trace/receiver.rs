@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use overlay_control::api::{TraceOutcome, TraceReceiver, TraceStep};
-use overlay_dataplane::service::{Frontend, Scene};
+use overlay_dataplane::service::{Frontend, NatContext};
 use overlay_director::host_addresses;
 use overlay_routing::gossip::MemberView;
 use overlay_wire::edge::Purpose;
@@ -55,13 +55,13 @@ impl Tracer {
     pub(super) fn lead_to_proxy(&self, packet: &TracedPacket, frontend: &Frontend) -> Option<Lead> {
         let shared = &self.packet_path.shared;
         let snapshot = shared.snapshot.load();
-        let scene = Scene {
+        let context = NatContext {
             tables: &snapshot.tables,
             services: &shared.services.load(),
             conntrack: &self.packet_path.conntrack,
         };
         let is_refused =
-            scene.refusal_at_proxy(packet.protocol, (packet.src, packet.src_port).into(), frontend.vip).is_some();
+            context.refusal_at_proxy(packet.protocol, (packet.src, packet.src_port).into(), frontend.vip).is_some();
         if is_refused
             || !matches!(self.sender(packet.src), Sender::Container | Sender::Spoke)
             || self.is_for_own_proxy(packet)

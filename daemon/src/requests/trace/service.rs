@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use overlay_control::api::{Candidate, TraceOutcome, TraceStep};
 use overlay_control::{ApiError, Code};
-use overlay_dataplane::service::{Backend, Clients, Frontend, Scene};
+use overlay_dataplane::service::{Backend, Clients, Frontend, NatContext};
 use overlay_plumbing::tables::external_ports::Destination;
 use overlay_routing::ownership::Owner;
 use overlay_wire::gossip::TracedPacket;
@@ -135,8 +135,9 @@ impl Tracer {
         let usable = |candidate: &&Candidate| candidate.share > 0 && candidate.note.is_empty();
         let found = choice.as_ref().and_then(|choice| {
             let client = SocketAddr::new(packet.src, packet.src_port);
-            let may_reach =
-                |candidate: &&Candidate| self.with_scene(|scene| scene.may_reach(frontend, client, candidate.address));
+            let may_reach = |candidate: &&Candidate| {
+                self.with_context(|context| context.may_reach(frontend, client, candidate.address))
+            };
             let reaches_any = choice.candidates.iter().any(|candidate| may_reach(&candidate));
             let all = || choice.candidates.iter().filter(|candidate| !reaches_any || may_reach(candidate));
             let chosen = choice.chosen.as_ref().and_then(|id| all().find(|candidate| candidate.id == *id));
@@ -197,12 +198,12 @@ impl Tracer {
 
     /// The address that a backend sees instead of the source, where a public address treats it as a client from outside.
     pub(super) fn stand_in(&self, packet: &TracedPacket, backend: SocketAddr) -> Option<IpAddr> {
-        self.with_scene(|scene| {
-            let frontend = scene.services.find(SocketAddr::new(packet.dst, packet.dst_port), packet.protocol)?;
+        self.with_context(|context| {
+            let frontend = context.services.find(SocketAddr::new(packet.dst, packet.dst_port), packet.protocol)?;
             let client = SocketAddr::new(packet.src, packet.src_port);
-            scene
+            context
                 .stand_in(frontend, client, backend)
-                .filter(|_| scene.sibling_towards(packet.protocol, client, backend).is_none())
+                .filter(|_| context.sibling_towards(packet.protocol, client, backend).is_none())
         })
     }
 
@@ -212,15 +213,16 @@ impl Tracer {
         let server = SocketAddr::new(packet.dst, packet.dst_port);
         let is_translatable =
             overlay_wire::packet::protocol::has_ports(packet.protocol) || matches!(packet.protocol, 1 | 58);
-        let sibling =
-            self.with_scene(|scene| scene.sibling_towards(packet.protocol, client, server)).filter(|_| is_translatable);
+        let sibling = self
+            .with_context(|context| context.sibling_towards(packet.protocol, client, server))
+            .filter(|_| is_translatable);
         TracedPacket { src: sibling.unwrap_or(packet.src), ..packet }
     }
 
-    fn with_scene<T>(&self, ask: impl FnOnce(Scene<'_>) -> T) -> T {
+    fn with_context<T>(&self, ask: impl FnOnce(NatContext<'_>) -> T) -> T {
         let shared = &self.packet_path.shared;
         let services = shared.services.load();
-        ask(Scene {
+        ask(NatContext {
             tables: &shared.snapshot.load().tables,
             services: &services,
             conntrack: &self.packet_path.conntrack,
@@ -232,13 +234,14 @@ impl Tracer {
     pub(super) fn service_filter(&self, packet: &TracedPacket, backend: SocketAddr) -> Option<String> {
         let shared = &self.packet_path.shared;
         let (services, snapshot) = (shared.services.load(), shared.snapshot.load());
-        let scene = Scene { tables: &snapshot.tables, services: &services, conntrack: &self.packet_path.conntrack };
+        let context =
+            NatContext { tables: &snapshot.tables, services: &services, conntrack: &self.packet_path.conntrack };
         let vip = SocketAddr::new(packet.dst, packet.dst_port);
         let client = SocketAddr::new(packet.src, packet.src_port);
         let backends = services.find(vip, packet.protocol)?.backends();
         let servers = [vip, backend].into_iter().chain(backends.iter().map(|other| other.address)).collect();
         // Other clients share that address, and their packets do not belong to this flow.
-        let is_hidden = backends.iter().any(|other| scene.hides(packet.protocol, client, other));
+        let is_hidden = backends.iter().any(|other| context.hides(packet.protocol, client, other));
         let mask = services.mask(packet.src).filter(|_| is_hidden);
         let clients: Vec<IpAddr> = std::iter::once(packet.src).chain(mask).collect();
         Some(filter(packet.protocol, &clients, &servers))

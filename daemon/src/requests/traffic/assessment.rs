@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use overlay_control::api::{Assessed, ExposureChange, Response};
 use overlay_control::{ApiError, Code};
-use overlay_director::exposure::{self, Candidate, Scene};
+use overlay_director::exposure::{self, Candidate, ExposureContext};
 use overlay_routing::definitions::Definitions;
 use overlay_wire::policy::PolicySet;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use super::exposure_context::{ExposureReader, on_thread};
 use super::queries::MemberQueries;
-use super::scene::{SceneReader, on_thread};
 use crate::changes::director_handle::Change;
 use crate::state::coordinator::SharedCoordinator;
 
@@ -35,7 +35,7 @@ tokio::task_local! {
 pub(crate) struct Assessor {
     pub(crate) coordinator: Arc<SharedCoordinator>,
     pub(crate) member_queries: Arc<MemberQueries>,
-    pub(crate) scene_reader: Arc<SceneReader>,
+    pub(crate) exposure_reader: Arc<ExposureReader>,
 }
 
 /// What becomes of a request's survey.
@@ -63,30 +63,30 @@ pub(crate) async fn assess_change(
     current: &Definitions,
     candidate: impl FnOnce() -> Candidate,
 ) -> Result<(), ApiError> {
-    assess(|scene| (Scene { definitions: current.clone(), ..scene }, candidate())).await
+    assess(|context| (ExposureContext { definitions: current.clone(), ..context }, candidate())).await
 }
 
 /// The same for a new policy of this host alone.
 pub(crate) async fn assess_own_policy(policy: Arc<PolicySet>) -> Result<(), ApiError> {
-    assess(|scene| (scene, Candidate::OwnPolicy(policy))).await
+    assess(|context| (context, Candidate::OwnPolicy(policy))).await
 }
 
-async fn assess(describe: impl FnOnce(Scene) -> (Scene, Candidate)) -> Result<(), ApiError> {
+async fn assess(describe: impl FnOnce(ExposureContext) -> (ExposureContext, Candidate)) -> Result<(), ApiError> {
     let Ok(assessment) = ASSESSMENT.try_with(Arc::clone) else { return Ok(()) };
     let assessor = Arc::clone(&assessment.assessor);
-    let (scene, candidate) = describe(assessor.scene_reader.scene());
+    let (context, candidate) = describe(assessor.exposure_reader.exposure_context());
     if !candidate.concerns_entry_points() {
         return Ok(());
     }
 
     if assessment.purpose != Purpose::Refuse {
-        let survey = assessor.survey(scene, candidate, assessment.purpose);
+        let survey = assessor.survey(context, candidate, assessment.purpose);
         assessment.surveys.lock().push(tokio::spawn(survey));
         return Ok(());
     }
 
-    let later_doubts = candidate.later_doubts(&scene);
-    let mut change = assessor.survey(scene, candidate, Purpose::Refuse).await;
+    let later_doubts = candidate.later_doubts(&context);
+    let mut change = assessor.survey(context, candidate, Purpose::Refuse).await;
     change.doubts.extend(later_doubts);
     if !change.opens_nothing() {
         let why = ExposureChange { closed: Vec::new(), ..change }.notes().join("; it ");
@@ -122,19 +122,24 @@ impl Assessor {
         Ok(Response::Assessed(Box::new(Assessed { response, exposure })))
     }
 
-    async fn survey(self: Arc<Self>, scene: Scene, candidate: Candidate, purpose: Purpose) -> ExposureChange {
-        let change = self.try_survey(scene, candidate, purpose).await;
+    async fn survey(
+        self: Arc<Self>,
+        context: ExposureContext,
+        candidate: Candidate,
+        purpose: Purpose,
+    ) -> ExposureChange {
+        let change = self.try_survey(context, candidate, purpose).await;
         change.unwrap_or_else(|error| ExposureChange { doubts: vec![error.why], ..ExposureChange::default() })
     }
 
     async fn try_survey(
         &self,
-        scene: Scene,
+        context: ExposureContext,
         candidate: Candidate,
         purpose: Purpose,
     ) -> Result<ExposureChange, ApiError> {
-        let own = self.scene_reader.report(scene.clone()).await?;
-        let mut reports = own.alone(&scene);
+        let own = self.exposure_reader.report(context.clone()).await?;
+        let mut reports = own.alone(&context);
         if candidate.needs_reports() {
             let patience = if purpose == Purpose::Inform { REPORT_TIME } else { PATIENT_REPORT_TIME };
             self.member_queries.add_reports(&mut reports, patience).await;
@@ -142,11 +147,11 @@ impl Assessor {
 
         let mut planning = None;
         if candidate.needs_planner() {
-            let inputs = self.coordinator.read().site_inputs(&scene.host);
+            let inputs = self.coordinator.read().site_inputs(&context.host);
             let news = self.member_queries.director.call(|done| Change::ReadSites(Default::default(), done)).await?;
-            let planner = self.scene_reader.sites.with_planner("planner of sites", |it| it.scratch_copy()).await?;
+            let planner = self.exposure_reader.sites.with_planner("planner of sites", |it| it.scratch_copy()).await?;
             planning = Some((planner, inputs, news));
         }
-        on_thread(move || exposure::assess(&scene, &reports, &candidate, planning)).await
+        on_thread(move || exposure::assess(&context, &reports, &candidate, planning)).await
     }
 }

@@ -33,7 +33,7 @@ use crate::flow_watch::{FlowWatch, Page, PageRequest, Recorder};
 use crate::membership::{AuthorityPiece, MembershipState, RightsWork};
 use crate::process::clock::unix_ms;
 use crate::requests::lookup::label_lookup;
-use crate::requests::traffic::scene::{ReportPage, SceneReader};
+use crate::requests::traffic::exposure_context::{ExposureReader, ReportPage};
 use crate::requests::traffic::site_counters::SiteCounters;
 use crate::state::coordinator::SharedCoordinator;
 use crate::state::gossip_view::GossipView;
@@ -96,7 +96,7 @@ pub(crate) struct MemberQueries {
     pub(crate) gossip_view: Arc<GossipView>,
     pub(crate) member_state: Arc<MembershipState>,
     pub(crate) recorder: Arc<Recorder>,
-    pub(crate) scene_reader: Arc<SceneReader>,
+    pub(crate) exposure_reader: Arc<ExposureReader>,
     pub(crate) service_state: Arc<ServiceState>,
     pub(crate) pace: Pace,
     pub(crate) outputs: AnswerCache<Outputs>,
@@ -284,7 +284,7 @@ impl MemberQueries {
                     deflated(&Ok::<_, ()>(outcome), Compression::none())
                 }
                 Question::ResignAuthority => deflated(&Ok::<_, ()>(this.resign(host).await), Compression::fast()),
-                Question::Exposure(offset) => report_answer(this.scene_reader.report_text().await, offset),
+                Question::Exposure(offset) => report_answer(this.exposure_reader.report_text().await, offset),
                 Question::SiteCounters => counters_answer(this.own_site_counters()),
                 Question::FailingChecks => {
                     deflated(&Ok::<_, ()>(failing(this.service_state.registry.checks())), Compression::fast())

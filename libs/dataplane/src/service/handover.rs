@@ -7,7 +7,7 @@ use overlay_wire::mesh::is_ticket;
 
 use super::flows::{NatKey, Phase, SlotReader};
 use super::translator::{Translator, has_valid_backend};
-use super::{Scene, opening};
+use super::{NatContext, opening};
 use crate::policy::Tuple;
 use crate::slots::Slots;
 use crate::tables::Route;
@@ -33,18 +33,18 @@ impl Translator {
     /// `slot` from now on, and takes its counters from there.
     pub fn hand_over(
         &self,
-        scene: Scene<'_>,
+        context: NatContext<'_>,
         tuple: &Tuple,
         slots: &Slots,
         slot: u32,
         now: Instant,
     ) -> Option<Translation> {
-        let (services, now_ms) = (scene.services, self.now_ms(now));
+        let (services, now_ms) = (context.services, self.now_ms(now));
         let is_virtual = |address| services.is_virtual(address) && !is_ticket(address);
         if is_virtual(tuple.src) || is_virtual(tuple.dst) {
             return None;
         }
-        let mut found = self.hand_over_inward(scene, tuple, (slots, slot), now_ms)?;
+        let mut found = self.hand_over_inward(context, tuple, (slots, slot), now_ms)?;
         if !services.may_translate() {
             return Some(found);
         }
@@ -62,17 +62,17 @@ impl Translator {
             let (client, vip) = (flow.client, flow.vip);
             let frontend = services.find_for(client.ip(), vip, flow.protocol);
             let is_known = flow.is_detour() || services.is_virtual(vip.ip()) || services.is_external(vip.ip());
-            let is_here = scene.tables.owners.lookup(client.ip()) == Some(&Route::Local);
+            let is_here = context.tables.owners.lookup(client.ip()) == Some(&Route::Local);
             let is_steady = matches!(flow.phase, Phase::Open | Phase::Resting) && flow.fins == 0;
             let is_eligible = found == Translation::None
                 && is_known
-                && (is_here || scene.is_outside_client(client.ip()))
+                && (is_here || context.is_outside_client(client.ip()))
                 && is_steady
                 && flow.unacknowledged.is_none()
                 && flow.volume == 0
                 && frontend.is_none_or(|frontend| frontend.limits.bytes_per_sec == 0)
                 && has_valid_backend(services, flow, now_ms)
-                && opening::recheck(scene, flow).is_none();
+                && opening::recheck(context, flow).is_none();
             if flow.read_slot() {
                 flow.touch(now_ms);
             }
@@ -91,7 +91,7 @@ impl Translator {
     /// The same for a flow that passes the mesh's proxy after the filter, or would have to.
     fn hand_over_inward(
         &self,
-        scene: Scene<'_>,
+        context: NatContext<'_>,
         tuple: &Tuple,
         (slots, slot): (&Slots, u32),
         now_ms: u64,
@@ -101,14 +101,14 @@ impl Translator {
         let Some((_, flow)) = shard.find(&key, now_ms).filter(|(_, flow)| flow.is_inward() && flow.client == key.src)
         else {
             drop(shard);
-            return (!self.must_be_checked(scene, &key, now_ms)).then_some(Translation::None);
+            return (!self.must_be_checked(context, &key, now_ms)).then_some(Translation::None);
         };
         if flow.read_slot() {
             flow.touch(now_ms);
         }
-        opening::recheck_inward(scene, flow).ok()?;
+        opening::recheck_inward(context, flow).ok()?;
         let proxy = if is_ticket(tuple.dst) { flow.client } else { flow.backend };
-        let has_proxy = scene.services.mesh().is_some_and(|mesh| mesh.proxies.contains(&proxy.ip()));
+        let has_proxy = context.services.mesh().is_some_and(|mesh| mesh.proxies.contains(&proxy.ip()));
         let vip = flow
             .mask
             .filter(|_| has_proxy && flow.phase == Phase::Open && flow.fins == 0 && flow.unacknowledged.is_none())?;

@@ -52,7 +52,7 @@ pub use crate::former_names::service::*;
 
 /// The tables that decide a packet to or from a virtual address.
 #[derive(Clone, Copy, Debug)]
-pub struct Scene<'a> {
+pub struct NatContext<'a> {
     /// Owners and this host's addresses.
     pub tables: &'a Tables,
     /// The services.

@@ -9,7 +9,7 @@ use overlay_wire::packet::protocol;
 use overlay_wire::service::Algorithm;
 use parking_lot::MutexGuard;
 
-use super::Scene;
+use super::NatContext;
 use super::balance::Draw;
 use super::flows::{Flow, Flows, Full, NatKey, Shard, is_connection};
 use super::mesh_table::MeshTable;
@@ -44,12 +44,12 @@ pub(super) struct Now {
 /// Gives a new flow a backend. `Err` when the packet cannot go anywhere.
 pub(super) fn open(
     flows: &Flows,
-    scene: Scene<'_>,
+    context: NatContext<'_>,
     frontend: &Frontend,
     key: &NatKey,
     now: Now,
 ) -> Result<Flow, DropReason> {
-    choose(flows, scene, frontend, key, admit(frontend, now)?, &[], now)
+    choose(flows, context, frontend, key, admit(frontend, now)?, &[], now)
 }
 
 /// Counts a new flow within its service's limits, and returns its number.
@@ -68,15 +68,18 @@ pub(super) fn admit(frontend: &Frontend, now: Now) -> Result<u64, DropReason> {
 }
 
 /// The mesh, if a connection to a service is for the proxy. Clients outside the overlay are balanced by connection.
-pub(super) fn mesh_for<'a>(scene: Scene<'a>, frontend: &Frontend, key: &NatKey) -> Option<&'a MeshTable> {
-    let is_inside = frontend.clients == Clients::Inside && !scene.is_outside_client(key.src.ip());
-    scene.services.mesh().filter(|mesh| key.protocol == protocol::TCP && is_inside && mesh.takes(key.src.ip(), key.dst))
+pub(super) fn mesh_for<'a>(context: NatContext<'a>, frontend: &Frontend, key: &NatKey) -> Option<&'a MeshTable> {
+    let is_inside = frontend.clients == Clients::Inside && !context.is_outside_client(key.src.ip());
+    context
+        .services
+        .mesh()
+        .filter(|mesh| key.protocol == protocol::TCP && is_inside && mesh.takes(key.src.ip(), key.dst))
 }
 
 /// Chooses a backend that is not in `tried`, and builds the flow without inserting it.
 fn choose(
     flows: &Flows,
-    scene: Scene<'_>,
+    context: NatContext<'_>,
     frontend: &Frontend,
     key: &NatKey,
     turn: u64,
@@ -84,9 +87,10 @@ fn choose(
     now: Now,
 ) -> Result<Flow, DropReason> {
     let client = key.src.ip();
-    let draw = Draw { is_scout: mesh_for(scene, frontend, key).is_some(), ..draw(flows, frontend, key, turn, now.ms) };
+    let draw =
+        Draw { is_scout: mesh_for(context, frontend, key).is_some(), ..draw(flows, frontend, key, turn, now.ms) };
     let is_untried = |backend: &Backend| !tried.contains(&backend.address);
-    let may_reach = |backend: &Backend| scene.may_reach(frontend, key.src, backend.address);
+    let may_reach = |backend: &Backend| context.may_reach(frontend, key.src, backend.address);
     let mut picked = pick(flows, frontend, client, &draw, is_untried);
     // If the client may reach none, the first choice stands, and the filter refuses it with the reason.
     if picked.is_some_and(|backend| !may_reach(backend)) && frontend.backends().iter().any(may_reach) {
@@ -96,17 +100,17 @@ fn choose(
         frontend.state.counts.empty.fetch_add(1, Ordering::Relaxed);
         return Err(DropReason::NoBackend);
     };
-    let sibling = scene.sibling_towards(key.protocol, key.src, backend.address);
-    let stand_in = sibling.or_else(|| scene.stand_in(frontend, key.src, backend.address));
-    let mask = mask(flows, scene, backend, key, stand_in, now)?;
+    let sibling = context.sibling_towards(key.protocol, key.src, backend.address);
+    let stand_in = sibling.or_else(|| context.stand_in(frontend, key.src, backend.address));
+    let mask = mask(flows, context, backend, key, stand_in, now)?;
     if let Some(timeout) = frontend.affinity {
         let until = now.ms.saturating_add(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX));
         flows.memory(client).remember(client, frontend.vip, backend.address, until, now.ms);
     }
     let mut flow = Flow::new(key, frontend, backend, mask, now.at);
     flow.tried = tried.to_vec();
-    flow.revision = scene.services.revision;
-    flow.asked = scene.tables.revision;
+    flow.revision = context.services.revision;
+    flow.asked = context.tables.revision;
     Ok(flow)
 }
 
@@ -130,7 +134,7 @@ fn pick<'a>(
 /// Inserts a flow. If its backend already has a flow with the same ends, another backend is chosen.
 pub(super) fn insert(
     flows: &Flows,
-    scene: Scene<'_>,
+    context: NatContext<'_>,
     frontend: &Frontend,
     mut flow: Flow,
     now: Now,
@@ -148,7 +152,7 @@ pub(super) fn insert(
             Err(Full::Taken) => {}
         }
         let avoided = [&tried[..], &[backend]].concat();
-        flow = choose(flows, scene, frontend, &key, turn as u64, &avoided, now)?;
+        flow = choose(flows, context, frontend, &key, turn as u64, &avoided, now)?;
         flow.syn = syn;
     }
     Err(DropReason::ServiceFlowsFull)
@@ -159,13 +163,13 @@ pub(super) fn insert(
 pub(super) fn retry(
     flows: &Flows,
     mut shard: MutexGuard<'_, Shard>,
-    scene: Scene<'_>,
+    context: NatContext<'_>,
     at: u32,
     now: Now,
 ) -> Option<Box<[u8]>> {
     let old = shard.remove(at)?;
     drop(shard);
-    if move_on(flows, scene, &old, now).is_none() {
+    if move_on(flows, context, &old, now).is_none() {
         // Nothing else to try: the flow stays, so that what came from the backend reaches the client.
         let _ = flows.shard(old.client).add(old, now.ms);
         return None;
@@ -175,16 +179,16 @@ pub(super) fn retry(
 
 /// Records that nothing listens for a flow's datagrams at its backend. The next datagram goes to another backend, if
 /// there is one.
-pub(super) fn leave(flows: &Flows, mut shard: MutexGuard<'_, Shard>, scene: Scene<'_>, at: u32, now: Now) {
+pub(super) fn leave(flows: &Flows, mut shard: MutexGuard<'_, Shard>, context: NatContext<'_>, at: u32, now: Now) {
     let Some(old) = shard.remove(at) else { return };
     drop(shard);
-    let _ = move_on(flows, scene, &old, now);
+    let _ = move_on(flows, context, &old, now);
 }
 
 /// Records that a backend failed, and gives its flow, already removed from the table, to another backend if that is
 /// allowed.
-fn move_on(flows: &Flows, scene: Scene<'_>, old: &Flow, now: Now) -> Option<()> {
-    let frontend = scene.services.find_for(old.client.ip(), old.vip, old.protocol)?;
+fn move_on(flows: &Flows, context: NatContext<'_>, old: &Flow, now: Now) -> Option<()> {
+    let frontend = context.services.find_for(old.client.ip(), old.vip, old.protocol)?;
     note_failure(frontend, old.backend, old.client.ip(), now.ms);
     // A retry needs the saved SYN.
     let may_move = !is_connection(old.protocol) || old.syn.is_some();
@@ -194,9 +198,9 @@ fn move_on(flows: &Flows, scene: Scene<'_>, old: &Flow, now: Now) -> Option<()> 
     let key = NatKey { protocol: old.protocol, src: old.client, dst: old.vip };
     let tried = [&old.tried[..], &[old.backend]].concat();
     let turn = frontend.state.counts.opened.load(Ordering::Relaxed);
-    let mut flow = choose(flows, scene, frontend, &key, turn, &tried, now).ok()?;
+    let mut flow = choose(flows, context, frontend, &key, turn, &tried, now).ok()?;
     flow.syn = old.syn.clone();
-    insert(flows, scene, frontend, flow, now).ok()?;
+    insert(flows, context, frontend, flow, now).ok()?;
     frontend.state.counts.retried.fetch_add(1, Ordering::Relaxed);
     Some(())
 }
@@ -226,30 +230,30 @@ fn draw(flows: &Flows, frontend: &Frontend, key: &NatKey, turn: u64, now_ms: u64
 /// because the kernel chose it for another destination. `stand_in` replaces the client's address in any case.
 fn mask(
     flows: &Flows,
-    scene: Scene<'_>,
+    context: NatContext<'_>,
     backend: &Backend,
     key: &NatKey,
     stand_in: Option<IpAddr>,
     now: Now,
 ) -> Result<Option<SocketAddr>, DropReason> {
     let client = stand_in.unwrap_or(key.src.ip());
-    let shown = if scene.hides(key.protocol, SocketAddr::new(client, key.src.port()), backend) {
-        scene.services.mask(client).ok_or(DropReason::NoBackend)?
+    let shown = if context.hides(key.protocol, SocketAddr::new(client, key.src.port()), backend) {
+        context.services.mask(client).ok_or(DropReason::NoBackend)?
     } else if stand_in.is_some() {
         client
     } else {
         let answers = NatKey { protocol: key.protocol, src: backend.address, dst: key.src };
         let is_taken = flows.shard(key.src).is_in_use(&answers)
-            || scene.conntrack.is_live(key.protocol, key.src, backend.address, now.at);
+            || context.conntrack.is_live(key.protocol, key.src, backend.address, now.at);
         if !is_taken {
             return Ok(None);
         }
         client
     };
-    free_port(flows, scene, key, backend.address, shown, now).map(Some)
+    free_port(flows, context, key, backend.address, shown, now).map(Some)
 }
 
-impl Scene<'_> {
+impl NatContext<'_> {
     /// Whether a source is a machine outside the overlay, and this host's kernel leads such clients to services.
     pub(super) fn is_outside_client(&self, source: IpAddr) -> bool {
         self.services.gateway_address(source).is_some()
@@ -349,27 +353,27 @@ impl Scene<'_> {
 }
 
 /// The filter's verdict on a client, by its real address, that connects to a backend on this host itself.
-fn ask(scene: Scene<'_>, protocol: u8, client: SocketAddr, backend: SocketAddr) -> Decision {
+fn ask(context: NatContext<'_>, protocol: u8, client: SocketAddr, backend: SocketAddr) -> Decision {
     let tuple = Tuple::between(protocol, client, backend);
-    if scene.tables.is_foreign_spoke(tuple.src) {
-        let labels = label_use(scene.tables, [scene.tables.next_hop(tuple.src), None]);
-        return scene.tables.policy.decide_with(&tuple, End::Foreign, End::Host, labels);
+    if context.tables.is_foreign_spoke(tuple.src) {
+        let labels = label_use(context.tables, [context.tables.next_hop(tuple.src), None]);
+        return context.tables.policy.decide_with(&tuple, End::Foreign, End::Host, labels);
     }
-    scene.tables.policy.decide(&tuple, End::Member, End::Host)
+    context.tables.policy.decide(&tuple, End::Member, End::Host)
 }
 
 /// Rechecks a flow that was admitted under other tables, and returns the reason if it must end. Only this code knows
 /// the real client when a backend on this host sees the host's address instead.
 #[cold]
-pub(super) fn recheck(scene: Scene<'_>, flow: &mut Flow) -> Option<DropReason> {
-    let is_host = |address: IpAddr| scene.tables.local.host.contains(&address);
+pub(super) fn recheck(context: NatContext<'_>, flow: &mut Flow) -> Option<DropReason> {
+    let is_host = |address: IpAddr| context.tables.local.host.contains(&address);
     let (client, backend) = (SocketAddr::new(flow.holder(), flow.client.port()), flow.backend);
     let is_hidden = flow.mask.is_some_and(|mask| mask.ip() != client.ip());
-    let is_on_host = is_host(backend.ip()) || scene.tables.policy.is_served_here(backend);
+    let is_on_host = is_host(backend.ip()) || context.tables.policy.is_served_here(backend);
     if is_hidden && is_on_host && !is_host(client.ip()) {
-        let stand_in = scene.services.gateway_address(client.ip()).filter(|_| scene.is_outside_client(client.ip()));
+        let stand_in = context.services.gateway_address(client.ip()).filter(|_| context.is_outside_client(client.ip()));
         let decision =
-            ask(scene, flow.protocol, SocketAddr::new(stand_in.unwrap_or(client.ip()), client.port()), backend);
+            ask(context, flow.protocol, SocketAddr::new(stand_in.unwrap_or(client.ip()), client.port()), backend);
         if decision.missing().is_some() {
             return Some(DropReason::IdentityUnknown);
         }
@@ -377,18 +381,18 @@ pub(super) fn recheck(scene: Scene<'_>, flow: &mut Flow) -> Option<DropReason> {
             return Some(DropReason::PolicyRevoked);
         }
     }
-    if let Some(refusal) = scene.refusal_at_proxy(flow.protocol, flow.client, flow.vip) {
+    if let Some(refusal) = context.refusal_at_proxy(flow.protocol, flow.client, flow.vip) {
         return Some(if refusal.missing().is_some() { DropReason::IdentityUnknown } else { DropReason::PolicyRevoked });
     }
-    flow.asked = scene.tables.revision;
+    flow.asked = context.tables.revision;
     None
 }
 
 /// Asks the filter about a client for which the proxy connects to an instance of this host. No packet shows it that pair.
-pub(super) fn check_admitted(scene: Scene<'_>, client: IpAddr, instance: SocketAddr) -> Result<(), DropReason> {
+pub(super) fn check_admitted(context: NatContext<'_>, client: IpAddr, instance: SocketAddr) -> Result<(), DropReason> {
     let tuple =
         Tuple { src: client, dst: instance.ip(), protocol: protocol::TCP, src_port: 0, dst_port: instance.port() };
-    match scene.tables.decide_again(&tuple) {
+    match context.tables.decide_again(&tuple) {
         decision if decision.missing().is_some() => Err(DropReason::IdentityUnknown),
         decision if decision.allows() => Ok(()),
         _ => Err(DropReason::PolicyRevoked),
@@ -396,12 +400,12 @@ pub(super) fn check_admitted(scene: Scene<'_>, client: IpAddr, instance: SocketA
 }
 
 /// The same for an inward flow from the proxy that was admitted under other tables.
-pub(super) fn recheck_inward(scene: Scene<'_>, flow: &mut Flow) -> Result<(), DropReason> {
+pub(super) fn recheck_inward(context: NatContext<'_>, flow: &mut Flow) -> Result<(), DropReason> {
     if let Leg::FromProxy(client) = flow.leg
-        && flow.asked != scene.tables.revision
+        && flow.asked != context.tables.revision
     {
-        check_admitted(scene, client, flow.backend)?;
-        flow.asked = scene.tables.revision;
+        check_admitted(context, client, flow.backend)?;
+        flow.asked = context.tables.revision;
     }
     Ok(())
 }
@@ -413,7 +417,7 @@ pub(super) fn recheck_inward(scene: Scene<'_>, flow: &mut Flow) -> Result<(), Dr
 /// After a restart the filter may track a connection that is not known here. It would drop the SYN of a new one with the same ends.
 pub(super) fn free_port(
     flows: &Flows,
-    scene: Scene<'_>,
+    context: NatContext<'_>,
     key: &NatKey,
     backend: SocketAddr,
     shown: IpAddr,
@@ -429,7 +433,7 @@ pub(super) fn free_port(
         .filter(|(_, mask)| flows.shard_of(*mask) == shard)
         .filter(|(_, mask)| !held.is_in_use(&NatKey { protocol: key.protocol, src: backend, dst: *mask }))
         .find(|(_, mask)| {
-            !is_connection(key.protocol) || !scene.conntrack.is_live(key.protocol, *mask, backend, now.at)
+            !is_connection(key.protocol) || !context.conntrack.is_live(key.protocol, *mask, backend, now.at)
         })
         .ok_or(DropReason::ServiceFlowsFull)?;
     held.next_port = turn + 1;

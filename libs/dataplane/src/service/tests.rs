@@ -100,13 +100,13 @@ impl Host {
             ServiceTable::new(vec![prefix("10.96.0.0/16")], vec![ip(MASK)], vec![Arc::new(frontend)], revision);
     }
 
-    fn scene(&self) -> Scene<'_> {
-        Scene { tables: &self.world.tables, services: &self.services, conntrack: self.world.engine.conntrack() }
+    fn context(&self) -> NatContext<'_> {
+        NatContext { tables: &self.world.tables, services: &self.services, conntrack: self.world.engine.conntrack() }
     }
 
     fn forward(&mut self, packet: &mut [u8]) -> ForwardOutcome {
         let headers = Headers::parse(packet).expect("a valid packet");
-        let outcome = self.translator.forward(self.scene(), &headers, packet, Sums::Complete, self.world.now);
+        let outcome = self.translator.forward(self.context(), &headers, packet, Sums::Complete, self.world.now);
         if outcome == ForwardOutcome::Translated {
             check(packet);
         }
@@ -115,7 +115,7 @@ impl Host {
 
     fn backward(&mut self, packet: &mut [u8]) -> Back {
         let headers = Headers::parse(packet).expect("a valid packet");
-        let back = self.translator.backward(self.scene(), &headers, packet, Sums::Complete, false, self.world.now);
+        let back = self.translator.backward(self.context(), &headers, packet, Sums::Complete, false, self.world.now);
         if back == Back::Translated {
             check(packet);
         }
@@ -463,7 +463,7 @@ fn errors_about_the_backend_speak_of_the_virtual_address() {
     let mut error = host.world.reply.packet().to_vec();
     let headers = Headers::parse(&error).expect("a packet");
     let now = host.world.now;
-    let back = host.translator.backward(host.scene(), &headers, &mut error, Sums::Complete, true, now);
+    let back = host.translator.backward(host.context(), &headers, &mut error, Sums::Complete, true, now);
     assert_eq!(back, Back::Translated);
     let headers = Headers::parse(&error).expect("a packet");
     assert!(checksum::verify_transport(&error, &headers));
@@ -752,7 +752,7 @@ fn connections_of_one_port_by_both_addresses_are_told_apart() {
     // The same port to the instance itself: it sees another one, and the client does not.
     let mut direct = segment(CLIENT, 1000, "10.42.2.5", 8080, SYN, 1000, 0, 0);
     let headers = Headers::parse(&direct).unwrap();
-    let outcome = host.translator.direct(host.scene(), &headers, &mut direct, Sums::Complete, host.world.now);
+    let outcome = host.translator.direct(host.context(), &headers, &mut direct, Sums::Complete, host.world.now);
     assert_eq!(outcome, ForwardOutcome::Translated);
     let (shown, to) = ends(&direct);
     assert!(shown.ip() == ip(CLIENT) && shown.port() != 1000 && to == backend, "{shown} {to}");
@@ -770,7 +770,7 @@ fn connections_of_one_port_by_both_addresses_are_told_apart() {
     host.forward(&mut segment(CLIENT, 1000, VIP, 80, RST | ACK, 1001, 5001, 0));
     let mut direct = segment(CLIENT, 1000, "10.42.2.5", 8080, SYN, 1000, 0, 0);
     let headers = Headers::parse(&direct).unwrap();
-    let outcome = host.translator.direct(host.scene(), &headers, &mut direct, Sums::Complete, host.world.now);
+    let outcome = host.translator.direct(host.context(), &headers, &mut direct, Sums::Complete, host.world.now);
     assert_eq!(outcome, ForwardOutcome::Direct);
     let mut answer = segment("10.42.2.5", 8080, CLIENT, 1000, SYN | ACK, 9000, 7001, 0);
     assert_eq!(host.backward(&mut answer), Back::Direct);

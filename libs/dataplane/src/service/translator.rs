@@ -15,7 +15,7 @@ use overlay_wire::rewrite::{self, Ends, Sums};
 use overlay_wire::service::Over;
 use parking_lot::Mutex;
 
-use super::Scene;
+use super::NatContext;
 use super::echoes::Echoes;
 use super::flows::{Flow, Flows, NatKey, Phase, Step, is_connection};
 use super::fragmented::Fragmented;
@@ -149,27 +149,27 @@ impl Translator {
     /// Translates a packet from the TUN to a backend. `sums` says what its transport checksum field holds.
     pub fn forward(
         &self,
-        scene: Scene<'_>,
+        context: NatContext<'_>,
         headers: &Headers,
         packet: &mut [u8],
         sums: Sums,
         now: Instant,
     ) -> ForwardOutcome {
-        if !scene.services.is_virtual(headers.dst) {
+        if !context.services.is_virtual(headers.dst) {
             return ForwardOutcome::Direct;
         }
-        if scene.tables.owner(headers.src) != Some(Route::Local) && !scene.is_outside_client(headers.src) {
+        if context.tables.owner(headers.src) != Some(Route::Local) && !context.is_outside_client(headers.src) {
             return ForwardOutcome::Dropped(DropReason::SpoofedSource);
         }
-        if scene.services.mesh().is_some() && is_ticket(headers.dst) {
-            return self.to_ticket(scene, headers, packet, sums, now);
+        if context.services.mesh().is_some() && is_ticket(headers.dst) {
+            return self.to_ticket(context, headers, packet, sums, now);
         }
-        self.translate(scene, headers, packet, sums, now)
+        self.translate(context, headers, packet, sums, now)
     }
 
     fn translate(
         &self,
-        scene: Scene<'_>,
+        context: NatContext<'_>,
         headers: &Headers,
         packet: &mut [u8],
         sums: Sums,
@@ -188,7 +188,7 @@ impl Translator {
         let Some((src_port, dst_port)) = headers.ports() else { return ForwardOutcome::Refused(DropReason::NoService) };
         let (src, dst) = (SocketAddr::new(headers.src, src_port), SocketAddr::new(headers.dst, dst_port));
         let key = NatKey { protocol: headers.protocol, src, dst };
-        let ends = match self.backend_of(scene, headers, &key, packet, now) {
+        let ends = match self.backend_of(context, headers, &key, packet, now) {
             Ok(ends) => ends,
             Err(outcome) => return outcome,
         };
@@ -196,8 +196,8 @@ impl Translator {
     }
 
     /// Whether a packet to an external address is for a service. A connection that began before the service had the address is not.
-    fn is_for_service(&self, scene: Scene<'_>, headers: &Headers, packet: &[u8], now_ms: u64) -> bool {
-        if scene.tables.owners.lookup(headers.src) != Some(&Route::Local) {
+    fn is_for_service(&self, context: NatContext<'_>, headers: &Headers, packet: &[u8], now_ms: u64) -> bool {
+        if context.tables.owners.lookup(headers.src) != Some(&Route::Local) {
             return false;
         }
         if headers.is_later_fragment() {
@@ -213,7 +213,8 @@ impl Translator {
         }
         let Some((src_port, dst_port)) = headers.ports() else { return false };
         let (src, dst) = (SocketAddr::new(headers.src, src_port), SocketAddr::new(headers.dst, dst_port));
-        opens(headers) && (scene.services.find(dst, headers.protocol).is_some() || scene.services.awaits(headers.dst))
+        opens(headers)
+            && (context.services.find(dst, headers.protocol).is_some() || context.services.awaits(headers.dst))
             || has_flow(NatKey { protocol: headers.protocol, src, dst })
     }
 
@@ -222,7 +223,7 @@ impl Translator {
     /// Otherwise it may need another source: a free port, or the address that its container has in the destination's network.
     pub fn direct(
         &self,
-        scene: Scene<'_>,
+        context: NatContext<'_>,
         headers: &Headers,
         packet: &mut [u8],
         sums: Sums,
@@ -233,16 +234,17 @@ impl Translator {
         {
             return outcome;
         }
-        if scene.services.is_external(headers.dst) && self.is_for_service(scene, headers, packet, self.now_ms(now)) {
-            return self.translate(scene, headers, packet, sums, now);
+        if context.services.is_external(headers.dst) && self.is_for_service(context, headers, packet, self.now_ms(now))
+        {
+            return self.translate(context, headers, packet, sums, now);
         }
-        self.detour(scene, headers, packet, sums, now)
+        self.detour(context, headers, packet, sums, now)
     }
 
     /// The translation for a packet to a virtual address, from its existing flow or a new one.
     fn backend_of(
         &self,
-        scene: Scene<'_>,
+        context: NatContext<'_>,
         headers: &Headers,
         key: &NatKey,
         packet: &[u8],
@@ -251,8 +253,8 @@ impl Translator {
         let (is_first, now_ms) = (opens(headers), now.ms);
         let mut shard = self.flows.shard(key.src);
         if let Some((at, flow)) = shard.find(key, now_ms) {
-            if flow.asked != scene.tables.revision
-                && let Some(reason) = opening::recheck(scene, flow)
+            if flow.asked != context.tables.revision
+                && let Some(reason) = opening::recheck(context, flow)
             {
                 if !reason.is_denial() {
                     return Err(ForwardOutcome::Dropped(reason));
@@ -260,16 +262,16 @@ impl Translator {
                 shard.remove(at);
                 return Err(ForwardOutcome::Refused(reason));
             }
-            let here = keeps_backend(scene.services, flow, now_ms);
+            let here = keeps_backend(context.services, flow, now_ms);
             // SCTP clients often have a fixed port. One that starts again must not stay with a backend that has left.
-            let here = here && !(is_first && flow.protocol == protocol::SCTP && !takes_new(scene.services, flow));
+            let here = here && !(is_first && flow.protocol == protocol::SCTP && !takes_new(context.services, flow));
             let is_connection = is_connection(flow.protocol);
             let is_unsent = std::mem::take(&mut flow.is_unsent);
             let is_copy = flow.phase == Phase::Opening && (is_unsent || flow.idle_ms(now_ms) < RESEND_MS);
             if here && !(is_connection && is_first && flow.phase != Phase::Open && !is_copy) {
-                if flow.revision != scene.services.revision {
-                    flow.revision = scene.services.revision;
-                    adopt(scene.services, flow);
+                if flow.revision != context.services.revision {
+                    flow.revision = context.services.revision;
+                    adopt(context.services, flow);
                 }
                 if !passes(flow, headers, Side::Client, now_ms) {
                     return Err(ForwardOutcome::Dropped(DropReason::RateLimit));
@@ -285,7 +287,7 @@ impl Translator {
             if is_connection && flow.phase == Phase::Opening && here {
                 // The client retransmits and the backend has not answered: move to another backend, or stay with this
                 // one.
-                drop(opening::retry(&self.flows, shard, scene, at, now));
+                drop(opening::retry(&self.flows, shard, context, at, now));
                 let mut shard = self.flows.shard(key.src);
                 if let Some((_, flow)) = shard.find(key, now_ms) {
                     flow.touch(now_ms);
@@ -307,20 +309,20 @@ impl Translator {
             }
         }
         if is_ticket(key.dst.ip()) {
-            return self.open_for_client(scene, key, now).map_err(ForwardOutcome::Refused);
+            return self.open_for_client(context, key, now).map_err(ForwardOutcome::Refused);
         }
-        let is_sure = || scene.services.has_heard_members || scene.services.has_address(key.dst.ip());
+        let is_sure = || context.services.has_heard_members || context.services.has_address(key.dst.ip());
         let refuse = |reason| if is_sure() { ForwardOutcome::Refused(reason) } else { ForwardOutcome::Dropped(reason) };
-        let frontend = scene.services.find_for(key.src.ip(), key.dst, key.protocol);
+        let frontend = context.services.find_for(key.src.ip(), key.dst, key.protocol);
         let frontend = frontend.ok_or_else(|| refuse(DropReason::NoService))?;
-        if !frontend.clients.are_outside() && scene.is_outside_client(key.src.ip()) {
+        if !frontend.clients.are_outside() && context.is_outside_client(key.src.ip()) {
             return Err(ForwardOutcome::Dropped(DropReason::SpoofedSource));
         }
         if !frontend.admits(key.src.ip()) {
             return Err(ForwardOutcome::Dropped(DropReason::SourceRange));
         }
         if frontend.clients == Clients::InsideAtProxy
-            && let Some(refusal) = scene.refusal_at_proxy(key.protocol, key.src, key.dst)
+            && let Some(refusal) = context.refusal_at_proxy(key.protocol, key.src, key.dst)
         {
             // The filter refuses it untranslated, and counts that. One that waits there for labels might leave as it is.
             return Err(if refusal.missing().is_some() {
@@ -329,10 +331,10 @@ impl Translator {
                 ForwardOutcome::Direct
             });
         }
-        if let Some(opened) = self.open_to_proxy(scene, frontend, key, now) {
+        if let Some(opened) = self.open_to_proxy(context, frontend, key, now) {
             return opened;
         }
-        let opened = opening::open(&self.flows, scene, frontend, key, now);
+        let opened = opening::open(&self.flows, context, frontend, key, now);
         let mut flow = opened.map_err(|reason| match (reason, frontend.limits.over) {
             (DropReason::ServiceLimit, Over::Drop) => ForwardOutcome::Dropped(reason),
             // The client repeats its packet, and a load balancer may then choose a node that has an endpoint.
@@ -349,7 +351,7 @@ impl Translator {
         if is_first && is_bare {
             flow.syn = Some(whole.into());
         }
-        let inserted = opening::insert(&self.flows, scene, frontend, flow, now);
+        let inserted = opening::insert(&self.flows, context, frontend, flow, now);
         inserted.map_err(|reason| match reason {
             DropReason::ServiceFlowsFull => ForwardOutcome::Dropped(reason),
             _ => ForwardOutcome::Refused(reason),
@@ -401,14 +403,14 @@ impl Translator {
     /// refused, which no other backend can change.
     pub fn backward(
         &self,
-        scene: Scene<'_>,
+        context: NatContext<'_>,
         headers: &Headers,
         packet: &mut [u8],
         sums: Sums,
         is_answer: bool,
         now: Instant,
     ) -> Back {
-        if scene.services.is_empty() && self.detours.load(Ordering::Relaxed) == 0 {
+        if context.services.is_empty() && self.detours.load(Ordering::Relaxed) == 0 {
             return Back::Direct;
         }
         let (now_ms, now) = self.both(now);
@@ -422,10 +424,10 @@ impl Translator {
             {
                 return Back::Translated;
             }
-            return self.backward_error(scene, headers, packet, is_answer, now);
+            return self.backward_error(context, headers, packet, is_answer, now);
         }
         let Some((src_port, dst_port)) = headers.ports() else {
-            return self.echo_reply(scene, headers, packet, now_ms);
+            return self.echo_reply(context, headers, packet, now_ms);
         };
         let (src, dst) = (SocketAddr::new(headers.src, src_port), SocketAddr::new(headers.dst, dst_port));
         let key = NatKey { protocol: headers.protocol, src, dst };
@@ -434,8 +436,8 @@ impl Translator {
         else {
             return Back::Direct;
         };
-        if flow.asked != scene.tables.revision
-            && let Some(reason) = opening::recheck(scene, flow)
+        if flow.asked != context.tables.revision
+            && let Some(reason) = opening::recheck(context, flow)
         {
             if reason.is_denial() {
                 shard.remove(at);
@@ -443,25 +445,25 @@ impl Translator {
             return Back::Dropped(reason);
         }
         if flow.phase == Phase::Opening
-            && let Some(tcp) = headers.tcp().filter(|tcp| tcp.flags.syn() && Self::is_scouting(scene, flow))
+            && let Some(tcp) = headers.tcp().filter(|tcp| tcp.flags.syn() && Self::is_scouting(context, flow))
             && let Some(scout) = shard.remove(at)
         {
             drop(shard);
-            return self.turn_to_proxy(scene, scout, tcp.ack, now);
+            return self.turn_to_proxy(context, scout, tcp.ack, now);
         }
         let Some(flow) = shard.at(at) else { return Back::Direct };
         let refused = flow.phase == Phase::Opening
             && (headers.tcp().is_some_and(|tcp| tcp.flags.rst())
                 || headers.sctp().is_some_and(|sctp| sctp.chunk == Sctp::ABORT));
         if refused && !is_answer {
-            if let Some(syn) = opening::retry(&self.flows, shard, scene, at, now) {
+            if let Some(syn) = opening::retry(&self.flows, shard, context, at, now) {
                 return Back::Retry(syn);
             }
             shard = self.flows.shard(dst);
         }
         let Some((_, flow)) = shard.find(&key, now_ms) else { return Back::Direct };
         // The flow stays, so that `end_orphaned_flows` resets both ends.
-        if !is_answer && !keeps_backend(scene.services, flow, now_ms) {
+        if !is_answer && !keeps_backend(context.services, flow, now_ms) {
             return Back::Dropped(DropReason::BackendGone);
         }
         if !passes(flow, headers, Side::Backend, now_ms) {
@@ -483,7 +485,7 @@ impl Translator {
     /// Translates an ICMP error about a packet sent to a backend.
     fn backward_error(
         &self,
-        scene: Scene<'_>,
+        context: NatContext<'_>,
         headers: &Headers,
         packet: &mut [u8],
         is_answer: bool,
@@ -503,17 +505,17 @@ impl Translator {
         let (client, vip) = (flow.mask.map(|_| flow.client), flow.vip);
         let has_failed = is_unreachable(headers) && !is_answer;
         if has_failed && flow.phase == Phase::Opening && flow.syn.is_some() {
-            if let Some(syn) = opening::retry(&self.flows, shard, scene, at, now) {
+            if let Some(syn) = opening::retry(&self.flows, shard, context, at, now) {
                 return Back::Retry(syn);
             }
         } else if has_failed
             && flow.protocol == protocol::UDP
             && !flow.is_detour()
-            && is_its_own(headers, flow, scene.services)
+            && is_its_own(headers, flow, context.services)
         {
             // The datagram is lost. Its sender gets the error and may send it again.
             flow.enter(Phase::Closing);
-            opening::leave(&self.flows, shard, scene, at, now);
+            opening::leave(&self.flows, shard, context, at, now);
         } else {
             drop(shard);
         }

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use super::Scene;
+use super::NatContext;
 use super::translator::Translator;
 use crate::conntrack::Resets;
 
@@ -40,20 +40,20 @@ pub struct SweepResult {
 impl UncheckedSweep {
     /// Sweeps the next shard, if that is due.
     #[inline]
-    pub fn step(&mut self, translator: &Translator, scene: Scene<'_>, now: Instant) -> Option<SweepResult> {
+    pub fn step(&mut self, translator: &Translator, context: NatContext<'_>, now: Instant) -> Option<SweepResult> {
         if self.next_step.is_some_and(|next_step| now < next_step) {
             return None;
         }
         self.next_step = None;
-        if !scene.tables.policy.has_request_rules() {
+        if !context.tables.policy.has_request_rules() {
             return None;
         }
 
         if self.remaining.is_empty() {
-            self.begin_pass(scene);
+            self.begin_pass(context);
         }
         let shard = self.remaining.pop_front()?;
-        Some(self.sweep(shard, translator, scene, now))
+        Some(self.sweep(shard, translator, context, now))
     }
 
     /// Returns the time of the next step. Without one, only new tables call for another.
@@ -62,27 +62,27 @@ impl UncheckedSweep {
         self.next_step
     }
 
-    fn begin_pass(&mut self, scene: Scene<'_>) {
+    fn begin_pass(&mut self, context: NatContext<'_>) {
         std::mem::swap(&mut self.remaining, &mut self.unfinished);
 
-        if self.revision != Some(scene.tables.revision) {
-            self.revision = Some(scene.tables.revision);
-            self.remaining = (0..scene.conntrack.shard_count()).collect();
+        if self.revision != Some(context.tables.revision) {
+            self.revision = Some(context.tables.revision);
+            self.remaining = (0..context.conntrack.shard_count()).collect();
         }
     }
 
     #[cold]
-    fn sweep(&mut self, shard: usize, translator: &Translator, scene: Scene<'_>, now: Instant) -> SweepResult {
-        let connections = scene.conntrack.steady_connections(shard);
+    fn sweep(&mut self, shard: usize, translator: &Translator, context: NatContext<'_>, now: Instant) -> SweepResult {
+        let connections = context.conntrack.steady_connections(shard);
         let mut result = SweepResult::default();
         let mut has_busy = false;
 
-        for tuple in connections.iter().filter(|tuple| translator.bypasses_proxy(scene, tuple, now)) {
-            let decision = scene.tables.decide_again(tuple);
+        for tuple in connections.iter().filter(|tuple| translator.bypasses_proxy(context, tuple, now)) {
+            let decision = context.tables.decide_again(tuple);
             if let Some(end) = decision.missing() {
                 result.wanted_labels.push(end.of(tuple));
             } else if decision.allows() {
-                match scene.conntrack.resets_if_idle(tuple, now) {
+                match context.conntrack.resets_if_idle(tuple, now) {
                     Some(resets) => result.resets.push(resets),
                     None => has_busy = true,
                 }

@@ -14,7 +14,7 @@ use overlay_wire::policy::{PolicySet, published_text};
 
 use super::cluster::{Cluster, State};
 use super::survey::Survey;
-use super::{Reports, Scene, unjudged_notes};
+use super::{ExposureContext, Reports, unjudged_notes};
 use crate::devices::{DeviceState, Devices, KnownDevice};
 use crate::plain_policy;
 use crate::sites::{Plan, Planner, SiteInputs, SiteNews};
@@ -50,11 +50,11 @@ impl Candidate {
 
     /// The doubts about delegations that are new or changed. They open nothing until a container claims a name.
     #[must_use]
-    pub fn later_doubts(&self, scene: &Scene) -> Vec<String> {
-        let Ok(after) = definitions_after(scene, self) else { return Vec::new() };
+    pub fn later_doubts(&self, context: &ExposureContext) -> Vec<String> {
+        let Ok(after) = definitions_after(context, self) else { return Vec::new() };
         let is_changed = |key: &&Key| {
-            let text = after.text(key, scene.now_ms);
-            text.is_some() && text != scene.definitions.text(key, scene.now_ms)
+            let text = after.text(key, context.now_ms);
+            text.is_some() && text != context.definitions.text(key, context.now_ms)
         };
 
         let changed = self.keys().filter(|key| key.kind == Kind::DELEGATION).filter(is_changed);
@@ -73,37 +73,37 @@ impl Candidate {
     }
 }
 
-/// Compares the scene with the cluster after a change. `planning` is for a candidate that [needs it](Candidate::needs_planner).
+/// Compares the cluster as it is now with the cluster after a change. `planning` is for a candidate that [needs it](Candidate::needs_planner).
 #[must_use]
 pub fn assess(
-    scene: &Scene,
+    context: &ExposureContext,
     reports: &Reports,
     candidate: &Candidate,
     planning: Option<(Planner, SiteInputs, SiteNews)>,
 ) -> ExposureChange {
     let doubt = |why: String| ExposureChange { doubts: vec![why], ..ExposureChange::default() };
-    let definitions = match definitions_after(scene, candidate) {
+    let definitions = match definitions_after(context, candidate) {
         Ok(definitions) => definitions,
         Err(why) => return doubt(why),
     };
-    let Some(policy) = policy_after(scene, candidate, &definitions) else {
+    let Some(policy) = policy_after(context, candidate, &definitions) else {
         return doubt("this release cannot read the new policy".to_owned());
     };
-    let devices = devices_after(scene, candidate, &definitions);
-    let plans = planning.map(|planning| plans(planning, scene, &definitions));
-    let [plan_before, plan_after] = plans.as_ref().map_or([&*scene.plan; 2], <[Plan; 2]>::each_ref);
+    let devices = devices_after(context, candidate, &definitions);
+    let plans = planning.map(|planning| plans(planning, context, &definitions));
+    let [plan_before, plan_after] = plans.as_ref().map_or([&*context.plan; 2], <[Plan; 2]>::each_ref);
 
     let in_force = State {
-        definitions: &scene.definitions,
-        policy: &scene.policy,
-        devices: &scene.host.view.devices,
+        definitions: &context.definitions,
+        policy: &context.policy,
+        devices: &context.host.view.devices,
         plan: plan_before,
     };
     let proposed = State { definitions: &definitions, policy: &policy, devices: &devices, plan: plan_after };
-    let before = Cluster::new(scene, reports, in_force);
-    let after = Cluster::new(scene, reports, proposed);
+    let before = Cluster::new(context, reports, in_force);
+    let after = Cluster::new(context, reports, proposed);
 
-    let has_new_policy = policy != scene.policy;
+    let has_new_policy = policy != context.policy;
     let entry_points = |survey: &Survey<'_>| {
         let mut entry_points =
             [survey.public_entry_points(), survey.site_entry_points(), grants(survey, candidate)].concat();
@@ -119,11 +119,11 @@ pub fn assess(
     let opening = Survey::of(&after).beyond(&before);
     let (opened, closed) = (entry_points(&opening), entry_points(&Survey::of(&before).beyond(&after)));
 
-    let mut doubts = changed_networks(scene, candidate, &definitions);
+    let mut doubts = changed_networks(context, candidate, &definitions);
     if has_new_policy {
         doubts
             .extend(opening.lacks_labels.get().then(|| "the labels of some containers are not known here".to_owned()));
-        doubts.extend(unjudged_notes(scene, reports));
+        doubts.extend(unjudged_notes(context, reports));
 
         let mut hosts_by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for silent in &reports.unanswered {
@@ -135,36 +135,36 @@ pub fn assess(
     ExposureChange { opened, closed, doubts }
 }
 
-fn definitions_after(scene: &Scene, candidate: &Candidate) -> Result<Definitions, String> {
-    let Candidate::Edits(edits) = candidate else { return Ok(scene.definitions.clone()) };
-    let author = Author { host: scene.host.id, name: scene.host.config.node.name.clone() };
-    scene.definitions.after(edits.clone(), &author, scene.now_ms).map_err(|error| error.to_string())
+fn definitions_after(context: &ExposureContext, candidate: &Candidate) -> Result<Definitions, String> {
+    let Candidate::Edits(edits) = candidate else { return Ok(context.definitions.clone()) };
+    let author = Author { host: context.host.id, name: context.host.config.node.name.clone() };
+    context.definitions.after(edits.clone(), &author, context.now_ms).map_err(|error| error.to_string())
 }
 
-fn policy_after(scene: &Scene, candidate: &Candidate, definitions: &Definitions) -> Option<Arc<PolicySet>> {
+fn policy_after(context: &ExposureContext, candidate: &Candidate, definitions: &Definitions) -> Option<Arc<PolicySet>> {
     if let Candidate::OwnPolicy(policy) = candidate {
         return Some(Arc::clone(policy));
     }
     if !candidate.changes(&[Kind::POLICY]) {
-        return Some(Arc::clone(&scene.policy));
+        return Some(Arc::clone(&context.policy));
     }
 
     let entry = definitions.current(&stored::key());
-    match entry.and_then(|entry| plain_policy(entry, &PolicyTracker::default(), scene.now_ms)) {
+    match entry.and_then(|entry| plain_policy(entry, &PolicyTracker::default(), context.now_ms)) {
         Some(text) => read_rules(&published_text(&text)).ok().map(Arc::new),
-        None => Some(Arc::clone(&scene.host.config.policy)),
+        None => Some(Arc::clone(&context.host.config.policy)),
     }
 }
 
-fn devices_after(scene: &Scene, candidate: &Candidate, definitions: &Definitions) -> Arc<Devices> {
-    let mut devices = Arc::clone(&scene.host.view.devices);
+fn devices_after(context: &ExposureContext, candidate: &Candidate, definitions: &Definitions) -> Arc<Devices> {
+    let mut devices = Arc::clone(&context.host.view.devices);
     for key in candidate.keys().filter(|key| key.kind == Kind::DEVICE) {
         let by_name = &mut Arc::make_mut(&mut devices).by_name;
         by_name.remove(&key.name);
 
-        let Some(device) = Device::in_force(definitions, key, scene.now_ms) else { continue };
-        let state = if device.is_expired(scene.now_ms) { DeviceState::Expired } else { DeviceState::Active };
-        let is_here = device.host == scene.host.id;
+        let Some(device) = Device::in_force(definitions, key, context.now_ms) else { continue };
+        let state = if device.is_expired(context.now_ms) { DeviceState::Expired } else { DeviceState::Active };
+        let is_here = device.host == context.host.id;
         by_name.insert(key.name.clone(), KnownDevice { device, host_name: None, is_here, state });
     }
     devices
@@ -173,18 +173,18 @@ fn devices_after(scene: &Scene, candidate: &Candidate, definitions: &Definitions
 /// Plans both states from the same inputs, so that a container which starts meanwhile is not taken for part of the change.
 fn plans(
     (mut planner, inputs, mut news): (Planner, SiteInputs, SiteNews),
-    scene: &Scene,
+    context: &ExposureContext,
     after: &Definitions,
 ) -> [Plan; 2] {
-    [&scene.definitions, after].map(|definitions| {
+    [&context.definitions, after].map(|definitions| {
         news.definitions = definitions.clone();
-        planner.plan(&inputs, &news, scene.now_ms).plan
+        planner.plan(&inputs, &news, context.now_ms).plan
     })
 }
 
 /// The grants that only the surveyed state has. Each lets the members accept a network, once its host announces that.
 fn grants(survey: &Survey<'_>, candidate: &Candidate) -> Vec<EntryPoint> {
-    let is_in = |cluster: &Cluster<'_>, key| cluster.state.definitions.text(key, cluster.scene.now_ms).is_some();
+    let is_in = |cluster: &Cluster<'_>, key| cluster.state.definitions.text(key, cluster.context.now_ms).is_some();
     let granted = candidate.keys().filter(|key| key.kind == Kind::GRANT && is_in(survey.cluster, key));
 
     let entry_point = |key: &Key| EntryPoint {
@@ -200,10 +200,10 @@ fn grants(survey: &Survey<'_>, candidate: &Candidate) -> Vec<EntryPoint> {
 }
 
 /// The doubts about internal networks that may cease to be so. That depends on what their hosts announce afterwards.
-fn changed_networks(scene: &Scene, candidate: &Candidate, definitions: &Definitions) -> Vec<String> {
-    let is_internal = |key: &Key| scene.host.view.networks.get(&key.name).is_some_and(|it| it.options.internal);
+fn changed_networks(context: &ExposureContext, candidate: &Candidate, definitions: &Definitions) -> Vec<String> {
+    let is_internal = |key: &Key| context.host.view.networks.get(&key.name).is_some_and(|it| it.options.internal);
     let stays_internal = |key: &Key| {
-        let definition = definitions.text(key, scene.now_ms).map(serde_json::from_str::<serde_json::Value>);
+        let definition = definitions.text(key, context.now_ms).map(serde_json::from_str::<serde_json::Value>);
         definition.is_some_and(|parsed| parsed.is_ok_and(|options| options["internal"] == true))
     };
 

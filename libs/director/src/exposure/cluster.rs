@@ -24,7 +24,7 @@ use overlay_wire::policy::PolicySet;
 pub(crate) use self::ports::HostedPort;
 pub(crate) use self::sites::ServedSite;
 pub(crate) use self::tunnels::Tunnel;
-use super::Scene;
+use super::ExposureContext;
 use super::report::{HostReport, Reports};
 use crate::devices::{Devices, access_by_address};
 use crate::host_addresses;
@@ -108,7 +108,7 @@ pub(crate) struct State<'a> {
 }
 
 pub(crate) struct Cluster<'a> {
-    pub(crate) scene: &'a Scene,
+    pub(crate) context: &'a ExposureContext,
     pub(crate) state: State<'a>,
     pub(crate) hosts: BTreeMap<Owner, Host<'a>>,
     /// This host's tables, with a filter that has the ports and devices of all hosts.
@@ -130,23 +130,23 @@ pub(crate) struct Containers {
 }
 
 impl<'a> Cluster<'a> {
-    pub(crate) fn in_force(scene: &'a Scene, reports: &'a Reports) -> Self {
-        let Scene { definitions, policy, plan, host, .. } = scene;
-        Self::new(scene, reports, State { definitions, policy, devices: &host.view.devices, plan })
+    pub(crate) fn in_force(context: &'a ExposureContext, reports: &'a Reports) -> Self {
+        let ExposureContext { definitions, policy, plan, host, .. } = context;
+        Self::new(context, reports, State { definitions, policy, devices: &host.view.devices, plan })
     }
 
-    pub(crate) fn new(scene: &'a Scene, reports: &'a Reports, state: State<'a>) -> Self {
-        let node = &scene.host.config.node;
+    pub(crate) fn new(context: &'a ExposureContext, reports: &'a Reports, state: State<'a>) -> Self {
+        let node = &context.host.config.node;
         let host = |name: &'a str, prefixes| Host { name, prefixes, report: reports.answered.get(name) };
         let mut hosts = BTreeMap::from([(Owner::Local, host(&node.name, &node.prefixes[..]))]);
-        for member in &scene.host.view.members {
+        for member in &context.host.view.members {
             let prefixes = member.host_record.as_ref().map_or(&[][..], |record| &record.prefixes);
             hosts.insert(Owner::Member(member.host), host(&member.name, prefixes));
         }
 
-        let tables = scene.host.snapshot.tables.clone();
+        let tables = context.host.snapshot.tables.clone();
         let mut cluster = Self {
-            scene,
+            context,
             state,
             hosts,
             tables,
@@ -164,7 +164,7 @@ impl<'a> Cluster<'a> {
 
     /// Gives this host's filter the state's rules, and all that the other hosts' filters know.
     fn joint_filter(&self, mut filter: CompiledPolicy) -> CompiledPolicy {
-        let (host, State { policy, devices, plan, .. }) = (&self.scene.host, &self.state);
+        let (host, State { policy, devices, plan, .. }) = (&self.context.host, &self.state);
         let view = &host.view;
         let known = Known {
             rib: &view.rib,
@@ -218,7 +218,7 @@ impl<'a> Cluster<'a> {
     }
 
     pub(crate) fn owner_of(&self, host: overlay_wire::HostId) -> Owner {
-        if host == self.scene.host.id { Owner::Local } else { Owner::Member(host) }
+        if host == self.context.host.id { Owner::Local } else { Owner::Member(host) }
     }
 
     pub(crate) fn host_named(&self, name: &str) -> Option<(Owner, &Host<'a>)> {
@@ -227,7 +227,7 @@ impl<'a> Cluster<'a> {
 
     /// Finds out what has an address.
     pub(crate) fn place(&self, address: IpAddr) -> Place {
-        let rib = &self.scene.host.view.rib;
+        let rib = &self.context.host.view.rib;
         if rib.is_in_subnet(address)
             && let Some((owner, host)) = rib.owner(address).and_then(|owner| self.hosts.get_key_value(&owner))
         {
@@ -257,12 +257,12 @@ impl<'a> Cluster<'a> {
 
     /// The ranges in which no client outside the overlay has its address.
     pub(crate) fn inner_ranges(&self) -> Vec<Prefix> {
-        [&self.scene.host.config.overlay.pool[..], &self.scene.host.config.services.cidr].concat()
+        [&self.context.host.config.overlay.pool[..], &self.context.host.config.services.cidr].concat()
     }
 
     /// The announced networks, each with its host.
     pub(crate) fn announced(&self) -> impl Iterator<Item = (Prefix, Owner)> {
-        let claims = self.scene.host.view.rib.best();
+        let claims = self.context.host.view.rib.best();
         let announced = claims
             .filter(|claim| matches!(claim.source, ClaimSource::OwnAnnouncement | ClaimSource::RoutesRecord { .. }));
         announced.map(|claim| (claim.prefix, claim.owner))
@@ -295,7 +295,7 @@ impl<'a> Cluster<'a> {
     }
 
     fn collect_containers(&self) -> Containers {
-        let (host, zone) = (&self.scene.host, &self.scene.zone);
+        let (host, zone) = (&self.context.host, &self.context.zone);
         let mut names: BTreeMap<IpAddr, Option<String>> = BTreeMap::new();
         names.extend(host.view.identities.known().map(|(address, labels)| (address, pod_of(labels))));
         for (address, name) in zone.containers() {

@@ -34,7 +34,7 @@ use crate::sites::Plan;
 
 /// The cluster as one host knows it at one moment.
 #[derive(Debug, Clone)]
-pub struct Scene {
+pub struct ExposureContext {
     /// The host, its filter, the members and the services.
     pub host: HostState,
     /// The names of containers.
@@ -53,8 +53,8 @@ pub struct Scene {
 
 /// Lists every entry point into the cluster.
 #[must_use]
-pub fn list(scene: &Scene, reports: &Reports) -> Exposure {
-    let cluster = Cluster::in_force(scene, reports);
+pub fn list(context: &ExposureContext, reports: &Reports) -> Exposure {
+    let cluster = Cluster::in_force(context, reports);
     let survey = Survey::of(&cluster);
 
     // Each host has judged its own ports, with its own policy and its own pods' network policies.
@@ -64,32 +64,32 @@ pub fn list(scene: &Scene, reports: &Reports) -> Exposure {
     entry_points.extend(survey.tunnel_entry_points());
 
     let has_tunnels = cluster.tunnels().next().is_some();
-    let mut notes = if has_tunnels { unjudged_notes(scene, reports) } else { Vec::new() };
-    notes.extend(ingress_note(scene));
+    let mut notes = if has_tunnels { unjudged_notes(context, reports) } else { Vec::new() };
+    notes.extend(ingress_note(context));
     Exposure { ways: EntryPoint::joined(entry_points), unanswered: reports.unanswered.clone(), notes }
 }
 
 /// Lists all that these addresses can reach.
 #[must_use]
-pub fn reach(scene: &Scene, reports: &Reports, sources: &[IpAddr]) -> Exposure {
-    let cluster = Cluster::in_force(scene, reports);
+pub fn reach(context: &ExposureContext, reports: &Reports, sources: &[IpAddr]) -> Exposure {
+    let cluster = Cluster::in_force(context, reports);
     let ways = Survey::of(&cluster).entry_points_from(sources);
-    let notes = unjudged_notes(scene, reports).into_iter().chain(ingress_note(scene)).collect();
+    let notes = unjudged_notes(context, reports).into_iter().chain(ingress_note(context)).collect();
     Exposure { ways, unanswered: reports.unanswered.clone(), notes }
 }
 
-fn ingress_note(scene: &Scene) -> Option<String> {
-    let view = &scene.host.view;
+fn ingress_note(context: &ExposureContext) -> Option<String> {
+    let view = &context.host.view;
     let mut kinds =
         view.members.iter().map(|member| HostKind::of(member.authority.certificate().map(|it| &it.certificate)));
     (view.kind == HostKind::Node || kinds.any(|kind| kind == HostKind::Node)).then(|| INGRESSES_ELSEWHERE.to_owned())
 }
 
 /// Names the hosts whose filters this host cannot stand in for.
-fn unjudged_notes(scene: &Scene, reports: &Reports) -> Vec<String> {
-    let own = report::fingerprint(&scene.policy);
+fn unjudged_notes(context: &ExposureContext, reports: &Reports) -> Vec<String> {
+    let own = report::fingerprint(&context.policy);
     let hosts_with = |has: &dyn Fn(&HostReport) -> bool| {
-        let others = reports.answered.iter().filter(|(host, _)| **host != scene.host.config.node.name);
+        let others = reports.answered.iter().filter(|(host, _)| **host != context.host.config.node.name);
         first_names(others.filter(|(_, report)| has(report)).map(|(host, _)| host))
     };
 

@@ -10,7 +10,7 @@ use overlay_dataplane::service::{Clients, ServiceTable};
 use overlay_plumbing::desired::Family;
 use overlay_plumbing::tables::external_ports::{Entrance, ExternalPorts};
 
-use super::Scene;
+use super::ExposureContext;
 use super::cluster::Cluster;
 use super::report::{ForwardedPort, HostReport, KernelPorts, PeerRanges, Reports, fingerprint};
 use super::survey::Survey;
@@ -18,9 +18,9 @@ use super::survey::Survey;
 impl HostReport {
     /// Makes this host's report.
     #[must_use]
-    pub fn new(scene: &Scene, kernel: KernelPorts, services: &ServiceTable) -> Self {
-        let config = &scene.host.config;
-        let tables = &scene.host.snapshot.tables;
+    pub fn new(context: &ExposureContext, kernel: KernelPorts, services: &ServiceTable) -> Self {
+        let config = &context.host.config;
+        let tables = &context.host.snapshot.tables;
         let peers = config.peers.iter().map(|peer| PeerRanges {
             name: peer.name.clone(),
             prefixes: peer.allowed_ips.clone(),
@@ -30,36 +30,40 @@ impl HostReport {
         let mut report = Self {
             ways: Vec::new(),
             published: kernel.published,
-            service_ports: if tables.is_node { service_ports(scene, &kernel.entrances, services) } else { Vec::new() },
+            service_ports: if tables.is_node {
+                service_ports(context, &kernel.entrances, services)
+            } else {
+                Vec::new()
+            },
             registered: tables.policy.registered_ports().collect(),
             servers: kernel.servers,
             peers: peers.collect(),
             trusted_sources: config.plumbing.trusted_sources.clone(),
             trusted_interfaces: config.plumbing.trusted_interfaces.clone(),
-            addresses: scene.host.own_addresses.clone(),
-            policy: fingerprint(&scene.policy),
+            addresses: context.host.own_addresses.clone(),
+            policy: fingerprint(&context.policy),
             is_node: tables.is_node,
             has_network_policies: tables.policy.gates().is_some_and(|gates| !gates.policies().is_empty()),
         };
 
-        let alone = report.clone().alone(scene);
-        report.ways = Survey::of(&Cluster::in_force(scene, &alone)).host_port_entry_points();
+        let alone = report.clone().alone(context);
+        report.ways = Survey::of(&Cluster::in_force(context, &alone)).host_port_entry_points();
         report.ways.extend(listeners(config));
         report
     }
 
     /// The reports of a cluster in which only this host has been asked.
     #[must_use]
-    pub fn alone(self, scene: &Scene) -> Reports {
+    pub fn alone(self, context: &ExposureContext) -> Reports {
         let mut reports = Reports::default();
-        reports.insert(scene.host.config.node.name.clone(), Ok(self));
+        reports.insert(context.host.config.node.name.clone(), Ok(self));
         reports
     }
 }
 
 /// A node's entrances of Services, each with the endpoints that this node can judge: all but the pods of other nodes.
-fn service_ports(scene: &Scene, external: &ExternalPorts, services: &ServiceTable) -> Vec<ForwardedPort> {
-    let tables = &scene.host.snapshot.tables;
+fn service_ports(context: &ExposureContext, external: &ExternalPorts, services: &ServiceTable) -> Vec<ForwardedPort> {
+    let tables = &context.host.snapshot.tables;
     let outer = services.all_frontends().filter(|frontend| frontend.clients.are_outside());
     let frontends: HashMap<_, _> = outer.map(|frontend| ((frontend.protocol, frontend.vip), frontend)).collect();
 

@@ -139,8 +139,9 @@ impl Cluster<'_> {
         if from.host != to.host || [from.role, to.role] != [Role::Container; 2] {
             return false;
         }
-        let [one, other] = [from, to].map(|place| self.scene.zone.network_of(place.address));
-        one == other && self.scene.host.view.networks.get(one).is_some_and(|it| it.options.mode == NetworkMode::Bridge)
+        let [one, other] = [from, to].map(|place| self.context.zone.network_of(place.address));
+        one == other
+            && self.context.host.view.networks.get(one).is_some_and(|it| it.options.mode == NetworkMode::Bridge)
     }
 
     /// Says what has decided about a flow.

@@ -6,7 +6,7 @@ use overlay_control::api::{EntryPoint, EntryPointKind, Openness};
 
 use super::cluster::Cluster;
 use super::survey::{Detail, Survey};
-use super::{HostReport, Scene};
+use super::{ExposureContext, HostReport};
 
 /// Remembers the entry points that lead to this host's containers or through its proxy.
 #[derive(Debug, Default)]
@@ -28,13 +28,13 @@ struct KnownSite {
 
 impl OpeningWatch {
     /// Returns the entry points that have opened since the last call. Sites count once their plan `is_complete`.
-    pub fn update(&mut self, scene: &Scene, report: HostReport, is_complete: bool) -> Vec<EntryPoint> {
+    pub fn update(&mut self, context: &ExposureContext, report: HostReport, is_complete: bool) -> Vec<EntryPoint> {
         let mut entry_points = report.ways.clone();
-        let reports = report.alone(scene);
-        let cluster = Cluster::in_force(scene, &reports);
+        let reports = report.alone(context);
+        let cluster = Cluster::in_force(context, &reports);
         let survey = Survey::of(&cluster);
 
-        let is_own = |address| scene.host.snapshot.tables.is_own_container(address);
+        let is_own = |address| context.host.snapshot.tables.is_own_container(address);
         entry_points.extend(
             survey.port_entry_points(|it| {
                 it.kind == EntryPointKind::Public && it.targets.iter().any(|to| is_own(to.ip()))
@@ -61,7 +61,7 @@ impl OpeningWatch {
 
     fn update_sites(&mut self, survey: &Survey<'_>) -> Vec<EntryPoint> {
         let cluster = survey.cluster;
-        let (own, has_proxy) = (&cluster.scene.host.config.node.name, cluster.state.plan.proxy_ports.is_some());
+        let (own, has_proxy) = (&cluster.context.host.config.node.name, cluster.state.plan.proxy_ports.is_some());
         let mut before = self.sites.take();
         let mut sites = BTreeMap::new();
         let mut opened = Vec::new();

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::{Duration, Instant};
 
 use overlay_dataplane::conntrack::{FlowOrigins, Renewal, kernel_may_carry};
-use overlay_dataplane::service::{Scene, ServiceTable, Translation};
+use overlay_dataplane::service::{NatContext, ServiceTable, Translation};
 use overlay_dataplane::{Conntrack, Counters, Origin, Traffic, Tuple};
 use overlay_wire::Mtu;
 
@@ -300,7 +300,7 @@ impl Table {
             return None;
         }
         let origins = kernel_may_carry(tables, tuple)?;
-        let scene = Scene { tables, services: &basis.services, conntrack: &self.conntrack };
+        let scene = NatContext { tables, services: &basis.services, conntrack: &self.conntrack };
         let translation = self.shared.translator.hand_over(scene, tuple, &self.programs.slots, slot, basis.now)?;
         Some(Allowed { tuple: *tuple, origins, translation, slot })
     }

@@ -3,7 +3,7 @@
 use std::io::IoSlice;
 use std::time::Instant;
 
-use overlay_dataplane::service::{Back, ForwardOutcome, Scene};
+use overlay_dataplane::service::{Back, ForwardOutcome, NatContext};
 use overlay_dataplane::{DropReason, Origin, Tuple, Verdict};
 use overlay_wire::icmp;
 use overlay_wire::offload::{GsoKind, VnetHeader};
@@ -58,8 +58,9 @@ impl Worker {
     /// Closes idle connections that are older than a rule about their requests, in one part of the table.
     #[inline]
     pub(super) fn close_unchecked_connections(&mut self, snapshot: &Snapshot, now: Instant) {
-        let scene = Scene { tables: &snapshot.tables, services: &self.services, conntrack: self.engine.conntrack() };
-        let Some(swept) = self.unchecked_sweep.step(&self.shared.translator, scene, now) else { return };
+        let nat_context =
+            NatContext { tables: &snapshot.tables, services: &self.services, conntrack: self.engine.conntrack() };
+        let Some(swept) = self.unchecked_sweep.step(&self.shared.translator, nat_context, now) else { return };
 
         for mut resets in swept.resets {
             self.engine.count_drop(DropReason::MeshBypass, 1);
@@ -79,9 +80,9 @@ impl Worker {
         let Segmentation { vnet, segments, .. } = packet.segmentation;
         let bytes = packet.head_mut();
         let outcome = if self.services.is_virtual(headers.dst) {
-            self.shared.translator.forward(self.scene(turn), headers, bytes, sums(&vnet), now)
+            self.shared.translator.forward(self.nat_context(turn), headers, bytes, sums(&vnet), now)
         } else {
-            self.shared.translator.direct(self.scene(turn), headers, bytes, sums(&vnet), now)
+            self.shared.translator.direct(self.nat_context(turn), headers, bytes, sums(&vnet), now)
         };
         let reason = match outcome {
             ForwardOutcome::Direct => return Some(*headers),
@@ -148,9 +149,9 @@ impl Worker {
             return true;
         }
         let (headers, vnet) = (packet.headers, packet.segmentation.vnet);
-        let (translator, scene, bytes) = (&self.shared.translator, self.scene(turn), packet.head_mut());
-        let back = match has_mesh.then(|| translator.inward(scene, headers, bytes, sums(&vnet), turn.now)) {
-            None | Some(Back::Direct) => translator.backward(scene, headers, bytes, sums(&vnet), false, turn.now),
+        let (translator, nat_context, bytes) = (&self.shared.translator, self.nat_context(turn), packet.head_mut());
+        let back = match has_mesh.then(|| translator.inward(nat_context, headers, bytes, sums(&vnet), turn.now)) {
+            None | Some(Back::Direct) => translator.backward(nat_context, headers, bytes, sums(&vnet), false, turn.now),
             Some(back) => back,
         };
         match back {
@@ -192,7 +193,7 @@ impl Worker {
     fn deliver_first_fragment(&mut self, turn: &mut Turn<'_>, mut first: Box<[u8]>) {
         let Ok(headers) = Headers::parse(&first) else { return };
         let translator = &self.shared.translator;
-        let back = translator.backward(self.scene(turn), &headers, &mut first, Sums::Complete, false, turn.now);
+        let back = translator.backward(self.nat_context(turn), &headers, &mut first, Sums::Complete, false, turn.now);
         if back == Back::Translated {
             self.write_local(turn, &VnetHeader::default(), &[IoSlice::new(&first)]);
         }
@@ -203,11 +204,11 @@ impl Worker {
         if !self.services.may_translate() {
             return;
         }
-        let scene =
-            Scene { tables: &turn.snapshot.tables, services: &self.services, conntrack: self.engine.conntrack() };
+        let nat_context =
+            NatContext { tables: &turn.snapshot.tables, services: &self.services, conntrack: self.engine.conntrack() };
         let packet = self.reply.packet_mut();
         if let Ok(headers) = Headers::parse(packet) {
-            self.shared.translator.backward(scene, &headers, packet, Sums::Complete, true, turn.now);
+            self.shared.translator.backward(nat_context, &headers, packet, Sums::Complete, true, turn.now);
         }
     }
 
@@ -227,7 +228,7 @@ impl Worker {
     }
 
     #[inline]
-    fn scene<'a>(&'a self, turn: &Turn<'a>) -> Scene<'a> {
-        Scene { tables: &turn.snapshot.tables, services: &self.services, conntrack: self.engine.conntrack() }
+    fn nat_context<'a>(&'a self, turn: &Turn<'a>) -> NatContext<'a> {
+        NatContext { tables: &turn.snapshot.tables, services: &self.services, conntrack: self.engine.conntrack() }
     }
 }

@@ -9,7 +9,7 @@ use overlay_control::ApiError;
 use overlay_control::api::Problem;
 use overlay_director::coordinator::{Coordinator, HostState, Input, Job, JobResult, ProxyKind, SavedMesh};
 use overlay_director::definitions::Review;
-use overlay_director::exposure::Scene;
+use overlay_director::exposure::ExposureContext;
 use overlay_director::sites::{Plan, Planner, SavedSites, SiteContext, SiteNews};
 use overlay_director::{Director, Input as DirectorInput, Now, Outputs};
 use overlay_routing::definitions::Definitions;
@@ -122,8 +122,8 @@ impl Daemon {
     }
 
     /// The cluster as this daemon knows it, once its director has run.
-    pub(super) fn scene(&self, config: Arc<Config>, now_ms: u64) -> Option<Scene> {
-        Some(Scene {
+    pub(super) fn scene(&self, config: Arc<Config>, now_ms: u64) -> Option<ExposureContext> {
+        Some(ExposureContext {
             policy: Arc::clone(&config.policy),
             host: HostState { config, ..self.host.clone() },
             zone: self.zone.clone()?,

@@ -8,7 +8,7 @@ use overlay_control::api::{MESH_NAME, MeshTables, PROXY_NAME, ProxyTables};
 use overlay_dataplane::Tuple;
 use overlay_director::coordinator::{Action, HostState, ProxyKind};
 use overlay_director::definitions::Review;
-use overlay_director::exposure::Scene;
+use overlay_director::exposure::ExposureContext;
 use overlay_director::sites::SiteContext;
 use overlay_director::{Director, Now, Outputs};
 use overlay_plumbing::resident::Resident;
@@ -56,7 +56,7 @@ impl HttpHost {
         }
     }
 
-    pub(crate) fn scene(&self, config: &HostConfig, now_ms: u64) -> Option<Scene> {
+    pub(crate) fn scene(&self, config: &HostConfig, now_ms: u64) -> Option<ExposureContext> {
         self.daemon.as_ref()?.scene(config.file(), now_ms)
     }
 

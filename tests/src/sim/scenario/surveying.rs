@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use overlay_control::api::{EntryPointKind, Exposure, PortProtocol, PublishedPort};
 use overlay_dataplane::Tuple;
 use overlay_dataplane::service::ServiceTable;
-use overlay_director::exposure::{self, Candidate, HostReport, KernelPorts, Reports, Scene};
+use overlay_director::exposure::{self, Candidate, ExposureContext, HostReport, KernelPorts, Reports};
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::device::Device;
 use overlay_wire::gossip::sites::Subject;
@@ -169,7 +169,7 @@ fn start_containers(world: &mut World, size: Size) -> Result<(), Box<Violation>>
     world.run_for(SETTLING)
 }
 
-fn scene(world: &World, host: usize) -> Scene {
+fn scene(world: &World, host: usize) -> ExposureContext {
     let node = &world.nodes[host];
     let parts = node.http.as_ref().zip(node.config.as_ref());
     parts.and_then(|(http, config)| http.scene(config, world.unix_ms(host))).expect("every daemon runs")
@@ -244,7 +244,7 @@ struct Comparison {
 }
 
 /// Compares the first host's lists for some sources with the filters of the hosts at both ends of each flow.
-fn compare(world: &World, size: Size, scene: &Scene, reports: &Reports) -> Comparison {
+fn compare(world: &World, size: Size, scene: &ExposureContext, reports: &Reports) -> Comparison {
     let machines: Vec<_> = world.directors().map(|(_, _, machine)| machine).collect();
     let devices = size.devices().take(2).map(|host| (host, cast::container(host, DEVICE)));
     let containers = [0, size.hosts - 1].map(|host| (host, size.container(host, 0)));

@@ -92,7 +92,7 @@ impl Host {
     fn sweep_after(&mut self, sweep: &mut UncheckedSweep, pause: Duration) -> Vec<Resets> {
         self.advance(pause);
         let mut resets = Vec::new();
-        while let Some(swept) = sweep.step(&self.translator, self.scene(), self.world.now) {
+        while let Some(swept) = sweep.step(&self.translator, self.context(), self.world.now) {
             resets.extend(swept.resets);
             self.advance(Duration::from_micros(100));
         }
@@ -106,7 +106,7 @@ impl Host {
         } else {
             let (headers, now) = (Headers::parse(bytes).unwrap(), self.world.now);
             let translate = if self.services.is_virtual(dst.ip()) { Translator::forward } else { Translator::direct };
-            match translate(&self.translator, self.scene(), &headers, bytes, Sums::Complete, now) {
+            match translate(&self.translator, self.context(), &headers, bytes, Sums::Complete, now) {
                 ForwardOutcome::Refused(reason) | ForwardOutcome::Dropped(reason) => return Fate::Lost(reason),
                 _ => self.world.out(bytes),
             }
@@ -115,7 +115,7 @@ impl Host {
             return verdict.drop_reason().map_or_else(|| Fate::ToPeer(ends(bytes)), Fate::Lost);
         }
         let headers = Headers::parse(bytes).unwrap();
-        let inward = self.translator.inward(self.scene(), &headers, bytes, Sums::Complete, self.world.now);
+        let inward = self.translator.inward(self.context(), &headers, bytes, Sums::Complete, self.world.now);
         match if inward == Back::Direct { self.backward(bytes) } else { inward } {
             Back::Refused(reason) | Back::Dropped(reason) => Fate::Lost(reason),
             Back::Turned { reset, .. } => Fate::Turned(ends(&reset)),
@@ -216,7 +216,7 @@ fn nothing_passes_unchecked_unless_the_rule_is_on_audit() {
     host.services = ServiceTable::default();
     assert_eq!(
         host.translator.hand_over(
-            host.scene(),
+            host.context(),
             &tuple,
             &Slots::new(Arc::new(vec![Slot::default()])),
             0,

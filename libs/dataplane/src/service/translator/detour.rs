@@ -10,7 +10,7 @@ use std::time::Instant;
 use overlay_wire::packet::{Headers, Icmp, Transport, protocol};
 use overlay_wire::rewrite::{Ends, Sums};
 
-use super::super::Scene;
+use super::super::NatContext;
 use super::super::echoes::EchoKey;
 use super::super::flows::{Flow, NatKey, Phase};
 use super::super::opening::{self, Now};
@@ -27,7 +27,7 @@ impl Translator {
     #[inline]
     pub(super) fn detour(
         &self,
-        scene: Scene<'_>,
+        context: NatContext<'_>,
         headers: &Headers,
         packet: &mut [u8],
         sums: Sums,
@@ -36,10 +36,10 @@ impl Translator {
         if !opens(headers) && self.detours.load(Ordering::Relaxed) == 0 {
             return ForwardOutcome::Direct;
         }
-        let is_linked = || scene.services.linked_with(headers.src).is_some();
+        let is_linked = || context.services.linked_with(headers.src).is_some();
         let Some((src_port, dst_port)) = headers.ports() else {
             return if is_linked() {
-                self.detour_without_ports(scene, headers, packet, self.now_ms(now))
+                self.detour_without_ports(context, headers, packet, self.now_ms(now))
             } else {
                 ForwardOutcome::Direct
             };
@@ -54,7 +54,7 @@ impl Translator {
             dst: (headers.dst, dst_port).into(),
         };
         let (now_ms, now) = self.both(now);
-        match self.detour_ends(scene, headers, &key, now) {
+        match self.detour_ends(context, headers, &key, now) {
             Ok(Some(ends)) => self.change(headers, packet, &ends, sums, now_ms),
             Ok(None) => ForwardOutcome::Direct,
             Err(reason) => ForwardOutcome::Dropped(reason),
@@ -63,7 +63,7 @@ impl Translator {
 
     fn detour_ends(
         &self,
-        scene: Scene<'_>,
+        context: NatContext<'_>,
         headers: &Headers,
         key: &NatKey,
         now: Now,
@@ -90,14 +90,14 @@ impl Translator {
 
         // A datagram may be the reply in a flow that a rule has let in.
         let sibling = opens(headers)
-            .then(|| scene.sibling_towards(key.protocol, key.src, key.dst))
+            .then(|| context.sibling_towards(key.protocol, key.src, key.dst))
             .flatten()
-            .filter(|_| !scene.conntrack.is_live(key.protocol, key.src, key.dst, now.at));
+            .filter(|_| !context.conntrack.is_live(key.protocol, key.src, key.dst, now.at));
         let Some(shown) = sibling.or(is_taken.then(|| key.src.ip())) else { return Ok(None) };
 
-        let mask = opening::free_port(&self.flows, scene, key, key.dst, shown, now)?;
+        let mask = opening::free_port(&self.flows, context, key, key.dst, shown, now)?;
         let mut flow = Flow::unlisted(key, key.dst, mask, now.at);
-        flow.revision = scene.services.revision;
+        flow.revision = context.services.revision;
         let ends = forward_ends(&flow);
         self.flows.shard(key.src).add(flow, now.ms).map_err(|_| DropReason::ServiceFlowsFull)?;
         self.detours.fetch_add(1, Ordering::Relaxed);
@@ -108,12 +108,12 @@ impl Translator {
     #[cold]
     fn detour_without_ports(
         &self,
-        scene: Scene<'_>,
+        context: NatContext<'_>,
         headers: &Headers,
         packet: &mut [u8],
         now_ms: u64,
     ) -> ForwardOutcome {
-        let sibling = scene.sibling_towards(headers.protocol, (headers.src, 0).into(), (headers.dst, 0).into());
+        let sibling = context.sibling_towards(headers.protocol, (headers.src, 0).into(), (headers.dst, 0).into());
         let is_translated = match (headers.transport, sibling) {
             _ if headers.is_later_fragment() => self.later_fragment(headers, packet, now_ms),
             (Transport::Icmp(icmp), Some(_)) if icmp.is_error => {
@@ -135,10 +135,16 @@ impl Translator {
 
     /// Gives the reply to such a ping the address that the container has sent it from.
     #[cold]
-    pub(super) fn echo_reply(&self, scene: Scene<'_>, headers: &Headers, packet: &mut [u8], now_ms: u64) -> Back {
+    pub(super) fn echo_reply(
+        &self,
+        context: NatContext<'_>,
+        headers: &Headers,
+        packet: &mut [u8],
+        now_ms: u64,
+    ) -> Back {
         let Transport::Icmp(Icmp { kind, id: Some(id), .. }) = headers.transport else { return Back::Direct };
         let Some(own) =
-            scene.services.linked_with(headers.dst).filter(|_| ECHO_REPLIES.contains(&(headers.protocol, kind)))
+            context.services.linked_with(headers.dst).filter(|_| ECHO_REPLIES.contains(&(headers.protocol, kind)))
         else {
             return Back::Direct;
         };

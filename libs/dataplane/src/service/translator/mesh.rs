@@ -23,7 +23,7 @@ use overlay_wire::packet::{Headers, Transport, protocol};
 use overlay_wire::rewrite::{Ends, Sums};
 use overlay_wire::service::Over;
 
-use super::super::Scene;
+use super::super::NatContext;
 use super::super::flows::{Flow, NatKey, Phase};
 use super::super::opening::{self, Now};
 use super::super::progress::{note_backend, note_client};
@@ -53,18 +53,18 @@ impl Translator {
     /// Handles a packet from the TUN to a ticket.
     pub(super) fn to_ticket(
         &self,
-        scene: Scene<'_>,
+        context: NatContext<'_>,
         headers: &Headers,
         packet: &mut [u8],
         sums: Sums,
         now: Instant,
     ) -> ForwardOutcome {
-        let is_from_proxy = scene.services.mesh().is_some_and(|mesh| mesh.proxies.contains(&headers.src));
+        let is_from_proxy = context.services.mesh().is_some_and(|mesh| mesh.proxies.contains(&headers.src));
         let Some(tcp) = headers.tcp().filter(|_| is_from_proxy) else {
             return ForwardOutcome::Dropped(DropReason::NoTicket);
         };
         match (Side::of(headers.dst), tcp.src_port == PROXY_PORT) {
-            (Some(Side::Client), false) => self.translate(scene, headers, packet, sums, now),
+            (Some(Side::Client), false) => self.translate(context, headers, packet, sums, now),
             (Some(Side::Server), true) => {
                 self.inward_reply(headers, packet, sums, now).unwrap_or(ForwardOutcome::Refused(DropReason::NoTicket))
             }
@@ -73,8 +73,8 @@ impl Translator {
     }
 
     /// Opens the leg from the proxy to the instance that the ticket's port names.
-    pub(super) fn open_for_client(&self, scene: Scene<'_>, key: &NatKey, now: Now) -> Result<Ends, DropReason> {
-        let (ticket, mesh) = self.ticket(key.dst.ip()).zip(scene.services.mesh()).ok_or(DropReason::NoTicket)?;
+    pub(super) fn open_for_client(&self, context: NatContext<'_>, key: &NatKey, now: Now) -> Result<Ends, DropReason> {
+        let (ticket, mesh) = self.ticket(key.dst.ip()).zip(context.services.mesh()).ok_or(DropReason::NoTicket)?;
         let client = ticket.client;
         let instance = match Side::of(ticket.address) {
             Some(Side::Server) => Some(&ticket.called),
@@ -82,15 +82,15 @@ impl Translator {
         };
         let instance = *instance.filter(|it| it.is_ipv4() == client.is_ipv4()).ok_or(DropReason::NoTicket)?;
         if Side::of(ticket.address) == Some(Side::Server) {
-            opening::check_admitted(scene, client, instance)?;
+            opening::check_admitted(context, client, instance)?;
         }
         let bridged = mesh.bridged.iter().copied().find(|block| block.contains(instance.ip()));
-        let source = scene.sibling_towards(protocol::TCP, SocketAddr::new(client, 0), instance).unwrap_or(client);
-        let is_hidden = scene.hides_from(protocol::TCP, SocketAddr::new(source, key.src.port()), instance, bridged)
+        let source = context.sibling_towards(protocol::TCP, SocketAddr::new(client, 0), instance).unwrap_or(client);
+        let is_hidden = context.hides_from(protocol::TCP, SocketAddr::new(source, key.src.port()), instance, bridged)
             || Side::of(ticket.address) == Some(Side::Server) && mesh.host_addresses.contains(&client);
-        let shown = if is_hidden { scene.services.mask(client).ok_or(DropReason::NoBackend)? } else { source };
-        let mask = opening::free_port(&self.flows, scene, key, instance, shown, now)?;
-        self.add_leg(scene, Flow::unlisted(key, instance, mask, now.at), Leg::FromProxy(client), now)
+        let shown = if is_hidden { context.services.mask(client).ok_or(DropReason::NoBackend)? } else { source };
+        let mask = opening::free_port(&self.flows, context, key, instance, shown, now)?;
+        self.add_leg(context, Flow::unlisted(key, instance, mask, now.at), Leg::FromProxy(client), now)
     }
 
     /// Leads a new connection to a service to the proxy, if that is its path now.
@@ -99,12 +99,12 @@ impl Translator {
     /// So the first SYN goes to an instance as usual, and [`Self::turn_to_proxy`] follows its answer.
     pub(super) fn open_to_proxy(
         &self,
-        scene: Scene<'_>,
+        context: NatContext<'_>,
         frontend: &Frontend,
         key: &NatKey,
         now: Now,
     ) -> Option<Result<Ends, ForwardOutcome>> {
-        let mesh = opening::mesh_for(scene, frontend, key)?;
+        let mesh = opening::mesh_for(context, frontend, key)?;
         let Some(proxy) = mesh.proxy_for(key.src.ip()) else {
             return Some(Err(if mesh.is_starting { ForwardOutcome::Dropped } else { ForwardOutcome::Refused }(
                 DropReason::MeshDown,
@@ -114,13 +114,13 @@ impl Translator {
             return Some(Err(ForwardOutcome::Dropped(DropReason::ServiceFlowsFull)));
         };
         let has_instance = frontend.awaits_backend || frontend.backends().iter().any(|it| it.share() > 0);
-        let needs_admission = has_instance || scene.tables.spoke(key.src.ip()).is_some();
-        if needs_admission && !ticket.is_admitted(scene.tables.revision, now.ms) {
+        let needs_admission = has_instance || context.tables.spoke(key.src.ip()).is_some();
+        if needs_admission && !ticket.is_admitted(context.tables.revision, now.ms) {
             return None;
         }
         let opened = opening::admit(frontend, now).and_then(|_| {
-            let flow = self.leg_to(scene, key, (proxy, &ticket), now)?.counted_with(frontend);
-            self.add_leg(scene, flow, Leg::ToProxy(ticket), now)
+            let flow = self.leg_to(context, key, (proxy, &ticket), now)?.counted_with(frontend);
+            self.add_leg(context, flow, Leg::ToProxy(ticket), now)
         });
         Some(opened.map_err(|reason| match (reason, frontend.limits.over) {
             (DropReason::ServiceLimit, Over::Drop) | (DropReason::ServiceFlowsFull, _) => {
@@ -131,26 +131,26 @@ impl Translator {
     }
 
     /// Whether an instance's answer to this flow's SYN only shows that the client may use the proxy.
-    pub(super) fn is_scouting(scene: Scene<'_>, flow: &Flow) -> bool {
+    pub(super) fn is_scouting(context: NatContext<'_>, flow: &Flow) -> bool {
         let key = flow.forward();
-        let frontend = || scene.services.find_for(key.src.ip(), key.dst, key.protocol);
-        scene.services.mesh().is_some()
+        let frontend = || context.services.find_for(key.src.ip(), key.dst, key.protocol);
+        context.services.mesh().is_some()
             && !flow.is_leg()
-            && frontend().is_some_and(|it| opening::mesh_for(scene, it, &key).is_some())
+            && frontend().is_some_and(|it| opening::mesh_for(context, it, &key).is_some())
     }
 
     /// Replaces such a flow, which has left the table, by one to the proxy. The instance's program never sees the connection.
-    pub(super) fn turn_to_proxy(&self, scene: Scene<'_>, scout: Flow, expected_seq: u32, now: Now) -> Back {
+    pub(super) fn turn_to_proxy(&self, context: NatContext<'_>, scout: Flow, expected_seq: u32, now: Now) -> Back {
         let key = scout.forward();
         scout.state.note_answer(key.src.ip());
-        let proxy = scene.services.mesh().and_then(|mesh| mesh.proxy_for(key.src.ip()));
-        let frontend = scene.services.find_for(key.src.ip(), key.dst, key.protocol);
+        let proxy = context.services.mesh().and_then(|mesh| mesh.proxy_for(key.src.ip()));
+        let frontend = context.services.find_for(key.src.ip(), key.dst, key.protocol);
         let turned = || {
             let (proxy, frontend, ticket) = (proxy?, frontend?, self.issue(Side::Client, &key)?);
-            ticket.note_admitted(scene.tables.revision, now.ms);
-            let mut flow = self.leg_to(scene, &key, (proxy, &ticket), now).ok()?.counted_with(frontend);
+            ticket.note_admitted(context.tables.revision, now.ms);
+            let mut flow = self.leg_to(context, &key, (proxy, &ticket), now).ok()?.counted_with(frontend);
             flow.is_unsent = true;
-            self.add_leg(scene, flow, Leg::ToProxy(ticket), now).ok()
+            self.add_leg(context, flow, Leg::ToProxy(ticket), now).ok()
         };
         // Without a flow, the repeated SYN is refused or counted for the reason that applies.
         if turned().is_none() {
@@ -161,10 +161,17 @@ impl Translator {
     }
 
     /// Translates a packet that the filter has admitted, if it belongs to an inward flow or has to.
-    pub fn inward(&self, scene: Scene<'_>, headers: &Headers, packet: &mut [u8], sums: Sums, now: Instant) -> Back {
+    pub fn inward(
+        &self,
+        context: NatContext<'_>,
+        headers: &Headers,
+        packet: &mut [u8],
+        sums: Sums,
+        now: Instant,
+    ) -> Back {
         let has_flows = self.flows.tickets.has_servers();
         let side = Side::of(headers.dst);
-        if !has_flows && side.is_none() && !scene.tables.policy.has_request_rules() {
+        if !has_flows && side.is_none() && !context.tables.policy.has_request_rules() {
             return Back::Direct;
         }
         let (now_ms, now) = self.both(now);
@@ -173,12 +180,12 @@ impl Translator {
         }
         let Some(tcp) = headers.tcp().filter(|_| side != Some(Side::Client)) else { return Back::Direct };
         let key = key_of(headers, (tcp.src_port, tcp.dst_port));
-        let found = if has_flows { self.inward_flow(scene, headers, &key, now_ms) } else { None };
+        let found = if has_flows { self.inward_flow(context, headers, &key, now_ms) } else { None };
         let ends = match found {
             Some(ends) => ends,
-            None if side.is_some() && opens(headers) => self.open_for_client(scene, &key, now).map_err(Back::Refused),
+            None if side.is_some() && opens(headers) => self.open_for_client(context, &key, now).map_err(Back::Refused),
             None if side.is_some() => Err(Back::Refused(DropReason::NoTicket)),
-            None => self.open_for_server(scene, headers, &key, now),
+            None => self.open_for_server(context, headers, &key, now),
         };
         match ends.map(|ends| self.change(headers, packet, &ends, sums, now_ms)) {
             Ok(_) => Back::Translated,
@@ -189,19 +196,19 @@ impl Translator {
     /// Follows an inward flow with a packet from its client. A new SYN ends an old flow with the same ends.
     fn inward_flow(
         &self,
-        scene: Scene<'_>,
+        context: NatContext<'_>,
         headers: &Headers,
         key: &NatKey,
         now_ms: u64,
     ) -> Option<Result<Ends, Back>> {
         let mut shard = self.flows.shard(key.src);
         let (at, flow) = shard.find(key, now_ms).filter(|(_, flow)| flow.is_inward() && flow.client == key.src)?;
-        let is_orphaned = matches!(flow.leg, Leg::ToProxy(_)) && !has_proxy(scene.services, flow);
+        let is_orphaned = matches!(flow.leg, Leg::ToProxy(_)) && !has_proxy(context.services, flow);
         if is_orphaned || opens(headers) && !is_own_syn(flow, headers) {
             shard.remove(at);
             return (!opens(headers)).then_some(Err(Back::Refused(DropReason::MeshDown)));
         }
-        if let Err(reason) = opening::recheck_inward(scene, flow) {
+        if let Err(reason) = opening::recheck_inward(context, flow) {
             if !reason.is_denial() {
                 return Some(Err(Back::Dropped(reason)));
             }
@@ -214,13 +221,19 @@ impl Translator {
     }
 
     /// Leads a connection to the proxy if rules are about its requests. `Err` has the fate of a packet that does not go there.
-    fn open_for_server(&self, scene: Scene<'_>, headers: &Headers, key: &NatKey, now: Now) -> Result<Ends, Back> {
-        let (tables, tuple) = (scene.tables, tuple_of(key));
+    fn open_for_server(
+        &self,
+        context: NatContext<'_>,
+        headers: &Headers,
+        key: &NatKey,
+        now: Now,
+    ) -> Result<Ends, Back> {
+        let (tables, tuple) = (context.tables, tuple_of(key));
         // Rules are about the real client, also where the service address stands in for it.
-        let real = self.hidden_client(scene, key, now.ms).map(|src| Tuple { src, ..tuple });
+        let real = self.hidden_client(context, key, now.ms).map(|src| Tuple { src, ..tuple });
         let real = real.filter(|it| tables.inspection(it) >= tables.inspection(&tuple)).unwrap_or(tuple);
         let inspection = tables.inspection(&real);
-        let needs_proxy = inspection != Inspection::None || opens(headers) && is_diverted_from_host(scene, tuple.src);
+        let needs_proxy = inspection != Inspection::None || opens(headers) && is_diverted_from_host(context, tuple.src);
         if !needs_proxy || !tables.is_own_container(tuple.dst) {
             return Err(Back::Direct);
         }
@@ -230,10 +243,10 @@ impl Translator {
             let has_no_data = headers.payload_len() == 0 && !headers.is_partial();
             let is_harmless = has_no_data
                 || headers.tcp().is_some_and(|tcp| tcp.flags.rst())
-                || scene.conntrack.awaits_reply(&tuple, now.at);
+                || context.conntrack.awaits_reply(&tuple, now.at);
             return Err(if is_harmless { Back::Direct } else { unchecked(Back::Refused(DropReason::MeshBypass)) });
         }
-        let mesh = scene.services.mesh();
+        let mesh = context.services.mesh();
         let Some(proxy) = mesh.and_then(|mesh| mesh.proxy_for(tuple.src)) else {
             let is_expected = mesh.is_none_or(|mesh| mesh.is_starting);
             return Err(unchecked(if is_expected { Back::Dropped } else { Back::Refused }(DropReason::MeshDown)));
@@ -242,22 +255,22 @@ impl Translator {
             .issue(Side::Server, &NatKey { src: (real.src, 0).into(), ..*key })
             .ok_or(DropReason::ServiceFlowsFull)
             .and_then(|ticket| {
-                let mut flow = self.leg_to(scene, key, (proxy, &ticket), now)?;
+                let mut flow = self.leg_to(context, key, (proxy, &ticket), now)?;
                 flow.is_outside = tables.is_outside(tuple.src);
-                self.add_leg(scene, flow, Leg::ToProxy(ticket), now)
+                self.add_leg(context, flow, Leg::ToProxy(ticket), now)
             });
         opened.map_err(|reason| unchecked(Back::Dropped(reason)))
     }
 
     /// Whether a connection goes straight to an instance of this host, although its requests must be checked.
-    pub(in crate::service) fn bypasses_proxy(&self, scene: Scene<'_>, tuple: &Tuple, now: Instant) -> bool {
+    pub(in crate::service) fn bypasses_proxy(&self, context: NatContext<'_>, tuple: &Tuple, now: Instant) -> bool {
         let now_ms = self.now_ms(now);
         let key = NatKey {
             protocol: tuple.protocol,
             src: (tuple.src, tuple.src_port).into(),
             dst: (tuple.dst, tuple.dst_port).into(),
         };
-        if !self.must_be_checked(scene, &key, now_ms) {
+        if !self.must_be_checked(context, &key, now_ms) {
             return false;
         }
 
@@ -266,17 +279,17 @@ impl Translator {
     }
 
     /// Whether this host enforces rules about a connection's requests.
-    pub(in crate::service) fn must_be_checked(&self, scene: Scene<'_>, key: &NatKey, now_ms: u64) -> bool {
+    pub(in crate::service) fn must_be_checked(&self, context: NatContext<'_>, key: &NatKey, now_ms: u64) -> bool {
         let tuple = tuple_of(key);
-        let is_enforced_for = |src| scene.tables.inspection(&Tuple { src, ..tuple }) == Inspection::Enforced;
+        let is_enforced_for = |src| context.tables.inspection(&Tuple { src, ..tuple }) == Inspection::Enforced;
 
-        scene.tables.is_own_container(tuple.dst)
-            && (is_enforced_for(tuple.src) || self.hidden_client(scene, key, now_ms).is_some_and(is_enforced_for))
+        context.tables.is_own_container(tuple.dst)
+            && (is_enforced_for(tuple.src) || self.hidden_client(context, key, now_ms).is_some_and(is_enforced_for))
     }
 
     /// The client of a connection that comes from this host's service address.
-    fn hidden_client(&self, scene: Scene<'_>, key: &NatKey, now_ms: u64) -> Option<IpAddr> {
-        scene.services.mask(key.src.ip()).filter(|mask| *mask == key.src.ip())?;
+    fn hidden_client(&self, context: NatContext<'_>, key: &NatKey, now_ms: u64) -> Option<IpAddr> {
+        context.services.mask(key.src.ip()).filter(|mask| *mask == key.src.ip())?;
         let mut shard = self.flows.shard(key.src);
         let (_, flow) = shard.find(&NatKey { src: key.dst, dst: key.src, ..*key }, now_ms)?;
         (flow.mask == Some(key.src) && !flow.is_inward()).then(|| flow.holder())
@@ -325,17 +338,17 @@ impl Translator {
     /// A flow that reaches the proxy from a ticket.
     fn leg_to(
         &self,
-        scene: Scene<'_>,
+        context: NatContext<'_>,
         key: &NatKey,
         (proxy, ticket): (SocketAddr, &Ticket),
         now: Now,
     ) -> Result<Flow, DropReason> {
-        let mask = opening::free_port(&self.flows, scene, key, proxy, ticket.address, now)?;
+        let mask = opening::free_port(&self.flows, context, key, proxy, ticket.address, now)?;
         Ok(Flow::unlisted(key, proxy, mask, now.at))
     }
 
-    fn add_leg(&self, scene: Scene<'_>, mut flow: Flow, leg: Leg, now: Now) -> Result<Ends, DropReason> {
-        (flow.leg, flow.revision, flow.asked) = (leg, scene.services.revision, scene.tables.revision);
+    fn add_leg(&self, context: NatContext<'_>, mut flow: Flow, leg: Leg, now: Now) -> Result<Ends, DropReason> {
+        (flow.leg, flow.revision, flow.asked) = (leg, context.services.revision, context.tables.revision);
         let ends = forward_ends(&flow);
         self.flows.shard(flow.client).add(flow, now.ms).map(|()| ends).map_err(|_| DropReason::ServiceFlowsFull)
     }
@@ -359,10 +372,10 @@ fn is_own_syn(flow: &Flow, headers: &Headers) -> bool {
 
 /// Whether this host's own packet was routed here on its way to a container. The reply would not pass the filter, so such a
 /// connection needs the proxy even if no rule covers it.
-fn is_diverted_from_host(scene: Scene<'_>, source: IpAddr) -> bool {
-    let is_host = scene.tables.local.host.contains(&source)
-        || scene.services.mesh().is_some_and(|mesh| mesh.host_addresses.contains(&source));
-    is_host && !scene.tables.is_node
+fn is_diverted_from_host(context: NatContext<'_>, source: IpAddr) -> bool {
+    let is_host = context.tables.local.host.contains(&source)
+        || context.services.mesh().is_some_and(|mesh| mesh.host_addresses.contains(&source));
+    is_host && !context.tables.is_node
 }
 
 fn key_of(headers: &Headers, (src_port, dst_port): (u16, u16)) -> NatKey {

@@ -38,7 +38,7 @@ pub(super) fn collect(cluster: &Cluster<'_>) -> Vec<HostedPort> {
         ports.extend(report.service_ports.iter().map(|port| hosted(port.clone(), Vec::new())));
     }
 
-    let (store, now_ms) = (cluster.state.definitions, cluster.scene.now_ms);
+    let (store, now_ms) = (cluster.state.definitions, cluster.context.now_ms);
     for key in store.of_kind(Kind::PUBLIC_ADDRESS).map(|entry| entry.key()) {
         if let Some(EdgeDefinition::Public(public)) = EdgeDefinition::in_force(store, key, now_ms) {
             ports.extend(public_ports(cluster, &key.name, &public));
@@ -75,7 +75,7 @@ fn public_ports(cluster: &Cluster<'_>, name: &str, public: &Public) -> Vec<Hoste
     let mut ports = Vec::new();
 
     for address in &public.addresses {
-        let found = cluster.scene.edge.addresses.iter().find(|it| it.address == *address && it.name == name);
+        let found = cluster.context.edge.addresses.iter().find(|it| it.address == *address && it.name == name);
         let announcer = found.and_then(|it| it.announcer.as_ref());
         let candidate = announcer.or(public.hosts.first()).and_then(|name| cluster.host_named(name));
         let host = candidate.map_or(Owner::Local, |(owner, _)| owner);
@@ -104,7 +104,7 @@ fn public_ports(cluster: &Cluster<'_>, name: &str, public: &Public) -> Vec<Hoste
 
 /// A service with the definition that it has in this state.
 fn service_in(cluster: &Cluster<'_>, name: &str) -> Service {
-    let known = cluster.scene.host.catalogue.services.get(name).map(|service| Service::clone(service));
+    let known = cluster.context.host.catalogue.services.get(name).map(|service| Service::clone(service));
     let mut service = known.unwrap_or_else(|| Service {
         name: name.into(),
         definition: Definition::default(),
@@ -116,8 +116,8 @@ fn service_in(cluster: &Cluster<'_>, name: &str) -> Service {
     });
 
     let key = Key::new(Kind::SERVICE, name);
-    let stored = Definition::in_force(cluster.state.definitions, &key, cluster.scene.now_ms);
-    let has_defined_ports = Definition::in_force(&cluster.scene.definitions, &key, cluster.scene.now_ms)
+    let stored = Definition::in_force(cluster.state.definitions, &key, cluster.context.now_ms);
+    let has_defined_ports = Definition::in_force(&cluster.context.definitions, &key, cluster.context.now_ms)
         .is_some_and(|definition| !definition.ports.is_empty());
     match stored.filter(|definition| !definition.ports.is_empty()) {
         Some(definition) => (service.ports, service.definition) = (definition.ports.clone(), definition),

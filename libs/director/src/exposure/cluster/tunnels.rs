@@ -58,7 +58,7 @@ impl Tunnel {
         }
 
         for (owner, report) in cluster.hosts.iter().filter_map(|(owner, host)| Some((*owner, host.report?))) {
-            let own = &cluster.scene.host.config.node.announce;
+            let own = &cluster.context.host.config.node.announce;
             let of_host = announced.iter().filter(|(_, host)| *host == owner).map(|(prefix, _)| prefix);
             let of_host = Vec::from_iter(of_host.chain(own.iter().filter(|_| owner == Owner::Local)));
             for (peer, prefix) in report.peers.iter().flat_map(|peer| peer.prefixes.iter().map(move |it| (peer, *it))) {

@@ -359,7 +359,7 @@ impl Survey<'_> {
     fn domain_entry_points(&self, from: Place) -> Vec<EntryPoint> {
         let cluster = self.cluster;
         let policy = &cluster.tables.policy;
-        let network = cluster.scene.host.view.networks.get(cluster.scene.zone.network_of(from.address));
+        let network = cluster.context.host.view.networks.get(cluster.context.zone.network_of(from.address));
         if network.is_some_and(|network| network.options.internal) {
             return Vec::new();
         }

@@ -117,7 +117,7 @@ impl Cluster<'_> {
         if matches!(from.role, Role::Container | Role::Device) {
             let (instances, proxies) = (site.instances(rule), self.proxy_addresses(site));
             return rule.admits(from.address)
-                && admits_client(settings, from.address, &instances, &proxies, &self.tables, &self.scene.host.view);
+                && admits_client(settings, from.address, &instances, &proxies, &self.tables, &self.context.host.view);
         }
 
         // A host can also call from its addresses outside the overlay.
@@ -321,7 +321,7 @@ impl Survey<'_> {
 fn listeners(cluster: &Cluster<'_>) -> Vec<(EntryPoint, bool)> {
     let mut entry_points = Vec::new();
     for proxy in &cluster.state.plan.list.proxies {
-        let text = cluster.state.definitions.text(&Key::new(Kind::PROXY, &proxy.name), cluster.scene.now_ms);
+        let text = cluster.state.definitions.text(&Key::new(Kind::PROXY, &proxy.name), cluster.context.now_ms);
         let ports = text.and_then(|text| ProxyDefinition::parse(text).ok()).map_or(PUBLIC_PORTS, |it| it.ports);
         let entry_point = |name, hosts, key: &str| EntryPoint {
             kind: EntryPointKind::Listener,

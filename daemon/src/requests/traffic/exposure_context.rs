@@ -4,7 +4,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
 use overlay_control::ApiError;
-use overlay_director::exposure::{HostReport, KernelPorts, Scene};
+use overlay_director::exposure::{ExposureContext, HostReport, KernelPorts};
 use serde::{Deserialize, Serialize};
 
 use crate::coordinator::HostReader;
@@ -17,7 +17,7 @@ use crate::state::cluster_policy::ClusterPolicy;
 use crate::state::definitions::DefinitionState;
 
 #[derive(Debug)]
-pub(crate) struct SceneReader {
+pub(crate) struct ExposureReader {
     pub(crate) definitions: Arc<DefinitionState>,
     pub(crate) edge: Arc<EdgeState>,
     pub(crate) host_reader: Arc<HostReader>,
@@ -36,10 +36,10 @@ pub(crate) struct ReportPage {
     pub(crate) hash: u64,
 }
 
-impl SceneReader {
+impl ExposureReader {
     /// Takes a snapshot. That only counts references.
-    pub(crate) fn scene(&self) -> Scene {
-        Scene {
+    pub(crate) fn exposure_context(&self) -> ExposureContext {
+        ExposureContext {
             host: self.host_reader.read(),
             zone: self.name_state.zone.load_full(),
             plan: self.sites.plan.load_full(),
@@ -50,7 +50,7 @@ impl SceneReader {
         }
     }
 
-    pub(crate) async fn report(&self, scene: Scene) -> Result<HostReport, ApiError> {
+    pub(crate) async fn report(&self, exposure_context: ExposureContext) -> Result<HostReport, ApiError> {
         let kernel = self.host_reader.plumbing.read(|plumber| KernelPorts {
             published: plumber.published(),
             entrances: plumber.entrances(),
@@ -58,12 +58,12 @@ impl SceneReader {
         });
         let kernel = kernel.await?;
         let services = self.host_reader.packet_path.shared.services.load_full();
-        on_thread(move || HostReport::new(&scene, kernel, &services)).await
+        on_thread(move || HostReport::new(&exposure_context, kernel, &services)).await
     }
 
     /// The JSON of this host's report.
     pub(crate) async fn report_text(&self) -> Result<String, String> {
-        let report = self.report(self.scene()).await.map_err(|error| error.why)?;
+        let report = self.report(self.exposure_context()).await.map_err(|error| error.why)?;
         serde_json::to_string(&report).map_err(|error| error.to_string())
     }
 }
