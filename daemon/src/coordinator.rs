@@ -54,14 +54,14 @@ impl CoordinatorTask {
                 _ = stop.changed() => break,
                 input = changes.next() => self.coordinator.notify(input),
                 Some(joined) = jobs.join_next() => self.finish_job(joined.ok().and_then(Result::ok)),
-                () = self.coordinator.updated() => self.turn(&mut jobs),
-                () = sleep_until(deadline) => self.turn(&mut jobs),
+                () = self.coordinator.updated() => self.run_iteration(&mut jobs),
+                () = sleep_until(deadline) => self.run_iteration(&mut jobs),
             }
         }
 
         self.coordinator.update(Coordinator::handle_stop);
         loop {
-            self.turn(&mut jobs);
+            self.run_iteration(&mut jobs);
             let Some(joined) = jobs.join_next().await else { return };
             self.finish_job(joined.ok().and_then(Result::ok));
         }
@@ -80,11 +80,11 @@ impl CoordinatorTask {
         }
     }
 
-    fn turn(&self, jobs: &mut Jobs) {
+    fn run_iteration(&self, jobs: &mut Jobs) {
         let host = self.host_reader.read();
         let now = Now { instant: Instant::now(), unix_ms: unix_ms() };
 
-        for action in self.coordinator.turn(&host, now) {
+        for action in self.coordinator.run_iteration(&host, now) {
             self.apply(action, jobs);
         }
         for name in self.coordinator.poll_lookups(now) {

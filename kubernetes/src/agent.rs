@@ -9,11 +9,11 @@ mod node_reports;
 mod object_reports;
 mod policies;
 pub(crate) mod readiness;
+mod rollout;
 mod sender;
 mod state;
 #[cfg(test)]
 mod tests;
-mod turn;
 mod watches;
 
 use std::convert::Infallible;
@@ -22,8 +22,8 @@ use overlay_control::ApiError;
 use overlay_control::api::ProgramFigures;
 use parking_lot::Mutex;
 
+use self::rollout::PodRollout;
 use self::state::State;
-use self::turn::Turn;
 use crate::api;
 use crate::daemon::Daemon;
 use crate::events::Events;
@@ -42,19 +42,22 @@ const COMPONENT: &str = "overlayd";
 pub(crate) async fn run(settings: Settings) -> Result<(), ApiError> {
     let client = api::connect(&settings)?;
     let listener = readiness::listen(&crate::settings::agent_socket())?;
-    let state =
-        State { node_name: settings.node_name.clone(), turn: Turn::of(settings.pod_id.clone()), ..State::default() };
+    let state = State {
+        node_name: settings.node_name.clone(),
+        rollout: PodRollout::of(settings.pod_id.clone()),
+        ..State::default()
+    };
     let list = Mutex::new(Err(readiness::not_yet("the network list is not written yet")));
     let is_ready = || {
         readiness::has_tables(&state.daemon.borrow(), &state.problems.all())?;
         state.breakdown.lock().clone().map_or(Ok(()), Err)?;
-        state.turn.readiness().and(list.lock().clone())
+        state.rollout.readiness().and(list.lock().clone())
     };
     let watcher = Watcher::new(client, state.problems.clone());
     let joining = join::run(settings.clone(), watcher.clone(), Daemon::new(&settings.socket));
     let figures = || {
         let problems = state.problems.all().len() as u64;
-        state.turn.is_ours().then(|| ProgramFigures { problems, ..api::figures() })
+        state.rollout.is_ours().then(|| ProgramFigures { problems, ..api::figures() })
     };
     state.store.lock().await_unmoved();
     let set_unmoved = |unmoved| state.change(|store| store.set_unmoved(unmoved));

@@ -4,8 +4,8 @@
 //! namespace and gets its name, addresses and routes. No program is started for it. A failure is reported as the `ip`
 //! command that would do the same, with the kernel's reason; the caller then aborts the lease, which removes the pair.
 
+mod lock;
 mod sharing;
-mod turn;
 
 use std::fs::File;
 use std::io;
@@ -20,9 +20,9 @@ use overlay_wire::gossip::Labels;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::netlink::{Change, Kernel, Route, Selector, everything};
+pub use lock::NamespaceLock;
 pub(crate) use sharing::OtherDefaultRoutes;
 pub use sharing::{RouteQuery, Sharing};
-pub use turn::NamespaceLock;
 
 /// The priority of routing rules inside containers. Any value ahead of the main table's rule would do.
 const RULE_PRIORITY: u32 = 4242;

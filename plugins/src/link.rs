@@ -87,7 +87,7 @@ impl<'a> Control<'a> {
 pub(crate) fn make(control: Control<'_>, wanted: &Wanted) -> Result<AttachedLink, LinkError> {
     let Wanted { request, identity, claims, mac, names, labels_left_out, limits } = wanted;
     let namespace = Namespace::named(&request.netns);
-    let _turn = NamespaceLock::take(&namespace).map_err(|error| LinkError::from_api(Cause::Temporary, &error))?;
+    let _lock = NamespaceLock::take(&namespace).map_err(|error| LinkError::from_api(Cause::Temporary, &error))?;
     let mut daemon = control.connect()?;
     let known = daemon.endpoints()?;
     ClaimFiles::default().prune(&known);
@@ -126,7 +126,7 @@ pub(crate) fn make(control: Control<'_>, wanted: &Wanted) -> Result<AttachedLink
 pub(crate) fn supply(control: Control<'_>, wanted: &Wanted) -> Result<(), LinkError> {
     let Wanted { request, claims, .. } = wanted;
     let namespace = Namespace::named(&request.netns);
-    let _turn = NamespaceLock::take(&namespace).map_err(|error| LinkError::from_api(Cause::Temporary, &error))?;
+    let _lock = NamespaceLock::take(&namespace).map_err(|error| LinkError::from_api(Cause::Temporary, &error))?;
     let mut daemon = control.connect()?;
     let known = daemon.endpoints()?;
     let Some(link) = known.iter().find(|one| one.name == request.name && one.netns == request.netns) else {
@@ -157,7 +157,7 @@ pub(crate) fn remove(
     interface: &str,
     namespace: Option<&Namespace>,
 ) -> Result<(), LinkError> {
-    let _turn = namespace.map(|namespace| NamespaceLock::take_within(namespace, REMOVAL_LOCK_TIMEOUT));
+    let _lock = namespace.map(|namespace| NamespaceLock::take_within(namespace, REMOVAL_LOCK_TIMEOUT));
     let removed = control.connect().and_then(|mut daemon| {
         let known = daemon.endpoints()?;
         let Some(link) = known.iter().find(|one| one.name == endpoint) else {

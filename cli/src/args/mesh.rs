@@ -55,11 +55,11 @@ pub(crate) struct HttpArgs {
 
 impl HttpArgs {
     pub(crate) fn are_given(&self) -> bool {
-        self.no_http || self.turns_on() || !self.http_unset.is_empty()
+        self.no_http || self.enables_mesh() || !self.http_unset.is_empty()
     }
 
     /// Whether they put a service into the mesh that is not there yet.
-    pub(crate) fn turns_on(&self) -> bool {
+    pub(crate) fn enables_mesh(&self) -> bool {
         self.http || self.rules.is_some() || !self.http_set.is_empty()
     }
 }

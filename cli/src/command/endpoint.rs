@@ -70,7 +70,7 @@ fn detach(context: &mut Context<'_>, word: &str) -> Outcome {
     let mut known = containers.endpoints;
     change_links(context, links, &format!("endpoint {word} detached"), |context, name| {
         let link = known.iter().find(|one| one.name == name).cloned();
-        let _turn = link.as_ref().map(|link| NamespaceLock::take(&Namespace::named(&link.netns)));
+        let _lock = link.as_ref().map(|link| NamespaceLock::take(&Namespace::named(&link.netns)));
         let answer = context.call(call::EndpointRemove { name })?;
         if let Some(link) = &link {
             netns_attach::clean(link, &known);
@@ -181,7 +181,7 @@ pub(super) fn link(
     namespace: &Namespace,
     request: EndpointRequest,
 ) -> Result<EndpointLease, Failure> {
-    let _turn = NamespaceLock::take(namespace)?;
+    let _lock = NamespaceLock::take(namespace)?;
     let route_query = RouteQuery::run(namespace);
     let lease = context.call(call::EndpointPrepare(request))?;
     let shared = Sharing::find(route_query, namespace, &lease, |request| context.call(request));

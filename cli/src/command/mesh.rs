@@ -169,7 +169,7 @@ impl<'a> RulesEdit<'a> {
 
     /// Applies the options to the active rules, and checks the result.
     pub(super) fn change(&self, current: &Current) -> Result<Option<DefinitionChange>, ApiError> {
-        if current.text(&self.key).is_none() && !self.args.turns_on() {
+        if current.text(&self.key).is_none() && !self.args.enables_mesh() {
             return Ok(None);
         }
         if self.args.no_http {

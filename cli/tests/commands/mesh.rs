@@ -215,10 +215,10 @@ fn top_and_tap_show_the_mesh_on_a_host_without_sites() {
     let readings = Cell::new(0);
     let daemon = Daemon::current(move |request| match request {
         Request::Mesh(MeshRequest::Figures) => {
-            let turn = readings.replace(readings.get() + 1);
+            let iteration = readings.replace(readings.get() + 1);
             let counts = json!({
-                "service": "api", "statuses": [0, 90 * turn, 0, 0, 10 * turn], "events": { "audited": 7 * turn },
-                "waits": [0, 95 * turn, 0, 5 * turn, 0, 0, 0, 0, 0, 0, 0, 0],
+                "service": "api", "statuses": [0, 90 * iteration, 0, 0, 10 * iteration], "events": { "audited": 7 * iteration },
+                "waits": [0, 95 * iteration, 0, 5 * iteration, 0, 0, 0, 0, 0, 0, 0, 0],
             });
             response(json!({ "mesh_figures": [{ "side": "server", "client": "shop/web", "counts": counts }] }))
         }

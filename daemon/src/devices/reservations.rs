@@ -23,7 +23,7 @@ use crate::process::clock::unix_ms;
 use crate::state::definitions::DefinitionState;
 use crate::state::host_info::StaticHostInfo;
 
-/// Corrections per turn of the plumbing. Each turn rebuilds the routes, and new containers wait while it writes its files.
+/// Corrections per call to the plumbing. Each call rebuilds the routes, and new containers wait while it writes its files.
 const BATCH_SIZE: usize = 128;
 
 #[derive(Debug)]

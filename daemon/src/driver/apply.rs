@@ -26,7 +26,7 @@ use crate::process::clock::unix_ms;
 /// The most connections that are shown to a new egress gateway at once.
 const MAX_PROMPTS: usize = 65_536;
 
-/// Hands the desired state to the plumbing, and tries again in every turn while that is behind.
+/// Hands the desired state to the plumbing, and tries again in every iteration while that is behind.
 #[derive(Debug, Default)]
 pub(super) struct PlumbingQueue {
     latest: Option<Desired>,
@@ -62,7 +62,7 @@ impl Driver {
             tracing::error!(%peer, "the peer's WireGuard key is a low-order point; no tunnel");
         }
         out.gossip.iter().for_each(|event| membership::cut_revoked(event, &self.parts));
-        if let Some(at) = self.links.membership.end_turn(&self.parts, &self.gossip, now) {
+        if let Some(at) = self.links.membership.end_iteration(&self.parts, &self.gossip, now) {
             self.director.schedule(Chore::Save, at);
         }
         if !self.director.is_deferred(Step::Gates) {

@@ -44,7 +44,7 @@ impl Driver {
             }
             Change::Kubernetes(done) => {
                 self.feed(Input::Kubernetes);
-                self.turn();
+                self.run_iteration();
                 let _ = done.send(());
             }
             Change::Gates(done) => self.io.gate_requests.push(done),
@@ -106,7 +106,7 @@ impl Driver {
     /// Replies once these steps, and all that are stale, are active.
     pub(super) fn reply_after<T>(&mut self, steps: &[Step], done: oneshot::Sender<T>, outcome: T) {
         self.director.request(steps);
-        self.turn();
+        self.run_iteration();
         let _ = done.send(outcome);
     }
 
@@ -191,7 +191,7 @@ impl Driver {
         }
         self.parts.settings.config.store(Arc::new(next));
         self.feed_config();
-        self.turn();
+        self.run_iteration();
         Ok(changes)
     }
 

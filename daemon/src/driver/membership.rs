@@ -94,7 +94,7 @@ pub(crate) struct MembershipLink {
     work: mpsc::Sender<Work>,
     keeper: watch::Sender<Option<SavedMembership>>,
     has_unsaved_changes: bool,
-    /// Whether they must be saved in this turn.
+    /// Whether they must be saved in this iteration.
     pub(super) must_save: bool,
     next_save: Instant,
     address_saves: TokenBucket,
@@ -296,7 +296,7 @@ impl MembershipLink {
     }
 
     /// Saves what cannot wait, and returns when the rest should be saved.
-    pub(super) fn end_turn(&mut self, parts: &DriverParts, gossip: &Gossip, now: Instant) -> Option<Instant> {
+    pub(super) fn end_iteration(&mut self, parts: &DriverParts, gossip: &Gossip, now: Instant) -> Option<Instant> {
         if gossip.has_caught_up() {
             parts.member_state.issuer_news.send_if_modified(|has_caught_up| !std::mem::replace(has_caught_up, true));
         }

@@ -1,6 +1,6 @@
 //! The task that drives gossip and the [`Director`]: it feeds them, and applies what they decide.
 //!
-//! Whatever wakes the task is followed by one turn: the latest inputs go in, the director recomputes, and its outputs are applied.
+//! Whatever wakes the task is followed by one iteration: the latest inputs go in, the director recomputes, and its outputs are applied.
 //! Datagrams and replies leave only after that, so whatever they say about this host is already active.
 
 mod apply;
@@ -46,7 +46,7 @@ use crate::net::gossip_sockets::GossipSockets;
 use crate::process::clock::{towards_beat, unix_ms, unix_now};
 
 /// How many waiting datagrams join the one that woke the task.
-const DATAGRAMS_PER_TURN: usize = 64;
+const DATAGRAMS_PER_BATCH: usize = 64;
 /// The interval at which paths are checked while they are in use or in doubt. A stream stalls until a smaller MTU is found, so this
 /// comes well before TCP backs off for long.
 const WATCH_EVERY: Duration = Duration::from_millis(250);
@@ -122,7 +122,7 @@ impl Driver {
     pub(crate) fn begin(&mut self) {
         self.gossip.handle_timeout(Instant::now());
         self.feed_config();
-        self.turn();
+        self.run_iteration();
     }
 
     /// Runs until `stop` is set or a successor has the last state. Call [`Self::begin`] or [`Self::load`] first, and [`Self::leave`] or
@@ -136,7 +136,7 @@ impl Driver {
                 _ = stop.changed() => break,
                 Some(first) = self.links.datagrams.recv() => {
                     let waiting = std::iter::from_fn(|| self.links.datagrams.try_recv().ok());
-                    for Datagram { from, local, bytes, .. } in [first].into_iter().chain(waiting.take(DATAGRAMS_PER_TURN)) {
+                    for Datagram { from, local, bytes, .. } in [first].into_iter().chain(waiting.take(DATAGRAMS_PER_BATCH)) {
                         self.gossip.handle_datagram_to(local, from, &bytes, Instant::now());
                     }
                     // Gossip's answers come at the same time as the echoes, which do not wake this task.
@@ -155,7 +155,7 @@ impl Driver {
             if self.io.succession.is_retired {
                 break;
             }
-            self.turn();
+            self.run_iteration();
         }
         self
     }
@@ -167,7 +167,7 @@ impl Driver {
         time_floor::save(self.parts.member_state.store.directory(), self.gossip.time_floor());
     }
 
-    fn turn(&mut self) {
+    fn run_iteration(&mut self) {
         let now = now();
         self.feeds.deliver(&self.parts, |input| self.director.handle_input(input, now.instant));
         let outputs = self.director.recompute(&mut self.gossip, &self.parts, now);
@@ -222,13 +222,13 @@ impl Driver {
                 }
                 Chore::ScanUnderlay => {
                     // The scan waits for the kernel, and gossip's probes must not wait with it.
-                    self.turn();
+                    self.run_iteration();
                     self.gossip.set_unix_time(unix_now(), Instant::now());
                     self.io.time_floor.follow(&self.gossip, &self.parts.member_state);
                     self.io.underlay.scan(&self.parts, &mut self.gossip).await;
                     self.feed_config();
                 }
-                // The turn that follows finds it due.
+                // The iteration that follows finds it due.
                 Chore::Save => {}
             }
         }

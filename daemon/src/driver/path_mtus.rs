@@ -41,11 +41,11 @@ impl PathMtus {
     fn ask(&mut self, members: &BTreeSet<SocketAddr>, mtu: impl Fn(SocketAddr) -> Option<u16>) -> bool {
         self.known.retain(|to, _| members.contains(to));
         let behind = self.last.map_or(Bound::Unbounded, Bound::Excluded);
-        let turn: Vec<SocketAddr> =
+        let batch: Vec<SocketAddr> =
             members.range((behind, Bound::Unbounded)).chain(members).take(AT_ONCE).copied().collect();
-        self.last = turn.last().copied();
+        self.last = batch.last().copied();
         let new = members.iter().filter(|to| !self.known.contains_key(*to)).copied();
-        let asked: BTreeSet<SocketAddr> = new.chain(turn).collect();
+        let asked: BTreeSet<SocketAddr> = new.chain(batch).collect();
         let mut have_moved = false;
         for to in asked {
             let found = mtu(to);

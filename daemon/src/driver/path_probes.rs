@@ -22,7 +22,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(10);
 const PER_MEMBER: Duration = Duration::from_millis(100);
 /// The most concurrent checks. After a fault in a large cluster, some paths then recover early rather than all late.
 const MAX_IN_FLIGHT: usize = 32;
-/// The most checks started per turn, which spreads them over time.
+/// The most checks started per iteration, which spreads them over time.
 const BEGUN: usize = 8;
 
 /// The next member to begin a check.

@@ -90,7 +90,7 @@ impl Driver {
         self.feed_config();
         self.feed(Input::Host);
         self.director.request(&[Step::Catalogue]);
-        self.turn();
+        self.run_iteration();
         // Building a tunnel has set its path, but the predecessor has learned better from packets.
         for saved in &peers {
             if let (Some(peer), Some((to, source))) = (self.parts.peer_table.find_peer(&saved.kind()), saved.path) {

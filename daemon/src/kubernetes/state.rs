@@ -80,7 +80,7 @@ impl KubernetesState {
 
     /// Writes the tables to their file. It blocks.
     pub(crate) fn save(&self, file: &TableFile) -> Result<(), StateError> {
-        let _turn = self.saving.lock();
+        let _guard = self.saving.lock();
         file.save(&self.tables_to_write())
     }
 
@@ -95,7 +95,7 @@ impl KubernetesState {
     /// If they may forbid more than those in effect, `save` is awaited first: a daemon that crashes starts from the file, and would
     /// open what a policy has closed since. Tables that arrive meanwhile wait for the next call.
     pub(crate) async fn update_policies(&self, save: impl Future<Output = ()>) -> Result<(), JoinError> {
-        let _turn = self.compiling.lock().await;
+        let _guard = self.compiling.lock().await;
         let sent = self.receiver.lock().tables().shared_policy();
         let known = self.policies.borrow().clone();
         let written = self.written.lock().clone();

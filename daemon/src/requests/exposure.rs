@@ -31,12 +31,12 @@ pub(crate) struct ExposureRequests {
     pub(crate) exposure_reader: Arc<ExposureReader>,
     pub(crate) tracer: Arc<Tracer>,
     /// A survey can take a core for seconds, so only one runs at a time.
-    pub(crate) turn: Arc<Mutex<()>>,
+    pub(crate) survey_lock: Arc<Mutex<()>>,
 }
 
 impl ExposureRequests {
     pub(crate) async fn handle(&self, request: ExposureRequest) -> Result<Exposure, ApiError> {
-        let turn = Arc::clone(&self.turn).lock_owned().await;
+        let survey_lock = Arc::clone(&self.survey_lock).lock_owned().await;
         let context = self.exposure_reader.exposure_context();
         let sources = match request {
             ExposureRequest::List => None,
@@ -46,7 +46,7 @@ impl ExposureRequests {
         let mut reports = self.exposure_reader.report(context.clone()).await?.alone(&context);
         self.member_queries.add_reports(&mut reports, REPORT_TIME).await;
         on_thread(move || {
-            let _turn = turn;
+            let _guard = survey_lock;
             match sources {
                 None => exposure::list(&context, &reports),
                 Some(sources) => exposure::reach(&context, &reports, &sources),

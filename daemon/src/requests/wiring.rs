@@ -282,7 +282,7 @@ impl Api {
             endpoint_requests,
             engine_requests,
             examiner,
-            exposure: handler! { ExposureRequests: events, member_queries, exposure_reader, tracer; turn: Arc::default() },
+            exposure: handler! { ExposureRequests: events, member_queries, exposure_reader, tracer; survey_lock: Arc::default() },
             flows,
             member_queries,
             kubernetes: KubernetesRequests {

@@ -31,7 +31,7 @@ impl SharedCoordinator {
         self.coordinator.lock()
     }
 
-    /// Feeds the coordinator, and wakes its task for a turn.
+    /// Feeds the coordinator, and wakes its task for an iteration.
     pub(crate) fn update<T>(&self, feed: impl FnOnce(&mut Coordinator) -> T) -> T {
         let result = feed(&mut self.coordinator.lock());
         self.updated.notify_one();
@@ -47,8 +47,8 @@ impl SharedCoordinator {
         self.updated.notified().await;
     }
 
-    /// Makes a turn, and returns its actions. Only the coordinator's task calls this.
-    pub(crate) fn turn(&self, host: &HostState, now: Now) -> Vec<Action> {
+    /// Runs one iteration, and returns its actions. Only the coordinator's task calls this.
+    pub(crate) fn run_iteration(&self, host: &HostState, now: Now) -> Vec<Action> {
         let mut coordinator = self.coordinator.lock();
         coordinator.handle_turn(host, now);
         std::iter::from_fn(|| coordinator.poll_action()).collect()

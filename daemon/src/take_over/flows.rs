@@ -96,7 +96,7 @@ pub(super) fn receive(link: &Link, path: &PacketPath) -> Result<Round, LinkError
                 round.refused += path.shared.translator.apply_changes(&service_flows, Instant::now());
                 return Ok(Round { sequences, ..round });
             }
-            Frame::Message(_) | Frame::Descriptors(_) => return Err(LinkError::out_of_turn()),
+            Frame::Message(_) | Frame::Descriptors(_) => return Err(LinkError::unexpected_message()),
         }
     }
 }

@@ -76,7 +76,7 @@ impl LinkError {
         }
     }
 
-    pub(super) fn out_of_turn() -> Self {
+    pub(super) fn unexpected_message() -> Self {
         Self::Damaged("a message arrived out of order".to_owned())
     }
 
@@ -161,7 +161,7 @@ impl Link {
             control.push(SendAncillaryMessage::ScmRights(fds));
         }
         let mut parts = [IoSlice::new(&start), IoSlice::new(&sum), IoSlice::new(payload)];
-        let (mut left, _turn) = (&mut parts[..], self.writing.lock());
+        let (mut left, _guard) = (&mut parts[..], self.writing.lock());
         while left.iter().any(|part| !part.is_empty()) {
             match rustix::net::sendmsg(&self.stream, left, &mut control, SendFlags::NOSIGNAL) {
                 Ok(sent) => {
@@ -179,7 +179,7 @@ impl Link {
     pub(super) fn receive_message(&self, timeout: Duration) -> Result<Message, LinkError> {
         match self.receive(timeout)? {
             Frame::Message(message) => Ok(message),
-            Frame::Descriptors(_) | Frame::Flows(..) => Err(LinkError::out_of_turn()),
+            Frame::Descriptors(_) | Frame::Flows(..) => Err(LinkError::unexpected_message()),
         }
     }
 

@@ -107,7 +107,7 @@ impl Successor {
             // Another daemon's start only looks whether anybody listens.
             Err(LinkError::Closed) => return None,
             Ok(Message::Hello(hello)) => Ok(hello),
-            Ok(_) => Err(LinkError::out_of_turn()),
+            Ok(_) => Err(LinkError::unexpected_message()),
             Err(error) => Err(error),
         };
         let is_child = upgrades.begin_hand_over(caller.pid);
@@ -255,7 +255,7 @@ impl Successor {
                     self.is_proven = true;
                     on_proof.take().into_iter().for_each(|call| call());
                 }
-                Ok(_) => break 'trial LinkError::out_of_turn().to_api("the successor failed its probation"),
+                Ok(_) => break 'trial LinkError::unexpected_message().to_api("the successor failed its probation"),
                 Err(error) => break 'trial error.to_api("the successor failed its probation"),
             }
             let lasted = self.running_since.get_or_insert_with(Instant::now).elapsed();
@@ -327,7 +327,7 @@ impl Giver {
                 }
                 Message::AskFlows => copy.send(link, usize::MAX)?,
                 Message::Switch => break,
-                _ => return Err(LinkError::out_of_turn()),
+                _ => return Err(LinkError::unexpected_message()),
             }
         }
         let aftermath = aftermath.insert(Aftermath { least_epoch, tenures: Tenures::new() });

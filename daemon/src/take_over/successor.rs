@@ -116,7 +116,7 @@ impl Predecessor {
                 match link.receive(OFFER_WITHIN)? {
                     Frame::Descriptors(some) => received.extend(some),
                     Frame::Message(Message::Offer(offer)) => return Ok((offer, received)),
-                    Frame::Message(_) | Frame::Flows(..) => return Err(LinkError::out_of_turn()),
+                    Frame::Message(_) | Frame::Flows(..) => return Err(LinkError::unexpected_message()),
                 }
             }
         })
@@ -133,7 +133,7 @@ impl Predecessor {
                 let (link, sibling) = (Arc::clone(&self.link), Arc::new(Sibling::new(end)));
                 (None, Some(Inheritance { run: *run, link, sibling, peers: Vec::new() }))
             }
-            (Handing::Running(..), _) => return Err(LinkError::out_of_turn().to_api(WHAT)),
+            (Handing::Running(..), _) => return Err(LinkError::unexpected_message().to_api(WHAT)),
         };
         Ok(Offered { predecessor: self, software, state_formats, reached, stopped_because, connections, inheritance })
     }
@@ -260,7 +260,7 @@ impl Inheritance {
 fn receive_state(link: &Link) -> Result<SavedDriver, LinkError> {
     match link.receive_message(STEP_WITHIN)? {
         Message::State(state) => Ok(*state),
-        _ => Err(LinkError::out_of_turn()),
+        _ => Err(LinkError::unexpected_message()),
     }
 }
 

@@ -82,8 +82,10 @@ impl Trial {
                     // A predecessor that has died cannot take the host back.
                     Ok(Message::Commit) | Err(LinkError::Closed) => break,
                     other => {
-                        let error =
-                            other.err().unwrap_or_else(LinkError::out_of_turn).to_api("the take-over was aborted");
+                        let error = other
+                            .err()
+                            .unwrap_or_else(LinkError::unexpected_message)
+                            .to_api("the take-over was aborted");
                         eprintln!("{error}");
                         std::process::exit(error.exit().into());
                     }

@@ -179,9 +179,9 @@ impl Keeper<'_> {
         let is_needed =
             |port| self.revision.is_some() && (port == self.ports.node_health || health.checks.contains_key(&port));
         let is_starting = self.started.is_some_and(|started| started.elapsed() < HANDOVER);
-        let is_our_turn = self.kube_proxy.is_none() && !is_starting;
-        let is_wanted = |port| is_our_turn && is_needed(port);
-        self.server.retain(|port| is_needed(port) && (is_our_turn || is_starting || port != self.ports.node_health));
+        let may_listen = self.kube_proxy.is_none() && !is_starting;
+        let is_wanted = |port| may_listen && is_needed(port);
+        self.server.retain(|port| is_needed(port) && (may_listen || is_starting || port != self.ports.node_health));
         self.failures.retain(|port, _| is_wanted(*port));
         for port in health.checks.keys().copied().chain([self.ports.node_health]).filter(|port| is_wanted(*port)) {
             if self.server.has(port) || !is_due(self.failures.get(&port)) {

@@ -29,7 +29,7 @@ pub(super) async fn run(daemon: Daemon, events: Events, state: &State) -> Infall
     let mut of_daemon = Vec::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        if !state.turn.is_ours() {
+        if !state.rollout.is_ours() {
             continue;
         }
         let mistake = state.store.lock().bad_underlay().map(bad_underlay);

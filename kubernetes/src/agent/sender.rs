@@ -72,16 +72,16 @@ impl Sender<'_> {
     /// Asks the daemon for its position, and reports the problems with that if they are due.
     async fn check(&mut self) {
         let answer = self.ask().await;
-        let turn = &self.state.turn;
-        turn.note(&answer);
-        if turn.is_on_trial()
+        let rollout = &self.state.rollout;
+        rollout.note(&answer);
+        if rollout.is_on_trial()
             && answer.is_ok()
             && self.daemon.call(call::UpgradeStatus).await.is_ok_and(|it| !it.is_under_way)
         {
-            turn.end_trial();
+            rollout.end_trial();
         }
         match &answer {
-            _ if !turn.is_ours() => (self.position, self.reported) = (None, None),
+            _ if !rollout.is_ours() => (self.position, self.reported) = (None, None),
             Ok(status) if self.position.is_some() && status.position != self.position => {
                 tracing::info!("overlayd has restarted or lost its tables");
                 (self.position, self.reported) = (None, None);
@@ -99,7 +99,7 @@ impl Sender<'_> {
         let problem = failure.map(|error| problem(NO_ANSWER, error));
         self.state.problems.set(DAEMON_SOURCE, Vec::from_iter(problem));
         self.next_check =
-            Instant::now() + if answer.is_ok() && turn.is_ours() { CHECK_INTERVAL } else { WAIT_INTERVAL };
+            Instant::now() + if answer.is_ok() && rollout.is_ours() { CHECK_INTERVAL } else { WAIT_INTERVAL };
         self.state.daemon.send_replace(Some(answer));
     }
 
@@ -107,7 +107,7 @@ impl Sender<'_> {
         let problems = self.state.problems.all_except(DAEMON_SOURCE);
         let kube_proxy = *self.state.kube_proxy.lock();
         match &self.reported {
-            _ if !self.state.turn.is_ours() => self.daemon.call(call::kubernetes::Status).await,
+            _ if !self.state.rollout.is_ours() => self.daemon.call(call::kubernetes::Status).await,
             Some((reported, mode, at))
                 if *reported == problems && *mode == kube_proxy && at.elapsed() < REPORT_INTERVAL =>
             {
@@ -139,7 +139,7 @@ impl Sender<'_> {
         // Changes would pile up while the daemon is down, and the whole tables include them.
         self.state.store.lock().forget_changes();
         self.state.take_policies(PolicyStore::forget_changes);
-        let is_there = matches!(*self.state.daemon.borrow(), Some(Ok(_))) && self.state.turn.is_ours();
+        let is_there = matches!(*self.state.daemon.borrow(), Some(Ok(_))) && self.state.rollout.is_ours();
         if !is_there || Instant::now() < self.next_attempt {
             return Ok(());
         }

@@ -5,7 +5,7 @@ use overlay_control::api::{KubeProxyMode, KubernetesStatus};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use super::turn::Turn;
+use super::rollout::PodRollout;
 use crate::policies::PolicyStore;
 use crate::problems::Problems;
 use crate::tables::Store;
@@ -27,7 +27,7 @@ pub(super) struct State {
     /// overlayd's last answer. The sender writes it.
     pub(super) daemon: watch::Sender<DaemonAnswer>,
     /// Whether that overlayd is this pod's. The sender writes it.
-    pub(super) turn: Turn,
+    pub(super) rollout: PodRollout,
     /// The mode of the kube-proxy that runs on this node, if one does. The task of the health checks writes it.
     pub(super) kube_proxy: Mutex<Option<KubeProxyMode>>,
     /// The reason why pods have no network although overlayd runs. The task of the Node's events writes it.
@@ -69,7 +69,7 @@ impl State {
     /// they are replaced when they fail. Every node does in a cluster without any.
     pub(super) fn speaks_for_cluster(&self) -> bool {
         match &*self.daemon.borrow() {
-            Some(Ok(status)) if self.turn.is_ours() => {
+            Some(Ok(status)) if self.rollout.is_ours() => {
                 status.gateways.is_empty() || status.gateways.contains(&self.node_name)
             }
             _ => false,

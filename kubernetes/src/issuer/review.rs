@@ -147,7 +147,7 @@ async fn admit(cluster: &Cluster, bearer: &Bearer, host: Option<HostId>) -> Resu
     if let Some(obstacle) = cluster.obstacle.lock().clone() {
         return Err(ApiError { code: Code::NotReady.name().to_owned(), ..obstacle });
     }
-    let _turn = take_turn(&cluster.admissions, &bearer.node)?;
+    let _permit = try_acquire_permit(&cluster.admissions, &bearer.node)?;
     let pods = Api::<Pod>::namespaced(cluster.client.clone(), &cluster.settings.namespace);
     let (pod, node) = tokio::try_join!(request("get pods", pods.get_opt(&bearer.pod)), cluster.node(&bearer.node))?;
     check_binding(bearer, pod.as_ref(), &node)?;
@@ -166,7 +166,7 @@ async fn admit(cluster: &Cluster, bearer: &Bearer, host: Option<HostId>) -> Resu
 }
 
 /// Takes a permit without queueing. A long queue would write the Secret for nodes that have given up.
-fn take_turn<'a>(admissions: &'a Semaphore, node: &str) -> Result<SemaphorePermit<'a>, ApiError> {
+fn try_acquire_permit<'a>(admissions: &'a Semaphore, node: &str) -> Result<SemaphorePermit<'a>, ApiError> {
     admissions.try_acquire().map_err(|_| {
         let (why, next) = ("the issuer is busy with other nodes", "the node keeps trying");
         ApiError::new(Code::Busy, format!("the node {node} has to wait"), why, next)
@@ -288,9 +288,9 @@ mod tests {
     #[test]
     fn node_without_a_turn_is_told_to_try_again() {
         let admissions = Semaphore::new(1);
-        let turn = take_turn(&admissions, "n1").unwrap();
-        assert_eq!(take_turn(&admissions, "n2").unwrap_err().code, Code::Busy.name());
-        drop(turn);
-        assert!(take_turn(&admissions, "n2").is_ok());
+        let permit = try_acquire_permit(&admissions, "n1").unwrap();
+        assert_eq!(try_acquire_permit(&admissions, "n2").unwrap_err().code, Code::Busy.name());
+        drop(permit);
+        assert!(try_acquire_permit(&admissions, "n2").is_ok());
     }
 }

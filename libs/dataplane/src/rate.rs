@@ -2,8 +2,8 @@
 //!
 //! A bucket is one number: the time at which it will be full again (the generic cell rate algorithm, ITU-T I.371). A
 //! packet passes while any tokens are left, and may leave the bucket in debt, so a large super-packet goes whole and
-//! the long-term rate still holds. A packet over the rate is deferred until its turn, which is known on arrival, or
-//! dropped if its turn is too far away. A TCP stream then learns the rate from the queue's length and sustains it; with
+//! the long-term rate still holds. A packet over the rate is deferred until its send time, which is known on arrival, or
+//! dropped if that time is too far away. A TCP stream then learns the rate from the queue's length and sustains it; with
 //! drops alone it would reach only half. This module computes a time for each packet, and the caller queues the
 //! packets.
 

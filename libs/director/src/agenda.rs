@@ -80,9 +80,9 @@ pub(crate) struct Agenda {
     deferred: BTreeSet<Step>,
     /// When the reserve will be full again.
     paid_off: Instant,
-    /// Whether this turn ignores the budget.
+    /// Whether this iteration ignores the budget.
     is_urgent: bool,
-    /// Whether this turn has drawn on it.
+    /// Whether this iteration has drawn on it.
     has_drawn: bool,
 }
 
@@ -115,7 +115,7 @@ impl Agenda {
         self.deferred.contains(&step)
     }
 
-    /// Lets deferred steps run in this turn, whatever the budget says.
+    /// Lets deferred steps run in this iteration, whatever the budget says.
     pub(crate) fn hurry(&mut self) {
         self.is_urgent = true;
     }
@@ -157,7 +157,7 @@ impl Agenda {
         self.deadlines.values().copied().chain(self.deferred.first().map(|_| self.budget_at())).min()
     }
 
-    pub(crate) fn end_turn(&mut self, began: Instant, took: Duration) {
+    pub(crate) fn end_iteration(&mut self, began: Instant, took: Duration) {
         if self.has_drawn {
             self.paid_off = self.paid_off.max(began) + (took * CHARGE_FACTOR).clamp(CHARGE.0, CHARGE.1);
         }
@@ -186,9 +186,9 @@ fn with_prerequisite(step: Step) -> impl Iterator<Item = Step> {
 mod tests {
     use super::*;
 
-    fn turn(agenda: &mut Agenda, now: Instant) -> Vec<Step> {
+    fn run_iteration(agenda: &mut Agenda, now: Instant) -> Vec<Step> {
         let steps = std::iter::from_fn(|| agenda.poll_step(now)).collect();
-        agenda.end_turn(now, Duration::from_millis(20));
+        agenda.end_iteration(now, Duration::from_millis(20));
         steps
     }
 
@@ -200,25 +200,25 @@ mod tests {
         agenda.defer(Step::Routes);
         agenda.mark_at(Step::Edge, now + wait);
         agenda.mark_at(Step::Edge, now + 2 * wait);
-        assert_eq!(turn(&mut agenda, now), [Step::Labels, Step::Gates, Step::Routes, Step::Plumbing]);
-        assert_eq!(turn(&mut agenda, now + wait), [Step::Edge]);
-        assert_eq!(turn(&mut agenda, now + 2 * wait), []);
+        assert_eq!(run_iteration(&mut agenda, now), [Step::Labels, Step::Gates, Step::Routes, Step::Plumbing]);
+        assert_eq!(run_iteration(&mut agenda, now + wait), [Step::Edge]);
+        assert_eq!(run_iteration(&mut agenda, now + 2 * wait), []);
     }
 
     #[test]
     fn member_that_moves_all_the_time_takes_a_fifth_of_the_time_at_most() {
         let start = Instant::now();
         let (mut agenda, mut rebuilds) = (Agenda::new(start), Vec::new());
-        turn(&mut agenda, start);
+        run_iteration(&mut agenda, start);
         for ms in 0..60_000 {
             agenda.defer(Step::Routes);
-            if turn(&mut agenda, start + Duration::from_millis(ms)).contains(&Step::Routes) {
+            if run_iteration(&mut agenda, start + Duration::from_millis(ms)).contains(&Step::Routes) {
                 rebuilds.push(ms);
             }
         }
         assert_eq!(rebuilds[..3], [0, 1, 2], "the first changes count at once");
         assert!((600..=621).contains(&rebuilds.len()), "{}", rebuilds.len());
         agenda.hurry();
-        assert_eq!(turn(&mut agenda, start + Duration::from_millis(59_999)), [Step::Gates, Step::Routes]);
+        assert_eq!(run_iteration(&mut agenda, start + Duration::from_millis(59_999)), [Step::Gates, Step::Routes]);
     }
 }

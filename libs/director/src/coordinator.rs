@@ -25,7 +25,7 @@ use overlay_routing::gossip::Mirror;
 
 use self::mesh::Mesh;
 pub use self::messages::{Action, HostState, Input, Job, JobResult, Publication, SavedMesh, WriteId};
-use self::round::{Feature as _, Rounds, Turn};
+use self::round::{Feature as _, RoundContext, Rounds};
 use self::sites::Sites;
 pub use self::supervisor::{Demand, ProxyKind, ProxySupervisor, Receipt};
 use crate::Now;
@@ -145,14 +145,14 @@ impl Coordinator {
 
     /// Does all work that is due, up to the next jobs.
     pub fn handle_turn(&mut self, host: &HostState, now: Now) {
-        let mut turn = Turn { host, now, actions: &mut self.actions };
+        let mut context = RoundContext { host, now, actions: &mut self.actions };
 
-        self.site_rounds.advance(&mut self.sites, &mut turn);
+        self.site_rounds.advance(&mut self.sites, &mut context);
         // The mesh's definitions are read with those of sites.
         if let Some(definitions) = self.sites.poll_mesh_definitions() {
             self.mesh.handle_definitions(definitions);
         }
-        self.mesh_rounds.advance(&mut self.mesh, &mut turn);
+        self.mesh_rounds.advance(&mut self.mesh, &mut context);
     }
 
     /// Returns the driver's next action. Actions must be applied in order.
@@ -160,12 +160,12 @@ impl Coordinator {
         self.actions.pop_front()
     }
 
-    /// Returns the names that the driver has to look up after this turn.
+    /// Returns the names that the driver has to look up after this iteration.
     pub fn poll_lookups(&mut self, now: Instant) -> Vec<String> {
         self.sites.lookups.poll_due(now)
     }
 
-    /// Returns the time of the next turn. A cluster without sites and mesh needs no timer.
+    /// Returns the time of the next iteration. A cluster without sites and mesh needs no timer.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         [self.site_rounds.poll_timeout(), self.mesh_rounds.poll_timeout()].into_iter().flatten().min()

@@ -25,7 +25,7 @@ pub use self::plain::DeviceHosts;
 pub use self::review::{DeviceReviewContext, check_name, review};
 use crate::Step;
 pub use crate::known_devices::{DeviceState, Devices, KnownDevice};
-use crate::turn::Turn;
+use crate::step_context::StepContext;
 use overlay_definitions::stored::ParsedDefinitions;
 
 #[doc(hidden)]
@@ -39,7 +39,7 @@ const WRONG_CLOCK_SLEEP: Duration = Duration::from_secs(5);
 /// Builds the filter's table.
 pub(crate) fn filter_table(
     devices: &Devices,
-    turn: &Turn<'_>,
+    context: &StepContext<'_>,
     members: &[MemberView],
     policy: &PolicySet,
     names: &impl HostResolver,
@@ -53,7 +53,7 @@ pub(crate) fn filter_table(
         access_by_address(
             devices,
             names,
-            |known| if known.is_here { turn.host_info.addresses.clone() } else { Vec::new() },
+            |known| if known.is_here { context.host_info.addresses.clone() } else { Vec::new() },
         );
 
     let unreserved = devices.by_name.values().filter(|known| known.is_here && known.state == DeviceState::Unreserved);
@@ -62,12 +62,12 @@ pub(crate) fn filter_table(
 
     let older = members.iter().filter(|member| older::lacks_store(member));
     let older: BTreeSet<Owner> = older.map(|member| Owner::Member(member.host)).collect();
-    let rib = turn.gossip.rib();
+    let rib = context.gossip.rib();
     table.on_older_hosts = index(rib.best().filter(|claim| older.contains(&claim.owner)).map(|claim| claim.prefix));
     table.has_request_rules = policy.rules.iter().any(|rule| rule.names_device() && rule.options.http.is_some());
-    table.is_dns_off = !turn.host_info.config.dns.enabled;
-    table.proxies.clone_from(&turn.inputs.proxies.addresses);
-    table.confirmed.clone_from(&turn.inputs.proxies.confirmed_devices);
+    table.is_dns_off = !context.host_info.config.dns.enabled;
+    table.proxies.clone_from(&context.inputs.proxies.addresses);
+    table.confirmed.clone_from(&context.inputs.proxies.confirmed_devices);
     table
 }
 
@@ -108,17 +108,17 @@ pub(crate) struct DeviceFeed {
 }
 
 impl DeviceFeed {
-    pub(crate) fn is_outdated(&self, turn: &Turn<'_>) -> bool {
-        self.definitions.is_outdated(turn.gossip.definitions())
+    pub(crate) fn is_outdated(&self, context: &StepContext<'_>) -> bool {
+        self.definitions.is_outdated(context.gossip.definitions())
     }
 
     /// Returns the devices as they are now, and has the routes built again when one expires.
-    pub(crate) fn refresh(&mut self, turn: &mut Turn<'_>, members: &[MemberView]) -> Devices {
-        self.definitions.refresh(turn.gossip.definitions(), turn.unix_ms);
-        let rib = turn.gossip.rib();
+    pub(crate) fn refresh(&mut self, context: &mut StepContext<'_>, members: &[MemberView]) -> Devices {
+        self.definitions.refresh(context.gossip.definitions(), context.unix_ms);
+        let rib = context.gossip.rib();
         // A device that may have expired stays out.
-        let unix_now = turn.unix_ms / 1000;
-        let expiry_time = turn.gossip.time_for_expiry(unix_now, turn.now).unwrap_or(u64::MAX);
+        let unix_now = context.unix_ms / 1000;
+        let expiry_time = context.gossip.time_for_expiry(unix_now, context.now).unwrap_or(u64::MAX);
         let mut by_name = BTreeMap::new();
         // The two sides of a partition may have defined devices that collide.
         let mut taken_addresses = BTreeSet::new();
@@ -126,15 +126,15 @@ impl DeviceFeed {
 
         for (key, version) in &self.definitions.versions {
             let Some(device) = version.timed.definition.clone() else { continue };
-            let is_here = device.host == turn.gossip.host_id();
+            let is_here = device.host == context.gossip.host_id();
             let (owner, host_name) = if is_here {
-                (Owner::Local, Some(turn.host_info.config.node.name.clone()))
+                (Owner::Local, Some(context.host_info.config.node.name.clone()))
             } else {
                 let member = members.iter().find(|member| member.host == device.host);
                 (Owner::Member(device.host), member.map(|member| member.name.clone()))
             };
 
-            let is_reserved = |address| !is_here || turn.inputs.openings.devices.get(address) == Some(&key.name);
+            let is_reserved = |address| !is_here || context.inputs.openings.devices.get(address) == Some(&key.name);
             let state = if !device.addresses.iter().all(|address| may_assign(&rib, owner, *address)) {
                 DeviceState::HostGone
             } else if !device.addresses.iter().all(|address| taken_addresses.insert(*address) && is_reserved(address)) {
@@ -148,12 +148,12 @@ impl DeviceFeed {
             };
 
             if device.expires_unix.is_some() && expiry_time > unix_now {
-                turn.agenda.mark_at(Step::Routes, turn.now + WRONG_CLOCK_SLEEP);
+                context.agenda.mark_at(Step::Routes, context.now + WRONG_CLOCK_SLEEP);
             } else if let Some(end) = device.expires_unix.filter(|_| state == DeviceState::Active) {
-                let remaining = Duration::from_secs(end).saturating_sub(Duration::from_millis(turn.unix_ms));
+                let remaining = Duration::from_secs(end).saturating_sub(Duration::from_millis(context.unix_ms));
                 // The device's own host closes the tunnel, so the others need not watch the clock as closely.
                 let longest = if is_here { MAX_SLEEP } else { MAX_SLEEP * 120 };
-                turn.agenda.mark_at(Step::Routes, turn.now + remaining.min(longest));
+                context.agenda.mark_at(Step::Routes, context.now + remaining.min(longest));
             }
             by_name.insert(key.name.clone(), KnownDevice { device, host_name, is_here, state });
         }

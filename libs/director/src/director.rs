@@ -23,7 +23,7 @@ use crate::policy::Policy;
 use crate::proxy_requirements::Extended;
 use crate::routes::Routes;
 use crate::services::{self, SavedServices, Services};
-use crate::turn::Turn;
+use crate::step_context::StepContext;
 use crate::zone::ZoneBuilder;
 use crate::{Chore, Host, Input, Now, Outputs, PolicyChange, Revision, Start, Step, host_addresses};
 
@@ -69,44 +69,44 @@ pub struct SavedDirector {
 }
 
 impl Parts {
-    fn run(&mut self, step: Step, turn: &mut Turn<'_>) {
+    fn run(&mut self, step: Step, context: &mut StepContext<'_>) {
         let Self { kubernetes, services, zone, gates, routes, edge, installer, policy, extended, networks: _ } = self;
-        let mut in_force = || extended.of(policy.in_force(turn.host_info), &turn.inputs.proxies.rules);
+        let mut in_force = || extended.of(policy.in_force(context.host_info), &context.inputs.proxies.rules);
         match step {
             Step::Labels => {
-                turn.gossip.await_labels(&turn.inputs.labels.awaited);
-                turn.gossip.publish_labels(&turn.inputs.labels.known, turn.now);
+                context.gossip.await_labels(&context.inputs.labels.awaited);
+                context.gossip.publish_labels(&context.inputs.labels.known, context.now);
             }
-            Step::Names => turn.gossip.publish_names(turn.inputs.names.clone(), turn.now),
-            Step::Instances => services::publish(turn),
-            Step::Networks => NetworkFeed::publish(turn),
-            Step::Frontends => kubernetes.update_frontends(turn),
+            Step::Names => context.gossip.publish_names(context.inputs.names.clone(), context.now),
+            Step::Instances => services::publish(context),
+            Step::Networks => NetworkFeed::publish(context),
+            Step::Frontends => kubernetes.update_frontends(context),
             Step::Catalogue => {
                 let in_force = in_force();
-                services.assemble(turn, kubernetes, &in_force);
+                services.assemble(context, kubernetes, &in_force);
             }
-            Step::Zone => zone.build(turn, services, &routes.view.devices),
-            Step::Gates => gates.build(turn),
+            Step::Zone => zone.build(context, services, &routes.view.devices),
+            Step::Gates => gates.build(context),
             Step::Routes => {
                 let in_force = in_force();
-                routes.build(turn, kubernetes, services, &in_force);
+                routes.build(context, kubernetes, services, &in_force);
             }
-            Step::Edge => edge.refresh(turn, &routes.view, services, gates.own_pods()),
-            Step::ServiceTable => installer.service_table(turn, services, kubernetes, edge),
-            Step::Snapshot => installer.snapshot(turn, routes, gates, edge),
-            Step::Plumbing => installer.plumbing(turn, routes, gates, edge),
-            Step::Policy => policy.advance(turn, services, gates, &routes.view),
+            Step::Edge => edge.refresh(context, &routes.view, services, gates.own_pods()),
+            Step::ServiceTable => installer.service_table(context, services, kubernetes, edge),
+            Step::Snapshot => installer.snapshot(context, routes, gates, edge),
+            Step::Plumbing => installer.plumbing(context, routes, gates, edge),
+            Step::Policy => policy.advance(context, services, gates, &routes.view),
         }
     }
 
-    fn handle_event(&mut self, event: &GossipEvent, turn: &mut Turn<'_>) {
-        self.services.handle_event(event, turn);
-        ZoneBuilder::handle_event(event, turn);
-        self.networks.handle_event(event, turn);
-        self.gates.handle_event(event, turn);
-        self.routes.handle_event(event, turn);
-        self.edge.handle_event(event, turn);
-        self.policy.handle_event(event, turn, &self.routes.view);
+    fn handle_event(&mut self, event: &GossipEvent, context: &mut StepContext<'_>) {
+        self.services.handle_event(event, context);
+        ZoneBuilder::handle_event(event, context);
+        self.networks.handle_event(event, context);
+        self.gates.handle_event(event, context);
+        self.routes.handle_event(event, context);
+        self.edge.handle_event(event, context);
+        self.policy.handle_event(event, context, &self.routes.view);
     }
 }
 
@@ -232,23 +232,24 @@ impl Director {
         let Self { host_info, inputs, agenda, out, parts } = self;
         gossip.set_wall_clock(now.unix_ms, now.instant);
         parts.policy.handle_timeout(agenda, out, now);
-        let mut turn = Turn { host_info, inputs, host, now: now.instant, unix_ms: now.unix_ms, gossip, agenda, out };
+        let mut context =
+            StepContext { host_info, inputs, host, now: now.instant, unix_ms: now.unix_ms, gossip, agenda, out };
         for _ in 0..MAX_STEPS {
             // A step that publishes causes events too.
-            while let Some(event) = turn.gossip.poll_event() {
-                parts.handle_event(&event, &mut turn);
-                turn.out.gossip.push(event);
+            while let Some(event) = context.gossip.poll_event() {
+                parts.handle_event(&event, &mut context);
+                context.out.gossip.push(event);
             }
-            let Some(step) = turn.agenda.poll_step(turn.now) else { break };
-            parts.run(step, &mut turn);
-            turn.out.steps.insert(step);
+            let Some(step) = context.agenda.poll_step(context.now) else { break };
+            parts.run(step, &mut context);
+            context.out.steps.insert(step);
         }
         take(&mut self.out)
     }
 
-    /// Charges a turn to the budget, if members caused it.
+    /// Charges an iteration to the budget, if members caused it.
     pub fn end_turn(&mut self, began: Instant, took: Duration) {
-        self.agenda.end_turn(began, took);
+        self.agenda.end_iteration(began, took);
     }
 
     /// When the next step or chore is due.

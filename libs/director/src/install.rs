@@ -15,7 +15,7 @@ use crate::kubernetes::Kubernetes;
 use crate::proxy_frontends::ProxyFrontends;
 use crate::routes::Routes;
 use crate::services::Services;
-use crate::turn::Turn;
+use crate::step_context::StepContext;
 use crate::{HostKind, Step};
 
 #[derive(Debug, Default)]
@@ -38,14 +38,14 @@ pub(crate) struct Revisions {
 impl Installer {
     pub(crate) fn service_table(
         &mut self,
-        turn: &mut Turn<'_>,
+        context: &mut StepContext<'_>,
         services: &Services,
         kubernetes: &Kubernetes,
         edge: &Edge,
     ) {
         let frontends = &kubernetes.frontends;
         self.revisions.services += 1;
-        self.proxies.update(&turn.inputs.proxies, &turn.host_info.config.node.name, &edge.public.of_proxies);
+        self.proxies.update(&context.inputs.proxies, &context.host_info.config.node.name, &edge.public.of_proxies);
         // A service at the same address and port comes later, and wins as it does in the kernel.
         let further = self.proxies.all().chain(frontends.all()).chain(edge.public.frontends());
         let table = services
@@ -53,17 +53,23 @@ impl Installer {
             .joined(frontends.ranges(), further, self.revisions.services)
             .awaiting(edge.public.awaited.clone());
         let has_outside_clients = !frontends.ranges().is_empty() || edge.public.entrances.is_some();
-        let addresses = has_outside_clients.then(|| node_addresses(&turn.host_info.config));
-        let mesh = turn.inputs.mesh.table(&services.bridged, &turn.inputs.openings.addresses);
-        turn.out.services =
-            Some(table.on_node(addresses.unwrap_or_default()).with_mesh(mesh).with_linked(&turn.inputs.linked));
+        let addresses = has_outside_clients.then(|| node_addresses(&context.host_info.config));
+        let mesh = context.inputs.mesh.table(&services.bridged, &context.inputs.openings.addresses);
+        context.out.services =
+            Some(table.on_node(addresses.unwrap_or_default()).with_mesh(mesh).with_linked(&context.inputs.linked));
         if self.own_ranges != services.table.ranges() || !Arc::ptr_eq(&self.node_ports, frontends.external_ports()) {
             (self.own_ranges, self.node_ports) = (services.table.ranges().to_vec(), frontends.external_ports().clone());
-            turn.agenda.mark(&[Step::Plumbing]);
+            context.agenda.mark(&[Step::Plumbing]);
         }
     }
 
-    pub(crate) fn snapshot(&mut self, turn: &mut Turn<'_>, routes: &mut Routes, gates: &mut PodGates, edge: &Edge) {
+    pub(crate) fn snapshot(
+        &mut self,
+        context: &mut StepContext<'_>,
+        routes: &mut Routes,
+        gates: &mut PodGates,
+        edge: &Edge,
+    ) {
         let is_rebuilt = std::mem::take(&mut routes.is_rebuilt);
         // Only a snapshot that is active already has to be copied.
         let tables = &mut Arc::make_mut(&mut routes.snapshot).tables;
@@ -74,11 +80,17 @@ impl Installer {
         let policy = if is_rebuilt { policy.with_exposed(&edge.public.exposed) } else { policy };
         tables.policy = policy.with_gates(gates.current()).with_learned(gates.learned.clone(), &tables.owners);
         (tables.egress, tables.revision) = (edge.table.clone(), self.revisions.snapshot);
-        turn.out.snapshot = Some(Arc::clone(&routes.snapshot));
+        context.out.snapshot = Some(Arc::clone(&routes.snapshot));
     }
 
-    pub(crate) fn plumbing(&mut self, turn: &mut Turn<'_>, routes: &Routes, gates: &mut PodGates, edge: &Edge) {
-        let is_node = HostKind::in_gossip(turn.gossip) == HostKind::Node;
+    pub(crate) fn plumbing(
+        &mut self,
+        context: &mut StepContext<'_>,
+        routes: &Routes,
+        gates: &mut PodGates,
+        edge: &Edge,
+    ) {
+        let is_node = HostKind::in_gossip(context.gossip) == HostKind::Node;
         let external_ports = match &edge.public.entrances {
             None => is_node.then(|| Arc::clone(&self.node_ports)),
             Some(entrances) => {
@@ -89,8 +101,8 @@ impl Installer {
             }
         };
         let mut virtuals = [&self.own_ranges[..], &self.node_ports.service_ranges].concat();
-        virtuals.extend(turn.inputs.mesh.ranges());
-        let policy = gates.gated_host_policy(turn, &routes.host_policy);
+        virtuals.extend(context.inputs.mesh.ranges());
+        let policy = gates.gated_host_policy(context, &routes.host_policy);
         let routes = LearnedRoutes { virtuals, external_ports, edge: edge.kernel.clone(), ..routes.learned.clone() };
         let host_policy = match self.desired.as_ref().filter(|desired| *desired.host_policy == *policy) {
             Some(desired) if desired.routes == routes => return,
@@ -98,7 +110,7 @@ impl Installer {
             None => Arc::new(policy.clone()),
         };
         self.desired = Some(Desired { routes, host_policy });
-        turn.out.plumbing.clone_from(&self.desired);
+        context.out.plumbing.clone_from(&self.desired);
     }
 
     /// Has the next desired state handed over even if it is unchanged.

@@ -39,7 +39,7 @@ mod routes;
 pub mod rules;
 mod services;
 pub mod sites;
-mod turn;
+mod step_context;
 mod view;
 mod zone;
 

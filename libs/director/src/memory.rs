@@ -14,7 +14,7 @@ use crate::Step;
 use crate::inputs::LISTENING_TIME;
 use crate::name_memory::{ByHost, INTERNAL_NETWORKS, NameMemory};
 use crate::rules::{further_addresses, whole_container_services};
-use crate::turn::Turn;
+use crate::step_context::StepContext;
 
 /// Keeps the memory up to date.
 #[derive(Debug, Default)]
@@ -38,19 +38,19 @@ impl Memory {
 
     pub(crate) fn update(
         &mut self,
-        turn: &mut Turn<'_>,
+        context: &mut StepContext<'_>,
         members: &[MemberView],
         policy: &PolicySet,
         catalogue: &Catalogue,
     ) {
-        if turn.has_heard_members() {
+        if context.has_heard_members() {
             self.loaded = Arc::default();
         }
         let by_id: HashMap<HostId, &MemberView> = members.iter().map(|member| (member.host, member)).collect();
         let is_reachable = |host: &HostId| by_id.get(host).is_some_and(|member| member.state.is_reachable());
         let confirmed_before = std::mem::take(&mut self.confirmed);
 
-        let mut selectors = announced(turn, members, policy, catalogue);
+        let mut selectors = announced(context, members, policy, catalogue);
         for (selector, hosts) in &mut selectors {
             self.confirmed.extend(hosts.keys().copied().filter(is_reachable).map(|host| (selector.clone(), host)));
             for (host, prefixes) in self.current.selectors.get(selector).into_iter().flatten() {
@@ -58,21 +58,21 @@ impl Memory {
                 if is_reachable(host) {
                     // The records of a host that has just come back may still be on their way.
                     let heard_at = member.since + LISTENING_TIME;
-                    if heard_at <= turn.now || confirmed_before.contains(&(selector.clone(), *host)) {
+                    if heard_at <= context.now || confirmed_before.contains(&(selector.clone(), *host)) {
                         continue;
                     }
-                    turn.agenda.mark_at(Step::Routes, heard_at);
+                    context.agenda.mark_at(Step::Routes, heard_at);
                 }
                 hosts.insert(*host, prefixes.clone());
             }
             for (host, prefixes) in self.loaded.selectors.get(selector).into_iter().flatten() {
                 hosts.entry(*host).or_default().extend(prefixes);
-                turn.agenda.mark_at(Step::Routes, turn.host_info.listening_until);
+                context.agenda.mark_at(Step::Routes, context.host_info.listening_until);
             }
         }
         selectors.retain(|_, hosts| !hosts.is_empty());
 
-        let names = privileged_hosts(policy).chain(privileged_hosts(&turn.host_info.config.policy));
+        let names = privileged_hosts(policy).chain(privileged_hosts(&context.host_info.config.policy));
         let next = NameMemory { hosts: self.identities(names.collect(), members), selectors };
         if next != *self.current {
             self.current = Arc::new(next);
@@ -93,12 +93,12 @@ impl Memory {
     }
 
     /// The names of the hosts that get no rights by them.
-    pub(crate) fn withheld(&self, turn: &Turn<'_>, members: &[MemberView]) -> BTreeSet<String> {
+    pub(crate) fn withheld(&self, context: &StepContext<'_>, members: &[MemberView]) -> BTreeSet<String> {
         let is_withheld = |member: &&MemberView| {
             member.authority.certificate().is_some_and(|held| held.certificate.is_name_withheld())
                 || self.current.hosts.get(&member.name).is_some_and(|holder| *holder != member.host)
         };
-        let own = turn.gossip.certificate().map(|own| &own.certificate).filter(|own| own.is_name_withheld());
+        let own = context.gossip.certificate().map(|own| &own.certificate).filter(|own| own.is_name_withheld());
         members.iter().filter(is_withheld).map(|member| &member.name).chain(own.map(|own| &own.name)).cloned().collect()
     }
 }
@@ -111,7 +111,7 @@ pub fn privileged_hosts(policy: &PolicySet) -> impl Iterator<Item = &str> {
 
 /// The prefixes that other hosts announce now for each service and network in the rules.
 fn announced(
-    turn: &Turn<'_>,
+    context: &StepContext<'_>,
     members: &[MemberView],
     policy: &PolicySet,
     catalogue: &Catalogue,
@@ -127,14 +127,14 @@ fn announced(
             }
         }
         for (host, instances) in hosts.iter_mut().filter(|_| whole.contains(name)) {
-            let containers = containers.entry(*host).or_insert_with(|| turn.gossip.address_pairs(*host));
+            let containers = containers.entry(*host).or_insert_with(|| context.gossip.address_pairs(*host));
             instances.extend(further_addresses(instances, containers));
         }
         hosts
     };
 
-    let rib = turn.gossip.rib();
-    let networks = turn.gossip.networks();
+    let rib = context.gossip.rib();
+    let networks = context.gossip.networks();
     let of_network = |name: &str| {
         let mut hosts = ByHost::new();
         for block in networks.get(name).into_iter().flat_map(|network| network.blocks()) {
@@ -153,7 +153,7 @@ fn announced(
             _ => continue,
         };
     }
-    if turn.inputs.proxies.listeners.iter().any(|listener| listener.host == turn.host_info.config.node.name) {
+    if context.inputs.proxies.listeners.iter().any(|listener| listener.host == context.host_info.config.node.name) {
         let hosts = selectors.entry(INTERNAL_NETWORKS.to_owned()).or_default();
         let internal = networks.iter().filter(|(_, network)| network.options.internal);
         for (host, blocks) in internal.flat_map(|(name, _)| of_network(name)) {

@@ -12,7 +12,7 @@ use overlay_wire::definition::Kind;
 pub use self::review::{NetworkReviewContext, check_name, check_pool, review};
 pub use self::stored::{Correction, MAX_DEFINED_NETWORKS, StoredNetwork, defined_networks, plain_text};
 use crate::Step;
-use crate::turn::Turn;
+use crate::step_context::StepContext;
 
 #[doc(hidden)]
 pub use crate::former_names::networks::*;
@@ -25,23 +25,23 @@ pub(crate) struct NetworkFeed {
 }
 
 impl NetworkFeed {
-    pub(crate) fn handle_event(&mut self, event: &GossipEvent, turn: &mut Turn<'_>) {
+    pub(crate) fn handle_event(&mut self, event: &GossipEvent, context: &mut StepContext<'_>) {
         if !matches!(event, GossipEvent::DefinitionsChanged) {
             return;
         }
 
-        let current = turn.gossip.definitions();
-        let mirror = Some(turn.gossip.mirror());
-        turn.agenda.mark_if(mirror != self.mirror || !current.has_same(&self.seen, Kind::NETWORK), Step::Networks);
+        let current = context.gossip.definitions();
+        let mirror = Some(context.gossip.mirror());
+        context.agenda.mark_if(mirror != self.mirror || !current.has_same(&self.seen, Kind::NETWORK), Step::Networks);
         self.seen = current.clone();
         self.mirror = mirror;
     }
 
-    pub(crate) fn publish(turn: &mut Turn<'_>) {
-        let current = turn.gossip.definitions();
+    pub(crate) fn publish(context: &mut StepContext<'_>) {
+        let current = context.gossip.definitions();
         for name in current.of_kind(Kind::NETWORK).map(|entry| &entry.key().name) {
-            if StoredNetwork::read(current, name, turn.unix_ms) == StoredNetwork::Unreadable {
-                turn.out.warn(
+            if StoredNetwork::read(current, name, context.unix_ms) == StoredNetwork::Unreadable {
+                context.out.warn(
                     "network-unreadable",
                     Some(name),
                     "this release cannot use its definition; upgrade this host",
@@ -49,7 +49,7 @@ impl NetworkFeed {
             }
         }
 
-        let defined = defined_networks(current, turn.unix_ms);
-        turn.gossip.set_defined_networks(defined, turn.now);
+        let defined = defined_networks(current, context.unix_ms);
+        context.gossip.set_defined_networks(defined, context.now);
     }
 }

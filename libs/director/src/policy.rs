@@ -25,7 +25,7 @@ use crate::gates::PodGates;
 use crate::inputs::LocalHostInfo;
 use crate::rules::{Known, Names, host_policy};
 use crate::services::Services;
-use crate::turn::Turn;
+use crate::step_context::StepContext;
 use crate::{HostKind, Now, Outputs, PolicyState, PolicyStatuses, PolicyTrial, Step, View};
 
 /// The shortest pause before the step runs again by itself.
@@ -51,50 +51,50 @@ impl Policy {
         Arc::clone(self.rules.as_ref().unwrap_or(&host_info.config.policy))
     }
 
-    pub(crate) fn handle_event(&mut self, event: &GossipEvent, turn: &mut Turn<'_>, view: &View) {
+    pub(crate) fn handle_event(&mut self, event: &GossipEvent, context: &mut StepContext<'_>, view: &View) {
         match event {
-            GossipEvent::PolicyChanged(_) => self.follow_store(turn, view),
+            GossipEvent::PolicyChanged(_) => self.follow_store(context, view),
             // The store may have ended the trial.
-            GossipEvent::DefinitionsChanged if self.tracker.deadline().is_some() => self.follow_store(turn, view),
+            GossipEvent::DefinitionsChanged if self.tracker.deadline().is_some() => self.follow_store(context, view),
             GossipEvent::RecordChanged { key } if key.kind == RecordKind::POLICY_STATUS => {
-                return self.read_statuses(turn);
+                return self.read_statuses(context);
             }
-            GossipEvent::MemberRevoked { .. } => self.read_statuses(turn),
+            GossipEvent::MemberRevoked { .. } => self.read_statuses(context),
             _ => return,
         }
-        turn.agenda.mark(&[Step::Policy]);
+        context.agenda.mark(&[Step::Policy]);
     }
 
     /// Takes the current version. That of the event may be outdated, as when the saved store was loaded after it.
-    fn follow_store(&mut self, turn: &mut Turn<'_>, view: &View) {
-        let Some(policy) = turn.gossip.policy() else { return };
-        let Some(entry) = turn.gossip.definitions().current(&stored::key()) else { return };
-        if !self.tracker.follow_entry(policy, entry, turn.unix_ms, turn.now) {
+    fn follow_store(&mut self, context: &mut StepContext<'_>, view: &View) {
+        let Some(policy) = context.gossip.policy() else { return };
+        let Some(entry) = context.gossip.definitions().current(&stored::key()) else { return };
+        if !self.tracker.follow_entry(policy, entry, context.unix_ms, context.now) {
             return;
         }
 
-        let by = if policy.author == turn.gossip.host_id() {
-            turn.host_info.config.node.name.clone()
+        let by = if policy.author == context.gossip.host_id() {
+            context.host_info.config.node.name.clone()
         } else {
-            view.name_of(policy.author, turn.host.peers())
+            view.name_of(policy.author, context.host.peers())
         };
         let made = self.tracker.document().map_or_else(String::new, |document| {
             let trial = document.trial.as_ref().map(|trial| format!(", for {} s unless confirmed", trial.seconds));
             format!(": {}{}", describe_origin(document.made), trial.unwrap_or_default())
         });
-        turn.out.info("policy-published", None, format!("{by} published revision {}{made}", policy.revision));
+        context.out.info("policy-published", None, format!("{by} published revision {}{made}", policy.revision));
     }
 
-    fn read_statuses(&mut self, turn: &mut Turn<'_>) {
-        let statuses = turn.gossip.policy_statuses().into_iter().map(|(host, status)| {
-            let since = self.statuses.get(&host).filter(|(old, _)| *old == status).map_or(turn.now, |it| it.1);
+    fn read_statuses(&mut self, context: &mut StepContext<'_>) {
+        let statuses = context.gossip.policy_statuses().into_iter().map(|(host, status)| {
+            let since = self.statuses.get(&host).filter(|(old, _)| *old == status).map_or(context.now, |it| it.1);
             (host, (status, since))
         });
         self.statuses = Arc::new(statuses.collect());
-        turn.out.policy_statuses = Some(Arc::clone(&self.statuses));
+        context.out.policy_statuses = Some(Arc::clone(&self.statuses));
     }
 
-    /// Ends a trial whose time is over. The wall clock can jump, so this is asked in every turn.
+    /// Ends a trial whose time is over. The wall clock can jump, so this is asked in every iteration.
     pub(crate) fn handle_timeout(&mut self, agenda: &mut Agenda, out: &mut Outputs, now: Now) {
         if self.tracker.handle_timeout(now.unix_ms / 1000, now.instant) {
             out.warn("policy-lapsed", None, "nobody confirmed the policy on trial: the previous one is active again");
@@ -103,40 +103,52 @@ impl Policy {
     }
 
     /// Begins to apply the wanted revision, and publishes this host's progress.
-    pub(crate) fn advance(&mut self, turn: &mut Turn<'_>, services: &Services, gates: &PodGates, view: &View) {
-        // A trial may have arrived in this turn, after its end.
-        self.handle_timeout(turn.agenda, turn.out, Now { instant: turn.now, unix_ms: turn.unix_ms });
+    pub(crate) fn advance(
+        &mut self,
+        context: &mut StepContext<'_>,
+        services: &Services,
+        gates: &PodGates,
+        view: &View,
+    ) {
+        // A trial may have arrived in this iteration, after its end.
+        self.handle_timeout(context.agenda, context.out, Now { instant: context.now, unix_ms: context.unix_ms });
         if !self.is_trying {
-            self.try_in_kernel(turn, services, gates, view);
+            self.try_in_kernel(context, services, gates, view);
         }
         if let Some(status) = self.tracker.status() {
-            turn.gossip.publish_policy_status(status, turn.now);
-            self.read_statuses(turn);
+            context.gossip.publish_policy_status(status, context.now);
+            self.read_statuses(context);
         }
-        turn.out.policy = Some(PolicyState { tracker: self.tracker.clone(), rules: self.rules.clone() });
+        context.out.policy = Some(PolicyState { tracker: self.tracker.clone(), rules: self.rules.clone() });
         if let Some(due) = self.tracker.poll_timeout() {
-            turn.agenda.mark_at(Step::Policy, due.max(turn.now + MIN_PAUSE));
+            context.agenda.mark_at(Step::Policy, due.max(context.now + MIN_PAUSE));
         }
     }
 
     /// The kernel comes first, because only it can refuse. The packet path follows with one swap.
-    fn try_in_kernel(&mut self, turn: &mut Turn<'_>, services: &Services, gates: &PodGates, view: &View) {
+    fn try_in_kernel(&mut self, context: &mut StepContext<'_>, services: &Services, gates: &PodGates, view: &View) {
         let Some(rules) = self.tracker.poll_rules() else { return };
         let parsed = match rules.text.as_deref().map(read_rules).transpose() {
             Ok(parsed) => parsed.map(Arc::new),
-            Err(refusal) => return self.tracker.handle_outcome(rules, Err(refusal), turn.now),
+            Err(refusal) => return self.tracker.handle_outcome(rules, Err(refusal), context.now),
         };
-        let (config, gossip) = (&turn.host_info.config, &*turn.gossip);
+        let (config, gossip) = (&context.host_info.config, &*context.gossip);
         let (rib, networks, identities) = (&gossip.rib(), &gossip.networks(), &gossip.identities());
         let kind = HostKind::in_gossip(gossip);
         let known = Known { rib, networks, identities, services: &services.watched.catalogue, kind };
         let set = parsed.as_ref().unwrap_or(&config.policy);
-        let names =
-            Names::new(config, known).with_containers(set, &turn.inputs.containers).withholding(view.withheld.clone());
-        let policy =
-            host_policy(config, set, &names, &Served::new(services.served.clone(), set, &names), &turn.inputs.proxies);
+        let names = Names::new(config, known)
+            .with_containers(set, &context.inputs.containers)
+            .withholding(view.withheld.clone());
+        let policy = host_policy(
+            config,
+            set,
+            &names,
+            &Served::new(services.served.clone(), set, &names),
+            &context.inputs.proxies,
+        );
         self.is_trying = true;
-        turn.out.trial = Some(PolicyTrial { host_policy: Arc::new(gates.added_to(turn, policy)), rules, parsed });
+        context.out.trial = Some(PolicyTrial { host_policy: Arc::new(gates.added_to(context, policy)), rules, parsed });
     }
 
     pub(crate) fn handle_outcome(

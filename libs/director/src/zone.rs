@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::devices::Devices;
 use crate::services::{Services, is_restarting};
-use crate::turn::Turn;
+use crate::step_context::StepContext;
 use crate::{Step, host_addresses};
 
 /// Whether an event may change the zone.
@@ -35,32 +35,32 @@ pub(crate) struct ZoneBuilder {
 }
 
 impl ZoneBuilder {
-    pub(crate) fn handle_event(event: &GossipEvent, turn: &mut Turn<'_>) {
+    pub(crate) fn handle_event(event: &GossipEvent, context: &mut StepContext<'_>) {
         if concerns(event) {
-            turn.agenda.defer(Step::Zone);
+            context.agenda.defer(Step::Zone);
         }
     }
 
-    pub(crate) fn build(&mut self, turn: &mut Turn<'_>, services: &Services, devices: &Devices) {
-        let config = &turn.host_info.config;
+    pub(crate) fn build(&mut self, context: &mut StepContext<'_>, services: &Services, devices: &Devices) {
+        let config = &context.host_info.config;
         let prefixes = config.overlay.pool.iter().chain(&config.node.prefixes).chain(&config.services.cidr);
         let prefixes: Vec<_> = prefixes.copied().collect();
         self.count = self.count.wrapping_add(1);
         let serial = self.count.wrapping_add(1);
-        let Ok(mut zone) = Zone::new(&config.dns.domain, &prefixes, &turn.host_info.addresses, serial) else {
+        let Ok(mut zone) = Zone::new(&config.dns.domain, &prefixes, &context.host_info.addresses, serial) else {
             // The configuration was checked.
             return;
         };
-        for (name, network) in turn.gossip.networks().iter() {
+        for (name, network) in context.gossip.networks().iter() {
             let name = Arc::from(name);
             network.blocks().for_each(|block| zone.add_block(&name, block));
         }
-        turn.inputs.linked.iter().for_each(|addresses| zone.add_linked(addresses));
+        context.inputs.linked.iter().for_each(|addresses| zone.add_linked(addresses));
         devices.served_here().for_each(|(_, device)| zone.add_device(&device.addresses, &device.networks));
-        zone.add_host(&config.node.name, &turn.host_info.addresses);
-        let mut published = turn.gossip.names();
-        let (members, now) = (turn.gossip.members(), turn.now);
-        let own = &turn.inputs.names;
+        zone.add_host(&config.node.name, &context.host_info.addresses);
+        let mut published = context.gossip.names();
+        let (members, now) = (context.gossip.members(), context.now);
+        let own = &context.inputs.names;
         // Unreachable containers are left out, so that another container of the name is found.
         let reachable = || members.iter().filter(|it| it.state.is_reachable()).filter_map(|it| published.get(&it.host));
         reachable().flatten().for_each(|(name, addresses)| zone.add_container(name, addresses));
@@ -82,18 +82,18 @@ impl ZoneBuilder {
         for member in &members {
             zone.add_names_of_host(&member.name, published.remove(&member.host).unwrap_or_default());
         }
-        zone.add_outsiders(&turn.inputs.proxies.addresses);
-        turn.inputs.proxies.names.iter().for_each(|(name, addresses)| zone.add_site(name, addresses));
-        for (name, site) in &turn.inputs.proxies.listed_names {
+        zone.add_outsiders(&context.inputs.proxies.addresses);
+        context.inputs.proxies.names.iter().for_each(|(name, addresses)| zone.add_site(name, addresses));
+        for (name, site) in &context.inputs.proxies.listed_names {
             let listed = devices.served_here().filter(|(name, _)| site.visitors.iter().any(|it| it.has_device(name)));
             let listed = listed.flat_map(|(_, device)| device.addresses.iter().copied()).collect();
             zone.add_listed_site(name, listed, &site.proxies, site.entrances.as_deref());
         }
-        for (name, addresses) in &turn.inputs.proxies.private_names {
+        for (name, addresses) in &context.inputs.proxies.private_names {
             zone.add_private_site(name, addresses.as_deref());
         }
         let datacenter = config.services.consul_dns.map(|_| config.services.datacenter.clone());
         zone.set_services(Arc::clone(&services.watched.catalogue), &config.node.name, datacenter);
-        turn.out.zone = Some(zone);
+        context.out.zone = Some(zone);
     }
 }

@@ -3,3 +3,7 @@
 pub(crate) mod peers {
     pub use crate::peers::SendPath as Way;
 }
+
+pub(crate) mod shared {
+    pub use crate::shared::LoopCounters as TurnCounters;
+}

@@ -25,9 +25,9 @@ const TICK: Duration = Duration::from_millis(200);
 const SLOW_TICK: Duration = Duration::from_secs(1);
 /// How long a message keeps the ticks quick.
 const QUICK_FOR: Duration = Duration::from_secs(2);
-/// Room for handshake messages and pending packets of one turn.
+/// Room for handshake messages and pending packets of one iteration.
 const SEND_BYTES: usize = 512 << 10;
-/// Messages about lanes for one peer in a turn, so that it cannot keep the thread to itself.
+/// Messages about lanes for one peer in an iteration, so that it cannot keep the thread to itself.
 const LANE_MESSAGES: usize = 128;
 
 /// The thread's state.

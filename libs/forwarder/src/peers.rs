@@ -426,6 +426,6 @@ mod tests {
                 true
             });
         }
-        assert_eq!(asked, (0..10).map(|turn| turn * 100).collect::<Vec<u64>>(), "the first packet asks at once");
+        assert_eq!(asked, (0..10).map(|index| index * 100).collect::<Vec<u64>>(), "the first packet asks at once");
     }
 }

@@ -22,6 +22,9 @@ use crate::peers::LockWaits;
 use crate::sibling::Sibling;
 use crate::snapshot::Snapshot;
 
+#[doc(hidden)]
+pub use crate::former_names::shared::*;
+
 /// A datagram handed from a worker to the control side.
 #[derive(Debug)]
 pub struct Datagram {
@@ -81,15 +84,15 @@ pub struct WorkerReport {
     /// Decisions.
     pub engine: overlay_dataplane::Counters,
     /// The loop.
-    pub turns: TurnCounters,
+    pub turns: LoopCounters,
 }
 
-/// Counters of a worker's loop, which only that worker updates, once per turn.
+/// Counters of a worker's loop, which only that worker updates, once per iteration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct TurnCounters {
-    /// Turns.
+pub struct LoopCounters {
+    /// Iterations.
     pub turns: u64,
-    /// Turns that ended in waiting.
+    /// Iterations that ended in waiting.
     pub sleeps: u64,
     /// Messages received from the underlay.
     pub received: u64,

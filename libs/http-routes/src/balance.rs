@@ -98,7 +98,7 @@ impl Health {
             && now_ms < self.failed_ms.load(Relaxed) + EJECTION_MS * u64::from(2 * MAX_EJECTIONS)
     }
 
-    /// Takes the turn to try an unreachable instance.
+    /// Claims the next probe of an unreachable instance.
     pub fn take_probe(&self, now_ms: u64) -> bool {
         self.failed_ms
             .fetch_update(Relaxed, Relaxed, |last| (now_ms >= last + PROBE_EVERY_MS).then_some(now_ms))

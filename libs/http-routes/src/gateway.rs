@@ -162,7 +162,7 @@ pub fn find<T>(
     parts: impl Fn(&T) -> (&Site, bool),
     head: &Parts,
 ) -> Option<(T, Result<usize, Reason>)> {
-    try_in_turn(sites, parts, &mut &*head, |site, head| site.find(head))
+    try_in_order(sites, parts, &mut &*head, |site, head| site.find(head))
 }
 
 /// Like [`find`], for a request as it was sent. See [`Site::route`].
@@ -173,10 +173,10 @@ pub fn route<T>(
     checked: &mut Checked,
     paths: Paths,
 ) -> Option<(T, Result<usize, Reason>)> {
-    try_in_turn(sites, parts, head, |site, head| site.route(head, checked, paths))
+    try_in_order(sites, parts, head, |site, head| site.route(head, checked, paths))
 }
 
-fn try_in_turn<T, Head: Borrow<Parts>>(
+fn try_in_order<T, Head: Borrow<Parts>>(
     sites: impl IntoIterator<Item = T>,
     parts: impl Fn(&T) -> (&Site, bool),
     head: &mut Head,

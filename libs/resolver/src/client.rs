@@ -44,7 +44,7 @@ pub fn is_truncated(response: &[u8]) -> bool {
 ///
 /// # Errors
 /// When no server has responded. The error is that of the last one.
-pub async fn ask_in_turn<Asking>(
+pub async fn ask_in_order<Asking>(
     servers: &[SocketAddr],
     time: Duration,
     ask: impl Fn(SocketAddr) -> Asking,
@@ -151,7 +151,7 @@ mod tests {
         let addresses = Vec::from_iter((0..servers.len() as u16).map(|port| SocketAddr::from(([192, 0, 2, 1], port))));
         let asked = RefCell::new(Vec::new());
         let start = Instant::now();
-        let response = ask_in_turn(&addresses, SERVER_TIMEOUT, |server| {
+        let response = ask_in_order(&addresses, SERVER_TIMEOUT, |server| {
             asked.borrow_mut().push(server);
             let (code, delay_ms) = servers[usize::from(server.port())];
             async move {

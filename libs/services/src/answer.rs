@@ -86,10 +86,10 @@ struct Draft<'a> {
     is_tcp: bool,
 }
 
-/// Answers one query. `turn` rotates the order of addresses.
+/// Answers one query. `rotation` rotates the order of addresses.
 #[must_use]
-pub fn answer(zone: &Zone, query: &[u8], asker: Asker, turn: usize) -> Answered {
-    answer_within(zone, query, asker, turn, None)
+pub fn answer(zone: &Zone, query: &[u8], asker: Asker, rotation: usize) -> Answered {
+    answer_within(zone, query, asker, rotation, None)
 }
 
 /// Answers a query for which [`answer`] has no container, from those of other networks that the client may reach.
@@ -98,10 +98,10 @@ pub fn answer_from_other_networks(
     zone: &Zone,
     query: &[u8],
     asker: Asker,
-    turn: usize,
+    rotation: usize,
     may_reach: &dyn Fn(IpAddr, IpAddr) -> bool,
 ) -> Answered {
-    answer_within(zone, query, asker, turn, Some(may_reach))
+    answer_within(zone, query, asker, rotation, Some(may_reach))
 }
 
 /// Returns the container on whose behalf this host asks, by the address of its best link.
@@ -126,7 +126,7 @@ fn relayed_links<'a>(zone: &Zone, message: &'a Message<[u8]>, client: IpAddr) ->
 /// The test of which containers in other networks a client may reach, if those count.
 type OtherNetworks<'a> = Option<&'a dyn Fn(IpAddr, IpAddr) -> bool>;
 
-fn answer_within(zone: &Zone, query: &[u8], asker: Asker, turn: usize, others: OtherNetworks<'_>) -> Answered {
+fn answer_within(zone: &Zone, query: &[u8], asker: Asker, rotation: usize, others: OtherNetworks<'_>) -> Answered {
     let Ok(message) = Message::from_slice(query) else { return Answered::Nothing };
     let header = message.header();
     if header.qr() {
@@ -155,7 +155,7 @@ fn answer_within(zone: &Zone, query: &[u8], asker: Asker, turn: usize, others: O
         return refuse(&mut draft, OptRcode::REFUSED);
     }
     draft.is_ours = true;
-    draft.found(zone, &question, asker.address, turn, others)
+    draft.found(zone, &question, asker.address, rotation, others)
 }
 
 /// An answer with only a response code, for a query that could not be answered.
@@ -190,7 +190,7 @@ impl Draft<'_> {
         zone: &Zone,
         question: &Question<ParsedName<&[u8]>>,
         asker: IpAddr,
-        turn: usize,
+        rotation: usize,
         others: OtherNetworks<'_>,
     ) -> Answered {
         let mut labels: [&[u8]; 128] = [&[]; 128];
@@ -208,7 +208,8 @@ impl Draft<'_> {
         if matches!(kind, Rtype::A | Rtype::AAAA | Rtype::HTTPS)
             && let Some(proxies) = zone.find_private_site(labels, asker)
         {
-            return self.write(|answers| !proxies.has(kind) || push(answers, name, kind, TTL, proxies, turn), |_| true);
+            return self
+                .write(|answers| !proxies.has(kind) || push(answers, name, kind, TTL, proxies, rotation), |_| true);
         }
 
         let found = zone.find(labels, asker);
@@ -232,17 +233,17 @@ impl Draft<'_> {
                 let Some(addresses) = short else { return Answered::Elsewhere };
                 self.is_ours = false;
                 self.write(
-                    |answers| !addresses.has(kind) || push(answers, name, kind, MOVING_TTL, &addresses, turn),
+                    |answers| !addresses.has(kind) || push(answers, name, kind, MOVING_TTL, &addresses, rotation),
                     |_| true,
                 )
             }
             Found::Elsewhere => Answered::Elsewhere,
             Found::Addresses(addresses) if addresses.has(kind) => {
-                self.write(|answers| push(answers, name, kind, TTL, &addresses, turn), |_| true)
+                self.write(|answers| push(answers, name, kind, TTL, &addresses, rotation), |_| true)
             }
             // A container in one of the client's networks may start, or become known, at any moment.
             Found::Far(addresses) if addresses.has(kind) => {
-                self.write(|answers| push(answers, name, kind, MOVING_TTL, addresses, turn), |_| true).into_denial()
+                self.write(|answers| push(answers, name, kind, MOVING_TTL, addresses, rotation), |_| true).into_denial()
             }
             Found::Far(_) if matches!(kind, Rtype::A | Rtype::AAAA) => self.nothing(zone, labels).into_denial(),
             Found::Address(IpAddr::V4(v4)) if kind == Rtype::A => {
@@ -251,7 +252,7 @@ impl Draft<'_> {
             Found::Address(IpAddr::V6(v6)) if kind == Rtype::AAAA => {
                 self.write(|answers| answers.push((name, Class::IN, TTL, Aaaa::new(v6))).is_ok(), |_| true)
             }
-            Found::Service(record) => self.service(zone, labels, name, kind, &record, turn),
+            Found::Service(record) => self.service(zone, labels, name, kind, &record, rotation),
             Found::Pointer(target) if kind == Rtype::PTR => {
                 self.write(|answers| answers.push((name, Class::IN, TTL, Ptr::new(&target))).is_ok(), |_| true)
             }
@@ -283,13 +284,13 @@ impl Draft<'_> {
         name: &ParsedName<&[u8]>,
         kind: Rtype,
         record: &Record,
-        turn: usize,
+        rotation: usize,
     ) -> Answered {
         let ttl = if record.is_moving { MOVING_TTL } else { TTL };
         let (v4, v6) = (&record.addresses.v4, &record.addresses.v6);
         match kind {
             Rtype::A | Rtype::AAAA if record.addresses.has(kind) => {
-                self.write(|answers| push(answers, name, kind, ttl, &record.addresses, turn), |_| true)
+                self.write(|answers| push(answers, name, kind, ttl, &record.addresses, rotation), |_| true)
             }
             Rtype::SRV if !record.targets.is_empty() => self.targets(zone, labels, name, &record.targets),
             // If a service has an address in one family, no client needs the other.
@@ -385,16 +386,23 @@ fn soa(zone: &Zone) -> Soa<&crate::zone::Wire> {
     Soa::new(&zone.server, &zone.mailbox, Serial(zone.serial), Ttl::from_secs(30), second, Ttl::from_secs(60), second)
 }
 
-fn rotated<T: Copy>(list: &[T], turn: usize) -> impl Iterator<Item = T> + '_ {
-    let at = if list.is_empty() { 0 } else { turn % list.len() };
+fn rotated<T: Copy>(list: &[T], rotation: usize) -> impl Iterator<Item = T> + '_ {
+    let at = if list.is_empty() { 0 } else { rotation % list.len() };
     list[at..].iter().chain(&list[..at]).copied()
 }
 
 /// Appends the addresses of the queried family.
-fn push(answers: &mut Answers, name: &impl ToName, kind: Rtype, ttl: Ttl, addresses: &Addresses, turn: usize) -> bool {
+fn push(
+    answers: &mut Answers,
+    name: &impl ToName,
+    kind: Rtype,
+    ttl: Ttl,
+    addresses: &Addresses,
+    rotation: usize,
+) -> bool {
     match kind {
-        Rtype::A => rotated(&addresses.v4, turn).all(|ip| answers.push((name, Class::IN, ttl, A::new(ip))).is_ok()),
-        _ => rotated(&addresses.v6, turn).all(|ip| answers.push((name, Class::IN, ttl, Aaaa::new(ip))).is_ok()),
+        Rtype::A => rotated(&addresses.v4, rotation).all(|ip| answers.push((name, Class::IN, ttl, A::new(ip))).is_ok()),
+        _ => rotated(&addresses.v6, rotation).all(|ip| answers.push((name, Class::IN, ttl, Aaaa::new(ip))).is_ok()),
     }
 }
 

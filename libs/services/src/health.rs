@@ -136,7 +136,7 @@ impl CheckState {
         if self.row < needed {
             return Change::None;
         }
-        self.turn(result, now)
+        self.transition(result, now)
     }
 
     /// Handles an expired TTL, or the end of the time for which a flapping check is held critical.
@@ -155,7 +155,7 @@ impl CheckState {
         if self.expires.is_some_and(|expires| expires <= now) && self.health != Health::Critical {
             self.expires = None;
             "no heartbeat before the TTL expired".clone_into(&mut self.output);
-            return self.turn(Health::Critical, now);
+            return self.transition(Health::Critical, now);
         }
         Change::None
     }
@@ -167,7 +167,7 @@ impl CheckState {
         expires.into_iter().chain(self.damped_until).min()
     }
 
-    fn turn(&mut self, to: Health, now: Instant) -> Change {
+    fn transition(&mut self, to: Health, now: Instant) -> Change {
         (self.health, self.row) = (to, 0);
         self.critical_since = if to == Health::Critical { self.critical_since.or(Some(now)) } else { None };
         self.forget_old_changes(now);

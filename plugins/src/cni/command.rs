@@ -200,7 +200,7 @@ fn collect(config: &NetworkConfig) -> Result<(), CniError> {
     let endpoints = daemon.endpoints().map_err(down)?;
     let mut failed = Vec::new();
     for stale in endpoints.iter().filter(|one| one.owner.as_ref() == Some(&owner) && !keep.contains(&one.name)) {
-        let _turn = NamespaceLock::take_within(&Namespace::named(&stale.netns), Duration::ZERO);
+        let _lock = NamespaceLock::take_within(&Namespace::named(&stale.netns), Duration::ZERO);
         if let Err(error) = link::detach(&mut daemon, stale, &endpoints) {
             failed.push(format!("{}: {error}", stale.name));
         }

@@ -98,9 +98,9 @@ impl Renewal {
         let now = Instant::now();
         let due_since = *self.due_since.get_or_insert(now);
         let is_paused = self.paused_until.is_some_and(|until| now < until);
-        let has_turn = must_collect || now >= due_since + ranking::order_delay(&subject.name, tables);
+        let may_order = must_collect || now >= due_since + ranking::order_delay(&subject.name, tables);
 
-        if is_paused || !has_turn { RenewalState::Waiting } else { RenewalState::Due }
+        if is_paused || !may_order { RenewalState::Waiting } else { RenewalState::Due }
     }
 
     pub(super) fn needs_info(&self, certificate: &Certificate) -> bool {

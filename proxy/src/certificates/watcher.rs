@@ -47,7 +47,7 @@ impl FileVersion {
 #[derive(Debug)]
 pub(super) struct Watcher {
     notifications: Result<Notifications, Errno>,
-    /// The paths that inotify covers. The first has the next turn.
+    /// The paths that inotify covers. The first is checked next.
     watched: VecDeque<KnownPath>,
     /// The paths that every check compares: the directory itself, and those that inotify has refused.
     polled: Vec<KnownPath>,

@@ -146,16 +146,16 @@ impl Contacts {
         let (pause, crowd) = if hurried { (pause.min(reunion::MAX_PAUSE), 0) } else { (pause, self.crowd) };
         // The retry interval grows when many members are down, to keep retries cheap. If a channel exists, a sealed
         // probe is far cheaper than a first contact and is enough to find a member that was only cut off.
-        let turn = peer.contact.turn;
-        peer.contact.turn = turn.wrapping_add(1);
-        if self.crowd < PROBE_CROWD || turn % 4 == 0 {
+        let attempt = peer.contact.attempt;
+        peer.contact.attempt = attempt.wrapping_add(1);
+        if self.crowd < PROBE_CROWD || attempt % 4 == 0 {
             peer.seek_bypass(now);
         }
         if peer.pair.is_none() || self.crowd < PROBE_CROWD {
             peer.contact.next = Some(now + pause * (1 + crowd / 64));
         } else {
             peer.contact.next = Some(now + pause * (1 + crowd / 512));
-            if turn % 4 != 0 {
+            if attempt % 4 != 0 {
                 transport.start_probe(host, now);
                 return;
             }
@@ -163,7 +163,7 @@ impl Contacts {
         let mut addresses = peer.candidates();
         // The first address's family gets the first round to itself, as in RFC 8305. If the other one won the race, a pair would move
         // there and back after a restart, and lose unencrypted packets each time. In a crowd, the next round would be too late.
-        if let Some(first) = addresses.first().copied().filter(|_| turn == 0 && self.crowd < PROBE_CROWD) {
+        if let Some(first) = addresses.first().copied().filter(|_| attempt == 0 && self.crowd < PROBE_CROWD) {
             addresses.retain(|address| address.is_ipv4() == first.is_ipv4());
         }
         self.introduce_at(transport, store, host, &addresses, now);
@@ -297,7 +297,7 @@ impl Contacts {
             return false;
         }
 
-        if peer.contact.next.is_some() && peer.contact.turn <= EARLY_ROUNDS && self.crowd < PROBE_CROWD {
+        if peer.contact.next.is_some() && peer.contact.attempt <= EARLY_ROUNDS && self.crowd < PROBE_CROWD {
             // A host that has just started may not know this address, and its next round needs it.
             peer.add_older_hints(vec![from]);
             return true;

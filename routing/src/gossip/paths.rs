@@ -45,7 +45,7 @@ const KEEPALIVE: Duration = Duration::from_secs(15);
 /// Within this time after first contact, one answer from the preferred address is enough. Later the address may be
 /// flapping.
 const NEW_FOR: Duration = Duration::from_secs(60);
-/// Each tick probes one preferred address, plus one for each group of this many members. Every member has its turn
+/// Each tick probes one preferred address, plus one for each group of this many members. Every member is probed
 /// within this many ticks.
 const MEMBERS_PER_RETURN_PROBE: usize = 16;
 /// The maximum number of keepalives per tick.

@@ -112,7 +112,7 @@ pub(super) struct Peer {
     pub(super) digests: Bucket,
     pub(super) help: Bucket,
     pub(super) relayed: Bucket,
-    /// When it was last probed out of turn, because something unexpected came from it.
+    /// When it was last probed ahead of schedule, because something unexpected came from it.
     pub(super) last_prompt_probe: Option<Instant>,
     /// When a rumour last made us probe it.
     pub(super) last_rumour: Option<Instant>,
@@ -167,7 +167,7 @@ pub(super) struct Contact {
     pub(super) next: Option<Instant>,
     pub(super) pause: Duration,
     /// Counts the attempts.
-    pub(super) turn: u32,
+    pub(super) attempt: u32,
     pub(super) pending: VecDeque<PendingContact>,
     /// When it was last tried early because another member came back.
     pub(super) sought: Option<Instant>,
@@ -266,7 +266,7 @@ impl Peer {
             contact: Contact {
                 next: Some(first_contact),
                 pause: CONTACT_FIRST,
-                turn: 0,
+                attempt: 0,
                 pending: VecDeque::new(),
                 sought: None,
                 newest_seen: None,
@@ -374,8 +374,9 @@ impl Peer {
 
         let candidates = self.candidates();
         let reachable = self.state.is_reachable();
-        let turn = if reachable { self.verification.failed.saturating_sub(2) } else { self.contact.turn } as usize;
-        if candidates.is_empty() { None } else { Some(Path::Direct(candidates[turn % candidates.len()])) }
+        let attempt =
+            if reachable { self.verification.failed.saturating_sub(2) } else { self.contact.attempt } as usize;
+        if candidates.is_empty() { None } else { Some(Path::Direct(candidates[attempt % candidates.len()])) }
     }
 
     /// All of its known addresses.
@@ -412,7 +413,7 @@ impl Peer {
     /// Starts trying first contact from the beginning.
     pub(super) fn seek(&mut self, at: Instant) {
         self.contact.pause = CONTACT_FIRST;
-        self.contact.turn = 0;
+        self.contact.attempt = 0;
         self.contact.next = Some(at);
     }
 

@@ -20,8 +20,8 @@ pub(super) fn request_regrant(transport: &mut Transport, store: &Store, request:
     let is_up = |host: &HostId| transport.peers.get(host).is_some_and(|peer| peer.state.is_reachable());
     let issuers: Vec<HostId> =
         issuers::other_issuers(&transport.peers, store).map(|(host, _)| host).filter(is_up).collect();
-    let Some(turn) = attempt.checked_rem(issuers.len()) else { return false };
-    transport.send(issuers[turn], &Message::Regrant(request));
+    let Some(index) = attempt.checked_rem(issuers.len()) else { return false };
+    transport.send(issuers[index], &Message::Regrant(request));
     true
 }
 

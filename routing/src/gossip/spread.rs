@@ -112,11 +112,11 @@ impl Spreader {
         let mut queued: Vec<(u32, RecordKey)> = self.pushes.iter().map(|(key, left)| (*left, *key)).collect();
         queued.sort_by_key(|(left, key)| (urgency(*key), Reverse(*left), *key));
         // Owners take turns: one that publishes all the time would otherwise always have the newest.
-        let mut turns: BTreeMap<HostId, usize> = BTreeMap::new();
+        let mut positions: BTreeMap<HostId, usize> = BTreeMap::new();
         queued.sort_by_cached_key(|(_, key)| {
-            let turn = turns.entry(key.owner).or_default();
-            *turn += 1;
-            (urgency(*key), *turn)
+            let position = positions.entry(key.owner).or_default();
+            *position += 1;
+            (urgency(*key), *position)
         });
         queued.truncate(MAX_PUSH_RECORDS);
         let queued: Vec<Record> = queued.iter().filter_map(|(_, key)| store.get(key)).cloned().collect();

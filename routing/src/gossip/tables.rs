@@ -117,7 +117,7 @@ impl Tables {
     }
 
     /// Whether a rebuild is due. If so, the pause before the next one begins.
-    pub(super) fn take_turn(&mut self, peer_count: usize, now: Instant) -> bool {
+    pub(super) fn take_rebuild_slot(&mut self, peer_count: usize, now: Instant) -> bool {
         if !self.is_stale || now < self.next_rebuild {
             return false;
         }

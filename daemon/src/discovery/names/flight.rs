@@ -22,7 +22,7 @@ pub(super) struct Flights(RefCell<HashMap<Question, Flight>>);
 
 #[derive(Debug, Default)]
 struct Flight {
-    turn: Rc<Mutex<()>>,
+    upstream_lock: Rc<Mutex<()>>,
     /// Keyed by every part of a query that affects the response.
     variants: HashMap<Vec<u8>, Variant>,
 }
@@ -42,7 +42,7 @@ pub(super) struct Seat<'a> {
     /// Whether no identical query is in flight.
     pub(super) is_first: bool,
     /// Locked while a query for this question is upstream.
-    pub(super) turn: Rc<Mutex<()>>,
+    pub(super) upstream_lock: Rc<Mutex<()>>,
     pub(super) answer: Shared,
 }
 
@@ -58,8 +58,8 @@ impl Flights {
         let fresh = || Variant { first: client, waiting: 0, answer: Shared::default() };
         let variant = flight.variants.entry(essence.clone()).or_insert_with(fresh);
         variant.waiting += 1;
-        let (turn, answer) = (Rc::clone(&flight.turn), Rc::clone(&variant.answer));
-        Some(Seat { flights: self, question, essence, is_first, turn, answer })
+        let (upstream_lock, answer) = (Rc::clone(&flight.upstream_lock), Rc::clone(&variant.answer));
+        Some(Seat { flights: self, question, essence, is_first, upstream_lock, answer })
     }
 }
 
@@ -104,7 +104,7 @@ mod tests {
         let same = flights.board(asked(), vec![1], two).unwrap();
         let other = flights.board(asked(), vec![2], one).unwrap();
         assert!(Rc::ptr_eq(&first.answer, &same.answer) && !Rc::ptr_eq(&first.answer, &other.answer));
-        assert!(Rc::ptr_eq(&first.turn, &other.turn));
+        assert!(Rc::ptr_eq(&first.upstream_lock, &other.upstream_lock));
         assert_eq!([&first, &same, &other].map(|seat| seat.is_first), [true, false, true]);
         // One client cannot make a queue; another one is served all the same.
         assert!(flights.board(asked(), vec![3], one).is_none());
@@ -113,7 +113,7 @@ mod tests {
         first.answer.set(Some(vec![7])).unwrap();
         drop(first);
         let later = flights.board(asked(), vec![1], two).unwrap();
-        assert!(!Rc::ptr_eq(&later.answer, &same.answer) && Rc::ptr_eq(&later.turn, &same.turn));
+        assert!(!Rc::ptr_eq(&later.answer, &same.answer) && Rc::ptr_eq(&later.upstream_lock, &same.upstream_lock));
         drop((same, other, third, later));
         assert!(flights.0.borrow().is_empty());
     }

@@ -23,7 +23,7 @@ use super::limit::Limiter;
 use super::own_lookups::engine_servers;
 use crate::net::quota::Quota;
 
-/// Timeout per query, including the wait for its turn.
+/// Timeout per query, including the wait for earlier queries with the same question.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for finding out whether the outside has a container's name too. The Docker plugin waits a second.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(700);
@@ -104,8 +104,8 @@ pub(super) async fn ask(
     };
     counters.forwarded.fetch_add(1, Ordering::Relaxed);
     let work = seat.answer.get_or_init(|| async {
-        let _turn = seat.turn.lock().await;
-        client::ask_in_turn(&servers, SERVER_TIMEOUT, |server| ask_one(state, server, asked, query, transport))
+        let _guard = seat.upstream_lock.lock().await;
+        client::ask_in_order(&servers, SERVER_TIMEOUT, |server| ask_one(state, server, asked, query, transport))
             .await
             .ok()
     });

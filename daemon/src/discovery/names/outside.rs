@@ -58,9 +58,14 @@ impl Outside {
         Self { forwarding: Forwarding::new(parts.clone()), parts }
     }
 
-    /// Answers a query. `turn` rotates the order of addresses. Docker's resolver is left nothing before the warm-up is over, because
+    /// Answers a query. `rotation` rotates the order of addresses. Docker's resolver is left nothing before the warm-up is over, because
     /// the plugin would wait for that.
-    pub(super) async fn answer(&self, query: &OutsideQuery<'_>, turn: usize, is_warmed_up: bool) -> Option<Vec<u8>> {
+    pub(super) async fn answer(
+        &self,
+        query: &OutsideQuery<'_>,
+        rotation: usize,
+        is_warmed_up: bool,
+    ) -> Option<Vec<u8>> {
         let NameParts { upstreams, internal_clients, counters, .. } = &self.parts;
         let OutsideQuery { question, client, .. } = query;
         let shared = internal_clients.shared();
@@ -79,7 +84,7 @@ impl Outside {
         let may_forward = !is_loop && !internal_clients.contains(*client);
         let may_search = may_forward && matches!(verdict, QueryVerdict::Forward | QueryVerdict::LeaveToEngine);
         if question.is_bare()
-            && let Some(response) = self.in_other_networks(query, turn)
+            && let Some(response) = self.in_other_networks(query, rotation)
             && !(may_search && forward::exists_outside(&self.forwarding, question, *client).await)
         {
             counters.answered.fetch_add(1, Relaxed);
@@ -173,11 +178,11 @@ impl Outside {
     }
 
     /// The response with the containers of other networks that a rule lets the client reach.
-    fn in_other_networks(&self, query: &OutsideQuery<'_>, turn: usize) -> Option<Vec<u8>> {
+    fn in_other_networks(&self, query: &OutsideQuery<'_>, rotation: usize) -> Option<Vec<u8>> {
         let zone = Some(self.parts.zone.load()).filter(|zone| zone.has_short_names(query.client))?;
         let snapshot = self.parts.internal_clients.shared().snapshot.load();
         let may_reach = |from, to| snapshot.tables.policy.has_rule_allowing(from, to);
-        match answer_from_other_networks(&zone, query.bytes, query.asker, turn, &may_reach) {
+        match answer_from_other_networks(&zone, query.bytes, query.asker, rotation, &may_reach) {
             Answered::Reply(response) => Some(response),
             Answered::Denial(_) | Answered::Elsewhere | Answered::Nothing => None,
         }

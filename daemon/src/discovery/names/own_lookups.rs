@@ -33,7 +33,7 @@ impl OwnLookups {
         let (id, asked) = question(&query)?;
         let servers = self.upstreams.servers_for(&asked, &engine_servers(&self.plumbing, container));
         let ask = |server| client::exchange(server, &query, |response| is_answer(response, id, &asked));
-        client::ask_in_turn(&servers, SERVER_TIMEOUT, ask).await.ok()
+        client::ask_in_order(&servers, SERVER_TIMEOUT, ask).await.ok()
     }
 }
 

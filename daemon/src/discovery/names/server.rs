@@ -29,7 +29,7 @@ const MAX_QUERY_BYTES: usize = 4096;
 const CEILING_OWN: u16 = 4096;
 const CEILING: u16 = 1232;
 /// Datagrams read from one socket before yielding.
-const TURN: usize = 64;
+const BATCH_SIZE: usize = 64;
 /// Concurrent connections, in total and per client.
 const MAX_CONNECTIONS: usize = 1024;
 const MAX_OF_ONE: usize = 64;
@@ -202,7 +202,7 @@ async fn datagrams(state: Rc<State>, socket: Rc<UdpSocket>) {
             tokio::time::sleep(ERROR_PAUSE).await;
             continue;
         }
-        for _ in 0..TURN {
+        for _ in 0..BATCH_SIZE {
             // Nothing more to read for now.
             let Ok((length, client)) = socket.try_recv_from(&mut buffer) else { break };
             let ceiling = if state.is_own(client.ip()) { CEILING_OWN } else { CEILING };

@@ -78,11 +78,11 @@ async fn check(parts: &Arc<CheckParts>, mut stop: watch::Receiver<bool>) {
 /// Saves at each interval, and once more when stopping.
 async fn save_periodically(parts: &Arc<CheckParts>, flows: &ServiceFlowFile, mut stop: watch::Receiver<bool>) {
     let mut saving = Saving::default();
-    let mut turn = crate::process::clock::beats(SAVE_EVERY);
+    let mut ticker = crate::process::clock::beats(SAVE_EVERY);
     loop {
         let is_last = tokio::select! {
             _ = stop.changed() => true,
-            _ = turn.tick() => false,
+            _ = ticker.tick() => false,
         };
         if is_last {
             saving = saving.without_rest();

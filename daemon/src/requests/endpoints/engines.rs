@@ -84,7 +84,7 @@ impl EngineRequests {
     }
 
     async fn omit(&self, endpoint: &str, omission: Omission, why: &str) -> Result<(), ApiError> {
-        let _turn = self.saving.lock().await;
+        let _guard = self.saving.lock().await;
         let residents = self.plumbing.read(|plumber| plumber.residents()).await?;
         let resident =
             residents.get(endpoint).ok_or_else(|| not_found("endpoint", endpoint, "overlayctl endpoint list"))?;

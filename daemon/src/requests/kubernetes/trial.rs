@@ -20,7 +20,7 @@ pub(crate) async fn run(
     state: &KubernetesState,
     request: TrialRequest,
 ) -> Result<Response, ApiError> {
-    let turn = Arc::clone(&keeper.history.trial).lock_owned().await;
+    let guard = Arc::clone(&keeper.history.trial).lock_owned().await;
     let recollection = keeper.recall().await;
     let tables = state.receiver.lock().tables().policy().cloned();
     let (Some(recollection), Some(tables)) = (recollection, tables) else {
@@ -33,7 +33,7 @@ pub(crate) async fn run(
     };
     let work = move || {
         // The lock is held until the work ends, even if the caller hangs up.
-        let _turn = turn;
+        let _guard = guard;
         Response::PolicyTrial(judge(&tables, request, recollection))
     };
     tokio::task::spawn_blocking(work).await.map_err(|error| internal("the policies could not be tried", error))

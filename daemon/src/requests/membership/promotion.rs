@@ -25,7 +25,7 @@ const ADOPTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl MembershipRequests {
     pub(super) async fn promote(&self, name: &str, promotion: Promotion) -> Result<Response, ApiError> {
-        let _turn = self.member_state.rights_change.lock().await;
+        let _guard = self.member_state.rights_change.lock().await;
         let (host, held) = self.member_to_change(name).await?;
         if held.is_name_withheld() {
             let why = "it has picked a name that has permissions, and nobody has confirmed that it is that host";
@@ -55,7 +55,7 @@ impl MembershipRequests {
     }
 
     pub(super) async fn demote(&self, name: &str) -> Result<Response, ApiError> {
-        let _turn = self.member_state.rights_change.lock().await;
+        let _guard = self.member_state.rights_change.lock().await;
         let (host, held) = self.member_to_change(name).await?;
         let name = &held.name;
         if host == self.host_info.id {

@@ -38,7 +38,7 @@ impl InForce {
     pub(crate) async fn apply(&self, change: fn(oneshot::Sender<Option<u64>>) -> Change) -> Result<Kernel, ApiError> {
         for _ in 0..PLUMBING_TRIES {
             let given = self.director.call(change).await?;
-            // A worker may still be in a turn that began before the change. Once it answers, the next packet sees the new
+            // A worker may still be in an iteration that began before the change. Once it answers, the next packet sees the new
             // tables.
             let _ = self.packet_path.workers.report().await;
             if given.is_some_and(|given| given <= self.confirmed.load(Relaxed)) {

@@ -310,7 +310,7 @@ impl MemberQueries {
 
     async fn resign(&self, asker: HostId) -> Result<Vec<Prefix>, ApiError> {
         // Two issuers that demote each other at once would both delete the key.
-        let Ok(_turn) = self.member_state.rights_change.try_lock() else {
+        let Ok(_guard) = self.member_state.rights_change.try_lock() else {
             let why = "it is promoting or demoting a member itself";
             return Err(ApiError::new(Code::Busy, "it keeps the authority's key", why, "run the command again"));
         };

@@ -29,7 +29,7 @@ const UNANSWERED: WatchCursor = WatchCursor { after: 0, missed: 0, has_more: fal
 const NO_RIGHT: &str = "its certificate has neither permission to change the policy nor the label `watch=flows`";
 
 /// The names of the hosts to ask. Those that have waited longest come first: the ones without a cursor, then in the cursors' order.
-fn in_turn(mut names: Vec<&str>, cursors: &[(String, WatchCursor)]) -> Vec<String> {
+fn longest_waiting_first(mut names: Vec<&str>, cursors: &[(String, WatchCursor)]) -> Vec<String> {
     let places: HashMap<&str, usize> = cursors.iter().map(|(name, _)| name.as_str()).zip(0..).collect();
     names.sort_by_key(|name| (places.get(name), *name));
     names.dedup();
@@ -64,7 +64,7 @@ pub(crate) async fn round(queries: &MemberQueries, own: &str, request: WatchRequ
             .push(FlowGap { host: own.to_owned(), why: format!("only this host is watched, because {NO_RIGHT}") });
         names = vec![own];
     }
-    let (names, began) = (in_turn(names, &request.cursors), Instant::now());
+    let (names, began) = (longest_waiting_first(names, &request.cursors), Instant::now());
     let ask = |name: String| {
         let (filter, cursor) = (request.filter.clone(), cursors.get(name.as_str()).copied());
         let cursor = cursor.filter(|cursor| *cursor != UNANSWERED);
@@ -119,6 +119,6 @@ mod tests {
     #[test]
     fn hosts_that_a_round_left_out_come_first_in_the_next() {
         let cursors = ["h3", "h1"].map(|name| (name.to_owned(), WatchCursor::default()));
-        assert_eq!(in_turn(vec!["h1", "h2", "h3", "h1"], &cursors), ["h2", "h3", "h1"]);
+        assert_eq!(longest_waiting_first(vec!["h1", "h2", "h3", "h1"], &cursors), ["h2", "h3", "h1"]);
     }
 }

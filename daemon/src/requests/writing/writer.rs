@@ -50,7 +50,7 @@ pub(crate) struct Committed {
     pub(crate) entries: Vec<Arc<Entry>>,
 }
 
-/// This host's turn to change definitions.
+/// This host's exclusive right to change definitions.
 pub(crate) struct Transaction {
     /// The newest definitions.
     pub(crate) current: Definitions,
@@ -191,7 +191,7 @@ impl DefinitionWriter {
         Ok(Review { edits, faults: Vec::new(), notes })
     }
 
-    /// Waits for this host's turn.
+    /// Waits for the write lock.
     pub(crate) async fn begin(&self) -> Result<Transaction, ApiError> {
         self.lock(self.enter_queue().await?, None).await
     }

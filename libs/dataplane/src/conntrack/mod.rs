@@ -114,7 +114,7 @@ pub(crate) enum Admission {
 #[derive(Clone, Debug)]
 pub(crate) struct FlowCache {
     flows: [Cached; CACHE_SLOTS],
-    /// The time of the last packet, and its tick. All packets of a worker's turn have the same time.
+    /// The time of the last packet, and its tick. All packets of a worker's batch have the same time.
     clock: Option<(Instant, Tick)>,
 }
 

@@ -5,7 +5,7 @@
 //! with the lists of FQ-CoDel (RFC 8290, section 4.1), applied first to sources and then to the flows of each.
 
 mod even;
-mod turns;
+mod round_robin;
 
 use std::net::IpAddr;
 
@@ -13,7 +13,7 @@ use overlay_wire::packet::{Headers, Transport};
 
 use crate::conntrack::FlowKey;
 pub use even::EvenShares;
-use turns::Turns;
+use round_robin::DeficitRoundRobin;
 
 /// The number of source queues. Containers of one host, which share an IPv4 /24 or IPv6 /64, collide only if there are
 /// more than this.
@@ -81,7 +81,7 @@ struct Flow {
 struct Source {
     /// The flow queues, allocated at the source's first packet.
     flows: Vec<Flow>,
-    turns: Turns,
+    scheduler: DeficitRoundRobin,
     cost: u64,
 }
 
@@ -92,13 +92,13 @@ pub struct FairQueue<P> {
     /// The head of the free list.
     free: u32,
     sources: Vec<Source>,
-    turns: Turns,
+    scheduler: DeficitRoundRobin,
 }
 
 impl<P> Default for FairQueue<P> {
     fn default() -> Self {
         let sources = (0..SOURCES).map(|_| Source::default()).collect();
-        Self { nodes: Vec::new(), free: NONE, sources, turns: Turns::new(SOURCES) }
+        Self { nodes: Vec::new(), free: NONE, sources, scheduler: DeficitRoundRobin::new(SOURCES) }
     }
 }
 
@@ -119,7 +119,7 @@ impl<P> FairQueue<P> {
         let source = &mut self.sources[usize::from(place.source)];
         if source.flows.is_empty() {
             source.flows = vec![Flow { first: NONE, last: NONE, cost: 0 }; FLOWS];
-            source.turns = Turns::new(FLOWS);
+            source.scheduler = DeficitRoundRobin::new(FLOWS);
         }
         let flow = &mut source.flows[usize::from(place.flow)];
         match self.nodes.get_mut(flow.last as usize) {
@@ -129,20 +129,20 @@ impl<P> FairQueue<P> {
         flow.last = at;
         flow.cost += u64::from(cost);
         source.cost += u64::from(cost);
-        source.turns.join(place.flow);
-        self.turns.join(place.source);
+        source.scheduler.join(place.flow);
+        self.scheduler.join(place.source);
     }
 
-    /// The packet whose turn it is.
+    /// The packet that is scheduled next.
     pub fn pop(&mut self) -> Option<P> {
         let sources = &self.sources;
-        let from = self.turns.next(|source| sources[usize::from(source)].cost > 0)?;
+        let from = self.scheduler.next(|source| sources[usize::from(source)].cost > 0)?;
         let source = &mut self.sources[usize::from(from)];
         let flows = &source.flows;
-        let flow = source.turns.next(|flow| flows[usize::from(flow)].cost > 0)?;
+        let flow = source.scheduler.next(|flow| flows[usize::from(flow)].cost > 0)?;
         let (packet, cost) = self.take(QueueKey { source: from, flow })?;
-        self.sources[usize::from(from)].turns.charge(flow, cost);
-        self.turns.charge(from, cost);
+        self.sources[usize::from(from)].scheduler.charge(flow, cost);
+        self.scheduler.charge(from, cost);
         Some(packet)
     }
 

@@ -9,6 +9,7 @@
 
 mod audit;
 mod ends;
+mod interleave;
 mod naming;
 #[cfg(test)]
 mod properties;
@@ -20,7 +21,6 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod trial;
-mod turns;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -12,8 +12,8 @@ use overlay_wire::Prefix;
 use overlay_wire::policy::recorded::{Fate, RecordedEnd, RecordedFlow};
 
 use super::ends::{Side, describe, is_own_pod, is_unknown_pod};
+use super::interleave::interleave_by_owner;
 use super::table::{FlowTable, Row, bytes_of, kind_of};
-use super::turns::take_turns;
 use crate::policy::gates::{FlowAge, Gates};
 use crate::policy::{Decider, Tuple};
 
@@ -158,7 +158,8 @@ impl Store {
     /// The addresses of unknown pods in recent flows, interleaved by source. There may be duplicates.
     pub(super) fn unknown(&self) -> impl Iterator<Item = IpAddr> {
         let rows = self.unresolved.iter().map(|place| &self.table.recorded.flows[*place]);
-        let ends = take_turns(rows.collect(), |row| (row.from, 1)).into_iter().flat_map(|row| self.table.ends(row));
+        let ends =
+            interleave_by_owner(rows.collect(), |row| (row.from, 1)).into_iter().flat_map(|row| self.table.ends(row));
         ends.filter(|end| is_unknown_pod(end)).map(|end| end.address)
     }
 
@@ -237,8 +238,8 @@ impl Store {
         order.retain(|(row, _)| seen.insert(kind_of(row)));
         let weight = |row| weight(self.table.ends(row));
         let namespace = |row| self.table.ends(row)[0].pod.as_ref().map(|it| &it.namespace);
-        let order = take_turns(order, |&(row, _)| (row.from, weight(row)));
-        let order = take_turns(order, |&(row, _)| (namespace(row), weight(row)));
+        let order = interleave_by_owner(order, |&(row, _)| (row.from, weight(row)));
+        let order = interleave_by_owner(order, |&(row, _)| (namespace(row), weight(row)));
 
         let mut total = 0;
         let kept = order.into_iter().take_while(|(row, _)| {

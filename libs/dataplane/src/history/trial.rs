@@ -10,8 +10,8 @@ use std::net::IpAddr;
 use overlay_wire::kubernetes::policy::{Gate, Party, Policy, PolicyChanges, PolicyTables, SelectableNode};
 
 use super::ends::Side;
+use super::interleave::interleave_by_owner;
 use super::store::Remembered;
-use super::turns::take_turns;
 use crate::policy::Decider;
 use crate::policy::gates::{Counterpart, Flow, FlowAge, LearnedNames, Passage, PodClass, Policies, Ruling};
 
@@ -80,8 +80,8 @@ pub fn try_policies(
         *counter += if counts_here { flow.connections } else { 0 };
     }
     trial.findings.sort_by_key(|finding| Reverse(finding.flow.connections));
-    let findings = take_turns(trial.findings, |it| ((it.effect, it.flow.from.key()), 1));
-    trial.findings = take_turns(findings, |it| ((it.effect, it.flow.from.namespace().to_owned()), 1));
+    let findings = interleave_by_owner(trial.findings, |it| ((it.effect, it.flow.from.key()), 1));
+    trial.findings = interleave_by_owner(findings, |it| ((it.effect, it.flow.from.namespace().to_owned()), 1));
     trial
 }
 

@@ -11,7 +11,7 @@ use crate::introductions::Introductions;
 
 /// Events kept until they are taken.
 const MAX_EVENTS: usize = 64;
-/// Flows offered to the fast path until they are taken: more than one turn of a worker usually finds.
+/// Flows offered to the fast path until they are taken: more than one iteration of a worker usually finds.
 const MAX_OFFERS: usize = 256;
 
 /// The counter that gives each rule list its id.

@@ -39,7 +39,7 @@ impl Frontend {
         self.choose(draw, &open).or_else(|| self.choose(draw, &fits))
     }
 
-    /// Whether a new backend takes this turn. The chance is the fraction of its slow start that has passed, at least a
+    /// Whether a new backend takes this flow. The chance is the fraction of its slow start that has passed, at least a
     /// tenth.
     fn is_warm(&self, backend: &Backend, draw: &Draw) -> bool {
         let age = draw.now_ms.saturating_sub(backend.state.since_ms.load(Ordering::Relaxed));
@@ -51,8 +51,8 @@ impl Frontend {
         let first = match self.algorithm {
             Algorithm::RoundRobin => {
                 for _ in 0..self.round.len() {
-                    let turn = self.state.turn.fetch_add(1, Ordering::Relaxed);
-                    let at = self.round[(turn % self.round.len() as u64) as usize];
+                    let position = self.state.round_position.fetch_add(1, Ordering::Relaxed);
+                    let at = self.round[(position % self.round.len() as u64) as usize];
                     let backend = &self.backends()[usize::from(at)];
                     if fits(backend) {
                         return Some(backend);
@@ -171,7 +171,7 @@ mod tests {
         for window in weighted.windows(7) {
             assert_eq!(shares(window, 3), [5, 1, 1]);
         }
-        // Smooth: the heavy one does not take its five turns in a row.
+        // Smooth: the heavy one does not get its five picks in a row.
         assert!(!weighted.windows(5).any(|window| window.iter().all(|at| *at == 0)));
     }
 

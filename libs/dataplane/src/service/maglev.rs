@@ -53,7 +53,7 @@ impl Maglev {
         let mut filled = 0;
         while filled < SIZE {
             for walk in &mut walks {
-                // Each turn earns the backend's weight; a table entry costs the largest weight.
+                // Each round earns the backend's weight; a table entry costs the largest weight.
                 walk.credit += walk.weight;
                 if walk.credit < heaviest {
                     continue;

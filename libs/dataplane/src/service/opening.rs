@@ -82,13 +82,13 @@ fn choose(
     context: NatContext<'_>,
     frontend: &Frontend,
     key: &NatKey,
-    turn: u64,
+    sequence: u64,
     tried: &[SocketAddr],
     now: Now,
 ) -> Result<Flow, DropReason> {
     let client = key.src.ip();
     let draw =
-        Draw { is_scout: mesh_for(context, frontend, key).is_some(), ..draw(flows, frontend, key, turn, now.ms) };
+        Draw { is_scout: mesh_for(context, frontend, key).is_some(), ..draw(flows, frontend, key, sequence, now.ms) };
     let is_untried = |backend: &Backend| !tried.contains(&backend.address);
     let may_reach = |backend: &Backend| context.may_reach(frontend, key.src, backend.address);
     let mut picked = pick(flows, frontend, client, &draw, is_untried);
@@ -140,7 +140,7 @@ pub(super) fn insert(
     now: Now,
 ) -> Result<SocketAddr, DropReason> {
     let key = NatKey { protocol: flow.protocol, src: flow.client, dst: flow.vip };
-    for turn in 0..MAX_CLASHES {
+    for sequence in 0..MAX_CLASHES {
         let (backend, state) = (flow.backend, std::sync::Arc::clone(&flow.state));
         let (tried, syn) = (flow.tried.clone(), flow.syn.clone());
         match flows.shard(key.src).add(flow, now.ms) {
@@ -152,7 +152,7 @@ pub(super) fn insert(
             Err(Full::Taken) => {}
         }
         let avoided = [&tried[..], &[backend]].concat();
-        flow = choose(flows, context, frontend, &key, turn as u64, &avoided, now)?;
+        flow = choose(flows, context, frontend, &key, sequence as u64, &avoided, now)?;
         flow.syn = syn;
     }
     Err(DropReason::ServiceFlowsFull)
@@ -197,8 +197,8 @@ fn move_on(flows: &Flows, context: NatContext<'_>, old: &Flow, now: Now) -> Opti
     }
     let key = NatKey { protocol: old.protocol, src: old.client, dst: old.vip };
     let tried = [&old.tried[..], &[old.backend]].concat();
-    let turn = frontend.state.counts.opened.load(Ordering::Relaxed);
-    let mut flow = choose(flows, context, frontend, &key, turn, &tried, now).ok()?;
+    let sequence = frontend.state.counts.opened.load(Ordering::Relaxed);
+    let mut flow = choose(flows, context, frontend, &key, sequence, &tried, now).ok()?;
     flow.syn = old.syn.clone();
     insert(flows, context, frontend, flow, now).ok()?;
     frontend.state.counts.retried.fetch_add(1, Ordering::Relaxed);
@@ -206,7 +206,7 @@ fn move_on(flows: &Flows, context: NatContext<'_>, old: &Flow, now: Now) -> Opti
 }
 
 /// The inputs to the choice of a backend. Those that must agree across hosts are not keyed with this host's secret.
-fn draw(flows: &Flows, frontend: &Frontend, key: &NatKey, turn: u64, now_ms: u64) -> Draw {
+fn draw(flows: &Flows, frontend: &Frontend, key: &NatKey, sequence: u64, now_ms: u64) -> Draw {
     let words = |address: IpAddr| match address {
         IpAddr::V4(v4) => [0, u64::from(u32::from(v4))],
         IpAddr::V6(v6) => [(u128::from(v6) >> 64) as u64, u128::from(v6) as u64],
@@ -220,7 +220,7 @@ fn draw(flows: &Flows, frontend: &Frontend, key: &NatKey, turn: u64, now_ms: u64
         let ports = u64::from(key.src.port()) << 32 | u64::from(key.dst.port()) << 16 | u64::from(key.protocol);
         super::maglev::hash_words(&[high, low, vip_high, vip_low, ports])
     };
-    let random = flows.secret_hash(&[high, low, u64::from(key.src.port()), turn, now_ms]);
+    let random = flows.secret_hash(&[high, low, u64::from(key.src.port()), sequence, now_ms]);
     Draw { flow_hash, client_hash, random, now_ms, is_scout: false }
 }
 
@@ -427,16 +427,16 @@ pub(super) fn free_port(
     let shard = flows.shard_of(key.src);
     let mut held = flows.shard(key.src);
     let first = held.next_port;
-    let (turn, mask) = (0..MAX_PORTS)
+    let (sequence, mask) = (0..MAX_PORTS)
         .map(|step| (first + step) % PORTS)
-        .map(|turn| (turn, SocketAddr::new(shown, FIRST_PORT + turn)))
+        .map(|sequence| (sequence, SocketAddr::new(shown, FIRST_PORT + sequence)))
         .filter(|(_, mask)| flows.shard_of(*mask) == shard)
         .filter(|(_, mask)| !held.is_in_use(&NatKey { protocol: key.protocol, src: backend, dst: *mask }))
         .find(|(_, mask)| {
             !is_connection(key.protocol) || !context.conntrack.is_live(key.protocol, *mask, backend, now.at)
         })
         .ok_or(DropReason::ServiceFlowsFull)?;
-    held.next_port = turn + 1;
+    held.next_port = sequence + 1;
     Ok(mask)
 }
 

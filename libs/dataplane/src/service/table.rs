@@ -130,7 +130,7 @@ pub struct FrontendState {
     /// The counters of the whole service.
     pub counts: Arc<ServiceCounts>,
     /// The position in the round.
-    pub(crate) turn: AtomicU64,
+    pub(crate) round_position: AtomicU64,
     /// Current flows, not counting answered datagram flows that are idle.
     pub active: AtomicU32,
     /// Flows now that no backend has answered yet.
@@ -211,7 +211,7 @@ pub struct Frontend {
     backends: Vec<Backend>,
     /// The indexes into `backends`, sorted by address.
     by_address: Vec<usize>,
-    /// Each backend's turns in order (round robin), as indexes into `backends`.
+    /// The order of one round (round robin), as indexes into `backends`.
     pub(crate) round: Vec<u16>,
     /// Cumulative weights, for random choice.
     pub(crate) cumulative: Vec<u32>,

@@ -449,7 +449,7 @@ impl Translator {
             && let Some(scout) = shard.remove(at)
         {
             drop(shard);
-            return self.turn_to_proxy(context, scout, tcp.ack, now);
+            return self.switch_to_proxy(context, scout, tcp.ack, now);
         }
         let Some(flow) = shard.at(at) else { return Back::Direct };
         let refused = flow.phase == Phase::Opening

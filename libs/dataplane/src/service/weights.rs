@@ -3,7 +3,7 @@
 /// Longest round. Weights that would need a longer one are scaled down.
 const MAX_ROUND: u64 = 8192;
 
-/// The turns of one round: each backend as often as its weight says, and never twice in a row where that can be helped.
+/// The order of one round: each backend as often as its weight says, and never twice in a row where that can be helped.
 pub(crate) fn round(weights: impl Iterator<Item = u16>) -> Vec<u16> {
     let mut weights: Vec<u64> = weights.map(u64::from).collect();
     let divisor = weights.iter().copied().filter(|weight| *weight > 0).reduce(gcd).unwrap_or(1);

@@ -13,7 +13,7 @@ use overlay_plumbing::resident::Residents;
 
 use super::mesh_problems;
 use super::messages::{Action, HostState, Input, Job, SavedMesh};
-use super::round::{Due, Feature, Turn};
+use super::round::{Due, Feature, RoundContext};
 use super::supervisor::{Demand, Phase, ProxyEndpoint, ProxyKind, ProxySupervisor, Receipt};
 use crate::mesh::{MeshPlan, MeshPlanJob, MeshPlanner, MeshRequirements, Pairs, PlannedMesh};
 use crate::sites::MeshDefinitions;
@@ -90,7 +90,7 @@ impl Mesh {
         match input {
             Input::Catalogue | Input::Kubernetes => self.progress.is_plan_outdated = true,
             Input::Residents => self.progress.has_new_residents = true,
-            // Every turn looks for rules about requests.
+            // Every iteration looks for rules about requests.
             Input::Filter => {}
             Input::Document(_) | Input::MembersHeard => {}
         }
@@ -136,8 +136,8 @@ impl Mesh {
     }
 
     /// Forgets the proxies and the tickets of containers that have gone.
-    fn follow_residents(&mut self, turn: &mut Turn<'_>) {
-        let residents = &turn.host.residents;
+    fn follow_residents(&mut self, context: &mut RoundContext<'_>) {
+        let residents = &context.host.residents;
         let before = replace(&mut self.progress.residents, Arc::clone(residents));
         self.progress.has_new_residents = false;
         self.supervisor.handle_residents(residents);
@@ -152,7 +152,7 @@ impl Mesh {
             }
         }
         if !released.is_empty() {
-            turn.actions.push_back(Action::EndTickets(released));
+            context.actions.push_back(Action::EndTickets(released));
         }
     }
 
@@ -200,9 +200,9 @@ impl Feature for Mesh {
         self.requirements.run != MeshRun::Unneeded
     }
 
-    fn due(&self, turn: &Turn<'_>) -> Due {
-        let has_news = if self.is_in_use() { self.progress.has_new_residents } else { turn.host.has_request_rules };
-        if has_news || self.progress.is_plan_outdated { Due::At(turn.now.instant) } else { Due::Never }
+    fn due(&self, context: &RoundContext<'_>) -> Due {
+        let has_news = if self.is_in_use() { self.progress.has_new_residents } else { context.host.has_request_rules };
+        if has_news || self.progress.is_plan_outdated { Due::At(context.now.instant) } else { Due::Never }
     }
 
     fn handle_tick(&mut self, now: Instant) {
@@ -210,10 +210,10 @@ impl Feature for Mesh {
         self.metrics.handle_timeout(now);
     }
 
-    fn plan(&mut self, turn: &mut Turn<'_>) -> Option<Job> {
+    fn plan(&mut self, context: &mut RoundContext<'_>) -> Option<Job> {
         let is_outdated = take(&mut self.progress.is_plan_outdated);
         let due_ms = self.progress.plan.as_ref().and_then(|plan| plan.due_ms);
-        let has_expired = due_ms.is_some_and(|due_ms| due_ms <= turn.now.unix_ms);
+        let has_expired = due_ms.is_some_and(|due_ms| due_ms <= context.now.unix_ms);
         if !is_outdated && !has_expired {
             return None;
         }
@@ -223,14 +223,14 @@ impl Feature for Mesh {
         Some(Job::PlanMesh(MeshPlanJob {
             planner,
             definitions,
-            catalogue: Arc::clone(&turn.host.catalogue),
-            host: turn.host.config.node.name.clone(),
+            catalogue: Arc::clone(&context.host.catalogue),
+            host: context.host.config.node.name.clone(),
         }))
     }
 
-    fn open_path(&mut self, turn: &mut Turn<'_>) -> Option<Job> {
-        self.follow_residents(turn);
-        self.update_demand(turn.host, turn.now.instant);
+    fn open_path(&mut self, context: &mut RoundContext<'_>) -> Option<Job> {
+        self.follow_residents(context);
+        self.update_demand(context.host, context.now.instant);
 
         let endpoints = self.supervisor.endpoints();
         if endpoints != self.progress.endpoints {
@@ -248,11 +248,11 @@ impl Feature for Mesh {
         Some(Job::OpenMeshWays(Arc::clone(&self.requirements)))
     }
 
-    fn tell_proxy(&mut self, turn: &mut Turn<'_>) {
+    fn tell_proxy(&mut self, context: &mut RoundContext<'_>) {
         let Some(plan) = &self.progress.plan else { return };
         let is_wanted = self.is_in_use();
         let is_tapped = self.supervisor.requests.is_tapped();
-        let host = &turn.host.config.node.name;
+        let host = &context.host.config.node.name;
 
         // This runs every second, so the plan is compared before it is copied.
         let sent = &self.tables;
@@ -271,7 +271,7 @@ impl Feature for Mesh {
         }
 
         self.tables = Arc::new(MeshTables {
-            revision: turn.next_revision(sent.revision),
+            revision: context.next_revision(sent.revision),
             is_wanted,
             is_tapped,
             host: host.clone(),
@@ -282,7 +282,7 @@ impl Feature for Mesh {
             former: plan.former.clone(),
             numbers: plan.ways.numbers.clone(),
         });
-        turn.actions.push_back(Action::SendMeshTables(Arc::clone(&self.tables)));
+        context.actions.push_back(Action::SendMeshTables(Arc::clone(&self.tables)));
     }
 
     fn has_tables(&self) -> bool {

@@ -21,7 +21,7 @@ use crate::mesh::{MeshPlanJob, MeshRequirements, PlannedMesh};
 use crate::sites::{Plan, PlannedSites, SiteInputs};
 use crate::{Now, ProxyRequirements, View};
 
-/// The host as it is now. The driver reads it afresh for every turn.
+/// The host as it is now. The driver reads it afresh for every iteration.
 #[derive(Debug, Clone)]
 pub struct HostState {
     /// This host's id.

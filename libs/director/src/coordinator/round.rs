@@ -19,13 +19,13 @@ const TICK: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// The context of a step.
-pub(super) struct Turn<'a> {
+pub(super) struct RoundContext<'a> {
     pub(super) host: &'a HostState,
     pub(super) now: Now,
     pub(super) actions: &'a mut VecDeque<Action>,
 }
 
-impl Turn<'_> {
+impl RoundContext<'_> {
     /// Returns a revision for a proxy's tables that no earlier run of the daemon has used.
     pub(super) fn next_revision(&self, last: u64) -> u64 {
         self.now.unix_ms.saturating_mul(1000).max(last + 1)
@@ -52,18 +52,18 @@ pub(super) trait Feature {
     /// Whether it needs a tick every second.
     fn is_in_use(&self) -> bool;
 
-    fn due(&self, turn: &Turn<'_>) -> Due;
+    fn due(&self, context: &RoundContext<'_>) -> Due;
 
     fn handle_tick(&mut self, now: Instant);
 
     /// Asks for a new plan, if the last one is outdated.
-    fn plan(&mut self, turn: &mut Turn<'_>) -> Option<Job>;
+    fn plan(&mut self, context: &mut RoundContext<'_>) -> Option<Job>;
 
     /// Hands new requirements to the packet path, if there are any.
-    fn open_path(&mut self, turn: &mut Turn<'_>) -> Option<Job>;
+    fn open_path(&mut self, context: &mut RoundContext<'_>) -> Option<Job>;
 
     /// Sends the proxy its tables, if they have changed.
-    fn tell_proxy(&mut self, turn: &mut Turn<'_>);
+    fn tell_proxy(&mut self, context: &mut RoundContext<'_>);
 
     /// Whether it has made tables from current requirements, and so knows whether this host needs the proxy.
     fn has_tables(&self) -> bool;
@@ -94,7 +94,7 @@ pub(super) struct Rounds {
     /// `None` while the coordinator is stopped.
     schedule: Option<Schedule>,
     current: Option<Round>,
-    /// The start of the next round, as of the last turn.
+    /// The start of the next round, as of the last iteration.
     deadline: Option<Instant>,
     save_error: Option<ApiError>,
 }
@@ -138,24 +138,24 @@ impl Rounds {
     }
 
     /// Continues the current round, or begins one that is due.
-    pub(super) fn advance(&mut self, feature: &mut impl Feature, turn: &mut Turn<'_>) {
-        let now = turn.now.instant;
-        if self.next_round(feature, turn).is_some_and(|start| start <= now) {
+    pub(super) fn advance(&mut self, feature: &mut impl Feature, context: &mut RoundContext<'_>) {
+        let now = context.now.instant;
+        if self.next_round(feature, context).is_some_and(|start| start <= now) {
             self.begin_round(feature, now);
         }
 
-        self.continue_round(feature, turn);
-        self.deadline = self.next_round(feature, turn);
+        self.continue_round(feature, context);
+        self.deadline = self.next_round(feature, context);
     }
 
-    fn next_round(&self, feature: &mut impl Feature, turn: &Turn<'_>) -> Option<Instant> {
+    fn next_round(&self, feature: &mut impl Feature, context: &RoundContext<'_>) -> Option<Instant> {
         if self.current.is_some() {
             return None;
         }
         let schedule = self.schedule.as_ref()?;
-        let now = turn.now.instant;
+        let now = context.now.instant;
 
-        let for_feature = match feature.due(turn) {
+        let for_feature = match feature.due(context) {
             Due::Immediately => return Some(now),
             Due::At(time) => Some(time),
             Due::Never => None,
@@ -180,44 +180,44 @@ impl Rounds {
         self.current = Some(Round { began: now, remaining: ORDER.iter(), has_job_in_flight: false });
     }
 
-    fn continue_round(&mut self, feature: &mut impl Feature, turn: &mut Turn<'_>) {
+    fn continue_round(&mut self, feature: &mut impl Feature, context: &mut RoundContext<'_>) {
         let Some(mut round) = self.current.take_if(|round| !round.has_job_in_flight) else { return };
 
         while let Some(step) = round.remaining.next() {
-            if let Some(job) = self.run_step(*step, feature, turn) {
-                turn.actions.push_back(Action::Run(job));
+            if let Some(job) = self.run_step(*step, feature, context) {
+                context.actions.push_back(Action::Run(job));
                 self.current = Some(Round { has_job_in_flight: true, ..round });
                 return;
             }
         }
 
         if let Some(schedule) = &mut self.schedule {
-            let took = turn.now.instant.saturating_duration_since(round.began);
-            schedule.paused_until = turn.now.instant + took.min(MAX_PAUSE);
+            let took = context.now.instant.saturating_duration_since(round.began);
+            schedule.paused_until = context.now.instant + took.min(MAX_PAUSE);
         }
     }
 
-    fn run_step<F: Feature>(&self, step: Step, feature: &mut F, turn: &mut Turn<'_>) -> Option<Job> {
+    fn run_step<F: Feature>(&self, step: Step, feature: &mut F, context: &mut RoundContext<'_>) -> Option<Job> {
         match step {
-            Step::Plan => feature.plan(turn),
-            Step::OpenPath => feature.open_path(turn),
+            Step::Plan => feature.plan(context),
+            Step::OpenPath => feature.open_path(context),
             Step::TellProxy => {
-                feature.tell_proxy(turn);
+                feature.tell_proxy(context);
                 None
             }
             Step::StartProxy => {
                 if feature.has_tables()
-                    && let Some(demand) = feature.supervisor().poll_signal(turn.now.instant)
+                    && let Some(demand) = feature.supervisor().poll_signal(context.now.instant)
                 {
-                    turn.actions.push_back(Action::SignalDemand(F::KIND, demand));
+                    context.actions.push_back(Action::SignalDemand(F::KIND, demand));
                 }
                 None
             }
             Step::Save => feature.save(),
             Step::Report => {
                 let unsaved = self.save_error.as_ref().map(|error| not_saved(F::KIND, error));
-                if let Some(problems) = feature.problems(turn.host, unsaved) {
-                    turn.actions.push_back(Action::ShowProblems(F::KIND, problems));
+                if let Some(problems) = feature.problems(context.host, unsaved) {
+                    context.actions.push_back(Action::ShowProblems(F::KIND, problems));
                 }
                 None
             }

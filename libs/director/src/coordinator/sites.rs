@@ -16,7 +16,7 @@ use overlay_wire::definition::Kind;
 use overlay_wire::gossip::sites::Parts;
 
 use super::messages::{Action, HostState, Input, Job, Publication, WriteId};
-use super::round::{Due, Feature, Turn};
+use super::round::{Due, Feature, RoundContext};
 use super::supervisor::{Demand, Phase, ProxyEndpoint, ProxyKind, ProxySupervisor, Receipt};
 use crate::ProxyRequirements;
 use crate::sites::{
@@ -220,11 +220,11 @@ impl Sites {
         self.progress.inputs.as_ref().is_some_and(|inputs| inputs.has_heard_members)
     }
 
-    fn put_in_force(&mut self, mut plan: Plan, turn: &mut Turn<'_>) {
+    fn put_in_force(&mut self, mut plan: Plan, context: &mut RoundContext<'_>) {
         let tables = take(&mut plan.tables);
         if self.progress.is_plan_complete {
             self.lookups.handle_names(&plan.urls.lookups);
-            self.send_tables(tables, turn);
+            self.send_tables(tables, context);
             self.supervisor.requests.figures.retain(|(site, _), _| site.is_empty() || plan.has_site(site));
 
             // An earlier plan has only waited for the instances of sites.
@@ -239,12 +239,12 @@ impl Sites {
             || !plan.problems.is_empty();
 
         self.plan = Arc::new(plan);
-        turn.actions.push_back(Action::ShowSites(Arc::clone(&self.plan)));
-        turn.actions.push_back(Action::AcknowledgeWrites(self.progress.planned_write));
+        context.actions.push_back(Action::ShowSites(Arc::clone(&self.plan)));
+        context.actions.push_back(Action::AcknowledgeWrites(self.progress.planned_write));
     }
 
     /// Sends tables under a new revision, unless the proxy has the same already.
-    fn send_tables(&mut self, mut tables: ProxyTables, turn: &mut Turn<'_>) {
+    fn send_tables(&mut self, mut tables: ProxyTables, context: &mut RoundContext<'_>) {
         tables.is_tapped = self.supervisor.requests.is_tapped();
         tables.revision = self.tables.revision;
         tables.sites_revision = self.tables.sites_revision;
@@ -252,13 +252,13 @@ impl Sites {
             return;
         }
 
-        tables.revision = turn.next_revision(self.tables.revision);
+        tables.revision = context.next_revision(self.tables.revision);
         if tables.sites != self.tables.sites {
             tables.sites_revision = tables.revision;
         }
 
         self.tables = Arc::new(tables);
-        turn.actions.push_back(Action::SendSiteTables(Arc::clone(&self.tables)));
+        context.actions.push_back(Action::SendSiteTables(Arc::clone(&self.tables)));
     }
 }
 
@@ -273,28 +273,28 @@ impl Feature for Sites {
         self.progress.is_in_use
     }
 
-    fn due(&self, turn: &Turn<'_>) -> Due {
+    fn due(&self, context: &RoundContext<'_>) -> Due {
         if self.has_unplanned_write() {
             return Due::Immediately;
         }
         if self.progress.has_news {
-            return Due::At(turn.now.instant);
+            return Due::At(context.now.instant);
         }
 
         let Some(due_ms) = self.plan.due_ms else { return Due::Never };
-        let remaining = Duration::from_millis(due_ms.saturating_sub(turn.now.unix_ms));
-        turn.now.instant.checked_add(remaining).map_or(Due::Never, Due::At)
+        let remaining = Duration::from_millis(due_ms.saturating_sub(context.now.unix_ms));
+        context.now.instant.checked_add(remaining).map_or(Due::Never, Due::At)
     }
 
     fn handle_tick(&mut self, now: Instant) {
         self.supervisor.handle_tick(now);
     }
 
-    fn plan(&mut self, turn: &mut Turn<'_>) -> Option<Job> {
+    fn plan(&mut self, context: &mut RoundContext<'_>) -> Option<Job> {
         self.progress.has_news = false;
 
-        let inputs = self.inputs(turn.host);
-        if !self.is_plan_outdated(&inputs, turn.now.unix_ms) {
+        let inputs = self.inputs(context.host);
+        if !self.is_plan_outdated(&inputs, context.now.unix_ms) {
             return None;
         }
 
@@ -304,7 +304,7 @@ impl Feature for Sites {
         Some(Job::PlanSites { inputs, unread: take(&mut self.unread) })
     }
 
-    fn open_path(&mut self, _: &mut Turn<'_>) -> Option<Job> {
+    fn open_path(&mut self, _: &mut RoundContext<'_>) -> Option<Job> {
         let progress = &mut self.progress;
         let plan = progress.pending_plan.as_mut()?;
 
@@ -333,18 +333,18 @@ impl Feature for Sites {
         })
     }
 
-    fn tell_proxy(&mut self, turn: &mut Turn<'_>) {
+    fn tell_proxy(&mut self, context: &mut RoundContext<'_>) {
         if let Some(plan) = self.progress.pending_plan.take() {
-            self.put_in_force(plan, turn);
+            self.put_in_force(plan, context);
         }
 
         // A tap begins and ends without a new plan.
         if self.has_tables() && self.tables.is_tapped != self.supervisor.requests.is_tapped() {
-            self.send_tables(ProxyTables::clone(&self.tables), turn);
+            self.send_tables(ProxyTables::clone(&self.tables), context);
         }
 
         let demand = if self.tables.proxy.is_some() { Demand::Wanted } else { Demand::Unwanted };
-        self.supervisor.handle_demand(demand, turn.now.instant);
+        self.supervisor.handle_demand(demand, context.now.instant);
     }
 
     fn has_tables(&self) -> bool {

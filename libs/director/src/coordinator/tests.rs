@@ -137,7 +137,7 @@ impl Driver {
         self.coordinator.handle_mesh_report(&[address], serving(connections), &self.host, self.now.instant)
     }
 
-    fn turn(&mut self) {
+    fn iterate(&mut self) {
         self.coordinator.handle_turn(&self.host, self.now);
 
         while let Some(action) = self.coordinator.poll_action() {
@@ -184,11 +184,11 @@ impl Driver {
 
     /// Finishes all jobs but the slow ones, while no time passes.
     fn run_except(&mut self, is_slow: fn(&Job) -> bool) {
-        self.turn();
+        self.iterate();
         while let Some(index) = self.jobs.iter().position(|job| !is_slow(job)) {
             let job = self.jobs.remove(index);
             self.finish(job);
-            self.turn();
+            self.iterate();
         }
     }
 
@@ -310,7 +310,7 @@ fn exit_stops_the_mesh_proxy_at_once_but_not_a_site_proxy_without_a_standby() {
 fn slow_plan_of_sites_does_not_delay_the_mesh() {
     let mut driver = Driver::busy();
     driver.define_site("a.test", None);
-    driver.turn();
+    driver.iterate();
 
     let address = driver.attach(MESH_NAME, 9);
     driver.report_mesh(address, 0);
@@ -341,7 +341,7 @@ fn pause_after_a_slow_round_holds_back_members_but_not_writers() {
     let mut driver = Driver::idle();
     let document = Input::Document(HostId([2; 16]));
     driver.coordinator.handle_input(document);
-    driver.turn();
+    driver.iterate();
     driver.skip(3 * SECOND);
 
     driver.coordinator.handle_input(document);
@@ -462,7 +462,7 @@ fn failed_save_is_reported_until_one_succeeds() {
 fn stopped_coordinator_finishes_its_round_and_signals_again_when_resumed() {
     let mut driver = Driver::busy();
     driver.define_site("a.test", None);
-    driver.turn();
+    driver.iterate();
 
     driver.coordinator.handle_stop();
     driver.run_for(Duration::ZERO);

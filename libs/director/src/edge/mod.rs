@@ -35,7 +35,7 @@ use self::wanted::{EdgeContext, WantedAddresses};
 use crate::elections::{Order, Orders, Outcome, Outcomes};
 use crate::gates::OwnPods;
 use crate::services::Services;
-use crate::turn::Turn;
+use crate::step_context::StepContext;
 use crate::view::announced_in_use;
 use crate::{Step, View};
 use overlay_definitions::older;
@@ -109,18 +109,18 @@ pub(crate) struct Edge {
 }
 
 impl Edge {
-    pub(crate) fn handle_event(&mut self, event: &GossipEvent, turn: &mut Turn<'_>) {
+    pub(crate) fn handle_event(&mut self, event: &GossipEvent, context: &mut StepContext<'_>) {
         if matches!(event, GossipEvent::DefinitionsChanged) {
-            let has_changed = self.definitions.is_outdated(turn.gossip.definitions());
-            turn.agenda.mark_if(has_changed || self.mirror != Some(turn.gossip.mirror()), Step::Edge);
+            let has_changed = self.definitions.is_outdated(context.gossip.definitions());
+            context.agenda.mark_if(has_changed || self.mirror != Some(context.gossip.mirror()), Step::Edge);
         }
         if let GossipEvent::RecordChanged { key } = event
             && [Stances::KIND, EgressSources::KIND, EdgeDefinitions::KIND].contains(&key.kind)
-            && key.owner != turn.gossip.host_id()
+            && key.owner != context.gossip.host_id()
         {
             if key.kind == EgressSources::KIND { &mut self.changed_sources } else { &mut self.changed }
                 .insert(key.owner);
-            turn.agenda.mark_at(Step::Edge, turn.now + GATHER);
+            context.agenda.mark_at(Step::Edge, context.now + GATHER);
         }
     }
 
@@ -175,24 +175,30 @@ impl Edge {
     }
 
     /// Brings everything about edge addresses up to date. It costs next to nothing in a cluster without any.
-    pub(crate) fn refresh(&mut self, turn: &mut Turn<'_>, view: &View, services: &Services, pods: Option<&OwnPods>) {
+    pub(crate) fn refresh(
+        &mut self,
+        context: &mut StepContext<'_>,
+        view: &View,
+        services: &Services,
+        pods: Option<&OwnPods>,
+    ) {
         // A public address must not come into force before its service's definition, which may close ports.
-        if services.definitions.is_outdated(turn.gossip.definitions()) {
-            return turn.agenda.mark(&[Step::Catalogue, Step::Edge]);
+        if services.definitions.is_outdated(context.gossip.definitions()) {
+            return context.agenda.mark(&[Step::Catalogue, Step::Edge]);
         }
 
-        let config = &turn.host_info.config;
-        let inputs = turn.inputs;
+        let config = &context.host_info.config;
+        let inputs = context.inputs;
         let members = &*view.listed_members();
         let own_name = view.listed_name(&config.node.name);
-        self.read_records(turn.gossip, members, turn.now);
+        self.read_records(context.gossip, members, context.now);
         if let Some(at) = self.sources_due.filter(|_| !self.changed_sources.is_empty()) {
-            turn.agenda.mark_at(Step::Edge, at);
+            context.agenda.mark_at(Step::Edge, at);
         }
-        self.refresh_definitions(turn, members);
+        self.refresh_definitions(context, members);
         let definitions = self.definitions_in_force(services);
         let (mut wanted, rules) = {
-            let receiver = turn.host.kubernetes().lock();
+            let receiver = context.host.kubernetes().lock();
             let tables = receiver.tables();
             let overlay = [&config.overlay.pool, &config.node.prefixes, &config.services.cidr, tables.service_ranges()];
             let here = EdgeContext { name: &own_name, overlay: &overlay.concat() };
@@ -205,22 +211,27 @@ impl Edge {
         wanted.problems.extend(self.definitions.problem(ProblemCode::AddressInvalid));
         let is_in_use = !wanted.usable.is_empty() || !wanted.problems.is_empty() || !rules.is_empty();
         if is_in_use {
-            turn.agenda.mark_at(Step::Edge, turn.now + REFRESH_EVERY);
+            context.agenda.mark_at(Step::Edge, context.now + REFRESH_EVERY);
         } else if self.kernel.is_none() && !self.is_loaded {
             return;
         }
 
-        self.find_obstacles(turn, &mut wanted, members);
+        self.find_obstacles(context, &mut wanted, members);
         let is_own_container = |address| {
-            config.node.prefixes.iter().any(|own| own.contains(address)) && !turn.host_info.addresses.contains(&address)
+            config.node.prefixes.iter().any(|own| own.contains(address))
+                && !context.host_info.addresses.contains(&address)
         };
         let mut public = self.public.next(&definitions, &services.table, &mut wanted, is_own_container);
-        inputs.proxies.public.iter().for_each(|proxy| public.add_proxy(proxy, &turn.host_info.addresses, &mut wanted));
+        inputs
+            .proxies
+            .public
+            .iter()
+            .for_each(|proxy| public.add_proxy(proxy, &context.host_info.addresses, &mut wanted));
         if public.exposed != self.public.exposed {
-            turn.agenda.defer(Step::Routes);
+            context.agenda.defer(Step::Routes);
         }
-        turn.agenda.mark_if(!self.public.has_frontends_of(&public), Step::ServiceTable);
-        turn.agenda.mark_if(public.entrances != self.public.entrances, Step::Plumbing);
+        context.agenda.mark_if(!self.public.has_frontends_of(&public), Step::ServiceTable);
+        context.agenda.mark_if(public.entrances != self.public.entrances, Step::Plumbing);
         self.public = public;
 
         for (_, wanted) in wanted.usable.iter_mut().filter(|(it, _)| !inputs.edge_rules.addresses.contains(it)) {
@@ -228,53 +239,54 @@ impl Edge {
         }
         let stances = self.own_stances(&wanted, &inputs.elections, members);
         self.rivals = rivals(&inputs.elections);
-        let placements = self.placements(turn.gossip.host_id(), &own_name, &wanted, &stances, members);
+        let placements = self.placements(context.gossip.host_id(), &own_name, &wanted, &stances, members);
         let blocked = placements.iter().filter(|(_, it)| it.blocked_by.is_some() && it.announcer.is_none());
         self.blocked = blocked.map(|(address, _)| *address).collect();
         if self.blocked != wanted.blocked {
-            turn.agenda.mark_at(Step::Edge, turn.now + GATHER);
+            context.agenda.mark_at(Step::Edge, context.now + GATHER);
         }
-        let choice = self.choose_containers(turn, &rules, view, pods);
+        let choice = self.choose_containers(context, &rules, view, pods);
         let plan =
-            Plan { direct: direct_destinations(turn, &rules, members), wanted, rules, stances, placements, choice };
+            Plan { direct: direct_destinations(context, &rules, members), wanted, rules, stances, placements, choice };
 
         let reach = members.iter().filter(|it| it.state.is_reachable() && !services.lost.contains(&it.host)).count();
-        turn.out.elections = Some(plan.orders(turn.gossip.host_id(), reach));
-        let (kernel, table) = (is_in_use.then(|| Arc::new(plan.kernel_rules(turn, view))), plan.egress_table(turn));
-        turn.agenda.mark_if(kernel != self.kernel, Step::Plumbing);
-        turn.agenda.mark_if(table != self.table, Step::Snapshot);
+        context.out.elections = Some(plan.orders(context.gossip.host_id(), reach));
+        let (kernel, table) =
+            (is_in_use.then(|| Arc::new(plan.kernel_rules(context, view))), plan.egress_table(context));
+        context.agenda.mark_if(kernel != self.kernel, Step::Plumbing);
+        context.agenda.mark_if(table != self.table, Step::Snapshot);
         (self.kernel, self.table) = (kernel, table);
-        self.prompt_clients(turn, &plan);
-        self.report(turn, &plan, view);
-        self.publish(turn, plan, members);
+        self.prompt_clients(context, &plan);
+        self.report(context, &plan, view);
+        self.publish(context, plan, members);
         self.is_loaded = false;
     }
 
-    fn report(&mut self, turn: &mut Turn<'_>, plan: &Plan, view: &View) {
-        let (own, name) = (turn.gossip.host_id(), &turn.host_info.config.node.name);
-        let name_of = |host| if host == own { name.clone() } else { view.name_of(host, turn.host.peers()) };
-        let (addresses, mut problems) = self.reporting.report(plan, &turn.inputs.elections, name_of, turn.now);
+    fn report(&mut self, context: &mut StepContext<'_>, plan: &Plan, view: &View) {
+        let (own, name) = (context.gossip.host_id(), &context.host_info.config.node.name);
+        let name_of = |host| if host == own { name.clone() } else { view.name_of(host, context.host.peers()) };
+        let (addresses, mut problems) = self.reporting.report(plan, &context.inputs.elections, name_of, context.now);
         problems.extend(report::ignoring_members(&view.members).filter(|_| !plan.rules.is_empty()));
-        turn.out.edge = Some((EdgeReport { addresses, egress: plan.choice.infos(&plan.rules) }, problems));
+        context.out.edge = Some((EdgeReport { addresses, egress: plan.choice.infos(&plan.rules) }, problems));
     }
 
     /// Follows the store, and exchanges definitions with older releases.
-    fn refresh_definitions(&mut self, turn: &mut Turn<'_>, members: &[MemberView]) {
-        let mut has_changed = self.definitions.refresh(turn.gossip.definitions(), turn.unix_ms);
+    fn refresh_definitions(&mut self, context: &mut StepContext<'_>, members: &[MemberView]) {
+        let mut has_changed = self.definitions.refresh(context.gossip.definitions(), context.unix_ms);
         for member in members {
             if let Some(records) = self.members.get(&member.host)
-                && older::edge::import(&mut turn.exchange(), &self.definitions, member, &records.definitions)
+                && older::edge::import(&mut context.exchange(), &self.definitions, member, &records.definitions)
             {
-                turn.agenda.mark_at(Step::Edge, turn.now + EARLY_RETRY);
+                context.agenda.mark_at(Step::Edge, context.now + EARLY_RETRY);
             }
         }
-        has_changed |= self.definitions.refresh(turn.gossip.definitions(), turn.unix_ms);
+        has_changed |= self.definitions.refresh(context.gossip.definitions(), context.unix_ms);
 
-        let mirror = Some(turn.gossip.mirror());
+        let mirror = Some(context.gossip.mirror());
         if has_changed || mirror != self.mirror {
-            let book = older::edge::export(&mut turn.exchange(), &self.definitions);
-            let mut saved = turn.host.edge_book().lock();
-            turn.out.has_new_edge_definitions |= saved.all() != book.all();
+            let book = older::edge::export(&mut context.exchange(), &self.definitions);
+            let mut saved = context.host.edge_book().lock();
+            context.out.has_new_edge_definitions |= saved.all() != book.all();
             *saved = book;
             self.mirror = mirror;
         }
@@ -299,8 +311,8 @@ impl Edge {
     }
 
     /// Notes where this host must not announce: nowhere while it cannot forward, and not for an address that another member has.
-    fn find_obstacles(&mut self, turn: &Turn<'_>, wanted: &mut WantedAddresses, members: &[MemberView]) {
-        if turn.host.drops_forwarded() {
+    fn find_obstacles(&mut self, context: &StepContext<'_>, wanted: &mut WantedAddresses, members: &[MemberView]) {
+        if context.host.drops_forwarded() {
             let why = "another firewall drops what this host forwards: see `overlayctl status`";
             wanted.usable.values_mut().for_each(|wanted| wanted.obstacle = wanted.obstacle.or(Some(why)));
         }
@@ -325,7 +337,7 @@ impl Edge {
             owners.extend(told.chain(proven).map(|address| (address, member.host)));
         }
         owners.retain(|address, host| {
-            turn.inputs.endpoints.iter().all(|own| own.ip() != *address)
+            context.inputs.endpoints.iter().all(|own| own.ip() != *address)
                 && members.iter().any(|member| member.host == *host)
         });
         // Another announcer would take the address away while its owner's link is down.
@@ -390,9 +402,16 @@ impl Edge {
         plan(&addresses, &candidates)
     }
 
-    fn choose_containers(&self, turn: &Turn<'_>, rules: &[Rule], view: &View, pods: Option<&OwnPods>) -> Choice {
-        let mut choice = Choice::new(rules, &turn.inputs.labels, pods.zip(turn.inputs.policies.tables.as_deref()));
-        let own_name = view.listed_name(&turn.host_info.config.node.name);
+    fn choose_containers(
+        &self,
+        context: &StepContext<'_>,
+        rules: &[Rule],
+        view: &View,
+        pods: Option<&OwnPods>,
+    ) -> Choice {
+        let mut choice =
+            Choice::new(rules, &context.inputs.labels, pods.zip(context.inputs.policies.tables.as_deref()));
+        let own_name = view.listed_name(&context.host_info.config.node.name);
         for (host, records) in &self.members {
             for (container, uses) in &records.sources {
                 if view.rib.owner(*container) == Some(Owner::Member(*host)) {
@@ -404,8 +423,8 @@ impl Edge {
     }
 
     /// After a change of gateway, makes this host's containers show their connections to the new one.
-    fn prompt_clients(&mut self, turn: &mut Turn<'_>, plan: &Plan) {
-        let (Plan { wanted, placements, .. }, now) = (plan, turn.now);
+    fn prompt_clients(&mut self, context: &mut StepContext<'_>, plan: &Plan) {
+        let (Plan { wanted, placements, .. }, now) = (plan, context.now);
         let Self { gateways, prompts, table, .. } = self;
         gateways.retain(|address, _| placements.contains_key(address));
         for (address, placement) in placements {
@@ -421,14 +440,14 @@ impl Edge {
             prompts.entry(*address).and_modify(|it| *it = (it.0 - 1, now + REFRESH_EVERY));
         }
         prompts.retain(|_, (rounds, _)| *rounds > 0);
-        turn.out.prompts.extend(due.into_iter().filter(|_| !table.chosen.is_empty()));
+        context.out.prompts.extend(due.into_iter().filter(|_| !table.chosen.is_empty()));
     }
 
-    fn publish(&mut self, turn: &mut Turn<'_>, plan: Plan, members: &[MemberView]) {
-        let (sources, stances, rules, now) = (plan.choice.sources(&plan.rules), plan.stances, &plan.rules, turn.now);
+    fn publish(&mut self, context: &mut StepContext<'_>, plan: Plan, members: &[MemberView]) {
+        let (sources, stances, rules, now) = (plan.choice.sources(&plan.rules), plan.stances, &plan.rules, context.now);
         if self.is_loaded || sources != self.own.sources {
             let gateways: Vec<HostId> = members.iter().filter(|it| is_gateway(rules, it)).map(|it| it.host).collect();
-            turn.gossip.publish_table::<EgressSources>(&sources, &gateways, now);
+            context.gossip.publish_table::<EgressSources>(&sources, &gateways, now);
             self.own.sources = sources;
         }
         if !self.is_loaded && stances == self.own.stances {
@@ -439,16 +458,16 @@ impl Edge {
         };
         let (before, after) = (announced(&self.own.stances), announced(&stances));
         for address in after.difference(&before) {
-            turn.out.takeovers += 1;
-            turn.out.info("address-announced", Some(&address.to_string()), "this host answers for it");
+            context.out.takeovers += 1;
+            context.out.info("address-announced", Some(&address.to_string()), "this host answers for it");
         }
         for address in before.difference(&after) {
-            turn.out.info("address-released", Some(&address.to_string()), "this host no longer answers for it");
+            context.out.info("address-released", Some(&address.to_string()), "this host no longer answers for it");
         }
         let uses =
             |records: &Records| records.sources.values().flatten().any(|it| after.contains(it) && !before.contains(it));
         let waiting: Vec<HostId> = self.members.iter().filter(|(_, it)| uses(it)).map(|(host, _)| *host).collect();
-        turn.gossip.publish_table::<Stances>(&stances, &waiting, now);
+        context.gossip.publish_table::<Stances>(&stances, &waiting, now);
         self.own.stances = stances;
     }
 }
@@ -470,50 +489,51 @@ impl Plan {
         self.placements.get(&address)?.announcer
     }
 
-    fn kernel_rules(&self, turn: &Turn<'_>, view: &View) -> EdgeRules {
+    fn kernel_rules(&self, context: &StepContext<'_>, view: &View) -> EdgeRules {
         let translations =
-            egress::kernel_rules(&self.rules, &self.choice, &view.listed_name(&turn.host_info.config.node.name));
-        let is_elsewhere = |address: &IpAddr| self.announcer(*address).is_some_and(|it| it != turn.gossip.host_id());
+            egress::kernel_rules(&self.rules, &self.choice, &view.listed_name(&context.host_info.config.node.name));
+        let is_elsewhere = |address: &IpAddr| self.announcer(*address).is_some_and(|it| it != context.gossip.host_id());
         let behind = announced_in_use(&view.rib).into_iter().chain(view.gateways.translated.iter().copied());
         let direct = self.direct.iter().copied().map(Prefix::host).chain(behind.filter(|it| !it.is_default_route()));
         EdgeRules {
             addresses: self.wanted.usable.keys().copied().collect(),
             elsewhere: translations.iter().map(|it| it.address).filter(is_elsewhere).collect(),
             direct: if translations.is_empty() { Vec::new() } else { direct.collect() },
-            rivals: rivals(&turn.inputs.elections),
+            rivals: rivals(&context.inputs.elections),
             translations,
         }
     }
 
     /// The packet path's table. A container leaves here only once the kernel would give it the address.
-    fn egress_table(&self, turn: &Turn<'_>) -> EgressTable {
-        let in_kernel = &turn.inputs.edge_rules;
+    fn egress_table(&self, context: &StepContext<'_>) -> EgressTable {
+        let in_kernel = &context.inputs.edge_rules;
         let gateway = |container, address, exit: &Exit| {
             if let Some(Stance::Announcing { .. }) = self.stances.get(&address) {
                 return if in_kernel.translates(container, address, exit) { Gateway::Here } else { Gateway::Missing };
             }
-            let peer = self.announcer(address).and_then(|host| turn.host.peers().member(host));
+            let peer = self.announcer(address).and_then(|host| context.host.peers().member(host));
             peer.map_or(Gateway::Missing, |peer| Gateway::Peer(peer.index))
         };
         let mut table =
             EgressTable { direct: self.direct.clone(), ..egress::table(&self.rules, &self.choice, gateway) };
         if let Some(unchosen) = &mut table.unchosen {
             // The addresses that stand for the clients of services.
-            unchosen.extend(turn.host_info.config.node.prefixes.iter().flat_map(|it| [it.nth(2), it.nth(3)]).flatten());
+            unchosen
+                .extend(context.host_info.config.node.prefixes.iter().flat_map(|it| [it.nth(2), it.nth(3)]).flatten());
         }
         table
     }
 }
 
 /// The addresses of the cluster's hosts. Only a gateway's own word counts, or any member could exempt a destination from the rules.
-fn direct_destinations(turn: &Turn<'_>, rules: &[Rule], members: &[MemberView]) -> BTreeSet<IpAddr> {
+fn direct_destinations(context: &StepContext<'_>, rules: &[Rule], members: &[MemberView]) -> BTreeSet<IpAddr> {
     if rules.is_empty() {
         return BTreeSet::new();
     }
     let gateways = members.iter().filter(|member| is_gateway(rules, member));
     let told = gateways.flat_map(|member| &member.host_record).flat_map(|record| record.endpoints.iter().copied());
     let of_members = members.iter().filter_map(|member| member.validated_source).chain(told).map(|at| at.ip());
-    of_members.chain(turn.inputs.openings.addresses.clone()).collect()
+    of_members.chain(context.inputs.openings.addresses.clone()).collect()
 }
 
 /// For each address that this host announces and has met a rival for, how often it has.

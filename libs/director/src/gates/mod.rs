@@ -19,7 +19,7 @@ use overlay_wire::Prefix;
 use overlay_wire::kubernetes::policy::{Gate, Occupant};
 
 pub(crate) use self::pods::{OwnPods, Roster, SavedRoster};
-use crate::turn::Turn;
+use crate::step_context::StepContext;
 use crate::{Census, HostKind, NodePolicies, Step, host_addresses};
 
 /// How long news of other nodes' pods is gathered while no policy needs it. The flow history and `trace` still read it.
@@ -142,20 +142,20 @@ impl PodGates {
         self.built.as_ref().map(|(_, basis)| basis)
     }
 
-    pub(crate) fn handle_event(&mut self, event: &GossipEvent, turn: &mut Turn<'_>) {
+    pub(crate) fn handle_event(&mut self, event: &GossipEvent, context: &mut StepContext<'_>) {
         if matches!(event, GossipEvent::PodsChanged) {
             self.remote_pods = RemotePods::Changed;
             if self.basis().is_some_and(Basis::needs_remote_pods) {
-                turn.agenda.defer(Step::Gates);
+                context.agenda.defer(Step::Gates);
             } else {
-                turn.agenda.mark_at(Step::Gates, turn.now + GATHER);
+                context.agenda.mark_at(Step::Gates, context.now + GATHER);
             }
         }
     }
 
     /// Adds the gates to the active rules, and remembers the result.
-    pub(crate) fn gated_host_policy(&mut self, turn: &Turn<'_>, rules: &HostPolicy) -> &HostPolicy {
-        let (entry_points, gates, kernel) = (node_entry_points(turn), self.current(), &mut self.kernel);
+    pub(crate) fn gated_host_policy(&mut self, context: &StepContext<'_>, rules: &HostPolicy) -> &HostPolicy {
+        let (entry_points, gates, kernel) = (node_entry_points(context), self.current(), &mut self.kernel);
         if (&kernel.rules, &kernel.entry_points) != (rules, &entry_points) {
             *kernel = KernelPart { rules: rules.clone(), entry_points, gated: None };
         }
@@ -163,31 +163,31 @@ impl PodGates {
     }
 
     /// Adds the gates to rules that are only tried.
-    pub(crate) fn added_to(&self, turn: &Turn<'_>, rules: HostPolicy) -> HostPolicy {
-        behind_gates(rules, self.current().as_deref(), &node_entry_points(turn))
+    pub(crate) fn added_to(&self, context: &StepContext<'_>, rules: HostPolicy) -> HostPolicy {
+        behind_gates(rules, self.current().as_deref(), &node_entry_points(context))
     }
 
-    pub(crate) fn build(&mut self, turn: &mut Turn<'_>) {
-        let difference = self.update(turn);
+    pub(crate) fn build(&mut self, context: &mut StepContext<'_>) {
+        let difference = self.update(context);
         self.has_new_decisions |= difference == Difference::Decisions;
-        turn.agenda.mark_if(difference != Difference::None, Step::Snapshot);
-        turn.agenda.mark_if(self.kernel.gated.is_none(), Step::Plumbing);
-        turn.agenda.mark(&[Step::Edge]);
-        turn.out.census = Some(self.census.clone());
+        context.agenda.mark_if(difference != Difference::None, Step::Snapshot);
+        context.agenda.mark_if(self.kernel.gated.is_none(), Step::Plumbing);
+        context.agenda.mark(&[Step::Edge]);
+        context.out.census = Some(self.census.clone());
     }
 
-    fn update(&mut self, turn: &mut Turn<'_>) -> Difference {
-        let policies = &turn.inputs.policies;
-        let is_node = HostKind::in_gossip(turn.gossip) == HostKind::Node;
-        let own = is_node.then(|| self.roster.join(&turn.inputs.labels, policies));
+    fn update(&mut self, context: &mut StepContext<'_>) -> Difference {
+        let policies = &context.inputs.policies;
+        let is_node = HostKind::in_gossip(context.gossip) == HostKind::Node;
+        let own = is_node.then(|| self.roster.join(&context.inputs.labels, policies));
         if let Some(own) = &own {
-            self.publish_pods(turn, own);
+            self.publish_pods(context, own);
         }
         let basis = own.filter(|own| own.need_gates(policies)).map(|own| Basis {
             policies: Arc::clone(&policies.compiled),
             own,
-            own_prefixes: turn.host_info.config.node.prefixes.clone(),
-            node_prefixes: turn.gossip.node_prefixes(),
+            own_prefixes: context.host_info.config.node.prefixes.clone(),
+            node_prefixes: context.gossip.node_prefixes(),
         });
         let remote = std::mem::take(&mut self.remote_pods);
         let difference = difference(self.basis(), basis.as_ref(), remote);
@@ -202,7 +202,7 @@ impl PodGates {
             let mut population = basis.own.population(&basis.own_prefixes);
             population.node_prefixes.clone_from(&basis.node_prefixes);
             let is_remote = |address: IpAddr| !basis.own_prefixes.iter().any(|own| own.contains(address));
-            let remote = turn.gossip.pods().filter(|(address, _)| is_remote(*address));
+            let remote = context.gossip.pods().filter(|(address, _)| is_remote(*address));
             population.occupants.extend(remote.map(|(address, occupant)| (address, occupant.clone())));
             let (own, remote) = population.occupants.split_at(basis.own.occupants.len());
             counts = (pod_count(own), pod_count(remote));
@@ -213,9 +213,9 @@ impl PodGates {
     }
 
     /// Lets other nodes ask for this node's pods, and records which pods cannot be served.
-    fn publish_pods(&mut self, turn: &mut Turn<'_>, own: &OwnPods) {
-        let now = turn.now;
-        let too_large = turn.gossip.publish_pods(&own.occupants, now);
+    fn publish_pods(&mut self, context: &mut StepContext<'_>, own: &OwnPods) {
+        let now = context.now;
+        let too_large = context.gossip.publish_pods(&own.occupants, now);
         let name = |address| match own.occupants.get(address)? {
             Occupant::Pod(pod) => Some(format!("{}/{}", pod.namespace, pod.name)),
             Occupant::Other => None,
@@ -236,10 +236,10 @@ fn pod_count(occupants: &[(IpAddr, Occupant)]) -> usize {
     names.collect::<HashSet<_>>().len()
 }
 
-fn node_entry_points(turn: &Turn<'_>) -> NodeEntryPoints {
-    let openings = &turn.inputs.openings;
+fn node_entry_points(context: &StepContext<'_>) -> NodeEntryPoints {
+    let openings = &context.inputs.openings;
     NodeEntryPoints {
-        addresses: [&openings.addresses[..], &turn.host_info.addresses].concat(),
+        addresses: [&openings.addresses[..], &context.host_info.addresses].concat(),
         published: openings.published.clone(),
     }
 }

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use self::external::ThisNode;
 use self::frontends::Frontends;
-use crate::turn::Turn;
+use crate::step_context::StepContext;
 use crate::{Gateways, HostKind, Step};
 
 /// How long a gateway that was stopped cleanly is waited for. It takes its connections up again when it is back.
@@ -77,8 +77,8 @@ impl Kubernetes {
     }
 
     /// Builds the frontends of the Services that have changed.
-    pub(crate) fn update_frontends(&mut self, turn: &mut Turn<'_>) {
-        let (config, mut receiver) = (&turn.host_info.config, turn.host.kubernetes().lock());
+    pub(crate) fn update_frontends(&mut self, context: &mut StepContext<'_>) {
+        let (config, mut receiver) = (&context.host_info.config, context.host.kubernetes().lock());
         let (mut changed, ranges) = (receiver.poll_changed(), self.frontends.ranges().to_vec());
         if std::mem::take(&mut self.is_loaded) {
             changed.extend(receiver.tables().keys().map(str::to_owned));
@@ -94,12 +94,12 @@ impl Kubernetes {
         }
         let (pods, pool) = (&config.node.prefixes, &config.overlay.pool);
         let node = ThisNode { pods, pool, underlay_port: config.overlay.listen_port, down: Some(&self.avoided) };
-        turn.agenda.mark_if(self.frontends.update(receiver.tables(), changed, node), Step::ServiceTable);
+        context.agenda.mark_if(self.frontends.update(receiver.tables(), changed, node), Step::ServiceTable);
         // The overlay's own services may have to make room.
-        turn.agenda.mark_if(ranges != self.frontends.ranges(), Step::Catalogue);
+        context.agenda.mark_if(ranges != self.frontends.ranges(), Step::Catalogue);
         let before = std::mem::replace(&mut self.unmoved, receiver.tables().unmoved().map(<[Prefix]>::to_vec));
-        turn.agenda.mark_if(before != self.unmoved, Step::Routes);
-        turn.agenda.mark(&[Step::Edge]);
+        context.agenda.mark_if(before != self.unmoved, Step::Routes);
+        context.agenda.mark(&[Step::Edge]);
     }
 
     pub(crate) fn save(&self, now: Instant) -> SavedGateway {
@@ -113,45 +113,55 @@ impl Kubernetes {
     }
 
     /// Notes the members whose endpoints a node avoids. The kubelet of such a member may still report them ready.
-    pub(crate) fn follow_members(&mut self, turn: &mut Turn<'_>, members: &[MemberView], lost: &BTreeSet<HostId>) {
-        if !turn.host_info.config.node.is_kubernetes_node {
+    pub(crate) fn follow_members(
+        &mut self,
+        context: &mut StepContext<'_>,
+        members: &[MemberView],
+        lost: &BTreeSet<HostId>,
+    ) {
+        if !context.host_info.config.node.is_kubernetes_node {
             return;
         }
         // One that has never answered is not probed, and so never counts as down.
         let (unheard, awaited): (Vec<_>, Vec<_>) = members
             .iter()
             .filter(|it| it.state == MemberState::New)
-            .partition(|it| it.since + FIRST_ANSWER <= turn.now);
-        awaited.iter().for_each(|member| turn.agenda.mark_at(Step::Catalogue, member.since + FIRST_ANSWER));
+            .partition(|it| it.since + FIRST_ANSWER <= context.now);
+        awaited.iter().for_each(|member| context.agenda.mark_at(Step::Catalogue, member.since + FIRST_ANSWER));
         let silent = members.iter().filter(|it| it.state == MemberState::Down).chain(unheard).map(|it| it.host);
         let hosts: BTreeSet<HostId> = silent.chain(lost.iter().copied()).collect();
-        let (rib, pool) = (turn.gossip.rib(), &turn.host_info.config.overlay.pool);
+        let (rib, pool) = (context.gossip.rib(), &context.host_info.config.overlay.pool);
         let claims = rib.best().filter(|claim| matches!(claim.owner, Owner::Member(host) if hosts.contains(&host)));
         let down = claims.map(|claim| claim.prefix).filter(|it| pool.iter().any(|range| range.covers(it))).collect();
-        turn.agenda.mark_if(std::mem::replace(&mut self.down, down) != self.down, Step::Frontends);
+        context.agenda.mark_if(std::mem::replace(&mut self.down, down) != self.down, Step::Frontends);
     }
 
     /// Follows the certificates and the health of the gateways. `lost` are the members without a data path.
-    pub(crate) fn follow_gateways(&mut self, turn: &mut Turn<'_>, members: &[MemberView], lost: &BTreeSet<HostId>) {
-        let (own, pool) = (turn.gossip.host_id(), &turn.host_info.config.overlay.pool);
+    pub(crate) fn follow_gateways(
+        &mut self,
+        context: &mut StepContext<'_>,
+        members: &[MemberView],
+        lost: &BTreeSet<HostId>,
+    ) {
+        let (own, pool) = (context.gossip.host_id(), &context.host_info.config.overlay.pool);
         let of_member = |member: &MemberView| match &member.authority {
             Authority::Certificate(signed) => Gateway::of(member.host, &signed.certificate, pool),
             Authority::Static => None,
         };
-        let this = turn.gossip.certificate().and_then(|signed| Gateway::of(own, &signed.certificate, pool));
+        let this = context.gossip.certificate().and_then(|signed| Gateway::of(own, &signed.certificate, pool));
         let all: Vec<Gateway> = members.iter().filter_map(of_member).chain(this.clone()).collect();
         let reachable: BTreeSet<HostId> =
             members.iter().filter(|it| it.state.is_reachable()).map(|it| it.host).collect();
         let current = self.current;
         let stopped = members.iter().find(|it| Some(it.host) == current && it.down_reason == Some(DownReason::Left));
-        let awaited = stopped.map(|it| it.since + RESTART_TIMEOUT).filter(|deadline| *deadline > turn.now);
-        self.awaited_until = awaited.or(self.awaited_until).filter(|deadline| *deadline > turn.now);
+        let awaited = stopped.map(|it| it.since + RESTART_TIMEOUT).filter(|deadline| *deadline > context.now);
+        self.awaited_until = awaited.or(self.awaited_until).filter(|deadline| *deadline > context.now);
         if let Some(deadline) = self.awaited_until {
-            turn.agenda.mark_at(Step::Catalogue, deadline);
+            context.agenda.mark_at(Step::Catalogue, deadline);
         }
         let is_awaited = |host| Some(host) == current && self.awaited_until.is_some();
         let answers = |host| is_awaited(host) || reachable.contains(&host) && !lost.contains(&host);
-        let chosen = match HostKind::in_gossip(turn.gossip) {
+        let chosen = match HostKind::in_gossip(context.gossip) {
             HostKind::Node => None,
             HostKind::Plain => Gateway::choose(&all, own, current, answers).cloned(),
         };
@@ -163,11 +173,15 @@ impl Kubernetes {
             return;
         }
         if let Some(gateway) = next.chosen.as_ref().filter(|gateway| Some(gateway.host) != current) {
-            turn.out.info("gateway-chosen", Some(&gateway.name), "it translates the addresses of Kubernetes Services");
+            context.out.info(
+                "gateway-chosen",
+                Some(&gateway.name),
+                "it translates the addresses of Kubernetes Services",
+            );
         }
-        turn.out.dns_gateway = Some(next.chosen.as_ref().or(all.first()).cloned());
+        context.out.dns_gateway = Some(next.chosen.as_ref().or(all.first()).cloned());
         self.gateways = next;
-        turn.agenda.mark(&[Step::Routes]);
+        context.agenda.mark(&[Step::Routes]);
     }
 }
 

@@ -33,7 +33,7 @@ use super::flannel;
 use crate::devices::Devices;
 use crate::inputs::LocalHostInfo;
 use crate::kubernetes::Kubernetes;
-use crate::turn::Turn;
+use crate::step_context::StepContext;
 use crate::view::announced_in_use;
 use crate::{Host, Outputs, PeerTable};
 
@@ -67,22 +67,22 @@ pub(super) struct Built {
 
 /// Builds all peers again. Tunnels are kept unless the peer's key changed.
 pub(super) fn build(
-    turn: &mut Turn<'_>,
+    context: &mut StepContext<'_>,
     members: &[MemberInput<'_>],
     devices: &Devices,
     kubernetes: &Kubernetes,
 ) -> Built {
-    let (host_info, host, rib) = (turn.host_info, turn.host, turn.gossip.rib());
+    let (host_info, host, rib) = (context.host_info, context.host, context.gossip.rib());
     let (config, has_kernel_tunnels) = (&*host_info.config, host_info.has_kernel_tunnels);
     let underlay = Underlay { trusted: &config.overlay.trusted_underlay, has_kernel_tunnels };
     let validated_sources = members.iter().filter_map(|member| member.view.validated_source);
     let mut builder = Builder {
         host_info,
-        tickets: turn.inputs.mesh.ranges().collect(),
+        tickets: context.inputs.mesh.ranges().collect(),
         host,
-        out: turn.out,
+        out: context.out,
         config,
-        holders: key_holders(host.peers(), turn.gossip, config, members),
+        holders: key_holders(host.peers(), context.gossip, config, members),
         plain_rules: PlainRules::new(underlay, validated_sources.map(|source| source.ip())),
         paths: HashMap::new(),
         infos: HashMap::new(),
@@ -95,7 +95,7 @@ pub(super) fn build(
         may_redirect: config.overlay.offload && config.may_send_plain() && !host.has_ipsec_policies(),
         untested: sending_where_untested(host.peers(), members),
         aes: host.aes(),
-        now: turn.now,
+        now: context.now,
     };
     for member in members {
         builder.member(member);
@@ -109,7 +109,7 @@ pub(super) fn build(
     let sending = if config.overlay.udp_segmentation { builder.untested } else { Sending::OneByOne };
     let mut built = builder.finish(&rib, kubernetes, members);
     let limit = u64::from(config.relay.rate) * 1_000_000 / 8;
-    built.snapshot.relaying = Relaying { table: turn.gossip.relay_table(), limit, sending };
+    built.snapshot.relaying = Relaying { table: context.gossip.relay_table(), limit, sending };
     built.snapshot.poll = Duration::from_micros(config.overlay.poll_us.into());
     built
 }

@@ -32,7 +32,7 @@ use crate::kubernetes::Kubernetes;
 use crate::memory::Memory;
 use crate::rules::{Known, Names, host_policy};
 use crate::services::Services;
-use crate::turn::Turn;
+use crate::step_context::StepContext;
 use crate::{HostKind, PeerTable, Step, View};
 
 #[derive(Debug, Default)]
@@ -52,21 +52,23 @@ pub(crate) struct Routes {
 }
 
 impl Routes {
-    pub(crate) fn handle_event(&mut self, event: &GossipEvent, turn: &mut Turn<'_>) {
+    pub(crate) fn handle_event(&mut self, event: &GossipEvent, context: &mut StepContext<'_>) {
         if matters(event) {
-            turn.agenda.defer(Step::Routes);
+            context.agenda.defer(Step::Routes);
         }
         match event {
             GossipEvent::EndpointChanged { host, endpoint } => _ = self.moved.insert(*host, *endpoint),
-            GossipEvent::MemberRevoked { .. } => turn.agenda.hurry(),
+            GossipEvent::MemberRevoked { .. } => context.agenda.hurry(),
             // The removal of a device must not wait for the budget.
-            GossipEvent::DefinitionsChanged if self.devices.is_outdated(turn) || self.shadow.is_outdated(turn) => {
-                turn.agenda.mark(&[Step::Routes])
+            GossipEvent::DefinitionsChanged
+                if self.devices.is_outdated(context) || self.shadow.is_outdated(context) =>
+            {
+                context.agenda.mark(&[Step::Routes])
             }
             GossipEvent::RecordChanged { key }
                 if key.kind == RecordKind::NAMES && self.memory.depends_on(key.owner) =>
             {
-                turn.agenda.defer(Step::Routes)
+                context.agenda.defer(Step::Routes)
             }
             _ => {}
         }
@@ -74,35 +76,35 @@ impl Routes {
 
     pub(crate) fn build(
         &mut self,
-        turn: &mut Turn<'_>,
+        context: &mut StepContext<'_>,
         kubernetes: &Kubernetes,
         services: &Services,
         policy: &Arc<PolicySet>,
     ) {
-        let (config, members) = (&turn.host_info.config, turn.gossip.members());
-        let devices = Arc::new(self.devices.refresh(turn, &members));
-        turn.agenda.mark_if(devices.served_here().ne(self.view.devices.served_here()), Step::Zone);
+        let (config, members) = (&context.host_info.config, context.gossip.members());
+        let devices = Arc::new(self.devices.refresh(context, &members));
+        context.agenda.mark_if(devices.served_here().ne(self.view.devices.served_here()), Step::Zone);
         let Built { mut snapshot, plain, learned, hosts } =
-            builder::build(turn, &member_inputs(turn, &members), &devices, kubernetes);
-        self.memory.update(turn, &members, policy, &services.watched.catalogue);
-        let withheld = self.memory.withheld(turn, &members);
-        let gossip = &*turn.gossip;
+            builder::build(context, &member_inputs(context, &members), &devices, kubernetes);
+        self.memory.update(context, &members, policy, &services.watched.catalogue);
+        let withheld = self.memory.withheld(context, &members);
+        let gossip = &*context.gossip;
         let (rib, networks, identities) = (gossip.rib(), gossip.networks(), gossip.identities());
         let (kind, catalogue) = (HostKind::in_gossip(gossip), &services.watched.catalogue);
         let known = Known { rib: &rib, networks: &networks, identities: &identities, services: catalogue, kind };
-        let Openings { published, protected, addresses, .. } = turn.inputs.openings.clone();
+        let Openings { published, protected, addresses, .. } = context.inputs.openings.clone();
         let names = Names::new(config, known)
             .without(&protected, config)
-            .with_containers(policy, &turn.inputs.containers)
+            .with_containers(policy, &context.inputs.containers)
             .remembering(Arc::clone(&self.memory.current))
             .withholding(withheld.clone());
         let served = Served::new(services.served.clone(), policy, &names);
-        self.host_policy = host_policy(config, policy, &names, &served, &turn.inputs.proxies);
+        self.host_policy = host_policy(config, policy, &names, &served, &context.inputs.proxies);
         let node = (kind == HostKind::Node).then(|| Node { pods: config.node.prefixes.clone(), addresses });
         let names = names.with_devices(Arc::clone(&devices));
-        let device_table = filter_table(&devices, turn, &members, policy, &names);
+        let device_table = filter_table(&devices, context, &members, policy, &names);
         let before = &self.snapshot.tables.policy;
-        let shadow = self.shadow.compile(gossip, &turn.inputs.proxies.rules, before.shadow(), services, &names);
+        let shadow = self.shadow.compile(gossip, &context.inputs.proxies.rules, before.shadow(), services, &names);
         let filter = before.recompile(policy, &names).with_published(published).with_served(served);
         snapshot.tables.policy = filter
             .with_shadow(shadow)
@@ -110,23 +112,23 @@ impl Routes {
             .with_networks(&networks)
             .with_hosts(hosts)
             .with_devices(device_table)
-            .with_proxies(turn.inputs.proxies.ports(config, &self.memory.current));
-        snapshot.tables.proxies = [&turn.inputs.proxies.addresses[..], &turn.inputs.mesh.proxies].concat();
+            .with_proxies(context.inputs.proxies.ports(config, &self.memory.current));
+        snapshot.tables.proxies = [&context.inputs.proxies.addresses[..], &context.inputs.mesh.proxies].concat();
         // A peer's default route must not lead to that peer's metadata service.
         let link_local = config.plumbing.link_local.iter().copied().map(overlay_wire::Prefix::host);
         let kept = protected.all().iter().copied().chain(link_local);
         snapshot.tables.protected = Fib::build(kept.map(|network| (network, ())).collect());
-        let gossip = &mut *turn.gossip;
+        let gossip = &mut *context.gossip;
         for (host, status) in plain {
-            gossip.set_plain_status(host, status, turn.now);
+            gossip.set_plain_status(host, status, context.now);
         }
         if !before.shares_source_with(&snapshot.tables.policy) {
             let selectors = policy.rules.iter().flat_map(|rule| [&rule.from, &rule.to]);
             let keys = selectors.filter_map(|it| if let Selector::Label { key, .. } = it { Some(key) } else { None });
-            gossip.prefer_labels(keys.collect::<BTreeSet<_>>().into_iter().cloned().collect(), turn.now);
+            gossip.prefer_labels(keys.collect::<BTreeSet<_>>().into_iter().cloned().collect(), context.now);
         }
         for (host, endpoint) in std::mem::take(&mut self.moved) {
-            move_path(turn.host.peers(), gossip, host, endpoint);
+            move_path(context.host.peers(), gossip, host, endpoint);
         }
         let options = networks.iter().map(|(name, network)| (name.to_owned(), network.options.clone())).collect();
         self.learned = LearnedRoutes { networks: options, ..learned };
@@ -150,13 +152,13 @@ impl Routes {
             gateways: kubernetes.gateways.clone(),
             devices,
         });
-        turn.out.view = Some(Arc::clone(&self.view));
-        turn.agenda.mark(&[Step::Edge, Step::Snapshot, Step::Plumbing]);
+        context.out.view = Some(Arc::clone(&self.view));
+        context.agenda.mark(&[Step::Edge, Step::Snapshot, Step::Plumbing]);
     }
 }
 
-fn member_inputs<'a>(turn: &Turn<'_>, members: &'a [MemberView]) -> Vec<MemberInput<'a>> {
-    let config = &turn.host_info.config;
+fn member_inputs<'a>(context: &StepContext<'_>, members: &'a [MemberView]) -> Vec<MemberInput<'a>> {
+    let config = &context.host_info.config;
     let id = |member: &Member| Some(IdentityPublic::from_bytes(&member.identity.0).ok()?.host_id());
     let in_file: BTreeMap<HostId, &Member> = config.members.iter().filter_map(|it| Some((id(it)?, it))).collect();
     let input = |view: &'a MemberView| {
@@ -166,13 +168,14 @@ fn member_inputs<'a>(turn: &Turn<'_>, members: &'a [MemberView]) -> Vec<MemberIn
             None if view.authority == Authority::Static => return None,
             None => config.certified.get(&view.name).copied(),
         };
-        let source = view.validated_source.and_then(|to| turn.gossip.source_towards(view.host, to));
+        let source = view.validated_source.and_then(|to| context.gossip.source_towards(view.host, to));
         let path = |(hop, header): (Hop, Option<RelayHeader>)| SendPath {
             destination: Destination { to: hop.to, source: hop.source, tos: 0 },
             header: header.map(|header| header.emit()),
         };
-        let (gre, bypass) = (turn.gossip.gre_keys(view.host, turn.now), turn.gossip.bypass_route(view.host).map(path));
-        let is_plain_paused = turn.gossip.pauses_plain(view.host);
+        let (gre, bypass) =
+            (context.gossip.gre_keys(view.host, context.now), context.gossip.bypass_route(view.host).map(path));
+        let is_plain_paused = context.gossip.pauses_plain(view.host);
         Some(MemberInput { view, source, encapsulation, gre, is_plain_paused, bypass })
     };
     members.iter().filter_map(input).collect()

@@ -11,7 +11,7 @@ use overlay_wire::policy::{PolicySet, Rule};
 use crate::proxy_requirements::Extended;
 use crate::rules::Names;
 use crate::services::Services;
-use crate::turn::Turn;
+use crate::step_context::StepContext;
 
 #[derive(Debug, Default)]
 pub(super) struct ShadowFeed {
@@ -22,8 +22,8 @@ pub(super) struct ShadowFeed {
 }
 
 impl ShadowFeed {
-    pub(super) fn is_outdated(&self, turn: &Turn<'_>) -> bool {
-        stored::shadow(turn.gossip.definitions()).map(|(revision, _)| revision) != self.revision
+    pub(super) fn is_outdated(&self, context: &StepContext<'_>) -> bool {
+        stored::shadow(context.gossip.definitions()).map(|(revision, _)| revision) != self.revision
     }
 
     pub(super) fn compile(

@@ -31,7 +31,7 @@ pub use self::export::{configured_services, exported_services};
 pub use self::review::review_services;
 use self::table::{SavedBackend, TableBuilder, TableInput};
 use crate::kubernetes::Kubernetes;
-use crate::turn::Turn;
+use crate::step_context::StepContext;
 use crate::{Host, Step, host_addresses};
 use overlay_definitions::older::services::{PlainServices, ServiceMirror, own_versions};
 use overlay_definitions::stored::ParsedDefinitions;
@@ -73,13 +73,13 @@ impl Services {
         Self { watched, ..Self::default() }
     }
 
-    pub(crate) fn handle_event(&self, event: &GossipEvent, turn: &mut Turn<'_>) {
+    pub(crate) fn handle_event(&self, event: &GossipEvent, context: &mut StepContext<'_>) {
         if matches!(event, GossipEvent::DefinitionsChanged) {
-            let has_changed = self.definitions.is_outdated(turn.gossip.definitions());
-            turn.agenda.mark_if(has_changed || self.mirror.is_outdated(turn.gossip), Step::Catalogue);
+            let has_changed = self.definitions.is_outdated(context.gossip.definitions());
+            context.agenda.mark_if(has_changed || self.mirror.is_outdated(context.gossip), Step::Catalogue);
         }
         if concerns(event) || matches!(event, GossipEvent::PathChanged { .. }) {
-            turn.agenda.mark_at(Step::Catalogue, turn.now + GATHER);
+            context.agenda.mark_at(Step::Catalogue, context.now + GATHER);
         }
     }
 
@@ -89,26 +89,26 @@ impl Services {
         self.distances.insert(host, distance) != Some(distance) && prefers_near(&self.watched.catalogue)
     }
 
-    pub(crate) fn assemble(&mut self, turn: &mut Turn<'_>, kubernetes: &mut Kubernetes, policy: &PolicySet) {
-        let (config, now, members) = (&turn.host_info.config, turn.now, turn.gossip.members());
+    pub(crate) fn assemble(&mut self, context: &mut StepContext<'_>, kubernetes: &mut Kubernetes, policy: &PolicySet) {
+        let (config, now, members) = (&context.host_info.config, context.now, context.gossip.members());
         let known: BTreeSet<HostId> = members.iter().map(|member| member.host).collect();
         self.lost.retain(|host| known.contains(host));
         self.distances.retain(|host, _| known.contains(host));
         let restarting = || members.iter().filter(|member| is_restarting(member, now));
         let before = replace(&mut self.restarting, restarting().map(|member| member.name.clone()).collect());
-        turn.agenda.mark_if(before != self.restarting, Step::Zone);
-        kubernetes.follow_gateways(turn, &members, &self.lost);
-        kubernetes.follow_members(turn, &members, &self.lost);
-        let (ranges, has_heard_members) = (kubernetes.free_ranges(config), turn.has_heard_members());
+        context.agenda.mark_if(before != self.restarting, Step::Zone);
+        kubernetes.follow_gateways(context, &members, &self.lost);
+        kubernetes.follow_members(context, &members, &self.lost);
+        let (ranges, has_heard_members) = (kubernetes.free_ranges(config), context.has_heard_members());
 
-        let own_versions = self.refresh_definitions(turn, &members);
+        let own_versions = self.refresh_definitions(context, &members);
         let input = Input {
-            own: own_services(turn, own_versions),
-            members: member_services(turn, &members),
+            own: own_services(context, own_versions),
+            members: member_services(context, &members),
             ranges: &ranges,
             previous: &self.watched.catalogue,
-            stored: self.stored_services(turn),
-            unix_ms: turn.unix_ms,
+            stored: self.stored_services(context),
+            unix_ms: context.unix_ms,
         };
         let mut catalogue = self.assembler.handle_input(input, now);
         if prefers_near(&catalogue) {
@@ -119,74 +119,74 @@ impl Services {
             catalogue.distances =
                 members.iter().filter_map(|it| Some((it.name.as_str().into(), distance(it)?))).collect();
         }
-        self.balance(turn, &catalogue, &ranges);
+        self.balance(context, &catalogue, &ranges);
 
         // The proxies learn from the catalogue which instances the packet path has given up or avoids.
-        let balancer_ms = turn.host.balancer_ms(now);
+        let balancer_ms = context.host.balancer_ms(now);
         catalogue.expired = self.tables.expired(balancer_ms);
         catalogue.down_prefixes = kubernetes.down.all().to_vec();
         if let Some(remaining) = self.tables.next_expiry(balancer_ms) {
-            turn.agenda.mark_at(Step::Catalogue, now + remaining);
+            context.agenda.mark_at(Step::Catalogue, now + remaining);
         }
 
         let catalogue = Arc::new(catalogue);
-        turn.agenda.mark_if(replace(&mut self.served, turn.host.served(&catalogue)) != self.served, Step::Routes);
+        context.agenda.mark_if(replace(&mut self.served, context.host.served(&catalogue)) != self.served, Step::Routes);
         if has_heard_members {
-            let mut problems = problems::find(turn, kubernetes, &catalogue);
+            let mut problems = problems::find(context, kubernetes, &catalogue);
             problems.extend(self.definitions.problem(ProblemCode::ServiceRefused));
-            turn.out.service_problems = Some(problems);
+            context.out.service_problems = Some(problems);
         }
         if let Some(next) = self.watched.next(catalogue) {
-            turn.agenda.mark_if(has_moved(policy, &self.watched.catalogue, &next.catalogue), Step::Routes);
-            turn.agenda.mark(&[Step::Zone]);
-            turn.out.catalogue = Some(next.clone());
+            context.agenda.mark_if(has_moved(policy, &self.watched.catalogue, &next.catalogue), Step::Routes);
+            context.agenda.mark(&[Step::Zone]);
+            context.out.catalogue = Some(next.clone());
             self.watched = next;
         }
-        turn.agenda.mark(&[Step::Edge]);
+        context.agenda.mark(&[Step::Edge]);
         // New backends need the routes to their hosts.
-        turn.agenda.hurry();
+        context.agenda.hurry();
         let deadlines = restarting().map(|member| member.since + RESTART_TIME).chain(self.assembler.poll_timeout());
-        for deadline in deadlines.chain((!has_heard_members).then_some(turn.host_info.listening_until + GATHER)) {
-            turn.agenda.mark_at(Step::Catalogue, deadline);
+        for deadline in deadlines.chain((!has_heard_members).then_some(context.host_info.listening_until + GATHER)) {
+            context.agenda.mark_at(Step::Catalogue, deadline);
         }
     }
 
     /// Follows the store, and exchanges definitions with older releases. Returns the versions that this host has beside the store.
-    fn refresh_definitions(&mut self, turn: &mut Turn<'_>, members: &[MemberView]) -> PlainServices {
+    fn refresh_definitions(&mut self, context: &mut StepContext<'_>, members: &[MemberView]) -> PlainServices {
         // The state file counts only while this host has the permission.
-        let may_define = turn.gossip.may_define_services(turn.gossip.host_id());
-        let (definitions, copies) = if may_define { turn.host.definitions() } else { Default::default() };
+        let may_define = context.gossip.may_define_services(context.gossip.host_id());
+        let (definitions, copies) = if may_define { context.host.definitions() } else { Default::default() };
         let saved = PlainServices { definitions, copies };
 
-        self.definitions.refresh(turn.gossip.definitions(), turn.unix_ms);
-        self.mirror.import(&mut turn.exchange(), &self.definitions, &saved, members);
+        self.definitions.refresh(context.gossip.definitions(), context.unix_ms);
+        self.mirror.import(&mut context.exchange(), &self.definitions, &saved, members);
 
-        self.definitions.refresh(turn.gossip.definitions(), turn.unix_ms);
+        self.definitions.refresh(context.gossip.definitions(), context.unix_ms);
 
-        let place = own_zone(&turn.host_info.config);
-        let file = self.mirror.export(&mut turn.exchange(), &self.definitions, &saved, place);
-        turn.out.service_definitions = file.map(|file| (file.definitions, file.copies));
-        own_versions(&turn.exchange(), &saved)
+        let place = own_zone(&context.host_info.config);
+        let file = self.mirror.export(&mut context.exchange(), &self.definitions, &saved, place);
+        context.out.service_definitions = file.map(|file| (file.definitions, file.copies));
+        own_versions(&context.exchange(), &saved)
     }
 
-    fn stored_services(&self, turn: &Turn<'_>) -> BTreeMap<String, StoredService> {
+    fn stored_services(&self, context: &StepContext<'_>) -> BTreeMap<String, StoredService> {
         let author = |entry: &Arc<Entry>| Author {
             node: entry.version().author.name.as_str().into(),
-            at_ms: entry.plain_timestamp(turn.unix_ms),
+            at_ms: entry.plain_timestamp(context.unix_ms),
         };
 
         let mut services = BTreeMap::new();
         for (key, version) in &self.definitions.versions {
-            let register = turn.gossip.definitions().register(key);
-            let rivals = register.into_iter().flat_map(|register| register.lost(turn.unix_ms)).map(author).collect();
+            let register = context.gossip.definitions().register(key);
+            let rivals = register.into_iter().flat_map(|register| register.lost(context.unix_ms)).map(author).collect();
             let definition = version.timed.definition.clone();
             services.insert(key.name.clone(), StoredService { definition, author: author(&version.entry), rivals });
         }
         services
     }
 
-    fn balance(&mut self, turn: &mut Turn<'_>, catalogue: &Catalogue, ranges: &[Prefix]) {
-        let (networks, node) = (turn.gossip.networks(), &turn.host_info.config.node);
+    fn balance(&mut self, context: &mut StepContext<'_>, catalogue: &Catalogue, ranges: &[Prefix]) {
+        let (networks, node) = (context.gossip.networks(), &context.host_info.config.node);
         let is_own = |block: &Prefix| node.prefixes.iter().any(|prefix| prefix.covers(block));
         let bridged = networks.iter().filter(|(_, network)| network.options.mode == NetworkMode::Bridge);
         let bridged: Vec<_> = bridged.flat_map(|(_, network)| network.blocks()).filter(is_own).collect();
@@ -198,14 +198,14 @@ impl Services {
             ranges,
             masks: &masks,
             bridged: &bridged,
-            now_ms: turn.host.balancer_ms(turn.now),
+            now_ms: context.host.balancer_ms(context.now),
             restarting: &self.restarting,
-            has_heard_members: turn.has_heard_members(),
-            has_flows: turn.host.has_service_flows(),
+            has_heard_members: context.has_heard_members(),
+            has_flows: context.host.has_service_flows(),
         });
         let [before, after] =
             [&self.table, &table].map(|table| (table.revision, table.has_heard_members, table.ranges()));
-        turn.agenda.mark_if(before != after || bridged != self.bridged, Step::ServiceTable);
+        context.agenda.mark_if(before != after || bridged != self.bridged, Step::ServiceTable);
         (self.table, self.bridged) = (table, bridged);
     }
 
@@ -222,9 +222,9 @@ impl Services {
 }
 
 /// Publishes this host's instances.
-pub(crate) fn publish(turn: &mut Turn<'_>) {
-    let instances = own_instances(turn).into_iter().map(|instance| (instance.id.clone(), instance)).collect();
-    turn.gossip.publish_services(&instances, turn.now);
+pub(crate) fn publish(context: &mut StepContext<'_>) {
+    let instances = own_instances(context).into_iter().map(|instance| (instance.id.clone(), instance)).collect();
+    context.gossip.publish_services(&instances, context.now);
 }
 
 fn prefers_near(catalogue: &Catalogue) -> bool {
@@ -235,33 +235,38 @@ fn own_zone(config: &Config) -> HostZone {
     HostZone { zone: config.services.zone.clone(), region: config.services.region.clone() }
 }
 
-fn own_instances(turn: &Turn<'_>) -> Vec<Instance> {
-    let granted = turn.gossip.service_patterns(turn.gossip.host_id());
-    turn.host.instances().into_values().filter(|it| ungranted_name(granted, &it.service, &it.meta).is_none()).collect()
+fn own_instances(context: &StepContext<'_>) -> Vec<Instance> {
+    let granted = context.gossip.service_patterns(context.gossip.host_id());
+    context
+        .host
+        .instances()
+        .into_values()
+        .filter(|it| ungranted_name(granted, &it.service, &it.meta).is_none())
+        .collect()
 }
 
-fn own_services(turn: &Turn<'_>, versions: PlainServices) -> HostServices {
-    let id = turn.gossip.host_id();
+fn own_services(context: &StepContext<'_>, versions: PlainServices) -> HostServices {
+    let id = context.gossip.host_id();
     let PlainServices { definitions, copies } = versions;
     HostServices {
-        name: turn.host_info.config.node.name.as_str().into(),
+        name: context.host_info.config.node.name.as_str().into(),
         id: id.to_string().into(),
-        addresses: turn.host_info.addresses.clone(),
-        place: own_zone(&turn.host_info.config),
-        instances: own_instances(turn),
+        addresses: context.host_info.addresses.clone(),
+        place: own_zone(&context.host_info.config),
+        instances: own_instances(context),
         definitions,
         copies,
-        may_define: turn.gossip.may_define_services(id),
+        may_define: context.gossip.may_define_services(id),
     }
 }
 
-fn member_services(turn: &mut Turn<'_>, members: &[MemberView]) -> Vec<MemberServices> {
-    let heard = turn.gossip.services();
+fn member_services(context: &mut StepContext<'_>, members: &[MemberView]) -> Vec<MemberServices> {
+    let heard = context.gossip.services();
     let one = |member: &MemberView| {
         let heard = heard.get(&member.host).cloned().unwrap_or_default();
         let record = member.host_record.as_ref();
         // The records of newer members only repeat the store.
-        let is_older = turn.gossip.is_older_author(member.host);
+        let is_older = context.gossip.is_older_author(member.host);
         let host = HostServices {
             name: member.name.as_str().into(),
             id: member.host.to_string().into(),
@@ -270,9 +275,9 @@ fn member_services(turn: &mut Turn<'_>, members: &[MemberView]) -> Vec<MemberSer
             instances: heard.instances.clone(),
             definitions: if is_older { heard.definitions.clone() } else { BTreeMap::new() },
             copies: heard.copies.clone(),
-            may_define: turn.gossip.may_define_services(member.host),
+            may_define: context.gossip.may_define_services(member.host),
         };
-        let peer = turn.host.peers().member(member.host);
+        let peer = context.host.peers().member(member.host);
         let is_cut = peer.is_some_and(|peer| peer.probes.lock().state() == DataState::Down);
         let has_left = member.down_reason == Some(DownReason::Left);
         MemberServices { host, is_reachable: member.state.is_reachable() && !is_cut, has_left }

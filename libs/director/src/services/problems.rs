@@ -10,12 +10,12 @@ use overlay_services::catalogue::Service;
 use overlay_wire::service::{Definition, MAX_PORTS};
 
 use crate::kubernetes::Kubernetes;
-use crate::turn::Turn;
+use crate::step_context::StepContext;
 
-pub(super) fn find(turn: &Turn<'_>, kubernetes: &Kubernetes, catalogue: &Catalogue) -> Vec<Problem> {
-    let (config, granted) = (&turn.host_info.config, turn.gossip.service_patterns(turn.gossip.host_id()));
+pub(super) fn find(context: &StepContext<'_>, kubernetes: &Kubernetes, catalogue: &Catalogue) -> Vec<Problem> {
+    let (config, granted) = (&context.host_info.config, context.gossip.service_patterns(context.gossip.host_id()));
     // An expired certificate and a revoked host are problems of their own.
-    let has_right = turn.gossip.certificate().is_none_or(|own| own.certificate.rights.contains(DEFINING_RIGHT));
+    let has_right = context.gossip.certificate().is_none_or(|own| own.certificate.rights.contains(DEFINING_RIGHT));
     let mut found = refused(&config.services, catalogue, has_right, granted);
     found.extend(kubernetes.range_problems(config, catalogue));
     found.extend(too_large(catalogue).into_iter().chain(ports_left_out(catalogue)));

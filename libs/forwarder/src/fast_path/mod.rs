@@ -130,7 +130,7 @@ impl FastPath {
     pub fn run(&self) {
         let mut offers = Vec::new();
         while !self.is_stopped.load(SeqCst) {
-            let sleep = self.turn(&offers, Instant::now());
+            let sleep = self.run_once(&offers, Instant::now());
             let should_delay = !offers.is_empty() && self.state.lock().table.admission.is_wary();
             offers.clear();
 
@@ -160,7 +160,7 @@ impl FastPath {
     }
 
     /// Does what is due, and returns how long until something is due again.
-    fn turn(&self, offers: &[Tuple], now: Instant) -> Duration {
+    fn run_once(&self, offers: &[Tuple], now: Instant) -> Duration {
         let state = &mut *self.state.lock();
         match state.phase {
             Phase::Starting => return SLEEP,

@@ -91,7 +91,7 @@ impl Order {
     /// When a batch has to be sent first; nothing is reserved then.
     #[inline]
     pub fn reserve(&mut self, sender: &mut Sender, count: u64) -> Result<(), FlushFirst> {
-        // A super-packet of tiny segments can fill the window alone. It counts as shorter, or it might never get its turn.
+        // A super-packet of tiny segments can fill the window alone. It counts as shorter, or it might never be sent.
         let end = self.sealed + count.min(FLUSH_BEHIND);
         let mut own = None;
         for batch in &mut self.batches {

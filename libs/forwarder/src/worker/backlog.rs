@@ -1,6 +1,6 @@
 //! The backlog: packets read ahead of sending, while the device has more than the worker can carry.
 //!
-//! All containers share the device's queue, so one that fills it causes delay and loss for the others. As soon as a turn leaves
+//! All containers share the device's queue, so one that fills it causes delay and loss for the others. As soon as an iteration leaves
 //! packets in that queue, the worker reads faster than it sends and serves containers and flows in turn ([`FairQueue`]). When the
 //! backlog is full, the source with the most queued loses packets. A worker that keeps up sends each packet as it reads it.
 
@@ -11,8 +11,8 @@ use overlay_wire::offload::{GsoKind, MAX_SUPER_PACKET_SEGMENTS, VnetHeader};
 use overlay_wire::packet::Headers;
 
 use super::buffers::{Buffers, PooledPacket};
+use super::context::BatchContext;
 use super::outbound::Read;
-use super::turn::Turn;
 use super::{ENOUGH_BYTES, READS, Worker};
 use crate::counters::PathDrop;
 use crate::device::Credits;
@@ -21,7 +21,7 @@ use crate::snapshot::Snapshot;
 /// Memory for the backlog, in bytes: more than the largest window of a TCP connection that nobody tuned (6 MiB), so that
 /// one stream alone loses nothing.
 const MAX_BYTES: usize = 8 << 20;
-/// Packets read ahead in one turn: as many as the device's queue holds, so that it has room for the next sender.
+/// Packets read ahead in one iteration: as many as the device's queue holds, so that it has room for the next sender.
 const AHEAD_READS: usize = 1000;
 
 /// A segment counts as at least this many bytes, because each becomes a datagram.
@@ -48,7 +48,7 @@ pub(super) struct Backlog {
     queue: FairQueue<QueuedPacket>,
     /// Memory in use, in bytes.
     used: usize,
-    /// The last turn left packets in the device.
+    /// The last iteration left packets in the device.
     is_behind: bool,
     /// Sources that lost packets, few at a time.
     heavy_sources: Vec<HeavySource>,
@@ -75,7 +75,7 @@ impl Backlog {
     }
 
     fn push(&mut self, buffers: &mut Buffers, read: &mut Box<[u8]>, len: usize, vnet: VnetHeader) {
-        // A packet that cannot be parsed is dropped when its turn comes, and counted there.
+        // A packet that cannot be parsed is dropped when it leaves the queue, and counted there.
         let key = Headers::parse(&read[..len]).map_or_else(|_| QueueKey::default(), |headers| QueueKey::of(&headers));
         let packet = buffers.take_from(read, len);
         self.used += packet.room();
@@ -145,15 +145,15 @@ fn weight(len: usize, vnet: &VnetHeader) -> usize {
 }
 
 impl Worker {
-    /// Reads from the device and sends one turn's share. Returns how many packets and super-packets were read or sent.
-    pub(super) fn turn_device(&mut self, snapshot: &Snapshot, now: Instant) -> usize {
+    /// Reads from the device and sends one iteration's share. Returns how many packets and super-packets were read or sent.
+    pub(super) fn serve_device(&mut self, snapshot: &Snapshot, now: Instant) -> usize {
         let is_direct = !self.blocked && !self.backlog.is_behind && self.backlog.is_empty();
         let read = match self.has_read_all {
             true => 0,
             false if is_direct => self.read_device(snapshot, now),
             false => self.read_ahead(now),
         };
-        self.turns.read += read as u64;
+        self.loop_counters.read += read as u64;
         self.backlog.is_behind = read > 0 && !self.has_read_all;
         let sent = if is_direct || self.blocked { 0 } else { self.send_backlog(snapshot, now) };
         if !self.backlog.heavy_sources.is_empty() {
@@ -184,14 +184,14 @@ impl Worker {
     }
 
     fn send_backlog(&mut self, snapshot: &Snapshot, now: Instant) -> usize {
-        let mut turn = Turn::new(snapshot, now);
+        let mut context = BatchContext::new(snapshot, now);
         let (mut count, mut bytes) = (0, 0);
         while count < READS
             && bytes < ENOUGH_BYTES
             && let Some(QueuedPacket { mut packet, vnet, .. }) = self.backlog.pop()
         {
             (count, bytes) = (count + 1, bytes + packet.bytes().len());
-            self.outbound(&mut turn, packet.bytes_mut(), vnet);
+            self.outbound(&mut context, packet.bytes_mut(), vnet);
             self.buffers.recycle(packet);
         }
         count

@@ -16,17 +16,17 @@ use overlay_wire::{Mtu, PeerIndex};
 
 use super::Worker;
 use super::buffers::{Buffers, PooledPacket};
+use super::context::BatchContext;
 use super::packet::{Segmentation, SuperPacket};
-use super::turn::Turn;
 use super::verdict::NextHop;
 use crate::peers::Peer;
 use crate::snapshot::Snapshot;
 
 /// Most bytes of buffers in use.
 const MAX_BYTES: usize = 32 << 20;
-/// Most packets sent in one turn.
-const PER_TURN: usize = 64;
-/// Slots for pairs of addresses. A collision only costs a packet one more turn.
+/// Most packets sent in one iteration.
+const PER_ITERATION: usize = 64;
+/// Slots for pairs of addresses. A collision only costs a packet one more iteration.
 const PAIRS: usize = 256;
 
 /// A next hop that stays valid when the snapshot changes.
@@ -166,24 +166,24 @@ impl Worker {
     }
 
     /// Queues the packet that was decided last until its delay is over. If the queue is full, the packet is dropped and counted.
-    pub(super) fn defer(&mut self, turn: &Turn<'_>, packet: &SuperPacket<'_>, hop: NextHop) {
+    pub(super) fn defer(&mut self, context: &BatchContext<'_>, packet: &SuperPacket<'_>, hop: NextHop) {
         let target = match hop {
             NextHop::Device => Target::Device,
             NextHop::Peer(index, mtu) => {
-                let Some(path) = turn.snapshot.peer(index) else { return };
+                let Some(path) = context.snapshot.peer(index) else { return };
                 Target::Peer(Arc::clone(&path.peer), index, mtu)
             }
         };
         let Segmentation { vnet, segments, .. } = packet.segmentation;
-        if !self.deferred.insert(&mut self.buffers, turn.now + self.engine.delay(), target, vnet, packet.parts()) {
+        if !self.deferred.insert(&mut self.buffers, context.now + self.engine.delay(), target, vnet, packet.parts()) {
             self.engine.count_no_room(segments);
         }
     }
 
     /// Sends the packets that are due and returns how many. Packets for peers stay queued while an underlay socket is full.
     pub(super) fn send_deferred(&mut self, snapshot: &Snapshot, now: Instant) -> usize {
-        let (mut turn, mut count) = (Turn::new(snapshot, now), 0);
-        while count < PER_TURN {
+        let (mut context, mut count) = (BatchContext::new(snapshot, now), 0);
+        while count < PER_ITERATION {
             if self.blocked {
                 self.deferred.set_aside(now);
             }
@@ -191,12 +191,12 @@ impl Worker {
             count += 1;
             let bytes = packet.bytes_mut();
             match target {
-                Target::Device => self.write_local(&mut turn, &vnet, &[IoSlice::new(bytes)]),
+                Target::Device => self.write_local(&mut context, &vnet, &[IoSlice::new(bytes)]),
                 Target::Peer(peer, index, mtu) => {
                     if let (Some(index), Ok(headers)) = (current_index(snapshot, &peer, index), Headers::parse(bytes)) {
                         let segmentation = Segmentation::of(bytes, &headers, vnet);
                         let mut packet = SuperPacket::contiguous(Origin::Tun, bytes, &headers, segmentation);
-                        self.forward(&mut turn, &mut packet, index, mtu);
+                        self.forward(&mut context, &mut packet, index, mtu);
                     }
                 }
             }
@@ -260,12 +260,12 @@ mod tests {
     fn packet_that_need_not_wait_stays_behind_those_that_did() {
         let now = Instant::now();
         let (mut worker, device, _handle) = worker(now);
-        // One more than leave in a turn.
-        let last = PER_TURN as u8 + 1;
+        // One more than leave in an iteration.
+        let last = PER_ITERATION as u8 + 1;
         assert!((0..last).all(|number| insert(&mut worker.deferred, now, &datagram(number))));
         device.send(&datagram(last)).expect("room");
-        worker.turn(now);
-        worker.turn(now);
+        worker.run_once(now);
+        worker.run_once(now);
         let order: Vec<u8> = (0..=last).map(|_| written(&device)).collect();
         assert!(order.is_sorted(), "{order:?}");
     }
@@ -281,7 +281,7 @@ mod tests {
             assert!(worker.deferred.insert(&mut Buffers::default(), now, target, VnetHeader::default(), parts));
         }
         worker.blocked = true;
-        worker.turn(now);
+        worker.run_once(now);
         assert_eq!(written(&device), 1);
         assert!(!worker.blocked && worker.deferred.is_due(now), "the other one can leave now");
     }

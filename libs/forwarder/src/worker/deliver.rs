@@ -8,8 +8,8 @@ use overlay_wire::offload::{GsoKind, Segments, VnetHeader};
 use overlay_wire::packet::Headers;
 
 use super::Worker;
+use super::context::BatchContext;
 use super::packet::{MAX_PARTS, SuperPacket};
-use super::turn::Turn;
 use crate::counters::PathDrop;
 use crate::device;
 
@@ -20,7 +20,7 @@ const PARTS: usize = 1 + MAX_PARTS;
 const SURE_DATAGRAMS: usize = 64;
 
 impl Worker {
-    /// Chooses which kinds of super-packet may be written whole in this turn.
+    /// Chooses which kinds of super-packet may be written whole in this iteration.
     #[inline]
     pub(super) fn choose_joining(&mut self, now: Instant) {
         let offered = self.queue.as_ref().map_or(Joining::Off, |queue| queue.joining());
@@ -29,10 +29,10 @@ impl Worker {
 
     /// Writes an accepted packet to its receiver on this host, straight from where its parts lie.
     #[inline]
-    pub(super) fn deliver(&mut self, turn: &mut Turn<'_>, packet: &SuperPacket<'_>) {
+    pub(super) fn deliver(&mut self, context: &mut BatchContext<'_>, packet: &SuperPacket<'_>) {
         let vnet = &packet.segmentation.vnet;
         if packet.is_contiguous() {
-            return self.write_local(turn, vnet, &[IoSlice::new(packet.head())]);
+            return self.write_local(context, vnet, &[IoSlice::new(packet.head())]);
         }
         let mut parts = [IoSlice::new(&[]); MAX_PARTS];
         let mut count = 0;
@@ -40,7 +40,7 @@ impl Worker {
             *slot = IoSlice::new(part);
             count += 1;
         }
-        self.write_local(turn, vnet, &parts[..count]);
+        self.write_local(context, vnet, &parts[..count]);
     }
 
     /// Writes one packet or super-packet to the device; drops and counts when it is down or gone.

@@ -16,9 +16,9 @@ use overlay_wire::offload::coalesce::{Coalescer, Joining, Trust, is_damaged, joi
 use overlay_wire::packet::{Headers, Transport};
 use overlay_wire::{Encapsulation, PeerIndex, ecn};
 
+use super::context::BatchContext;
 use super::packet::SuperPacket;
 use super::transmit::Transmitter;
-use super::turn::Turn;
 use super::{RawSocket, ReceiveSockets, Worker};
 use crate::counters::PathDrop;
 use crate::peers::{Peer, PeerKind};
@@ -153,7 +153,7 @@ impl Inbound {
         self.udp.iter().map(|fd| fd.as_raw_fd()).chain(raw)
     }
 
-    /// Returns the memory of the buffers to the kernel. They hold nothing between two turns.
+    /// Returns the memory of the buffers to the kernel. They hold nothing between two iterations.
     pub(super) fn release_buffers(&mut self) {
         pages::release(&mut self.arena);
         self.raw_batch.release_buffers();
@@ -176,7 +176,7 @@ impl Inbound {
             self.shared.counters.add(PathDrop::Truncated, 1);
             return;
         }
-        self.note_wait(message.waited, unsealer.turn.now);
+        self.note_wait(message.waited, unsealer.context.now);
         for start in message.bytes.clone().step_by(message.segment) {
             let (front, received) = self.arena.split_at_mut(UDP_AT);
             let datagram = &mut received[start..message.bytes.end.min(start + message.segment)];
@@ -271,7 +271,7 @@ impl Inbound {
     /// Takes one message of a raw socket.
     fn take_raw(
         &mut self,
-        turn: &mut Turn<'_>,
+        context: &mut BatchContext<'_>,
         message: &Received<&[u8]>,
         joined: Joined,
         kind: RawKind,
@@ -281,7 +281,7 @@ impl Inbound {
             self.shared.counters.add(PathDrop::Truncated, 1);
             return;
         }
-        let (snapshot, now, RawKind { family, protocol }) = (turn.snapshot, turn.now, kind);
+        let (snapshot, now, RawKind { family, protocol }) = (context.snapshot, context.now, kind);
         self.note_wait(message.waited, now);
         // The sender must be a validated peer before anything is parsed. An IPv6 raw socket delivers only the payload.
         let source: IpAddr = message.from.ip();
@@ -300,7 +300,7 @@ impl Inbound {
             },
             Family::V6 => (message.bytes, message.tos),
         };
-        let Some(locked) = turn.lock_peer(index, &self.shared.lock_waits) else { return };
+        let Some(locked) = context.lock_peer(index, &self.shared.lock_waits) else { return };
         if locked.path.accepts_plain != Some(kind) {
             self.shared.counters.add(PathDrop::WrongEncapsulation, 1);
             return;
@@ -374,7 +374,7 @@ impl Worker {
             self.progress.begin_batch();
             let Inbound { udp_batch, arena, .. } = &mut self.inbound;
             let (count, is_empty) = udp_batch.receive_into(fd, &mut arena[UDP_AT..]).unwrap_or((0, true));
-            let mut unsealer = Unsealer::new(&self.shared, &self.progress, Turn::new(snapshot, now));
+            let mut unsealer = Unsealer::new(&self.shared, &self.progress, BatchContext::new(snapshot, now));
             for i in 0..count {
                 let Some(message) = self.inbound.udp_batch.locate(i) else { continue };
                 self.progress.begin_message(message.arrived);
@@ -401,7 +401,7 @@ impl Worker {
             let mut batch = std::mem::replace(&mut self.inbound.raw_batch, ReceiveBatch::new(0, 0));
             let (count, is_empty) = batch.receive(fd).unwrap_or((0, true));
             if count > 0 {
-                let mut turn = Turn::new(snapshot, now);
+                let mut context = BatchContext::new(snapshot, now);
                 self.inbound.raw[i].1.iter_mut().for_each(SegmentSizes::expect_more);
                 for message in (0..count).filter_map(|i| batch.message(i)) {
                     let sizes = self.inbound.raw[i].1.as_mut();
@@ -410,9 +410,9 @@ impl Worker {
                         None if sizes.may_have_lost_note(&message) => Joined::NoNote,
                         None => Joined::Never,
                     });
-                    self.inbound.take_raw(&mut turn, &message, joined, kind, joining);
+                    self.inbound.take_raw(&mut context, &message, joined, kind, joining);
                 }
-                turn.unlock_peer();
+                context.unlock_peer();
                 self.deliver_batch(snapshot, now);
                 total += count;
             }
@@ -442,22 +442,22 @@ impl Worker {
     fn deliver_batch(&mut self, snapshot: &Snapshot, now: Instant) {
         let mut arena = std::mem::take(&mut self.inbound.arena);
         let coalescer = std::mem::take(&mut self.inbound.coalescer);
-        let mut turn = Turn::new(snapshot, now);
+        let mut context = BatchContext::new(snapshot, now);
         for entry in coalescer.entries() {
             let mut packet = SuperPacket::joined(entry, &mut arena);
             let peer = PeerIndex(entry.tag);
             if snapshot.tables.spoke(entry.headers.src) == Some(peer) {
-                if !self.ends_on_arrival(&turn, peer, &packet) {
-                    self.receive_from_spoke(&mut turn, peer, &mut packet);
+                if !self.ends_on_arrival(&context, peer, &packet) {
+                    self.receive_from_spoke(&mut context, peer, &mut packet);
                 }
                 continue;
             }
 
-            let verdict = self.decide(&turn, &mut packet);
-            if verdict == Verdict::Deliver && self.ends_on_arrival(&turn, peer, &packet) {
+            let verdict = self.decide(&context, &mut packet);
+            if verdict == Verdict::Deliver && self.ends_on_arrival(&context, peer, &packet) {
                 continue;
             }
-            self.carry_out(&mut turn, &mut packet, verdict);
+            self.carry_out(&mut context, &mut packet, verdict);
         }
         self.inbound.arena = arena;
         self.inbound.coalescer = coalescer;
@@ -466,11 +466,11 @@ impl Worker {
 
     /// Runs the checks that concern only packets that have just arrived, not those that waited for labels.
     #[inline]
-    fn ends_on_arrival(&mut self, turn: &Turn<'_>, peer: PeerIndex, packet: &SuperPacket<'_>) -> bool {
-        if self.consume_probe(turn, peer, packet) {
+    fn ends_on_arrival(&mut self, context: &BatchContext<'_>, peer: PeerIndex, packet: &SuperPacket<'_>) -> bool {
+        if self.consume_probe(context, peer, packet) {
             return true;
         }
-        let is_dropped = self.exceeds_share(packet.headers, turn.now);
+        let is_dropped = self.exceeds_share(packet.headers, context.now);
         if is_dropped {
             self.shared.counters.add(PathDrop::Share, packet.segmentation.segments.into());
         }
@@ -490,8 +490,8 @@ impl Worker {
     }
 
     /// Consumes the packet if it answers one of our probes or pings, and returns whether it did.
-    fn consume_probe(&mut self, turn: &Turn<'_>, peer: PeerIndex, packet: &SuperPacket<'_>) -> bool {
-        let (snapshot, now, headers) = (turn.snapshot, turn.now, packet.headers);
+    fn consume_probe(&mut self, context: &BatchContext<'_>, peer: PeerIndex, packet: &SuperPacket<'_>) -> bool {
+        let (snapshot, now, headers) = (context.snapshot, context.now, packet.headers);
         let Some((id, sequence)) = probe::reply_ids(headers, packet.head()) else { return false };
         if !snapshot.tables.local.host.contains(&headers.dst) {
             return false;

@@ -7,20 +7,20 @@ use overlay_dataplane::learned::Delivery;
 use overlay_wire::offload::GsoKind;
 
 use super::Worker;
+use super::context::BatchContext;
 use super::packet::SuperPacket;
-use super::turn::Turn;
 
 impl Worker {
     /// Learns from an accepted and finished packet if it is a DNS answer and the policy may depend on it.
     #[inline]
-    pub(super) fn learn_names(&mut self, turn: &Turn<'_>, packet: &SuperPacket<'_>) {
-        if turn.snapshot.tables.policy.depends_on_answers() && self.shared.learned.may_be_answer(packet.headers) {
-            self.show_answer(turn, packet);
+    pub(super) fn learn_names(&mut self, context: &BatchContext<'_>, packet: &SuperPacket<'_>) {
+        if context.snapshot.tables.policy.depends_on_answers() && self.shared.learned.may_be_answer(packet.headers) {
+            self.show_answer(context, packet);
         }
     }
 
     #[cold]
-    fn show_answer(&mut self, turn: &Turn<'_>, packet: &SuperPacket<'_>) {
+    fn show_answer(&mut self, context: &BatchContext<'_>, packet: &SuperPacket<'_>) {
         let bytes = if packet.is_contiguous() {
             packet.head()
         } else {
@@ -31,7 +31,7 @@ impl Worker {
         let vnet = &packet.segmentation.vnet;
         let segment_bytes = (vnet.gso != GsoKind::None).then_some(vnet.gso_size.into());
         let delivery = Delivery { headers: packet.headers, packet: bytes, segment_bytes };
-        self.shared.learned.handle_delivery(&delivery, self.engine.conntrack(), turn.now);
+        self.shared.learned.handle_delivery(&delivery, self.engine.conntrack(), context.now);
     }
 }
 

@@ -22,7 +22,7 @@ pub(super) enum LoadChange {
 
 #[derive(Debug, Default)]
 pub(super) struct LoadMeter {
-    /// Whether this turn had a large packet, and when the last such turn began.
+    /// Whether this iteration had a large packet, and when the last such iteration began.
     has_large: bool,
     large_at: Option<Instant>,
     /// The same for a bulk transfer or a backlog. The time is forgotten when the load has ended.
@@ -45,7 +45,7 @@ impl LoadMeter {
     }
 
     #[inline]
-    pub(super) fn end_turn(&mut self, now: Instant) -> Option<LoadChange> {
+    pub(super) fn end_iteration(&mut self, now: Instant) -> Option<LoadChange> {
         if std::mem::take(&mut self.is_loaded) {
             self.loaded_at = Some(now);
         }
@@ -68,22 +68,22 @@ mod tests {
     #[test]
     fn only_large_packets_after_a_pause_are_new_traffic() {
         let (start, mut meter) = (Instant::now(), LoadMeter::default());
-        let mut turn = |len, ms| {
+        let mut iterate = |len, ms| {
             meter.handle_packet(len, 1);
-            meter.end_turn(start + Duration::from_millis(ms))
+            meter.end_iteration(start + Duration::from_millis(ms))
         };
 
-        assert_eq!(turn(SMALL_BYTES, 0), None);
-        assert_eq!(turn(1420, 1), Some(LoadChange::Resumed));
-        assert_eq!([turn(1420, 200), turn(1420, 400)], [None, None]);
-        assert_eq!(turn(1420, 650), Some(LoadChange::Resumed));
+        assert_eq!(iterate(SMALL_BYTES, 0), None);
+        assert_eq!(iterate(1420, 1), Some(LoadChange::Resumed));
+        assert_eq!([iterate(1420, 200), iterate(1420, 400)], [None, None]);
+        assert_eq!(iterate(1420, 650), Some(LoadChange::Resumed));
     }
 
     #[test]
     fn load_ends_once_although_light_traffic_goes_on() {
         let (start, mut meter) = (Instant::now(), LoadMeter::default());
         meter.handle_packet(60_000, 45);
-        meter.end_turn(start);
+        meter.end_iteration(start);
 
         let mut ends = Vec::new();
         for tenths in 1..100 {
@@ -91,7 +91,7 @@ mod tests {
             if tenths == 20 {
                 meter.handle_backlog();
             }
-            if meter.end_turn(start + Duration::from_millis(100 * tenths)) == Some(LoadChange::Ended) {
+            if meter.end_iteration(start + Duration::from_millis(100 * tenths)) == Some(LoadChange::Ended) {
                 ends.push(tenths);
             }
         }

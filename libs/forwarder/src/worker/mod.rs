@@ -1,7 +1,7 @@
 //! A worker: one thread that owns a TUN queue, its receive buffers and its part of the flow table, in both directions.
 //!
-//! In one turn the worker receives at most a batch from every socket, reads at most a batch of super-packets, and flushes. It sleeps
-//! after the first turn that finds nothing or leaves nothing to read. While packets
+//! In one iteration the worker receives at most a batch from every socket, reads at most a batch of super-packets, and flushes. It sleeps
+//! after the first iteration that finds nothing or leaves nothing to read. While packets
 //! follow each other closely, a sleep begins with `polling`.
 //!
 //! `outbound` and `inbound` turn bytes into packets, and `verdict` decides each packet and carries out the result. A packet may
@@ -15,6 +15,7 @@
 
 mod backlog;
 mod buffers;
+mod context;
 mod decisions;
 mod deferred;
 mod deliver;
@@ -34,7 +35,6 @@ mod succession;
 mod testing;
 mod translate;
 mod transmit;
-mod turn;
 mod verdict;
 mod watch;
 
@@ -51,7 +51,7 @@ use overlay_wire::offload::VnetHeader;
 use overlay_wire::offload::coalesce::Joining;
 
 use crate::device::{DeviceConfig, Queue, QueueIndex, clear_persistence};
-use crate::shared::{SharedRef, TurnCounters, WorkerCommand, WorkerEvent, WorkerReport};
+use crate::shared::{LoopCounters, SharedRef, WorkerCommand, WorkerEvent, WorkerReport};
 use crate::snapshot::Snapshot;
 use crate::underlay::{Family, RawProtocol};
 use backlog::Backlog;
@@ -69,12 +69,12 @@ pub(crate) use transmit::needs_fragments;
 pub use transmit::{Outgoing, SendSockets};
 use watch::Watch;
 
-/// A turn stops reading after this many packets or bytes, because nothing is flushed until the turn ends.
+/// An iteration stops reading after this many packets or bytes, because nothing is flushed until the iteration ends.
 const READS: usize = 64;
 const ENOUGH_BYTES: usize = 128 * 1024;
 /// Largest packet or super-packet.
 const MAX_PACKET: usize = 65_535;
-/// A busy worker does not poll, so after this many turns it also reads the descriptors that were empty last time.
+/// A busy worker does not poll, so after this many iterations it also reads the descriptors that were empty last time.
 const READ_ALL_EVERY: u32 = 2;
 /// Longest sleep: timers of the flow table run at least this often.
 const SLEEP: Duration = Duration::from_secs(5);
@@ -135,7 +135,7 @@ pub struct Worker {
     load: LoadMeter,
     read_buffer: Box<[u8]>,
     fragment_buffer: Box<[u8]>,
-    /// The kinds of packet that may be written to the device joined, in this turn.
+    /// The kinds of packet that may be written to the device joined, in this iteration.
     joining: Joining,
     /// A super-packet that is being cut for the device, and one of its segments.
     gathered: Vec<u8>,
@@ -149,11 +149,11 @@ pub struct Worker {
     expired_at: Instant,
     decisions: Decisions,
     listen_port: u16,
-    turns: TurnCounters,
+    loop_counters: LoopCounters,
     pending: PendingQueue<PendingPacket>,
     /// The revision of the tables with which the pending packets were last decided.
     pending_revision: u64,
-    /// The services as they were when this turn began.
+    /// The services as they were when this iteration began.
     services: Arc<ServiceTable>,
     /// The shard of the translator to check next, while a check is under way.
     orphan_check_shard: Option<usize>,
@@ -226,7 +226,7 @@ impl Worker {
             expired_at: now,
             decisions: Decisions::default(),
             listen_port: parts.listen_port,
-            turns: TurnCounters::default(),
+            loop_counters: LoopCounters::default(),
             pending: PendingQueue::default(),
             pending_revision: 0,
             services: Arc::default(),
@@ -250,11 +250,11 @@ impl Worker {
         let mut busy = 0u32;
         loop {
             let now = Instant::now();
-            let work = self.turn(now);
-            // After a turn that drained its descriptors, one call to epoll costs less than reading each again.
+            let work = self.run_once(now);
+            // After an iteration that drained its descriptors, one call to epoll costs less than reading each again.
             let is_done = work == 0 || self.has_read_everything(now);
             if is_done && self.orphan_check_shard.is_none() && self.backlog.is_empty() || self.blocked {
-                self.turns.sleeps += 1;
+                self.loop_counters.sleeps += 1;
                 self.sleep(now);
                 busy = 0;
             } else {
@@ -274,9 +274,9 @@ impl Worker {
         }
     }
 
-    /// Runs one turn and returns how much work it found. The snapshot is released at the end, so that a replaced one is freed by
+    /// Runs one iteration and returns how much work it found. The snapshot is released at the end, so that a replaced one is freed by
     /// the thread that replaces it and not by the worker just before its next packet.
-    fn turn(&mut self, now: Instant) -> usize {
+    fn run_once(&mut self, now: Instant) -> usize {
         let snapshot = self.shared.snapshot.load();
         self.watch.polling.limit = snapshot.poll;
         self.refresh_services(now);
@@ -284,7 +284,7 @@ impl Worker {
         // Deferred packets go before those that arrive now.
         let deferred = self.send_deferred(&snapshot, now);
         let received = self.receive(&snapshot, now);
-        let carried = self.turn_device(&snapshot, now);
+        let carried = self.serve_device(&snapshot, now);
         let work = deferred + received + carried;
         if !self.pending.is_empty() {
             self.retry_pending(&snapshot, now);
@@ -299,8 +299,8 @@ impl Worker {
             self.close_unchecked_connections(&snapshot, now);
         }
         self.report_introductions();
-        self.turns.turns += 1;
-        self.turns.received += received as u64;
+        self.loop_counters.turns += 1;
+        self.loop_counters.received += received as u64;
         self.blocked = self.transmitter.flush();
         if !self.blocked {
             self.deferred.resume();
@@ -324,7 +324,7 @@ impl Worker {
             self.load.handle_backlog();
         }
 
-        let event = match self.load.end_turn(now) {
+        let event = match self.load.end_iteration(now) {
             None => return,
             Some(LoadChange::Resumed) => WorkerEvent::TrafficResumed,
             Some(LoadChange::Ended) => {
@@ -354,7 +354,7 @@ impl Worker {
         self.has_read_all && self.inbound.ready == Ready::NONE && !self.deferred.is_due(now)
     }
 
-    /// Sleeps until a descriptor is ready, and records which. `now` is when the last turn began.
+    /// Sleeps until a descriptor is ready, and records which. `now` is when the last iteration began.
     fn sleep(&mut self, now: Instant) {
         let longest = match (&self.queue, self.pending.is_empty()) {
             (None, _) => REOPEN_EVERY,
@@ -398,10 +398,10 @@ impl Worker {
                 let snapshot = self.shared.snapshot.load();
                 self.blocked = self.transmitter.probe(&snapshot, peer, &runs);
             }
-            // Waking up is enough: the next turn sees the new tables.
+            // Waking up is enough: the next iteration sees the new tables.
             WorkerCommand::TablesChanged => {}
             WorkerCommand::Counters(answer) => {
-                let _ = answer.send(WorkerReport { engine: self.engine.counters().clone(), turns: self.turns });
+                let _ = answer.send(WorkerReport { engine: self.engine.counters().clone(), turns: self.loop_counters });
             }
             WorkerCommand::Opened { peer, tos, packet } => self.receive_opened(peer, tos, &packet),
             WorkerCommand::Pending { peer, description } => self.take_pending_over(peer, description),

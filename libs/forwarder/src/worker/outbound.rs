@@ -8,8 +8,8 @@ use overlay_wire::offload::coalesce::is_damaged;
 use overlay_wire::offload::{GsoKind, Segments, VnetHeader, complete_checksum};
 use overlay_wire::packet::{Headers, Transport};
 
+use super::context::BatchContext;
 use super::packet::{Segmentation, SuperPacket};
-use super::turn::Turn;
 use super::{ENOUGH_BYTES, MAX_PACKET, READS, Worker};
 use crate::counters::PathDrop;
 use crate::device;
@@ -49,13 +49,13 @@ impl Worker {
     /// Reads and sends at most one batch. Returns how many packets or super-packets were read.
     pub(super) fn read_device(&mut self, snapshot: &Snapshot, now: Instant) -> usize {
         let mut buffer = std::mem::take(&mut self.read_buffer);
-        let mut turn = Turn::new(snapshot, now);
+        let mut context = BatchContext::new(snapshot, now);
         let (mut count, mut bytes) = (0, 0);
         while count < READS && bytes < ENOUGH_BYTES {
             match self.read_one(&mut buffer) {
                 Read::Packet(vnet, len) => {
                     bytes += len;
-                    self.outbound(&mut turn, &mut buffer[..len], vnet);
+                    self.outbound(&mut context, &mut buffer[..len], vnet);
                 }
                 Read::Unusable => {}
                 Read::Nothing => break,
@@ -68,51 +68,57 @@ impl Worker {
 
     /// Handles a packet that the daemon made as if it had been read from the device.
     pub(super) fn inject(&mut self, snapshot: &Snapshot, packet: &mut [u8], now: Instant) {
-        let mut turn = Turn::new(snapshot, now);
-        turn.may_leave_main_session = false;
-        self.send_for_client(&mut turn, packet, VnetHeader::default());
+        let mut context = BatchContext::new(snapshot, now);
+        context.may_leave_main_session = false;
+        self.send_for_client(&mut context, packet, VnetHeader::default());
     }
 
     /// Takes a packet through all stages that did not come from the device, and so may have a spoke's source.
-    pub(super) fn send_for_client(&mut self, turn: &mut Turn<'_>, bytes: &mut [u8], vnet: VnetHeader) {
+    pub(super) fn send_for_client(&mut self, context: &mut BatchContext<'_>, bytes: &mut [u8], vnet: VnetHeader) {
         match Headers::parse(bytes) {
-            Ok(headers) => self.translate_and_decide(turn, bytes, &headers, vnet),
+            Ok(headers) => self.translate_and_decide(context, bytes, &headers, vnet),
             Err(error) => _ = self.engine.malformed(&error),
         }
     }
 
     /// Takes one packet or super-packet from the device through all stages.
-    pub(super) fn outbound(&mut self, turn: &mut Turn<'_>, bytes: &mut [u8], vnet: VnetHeader) {
+    pub(super) fn outbound(&mut self, context: &mut BatchContext<'_>, bytes: &mut [u8], vnet: VnetHeader) {
         let headers = match Headers::parse(bytes) {
             Ok(headers) => headers,
             Err(error) => {
                 let verdict = self.engine.malformed(&error);
-                return self.capture_malformed(turn, bytes, verdict);
+                return self.capture_malformed(context, bytes, verdict);
             }
         };
-        if self.is_own_datagram(turn.snapshot, &headers) {
+        if self.is_own_datagram(context.snapshot, &headers) {
             self.shared.counters.add(PathDrop::Loop, 1);
             let _ = self.shared.events.try_send(WorkerEvent::Loop);
             return;
         }
-        if turn.snapshot.tables.spoke(headers.src).is_some() {
+        if context.snapshot.tables.spoke(headers.src).is_some() {
             self.engine.count_drop(DropReason::SpoofedSource, 1);
-            return self.engine.note_drop(&headers, DropReason::SpoofedSource, turn.now);
+            return self.engine.note_drop(&headers, DropReason::SpoofedSource, context.now);
         }
-        self.translate_and_decide(turn, bytes, &headers, vnet);
+        self.translate_and_decide(context, bytes, &headers, vnet);
     }
 
-    fn translate_and_decide(&mut self, turn: &mut Turn<'_>, bytes: &mut [u8], headers: &Headers, vnet: VnetHeader) {
+    fn translate_and_decide(
+        &mut self,
+        context: &mut BatchContext<'_>,
+        bytes: &mut [u8],
+        headers: &Headers,
+        vnet: VnetHeader,
+    ) {
         let Some(segmentation) = self.check_offload(bytes, headers, &vnet) else { return };
         let translated;
         let mut packet = SuperPacket::contiguous(Origin::Tun, bytes, headers, segmentation);
         if self.services.may_translate() {
-            let Some(headers) = self.translate_outbound(turn, &mut packet) else { return };
+            let Some(headers) = self.translate_outbound(context, &mut packet) else { return };
             translated = headers;
             packet.headers = &translated;
         }
-        let verdict = self.decide(turn, &mut packet);
-        self.carry_out(turn, &mut packet, verdict);
+        let verdict = self.decide(context, &mut packet);
+        self.carry_out(context, &mut packet, verdict);
     }
 
     /// Works out how a packet from the device is segmented, and completes the checksum of a single packet. Returns `None` and counts

@@ -10,8 +10,8 @@ use overlay_wire::offload::VnetHeader;
 use overlay_wire::packet::Headers;
 
 use super::Worker;
+use super::context::BatchContext;
 use super::packet::{Segmentation, SuperPacket};
-use super::turn::Turn;
 use crate::shared::WorkerEvent;
 use crate::sibling::{Content, FROM_DEVICE, Parcel};
 use crate::snapshot::Snapshot;
@@ -56,11 +56,16 @@ impl PendingPacket {
 impl Worker {
     /// Queues a packet until the labels of `address` arrive. Without room it is denied, and not copied first.
     #[cold]
-    pub(super) fn wait_for_labels(&mut self, turn: &Turn<'_>, packet: &mut SuperPacket<'_>, address: IpAddr) {
-        if self.pending.has_room(address, packet.headers.total_len.into(), turn.now) {
-            self.insert_pending(turn, PendingPacket::copy_of(packet), address);
+    pub(super) fn wait_for_labels(
+        &mut self,
+        context: &BatchContext<'_>,
+        packet: &mut SuperPacket<'_>,
+        address: IpAddr,
+    ) {
+        if self.pending.has_room(address, packet.headers.total_len.into(), context.now) {
+            self.insert_pending(context, PendingPacket::copy_of(packet), address);
         } else {
-            self.deny(turn, packet);
+            self.deny(context, packet);
         }
     }
 
@@ -70,13 +75,13 @@ impl Worker {
         if self.pending_revision != snapshot.tables.revision {
             self.pending_revision = snapshot.tables.revision;
             for pending in self.pending.take() {
-                self.decide_again(&mut Turn::new(snapshot, now), pending);
+                self.decide_again(&mut BatchContext::new(snapshot, now), pending);
             }
             self.pending.prune(now);
             self.blocked |= self.transmitter.flush();
         }
         for mut pending in self.pending.expire(now) {
-            self.deny(&Turn::new(snapshot, now), &mut pending.as_super_packet());
+            self.deny(&BatchContext::new(snapshot, now), &mut pending.as_super_packet());
         }
         self.request_labels(now);
         self.publish_pending_flag();
@@ -100,7 +105,7 @@ impl Worker {
     pub(super) fn take_pending_over(&mut self, peer: Option<PeerIndex>, description: Vec<u8>) {
         if let Some(pending) = PendingPacket::parse(peer.map_or(Origin::Tun, Origin::Peer), description) {
             let snapshot = self.shared.snapshot.load();
-            self.decide_again(&mut Turn::new(&snapshot, Instant::now()), pending);
+            self.decide_again(&mut BatchContext::new(&snapshot, Instant::now()), pending);
             self.blocked = self.transmitter.flush();
         }
     }
@@ -115,34 +120,34 @@ impl Worker {
 
     /// A packet to a service was translated before it was queued. Translating it again would mistake it for a direct connection to
     /// the instance, so it starts at the filter.
-    fn decide_again(&mut self, turn: &mut Turn<'_>, mut pending: PendingPacket) {
+    fn decide_again(&mut self, context: &mut BatchContext<'_>, mut pending: PendingPacket) {
         let PendingPacket { origin, headers, segmentation, bytes } = &mut pending;
         if *origin == Origin::Tun && self.check_offload(bytes, headers, &segmentation.vnet).is_none() {
             return;
         }
         let mut packet = pending.as_super_packet();
-        match self.decide(turn, &mut packet) {
+        match self.decide(context, &mut packet) {
             // The packet is a copy already and need not be copied again.
-            Verdict::PendingLabels(address) => self.insert_pending(turn, pending, address),
-            verdict => self.carry_out(turn, &mut packet, verdict),
+            Verdict::PendingLabels(address) => self.insert_pending(context, pending, address),
+            verdict => self.carry_out(context, &mut packet, verdict),
         }
     }
 
-    fn insert_pending(&mut self, turn: &Turn<'_>, pending: PendingPacket, address: IpAddr) {
+    fn insert_pending(&mut self, context: &BatchContext<'_>, pending: PendingPacket, address: IpAddr) {
         let len = pending.bytes.len();
-        if let Err(mut refused) = self.pending.insert(address, pending, len, turn.now) {
-            self.deny(turn, &mut refused.as_super_packet());
+        if let Err(mut refused) = self.pending.insert(address, pending, len, context.now) {
+            self.deny(context, &mut refused.as_super_packet());
         }
         self.publish_pending_flag();
-        self.request_labels(turn.now);
+        self.request_labels(context.now);
     }
 
     /// Drops a packet that cannot wait any longer for its labels.
-    fn deny(&mut self, turn: &Turn<'_>, packet: &mut SuperPacket<'_>) {
+    fn deny(&mut self, context: &BatchContext<'_>, packet: &mut SuperPacket<'_>) {
         self.engine.count_unknown_labels(packet.segmentation.segments);
-        self.engine.note_drop(packet.headers, DropReason::IdentityUnknown, turn.now);
-        self.report_drop_to_services(turn, packet, DropReason::IdentityUnknown);
-        self.capture_drop(turn, packet, DropReason::IdentityUnknown);
+        self.engine.note_drop(packet.headers, DropReason::IdentityUnknown, context.now);
+        self.report_drop_to_services(context, packet, DropReason::IdentityUnknown);
+        self.capture_drop(context, packet, DropReason::IdentityUnknown);
     }
 
     fn request_labels(&mut self, now: Instant) {

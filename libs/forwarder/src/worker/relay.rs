@@ -4,28 +4,28 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use overlay_wire::relay::RelayHeader;
 
+use super::context::BatchContext;
 use super::transmit::Transmitter;
-use super::turn::Turn;
 use crate::counters::PathDrop;
 use crate::shared::Shared;
 use crate::underlay::{Destination, UdpMessage};
 
 pub(super) fn send_on(
     shared: &Shared,
-    turn: &mut Turn<'_>,
+    context: &mut BatchContext<'_>,
     (header, inner): (&RelayHeader, &[u8]),
     message: &UdpMessage,
     out: &mut Transmitter,
 ) {
-    let (relaying, bytes) = (&turn.snapshot.relaying, inner.len() as u64);
+    let (relaying, bytes) = (&context.snapshot.relaying, inner.len() as u64);
     let Some((sender, hop, header)) = relaying.table.forward(message.from, header) else {
         return shared.counters.add(PathDrop::RelayRefused, 1);
     };
-    if relaying.limit > 0 && !shared.relayed.shares.lock().admit(relaying.limit, sender, bytes, turn.now) {
+    if relaying.limit > 0 && !shared.relayed.shares.lock().admit(relaying.limit, sender, bytes, context.now) {
         return shared.counters.add(PathDrop::RelayRate, 1);
     }
     // A full batch is sent at once.
-    turn.unlock_peer();
+    context.unlock_peer();
     let destination = Destination { to: hop.to, source: hop.source, tos: message.tos };
     if out.relay((&header.emit(), inner), &destination, relaying.sending) {
         shared.relayed.datagrams.fetch_add(1, Relaxed);

@@ -12,8 +12,8 @@ use overlay_wire::packet::{Headers, Transport};
 use overlay_wire::{Mtu, PeerIndex, icmp, mss};
 
 use super::Worker;
+use super::context::BatchContext;
 use super::packet::{Segmentation, SuperPacket};
-use super::turn::Turn;
 use crate::counters::PathDrop;
 
 /// Room to make super-packets contiguous. One from a spoke to a spoke needs both buffers at once.
@@ -26,12 +26,17 @@ pub(super) struct SpokeBuffers {
 impl Worker {
     /// Takes a packet through all stages, once its source is known to belong to the spoke that sent it.
     #[inline(never)]
-    pub(super) fn receive_from_spoke(&mut self, turn: &mut Turn<'_>, peer: PeerIndex, packet: &mut SuperPacket<'_>) {
-        let Some(info) = turn.snapshot.tables.peer(peer) else { return };
+    pub(super) fn receive_from_spoke(
+        &mut self,
+        context: &mut BatchContext<'_>,
+        peer: PeerIndex,
+        packet: &mut SuperPacket<'_>,
+    ) {
+        let Some(info) = context.snapshot.tables.peer(peer) else { return };
         // The filter passes an error about any flow that it tracks, whoever sends it.
         if matches!(packet.headers.transport, Transport::Icmp(icmp) if icmp.is_error) {
             let quote = icmp::Quote::parse(packet.head(), packet.headers);
-            if quote.and_then(|quote| turn.snapshot.tables.spoke(quote.dst)) != Some(peer) {
+            if quote.and_then(|quote| context.snapshot.tables.spoke(quote.dst)) != Some(peer) {
                 return self.engine.count_drop(DropReason::IcmpUnrelated, 1);
             }
         }
@@ -41,23 +46,23 @@ impl Worker {
         gather(&mut bytes, packet.parts());
 
         mss::clamp(&mut bytes, packet.headers, mss::largest(info.tcp_mtu, packet.headers));
-        self.send_for_client(turn, &mut bytes, packet.segmentation.vnet);
-        turn.unlock_peer();
+        self.send_for_client(context, &mut bytes, packet.segmentation.vnet);
+        context.unlock_peer();
         self.spoke_buffers.received = bytes;
     }
 
     /// Hands an accepted packet to its receiver on this host: through a spoke's tunnel, or else through the TUN.
     #[inline]
-    pub(super) fn write_local(&mut self, turn: &mut Turn<'_>, vnet: &VnetHeader, packet: &[IoSlice<'_>]) {
-        let tables = &turn.snapshot.tables;
+    pub(super) fn write_local(&mut self, context: &mut BatchContext<'_>, vnet: &VnetHeader, packet: &[IoSlice<'_>]) {
+        let tables = &context.snapshot.tables;
         // The translator may have changed the destination since the headers were parsed.
         if !tables.spokes.is_empty()
             && let Some(peer) = packet.first().and_then(|head| tables.spoke(destination(head)?))
         {
             let mut bytes = std::mem::take(&mut self.spoke_buffers.sent);
             gather(&mut bytes, packet.iter().map(|part| &**part));
-            self.send_to_spoke(turn, peer, &mut bytes, *vnet);
-            turn.unlock_peer();
+            self.send_to_spoke(context, peer, &mut bytes, *vnet);
+            context.unlock_peer();
             self.spoke_buffers.sent = bytes;
         } else {
             self.write_device(vnet, packet);
@@ -65,8 +70,14 @@ impl Worker {
     }
 
     #[inline(never)]
-    fn send_to_spoke(&mut self, turn: &mut Turn<'_>, peer: PeerIndex, bytes: &mut [u8], mut vnet: VnetHeader) {
-        let (Some(info), Ok(headers)) = (turn.snapshot.tables.peer(peer), Headers::parse(bytes)) else {
+    fn send_to_spoke(
+        &mut self,
+        context: &mut BatchContext<'_>,
+        peer: PeerIndex,
+        bytes: &mut [u8],
+        mut vnet: VnetHeader,
+    ) {
+        let (Some(info), Ok(headers)) = (context.snapshot.tables.peer(peer), Headers::parse(bytes)) else {
             return self.shared.counters.add(PathDrop::Inner, 1);
         };
         let mtu = if headers.is_ipv4() { info.inner_mtu } else { info.inner_mtu.max(Mtu::IPV6_MIN) };
@@ -80,11 +91,11 @@ impl Worker {
         let is_too_big = segmentation.segment_len > usize::from(mtu.get());
         if is_too_big && headers.dont_fragment {
             self.engine.count_drop(DropReason::TooBig, segmentation.segments);
-            self.engine.note_drop(&headers, DropReason::TooBig, turn.now);
+            self.engine.note_drop(&headers, DropReason::TooBig, context.now);
             return self.report_too_big(bytes, &headers, mtu);
         }
         let mut packet = SuperPacket::contiguous(Origin::Tun, bytes, &headers, segmentation);
-        self.forward(turn, &mut packet, peer, is_too_big.then_some(mtu));
+        self.forward(context, &mut packet, peer, is_too_big.then_some(mtu));
     }
 
     /// Sends the error in the spoke's name, so that it is translated, limited and accepted like any other about its flow.

@@ -1,4 +1,4 @@
-//! A worker's part in a take-over: the predecessor's last turns, and the packets that it passes to the successor.
+//! A worker's part in a take-over: the predecessor's last iterations, and the packets that it passes to the successor.
 
 use std::time::{Duration, Instant};
 
@@ -29,7 +29,7 @@ impl Worker {
         while (self.blocked || !self.backlog.is_empty() || !self.connects.is_empty())
             && began.elapsed() < BACKLOG_WITHIN
         {
-            self.turn(Instant::now());
+            self.run_once(Instant::now());
         }
         let snapshot = self.shared.snapshot.load_full();
         self.pass_pending_on(&snapshot);

@@ -91,11 +91,11 @@ pub(super) fn written(device: &UnixDatagram) -> u8 {
 }
 
 impl Worker {
-    /// Turns until nothing is left to read.
+    /// Runs iterations until nothing is left to read.
     pub(crate) fn drain(&mut self, now: Instant) {
         loop {
             (self.inbound.ready, self.has_read_all) = (Ready::ALL, false);
-            if self.turn(now) == 0 {
+            if self.run_once(now) == 0 {
                 return;
             }
         }

@@ -1,4 +1,4 @@
-//! The turns of a worker's loop.
+//! The iterations of a worker's loop.
 
 use overlay_dataplane::service::SavedFlow;
 use overlay_wire::packet::protocol;
@@ -6,8 +6,8 @@ use overlay_wire::packet::protocol;
 use super::testing::{datagram, worker, written};
 use super::*;
 
-/// How many turns a worker took until now. Before it hears the first question it has slept.
-fn turns(handle: &WorkerHandle) -> u64 {
+/// How many iterations a worker took until now. Before it hears the first question it has slept.
+fn iterations(handle: &WorkerHandle) -> u64 {
     let (answer, answered) = tokio::sync::oneshot::channel();
     assert!(handle.send(WorkerCommand::Counters(answer)));
     answered.blocking_recv().expect("a worker").turns.turns
@@ -18,12 +18,12 @@ fn snapshot_is_released_before_a_sleep() {
     let (worker, device, handle) = worker(Instant::now());
     let shared = worker.shared.clone();
     let thread = std::thread::spawn(move || worker.run());
-    turns(&handle);
+    iterations(&handle);
     // The machine may stand still once, and not each time.
     let is_released = (0..5).any(|_| {
         device.send(&datagram(7)).expect("room");
         assert_eq!(written(&device), 7);
-        // The worker is in the one turn that this takes, or asleep after it, and nothing wakes it.
+        // The worker is in the one iteration that this takes, or asleep after it, and nothing wakes it.
         let before = shared.snapshot.swap(Arc::default());
         let until = Instant::now() + SLEEP / 2;
         while Arc::strong_count(&before) > 1 && Instant::now() < until {
@@ -57,12 +57,12 @@ fn ended_flows_are_looked_for_ten_times_a_second_and_no_more() {
 fn packet_after_a_pause_takes_one_turn() {
     let (worker, device, handle) = worker(Instant::now());
     let thread = std::thread::spawn(move || worker.run());
-    // A pause of the machine adds turns after a sleep that ran out.
+    // A pause of the machine adds iterations after a sleep that ran out.
     let least = (0..5).map(|_| {
-        let before = turns(&handle);
+        let before = iterations(&handle);
         device.send(&datagram(7)).expect("room");
         assert_eq!(written(&device), 7);
-        turns(&handle) - before
+        iterations(&handle) - before
     });
     // And one after the first question.
     assert_eq!(least.min(), Some(2));

@@ -11,8 +11,8 @@ use overlay_wire::packet::{Headers, Transport};
 use overlay_wire::rewrite::Sums;
 
 use super::Worker;
+use super::context::BatchContext;
 use super::packet::{Segmentation, SuperPacket};
-use super::turn::Turn;
 use crate::shared::WorkerEvent;
 use crate::snapshot::Snapshot;
 
@@ -22,7 +22,7 @@ fn sums(vnet: &VnetHeader) -> Sums {
 }
 
 impl Worker {
-    /// Loads the current services, once per turn, and starts a check for connections that have lost their instance.
+    /// Loads the current services, once per iteration, and starts a check for connections that have lost their instance.
     pub(super) fn refresh_services(&mut self, now: Instant) {
         let latest = self.shared.services.load();
         if !std::sync::Arc::ptr_eq(&latest, &self.services) {
@@ -50,7 +50,11 @@ impl Worker {
         };
         self.orphan_check_shard = Some(part + 1);
         for mut ending in endings {
-            self.write_local(&mut Turn::new(snapshot, now), &VnetHeader::default(), &[IoSlice::new(&ending.to_client)]);
+            self.write_local(
+                &mut BatchContext::new(snapshot, now),
+                &VnetHeader::default(),
+                &[IoSlice::new(&ending.to_client)],
+            );
             self.inject(snapshot, &mut ending.to_backend, now);
         }
     }
@@ -65,7 +69,11 @@ impl Worker {
         for mut resets in swept.resets {
             self.engine.count_drop(DropReason::MeshBypass, 1);
             self.inject(snapshot, &mut resets.to_client, now);
-            self.write_local(&mut Turn::new(snapshot, now), &VnetHeader::default(), &[IoSlice::new(&resets.to_server)]);
+            self.write_local(
+                &mut BatchContext::new(snapshot, now),
+                &VnetHeader::default(),
+                &[IoSlice::new(&resets.to_server)],
+            );
         }
         if !swept.wanted_labels.is_empty() {
             // If the channel is full, the connection's next packet asks again.
@@ -75,14 +83,18 @@ impl Worker {
 
     /// Translates a packet for a virtual address to one for an instance, and keeps direct flows from colliding with translated
     /// ones. Returns the packet's new headers, or `None` if it was dropped, kept or answered here.
-    pub(super) fn translate_outbound(&mut self, turn: &mut Turn<'_>, packet: &mut SuperPacket<'_>) -> Option<Headers> {
-        let (tables, now, headers) = (&turn.snapshot.tables, turn.now, packet.headers);
+    pub(super) fn translate_outbound(
+        &mut self,
+        context: &mut BatchContext<'_>,
+        packet: &mut SuperPacket<'_>,
+    ) -> Option<Headers> {
+        let (tables, now, headers) = (&context.snapshot.tables, context.now, packet.headers);
         let Segmentation { vnet, segments, .. } = packet.segmentation;
         let bytes = packet.head_mut();
         let outcome = if self.services.is_virtual(headers.dst) {
-            self.shared.translator.forward(self.nat_context(turn), headers, bytes, sums(&vnet), now)
+            self.shared.translator.forward(self.nat_context(context), headers, bytes, sums(&vnet), now)
         } else {
-            self.shared.translator.direct(self.nat_context(turn), headers, bytes, sums(&vnet), now)
+            self.shared.translator.direct(self.nat_context(context), headers, bytes, sums(&vnet), now)
         };
         let reason = match outcome {
             ForwardOutcome::Direct => return Some(*headers),
@@ -101,20 +113,20 @@ impl Worker {
                 reason
             }
             ForwardOutcome::Refused(reason) => {
-                if reason == DropReason::NoService && self.answer_echo(turn, headers, bytes) {
+                if reason == DropReason::NoService && self.answer_echo(context, headers, bytes) {
                     return None;
                 }
                 let verdict = self.engine.refuse(tables, headers, bytes, segments, reason, now, &mut self.reply);
                 // The packet was not translated, so neither is the reply.
                 if let Verdict::DropWithReply(_) = verdict {
-                    self.write_reply(turn);
+                    self.write_reply(context);
                 }
                 reason
             }
         };
         self.shared.pod_drops.count(tables, headers, reason, segments);
         self.engine.note_drop(headers, reason, now);
-        self.capture_drop(turn, packet, reason);
+        self.capture_drop(context, packet, reason);
         None
     }
 
@@ -127,14 +139,14 @@ impl Worker {
     }
 
     /// Answers a ping to an address that a service has.
-    fn answer_echo(&mut self, turn: &mut Turn<'_>, headers: &Headers, packet: &[u8]) -> bool {
+    fn answer_echo(&mut self, context: &mut BatchContext<'_>, headers: &Headers, packet: &[u8]) -> bool {
         if !matches!(headers.transport, Transport::Icmp(_)) || !self.services.has_address(headers.dst) {
             return false;
         }
         let mut buffer = std::mem::take(&mut self.fragment_buffer);
         let len = icmp::build_echo_reply(packet, headers, &mut buffer);
         if len > 0 {
-            self.write_local(turn, &VnetHeader::default(), &[IoSlice::new(&buffer[..len])]);
+            self.write_local(context, &VnetHeader::default(), &[IoSlice::new(&buffer[..len])]);
         }
         self.fragment_buffer = buffer;
         len > 0
@@ -143,29 +155,31 @@ impl Worker {
     /// Gives a packet from an instance the virtual address that its client connected to, or leads one for an instance through the
     /// mesh's proxy. Returns whether the packet is still to be delivered.
     #[inline]
-    pub(super) fn translate_reply(&mut self, turn: &mut Turn<'_>, packet: &mut SuperPacket<'_>) -> bool {
-        let has_mesh = self.services.mesh().is_some() || turn.snapshot.tables.policy.has_request_rules();
+    pub(super) fn translate_reply(&mut self, context: &mut BatchContext<'_>, packet: &mut SuperPacket<'_>) -> bool {
+        let has_mesh = self.services.mesh().is_some() || context.snapshot.tables.policy.has_request_rules();
         if !self.services.may_translate() && !has_mesh {
             return true;
         }
         let (headers, vnet) = (packet.headers, packet.segmentation.vnet);
-        let (translator, nat_context, bytes) = (&self.shared.translator, self.nat_context(turn), packet.head_mut());
-        let back = match has_mesh.then(|| translator.inward(nat_context, headers, bytes, sums(&vnet), turn.now)) {
-            None | Some(Back::Direct) => translator.backward(nat_context, headers, bytes, sums(&vnet), false, turn.now),
+        let (translator, nat_context, bytes) = (&self.shared.translator, self.nat_context(context), packet.head_mut());
+        let back = match has_mesh.then(|| translator.inward(nat_context, headers, bytes, sums(&vnet), context.now)) {
+            None | Some(Back::Direct) => {
+                translator.backward(nat_context, headers, bytes, sums(&vnet), false, context.now)
+            }
             Some(back) => back,
         };
         match back {
             Back::Direct => true,
             Back::Translated => {
                 if let Some(first) = self.shared.translator.take_first_fragment(headers) {
-                    self.deliver_first_fragment(turn, first);
+                    self.deliver_first_fragment(context, first);
                 }
                 true
             }
             Back::Pending => false,
             Back::Dropped(reason) => {
                 self.engine.count_drop(reason, vnet.segments(headers.total_len.into()) as u32);
-                self.engine.note_drop(headers, reason, turn.now);
+                self.engine.note_drop(headers, reason, context.now);
                 false
             }
             Back::Retry(syn) => {
@@ -177,11 +191,11 @@ impl Worker {
                 false
             }
             Back::Refused(reason) => {
-                let (tables, segments) = (&turn.snapshot.tables, packet.segmentation.segments);
+                let (tables, segments) = (&context.snapshot.tables, packet.segmentation.segments);
                 let verdict =
-                    self.engine.refuse(tables, headers, packet.head(), segments, reason, turn.now, &mut self.reply);
+                    self.engine.refuse(tables, headers, packet.head(), segments, reason, context.now, &mut self.reply);
                 if let Verdict::DropWithReply(_) = verdict {
-                    self.send_reply(turn, packet.origin);
+                    self.send_reply(context, packet.origin);
                 }
                 false
             }
@@ -190,33 +204,42 @@ impl Worker {
 
     /// Delivers a first fragment that has passed the filter, and then waited in the translator for the last.
     #[cold]
-    fn deliver_first_fragment(&mut self, turn: &mut Turn<'_>, mut first: Box<[u8]>) {
+    fn deliver_first_fragment(&mut self, context: &mut BatchContext<'_>, mut first: Box<[u8]>) {
         let Ok(headers) = Headers::parse(&first) else { return };
         let translator = &self.shared.translator;
-        let back = translator.backward(self.nat_context(turn), &headers, &mut first, Sums::Complete, false, turn.now);
+        let back =
+            translator.backward(self.nat_context(context), &headers, &mut first, Sums::Complete, false, context.now);
         if back == Back::Translated {
-            self.write_local(turn, &VnetHeader::default(), &[IoSlice::new(&first)]);
+            self.write_local(context, &VnetHeader::default(), &[IoSlice::new(&first)]);
         }
     }
 
     /// Gives the virtual address to the engine's reply to a packet that was translated and then dropped.
-    pub(super) fn translate_own_reply(&mut self, turn: &Turn<'_>) {
+    pub(super) fn translate_own_reply(&mut self, context: &BatchContext<'_>) {
         if !self.services.may_translate() {
             return;
         }
-        let nat_context =
-            NatContext { tables: &turn.snapshot.tables, services: &self.services, conntrack: self.engine.conntrack() };
+        let nat_context = NatContext {
+            tables: &context.snapshot.tables,
+            services: &self.services,
+            conntrack: self.engine.conntrack(),
+        };
         let packet = self.reply.packet_mut();
         if let Ok(headers) = Headers::parse(packet) {
-            self.shared.translator.backward(nat_context, &headers, packet, Sums::Complete, true, turn.now);
+            self.shared.translator.backward(nat_context, &headers, packet, Sums::Complete, true, context.now);
         }
     }
 
     /// Tells the translator that this host dropped an outbound packet, so that the missing answer is not blamed on the instance.
     #[inline]
-    pub(super) fn report_drop_to_services(&self, turn: &Turn<'_>, packet: &SuperPacket<'_>, reason: DropReason) {
+    pub(super) fn report_drop_to_services(
+        &self,
+        context: &BatchContext<'_>,
+        packet: &SuperPacket<'_>,
+        reason: DropReason,
+    ) {
         if packet.origin == Origin::Tun && self.services.may_translate() {
-            self.shared.translator.note_dropped(packet.headers, reason, turn.now);
+            self.shared.translator.note_dropped(packet.headers, reason, context.now);
         }
     }
 
@@ -228,7 +251,7 @@ impl Worker {
     }
 
     #[inline]
-    fn nat_context<'a>(&'a self, turn: &Turn<'a>) -> NatContext<'a> {
-        NatContext { tables: &turn.snapshot.tables, services: &self.services, conntrack: self.engine.conntrack() }
+    fn nat_context<'a>(&'a self, context: &BatchContext<'a>) -> NatContext<'a> {
+        NatContext { tables: &context.snapshot.tables, services: &self.services, conntrack: self.engine.conntrack() }
     }
 }

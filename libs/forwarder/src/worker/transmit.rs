@@ -15,7 +15,7 @@ use overlay_wire::offload::{GsoKind, VnetHeader};
 use overlay_wire::packet::Headers;
 use overlay_wire::{Encapsulation, PeerIndex, ecn};
 
-use super::turn::{LockedPeer, Turn};
+use super::context::{BatchContext, LockedPeer};
 use crate::counters::PathDrop;
 use crate::device::QueueIndex;
 use crate::shared::SharedRef;
@@ -86,9 +86,15 @@ impl Transmitter {
     }
 
     /// Encapsulates to a peer.
-    pub(super) fn send_to(&mut self, turn: &mut Turn<'_>, peer: PeerIndex, outgoing: Outgoing<'_>, inner: Inner) {
-        let Some(path) = turn.snapshot.peer(peer) else { return };
-        let (packets, bytes) = self.encapsulate_for(turn, peer, outgoing, inner);
+    pub(super) fn send_to(
+        &mut self,
+        context: &mut BatchContext<'_>,
+        peer: PeerIndex,
+        outgoing: Outgoing<'_>,
+        inner: Inner,
+    ) {
+        let Some(path) = context.snapshot.peer(peer) else { return };
+        let (packets, bytes) = self.encapsulate_for(context, peer, outgoing, inner);
         if packets > 0 {
             path.peer.counters.sent(packets, bytes);
         }
@@ -98,16 +104,16 @@ impl Transmitter {
     #[inline]
     fn encapsulate_for(
         &mut self,
-        turn: &mut Turn<'_>,
+        context: &mut BatchContext<'_>,
         peer: PeerIndex,
         outgoing: Outgoing<'_>,
         inner: Inner,
     ) -> (u64, u64) {
-        let now = turn.now;
-        let may_leave_main_session = turn.may_leave_main_session;
+        let now = context.now;
+        let may_leave_main_session = context.may_leave_main_session;
 
-        if turn.lane_session(peer, inner.flow).is_none() {
-            let Some(locked) = turn.lock_peer(peer, &self.shared.lock_waits) else { return (0, 0) };
+        if context.lane_session(peer, inner.flow).is_none() {
+            let Some(locked) = context.lock_peer(peer, &self.shared.lock_waits) else { return (0, 0) };
             if locked.path.encapsulation != Encapsulation::Wireguard {
                 return self.plain(locked, &outgoing, inner.tos, inner.mtu);
             }
@@ -116,18 +122,18 @@ impl Transmitter {
                 return self.seal_in_main_session(locked, outgoing, inner, lane, now);
             }
             if let Some(grant) = self.lane.reserve(locked, &outgoing, inner.tos, now) {
-                turn.unlock_peer();
+                context.unlock_peer();
                 return self.lane.send(&self.shared, &mut self.udp, grant, &outgoing, inner.mtu);
             }
             let Some(route) = locked.lane_route(inner.flow, now) else {
                 let lane = self.choose_lane(locked, inner.flow, outgoing.count(), now);
                 return self.seal_in_main_session(locked, outgoing, inner, lane, now);
             };
-            turn.lanes = Some(route);
+            context.lanes = Some(route);
         }
 
-        turn.unlock_peer();
-        let Some((route, session)) = turn.lane_session(peer, inner.flow) else { return (0, 0) };
+        context.unlock_peer();
+        let Some((route, session)) = context.lane_session(peer, inner.flow) else { return (0, 0) };
         let is_from_own_port = self.choose_port(route, session, inner, outgoing.count(), now);
         self.seal_in_lane_session(route, session, is_from_own_port, outgoing, inner)
     }
@@ -139,8 +145,8 @@ impl Transmitter {
             if self.flush() {
                 return true;
             }
-            let mut turn = Turn::new(snapshot, Instant::now());
-            let Some(locked) = turn.lock_peer(peer, &self.shared.lock_waits) else { break };
+            let mut context = BatchContext::new(snapshot, Instant::now());
+            let Some(locked) = context.lock_peer(peer, &self.shared.lock_waits) else { break };
             locked.sending = Sending::InRuns;
             for packet in run {
                 let (outgoing, size) = (Outgoing::Packet(packet), packet.len());

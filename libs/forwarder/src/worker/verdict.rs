@@ -10,9 +10,9 @@ use overlay_wire::offload::{GsoKind, Segments, VnetHeader};
 use overlay_wire::packet::Headers;
 use overlay_wire::{Mtu, PeerIndex, fragment};
 
+use super::context::BatchContext;
 use super::packet::{MAX_PARTS, Segmentation, SuperPacket};
 use super::transmit::{Inner, Outgoing};
-use super::turn::Turn;
 use super::{Worker, inner_mtu};
 use crate::capture::Observation;
 use crate::counters::PathDrop;
@@ -29,46 +29,51 @@ pub(super) enum NextHop {
 impl Worker {
     /// Asks the engine for the verdict on a packet.
     #[inline]
-    pub(super) fn decide(&mut self, turn: &Turn<'_>, packet: &mut SuperPacket<'_>) -> Verdict {
+    pub(super) fn decide(&mut self, context: &BatchContext<'_>, packet: &mut SuperPacket<'_>) -> Verdict {
         if self.shared.captures.is_active() {
-            return self.decide_and_capture(turn, packet);
+            return self.decide_and_capture(context, packet);
         }
-        let (tables, headers, reply) = (&turn.snapshot.tables, packet.headers, &mut self.reply);
+        let (tables, headers, reply) = (&context.snapshot.tables, packet.headers, &mut self.reply);
         let Segmentation { segment_len, segments, .. } = packet.segmentation;
         match packet.origin {
             Origin::Tun => {
-                self.engine.outbound(tables, headers, packet.head_mut(), segment_len, segments, turn.now, reply)
+                self.engine.outbound(tables, headers, packet.head_mut(), segment_len, segments, context.now, reply)
             }
             Origin::Peer(peer) => {
-                self.engine.inbound(tables, peer, headers, packet.head_mut(), segments, turn.now, reply)
+                self.engine.inbound(tables, peer, headers, packet.head_mut(), segments, context.now, reply)
             }
         }
     }
 
     /// Carries out the verdict on the packet that was decided last: the engine's delay and the reply buffer belong to that packet.
     #[inline]
-    pub(super) fn carry_out(&mut self, turn: &mut Turn<'_>, packet: &mut SuperPacket<'_>, verdict: Verdict) {
+    pub(super) fn carry_out(&mut self, context: &mut BatchContext<'_>, packet: &mut SuperPacket<'_>, verdict: Verdict) {
         packet.trim_padding();
         self.watch.polling.handle_packet(packet.segmentation.segments);
         self.load.handle_packet(packet.headers.total_len, packet.segmentation.segments);
-        if let Some(hop) = self.resolve(turn, packet, verdict) {
-            if self.must_defer(packet.head(), turn.now) {
-                self.defer(turn, packet, hop);
+        if let Some(hop) = self.resolve(context, packet, verdict) {
+            if self.must_defer(packet.head(), context.now) {
+                self.defer(context, packet, hop);
             } else {
-                self.send(turn, packet, hop);
+                self.send(context, packet, hop);
             }
         }
         if packet.headers.fragment.is_some() {
-            self.release_fragments(turn);
+            self.release_fragments(context);
         }
     }
 
     /// Does everything that a verdict asks for except sending the packet. Returns the next hop if the packet is to be sent.
     #[inline]
-    fn resolve(&mut self, turn: &mut Turn<'_>, packet: &mut SuperPacket<'_>, verdict: Verdict) -> Option<NextHop> {
+    fn resolve(
+        &mut self,
+        context: &mut BatchContext<'_>,
+        packet: &mut SuperPacket<'_>,
+        verdict: Verdict,
+    ) -> Option<NextHop> {
         if let Verdict::Drop(reason) | Verdict::DropWithReply(reason) = verdict {
-            self.shared.pod_drops.count(&turn.snapshot.tables, packet.headers, reason, packet.segmentation.segments);
-            self.engine.note_drop(packet.headers, reason, turn.now);
+            self.shared.pod_drops.count(&context.snapshot.tables, packet.headers, reason, packet.segmentation.segments);
+            self.engine.note_drop(packet.headers, reason, context.now);
         }
         match verdict {
             // Only spokes send through this host, and their packets count as the TUN's.
@@ -77,24 +82,24 @@ impl Worker {
             Verdict::ForwardFragmented(peer, mtu) => Some(NextHop::Peer(peer, Some(mtu))),
             Verdict::Deliver => {
                 packet.finish();
-                self.learn_names(turn, packet);
-                self.translate_reply(turn, packet).then_some(NextHop::Device)
+                self.learn_names(context, packet);
+                self.translate_reply(context, packet).then_some(NextHop::Device)
             }
             // "Unreachable" would end a connect that succeeds when it is repeated.
-            Verdict::DropWithReply(reason @ DropReason::NoOwner) if turn.now < self.shared.relearns_until => {
-                self.report_drop_to_services(turn, packet, reason);
+            Verdict::DropWithReply(reason @ DropReason::NoOwner) if context.now < self.shared.relearns_until => {
+                self.report_drop_to_services(context, packet, reason);
                 None
             }
             Verdict::DropWithReply(_) => {
-                self.send_reply(turn, packet.origin);
+                self.send_reply(context, packet.origin);
                 None
             }
             Verdict::Drop(reason) => {
-                self.report_drop_to_services(turn, packet, reason);
+                self.report_drop_to_services(context, packet, reason);
                 None
             }
             Verdict::PendingLabels(address) => {
-                self.wait_for_labels(turn, packet, address);
+                self.wait_for_labels(context, packet, address);
                 None
             }
             // The engine has a copy of the fragment.
@@ -103,50 +108,50 @@ impl Worker {
     }
 
     #[inline]
-    fn send(&mut self, turn: &mut Turn<'_>, packet: &mut SuperPacket<'_>, hop: NextHop) {
+    fn send(&mut self, context: &mut BatchContext<'_>, packet: &mut SuperPacket<'_>, hop: NextHop) {
         match hop {
-            NextHop::Device => self.deliver(turn, packet),
-            NextHop::Peer(peer, mtu) => self.forward(turn, packet, peer, mtu),
+            NextHop::Device => self.deliver(context, packet),
+            NextHop::Peer(peer, mtu) => self.forward(context, packet, peer, mtu),
         }
     }
 
     /// Sends the fragments whose first fragment has passed. They are never deferred: the engine has already charged them to the
     /// rate limits.
-    fn release_fragments(&mut self, turn: &mut Turn<'_>) {
+    fn release_fragments(&mut self, context: &mut BatchContext<'_>) {
         let mut released = Vec::new();
-        turn.unlock_peer();
-        self.engine.take_released(&turn.snapshot.tables, turn.now, &mut released);
+        context.unlock_peer();
+        self.engine.take_released(&context.snapshot.tables, context.now, &mut released);
         for mut fragment in released {
             let Ok(headers) = Headers::parse(&fragment.packet) else { continue };
             let single = Segmentation::single(&headers);
             let mut packet = SuperPacket::contiguous(fragment.origin, &mut fragment.packet, &headers, single);
-            if let Some(hop) = self.resolve(turn, &mut packet, fragment.verdict) {
-                self.send(turn, &mut packet, hop);
+            if let Some(hop) = self.resolve(context, &mut packet, fragment.verdict) {
+                self.send(context, &mut packet, hop);
             }
         }
-        turn.unlock_peer();
+        context.unlock_peer();
     }
 
     /// Sends the engine's reply back to where the dropped packet came from.
-    pub(super) fn send_reply(&mut self, turn: &mut Turn<'_>, origin: Origin) {
+    pub(super) fn send_reply(&mut self, context: &mut BatchContext<'_>, origin: Origin) {
         match origin {
             Origin::Tun => {
-                self.translate_own_reply(turn);
-                self.write_reply(turn);
+                self.translate_own_reply(context);
+                self.write_reply(context);
             }
             Origin::Peer(peer) => {
-                let mtu = inner_mtu(turn.snapshot, peer);
-                self.transmitter.send_to(turn, peer, Outgoing::Packet(self.reply.packet()), Inner::own(mtu));
+                let mtu = inner_mtu(context.snapshot, peer);
+                self.transmitter.send_to(context, peer, Outgoing::Packet(self.reply.packet()), Inner::own(mtu));
                 // The rest of an inbound batch goes to the device and does not need the lock.
-                turn.unlock_peer();
+                context.unlock_peer();
             }
         }
     }
 
     /// Writes the engine's reply to the device as it is.
-    pub(super) fn write_reply(&mut self, turn: &mut Turn<'_>) {
+    pub(super) fn write_reply(&mut self, context: &mut BatchContext<'_>) {
         let reply = std::mem::take(&mut self.reply);
-        self.write_local(turn, &VnetHeader::default(), &[IoSlice::new(reply.packet())]);
+        self.write_local(context, &VnetHeader::default(), &[IoSlice::new(reply.packet())]);
         self.reply = reply;
     }
 
@@ -154,15 +159,15 @@ impl Worker {
     #[inline]
     pub(super) fn forward(
         &mut self,
-        turn: &mut Turn<'_>,
+        context: &mut BatchContext<'_>,
         packet: &mut SuperPacket<'_>,
         peer: PeerIndex,
         fragment_to: Option<Mtu>,
     ) {
         if let Some(mtu) = fragment_to {
-            return self.forward_fragmented(turn, packet, peer, mtu);
+            return self.forward_fragmented(context, packet, peer, mtu);
         }
-        let (headers, vnet, mtu) = (packet.headers, packet.segmentation.vnet, inner_mtu(turn.snapshot, peer));
+        let (headers, vnet, mtu) = (packet.headers, packet.segmentation.vnet, inner_mtu(context.snapshot, peer));
         let outgoing = match vnet.gso {
             GsoKind::None => Outgoing::Packet(packet.head()),
             _ => match Segments::new(packet.head_mut(), headers, &vnet) {
@@ -170,14 +175,20 @@ impl Worker {
                 Err(_) => return self.shared.counters.add(PathDrop::Offload, 1),
             },
         };
-        self.transmitter.send_to(turn, peer, outgoing, Inner::of(headers, mtu));
+        self.transmitter.send_to(context, peer, outgoing, Inner::of(headers, mtu));
     }
 
     /// Fragments a packet for a peer. A super-packet is first cut into its segments.
-    fn forward_fragmented(&mut self, turn: &mut Turn<'_>, packet: &SuperPacket<'_>, peer: PeerIndex, mtu: Mtu) {
+    fn forward_fragmented(
+        &mut self,
+        context: &mut BatchContext<'_>,
+        packet: &SuperPacket<'_>,
+        peer: PeerIndex,
+        mtu: Mtu,
+    ) {
         let mut send_fragments = |bytes: &[u8], headers: &Headers| {
             let split = fragment::split(bytes, headers, mtu, &mut self.fragment_buffer, |piece| {
-                self.transmitter.send_to(turn, peer, Outgoing::Packet(piece), Inner::of(headers, mtu.get().into()));
+                self.transmitter.send_to(context, peer, Outgoing::Packet(piece), Inner::of(headers, mtu.get().into()));
             });
             if split.is_err() {
                 self.shared.counters.add(PathDrop::Offload, 1);
@@ -198,26 +209,27 @@ impl Worker {
 
     /// Decides a packet while a capture runs, with notes on how it was decided.
     #[cold]
-    fn decide_and_capture(&mut self, turn: &Turn<'_>, packet: &mut SuperPacket<'_>) -> Verdict {
+    fn decide_and_capture(&mut self, context: &BatchContext<'_>, packet: &mut SuperPacket<'_>) -> Verdict {
         let Segmentation { segment_len, segments, .. } = packet.segmentation;
         let question = Question { origin: packet.origin, headers: packet.headers, segment_len, segments };
-        let tables = &turn.snapshot.tables;
-        let (verdict, notes) = self.engine.explained(tables, &question, packet.head_mut(), turn.now, &mut self.reply);
-        self.capture(turn, packet, verdict, &notes);
+        let tables = &context.snapshot.tables;
+        let (verdict, notes) =
+            self.engine.explained(tables, &question, packet.head_mut(), context.now, &mut self.reply);
+        self.capture(context, packet, verdict, &notes);
         verdict
     }
 
     /// Shows captures a packet that is dropped outside the engine, and so has no notes.
     #[inline]
-    pub(super) fn capture_drop(&self, turn: &Turn<'_>, packet: &mut SuperPacket<'_>, reason: DropReason) {
+    pub(super) fn capture_drop(&self, context: &BatchContext<'_>, packet: &mut SuperPacket<'_>, reason: DropReason) {
         if self.shared.captures.is_active() {
-            self.capture(turn, packet, Verdict::Drop(reason), &Notes::default());
+            self.capture(context, packet, Verdict::Drop(reason), &Notes::default());
         }
     }
 
     /// Shows a packet to the captures; a joined one appears as a single packet.
     #[cold]
-    fn capture(&self, turn: &Turn<'_>, packet: &mut SuperPacket<'_>, verdict: Verdict, notes: &Notes) {
+    fn capture(&self, context: &BatchContext<'_>, packet: &mut SuperPacket<'_>, verdict: Verdict, notes: &Notes) {
         packet.finish();
         let mut parts = [&[][..]; MAX_PARTS];
         let mut count = 0;
@@ -229,8 +241,8 @@ impl Worker {
             origin: packet.origin,
             verdict,
             notes,
-            revision: turn.snapshot.tables.revision,
-            rule_list: turn.snapshot.tables.policy.list(),
+            revision: context.snapshot.tables.revision,
+            rule_list: context.snapshot.tables.policy.list(),
             headers: Some(packet.headers),
             parts: &parts[..count],
         });
@@ -238,10 +250,10 @@ impl Worker {
 
     /// Shows captures a packet from the device whose headers cannot be parsed.
     #[inline]
-    pub(super) fn capture_malformed(&self, turn: &Turn<'_>, bytes: &[u8], verdict: Verdict) {
+    pub(super) fn capture_malformed(&self, context: &BatchContext<'_>, bytes: &[u8], verdict: Verdict) {
         if self.shared.captures.is_active() {
-            let (notes, revision) = (&Notes::default(), turn.snapshot.tables.revision);
-            let rule_list = turn.snapshot.tables.policy.list();
+            let (notes, revision) = (&Notes::default(), context.snapshot.tables.revision);
+            let rule_list = context.snapshot.tables.policy.list();
             let observation = Observation {
                 origin: Origin::Tun,
                 verdict,

@@ -1,7 +1,7 @@
 //! The election of an address's announcer on its link, and the answers to ARP and neighbour discovery. It follows the conflict
 //! detection of RFC 5227, with shorter times.
 //!
-//! The first standbys probe the announcer. When it falls silent they claim the address, each in its turn, and announce it if nobody
+//! The first standbys probe the announcer. When it falls silent they claim the address, one after another, and announce it if nobody
 //! objects. An announcer probes for its own addresses too, so it finds a second one as soon as the link joins them.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -20,7 +20,7 @@ const SILENCE: Duration = Duration::from_millis(1200);
 const WATCH_STRANGER_EVERY: Duration = Duration::from_secs(1);
 const STRANGER_SILENCE: Duration = Duration::from_millis(3500);
 /// How much longer each further standby waits.
-const TURN: Duration = Duration::from_millis(400);
+const STANDBY_STAGGER: Duration = Duration::from_millis(400);
 /// The number of probes in a claim, and the pause after each.
 const CLAIM_PROBES: u8 = 3;
 const CLAIM_PAUSE: Duration = Duration::from_millis(150);
@@ -291,11 +291,11 @@ impl Election {
     /// When a standby claims the address unless it hears from its holder; `None` if it is too far behind to watch.
     fn claim_at(&self) -> Option<Instant> {
         let State::Standby { holder, heard } = self.state else { return None };
-        let turn = u32::from(Some(self.candidacy.turn).filter(|turn| *turn < WATCHERS)?);
+        let rank = u32::from(Some(self.candidacy.turn).filter(|rank| *rank < WATCHERS)?);
         Some(match holder {
-            Holder::Nobody => heard + CLAIM_PAUSE * turn,
-            Holder::Stranger(_) => heard + STRANGER_SILENCE + TURN * turn,
-            Holder::Unknown | Holder::Member(_) => heard + SILENCE + TURN * turn,
+            Holder::Nobody => heard + CLAIM_PAUSE * rank,
+            Holder::Stranger(_) => heard + STRANGER_SILENCE + STANDBY_STAGGER * rank,
+            Holder::Unknown | Holder::Member(_) => heard + SILENCE + STANDBY_STAGGER * rank,
         })
     }
 

@@ -203,7 +203,7 @@ mod tests {
         let began = Instant::now();
         let mut queue = queue(began, &[("slow", &["net"]), ("next", &["net"])]);
         queue.admit(began);
-        let released = (1..200).map(|turn| began + PASS_TIMEOUT / 2 * turn).find(|now| {
+        let released = (1..200).map(|step| began + PASS_TIMEOUT / 2 * step).find(|now| {
             queue.renew(began, *now);
             !queue.admit(*now).is_empty()
         });

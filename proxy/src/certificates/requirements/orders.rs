@@ -1,7 +1,7 @@
 //! Chooses the names to order for the sites that use ACME.
 //!
 //! With the DNS challenge a site gets the wildcard of its parent domain. The administrator's names come first, and the
-//! delegations then take turns at the remaining room.
+//! delegations then share the remaining capacity round-robin.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -88,19 +88,19 @@ impl<'a> Planner<'a> {
         }
         sites.sort_by_cached_key(|site| self.store.acme_certificate(&site.name, self.tables).is_none());
 
-        let mut turns: BTreeMap<String, usize> = BTreeMap::new();
+        let mut rounds: BTreeMap<String, usize> = BTreeMap::new();
         let mut queue = Vec::new();
         for site in sites {
             let share = shares.remove(&site.name);
-            let turn = share.as_ref().map(|share| {
-                let turn = turns.entry(share.delegation.clone()).or_default();
-                *turn += 1;
-                *turn
+            let round = share.as_ref().map(|share| {
+                let round = rounds.entry(share.delegation.clone()).or_default();
+                *round += 1;
+                *round
             });
-            queue.push((turn, site, share));
+            queue.push((round, site, share));
         }
 
-        queue.sort_by_key(|(turn, ..)| *turn);
+        queue.sort_by_key(|(round, ..)| *round);
         queue.into_iter().map(|(_, site, share)| (site, share)).collect()
     }
 

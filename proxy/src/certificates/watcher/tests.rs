@@ -1,4 +1,4 @@
-//! The ways in which tools replace a file, among so many others that its turn is far off.
+//! The ways in which tools replace a file, among so many others that it is not checked soon.
 
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 
@@ -6,8 +6,8 @@ use tempfile::TempDir;
 
 use super::*;
 
-/// The checks that pass before the file of a test has its turn.
-const EARLIER_TURNS: usize = 4;
+/// The checks that pass before the file of a test is checked.
+const EARLIER_CHECKS: usize = 4;
 
 /// A temporary directory, in which `certs` is watched.
 struct Tree(TempDir);
@@ -43,7 +43,7 @@ impl Tree {
     fn watch(&self, names: &[&str]) -> Watcher {
         let directory = self.path("certs");
         let mut watcher = Watcher::new(&directory);
-        for number in 0..EARLIER_TURNS * FILES_PER_CHECK {
+        for number in 0..EARLIER_CHECKS * FILES_PER_CHECK {
             watcher.insert(&directory.join(number.to_string()));
         }
         for name in names {
@@ -126,7 +126,7 @@ fn change_without_an_event_is_noticed_in_its_turn() {
 
     tree.write("elsewhere");
 
-    for _ in 1..EARLIER_TURNS {
+    for _ in 1..EARLIER_CHECKS {
         assert!(!watcher.check());
     }
     assert!(watcher.check());
@@ -160,7 +160,7 @@ fn reads_neighbours_and_loops_of_links_are_no_change() {
     fs::read(tree.path("certs/a.pem")).unwrap();
     tree.write("store/log");
 
-    for _ in 0..=EARLIER_TURNS {
+    for _ in 0..=EARLIER_CHECKS {
         assert!(!watcher.check());
     }
 }

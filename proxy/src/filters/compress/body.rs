@@ -16,11 +16,11 @@ use super::encoder::Encoder;
 use crate::protocol::BodyError;
 use crate::response::Source;
 
-/// The most bytes that are compressed before other requests get a turn.
-const TURN_BYTES: usize = 128 * 1024;
+/// The most bytes that are compressed before other requests get to run.
+const YIELD_AFTER_BYTES: usize = 128 * 1024;
 /// The output that is worth a chunk while more input keeps coming.
 const MIN_CHUNK_BYTES: usize = 1024;
-/// The longest that input waits for more. On a busy thread, a slow stream can have a chunk in every turn.
+/// The longest that input waits for more. On a busy thread, a slow stream can have a chunk at every poll.
 const MAX_DELAY: Duration = Duration::from_millis(50);
 
 pub(super) struct GzipBody {
@@ -29,7 +29,7 @@ pub(super) struct GzipBody {
     encoder: Option<Encoder>,
     /// When the oldest input arrived that has not been flushed.
     unflushed_since: Option<Instant>,
-    /// The wait for more input before a flush. The instance's connection hands over one chunk in each of its turns, so
+    /// The wait for more input before a flush. The instance's connection hands over one chunk each time it runs, so
     /// an empty source does not yet mean a pause. Each needless flush would cost time and bytes.
     grace: Option<Arc<Yield>>,
     /// The trailers or the error that follows the last chunk.
@@ -57,7 +57,7 @@ impl Body for GzipBody {
             if encoder.output_bytes() >= MIN_CHUNK_BYTES && !this.source.is_end_stream() {
                 return data(encoder.take_output());
             }
-            if taken >= TURN_BYTES {
+            if taken >= YIELD_AFTER_BYTES {
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }

@@ -1,4 +1,4 @@
-//! Gathers the small frames that a connection of HTTP/2 emits in one turn, and sends them in one write.
+//! Gathers the small frames that a connection of HTTP/2 emits in one poll, and sends them in one write.
 //!
 //! h2 flushes after nearly every DATA frame, which would cost each response a TLS record, a system call and a packet.
 //! No frame waits for a later one: the connection's task calls [`Batched::poll_send`] after each poll of h2.

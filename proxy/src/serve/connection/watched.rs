@@ -1,4 +1,4 @@
-//! A client's socket below HTTP/2. It tells its permit whether writes are held up, and takes turns with the others.
+//! A client's socket below HTTP/2. It tells its permit whether writes are held up, and yields to other tasks.
 
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
@@ -12,18 +12,18 @@ use crate::stream::Stream;
 
 /// The bytes that a connection reads before other tasks run. h2 would read megabytes at a time, and a crowd of uploads
 /// would then starve both the other clients and the check of memory.
-const TURN_BYTES: usize = 128 * 1024;
+const YIELD_AFTER_BYTES: usize = 128 * 1024;
 
 pub(super) struct Watched<'a> {
     stream: Stream,
     is_blocked: &'a AtomicBool,
     /// The bytes that it has read since it last waited.
-    turn_bytes: usize,
+    bytes_since_yield: usize,
 }
 
 impl<'a> Watched<'a> {
     pub(super) fn new(stream: Stream, is_blocked: &'a AtomicBool) -> Self {
-        Self { stream, is_blocked, turn_bytes: 0 }
+        Self { stream, is_blocked, bytes_since_yield: 0 }
     }
 
     fn watch<T>(&mut self, write: impl FnOnce(Pin<&mut Stream>) -> Poll<T>) -> Poll<T> {
@@ -39,8 +39,8 @@ impl AsyncRead for Watched<'_> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let turn_bytes = std::mem::take(&mut self.turn_bytes);
-        if turn_bytes >= TURN_BYTES {
+        let bytes_since_yield = std::mem::take(&mut self.bytes_since_yield);
+        if bytes_since_yield >= YIELD_AFTER_BYTES {
             // Unlike a plain wake-up, this also lets timers and other sockets be polled first.
             let _ = pin!(tokio::task::yield_now()).poll(context);
             return Poll::Pending;
@@ -48,7 +48,7 @@ impl AsyncRead for Watched<'_> {
 
         let filled_before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        self.turn_bytes = turn_bytes + buffer.filled().len() - filled_before;
+        self.bytes_since_yield = bytes_since_yield + buffer.filled().len() - filled_before;
         Poll::Ready(Ok(()))
     }
 }

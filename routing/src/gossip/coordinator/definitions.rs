@@ -64,14 +64,14 @@ impl Gossip {
         self.advance_replication(now);
     }
 
-    /// Asks for this host's turn to change definitions.
+    /// Asks for the write lock, which a change of definitions needs.
     pub fn request_write_lock(&mut self, now: Instant) {
         self.refresh_signers();
         self.replication.lock.request(&mut self.transport, now);
         self.advance_replication(now);
     }
 
-    /// Whether it is this host's turn, and it has the newest versions. This becomes true in time even if no member responds.
+    /// Whether this host holds the write lock, and has the newest versions. This becomes true in time even if no member responds.
     #[must_use]
     pub fn may_write(&self, now: Instant) -> bool {
         let puller = &self.replication.puller;
@@ -79,7 +79,7 @@ impl Gossip {
         self.replication.lock.held_since().is_some_and(|since| !puller.is_consulting() || now >= since + patience)
     }
 
-    /// Ends this host's turn, or withdraws its request.
+    /// Releases the write lock, or withdraws the request for it.
     pub fn release_write_lock(&mut self) {
         self.replication.lock.release(&mut self.transport);
     }

@@ -215,7 +215,7 @@ impl Gossip {
 
     /// Rebuilds stale tables, unless the pause after the last rebuild is still running.
     pub(super) fn rebuild_tables_if_due(&mut self, now: Instant) {
-        if self.tables.take_turn(self.transport.peers.len(), now) {
+        if self.tables.take_rebuild_slot(self.transport.peers.len(), now) {
             self.rebuild_tables();
         }
     }

@@ -71,7 +71,7 @@ impl OwnPods {
     }
 
     /// Sends a node as many records as its budget allows. A record is sent whole or not at all, or the last pieces of a large one
-    /// might never get their turn.
+    /// might never be sent.
     pub(super) fn send(
         &self,
         transport: &mut Transport,

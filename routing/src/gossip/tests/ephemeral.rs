@@ -185,10 +185,10 @@ fn hosts_come_and_go_without_the_stored_state_growing() {
     let at_start = fleet.stored_bytes();
 
     // One host never ends, so the removals do not form a single range.
-    let mut turns = (3..2 + at_a_time).cycle();
+    let mut slots = (3..2 + at_a_time).cycle();
     let mut largest = 0;
     while fleet.joined < total + 2 {
-        let ending: Vec<usize> = turns.by_ref().take(at_a_time / 2 - 1).collect();
+        let ending: Vec<usize> = slots.by_ref().take(at_a_time / 2 - 1).collect();
         ending.iter().for_each(|node| fleet.sim.nodes[*node].alive = false);
         fleet.await_members(1 + at_a_time - ending.len());
 

@@ -623,10 +623,10 @@ fn published_outside(seen_by: impl Fn(usize) -> SocketAddr) -> Vec<Vec<SocketAdd
     let (gossip, began) = (&mut sim.nodes[0].gossip, sim.now);
     gossip.set_local_addresses(BTreeSet::from([address(0).ip()]), ReflexiveUse::Publish, began);
     let mut published = Vec::new();
-    for turn in 0..480 {
-        let (now, member) = (began + SECOND / 4 * turn, turn as usize % members.len());
+    for round in 0..480 {
+        let (now, member) = (began + SECOND / 4 * round, round as usize % members.len());
         gossip.note_observed(members[member], Some(seen_by(member)), now);
-        if turn % 4 == 3 {
+        if round % 4 == 3 {
             gossip.refresh_reflexive(now);
             published.push(gossip.outside_endpoints().to_vec());
         }

@@ -191,9 +191,9 @@ fn loss_and_reordering_never_bring_back_an_older_pod() {
         let mut sim = cluster(100 + seed);
         (sim.loss_percent, sim.duplicate_percent, sim.delay) = (25, 20, (SECOND / 1000, SECOND / 10));
         let (mut newest, mut seen) = (String::new(), 0);
-        for turn in 0..90 {
-            let pods = [(5, pod(&format!("{turn:02}")))];
-            publish(&mut sim, &pods[..usize::from(turn % 6 < 5)]);
+        for round in 0..90 {
+            let pods = [(5, pod(&format!("{round:02}")))];
+            publish(&mut sim, &pods[..usize::from(round % 6 < 5)]);
             ask(&mut sim, ASKER, &[5]);
             for _ in 0..10 {
                 sim.run_for(SECOND / 200);
@@ -255,8 +255,8 @@ fn subscription_outlasts_a_take_over_of_either_end() {
 fn restarted_owner_withdraws_nothing_until_it_publishes() {
     let mut sim = subscribed(5);
     // The versions of the first run get far ahead of those of the second.
-    for turn in (0..50).rev() {
-        publish(&mut sim, &[(5, pod("a")), (6, pod(&turn.to_string())), (7, pod("c"))]);
+    for round in (0..50).rev() {
+        publish(&mut sim, &[(5, pod("a")), (6, pod(&round.to_string())), (7, pod("c"))]);
     }
     ask(&mut sim, ASKER, &[7]);
     let old = [(5, pod("a")), (6, pod("0")), (7, pod("c"))];

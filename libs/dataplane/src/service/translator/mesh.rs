@@ -96,7 +96,7 @@ impl Translator {
     /// Leads a new connection to a service to the proxy, if that is its path now.
     ///
     /// A client that no instance admits must not get a connection from the proxy either, and only the instance's host knows all rules.
-    /// So the first SYN goes to an instance as usual, and [`Self::turn_to_proxy`] follows its answer.
+    /// So the first SYN goes to an instance as usual, and [`Self::switch_to_proxy`] follows its answer.
     pub(super) fn open_to_proxy(
         &self,
         context: NatContext<'_>,
@@ -140,7 +140,7 @@ impl Translator {
     }
 
     /// Replaces such a flow, which has left the table, by one to the proxy. The instance's program never sees the connection.
-    pub(super) fn turn_to_proxy(&self, context: NatContext<'_>, scout: Flow, expected_seq: u32, now: Now) -> Back {
+    pub(super) fn switch_to_proxy(&self, context: NatContext<'_>, scout: Flow, expected_seq: u32, now: Now) -> Back {
         let key = scout.forward();
         scout.state.note_answer(key.src.ip());
         let proxy = context.services.mesh().and_then(|mesh| mesh.proxy_for(key.src.ip()));

@@ -175,7 +175,7 @@ impl Host {
         if let Some(fast_path) = &self.fast_path {
             let mut offers = Vec::new();
             self.shared.offers.take(Duration::ZERO, &mut offers);
-            fast_path.turn(&offers, now);
+            fast_path.run_once(&offers, now);
         }
         let delivered = read_all(&mut self.from_tun).into_iter().flat_map(finish).collect();
         let is_tunnel = |packet: &[u8]| matches!(packet[if packet[0] >> 4 == 4 { 9 } else { 6 }], 4 | 41 | 47);

@@ -18,10 +18,10 @@ use crate::sibling::{Content, Parcel};
 use crate::underlay::{Destination, UdpMessage};
 use crate::wireguard::lanes::ReceivingSession;
 use crate::wireguard::{OpenError, Opened, message_kind, receiver_index};
+use crate::worker::context::BatchContext;
 use crate::worker::progress::Progress;
 use crate::worker::relay::send_on;
 use crate::worker::transmit::Transmitter;
-use crate::worker::turn::Turn;
 
 /// The place of an opened packet.
 #[derive(Debug)]
@@ -57,7 +57,7 @@ struct Steered {
 pub(super) struct Unsealer<'s> {
     shared: &'s Shared,
     progress: &'s Progress,
-    pub(super) turn: Turn<'s>,
+    pub(super) context: BatchContext<'s>,
     /// The sender of the last datagram, and its packets and bytes that are not counted yet.
     sender: Option<&'s Peer>,
     uncounted: (u64, u64),
@@ -69,8 +69,8 @@ pub(super) struct Unsealer<'s> {
 }
 
 impl<'s> Unsealer<'s> {
-    pub(super) fn new(shared: &'s Shared, progress: &'s Progress, turn: Turn<'s>) -> Self {
-        Self { shared, progress, turn, sender: None, uncounted: (0, 0), keys: None, lane: None, steered: None }
+    pub(super) fn new(shared: &'s Shared, progress: &'s Progress, context: BatchContext<'s>) -> Self {
+        Self { shared, progress, context, sender: None, uncounted: (0, 0), keys: None, lane: None, steered: None }
     }
 
     /// Handles one datagram of a message. Returns its packet and the sender, if it has one.
@@ -102,9 +102,9 @@ impl<'s> Unsealer<'s> {
         let is_sealed = |inner: &[u8]| message_kind(inner).is_some() || is_data(inner);
         match RelayHeader::parse(datagram).ok().filter(|(_, inner)| is_sealed(inner)) {
             Some((header, inner)) if header.leg == Leg::ToRelay => {
-                send_on(self.shared, &mut self.turn, (&header, inner), message, out);
+                send_on(self.shared, &mut self.context, (&header, inner), message, out);
             }
-            Some((header, inner)) => match self.turn.snapshot.relaying.table.accept(&header) {
+            Some((header, inner)) => match self.context.snapshot.relaying.table.accept(&header) {
                 None => self.shared.counters.add(PathDrop::RelayRefused, 1),
                 Some(_) if is_data(inner) => return Some((relay::HEADER_BYTES, Came::Relayed)),
                 Some(answer) => {
@@ -134,7 +134,7 @@ impl<'s> Unsealer<'s> {
             self.update_counters();
             self.steered = None;
             self.lane = None;
-            let snapshot = self.turn.snapshot;
+            let snapshot = self.context.snapshot;
             let path = snapshot.by_receiver.get(&(index >> 8)).and_then(|peer| snapshot.peer(*peer));
             self.sender = path.map(|path| &*path.peer);
             if path.is_none() {
@@ -146,7 +146,7 @@ impl<'s> Unsealer<'s> {
 
     fn update_counters(&mut self) {
         if let (Some(peer), (packets @ 1.., bytes)) = (self.sender, std::mem::take(&mut self.uncounted)) {
-            peer.counters.received(packets, bytes, self.shared.millis(self.turn.now));
+            peer.counters.received(packets, bytes, self.shared.millis(self.context.now));
         }
     }
 
@@ -195,9 +195,9 @@ impl<'s> Unsealer<'s> {
         room: &mut [u8],
         out: &mut Transmitter,
     ) -> Result<Opened, OpenError> {
-        let now = self.turn.now;
+        let now = self.context.now;
         let waits = &self.shared.lock_waits;
-        let locked = self.turn.lock_peer(peer.index, waits).ok_or(OpenError::NoSession)?;
+        let locked = self.context.lock_peer(peer.index, waits).ok_or(OpenError::NoSession)?;
         let must_wait = came == Came::Directly
             && locked
                 .state
@@ -235,7 +235,7 @@ impl<'s> Unsealer<'s> {
         datagram: &[u8],
         room: &mut [u8],
     ) -> Result<Opened, OpenError> {
-        self.turn.unlock_peer();
+        self.context.unlock_peer();
         if self.lane.as_ref().is_none_or(|lane| lane.number != number) {
             let state = peer.lock(&self.shared.lock_waits);
             let session = state.tunnel.as_ref().and_then(|tunnel| tunnel.lanes.receiver.session(number));
@@ -248,7 +248,7 @@ impl<'s> Unsealer<'s> {
     /// Has the check answered that the last lane's session has just opened, if there is one.
     #[cold]
     fn answer_check(&mut self, peer: &Peer) {
-        self.turn.unlock_peer();
+        self.context.unlock_peer();
         let Some(check) = self.lane.as_ref().and_then(|lane| lane.session.lock().check.take()) else { return };
 
         if let Some(tunnel) = &mut peer.lock(&self.shared.lock_waits).tunnel {
@@ -259,8 +259,8 @@ impl<'s> Unsealer<'s> {
 
     #[cold]
     fn report_joined_lanes(&mut self, peer: &Peer) {
-        let now = self.turn.now;
-        let Some(locked) = self.turn.lock_peer(peer.index, &self.shared.lock_waits) else { return };
+        let now = self.context.now;
+        let Some(locked) = self.context.lock_peer(peer.index, &self.shared.lock_waits) else { return };
         if locked.state.tunnel.as_mut().is_some_and(|tunnel| tunnel.lanes.handle_joined(now)) {
             tracing::warn!(peer = %peer.name,
         cause = "an old kernel ignores the TTL when it coalesces datagrams, or a firewall rewrites it",
@@ -278,7 +278,7 @@ impl<'s> Unsealer<'s> {
         }
 
         self.lane = None;
-        if let Some(locked) = self.turn.lock_peer(peer.index, &self.shared.lock_waits) {
+        if let Some(locked) = self.context.lock_peer(peer.index, &self.shared.lock_waits) {
             Peer::learn_path(&mut locked.state, message.from, message.local);
         }
     }
@@ -291,7 +291,7 @@ impl<'s> Unsealer<'s> {
         message: &UdpMessage,
     ) -> Option<(&'s Peer, usize)> {
         let (shared, peer) = (self.shared, self.sender(header.index, datagram, message)?);
-        self.turn.unlock_peer();
+        self.context.unlock_peer();
         if self.keys.as_ref().is_none_or(|(index, _)| *index != header.index) {
             let state = peer.lock(&shared.lock_waits);
             let keys = state.tunnel.as_ref().and_then(|tunnel| tunnel.aes.opening_keys(header.index));

@@ -42,7 +42,7 @@ fn message<Bytes>(segment: usize, bytes: Bytes) -> Received<Bytes> {
 /// Has a worker take datagrams as one batch, without delivering their packets.
 fn take(worker: &mut Worker, snapshot: &Snapshot, datagrams: &[Vec<u8>]) {
     let (mut unsealer, mut at) =
-        (Unsealer::new(&worker.shared, &worker.progress, Turn::new(snapshot, Instant::now())), 0);
+        (Unsealer::new(&worker.shared, &worker.progress, BatchContext::new(snapshot, Instant::now())), 0);
     for datagram in datagrams {
         worker.inbound.arena[UDP_AT + at..][..datagram.len()].copy_from_slice(datagram);
         let message = message(datagram.len(), at..at + datagram.len());
@@ -106,7 +106,7 @@ fn packets_that_the_kernel_joined_are_counted_each() {
     let mut inbound = worker(ServiceTable::default(), now).inbound;
     let kind = RawKind { family: Family::V4, protocol: RawProtocol::Ipv4 };
     inbound.take_raw(
-        &mut Turn::new(&snapshot, now),
+        &mut BatchContext::new(&snapshot, now),
         &message(bytes.len(), &bytes[..]),
         Joined::NoNote,
         kind,

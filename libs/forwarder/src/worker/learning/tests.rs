@@ -60,7 +60,7 @@ fn knows(table: &LearnedTable, last: u8) -> bool {
 }
 
 /// Receives two answers from the other node as one super-packet.
-fn receive_joined(worker: &mut Worker, turn: &mut Turn<'_>) {
+fn receive_joined(worker: &mut Worker, context: &mut BatchContext<'_>) {
     let (mut arena, mut coalescer) = (Vec::new(), Coalescer::new());
     for last in [1, 2] {
         let start = arena.len();
@@ -70,8 +70,8 @@ fn receive_joined(worker: &mut Worker, turn: &mut Turn<'_>) {
     }
     let [entry] = coalescer.entries() else { panic!("they are joined") };
     let mut packet = SuperPacket::joined(entry, &mut arena);
-    let verdict = worker.decide(turn, &mut packet);
-    worker.carry_out(turn, &mut packet, verdict);
+    let verdict = worker.decide(context, &mut packet);
+    worker.carry_out(context, &mut packet, verdict);
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn joined_answers_from_another_node_all_count_at_once_or_after_waiting_for_label
         let (mut worker, device, table) = node(now);
         let changed = enforcing(2, rules);
         worker.inject(&enforcing(1, "default open"), &mut question(REMOTE_DNS, PORT), now);
-        receive_joined(&mut worker, &mut Turn::new(&changed, now));
+        receive_joined(&mut worker, &mut BatchContext::new(&changed, now));
         assert_eq!([worker.pending.is_empty(), knows(&table, 1)], [rules == "default open"; 2]);
         worker.retry_pending(&enforcing(3, "default open"), now);
         assert_eq!([written(&device), written(&device)], [1, 2]);

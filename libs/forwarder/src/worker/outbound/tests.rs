@@ -39,7 +39,7 @@ fn sent(mut packet: Vec<u8>, vnet: VnetHeader) -> Result<Vec<u8>, &'static str> 
     let rules = "allow udp/53 from any to any\ndefault deny";
     let snapshot = Snapshot { peers: vec![peer], ..snapshot(1, rules) };
     let mut worker = worker(ServiceTable::default(), now);
-    worker.outbound(&mut Turn::new(&snapshot, now), &mut packet, vnet);
+    worker.outbound(&mut BatchContext::new(&snapshot, now), &mut packet, vnet);
     // Without a session it waits.
     let left = snapshot.peers[0].peer.state.lock().pop_pending();
     let judged = DropReason::ALL.iter().filter(|reason| worker.engine.counters().dropped(**reason) > 0);

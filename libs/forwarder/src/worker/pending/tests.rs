@@ -65,8 +65,8 @@ fn connect_that_waits_here_in_vain_is_no_failure_of_the_instance() {
         worker.services.frontends().map(|one| one.backends()[0].state.failures.load(Ordering::Relaxed)).sum::<u32>()
     };
     let unknown = snapshot(1, "allow tcp/8080 from any to role=db\ndefault deny");
-    for turn in 0..3 {
-        let now = start + Duration::from_secs(10 * turn);
+    for round in 0..3 {
+        let now = start + Duration::from_secs(10 * round);
         worker.inject(&unknown, &mut connect(), now);
         worker.retry_pending(&unknown, now);
         assert!(!worker.pending.is_empty());

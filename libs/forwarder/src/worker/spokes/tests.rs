@@ -64,8 +64,8 @@ fn spoke_and_another_host_talk_only_by_a_rule() {
 fn nobody_else_sends_as_a_spoke_and_a_spoke_as_nobody_else() {
     let (mut worker, tun) = hub("default open");
     let snapshot = worker.shared.snapshot.load_full();
-    let mut turn = Turn::new(&snapshot, Instant::now());
-    worker.outbound(&mut turn, &mut datagram(PRINTER, LOCAL, &[1]), VnetHeader::default());
+    let mut context = BatchContext::new(&snapshot, Instant::now());
+    worker.outbound(&mut context, &mut datagram(PRINTER, LOCAL, &[1]), VnetHeader::default());
     worker.receive_opened(MEMBER, 0, &datagram(PRINTER, LOCAL, &[2]));
     worker.receive_opened(OFFICE, 0, &datagram([10, 42, 1, 6], LOCAL, &[3]));
 

@@ -17,7 +17,7 @@ use crate::sizes::PADDING;
 use crate::snapshot::Sending;
 use crate::underlay::socket::open_sending;
 use crate::underlay::{Family, OuterFragments};
-use crate::worker::turn::LockedPeer;
+use crate::worker::context::LockedPeer;
 
 /// The pause after a port could not be opened.
 const REOPEN_AFTER: Duration = Duration::from_secs(60);

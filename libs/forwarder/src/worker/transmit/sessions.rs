@@ -14,7 +14,7 @@ use crate::underlay::Destination;
 use crate::wireguard::lanes::{Check, Demand, FlowHash, Label, Message, PortChoice, SendingSession};
 use crate::wireguard::order::FlushFirst;
 use crate::wireguard::{DATA_OVERHEAD, HANDSHAKE_MAX, SealError};
-use crate::worker::turn::{Exit, LaneRoute, LockedPeer};
+use crate::worker::context::{Exit, LaneRoute, LockedPeer};
 
 impl Transmitter {
     /// The lane of packets that go in the main session, if the peer knows lanes. A busy lane asks for a session of its own.

@@ -28,7 +28,7 @@ fn with_peer(revision: u64, rules: &str) -> Snapshot {
 }
 
 /// Joins two datagrams from the peer, then decides them and carries out the verdict.
-fn receive_joined(worker: &mut Worker, turn: &mut Turn<'_>) -> Verdict {
+fn receive_joined(worker: &mut Worker, context: &mut BatchContext<'_>) -> Verdict {
     let (mut arena, mut coalescer) = (Vec::new(), Coalescer::new());
     for number in [1, 2] {
         let start = arena.len();
@@ -38,8 +38,8 @@ fn receive_joined(worker: &mut Worker, turn: &mut Turn<'_>) -> Verdict {
     }
     let [entry] = coalescer.entries() else { panic!("they are joined") };
     let mut packet = SuperPacket::joined(entry, &mut arena);
-    let verdict = worker.decide(turn, &mut packet);
-    worker.carry_out(turn, &mut packet, verdict);
+    let verdict = worker.decide(context, &mut packet);
+    worker.carry_out(context, &mut packet, verdict);
     verdict
 }
 
@@ -47,8 +47,8 @@ fn receive_joined(worker: &mut Worker, turn: &mut Turn<'_>) -> Verdict {
 fn reply_to_a_peer_goes_to_that_peer_and_leaves_it_unlocked() {
     let (now, snapshot) = (Instant::now(), with_peer(1, "reject udp from any to any\ndefault open"));
     let (mut worker, _device, _handle) = worker(now);
-    let mut turn = Turn::new(&snapshot, now);
-    assert_eq!(receive_joined(&mut worker, &mut turn), Verdict::DropWithReply(DropReason::PolicyReject));
+    let mut context = BatchContext::new(&snapshot, now);
+    assert_eq!(receive_joined(&mut worker, &mut context), Verdict::DropWithReply(DropReason::PolicyReject));
     let reply = snapshot.peers[0].peer.state.try_lock().expect("unlocked").pop_pending().expect("a reply");
     assert_eq!(Headers::parse(&reply).expect("a valid packet").dst, std::net::IpAddr::from(REMOTE));
 }
@@ -58,11 +58,11 @@ fn joined_packet_is_delivered_whole_at_once_or_after_waiting_for_labels() {
     let now = Instant::now();
     let (mut worker, device, _handle) = worker(now);
     let (unknown, open) = (with_peer(1, "allow udp from role=db to any\ndefault deny"), with_peer(2, "default open"));
-    assert!(matches!(receive_joined(&mut worker, &mut Turn::new(&unknown, now)), Verdict::PendingLabels(_)));
+    assert!(matches!(receive_joined(&mut worker, &mut BatchContext::new(&unknown, now)), Verdict::PendingLabels(_)));
     worker.retry_pending(&unknown, now);
     worker.retry_pending(&open, now);
     assert_eq!([written(&device), written(&device)], [1, 2]);
-    assert_eq!(receive_joined(&mut worker, &mut Turn::new(&open, now)), Verdict::Deliver);
+    assert_eq!(receive_joined(&mut worker, &mut BatchContext::new(&open, now)), Verdict::Deliver);
     assert_eq!([written(&device), written(&device)], [1, 2]);
 }
 

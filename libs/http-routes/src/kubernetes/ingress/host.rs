@@ -233,7 +233,7 @@ impl<'a> Builder<'a> {
     fn main_locations(&mut self) -> Vec<&'a Location<'a>> {
         let candidates = self.locations.iter().filter(|location| !location.is_canary());
         // Only the oldest Ingress sets the default backend. If it has one, the others lose it like any other path.
-        let oldest = candidates.clone().min_by_key(|location| location.object.turn_in_nginx());
+        let oldest = candidates.clone().min_by_key(|location| location.object.order_in_nginx());
         let oldest_without_default = oldest.filter(|oldest| !oldest.object.spec.has_default_backend());
 
         let mut mains: Vec<&Location<'_>> = Vec::new();
@@ -253,7 +253,7 @@ impl<'a> Builder<'a> {
                 Some(main) => {
                     let holder = main.object.key.clone();
                     let path = location.path.path.clone();
-                    if location.object.turn_in_nginx() < main.object.turn_in_nginx() {
+                    if location.object.order_in_nginx() < main.object.order_in_nginx() {
                         self.warn(main, Warning::PathTied { path: path.clone(), rival: location.object.key.clone() });
                     }
                     self.warn(location, Warning::PathTaken { path, holder });

@@ -47,7 +47,7 @@ pub(super) fn warnings<'a>(hosts: &'a BTreeMap<&str, Host<'a>>) -> Warnings<'a> 
 fn judge_host<'a>(name: &str, host: &'a Host<'a>, warnings: &mut Warnings<'a>) {
     let mut ingresses: Vec<_> = host.locations.iter().filter(|location| !location.is_canary()).collect();
     ingresses.dedup_by_key(|location| location.object.key);
-    ingresses.sort_by_cached_key(|location| location.object.turn_in_nginx());
+    ingresses.sort_by_cached_key(|location| location.object.order_in_nginx());
     let mut differs_for_all = |name, holder: &Location<'_>, consequence| {
         let warning = Warning::DiffersByOther { name, holder: holder.object.key.clone(), consequence };
         warnings.extend(ingresses.iter().map(|location| (location.object.key, warning.clone())));

@@ -43,7 +43,7 @@ impl<'a> IngressObject<'a> {
     }
 
     /// Its place in the order in which ingress-nginx reads Ingresses: by age, and then by name from Z to A.
-    pub(super) fn turn_in_nginx(&self) -> (&'a str, Reverse<String>) {
+    pub(super) fn order_in_nginx(&self) -> (&'a str, Reverse<String>) {
         (self.created, Reverse(self.key.to_string()))
     }
 

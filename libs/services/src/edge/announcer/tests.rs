@@ -31,7 +31,7 @@ fn mac(host: usize) -> Mac {
 }
 
 impl Link {
-    /// Hosts that take their turns in the order of their numbers.
+    /// Hosts that claim addresses in the order of their numbers.
     fn new(count: usize, address: &str) -> Self {
         let now = Instant::now();
         let host = |n: usize| Host { announcer: Announcer::new(HostId([n as u8; 16]), now), side: 0, is_running: true };

@@ -59,7 +59,7 @@ impl<'a> Builder<'a> {
             Some(_) => true,
         };
         let with_paths = self.locations.iter().filter(|location| location.has_backend());
-        with_paths.filter(has_authorities).min_by_key(|location| location.object.turn_in_nginx())
+        with_paths.filter(has_authorities).min_by_key(|location| location.object.order_in_nginx())
     }
 
     /// The settings that a location without a Secret of its own takes from its host.

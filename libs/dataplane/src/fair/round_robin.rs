@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 
-/// A member's quantum per turn, in bytes: at least the cost of the largest packet, so that one more turn is enough for
+/// A member's quantum per round, in bytes: at least the cost of the largest packet, so that one more round is enough for
 /// all but super-packets of very small segments.
-const TURN: i32 = 68 << 10;
+const QUANTUM: i32 = 68 << 10;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Member {
@@ -16,14 +16,14 @@ struct Member {
 
 /// The members that have, or had a moment ago, something to send.
 #[derive(Debug, Default)]
-pub(super) struct Turns {
+pub(super) struct DeficitRoundRobin {
     members: Vec<Member>,
     /// Members whose queue was empty; they go first, once.
     fresh: VecDeque<u8>,
     others: VecDeque<u8>,
 }
 
-impl Turns {
+impl DeficitRoundRobin {
     /// For at most 256 members.
     pub(super) fn new(members: usize) -> Self {
         let list = || VecDeque::with_capacity(members);
@@ -34,7 +34,7 @@ impl Turns {
     pub(super) fn join(&mut self, member: u8) {
         let state = &mut self.members[usize::from(member)];
         if !state.is_listed {
-            *state = Member { is_listed: true, left: TURN };
+            *state = Member { is_listed: true, left: QUANTUM };
             self.fresh.push_back(member);
         }
     }
@@ -57,7 +57,7 @@ impl Turns {
                 list.push_front(member);
                 return Some(member);
             } else {
-                state.left += TURN;
+                state.left += QUANTUM;
                 self.others.push_back(member);
             }
         }

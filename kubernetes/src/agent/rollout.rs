@@ -1,4 +1,4 @@
-//! Whose turn it is. During a rollout a node has two pods, and each agent supplies only the overlayd of its own.
+//! Which pod is active. During a rollout a node has two pods, and each agent supplies only the overlayd of its own.
 
 use overlay_control::api::KubernetesStatus;
 use overlay_control::{ApiError, Code};
@@ -21,12 +21,12 @@ enum Stage {
 
 /// This pod's part in a rollout. Without an id it is always in charge, as in a manifest that does not surge.
 #[derive(Debug, Default)]
-pub(super) struct Turn {
+pub(super) struct PodRollout {
     pod: Option<String>,
     stage: Mutex<Stage>,
 }
 
-impl Turn {
+impl PodRollout {
     pub(super) fn of(pod: Option<String>) -> Self {
         Self { stage: Mutex::new(if pod.is_some() { Stage::Waiting } else { Stage::InCharge }), pod }
     }
@@ -79,27 +79,27 @@ mod tests {
     use super::*;
 
     /// Whether the agent supplies, and whether it is ready, after an answer from the daemon of this pod.
-    fn after(turn: &Turn, pod: Option<&str>) -> (bool, bool) {
-        turn.note(&Ok(KubernetesStatus { pod: pod.map(str::to_owned), ..KubernetesStatus::default() }));
-        (turn.is_ours(), turn.readiness().is_ok())
+    fn after(rollout: &PodRollout, pod: Option<&str>) -> (bool, bool) {
+        rollout.note(&Ok(KubernetesStatus { pod: pod.map(str::to_owned), ..KubernetesStatus::default() }));
+        (rollout.is_ours(), rollout.readiness().is_ok())
     }
 
     #[test]
     fn pod_is_ready_only_after_its_trial_and_stays_so_when_it_hands_over() {
-        let turn = Turn::of(Some("b".to_owned()));
-        assert_eq!(after(&turn, Some("a")), (false, false));
-        assert_eq!(after(&turn, Some("b")), (true, false));
-        assert_eq!(after(&turn, Some("a")), (false, false), "the trial has failed");
-        after(&turn, Some("b"));
-        turn.end_trial();
-        assert_eq!(after(&turn, Some("b")), (true, true));
-        assert_eq!(after(&turn, Some("c")), (false, true));
-        assert_eq!(after(&turn, Some("b")), (true, true), "its own successor has failed");
+        let rollout = PodRollout::of(Some("b".to_owned()));
+        assert_eq!(after(&rollout, Some("a")), (false, false));
+        assert_eq!(after(&rollout, Some("b")), (true, false));
+        assert_eq!(after(&rollout, Some("a")), (false, false), "the trial has failed");
+        after(&rollout, Some("b"));
+        rollout.end_trial();
+        assert_eq!(after(&rollout, Some("b")), (true, true));
+        assert_eq!(after(&rollout, Some("c")), (false, true));
+        assert_eq!(after(&rollout, Some("b")), (true, true), "its own successor has failed");
     }
 
     #[test]
     fn pod_beside_a_release_that_cannot_hand_over_is_ready_at_once() {
-        assert_eq!(after(&Turn::of(Some("b".to_owned())), None), (false, true));
-        assert_eq!(after(&Turn::of(None), Some("a")), (true, true));
+        assert_eq!(after(&PodRollout::of(Some("b".to_owned())), None), (false, true));
+        assert_eq!(after(&PodRollout::of(None), Some("a")), (true, true));
     }
 }

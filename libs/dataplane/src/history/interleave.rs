@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 /// Reorders `items`, which come with the most important first. `share` tells an item's owner and weight.
-pub(super) fn take_turns<T, Owner: Ord>(items: Vec<T>, share: impl Fn(&T) -> (Owner, usize)) -> Vec<T> {
+pub(super) fn interleave_by_owner<T, Owner: Ord>(items: Vec<T>, share: impl Fn(&T) -> (Owner, usize)) -> Vec<T> {
     let mut totals = BTreeMap::new();
     let rank = |item: T| {
         let (owner, weight) = share(&item);

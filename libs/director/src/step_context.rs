@@ -10,7 +10,7 @@ use crate::inputs::{Inputs, LocalHostInfo};
 use crate::{Host, Outputs};
 
 /// A part reads the inputs and the time, publishes records to gossip, marks other steps, and adds to the outputs.
-pub(crate) struct Turn<'a> {
+pub(crate) struct StepContext<'a> {
     pub(crate) host_info: &'a LocalHostInfo,
     pub(crate) inputs: &'a Inputs,
     pub(crate) host: &'a dyn Host,
@@ -21,7 +21,7 @@ pub(crate) struct Turn<'a> {
     pub(crate) out: &'a mut Outputs,
 }
 
-impl Turn<'_> {
+impl StepContext<'_> {
     /// Lends out what the exchange of records with older members needs.
     pub(crate) fn exchange(&mut self) -> Exchange<'_> {
         let has_heard_members = self.has_heard_members();

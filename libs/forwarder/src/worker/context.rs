@@ -12,9 +12,9 @@ use crate::wireguard::lanes::{FlowHash, SendingSession, SendingSessions};
 
 /// The context in which a batch of packets is handled.
 ///
-/// Each stage of a worker's turn makes its own and drops it at the end, so a peer's lock never outlives the stage. A thread has
-/// at most one peer locked: call [`Self::unlock_peer`] before making a second `Turn`.
-pub(super) struct Turn<'s> {
+/// Each stage of a worker's iteration makes its own and drops it at the end, so a peer's lock never outlives the stage. A thread has
+/// at most one peer locked: call [`Self::unlock_peer`] before making a second `BatchContext`.
+pub(super) struct BatchContext<'s> {
     pub snapshot: &'s Snapshot,
     pub now: Instant,
     /// The daemon's own packets may not, because WireGuard renews only sessions that carry data.
@@ -68,7 +68,7 @@ impl LockedPeer<'_> {
     }
 }
 
-impl<'s> Turn<'s> {
+impl<'s> BatchContext<'s> {
     #[inline]
     pub(super) fn new(snapshot: &'s Snapshot, now: Instant) -> Self {
         Self { snapshot, now, may_leave_main_session: true, lanes: None, locked: None }
