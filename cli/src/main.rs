@@ -23,7 +23,7 @@ use crate::output::Output;
 
 fn main() -> ExitCode {
     let argv: Vec<_> = std::env::args_os().collect();
-    let json_wanted = argv.iter().any(|word| word == "--json" || word == "-j");
+    let wants_json = argv.iter().any(|word| word == "--json" || word == "-j");
     let args = match args::parse(&argv) {
         Ok(args) => args,
         Err(error) if !error.use_stderr() => {
@@ -33,7 +33,7 @@ fn main() -> ExitCode {
         }
         Err(error) => {
             let error = args::usage_error(&error, &argv);
-            output::print_error_text(&if json_wanted { output::error_json(&error) } else { error.to_string() });
+            output::print_error_text(&if wants_json { output::error_json(&error) } else { error.to_string() });
             return ExitCode::from(error.exit());
         }
     };

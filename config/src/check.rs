@@ -345,11 +345,11 @@ impl Checker {
         if claim("overlay.pool", membership.pool.len()) {
             file.overlay.pool.clone_from(&membership.pool);
         }
-        if let Some(wanted) = membership.encapsulation
-            && (wanted.is_encrypted() || is_trusting)
+        if let Some(requested) = membership.encapsulation
+            && (requested.is_encrypted() || is_trusting)
             && claim("overlay.encapsulation", 0)
         {
-            file.overlay.encapsulation = wanted;
+            file.overlay.encapsulation = requested;
         }
         let trusted = &membership.trusted_underlay;
         if !trusted.is_empty() && claim("overlay.trusted_underlay", trusted.len()) {

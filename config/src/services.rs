@@ -125,7 +125,7 @@ check = [{ http = "http://10.42.1.7:8080/healthz", interval = "2s", timeout = "1
 
     #[test]
     fn each_problem_has_its_line_and_key() {
-        for (text, wanted) in [
+        for (text, expected) in [
             ("[service.web]\nlb = \"fair\"\n", "7:service.web.lb"),
             ("[service.web]\nport = 80\n", "7:service.web.port"),
             ("[service.web]\non_fail = \"drop\"\n", "7:service.web.on_fail"),
@@ -139,7 +139,7 @@ check = [{ http = "http://10.42.1.7:8080/healthz", interval = "2s", timeout = "1
             ("[services]\nhttp = \"0.0.0.0:8500\"\n", "7:services.http"),
         ] {
             let found = problems(text);
-            assert!(found.len() == 1 && found[0].starts_with(wanted), "{text}: {found:?}");
+            assert!(found.len() == 1 && found[0].starts_with(expected), "{text}: {found:?}");
         }
     }
 }

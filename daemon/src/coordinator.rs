@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_control::ApiError;
-use overlay_control::api::{MESH_WANTED_FILE, PROXY_WANTED_FILE, Problem};
+use overlay_control::api::{MESH_NEEDED_FILE, PROXY_NEEDED_FILE, Problem};
 use overlay_director::Now;
 use overlay_director::coordinator::{Action, Coordinator, Demand, JobResult, ProxyKind};
 use tokio::sync::watch;
@@ -113,8 +113,8 @@ impl CoordinatorTask {
     /// Writes or removes the file that systemd watches. The daemon has no right to start a service itself.
     fn signal_demand(&self, kind: ProxyKind, demand: Demand) {
         let (file_name, proxy) = match kind {
-            ProxyKind::Sites => (PROXY_WANTED_FILE, "the proxy"),
-            ProxyKind::Mesh => (MESH_WANTED_FILE, "the mesh's proxy"),
+            ProxyKind::Sites => (PROXY_NEEDED_FILE, "the proxy"),
+            ProxyKind::Mesh => (MESH_NEEDED_FILE, "the mesh's proxy"),
         };
         let file = self.settings.config.load().paths.socket.with_file_name(file_name);
 

@@ -294,7 +294,7 @@ mod tests {
     fn lease_becomes_changes_in_working_order() {
         let lease = lease(&["10.42.1.1", "fe80::1"]);
         let changes = changes(&lease, Some("02:00:00:00:00:01"), &Sharing::alone(&lease));
-        let wanted = [
+        let expected = [
             "link set dev eth0 address 02:00:00:00:00:01",
             "link set dev lo up",
             "address replace 10.42.1.5/32 dev eth0",
@@ -304,7 +304,7 @@ mod tests {
             "route replace 0.0.0.0/0 via 10.42.1.1 dev eth0",
             "route replace ::/0 via fe80::1 dev eth0",
         ];
-        assert_eq!(changes.iter().map(Change::to_string).collect::<Vec<_>>(), wanted);
+        assert_eq!(changes.iter().map(Change::to_string).collect::<Vec<_>>(), expected);
     }
 
     #[test]

@@ -116,10 +116,10 @@ impl CniInstall {
             symlink(&self.program, &link).map_err(|error| failed(&link, &error))?;
             changes.push(format!("{} -> {}", link.display(), self.program.display()));
         }
-        let wanted = self.conflist();
-        if present.as_deref() != Some(&wanted) {
+        let desired = self.conflist();
+        if present.as_deref() != Some(&desired) {
             fs::create_dir_all(&self.conf_dir).map_err(|error| failed(&self.conf_dir, &error))?;
-            replace(&file, &wanted).map_err(|error| failed(&file, &error))?;
+            replace(&file, &desired).map_err(|error| failed(&file, &error))?;
             changes.push(format!("{} written", file.display()));
         }
         Ok(changes)

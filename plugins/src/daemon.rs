@@ -147,8 +147,8 @@ impl Daemon {
     }
 
     /// Gives an endpoint those of the names that DNS can carry, and reports the others. They are removed with the endpoint.
-    pub(crate) fn name(&mut self, endpoint: &str, wanted: &[String]) -> Result<Vec<String>, ControlError> {
-        let (mut names, mut left_out) = dns_names::sort_out(wanted.iter().map(String::as_str));
+    pub(crate) fn name(&mut self, endpoint: &str, requested: &[String]) -> Result<Vec<String>, ControlError> {
+        let (mut names, mut left_out) = dns_names::sort_out(requested.iter().map(String::as_str));
         let request = |names: &[String]| call::dns::SetNames { endpoint: endpoint.to_owned(), names: names.to_vec() };
         match self.call(request(&names)) {
             // A daemon from before an upgrade takes no dots.
@@ -271,10 +271,10 @@ impl Daemon {
         self.call(call::EndpointList)
     }
 
-    pub(crate) fn hold(&mut self, wanted: AddressHold, identity: Option<&str>) -> Result<HeldAddress, ControlError> {
+    pub(crate) fn hold(&mut self, requested: AddressHold, identity: Option<&str>) -> Result<HeldAddress, ControlError> {
         let identified =
-            identity.map(|identity| call::ipam::HoldFor { hold: wanted.clone(), identity: identity.to_owned() });
-        self.call_for(identified, call::AddressHold(wanted))
+            identity.map(|identity| call::ipam::HoldFor { hold: requested.clone(), identity: identity.to_owned() });
+        self.call_for(identified, call::AddressHold(requested))
     }
 
     pub(crate) fn release(&mut self, owner: &str, address: IpAddr, identity: Option<&str>) -> Result<(), ControlError> {

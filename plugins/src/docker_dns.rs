@@ -119,7 +119,7 @@ impl DockerDns {
         let mut put = Map::new();
         for (key, value) in [("dns", json!(names.servers)), ("dns-search", json!(names.search))] {
             let ours = backup.as_ref().and_then(|backup| backup.put.get(key));
-            // An earlier release has written a search list, which is no longer wanted.
+            // An earlier release has written a search list, which is no longer needed.
             if key == "dns-search" && names.search.is_empty() {
                 object.retain(|known, value| known != key || Some(&*value) != ours);
                 continue;

@@ -191,12 +191,12 @@ mod tests {
 
     /// Returns the refusals.
     #[track_caller]
-    fn assert_completed(origin: Origin, exposed: &str, given: &str, wanted: &str) -> Vec<String> {
+    fn assert_completed(origin: Origin, exposed: &str, given: &str, expected: &str) -> Vec<String> {
         let exposed: Vec<String> = exposed.split_whitespace().map(str::to_owned).collect();
         let defaults = ServiceDefaults { origin, ports: tcp_ports(&exposed), ..ServiceDefaults::default() };
         let mut given = labels(PREFIX, given);
         let refused = defaults.complete(&mut given);
-        assert_eq!(given, labels(PREFIX, wanted));
+        assert_eq!(given, labels(PREFIX, expected));
         refused
     }
 

@@ -61,7 +61,7 @@ mod tests {
             families,
             network: network.to_owned(),
         };
-        let wanted = [
+        let expected = [
             link(1, true, false, 1, "z"),
             link(0, false, true, 1, "default"),
             link(0, false, false, 2, "y"),
@@ -70,9 +70,9 @@ mod tests {
             link(0, true, false, 2, "a"),
             link(-1, false, true, 2, "default"),
         ];
-        let mut found = wanted.clone();
+        let mut found = expected.clone();
         found.reverse();
         found.sort_by_key(|link| link.clone().sort_key());
-        assert_eq!(found, wanted);
+        assert_eq!(found, expected);
     }
 }

@@ -33,7 +33,7 @@ const REMOVAL_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A link as the engine requested it.
 #[derive(Debug)]
-pub(crate) struct Wanted {
+pub(crate) struct LinkSpec {
     pub(crate) request: EndpointRequest,
     /// The container's [identity](crate::identity), if it outlives the container's id.
     pub(crate) identity: Option<String>,
@@ -84,8 +84,8 @@ impl<'a> Control<'a> {
 }
 
 /// Creates a link with its ports, services and names. On failure, nothing is left behind.
-pub(crate) fn make(control: Control<'_>, wanted: &Wanted) -> Result<AttachedLink, LinkError> {
-    let Wanted { request, identity, claims, mac, names, labels_left_out, limits } = wanted;
+pub(crate) fn make(control: Control<'_>, spec: &LinkSpec) -> Result<AttachedLink, LinkError> {
+    let LinkSpec { request, identity, claims, mac, names, labels_left_out, limits } = spec;
     let namespace = Namespace::named(&request.netns);
     let _lock = NamespaceLock::take(&namespace).map_err(|error| LinkError::from_api(Cause::Temporary, &error))?;
     let mut daemon = control.connect()?;
@@ -121,10 +121,10 @@ pub(crate) fn make(control: Control<'_>, wanted: &Wanted) -> Result<AttachedLink
     })
 }
 
-/// Gives the labels and services of `wanted` to a link that was created with its labels pending. A missing link is
+/// Gives the labels and services of `spec` to a link that was created with its labels pending. A missing link is
 /// fine. Invalid services are reported as an event, because the container is already running.
-pub(crate) fn supply(control: Control<'_>, wanted: &Wanted) -> Result<(), LinkError> {
-    let Wanted { request, claims, .. } = wanted;
+pub(crate) fn supply(control: Control<'_>, spec: &LinkSpec) -> Result<(), LinkError> {
+    let LinkSpec { request, claims, .. } = spec;
     let namespace = Namespace::named(&request.netns);
     let _lock = NamespaceLock::take(&namespace).map_err(|error| LinkError::from_api(Cause::Temporary, &error))?;
     let mut daemon = control.connect()?;
@@ -133,7 +133,7 @@ pub(crate) fn supply(control: Control<'_>, wanted: &Wanted) -> Result<(), LinkEr
         return Ok(());
     };
     daemon.label(&link.name, request.labels.clone())?;
-    daemon.omit(&link.name, Omission::Labels, &wanted.labels_left_out)?;
+    daemon.omit(&link.name, Omission::Labels, &spec.labels_left_out)?;
     let refused = claims.instances(&link.addresses).refused;
     if !refused.is_empty() {
         let endpoint = link.name.clone();

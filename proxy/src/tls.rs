@@ -134,9 +134,9 @@ pub(crate) fn for_any_server(protocol: &[u8]) -> Arc<ClientConfig> {
 }
 
 /// The settings for calling a Service of Kubernetes.
-pub(crate) fn for_backend(wanted: &BackendTls, protocol: &[u8]) -> Result<Arc<ClientConfig>> {
-    let names = Some(wanted.names.clone());
-    let verifier: Arc<dyn ServerCertVerifier> = match &wanted.trust {
+pub(crate) fn for_backend(settings: &BackendTls, protocol: &[u8]) -> Result<Arc<ClientConfig>> {
+    let names = Some(settings.names.clone());
+    let verifier: Arc<dyn ServerCertVerifier> = match &settings.trust {
         Trust::System => Arc::new(TrustedServer { store: TrustStore::of(None)?, names }),
         Trust::Given(pem) => {
             let listed = authorities(pem).map_err(|why| anyhow!(why))?;
@@ -146,7 +146,7 @@ pub(crate) fn for_backend(wanted: &BackendTls, protocol: &[u8]) -> Result<Arc<Cl
     };
 
     let mut config = client_config(verifier, protocol);
-    if let Some(own) = &wanted.client {
+    if let Some(own) = &settings.client {
         let certificate = Certificate::of_pem(&own.chain, &own.key).with_context(|| own.origin.clone())?;
         config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certificate.key));
     }

@@ -48,13 +48,13 @@ impl Network {
     fn new(mut said: Vec<NetworkClaim>) -> Self {
         said.sort_by(|a, b| (a.host.is_some(), &a.name, a.host).cmp(&(b.host.is_some(), &b.name, b.host)));
         let is_decided = said.iter().any(|said| said.decides);
-        let wanted = || said.iter().filter(move |said| said.decides || !is_decided).map(|said| &said.options);
+        let deciding = || said.iter().filter(move |said| said.decides || !is_decided).map(|said| &said.options);
         let own = || said.iter().filter(|said| said.host.is_none()).map(|said| &said.options);
         // Options sort by creation time. Their other fields break a tie, so all hosts pick the same.
-        let first = wanted().min().cloned().unwrap_or_default();
+        let first = deciding().min().cloned().unwrap_or_default();
         let options = NetworkOptions {
-            internal: wanted().chain(own()).any(|options| options.internal),
-            mode: wanted().map(|options| options.mode).min().unwrap_or(NetworkMode::Routed),
+            internal: deciding().chain(own()).any(|options| options.internal),
+            mode: deciding().map(|options| options.mode).min().unwrap_or(NetworkMode::Routed),
             ..first
         };
         Self { options, said }

@@ -399,27 +399,27 @@ impl PolicyTracker {
     /// The rules that should be active but are not. The caller should apply them and report the result.
     #[must_use]
     pub fn poll_rules(&self) -> Option<Rules> {
-        let wanted = self.wanted()?;
+        let desired = self.desired()?;
         let is_due = match self.overdue() {
             // This does not wait for the newest revision to be retried.
             Some(_) => !self.cannot_return,
             // If a trial's fallback rules cannot be parsed here, return to the rules that were active here before it.
             None => self.retry.is_none() && (self.refusal.is_none() || self.has_lapsed()),
         };
-        (is_due && self.in_force.as_ref() != Some(&wanted)).then_some(wanted)
+        (is_due && self.in_force.as_ref() != Some(&desired)).then_some(desired)
     }
 
     /// Handles the result of applying rules. An attempt that has since been superseded still determines what is in
     /// effect.
     pub fn handle_outcome(&mut self, rules: Rules, outcome: Result<(), PolicyRefusal>, now: Instant) {
-        let is_wanted = self.wanted().as_ref() == Some(&rules);
+        let is_desired = self.desired().as_ref() == Some(&rules);
         match outcome {
             Ok(()) => {
                 self.counters.applied += 1;
                 self.replaced.retain(|trial| trial.has(&rules));
                 self.in_force = Some(rules);
             }
-            Err(refusal) if is_wanted => {
+            Err(refusal) if is_desired => {
                 self.counters.refused += 1;
                 self.cannot_return = self.overdue().is_some();
                 self.retry = matches!(refusal, PolicyRefusal::System(_)).then(|| now + RETRY);
@@ -430,7 +430,7 @@ impl PolicyTracker {
     }
 
     /// The rules that should be active.
-    fn wanted(&self) -> Option<Rules> {
+    fn desired(&self) -> Option<Rules> {
         self.overdue().or(self.newest.as_ref())?.rules(self.before.as_ref())
     }
 
@@ -446,7 +446,7 @@ impl PolicyTracker {
         let ClusterPolicy { revision, hash, .. } = self.newest.as_ref()?.policy;
         let (outcome, reason) = match &self.refusal {
             Some(refusal) => (PolicyOutcome::Refused, refusal.to_string()),
-            None if self.in_force != self.wanted() => return None,
+            None if self.in_force != self.desired() => return None,
             None if self.has_lapsed() => (PolicyOutcome::Lapsed, String::new()),
             None => (PolicyOutcome::Applied, String::new()),
         };

@@ -18,6 +18,7 @@ pub mod ecn;
 pub mod edge;
 pub mod encapsulation;
 pub mod envelope;
+mod former_names;
 pub mod fragment;
 pub mod gossip;
 pub mod grant;

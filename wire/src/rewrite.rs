@@ -257,7 +257,7 @@ mod tests {
             let mut packet = datagram(src, dst, kind, &payload);
             let headers = Headers::parse(&packet).unwrap();
             prop_assert!(ends(&mut packet, &headers, &change, Sums::Complete));
-            let wanted = datagram(change.src.unwrap_or(src), change.dst.unwrap_or(dst), kind, &payload);
+            let expected = datagram(change.src.unwrap_or(src), change.dst.unwrap_or(dst), kind, &payload);
             // Zero and 0xffff are the same sum; only UDP tells them apart.
             let headers = Headers::parse(&packet).unwrap();
             prop_assert!(checksum::verify_transport(&packet, &headers));
@@ -269,7 +269,7 @@ mod tests {
                 if !v6 { bytes[10..12].fill(0) }
                 bytes
             };
-            prop_assert_eq!(without(&packet), without(&wanted));
+            prop_assert_eq!(without(&packet), without(&expected));
         }
 
         #[test]
@@ -294,13 +294,13 @@ mod tests {
             prop_assert!(checksum::verify_transport(error, &headers));
             let quote = Quote::parse(error, &headers).unwrap();
             prop_assert_eq!(quote.dst, to.ip());
-            let wanted = match quote.transport {
+            let expected = match quote.transport {
                 QuotedTransport::Tcp { src_port, dst_port, .. } | QuotedTransport::Udp { src_port, dst_port } => {
                     (src_port, dst_port)
                 }
                 _ => (0, 0),
             };
-            prop_assert_eq!(wanted, (1000, to.port()));
+            prop_assert_eq!(expected, (1000, to.port()));
         }
 
         #[test]

@@ -138,7 +138,7 @@ fn compare(context: &mut Context<'_>, args: &Diff) -> Outcome {
 }
 
 /// Returns the differences that `apply` would leave as they are, and only mention.
-fn lasting_differences(Accepted { before, wanted, .. }: &Accepted) -> Vec<(Key, Effect)> {
+fn lasting_differences(Accepted { before, desired, .. }: &Accepted) -> Vec<(Key, Effect)> {
     let effect = |key: &Key, definition: &Definition| match (before.definitions.get(key), definition) {
         (Some(Definition::Host(member)), Definition::Host(host)) => {
             (!member.satisfies(host)).then_some(Effect::Changed)
@@ -146,14 +146,14 @@ fn lasting_differences(Accepted { before, wanted, .. }: &Accepted) -> Vec<(Key, 
         // An export may have left a member out.
         (Some(_), _) | (None, Definition::Host(_)) => None,
         // This cannot be added yet, like a grant to a host that is missing.
-        (None, _) => (!is_covered_grant(key, wanted)).then_some(Effect::Added),
+        (None, _) => (!is_covered_grant(key, desired)).then_some(Effect::Added),
     };
-    wanted.iter().filter_map(|(key, definition)| Some((key.clone(), effect(key, definition)?))).collect()
+    desired.iter().filter_map(|(key, definition)| Some((key.clone(), effect(key, definition)?))).collect()
 }
 
 fn print_differences(output: &mut Output, accepted: &Accepted) -> Result<(), Failure> {
     let lines =
-        |key: &Key| difference::of_definition(key, accepted.before.definitions.get(key), accepted.wanted.get(key));
+        |key: &Key| difference::of_definition(key, accepted.before.definitions.get(key), accepted.desired.get(key));
 
     if output.json {
         let mut changes = Vec::new();
@@ -219,7 +219,7 @@ fn print_applied(output: &mut Output, accepted: &Accepted, notes: &[String]) -> 
 /// Returns the warnings about services whose rules for requests have changed.
 fn mesh_warnings(context: &mut Context<'_>, accepted: &Accepted) -> Vec<String> {
     let changed = accepted.effects.keys().filter(|key| key.kind == Kind::SERVICE_RULES);
-    let rules = changed.filter_map(|key| Some((key.clone(), accepted.wanted.get(key)?.clone())));
+    let rules = changed.filter_map(|key| Some((key.clone(), accepted.desired.get(key)?.clone())));
 
     // The change is active, so a failed lookup must not fail the command.
     mesh::warnings_for_file(context, &rules.collect()).unwrap_or_default()

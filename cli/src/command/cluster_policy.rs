@@ -79,7 +79,7 @@ pub(super) fn status(context: &mut Context<'_>) -> Outcome {
 pub(super) fn diff(context: &mut Context<'_>, file: Option<PolicySet>) -> Outcome {
     let texts = *context.call(call::cluster_policy::Texts)?;
     let PolicyTexts { revision, cluster, local, .. } = texts;
-    let (with, wanted) = match file {
+    let (with, desired) = match file {
         Some(policy) => ("file", policy),
         None => ("local", local),
     };
@@ -93,7 +93,7 @@ pub(super) fn diff(context: &mut Context<'_>, file: Option<PolicySet>) -> Outcom
         }
         None => String::new(),
     };
-    let changes = difference::of_texts(&cluster, &wanted.to_string());
+    let changes = difference::of_texts(&cluster, &desired.to_string());
     if context.output.json {
         let object = serde_json::json!({ "revision": revision, "with": with, "lines": changes });
         context.output.object("policy-diff", &object)?;

@@ -38,9 +38,9 @@ fn list(context: &mut Context<'_>, mut found: ContainerList, hosts: &[String], n
 }
 
 fn show(context: &mut Context<'_>, mut found: ContainerList, word: &str) -> Outcome {
-    let is_wanted =
+    let is_selected =
         |name: &String| name.eq_ignore_ascii_case(word) || short_id(word).is_some_and(|id| id == name.as_str());
-    found.containers.retain(|container| is_wanted(&container.name) || container.names.iter().any(is_wanted));
+    found.containers.retain(|container| is_selected(&container.name) || container.names.iter().any(is_selected));
     if found.containers.is_empty() && is_complete(&found) {
         return Err(not_listed("container", word));
     }

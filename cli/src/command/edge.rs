@@ -41,16 +41,17 @@ pub(super) fn edge(context: &mut Context<'_>, verb: Edge) -> Outcome {
 }
 
 /// Finds an address, or the first one of a name.
-fn find(output: &Output, addresses: Vec<EdgeAddress>, wanted: &NameOr<IpAddr>) -> Result<EdgeAddress, Failure> {
-    let wanted = match wanted {
+fn find(output: &Output, addresses: Vec<EdgeAddress>, requested: &NameOr<IpAddr>) -> Result<EdgeAddress, Failure> {
+    let requested = match requested {
         NameOr::Name(name) => name.clone(),
         NameOr::Literal(address) => address.to_string(),
     };
 
-    let mut found = addresses.into_iter().filter(|edge| edge.name == wanted || edge.address.to_string() == wanted);
-    let first = found.next().ok_or_else(|| not_listed("edge", &wanted))?;
+    let mut found =
+        addresses.into_iter().filter(|edge| edge.name == requested || edge.address.to_string() == requested);
+    let first = found.next().ok_or_else(|| not_listed("edge", &requested))?;
     for other in found.filter(|other| other.address != first.address) {
-        output.remark(&format!("{wanted} also has {}", other.address));
+        output.remark(&format!("{requested} also has {}", other.address));
     }
     Ok(first)
 }

@@ -93,13 +93,13 @@ fn list(context: &mut Context<'_>) -> Outcome {
     Ok(exit::OK)
 }
 
-fn show(context: &mut Context<'_>, wanted: Option<&str>) -> Outcome {
-    let is_wanted = |member: &Member| match wanted {
-        Some(wanted) => member.name == wanted || member.id.is_some_and(|id| id.to_string() == wanted),
+fn show(context: &mut Context<'_>, requested: Option<&str>) -> Outcome {
+    let is_selected = |member: &Member| match requested {
+        Some(requested) => member.name == requested || member.id.is_some_and(|id| id.to_string() == requested),
         None => member.own,
     };
-    let member = members(context)?.into_iter().find(is_wanted);
-    let member = member.ok_or_else(|| not_listed("node", wanted.unwrap_or_default()))?;
+    let member = members(context)?.into_iter().find(is_selected);
+    let member = member.ok_or_else(|| not_listed("node", requested.unwrap_or_default()))?;
     if context.output.json {
         context.output.object("node", &member)?;
         return Ok(exit::OK);

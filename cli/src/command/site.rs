@@ -162,8 +162,8 @@ fn read_file(path: &Path) -> Result<ClusterFile, ApiError> {
 }
 
 /// Sites and the rules of services may be kept in separate files, and one must not remove the contents of the other.
-fn kinds_to_prune(wanted: &DefinitionSet) -> Vec<Kind> {
-    let has = |kinds: &[Kind]| wanted.keys().any(|key| kinds.contains(&key.kind));
+fn kinds_to_prune(desired: &DefinitionSet) -> Vec<Kind> {
+    let has = |kinds: &[Kind]| desired.keys().any(|key| kinds.contains(&key.kind));
     let sites = has(&[Kind::PROXY, Kind::SITE, Kind::DELEGATION]).then_some(Kind::SITE);
     sites.into_iter().chain(has(&[Kind::SERVICE_RULES]).then_some(Kind::SERVICE_RULES)).collect()
 }

@@ -19,17 +19,17 @@ pub(super) fn run(context: &mut Context<'_>, args: &Tap) -> Outcome {
         Some(name) if is_name(name) => names::all_addresses(context, name).unwrap_or_default(),
         address => address.iter().filter_map(|text| text.parse().ok()).collect(),
     };
-    let is_client = |line: &RequestLine, wanted: &String| {
-        line.client_name.as_ref() == Some(wanted)
+    let is_client = |line: &RequestLine, requested: &String| {
+        line.client_name.as_ref() == Some(requested)
             || line.client.is_some_and(|client| client_addresses.contains(&client))
     };
-    let is_wanted = |line: &&RequestLine| {
+    let is_selected = |line: &&RequestLine| {
         args.site.as_ref().is_none_or(|site| line.site.as_ref() == Some(site) || line.host == *site)
             && args
                 .service
                 .as_deref()
-                .is_none_or(|wanted| line.service.as_ref().and_then(|it| it.split(':').next()) == Some(wanted))
-            && args.client.as_ref().is_none_or(|wanted| is_client(line, wanted))
+                .is_none_or(|requested| line.service.as_ref().and_then(|it| it.split(':').next()) == Some(requested))
+            && args.client.as_ref().is_none_or(|requested| is_client(line, requested))
             && (!args.errors || line.status >= 400)
     };
     let (sender, batches) = sync_channel(1);
@@ -49,7 +49,7 @@ pub(super) fn run(context: &mut Context<'_>, args: &Tap) -> Outcome {
         if tapped.lost > 0 {
             context.output.remark(&format!("{} requests are not shown, because they came too fast", tapped.lost));
         }
-        for line in tapped.lines.iter().filter(is_wanted).take(usize::try_from(left).unwrap_or(usize::MAX)) {
+        for line in tapped.lines.iter().filter(is_selected).take(usize::try_from(left).unwrap_or(usize::MAX)) {
             left -= 1;
             if context.output.json {
                 context.output.stream("request", line)

@@ -221,7 +221,7 @@ fn lost_version_is_chosen_only_without_doubt() {
     }
 
     let ids = |bytes: &[u8]| bytes.iter().map(|byte| VersionId([*byte; 16])).collect();
-    for (command, wanted) in [
+    for (command, expected) in [
         ("changes accept --all", DefinitionRequest::Accept { versions: ids(&[0x11, 0x22, 0x44, 0x66]) }),
         (
             "changes restore policy 444444",
@@ -231,6 +231,6 @@ fn lost_version_is_chosen_only_without_doubt() {
         ("changes rollback", DefinitionRequest::Rollback),
     ] {
         run(&daemon, command);
-        assert_eq!(requests.try_recv(), Ok(wanted.into()), "{command}");
+        assert_eq!(requests.try_recv(), Ok(expected.into()), "{command}");
     }
 }

@@ -43,9 +43,9 @@ fn answer(request: &Request) -> Answer {
                 name: name.into(),
                 text: Some(text.into()),
             });
-            let is_wanted =
+            let is_selected =
                 |it: &SiteDefinition| only.as_ref().is_none_or(|only| *only == (it.subject, it.name.clone()));
-            Ok(vec![Response::SiteDefinitions(all.into_iter().filter(is_wanted).collect())])
+            Ok(vec![Response::SiteDefinitions(all.into_iter().filter(is_selected).collect())])
         }
         Request::Site(SiteRequest::List) => Ok(vec![Response::Sites(Default::default())]),
         Request::Site(SiteRequest::Gateways { .. }) => Ok(vec![Response::GatewayWays(None)]),
@@ -152,7 +152,7 @@ fn changes(command: &str, text: &str) -> (Vec<String>, String) {
 
 #[test]
 fn options_of_the_mesh_change_only_the_rules() {
-    for (command, wanted, said) in [
+    for (command, expected, said) in [
         ("service set web --http", &[r#"web {"timeout":"2s"}"#][..], "active"),
         ("service set new --http --confirm 1m", &["new {} for 60000"], "there is no service new yet"),
         ("service set web --http-set fault.status=503 --http-unset timeout", &[r#"web {"fault":{"status":503}}"#], ""),
@@ -169,7 +169,7 @@ fn options_of_the_mesh_change_only_the_rules() {
         ("mesh set --set access_log=true", &[r#"mesh {"access_log":true}"#], "active"),
     ] {
         let (changes, output) = changes(command, "[[rule]]\npath = '/a'\nto = 'b'");
-        assert_eq!(changes, wanted, "{command}: {output}");
+        assert_eq!(changes, expected, "{command}: {output}");
         assert!(output.contains(said), "{command}: {output}");
     }
 }
@@ -177,7 +177,7 @@ fn options_of_the_mesh_change_only_the_rules() {
 #[test]
 fn pruning_removes_only_the_kinds_that_the_file_is_about() {
     let (site, service) = ("[site.'b.test']\nto = 'b'\n", "[service.web]\n");
-    for (text, wanted) in [
+    for (text, expected) in [
         (site.to_owned(), &["a.test"][..]),
         (service.to_owned(), &["old"]),
         ("[mesh]\naccess_log = true".to_owned(), &[]),
@@ -185,7 +185,7 @@ fn pruning_removes_only_the_kinds_that_the_file_is_about() {
     ] {
         let (changes, output) = changes("site apply --prune FILE", &text);
         let removed: Vec<&str> = changes.iter().filter_map(|it| it.strip_suffix(" removed")).collect();
-        assert_eq!(removed, wanted, "{text}: {output}");
+        assert_eq!(removed, expected, "{text}: {output}");
         assert!(changes.len() > removed.len(), "{text}: {output}");
     }
 }
@@ -239,7 +239,7 @@ fn top_and_tap_show_the_mesh_on_a_host_without_sites() {
 #[test]
 fn trace_follows_a_request_through_both_hosts() {
     let daemon = Daemon::current(answer);
-    for (command, exit, wanted) in [
+    for (command, exit, expected) in [
         ("c http://web/items", 0, &["mesh", "web-1 on h2", "on h2", "GET /items is allowed by rule 1", "delivery"][..]),
         ("c http://web.svc.overlay.internal/items -X PUT", 20, &["403 request_denied", "refused by rule 2", "denied"]),
         (
@@ -253,7 +253,7 @@ fn trace_follows_a_request_through_both_hosts() {
     ] {
         let output = daemon.ctl(&["trace"].into_iter().chain(command.split(' ')).collect::<Vec<_>>());
         let text = stdout(&output);
-        let in_order = wanted.iter().try_fold(text.as_str(), |rest, args| Some(rest.split_once(args)?.1));
+        let in_order = expected.iter().try_fold(text.as_str(), |rest, args| Some(rest.split_once(args)?.1));
         assert!(in_order.is_some() && code(&output) == exit, "{command}: {}\n{text}{}", code(&output), stderr(&output));
         assert_eq!(text.contains("delivery"), exit == 0, "{text}");
     }

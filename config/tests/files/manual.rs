@@ -56,9 +56,9 @@ fn manual_has_the_current_tables() {
     let page = page();
     let current = with_current_tables(page.clone());
     if page != current {
-        let is_wanted = std::env::var_os("UPDATE_GOLDEN").is_some();
+        let is_selected = std::env::var_os("UPDATE_GOLDEN").is_some();
         assert!(
-            is_wanted,
+            is_selected,
             "docs/reference/configuration.md is stale; UPDATE_GOLDEN=1 cargo lab test config rewrites it"
         );
         // Another test may be reading the page.

@@ -11,11 +11,11 @@ use crate::state::coordinator::SharedCoordinator;
 pub(super) fn start(shared: &Arc<SharedCoordinator>, name: &str) {
     // The thread must not keep the parts of a host that has left its cluster.
     let receiver = Arc::downgrade(shared);
-    let wanted = name.to_owned();
+    let host_name = name.to_owned();
     let thread = std::thread::Builder::new().name("site-lookup".to_owned()).spawn(move || {
-        let result = resolve(&wanted);
+        let result = resolve(&host_name);
         if let Some(shared) = receiver.upgrade() {
-            shared.update(|coordinator| coordinator.handle_lookup(&wanted, result));
+            shared.update(|coordinator| coordinator.handle_lookup(&host_name, result));
         }
     });
 

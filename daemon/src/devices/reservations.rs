@@ -68,13 +68,13 @@ impl Reservations {
     /// Compares the reservations with the definitions. Releases come first, because an address may change hands.
     fn corrections(&self, held: &[HeldAddress]) -> Vec<Correction> {
         let current = self.definitions.current();
-        let mut missing = self.wanted(&current);
+        let mut missing = self.desired(&current);
         let mut corrections = Vec::new();
 
         for HeldAddress { address, owner, .. } in held {
             let Some(name) = device_of(owner) else { continue };
             match missing.get(address) {
-                Some(wanted_by) if wanted_by == name => _ = missing.remove(address),
+                Some(device) if device == name => _ = missing.remove(address),
                 None if may_return(&current, name, *address) => {}
                 _ => corrections.push(Correction { action: Action::Release, name: name.to_owned(), address: *address }),
             }
@@ -89,15 +89,15 @@ impl Reservations {
     }
 
     /// Returns the addresses of this host's devices. If two have the same, the first name gets it, as in the director.
-    fn wanted(&self, current: &Definitions) -> BTreeMap<IpAddr, String> {
-        let mut wanted = BTreeMap::new();
+    fn desired(&self, current: &Definitions) -> BTreeMap<IpAddr, String> {
+        let mut desired = BTreeMap::new();
         for key in current.of_kind(Kind::DEVICE).map(|entry| entry.key()) {
             let device = Device::in_force(current, key, unix_ms()).filter(|device| device.host == self.host_info.id);
             for address in device.into_iter().flat_map(|device| device.addresses) {
-                wanted.entry(address).or_insert_with(|| key.name.clone());
+                desired.entry(address).or_insert_with(|| key.name.clone());
             }
         }
-        wanted
+        desired
     }
 
     /// Changes reservations, and waits until the director has acted on them.
@@ -132,10 +132,10 @@ enum Action {
 
 impl Correction {
     fn apply(&self, plumber: &mut Plumber) -> Result<(), PlumbingError> {
-        let wanted = AddressHold { address: Some(self.address), ..hold(&self.name, Prefix::host(self.address)) };
+        let desired = AddressHold { address: Some(self.address), ..hold(&self.name, Prefix::host(self.address)) };
         match self.action {
-            Action::Reserve => plumber.reserve_for_plugin(&wanted).map(drop),
-            Action::Release => plumber.release_for_plugin(self.address, &wanted.owner).map(drop),
+            Action::Reserve => plumber.reserve_for_plugin(&desired).map(drop),
+            Action::Release => plumber.release_for_plugin(self.address, &desired.owner).map(drop),
         }
     }
 }

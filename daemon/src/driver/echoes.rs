@@ -53,23 +53,23 @@ pub(super) fn probe_late(parts: &DriverParts, gossip: &mut Gossip, director: &mu
     let (now, lost) = (Instant::now(), director.lost_members().clone());
     let peers = parts.peer_table.all_peers().into_iter().filter(|peer| peer.probes.lock().is_late(now));
     let late = peers.filter_map(|peer| if let PeerKind::Member(host) = peer.kind { Some(host) } else { None });
-    let wanted: BTreeSet<HostId> = late.take(MAX_LATE).chain(lost.iter().copied().take(MAX_LATE)).collect();
-    probe(parts, gossip, director, |host| wanted.contains(&host));
+    let selected: BTreeSet<HostId> = late.take(MAX_LATE).chain(lost.iter().copied().take(MAX_LATE)).collect();
+    probe(parts, gossip, director, |host| selected.contains(&host));
     if !lost.is_subset(director.lost_members()) {
         lost.difference(director.lost_members()).for_each(|host| gossip.check(*host, now));
         gossip.handle_timeout(now);
     }
 }
 
-/// Sends one probe to each wanted member whose address is known.
+/// Sends one probe to each selected member whose address is known.
 pub(super) fn probe(
     parts: &DriverParts,
     gossip: &mut Gossip,
     director: &mut Director,
-    wanted: impl Fn(HostId) -> bool,
+    selected: impl Fn(HostId) -> bool,
 ) {
     let (now, view) = (Instant::now(), parts.gossip_view.view.load_full());
-    for member in view.members.iter().filter(|member| wanted(member.host)) {
+    for member in view.members.iter().filter(|member| selected(member.host)) {
         let Some(peer) = parts.peer_table.member(member.host) else { continue };
         let Some((from, to)) = echo_ends(&parts.host_info, member) else { continue };
         let (before, is_late, shortest, sequence, after) = {

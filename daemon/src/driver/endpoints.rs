@@ -299,11 +299,11 @@ mod tests {
             (&["192.0.2.1", "2001:db8::1"], ["192.0.2.1", "2001:db8::1", "198.51.100.1"]),
             (&["198.51.100.1"], ["198.51.100.1", "2001:db8::1", "192.0.2.1"]),
         ];
-        for (default, wanted) in orders {
+        for (default, expected) in orders {
             let host = Host { trusted: &[], default, found: &FOUND };
             for members in [&["192.0.2.1"][..], &["198.51.100.1"], &["2001:db8::1"], &["2001:db8::1", "192.0.2.1"], &[]]
             {
-                assert_eq!(host.order(Role::Certified, members), addresses(&wanted), "{default:?} {members:?}");
+                assert_eq!(host.order(Role::Certified, members), addresses(&expected), "{default:?} {members:?}");
             }
         }
     }
@@ -319,10 +319,10 @@ mod tests {
 
     #[test]
     fn endpoint_in_the_trusted_underlay_leads() {
-        for (trusted, wanted) in [("198.51.100.0/24", "198.51.100.1"), ("2001:db8::/32", "2001:db8::1")] {
+        for (trusted, expected) in [("198.51.100.0/24", "198.51.100.1"), ("2001:db8::/32", "2001:db8::1")] {
             for default in [&["192.0.2.1"][..], &["192.0.2.1", "2001:db8::1"], &[]] {
                 let first = Host { trusted: &[trusted], default, found: &FOUND }.first();
-                assert_eq!(first, addresses(&[wanted])[0], "{default:?}");
+                assert_eq!(first, addresses(&[expected])[0], "{default:?}");
             }
         }
     }
@@ -352,7 +352,7 @@ mod tests {
         let found: Vec<String> = (1..=9).map(|at| format!("192.0.2.{at}")).collect();
         let found: Vec<&str> = found.iter().map(String::as_str).chain(["2001:db8::1"]).collect();
         let host = Host { trusted: &[], default: &["192.0.2.1"], found: &found };
-        let wanted = ["192.0.2.1", "2001:db8::1", "192.0.2.9", "192.0.2.2", "192.0.2.3", "192.0.2.4"];
-        assert_eq!(host.order(Role::Certified, &["192.0.2.9"]), addresses(&wanted));
+        let expected = ["192.0.2.1", "2001:db8::1", "192.0.2.9", "192.0.2.2", "192.0.2.3", "192.0.2.4"];
+        assert_eq!(host.order(Role::Certified, &["192.0.2.9"]), addresses(&expected));
     }
 }

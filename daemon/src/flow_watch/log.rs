@@ -171,10 +171,10 @@ impl Log {
         if cursor.after > self.last { WatchCursor::default() } else { cursor }
     }
 
-    /// The time of the last wanted line after this number that is no longer remembered.
-    pub(super) fn forgotten_after(&self, after: u64, is_wanted: impl Fn(FlowVerdict) -> bool) -> Option<u64> {
-        let wanted = self.shelves.iter().zip(SHELVES).filter(|(_, (verdict, _))| is_wanted(*verdict));
-        wanted.map(|(shelf, _)| shelf.forgotten).max().filter(|number| *number > after).map(|number| number / 1000)
+    /// The time of the last selected line after this number that is no longer remembered.
+    pub(super) fn forgotten_after(&self, after: u64, is_selected: impl Fn(FlowVerdict) -> bool) -> Option<u64> {
+        let selected = self.shelves.iter().zip(SHELVES).filter(|(_, (verdict, _))| is_selected(*verdict));
+        selected.map(|(shelf, _)| shelf.forgotten).max().filter(|number| *number > after).map(|number| number / 1000)
     }
 
     /// The lines after a number, oldest first.

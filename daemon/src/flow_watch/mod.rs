@@ -125,8 +125,8 @@ impl FlowWatch {
         if let Some(until) = log.missed_after(cursor) {
             gaps.push(format!("some flows up to {} came too fast to be recorded", Timestamp::from_unix_ms(until)));
         }
-        let is_wanted = |verdict| request.filter.verdicts.is_empty() || request.filter.verdicts.contains(&verdict);
-        if let Some(until) = log.forgotten_after(cursor.after, is_wanted) {
+        let is_selected = |verdict| request.filter.verdicts.is_empty() || request.filter.verdicts.contains(&verdict);
+        if let Some(until) = log.forgotten_after(cursor.after, is_selected) {
             gaps.push(format!("lines up to {} are no longer remembered", Timestamp::from_unix_ms(until)));
         }
         let mut page = Page { lines: Vec::new(), cursor: log.end(), gaps };

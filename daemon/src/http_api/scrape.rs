@@ -11,7 +11,7 @@ use axum::routing::get;
 use overlay_control::api::{Request, Response as Answer};
 use overlay_services::Part;
 use overlay_services::consul::Filter;
-use overlay_services::prometheus::{Wanted, targets};
+use overlay_services::prometheus::{TargetFilter, targets};
 use serde_json::json;
 
 use super::HttpState;
@@ -35,10 +35,11 @@ pub(super) fn routes() -> Router<Arc<HttpState>> {
 
 async fn discover(State(http): State<Arc<HttpState>>, uri: Uri, pairs: Pairs) -> Response {
     http.warmed_up().await;
-    let wanted = Wanted { services: pairs.all("service"), tags: pairs.all("tag"), passing: pairs.is_set("passing") };
+    let selection =
+        TargetFilter { services: pairs.all("service"), tags: pairs.all("tag"), passing: pairs.is_set("passing") };
     let watched = http.parts.service_state.catalogue.load();
     let key = Key { path: uri.to_string(), filter: Filter::default(), index: watched.index(&Part::All) };
-    let body = http.rendered.get(key, || text(&targets(&watched.catalogue, &wanted)));
+    let body = http.rendered.get(key, || text(&targets(&watched.catalogue, &selection)));
     ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 

@@ -127,10 +127,10 @@ impl HistoryKeeper {
             observer.scan(&snapshot.tables, conntrack, now);
         }
         observer.handle_timeout(&snapshot.tables, conntrack, now);
-        let wanted = observer.poll_wanted(now);
-        if !wanted.is_empty() {
+        let needed = observer.poll_wanted(now);
+        if !needed.is_empty() {
             // If the director is busy, they are asked for again later.
-            let _ = self.director.changes.try_send(Change::AskPods(wanted));
+            let _ = self.director.changes.try_send(Change::AskPods(needed));
         }
         for line in observer.poll_audit(gates, now) {
             match line {

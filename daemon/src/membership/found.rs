@@ -78,7 +78,7 @@ pub(crate) async fn restore(
 ) -> Result<(SavedMembership, Issuer), ApiError> {
     let backup = open_export(decode_export(&request.export)?, request.passphrase).await?;
     let mut subnets = backup.spare_subnets();
-    subnets.retain(|spare| request.subnets.iter().all(|wanted| Family::of(wanted) != Family::of(spare)));
+    subnets.retain(|spare| request.subnets.iter().all(|requested| Family::of(requested) != Family::of(spare)));
     subnets.extend(request.subnets);
 
     if labels.contains_key(overlay_wire::kubernetes::NODE_LABEL) {

@@ -580,7 +580,7 @@ impl IssuerTask {
         if request.may_change_policy {
             rights = Rights::POLICY;
         }
-        let wanted = TokenRequest {
+        let token_request = TokenRequest {
             uses,
             ttl_secs: request.ttl_s,
             labels: request.labels,
@@ -592,14 +592,13 @@ impl IssuerTask {
         let mut random = [0; 24];
         OsRng.fill_bytes(&mut random);
         let (now, public) = (unix_now(), self.identity.public());
-        let ttl = wanted.ttl_secs;
-        let pending =
-            issuer.invite(wanted, &public, &endpoints, &random, now).map_err(|error| match issuer.twin() {
-                Some(twin) if error == IssuerError::NoSubnet => {
-                    left_to(&self.gossip_view.name_of(twin, &self.peer_table))
-                }
-                _ => refused(&error),
-            })?;
+        let ttl = token_request.ttl_secs;
+        let pending = issuer.invite(token_request, &public, &endpoints, &random, now).map_err(|error| match issuer
+            .twin()
+        {
+            Some(twin) if error == IssuerError::NoSubnet => left_to(&self.gossip_view.name_of(twin, &self.peer_table)),
+            _ => refused(&error),
+        })?;
         self.was_restored = false;
         let token = self.commit(pending).await?;
         self.publish_tokens().await;

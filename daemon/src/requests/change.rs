@@ -97,12 +97,12 @@ impl ConfigRequests {
         name: Option<String>,
         encapsulation: EncapsulationSetting,
     ) -> Result<Response, ApiError> {
-        let wanted = match encapsulation {
+        let requested = match encapsulation {
             EncapsulationSetting::Config => None,
             EncapsulationSetting::Use(kind) => Some(kind),
         };
         if let (Some(kind), Some(tunnel)) =
-            (wanted.filter(|kind| !kind.is_encrypted()), self.host_info.kernel_tunnels.keys().next())
+            (requested.filter(|kind| !kind.is_encrypted()), self.host_info.kernel_tunnels.keys().next())
         {
             return Err(ApiError::new(
                 Code::KernelTunnel,
@@ -120,26 +120,26 @@ impl ConfigRequests {
                         let is_member = config.members.iter().any(|member| &member.name == name)
                             || self.gossip_view.view.load().members.iter().any(|member| &member.name == name);
                         // The settings of a member that has left can still be removed.
-                        if !is_member && (wanted.is_some() || !config.certified.contains_key(name)) {
+                        if !is_member && (requested.is_some() || !config.certified.contains_key(name)) {
                             return Err(not_found("member", name, "overlayctl peer list"));
                         }
-                        match wanted {
+                        match requested {
                             Some(kind) => layer.member_encapsulation.insert(name.clone(), kind),
                             None => layer.member_encapsulation.remove(name),
                         }
                     }
-                    None => std::mem::replace(&mut layer.encapsulation, wanted),
+                    None => std::mem::replace(&mut layer.encapsulation, requested),
                 };
-                Ok(old != wanted)
+                Ok(old != requested)
             })
             .await?;
-        let what = wanted.map_or("as the file says".to_owned(), |kind| kind.to_string());
+        let what = requested.map_or("as the file says".to_owned(), |kind| kind.to_string());
         Ok(done(changed, vec![format!("encapsulation of {subject}: {what}; the stronger of both ends is used")]))
     }
 
     pub(super) async fn peer_endpoint(&self, name: &str, endpoint: Option<&str>) -> Result<Response, ApiError> {
         let port = self.settings.config.load().overlay.listen_port;
-        let wanted = endpoint.map(|text| Endpoint::parse(text, port)).transpose().map_err(|why| {
+        let requested = endpoint.map(|text| Endpoint::parse(text, port)).transpose().map_err(|why| {
             let next = format!("write endpoint=192.0.2.9, endpoint=192.0.2.9:{port} or endpoint=h2.example.org:{port}");
             ApiError::new(Code::Invalid, "this is not an endpoint", why, next)
         })?;
@@ -149,11 +149,11 @@ impl ConfigRequests {
                 let is_member = config.members.iter().any(|member| member.name == name)
                     || self.gossip_view.view.load().members.iter().any(|member| member.name == name);
                 // The settings of a member that has left can still be removed.
-                if !is_member && (wanted.is_some() || !layer.member_endpoint.contains_key(name)) {
+                if !is_member && (requested.is_some() || !layer.member_endpoint.contains_key(name)) {
                     return Err(not_found("member", name, "overlayctl peer list"));
                 }
                 let written = config.origins.of(&format!("member[{name}].endpoint"));
-                if wanted.is_some() && written.layer == OriginLayer::File {
+                if requested.is_some() && written.layer == OriginLayer::File {
                     return Err(ApiError::new(
                         Code::ReadOnly,
                         format!("the endpoint of {name} is set by the file, at {written}"),
@@ -161,14 +161,14 @@ impl ConfigRequests {
                         "change it there and run `overlayctl config reload`",
                     ));
                 }
-                let old = match &wanted {
+                let old = match &requested {
                     Some(endpoint) => layer.member_endpoint.insert(name.to_owned(), endpoint.clone()),
                     None => layer.member_endpoint.remove(name),
                 };
-                Ok(old != wanted)
+                Ok(old != requested)
             })
             .await?;
-        let notes = wanted.map(|endpoint| {
+        let notes = requested.map(|endpoint| {
             format!("{name} is tried at {endpoint}; `overlayctl peer show {name}` shows whether it answers")
         });
         Ok(done(changed, notes.into_iter().collect()))

@@ -57,8 +57,8 @@ impl DeviceRequests {
         }
     }
 
-    async fn add(&self, wanted: NewDevice) -> Result<DeviceAdded, ApiError> {
-        let NewDevice { name, public_key, networks, expiry } = wanted;
+    async fn add(&self, requested: NewDevice) -> Result<DeviceAdded, ApiError> {
+        let NewDevice { name, public_key, networks, expiry } = requested;
         self.check_host()?;
         check_name(&name)?;
 

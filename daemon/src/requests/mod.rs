@@ -218,7 +218,7 @@ impl Api {
             Request::EndpointList => self.endpoint_requests.endpoint_list().await,
             Request::ContainerList => self.container_lister.list().await.map(Response::Containers),
             Request::Engine(report) => self.engine_requests.report(report).await,
-            Request::AddressHold(wanted) => self.endpoint_requests.address_hold(wanted, None).await,
+            Request::AddressHold(requested) => self.endpoint_requests.address_hold(requested, None).await,
             Request::AddressRelease { owner, address } => {
                 self.endpoint_requests.address_release(owner, address, None).await
             }

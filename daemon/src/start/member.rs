@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use overlay_config::Config;
 use overlay_control::ApiError;
-use overlay_control::api::{MESH_WANTED_FILE, PROXY_WANTED_FILE, TakeOver};
+use overlay_control::api::{MESH_NEEDED_FILE, PROXY_NEEDED_FILE, TakeOver};
 use overlay_routing::gossip::Presence;
 use sd_notify::NotifyState;
 use tokio::sync::watch;
@@ -171,8 +171,8 @@ async fn stop(process: &Process, running: Running, plumbing_thread: JoinHandle<(
         for file in [crate::flow_watch::RECORDING_FILE, crate::flow_watch::SHADOW_FILE] {
             let _ = parts.member_state.store.directory().remove(file);
         }
-        for wanted in [PROXY_WANTED_FILE, MESH_WANTED_FILE] {
-            let _ = std::fs::remove_file(parts.settings.config.load().paths.socket.with_file_name(wanted));
+        for name in [PROXY_NEEDED_FILE, MESH_NEEDED_FILE] {
+            let _ = std::fs::remove_file(parts.settings.config.load().paths.socket.with_file_name(name));
         }
         fast_path::remove(&parts.settings.config.load().overlay.interface);
     }

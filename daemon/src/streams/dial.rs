@@ -34,15 +34,15 @@ fn key(target: &StreamTarget) -> Key {
 pub(super) async fn keep_streams(local: Arc<Local>) {
     let (mut orders, mut kept) = (local.board.orders.subscribe(), BTreeMap::<Key, JoinHandle<()>>::new());
     loop {
-        let wanted: Vec<Key> = orders.borrow_and_update().targets.iter().map(key).collect();
-        for unwanted in kept.keys().filter(|key| !wanted.contains(key)).copied().collect::<Vec<_>>() {
+        let desired: Vec<Key> = orders.borrow_and_update().targets.iter().map(key).collect();
+        for unwanted in kept.keys().filter(|key| !desired.contains(key)).copied().collect::<Vec<_>>() {
             let task = kept.remove(&unwanted);
             tokio::spawn(async move {
                 sleep(LINGER).await;
                 task.inspect(JoinHandle::abort);
             });
         }
-        for key in wanted {
+        for key in desired {
             kept.entry(key).or_insert_with(|| tokio::spawn(keep_stream(key, Arc::clone(&local))));
         }
         tokio::select! {
@@ -53,12 +53,12 @@ pub(super) async fn keep_streams(local: Arc<Local>) {
 }
 
 /// Calls one listener again and again: at each of its addresses, through the proxy first and then without it.
-async fn keep_stream(wanted: Key, local: Arc<Local>) {
+async fn keep_stream(desired: Key, local: Arc<Local>) {
     let (mut streams, mut pause) = (JoinSet::new(), PAUSE.0);
     loop {
         let orders = local.board.orders.borrow().clone();
         let is_retired = *local.halt.borrow() != Halt::Not;
-        let Some(target) = orders.targets.iter().find(|it| key(it) == wanted && !is_retired) else { break };
+        let Some(target) = orders.targets.iter().find(|it| key(it) == desired && !is_retired) else { break };
         let proxies = orders.proxy.iter().map(Some).chain([None]);
         let attempts: Vec<_> = proxies.flat_map(|proxy| target.addresses.iter().map(move |to| (proxy, *to))).collect();
         let mut failures = Vec::new();

@@ -122,7 +122,7 @@ impl Predecessor {
         })
         .await?;
         let mut named =
-            |wanted| received.extract_if(.., |(name, _)| name == wanted).map(|(_, fd)| fd).collect::<Vec<_>>();
+            |needed| received.extract_if(.., |(name, _)| name == needed).map(|(_, fd)| fd).collect::<Vec<_>>();
         let (connections, sibling) = (named(CONNECTION), named(SIBLING).pop());
         descriptors.share_files();
         descriptors.inherit(received);
@@ -172,11 +172,11 @@ impl Inheritance {
         table: &PeerTable,
         sockets: [Option<Arc<OwnedFd>>; 2],
     ) -> Result<Vec<HostId>, ApiError> {
-        let wanted = self
+        let needed = self
             .peers
             .iter()
             .filter(|it| it.has_session && (it.is_reached || !matches!(it.kind(), PeerKind::Member(_))));
-        let mut peers: Vec<_> = wanted.filter_map(|it| table.find_peer(&it.kind())).collect();
+        let mut peers: Vec<_> = needed.filter_map(|it| table.find_peer(&it.kind())).collect();
         peers.retain(|peer| peer.state.lock().tunnel.is_some());
         let sibling = Arc::clone(&self.sibling);
         let silent =

@@ -177,10 +177,10 @@ impl Planner<'_> {
         } else {
             let mut subnets = if change.replace_allowed_ips { Vec::new() } else { fixed.subnets.clone() };
             apply(&mut subnets, &change.allowed_ips);
-            let (wanted, have): (BTreeSet<&Prefix>, BTreeSet<&Prefix>) =
+            let (requested, have): (BTreeSet<&Prefix>, BTreeSet<&Prefix>) =
                 (subnets.iter().collect(), fixed.subnets.iter().collect());
             // A peer that is named without any detail is not meant to lose its prefixes.
-            (wanted != have && !change.allowed_ips.is_empty()).then_some("given other prefixes")
+            (requested != have && !change.allowed_ips.is_empty()).then_some("given other prefixes")
         };
         match differs {
             None => Ok(()),

@@ -172,7 +172,7 @@ impl Keeper<'_> {
         }
     }
 
-    /// Closes the ports that are no longer wanted, and opens those that are missing and due.
+    /// Closes the ports that are no longer needed, and opens those that are missing and due.
     fn open_ports(&mut self, is_due: impl Fn(Option<&Failure>) -> bool) {
         let health = self.health.lock();
         // The addresses to answer at are unknown until the first lists arrive.
@@ -180,10 +180,10 @@ impl Keeper<'_> {
             |port| self.revision.is_some() && (port == self.ports.node_health || health.checks.contains_key(&port));
         let is_starting = self.started.is_some_and(|started| started.elapsed() < HANDOVER);
         let may_listen = self.kube_proxy.is_none() && !is_starting;
-        let is_wanted = |port| may_listen && is_needed(port);
+        let should_open = |port| may_listen && is_needed(port);
         self.server.retain(|port| is_needed(port) && (may_listen || is_starting || port != self.ports.node_health));
-        self.failures.retain(|port, _| is_wanted(*port));
-        for port in health.checks.keys().copied().chain([self.ports.node_health]).filter(|port| is_wanted(*port)) {
+        self.failures.retain(|port, _| should_open(*port));
+        for port in health.checks.keys().copied().chain([self.ports.node_health]).filter(|port| should_open(*port)) {
             if self.server.has(port) || !is_due(self.failures.get(&port)) {
                 continue;
             }

@@ -34,13 +34,13 @@ pub(super) fn page(state: &State) -> Page {
 
 fn add_proxies(page: &mut Page, state: &State) {
     let mut family = page.gauge("overlay_gateway_proxies", "The proxies of each class and Gateway.");
-    for (key, _) in report::wanted_proxies(state) {
+    for (key, _) in report::desired_proxies(state) {
         let deployment = state.objects.deployments.get(key);
-        let wanted = deployment.map_or(0, |deployment| deployment.spec.replicas);
+        let desired = deployment.map_or(0, |deployment| deployment.spec.replicas);
         let ready = deployment.map_or(0, |deployment| deployment.status.ready_replicas);
 
         let name = key.to_string();
-        family.sample(&[("proxies", &name), ("state", "wanted")], wanted);
+        family.sample(&[("proxies", &name), ("state", "wanted")], desired);
         family.sample(&[("proxies", &name), ("state", "ready")], ready);
         family.sample(&[("proxies", &name), ("state", "connected")], report::connected(state, key));
     }

@@ -14,7 +14,7 @@ use crate::problems::shortened;
 pub(super) fn build(state: &State, now: Timestamp) -> GatewayReport {
     let mut report =
         GatewayReport { is_leader: state.is_leader, problems: problems(state), ..GatewayReport::default() };
-    for (key, proxies) in wanted_proxies(state) {
+    for (key, proxies) in desired_proxies(state) {
         let addresses =
             addresses::of(&state.objects, key).into_iter().filter_map(|address| address.ip.or(address.hostname));
         let set = ProxySetReport {
@@ -37,7 +37,7 @@ pub(super) fn build(state: &State, now: Timestamp) -> GatewayReport {
 }
 
 /// The sets of proxies that should run.
-pub(super) fn wanted_proxies(state: &State) -> impl Iterator<Item = (&Key, &Proxies)> {
+pub(super) fn desired_proxies(state: &State) -> impl Iterator<Item = (&Key, &Proxies)> {
     state.outcome.proxies.iter().filter(|(_, proxies)| !proxies.ports.is_empty())
 }
 

@@ -75,11 +75,11 @@ impl Upkeep<'_> {
     }
 
     async fn publish(&mut self, ledger: &Ledger) -> Result<(), ApiError> {
-        let wanted =
+        let desired =
             Published { host: Some(ledger.issuer), authorities: ledger.authorities.clone(), ..self.published.clone() };
-        if wanted != self.published || self.published_at.is_none_or(|at| at.elapsed() > REFRESH_EVERY) {
-            self.cluster.publish(&wanted).await?;
-            (self.published, self.published_at) = (wanted, Some(Instant::now()));
+        if desired != self.published || self.published_at.is_none_or(|at| at.elapsed() > REFRESH_EVERY) {
+            self.cluster.publish(&desired).await?;
+            (self.published, self.published_at) = (desired, Some(Instant::now()));
         }
         Ok(())
     }

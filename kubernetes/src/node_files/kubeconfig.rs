@@ -30,8 +30,8 @@ fn server_of(text: &str) -> Option<String> {
     // The parser's message is not logged, because it may quote a key.
     let config = Kubeconfig::from_yaml(text).ok()?;
     let context = config.contexts.iter().find(|context| Some(&context.name) == config.current_context.as_ref());
-    let wanted = context.and_then(|context| context.context.as_ref()).map(|context| &context.cluster);
-    let cluster = config.clusters.iter().find(|cluster| wanted.is_none_or(|name| *name == cluster.name))?;
+    let cluster_name = context.and_then(|context| context.context.as_ref()).map(|context| &context.cluster);
+    let cluster = config.clusters.iter().find(|cluster| cluster_name.is_none_or(|name| *name == cluster.name))?;
     parse_server(cluster.cluster.as_ref()?.server.as_deref()?).ok()
 }
 

@@ -30,12 +30,12 @@ pub(crate) fn update(path: &Path) -> io::Result<bool> {
         put(&kept, text, 0o644)?;
         tracing::warn!(copy = %kept.display(), "the network list was damaged, and is rewritten without other plugins");
     }
-    let wanted = with_own_entry(found.clone().unwrap_or_else(|| json!({})));
+    let desired = with_own_entry(found.clone().unwrap_or_else(|| json!({})));
     // Other installers format it their own way, and would answer every change.
-    if found.as_ref() == Some(&wanted) && !text.is_some_and(|text| text.starts_with(BOM)) {
+    if found.as_ref() == Some(&desired) && !text.is_some_and(|text| text.starts_with(BOM)) {
         return Ok(false);
     }
-    put(path, format!("{wanted:#}\n").as_bytes(), 0o644)
+    put(path, format!("{desired:#}\n").as_bytes(), 0o644)
 }
 
 /// Some editors put this first, and the container engine cannot read the file then.

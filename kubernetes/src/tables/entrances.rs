@@ -66,7 +66,7 @@ impl Entrances {
         before: Option<&Record<ReducedService>>,
         after: Option<&Record<ReducedService>>,
     ) -> BTreeSet<String> {
-        let (key, before, after) = (Arc::<str>::from(key), wanted(before), wanted(after));
+        let (key, before, after) = (Arc::<str>::from(key), requested_ports(before), requested_ports(after));
         let owners = |all: &Self| -> BTreeSet<String> {
             before.iter().chain(&after).filter_map(|(entrance, _)| all.owner(*entrance)).map(str::to_owned).collect()
         };
@@ -86,7 +86,7 @@ impl Entrances {
     }
 }
 
-fn wanted(record: Option<&Record<ReducedService>>) -> Vec<(Entrance, Rank)> {
+fn requested_ports(record: Option<&Record<ReducedService>>) -> Vec<(Entrance, Rank)> {
     let Some(Record { created_s, value: Some(service), .. }) = record else { return Vec::new() };
     let (mut assigned, mut chosen) = (Vec::from_iter(service.health_port.map(Entrance::health_port)), Vec::new());
     if let Some(external) = &service.entry.external {

@@ -83,7 +83,7 @@ pub use membership::{
     Promotion, RestoreRequest, TokenInfo, Validity,
 };
 pub use mesh::{
-    MESH_NAME, MESH_WANTED_FILE, MeshFigure, MeshNews, MeshProxyRequest, MeshRequest, MeshRules, MeshRun, MeshService,
+    MESH_NAME, MESH_NEEDED_FILE, MeshFigure, MeshNews, MeshProxyRequest, MeshRequest, MeshRules, MeshRun, MeshService,
     MeshServiceInfo, MeshStatus, MeshTables, TicketInfo, caller_key,
 };
 pub use nat::{NatRequest, PortProtocol, PortSelector, PublishRequest, PublishedPort, UnknownProtocol};
@@ -101,7 +101,7 @@ pub use policy::{
     PolicyWritten, ShadowPolicy,
 };
 pub use proxy::{
-    CertificateState, DeviceGroup, FormerInstance, ListedClients, PROXY_NAME, PROXY_WANTED_FILE, PoolInstance,
+    CertificateState, DeviceGroup, FormerInstance, ListedClients, PROXY_NAME, PROXY_NEEDED_FILE, PoolInstance,
     PoolShares, ProxyHost, ProxyPeer, ProxyReport, ProxyRequest, ProxyRun, ProxyState, ProxyTables, RequestLine,
     STREAM_NAME, SiteFigure, SiteText, UpstreamFailure, WAIT_BOUNDS_MS, pool_key,
 };

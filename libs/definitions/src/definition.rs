@@ -71,8 +71,8 @@ pub struct Host {
 impl Host {
     /// Whether it has the labels of another, and those subnets that the other names.
     #[must_use]
-    pub fn satisfies(&self, wanted: &Self) -> bool {
-        wanted.subnets.is_subset(&self.subnets) && wanted.labels == self.labels
+    pub fn satisfies(&self, desired: &Self) -> bool {
+        desired.subnets.is_subset(&self.subnets) && desired.labels == self.labels
     }
 }
 

@@ -138,10 +138,10 @@ pub fn review(proposal: &Proposal, members: &Hosts) -> Review {
         };
 
         let member = members.get(&key.name);
-        if let (Some(member), Definition::Host(wanted)) = (member, &definition)
-            && !member.satisfies(wanted)
+        if let (Some(member), Definition::Host(desired)) = (member, &definition)
+            && !member.satisfies(desired)
         {
-            review.notes.push(difference(key, member, wanted));
+            review.notes.push(difference(key, member, desired));
         }
         // A member's certificate has all there is to know, but an outdated copy must not come to light when it leaves.
         if member.is_none() || proposal.current_text(key).is_some() {
@@ -151,12 +151,12 @@ pub fn review(proposal: &Proposal, members: &Hosts) -> Review {
     review
 }
 
-fn difference(key: &Key, member: &Host, wanted: &Host) -> String {
+fn difference(key: &Key, member: &Host, desired: &Host) -> String {
     let list = |host: &Host| host.subnets.iter().map(Prefix::to_string).collect::<Vec<_>>().join(" and ");
-    let what = if wanted.subnets.is_subset(&member.subnets) {
+    let what = if desired.subnets.is_subset(&member.subnets) {
         "has labels that differ from the file".to_owned()
     } else {
-        format!("has {}, not {}, so rules and devices with those addresses no longer fit", list(member), list(wanted))
+        format!("has {}, not {}, so rules and devices with those addresses no longer fit", list(member), list(desired))
     };
     format!(
         "warning: {key} {what}; a member keeps the values that it joined with, so correct the file, or replace the host"

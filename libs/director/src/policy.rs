@@ -102,7 +102,7 @@ impl Policy {
         }
     }
 
-    /// Begins to apply the wanted revision, and publishes this host's progress.
+    /// Begins to apply the desired revision, and publishes this host's progress.
     pub(crate) fn advance(
         &mut self,
         context: &mut StepContext<'_>,

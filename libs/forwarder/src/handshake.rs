@@ -89,7 +89,7 @@ impl HandshakeThread {
                     (next_tick, quick_until) = (next_tick.min(now + TICK), now + QUICK_FOR);
                     match message {
                         HandshakeMessage::Received(datagram) => self.received(&snapshot, &datagram, now),
-                        HandshakeMessage::Wanted(index) => self.wanted(&snapshot, index, now),
+                        HandshakeMessage::Wanted(index) => self.handle_session_request(&snapshot, index, now),
                         HandshakeMessage::Renew(index) => {
                             snapshot.peer(index).into_iter().for_each(|it| self.renew(it, now))
                         }
@@ -238,7 +238,7 @@ impl HandshakeThread {
         }
     }
 
-    fn wanted(&mut self, snapshot: &Snapshot, index: PeerIndex, now: Instant) {
+    fn handle_session_request(&mut self, snapshot: &Snapshot, index: PeerIndex, now: Instant) {
         let Some(path) = snapshot.peer(index) else { return };
         let mut state = path.peer.state.lock();
         self.send_lanes(path, &mut state, now);

@@ -117,9 +117,9 @@ impl NeighbourSocket {
     pub fn listen_for(&mut self, addresses: &[IpAddr]) -> io::Result<()> {
         let Some((member, joined)) = &mut self.groups else { return Ok(()) };
         let group = |address: &IpAddr| if let IpAddr::V6(v6) = address { Some(solicited_node(*v6)) } else { None };
-        let wanted: BTreeSet<Ipv6Addr> = addresses.iter().filter_map(group).collect();
-        joined.retain(|group| wanted.contains(group) || member.leave_multicast_v6(group, self.index).is_err());
-        for group in wanted {
+        let desired: BTreeSet<Ipv6Addr> = addresses.iter().filter_map(group).collect();
+        joined.retain(|group| desired.contains(group) || member.leave_multicast_v6(group, self.index).is_err());
+        for group in desired {
             if !joined.contains(&group) {
                 member.join_multicast_v6(&group, self.index)?;
                 joined.insert(group);

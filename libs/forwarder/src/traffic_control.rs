@@ -136,6 +136,6 @@ fn word(bytes: &[u8], at: usize) -> Option<u32> {
     number(bytes.get(at..)?)
 }
 
-fn text(attributes: &[u8], wanted: u16) -> Option<String> {
-    attribute(attributes, wanted).map(overlay_netlink::text)
+fn text(attributes: &[u8], kind: u16) -> Option<String> {
+    attribute(attributes, kind).map(overlay_netlink::text)
 }

@@ -120,15 +120,15 @@ pub trait Candidate {
     fn health(&self) -> &Health;
 }
 
-/// Chooses among the candidates that `is_wanted` accepts; `None` if all of those are unreachable and none is due for a probe.
+/// Chooses among the candidates that `is_eligible` accepts; `None` if all of those are unreachable and none is due for a probe.
 ///
 /// If more than half are ejected, the fault is probably not theirs, and only the unreachable ones stay out.
-pub fn choose<T: Candidate>(all: &[T], is_wanted: impl Fn(&T) -> bool, random: u64, now_ms: u64) -> Option<&T> {
+pub fn choose<T: Candidate>(all: &[T], is_eligible: impl Fn(&T) -> bool, random: u64, now_ms: u64) -> Option<&T> {
     let is_panic = all.iter().filter(|it| it.health().is_ejected(now_ms)).count() * 2 > all.len();
     let draw = |random: u64, taken: Option<&T>| {
         let usable = all.iter().filter(|it| {
             let is_out = if is_panic { it.health().is_unreachable(now_ms) } else { it.health().is_ejected(now_ms) };
-            !is_out && is_wanted(it) && !taken.is_some_and(|taken| std::ptr::eq(taken, *it))
+            !is_out && is_eligible(it) && !taken.is_some_and(|taken| std::ptr::eq(taken, *it))
         });
         let total: u64 = usable.clone().map(|it| u64::from(it.weight())).sum();
         let (point, mut sum) = (((random & u64::from(u32::MAX)) * total) >> 32, 0);
@@ -140,7 +140,7 @@ pub fn choose<T: Candidate>(all: &[T], is_wanted: impl Fn(&T) -> bool, random: u
         usable.clone().find(reaches).or_else(|| usable.clone().next_back())
     };
     let Some(first) = draw(random, None) else {
-        return all.iter().find(|it| is_wanted(it) && it.health().take_probe(now_ms));
+        return all.iter().find(|it| is_eligible(it) && it.health().take_probe(now_ms));
     };
     let load = |one: &T, other: &T| one.health().cost(now_ms) * u64::from(other.weight());
     let second = if all.len() > 1 { draw(random >> 32, Some(first)) } else { None };

@@ -217,13 +217,13 @@ mod tests {
 
     #[test]
     fn request_reaches_a_wider_name_only_if_its_own_lets_it() {
-        for (falls_through, wanted) in [(true, Ok(1)), (false, Err(Reason::NoRule))] {
+        for (falls_through, expected) in [(true, Ok(1)), (false, Err(Reason::NoRule))] {
             let sites = [
                 site(falls_through, RegexOrder::Ranked, &[json!({ "path": "/a" })]),
                 site(false, RegexOrder::Ranked, &[json!({ "path": "/a/b" }), json!({})]),
             ];
             let found = |path| find(&sites, |(plan, site)| (site, plan.falls_through), &get(path)).unwrap().1;
-            assert_eq!((found("/a/b"), found("/c")), (Ok(0), wanted));
+            assert_eq!((found("/a/b"), found("/c")), (Ok(0), expected));
         }
     }
 

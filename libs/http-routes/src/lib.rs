@@ -16,6 +16,7 @@ pub mod compose;
 pub mod cors;
 mod entry;
 pub mod file;
+mod former_names;
 pub mod forwarded;
 pub mod gateway;
 pub mod guards;

@@ -151,10 +151,11 @@ fn miss<'a>(rule: &'a Rule, head: &Parts) -> Option<Miss<'a>> {
         return Some(Miss::Method);
     }
     let header =
-        rule.header.iter().find(|(name, wanted)| !field(&head.headers, &name.0).is_some_and(|it| wanted.fits(&it)));
+        rule.header.iter().find(|(name, expected)| !field(&head.headers, &name.0).is_some_and(|it| expected.fits(&it)));
     header.map(|(name, _)| Miss::Header(&name.0)).or_else(|| {
         let query = head.uri.query().filter(|_| !rule.query.is_empty()).unwrap_or_default();
-        let found = rule.query.iter().find(|(name, wanted)| !parameter(query, name).is_some_and(|it| wanted.fits(&it)));
+        let found =
+            rule.query.iter().find(|(name, expected)| !parameter(query, name).is_some_and(|it| expected.fits(&it)));
         found.map(|(name, _)| Miss::Query(name))
     })
 }

@@ -11,6 +11,9 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::file;
 
+#[doc(hidden)]
+pub use crate::former_names::pem::*;
+
 /// The first bytes of Java's formats JKS and JCEKS.
 const KEY_STORE_MAGIC: [&[u8]; 2] = [b"\xfe\xed\xfe\xed", b"\xce\xce\xce\xce"];
 /// The first bytes of PKCS #12 with indefinite lengths, which is not valid DER.
@@ -38,7 +41,7 @@ pub enum ForeignFormat {
 
 /// The contents that a conversion must yield.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wanted {
+pub enum RequiredContents {
     /// Only certificates.
     Certificates,
     /// Private keys too.
@@ -48,30 +51,34 @@ pub enum Wanted {
 impl ForeignFormat {
     /// The shell command that converts such a file to PEM, if there is one.
     #[must_use]
-    pub fn conversion(self, path: &str, wanted: Wanted) -> Option<String> {
+    pub fn conversion(self, path: &str, required: RequiredContents) -> Option<String> {
         let input = shell_word(path);
         let output = shell_word(&format!("{path}.pem"));
         let unpack = |archive: &str, keys: &str| format!("openssl pkcs12 -legacy {keys} -in {archive} -out {output}");
 
-        Some(match (self, wanted) {
-            (Self::Pkcs12, Wanted::Certificates) => unpack(&input, "-nokeys"),
-            (Self::Pkcs12, Wanted::WithKeys) => unpack(&input, "-nodes"),
+        Some(match (self, required) {
+            (Self::Pkcs12, RequiredContents::Certificates) => unpack(&input, "-nokeys"),
+            (Self::Pkcs12, RequiredContents::WithKeys) => unpack(&input, "-nodes"),
             (Self::Pkcs7 { encoding }, _) => {
                 format!("openssl pkcs7 -print_certs -inform {encoding} -in {input} -out {output}")
             }
             (Self::TrustedCertificate, _) => format!("openssl x509 -in {input} -out {output}"),
-            (Self::KeyStore, Wanted::Certificates) => format!("keytool -list -rfc -keystore {input} > {output}"),
-            (Self::KeyStore, Wanted::WithKeys) => {
+            (Self::KeyStore, RequiredContents::Certificates) => {
+                format!("keytool -list -rfc -keystore {input} > {output}")
+            }
+            (Self::KeyStore, RequiredContents::WithKeys) => {
                 let archive = shell_word(&format!("{path}.p12"));
                 let export = format!("keytool -importkeystore -srckeystore {input} -destkeystore {archive}");
                 format!("{export} && {} && rm {archive}", unpack(&archive, "-nodes"))
             }
-            (Self::EncryptedKey, Wanted::WithKeys) => format!("openssl pkey -in {input} -out {output}"),
-            (Self::Traefik, Wanted::WithKeys) => format!(
+            (Self::EncryptedKey, RequiredContents::WithKeys) => format!("openssl pkey -in {input} -out {output}"),
+            (Self::Traefik, RequiredContents::WithKeys) => format!(
                 "jq -r '.[].Certificates[]? | .certificate + .key' {input} | nl | \
                  (umask 077; while read -r n pem; do echo \"$pem\" | base64 -d > {input}.$n.pem; done)"
             ),
-            (Self::EncryptedKey | Self::Traefik, Wanted::Certificates) | (Self::SigningRequest, _) => return None,
+            (Self::EncryptedKey | Self::Traefik, RequiredContents::Certificates) | (Self::SigningRequest, _) => {
+                return None;
+            }
         })
     }
 }

@@ -95,12 +95,12 @@ pub fn put(attributes: &mut Vec<u8>, kind: u16, value: &[u8]) {
 }
 
 /// The value of the first attribute of a kind.
-pub fn attribute(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
+pub fn attribute(mut attributes: &[u8], requested: u16) -> Option<&[u8]> {
     loop {
         let &[length_0, length_1, kind_0, kind_1] = attributes.first_chunk()?;
         let length = usize::from(u16::from_ne_bytes([length_0, length_1]));
         let value = attributes.get(4..length)?;
-        if u16::from_ne_bytes([kind_0, kind_1]) & ATTRIBUTE_KIND == wanted {
+        if u16::from_ne_bytes([kind_0, kind_1]) & ATTRIBUTE_KIND == requested {
             return Some(value);
         }
         attributes = attributes.get(length.next_multiple_of(4)..)?;

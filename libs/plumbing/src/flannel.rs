@@ -66,12 +66,12 @@ mod tests {
         let routes = desired::routes(&config, &moving(&["10.42.2.0/24"]), &[], 7);
         let of_overlay = routes.into_iter().filter(|(key, _)| key.table == config.tables.overlay);
         let found: Vec<_> = of_overlay.map(|(key, spec)| (key.destination.to_string(), spec.target)).collect();
-        let wanted = [
+        let expected = [
             ("10.42.0.0/16", Target::Interface(7)),
             ("10.42.2.0/24", Target::Elsewhere),
             ("fd42::/48", Target::Interface(7)),
         ];
-        assert_eq!(found, wanted.map(|(destination, target)| (destination.to_owned(), target)));
+        assert_eq!(found, expected.map(|(destination, target)| (destination.to_owned(), target)));
     }
 
     #[test]

@@ -205,9 +205,9 @@ impl Space {
     ///
     /// # Errors
     /// When one is outside the own prefixes, reserved, taken or another network's, or two are of one family.
-    pub fn claim(&self, network: &str, pool: &[Prefix], wanted: &[IpAddr]) -> Result<Grant, PlumbingError> {
+    pub fn claim(&self, network: &str, pool: &[Prefix], requested: &[IpAddr]) -> Result<Grant, PlumbingError> {
         let mut grant = Grant::default();
-        for (position, address) in wanted.iter().enumerate() {
+        for (position, address) in requested.iter().enumerate() {
             let refuse = |why: String| PlumbingError::AddressRefused { address: *address, why };
             let prefix = self
                 .own
@@ -221,7 +221,7 @@ impl Space {
             if let Some(holder) = self.taken.get(address) {
                 return Err(refuse(holder.to_string()));
             }
-            if wanted[..position].iter().any(|other| other.is_ipv4() == address.is_ipv4()) {
+            if requested[..position].iter().any(|other| other.is_ipv4() == address.is_ipv4()) {
                 return Err(refuse("only one address per family is given".to_owned()));
             }
             match self.blocks.iter().find(|(_, block)| block.contains(*address)) {
@@ -239,7 +239,7 @@ impl Space {
             }
         }
         self.check_count(network, grant.carved.len())?;
-        grant.addresses = wanted.to_vec();
+        grant.addresses = requested.to_vec();
         Ok(grant)
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Everything installed here is ours and is recognised by the tables, the route protocol number, the rule priorities, the
 //! interface group and the nft table name of [`PlumbingConfig`]; nothing else on the host is touched. A reconcile reads
-//! the kernel's state, compares it with what is wanted and repairs the difference, so it may run at any time and after
+//! the kernel's state, compares it with the desired state and repairs the difference, so it may run at any time and after
 //! any crash. A stop leaves everything in place, and the next start adopts it; `leave` and `plumbing remove` clear the host.
 
 #![deny(unsafe_code)]

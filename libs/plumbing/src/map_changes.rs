@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 pub(crate) struct MapChanges<S>(Vec<(String, Option<S>)>);
 
 impl<S> MapChanges<S> {
-    /// Compares a map with the wanted entries, whose keys must ascend. Returns `None` if nothing differs.
+    /// Compares a map with the desired entries, whose keys must ascend. Returns `None` if nothing differs.
     pub(crate) fn find<'a, V>(
         map: &BTreeMap<String, V>,
-        wanted: impl Iterator<Item = (&'a str, S)>,
+        desired: impl Iterator<Item = (&'a str, S)>,
         is_current: impl Fn(&V, &S) -> bool,
     ) -> Option<Self> {
         let (mut known, mut changes) = (map.iter().peekable(), Vec::new());
-        for (key, source) in wanted {
+        for (key, source) in desired {
             while let Some((gone, _)) = known.next_if(|(known, _)| known.as_str() < key) {
                 changes.push((gone.clone(), None));
             }

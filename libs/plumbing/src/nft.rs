@@ -90,9 +90,9 @@ pub(super) fn sources(attachment: &Attachment) -> impl Iterator<Item = IpAddr> {
     attachment.addresses.iter().chain(&attachment.siblings).copied()
 }
 
-pub(super) fn bindings(attachments: &[Attachment], wanted: impl Fn(&IpAddr) -> bool) -> Vec<String> {
+pub(super) fn bindings(attachments: &[Attachment], is_selected: impl Fn(&IpAddr) -> bool) -> Vec<String> {
     let pairs = attachments.iter().flat_map(|a| sources(a).map(move |addr| (a.interface(), addr)));
-    pairs.filter(|(_, addr)| wanted(addr)).map(|(ifname, addr)| format!("\"{ifname}\" . {addr}")).collect()
+    pairs.filter(|(_, addr)| is_selected(addr)).map(|(ifname, addr)| format!("\"{ifname}\" . {addr}")).collect()
 }
 
 /// Tables that are installed together and compared together.

@@ -23,18 +23,18 @@ struct Link {
     leads_out: bool,
 }
 
-/// Returns each `wanted` endpoint whose container has such a link, with that link's name. `leases` are all endpoints of the host.
+/// Returns each `is_selected` endpoint whose container has such a link, with that link's name. `leases` are all endpoints of the host.
 ///
 /// # Errors
 /// When the kernel does not list the host's links.
-pub fn find(leases: &[Lease], wanted: impl Fn(&Lease) -> bool) -> io::Result<Vec<(&Lease, String)>> {
+pub fn find(leases: &[Lease], is_selected: impl Fn(&Lease) -> bool) -> io::Result<Vec<(&Lease, String)>> {
     let client = Client::open(libc::NETLINK_ROUTE)?;
     let of_host = BTreeMap::from_iter(links(&client, None)?.into_iter().map(|link| (link.name.clone(), link)));
     let ends = Vec::from_iter(leases.iter().filter_map(|lease| Some((lease, of_host.get(&lease.host_ifname)?))));
     let ours = BTreeSet::from_iter(ends.iter().map(|(_, end)| (end.peer_namespace, end.peer)));
 
     let mut found = Vec::new();
-    for (lease, end) in ends.into_iter().filter(|(lease, end)| end.peer_namespace.is_some() && wanted(lease)) {
+    for (lease, end) in ends.into_iter().filter(|(lease, end)| end.peer_namespace.is_some() && is_selected(lease)) {
         // The container may just have ended.
         let inside = links(&client, end.peer_namespace).unwrap_or_default();
         let is_other = |link: &Link| link.leads_out && !ours.contains(&(end.peer_namespace, Some(link.index)));

@@ -169,12 +169,12 @@ impl Ports {
         self.retain(|one| !selector.matches(&one.port))
     }
 
-    /// Keeps and saves the ports for which `wanted` is true. Returns the others.
+    /// Keeps and saves the ports for which `keep` is true. Returns the others.
     ///
     /// # Errors
     /// When the file cannot be written; then nothing has changed.
-    pub fn retain(&mut self, wanted: impl Fn(&Publication) -> bool) -> Result<Vec<PublishedPort>, PlumbingError> {
-        let (retained, gone): (Vec<_>, Vec<_>) = self.ports.iter().cloned().partition(wanted);
+    pub fn retain(&mut self, keep: impl Fn(&Publication) -> bool) -> Result<Vec<PublishedPort>, PlumbingError> {
+        let (retained, gone): (Vec<_>, Vec<_>) = self.ports.iter().cloned().partition(keep);
         if !gone.is_empty() {
             self.replace(retained)?;
         }
@@ -345,12 +345,12 @@ mod tests {
             (publication(None, 8080, "10.42.1.4:80", Some("web")), publication(None, 8081, "10.42.2.4:80", None));
         let found =
             published([&local.port, &remote.port].into_iter(), &config.host_addresses, service_addresses(&config));
-        let wanted = Published::new(
+        let keep = Published::new(
             vec![((6, ip("10.42.1.4"), 80), true)],
             vec![(6, ip("10.42.1.1"), 8080)],
             vec![ip("10.42.1.2"), ip("fd42:0:0:1::2")],
         );
-        assert_eq!(found, wanted.with_leads([((6, ip("10.42.1.1"), 8080), local.port.target)].into()));
+        assert_eq!(found, keep.with_leads([((6, ip("10.42.1.1"), 8080), local.port.target)].into()));
         let elsewhere = publication(Some("192.0.2.1"), 8080, "10.42.1.4:80", Some("web"));
         let found = published([&elsewhere.port].into_iter(), &config.host_addresses, service_addresses(&config));
         let sources = vec![ip("10.42.1.2"), ip("fd42:0:0:1::2")];

@@ -118,13 +118,13 @@ pub(crate) fn claim(
     space: &Space,
     network: &str,
     pool: &[Prefix],
-    wanted: &[IpAddr],
+    requested: &[IpAddr],
     remembered: &[Remembered],
 ) -> Result<Grant, PlumbingError> {
-    let plain = space.claim(network, pool, wanted)?;
-    let is_others = |known: &&Remembered| known.tenant.network != network && !wanted.contains(&known.address);
+    let plain = space.claim(network, pool, requested)?;
+    let is_others = |known: &&Remembered| known.tenant.network != network && !requested.contains(&known.address);
     let careful = Space { supply: Supply::Pieces, ..withholding(space, network, remembered.iter().filter(is_others)) };
-    Ok(careful.claim(network, pool, wanted).unwrap_or(plain))
+    Ok(careful.claim(network, pool, requested).unwrap_or(plain))
 }
 
 /// A space in which a network cannot get these addresses. A new block of its own may lie around those of its containers.

@@ -372,8 +372,8 @@ mod tests {
         reservations.reserve("10.42.1.9".parse().unwrap(), "docker/a", SystemTime::UNIX_EPOCH).unwrap();
         let saved: serde_json::Value =
             serde_json::from_slice(&fs::read(dir.path().join("held/10.42.1.9.json")).unwrap()).unwrap();
-        let wanted = serde_json::json!({"version": 1, "address": "10.42.1.9", "owner": "docker/a", "state": "held", "changed_unix": 0});
-        assert_eq!(saved, wanted);
+        let expected = serde_json::json!({"version": 1, "address": "10.42.1.9", "owner": "docker/a", "state": "held", "changed_unix": 0});
+        assert_eq!(saved, expected);
     }
 
     #[test]

@@ -61,12 +61,12 @@ fn internal_networks_keep_the_services_whose_range_gave_way_to_a_network_of_the_
         rules.map(|(outside, _)| outside.to_owned()).collect()
     };
     assert_eq!(rules(&virtuals), ["ip daddr != @overlay4", "ip6 daddr != @overlay6"]);
-    let wanted = [
+    let expected = [
         "ip daddr != @overlay4 fib daddr type local",
         "ip daddr != @overlay4 ip daddr != 10.96.0.0/16",
         "ip6 daddr != @overlay6",
     ];
-    assert_eq!(rules(&virtuals[1..]), wanted);
+    assert_eq!(rules(&virtuals[1..]), expected);
 }
 
 #[test]

@@ -123,7 +123,7 @@ fn watch_settings(changes: mpsc::Sender<Change>) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether more messages are wanted.
+/// Whether more messages are needed.
 pub(super) enum Watching {
     Continue,
     Stop,

@@ -200,16 +200,16 @@ fn answer_that_does_not_fit_is_cut_at_whole_records_and_says_so() {
 #[test]
 fn answers_are_known_by_id_and_question() {
     let asked = query("Example.org.", Rtype::A, None);
-    let (id, wanted) = question(&asked).unwrap();
+    let (id, expected) = question(&asked).unwrap();
     let moved = with_id(&query("example.ORG.", Rtype::A, None), 99);
-    assert_eq!((id, question(&moved).unwrap()), (0x1234, (99, wanted.clone())));
+    assert_eq!((id, question(&moved).unwrap()), (0x1234, (99, expected.clone())));
     let mut response = moved.clone();
     response[2] |= 0x80;
-    assert!(is_answer(&response, 99, &wanted));
-    assert!(!is_answer(&response, 98, &wanted) && !is_answer(&moved, 99, &wanted));
+    assert!(is_answer(&response, 99, &expected));
+    assert!(!is_answer(&response, 98, &expected) && !is_answer(&moved, 99, &expected));
     let mut other = query("example.net.", Rtype::A, None);
     other[2] |= 0x80;
-    assert!(!is_answer(&other, 0x1234, &wanted));
+    assert!(!is_answer(&other, 0x1234, &expected));
     assert_eq!(Message::from_octets(failure(&asked, 2).unwrap()).unwrap().header().rcode(), Rcode::SERVFAIL);
     assert_eq!(failure(&response, 2), None);
 }

@@ -25,7 +25,9 @@ impl Question {
     #[must_use]
     pub fn is_within(&self, domain: &str) -> bool {
         let mut labels = self.labels();
-        domain.rsplit('.').all(|wanted| labels.pop().is_some_and(|label| label.eq_ignore_ascii_case(wanted.as_bytes())))
+        domain
+            .rsplit('.')
+            .all(|expected| labels.pop().is_some_and(|label| label.eq_ignore_ascii_case(expected.as_bytes())))
     }
 
     /// The name without its final dot. An odd byte, such as a dot inside a label, becomes `?`.

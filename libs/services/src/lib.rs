@@ -16,6 +16,7 @@ pub mod catalogue;
 pub mod consul;
 pub mod edge;
 pub mod eureka;
+mod former_names;
 mod forward;
 mod guard;
 pub mod health;

@@ -7,6 +7,9 @@ use serde::Serialize;
 
 use crate::catalogue::{Catalogue, Member, Service};
 
+#[doc(hidden)]
+pub use crate::former_names::prometheus::*;
+
 /// One instance.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Group {
@@ -16,7 +19,7 @@ pub struct Group {
 
 /// A query's filter on instances.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Wanted {
+pub struct TargetFilter {
     /// The services to include; empty means all.
     pub services: Vec<String>,
     /// With all of these tags.
@@ -27,13 +30,13 @@ pub struct Wanted {
 
 /// Every instance asked for, at each of its ports.
 #[must_use]
-pub fn targets(catalogue: &Catalogue, wanted: &Wanted) -> Vec<Group> {
+pub fn targets(catalogue: &Catalogue, filter: &TargetFilter) -> Vec<Group> {
     let services = catalogue
         .services
         .values()
-        .filter(|service| wanted.services.is_empty() || wanted.services.iter().any(|name| **name == *service.name));
-    let has_tags = |member: &&Member| wanted.tags.iter().all(|tag| member.instance.tags.contains(tag));
-    let fits = |member: &&Member| has_tags(member) && (!wanted.passing || member.is_usable());
+        .filter(|service| filter.services.is_empty() || filter.services.iter().any(|name| **name == *service.name));
+    let has_tags = |member: &&Member| filter.tags.iter().all(|tag| member.instance.tags.contains(tag));
+    let fits = |member: &&Member| has_tags(member) && (!filter.passing || member.is_usable());
     services
         .flat_map(|service| service.members.iter().filter(fits).flat_map(move |member| groups(service, member)))
         .collect()
@@ -83,14 +86,17 @@ mod tests {
         a.instances.push(instance("db", "fd42::4", 0, Health::Critical));
         a.instances.push(instance("db", "10.42.1.6", 5432, Health::Critical));
         let catalogue = Catalogue::new(&[a], &[], &Catalogue::default());
-        let asked = |wanted: Wanted| {
-            let groups = targets(&catalogue, &wanted);
+        let asked = |filter: TargetFilter| {
+            let groups = targets(&catalogue, &filter);
             groups.iter().map(|group| group.targets[0].clone()).collect::<Vec<_>>()
         };
-        assert_eq!(asked(Wanted::default()), ["10.42.1.6:5432", "[fd42::4]:5432", "10.42.1.4:8080"]);
-        assert_eq!(asked(Wanted { passing: true, ..Wanted::default() }), ["10.42.1.4:8080"]);
-        assert_eq!(asked(Wanted { services: vec!["db".into()], tags: vec!["v1".into()], passing: false }), [""; 0]);
-        let web = targets(&catalogue, &Wanted { services: vec!["web".into()], ..Wanted::default() });
+        assert_eq!(asked(TargetFilter::default()), ["10.42.1.6:5432", "[fd42::4]:5432", "10.42.1.4:8080"]);
+        assert_eq!(asked(TargetFilter { passing: true, ..TargetFilter::default() }), ["10.42.1.4:8080"]);
+        assert_eq!(
+            asked(TargetFilter { services: vec!["db".into()], tags: vec!["v1".into()], passing: false }),
+            [""; 0]
+        );
+        let web = targets(&catalogue, &TargetFilter { services: vec!["web".into()], ..TargetFilter::default() });
         let labels = &web[0].labels;
         assert_eq!((labels["__meta_overlay_tags"].as_str(), labels["__meta_overlay_node"].as_str()), (",v1,", "a"));
         assert_eq!(labels["__meta_overlay_meta_metrics_path"], "/m");

@@ -64,7 +64,7 @@ pub(crate) struct ServiceNames {
 
 /// The instances and the port that a query selects.
 #[derive(Clone, Copy, Default)]
-struct Wanted<'a> {
+struct InstanceFilter<'a> {
     tag: Option<&'a str>,
     id: Option<&'a str>,
     port: Option<&'a str>,
@@ -97,19 +97,19 @@ impl ServiceNames {
     /// A name below `svc`.
     pub(crate) fn under_svc(&self, labels: &[&[u8]]) -> Lookup {
         let Some(labels) = texts(labels) else { return Lookup::Nothing };
-        let all = Wanted::default();
+        let all = InstanceFilter::default();
         match &labels.iter().map(String::as_str).collect::<Vec<_>>()[..] {
             [] => Lookup::Empty,
             [name] if protocol(name).is_some() => Lookup::Empty,
             [name] => self.service(name).map_or(Lookup::Nothing, |service| Lookup::Service(self.whole(service))),
             [first, second] => match (first.strip_prefix('_'), protocol(second), protocol(first)) {
-                (Some(name), protocol @ Some(_), _) => self.instances(name, &Wanted { protocol, ..all }),
+                (Some(name), protocol @ Some(_), _) => self.instances(name, &InstanceFilter { protocol, ..all }),
                 // Names of ports are below.
                 (_, _, Some(_)) => self.service(second).map_or(Lookup::Nothing, |_| Lookup::Empty),
                 _ => self.tagged(second, &[first], all),
             },
             [port, by, name] => match (port.strip_prefix('_'), protocol(by)) {
-                (port @ Some(_), protocol @ Some(_)) => self.instances(name, &Wanted { port, protocol, ..all }),
+                (port @ Some(_), protocol @ Some(_)) => self.instances(name, &InstanceFilter { port, protocol, ..all }),
                 _ => self.tagged(name, &[port, by], all),
             },
             [tag @ .., name] => self.tagged(name, tag, all),
@@ -121,8 +121,8 @@ impl ServiceNames {
         let Some(labels) = texts(labels) else { return Lookup::Nothing };
         match &labels.iter().map(String::as_str).collect::<Vec<_>>()[..] {
             [] => Lookup::Empty,
-            [name] => self.instances(name, &Wanted::default()),
-            [id, name] => self.instances(name, &Wanted { id: Some(id), ..Wanted::default() }),
+            [name] => self.instances(name, &InstanceFilter::default()),
+            [id, name] => self.instances(name, &InstanceFilter { id: Some(id), ..InstanceFilter::default() }),
             _ => Lookup::Nothing,
         }
     }
@@ -140,7 +140,7 @@ impl ServiceNames {
                 asked.is_empty() && matches!(place, ["dc" | "ns" | "ap", rest @ ..] if is_here(rest, datacenter));
             return Some(if is_above { Lookup::Empty } else { Lookup::Nothing });
         }
-        let all = Wanted { no_port: Some(0), ..Wanted::default() };
+        let all = InstanceFilter { no_port: Some(0), ..InstanceFilter::default() };
         let found = match asked {
             [] | ["service" | "virtual" | "node" | "addr"] => Lookup::Empty,
             [tag] | [tag, "service"] if tag.starts_with('_') => Lookup::Empty,
@@ -148,7 +148,7 @@ impl ServiceNames {
             // `_NAME._TAG`, where a protocol is not a tag (RFC 2782 names, as Consul takes them).
             [name, tag] | [name, tag, "service"] if name.starts_with('_') && tag.starts_with('_') => {
                 let tag = Some(&tag[1..]).filter(|tag| !["tcp", "udp"].contains(tag));
-                self.instances(&name[1..], &Wanted { tag, ..all })
+                self.instances(&name[1..], &InstanceFilter { tag, ..all })
             }
             [tag @ .., name, "service"] => self.tagged(name, tag, all),
             [name, "virtual"] => match self.service(name).filter(|service| !service.vips.is_empty()) {
@@ -169,44 +169,44 @@ impl ServiceNames {
     }
 
     fn whole(&self, service: &Service) -> Record {
-        let mut record = self.record(service, &Wanted::default());
+        let mut record = self.record(service, &InstanceFilter::default());
         if !service.vips.is_empty() {
             (record.addresses, record.is_moving) = (own_addresses(service), false);
         }
         record
     }
 
-    fn instances(&self, name: &str, wanted: &Wanted<'_>) -> Lookup {
+    fn instances(&self, name: &str, filter: &InstanceFilter<'_>) -> Lookup {
         let Some(service) = self.service(name) else { return Lookup::Nothing };
         let is_known = |tag: &str| service.members.iter().any(|it| has_tag(&it.instance, tag));
         let has_id = |id: &str| service.members.iter().any(|it| it.instance.id.eq_ignore_ascii_case(id));
         let has_port = |name: &str| service.ports.iter().any(|port| port.name == name);
         let exists =
-            wanted.tag.is_none_or(is_known) && wanted.id.is_none_or(has_id) && wanted.port.is_none_or(has_port);
-        if exists { Lookup::Service(self.record(service, wanted)) } else { Lookup::Nothing }
+            filter.tag.is_none_or(is_known) && filter.id.is_none_or(has_id) && filter.port.is_none_or(has_port);
+        if exists { Lookup::Service(self.record(service, filter)) } else { Lookup::Nothing }
     }
 
     /// The instances with the tag that these labels spell. A suffix of a dotted tag is an empty non-terminal (RFC 8020).
-    fn tagged(&self, name: &str, labels: &[&str], wanted: Wanted<'_>) -> Lookup {
+    fn tagged(&self, name: &str, labels: &[&str], filter: InstanceFilter<'_>) -> Lookup {
         let tag = labels.join(".");
-        let found = self.instances(name, &Wanted { tag: Some(&tag), ..wanted });
+        let found = self.instances(name, &InstanceFilter { tag: Some(&tag), ..filter });
         let end = format!(".{tag}");
         let is_above =
             |service: &Arc<Service>| service.tags().iter().any(|tag| tag.to_ascii_lowercase().ends_with(&end));
         if found == Lookup::Nothing && self.service(name).is_some_and(is_above) { Lookup::Empty } else { found }
     }
 
-    fn record(&self, service: &Service, wanted: &Wanted<'_>) -> Record {
+    fn record(&self, service: &Service, filter: &InstanceFilter<'_>) -> Record {
         let fits = |port: &&ServicePort| {
-            wanted.protocol.is_none_or(|protocol| port.protocol == protocol)
-                && wanted.port.is_none_or(|name| port.name == name)
+            filter.protocol.is_none_or(|protocol| port.protocol == protocol)
+                && filter.port.is_none_or(|name| port.name == name)
         };
         // Without a port's name it is the first one.
         let port = service.ports.iter().find(fits);
         let mut found = shares(service, &self.catalogue, &self.own);
         found.retain(|(member, _)| {
-            wanted.tag.is_none_or(|tag| has_tag(&member.instance, tag))
-                && wanted.id.is_none_or(|id| member.instance.id.eq_ignore_ascii_case(id))
+            filter.tag.is_none_or(|tag| has_tag(&member.instance, tag))
+                && filter.id.is_none_or(|id| member.instance.id.eq_ignore_ascii_case(id))
         });
         let mut addresses: Vec<IpAddr> = found.iter().map(|(member, _)| member.instance.address).collect();
         addresses.dedup();
@@ -217,11 +217,11 @@ impl ServiceNames {
             Some(Target {
                 priority: 1,
                 weight: instance.weight.saturating_mul(256).max(1),
-                port: port.or(wanted.no_port)?,
+                port: port.or(filter.no_port)?,
                 address: instance.address,
             })
         };
-        let has_port = port.is_some() || wanted.port.is_none() && wanted.protocol != Some(PortProtocol::Udp);
+        let has_port = port.is_some() || filter.port.is_none() && filter.protocol != Some(PortProtocol::Udp);
         let targets = if has_port { found.iter().filter_map(target).collect() } else { Vec::new() };
         Record { addresses: Addresses::of(&addresses), targets, is_moving: true }
     }

@@ -156,13 +156,13 @@ impl Sharing {
             let paths: Vec<LinkPath<'_>> =
                 links.iter().filter_map(|link| found.link_path(link, lease, family)).collect();
             let foreign = found.foreign_default(family);
-            let mut wanted = found.ranked_routes(&paths, foreign);
-            let stale = found.stale(&wanted);
+            let mut desired = found.ranked_routes(&paths, foreign);
+            let stale = found.stale(&desired);
             if paths.len() > 1 {
-                wanted.extend(found.block_routes(&paths));
+                desired.extend(found.block_routes(&paths));
             }
             // Add the new routes first, so that no packet is left without one.
-            sharing.changes.extend(wanted.into_iter().map(Change::ReplaceRoute).chain(stale));
+            sharing.changes.extend(desired.into_iter().map(Change::ReplaceRoute).chain(stale));
             if paths.len() > 1 || foreign.is_some() {
                 paths.iter().for_each(|link_path| sharing.answer_by(link_path));
             }
@@ -233,9 +233,9 @@ impl ExistingState {
 
     /// The changes that remove routes at positions that no link occupies now. Routes at a reused position are
     /// replaced.
-    fn stale(&self, wanted: &[Route]) -> Vec<Change> {
+    fn stale(&self, desired: &[Route]) -> Vec<Change> {
         let is_stale = |route: &&Route| {
-            let rivals = || wanted.iter().filter(|rival| rival.to == route.to);
+            let rivals = || desired.iter().filter(|rival| rival.to == route.to);
             rivals().any(|rival| rival.interface == route.interface)
                 && rivals().all(|rival| rival.metric != route.metric)
         };

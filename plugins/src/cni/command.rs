@@ -19,7 +19,7 @@ use crate::identity;
 use crate::link::claims::{Claims, Mapping};
 use crate::link::handover::others;
 use crate::link::inspect::{self, Interface};
-use crate::link::{self, AttachedLink, Control, Wanted, naming};
+use crate::link::{self, AttachedLink, Control, LinkSpec, naming};
 
 /// How long all calls to the daemon may take for a pod. A kubelet starts dozens of pods at once on a busy node, and after
 /// a failure it makes the whole sandbox again, which adds to the load.
@@ -90,9 +90,9 @@ fn add(config: &NetworkConfig, environment: &Environment) -> Result<Value, CniEr
     let is_podman = |name: &&str| request.pod_uid.is_none() && environment.argument(POD_NAMESPACE_LABEL) == Some(name);
     let name = environment.argument(POD_NAME_LABEL).filter(is_podman);
     let identity = name.and_then(|name| identity::of_name(&config.name, name, interface));
-    let wanted =
-        Wanted { request, identity, claims, mac, names: names::of(config, environment), labels_left_out, limits };
-    let AttachedLink { lease, host, inside, dns } = link::make(control, &wanted)?;
+    let requested =
+        LinkSpec { request, identity, claims, mac, names: names::of(config, environment), labels_left_out, limits };
+    let AttachedLink { lease, host, inside, dns } = link::make(control, &requested)?;
     Ok(result::added(config, &lease, netns, &host, &inside, names::dns(config, &dns)))
 }
 
@@ -172,15 +172,15 @@ fn check_ports(
     known: &EndpointInfo,
     others: &[EndpointInfo],
 ) -> Result<(), CniError> {
-    let mut wanted = config.mappings()?;
-    wanted.retain(|mapping| known.addresses.iter().any(|address| mapping.fits(*address)));
-    if wanted.is_empty() {
+    let mut requested = config.mappings()?;
+    requested.retain(|mapping| known.addresses.iter().any(|address| mapping.fits(*address)));
+    if requested.is_empty() {
         return Ok(());
     }
     let mut published = daemon.published().map_err(down)?;
     published.retain(|port| others.iter().chain([known]).any(|link| port.endpoint.as_ref() == Some(&link.name)));
     let is_missing = |mapping: &&Mapping| !published.iter().any(|port| mapping.is(port));
-    match wanted.iter().find(is_missing) {
+    match requested.iter().find(is_missing) {
         None => Ok(()),
         Some(mapping) => {
             let what = format!("port {mapping} does not lead to the container");

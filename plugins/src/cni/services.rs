@@ -83,9 +83,9 @@ mod tests {
     fn configuration_and_arguments_use_the_same_words() {
         let both = r#","overlay":{"service":{"name":"web","port":8080,"tags":["a","b"],"check":{"http":"/up"}}},
             "args":{"cni":{"labels":[{"key":"overlay.service.name","value":"shop"},{"key":"role","value":"web"}]}}"#;
-        let wanted = "overlay.service.check.http=/up overlay.service.name=shop overlay.service.port=8080 \
+        let expected = "overlay.service.check.http=/up overlay.service.name=shop overlay.service.port=8080 \
                       overlay.service.tags=a,b";
-        assert_eq!(read(both).unwrap(), wanted);
+        assert_eq!(read(both).unwrap(), expected);
         assert_eq!(read("").unwrap(), "");
         for wrong in [r#","overlay":{"servce":{"name":"web"}}"#, r#","overlay":{"service":{"name":null}}"#] {
             assert_eq!(read(wrong).unwrap_err().code, error::CONFIG, "{wrong}");

@@ -37,9 +37,9 @@ impl Installed {
         overlay: &[Prefix],
     ) -> io::Result<bool> {
         let routes = kernel.routes(MAIN_TABLE)?;
-        let wanted = plan(&routes, link_addresses, overlay);
-        if wanted != self.0 {
-            let removals = self.0.iter().chain(&wanted).filter_map(|change| match change {
+        let desired = plan(&routes, link_addresses, overlay);
+        if desired != self.0 {
+            let removals = self.0.iter().chain(&desired).filter_map(|change| match change {
                 Change::AddRule { selector, table, .. } if *table != MAIN_TABLE => {
                     Some(Change::RemoveRules { family_of: selector.family_of(), table: *table })
                 }
@@ -47,13 +47,13 @@ impl Installed {
             });
             let removals: Vec<Change> = removals.collect();
             self.0.clear();
-            for change in removals.iter().chain(&wanted) {
+            for change in removals.iter().chain(&desired) {
                 match kernel.apply(change) {
                     Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
                     _ => {}
                 }
             }
-            self.0 = wanted;
+            self.0 = desired;
         }
         Ok(link_addresses.iter().all(|link_address| interface_of(&routes, link_address).is_some()))
     }
@@ -104,13 +104,13 @@ mod tests {
 
     #[test]
     fn only_a_container_with_another_default_route_gets_rules() {
-        let wanted = [
+        let desired = [
             "-4 rule add suppress_prefixlength 0 table 254 priority 32700",
             "route replace 0.0.0.0/0 via 10.42.1.4 dev eth1 onlink table 4242",
             "-4 rule add from 10.42.1.224 table 4242 priority 32701",
             "-4 rule add to 10.42.0.0/16 table 4242 priority 32702",
         ];
-        assert_eq!(planned("eth0"), wanted);
+        assert_eq!(planned("eth0"), desired);
         assert!(planned("eth1").is_empty());
     }
 }

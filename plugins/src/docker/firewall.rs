@@ -84,13 +84,13 @@ fn repairs(listing: &str, device: &str) -> Vec<Vec<String>> {
     let mut additions = Vec::new();
     let mut deletions = Vec::new();
     for passing in passing(device) {
-        let wanted = [&[CHAIN][..], &passing[..], &RULE_SUFFIX[..]].concat();
-        if !rules[first_ours..end].contains(&wanted) {
-            additions.push(owned(&[&["-I", CHAIN, &number], &wanted[1..]]));
+        let desired = [&[CHAIN][..], &passing[..], &RULE_SUFFIX[..]].concat();
+        if !rules[first_ours..end].contains(&desired) {
+            additions.push(owned(&[&["-I", CHAIN, &number], &desired[1..]]));
         }
         // `-D` deletes the first copy.
         deletions
-            .extend(rules[..first_ours].iter().filter(|rule| **rule == wanted).map(|rule| owned(&[&["-D"], rule])));
+            .extend(rules[..first_ours].iter().filter(|rule| **rule == desired).map(|rule| owned(&[&["-D"], rule])));
     }
     [additions, deletions].concat()
 }

@@ -100,7 +100,7 @@ impl Driver {
     }
 
     pub(super) fn request_address(&self, request: &AddressRequest, deadline: &Deadline) -> Result<Value, Refusal> {
-        let wanted = match request.address.as_str() {
+        let requested = match request.address.as_str() {
             "" => None,
             text => Some(
                 text.parse::<IpAddr>().map_err(|_| Refusal::unreadable(format_args!("{text:?} is not an address")))?,
@@ -111,20 +111,20 @@ impl Driver {
             let unknown =
                 || Refusal::new("overlayd: this pool is not known; remove the Docker network and create it again");
             let pool = state.pools.get(&request.pool).filter(|pool| !pool.released).ok_or_else(unknown)?;
-            let within = if wanted.is_some() { pool.prefix } else { pool.range.unwrap_or(pool.prefix) };
-            let given = wanted.and_then(|wanted| pool.addresses.get(&wanted).cloned());
-            if let (Some(wanted), Some(given)) = (wanted, given) {
+            let within = if requested.is_some() { pool.prefix } else { pool.range.unwrap_or(pool.prefix) };
+            let given = requested.and_then(|requested| pool.addresses.get(&requested).cloned());
+            if let (Some(requested), Some(given)) = (requested, given) {
                 // dockerd is repeating a call that got no answer, and the address is unused.
-                if !given.fixed && state.endpoint_of(wanted).is_none() {
+                if !given.fixed && state.endpoint_of(requested).is_none() {
                     let again = |pool: &mut Pool| {
-                        pool.addresses.insert(wanted, Given { since: now_unix(), fixed: false });
+                        pool.addresses.insert(requested, Given { since: now_unix(), fixed: false });
                     };
                     state.pools.change(&request.pool, again)?;
-                    return Ok(json!({ "Address": as_host_prefix(wanted), "Data": {} }));
+                    return Ok(json!({ "Address": as_host_prefix(requested), "Data": {} }));
                 }
             }
             let part = pool.named.then_some(pool.prefix);
-            let hold = AddressHold { owner: owner(&request.pool), within, address: wanted, network: None, part };
+            let hold = AddressHold { owner: owner(&request.pool), within, address: requested, network: None, part };
             (hold, pool.network.clone())
         };
         if self.state.lock().is_pending() {

@@ -93,11 +93,11 @@ impl State {
 fn splits(better: usize, lesser: usize, holders: &[(bool, u8)]) -> Option<u8> {
     // Leave room for the networks that have yet to join, in any order.
     let room = usize::from(MAX_SPLITS).checked_sub(better)?;
-    let wanted = u8::try_from(lesser.min(room)).ok()?;
+    let preferred = u8::try_from(lesser.min(room)).ok()?;
     let is_in_order = |splits: &u8| {
         holders.iter().all(|(is_better, theirs)| if *is_better { splits < theirs } else { splits > theirs })
     };
-    (0..=MAX_SPLITS).filter(is_in_order).min_by_key(|splits| splits.abs_diff(wanted))
+    (0..=MAX_SPLITS).filter(is_in_order).min_by_key(|splits| splits.abs_diff(preferred))
 }
 
 /// The overlay minus this host's own prefixes, with each piece halved the given number of times. dockerd rejects a
@@ -187,8 +187,8 @@ mod tests {
         for number in 0..256 {
             let order = [0, 2, 4, 6].map(|shift| names[(number >> shift) & 3]);
             if names.iter().all(|name| order.contains(name)) {
-                let wanted = (vec![Some(2), Some(1), Some(0), None], "a".to_owned());
-                assert_eq!(joined(&order, Some(&reported)), wanted, "{order:?}");
+                let preferred = (vec![Some(2), Some(1), Some(0), None], "a".to_owned());
+                assert_eq!(joined(&order, Some(&reported)), preferred, "{order:?}");
             }
         }
     }
@@ -205,18 +205,18 @@ mod tests {
         let mut state = State::open(directory.path()).unwrap();
         let leading =
             |state: &State| ["a", "b", "c", "d"].into_iter().filter(|id| state.is_leading(id)).collect::<String>();
-        for (name, ranked, wanted) in [("c", false, "c"), ("b", false, "c"), ("d", true, "c"), ("a", true, "a")] {
+        for (name, ranked, preferred) in [("c", false, "c"), ("b", false, "c"), ("d", true, "c"), ("a", true, "a")] {
             state.networks.put(name, Network { name: Some(name.to_owned()), ..Network::default() }).unwrap();
             let stored =
                 json!({ "network": name, "addresses": [], "since": 0, "sandbox": "box", "leads": name != "b" });
             let mut endpoint: Endpoint = serde_json::from_value(stored).unwrap();
             endpoint.ranked |= ranked;
             state.endpoints.put(name, endpoint).unwrap();
-            assert_eq!(leading(&state), wanted, "with {name}");
+            assert_eq!(leading(&state), preferred, "with {name}");
         }
-        for (name, wanted) in [("a", "c"), ("c", "b")] {
+        for (name, preferred) in [("a", "c"), ("c", "b")] {
             state.endpoints.change(name, |one| one.sandbox = None).unwrap();
-            assert_eq!(leading(&state), wanted, "without {name}");
+            assert_eq!(leading(&state), preferred, "without {name}");
         }
     }
 

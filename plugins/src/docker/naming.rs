@@ -97,9 +97,9 @@ impl Driver {
         let network = self.dockerd.network(&endpoint.network, QUERY_TIMEOUT).map_err(unanswered)?;
         let Some(known) = network.and_then(|mut network| network.endpoints.remove(id)) else { return Ok(false) };
         let Some(endpoint) = self.label(id, endpoint, &known.name)? else { return Ok(false) };
-        let mut wanted = vec![known.name];
-        wanted.extend(known.container.iter().map(|container| container.chars().take(SHORT_ID).collect()));
-        let (names, _) = sort_out(wanted.iter().map(String::as_str));
+        let mut desired = vec![known.name];
+        desired.extend(known.container.iter().map(|container| container.chars().take(SHORT_ID).collect()));
+        let (names, _) = sort_out(desired.iter().map(String::as_str));
         if names.iter().any(|name| !endpoint.names.contains(name)) {
             self.send_names(id, &names)?;
         }
@@ -108,8 +108,8 @@ impl Driver {
         let Some(running) = self.dockerd.running(&container, id, QUERY_TIMEOUT).map_err(unanswered)? else {
             return Ok(false);
         };
-        wanted.extend(running.aliases);
-        self.send_names(id, &wanted)?;
+        desired.extend(running.aliases);
+        self.send_names(id, &desired)?;
         self.serve(id, &endpoint, &running.defaults)?;
         self.stale_fitness.lock().insert(id.to_owned());
         let stop_signal = running.stop_signal.unwrap_or_else(|| DEFAULT_STOP_SIGNAL.to_owned());
@@ -235,8 +235,8 @@ impl Driver {
         Ok(self.daemon(&Deadline::for_attempt())?.set_fitness(&endpoint_name(id), fault)?)
     }
 
-    fn send_names(&self, id: &str, wanted: &[String]) -> Result<(), Refusal> {
-        let names = self.daemon(&Deadline::for_attempt())?.name(&endpoint_name(id), wanted)?;
+    fn send_names(&self, id: &str, desired: &[String]) -> Result<(), Refusal> {
+        let names = self.daemon(&Deadline::for_attempt())?.name(&endpoint_name(id), desired)?;
         self.state.lock().endpoints.change(id, |endpoint| endpoint.names = names)?;
         Ok(())
     }

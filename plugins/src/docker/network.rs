@@ -475,8 +475,8 @@ mod tests {
     fn options_of_an_endpoint_give_it_labels() {
         let read = |value: Value| labels(value.as_object().unwrap());
         let given = json!({ "overlay.label.role": "web", "overlay.label.a/b": "1", "com.docker.x": {}, "role": "no" });
-        let wanted = Labels::from([("a/b".into(), "1".into()), ("role".into(), "web".into())]);
-        assert_eq!(read(given).unwrap(), wanted);
+        let expected = Labels::from([("a/b".into(), "1".into()), ("role".into(), "web".into())]);
+        assert_eq!(read(given).unwrap(), expected);
         for bad in
             [json!({ "overlay.label.role": "we b" }), json!({ "overlay.label.": "x" }), json!({ "overlay.label.r": 7 })]
         {

@@ -100,7 +100,7 @@ impl PortRequest {
 /// Publishes an endpoint's ports on each of its addresses that matches the host address. They go in one request, except
 /// those that choose from a range.
 fn publish(daemon: &mut Daemon, owner: &str, endpoint: &Endpoint) -> Result<(), Refusal> {
-    let mut wanted = Vec::with_capacity(endpoint.ports.len());
+    let mut requested = Vec::with_capacity(endpoint.ports.len());
     for binding in &endpoint.ports {
         let one = PortRequest::read(binding)?;
         if !endpoint.addresses.iter().any(|address| one.fits(*address)) {
@@ -114,10 +114,10 @@ fn publish(daemon: &mut Daemon, owner: &str, endpoint: &Endpoint) -> Result<(), 
             }
             eprintln!("{text}");
         }
-        wanted.push(one);
+        requested.push(one);
     }
     for address in &endpoint.addresses {
-        let fitting = wanted.iter_mut().filter(|one| one.fits(*address));
+        let fitting = requested.iter_mut().filter(|one| one.fits(*address));
         let (choosing, chosen): (Vec<&mut PortRequest>, Vec<&mut PortRequest>) =
             fitting.partition(|one| one.first < one.last);
         let requests = chosen.iter().map(|one| one.request(owner, *address, one.first)).collect();
@@ -134,12 +134,12 @@ fn publish(daemon: &mut Daemon, owner: &str, endpoint: &Endpoint) -> Result<(), 
 }
 
 /// Publishes on the first free port of a range, and returns that port.
-fn first_free(daemon: &mut Daemon, wanted: &PortRequest, owner: &str, address: IpAddr) -> Result<u16, Refusal> {
-    let mut number = wanted.first;
+fn first_free(daemon: &mut Daemon, requested: &PortRequest, owner: &str, address: IpAddr) -> Result<u16, Refusal> {
+    let mut number = requested.first;
     loop {
-        match daemon.publish(vec![wanted.request(owner, address, number)]) {
+        match daemon.publish(vec![requested.request(owner, address, number)]) {
             Ok(published) => return Ok(published.first().map_or(number, |port| port.host_port)),
-            Err(ControlError::Api(api)) if api.code.as_str() == Code::Conflict.name() && number < wanted.last => {
+            Err(ControlError::Api(api)) if api.code.as_str() == Code::Conflict.name() && number < requested.last => {
                 number += 1;
             }
             Err(error) => return Err(error.into()),

@@ -112,13 +112,13 @@ impl Sandboxes {
     fn sync_with(&self, state: &Mutex<State>, mut stored: StoredListeners) {
         let Some(runtime) = self.runtime.get() else { return };
         let mut all = self.by_path.lock();
-        let wanted = links_by_sandbox(&state.lock());
-        if wanted.values().flatten().any(|link| !link.is_named) {
+        let desired = links_by_sandbox(&state.lock());
+        if desired.values().flatten().any(|link| !link.is_named) {
             *self.overlay.lags_until.lock() = Some(Instant::now() + SYNC_INTERVAL * 2);
         }
 
         let mut before = std::mem::take(&mut *all);
-        for (path, links) in wanted {
+        for (path, links) in desired {
             let mut sandbox = match before.remove(&path) {
                 Some(Sandbox { entered: Ok(mut entered), links: known, mut since }) => {
                     if known != links {

@@ -114,21 +114,21 @@ impl Turnstile {
     }
 
     /// Replaces the watched containers, except the newcomers. One whose gate cannot be marked is left out.
-    pub(super) fn watch(&self, mut wanted: BTreeMap<String, Watched>) {
+    pub(super) fn watch(&self, mut desired: BTreeMap<String, Watched>) {
         let Some(group) = self.group.get() else { return };
         let watched = &mut self.inner.lock().watched;
-        wanted.extend(watched.iter().filter(|(_, one)| one.is_newcomer()).map(|(id, one)| (id.clone(), one.clone())));
+        desired.extend(watched.iter().filter(|(_, one)| one.is_newcomer()).map(|(id, one)| (id.clone(), one.clone())));
 
         let has_same_gate = |all: &BTreeMap<String, Watched>, id: &str, one: &Watched| {
             all.get(id).is_some_and(|other| other.gate == one.gate)
         };
-        for (_, ended) in watched.iter().filter(|(id, one)| !has_same_gate(&wanted, id, one)) {
+        for (_, ended) in watched.iter().filter(|(id, one)| !has_same_gate(&desired, id, one)) {
             // The mark of a removed container is gone already.
             let _ = ended.gate.mark(group, MarkFlags::FAN_MARK_REMOVE);
         }
-        wanted
+        desired
             .retain(|id, one| has_same_gate(watched, id, one) || one.gate.mark(group, MarkFlags::FAN_MARK_ADD).is_ok());
-        *watched = wanted;
+        *watched = desired;
     }
 
     /// Watches a newcomer, which counts as being in every network until [`Self::settle`].

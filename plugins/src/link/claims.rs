@@ -280,13 +280,13 @@ pub(super) mod tests {
             let ports = share.ports.iter().map(|(mapping, address)| format!("{mapping} {address}"));
             ports.chain(share.services.instances.iter().map(|one| one.id.clone())).collect::<Vec<_>>().join(", ")
         };
-        let wanted = [
+        let expected = [
             "",
             "8080/tcp 10.42.1.5, web-c0ffee",
             "8080/tcp fd42::6, 8081/tcp fd42::6",
             "8082/tcp 10.42.1.7, admin-c0ffee",
         ];
-        assert_eq!(claimants.shares().iter().map(shown).collect::<Vec<_>>(), wanted);
+        assert_eq!(claimants.shares().iter().map(shown).collect::<Vec<_>>(), expected);
     }
 
     #[test]

@@ -56,8 +56,8 @@ pub fn check_input(bytes: &[u8]) -> Result<(), String> {
     let _ = message::parse(bytes).and_then(|network| network::Options::of(&network));
     container::check_parsing(bytes);
     resolv_conf::check_parsing(bytes);
-    let wanted = message::parse(bytes).and_then(|call: Call| setup::check_parsing(&call));
-    wanted.map_err(|error| error_text(&error))
+    let spec = message::parse(bytes).and_then(|call: Call| setup::check_parsing(&call));
+    spec.map_err(|error| error_text(&error))
 }
 
 fn run(args: &[&str], input: &mut dyn Read) -> Result<String, LinkError> {

@@ -84,7 +84,7 @@ impl Options {
     }
 
     /// Looks up the cluster network at the daemon. Every call starts with this read-only request, because a hung daemon
-    /// would apply a change later, when it is no longer wanted.
+    /// would apply a change later, when it is no longer needed.
     pub(super) fn look_up(&self) -> Result<Option<NetworkInfo>, LinkError> {
         Ok(Daemon::connect_with(&self.socket, Timeouts::new(FIRST_ANSWER_TIMEOUT))?.show_network(&self.cluster)?)
     }

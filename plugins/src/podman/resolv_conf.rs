@@ -41,7 +41,7 @@ pub(super) struct ResolvConf(PathBuf);
 
 /// The entries that the file must have.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Wanted {
+pub(super) struct RequiredEntries {
     /// The first server.
     pub(super) server: IpAddr,
     /// A domain to search.
@@ -54,7 +54,7 @@ pub(super) struct Wanted {
 #[derive(Debug, Serialize, Deserialize)]
 struct Task {
     file: ResolvConf,
-    wanted: Wanted,
+    wanted: RequiredEntries,
     podman: Option<u32>,
 }
 
@@ -81,7 +81,7 @@ impl ResolvConf {
 
     /// Repairs the file, now and after podman's next write. A failure affects only DNS, and is reported to podman's
     /// user.
-    pub(super) fn keep(self, wanted: Wanted, caller: &Caller) {
+    pub(super) fn keep(self, wanted: RequiredEntries, caller: &Caller) {
         let path = self.0.clone();
         let task = Task { file: self, wanted, podman: caller.process };
         if let Err(error) = task.repair().and_then(|_| task.start_watcher()) {
@@ -149,8 +149,9 @@ pub(super) fn watch(task: &str) -> Result<(), LinkError> {
 
 /// Parses arbitrary bytes as a `resolv.conf`.
 pub(super) fn check_parsing(bytes: &[u8]) {
-    let wanted = Wanted { server: [10, 42, 0, 1].into(), domain: Some("ctr.example".to_owned()), links: Vec::new() };
-    let _ = repaired(&String::from_utf8_lossy(bytes), &wanted);
+    let required =
+        RequiredEntries { server: [10, 42, 0, 1].into(), domain: Some("ctr.example".to_owned()), links: Vec::new() };
+    let _ = repaired(&String::from_utf8_lossy(bytes), &required);
 }
 
 fn read(file: &File) -> io::Result<String> {
@@ -168,18 +169,18 @@ fn values<'a>(line: &'a str, keyword: &str) -> Option<impl Iterator<Item = &'a s
 }
 
 /// Returns the file with our server first, our domain after podman's, no duplicates, and all other lines unchanged.
-fn repaired(text: &str, wanted: &Wanted) -> String {
+fn repaired(text: &str, required: &RequiredEntries) -> String {
     let once = |all: Vec<&str>| -> Vec<String> {
         let mut seen = std::collections::BTreeSet::new();
         all.into_iter().filter(|word| seen.insert(*word)).map(str::to_owned).collect()
     };
-    let server = wanted.server.to_string();
+    let server = required.server.to_string();
     let servers = text.lines().filter_map(|line| values(line, "nameserver")?.next());
     let servers = once([server.as_str()].into_iter().chain(servers).collect());
     // The last line counts.
     let mut search: Vec<&str> =
         text.lines().rev().find_map(|line| values(line, "search")).into_iter().flatten().collect();
-    if let Some(domain) = &wanted.domain {
+    if let Some(domain) = &required.domain {
         let first = search.contains(&PODMAN_DOMAIN).then_some(PODMAN_DOMAIN);
         search.splice(..0, first.into_iter().chain([domain.as_str()]));
     }
@@ -193,18 +194,22 @@ fn repaired(text: &str, wanted: &Wanted) -> String {
 mod tests {
     use super::*;
 
-    fn wanted(domain: Option<&str>, link: &str) -> Wanted {
-        Wanted { server: [10, 42, 0, 1].into(), domain: domain.map(str::to_owned), links: vec![link.to_owned()] }
+    fn required(domain: Option<&str>, link: &str) -> RequiredEntries {
+        RequiredEntries {
+            server: [10, 42, 0, 1].into(),
+            domain: domain.map(str::to_owned),
+            links: vec![link.to_owned()],
+        }
     }
 
     #[test]
     fn our_server_comes_first_and_podmans_domain_before_ours() {
         let text = "search ctr.o lan dns.podman ctr.o lan\nnameserver 10.89.0.1\nnameserver 10.42.0.1\r\nnameserver 10.42.0.1\noptions ndots:2";
         let right = "search dns.podman ctr.o lan\nnameserver 10.42.0.1\nnameserver 10.89.0.1\noptions ndots:2\n";
-        assert_eq!(repaired(text, &wanted(Some("ctr.o"), "")), right);
-        assert_eq!(repaired(right, &wanted(Some("ctr.o"), "")), right);
-        assert_eq!(repaired("search lan\n", &wanted(Some("ctr.o"), "")), "search ctr.o lan\nnameserver 10.42.0.1\n");
-        assert_eq!(repaired("search b a\n", &wanted(None, "")), "search b a\nnameserver 10.42.0.1\n");
+        assert_eq!(repaired(text, &required(Some("ctr.o"), "")), right);
+        assert_eq!(repaired(right, &required(Some("ctr.o"), "")), right);
+        assert_eq!(repaired("search lan\n", &required(Some("ctr.o"), "")), "search ctr.o lan\nnameserver 10.42.0.1\n");
+        assert_eq!(repaired("search b a\n", &required(None, "")), "search b a\nnameserver 10.42.0.1\n");
     }
 
     #[test]
@@ -213,7 +218,7 @@ mod tests {
         let after = |text: &str, link| {
             fs::write(&file, text).unwrap();
             let _ =
-                Task { file: ResolvConf(file.path().to_owned()), wanted: wanted(None, link), podman: None }.repair();
+                Task { file: ResolvConf(file.path().to_owned()), wanted: required(None, link), podman: None }.repair();
             fs::read_to_string(&file).unwrap()
         };
         assert_eq!(after("nameserver 10.42.0.1\nnameserver 10.42.0.1\n", "lo"), "nameserver 10.42.0.1\n");

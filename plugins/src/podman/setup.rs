@@ -21,7 +21,7 @@ use crate::container_labels::{for_rules, unnameable};
 use crate::daemon::{self, Daemon};
 use crate::docker_dns::Names;
 use crate::link::claims::Claims;
-use crate::link::{self, AttachedLink, Cause, Control, LinkError, Wanted, inspect, naming};
+use crate::link::{self, AttachedLink, Cause, Control, LinkError, LinkSpec, inspect, naming};
 use crate::service_labels;
 
 /// How many characters of a container's id are used to make its instance ids unique.
@@ -37,7 +37,7 @@ pub(super) fn setup(netns: &str, input: &[u8]) -> Result<String, LinkError> {
     let call: &Call = &message::parse(input)?;
     let options = Options::of(&call.network)?;
     // Validate the call itself before making any query.
-    wanted(netns, call, &options, &Container::default())?;
+    spec(netns, call, &options, &Container::default())?;
     Namespace::named(netns).check().map_err(|error| {
         let why = format!("{}; the container has probably ended, start it again", error.why);
         LinkError::new(Cause::Namespace, error.what, why)
@@ -45,17 +45,16 @@ pub(super) fn setup(netns: &str, input: &[u8]) -> Result<String, LinkError> {
     let known = options.look_up()?;
     let caller = Caller::find();
     let container = Container::of(&caller, &call.container_id, &call.container_name)?;
-    let mut wanted = wanted(netns, call, &options, &container)?;
+    let mut spec = spec(netns, call, &options, &container)?;
     if options.cluster != DEFAULT_NETWORK && !known.as_ref().is_some_and(|known| known.here) {
         // Someone has taken the host out of the network, or the host has rejoined the cluster.
         let mut daemon = Daemon::connect(&options.socket)?;
         Memberships::default().join(&mut daemon, &options.cluster, &call.network, known.as_ref())?;
     }
     if call.network.internal || known.is_some_and(|known| known.internal) {
-        wanted.claims.ports.clear();
+        spec.claims.ports.clear();
     }
-    let made =
-        link::make(Control { engine_sockets: &sockets(&caller, call), ..Control::at(&options.socket) }, &wanted)?;
+    let made = link::make(Control { engine_sockets: &sockets(&caller, call), ..Control::at(&options.socket) }, &spec)?;
     if container.late.is_some() || !container.pod.is_empty() {
         let (source, pod) = (container.late.clone(), container.pod.clone());
         let task = label_task::Task { source, pod, netns: netns.to_owned(), caller: caller.clone() };
@@ -74,7 +73,7 @@ pub(super) fn setup(netns: &str, input: &[u8]) -> Result<String, LinkError> {
     {
         let domain = (!container.was_made_with("--dns-search")).then(|| domain.clone());
         let links = vec![made.lease.host_interface.clone()];
-        file.keep(resolv_conf::Wanted { server: *server, domain, links }, &caller);
+        file.keep(resolv_conf::RequiredEntries { server: *server, domain, links }, &caller);
     }
     Ok(status(&made, &names).to_string())
 }
@@ -82,9 +81,9 @@ pub(super) fn setup(netns: &str, input: &[u8]) -> Result<String, LinkError> {
 /// Gives a link the labels and services that were not known when it was made.
 pub(super) fn supply_labels(netns: &str, call: &Call, container: &Container, caller: &Caller) -> Result<(), LinkError> {
     let options = Options::of(&call.network)?;
-    let wanted = wanted(netns, call, &options, container)?;
+    let spec = spec(netns, call, &options, container)?;
     let supply =
-        || link::supply(Control { engine_sockets: &sockets(caller, call), ..Control::at(&options.socket) }, &wanted);
+        || link::supply(Control { engine_sockets: &sockets(caller, call), ..Control::at(&options.socket) }, &spec);
     // The daemon may be restarting just now.
     for _ in 0..MAX_ATTEMPTS {
         match supply() {
@@ -113,14 +112,14 @@ pub(super) fn teardown(netns: &str, call: &Call) -> Result<(), LinkError> {
         && let Some(file) = ResolvConf::of(&caller, &call.container_id)
         && let Some(server) = file.first_server()
     {
-        file.keep(resolv_conf::Wanted { server, domain: None, links }, &caller);
+        file.keep(resolv_conf::RequiredEntries { server, domain: None, links }, &caller);
     }
     Ok(())
 }
 
 /// Validates a call as `setup` does before it makes any query.
 pub(super) fn check_parsing(call: &Call) -> Result<(), LinkError> {
-    wanted("", call, &Options::of(&call.network)?, &Container::default()).map(drop)
+    spec("", call, &Options::of(&call.network)?, &Container::default()).map(drop)
 }
 
 fn endpoint(call: &Call) -> Result<String, LinkError> {
@@ -132,7 +131,7 @@ fn endpoint(call: &Call) -> Result<String, LinkError> {
 
 /// Returns the requested link. Options for this container in this
 /// network override the container's labels, which override the network's options.
-fn wanted(netns: &str, call: &Call, options: &Options, container: &Container) -> Result<Wanted, LinkError> {
+fn spec(netns: &str, call: &Call, options: &Options, container: &Container) -> Result<LinkSpec, LinkError> {
     let own = DeclaredOptions::of(&call.link.options, "alias, interface_name, ip, ip6, mac")?;
     let mut given = options.declared.labels.clone();
     given.retain(|key, _| !container.labels.contains_key(key));
@@ -171,7 +170,7 @@ fn wanted(netns: &str, call: &Call, options: &Options, container: &Container) ->
         refused,
     };
     let mac = Some(call.link.static_mac.as_str()).filter(|text| !text.is_empty()).map(naming::mac).transpose()?;
-    Ok(Wanted { request, identity: container.identity.clone(), claims, mac, names, labels_left_out, limits: None })
+    Ok(LinkSpec { request, identity: container.identity.clone(), claims, mac, names, labels_left_out, limits: None })
 }
 
 fn sockets(caller: &Caller, call: &Call) -> Vec<u64> {
@@ -247,10 +246,10 @@ mod tests {
         let call = call(&[("/network/options", general), ("/network_options/options", particular)]);
         let labels = json!({ "b": "run", "c": "run", "note": "a b", "overlay.service.name": "run" });
         let container = serde_json::from_value(json!({ "labels": labels })).unwrap();
-        let wanted = wanted("", &call, &Options::of(&call.network).unwrap(), &container).unwrap();
-        assert_eq!(json!(wanted.request.labels), json!({ "a": "net", "b": "run", "c": "link" }));
+        let spec = spec("", &call, &Options::of(&call.network).unwrap(), &container).unwrap();
+        assert_eq!(json!(spec.request.labels), json!({ "a": "net", "b": "run", "c": "link" }));
         assert_eq!(
-            json!(wanted.claims.services),
+            json!(spec.claims.services),
             json!({ "overlay.service.name": "link", "overlay.service.port": "80" })
         );
         assert_eq!(unnameable(&container.labels).as_deref(), Some("note"));

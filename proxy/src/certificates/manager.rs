@@ -56,7 +56,7 @@ pub(super) struct Manager<R: Remote> {
     local_authority: LocalAuthority,
     replication: Replication,
     /// The names whose certificates are fetched from peers.
-    wanted: BTreeSet<String>,
+    needed: BTreeSet<String>,
     fetches: JoinSet<FinishedFetch>,
     /// The time of the first order; `None` once it has come.
     first_order: Option<Instant>,
@@ -112,7 +112,7 @@ impl<R: Remote> Manager<R> {
             exposure: Exposure::load(storage.clone()),
             local_authority: LocalAuthority::load(&storage),
             replication: Replication::default(),
-            wanted: BTreeSet::new(),
+            needed: BTreeSet::new(),
             fetches: JoinSet::new(),
             first_order: Some(Instant::now() + FIRST_ORDER_DELAY),
             last_pass: None,
@@ -196,7 +196,7 @@ impl<R: Remote> Manager<R> {
         self.update_old_local_authority(tables);
 
         let requirements = Requirements::of(tables, self.store, &self.scheduler.backoff, now_ms);
-        self.wanted = requirements.shared.keys().chain(&requirements.covering).cloned().collect();
+        self.needed = requirements.shared.keys().chain(&requirements.covering).cloned().collect();
         self.scheduler.update(&requirements, tables);
         self.replication.forget_stopped_peers(tables);
 
@@ -205,7 +205,7 @@ impl<R: Remote> Manager<R> {
 
         let is_needed = |name: &str| requirements.shared.contains_key(name) || requirements.in_use.contains(name);
         self.shelf.remove_expired(is_needed, now_ms);
-        self.exposure.update(self.wanted.iter(), self.store, tables, self.board, now_ms);
+        self.exposure.update(self.needed.iter(), self.store, tables, self.board, now_ms);
         requirements
     }
 
@@ -262,10 +262,10 @@ impl<R: Remote> Manager<R> {
 
     /// Starts to fetch those of a peer's certificates that may be better than this host's.
     fn fetch_from(&mut self, peer: &ProxyPeer, tables: &Tables) {
-        let is_wanted = |offer: &CertificateState| {
-            self.wanted.contains(&offer.name) && replication::may_be_better(offer, self.store, tables)
+        let is_needed = |offer: &CertificateState| {
+            self.needed.contains(&offer.name) && replication::may_be_better(offer, self.store, tables)
         };
-        let Some(names) = self.replication.start_fetch(peer, is_wanted) else { return };
+        let Some(names) = self.replication.start_fetch(peer, is_needed) else { return };
 
         let remote = Arc::clone(&self.remote);
         let peer = peer.clone();
@@ -296,7 +296,7 @@ impl<R: Remote> Manager<R> {
         for theirs in bundles.into_iter().flat_map(Certificate::new) {
             let name = &theirs.bundle.name;
 
-            if self.wanted.contains(name) && self.store.is_improved_by(&theirs, &tables) {
+            if self.needed.contains(name) && self.store.is_improved_by(&theirs, &tables) {
                 tracing::info!(name, from = host, "a certificate was fetched");
                 self.store.limits.lock().end_reservation(&theirs.bundle.origin, name);
                 let _ = self.shelf.install(theirs.bundle, &tables);

@@ -56,7 +56,7 @@ static PERMITS: Semaphore = Semaphore::const_new(64);
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct PeerRequest {
-    /// The names whose certificates are wanted.
+    /// The names whose certificates are requested.
     pub(super) names: Vec<String>,
     /// The response to a challenge, which the peer must give if the authority asks there.
     #[serde(rename = "proof")]

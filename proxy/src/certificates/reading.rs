@@ -6,7 +6,7 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use overlay_control::api::PROXY_NAME;
-use overlay_routes::pem::{self, ForeignFormat, Wanted};
+use overlay_routes::pem::{self, ForeignFormat, RequiredContents};
 
 use crate::tls::KeyError;
 use crate::tls::certificate::{Bundle, Certificate};
@@ -67,7 +67,7 @@ impl FileError {
                 Some("put its key beside it as NAME.key, or remove it if it is an authority's".to_owned())
             }
             Self::Foreign { path, format } => {
-                let command = format.conversion(&path.to_string_lossy(), Wanted::WithKeys)?;
+                let command = format.conversion(&path.to_string_lossy(), RequiredContents::WithKeys)?;
                 let last_step = match format {
                     ForeignFormat::EncryptedKey => "put it in the old key's place",
                     ForeignFormat::Pkcs12 | ForeignFormat::KeyStore | ForeignFormat::Traefik => {

@@ -45,7 +45,7 @@ impl Replication {
     pub(super) fn start_fetch(
         &mut self,
         peer: &ProxyPeer,
-        is_wanted: impl Fn(&CertificateState) -> bool,
+        is_needed: impl Fn(&CertificateState) -> bool,
     ) -> Option<Vec<String>> {
         let state = self.peers.entry(peer.host.name.clone()).or_default();
         state.rejected.retain(|fingerprint| peer.certificates.iter().any(|offer| offer.fingerprint == *fingerprint));
@@ -53,7 +53,7 @@ impl Replication {
         let names: Vec<String> = peer
             .certificates
             .iter()
-            .filter(|offer| !state.rejected.contains(&offer.fingerprint) && is_wanted(offer))
+            .filter(|offer| !state.rejected.contains(&offer.fingerprint) && is_needed(offer))
             .take(MAX_NAMES)
             .map(|offer| offer.name.clone())
             .collect();

@@ -27,7 +27,7 @@ pub(super) trait Subscriber: Send + 'static {
     type Watch: Call;
 
     /// The file beside the control socket that exists while the host should run this proxy.
-    const WANTED_FILE: &str;
+    const NEEDED_FILE: &str;
 
     /// The request for anything newer than the active tables.
     fn watch(&self) -> Self::Watch;
@@ -63,7 +63,7 @@ pub(super) enum NextPoll {
 pub(super) struct Follower<S> {
     shared: &'static Shared,
     connection: Connection,
-    wanted_file: PathBuf,
+    needed_file: PathBuf,
     subscriber: S,
     /// Whether the last request has failed.
     has_failed: bool,
@@ -71,8 +71,8 @@ pub(super) struct Follower<S> {
 
 impl<S: Subscriber> Follower<S> {
     pub(super) fn new(shared: &'static Shared, socket: &Path, subscriber: S) -> Self {
-        let wanted_file = socket.with_file_name(S::WANTED_FILE);
-        Self { shared, connection: Connection::new(socket), wanted_file, subscriber, has_failed: false }
+        let needed_file = socket.with_file_name(S::NEEDED_FILE);
+        Self { shared, connection: Connection::new(socket), needed_file, subscriber, has_failed: false }
     }
 
     pub(super) fn spawn(self) -> io::Result<()> {
@@ -122,7 +122,7 @@ impl<S: Subscriber> Follower<S> {
             // A take-over closes the connection once.
             ControlError::Closed if is_first_failure => return NextPoll::Now,
             // The host has left its cluster.
-            ControlError::Api(_) if !self.wanted_file.exists() => self.subscriber.handle_dismissal(),
+            ControlError::Api(_) if !self.needed_file.exists() => self.subscriber.handle_dismissal(),
             _ => {}
         }
         if self.subscriber.is_finished() {

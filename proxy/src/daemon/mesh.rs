@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use overlay_control::api::{MESH_WANTED_FILE, MeshNews, MeshTables, call};
+use overlay_control::api::{MESH_NEEDED_FILE, MeshNews, MeshTables, call};
 use overlay_wire::mesh::{PROXY_PORT, Side};
 use tokio::sync::{mpsc, watch};
 
@@ -64,7 +64,7 @@ pub(super) struct MeshSubscriber {
 impl Subscriber for MeshSubscriber {
     type Watch = call::mesh_proxy::Watch;
 
-    const WANTED_FILE: &str = MESH_WANTED_FILE;
+    const NEEDED_FILE: &str = MESH_NEEDED_FILE;
 
     fn watch(&self) -> Self::Watch {
         call::mesh_proxy::Watch { revision: self.revision, filter: self.filter_revision }
@@ -126,7 +126,7 @@ impl MeshSubscriber {
     }
 
     fn apply(&mut self, update: MeshTables) {
-        let is_wanted = update.is_wanted;
+        let is_needed = update.is_wanted;
         self.revision = update.revision;
 
         match self.compiler.compile(update, now_ms()) {
@@ -136,7 +136,7 @@ impl MeshSubscriber {
         self.shared.board.wake();
         self.shared.board.set_problems("tables", self.compiler.problems());
 
-        if !is_wanted {
+        if !is_needed {
             self.handle_dismissal();
         }
         if *self.origin.borrow() == Origin::Nothing {

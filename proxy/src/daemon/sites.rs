@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use overlay_control::api::{PROXY_WANTED_FILE, ProxyTables, call};
+use overlay_control::api::{PROXY_NEEDED_FILE, ProxyTables, call};
 use tokio::sync::watch;
 
 use super::follower::{Follower, Origin, Subscriber};
@@ -47,7 +47,7 @@ pub(super) struct SitesSubscriber {
 impl Subscriber for SitesSubscriber {
     type Watch = call::proxy::Watch;
 
-    const WANTED_FILE: &str = PROXY_WANTED_FILE;
+    const NEEDED_FILE: &str = PROXY_NEEDED_FILE;
 
     fn watch(&self) -> Self::Watch {
         call::proxy::Watch { revision: self.revision, sites_revision: self.sites_revision }

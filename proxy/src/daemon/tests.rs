@@ -9,7 +9,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::{fs, thread};
 
 use overlay_control::api::{
-    MeshNews, MeshTables, PROXY_WANTED_FILE, ProxyReport, ProxyRequest, ProxyTables, SiteText, call,
+    MeshNews, MeshTables, PROXY_NEEDED_FILE, ProxyReport, ProxyRequest, ProxyTables, SiteText, call,
 };
 use overlay_control::frame::{
     self, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame, RequestFrame,
@@ -206,13 +206,13 @@ fn tables_of_another_proxy_dismiss_this_one_and_remove_its_file() {
 fn refusal_dismisses_only_a_proxy_that_is_not_wanted() {
     let daemon = FakeDaemon::start();
     let mut proxy = serving_proxy(&daemon);
-    let wanted_file = daemon.socket.with_file_name(PROXY_WANTED_FILE);
+    let needed_file = daemon.socket.with_file_name(PROXY_NEEDED_FILE);
 
-    fs::write(&wanted_file, "").unwrap();
+    fs::write(&needed_file, "").unwrap();
     daemon.queue_refusal();
     assert_eq!(proxy.follower.poll(), NextPoll::AfterPause);
 
-    fs::remove_file(&wanted_file).unwrap();
+    fs::remove_file(&needed_file).unwrap();
     daemon.queue_refusal();
     assert_eq!(proxy.follower.poll(), NextPoll::Never);
     assert_eq!(*proxy.origin.borrow(), Origin::Dismissed);

@@ -88,10 +88,10 @@ fn is_text(headers: &HeaderMap) -> bool {
 }
 
 fn accepts_gzip(request: &HeaderMap) -> bool {
-    let quality = |wanted: &str| {
+    let quality = |coding_name: &str| {
         let mut codings =
             tokens(request, header::ACCEPT_ENCODING).map(|coding| coding.split_once(';').unwrap_or((coding, "q=1")));
-        let (_, weight) = codings.find(|(name, _)| name.trim().eq_ignore_ascii_case(wanted))?;
+        let (_, weight) = codings.find(|(name, _)| name.trim().eq_ignore_ascii_case(coding_name))?;
         weight.split_once('=')?.1.trim().parse::<f32>().ok()
     };
     quality("gzip").or_else(|| quality("*")).is_some_and(|quality| quality > 0.0)

@@ -22,10 +22,10 @@ pub(super) struct Ports(BTreeMap<PortKey, AbortHandle>);
 impl Ports {
     /// Makes the open ports those of the tables. One that cannot be opened is tried again at the next call.
     pub(super) fn follow(&mut self, shared: &'static Shared, tables: &Tables) -> Vec<Problem> {
-        let wanted: Vec<PortKey> = tables.listeners.ports().collect();
-        self.0.retain(|key, task| wanted.contains(key) || (task.abort(), false).1);
+        let desired: Vec<PortKey> = tables.listeners.ports().collect();
+        self.0.retain(|key, task| desired.contains(key) || (task.abort(), false).1);
         let mut problems = Vec::new();
-        for key in wanted {
+        for key in desired {
             match (!self.0.contains_key(&key)).then(|| open(shared, key)) {
                 None => {}
                 Some(Ok(task)) => _ = self.0.insert(key, task),

@@ -50,7 +50,7 @@ const ORDERS_FINISH: Duration = Duration::from_secs(30);
 /// The most threads that carry requests, unless more are asked for.
 const MAX_THREADS: usize = 8;
 
-/// Runs the proxy until it is stopped, replaced or no longer wanted on this host.
+/// Runs the proxy until it is stopped, replaced or no longer needed on this host.
 #[must_use]
 pub fn main(version: &'static str) -> ExitCode {
     let options = Options::from_arg_matches(&Options::command().version(version).get_matches())

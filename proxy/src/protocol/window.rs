@@ -36,7 +36,7 @@ pub(crate) struct Consumption {
 pub(crate) struct Window {
     pub(crate) consumption: Arc<Consumption>,
     pings: Option<PingPong>,
-    wanted_bytes: u32,
+    desired_bytes: u32,
     announced_bytes: u32,
     /// The consumption at the last ping.
     pinged_bytes: u64,
@@ -55,7 +55,7 @@ impl Window {
         Self {
             consumption: Arc::default(),
             pings,
-            wanted_bytes: Self::INITIAL_BYTES,
+            desired_bytes: Self::INITIAL_BYTES,
             announced_bytes: Self::INITIAL_BYTES,
             pinged_bytes: 0,
             pinged_at: None,
@@ -66,16 +66,16 @@ impl Window {
     /// Measures, and announces a new window if one is due. Call it before each poll of the connection.
     pub(crate) fn adjust(&mut self, context: &mut Context<'_>, announce: impl FnOnce(u32) -> Result<(), h2::Error>) {
         self.measure(context);
-        self.ping_if_wanted(context);
+        self.ping_if_requested(context);
 
-        let bytes = if self.consumption.is_memory_short.load(Relaxed) { SMALL_BYTES } else { self.wanted_bytes };
+        let bytes = if self.consumption.is_memory_short.load(Relaxed) { SMALL_BYTES } else { self.desired_bytes };
         // It fails while the peer has not confirmed the previous one.
         if bytes != self.announced_bytes && announce(bytes).is_ok() {
             self.announced_bytes = bytes;
         }
     }
 
-    fn ping_if_wanted(&mut self, context: &mut Context<'_>) {
+    fn ping_if_requested(&mut self, context: &mut Context<'_>) {
         if self.pinged_at.is_none()
             && self.consumption.wants_ping.load(Relaxed)
             && let Some(pings) = &mut self.pings
@@ -95,9 +95,9 @@ impl Window {
 
         // gRPC servers hang up after three pings with no data between them.
         if self.pinged_at.is_none()
-            && consumed_bytes - self.pinged_bytes >= u64::from(self.wanted_bytes) / 2
+            && consumed_bytes - self.pinged_bytes >= u64::from(self.desired_bytes) / 2
             && self.consumption.has_caught_up.load(Relaxed)
-            && self.wanted_bytes < MAX_BYTES
+            && self.desired_bytes < MAX_BYTES
             && self.paused_until.is_none_or(|until| Instant::now() >= until)
             && pings.send_ping(Ping::opaque()).is_ok()
         {
@@ -111,8 +111,8 @@ impl Window {
         let for_reader = (consumed_bytes - self.pinged_bytes) * HEADROOM;
         let needed_bytes = for_distance.min(for_reader).min(MAX_BYTES.into()) as u32;
 
-        if needed_bytes > self.wanted_bytes {
-            self.wanted_bytes = needed_bytes;
+        if needed_bytes > self.desired_bytes {
+            self.desired_bytes = needed_bytes;
         } else {
             self.paused_until = Some(Instant::now() + PAUSE);
         }

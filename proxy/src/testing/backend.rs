@@ -213,8 +213,8 @@ impl Server {
     }
 
     fn headers(&self, request: &Message) -> String {
-        let wanted: String = request.headers("x-respond").into_iter().flat_map(|header| [header, "\r\n"]).collect();
-        format!("X-Instance: {}\r\n{wanted}", self.id)
+        let expected: String = request.headers("x-respond").into_iter().flat_map(|header| [header, "\r\n"]).collect();
+        format!("X-Instance: {}\r\n{expected}", self.id)
     }
 }
 

@@ -21,28 +21,28 @@ pub(super) fn alternative_names<'a>(certificate: &'a X509Certificate<'_>) -> &'a
 }
 
 /// Whether a certificate is for a DNS name, an address or a URI.
-pub(super) fn covers(certificate: &X509Certificate<'_>, wanted: &str) -> bool {
-    let wanted_address = wanted.parse::<IpAddr>().ok();
-    let is_dns_name = wanted_address.is_none() && !wanted.contains(':');
+pub(super) fn covers(certificate: &X509Certificate<'_>, expected: &str) -> bool {
+    let expected_address = expected.parse::<IpAddr>().ok();
+    let is_dns_name = expected_address.is_none() && !expected.contains(':');
     let covers_dns_name =
-        |name: &str| is_dns_name && certificate_names(wanted).any(|covering| covering.eq_ignore_ascii_case(name));
+        |name: &str| is_dns_name && certificate_names(expected).any(|covering| covering.eq_ignore_ascii_case(name));
 
     if has_only_common_name(certificate) {
         return common_name(certificate).is_some_and(|name| match name.parse() {
-            Ok(address) => wanted_address == Some(address),
+            Ok(address) => expected_address == Some(address),
             Err(_) => covers_dns_name(name),
         });
     }
     alternative_names(certificate).iter().any(|name| match name {
         GeneralName::DNSName(name) => covers_dns_name(name),
-        GeneralName::IPAddress(bytes) => wanted_address.is_some() && wanted_address == address(bytes),
-        GeneralName::URI(uri) => !is_dns_name && *uri == wanted,
+        GeneralName::IPAddress(bytes) => expected_address.is_some() && expected_address == address(bytes),
+        GeneralName::URI(uri) => !is_dns_name && *uri == expected,
         _ => false,
     })
 }
 
-/// The failure of a certificate that has none of the wanted names.
-pub(super) fn mismatch(certificate: &X509Certificate<'_>, wanted: &[String]) -> Failure {
+/// The failure of a certificate that has none of the expected names.
+pub(super) fn mismatch(certificate: &X509Certificate<'_>, expected: &[String]) -> Failure {
     let mut presented = Vec::new();
     for name in alternative_names(certificate) {
         match name {
@@ -56,7 +56,7 @@ pub(super) fn mismatch(certificate: &X509Certificate<'_>, wanted: &[String]) -> 
     }
 
     let presented = if presented.is_empty() { "no name".to_owned() } else { first_names(presented) };
-    Failure::WrongName { presented, wanted: first_names(wanted) }
+    Failure::WrongName { presented, wanted: first_names(expected) }
 }
 
 fn common_name<'a>(certificate: &'a X509Certificate<'_>) -> Option<&'a str> {

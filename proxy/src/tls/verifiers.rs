@@ -144,7 +144,7 @@ impl TrustedServer {
         &self,
         own: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        wanted: &[String],
+        expected: &[String],
         now: UnixTime,
     ) -> Result<(), Error> {
         let parsed = ParsedCertificate::try_from(own)?;
@@ -158,8 +158,8 @@ impl TrustedServer {
                 listed.contains(&GeneralName::URI(name)) || listed.contains(&GeneralName::DNSName(name))
             }),
         };
-        if !wanted.iter().any(has_name) {
-            return Err(names::mismatch(&parse(own)?, wanted).into());
+        if !expected.iter().any(has_name) {
+            return Err(names::mismatch(&parse(own)?, expected).into());
         }
         Ok(())
     }
@@ -175,8 +175,8 @@ impl ServerCertVerifier for TrustedServer {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let sent = [server_name.to_str().into_owned()];
-        let wanted = self.names.as_deref().unwrap_or(&sent);
-        let Err(refusal) = self.verify_by_webpki(own, intermediates, wanted, now) else {
+        let expected = self.names.as_deref().unwrap_or(&sent);
+        let Err(refusal) = self.verify_by_webpki(own, intermediates, expected, now) else {
             return Ok(ServerCertVerified::assertion());
         };
 
@@ -192,8 +192,8 @@ impl ServerCertVerifier for TrustedServer {
         }
 
         verification.verify(&leaf, intermediates)?;
-        if !wanted.iter().any(|name| names::covers(&leaf, name)) {
-            return Err(names::mismatch(&leaf, wanted).into());
+        if !expected.iter().any(|name| names::covers(&leaf, name)) {
+            return Err(names::mismatch(&leaf, expected).into());
         }
         Ok(ServerCertVerified::assertion())
     }

@@ -78,18 +78,18 @@ pub(crate) struct Transports(HashMap<u64, Transport>);
 impl Transports {
     pub(crate) fn to(&mut self, backend: &Backend) -> anyhow::Result<Transport> {
         let plain = Transport { protocol: backend.protocol, ..Transport::default() };
-        let Some(wanted) = &backend.tls else { return Ok(plain) };
+        let Some(backend_tls) = &backend.tls else { return Ok(plain) };
 
-        let id = digest::short(&[&serde_json::to_string(wanted)?]);
+        let id = digest::short(&[&serde_json::to_string(backend_tls)?]);
         if let Some(known) = self.0.get(&id) {
             return Ok(Transport { protocol: backend.protocol, ..known.clone() });
         }
 
         let settings = TlsSettings {
             peer: Peer::KubernetesBackend,
-            server_name: server_name(wanted.server_name.as_deref())?,
-            http1: tls::for_backend(wanted, tls::HTTP1)?,
-            http2: tls::for_backend(wanted, tls::HTTP2)?,
+            server_name: server_name(backend_tls.server_name.as_deref())?,
+            http1: tls::for_backend(backend_tls, tls::HTTP1)?,
+            http2: tls::for_backend(backend_tls, tls::HTTP2)?,
         };
         let transport = Transport { id, tls: Some(Arc::new(settings)), ..plain };
         self.0.insert(id, transport.clone());
@@ -105,8 +105,8 @@ impl Transports {
 impl Transport {
     /// The transport to a rule's services.
     pub(crate) fn of(rule: &Rule) -> anyhow::Result<Self> {
-        let Some(wanted) = rule.tls.as_deref() else { return Ok(Self::plain(rule)) };
-        Self::plain(rule).with_tls(Peer::Instance, wanted.server_name(), Some(wanted))
+        let Some(backend_tls) = rule.tls.as_deref() else { return Ok(Self::plain(rule)) };
+        Self::plain(rule).with_tls(Peer::Instance, backend_tls.server_name(), Some(backend_tls))
     }
 
     /// The transport to one of its URLs. The scheme says whether it has TLS, and the rule's `tls` how that is checked.
@@ -117,9 +117,9 @@ impl Transport {
         }
 
         let host = url.host.to_string();
-        let wanted = rule.tls.as_deref();
-        let name = wanted.and_then(BackendTls::server_name).unwrap_or(host.trim_end_matches('.'));
-        plain.with_tls(peer, Some(name), wanted)
+        let backend_tls = rule.tls.as_deref();
+        let name = backend_tls.and_then(BackendTls::server_name).unwrap_or(host.trim_end_matches('.'));
+        plain.with_tls(peer, Some(name), backend_tls)
     }
 
     pub(crate) fn plain_to_url(rule: &Rule) -> Self {
@@ -130,10 +130,10 @@ impl Transport {
         Self { protocol: rule.protocol, sends_proxy_header: rule.proxy_protocol, ..Self::default() }
     }
 
-    fn with_tls(self, peer: Peer, name: Option<&str>, wanted: Option<&BackendTls>) -> anyhow::Result<Self> {
-        let config = |protocol| match wanted {
-            Some(wanted) if !wanted.verify => Ok(tls::for_any_server(protocol)),
-            _ => tls::for_servers(wanted.and_then(|wanted| wanted.ca.as_ref()), protocol),
+    fn with_tls(self, peer: Peer, name: Option<&str>, backend_tls: Option<&BackendTls>) -> anyhow::Result<Self> {
+        let config = |protocol| match backend_tls {
+            Some(backend_tls) if !backend_tls.verify => Ok(tls::for_any_server(protocol)),
+            _ => tls::for_servers(backend_tls.and_then(|backend_tls| backend_tls.ca.as_ref()), protocol),
         };
         let settings = TlsSettings {
             peer,
@@ -142,7 +142,7 @@ impl Transport {
             http2: config(tls::HTTP2)?,
         };
 
-        let id = digest::short(&[name.unwrap_or_default(), &serde_json::to_string(&wanted)?]);
+        let id = digest::short(&[name.unwrap_or_default(), &serde_json::to_string(&backend_tls)?]);
         Ok(Self { id, tls: Some(Arc::new(settings)), ..self })
     }
 

@@ -124,7 +124,7 @@ pub(super) fn handle_answer(
         peer.bypass.stream = Some(stream);
     }
     let is_recent = |at: Instant| now.saturating_duration_since(at) < DIRECT_GRACE;
-    let is_wanted = match (current, trial.aim, found) {
+    let should_switch = match (current, trial.aim, found) {
         (None, ..) => peer.is_failing() && !peer.bypass.answered_directly.is_some_and(is_recent),
         (Some(current), ..) if current == found => false,
         // Only a stream lets the member relay for this host.
@@ -139,7 +139,7 @@ pub(super) fn handle_answer(
         }
         _ => peer.is_failing(),
     };
-    if !is_wanted {
+    if !should_switch {
         return false;
     }
     let since = peer.bypass.in_use.map_or(now, |(_, since)| since);

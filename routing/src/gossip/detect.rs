@@ -418,12 +418,12 @@ mod tests {
         let (start, mut errands) = (Instant::now(), Errands::default());
         let [requester, silent, answering, removed] = [1, 2, 3, 4].map(|byte| HostId([byte; 16]));
         let mut nonces = 0..;
-        let mut admitted = |errands: &mut Errands, target, wanted: usize, sent| {
+        let mut admitted = |errands: &mut Errands, target, attempts: usize, sent| {
             let admit = |nonce: &u64| {
                 let errand = Errand { requester, nonce: *nonce, target, sent };
                 errands.make_room(sent).then(|| errands.insert(*nonce, errand)).is_some()
             };
-            nonces.by_ref().take(wanted).filter(admit).count()
+            nonces.by_ref().take(attempts).filter(admit).count()
         };
         let later = start + ERRAND_LIFE / 2;
         assert_eq!(admitted(&mut errands, answering, 1, start), 1);

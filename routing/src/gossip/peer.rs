@@ -120,7 +120,7 @@ pub(super) struct Peer {
     pub(super) last_older_run: Option<Instant>,
     pub(super) offers: Offers,
     /// Records that it requested before its address was validated.
-    pub(super) wanted: Vec<RecordKey>,
+    pub(super) requested: Vec<RecordKey>,
     pub(super) verdicts: Verdicts,
     pub(super) labels: LabelExchange,
     /// Its entry in the timer index.
@@ -291,7 +291,7 @@ impl Peer {
             last_rumour: None,
             last_older_run: None,
             offers: Offers::default(),
-            wanted: Vec::new(),
+            requested: Vec::new(),
             verdicts: Verdicts::default(),
             labels: LabelExchange::default(),
             timer: None,

@@ -50,7 +50,7 @@ struct Report {
 /// The members' reports, and the conclusions drawn from them.
 #[derive(Debug, Default)]
 pub(super) struct Reflexive {
-    wanted: ReflexiveUse,
+    mode: ReflexiveUse,
     /// This host's own addresses.
     local: BTreeSet<IpAddr>,
     /// Newest last.
@@ -70,7 +70,7 @@ struct Outside {
 impl Reflexive {
     pub(super) fn save(&self, now: Instant) -> SavedReflexive {
         SavedReflexive {
-            publishes: self.wanted == ReflexiveUse::Publish,
+            publishes: self.mode == ReflexiveUse::Publish,
             local: self.local.clone(),
             reports: self
                 .reports
@@ -86,7 +86,7 @@ impl Reflexive {
         let report =
             |&(host, address, age): &(HostId, SocketAddr, Duration)| Report { host, address, at: before(now, age) };
         Self {
-            wanted: if saved.publishes { ReflexiveUse::Publish } else { ReflexiveUse::Ignore },
+            mode: if saved.publishes { ReflexiveUse::Publish } else { ReflexiveUse::Ignore },
             local: saved.local.clone(),
             reports: saved.reports.iter().take(MAX_REPORTS).map(report).collect(),
             outside: Outside {
@@ -165,18 +165,18 @@ impl Reflexive {
     }
 
     /// Replaces this host's own addresses and forgets all reports. Returns whether the HOST record changes.
-    pub(super) fn set_local(&mut self, local: BTreeSet<IpAddr>, wanted: ReflexiveUse) -> bool {
-        if self.local == local && self.wanted == wanted {
+    pub(super) fn set_local(&mut self, local: BTreeSet<IpAddr>, mode: ReflexiveUse) -> bool {
+        if self.local == local && self.mode == mode {
             return false;
         }
-        let before = std::mem::replace(self, Self { local, wanted, ..Self::default() });
+        let before = std::mem::replace(self, Self { local, mode, ..Self::default() });
         before.outside != Outside::default()
     }
 
     /// Accepts a member's report, unless the address is useless to others or inside the overlay.
     pub(super) fn observe(&mut self, host: HostId, address: SocketAddr, own: &[SocketAddr], rib: &Rib, now: Instant) {
         let ip = address.ip();
-        if self.wanted == ReflexiveUse::Publish
+        if self.mode == ReflexiveUse::Publish
             && address.port() != 0
             && is_reachable_from_elsewhere(ip)
             && !rib.is_in_subnet(ip)
@@ -187,7 +187,7 @@ impl Reflexive {
 
     /// Re-evaluates the reports. Returns whether the HOST record changes.
     pub(super) fn update(&mut self, peers: &Peers, outbox: &mut Outbox, own: &[SocketAddr], now: Instant) -> bool {
-        if self.wanted == ReflexiveUse::Ignore || self.next_change.is_some_and(|at| now < at) {
+        if self.mode == ReflexiveUse::Ignore || self.next_change.is_some_and(|at| now < at) {
             return false;
         }
         // A member without a direct path cannot correct its report.

@@ -137,10 +137,10 @@ impl Relaying {
     }
 
     /// The streams that are needed now. All hosts take listeners in the same order, so that two without UDP have a relay in common.
-    pub(super) fn wanted_streams(&self, peers: &Peers, now: Instant) -> Vec<StreamTarget> {
-        let (mut wanted, mut working, listeners) = (Vec::new(), 0, &self.settings.listeners);
+    pub(super) fn needed_streams(&self, peers: &Peers, now: Instant) -> Vec<StreamTarget> {
+        let (mut needed, mut working, listeners) = (Vec::new(), 0, &self.settings.listeners);
         if !self.has(FEATURE_BYPASS) {
-            return wanted;
+            return needed;
         }
         for at in listeners {
             let missing = || peers.values().filter(|peer| peer.lacks_direct_path(now));
@@ -149,7 +149,7 @@ impl Relaying {
             if expected.is_empty() {
                 expected.extend(missing().take(MAX_CALLS).map(|peer| peer.host));
             }
-            wanted.extend((!expected.is_empty()).then(|| StreamTarget { host: None, addresses: vec![*at], expected }));
+            needed.extend((!expected.is_empty()).then(|| StreamTarget { host: None, addresses: vec![*at], expected }));
         }
         let published = peers.values().filter(|peer| peer.reach.stream_port != 0 && peer.lacks_direct_path(now));
         for peer in published.take(MAX_CALLS) {
@@ -162,13 +162,13 @@ impl Relaying {
             addresses.retain(|at| !listeners.contains(at));
             addresses.truncate(MAX_ADDRESSES);
             if !addresses.is_empty() && !is_called {
-                wanted.push(StreamTarget { host: Some(peer.host), addresses, expected: vec![peer.host] });
+                needed.push(StreamTarget { host: Some(peer.host), addresses, expected: vec![peer.host] });
             }
             working += usize::from(peer.state == MemberState::Up && peer.hop().is_some());
             if working == STREAMS {
                 break;
             }
         }
-        wanted
+        needed
     }
 }

@@ -139,9 +139,10 @@ fn insert(remainders: &mut Remainders, lines: &[&str]) -> String {
 }
 
 fn lines(remainders: &Remainders, marker: &str) -> Option<Vec<String>> {
-    let wanted = u64::from_str_radix(marker, 16).ok()?;
-    let text: Vec<u8> = remainders.range((wanted, 0)..=(wanted, u8::MAX)).flat_map(|(_, part)| part).copied().collect();
-    let text = String::from_utf8(text).ok().filter(|text| hash(text.as_bytes()) == wanted)?;
+    let expected_hash = u64::from_str_radix(marker, 16).ok()?;
+    let text: Vec<u8> =
+        remainders.range((expected_hash, 0)..=(expected_hash, u8::MAX)).flat_map(|(_, part)| part).copied().collect();
+    let text = String::from_utf8(text).ok().filter(|text| hash(text.as_bytes()) == expected_hash)?;
     Some(text.split('\n').map(str::to_owned).collect())
 }
 

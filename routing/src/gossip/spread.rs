@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::message::{DIGEST_BUCKETS, MAX_VERSION_ENTRIES, MAX_WANTED, VersionEntry};
+use overlay_wire::gossip::message::{DIGEST_BUCKETS, MAX_REQUESTED_KEYS, MAX_VERSION_ENTRIES, VersionEntry};
 use overlay_wire::gossip::{Message, Record, RecordKey, RecordKind};
 use overlay_wire::membership::authority::KEYS_SHARD;
 use rand_core::RngCore as _;
@@ -32,7 +32,7 @@ const MAX_PUSH_RECORDS: usize = 128;
 /// Buckets compared in one exchange.
 const MAX_BUCKETS_PER_EXCHANGE: usize = 16;
 /// How many requested keys are kept for a member whose address is not validated yet.
-const MAX_WAITING_WANTS: usize = 8 * MAX_WANTED;
+const MAX_WAITING_WANTS: usize = 8 * MAX_REQUESTED_KEYS;
 /// Records sent in answer to one version list.
 const MAX_OFFERED: usize = 32;
 
@@ -225,12 +225,12 @@ pub(super) fn handle_versions(
     };
     let newer_here: Vec<VersionEntry> =
         ours.iter().filter(|entry| find(theirs, &entry.key).is_none_or(|s| s < stamp(entry))).copied().collect();
-    let wanted: Vec<RecordKey> = theirs
+    let requested: Vec<RecordKey> = theirs
         .iter()
-        .filter(|entry| bucket_of(&entry.key) == bucket && trust.is_wanted(&transport.peers, &entry.key))
+        .filter(|entry| bucket_of(&entry.key) == bucket && trust.should_request(&transport.peers, &entry.key))
         .filter(|entry| find(&ours, &entry.key).is_none_or(|s| s < stamp(entry)))
         .map(|entry| entry.key)
-        .take(MAX_WANTED)
+        .take(MAX_REQUESTED_KEYS)
         .collect();
     let Some(peer) = transport.peers.get_mut(&host) else { return };
     let offered = newer_here.into_iter().filter(|entry| peer.offers.may_offer(entry, now)).take(MAX_OFFERED);
@@ -246,8 +246,8 @@ pub(super) fn handle_versions(
     if !offered.is_empty() {
         handle_want(transport, store, host, &offered, now);
     }
-    if !wanted.is_empty() {
-        transport.send(host, &Message::Want(wanted));
+    if !requested.is_empty() {
+        transport.send(host, &Message::Want(requested));
     }
 }
 
@@ -256,9 +256,9 @@ pub(super) fn handle_versions(
 pub(super) fn handle_want(transport: &mut Transport, store: &Store, host: HostId, keys: &[RecordKey], now: Instant) {
     let Some(peer) = transport.peers.get_mut(&host) else { return };
     if !peer.is_proven() {
-        let is_first = peer.wanted.is_empty();
-        peer.wanted.extend_from_slice(keys);
-        peer.wanted.truncate(MAX_WAITING_WANTS);
+        let is_first = peer.requested.is_empty();
+        peer.requested.extend_from_slice(keys);
+        peer.requested.truncate(MAX_WAITING_WANTS);
         if is_first {
             // A probe already in flight may have been sent before the member could read it.
             transport.start_probe(host, now);
@@ -278,8 +278,8 @@ pub(super) fn handle_want(transport: &mut Transport, store: &Store, host: HostId
 /// Sends the records that a member requested before its address was validated.
 pub(super) fn answer_wants(transport: &mut Transport, store: &Store, host: HostId, now: Instant) {
     let Some(peer) = transport.peers.get_mut(&host).filter(|peer| peer.is_proven()) else { return };
-    let wanted = std::mem::take(&mut peer.wanted);
-    handle_want(transport, store, host, &wanted, now);
+    let requested = std::mem::take(&mut peer.requested);
+    handle_want(transport, store, host, &requested, now);
 }
 
 /// The sending priority: records that remove members, then records that add them, then everything else.

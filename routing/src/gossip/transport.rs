@@ -322,13 +322,13 @@ impl Transport {
     /// Up to `count` reachable members in random order, without `except`.
     pub(super) fn random_reachable(&mut self, count: usize, except: HostId) -> Vec<HostId> {
         let members = self.peers.len();
-        let wanted = |peer: &&Peer| peer.state == MemberState::Up && peer.host != except;
+        let is_eligible = |peer: &&Peer| peer.state == MemberState::Up && peer.host != except;
         if members > 8 * count {
             // When most members are up, drawing at random finds enough after looking at only a few.
             let mut found = Vec::with_capacity(count);
             for _ in 0..4 * count {
                 let index = self.rng.next_u64() as usize % members;
-                if let Some(peer) = self.peers.at(index).filter(wanted)
+                if let Some(peer) = self.peers.at(index).filter(is_eligible)
                     && !found.contains(&peer.host)
                 {
                     found.push(peer.host);
@@ -338,7 +338,7 @@ impl Transport {
                 }
             }
         }
-        let mut hosts: Vec<HostId> = self.peers.values().filter(wanted).map(|peer| peer.host).collect();
+        let mut hosts: Vec<HostId> = self.peers.values().filter(is_eligible).map(|peer| peer.host).collect();
         let count = count.min(hosts.len());
         for at in 0..count {
             let other = at + self.rng.next_u64() as usize % (hosts.len() - at);

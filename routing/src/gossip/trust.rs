@@ -502,7 +502,7 @@ impl Trust {
     }
 
     /// Whether a record that another member offers is worth asking for.
-    pub(super) fn is_wanted(&self, peers: &Peers, key: &RecordKey) -> bool {
+    pub(super) fn should_request(&self, peers: &Peers, key: &RecordKey) -> bool {
         let is_newcomer =
             key.kind == RecordKind::CERTIFICATE && !self.trusted().is_empty() && !self.revoked().contains(&key.owner);
         let is_known = key.owner == self.local.host || peers.contains_key(&key.owner);

@@ -90,7 +90,7 @@ pub enum IssuerError {
     /// A certificate or record would exceed a limit.
     #[error("the certificate or record does not fit: {0}")]
     Body(#[from] BodyError),
-    /// No subnet of the wanted length is free in this issuer's slice, or the one asked for is not.
+    /// No subnet of the requested length is free in this issuer's slice, or the one asked for is not.
     #[error("no subnet is free for the request")]
     NoSubnet,
     /// A subnet was asked for that lies outside the pool.

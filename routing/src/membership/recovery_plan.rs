@@ -59,9 +59,9 @@ impl RecoveryPlan {
         for word in without {
             unwanted.extend(find(word)?);
         }
-        let mut wanted = BTreeSet::new();
+        let mut requested = BTreeSet::new();
         for word in keep {
-            wanted.extend(find(word)?);
+            requested.extend(find(word)?);
         }
         if unwanted.contains(&own) {
             return Err(RecoveryError::OwnHost);
@@ -70,7 +70,7 @@ impl RecoveryPlan {
         let mut plan = Self::default();
         for member in members {
             let is_issuer = member.certificate.certificate.rights.contains(Rights::ISSUER);
-            let is_kept = wanted.contains(&member.host) || member.admitted_at.is_none() && !is_issuer;
+            let is_kept = requested.contains(&member.host) || member.admitted_at.is_none() && !is_issuer;
             if member.host == own {
                 plan.own = Some(member);
             } else if is_kept && !unwanted.contains(&member.host) {
@@ -81,7 +81,7 @@ impl RecoveryPlan {
         }
 
         // A thief may have admitted a host under a member's name.
-        for name in plan.members().filter(|member| wanted.contains(&member.host)).map(PastMember::name) {
+        for name in plan.members().filter(|member| requested.contains(&member.host)).map(PastMember::name) {
             let hosts: Vec<HostId> =
                 plan.members().filter(|other| other.name() == name).map(|other| other.host).collect();
             if hosts.len() > 1 {

@@ -50,16 +50,16 @@ impl Slice {
             .of(family)
             .filter(|block| block.len() <= len)
             .min_by_key(|block| (std::cmp::Reverse(block.len()), *block))?;
-        let wanted = Prefix::truncating(block.addr(), len).ok()?;
-        self.take_exactly(&wanted).then_some(wanted)
+        let requested = Prefix::truncating(block.addr(), len).ok()?;
+        self.take_exactly(&requested).then_some(requested)
     }
 
     /// Allocates a specific prefix, which must be entirely free.
-    pub fn take_exactly(&mut self, wanted: &Prefix) -> bool {
-        let Some(block) = self.covering(wanted) else { return false };
+    pub fn take_exactly(&mut self, requested: &Prefix) -> bool {
+        let Some(block) = self.covering(requested) else { return false };
         self.free.remove(&block);
         // Every level between the block and the prefix leaves its other half free.
-        let mut part = *wanted;
+        let mut part = *requested;
         while part.len() > block.len() {
             let Some((parent, other)) = buddy(&part) else { break };
             self.free.insert(other);

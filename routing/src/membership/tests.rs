@@ -770,14 +770,14 @@ proptest! {
         let mut given = Slice::default();
         for (len, third, back) in cuts {
             let address = std::net::IpAddr::from([10, 42, (third >> 8) as u8, third as u8]);
-            let wanted = Prefix::truncating(address, len).expect("fits");
-            let was_free = taken.iter().chain(&given.free().collect::<Vec<_>>()).all(|other| !other.overlaps(&wanted));
+            let requested = Prefix::truncating(address, len).expect("fits");
+            let was_free = taken.iter().chain(&given.free().collect::<Vec<_>>()).all(|other| !other.overlaps(&requested));
             match (back, taken.pop()) {
                 (true, Some(block)) => slice.release(block),
                 (false, Some(block)) => {
                     taken.push(block);
-                    prop_assert_eq!(slice.take_exactly(&wanted), was_free);
-                    if was_free { taken.push(wanted); }
+                    prop_assert_eq!(slice.take_exactly(&requested), was_free);
+                    if was_free { taken.push(requested); }
                 }
                 (_, None) => {
                     if third % 5 == 0 && given.is_empty() {

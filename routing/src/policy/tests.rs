@@ -164,12 +164,12 @@ fn what_cannot_be_read_or_installed_leaves_the_old_one() {
     let mut tracker = with_first(now);
     let draft = tracker.draft(PolicyMade::Applied, rules("default deny"), None, NOW);
     tracker.handle_policy(policy(2, &draft), NOW, now);
-    let wanted = tracker.poll_rules().expect("readable");
-    tracker.handle_outcome(wanted.clone(), Err(PolicyRefusal::System("no memory".to_owned())), now);
+    let desired = tracker.poll_rules().expect("readable");
+    tracker.handle_outcome(desired.clone(), Err(PolicyRefusal::System("no memory".to_owned())), now);
     assert_eq!((tracker.poll_rules(), outcome(&tracker)), (None, Some(PolicyOutcome::Refused)));
     assert_eq!(in_force(&tracker).0, 1);
     tracker.handle_timeout(NOW + 30, now + seconds(30));
-    assert_eq!(tracker.poll_rules(), Some(wanted), "it is tried again");
+    assert_eq!(tracker.poll_rules(), Some(desired), "it is tried again");
     take(&mut tracker, now);
     assert_eq!((in_force(&tracker).0, outcome(&tracker)), (2, Some(PolicyOutcome::Applied)));
 }

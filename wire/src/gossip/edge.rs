@@ -45,10 +45,10 @@ pub trait Table {
     /// The bodies for these entries, given the `previous` pieces. An empty piece has an empty body.
     fn bodies(
         previous: Vec<BTreeMap<Self::Key, Self::Value>>,
-        wanted: &BTreeMap<Self::Key, Self::Value>,
+        desired: &BTreeMap<Self::Key, Self::Value>,
     ) -> Placed<Vec<u8>> {
         let room = Room { bytes: MAX_BODY_BYTES - 3, entries: usize::MAX, pieces: Self::SHARDS };
-        let placed = pieces::place(previous.into_iter(), wanted, room, |key, value| len_of(&(key, value)));
+        let placed = pieces::place(previous.into_iter(), desired, room, |key, value| len_of(&(key, value)));
         placed.map(|piece| encode(VERSION, &piece).ok().filter(|_| !piece.is_empty()).unwrap_or_default())
     }
 }
@@ -109,10 +109,10 @@ mod tests {
     #[test]
     fn all_addresses_of_a_cluster_fit_and_come_back() {
         let address = |n: usize| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, n as u16]);
-        let wanted = (0..MAX_ADDRESSES).map(|n| (address(n), Stance::Blocked { by: [2; 6] })).collect();
-        let Placed { pieces: bodies, left_out } = Stances::bodies(Vec::new(), &wanted);
+        let desired = (0..MAX_ADDRESSES).map(|n| (address(n), Stance::Blocked { by: [2; 6] })).collect();
+        let Placed { pieces: bodies, left_out } = Stances::bodies(Vec::new(), &desired);
         let read: BTreeMap<_, _> = bodies.iter().flat_map(|body| Stances::decode(body).unwrap()).collect();
-        assert_eq!((read, left_out), (wanted, 0));
+        assert_eq!((read, left_out), (desired, 0));
     }
 
     #[test]

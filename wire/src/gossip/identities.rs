@@ -219,15 +219,15 @@ pub(super) fn address_len(address: &IpAddr) -> usize {
 
 /// Splits a host's container labels into pieces. Unchanged entries stay in their piece, so a change affects few
 /// records, unless they are in the document and a record has room again. All labels must [fit a record](fits_record).
-pub fn place(previous: Vec<IdentitiesBody>, wanted: &Identities) -> Placed<IdentitiesBody> {
-    let mut left: Vec<_> = wanted.iter().map(|(address, labels)| (*address, Some(labels))).collect();
+pub fn place(previous: Vec<IdentitiesBody>, desired: &Identities) -> Placed<IdentitiesBody> {
+    let mut left: Vec<_> = desired.iter().map(|(address, labels)| (*address, Some(labels))).collect();
     let mut homes: BTreeMap<IpAddr, usize> = BTreeMap::new();
     let mut pieces: Vec<IdentitiesBody> = Vec::with_capacity(previous.len());
     for (at, mut piece) in previous.into_iter().take(SHARDS.in_all).enumerate() {
         let records = if at >= SHARDS.in_records { &mut pieces[..SHARDS.in_records] } else { &mut [] };
         let mut stays = |address: &IpAddr, labels: &Labels| {
             let Ok(entry) = left.binary_search_by_key(address, |(address, _)| *address) else { return false };
-            if left[entry].1.take_if(|wanted| *wanted == labels).is_none() {
+            if left[entry].1.take_if(|desired| *desired == labels).is_none() {
                 homes.entry(*address).or_insert(at);
                 return false;
             }
@@ -313,11 +313,11 @@ mod tests {
 
     #[test]
     fn containers_without_labels_are_listed_and_take_little() {
-        let wanted: Identities = (0..200).map(|n| (ip(n), Labels::new())).collect();
-        let Placed { pieces, left_out } = place(Vec::new(), &wanted);
+        let desired: Identities = (0..200).map(|n| (ip(n), Labels::new())).collect();
+        let Placed { pieces, left_out } = place(Vec::new(), &desired);
         assert_eq!((pieces.len(), left_out), (1, 0));
         assert_eq!(pieces[0].encode().unwrap().len(), pieces[0].len());
-        assert_eq!(all(&pieces), wanted);
+        assert_eq!(all(&pieces), desired);
         assert!(pieces[0].contains(ip(7)) && !pieces[0].contains(ip(777)));
     }
 
@@ -326,10 +326,10 @@ mod tests {
         let Placed { pieces: before, .. } = place(Vec::new(), &own(150));
         assert!(before.len() > 1 && all(&before) == own(150));
         assert!(before.iter().all(|piece| piece.encode().is_ok()));
-        let mut wanted = own(150);
-        wanted.insert(ip(77), labels(&[("role", "db")]));
-        let Placed { pieces: after, .. } = place(before.clone(), &wanted);
-        assert_eq!(all(&after), wanted);
+        let mut desired = own(150);
+        desired.insert(ip(77), labels(&[("role", "db")]));
+        let Placed { pieces: after, .. } = place(before.clone(), &desired);
+        assert_eq!(all(&after), desired);
         let changed = before.iter().zip(&after).filter(|(old, new)| old != new).count();
         assert_eq!((changed, before.len()), (1, after.len()));
         assert!(all(&place(after.clone(), &Identities::new()).pieces).is_empty());
@@ -378,11 +378,11 @@ mod tests {
 
         #[test]
         fn body_survives_being_written(count in 0u16..20, six in any::<bool>()) {
-            let mut wanted = own(count);
+            let mut desired = own(count);
             if six {
-                wanted.insert("fd42::9".parse().unwrap(), Labels::new());
+                desired.insert("fd42::9".parse().unwrap(), Labels::new());
             }
-            let Placed { pieces, .. } = place(Vec::new(), &wanted);
+            let Placed { pieces, .. } = place(Vec::new(), &desired);
             for piece in &pieces {
                 let bytes = piece.encode().unwrap();
                 prop_assert_eq!(bytes.len(), piece.len());
@@ -391,7 +391,7 @@ mod tests {
                     prop_assert!(IdentitiesBody::decode(&bytes[..cut]).is_err());
                 }
             }
-            prop_assert_eq!(all(&pieces), wanted);
+            prop_assert_eq!(all(&pieces), desired);
         }
     }
 }

@@ -15,12 +15,15 @@ use crate::membership::join::{certificate, put_certificate};
 use crate::membership::{Regrant, SignedCertificate};
 use crate::{HostId, Prefix};
 
+#[doc(hidden)]
+pub use crate::former_names::gossip_message::*;
+
 /// Buckets of the record digest.
 pub const DIGEST_BUCKETS: usize = 64;
 /// The most version entries in one message.
 pub const MAX_VERSION_ENTRIES: usize = 30;
 /// The most keys in one request for records.
-pub const MAX_WANTED: usize = 50;
+pub const MAX_REQUESTED_KEYS: usize = 50;
 /// The most route verdicts in one message.
 pub const MAX_VERDICTS: usize = 50;
 
@@ -312,7 +315,7 @@ impl Message {
             }
             6 => Self::decode_versions(&mut reader)?,
             7 => {
-                let count = reader.count("wanted keys", MAX_WANTED)?;
+                let count = reader.count("wanted keys", MAX_REQUESTED_KEYS)?;
                 let mut keys = Vec::new();
                 for _ in 0..count {
                     push_ascending(&mut keys, RecordKey::decode(&mut reader)?, "wanted keys", |key| *key)?;

@@ -117,10 +117,10 @@ fn entry_len(name: &str, addresses: &[IpAddr]) -> usize {
 }
 
 /// Splits a host's container names into pieces.
-pub fn place(mut previous: Vec<NamesBody>, wanted: &ContainerNames) -> Placed<NamesBody> {
+pub fn place(mut previous: Vec<NamesBody>, desired: &ContainerNames) -> Placed<NamesBody> {
     let room = Room { bytes: MAX_BODY_BYTES - 2, entries: MAX_NAMES, pieces: SHARDS };
-    let (mut first, mut further) = (Cow::Borrowed(wanted), Vec::new());
-    for (name, addresses) in wanted.iter().filter(|(_, all)| !(1..=MAX_NAME_ADDRESSES).contains(&all.len())) {
+    let (mut first, mut further) = (Cow::Borrowed(desired), Vec::new());
+    for (name, addresses) in desired.iter().filter(|(_, all)| !(1..=MAX_NAME_ADDRESSES).contains(&all.len())) {
         let mut parts = addresses.chunks(MAX_NAME_ADDRESSES).map(<[IpAddr]>::to_vec);
         first.to_mut().remove(name);
         first.to_mut().extend(parts.next().map(|part| (name.clone(), part)));
@@ -159,8 +159,8 @@ pub fn place(mut previous: Vec<NamesBody>, wanted: &ContainerNames) -> Placed<Na
 mod tests {
     use super::*;
 
-    fn place(previous: &[NamesBody], wanted: &ContainerNames) -> Vec<NamesBody> {
-        super::place(previous.to_vec(), wanted).pieces
+    fn place(previous: &[NamesBody], desired: &ContainerNames) -> Vec<NamesBody> {
+        super::place(previous.to_vec(), desired).pieces
     }
     use proptest::prelude::*;
 
@@ -188,11 +188,11 @@ mod tests {
         let before = place(&[], &names(150));
         assert!(before.len() > 1 && all(&before) == names(150));
         assert!(before.iter().all(|piece| piece.encode().is_ok()));
-        let mut wanted = names(150);
-        wanted.remove("container-77");
-        wanted.insert("another".into(), vec!["fd42::1".parse().unwrap()]);
-        let after = place(&before, &wanted);
-        assert_eq!(all(&after), wanted);
+        let mut desired = names(150);
+        desired.remove("container-77");
+        desired.insert("another".into(), vec!["fd42::1".parse().unwrap()]);
+        let after = place(&before, &desired);
+        assert_eq!(all(&after), desired);
         let changed = before.iter().zip(&after).filter(|(old, new)| old != new).count();
         assert!(changed <= 2, "{changed} of {} pieces changed", before.len());
         assert!(all(&place(&after, &ContainerNames::new())).is_empty());
@@ -201,20 +201,20 @@ mod tests {
     #[test]
     fn name_of_many_containers_stands_in_several_pieces_and_stays_there() {
         let many = |count: u8| (0..count).map(|last| IpAddr::from([10, 42, 7, last])).collect::<Vec<_>>();
-        let mut wanted = names(100);
-        wanted.insert("db".into(), many(20));
+        let mut desired = names(100);
+        desired.insert("db".into(), many(20));
         let gathered = |pieces: &[NamesBody]| {
             let mut found: Vec<IpAddr> =
                 pieces.iter().filter_map(|piece| piece.names.get("db")).flatten().copied().collect();
             found.sort_unstable();
             found
         };
-        let before = place(&[], &wanted);
+        let before = place(&[], &desired);
         assert_eq!(gathered(&before), many(20));
         assert!(before.iter().all(|piece| piece.encode().is_ok()));
-        assert_eq!(place(&before, &wanted), before, "nothing moves without a cause");
-        wanted.insert("db".into(), many(3));
-        assert_eq!(gathered(&place(&before, &wanted)), many(3));
+        assert_eq!(place(&before, &desired), before, "nothing moves without a cause");
+        desired.insert("db".into(), many(3));
+        assert_eq!(gathered(&place(&before, &desired)), many(3));
     }
 
     proptest! {

@@ -42,11 +42,11 @@ impl<P> Placed<P> {
 /// has room again, where older releases see it. The entries left out are the last by key among those that are new or have grown.
 pub fn place<K: Ord + Clone, V: Eq + Clone>(
     previous: impl Iterator<Item = BTreeMap<K, V>>,
-    wanted: &BTreeMap<K, V>,
+    desired: &BTreeMap<K, V>,
     room: Room,
     len: impl Fn(&K, &V) -> usize,
 ) -> Placed<BTreeMap<K, V>> {
-    let mut left: BTreeMap<&K, &V> = wanted.iter().collect();
+    let mut left: BTreeMap<&K, &V> = desired.iter().collect();
     let mut pieces: Vec<(BTreeMap<K, V>, usize)> = Vec::new();
     let fits = |piece: &BTreeMap<K, V>, used: usize, len: usize| used + len <= room.bytes && piece.len() < room.entries;
     for mut piece in previous.take(room.pieces.in_all) {
@@ -117,23 +117,23 @@ mod tests {
     fn one_change_touches_one_piece() {
         let Placed { pieces: before, left_out } = place(std::iter::empty(), &entries(20), ROOM, |_, _| 10);
         assert_eq!((before.len(), left_out), (3, 0));
-        let mut wanted = entries(20);
-        wanted.insert(9, 1);
-        let Placed { pieces: after, .. } = place(before.iter().cloned(), &wanted, ROOM, |_, _| 10);
+        let mut desired = entries(20);
+        desired.insert(9, 1);
+        let Placed { pieces: after, .. } = place(before.iter().cloned(), &desired, ROOM, |_, _| 10);
         assert_eq!(before.iter().zip(&after).filter(|(old, new)| old != new).count(), 1);
-        assert_eq!(after.into_iter().flatten().collect::<BTreeMap<_, _>>(), wanted);
+        assert_eq!(after.into_iter().flatten().collect::<BTreeMap<_, _>>(), desired);
     }
 
     #[test]
     fn changed_entry_moves_only_when_it_has_outgrown_its_piece() {
         let Placed { pieces: before, .. } = place(std::iter::empty(), &entries(20), ROOM, |_, _| 10);
         // There is room in the first piece now.
-        let mut wanted = entries(20);
-        wanted.remove(&1);
-        wanted.insert(9, 1);
+        let mut desired = entries(20);
+        desired.remove(&1);
+        desired.insert(9, 1);
         let place_of_9 = |growth: usize| {
             let len = |_: &u32, value: &u32| 10 + *value as usize * growth;
-            let Placed { pieces: after, .. } = place(before.iter().cloned(), &wanted, ROOM, len);
+            let Placed { pieces: after, .. } = place(before.iter().cloned(), &desired, ROOM, len);
             after.iter().position(|piece| piece.contains_key(&9))
         };
         assert_eq!((place_of_9(0), place_of_9(25)), (Some(1), Some(2)));

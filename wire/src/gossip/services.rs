@@ -142,10 +142,10 @@ impl ServicesBody {
     }
 
     /// Splits a host's instances into pieces, given the `previous` pieces published. Each must fit a record.
-    pub fn place(previous: Vec<Self>, wanted: &BTreeMap<String, Instance>) -> Placed<Self> {
+    pub fn place(previous: Vec<Self>, desired: &BTreeMap<String, Instance>) -> Placed<Self> {
         let room = Room { bytes: ENTRY_BYTES, entries: usize::MAX, pieces: SERVICE_SHARDS };
         let previous = previous.into_iter().map(|piece| piece.instances);
-        pieces::place(previous, wanted, room, |_, instance| len_of(instance)).map(|instances| Self { instances })
+        pieces::place(previous, desired, room, |_, instance| len_of(instance)).map(|instances| Self { instances })
     }
 }
 
@@ -210,7 +210,7 @@ impl DefinitionsBody {
     pub fn place(
         previous: Vec<Self>,
         place: &HostZone,
-        wanted: &BTreeMap<String, TimedDefinition>,
+        desired: &BTreeMap<String, TimedDefinition>,
         copies: &BTreeSet<String>,
     ) -> Placed<Self> {
         let room = Room { bytes: ENTRY_BYTES - 132, entries: usize::MAX, pieces: DEFINITION_SHARDS };
@@ -220,7 +220,7 @@ impl DefinitionsBody {
             1 + usize::from(copies.contains(name)) + usize::from(said.keeps_connections())
         };
         let len = |name: &String, said: &TimedDefinition| times(name, said) * len_of(name) + len_of(said);
-        let Placed { pieces, left_out } = pieces::place(previous, wanted, room, len);
+        let Placed { pieces, left_out } = pieces::place(previous, desired, room, len);
         let whole = |services: BTreeMap<String, TimedDefinition>| Self {
             place: HostZone::default(),
             copies: services.keys().filter(|name| copies.contains(*name)).cloned().collect(),

@@ -155,10 +155,10 @@ mod tests {
 
     #[test]
     fn small_and_large_entries_come_back_through_a_document() {
-        for wanted in [entries(500, 40), entries(1, MAX_TEXT_BYTES)] {
-            let placed = Sites::bodies(Vec::new(), &emit(&wanted));
+        for desired in [entries(500, 40), entries(1, MAX_TEXT_BYTES)] {
+            let placed = Sites::bodies(Vec::new(), &emit(&desired));
             let parts: Parts = placed.pieces.iter().flat_map(|body| Sites::decode(body).unwrap()).collect();
-            assert_eq!((placed.left_out, parse(&parts) == wanted), (0, true));
+            assert_eq!((placed.left_out, parse(&parts) == desired), (0, true));
         }
     }
 

@@ -77,14 +77,14 @@ impl Requests {
     /// because some servers do.
     #[must_use]
     pub fn cover(&self, action: Action, method: &str, path: &str) -> bool {
-        let fits = |wanted: &str, given: &str| match action {
-            _ if wanted == "*" => true,
-            Action::Allow => wanted == given,
-            Action::Deny | Action::Reject => wanted.eq_ignore_ascii_case(given),
+        let fits = |desired: &str, given: &str| match action {
+            _ if desired == "*" => true,
+            Action::Allow => desired == given,
+            Action::Deny | Action::Reject => desired.eq_ignore_ascii_case(given),
         };
         let is_below = |prefix: &String| {
             let mut given = segments(path);
-            segments(prefix).all(|wanted| given.next().is_some_and(|given| fits(wanted, given)))
+            segments(prefix).all(|desired| given.next().is_some_and(|given| fits(desired, given)))
         };
         (self.methods.is_empty() || self.methods.iter().any(|it| it == method))
             && (self.paths.is_empty() || self.paths.iter().any(is_below))
@@ -184,13 +184,13 @@ fn stand_in_for(line: &str) -> Option<String> {
 }
 
 /// Replaces the last word of a rule that has `renew`.
-fn with_renewal_as<'a>(line: &'a str, present: &str, wanted: &str) -> Cow<'a, str> {
+fn with_renewal_as<'a>(line: &'a str, present: &str, desired: &str) -> Cow<'a, str> {
     let has_renewal = |(before, after): &(&str, &str)| {
         let is_last = after.trim_start().is_empty() || after.trim_start().starts_with('#');
         is_last && format!("{before}{RENEW}").parse().is_ok_and(|rule: Rule| rule.options.renew)
     };
     let mut splits = line.match_indices(present).map(|(at, _)| (&line[..at], &line[at + present.len()..]));
-    splits.find(has_renewal).map_or(line.into(), |(before, after)| format!("{before}{wanted}{after}").into())
+    splits.find(has_renewal).map_or(line.into(), |(before, after)| format!("{before}{desired}{after}").into())
 }
 
 /// A line as it was written, from its published form.

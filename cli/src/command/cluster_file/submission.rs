@@ -45,7 +45,7 @@ pub(super) enum Verdict {
 /// The outcome for a file without mistakes.
 pub(super) struct Accepted {
     pub(super) before: InForce,
-    pub(super) wanted: DefinitionSet,
+    pub(super) desired: DefinitionSet,
     pub(super) effects: BTreeMap<Key, Effect>,
     /// The definitions that stay although the file lacks them.
     pub(super) kept: Vec<Key>,
@@ -72,8 +72,8 @@ impl Effect {
         }
     }
 
-    fn on(key: &Key, before: &DefinitionSet, wanted: &DefinitionSet) -> Self {
-        match (before.get(key), wanted.get(key)) {
+    fn on(key: &Key, before: &DefinitionSet, desired: &DefinitionSet) -> Self {
+        match (before.get(key), desired.get(key)) {
             (_, None) => Self::Removed,
             (None, Some(_)) => Self::Added,
             (Some(old), Some(new)) if old.is_same(new, key) => Self::Confirmed,
@@ -133,10 +133,10 @@ impl InForce {
         key.kind == Kind::HOST && self.definitions.contains_key(key) && self.current.base(key) == Base::Absent
     }
 
-    fn change(&self, key: &Key, wanted: &Definition) -> DefinitionChange {
+    fn change(&self, key: &Key, desired: &Definition) -> DefinitionChange {
         // The daemon compares the kinds of sites by their texts, in which an export may have rounded a number.
-        let is_same = key.kind.is_http() && self.definitions.get(key).is_some_and(|old| old.is_same(wanted, key));
-        let text = self.current.text(key).filter(|_| is_same).map_or_else(|| wanted.to_text(), str::to_owned);
+        let is_same = key.kind.is_http() && self.definitions.get(key).is_some_and(|old| old.is_same(desired, key));
+        let text = self.current.text(key).filter(|_| is_same).map_or_else(|| desired.to_text(), str::to_owned);
         self.current.change(key, Some(text))
     }
 
@@ -222,7 +222,7 @@ impl Submission {
             effects: report.changed.iter().map(effect).collect(),
             kept: in_force.missing_from(&file).filter(|key| !self.pruned.includes(key)).cloned().collect(),
             before: in_force,
-            wanted: file.definitions,
+            desired: file.definitions,
             notes: report.notes,
             trial: report.trial,
         })))
@@ -244,7 +244,7 @@ impl Submission {
     }
 
     fn changes(&self, in_force: &InForce, file: &ClusterFile) -> ChangeSet {
-        let mut changes: Vec<_> = file.definitions.iter().map(|(key, wanted)| in_force.change(key, wanted)).collect();
+        let mut changes: Vec<_> = file.definitions.iter().map(|(key, desired)| in_force.change(key, desired)).collect();
         let pruned = in_force.missing_from(file).filter(|key| self.pruned.includes(key));
         changes.extend(pruned.map(|key| in_force.current.change(key, None)));
 

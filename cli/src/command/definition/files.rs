@@ -5,7 +5,7 @@ use std::path::Path;
 
 use overlay_control::api::ApiError;
 use overlay_control::codes::Code;
-use overlay_routes::pem::{self, Wanted};
+use overlay_routes::pem::{self, RequiredContents};
 use overlay_routes::{file, password};
 use serde_json::Value;
 
@@ -35,7 +35,7 @@ fn read_users(path: &Path) -> Result<Value, ApiError> {
 
 fn read_certificates(path: &Path) -> Result<String, ApiError> {
     pem::from_file(&read(path)?).map_err(|format| {
-        let next = match format.conversion(&path.to_string_lossy(), Wanted::Certificates) {
+        let next = match format.conversion(&path.to_string_lossy(), RequiredContents::Certificates) {
             Some(command) => format!("run `{command}`, and give the result"),
             None => "give the authority's certificate, in PEM or DER".to_owned(),
         };

@@ -126,7 +126,7 @@ fn gather(kubectl: &Kubectl, parts: Parts) -> Result<Answers, ApiError> {
 fn assess(cluster: &mut ClusterObjects, read: impl Fn(&[Reference]) -> Vec<Answer>) -> Report {
     loop {
         let report = ingresses::check(cluster);
-        if !cluster.named.read_wanted(&read) {
+        if !cluster.named.read_requested(&read) {
             return report;
         }
     }

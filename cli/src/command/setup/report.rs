@@ -52,8 +52,8 @@ impl Report {
         }
     }
 
-    pub(super) fn has(&self, wanted: State) -> bool {
-        self.steps.iter().any(|(_, state)| *state == wanted)
+    pub(super) fn has(&self, expected: State) -> bool {
+        self.steps.iter().any(|(_, state)| *state == expected)
     }
 
     pub(super) fn planned(&self) -> impl Iterator<Item = &Step> {

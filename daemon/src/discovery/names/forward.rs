@@ -161,7 +161,7 @@ async fn ask_one(
     }
     let own = with_case(&with_id(query, id), &dice);
     let spelling = Spelling { state, server, is_wrong: Cell::new(false) };
-    let is_wanted = |bytes: &[u8]| {
+    let is_match = |bytes: &[u8]| {
         let is_right = folds || is_spelled_alike(bytes, &own);
         let is_answer = is_answer(bytes, id, asked);
         spelling.is_wrong.set(spelling.is_wrong.get() || (is_answer && !is_right));
@@ -170,8 +170,8 @@ async fn ask_one(
 
     let exchange = async {
         match transport {
-            ClientTransport::Datagram => client::over_udp(to, &own, is_wanted).await,
-            ClientTransport::Connection => client::exchange(to, &own, is_wanted).await,
+            ClientTransport::Datagram => client::over_udp(to, &own, is_match).await,
+            ClientTransport::Connection => client::exchange(to, &own, is_match).await,
         }
     };
     // A server that has answered in the wrong case is not slow, so it does not get the whole time.

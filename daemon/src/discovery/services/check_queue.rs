@@ -37,10 +37,10 @@ impl CheckQueue {
             let _slot = self.all.acquire().await;
             probe.await
         };
-        let mut wanted = due.wanted.clone();
+        let mut cancellation = due.cancellation.clone();
         tokio::select! {
             outcome = queued => Some(outcome),
-            _ = wanted.changed() => None,
+            _ = cancellation.changed() => None,
         }
     }
 
@@ -69,10 +69,10 @@ mod tests {
 
     /// How many of `count` checks start while none of them ends.
     fn running(count: usize, share: Option<u64>) -> usize {
-        let (_registry, wanted) = watch::channel(());
+        let (_registry, cancellation) = watch::channel(());
         let (check, instance, service) = Default::default();
         let probe = Probe::Ttl(Span::from_secs(60));
-        let due = Due { check, instance, share, wanted, service, probe, timeout: Duration::ZERO };
+        let due = Due { check, instance, share, cancellation, service, probe, timeout: Duration::ZERO };
         let (queue, started) = (CheckQueue::new(), Cell::new(0));
         let mut runs: Vec<_> = (0..count).map(|_| Box::pin(queue.run(&due, never_ending(&started)))).collect();
         assert!(runs.iter_mut().all(|run| run.now_or_never().is_none()));

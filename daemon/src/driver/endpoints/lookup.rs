@@ -83,10 +83,10 @@ impl Lookups {
         self.names.get(name)?.failure.as_deref()
     }
 
-    /// The names to look up now. Names not in `wanted` are forgotten.
-    fn due(&mut self, wanted: &BTreeMap<HostName, Standing>, now: Instant) -> Vec<HostName> {
-        self.names.retain(|name, known| wanted.contains_key(name) || known.is_asked);
-        for (name, standing) in wanted {
+    /// The names to look up now. Names not in `needed` are forgotten.
+    fn due(&mut self, needed: &BTreeMap<HostName, Standing>, now: Instant) -> Vec<HostName> {
+        self.names.retain(|name, known| needed.contains_key(name) || known.is_asked);
+        for (name, standing) in needed {
             let known = self.names.entry(name.clone()).or_insert(Resolution {
                 standing: *standing,
                 address: None,
@@ -153,7 +153,7 @@ impl Lookups {
         known.address = next.copied().or(known.address);
     }
 
-    /// Applies lookup results, and resolves the names of silent peers again. `published` are the wanted names of
+    /// Applies lookup results, and resolves the names of silent peers again. `published` are the needed names of
     /// `node.endpoints`, here and on members.
     pub(super) fn resolve_names(
         &mut self,
@@ -166,15 +166,15 @@ impl Lookups {
         while let Some(found) = self.answers.as_mut().and_then(|(_, answers)| answers.try_recv().ok()) {
             self.take(found, |address| config.is_underlay(address.ip()), now);
         }
-        let mut wanted = standings(&parts.gossip_view, &parts.packet_path, &parts.peer_table, &config, now);
+        let mut needed = standings(&parts.gossip_view, &parts.packet_path, &parts.peer_table, &config, now);
         for (name, standing) in published {
-            let worst = wanted.entry(name).or_insert(standing);
+            let worst = needed.entry(name).or_insert(standing);
             *worst = standing.max(*worst);
         }
-        if wanted.is_empty() && self.names.is_empty() {
+        if needed.is_empty() && self.names.is_empty() {
             return;
         }
-        let due = self.due(&wanted, now);
+        let due = self.due(&needed, now);
         let (answer, _) = self.answers.get_or_insert_with(|| mpsc::channel(2 * AT_ONCE));
         for name in due {
             ask(name, answer.clone(), Arc::clone(&parts.director.underlay_changed));
@@ -218,7 +218,7 @@ fn standings(
     now: Instant,
 ) -> BTreeMap<HostName, Standing> {
     let view = gossip_view.view.load();
-    let mut wanted = BTreeMap::new();
+    let mut needed = BTreeMap::new();
     for (whose, name) in config.names() {
         let standing = match whose {
             EndpointOwner::Member(member) => {
@@ -234,10 +234,10 @@ fn standings(
                 if is_heard { Standing::Answers } else { Standing::Idle }
             }
         };
-        let worst = wanted.entry(name.clone()).or_insert(standing);
+        let worst = needed.entry(name.clone()).or_insert(standing);
         *worst = standing.max(*worst);
     }
-    wanted
+    needed
 }
 
 /// Looks a name up on a thread of its own.
@@ -350,12 +350,12 @@ mod tests {
     #[test]
     fn few_names_are_asked_about_at_once_and_all_have_their_turn() {
         let (mut lookups, now) = (Lookups::default(), Instant::now());
-        let wanted: BTreeMap<HostName, Standing> =
+        let needed: BTreeMap<HostName, Standing> =
             (0..20).map(|at| (name(&format!("h{at}")), Standing::Silent)).collect();
-        let first = lookups.due(&wanted, now);
-        assert_eq!((first.len(), lookups.due(&wanted, now).len()), (AT_ONCE, 0));
+        let first = lookups.due(&needed, now);
+        assert_eq!((first.len(), lookups.due(&needed, now).len()), (AT_ONCE, 0));
         lookups.take((first[0].clone(), Ok(vec![address(1)])), |_| true, now);
-        let next = lookups.due(&wanted, now);
+        let next = lookups.due(&needed, now);
         assert!(next.len() == 1 && !first.contains(&next[0]), "{next:?}");
         assert!(lookups.due(&BTreeMap::new(), now).is_empty());
     }

@@ -44,11 +44,11 @@ pub(super) fn refresh(lookups: &mut Lookups, parts: &DriverParts, gossip: &mut G
     let needs_nat64 = |endpoint: &SocketAddr| Nat64::is_needed_for(*endpoint, config.plumbing.mark_socket);
     let behind_nat64: Vec<&MemberView> = lost.filter(|member| member.candidates.iter().any(needs_nat64)).collect();
 
-    let mut wanted = BTreeMap::new();
-    wanted.extend(sought.iter().flat_map(|(_, names)| *names).map(|name| (name.clone(), Standing::Idle)));
-    wanted.extend(behind_nat64.first().map(|_| (Nat64::name(), Standing::Idle)));
-    wanted.extend(config.own_names().map(|name| (name.clone(), Standing::Own)));
-    lookups.resolve_names(parts, gossip, wanted, now);
+    let mut needed = BTreeMap::new();
+    needed.extend(sought.iter().flat_map(|(_, names)| *names).map(|name| (name.clone(), Standing::Idle)));
+    needed.extend(behind_nat64.first().map(|_| (Nat64::name(), Standing::Idle)));
+    needed.extend(config.own_names().map(|name| (name.clone(), Standing::Own)));
+    lookups.resolve_names(parts, gossip, needed, now);
 
     let mut resolved: BTreeMap<HostId, Vec<SocketAddr>> =
         sought.iter().map(|(member, names)| (member.host, addresses_of(names, lookups))).collect();

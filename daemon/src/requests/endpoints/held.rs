@@ -12,13 +12,13 @@ use crate::requests::endpoints::refused;
 impl EndpointRequests {
     pub(crate) async fn address_hold(
         &self,
-        wanted: AddressHold,
+        requested: AddressHold,
         identity: Option<String>,
     ) -> Result<Response, ApiError> {
         let before = self.plumbing.own_networks();
         let held = self
             .plumbing
-            .change(async move |plumber| plumber.reserve_for_container(&wanted, identity.as_deref()))
+            .change(async move |plumber| plumber.reserve_for_container(&requested, identity.as_deref()))
             .await;
         self.announce_blocks(&before).await?;
         Ok(Response::Held(held.map_err(|error| refused(&self.with_owner(error)))?))

@@ -144,12 +144,13 @@ impl NetworkRequests {
     }
 
     fn disagreement(&self, name: &str, pool: &[Prefix], internal: bool, mode: Option<NetworkMode>) -> ApiError {
-        let wanted = NetworkOptions { created_unix: 0, mode: mode.unwrap_or_default(), internal, pool: pool.to_vec() };
+        let requested =
+            NetworkOptions { created_unix: 0, mode: mode.unwrap_or_default(), internal, pool: pool.to_vec() };
         let view = self.gossip_view.view.load();
         let said = said(&view.networks, name);
         ApiError::new(
             Code::Conflict,
-            format!("network {name} exists and is not {}", description(&wanted)),
+            format!("network {name} exists and is not {}", description(&requested)),
             said,
             format!(
                 "leave the options out to take part in it (`overlayctl network add {name}`), or choose another name"
@@ -207,7 +208,7 @@ impl NetworkRequests {
         said.iter().filter(|said| said.host.is_some()).map(|said| said.name.clone()).collect()
     }
 
-    async fn networks(&self, wanted: impl Fn(&str) -> bool) -> Result<Vec<NetworkInfo>, ApiError> {
+    async fn networks(&self, requested: impl Fn(&str) -> bool) -> Result<Vec<NetworkInfo>, ApiError> {
         let leases = self.plumbing.read(|plumber| plumber.endpoints()).await.map_err(ApiError::from)?;
         let endpoints = |name: &str| {
             let of_network = leases.iter().filter(|lease| lease.network_name() == name);
@@ -215,7 +216,7 @@ impl NetworkRequests {
         };
         let view = self.gossip_view.view.load();
         let mut found = Vec::new();
-        if wanted(DEFAULT_NETWORK) {
+        if requested(DEFAULT_NETWORK) {
             let info = NetworkInfo {
                 name: DEFAULT_NETWORK.to_owned(),
                 mode: NetworkMode::Routed,
@@ -228,7 +229,7 @@ impl NetworkRequests {
             };
             found.push(info);
         }
-        for (name, network) in view.networks.iter().filter(|(name, _)| wanted(name)) {
+        for (name, network) in view.networks.iter().filter(|(name, _)| requested(name)) {
             found.push(NetworkInfo {
                 name: name.to_owned(),
                 mode: network.options.mode,

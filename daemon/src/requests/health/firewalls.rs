@@ -302,9 +302,9 @@ fn is_named_after(table: &Table<'_>, ours: &str) -> bool {
 }
 
 /// The first forward chain among some tables that drops the overlay's packets.
-fn forwarding(tables: &[Table<'_>], needs: &Needs, is_wanted: impl Fn(&&Table<'_>) -> bool) -> Option<Problem> {
-    let mut wanted = tables.iter().filter(is_wanted);
-    wanted.find_map(|table| forward::problems(std::slice::from_ref(table), &needs.table, &needs.tun).pop())
+fn forwarding(tables: &[Table<'_>], needs: &Needs, is_selected: impl Fn(&&Table<'_>) -> bool) -> Option<Problem> {
+    let mut selected = tables.iter().filter(is_selected);
+    selected.find_map(|table| forward::problems(std::slice::from_ref(table), &needs.table, &needs.tun).pop())
 }
 
 #[cfg(test)]

@@ -113,10 +113,10 @@ mod tests {
         let text = page.text().unwrap();
         let series: Vec<&str> = text.lines().filter(|line| line.starts_with("overlay_mesh")).collect();
         let pair = r#"side="server",client="shop/?web",service="shop/api""#;
-        let wanted = [
+        let expected = [
             format!(r#"overlay_mesh_requests_total{{{pair},status="2xx"}} 7"#),
             format!(r#"overlay_mesh_events_total{{{pair},event="audited"}} 2"#),
         ];
-        assert_eq!(series.iter().map(|line| line.trim_end_matches(".0")).collect::<Vec<_>>(), wanted);
+        assert_eq!(series.iter().map(|line| line.trim_end_matches(".0")).collect::<Vec<_>>(), expected);
     }
 }

@@ -49,11 +49,11 @@ pub(crate) fn prefetch(director: &DirectorHandle, addresses: Vec<IpAddr>) {
 }
 
 /// Asks all nodes for the addresses that carry these labels, and waits briefly until one is known.
-pub(crate) async fn search(director: &DirectorHandle, gossip_view: &GossipView, wanted: Labels) {
-    let carries = |labels: &Labels| wanted.iter().all(|(key, value)| labels.get(key) == Some(value));
+pub(crate) async fn search(director: &DirectorHandle, gossip_view: &GossipView, requested: Labels) {
+    let carries = |labels: &Labels| requested.iter().all(|(key, value)| labels.get(key) == Some(value));
     let is_found = || gossip_view.view.load().identities.known().any(|(_, labels)| carries(labels));
     for _ in 0..SEARCHES {
-        let asked = director.call(|done| Change::SearchLabels(wanted.clone(), done)).await.unwrap_or_default();
+        let asked = director.call(|done| Change::SearchLabels(requested.clone(), done)).await.unwrap_or_default();
         if asked == 0 || wait_until(is_found).await {
             return;
         }

@@ -71,8 +71,8 @@ impl Server {
     }
 
     /// Closes all other ports.
-    pub(super) fn retain(&mut self, is_wanted: impl Fn(u16) -> bool) {
-        self.listeners.retain(|port, _| is_wanted(*port));
+    pub(super) fn retain(&mut self, should_keep: impl Fn(u16) -> bool) {
+        self.listeners.retain(|port, _| should_keep(*port));
     }
 
     pub(super) fn open(&mut self, port: u16) -> io::Result<()> {

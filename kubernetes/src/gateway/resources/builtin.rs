@@ -35,8 +35,8 @@ impl NodeAddresses {
     /// The external addresses, or else the internal ones.
     pub(crate) fn outermost(&self) -> impl Iterator<Item = &String> {
         let has_external = self.addresses.iter().any(|entry| entry.r#type == "ExternalIP");
-        let wanted = if has_external { "ExternalIP" } else { "InternalIP" };
-        self.addresses.iter().filter(move |entry| entry.r#type == wanted).map(|entry| &entry.address)
+        let address_type = if has_external { "ExternalIP" } else { "InternalIP" };
+        self.addresses.iter().filter(move |entry| entry.r#type == address_type).map(|entry| &entry.address)
     }
 }
 

@@ -57,10 +57,10 @@ fn translate_class(pass: &mut Pass<'_>, class: &str, class_names: BTreeSet<&str>
     }
 
     // A cluster that uses only Gateways pays for no further balancer.
-    let is_wanted = values.is_some() || !ingresses.is_empty() || pass.objects.deployments.get(&name).is_some();
+    let is_needed = values.is_some() || !ingresses.is_empty() || pass.objects.deployments.get(&name).is_some();
     let proxies = Proxies {
         owner: ObjectId { kind: Kind::IngressClass, key: Key::new("", class) },
-        ports: if is_wanted { plan.listeners.iter().map(ExposedPort::of).collect() } else { BTreeSet::new() },
+        ports: if is_needed { plan.listeners.iter().map(ExposedPort::of).collect() } else { BTreeSet::new() },
         addresses: Vec::new(),
         shape: Ok(pass.settings.shape_of(class)),
         plan: Arc::new(plan),

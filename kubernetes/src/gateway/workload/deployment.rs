@@ -87,8 +87,8 @@ impl Deployment<'_> {
     ///
     /// A new pod may need the host ports of an old one, which must then go first. That is pointless if no node would take the new one.
     fn rolling_update(&self, objects: &Objects) -> Value {
-        let wanted = self.node_selector();
-        let is_selected = |labels: &Entries| wanted.iter().all(|(name, value)| labels.get(name) == Some(value));
+        let required = self.node_selector();
+        let is_selected = |labels: &Entries| required.iter().all(|(name, value)| labels.get(name) == Some(value));
         let makes_room =
             !self.shape.host_ports.is_empty() && objects.nodes.iter().any(|node| is_selected(&node.meta.labels));
         json!({ "maxSurge": 1, "maxUnavailable": u8::from(makes_room) })

@@ -126,7 +126,9 @@ impl Query {
             }
         };
         let is_in_network = |link: &&EndpointInfo| {
-            network.is_none_or(|wanted| link.network.as_deref().unwrap_or(DEFAULT_NETWORK).eq_ignore_ascii_case(wanted))
+            network.is_none_or(|requested| {
+                link.network.as_deref().unwrap_or(DEFAULT_NETWORK).eq_ignore_ascii_case(requested)
+            })
         };
         let links = || endpoints.iter().filter(is_in_network);
         let mut found: Vec<&EndpointInfo> =
@@ -155,7 +157,7 @@ fn is_link_of(container: &[EndpointInfo], link: &EndpointInfo) -> bool {
 }
 
 fn has_alias_or_id(link: &EndpointInfo, label: &str) -> bool {
-    let has = |wanted: &str| link.names.iter().any(|name| name.eq_ignore_ascii_case(wanted));
+    let has = |requested: &str| link.names.iter().any(|name| name.eq_ignore_ascii_case(requested));
     // The CNI plugin puts the id into the endpoint's name, also where the runtime tells it no names.
     let own_id = cni_container(&link.name, &link.interface).and_then(short_id);
     has(label) || short_id(label).is_some_and(|id| has(id) || own_id == Some(id))

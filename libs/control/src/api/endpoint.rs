@@ -41,7 +41,7 @@ pub struct EndpointRequest {
     pub interface: String,
     /// The namespace as the caller named it, for display and for cleaning up.
     pub netns: String,
-    /// Addresses wanted; empty: the daemon chooses one per family.
+    /// The requested addresses; empty: the daemon chooses one per family.
     pub addresses: Vec<IpAddr>,
     /// Whether the daemon also chooses an address of a family that `addresses` leaves out.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -15,7 +15,7 @@ use super::site::Tapped;
 /// The mesh proxy's user, and the name of its endpoint and its network namespace.
 pub const MESH_NAME: &str = "overlay-mesh";
 /// The file beside the control socket that exists while the host should run a mesh proxy. `overlay-mesh.path` watches it.
-pub const MESH_WANTED_FILE: &str = "mesh-wanted";
+pub const MESH_NEEDED_FILE: &str = "mesh-wanted";
 
 requests! {
     /// Requests about the mesh. Its definitions are read and written like those of sites.

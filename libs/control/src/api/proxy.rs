@@ -20,7 +20,7 @@ pub const WAIT_BOUNDS_MS: [u64; 11] = [1, 2, 5, 10, 25, 50, 100, 250, 1000, 2500
 pub const STREAM_NAME: &str = "stream.overlay.internal";
 /// The file beside the control socket that exists while the host should run a proxy. The daemon has no right to start a service, so
 /// `overlay-proxy.path` watches it.
-pub const PROXY_WANTED_FILE: &str = "proxy-wanted";
+pub const PROXY_NEEDED_FILE: &str = "proxy-wanted";
 
 requests! {
     /// The requests of a proxy. Its user may make no others.

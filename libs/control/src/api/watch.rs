@@ -185,7 +185,7 @@ impl WatchFilter {
             && self.protocol.is_none_or(|protocol| protocol == line.protocol)
             && (self.port.is_none() || ports.contains(&self.port))
             && (self.network.is_none() || ends.iter().any(|end| end.network == self.network))
-            && self.namespace.as_ref().is_none_or(|wanted| namespaces().any(|namespace| namespace == wanted))
+            && self.namespace.as_ref().is_none_or(|requested| namespaces().any(|namespace| namespace == requested))
             && (self.from.is_empty() || self.from.iter().any(is_source))
             && (self.to.is_empty() || self.to.iter().any(is_target))
             && (self.names.is_empty() || self.names.iter().any(|word| is_source(word) || is_target(word)))

@@ -308,9 +308,9 @@ impl Shard {
     /// Removes from the index and moves later members of the probe run up, so that no tombstones pile up.
     fn unindex(&mut self, hash: u64, slot: u32) {
         let mask = self.mask();
-        let wanted = (hash & 0xffff_ffff) << 32 | u64::from(slot + 1);
+        let needle = (hash & 0xffff_ffff) << 32 | u64::from(slot + 1);
         let mut hole = hash as u32 as usize & mask;
-        while self.index[hole] != wanted {
+        while self.index[hole] != needle {
             hole = (hole + 1) & mask;
         }
         let mut at = hole;

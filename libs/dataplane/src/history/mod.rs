@@ -145,14 +145,14 @@ impl Observer {
     pub fn poll_wanted(&mut self, now: Instant) -> Vec<IpAddr> {
         self.asked.retain(|_, at| now.saturating_duration_since(*at) < ASK_AGAIN_AFTER);
         let unknown = self.audit.take_unknown().into_iter().chain(self.store.unknown());
-        let mut wanted = Vec::new();
+        let mut needed = Vec::new();
         for address in unknown {
             if self.asked.len() < MAX_ASKED && !self.asked.contains_key(&address) {
                 self.asked.insert(address, now);
-                wanted.push(address);
+                needed.push(address);
             }
         }
-        wanted
+        needed
     }
 
     /// Whether an answer about a pod may still be on its way.

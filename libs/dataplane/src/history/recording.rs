@@ -110,7 +110,7 @@ impl Tables {
 #[derive(Debug, Default)]
 pub struct Recording {
     table: FlowTable,
-    /// The numbers of wanted flows and of others: in all, and by source.
+    /// The numbers of flows that a suggestion would allow and of others: in all, and by source.
     totals: [usize; 2],
     by_source: HashMap<u32, [usize; 2]>,
     /// By tuple without its source port, and by whether it was refused.

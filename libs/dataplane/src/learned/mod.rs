@@ -75,7 +75,7 @@ pub struct Renewal {
     pub pod: LocalPod,
     /// The name.
     pub name: Arc<str>,
-    /// Whether its IPv4 addresses are wanted, or else those of IPv6.
+    /// Whether its IPv4 addresses are needed, or else those of IPv6.
     pub is_ipv4: bool,
 }
 

@@ -185,8 +185,8 @@ mod tests {
                     .iter()
                     .zip(weights)
                     .map(|(share, weight)| {
-                        let wanted = 10_000.0 * f64::from(*weight) / f64::from(sum);
-                        (*share as f64 - wanted).powi(2) / wanted
+                        let expected = 10_000.0 * f64::from(*weight) / f64::from(sum);
+                        (*share as f64 - expected).powi(2) / expected
                     })
                     .sum();
                 assert!(chi < limit, "{weights:?} seed {seed}: {shares:?}, {chi}");

@@ -53,7 +53,7 @@ pub struct EndedFlow {
 /// The ended flows of one port of a service.
 #[derive(Debug, Default)]
 pub struct FlowLog {
-    is_wanted: AtomicBool,
+    is_enabled: AtomicBool,
     ended: Mutex<Vec<EndedFlow>>,
     lost: AtomicU64,
 }
@@ -61,7 +61,7 @@ pub struct FlowLog {
 impl FlowLog {
     /// Logs a flow if there is a consumer.
     pub(crate) fn note(&self, flow: impl FnOnce() -> EndedFlow) {
-        if !self.is_wanted.load(Ordering::Relaxed) {
+        if !self.is_enabled.load(Ordering::Relaxed) {
             return;
         }
         let mut ended = self.ended.lock();
@@ -75,7 +75,7 @@ impl FlowLog {
     /// Takes the flows that ended since the last call, and the number that did not fit. The first call turns logging
     /// on.
     pub fn take(&self) -> (Vec<EndedFlow>, u64) {
-        self.is_wanted.store(true, Ordering::Relaxed);
+        self.is_enabled.store(true, Ordering::Relaxed);
         (std::mem::take(&mut self.ended.lock()), self.lost.swap(0, Ordering::Relaxed))
     }
 }

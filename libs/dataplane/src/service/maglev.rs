@@ -148,8 +148,8 @@ mod tests {
         let mut shares = [0f64; 5];
         (0..SIZE as u64).for_each(|hash| shares[built.pick(hash)] += 1.0);
         for (share, (name, weight)) in shares.iter().zip(weights) {
-            let wanted = SIZE as f64 * f64::from(weight) / 264.0;
-            assert!((share - wanted).abs() <= wanted * 0.02 + 2.0, "{name}: {share} and not {wanted}");
+            let expected = SIZE as f64 * f64::from(weight) / 264.0;
+            assert!((share - expected).abs() <= expected * 0.02 + 2.0, "{name}: {share} and not {expected}");
         }
         assert_eq!(Maglev::build([("a", 0)].into_iter()), None);
     }

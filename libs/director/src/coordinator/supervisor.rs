@@ -87,12 +87,12 @@ pub enum Receipt {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
     Unneeded,
-    /// It is wanted and does not serve, which is not a fault yet.
+    /// It is needed and does not serve, which is not a fault yet.
     Starting {
         since: Instant,
     },
     Running,
-    /// An outage: it is wanted, and has had its time to start.
+    /// An outage: it is needed, and has had its time to start.
     Down,
 }
 

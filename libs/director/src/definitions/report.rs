@@ -20,8 +20,8 @@ const GRACE: Duration = Duration::from_secs(60);
 
 /// Returns the notes about the members that have not saved a change.
 pub fn delivery_notes(deliveries: &BTreeMap<HostId, Delivery>, name_of: impl Fn(HostId) -> String) -> Vec<String> {
-    let hosts_with = |wanted: Delivery| {
-        let hosts = deliveries.iter().filter(|(_, delivery)| **delivery == wanted);
+    let hosts_with = |expected: Delivery| {
+        let hosts = deliveries.iter().filter(|(_, delivery)| **delivery == expected);
         let mut names: Vec<String> = hosts.map(|(host, _)| name_of(*host)).collect();
         names.sort_unstable();
         (!names.is_empty()).then(|| names.join(", "))

@@ -39,8 +39,8 @@ impl DeviceHosts<'_> {
 
     /// Finds a member by its name or id.
     pub(super) fn find(&self, word: &str) -> Option<HostId> {
-        let wanted = word.parse::<HostId>().ok();
-        self.all().find(|(id, name)| wanted.map_or(*name == word, |wanted| wanted == *id)).map(|(id, _)| id)
+        let requested = word.parse::<HostId>().ok();
+        self.all().find(|(id, name)| requested.map_or(*name == word, |requested| requested == *id)).map(|(id, _)| id)
     }
 
     fn all(&self) -> impl Iterator<Item = (HostId, &str)> {

@@ -13,7 +13,7 @@ use overlay_wire::gossip::Labels;
 use overlay_wire::kubernetes::Cluster;
 use overlay_wire::kubernetes::policy::{Namespaces, Occupant, PodSet, PolicyTables};
 
-use super::WantedAddresses;
+use super::DesiredAddresses;
 use crate::gates::OwnPods;
 
 /// Containers, each with the egress addresses that it uses.
@@ -39,10 +39,10 @@ enum Chooser {
 pub(crate) fn rules(
     cluster: &Cluster,
     definitions: &[(String, EdgeDefinition)],
-    wanted: &WantedAddresses,
+    desired: &DesiredAddresses,
 ) -> Vec<Rule> {
     let rule = |name: &str, chooser, exit: &Exit| {
-        let usable = exit.addresses.iter().copied().filter(|it| wanted.belongs_to(*it, Purpose::Egress, name));
+        let usable = exit.addresses.iter().copied().filter(|it| desired.belongs_to(*it, Purpose::Egress, name));
         Rule { name: name.into(), chooser, exit: Arc::new(exit.clone()), usable: usable.collect() }
     };
     let of_pods = cluster.egress.iter().map(|(name, it)| rule(name, Chooser::Pods(it.pods.clone()), &it.exit));
@@ -76,7 +76,7 @@ impl Choice {
     pub(crate) fn new(rules: &[Rule], labels: &OwnLabels, pods: Option<(&OwnPods, &PolicyTables)>) -> Self {
         let of_pods: BTreeSet<&IpAddr> = labels.pods.values().flat_map(|(_, addresses)| addresses).collect();
         let chooses = |rule: &Rule, address: &IpAddr, has: &Labels| match &rule.chooser {
-            Chooser::Labels(wanted) => Some(wanted.iter().all(|(key, value)| has.get(key) == Some(value))),
+            Chooser::Labels(desired) => Some(desired.iter().all(|(key, value)| has.get(key) == Some(value))),
             Chooser::Pods(_) if !of_pods.contains(address) => Some(false),
             Chooser::Pods(set) => {
                 let (pods, tables) = pods?;

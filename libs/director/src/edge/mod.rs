@@ -1,11 +1,11 @@
 //! Edge addresses in the director. One step gathers definitions, records and the outcomes of the elections, and tells the threads of
 //! the elections, the packet path, the kernel and the members what follows from them.
 
+mod desired;
 mod egress;
 mod public;
 mod report;
 mod review;
-mod wanted;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -26,12 +26,12 @@ use overlay_wire::gossip::edge::{EdgeDefinitions, EgressSources, Stances, Table 
 use overlay_wire::{HostId, Prefix};
 use serde::{Deserialize, Serialize};
 
+pub use self::desired::common_hosts;
+use self::desired::{DesiredAddresses, EdgeContext};
 use self::egress::{Choice, Rule, Sources};
 use self::public::PublicPorts;
 use self::report::Reporting;
 pub use self::review::EdgeReviewer;
-pub use self::wanted::common_hosts;
-use self::wanted::{EdgeContext, WantedAddresses};
 use crate::elections::{Order, Orders, Outcome, Outcomes};
 use crate::gates::OwnPods;
 use crate::services::Services;
@@ -62,7 +62,7 @@ struct Records {
 
 /// The decisions of one refresh.
 struct Plan {
-    wanted: WantedAddresses,
+    desired: DesiredAddresses,
     rules: Vec<Rule>,
     stances: BTreeMap<IpAddr, Stance>,
     placements: BTreeMap<IpAddr, Placement>,
@@ -197,36 +197,36 @@ impl Edge {
         }
         self.refresh_definitions(context, members);
         let definitions = self.definitions_in_force(services);
-        let (mut wanted, rules) = {
+        let (mut desired, rules) = {
             let receiver = context.host.kubernetes().lock();
             let tables = receiver.tables();
             let overlay = [&config.overlay.pool, &config.node.prefixes, &config.services.cidr, tables.service_ranges()];
             let here = EdgeContext { name: &own_name, overlay: &overlay.concat() };
-            let mut wanted =
-                WantedAddresses { blocked: self.blocked.clone(), ..WantedAddresses::new(tables, &definitions, here) };
-            inputs.proxies.public.iter().for_each(|proxy| wanted.insert_proxy(proxy, here));
-            let rules = egress::rules(tables.cluster(), &definitions, &wanted);
-            (wanted, rules)
+            let mut desired =
+                DesiredAddresses { blocked: self.blocked.clone(), ..DesiredAddresses::new(tables, &definitions, here) };
+            inputs.proxies.public.iter().for_each(|proxy| desired.insert_proxy(proxy, here));
+            let rules = egress::rules(tables.cluster(), &definitions, &desired);
+            (desired, rules)
         };
-        wanted.problems.extend(self.definitions.problem(ProblemCode::AddressInvalid));
-        let is_in_use = !wanted.usable.is_empty() || !wanted.problems.is_empty() || !rules.is_empty();
+        desired.problems.extend(self.definitions.problem(ProblemCode::AddressInvalid));
+        let is_in_use = !desired.usable.is_empty() || !desired.problems.is_empty() || !rules.is_empty();
         if is_in_use {
             context.agenda.mark_at(Step::Edge, context.now + REFRESH_EVERY);
         } else if self.kernel.is_none() && !self.is_loaded {
             return;
         }
 
-        self.find_obstacles(context, &mut wanted, members);
+        self.find_obstacles(context, &mut desired, members);
         let is_own_container = |address| {
             config.node.prefixes.iter().any(|own| own.contains(address))
                 && !context.host_info.addresses.contains(&address)
         };
-        let mut public = self.public.next(&definitions, &services.table, &mut wanted, is_own_container);
+        let mut public = self.public.next(&definitions, &services.table, &mut desired, is_own_container);
         inputs
             .proxies
             .public
             .iter()
-            .for_each(|proxy| public.add_proxy(proxy, &context.host_info.addresses, &mut wanted));
+            .for_each(|proxy| public.add_proxy(proxy, &context.host_info.addresses, &mut desired));
         if public.exposed != self.public.exposed {
             context.agenda.defer(Step::Routes);
         }
@@ -234,20 +234,20 @@ impl Edge {
         context.agenda.mark_if(public.entrances != self.public.entrances, Step::Plumbing);
         self.public = public;
 
-        for (_, wanted) in wanted.usable.iter_mut().filter(|(it, _)| !inputs.edge_rules.addresses.contains(it)) {
-            wanted.obstacle.get_or_insert("its nft rules are not active on this host");
+        for (_, desired) in desired.usable.iter_mut().filter(|(it, _)| !inputs.edge_rules.addresses.contains(it)) {
+            desired.obstacle.get_or_insert("its nft rules are not active on this host");
         }
-        let stances = self.own_stances(&wanted, &inputs.elections, members);
+        let stances = self.own_stances(&desired, &inputs.elections, members);
         self.rivals = rivals(&inputs.elections);
-        let placements = self.placements(context.gossip.host_id(), &own_name, &wanted, &stances, members);
+        let placements = self.placements(context.gossip.host_id(), &own_name, &desired, &stances, members);
         let blocked = placements.iter().filter(|(_, it)| it.blocked_by.is_some() && it.announcer.is_none());
         self.blocked = blocked.map(|(address, _)| *address).collect();
-        if self.blocked != wanted.blocked {
+        if self.blocked != desired.blocked {
             context.agenda.mark_at(Step::Edge, context.now + GATHER);
         }
         let choice = self.choose_containers(context, &rules, view, pods);
         let plan =
-            Plan { direct: direct_destinations(context, &rules, members), wanted, rules, stances, placements, choice };
+            Plan { direct: direct_destinations(context, &rules, members), desired, rules, stances, placements, choice };
 
         let reach = members.iter().filter(|it| it.state.is_reachable() && !services.lost.contains(&it.host)).count();
         context.out.elections = Some(plan.orders(context.gossip.host_id(), reach));
@@ -311,10 +311,10 @@ impl Edge {
     }
 
     /// Notes where this host must not announce: nowhere while it cannot forward, and not for an address that another member has.
-    fn find_obstacles(&mut self, context: &StepContext<'_>, wanted: &mut WantedAddresses, members: &[MemberView]) {
+    fn find_obstacles(&mut self, context: &StepContext<'_>, desired: &mut DesiredAddresses, members: &[MemberView]) {
         if context.host.drops_forwarded() {
             let why = "another firewall drops what this host forwards: see `overlayctl status`";
-            wanted.usable.values_mut().for_each(|wanted| wanted.obstacle = wanted.obstacle.or(Some(why)));
+            desired.usable.values_mut().for_each(|desired| desired.obstacle = desired.obstacle.or(Some(why)));
         }
         let Self { owners, members: records, .. } = self;
         // A member whose link is down publishes neither the address nor a stance. One that stands by has given the address up.
@@ -322,18 +322,20 @@ impl Edge {
             |address, host| records.get(host).and_then(|it| it.stances.get(address)) == Some(&Stance::Standby);
         let before = std::mem::take(owners);
         let kept =
-            before.iter().filter(|(address, host)| wanted.usable.contains_key(address) && !stands_by(*address, *host));
+            before.iter().filter(|(address, host)| desired.usable.contains_key(address) && !stands_by(*address, *host));
         owners.extend(kept);
         for member in members {
             // The word of a host that may not announce an address counts only if it has answered there.
             let may_announce = |address: &IpAddr| {
-                wanted.usable.get(address).is_some_and(|it| it.hosts.is_empty() || it.hosts.contains(&member.name))
+                desired.usable.get(address).is_some_and(|it| it.hosts.is_empty() || it.hosts.contains(&member.name))
             };
             let told =
                 member.host_record.iter().flat_map(|record| &record.endpoints).map(SocketAddr::ip).filter(may_announce);
             let is_behind_nat = !member.lacks(FEATURE_NAT);
-            let proven =
-                member.validated_source.map(|at| at.ip()).filter(|it| !is_behind_nat && wanted.usable.contains_key(it));
+            let proven = member
+                .validated_source
+                .map(|at| at.ip())
+                .filter(|it| !is_behind_nat && desired.usable.contains_key(it));
             owners.extend(told.chain(proven).map(|address| (address, member.host)));
         }
         owners.retain(|address, host| {
@@ -341,14 +343,14 @@ impl Edge {
                 && members.iter().any(|member| member.host == *host)
         });
         // Another announcer would take the address away while its owner's link is down.
-        for (_, wanted) in wanted.usable.iter_mut().filter(|(address, _)| owners.contains_key(address)) {
-            wanted.obstacle.get_or_insert("another member has this address on an interface");
+        for (_, desired) in desired.usable.iter_mut().filter(|(address, _)| owners.contains_key(address)) {
+            desired.obstacle.get_or_insert("another member has this address on an interface");
         }
     }
 
     fn own_stances(
         &self,
-        wanted: &WantedAddresses,
+        desired: &DesiredAddresses,
         outcomes: &Outcomes,
         members: &[MemberView],
     ) -> BTreeMap<IpAddr, Stance> {
@@ -365,7 +367,7 @@ impl Edge {
         let rivals = rivals(outcomes);
         let has_met_rival = |address| rivals.get(&address) > self.rivals.get(&address);
         let stance = |(&address, outcome): (&IpAddr, &Outcome)| {
-            let hosts = &wanted.usable.get(&address).filter(|wanted| wanted.obstacle.is_none())?.hosts;
+            let hosts = &desired.usable.get(&address).filter(|desired| desired.obstacle.is_none())?.hosts;
             let stance = match outcome {
                 Outcome::Own | Outcome::OnLink(_, Standing::Announcing { .. }) => Stance::Announcing {
                     term: match term_of(&self.own, address) {
@@ -388,7 +390,7 @@ impl Edge {
         &self,
         host: HostId,
         name: &str,
-        wanted: &WantedAddresses,
+        desired: &DesiredAddresses,
         stances: &BTreeMap<IpAddr, Stance>,
         members: &[MemberView],
     ) -> BTreeMap<IpAddr, Placement> {
@@ -398,7 +400,7 @@ impl Edge {
             let records = self.members.get(&host);
             candidates.extend(records.map(|it| Candidate { host, name, is_reachable, stances: &it.stances }));
         }
-        let addresses: Vec<_> = wanted.usable.iter().map(|(address, it)| (*address, it.hosts.as_slice())).collect();
+        let addresses: Vec<_> = desired.usable.iter().map(|(address, it)| (*address, it.hosts.as_slice())).collect();
         plan(&addresses, &candidates)
     }
 
@@ -424,11 +426,11 @@ impl Edge {
 
     /// After a change of gateway, makes this host's containers show their connections to the new one.
     fn prompt_clients(&mut self, context: &mut StepContext<'_>, plan: &Plan) {
-        let (Plan { wanted, placements, .. }, now) = (plan, context.now);
+        let (Plan { desired, placements, .. }, now) = (plan, context.now);
         let Self { gateways, prompts, table, .. } = self;
         gateways.retain(|address, _| placements.contains_key(address));
         for (address, placement) in placements {
-            let is_egress = wanted.usable.get(address).is_some_and(|it| it.has(Purpose::Egress));
+            let is_egress = desired.usable.get(address).is_some_and(|it| it.has(Purpose::Egress));
             if let Some(host) = placement.announcer.filter(|_| is_egress)
                 && gateways.insert(*address, (host, placement.term)) != Some((host, placement.term))
             {
@@ -476,10 +478,10 @@ impl Plan {
     fn orders(&self, own: HostId, reach: usize) -> Orders {
         let byte = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
         let order = |(address, placement): (&IpAddr, &Placement)| {
-            let wanted = self.wanted.usable.get(address).filter(|wanted| wanted.obstacle.is_none())?;
+            let desired = self.desired.usable.get(address).filter(|desired| desired.obstacle.is_none())?;
             let is_announcer = placement.announcer == Some(own);
             let ahead = placement.standbys.iter().take_while(|host| **host != own && !is_announcer).count();
-            let is_surplus = is_announcer && placement.is_surplus && !wanted.has(Purpose::Egress);
+            let is_surplus = is_announcer && placement.is_surplus && !desired.has(Purpose::Egress);
             Some((*address, Order { turn: byte(ahead), is_surplus }))
         };
         Orders { addresses: self.placements.iter().filter_map(order).collect(), reach: byte(reach) }
@@ -496,7 +498,7 @@ impl Plan {
         let behind = announced_in_use(&view.rib).into_iter().chain(view.gateways.translated.iter().copied());
         let direct = self.direct.iter().copied().map(Prefix::host).chain(behind.filter(|it| !it.is_default_route()));
         EdgeRules {
-            addresses: self.wanted.usable.keys().copied().collect(),
+            addresses: self.desired.usable.keys().copied().collect(),
             elsewhere: translations.iter().map(|it| it.address).filter(is_elsewhere).collect(),
             direct: if translations.is_empty() { Vec::new() } else { direct.collect() },
             rivals: rivals(&context.inputs.elections),

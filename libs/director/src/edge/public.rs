@@ -10,7 +10,7 @@ use overlay_plumbing::tables::external_ports::{Destination, Entrance};
 use overlay_wire::edge::{EdgeDefinition, Public, Purpose, TrafficPolicy};
 use overlay_wire::kubernetes::ServiceProtocol;
 
-use super::WantedAddresses;
+use super::DesiredAddresses;
 use crate::proxy_requirements::PUBLIC_PORTS;
 use crate::{PublicProxy, address_user};
 
@@ -50,24 +50,24 @@ impl PublicPorts {
     }
 
     /// Leads ports 80 and 443 of a proxy's addresses to its sockets on this host, whose overlay addresses are `own`.
-    pub(crate) fn add_proxy(&mut self, proxy: &PublicProxy, own: &[IpAddr], wanted: &mut WantedAddresses) {
+    pub(crate) fn add_proxy(&mut self, proxy: &PublicProxy, own: &[IpAddr], desired: &mut DesiredAddresses) {
         for address in &proxy.public.addresses {
             let (is_its, is_blocked) = (
-                wanted.belongs_to(*address, Purpose::Public, &address_user(&proxy.name)),
-                wanted.blocked.contains(address),
+                desired.belongs_to(*address, Purpose::Public, &address_user(&proxy.name)),
+                desired.blocked.contains(address),
             );
             if is_its && !is_blocked {
                 self.of_proxies.push(*address);
             }
-            let Some(wanted) = wanted.usable.get_mut(address).filter(|it| is_its && it.obstacle.is_none()) else {
+            let Some(desired) = desired.usable.get_mut(address).filter(|it| is_its && it.obstacle.is_none()) else {
                 continue;
             };
             let Some(host) = own.iter().find(|own| own.is_ipv4() == address.is_ipv4()) else {
-                wanted.obstacle = Some("this host has no overlay address of its family");
+                desired.obstacle = Some("this host has no overlay address of its family");
                 continue;
             };
             let Some(ports) = proxy.ports else {
-                wanted.obstacle = Some("the proxy does not run on this host");
+                desired.obstacle = Some("the proxy does not run on this host");
                 continue;
             };
             for (public, port) in PUBLIC_PORTS.into_iter().zip(ports).filter(|_| !is_blocked) {
@@ -78,13 +78,13 @@ impl PublicPorts {
         }
     }
 
-    /// The ports for these definitions and services. It notes in `wanted` where an address lacks an instance.
+    /// The ports for these definitions and services. It notes in `desired` where an address lacks an instance.
     /// Blocked addresses get no ports, so that the machines that use them stay within reach.
     pub(crate) fn next(
         &self,
         definitions: &[(String, EdgeDefinition)],
         services: &ServiceTable,
-        wanted: &mut WantedAddresses,
+        desired: &mut DesiredAddresses,
         is_own_container: impl Fn(IpAddr) -> bool,
     ) -> Self {
         let mut next = Self::default();
@@ -101,9 +101,9 @@ impl PublicPorts {
             let is_local = *traffic == TrafficPolicy::Local;
             let serves = |backend: &Backend| !is_local || is_own_container(backend.address.ip());
             for address in addresses {
-                let is_blocked = wanted.blocked.contains(address);
-                let is_its = wanted.belongs_to(*address, Purpose::Public, name);
-                let Some(wanted) = wanted.usable.get_mut(address).filter(|_| is_its) else { continue };
+                let is_blocked = desired.blocked.contains(address);
+                let is_its = desired.belongs_to(*address, Purpose::Public, name);
+                let Some(desired) = desired.usable.get_mut(address).filter(|_| is_its) else { continue };
                 let ports = by_service.get(name.as_str()).into_iter().flatten();
                 let ports: Vec<_> = ports.filter(|port| port.vip.is_ipv4() == address.is_ipv4()).collect();
                 if ports.is_empty() && !is_blocked && !services.has_heard_members {
@@ -118,7 +118,7 @@ impl PublicPorts {
                     }
                     next.add(self, port, (at, Clients::InsideAtExternalAddress), |_| true);
                     let protocol = ServiceProtocol::ALL.into_iter().find(|it| it.number() == port.protocol);
-                    let Some(protocol) = protocol.filter(|_| wanted.obstacle.is_none()) else { continue };
+                    let Some(protocol) = protocol.filter(|_| desired.obstacle.is_none()) else { continue };
                     let clients = if is_local { Clients::Outside } else { Clients::OutsideMasked };
                     next.add(self, port, (port.vip, clients), serves);
                     let destination = Destination { address: port.vip, sources: None };
@@ -128,17 +128,17 @@ impl PublicPorts {
                 }
                 let usable = || ports.iter().flat_map(|it| it.backends()).filter(|it| it.weight > 0 && !it.draining);
                 served.extend(usable().next().map(|_| *address));
-                wanted.is_unserved = !served.contains(address) && !wanted.has(Purpose::Egress);
+                desired.is_unserved = !served.contains(address) && !desired.has(Purpose::Egress);
                 // A service without any instance must not take the address away from its other users.
-                let counts = wanted.users.len() == 1 || usable().next().is_some();
+                let counts = desired.users.len() == 1 || usable().next().is_some();
                 if is_local && counts && !usable().any(serves) {
-                    wanted
+                    desired
                         .obstacle
                         .get_or_insert("its traffic is local, and none of its healthy containers is on this host");
                 }
             }
         }
-        clashes.into_iter().for_each(|(what, why)| wanted.refuse(what, why));
+        clashes.into_iter().for_each(|(what, why)| desired.refuse(what, why));
         next.exposed.sort_unstable();
         next
     }

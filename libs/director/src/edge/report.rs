@@ -13,7 +13,7 @@ use overlay_wire::edge::Purpose;
 use overlay_wire::gossip::body::FEATURE_EDGE;
 
 use super::Plan;
-use super::wanted::Wanted;
+use super::desired::DesiredAddress;
 use crate::elections::{Outcome, Outcomes};
 
 /// How long an address may be without an announcer before that is a problem. An election takes less.
@@ -38,21 +38,21 @@ impl Reporting {
         name_of: impl Fn(HostId) -> String,
         now: Instant,
     ) -> (Vec<EdgeAddress>, Vec<Problem>) {
-        let Plan { wanted, placements, .. } = plan;
-        let (before, mut problems) = (std::mem::take(&mut self.vacant_since), wanted.problems.clone());
+        let Plan { desired, placements, .. } = plan;
+        let (before, mut problems) = (std::mem::take(&mut self.vacant_since), desired.problems.clone());
         let (doubled, mut addresses) = (std::mem::take(&mut self.doubled_since), Vec::new());
-        for (address, wanted) in &wanted.usable {
+        for (address, desired) in &desired.usable {
             let Some(placement) = placements.get(address) else { continue };
-            let (here, mut note) = own_part(wanted, outcomes.get(address));
+            let (here, mut note) = own_part(desired, outcomes.get(address));
             if placement.announcer.is_none() {
                 let since = *self.vacant_since.entry(*address).or_insert(before.get(address).copied().unwrap_or(now));
-                let problem = vacancy(*address, wanted, placement, &note);
+                let problem = vacancy(*address, desired, placement, &note);
                 note.clone_from(&problem.why);
-                let is_lasting = !wanted.is_unserved && now.saturating_duration_since(since) >= GRACE_PERIOD;
+                let is_lasting = !desired.is_unserved && now.saturating_duration_since(since) >= GRACE_PERIOD;
                 if (is_lasting || placement.blocked_by.is_some()) && problems.len() < MAX_PROBLEMS {
                     problems.push(problem);
                 }
-            } else if wanted.is_unserved {
+            } else if desired.is_unserved {
                 note = UNSERVED.to_owned();
             }
             if let Some(both) = placement.announcer.zip(placement.rival) {
@@ -61,7 +61,7 @@ impl Reporting {
                     problems.push(split(*address, [both.0, both.1].map(&name_of)));
                 }
             }
-            addresses.extend(wanted.users.iter().map(|(purpose, name)| EdgeAddress {
+            addresses.extend(desired.users.iter().map(|(purpose, name)| EdgeAddress {
                 address: *address,
                 purpose: *purpose,
                 name: name.clone(),
@@ -77,8 +77,8 @@ impl Reporting {
 
 const UNSERVED: &str = "the service has no healthy instance of this family";
 
-fn own_part(wanted: &Wanted, outcome: Option<&Outcome>) -> (EdgePart, String) {
-    match (wanted.obstacle, outcome) {
+fn own_part(desired: &DesiredAddress, outcome: Option<&Outcome>) -> (EdgePart, String) {
+    match (desired.obstacle, outcome) {
         (Some(why), _) => (EdgePart::NotACandidate, why.to_owned()),
         (None, None) => (EdgePart::NotACandidate, "this host is looking for its interface".to_owned()),
         (None, Some(Outcome::Unfit(why))) => (EdgePart::NotACandidate, why.clone()),
@@ -95,10 +95,10 @@ fn own_part(wanted: &Wanted, outcome: Option<&Outcome>) -> (EdgePart, String) {
 }
 
 /// Why nobody announces an address. `note` is about this host.
-fn vacancy(address: IpAddr, wanted: &Wanted, placement: &Placement, note: &str) -> Problem {
-    let hosts = &wanted.hosts;
-    let effect = if wanted.has(Purpose::Egress) { ", so its containers do not reach the outside" } else { "" };
-    let what = format!("no host announces {address}, {}{effect}", wanted.describe());
+fn vacancy(address: IpAddr, desired: &DesiredAddress, placement: &Placement, note: &str) -> Problem {
+    let hosts = &desired.hosts;
+    let effect = if desired.has(Purpose::Egress) { ", so its containers do not reach the outside" } else { "" };
+    let what = format!("no host announces {address}, {}{effect}", desired.describe());
     if let Some(mac) = placement.blocked_by {
         return Problem {
             code: ProblemCode::AddressInUse.into(),
@@ -110,7 +110,7 @@ fn vacancy(address: IpAddr, wanted: &Wanted, placement: &Placement, note: &str) 
     let (why, next) = if !placement.standbys.is_empty() {
         let next = "if this persists, the announcer is not responding to this host: `overlayctl doctor`";
         ("its candidates are electing one".to_owned(), next.to_owned())
-    } else if wanted.is_unserved {
+    } else if desired.is_unserved {
         (UNSERVED.to_owned(), "start one".to_owned())
     } else {
         let place = if hosts.is_empty() { "each host".to_owned() } else { hosts.join(", ") };

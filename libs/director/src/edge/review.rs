@@ -15,7 +15,7 @@ use overlay_wire::gossip::body::FEATURE_SHARING;
 use overlay_wire::service::{Definition, PortProtocol};
 use serde_json::Value;
 
-use super::wanted::common_hosts;
+use super::desired::common_hosts;
 use crate::address_user;
 use crate::definitions::{Proposal, Review};
 use overlay_definitions::stored::{StoredText as _, edge_key, invalid};

@@ -123,9 +123,9 @@ impl Reviewer<'_> {
             created_unix = created_unix.saturating_add(1).max(now_ms / 1000);
         }
 
-        let wanted = NetworkOptions { created_unix, mode, internal, pool };
+        let requested = NetworkOptions { created_unix, mode, internal, pool };
 
-        if stored.as_ref() == Some(&wanted) {
+        if stored.as_ref() == Some(&requested) {
             // The stored text may have settings of a later release.
             self.review.edits.extend(self.proposal.edit(key, current.text(key, *now_ms).map(str::to_owned)));
             return;
@@ -134,14 +134,14 @@ impl Reviewer<'_> {
         if let Err(error) = check_name(&key.name) {
             self.review.refuse(key, None, error);
         }
-        if let Err(error) = check_pool(&wanted.pool, &self.context.overlay) {
+        if let Err(error) = check_pool(&requested.pool, &self.context.overlay) {
             self.review.refuse(key, Some("pool"), error);
         }
         if let Some(in_force) = in_force {
-            self.check_change(key, in_force, &wanted);
+            self.check_change(key, in_force, &requested);
         }
 
-        let mut edit = self.proposal.edit(key, Some(stored_text(&wanted)));
+        let mut edit = self.proposal.edit(key, Some(stored_text(&requested)));
         // A network that its hosts had made outlasts the trial, with its former options.
         if stored.is_none()
             && let Some(Edit::Write { content: Content { trial: Some(trial), .. }, .. }) = &mut edit
@@ -152,8 +152,8 @@ impl Reviewer<'_> {
         self.review.edits.extend(edit);
     }
 
-    fn check_change(&mut self, key: &Key, in_force: &NetworkOptions, wanted: &NetworkOptions) {
-        if in_force.internal && !wanted.internal {
+    fn check_change(&mut self, key: &Key, in_force: &NetworkOptions, requested: &NetworkOptions) {
+        if in_force.internal && !requested.internal {
             self.review.notes.push(match self.proposal.current.current(key) {
                 Some(_) => format!("this removes protection: {key} is no longer internal"),
                 None => format!("{key} stays internal until the hosts that made it so have left it"),
@@ -167,10 +167,10 @@ impl Reviewer<'_> {
             let next = format!("remove its containers there, and run `overlayctl network rm {}`", key.name);
             self.review.refuse(key, Some(field), ApiError::new(Code::Conflict, what, why, next));
         };
-        if wanted.mode != in_force.mode {
+        if requested.mode != in_force.mode {
             refuse("mode");
         }
-        if wanted.pool != in_force.pool {
+        if requested.pool != in_force.pool {
             refuse("pool");
         }
     }

@@ -79,9 +79,9 @@ fn change_to(
 ) -> Result<Option<PolicyChange>, PolicyFileError> {
     let entry = proposal.current.current(&stored::key());
     let in_force = entry.and_then(|entry| plain_policy(entry, tracker, proposal.now_ms));
-    let wanted = text.map(canonical);
+    let requested = text.map(canonical);
     if proposal.source == ChangeSource::File
-        && wanted.as_deref().map(str::trim_end) == in_force.as_deref().map(str::trim_end)
+        && requested.as_deref().map(str::trim_end) == in_force.as_deref().map(str::trim_end)
     {
         if tracker.deadline().is_none() {
             return Ok(None);

@@ -185,8 +185,8 @@ impl Builder<'_> {
             self.hosts.extend(record.prefixes.iter().map(|prefix| (prefix.host_address(), peer.index)));
         }
         let relay_overhead = set_bypass(&peer, input, endpoint);
-        let wanted = input.encapsulation.unwrap_or(self.config.overlay.encapsulation);
-        let negotiation = Negotiation::with_member(view, wanted, route.map(|route| route.source), input.source);
+        let requested = input.encapsulation.unwrap_or(self.config.overlay.encapsulation);
+        let negotiation = Negotiation::with_member(view, requested, route.map(|route| route.source), input.source);
         let choice = self.plain_rules.choose(&negotiation);
         self.plain.insert(view.host, choice.status);
         if let Some(path) = choice.inbound {

@@ -102,11 +102,11 @@ pub(super) fn pool(
     let any_name = Scope { claim: None, ..scope };
     let of_sets: Vec<Scope<'_>> =
         outline.sets_naming(target).map(|(_, set)| Scope { hosts: set.hosts(), ..any_name }).collect();
-    let among = |target: &Target, scope, is_wanted: &dyn Fn(&Member) -> bool| {
+    let among = |target: &Target, scope, is_selected: &dyn Fn(&Member) -> bool| {
         let is_trusted = |member: &Member| of_sets.iter().skip(1).all(|other| other.trusts(&member.node));
         let scope = of_sets.first().copied().unwrap_or(scope);
         Pool::among(here.catalogue, target, scope, &here.config.node.name, |member| {
-            is_wanted(member) && is_trusted(member)
+            is_selected(member) && is_trusted(member)
         })
     };
 

@@ -156,8 +156,8 @@ impl Holders {
 }
 
 pub(super) fn speak_http2(claimants: &[&Claimant<'_>]) -> bool {
-    let (key, wanted) = HTTP2_META;
-    claimants.iter().all(|claimant| claimant.member.instance.meta.get(key).is_some_and(|value| value == wanted))
+    let (key, expected) = HTTP2_META;
+    claimants.iter().all(|claimant| claimant.member.instance.meta.get(key).is_some_and(|value| value == expected))
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {

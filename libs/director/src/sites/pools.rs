@@ -70,7 +70,7 @@ pub(crate) struct Pool {
     pub(super) causes: BTreeMap<Arc<str>, String>,
 }
 
-/// A trusted instance that has the wanted port.
+/// A trusted instance that has the requested port.
 struct Candidate<'a> {
     member: &'a Member,
     phase: Phase,
@@ -89,7 +89,7 @@ impl Pool {
         target: &Target,
         scope: Scope<'_>,
         own: &str,
-        is_wanted: impl Fn(&Member) -> bool,
+        is_selected: impl Fn(&Member) -> bool,
     ) -> Self {
         let Some(service) = catalogue.services.get(target.service.as_str()) else {
             let mut fault = format!("there is no service {}", target.service);
@@ -102,7 +102,7 @@ impl Pool {
 
         let mut pool = Self::default();
         let mut candidates = Vec::new();
-        for (member, phase) in phases(service, catalogue).filter(|(member, _)| claims(member) && is_wanted(member)) {
+        for (member, phase) in phases(service, catalogue).filter(|(member, _)| claims(member) && is_selected(member)) {
             if !scope.trusts(&member.node) {
                 pool.ignored.insert(Arc::clone(&member.node));
                 continue;
@@ -227,20 +227,23 @@ pub(crate) fn pool_of(catalogue: &Catalogue, target: &Target, own: &str) -> Pool
 }
 
 /// The port of an instance. Without a wish it is the service's port `http`, or else 80, or else its first.
-fn port_of(service: &Service, wanted: Option<&str>, member: &Member) -> Option<u16> {
+fn port_of(service: &Service, requested: Option<&str>, member: &Member) -> Option<u16> {
     // Such a service lists only the lowest ports of all members' instances, which an untrusted one could fill.
     if service.definition.ports.is_empty() {
-        let (instance, is_wanted) = (&member.instance, |port: &u16| wanted.is_none_or(|it| it.parse() == Ok(*port)));
+        let (instance, is_selected) =
+            (&member.instance, |port: &u16| requested.is_none_or(|it| it.parse() == Ok(*port)));
         let is_udp = instance.meta.get(UDP_META.0).is_some_and(|it| it == UDP_META.1);
-        return Some(instance.port).filter(|port| *port != 0 && !is_udp && is_wanted(port));
+        return Some(instance.port).filter(|port| *port != 0 && !is_udp && is_selected(port));
     }
     let ports = service.ports.iter().filter(|port| port.protocol != PortProtocol::Udp);
     let target = |port: &ServicePort| service.target(port, &member.instance);
-    match wanted {
-        Some(wanted) => match ports.clone().find(|port| port.name == wanted || wanted.parse() == Ok(port.port)) {
-            Some(port) => target(port),
-            None => wanted.parse().ok().filter(|port| ports.clone().any(|known| target(known) == Some(*port))),
-        },
+    match requested {
+        Some(requested) => {
+            match ports.clone().find(|port| port.name == requested || requested.parse() == Ok(port.port)) {
+                Some(port) => target(port),
+                None => requested.parse().ok().filter(|port| ports.clone().any(|known| target(known) == Some(*port))),
+            }
+        }
         None => target(ports.min_by_key(|port| (port.name != "http", port.port != 80))?),
     }
 }

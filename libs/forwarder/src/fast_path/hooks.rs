@@ -134,7 +134,7 @@ pub fn remove_programs(interface: Option<&str>) -> io::Result<bool> {
 
 /// The fast path's filters whose TUN matches `is_chosen`.
 fn find(is_chosen: impl Fn(&str) -> bool) -> io::Result<Vec<Filter>> {
-    let is_wanted = |name: &str| {
+    let is_match = |name: &str| {
         let tun = name.strip_prefix(PREFIX).and_then(|rest| rest.strip_prefix(':')?.rsplit_once(':'));
         tun.is_some_and(|(tun, _)| is_chosen(tun))
     };
@@ -142,7 +142,7 @@ fn find(is_chosen: impl Fn(&str) -> bool) -> io::Result<Vec<Filter>> {
     for (device, has_exit) in traffic_control::devices_with_queue()? {
         for hook in [Hook::Entry, Hook::Exit].into_iter().filter(|hook| has_exit || *hook == Hook::Entry) {
             let all = traffic_control::filters(device, hook)?.into_iter();
-            found.extend(all.filter(|(_, name)| name.as_deref().is_some_and(is_wanted)).map(|(filter, _)| filter));
+            found.extend(all.filter(|(_, name)| name.as_deref().is_some_and(is_match)).map(|(filter, _)| filter));
         }
     }
     Ok(found)

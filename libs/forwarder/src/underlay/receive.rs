@@ -44,7 +44,7 @@ const FEW: usize = 4;
 /// Buffers for a batch of messages.
 pub struct ReceiveBatch {
     /// How many messages the next call takes at most.
-    wanted: usize,
+    batch_size: usize,
     buffers: Vec<u8>,
     buffer_len: usize,
     names: Vec<libc::sockaddr_storage>,
@@ -72,7 +72,7 @@ impl ReceiveBatch {
         // SAFETY: all-zero bytes are valid for these plain C structures.
         let (name, vector, header) = unsafe { (mem::zeroed(), mem::zeroed::<libc::iovec>(), mem::zeroed()) };
         Self {
-            wanted: messages.min(FEW),
+            batch_size: messages.min(FEW),
             buffers: Vec::new(),
             buffer_len,
             names: vec![name; messages],
@@ -106,8 +106,8 @@ impl ReceiveBatch {
     /// # Errors
     /// As for [`Self::receive`].
     pub fn receive_into(&mut self, fd: RawFd, buffers: &mut [u8]) -> io::Result<(usize, bool)> {
-        let wanted = self.wanted.min(buffers.len() / self.buffer_len);
-        for (i, buffer) in buffers.chunks_exact_mut(self.buffer_len).take(wanted).enumerate() {
+        let batch_size = self.batch_size.min(buffers.len() / self.buffer_len);
+        for (i, buffer) in buffers.chunks_exact_mut(self.buffer_len).take(batch_size).enumerate() {
             self.vectors[i] = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
             let header = &mut self.headers[i].msg_hdr;
             header.msg_name = std::ptr::from_mut(&mut self.names[i]).cast();
@@ -123,7 +123,7 @@ impl ReceiveBatch {
             libc::recvmmsg(
                 fd,
                 self.headers.as_mut_ptr(),
-                wanted as libc::c_uint,
+                batch_size as libc::c_uint,
                 libc::MSG_DONTWAIT as _,
                 std::ptr::null_mut(),
             )
@@ -135,14 +135,14 @@ impl ReceiveBatch {
         let count = count as usize;
         let bytes: usize = self.headers[..count].iter().map(|header| header.msg_len as usize).sum();
         if bytes >= ENOUGH_BYTES {
-            self.wanted = (wanted * ENOUGH_BYTES / bytes).max(1);
-        } else if count == wanted {
-            self.wanted = (wanted * 2).min(self.headers.len());
+            self.batch_size = (batch_size * ENOUGH_BYTES / bytes).max(1);
+        } else if count == batch_size {
+            self.batch_size = (batch_size * 2).min(self.headers.len());
         } else {
             // As many of this size as are enough, so that a burst of small ones takes a single call.
-            self.wanted = (count * ENOUGH_BYTES / bytes.max(1)).max(FEW).min(self.headers.len());
+            self.batch_size = (count * ENOUGH_BYTES / bytes.max(1)).max(FEW).min(self.headers.len());
         }
-        Ok((count, count < wanted))
+        Ok((count, count < batch_size))
     }
 
     /// Message `index` of the last call; `None` when its sender's address is of no IP family.

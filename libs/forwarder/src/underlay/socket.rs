@@ -133,8 +133,8 @@ pub(super) fn set_outer_fragments(fd: RawFd, ipv4: bool, fragments: OuterFragmen
 
 /// Requests a receive buffer of this size, beyond the system limit if CAP_NET_ADMIN allows and up to it otherwise.
 pub fn grow_receive_buffer<S: AsRawFd + AsFd>(socket: &S, bytes: usize) {
-    let wanted = libc::c_int::try_from(bytes).unwrap_or(libc::c_int::MAX);
-    if set_int(socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, wanted).is_err() {
+    let requested = libc::c_int::try_from(bytes).unwrap_or(libc::c_int::MAX);
+    if set_int(socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, requested).is_err() {
         let _ = socket2::SockRef::from(socket).set_recv_buffer_size(bytes);
     }
 }

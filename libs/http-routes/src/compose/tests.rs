@@ -276,18 +276,18 @@ fn any_layer(kinds: &'static [&str], conditions: Vec<Value>) -> impl Strategy<Va
 }
 
 /// Whether a rule of a composed site has every guard of a layer's rule.
-fn is_as_strict(site: &Site, rule: &Rule, layer: &Site, wanted: &Rule) -> bool {
+fn is_as_strict(site: &Site, rule: &Rule, layer: &Site, expected: &Rule) -> bool {
     let clients = [[10, 0, 0, 1], [10, 1, 0, 1], [10, 1, 1, 1], [192, 0, 2, 1], [203, 0, 113, 1]].map(IpAddr::from);
     let rates = |site: &Site, rule: &Rule| {
         Vec::from_iter(site.settings.rate_limit.iter().chain(&rule.rate_limit).map(|limit| limit.rate.0))
     };
     let max_body = |rule: &Rule| rule.max_body.as_ref().map_or(u64::MAX, |size| size.0);
-    let [keys, wanted_keys] = [rule, wanted].map(|rule| Value::from(rule.to_table()));
-    let is_kept = |key: &str| wanted_keys.pointer(key).is_none_or(|value| keys.pointer(key) == Some(value));
+    let [keys, expected_keys] = [rule, expected].map(|rule| Value::from(rule.to_table()));
+    let is_kept = |key: &str| expected_keys.pointer(key).is_none_or(|value| keys.pointer(key) == Some(value));
 
-    clients.iter().all(|client| wanted.admits(*client) || !rule.admits(*client))
-        && rates(layer, wanted).iter().all(|rate| rates(site, rule).contains(rate))
-        && max_body(rule) <= max_body(wanted)
+    clients.iter().all(|client| expected.admits(*client) || !rule.admits(*client))
+        && rates(layer, expected).iter().all(|rate| rates(site, rule).contains(rate))
+        && max_body(rule) <= max_body(expected)
         && ["/forward_auth", "/basic_auth", "/redirect"].into_iter().all(is_kept)
         && ["/response_headers/set/x-a", "/response_headers/set/x-b"].into_iter().all(is_kept)
 }

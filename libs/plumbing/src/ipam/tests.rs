@@ -33,9 +33,9 @@ fn fresh_prefixes_give_the_fifth_address_of_each_family() {
 
 #[test]
 fn grant_is_filled_with_the_families_that_it_lacks_and_the_network_has() {
-    let filled = |own: &[&str], pool: &[&str], wanted: &[&str]| {
+    let filled = |own: &[&str], pool: &[&str], requested: &[&str]| {
         let (space, pool) = (space(own, &[]), prefixes(pool));
-        let grant = space.claim("web", &pool, &addresses(wanted)).unwrap();
+        let grant = space.claim("web", &pool, &addresses(requested)).unwrap();
         space.fill(grant, "web", &pool, &BTreeSet::new()).ok().map(|grant| (grant.addresses, grant.carved.len()))
     };
     let both = ["10.42.1.0/24", "fd42::/64"];
@@ -243,8 +243,8 @@ proptest! {
             let (network, grant) = match step {
                 Step::Allocate(network) => (network, space.allocate(names[network], &pools[network])),
                 Step::Claim(network, last) => {
-                    let wanted = [IpAddr::from([10, 42, 1, last])];
-                    (network, space.claim(names[network], &pools[network], &wanted))
+                    let requested = [IpAddr::from([10, 42, 1, last])];
+                    (network, space.claim(names[network], &pools[network], &requested))
                 }
                 Step::Free(place) => {
                     let place = place % space.taken.len().max(1);

@@ -30,11 +30,11 @@ pub(crate) fn difference(old: &str, new: &str) -> Option<String> {
 
 /// Writes the commands that turn one set into another; `None` if more than elements differ, or the set has flags.
 pub(crate) fn change_set(text: &mut String, table: &str, before: &str, after: &str) -> Option<()> {
-    let (had, wanted) = (Set::parse(before)?, Set::parse(after)?);
-    if (had.name, had.kind) != (wanted.name, wanted.kind) || had.kind.contains("flags") {
+    let (had, desired) = (Set::parse(before)?, Set::parse(after)?);
+    if (had.name, had.kind) != (desired.name, desired.kind) || had.kind.contains("flags") {
         return None;
     }
-    let [old, new] = exclusive(&had.elements, &wanted.elements);
+    let [old, new] = exclusive(&had.elements, &desired.elements);
     for (verb, moved) in [("delete", old), ("add", new)] {
         if !moved.is_empty() {
             writeln!(text, "{verb} element {table} {} {{ {} }}", had.name, moved.join(", ")).ok()?;

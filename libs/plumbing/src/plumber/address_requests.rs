@@ -54,8 +54,8 @@ impl Plumber {
     ///
     /// # Errors
     /// When the address or range is not this host's, is taken, or is used up.
-    pub fn reserve_for_plugin(&mut self, wanted: &AddressHold) -> Result<HeldAddress, PlumbingError> {
-        self.reserve_for_container(wanted, None)
+    pub fn reserve_for_plugin(&mut self, request: &AddressHold) -> Result<HeldAddress, PlumbingError> {
+        self.reserve_for_container(request, None)
     }
 
     /// The same for a container with an identity, which gets back the address that it had.
@@ -64,10 +64,10 @@ impl Plumber {
     /// Those of [`Self::reserve_for_plugin`].
     pub fn reserve_for_container(
         &mut self,
-        wanted: &AddressHold,
+        request: &AddressHold,
         identity: Option<&str>,
     ) -> Result<HeldAddress, PlumbingError> {
-        self.addresses.reserve_for_plugin(wanted, identity, &mut self.endpoints)
+        self.addresses.reserve_for_plugin(request, identity, &mut self.endpoints)
     }
 
     /// Releases a plugin's address. Returns whether that owner had it.

@@ -170,43 +170,43 @@ impl Addresses {
     /// Reserves an address for a plugin that has no endpoint yet. `identity` names the container, if the plugin knows it.
     pub(super) fn reserve_for_plugin(
         &mut self,
-        wanted: &AddressHold,
+        request: &AddressHold,
         identity: Option<&str>,
         endpoints: &mut Endpoints,
     ) -> Result<HeldAddress, PlumbingError> {
-        endpoint::check_owner(&wanted.owner)?;
+        endpoint::check_owner(&request.owner)?;
         let mut space = self.space(endpoints.leases());
-        if let Some(address) = wanted.address {
-            if !wanted.within.contains(address) {
-                let why = format!("it is outside the range {}", wanted.within);
+        if let Some(address) = request.address {
+            if !request.within.contains(address) {
+                let why = format!("it is outside the range {}", request.within);
                 return Err(PlumbingError::AddressRefused { address, why });
             }
-            let has_no_network = wanted.network.is_none();
-            if self.plugin_reservations.may_reuse(address, &wanted.owner)
-                || (has_no_network && self.plugin_reservations.may_reuse_as_same_kind(address, &wanted.owner))
+            let has_no_network = request.network.is_none();
+            if self.plugin_reservations.may_reuse(address, &request.owner)
+                || (has_no_network && self.plugin_reservations.may_reuse_as_same_kind(address, &request.owner))
             {
                 space.taken.remove(&address);
             }
         }
-        if let (Some(network), Some(_)) = (&wanted.network, wanted.part) {
-            self.plugin_reservations.assign_network(&wanted.owner, network)?;
+        if let (Some(network), Some(_)) = (&request.network, request.part) {
+            self.plugin_reservations.assign_network(&request.owner, network)?;
         }
 
         let now = SystemTime::now();
-        let network = wanted.network.as_deref().unwrap_or(DEFAULT_NETWORK);
+        let network = request.network.as_deref().unwrap_or(DEFAULT_NETWORK);
         let tenant = identity.map(|identity| Tenant::new(network, identity, unix(now))).transpose()?;
         let remembered = self.remembered(endpoints.leases());
         let mut former = former_addresses(&remembered, tenant.as_slice());
-        former.retain(|(address, _)| wanted.within.contains(*address));
+        former.retain(|(address, _)| request.within.contains(*address));
 
-        let grant = self.allocate_for_plugin(wanted, space, &remembered, &former)?;
-        let address = grant.addresses.first().copied().ok_or(PlumbingError::NotOwnPrefix(wanted.within))?;
+        let grant = self.allocate_for_plugin(request, space, &remembered, &former)?;
+        let address = grant.addresses.first().copied().ok_or(PlumbingError::NotOwnPrefix(request.within))?;
         self.save_blocks(network, self.network_options(network)?, &grant)?;
         // The new reservation replaces the file of an earlier one, so a crash in between forgets nothing.
         endpoints.end_cooldown(&[address])?;
         let since = former.iter().find(|(known, _)| *known == address).map(|(_, since)| *since);
         let tenant = tenant.map(|it| Tenant { since_unix: since.unwrap_or(it.since_unix), ..it });
-        let held = self.plugin_reservations.reserve_for(address, &wanted.owner, tenant, now)?;
+        let held = self.plugin_reservations.reserve_for(address, &request.owner, tenant, now)?;
         self.end_cooldown(&surplus(&remembered), endpoints)?;
         Ok(held)
     }
@@ -362,24 +362,24 @@ impl Addresses {
 
     fn allocate_for_plugin(
         &self,
-        wanted: &AddressHold,
+        request: &AddressHold,
         mut space: Space,
         remembered: &[Remembered],
         former: &[(IpAddr, u64)],
     ) -> Result<Grant, PlumbingError> {
-        let network = wanted.network.as_deref().unwrap_or(DEFAULT_NETWORK);
+        let network = request.network.as_deref().unwrap_or(DEFAULT_NETWORK);
         let mut options = self.network_options(network)?;
         if network != DEFAULT_NETWORK {
-            options.pool = confined(&options.pool, wanted.part.as_ref());
+            options.pool = confined(&options.pool, request.part.as_ref());
             // An address in its cooldown does not prevent a new block around it, and stays taken inside the block.
             let is_aside = |holder: &Holder| match holder {
-                Holder::Plugin(owner) => *owner == wanted.owner,
+                Holder::Plugin(owner) => *owner == request.owner,
                 Holder::Cooling(..) => true,
                 Holder::Endpoint(_) | Holder::Reserved | Holder::Proxy => false,
             };
             space.aside = space.taken.iter().filter(|(_, holder)| is_aside(holder)).map(|(one, _)| *one).collect();
         }
-        if let Some(address) = wanted.address {
+        if let Some(address) = request.address {
             return claim(&space, network, &options.pool, &[address], remembered);
         }
         let recalled = recall(&space, Grant::default(), network, &options.pool, former, remembered);
@@ -389,8 +389,8 @@ impl Addresses {
 
         let keep = self.plugin_reservations.assigned_networks();
         let find = |space: &Space| match network {
-            DEFAULT_NETWORK => space.allocate_within(&wanted.within),
-            _ => space.allocate_part(network, &options.pool, &wanted.within),
+            DEFAULT_NETWORK => space.allocate_within(&request.within),
+            _ => space.allocate_part(network, &options.pool, &request.within),
         };
         spare(&space, network, remembered, |space| space.give(&keep, find))
     }

@@ -20,7 +20,7 @@ pub(super) struct Edge {
     config: Arc<PlumbingConfig>,
     table: Installation,
     /// The rules and their script. Until they are set, the table of an earlier run stays as it is.
-    wanted: Option<(Arc<EdgeRules>, String)>,
+    desired: Option<(Arc<EdgeRules>, String)>,
     /// The hardware addresses that the script was written for.
     bridges: BTreeSet<Mac>,
     /// The rules that were installed last, and those that can be relied on. After a failure, none can.
@@ -36,7 +36,7 @@ impl Edge {
         Self {
             config,
             table,
-            wanted: None,
+            desired: None,
             bridges: BTreeSet::new(),
             installed: Arc::default(),
             in_force: Arc::default(),
@@ -46,8 +46,8 @@ impl Edge {
 
     /// Sets the rules for the next reconcile; `None` if the cluster has no edge addresses.
     pub(super) fn set(&mut self, rules: Option<&Arc<EdgeRules>>) {
-        if rules != self.wanted.as_ref().map(|(rules, _)| rules) {
-            self.wanted = rules.map(|rules| (Arc::clone(rules), edge::script(&self.config, rules, &self.bridges)));
+        if rules != self.desired.as_ref().map(|(rules, _)| rules) {
+            self.desired = rules.map(|rules| (Arc::clone(rules), edge::script(&self.config, rules, &self.bridges)));
         }
     }
 
@@ -57,7 +57,7 @@ impl Edge {
         let bridges: BTreeSet<Mac> = bridges.filter_map(|link| link.hardware.first_chunk().copied().map(Mac)).collect();
         if bridges != self.bridges {
             self.bridges = bridges;
-            let rules = self.wanted.take().map(|(rules, _)| rules);
+            let rules = self.desired.take().map(|(rules, _)| rules);
             self.set(rules.as_ref());
         }
     }
@@ -67,9 +67,9 @@ impl Edge {
         self.in_force = Arc::new(EdgeRules { addresses, ..EdgeRules::default() });
     }
 
-    /// Takes the wanted rules for those of the predecessor, so that the first reconcile makes the kernel forget no flow.
+    /// Takes the desired rules for those of the predecessor, so that the first reconcile makes the kernel forget no flow.
     pub(super) fn assume_installed(&mut self) {
-        if let Some((rules, _)) = self.wanted.as_ref().filter(|_| !self.table.is_installed()) {
+        if let Some((rules, _)) = self.desired.as_ref().filter(|_| !self.table.is_installed()) {
             self.installed = Arc::clone(rules);
             self.is_inherited = true;
         }
@@ -94,7 +94,7 @@ impl Edge {
     /// Installs or removes the table.
     pub(super) fn reconcile(&mut self, scope: Scope, outcome: &mut Reconciled) {
         let name = edge::table(&self.config);
-        let (next, is_new) = match &self.wanted {
+        let (next, is_new) = match &self.desired {
             Some((rules, script)) => {
                 let may_have_gone = scope == Scope::Everything && self.table.cannot_compare();
                 let result = self.table.ensure(script, scope.verification());

@@ -290,8 +290,8 @@ impl Endpoints {
         }
         pairs.sort_unstable();
         pairs.dedup();
-        let wanted = pairs.chunk_by(|one, other| one.0 == other.0).map(|all| (&*all[0].0, all.iter().map(|it| it.1)));
-        let changes = MapChanges::find(names, wanted, |known, addresses| addresses.clone().eq(known.iter().copied()));
+        let desired = pairs.chunk_by(|one, other| one.0 == other.0).map(|all| (&*all[0].0, all.iter().map(|it| it.1)));
+        let changes = MapChanges::find(names, desired, |known, addresses| addresses.clone().eq(known.iter().copied()));
         changes.map(|changes| changes.apply(names, Iterator::collect)).is_some()
     }
 
@@ -311,8 +311,8 @@ impl Endpoints {
             names: std::iter::once(&lease.name).chain(self.names.of(lease.id)).cloned().collect(),
             dns_servers: self.names.servers_of(lease.id).to_vec(),
         };
-        let wanted = self.leases.all_live().map(|lease| (lease.name.as_str(), lease));
-        let changes = MapChanges::find(residents, wanted, describes);
+        let desired = self.leases.all_live().map(|lease| (lease.name.as_str(), lease));
+        let changes = MapChanges::find(residents, desired, describes);
         changes.map(|changes| changes.apply(Arc::make_mut(residents), resident)).is_some()
     }
 

@@ -18,7 +18,7 @@ pub(super) struct External {
     config: Arc<PlumbingConfig>,
     table: Installation,
     /// The ports and their script. Until they are set, the table of an earlier run stays as it is.
-    wanted: Option<(Arc<ExternalPorts>, String)>,
+    desired: Option<(Arc<ExternalPorts>, String)>,
     /// The bridges that the script was written for.
     outward: BTreeSet<String>,
     in_force: Arc<ExternalPorts>,
@@ -27,13 +27,13 @@ pub(super) struct External {
 impl External {
     pub(super) fn new(config: Arc<PlumbingConfig>) -> Self {
         let table = Installation::new("install the ports of Services", vec![("inet", external_ports::table(&config))]);
-        Self { config, table, wanted: None, outward: BTreeSet::new(), in_force: Arc::default() }
+        Self { config, table, desired: None, outward: BTreeSet::new(), in_force: Arc::default() }
     }
 
     /// Sets the ports for the next reconcile; `None` on a host that has none.
     pub(super) fn set(&mut self, ports: Option<&Arc<ExternalPorts>>) {
-        if ports != self.wanted.as_ref().map(|(ports, _)| ports) {
-            self.wanted =
+        if ports != self.desired.as_ref().map(|(ports, _)| ports) {
+            self.desired =
                 ports.map(|ports| (Arc::clone(ports), external_ports::script(&self.config, ports, &self.outward)));
         }
     }
@@ -42,7 +42,7 @@ impl External {
     pub(super) fn set_outward(&mut self, bridges: &BTreeSet<String>) {
         if *bridges != self.outward {
             self.outward.clone_from(bridges);
-            let ports = self.wanted.take().map(|(ports, _)| ports);
+            let ports = self.desired.take().map(|(ports, _)| ports);
             self.set(ports.as_ref());
         }
     }
@@ -75,7 +75,7 @@ impl External {
     /// Installs the table, or removes it from a host that no longer has external ports.
     pub(super) fn reconcile(&mut self, scope: Scope, host_addresses: &[IpAddr], outcome: &mut Reconciled) {
         let name = external_ports::table(&self.config);
-        let Some((ports, script)) = &self.wanted else {
+        let Some((ports, script)) = &self.desired else {
             if self.table.is_installed() {
                 outcome.note(self.table.remove(), || format!("removed the nft table {name}"));
             }

@@ -80,14 +80,14 @@ impl Links {
         leases: &LeaseStore,
         outcome: &mut Reconciled,
     ) -> Vec<Link> {
-        let wanted: BTreeSet<&String> = leases.all_live().filter_map(|lease| lease.bridge.as_ref()).collect();
+        let desired: BTreeSet<&String> = leases.all_live().filter_map(|lease| lease.bridge.as_ref()).collect();
         let present = |name: &str| links.iter().find(|link| link.name == name);
         let mut changed = false;
-        for link in links.iter().filter(|link| self.is_our_bridge(link) && !wanted.contains(&link.name)) {
+        for link in links.iter().filter(|link| self.is_our_bridge(link) && !desired.contains(&link.name)) {
             outcome.note(self.kernel.delete_link(&link.name).await, || format!("removed bridge {}", link.name));
             changed = true;
         }
-        for name in wanted {
+        for name in desired {
             let (mtu, group) = (self.config.mtu, self.config.group);
             match present(name) {
                 Some(link) if link.up && link.mtu == mtu && link.group == group => continue,
@@ -148,8 +148,8 @@ impl Links {
         // Remove only what an earlier configuration can have left: overlay addresses that are no longer ours.
         let overlay = || self.config.pool.iter().chain(&self.config.own_prefixes);
         for (addr, len) in present {
-            let wanted = self.config.host_addresses.contains(&addr) && len == host_length(addr);
-            if !wanted && overlay().any(|prefix| prefix.contains(addr)) {
+            let desired = self.config.host_addresses.contains(&addr) && len == host_length(addr);
+            if !desired && overlay().any(|prefix| prefix.contains(addr)) {
                 let result = self.kernel.delete_address(tun.index, addr, len).await;
                 outcome.note(result, || format!("removed {addr}/{len} from {name}"));
             }

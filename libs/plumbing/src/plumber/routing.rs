@@ -134,32 +134,32 @@ impl Routing {
         routes
     }
 
-    /// Makes our tables hold exactly the wanted routes.
+    /// Makes our tables hold exactly the desired routes.
     pub(super) async fn reconcile_routes(
         &mut self,
         scope: Scope,
-        wanted: BTreeMap<RouteKey, RouteSpec>,
+        desired: BTreeMap<RouteKey, RouteSpec>,
         outcome: &mut Reconciled,
     ) {
-        let before = std::mem::replace(&mut self.installed, wanted);
-        let wanted = &self.installed;
+        let before = std::mem::replace(&mut self.installed, desired);
+        let desired = &self.installed;
         let mut kept = before.iter().peekable();
-        let added: Vec<_> = wanted.iter().filter(|route| kept.next_if_eq(route).is_none()).collect();
+        let added: Vec<_> = desired.iter().filter(|route| kept.next_if_eq(route).is_none()).collect();
         let missing = if scope == Scope::Changes && kept.next().is_none() {
             added.into_iter().map(|(key, spec)| (*key, spec.clone())).collect()
         } else {
-            self.remove_other_routes(wanted.clone(), outcome).await
+            self.remove_other_routes(desired.clone(), outcome).await
         };
         self.add_routes(missing, outcome).await;
     }
 
-    /// Removes the routes that are not wanted. Returns the wanted ones that the kernel lacks.
+    /// Removes the routes outside the desired state. Returns the desired ones that the kernel lacks.
     async fn remove_other_routes(
         &self,
-        wanted: BTreeMap<RouteKey, RouteSpec>,
+        desired: BTreeMap<RouteKey, RouteSpec>,
         outcome: &mut Reconciled,
     ) -> BTreeMap<RouteKey, RouteSpec> {
-        let mut missing = wanted;
+        let mut missing = desired;
         let tables = self.config.tables;
         for family in Family::ALL {
             for table in [tables.local, tables.overlay, tables.egress] {

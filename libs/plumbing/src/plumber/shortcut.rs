@@ -56,8 +56,8 @@ pub(super) struct Shortcut {
     is_adopted: bool,
     /// The deadline for keeping such a table, and the containers' links when it was found.
     kept: Option<(Instant, Option<Vec<Attachment>>)>,
-    wanted: Option<Script>,
-    wanted_targets: Targets,
+    desired: Option<Script>,
+    desired_targets: Targets,
     installed_targets: Targets,
     /// The addresses of this host when they were last listed.
     addresses: BTreeSet<IpAddr>,
@@ -82,8 +82,8 @@ impl Shortcut {
             may_exist: true,
             is_adopted: false,
             kept: None,
-            wanted: None,
-            wanted_targets: Targets::default(),
+            desired: None,
+            desired_targets: Targets::default(),
             installed_targets: Targets::default(),
             addresses: BTreeSet::new(),
             due: Some(Verification::Skip),
@@ -137,19 +137,19 @@ impl Shortcut {
 
     /// The earliest time for [`Self::apply`].
     pub(super) fn kept_until(&self) -> Option<Instant> {
-        self.kept.as_ref().filter(|_| self.wanted.is_some()).map(|(until, _)| *until)
+        self.kept.as_ref().filter(|_| self.desired.is_some()).map(|(until, _)| *until)
     }
 
     /// Stops keeping the last run's table once the containers have changed. `tun` is the index of the TUN device.
     pub(super) fn note_devices(&mut self, attachments: &[Attachment], tun: Option<u32>) {
         let links = attachments.iter().flat_map(|link| link.addresses.iter().filter_map(|ip| Some((*ip, link.index?))));
-        self.wanted_targets = Targets { tun, links: links.collect() };
+        self.desired_targets = Targets { tun, links: links.collect() };
         self.kept.take_if(|(_, found)| found.get_or_insert_with(|| attachments.to_vec()) != attachments);
     }
 
     /// Whether the kernel's table may send packets to a device that is gone. The targets of the last run's table are unknown.
     pub(super) fn may_misroute(&self) -> bool {
-        (self.is_adopted && self.kept.is_none()) || self.installed_targets.contradict(&self.wanted_targets)
+        (self.is_adopted && self.kept.is_none()) || self.installed_targets.contradict(&self.desired_targets)
     }
 
     /// Removes a shortcut table that this process did not install. It may come from a saved ruleset, whose interface indexes belong to
@@ -190,10 +190,10 @@ impl Shortcut {
     pub(super) fn set(&mut self, script: Option<Script>, scope: Scope) {
         if scope == Scope::Everything && (script.is_some() || self.failure.is_some()) {
             self.due = Some(Verification::Compare);
-        } else if script != self.wanted {
+        } else if script != self.desired {
             self.due = self.due.or(Some(Verification::Skip));
         }
-        self.wanted = script;
+        self.desired = script;
     }
 
     /// Installs or removes the table. Without it, packets go through the host's IP stack.
@@ -201,7 +201,7 @@ impl Shortcut {
         let Some(verification) = self.due.take() else { return };
         (self.is_adopted, self.kept) = (false, None);
         let is_update = self.table.is_installed() && verification == Verification::Skip;
-        if self.wanted.is_some() && self.blocked.is_none() && (self.firewalls_changed || !is_update) {
+        if self.desired.is_some() && self.blocked.is_none() && (self.firewalls_changed || !is_update) {
             self.firewalls_changed = false;
             // A firewall may have appeared since the last full reconcile. If that cannot be determined, assume so.
             let (ours, tun) = (&self.config.nft_table, &self.config.interface);
@@ -213,8 +213,8 @@ impl Shortcut {
     }
 
     fn install(&mut self, verification: Verification) {
-        self.installed_targets = self.wanted_targets.clone();
-        let mut result = match self.wanted.as_ref().filter(|_| self.blocked.is_none()) {
+        self.installed_targets = self.desired_targets.clone();
+        let mut result = match self.desired.as_ref().filter(|_| self.blocked.is_none()) {
             Some(script) => {
                 self.may_exist = true;
                 Self::ensure(&mut self.table, script, verification)

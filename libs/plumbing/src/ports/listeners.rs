@@ -76,11 +76,11 @@ impl Listener {
 }
 
 /// Parses one line of `/proc/net/tcp` or a similar file.
-fn parse(line: &str, wanted: u8) -> Option<Listener> {
+fn parse(line: &str, expected: u8) -> Option<Listener> {
     let mut fields = line.split_ascii_whitespace().skip(1);
     let (address, port) = fields.next()?.split_once(':')?;
     let state = u8::from_str_radix(fields.nth(1)?, 16).ok()?;
-    if state != wanted {
+    if state != expected {
         return None;
     }
     let uid = fields.nth(3)?.parse().ok()?;
@@ -109,12 +109,12 @@ fn parse_address(text: &str) -> Option<IpAddr> {
 
 /// The process that has a socket open, where this process may look at it.
 fn owner(proc: &Path, inode: u64) -> Option<(u32, String)> {
-    let wanted = format!("socket:[{inode}]");
+    let expected = format!("socket:[{inode}]");
     let processes = fs::read_dir(proc).ok()?.flatten().take(MAX_PROCESSES);
     let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     pids.into_iter().find_map(|pid| {
         let mut open = fs::read_dir(proc.join(pid.to_string()).join("fd")).ok()?.flatten();
-        open.find(|fd| fs::read_link(fd.path()).is_ok_and(|link| link.as_os_str() == wanted.as_str()))?;
+        open.find(|fd| fs::read_link(fd.path()).is_ok_and(|link| link.as_os_str() == expected.as_str()))?;
         let name = fs::read_to_string(proc.join(pid.to_string()).join("comm")).unwrap_or_default();
         // A process name may contain anything, even line breaks.
         Some((pid, name.trim().replace(char::is_control, "?")))

@@ -288,7 +288,7 @@ mod tests {
             &BTreeSet::from(["br0".to_owned()]),
             ports.iter(),
         );
-        for wanted in [
+        for expected in [
             "table inet overlay-nat {",
             "ip daddr 10.42.1.1 tcp dport 53 dnat ip to 10.42.1.1:4002",
             "iifgroup 42 meta l4proto { 6, 17 } th dport { 53, 8500 } jump servers",
@@ -304,7 +304,7 @@ mod tests {
             "iifgroup 42 oifname \"overlay0\" ip daddr { 10.42.1.0/24 } meta l4proto { 6, 17, 132 } snat ip to 10.42.1.2:32768-65535",
             "oifname \"overlay0\" ip6 daddr != { fd42:0:0:1::/64 } snat ip6 to fd42:0:0:1::1",
         ] {
-            assert!(text.contains(wanted), "{wanted}\nis not in\n{text}");
+            assert!(text.contains(expected), "{expected}\nis not in\n{text}");
         }
     }
 

@@ -22,10 +22,10 @@ pub fn script(config: &PlumbingConfig, attachments: &[Attachment], guarded: &[Gu
     line(&mut text, 0, format_args!("table bridge {name}"));
     line(&mut text, 0, format_args!("delete table bridge {name}"));
     line(&mut text, 0, format_args!("table bridge {name} {{"));
-    let bound = |wanted: fn(&IpAddr) -> bool| {
+    let bound = |is_selected: fn(&IpAddr) -> bool| {
         let pairs = ports.iter().flat_map(|port| sources(port).map(move |address| (&port.host_ifname, address)));
         let list: Vec<String> = pairs
-            .filter(|(_, address)| wanted(address))
+            .filter(|(_, address)| is_selected(address))
             .map(|(ifname, address)| format!("\"{ifname}\" . {address}"))
             .collect();
         if list.is_empty() { String::new() } else { format!(" elements = {{ {} }}", list.join(", ")) }

@@ -771,11 +771,11 @@ fn network_of_the_host_in_a_range_is_reported_and_virtual_addresses_give_way_to_
         sh("ip addr add 10.42.9.5/24 dev nic; ip addr add 10.96.3.7/24 dev nic");
         let problems = plumber.reconcile(Scope::Everything).await.problems;
         let reported: Vec<&str> = problems.iter().map(|problem| problem.what.as_str()).collect();
-        let wanted = [
+        let expected = [
             "the pool 10.42.0.0/16 overlaps 10.42.9.5 on nic",
             "the service range 10.96.0.0/16 overlaps 10.96.3.7 on nic",
         ];
-        assert_eq!(reported, wanted);
+        assert_eq!(reported, expected);
         assert!(!are_led());
         sh("ip link del nic");
         assert_eq!(plumber.reconcile(Scope::Everything).await.problems, []);

@@ -88,10 +88,10 @@ fn replica_gets_its_address_in_a_network_that_was_removed_and_made_again() {
     on_host(|config| async move {
         let within = config.own_prefixes[0];
         let hold = |plumber: &mut Plumber, owner: &str, identity| {
-            let wanted =
+            let expected =
                 AddressHold { owner: owner.into(), within, address: None, network: Some("shop".into()), part: None };
             plumber.join_network("shop", NetworkOptions::default()).unwrap();
-            plumber.reserve_for_container(&wanted, identity).unwrap().address
+            plumber.reserve_for_container(&expected, identity).unwrap().address
         };
         let mut plumber = start(&config).await;
         let first = [Some("api"), None].map(|identity| hold(&mut plumber, "docker/old", identity));

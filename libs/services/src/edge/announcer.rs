@@ -156,18 +156,18 @@ impl Announcer {
     }
 
     /// Replaces the addresses, and says how many other members this host reaches. Addresses that are left out are released.
-    pub fn set_candidacies(&mut self, wanted: &BTreeMap<IpAddr, Candidacy>, reach: u8, now: Instant) {
+    pub fn set_candidacies(&mut self, desired: &BTreeMap<IpAddr, Candidacy>, reach: u8, now: Instant) {
         self.notice_stall(now);
         self.voice.reach = reach;
         self.elections.retain(|address, election| {
             let Candidacy { link, mac, .. } = election.candidacy;
-            let stays = wanted.get(address).is_some_and(|next| (next.link, next.mac) == (link, mac));
+            let stays = desired.get(address).is_some_and(|next| (next.link, next.mac) == (link, mac));
             if !stays {
                 election.release(&mut self.voice, now);
             }
             stays
         });
-        for (&address, &candidacy) in wanted {
+        for (&address, &candidacy) in desired {
             let state = State::Standby { holder: Holder::Unknown, heard: now };
             let election =
                 self.elections.entry(address).or_insert(Election { address, candidacy, state, probe_at: now });

@@ -67,7 +67,7 @@ fn main_table(sharing: &Sharing) -> Vec<String> {
 
 #[test]
 fn two_links_get_the_same_routes_whichever_comes_first() {
-    let wanted = [
+    let expected = [
         "route replace 10.42.1.1/32 dev db scope link",
         "route replace 10.42.1.1/32 dev web scope link metric 1025",
         "route replace 0.0.0.0/0 via 10.42.1.1 dev db",
@@ -77,7 +77,7 @@ fn two_links_get_the_same_routes_whichever_comes_first() {
     ];
     for (first, second) in [("db", "web"), ("web", "db")] {
         let sharing = plan(second, &[first], &[default_route(first, 0)]);
-        assert_eq!(main_table(&sharing), wanted, "{first} first");
+        assert_eq!(main_table(&sharing), expected, "{first} first");
         assert_eq!(sharing.sources.len(), 2);
     }
 }
@@ -86,12 +86,12 @@ fn two_links_get_the_same_routes_whichever_comes_first() {
 fn default_network_leads_and_an_internal_one_comes_last() {
     let sharing = plan("default", &["cellar", "db"], &[default_route("db", 0), default_route("cellar", 1025)]);
     let defaults: Vec<String> = main_table(&sharing).into_iter().filter(|line| line.contains("0.0.0.0/0")).collect();
-    let wanted = [
+    let expected = [
         "route replace 0.0.0.0/0 via 10.42.1.1 dev default",
         "route replace 0.0.0.0/0 via 10.42.1.1 dev db metric 1025",
         "route replace 0.0.0.0/0 via 10.42.1.1 dev cellar metric 1026",
     ];
-    assert_eq!(defaults, wanted);
+    assert_eq!(defaults, expected);
 }
 
 #[test]
@@ -106,13 +106,13 @@ fn default_route_of_somebody_else_stays_and_the_overlay_is_reached_beside_it() {
     let by_gateway = Route { gateway: "172.17.0.1".parse().ok(), ..direct("0.0.0.0/0", "eth9") };
     for foreign in [by_gateway, into_tunnel] {
         let alone = plan("web", &[], std::slice::from_ref(&foreign));
-        let wanted = [
+        let expected = [
             "route replace 10.42.1.1/32 dev web scope link",
             "route replace 10.42.0.0/16 via 10.42.1.1 dev web",
             "route replace 10.96.0.0/16 via 10.42.1.1 dev web",
             "route replace 0.0.0.0/0 via 10.42.1.1 dev web metric 1025",
         ];
-        assert_eq!(main_table(&alone), wanted);
+        assert_eq!(main_table(&alone), expected);
         assert_eq!(alone.sources.len(), 1);
         let second = plan("db", &["web"], &[foreign, default_route("web", 1025)]);
         for line in [

@@ -139,8 +139,8 @@ impl Gossip {
             LabelMessage::Request(addresses) => {
                 self.subscriptions.subscribe(transport, own, host, &Vec::from_iter(addresses), now);
             }
-            LabelMessage::Search(wanted) => {
-                let carries = |labels: &Labels| wanted.iter().all(|(key, value)| labels.get(key) == Some(value));
+            LabelMessage::Search(selector) => {
+                let carries = |labels: &Labels| selector.iter().all(|(key, value)| labels.get(key) == Some(value));
                 let found = own.iter().filter(|(_, labels)| carries(labels)).map(|(address, _)| *address);
                 self.subscriptions.subscribe(transport, own, host, &found.take(MAX_ADDRESSES).collect::<Vec<_>>(), now);
             }

@@ -31,11 +31,11 @@ impl Gossip {
         if members.len() > MAX_MEMBERS {
             return Err(GossipError::TooManyMembers { count: members.len(), max: MAX_MEMBERS });
         }
-        let mut wanted: BTreeMap<HostId, StaticMember> =
+        let mut desired: BTreeMap<HostId, StaticMember> =
             members.into_iter().map(|member| (member.host_id(), member)).collect();
-        wanted.remove(&self.local.host);
-        wanted.retain(|host, _| !self.trust.revoked().contains(host));
-        let is_gone = |peer: &&Peer| peer.authority == Authority::Static && !wanted.contains_key(&peer.host);
+        desired.remove(&self.local.host);
+        desired.retain(|host, _| !self.trust.revoked().contains(host));
+        let is_gone = |peer: &&Peer| peer.authority == Authority::Static && !desired.contains_key(&peer.host);
         let gone: Vec<HostId> = self.transport.peers.values().filter(is_gone).map(|peer| peer.host).collect();
         // A host that also has a certificate remains a member.
         for host in gone {
@@ -44,9 +44,9 @@ impl Gossip {
             }
         }
         // Each host starts after its own id. Otherwise they would all contact the lowest id at the same moment.
-        let behind = wanted.split_off(&self.local.host);
+        let behind = desired.split_off(&self.local.host);
         let mut first_contact = now;
-        for (host, member) in behind.into_iter().chain(wanted) {
+        for (host, member) in behind.into_iter().chain(desired) {
             match self.transport.peers.get_mut(&host) {
                 Some(peer) => {
                     let moved = peer.member.endpoints != member.endpoints;

@@ -98,8 +98,8 @@ impl Gossip {
 
     /// Sets this host's local addresses, and whether to publish other addresses at which members see it. Reports from
     /// before an address change are discarded.
-    pub fn set_local_addresses(&mut self, local: BTreeSet<IpAddr>, wanted: ReflexiveUse, now: Instant) {
-        if self.reflexive.set_local(local, wanted) {
+    pub fn set_local_addresses(&mut self, local: BTreeSet<IpAddr>, mode: ReflexiveUse, now: Instant) {
+        if self.reflexive.set_local(local, mode) {
             self.publish_host(now);
         }
     }

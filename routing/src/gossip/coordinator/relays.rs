@@ -195,7 +195,7 @@ impl Gossip {
         self.publish_reach(now);
         bypass::compare_tick(&mut self.transport, now);
         let relaying = &mut self.transport.relaying;
-        relaying.streams = relaying.wanted_streams(&self.transport.peers, now);
+        relaying.streams = relaying.needed_streams(&self.transport.peers, now);
     }
 
     fn publish_reach(&mut self, now: Instant) {

@@ -542,8 +542,8 @@ fn policy_reaches_all_and_the_highest_whole_one_counts() {
     let now = sim.now;
     let hash = sim.nodes[0].gossip.publish_policy(1, &long, now).expect("it has the permission");
     let has = |sim: &Sim, revision: u64, text: &str| {
-        let wanted = (revision, text);
-        sim.nodes.iter().all(|node| node.gossip.policy().is_some_and(|p| (p.revision, p.text.as_str()) == wanted))
+        let expected = (revision, text);
+        sim.nodes.iter().all(|node| node.gossip.policy().is_some_and(|p| (p.revision, p.text.as_str()) == expected))
     };
     sim.run_until(SECOND * 5, |sim| has(sim, 1, &long));
     let refused = sim.nodes[0].gossip.publish_policy(1, "default open\n", now);

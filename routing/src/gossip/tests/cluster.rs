@@ -318,10 +318,10 @@ fn announcer_learns_who_accepts_and_who_does_not() {
     let now = sim.now;
     sim.nodes[2].gossip.set_members(members, now).expect("few members");
     announce(&mut sim, 0, &["192.168.7.0/24"]);
-    let wanted = prefix("192.168.7.0/24");
+    let expected = prefix("192.168.7.0/24");
     let verdict = |sim: &Sim, from: usize| {
         let verdicts = sim.nodes[0].gossip.announced_verdicts();
-        verdicts.get(&sim.id(from))?.iter().find(|(prefix, _)| *prefix == wanted).map(|(_, verdict)| *verdict)
+        verdicts.get(&sim.id(from))?.iter().find(|(prefix, _)| *prefix == expected).map(|(_, verdict)| *verdict)
     };
     sim.run_until(SECOND * 3, |sim| verdict(sim, 1).is_some() && verdict(sim, 2).is_some());
     assert_eq!(verdict(&sim, 1), Some(RouteVerdict::OutsideAllow));

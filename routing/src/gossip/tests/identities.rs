@@ -55,8 +55,9 @@ fn labels_are_with_every_member_of_a_small_cluster_at_once() {
     assert_eq!(known(&sim, 0, "10.42.1.9").as_deref(), Some(""), "its host knows that it has none");
     publish(&mut sim, 0, &[("10.42.1.9", "web"), ("10.42.1.10", "")]);
     assert_eq!(known(&sim, 0, "10.42.1.9").as_deref(), Some("web"));
-    let all =
-        |sim: &Sim, address: &str, wanted: Option<&str>| (1..5).all(|at| known(sim, at, address).as_deref() == wanted);
+    let all = |sim: &Sim, address: &str, expected: Option<&str>| {
+        (1..5).all(|at| known(sim, at, address).as_deref() == expected)
+    };
     let took = sim.run_until(SECOND, |sim| all(sim, "10.42.1.9", Some("web")));
     assert!(took < Duration::from_millis(50), "{took:?}");
     assert!(all(&sim, "10.42.1.10", Some("")) && all(&sim, "10.42.1.11", None));

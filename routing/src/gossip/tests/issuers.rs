@@ -55,7 +55,7 @@ fn seen(sim: &Sim) -> (Serial, Standing) {
 fn ended_grant_stays_ended_whatever_its_holder_publishes() {
     let mut sim = running_cluster(4, 301);
     let (mut issuer, holder) = (issuer(&sim), Some(Owner::Member(sim.id(1))));
-    let all_say = |sim: &Sim, wanted| [0, 2, 3].iter().all(|at| owner(sim, *at, "192.168.7.9") == wanted);
+    let all_say = |sim: &Sim, expected| [0, 2, 3].iter().all(|at| owner(sim, *at, "192.168.7.9") == expected);
     announce(&mut sim, 1, &[LAN]);
     sim.run_for(SECOND * 3);
     assert!(all_say(&sim, None));

@@ -123,8 +123,8 @@ fn older_member_is_sent_no_proof() {
     let probe_bytes = |sim: &mut Sim| {
         sim.sent.clear();
         sim.run_for(SECOND * 3);
-        let is_wanted = |from, to, bytes: &[u8]| from == address(JUDGE) && to == address(THIEF) && bytes[0] == SEALED;
-        sim.sent.iter().filter(|(from, to, bytes)| is_wanted(*from, *to, bytes)).map(|(.., it)| it.len()).min().unwrap()
+        let is_match = |from, to, bytes: &[u8]| from == address(JUDGE) && to == address(THIEF) && bytes[0] == SEALED;
+        sim.sent.iter().filter(|(from, to, bytes)| is_match(*from, *to, bytes)).map(|(.., it)| it.len()).min().unwrap()
     };
     let mut sim = contested();
     let with_proof = probe_bytes(&mut sim);

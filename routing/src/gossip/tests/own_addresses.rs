@@ -101,8 +101,8 @@ fn only_a_members_own_datagrams_say_from_where_it_is_sent_to() {
     assert_eq!(target.source_towards(ids[2], address(1)), Some(other), "the control: it was taken");
     assert_eq!(target.source_towards(ids[1], address(1)), Some(address(0).ip()));
     let told = |target: &mut Gossip| {
-        let wanted = GossipEvent::OwnAddressChanged { host: ids[1] };
-        std::iter::from_fn(|| target.poll_event()).filter(|event| *event == wanted).count()
+        let expected = GossipEvent::OwnAddressChanged { host: ids[1] };
+        std::iter::from_fn(|| target.poll_event()).filter(|event| *event == expected).count()
     };
     assert_eq!(told(target), 0);
     target.handle_datagram_to(Some(other), address(1), &real, now);

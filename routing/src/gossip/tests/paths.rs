@@ -41,12 +41,12 @@ fn endpoint(sim: &Sim, at: usize, of: usize) -> Option<SocketAddr> {
     sim.nodes[at].gossip.member(sim.id(of)).and_then(|view| view.endpoint)
 }
 
-fn both_at(sim: &Sim, wanted: fn(usize) -> SocketAddr) -> bool {
+fn both_at(sim: &Sim, expected: fn(usize) -> SocketAddr) -> bool {
     let validated = |at: usize, of: usize| {
-        sim.nodes[at].gossip.member(sim.id(of)).and_then(|view| view.validated_source) == Some(wanted(of))
+        sim.nodes[at].gossip.member(sim.id(of)).and_then(|view| view.validated_source) == Some(expected(of))
     };
-    endpoint(sim, 0, 1) == Some(wanted(1))
-        && endpoint(sim, 1, 0) == Some(wanted(0))
+    endpoint(sim, 0, 1) == Some(expected(1))
+        && endpoint(sim, 1, 0) == Some(expected(0))
         && validated(0, 1)
         && validated(1, 0)
 }

@@ -98,8 +98,8 @@ fn known(sim: &Sim, at: usize) -> BTreeMap<IpAddr, Occupant> {
 
 #[track_caller]
 fn expect(sim: &mut Sim, limit: Duration, pods: &[(u8, Occupant)]) {
-    let wanted = by_address(pods);
-    sim.run_until(limit, |sim| known(sim, ASKER) == wanted);
+    let expected = by_address(pods);
+    sim.run_until(limit, |sim| known(sim, ASKER) == expected);
 }
 
 fn changes(sim: &mut Sim) -> usize {

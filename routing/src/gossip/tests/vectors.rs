@@ -230,11 +230,11 @@ fn encoded(record: &Record) -> Vec<u8> {
 
 #[test]
 fn document_holds_the_vectors() {
-    let wanted: Vec<String> = vectors().iter().map(|(name, bytes)| format!("{name} = {}", hex(bytes))).collect();
+    let expected: Vec<String> = vectors().iter().map(|(name, bytes)| format!("{name} = {}", hex(bytes))).collect();
     let start = DOCUMENT.find("A identity = ").unwrap_or(DOCUMENT.len());
     // Long values continue on lines indented by two.
     let found: Vec<String> = DOCUMENT[start..].trim_end().replace("\n  ", "").lines().map(str::to_owned).collect();
-    assert_eq!(found, wanted, "docs/internals/wire-format-vectors.txt should end with:\n{}", wrapped(&wanted));
+    assert_eq!(found, expected, "docs/internals/wire-format-vectors.txt should end with:\n{}", wrapped(&expected));
 }
 
 fn wrapped(lines: &[String]) -> String {

@@ -66,13 +66,13 @@ impl GrantTable {
         for (&host, member) in &self.members {
             let changes = by_member.remove(&host).unwrap_or_default();
             let granted = member.granted();
-            let wanted = networks_after(&granted, &changes);
-            certificates.insert(host, certificate_with(member, &(&granted & &wanted)));
+            let desired = networks_after(&granted, &changes);
+            certificates.insert(host, certificate_with(member, &(&granted & &desired)));
             plan.edits.extend(edits(member, &changes, trial_ms, self.now_ms));
 
             for (&prefix, _) in changes.iter().filter(|(_, action)| **action == GrantAction::Give) {
                 let name = GrantName { prefix, member: member.certificate.name.clone() };
-                if !wanted.contains(&prefix) {
+                if !desired.contains(&prefix) {
                     plan.obstacles.push((name, GrantObstacle::Covered));
                 } else if !granted.contains(&prefix) {
                     additions.push((host, name));
@@ -136,14 +136,14 @@ fn add_grant(
 /// Returns the edits for one member. Networks that a wider one replaces are removed, so that they do not return when it ends.
 fn edits(member: &MemberGrants, changes: &MemberChanges, trial_ms: Option<u64>, now_ms: u64) -> Vec<Edit> {
     let granted = member.granted();
-    let wanted = networks_after(&granted, changes);
-    let is_inside_change = |prefix: &Prefix| granted.symmetric_difference(&wanted).any(|wider| wider.covers(prefix));
+    let desired = networks_after(&granted, changes);
+    let is_inside_change = |prefix: &Prefix| granted.symmetric_difference(&desired).any(|wider| wider.covers(prefix));
     let standing = &(&member.certified - &member.removed) | &member.given;
 
     let mut edits = Vec::new();
     for prefix in standing.iter().chain(changes.keys()).collect::<BTreeSet<_>>() {
         let running = member.trial(*prefix, now_ms);
-        let is_changed = standing.contains(prefix) != wanted.contains(prefix) && is_inside_change(prefix);
+        let is_changed = standing.contains(prefix) != desired.contains(prefix) && is_inside_change(prefix);
         // A grant that is only on trial must be written again, to confirm it or to make it part of this trial.
         let is_repeated = changes.contains_key(prefix) && running.is_some();
         if !is_changed && !is_repeated {
@@ -153,7 +153,7 @@ fn edits(member: &MemberGrants, changes: &MemberChanges, trial_ms: Option<u64>, 
         let text_in = |networks: &BTreeSet<Prefix>| networks.contains(prefix).then(|| member.host.to_string());
         let before = running.map_or_else(|| text_in(&standing), |trial| trial.before.clone());
         let trial = trial_ms.map(|trial_ms| Trial { until_ms: now_ms.saturating_add(trial_ms), before });
-        edits.push(member.write(*prefix, Content { text: text_in(&wanted), trial }));
+        edits.push(member.write(*prefix, Content { text: text_in(&desired), trial }));
     }
     edits
 }

@@ -18,21 +18,21 @@ impl Issuer {
     /// # Errors
     /// When the ranges do not fit into this issuer's records.
     pub fn removal_records(&self, hosts: &[HostId]) -> Result<Vec<Record>, IssuerError> {
-        let mut wanted = removed_by(&self.heard.authority);
+        let mut desired = removed_by(&self.heard.authority);
         for (_, held) in self.ephemeral_hosts().filter(|(host, _)| hosts.contains(host)) {
-            wanted.insert(held.admitted, held.admitted);
+            desired.insert(held.admitted, held.admitted);
         }
-        self.close_gaps(&mut wanted);
+        self.close_gaps(&mut desired);
 
         let owner = self.ca().as_owner();
         let own = || self.heard.authority.iter().filter(|record| record.key.owner == owner);
-        if removed_by(own()).covers(&wanted) {
+        if removed_by(own()).covers(&desired) {
             return Ok(Vec::new());
         }
 
         let mut records = Vec::new();
         let mut chunks = FIRST_RANGE_CHUNK..=u8::MAX;
-        for ranges in wanted.records() {
+        for ranges in desired.records() {
             let shard = authority_shard(self.state.slots.0, chunks.next().ok_or(IssuerError::Full("removed hosts"))?);
             let held = own().find(|record| record.key == RecordKey { owner, kind: RecordKind::AUTHORITY, shard });
             let version = held.map_or(1, |held| held.version.saturating_add(1));

@@ -181,25 +181,25 @@ impl Issuer {
         let mut next = self.next(0);
         let mut changed = Vec::new();
         for (host, SignedCertificate { certificate: held, .. }) in nodes(&next) {
-            let mut wanted = held.clone();
-            wanted.grants.retain(|grant| grant.kind() == GrantKind::Explicit);
-            wanted.labels.retain(|key, _| key != GATEWAY_LABEL && key != DNS_LABEL);
+            let mut desired = held.clone();
+            desired.grants.retain(|grant| grant.kind() == GrantKind::Explicit);
+            desired.labels.retain(|key, _| key != GATEWAY_LABEL && key != DNS_LABEL);
             if gateways.hosts.contains(&host) {
-                wanted.grants.extend(&ranges);
-                wanted.grants.sort_unstable();
-                wanted.grants.dedup();
-                wanted.labels.insert(GATEWAY_LABEL.to_owned(), gateways.domain.clone());
-                wanted.labels.extend(gateways.dns.clone().map(|address| (DNS_LABEL.to_owned(), address)));
+                desired.grants.extend(&ranges);
+                desired.grants.sort_unstable();
+                desired.grants.dedup();
+                desired.labels.insert(GATEWAY_LABEL.to_owned(), gateways.domain.clone());
+                desired.labels.extend(gateways.dns.clone().map(|address| (DNS_LABEL.to_owned(), address)));
             }
-            if wanted != *held {
-                changed.push((host, wanted));
+            if desired != *held {
+                changed.push((host, desired));
             }
         }
         if changed.is_empty() {
             return Ok(None);
         }
-        for (host, wanted) in changed {
-            self.reissue_in(&mut next, host, wanted, unix_now)?;
+        for (host, desired) in changed {
+            self.reissue_in(&mut next, host, desired, unix_now)?;
         }
         Ok(Some(Pending::new(next, ())))
     }

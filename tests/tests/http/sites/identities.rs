@@ -1,7 +1,7 @@
 //! Rights follow identities: a machine that joins under a removed host's name inherits nothing.
 
 use anyhow::Result;
-use overlay_control::api::{PROXY_WANTED_FILE, call};
+use overlay_control::api::{PROXY_NEEDED_FILE, call};
 use overlay_netns_harness::timing::MAX_WAIT;
 use overlay_netns_harness::{Binaries, wait_at_most, wait_for};
 use overlay_tests::sites::await_problem;
@@ -112,7 +112,7 @@ fn joiner_gets_the_rights_of_a_name_only_by_invitation_or_grant() -> Result<()> 
     cluster.add_shop_on_h2()?;
     assert!(!wait_at_most(SETTLING_TIME, || !cluster.rights().is_empty()), "h2 has {:?}", cluster.rights());
     assert!(!cluster.admits_h2("h1", 23), "a rule that refuses still applies");
-    let wanted = lab.host("h2")?.path(&format!("/run/overlay/{PROXY_WANTED_FILE}"));
+    let wanted = lab.host("h2")?.path(&format!("/run/overlay/{PROXY_NEEDED_FILE}"));
     assert!(wait_at_most(MAX_WAIT, || !wanted.exists()));
     assert!(follow(lab, "h2", "NAME_NOT_GRANTED", &[])?.is_empty());
     cluster.await_all_rights();

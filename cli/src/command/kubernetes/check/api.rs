@@ -415,6 +415,6 @@ impl Selector {
     }
 }
 
-pub(super) fn has_all(labels: &Entries, wanted: &Entries) -> bool {
-    wanted.iter().all(|(key, value)| labels.get(key) == Some(value))
+pub(super) fn has_all(labels: &Entries, required: &Entries) -> bool {
+    required.iter().all(|(key, value)| labels.get(key) == Some(value))
 }

@@ -50,11 +50,11 @@ type Data = Result<Value, String>;
 #[derive(Clone, Default)]
 pub(super) struct NamedObjects {
     read: BTreeMap<Reference, Data>,
-    wanted: RefCell<BTreeSet<Reference>>,
+    requested: RefCell<BTreeSet<Reference>>,
 }
 
 impl NamedObjects {
-    /// The `data` of an object. The first request fails, and marks the object for [`Self::read_wanted`].
+    /// The `data` of an object. The first request fails, and marks the object for [`Self::read_requested`].
     pub(super) fn data(&self, kind: Kind, key: &Key) -> Result<&Value, &str> {
         if !is_name(&key.namespace) || !is_name(&key.name) {
             return Ok(&Value::Null);
@@ -64,15 +64,15 @@ impl NamedObjects {
         if let Some(data) = self.read.get(&reference) {
             return data.as_ref().map_err(String::as_str);
         }
-        self.wanted.borrow_mut().insert(reference);
+        self.requested.borrow_mut().insert(reference);
         Err("it was not read")
     }
 
     /// Reads the marked objects, and returns whether there were any. `read` answers in the order of its argument.
-    pub(super) fn read_wanted(&mut self, read: impl Fn(&[Reference]) -> Vec<Data>) -> bool {
-        let wanted = Vec::from_iter(self.wanted.take());
-        self.read.extend(wanted.iter().cloned().zip(read(&wanted)));
-        !wanted.is_empty()
+    pub(super) fn read_requested(&mut self, read: impl Fn(&[Reference]) -> Vec<Data>) -> bool {
+        let requested = Vec::from_iter(self.requested.take());
+        self.read.extend(requested.iter().cloned().zip(read(&requested)));
+        !requested.is_empty()
     }
 }
 

@@ -26,7 +26,7 @@ fn webhooks(cluster: &ClusterObjects) -> Finding {
     let of_namespace = of_namespace.unwrap_or_else(|| label("kubernetes.io/metadata.name", NAMESPACE));
 
     let has =
-        |values: &[String], wanted: &str| values.iter().any(|value| [wanted, "*", "*/*"].contains(&value.as_str()));
+        |values: &[String], needed: &str| values.iter().any(|value| [needed, "*", "*/*"].contains(&value.as_str()));
     let covers_pods = |rule: &WebhookRule| {
         has(&rule.api_groups, "") && has(&rule.resources, "pods") && has(&rule.operations, "CREATE")
     };

@@ -122,9 +122,9 @@ fn contradiction(cluster: &ClusterObjects, services: Option<&Ranges>) -> Option<
     let is_covered = |other: &Prefix| prefixes.iter().any(|range| range.covers(other));
     let cidrs = service_cidrs(cluster);
     let finding = |status: Status, what: String| {
-        let wanted = if cidrs.is_empty() { "RANGE".to_owned() } else { units::list(&cidrs).replace(' ', "") };
+        let suggested = if cidrs.is_empty() { "RANGE".to_owned() } else { units::list(&cidrs).replace(' ', "") };
         let why = format!("{source} is {}, but {what}", units::list(prefixes));
-        Some(status.because("service-ranges", why, how_to_set(source, &wanted)))
+        Some(status.because("service-ranges", why, how_to_set(source, &suggested)))
     };
 
     let mut outside = Vec::new();

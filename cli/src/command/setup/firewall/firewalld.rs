@@ -190,7 +190,7 @@ fn rich_rule_effect(rule: &str, port: Port) -> Option<Effect> {
         return None;
     }
 
-    let has = |wanted: &str| rule.split(' ').any(|word| word == wanted);
+    let has = |expected: &str| rule.split(' ').any(|word| word == expected);
     if has("accept") {
         let is_narrow = has("source") || has("destination") || value("family").is_some();
         return Some(if is_narrow { Effect::Restricts } else { Effect::Opens });

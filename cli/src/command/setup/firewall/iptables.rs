@@ -72,7 +72,7 @@ impl Iptables {
         let program = program(self.is_ipv4);
         let mut saved: Vec<String> = self.saved.iter().flat_map(|(_, text)| text.lines()).map(str::to_owned).collect();
         let running: Vec<String> = self.running.lines().map(str::to_owned).collect();
-        for rule in self.wanted(needs, opening) {
+        for rule in self.needed_rules(needs, opening) {
             let Some((chain, words)) = rule.split_once(' ') else { continue };
             if let Some((file, _)) = self.saved.as_ref().filter(|(_, text)| !text.contains(&rule)) {
                 let line = place(&saved, chain);
@@ -90,7 +90,7 @@ impl Iptables {
     }
 
     /// The rules as `iptables -S` prints them, without their verb.
-    fn wanted(&self, needs: &Needs, opening: &mut Opening) -> Vec<String> {
+    fn needed_rules(&self, needs: &Needs, opening: &mut Opening) -> Vec<String> {
         let mut rules = Vec::new();
         for port in needs.ports() {
             let theirs = self.running.lines().filter(|line| line.starts_with("-A INPUT") && !line.ends_with(MARK));

@@ -31,19 +31,19 @@ impl Ufw {
     }
 
     pub(super) fn open(&self, needs: &Needs, opening: &mut Opening) {
-        let mut wanted = Vec::new();
+        let mut needed = Vec::new();
         for port in needs.ports() {
             let rules: Vec<_> =
                 self.rules.iter().filter_map(|rule| Some((rule.as_str(), self.effect(rule, port)?))).collect();
             if !opening.leave_to(port, &rules) {
-                wanted.push(format!("allow {port}"));
+                needed.push(format!("allow {port}"));
             }
         }
-        wanted.extend(["in", "out"].map(|side| format!("route allow {side} on {}", needs.interface)));
-        wanted.extend(needs.addresses.iter().map(|address| format!("allow to {address}")));
+        needed.extend(["in", "out"].map(|side| format!("route allow {side} on {}", needs.interface)));
+        needed.extend(needs.addresses.iter().map(|address| format!("allow to {address}")));
 
-        wanted.retain(|rule| !self.rules.contains(rule));
-        opening.commands.extend(wanted.iter().map(|rule| format!("ufw {rule} comment overlayd")));
+        needed.retain(|rule| !self.rules.contains(rule));
+        opening.commands.extend(needed.iter().map(|rule| format!("ufw {rule} comment overlayd")));
     }
 
     fn effect(&self, rule: &str, port: Port) -> Option<Effect> {

@@ -156,7 +156,7 @@ impl Sites {
         changes.adds_proxy = true;
     }
 
-    fn use_proxy(&self, key: &Key, table: &Table, wanted: &Table, changes: &mut Changes) -> Result<(), ApiError> {
+    fn use_proxy(&self, key: &Key, table: &Table, desired: &Table, changes: &mut Changes) -> Result<(), ApiError> {
         if !includes(table, self.own_name()) {
             changes.notes.push(format!("requests arrive at {key}, which runs on {}", hosts_of(table).join(", ")));
         }
@@ -167,7 +167,7 @@ impl Sites {
             _ => None,
         };
         let mut acme = present.clone().unwrap_or_default();
-        acme.extend(wanted.clone());
+        acme.extend(desired.clone());
         if present.as_ref() == Some(&acme) {
             return Ok(());
         }

@@ -34,10 +34,10 @@ impl Registry {
                     Err(error) => refused.push(format!("service {service:?}: {error}")),
                 }
             }
-            let wanted: BTreeSet<&String> = whole.iter().map(|instance| &instance.id).collect();
+            let desired: BTreeSet<&String> = whole.iter().map(|instance| &instance.id).collect();
             // Instances that the container registered itself are not in this list, and stay.
             let was_named = |entry: &Entry| is_of(entry, &attachment.endpoint) && entry.origin != Origin::Http;
-            state.entries.retain(|id, entry| !was_named(entry) || wanted.contains(id));
+            state.entries.retain(|id, entry| !was_named(entry) || desired.contains(id));
             for instance in whole {
                 let id = instance.id.clone();
                 let is_same =

@@ -47,11 +47,11 @@ impl Actor {
     }
 
     /// Refuses the ids of other instances' checks. The host may take those that a container chose.
-    pub(super) fn may_use_check_ids(self, state: &State, wanted: &Registration) -> Result<(), RegistryError> {
-        for other in state.entries.values().filter(|other| other.registration.id != wanted.id) {
+    pub(super) fn may_use_check_ids(self, state: &State, requested: &Registration) -> Result<(), RegistryError> {
+        for other in state.entries.values().filter(|other| other.registration.id != requested.id) {
             let is_taken =
                 |id: &&String| other.checks.contains_key(*id) && !(self == Self::Host && other.is_guest_check(id));
-            if let Some(id) = wanted.checks.iter().map(|check| &check.id).find(is_taken) {
+            if let Some(id) = requested.checks.iter().map(|check| &check.id).find(is_taken) {
                 self.may_change(other)?;
                 let holder = if other.registration.id == HOST { "the host" } else { &other.registration.id };
                 let why = format!("the id `{id}` belongs to a check of {holder}");
@@ -62,11 +62,11 @@ impl Actor {
     }
 }
 
-/// Frees the ids of checks that containers chose and `wanted` needs. An instance that a container registered goes as a whole: without
+/// Frees the ids of checks that containers chose and `requested` needs. An instance that a container registered goes as a whole: without
 /// its check it would pass for healthy.
-pub(super) fn free_check_ids(state: &mut State, wanted: &Registration) {
+pub(super) fn free_check_ids(state: &mut State, requested: &Registration) {
     state.entries.retain(|id, other| {
-        for check in wanted.checks.iter().filter(|_| *id != wanted.id) {
+        for check in requested.checks.iter().filter(|_| *id != requested.id) {
             if other.is_guest_check(&check.id) {
                 tracing::warn!(instance = %id, check = %check.id, "the host takes over the id of a container's check");
                 if other.is_of_guest() {

@@ -23,7 +23,7 @@ pub(crate) struct Due {
     /// The lease of the container whose share of the slots it uses; `None` for a check of the host.
     pub(crate) share: Option<u64>,
     /// Closed once the check is replaced or removed.
-    pub(crate) wanted: watch::Receiver<()>,
+    pub(crate) cancellation: watch::Receiver<()>,
     pub(crate) service: String,
     pub(crate) probe: Probe,
     pub(crate) timeout: Duration,
@@ -34,7 +34,7 @@ impl Registry {
         let mut state = self.state.lock();
         let check = state.entries.get_mut(&run.instance).and_then(|entry| entry.checks.get_mut(&run.check));
         // The check may have been removed or replaced meanwhile.
-        let Some(check) = check.filter(|_| run.wanted.has_changed().is_ok()) else { return };
+        let Some(check) = check.filter(|_| run.cancellation.has_changed().is_ok()) else { return };
         check.run = None;
         let change = check.state.handle_result(health, output, Instant::now());
         drop(state);
@@ -86,7 +86,7 @@ impl Registry {
                                 check: id.clone(),
                                 instance: instance.clone(),
                                 share: entry.attachment.as_ref().map(|it| it.lease).or(home),
-                                wanted: check.run.insert(watch::Sender::new(())).subscribe(),
+                                cancellation: check.run.insert(watch::Sender::new(())).subscribe(),
                                 service: entry.registration.service.clone(),
                                 probe: check.spec.probe.clone(),
                                 timeout: check.spec.timeout.duration().min(MAX_RUN),

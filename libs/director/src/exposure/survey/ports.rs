@@ -137,10 +137,10 @@ impl Survey<'_> {
         self.port_entry_points(|port| port.kind == EntryPointKind::Public)
     }
 
-    pub(crate) fn port_entry_points(&self, is_wanted: impl Fn(&ForwardedPort) -> bool) -> Vec<EntryPoint> {
+    pub(crate) fn port_entry_points(&self, is_selected: impl Fn(&ForwardedPort) -> bool) -> Vec<EntryPoint> {
         let mut divisions = HashMap::new();
-        let wanted = self.cluster.ports.iter().filter(|hosted| is_wanted(&hosted.port));
-        let entry_points = wanted.map(|hosted| self.port_entry_point(hosted, &mut divisions));
+        let selected = self.cluster.ports.iter().filter(|hosted| is_selected(&hosted.port));
+        let entry_points = selected.map(|hosted| self.port_entry_point(hosted, &mut divisions));
         entry_points.filter(|entry_point| self.baseline.is_none() || entry_point.openness != Openness::Nobody).collect()
     }
 

@@ -166,7 +166,7 @@ impl Survey<'_> {
                 continue;
             }
             for (access, flow, verdict) in self.access(from, *to, of_gates.clone(), |state, flow| state.judge(flow)) {
-                let is_wanted = match detail {
+                let is_selected = match detail {
                     Detail::EntryPoint => !verdict.has_grounds(&TRIVIAL),
                     Detail::OwnContainers => matches!(verdict.by, Some(DecidedBy::Rule(_))),
                     Detail::Everything => true,
@@ -174,7 +174,7 @@ impl Survey<'_> {
                 // Sites and published ports have rows of their own.
                 let is_listed_apart = verdict.has_grounds(&[Grounds::Proxy])
                     || to.role == Role::Host && verdict.has_grounds(&[Grounds::Published]);
-                if is_wanted && !is_listed_apart {
+                if is_selected && !is_listed_apart {
                     groups.entry(access).or_insert_with(|| (cluster.describe(flow, &verdict), Vec::new())).1.push(at);
                 }
             }

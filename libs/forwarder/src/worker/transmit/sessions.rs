@@ -196,7 +196,7 @@ impl Transmitter {
         if dropped > 0 {
             self.shared.counters.add(PathDrop::NoSession, dropped);
         }
-        let wanted = HandshakeMessage::Wanted(locked.index);
-        locked.state.ask_for_session(now, || self.shared.handshakes.try_send(wanted).is_ok());
+        let request = HandshakeMessage::Wanted(locked.index);
+        locked.state.ask_for_session(now, || self.shared.handshakes.try_send(request).is_ok());
     }
 }

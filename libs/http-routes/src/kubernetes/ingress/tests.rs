@@ -70,7 +70,7 @@ fn other_annotations_without_effect_are_named() {
 #[test]
 fn paths_match_as_in_ingress_nginx() {
     let tried = ["/api", "/api/v1", "/apiary", "/API/v1", "/other"];
-    for (annotations, path, kind, wanted) in [
+    for (annotations, path, kind, expected) in [
         (&[][..], "/api", "Exact", [true, false, false, false, false]),
         (&[], "/api", "Prefix", [true, true, false, false, false]),
         (&[], "/api", "ImplementationSpecific", [true, true, true, false, false]),
@@ -79,7 +79,7 @@ fn paths_match_as_in_ingress_nginx() {
         (&[("use-regex", "true")], "/api/(?!v2)", "ImplementationSpecific", [false, true, false, true, false]),
     ] {
         let read = ingress(annotations, path, kind);
-        assert_eq!(tried.map(|it| matches(&read, it)), wanted, "{path} {kind}");
+        assert_eq!(tried.map(|it| matches(&read, it)), expected, "{path} {kind}");
         assert_eq!(read.verdict.is_refused(), path.contains("?!"));
     }
 }

@@ -52,8 +52,8 @@ impl Link {
     }
 
     fn tell(&mut self, host: usize, turn: u8, reach: u8) {
-        let wanted = [(self.address, Candidacy { link: 1, mac: mac(host), turn })].into();
-        self.hosts[host].announcer.set_candidacies(&wanted, reach, self.now);
+        let desired = [(self.address, Candidacy { link: 1, mac: mac(host), turn })].into();
+        self.hosts[host].announcer.set_candidacies(&desired, reach, self.now);
     }
 
     fn announcers(&self) -> Vec<usize> {

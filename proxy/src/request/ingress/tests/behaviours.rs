@@ -213,12 +213,12 @@ fn is_observed(class: &Class, exchanges: &[Exchange], observation: &str) -> bool
             ("by", services) => pods.iter().map(service_of).collect::<BTreeSet<_>>().iter().eq(services.split(' ')),
             ("pods", count) => pods.len().to_string() == count,
             ("some", status) => exchanges.iter().any(|it| it.response.target() == status),
-            ("port", wanted) => class.translation.plan.pools.iter().all(|pool| match &pool.source {
-                Source::Name(_, port) => port.to_string() == wanted,
-                Source::Service(_, port) => port == wanted,
+            ("port", expected) => class.translation.plan.pools.iter().all(|pool| match &pool.source {
+                Source::Name(_, port) => port.to_string() == expected,
+                Source::Service(_, port) => port == expected,
             }),
             ("same-pod", _) => *is_same_pod,
-            ("after", wanted) => seconds.to_string() == wanted,
+            ("after", expected) => seconds.to_string() == expected,
             ("certificate", origin) => certificate == origin,
             ("tls", name) => server_name().as_deref() == Some(name),
             ("plain", _) => server_name().is_none(),

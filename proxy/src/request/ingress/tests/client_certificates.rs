@@ -89,22 +89,22 @@ async fn each_mode_admits_its_clients() {
     let [ann, old] = ["ann", "old"].map(|name| issue(name, Some(&root)));
     let stranger = issue("ann", None);
 
-    for (mode, wanted) in [
+    for (mode, expected) in [
         ("", ["SUCCESS", "400", "400", "400"]),
         ("optional", ["SUCCESS", "NONE", "400", "400"]),
         ("optional_no_ca", ["SUCCESS", "NONE", "FAILED:self-signed certificate", "400"]),
         ("off", ["NONE"; 4]),
     ] {
         let class = trusting(&root, &[ingress("web/", &[SECRET, ("auth-tls-verify-client", mode)])]);
-        for (chain, wanted) in [&[&ann][..], &[], &[&stranger], &[&old]].into_iter().zip(wanted) {
+        for (chain, expected) in [&[&ann][..], &[], &[&stranger], &[&old]].into_iter().zip(expected) {
             let response = get(&class, chain).await;
-            if wanted == "400" {
+            if expected == "400" {
                 assert_eq!(response.verdict(), BAD, "{mode}");
                 continue;
             }
 
             let seen = response.echoed();
-            assert_eq!(seen.headers("ssl-client-verify"), [wanted], "{mode}");
+            assert_eq!(seen.headers("ssl-client-verify"), [expected], "{mode}");
             for name in ["ssl_client_subject_dn", "ssl-client-cert", "x-client-subject"] {
                 assert_eq!(seen.header(name), "", "{mode} {name}");
             }
@@ -126,9 +126,9 @@ async fn subject_is_matched_and_passed_on_as_nginx_writes_it() {
     let class = trusting(&root, &[ingress("web/", &annotations)]);
 
     let whole = escape(&pem::encode("CERTIFICATE", ann.der()));
-    let wanted = ["SUCCESS", r"CN=ann,O=M\C3\BCller\, Inc", r"CN=ca,O=M\C3\BCller\, Inc", &whole];
+    let expected = ["SUCCESS", r"CN=ann,O=M\C3\BCller\, Inc", r"CN=ca,O=M\C3\BCller\, Inc", &whole];
     for seen in [get(&class, &[&ann]).await.echoed(), class.auth.last_request()] {
-        assert_eq!(CLIENT_HEADERS.map(|name| seen.header(name)), wanted);
+        assert_eq!(CLIENT_HEADERS.map(|name| seen.header(name)), expected);
     }
 
     assert_eq!(get(&class, &[&issue("anne", Some(&root))]).await.verdict(), DENIED);
@@ -164,7 +164,7 @@ async fn revocation_reaches_open_connections_and_returning_clients() {
     let ann = issue("ann", Some(&middle));
     let ingresses = [ingress("web/", &[SECRET])];
 
-    for (lists, wanted) in [
+    for (lists, expected) in [
         (revoke(&root, "ann", 3000) + &revoke(&middle, "bob", 3000), OK),
         (revoke(&root, "bob", 3000) + &revoke(&middle, "ann", 3000), BAD),
         (revoke(&root, "ca1", 3000) + &revoke(&middle, "bob", 3000), BAD),
@@ -178,8 +178,8 @@ async fn revocation_reaches_open_connections_and_returning_clients() {
 
         class.objects.crl = Some(lists);
         class.apply(json!({}), &ingresses);
-        assert_eq!(open.request("GET web/", &[]).await.verdict(), wanted);
-        assert_eq!(connect(&class, "web", &config).await.request("GET web/", &[]).await.verdict(), wanted);
+        assert_eq!(open.request("GET web/", &[]).await.verdict(), expected);
+        assert_eq!(connect(&class, "web", &config).await.request("GET web/", &[]).await.verdict(), expected);
     }
 }
 

@@ -86,7 +86,7 @@ async fn authentik_gets_the_host_with_its_port_and_renews_its_cookie() {
 async fn sign_in_url_is_that_of_ingress_nginx() {
     let none = ("auth-method", "");
     let vouch = ("auth-snippet", "# for 401\nauth_request_set $auth_resp_err $upstream_http_x_vouch_err;");
-    for (page, more, wanted) in [
+    for (page, more, expected) in [
         ("https://$host/in", none, "https://a.test/in?rd=https://a.test%2Fp"),
         ("https://$host/in?rd=$escaped_request_uri", none, "https://a.test/in?rd=%2Fp"),
         ("/in?rd=$scheme://$http_host$escaped_request_uri&x", none, "/in?rd=https://a.test%2Fp&x"),
@@ -100,7 +100,7 @@ async fn sign_in_url_is_that_of_ingress_nginx() {
             "https://own.test/?rd=1",
         ),
     ] {
-        assert_eq!(sign_in_url(&protected(&[SERVICE, ("auth-signin", page), more]), "a.test/p").await, wanted);
+        assert_eq!(sign_in_url(&protected(&[SERVICE, ("auth-signin", page), more]), "a.test/p").await, expected);
     }
 }
 

@@ -94,11 +94,11 @@ impl<'a> Installed<'a> {
         merge(&mut actual, &self.settings["classes"][class]);
 
         let mut gaps = Vec::new();
-        for (name, wanted) in printed["annotations"].as_object().into_iter().flatten() {
+        for (name, desired) in printed["annotations"].as_object().into_iter().flatten() {
             let given =
                 actual["annotations"].get(name).unwrap_or(&actual["annotations"][format!("{NGINX_PREFIX}{name}")]);
             let given = given.as_str().map_or_else(|| given.to_string(), str::to_owned);
-            if *wanted != given {
+            if *desired != given {
                 gaps.push(format!("annotations.{name}"));
             }
         }
@@ -136,10 +136,10 @@ fn service_gaps(printed: &Value, actual: &Value) -> Vec<String> {
     let ranges = |service: &Value| -> Vec<_> {
         list(&service["loadBalancerSourceRanges"]).iter().map(text).filter_map(parse_range).collect()
     };
-    let wanted = ranges(printed);
+    let desired = ranges(printed);
     let given = ranges(actual);
-    let is_wider = given.is_empty() || given.iter().any(|range| !wanted.iter().any(|outer| outer.covers(range)));
-    if !wanted.is_empty() && is_wider {
+    let is_wider = given.is_empty() || given.iter().any(|range| !desired.iter().any(|outer| outer.covers(range)));
+    if !desired.is_empty() && is_wider {
         gaps.push("service.loadBalancerSourceRanges".to_owned());
     }
     gaps

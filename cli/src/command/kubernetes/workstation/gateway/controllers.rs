@@ -47,7 +47,7 @@ pub(super) fn examine(state: &ObservedGateway, findings: &mut Findings) -> Optio
     let objects = state.controllers.as_ref().filter(|objects| !objects.deployment.is_null())?;
     let workload = objects.workload();
     let ready = workload.ready_pods().count();
-    let wanted = workload.wanted();
+    let wanted = workload.desired_replicas();
 
     if ready == 0 {
         let what = "no controller is ready, so proxies receive no updates and new ones cannot start";

@@ -63,7 +63,7 @@ fn examine_set(state: &ObservedGateway, deployment: &Value, objects: &[Value], f
         name: full_name(deployment),
         owner: reported.map_or_else(|| owner(deployment), |reported| reported.owner.clone()),
         ready: workload.ready_pods().count(),
-        wanted: workload.wanted(),
+        wanted: workload.desired_replicas(),
         connected: reported.map(|reported| reported.connected),
         addresses: match reported {
             Some(reported) => reported.addresses.clone(),

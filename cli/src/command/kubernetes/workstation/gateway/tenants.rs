@@ -65,8 +65,8 @@ fn own_statuses<'a>(object: &'a Value, all: &[Value]) -> Vec<&'a Value> {
 /// Whether it is a Gateway of our class, or a ListenerSet of one.
 fn has_own_listeners(object: &Value, all: &[Value]) -> bool {
     let spec = &object["spec"];
-    let named = |kind: &'static str, wanted: Value| {
-        all.iter().filter(move |other| other["kind"] == kind && other["metadata"]["name"] == wanted)
+    let named = |kind: &'static str, object_name: Value| {
+        all.iter().filter(move |other| other["kind"] == kind && other["metadata"]["name"] == object_name)
     };
 
     match text(&object["kind"]) {

@@ -25,7 +25,7 @@ impl<'a> Workload<'a> {
         Self { deployment, pods }
     }
 
-    pub(super) fn wanted(&self) -> usize {
+    pub(super) fn desired_replicas(&self) -> usize {
         self.deployment["spec"]["replicas"].as_u64().unwrap_or(1) as usize
     }
 
@@ -51,7 +51,7 @@ impl<'a> Workload<'a> {
 
     /// The reason why too few pods are ready.
     pub(super) fn shortage(&self) -> Cause {
-        if self.wanted() == 0 {
+        if self.desired_replicas() == 0 {
             let next = command("scale --replicas=2 deployment", self.deployment);
             return Cause::new("the Deployment is scaled to 0", next);
         }

@@ -18,7 +18,7 @@ const NOT_NAMED: &str = "this host is not among those named for it";
 
 /// One edge address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Wanted {
+pub(crate) struct DesiredAddress {
     /// The services and the rule that have it, the oldest first.
     pub(crate) users: Vec<(Purpose, String)>,
     /// Whether further services or a rule may use it. Those of Kubernetes are shared only among its Services.
@@ -31,7 +31,7 @@ pub(crate) struct Wanted {
     pub(crate) is_unserved: bool,
 }
 
-impl Wanted {
+impl DesiredAddress {
     fn new(purpose: Purpose, name: &str, hosts: &[String], this_host: &str) -> Self {
         let is_named = hosts.is_empty() || hosts.iter().any(|host| host == this_host);
         let (users, obstacle) = (vec![(purpose, name.to_owned())], (!is_named).then_some(NOT_NAMED));
@@ -81,20 +81,24 @@ pub(crate) struct EdgeContext<'a> {
 /// All edge addresses. Services and one egress rule share an address if some host may announce it for all of them.
 /// Otherwise the first has it.
 #[derive(Debug, Default)]
-pub(crate) struct WantedAddresses {
-    pub(crate) usable: BTreeMap<IpAddr, Wanted>,
+pub(crate) struct DesiredAddresses {
+    pub(crate) usable: BTreeMap<IpAddr, DesiredAddress>,
     pub(crate) problems: Vec<Problem>,
     /// The addresses that machines outside the cluster use.
     pub(crate) blocked: BTreeSet<IpAddr>,
 }
 
-impl WantedAddresses {
+impl DesiredAddresses {
     /// Those of Kubernetes come first, and then the definitions in their order.
     pub(crate) fn new(tables: &Tables, definitions: &[(String, EdgeDefinition)], here: EdgeContext<'_>) -> Self {
         let mut all = Self::default();
         for (name, egress) in tables.cluster().egress.iter().filter(|(_, it)| it.exit.check().is_ok()) {
             for address in &egress.exit.addresses {
-                all.insert(*address, Wanted::new(Purpose::Egress, name, &egress.exit.gateways, here.name), here);
+                all.insert(
+                    *address,
+                    DesiredAddress::new(Purpose::Egress, name, &egress.exit.gateways, here.name),
+                    here,
+                );
             }
         }
         all.insert_balancers(tables, here);
@@ -104,8 +108,8 @@ impl WantedAddresses {
 
     fn insert_definition(&mut self, (name, definition): &(String, EdgeDefinition), here: EdgeContext<'_>) {
         for address in definition.addresses() {
-            let wanted = Wanted::new(definition.purpose(), name, definition.hosts(), here.name);
-            self.insert(*address, Wanted { is_shareable: true, ..wanted }, here);
+            let desired = DesiredAddress::new(definition.purpose(), name, definition.hosts(), here.name);
+            self.insert(*address, DesiredAddress { is_shareable: true, ..desired }, here);
         }
     }
 
@@ -113,14 +117,14 @@ impl WantedAddresses {
     pub(crate) fn insert_proxy(&mut self, proxy: &PublicProxy, here: EdgeContext<'_>) {
         let name = address_user(&proxy.name);
         for address in &proxy.public.addresses {
-            let wanted = Wanted::new(Purpose::Public, &name, &proxy.public.hosts, here.name);
-            self.insert(*address, Wanted { is_unserved: !proxy.is_served, ..wanted }, here);
+            let desired = DesiredAddress::new(Purpose::Public, &name, &proxy.public.hosts, here.name);
+            self.insert(*address, DesiredAddress { is_unserved: !proxy.is_served, ..desired }, here);
         }
     }
 
     /// Whether an address is usable and belongs to this service or rule.
     pub(crate) fn belongs_to(&self, address: IpAddr, purpose: Purpose, name: &str) -> bool {
-        self.usable.get(&address).is_some_and(|wanted| wanted.users.iter().any(|it| it.0 == purpose && it.1 == name))
+        self.usable.get(&address).is_some_and(|desired| desired.users.iter().any(|it| it.0 == purpose && it.1 == name))
     }
 
     /// Reports that a service or a rule cannot have an address or one of its ports.
@@ -159,20 +163,20 @@ impl WantedAddresses {
                 }
                 self.insert(
                     *address,
-                    Wanted { users, is_shareable: false, hosts: Vec::new(), obstacle, is_unserved },
+                    DesiredAddress { users, is_shareable: false, hosts: Vec::new(), obstacle, is_unserved },
                     here,
                 );
             }
         }
     }
 
-    fn insert(&mut self, address: IpAddr, wanted: Wanted, here: EdgeContext<'_>) {
+    fn insert(&mut self, address: IpAddr, desired: DesiredAddress, here: EdgeContext<'_>) {
         let why = if let Some(first) = self.usable.get_mut(&address) {
             let may_share = first.is_shareable
-                && wanted.is_shareable
-                && !(first.has(Purpose::Egress) && wanted.has(Purpose::Egress));
-            if may_share && first.narrow(&wanted.hosts, here.name) {
-                first.users.extend(wanted.users);
+                && desired.is_shareable
+                && !(first.has(Purpose::Egress) && desired.has(Purpose::Egress));
+            if may_share && first.narrow(&desired.hosts, here.name) {
+                first.users.extend(desired.users);
                 return;
             }
             let hosts = if may_share { ", and no host is named for both" } else { "" };
@@ -184,10 +188,10 @@ impl WantedAddresses {
         } else if self.usable.len() >= MAX_ADDRESSES {
             format!("a cluster has at most {MAX_ADDRESSES} edge addresses")
         } else {
-            self.usable.insert(address, wanted);
+            self.usable.insert(address, desired);
             return;
         };
-        self.refuse(format!("{address} cannot be {}", wanted.describe()), why);
+        self.refuse(format!("{address} cannot be {}", desired.describe()), why);
     }
 }
 
@@ -197,7 +201,7 @@ mod tests {
 
     use super::*;
 
-    fn wanted(tables: &str, definitions: &[(&str, &str)]) -> WantedAddresses {
+    fn desired(tables: &str, definitions: &[(&str, &str)]) -> DesiredAddresses {
         let mut all = Tables::default();
         all.apply(serde_json::from_str(tables).unwrap());
         let definition = |(name, address): &(&str, &str)| {
@@ -206,12 +210,12 @@ mod tests {
         };
         let overlay = ["10.42.0.0/16".parse().unwrap()];
         let definitions: Vec<_> = definitions.iter().map(definition).collect();
-        WantedAddresses::new(&all, &definitions, EdgeContext { name: "h1", overlay: &overlay })
+        DesiredAddresses::new(&all, &definitions, EdgeContext { name: "h1", overlay: &overlay })
     }
 
     #[test]
     fn services_share_an_address_and_the_overlays_own_are_refused() {
-        let found = wanted("{}", &[("old", "192.0.2.80"), ("new", "192.0.2.80"), ("inner", "10.42.1.9")]);
+        let found = desired("{}", &[("old", "192.0.2.80"), ("new", "192.0.2.80"), ("inner", "10.42.1.9")]);
         assert_eq!(found.usable.len(), 1);
         assert!(["old", "new"].iter().all(|name| found.belongs_to([192, 0, 2, 80].into(), Purpose::Public, name)));
         let whys: Vec<_> = found.problems.iter().map(|it| it.why.as_str()).collect();
@@ -228,7 +232,7 @@ mod tests {
                 "slices": { "a/web-1": { "service": "a/web", "ports": [],
                     "endpoints": [{ "address": "10.42.1.5", "state": "ready", "is_local": is_local }] } },
             });
-            wanted(&tables.to_string(), &[]).usable.values().map(|it| it.obstacle.is_some()).collect::<Vec<_>>()
+            desired(&tables.to_string(), &[]).usable.values().map(|it| it.obstacle.is_some()).collect::<Vec<_>>()
         };
         assert_eq!([obstacles(true), obstacles(false)], [[false], [true]]);
     }

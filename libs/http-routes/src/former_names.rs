@@ -1,0 +1,5 @@
+//! The names that public items had in earlier releases. Each module re-exports its part, hidden, so that outside programs keep compiling.
+
+pub(crate) mod pem {
+    pub use crate::pem::RequiredContents as Wanted;
+}
