@@ -64,7 +64,7 @@ pub enum Change {
     Kubernetes(oneshot::Sender<()>),
     /// Apply the compiled network policies. The reply is as for `Labels`.
     Gates(oneshot::Sender<Option<u64>>),
-    /// Ask other nodes which pods have these addresses. The answers show up in the snapshot's gates.
+    /// Ask other nodes which pods have these addresses. The answers show up in the snapshot's pod policies.
     AskPods(Vec<IpAddr>),
     /// Publish the plumbing's current labels. The reply is the resulting policy's number, if the plumbing got it.
     Labels(oneshot::Sender<Option<u64>>),

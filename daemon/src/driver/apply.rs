@@ -67,7 +67,7 @@ impl Driver {
         }
         if !self.director.is_deferred(Step::Gates) {
             let taken = Some(self.io.plumbing.policies).filter(|number| *number == self.io.plumbing.policies_taken);
-            self.io.gate_requests.drain(..).for_each(|done| _ = done.send(taken));
+            self.io.pod_policy_requests.drain(..).for_each(|done| _ = done.send(taken));
         }
     }
 

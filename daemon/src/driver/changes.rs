@@ -47,10 +47,10 @@ impl Driver {
                 self.run_iteration();
                 let _ = done.send(());
             }
-            Change::Gates(done) => self.io.gate_requests.push(done),
+            Change::Gates(done) => self.io.pod_policy_requests.push(done),
             Change::Labels(done) => {
                 self.director.request(&[]);
-                self.io.gate_requests.push(done);
+                self.io.pod_policy_requests.push(done);
             }
             Change::Networks(done) => {
                 let outcome = self.gossip.publish_networks(&self.parts.plumbing.own_networks(), now).map_err(|error| {

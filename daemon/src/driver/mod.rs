@@ -87,8 +87,8 @@ struct IoState {
     log: gossip_log::GossipLog,
     listeners: Listeners,
     store: definitions::StoreLink,
-    /// The requests that wait until the gates are active.
-    gate_requests: Vec<oneshot::Sender<Option<u64>>>,
+    /// The requests that wait until the pod policies are active.
+    pod_policy_requests: Vec<oneshot::Sender<Option<u64>>>,
     loop_reported_at: Option<Instant>,
     succession: succession::Succession,
     time_floor: time_floor::SavedTimeFloor,

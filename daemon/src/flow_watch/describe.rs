@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use overlay_dataplane::history::{Baseline, Described, Description};
-use overlay_dataplane::policy::gates::FlowAge;
+use overlay_dataplane::policy::pod_policy::FlowAge;
 use overlay_dataplane::policy::{LabelUse, Lookup, Query, QueryVerdict, UNNAMED};
 use overlay_dataplane::{CompiledPolicy, DecidedBy, Decision, Route, Tables, Tuple};
 use overlay_plumbing::lease::OwnLabels;

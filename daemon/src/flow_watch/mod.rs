@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use overlay_control::Timestamp;
 use overlay_control::api::{FlowLine, FlowVerdict, WatchCursor, WatchFilter, WatchedEnd};
-use overlay_dataplane::policy::gates::{FlowAge, Gates};
+use overlay_dataplane::policy::pod_policy::{CompiledPodPolicy, FlowAge};
 use overlay_dataplane::policy::{DecidedBy, Grounds, Ruled, Sighting, SightingBatch};
 use overlay_dataplane::{Tables, Tuple, trace};
 use overlay_plumbing::ports::table::NAMES_PORT;
@@ -147,11 +147,11 @@ impl FlowWatch {
 }
 
 /// Describes a decision. `gates` are those at the start of its batch: policies may have changed since, or a pod may have ended.
-fn describe_rules(tables: &Tables, gates: Option<&Gates>, flow: &Sighting<Ruled>) -> String {
+fn describe_rules(tables: &Tables, pod_policy: Option<&CompiledPodPolicy>, flow: &Sighting<Ruled>) -> String {
     let (tuple, Ruled { decision, list, .. }) = (&flow.tuple, flow.fate);
     let earlier = |is_closed: bool| {
-        let passage = gates?.judge(tuple, FlowAge::New);
-        (passage.obstacle().is_some() == is_closed).then_some(gates?.passage_words(tuple, &passage))
+        let passage = pod_policy?.judge(tuple, FlowAge::New);
+        (passage.obstacle().is_some() == is_closed).then_some(pod_policy?.passage_words(tuple, &passage))
     };
     let texts = match decision.by {
         DecidedBy::Rule(place) if list != tables.policy.list() => {

@@ -13,7 +13,7 @@ use overlay_control::api::{Problem, RecordingAction};
 use overlay_control::{ProblemCode, Timestamp};
 use overlay_dataplane::history::{self, Baseline, Described, Description, HostRecording, Recording, SCAN_INTERVAL};
 use overlay_dataplane::policy::SightingBatch;
-use overlay_dataplane::policy::gates::FlowAge;
+use overlay_dataplane::policy::pod_policy::FlowAge;
 use overlay_dataplane::{CompiledPolicy, Tuple};
 use overlay_plumbing::PlumbingHandle;
 use overlay_plumbing::ports::{Flow, visit_flows};

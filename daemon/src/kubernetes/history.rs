@@ -31,16 +31,16 @@ const AUDIT_EVENT: &str = "network-policy-audit";
 /// The flows that this node has seen.
 #[derive(Debug, Default)]
 pub(crate) struct FlowHistory {
-    /// Absent while there are no gates. Only blocking threads lock it.
+    /// Absent while there are no pod policies. Only blocking threads lock it.
     observer: Mutex<Option<Observer>>,
-    /// The observer's count of audited flows, by gate.
+    /// The observer's count of audited flows, by direction.
     audited: [AtomicU64; 2],
     /// Held during a trial, which copies the history and compiles all policies twice.
     pub(crate) trial: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl FlowHistory {
-    /// How many new connections passed only because a policy is on audit, at the egress and at the ingress gate.
+    /// How many new connections passed only because a policy is on audit, at egress and at ingress.
     pub(crate) fn audited(&self) -> [u64; 2] {
         self.audited.each_ref().map(|count| count.load(Relaxed))
     }
@@ -70,13 +70,13 @@ enum Scan {
 impl HistoryKeeper {
     /// Runs until `stop` is set.
     pub(crate) async fn run(self, mut stop: watch::Receiver<bool>) {
-        let (mut had_gates, mut has_sightings) = (false, false);
+        let (mut had_pod_policy, mut has_sightings) = (false, false);
         loop {
-            let has_gates = self.packet_path.shared.snapshot.load().tables.policy.gates().is_some();
-            if has_gates || had_gates || has_sightings {
+            let has_pod_policy = self.packet_path.shared.snapshot.load().tables.policy.gates().is_some();
+            if has_pod_policy || had_pod_policy || has_sightings {
                 self.step(Scan::WhenDue).await;
             }
-            had_gates = has_gates;
+            had_pod_policy = has_pod_policy;
             has_sightings = tokio::select! {
                 _ = stop.changed() => return,
                 () = self.packet_path.shared.sightings.arrival() => true,
@@ -87,7 +87,7 @@ impl HistoryKeeper {
         }
     }
 
-    /// Copies the history, with the flows up to this call. Returns `None` if this host has no gates.
+    /// Copies the history, with the flows up to this call. Returns `None` if this host has no pod policies.
     pub(crate) async fn recall(&self) -> Option<Recollection> {
         sleep(2 * SIGHTING_DELAY).await;
         let mut awaits_pods = self.step(Scan::Now).await;
@@ -116,12 +116,12 @@ impl HistoryKeeper {
         self.flow_watch.record(&batches, lost, &snapshot.tables);
         self.flow_watch.record_refusals(&lookups, &snapshot.tables);
         self.recorder.handle_sightings(&batches, lost + lost_lookups, &lookups);
-        let Some(gates) = snapshot.tables.policy.gates() else {
+        let Some(pod_policy) = snapshot.tables.policy.gates() else {
             *observer = None;
             return false;
         };
         let observer = observer.get_or_insert_with(|| Observer::new(now));
-        batches.iter().for_each(|batch| observer.handle_sightings(batch, gates, now));
+        batches.iter().for_each(|batch| observer.handle_sightings(batch, pod_policy, now));
         observer.handle_missed(lost, now);
         if scan == Scan::Now {
             observer.scan(&snapshot.tables, conntrack, now);
@@ -132,7 +132,7 @@ impl HistoryKeeper {
             // If the director is busy, they are asked for again later.
             let _ = self.director.changes.try_send(Change::AskPods(needed));
         }
-        for line in observer.poll_audit(gates, now) {
+        for line in observer.poll_audit(pod_policy, now) {
             match line {
                 AuditLine::Flow { subject, cause } => self.events.info(AUDIT_EVENT, Some(&subject), cause),
                 AuditLine::LeftOut(count) => {

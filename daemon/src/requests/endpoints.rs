@@ -91,8 +91,8 @@ impl EndpointRequests {
     async fn ready_for_packets(&self, lease: &Lease) -> Result<(), ApiError> {
         let kernel = self.in_force.apply(Change::Labels).await?;
         let snapshot = self.in_force.packet_path.shared.snapshot.load();
-        let gates = snapshot.tables.policy.gates().filter(|gates| !gates.policies().is_empty());
-        if kernel == Kernel::Refused && gates.is_some() && lease.pod_uid.is_some() {
+        let pod_policy = snapshot.tables.policy.gates().filter(|pod_policy| !pod_policy.policies().is_empty());
+        if kernel == Kernel::Refused && pod_policy.is_some() && lease.pod_uid.is_some() {
             return Err(ApiError::new(
                 Code::NotReady,
                 "the pod cannot start, because its network policies are not active",

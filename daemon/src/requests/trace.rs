@@ -5,13 +5,13 @@ mod answer;
 mod domain;
 mod edge;
 mod forwarding;
-mod gates;
 mod kernel;
 mod mesh;
 mod obstacles;
 mod own_ports;
 mod own_server;
 mod permit;
+mod pod_policy;
 mod receiver;
 mod resolve;
 mod selectors;
@@ -617,8 +617,8 @@ impl Tracer {
                 Ok(Ok(Some(answer))) => {
                     let mut path = answer::parse(&name, answer);
                     let snapshot = self.packet_path.shared.snapshot.load();
-                    if let Some((last, gates)) = path.last_mut().zip(snapshot.tables.policy.gates()) {
-                        gates::advise_on_remote(last, gates, packet);
+                    if let Some((last, pod_policy)) = path.last_mut().zip(snapshot.tables.policy.gates()) {
+                        pod_policy::advise_on_remote(last, pod_policy, packet);
                     }
                     return (path, None);
                 }

@@ -9,7 +9,7 @@ use overlay_config::Config;
 use overlay_control::ApiError;
 use overlay_dataplane::HostPolicy;
 use overlay_director::rules::{Circumstances, Remembered, first_host_policy_in};
-use overlay_director::{HostKind, PolicyState, host_addresses, with_first_gates};
+use overlay_director::{HostKind, PolicyState, host_addresses, with_initial_pod_policy};
 use overlay_plumbing::lease::LeaseStore;
 use overlay_plumbing::ledger::Ledger;
 use overlay_routing::gossip::SERVICES_LABEL;
@@ -48,7 +48,7 @@ pub(super) fn remembered_host_policy(
     };
     let rules = first_host_policy_in(config, policy.rules.as_deref().unwrap_or(&config.policy), remembered, more);
     Ok(match kind {
-        HostKind::Node => with_first_gates(rules, config, &labels, &kubernetes.policies.borrow()),
+        HostKind::Node => with_initial_pod_policy(rules, config, &labels, &kubernetes.policies.borrow()),
         HostKind::Plain => rules,
     })
 }

@@ -100,8 +100,8 @@ pub(super) async fn take(
     // New queues and sockets get packets at once, so they are opened last.
     ports.grow(&parts.settings.config.load(), inputs.worker_inboxes.len(), &process.descriptors)?;
     let encapsulator = ports.sockets.encapsulator.clone();
-    let (threads, gate) = Threads::start(parts, ports, inputs)?;
-    let (took_over, last) = inheritance.switch((&parts.packet_path, &parts.peer_table), move || gate.open()).await?;
+    let (threads, barrier) = Threads::start(parts, ports, inputs)?;
+    let (took_over, last) = inheritance.switch((&parts.packet_path, &parts.peer_table), move || barrier.open()).await?;
     let _ = parts.packet_path.shared.handshakes.try_send(HandshakeMessage::Confirm);
     tracing::info!(
         pause_us = took_over.pause_us,

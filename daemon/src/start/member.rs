@@ -49,8 +49,8 @@ pub(super) async fn serve(process: &mut Process, config: Config) -> Result<Next,
         None => {
             // A successor that has failed may have left its program.
             let _ = ports.sockets.encapsulator.as_ref().map(|encapsulator| encapsulator.attach());
-            let (threads, gate) = Threads::start(&parts, ports, threads)?;
-            gate.open();
+            let (threads, barrier) = Threads::start(&parts, ports, threads)?;
+            barrier.open();
             (threads, TakeOver::default())
         }
     };

@@ -42,9 +42,9 @@ pub(super) struct Threads {
 }
 
 /// Holds the workers and the handshake thread back. They end if it is dropped unopened.
-pub(super) struct Gate(Sender<()>, usize);
+pub(super) struct StartBarrier(Sender<()>, usize);
 
-impl Gate {
+impl StartBarrier {
     pub(super) fn open(self) {
         // A thread that has ended is reported as such.
         (0..self.1).for_each(|_| _ = self.0.send(()));
@@ -52,12 +52,12 @@ impl Gate {
 }
 
 impl Threads {
-    /// Starts the workers, and the threads for handshakes and the fast path. No packet is read before the gate opens.
-    pub(super) fn start(parts: &Parts, ports: Ports, inputs: ThreadInputs) -> Result<(Self, Gate), ApiError> {
+    /// Starts the workers, and the threads for handshakes and the fast path. No packet is read before the barrier opens.
+    pub(super) fn start(parts: &Parts, ports: Ports, inputs: ThreadInputs) -> Result<(Self, StartBarrier), ApiError> {
         let (Ports { device, queues, sockets, .. }, ThreadInputs { worker_inboxes, keys, handshake_messages }) =
             (ports, inputs);
         let (open, opened) = crossbeam_channel::unbounded();
-        let gate = Gate(open, queues.len() + 1);
+        let barrier = StartBarrier(open, queues.len() + 1);
         let PacketPath { shared, conntrack, .. } = &*parts.packet_path;
         let mut workers = Vec::new();
         let progress = Progress::of_workers((0..queues.len()).map(|index| sockets.receive(index).udp));
@@ -92,7 +92,7 @@ impl Threads {
         let thread = std::thread::Builder::new().name("offload".into());
         let offload = parts.packet_path.offloader.get().cloned().map(|fast_path| thread.spawn(move || fast_path.run()));
         let offload = offload.transpose().map_err(|error| internal("the fast path's thread cannot start", error))?;
-        Ok((Self { workers, handshakes, offload, saver: None }, gate))
+        Ok((Self { workers, handshakes, offload, saver: None }, barrier))
     }
 
     /// Starts the thread that saves flows.

@@ -9,7 +9,11 @@ pub(crate) mod history {
 }
 
 pub(crate) mod policy {
-    pub use crate::policy::HostDirection as HostWay;
+    pub use crate::policy::{HostDirection as HostWay, pod_policy as gates};
+}
+
+pub(crate) mod policy_pod_policy {
+    pub use crate::policy::pod_policy::{CompiledPodPolicy as Gates, PodPolicyBuilder as GateBuilder};
 }
 
 pub(crate) mod root {

@@ -12,7 +12,7 @@ use overlay_wire::PeerIndex;
 use overlay_wire::policy::RequestCheck;
 
 use crate::end::End;
-use crate::policy::gates::FlowAge;
+use crate::policy::pod_policy::FlowAge;
 use crate::policy::{Decision, Inspection, LabelUse, Tuple};
 use crate::reason::DropReason;
 use crate::tables::{Route, Tables};

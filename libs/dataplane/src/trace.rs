@@ -10,7 +10,7 @@ use crate::end::End;
 use crate::note::{Notes, Stage};
 use crate::pending;
 use crate::policy::domains::is_public;
-use crate::policy::gates::FlowAge;
+use crate::policy::pod_policy::FlowAge;
 use crate::policy::{DecidedBy, Grounds, Tuple};
 use crate::reason::DropReason;
 use crate::step::{Outcome, Step};
@@ -213,7 +213,10 @@ fn describe_decider(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String {
 
 /// Describes the rulings of Kubernetes' network policies on this node.
 fn describe_pod_policy(tables: &Tables, tuple: &Tuple) -> Vec<String> {
-    tables.policy.gates().map_or_else(Vec::new, |gates| gates.passage_words(tuple, &gates.judge(tuple, FlowAge::New)))
+    tables
+        .policy
+        .gates()
+        .map_or_else(Vec::new, |pod_policy| pod_policy.passage_words(tuple, &pod_policy.judge(tuple, FlowAge::New)))
 }
 
 fn describe_flow(notes: &Notes, outcome: Outcome) -> Option<String> {

@@ -36,7 +36,7 @@ pub enum Step {
     Catalogue,
     /// Builds the DNS zone, which includes the catalogue.
     Zone,
-    /// Builds the gates of network policies.
+    /// Builds each pod's ingress and egress policy from the network policies.
     Gates,
     /// Builds peers, owners and the filter, whose rules may name services.
     Routes,
@@ -44,7 +44,7 @@ pub enum Step {
     Edge,
     /// Joins the frontends of services, of Kubernetes and of public addresses.
     ServiceTable,
-    /// Joins routes, gates and egress rules for the packet path.
+    /// Joins routes, pod policies and egress rules for the packet path.
     Snapshot,
     /// Joins them for the kernel.
     Plumbing,
@@ -177,7 +177,7 @@ impl Agenda {
     }
 }
 
-/// Gates hold the prefixes of nodes, so whatever outdates routes outdates them too.
+/// Pod policies hold the prefixes of nodes, so whatever outdates routes outdates them too.
 fn with_prerequisite(step: Step) -> impl Iterator<Item = Step> {
     (step == Step::Routes).then_some(Step::Gates).into_iter().chain([step])
 }

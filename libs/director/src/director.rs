@@ -13,12 +13,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::agenda::Agenda;
 use crate::edge::{Edge, SavedEdge};
-use crate::gates::{PodGates, Roster, SavedRoster};
 use crate::inputs::{Inputs, LISTENING_TIME, LocalHostInfo};
 use crate::install::{Installer, Revisions};
 use crate::kubernetes::{Kubernetes, SavedGateway};
 use crate::memory::Memory;
 use crate::networks::NetworkFeed;
+use crate::pod_policy::{PodPolicyManager, Roster, SavedRoster};
 use crate::policy::Policy;
 use crate::proxy_requirements::Extended;
 use crate::routes::Routes;
@@ -45,7 +45,7 @@ struct Parts {
     kubernetes: Kubernetes,
     services: Services,
     zone: ZoneBuilder,
-    gates: PodGates,
+    pod_policy: PodPolicyManager,
     routes: Routes,
     edge: Edge,
     installer: Installer,
@@ -70,7 +70,8 @@ pub struct SavedDirector {
 
 impl Parts {
     fn run(&mut self, step: Step, context: &mut StepContext<'_>) {
-        let Self { kubernetes, services, zone, gates, routes, edge, installer, policy, extended, networks: _ } = self;
+        let Self { kubernetes, services, zone, pod_policy, routes, edge, installer, policy, extended, networks: _ } =
+            self;
         let mut in_force = || extended.of(policy.in_force(context.host_info), &context.inputs.proxies.rules);
         match step {
             Step::Labels => {
@@ -86,16 +87,16 @@ impl Parts {
                 services.assemble(context, kubernetes, &in_force);
             }
             Step::Zone => zone.build(context, services, &routes.view.devices),
-            Step::Gates => gates.build(context),
+            Step::Gates => pod_policy.build(context),
             Step::Routes => {
                 let in_force = in_force();
                 routes.build(context, kubernetes, services, &in_force);
             }
-            Step::Edge => edge.refresh(context, &routes.view, services, gates.own_pods()),
+            Step::Edge => edge.refresh(context, &routes.view, services, pod_policy.own_pods()),
             Step::ServiceTable => installer.service_table(context, services, kubernetes, edge),
-            Step::Snapshot => installer.snapshot(context, routes, gates, edge),
-            Step::Plumbing => installer.plumbing(context, routes, gates, edge),
-            Step::Policy => policy.advance(context, services, gates, &routes.view),
+            Step::Snapshot => installer.snapshot(context, routes, pod_policy, edge),
+            Step::Plumbing => installer.plumbing(context, routes, pod_policy, edge),
+            Step::Policy => policy.advance(context, services, pod_policy, &routes.view),
         }
     }
 
@@ -103,7 +104,7 @@ impl Parts {
         self.services.handle_event(event, context);
         ZoneBuilder::handle_event(event, context);
         self.networks.handle_event(event, context);
-        self.gates.handle_event(event, context);
+        self.pod_policy.handle_event(event, context);
         self.routes.handle_event(event, context);
         self.edge.handle_event(event, context);
         self.policy.handle_event(event, context, &self.routes.view);
@@ -118,9 +119,9 @@ impl Director {
         let addresses = host_addresses(&config.node.prefixes);
         let host_info =
             LocalHostInfo { config, addresses, mtu, has_kernel_tunnels, listening_until: at + LISTENING_TIME };
-        let gates = learned_names.map(PodGates::new).unwrap_or_default();
+        let pod_policy = learned_names.map(PodPolicyManager::new).unwrap_or_default();
         let parts =
-            Parts { services: Services::new(catalogue), gates, policy: Policy::new(policy), ..Parts::default() };
+            Parts { services: Services::new(catalogue), pod_policy, policy: Policy::new(policy), ..Parts::default() };
         let mut agenda = Agenda::new(at);
         agenda.mark(&[Step::Labels, Step::Names, Step::Instances, Step::Frontends, Step::Catalogue]);
         agenda.mark(&[Step::Networks, Step::Zone, Step::Routes, Step::Policy]);
@@ -285,9 +286,9 @@ impl Director {
         &self.parts.services.lost
     }
 
-    /// Asks other nodes which pods have these addresses, if this host has gates.
+    /// Asks other nodes which pods have these addresses, if this host has pod policies.
     pub fn ask_pods(&self, addresses: &[IpAddr], gossip: &mut Gossip, now: Instant) {
-        if self.parts.gates.own_pods().is_some() {
+        if self.parts.pod_policy.own_pods().is_some() {
             gossip.ask_pods(addresses, now);
         }
     }
@@ -297,7 +298,7 @@ impl Director {
         if self.parts.routes.snapshot.tables.policy.speaks_of_labels() {
             gossip.introduce_labels(member, container, now);
         }
-        if self.parts.gates.introduces() {
+        if self.parts.pod_policy.introduces() {
             gossip.introduce_pod(member, container, now);
         }
     }
@@ -309,7 +310,7 @@ impl Director {
             kubernetes,
             services,
             zone,
-            gates,
+            pod_policy,
             routes: _,
             edge,
             installer,
@@ -322,7 +323,7 @@ impl Director {
             gateway: kubernetes.save(now),
             services: services.save(host, now),
             zone: zone.clone(),
-            pods: gates.roster.save(),
+            pods: pod_policy.roster.save(),
             edge: edge.save(),
             revisions: installer.revisions,
         }
@@ -337,7 +338,7 @@ impl Director {
         let parts = &mut director.parts;
         parts.kubernetes.load(gateway, now);
         parts.services.load(services, host, now);
-        (parts.zone, parts.gates.roster, parts.installer.revisions) = (zone, Roster::load(pods), revisions);
+        (parts.zone, parts.pod_policy.roster, parts.installer.revisions) = (zone, Roster::load(pods), revisions);
         parts.edge = Edge::load(edge);
         director
     }

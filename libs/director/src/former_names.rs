@@ -13,7 +13,7 @@ pub(crate) mod networks {
 }
 
 pub(crate) mod root {
-    pub use crate::ProxyRequirements as ProxyFacts;
+    pub use crate::{ProxyRequirements as ProxyFacts, with_initial_pod_policy as with_first_gates};
 }
 
 pub(crate) mod sites {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use overlay_config::Config;
 use overlay_dataplane::RateTable;
-use overlay_dataplane::policy::gates::LearnedNames;
+use overlay_dataplane::policy::pod_policy::LearnedNames;
 use overlay_forwarder::aes::Own;
 use overlay_forwarder::peers::{Peer, TunnelSettings, Unread};
 use overlay_forwarder::snapshot::Snapshot;
@@ -58,7 +58,7 @@ pub struct Start {
     pub policy: PolicyState,
     /// The catalogue, with the index that watchers last saw.
     pub catalogue: Watched,
-    /// The table in which gates look up domain names.
+    /// The table in which pod policies look up domain names.
     pub learned_names: Option<Arc<dyn LearnedNames>>,
 }
 

@@ -10,8 +10,8 @@ use overlay_wire::Prefix;
 use serde::{Deserialize, Serialize};
 
 use crate::edge::Edge;
-use crate::gates::PodGates;
 use crate::kubernetes::Kubernetes;
+use crate::pod_policy::PodPolicyManager;
 use crate::proxy_frontends::ProxyFrontends;
 use crate::routes::Routes;
 use crate::services::Services;
@@ -67,18 +67,19 @@ impl Installer {
         &mut self,
         context: &mut StepContext<'_>,
         routes: &mut Routes,
-        gates: &mut PodGates,
+        pod_policy: &mut PodPolicyManager,
         edge: &Edge,
     ) {
         let is_rebuilt = std::mem::take(&mut routes.is_rebuilt);
         // Only a snapshot that is active already has to be copied.
         let tables = &mut Arc::make_mut(&mut routes.snapshot).tables;
-        let has_new_decisions = std::mem::take(&mut gates.has_new_decisions);
+        let has_new_decisions = std::mem::take(&mut pod_policy.has_new_decisions);
         self.revisions.snapshot +=
             u64::from(is_rebuilt || has_new_decisions || tables.egress.chosen != edge.table.chosen);
         let policy = std::mem::take(&mut tables.policy);
         let policy = if is_rebuilt { policy.with_exposed(&edge.public.exposed) } else { policy };
-        tables.policy = policy.with_gates(gates.current()).with_learned(gates.learned.clone(), &tables.owners);
+        tables.policy =
+            policy.with_gates(pod_policy.current()).with_learned(pod_policy.learned.clone(), &tables.owners);
         (tables.egress, tables.revision) = (edge.table.clone(), self.revisions.snapshot);
         context.out.snapshot = Some(Arc::clone(&routes.snapshot));
     }
@@ -87,7 +88,7 @@ impl Installer {
         &mut self,
         context: &mut StepContext<'_>,
         routes: &Routes,
-        gates: &mut PodGates,
+        pod_policy: &mut PodPolicyManager,
         edge: &Edge,
     ) {
         let is_node = HostKind::in_gossip(context.gossip) == HostKind::Node;
@@ -102,7 +103,7 @@ impl Installer {
         };
         let mut virtuals = [&self.own_ranges[..], &self.node_ports.service_ranges].concat();
         virtuals.extend(context.inputs.mesh.ranges());
-        let policy = gates.gated_host_policy(context, &routes.host_policy);
+        let policy = pod_policy.gated_host_policy(context, &routes.host_policy);
         let routes = LearnedRoutes { virtuals, external_ports, edge: edge.kernel.clone(), ..routes.learned.clone() };
         let host_policy = match self.desired.as_ref().filter(|desired| *desired.host_policy == *policy) {
             Some(desired) if desired.routes == routes => return,

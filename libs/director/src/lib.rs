@@ -18,7 +18,6 @@ pub mod elections;
 pub mod exposure;
 mod former_instances;
 mod former_names;
-mod gates;
 mod inputs;
 mod install;
 mod known_devices;
@@ -31,6 +30,7 @@ pub mod networks;
 mod node_policies;
 mod outputs;
 mod peer_table;
+mod pod_policy;
 mod policy;
 mod proxy_frontends;
 mod proxy_requirements;
@@ -46,7 +46,6 @@ mod zone;
 pub use agenda::{Chore, Step};
 pub use director::{Director, SavedDirector};
 pub use edge::{EdgeReviewer, common_hosts};
-pub use gates::with_first_gates;
 pub use inputs::{Host, Input, Now, Start, host_addresses};
 pub use memory::privileged_hosts;
 pub use name_memory::NameMemory;
@@ -55,6 +54,7 @@ pub use outputs::{Census, Event, Outputs, PolicyState, PolicyStatuses, PolicyTri
 pub use overlay_definitions::older::edge::edge_imports;
 pub use overlay_definitions::stored::{StoredText, edge_key, is_configured};
 pub use peer_table::PeerTable;
+pub use pod_policy::with_initial_pod_policy;
 pub use policy::{
     PolicyChange, PolicyEdit, Revision, describe_origin, end_policy_trial, no_policy_right, plain_policy, policy_edit,
     review_policy,

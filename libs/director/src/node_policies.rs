@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use overlay_dataplane::policy::gates::Policies;
+use overlay_dataplane::policy::pod_policy::Policies;
 use overlay_plumbing::lease::PodClaim;
 use overlay_wire::kubernetes::pod_name_label;
 use overlay_wire::kubernetes::policy::{Pod, PolicyTables};

@@ -58,7 +58,7 @@ pub struct Outputs {
     pub zone: Option<Zone>,
     /// The gateway, if any, whose certificate names the DNS server of Kubernetes.
     pub dns_gateway: Option<Option<Gateway>>,
-    /// The pods that the gates know.
+    /// The pods that the pod policies know.
     pub census: Option<Census>,
     /// The orders for the elections on this host's links.
     pub elections: Option<Orders>,
@@ -107,7 +107,7 @@ pub struct PolicyTrial {
     pub(crate) parsed: Option<Arc<PolicySet>>,
 }
 
-/// The pods that the gates know, and those that they cannot serve.
+/// The pods that the pod policies know, and those that they cannot serve.
 #[derive(Debug, Clone, Default)]
 pub struct Census {
     /// How many pods of this node have labels and a link.

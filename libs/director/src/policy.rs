@@ -21,8 +21,8 @@ pub use self::change::{PolicyChange, PolicyEdit, Revision, no_policy_right, poli
 pub use self::file::{end_policy_trial, plain_policy, review_policy};
 use crate::agenda::Agenda;
 use crate::definitions::refusal;
-use crate::gates::PodGates;
 use crate::inputs::LocalHostInfo;
+use crate::pod_policy::PodPolicyManager;
 use crate::rules::{Known, Names, host_policy};
 use crate::services::Services;
 use crate::step_context::StepContext;
@@ -107,13 +107,13 @@ impl Policy {
         &mut self,
         context: &mut StepContext<'_>,
         services: &Services,
-        gates: &PodGates,
+        pod_policy: &PodPolicyManager,
         view: &View,
     ) {
         // A trial may have arrived in this iteration, after its end.
         self.handle_timeout(context.agenda, context.out, Now { instant: context.now, unix_ms: context.unix_ms });
         if !self.is_trying {
-            self.try_in_kernel(context, services, gates, view);
+            self.try_in_kernel(context, services, pod_policy, view);
         }
         if let Some(status) = self.tracker.status() {
             context.gossip.publish_policy_status(status, context.now);
@@ -126,7 +126,13 @@ impl Policy {
     }
 
     /// The kernel comes first, because only it can refuse. The packet path follows with one swap.
-    fn try_in_kernel(&mut self, context: &mut StepContext<'_>, services: &Services, gates: &PodGates, view: &View) {
+    fn try_in_kernel(
+        &mut self,
+        context: &mut StepContext<'_>,
+        services: &Services,
+        pod_policy: &PodPolicyManager,
+        view: &View,
+    ) {
         let Some(rules) = self.tracker.poll_rules() else { return };
         let parsed = match rules.text.as_deref().map(read_rules).transpose() {
             Ok(parsed) => parsed.map(Arc::new),
@@ -148,7 +154,8 @@ impl Policy {
             &context.inputs.proxies,
         );
         self.is_trying = true;
-        context.out.trial = Some(PolicyTrial { host_policy: Arc::new(gates.added_to(context, policy)), rules, parsed });
+        context.out.trial =
+            Some(PolicyTrial { host_policy: Arc::new(pod_policy.added_to(context, policy)), rules, parsed });
     }
 
     pub(crate) fn handle_outcome(

@@ -7,7 +7,7 @@
 use crate::PlumbingConfig;
 use crate::desired::{Mark, service_addresses};
 use crate::nft::{FROM_OTHERS, TO_OTHERS};
-use overlay_dataplane::policy::gates::TRANSLATOR_PORTS;
+use overlay_dataplane::policy::pod_policy::TRANSLATOR_PORTS;
 
 /// Lines for the guard.
 #[derive(Debug, Default)]

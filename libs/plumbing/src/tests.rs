@@ -2,10 +2,10 @@
 
 mod bridged;
 mod flush;
-pub(crate) mod gates;
 pub(crate) mod host;
 mod namespaces;
 mod other_firewall;
+pub(crate) mod pod_policy;
 mod projects;
 mod restart;
 mod returning;

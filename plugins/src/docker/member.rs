@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::dockerd::pairs;
-use super::turnstile::{Gate, Watched};
+use super::turnstile::{BarrierFile, Watched};
 use crate::identity;
 
 /// One container.
@@ -21,7 +21,7 @@ pub(super) struct Member {
     #[serde(default)]
     pub(super) former_networks: BTreeSet<String>,
     #[serde(default)]
-    pub(super) gate: Option<Gate>,
+    pub(super) gate: Option<BarrierFile>,
 }
 
 /// The part of the roster that has to be read again, the most urgent first.
@@ -36,8 +36,8 @@ pub(super) enum Stale {
 
 impl Member {
     pub(super) fn watched(&self) -> Option<Watched> {
-        let gate = self.gate.clone().filter(|_| !self.networks.is_empty())?;
-        Some(Watched { gate, networks: self.networks.clone() })
+        let file = self.gate.clone().filter(|_| !self.networks.is_empty())?;
+        Some(Watched { file, networks: self.networks.clone() })
     }
 }
 

@@ -148,7 +148,7 @@ impl Driver {
         answer.ok()
     }
 
-    /// Records the container that dockerd has reported for an endpoint. It is past its gate, whoever was taken to be asking.
+    /// Records the container that dockerd has reported for an endpoint. It is past the barrier, whoever was taken to be asking.
     pub(super) fn adopt(&self, endpoint: &str, container: DockerContainer) -> io::Result<()> {
         let mut state = self.state.lock();
         if let Some(known) = state.endpoints.get(endpoint) {

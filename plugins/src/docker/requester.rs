@@ -56,7 +56,7 @@ impl Driver {
 
         let is_held_back = |id: &str| self.turnstile.holds_back(id, network);
         let (held_back, free): (Vec<&String>, Vec<&String>) = candidates.keys().partition(|id| is_held_back(id));
-        // One with an old pass loses it when it comes to its gate again.
+        // One with an old permit loses it when it reaches the barrier again.
         let mut locked = self.locked(&free, silence, is_held_back)?;
         if locked.is_empty() {
             // A container that was started just as the plugin began to watch it has no pass.

@@ -16,7 +16,7 @@ use super::driver::Driver;
 use super::member::{Member, Stale, identity_of};
 use super::state::{Network, State};
 use super::store::is_id;
-use super::turnstile::{Gate, Watched};
+use super::turnstile::{BarrierFile, Watched};
 
 /// The release of Docker that asks for a container's addresses only after it has created its task.
 const RELEASE_WITH_LATE_NETWORKING: u32 = 28;
@@ -62,14 +62,14 @@ impl Driver {
     /// Watches a container that was just created. It may be started at any moment, so there is no time to ask for its networks.
     pub(super) fn expect(&self, id: String) -> io::Result<()> {
         let layout = self.dockerd.layout();
-        if let Some(gate) = layout.as_ref().ok().and_then(|layout| gate_of(&id, layout)) {
-            self.turnstile.expect(&id, gate);
+        if let Some(barrier_file) = layout.as_ref().ok().and_then(|layout| barrier_file_of(&id, layout)) {
+            self.turnstile.expect(&id, barrier_file);
         }
         self.request_roster_refresh(Stale::New(id));
         layout.map(drop)
     }
 
-    /// Enrols a new container from a list, which dockerd gives even while the container waits at its gate.
+    /// Enrols a new container from a list, which dockerd gives even while the container waits at the barrier.
     fn enrol_new(&self, id: &str) -> io::Result<()> {
         // It names its networks, which may be just as new.
         self.bind_all();
@@ -179,7 +179,7 @@ impl State {
         (!networks.is_empty() || !former_networks.is_empty()).then(|| Member {
             name: reported.name.as_str().unwrap_or_default().trim_start_matches('/').to_owned(),
             identity: identity_of(reported.id, reported.name, reported.labels),
-            gate: gate_of(reported.id, layout),
+            gate: barrier_file_of(reported.id, layout),
             networks,
             former_networks,
         })
@@ -204,14 +204,14 @@ impl State {
     }
 }
 
-/// The gate of a container, if it needs one and its storage driver has one.
-fn gate_of(id: &str, Layout { root, storage_driver, release }: &Layout) -> Option<Gate> {
+/// The barrier file of a container, if it needs one and its storage driver has one.
+fn barrier_file_of(id: &str, Layout { root, storage_driver, release }: &Layout) -> Option<BarrierFile> {
     match *release {
         RELEASE_WITH_NAMES.. => None,
-        RELEASE_WITH_LATE_NETWORKING => Some(Gate::Hosts(root.join("containers").join(id))),
+        RELEASE_WITH_LATE_NETWORKING => Some(BarrierFile::Hosts(root.join("containers").join(id))),
         _ if storage_driver == "overlay2" => {
             let layer = std::fs::read_to_string(root.join("image/overlay2/layerdb/mounts").join(id).join("mount-id"));
-            layer.ok().filter(|layer| is_id(layer)).map(|layer| Gate::Layer(root.join("overlay2").join(layer)))
+            layer.ok().filter(|layer| is_id(layer)).map(|layer| BarrierFile::Layer(root.join("overlay2").join(layer)))
         }
         _ => None,
     }

@@ -1,10 +1,10 @@
 //! Lets the containers of a network ask for their addresses one at a time, so that the plugin knows who is asking
 //! ([ADR 43](../../../docs/adr/0043-containers-keep-their-addresses.md)).
 //!
-//! Shortly before dockerd asks for a container's address, it opens a file of that container: its *gate*. fanotify(7) delays that
-//! `open` while another container of the network has passed its gate and is not served yet. Only stopped containers are watched.
+//! Shortly before dockerd asks for a container's address, it opens a file of that container: its *barrier file*. fanotify(7) delays that
+//! `open` while another container of the network has passed the barrier and is not served yet. Only stopped containers are watched.
 //!
-//! dockerd also opens gates when it inspects or unmounts a container. Such a pass ends once dockerd has unlocked the container.
+//! dockerd also opens these files when it inspects or unmounts a container. Such a pass ends once dockerd has unlocked the container.
 //! Nothing is ever denied, a pass holds others up only for a limited time, and if the plugin dies, the kernel lets everybody go.
 
 mod queue;
@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use super::dockerd::Dockerd;
 use queue::{ANY_NETWORK, Queue, includes};
 
-/// The longest wait for a container that has passed its gate, while dockerd makes no call.
+/// The longest wait for a container that has passed the barrier, while dockerd makes no call.
 const PASS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit while it does. On a busy machine, the container waits for the one before it to be attached.
 const LONGEST_PASS: Duration = Duration::from_secs(600);
@@ -36,7 +36,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 /// The last file of a container that dockerd opens before it asks for an address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Gate {
+pub(super) enum BarrierFile {
     /// `lower` in the folder of its overlay2 layer, before Docker 28.
     Layer(PathBuf),
     /// `hosts` in the container's own folder, in Docker 28.
@@ -46,7 +46,7 @@ pub(super) enum Gate {
 /// A stopped container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Watched {
-    pub(super) gate: Gate,
+    pub(super) file: BarrierFile,
     pub(super) networks: BTreeSet<String>,
 }
 
@@ -60,7 +60,7 @@ pub(super) struct Turnstile {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// The containers whose gate has a mark, by id.
+    /// The containers whose barrier file has a mark, by id.
     watched: BTreeMap<String, Watched>,
     queue: Queue<FanotifyEvent>,
     phase: Phase,
@@ -88,7 +88,7 @@ impl Watched {
     }
 }
 
-impl Gate {
+impl BarrierFile {
     fn folder(&self) -> &Path {
         let (Self::Layer(folder) | Self::Hosts(folder)) = self;
         folder
@@ -113,30 +113,30 @@ impl Turnstile {
         Ok(())
     }
 
-    /// Replaces the watched containers, except the newcomers. One whose gate cannot be marked is left out.
+    /// Replaces the watched containers, except the new ones. One whose barrier file cannot be marked is left out.
     pub(super) fn watch(&self, mut desired: BTreeMap<String, Watched>) {
         let Some(group) = self.group.get() else { return };
         let watched = &mut self.inner.lock().watched;
         desired.extend(watched.iter().filter(|(_, one)| one.is_newcomer()).map(|(id, one)| (id.clone(), one.clone())));
 
-        let has_same_gate = |all: &BTreeMap<String, Watched>, id: &str, one: &Watched| {
-            all.get(id).is_some_and(|other| other.gate == one.gate)
+        let has_same_file = |all: &BTreeMap<String, Watched>, id: &str, one: &Watched| {
+            all.get(id).is_some_and(|other| other.file == one.file)
         };
-        for (_, ended) in watched.iter().filter(|(id, one)| !has_same_gate(&desired, id, one)) {
+        for (_, ended) in watched.iter().filter(|(id, one)| !has_same_file(&desired, id, one)) {
             // The mark of a removed container is gone already.
-            let _ = ended.gate.mark(group, MarkFlags::FAN_MARK_REMOVE);
+            let _ = ended.file.mark(group, MarkFlags::FAN_MARK_REMOVE);
         }
         desired
-            .retain(|id, one| has_same_gate(watched, id, one) || one.gate.mark(group, MarkFlags::FAN_MARK_ADD).is_ok());
+            .retain(|id, one| has_same_file(watched, id, one) || one.file.mark(group, MarkFlags::FAN_MARK_ADD).is_ok());
         *watched = desired;
     }
 
     /// Watches a newcomer, which counts as being in every network until [`Self::settle`].
-    pub(super) fn expect(&self, container: &str, gate: Gate) {
+    pub(super) fn expect(&self, container: &str, file: BarrierFile) {
         let mut inner = self.inner.lock();
-        if self.group.get().is_some_and(|group| gate.mark(group, MarkFlags::FAN_MARK_ADD).is_ok()) {
+        if self.group.get().is_some_and(|group| file.mark(group, MarkFlags::FAN_MARK_ADD).is_ok()) {
             let networks = BTreeSet::from([ANY_NETWORK.to_owned()]);
-            inner.watched.insert(container.to_owned(), Watched { gate, networks });
+            inner.watched.insert(container.to_owned(), Watched { file, networks });
         }
     }
 
@@ -150,7 +150,7 @@ impl Turnstile {
         self.admit(&mut inner);
     }
 
-    /// Whether a container cannot be asking for an address in a network, because it has not passed its gate.
+    /// Whether a container cannot be asking for an address in a network, because it has not passed the barrier.
     pub(super) fn holds_back(&self, container: &str, network: &str) -> bool {
         let inner = self.inner.lock();
         let is_watched = inner.watched.get(container).is_some_and(|watched| includes(&watched.networks, network));
@@ -229,7 +229,7 @@ impl Turnstile {
     fn handle(&self, event: FanotifyEvent) {
         let path = event.fd().and_then(|file| std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok());
         let mut inner = self.inner.lock();
-        match path.filter(|_| inner.phase != Phase::Away).and_then(|path| inner.at_gate(&path)) {
+        match path.filter(|_| inner.phase != Phase::Away).and_then(|path| inner.container_of_file(&path)) {
             Some((container, networks)) => {
                 inner.queue.arrive(container, networks, event, Instant::now());
                 self.admit(&mut inner);
@@ -293,18 +293,18 @@ impl Inner {
         }
     }
 
-    /// The container whose gate a file is, with its networks. Only the end of the path counts, because dockerd has its own mounts.
-    fn at_gate(&self, path: &Path) -> Option<(String, BTreeSet<String>)> {
+    /// The container that has this barrier file, with its networks. Only the end of the path counts, because dockerd has its own mounts.
+    fn container_of_file(&self, path: &Path) -> Option<(String, BTreeSet<String>)> {
         let folder = path.parent()?.file_name();
-        let (id, watched) = self.watched.iter().find(|(_, watched)| watched.gate.folder().file_name() == folder)?;
-        let is_gate = match &watched.gate {
-            Gate::Layer(_) => true,
-            Gate::Hosts(folder) => {
+        let (id, watched) = self.watched.iter().find(|(_, watched)| watched.file.folder().file_name() == folder)?;
+        let is_its_file = match &watched.file {
+            BarrierFile::Layer(_) => true,
+            BarrierFile::Hosts(folder) => {
                 // dockerd writes `hosts`, then `hostname`, and comes back to `hosts` once the task exists.
                 let written = |name| folder.join(name).metadata().and_then(|file| file.modified()).ok();
                 path.ends_with("hosts") && written("hostname") >= written("hosts") && written("hostname").is_some()
             }
         };
-        is_gate.then(|| (id.clone(), watched.networks.clone()))
+        is_its_file.then(|| (id.clone(), watched.networks.clone()))
     }
 }

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_dataplane::Tuple;
-use overlay_dataplane::policy::gates::{FlowAge, Ruling};
+use overlay_dataplane::policy::pod_policy::{FlowAge, Ruling};
 use overlay_director::NodePolicies;
 use overlay_plumbing::lease::PodClaim;
 use overlay_wire::kubernetes::policy::{

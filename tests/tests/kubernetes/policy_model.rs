@@ -7,13 +7,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_dataplane::End;
-use overlay_dataplane::policy::gates::{FlowAge, GateBuilder, LearnedNames, Policies, Population, Ruling, Source};
+use overlay_dataplane::policy::pod_policy::{
+    FlowAge, LearnedNames, PodPolicyBuilder, Policies, Population, Ruling, Source,
+};
 use overlay_dataplane::policy::{CompiledPolicy, Node, Tuple};
 use overlay_formats::objects::{NodeObject, PolicyObject};
 use overlay_tests::kubernetes::policy::generator::Generator;
 use overlay_tests::kubernetes::policy::model::{DnsAnswer, Model, Objects, Protocol, Reason, Traffic, Verdict};
 use overlay_wire::Prefix;
-use overlay_wire::kubernetes::policy::{Gate, NamedPort, Occupant, Pod, PolicyTables};
+use overlay_wire::kubernetes::policy::{NamedPort, Occupant, Pod, PolicyDirection, PolicyTables};
 use overlay_wire::policy::PolicySet;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -121,7 +123,7 @@ impl Enforcer {
             let is_own = |address: &IpAddr| prefixes.iter().any(|prefix| prefix.contains(*address));
             let underlay: Vec<_> = underlay.into_iter().filter(|address| !is_own(address)).collect();
             let own: Vec<_> = occupants.iter().filter(|(address, _)| is_own(address)).cloned().collect();
-            let mut builder = GateBuilder::new(Arc::new(Answers(objects.answers.clone())));
+            let mut builder = PodPolicyBuilder::new(Arc::new(Answers(objects.answers.clone())));
             let [uninformed, informed] = [own.clone(), occupants.clone()].map(|occupants| {
                 let node_prefixes = objects.nodes.iter().flat_map(ranges).collect();
                 let population =
@@ -164,7 +166,9 @@ impl Enforcer {
                 _ => return differs(format!("without the labels of other nodes' pods, {uninformed:?}")),
             }
             let passage = gates.judge(&tuple, FlowAge::New);
-            for (gate, ruling) in [(Gate::Egress, passage.egress), (Gate::Ingress, passage.ingress)] {
+            for (gate, ruling) in
+                [(PolicyDirection::Egress, passage.egress), (PolicyDirection::Ingress, passage.ingress)]
+            {
                 let (true, verdict) = (is_here[gate as usize], verdicts[gate as usize]) else { continue };
                 let is_audited = matches!(ruling, Some(Ruling::Audited(_)));
                 if ruling.map(Ruling::allows) != Some(verdict.allows)
@@ -235,7 +239,7 @@ fn number(protocol: Protocol, address: IpAddr) -> u8 {
 }
 
 /// How many rules the policies before the deciding one have.
-fn rules_before(policies: &Policies, gate: Gate, ruling: Ruling) -> Option<usize> {
+fn rules_before(policies: &Policies, gate: PolicyDirection, ruling: Ruling) -> Option<usize> {
     let (Ruling::Accepted(rule) | Ruling::Denied(Source::Rule(rule))) = ruling else { return None };
     Some(policies.all()[..rule.policy as usize].iter().map(|(_, it)| it.rules(gate).map_or(0, <[_]>::len)).sum())
 }

@@ -13,6 +13,9 @@ use crate::Prefix;
 use crate::packet::protocol;
 use crate::policy::Requests;
 
+#[doc(hidden)]
+pub use crate::former_names::kubernetes_policy::*;
+
 /// The annotation that puts a policy on audit, with the value `true`.
 pub const AUDIT_ANNOTATION: &str = "overlay/audit";
 /// The annotation that limits the ingress rules of a NetworkPolicy to some HTTP requests, with one `METHODS [PATHS]` per line.
@@ -172,7 +175,7 @@ pub enum Ports {
 /// The action of a rule. The rules of a NetworkPolicy all accept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum RuleAction {
-    /// Lets it through this gate.
+    /// Allows it in this direction.
     Accept,
     /// Drops it.
     Deny,
@@ -217,19 +220,19 @@ pub enum Tier {
 /// One of the two checks of a flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Gate {
+pub enum PolicyDirection {
     /// Out of the source pod, on its node.
     Egress,
     /// Into the destination pod, on its node.
     Ingress,
 }
 
-impl Gate {
+impl PolicyDirection {
     /// Both, in the order in which a flow meets them.
     pub const ALL: [Self; 2] = [Self::Egress, Self::Ingress];
 }
 
-impl fmt::Display for Gate {
+impl fmt::Display for PolicyDirection {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.pad(match self {
             Self::Egress => "egress",
@@ -278,12 +281,12 @@ impl RequestLimit {
 }
 
 impl Policy {
-    /// Its rules for one gate.
+    /// Its rules for one direction.
     #[must_use]
-    pub fn rules(&self, gate: Gate) -> Option<&[PolicyRule]> {
-        match gate {
-            Gate::Egress => self.egress.as_deref(),
-            Gate::Ingress => self.ingress.as_deref(),
+    pub fn rules(&self, direction: PolicyDirection) -> Option<&[PolicyRule]> {
+        match direction {
+            PolicyDirection::Egress => self.egress.as_deref(),
+            PolicyDirection::Ingress => self.ingress.as_deref(),
         }
     }
 

@@ -128,7 +128,7 @@ impl StatusReport {
         problems.extend(networks::problems(&self.gossip_view, &self.name_state, &self.settings));
         problems.extend(pod_problems(&self.kubernetes.census.lock(), Instant::now()));
         let snapshot = self.packet_path.shared.snapshot.load();
-        if snapshot.tables.policy.gates().is_some_and(|gates| !gates.policies().is_empty()) {
+        if snapshot.tables.policy.gates().is_some_and(|pod_policy| !pod_policy.policies().is_empty()) {
             problems.extend(blanket_rule(snapshot.tables.policy.rules(), &snapshot.tables.local.pool));
         }
         if self.member_state.is_removed.load(Relaxed) {

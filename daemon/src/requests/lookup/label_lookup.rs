@@ -33,8 +33,12 @@ pub(crate) async fn fetch(director: &DirectorHandle, gossip_view: &GossipView, a
 pub(crate) async fn fetch_pods(director: &DirectorHandle, packet_path: &PacketPath, addresses: &[IpAddr]) {
     let untold = || -> Vec<IpAddr> {
         let snapshot = packet_path.shared.snapshot.load();
-        let gates = snapshot.tables.policy.gates().filter(|gates| !gates.policies().is_empty());
-        addresses.iter().copied().filter(|address| gates.is_some_and(|gates| gates.awaits_occupant(*address))).collect()
+        let pod_policy = snapshot.tables.policy.gates().filter(|pod_policy| !pod_policy.policies().is_empty());
+        addresses
+            .iter()
+            .copied()
+            .filter(|address| pod_policy.is_some_and(|pod_policy| pod_policy.awaits_occupant(*address)))
+            .collect()
     };
     let missing = untold();
     if !missing.is_empty() && director.changes.send(Change::AskPods(missing)).await.is_ok() {

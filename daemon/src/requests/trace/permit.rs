@@ -4,7 +4,7 @@ use overlay_dataplane::{DecidedBy, DropReason, FlowEnd, Grounds, Outcome, Route,
 use overlay_wire::gossip;
 use overlay_wire::policy::Protocol;
 
-use super::{Part, Tracer, gates};
+use super::{Part, Tracer, pod_policy};
 
 impl Tracer {
     /// The change that would permit the packet.
@@ -38,10 +38,10 @@ impl Tracer {
                             "the labels of {address}, which its host tells when it is reached; or the rule `{rule}` in front"
                         )
                     }
-                    Some(DecidedBy::Gate(gate)) => gates::opening(tables.policy.gates()?, gate, packet)
+                    Some(DecidedBy::Gate(direction)) => pod_policy::opening(tables.policy.gates()?, direction, packet)
                         .unwrap_or_else(|| "a running pod with that address: `kubectl get pods -A -o wide`".to_owned()),
                     Some(DecidedBy::PodLabels(of)) => {
-                        gates::labels_advice(tables, if of == FlowEnd::Source { src } else { dst })
+                        pod_policy::labels_advice(tables, if of == FlowEnd::Source { src } else { dst })
                     }
                     Some(DecidedBy::Rule(place)) => {
                         format!("the rule `{rule}` in front of rule {} (`overlayctl policy apply FILE`)", place + 1)

@@ -11,7 +11,7 @@ use overlay_wire::PeerIndex;
 use super::entry::{Entry, MOMENT, NOWHERE, TICKS_PER_SECOND, Tick, Track};
 use super::{Conntrack, FlowKey, Packet};
 use crate::path::{self, Exit};
-use crate::policy::gates::FlowAge;
+use crate::policy::pod_policy::FlowAge;
 use crate::policy::{DecidedBy, RuleLog, Tuple};
 use crate::reason::Traffic;
 use crate::slots::{Slot, Slots};

@@ -44,7 +44,7 @@ use crate::early;
 use crate::end::End;
 use crate::note::{FlowNote, Recorder, Stage};
 use crate::path::{Exit, Path};
-use crate::policy::gates::FlowAge;
+use crate::policy::pod_policy::FlowAge;
 use crate::policy::{Decision, RuleLog, Tuple};
 use crate::reason::DropReason;
 use crate::slots::Slots;

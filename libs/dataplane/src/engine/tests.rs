@@ -49,7 +49,7 @@ fn every_reason_is_reached_and_counted() {
         (R::UnknownPeer, "", Box::new(|w| w.out(&mut udp(A, 1, "10.42.9.1", 80, 0)))),
         (R::PolicyDeny, "deny udp from any to any", Box::new(|w| w.out(&mut udp(A, 1, B, 80, 0)))),
         (R::PolicyReject, "reject udp from any to any", Box::new(|w| w.out(&mut udp(A, 1, B, 80, 0)))),
-        (R::NetworkPolicy, "", Box::new(crate::policy::gates::tests::forbidden_packet)),
+        (R::NetworkPolicy, "", Box::new(crate::policy::pod_policy::tests::forbidden_packet)),
         (R::PolicyDefault, "", Box::new(|w| w.from(FOREIGN, &mut udp("10.99.0.1", 1, A, 80, 0)))),
         (
             R::IdentityUnknown,

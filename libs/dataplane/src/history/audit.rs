@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_wire::bucket::{Rate, TokenBucket};
-use overlay_wire::kubernetes::policy::Gate;
+use overlay_wire::kubernetes::policy::PolicyDirection;
 
 use super::ends::describe_traffic;
 use crate::policy::Tuple;
-use crate::policy::gates::{FlowAge, Gates, Holder, Ruling};
+use crate::policy::pod_policy::{CompiledPodPolicy, FlowAge, Holder, Ruling};
 
 /// The log rate of a node.
 const LINES: Rate = Rate { per_second: 10, burst: 200 };
@@ -47,7 +47,7 @@ pub enum AuditLine {
 
 #[derive(Debug)]
 pub(super) struct Audit {
-    /// New connections that were audited, by gate.
+    /// New connections that were audited, by direction.
     pub(super) counts: [u64; 2],
     bucket: TokenBucket,
     /// Recent lines, by source. The bucket bounds their number.
@@ -55,10 +55,10 @@ pub(super) struct Audit {
     waiting: Vec<Waiting>,
     left_out: u64,
     next_summary: Instant,
-    /// The gates whose findings about live connections have been logged.
-    reviewed: Arc<Gates>,
-    /// The gates before the last review, and how often that review was repeated.
-    review: Option<(Arc<Gates>, u8)>,
+    /// The pod policy whose findings about live connections have been logged.
+    reviewed: Arc<CompiledPodPolicy>,
+    /// The pod policy before the last review, and how often that review was repeated.
+    review: Option<(Arc<CompiledPodPolicy>, u8)>,
     is_review_incomplete: bool,
     next_review: Instant,
     unknown: Vec<IpAddr>,
@@ -101,36 +101,40 @@ impl Audit {
         }
     }
 
-    pub(super) fn handle_new_flows(&mut self, gates: &Gates, tuple: &Tuple, count: u32, now: Instant) {
-        if is_undecided(gates, tuple, FlowAge::New) && self.undecided.len() < MAX_UNKNOWN {
+    pub(super) fn handle_new_flows(&mut self, pod_policy: &CompiledPodPolicy, tuple: &Tuple, count: u32, now: Instant) {
+        if is_undecided(pod_policy, tuple, FlowAge::New) && self.undecided.len() < MAX_UNKNOWN {
             self.undecided.push((*tuple, count, now + NAME_WAIT));
-            self.want_ends(gates, tuple);
+            self.want_ends(pod_policy, tuple);
         } else {
-            self.judge_new_flows(gates, tuple, count, now);
+            self.judge_new_flows(pod_policy, tuple, count, now);
         }
     }
 
-    fn judge_new_flows(&mut self, gates: &Gates, tuple: &Tuple, count: u32, now: Instant) {
-        for (gate, why) in findings(gates, tuple, FlowAge::New) {
-            self.counts[gate as usize] += u64::from(count);
-            if !self.log(gates, tuple, "would be dropped", why, now) {
+    fn judge_new_flows(&mut self, pod_policy: &CompiledPodPolicy, tuple: &Tuple, count: u32, now: Instant) {
+        for (direction, why) in findings(pod_policy, tuple, FlowAge::New) {
+            self.counts[direction as usize] += u64::from(count);
+            if !self.log(pod_policy, tuple, "would be dropped", why, now) {
                 self.left_out += u64::from(count);
             }
         }
     }
 
-    /// Says whether the live connections are to be reviewed now, and if so returns the gates to compare with.
-    pub(super) fn poll_review(&mut self, gates: &Arc<Gates>, now: Instant) -> Option<Arc<Gates>> {
+    /// Says whether the live connections are to be reviewed now, and if so returns the pod policy to compare with.
+    pub(super) fn poll_review(
+        &mut self,
+        pod_policy: &Arc<CompiledPodPolicy>,
+        now: Instant,
+    ) -> Option<Arc<CompiledPodPolicy>> {
         if now < self.next_review {
             return None;
         }
-        let before = std::mem::replace(&mut self.reviewed, Arc::clone(gates));
+        let before = std::mem::replace(&mut self.reviewed, Arc::clone(pod_policy));
         let is_incomplete = std::mem::take(&mut self.is_review_incomplete);
         self.review = match self.review.take() {
             Some((earlier, repeats)) if is_incomplete && repeats < MAX_REPEATS => Some((earlier, repeats + 1)),
-            _ if Arc::ptr_eq(before.policies(), gates.policies()) => None,
+            _ if Arc::ptr_eq(before.policies(), pod_policy.policies()) => None,
             _ => {
-                let all = gates.policies().all();
+                let all = pod_policy.policies().all();
                 (all.iter().any(|(_, policy)| policy.audit) && all != before.policies().all()).then_some((before, 0))
             }
         };
@@ -139,15 +143,20 @@ impl Audit {
         Some(Arc::clone(before))
     }
 
-    /// Logs the findings about a live connection that are new since the previous gates.
-    pub(super) fn handle_live_flow(&mut self, [gates, before]: [&Gates; 2], tuple: &Tuple, now: Instant) {
-        if is_undecided(gates, tuple, FlowAge::Established) {
+    /// Logs the findings about a live connection that are new since the previous pod policy.
+    pub(super) fn handle_live_flow(
+        &mut self,
+        [pod_policy, before]: [&CompiledPodPolicy; 2],
+        tuple: &Tuple,
+        now: Instant,
+    ) {
+        if is_undecided(pod_policy, tuple, FlowAge::Established) {
             self.is_review_incomplete = true;
-            self.want_ends(gates, tuple);
+            self.want_ends(pod_policy, tuple);
         }
-        for finding in findings(gates, tuple, FlowAge::Established) {
+        for finding in findings(pod_policy, tuple, FlowAge::Established) {
             if !findings(before, tuple, FlowAge::Established).contains(&finding)
-                && !self.log(gates, tuple, "is open and would be cut", finding.1, now)
+                && !self.log(pod_policy, tuple, "is open and would be cut", finding.1, now)
             {
                 self.left_out += 1;
             }
@@ -158,12 +167,12 @@ impl Audit {
         std::mem::take(&mut self.unknown)
     }
 
-    pub(super) fn poll_lines(&mut self, gates: &Gates, now: Instant) -> Vec<AuditLine> {
+    pub(super) fn poll_lines(&mut self, pod_policy: &CompiledPodPolicy, now: Instant) -> Vec<AuditLine> {
         for (tuple, count, deadline) in std::mem::take(&mut self.undecided) {
-            if now < deadline && is_undecided(gates, &tuple, FlowAge::New) {
+            if now < deadline && is_undecided(pod_policy, &tuple, FlowAge::New) {
                 self.undecided.push((tuple, count, deadline));
             } else {
-                self.judge_new_flows(gates, &tuple, count, now);
+                self.judge_new_flows(pod_policy, &tuple, count, now);
             }
         }
         self.recent.retain(|_, logged| {
@@ -173,7 +182,7 @@ impl Audit {
         let mut lines = Vec::new();
         self.waiting.retain_mut(|Waiting { until, tuple, ends, cause }| {
             for (end, address) in ends.iter_mut().zip([tuple.src, tuple.dst]) {
-                *end = end.take().or_else(|| describe_end(gates, address));
+                *end = end.take().or_else(|| describe_end(pod_policy, address));
             }
             if ends.contains(&None) && now < *until {
                 return true;
@@ -192,7 +201,7 @@ impl Audit {
     }
 
     /// Queues a line unless it repeats a recent one. Returns false if there is no room for it.
-    fn log(&mut self, gates: &Gates, tuple: &Tuple, fate: &str, why: String, now: Instant) -> bool {
+    fn log(&mut self, pod_policy: &CompiledPodPolicy, tuple: &Tuple, fate: &str, why: String, now: Instant) -> bool {
         let tuple = Tuple { src_port: 0, ..*tuple };
         let recent = self.recent.get(&tuple.src).map_or(&[][..], Vec::as_slice);
         if recent.iter().any(|line| line.tuple == tuple && line.why == why) {
@@ -201,16 +210,16 @@ impl Audit {
         if recent.len() >= SOURCE_SHARE || !self.bucket.take(LINES, 1, now) {
             return false;
         }
-        self.want_ends(gates, &tuple);
-        let ends = [tuple.src, tuple.dst].map(|address| describe_end(gates, address));
+        self.want_ends(pod_policy, &tuple);
+        let ends = [tuple.src, tuple.dst].map(|address| describe_end(pod_policy, address));
         self.waiting.push(Waiting { until: now + NAME_WAIT, tuple, ends, cause: format!("{fate}: {why}") });
         self.recent.entry(tuple.src).or_default().push(Logged { at: now, tuple, why });
         true
     }
 
-    fn want_ends(&mut self, gates: &Gates, tuple: &Tuple) {
+    fn want_ends(&mut self, pod_policy: &CompiledPodPolicy, tuple: &Tuple) {
         for address in [tuple.src, tuple.dst] {
-            let is_unknown = matches!(gates.holder(address), Holder::Unknown);
+            let is_unknown = matches!(pod_policy.holder(address), Holder::Unknown);
             if is_unknown && self.unknown.len() < MAX_UNKNOWN && !self.unknown.contains(&address) {
                 self.unknown.push(address);
             }
@@ -218,12 +227,12 @@ impl Audit {
     }
 }
 
-/// The gates at which a flow passes only thanks to audit, and why. There are none if an enforced policy drops it anyway.
-fn findings(gates: &Gates, tuple: &Tuple, age: FlowAge) -> Vec<(Gate, String)> {
-    let passage = gates.judge(tuple, age);
-    let audited = passage.rulings().filter_map(|(gate, ruling)| match ruling {
+/// The directions in which a flow passes only thanks to audit, and why. There are none if an enforced policy drops it anyway.
+fn findings(pod_policy: &CompiledPodPolicy, tuple: &Tuple, age: FlowAge) -> Vec<(PolicyDirection, String)> {
+    let passage = pod_policy.judge(tuple, age);
+    let audited = passage.rulings().filter_map(|(direction, ruling)| match ruling {
         Ruling::Audited(source) if passage.obstacle().is_none() => {
-            Some((gate, gates.policies().denial_words(gate, source)))
+            Some((direction, pod_policy.policies().denial_words(direction, source)))
         }
         _ => None,
     });
@@ -231,8 +240,8 @@ fn findings(gates: &Gates, tuple: &Tuple, age: FlowAge) -> Vec<(Gate, String)> {
 }
 
 /// Describes one end of a flow; `None` for a pod that is not known.
-fn describe_end(gates: &Gates, address: IpAddr) -> Option<String> {
-    match gates.holder(address) {
+fn describe_end(pod_policy: &CompiledPodPolicy, address: IpAddr) -> Option<String> {
+    match pod_policy.holder(address) {
         Holder::OwnPod(pod, _) | Holder::OtherPod(pod, _) => {
             Some(format!("{}/{} ({address})", pod.namespace, pod.name))
         }
@@ -241,8 +250,8 @@ fn describe_end(gates: &Gates, address: IpAddr) -> Option<String> {
     }
 }
 
-/// Whether a gate's ruling depends on the unknown labels of a remote pod.
-fn is_undecided(gates: &Gates, tuple: &Tuple, age: FlowAge) -> bool {
+/// Whether a verdict depends on the unknown labels of a remote pod.
+fn is_undecided(pod_policy: &CompiledPodPolicy, tuple: &Tuple, age: FlowAge) -> bool {
     let needs_labels = |(_, ruling)| matches!(ruling, Ruling::AwaitsCounterpart(_) | Ruling::Undecided(_));
-    gates.judge(tuple, age).rulings().any(needs_labels)
+    pod_policy.judge(tuple, age).rulings().any(needs_labels)
 }

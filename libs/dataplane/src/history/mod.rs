@@ -5,7 +5,7 @@
 //! - On request, any host keeps a [`Recording`] for days, and another of the flows that a shadow policy would refuse. [`suggest`]
 //!   makes rules of them, and [`replay`] shows them to the filter of another policy.
 //! - On a Kubernetes node, the [`Observer`] always keeps the last hour, with the pods at both ends as they were, and reports the flows
-//!   that only pass because a policy is on audit. [`try_policies`] shows them to the gates of other policies.
+//!   that only pass because a policy is on audit. [`try_policies`] shows them to other network policies.
 
 mod audit;
 mod ends;
@@ -39,7 +39,7 @@ pub use trial::{Effect, Finding, Trial, try_policies};
 use crate::conntrack::{Conntrack, FlowSnapshot};
 use crate::flow_state::FlowState;
 use crate::path;
-use crate::policy::gates::{FlowAge, Gates};
+use crate::policy::pod_policy::{CompiledPodPolicy, FlowAge};
 use crate::policy::{Decider, SightingBatch, Tuple};
 use crate::tables::{Route, Tables};
 use crate::verdict::Origin;
@@ -88,16 +88,16 @@ impl Observer {
     }
 
     /// Records a worker's sightings. `gates` are those in effect.
-    pub fn handle_sightings(&mut self, batch: &SightingBatch, gates: &Gates, now: Instant) {
+    pub fn handle_sightings(&mut self, batch: &SightingBatch, pod_policy: &CompiledPodPolicy, now: Instant) {
         let Some(earlier) = &batch.gates else { return };
         self.store.count_missed(batch.missed, now);
         for sighting in &batch.sightings {
             let tuple = &sighting.tuple;
-            self.store.insert([gates, earlier], tuple, sighting.fate.decider, Count::Opened(sighting.count), now);
+            self.store.insert([pod_policy, earlier], tuple, sighting.fate.decider, Count::Opened(sighting.count), now);
             if sighting.fate.decider == Decider::Gates {
-                let has_ended = |address| gates.pod(address).is_none() && earlier.pod(address).is_some();
-                let gates = if has_ended(tuple.src) || has_ended(tuple.dst) { earlier } else { gates };
-                self.audit.handle_new_flows(gates, tuple, sighting.count, now);
+                let has_ended = |address| pod_policy.pod(address).is_none() && earlier.pod(address).is_some();
+                let pod_policy = if has_ended(tuple.src) || has_ended(tuple.dst) { earlier } else { pod_policy };
+                self.audit.handle_new_flows(pod_policy, tuple, sighting.count, now);
             }
         }
     }
@@ -109,15 +109,15 @@ impl Observer {
 
     /// Runs the work that is due. Call it about once a second, and after sightings.
     pub fn handle_timeout(&mut self, tables: &Tables, conntrack: &Conntrack, now: Instant) {
-        let Some(gates) = tables.policy.gates() else { return };
-        self.store.resolve(gates, now);
+        let Some(pod_policy) = tables.policy.gates() else { return };
+        self.store.resolve(pod_policy, now);
         if now >= self.next_scan {
             self.scan(tables, conntrack, now);
         }
-        if let Some(before) = self.audit.poll_review(gates, now) {
+        if let Some(before) = self.audit.poll_review(pod_policy, now) {
             conntrack.visit_flows(now, |flow| {
                 if is_open(flow) && flow.idle < WINDOW && decider(tables, &flow.tuple) != Some(Decider::Rules) {
-                    self.audit.handle_live_flow([gates, &before], &flow.tuple, now);
+                    self.audit.handle_live_flow([pod_policy, &before], &flow.tuple, now);
                 }
             });
         }
@@ -127,16 +127,16 @@ impl Observer {
     ///
     /// An idle connection is left out, because its entry may have outlived its pod, whose address another pod has now.
     pub fn scan(&mut self, tables: &Tables, conntrack: &Conntrack, now: Instant) {
-        let Some(gates) = tables.policy.gates() else { return };
+        let Some(pod_policy) = tables.policy.gates() else { return };
         self.next_scan = now + SCAN_EVERY;
         self.store.expire(now);
         let sighted_within = now.saturating_duration_since(self.since).min(WINDOW);
         conntrack.visit_flows(now, |flow| {
             if flow.idle <= 2 * SCAN_EVERY && flow.age.saturating_sub(flow.idle) >= LONG && is_open(flow) {
                 let count = Count::Alive { idle: flow.idle, unsighted: (flow.age > sighted_within).into() };
-                // The gates wait for labels only after the rules have passed the flow on.
+                // The pod policy waits for labels only after the rules have passed the flow on.
                 let decider = decider(tables, &flow.tuple).unwrap_or(Decider::Gates);
-                self.store.insert([gates, gates], &flow.tuple, decider, count, now);
+                self.store.insert([pod_policy, pod_policy], &flow.tuple, decider, count, now);
             }
         });
     }
@@ -162,11 +162,11 @@ impl Observer {
     }
 
     /// The lines for the audit log.
-    pub fn poll_audit(&mut self, gates: &Arc<Gates>, now: Instant) -> Vec<AuditLine> {
-        self.audit.poll_lines(gates, now)
+    pub fn poll_audit(&mut self, pod_policy: &Arc<CompiledPodPolicy>, now: Instant) -> Vec<AuditLine> {
+        self.audit.poll_lines(pod_policy, now)
     }
 
-    /// How many new connections passed only because a policy is on audit, at the egress and at the ingress gate.
+    /// How many new connections passed only because a policy is on audit, at egress and at ingress.
     #[must_use]
     pub fn audited(&self) -> [u64; 2] {
         self.audit.counts

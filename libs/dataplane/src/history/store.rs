@@ -14,7 +14,7 @@ use overlay_wire::policy::recorded::{Fate, RecordedEnd, RecordedFlow};
 use super::ends::{Side, describe, is_own_pod, is_unknown_pod};
 use super::interleave::interleave_by_owner;
 use super::table::{FlowTable, Row, bytes_of, kind_of};
-use crate::policy::gates::{FlowAge, Gates};
+use crate::policy::pod_policy::{CompiledPodPolicy, FlowAge};
 use crate::policy::{Decider, Tuple};
 
 /// How long flows are remembered.
@@ -89,11 +89,20 @@ impl Store {
         Self { start, table, uses, weight: 0, unresolved, missed }
     }
 
-    /// Notes a flow. Its pods are looked up in the gates in effect, and then in earlier ones.
-    pub(super) fn insert(&mut self, gates: [&Gates; 2], tuple: &Tuple, decider: Decider, count: Count, now: Instant) {
-        let (Some(from), Some(mut to)) = (describe(gates, tuple.src), describe(gates, tuple.dst)) else { return };
+    /// Notes a flow. Its pods are looked up in the active pod policy, and then in an earlier one.
+    pub(super) fn insert(
+        &mut self,
+        pod_policy: [&CompiledPodPolicy; 2],
+        tuple: &Tuple,
+        decider: Decider,
+        count: Count,
+        now: Instant,
+    ) {
+        let (Some(from), Some(mut to)) = (describe(pod_policy, tuple.src), describe(pod_policy, tuple.dst)) else {
+            return;
+        };
         if is_own_pod(&from) {
-            to.domains = learned_names(gates[0], tuple, count);
+            to.domains = learned_names(pod_policy[0], tuple, count);
         } else if !is_own_pod(&to) {
             return;
         }
@@ -106,7 +115,7 @@ impl Store {
                 (used.last_seen, used.unsighted.1) = (now.checked_sub(idle).unwrap_or(now), unsighted);
             }
         }
-        // The gates have the say on exactly those flows that the overlay's own rules leave open.
+        // The pod policy decides exactly those flows that the overlay's own rules leave open.
         let defaults = [decider == Decider::Gates; 3];
         self.add(
             [&from, &to],
@@ -126,7 +135,7 @@ impl Store {
     }
 
     /// Fills in the pods that have become known, and gives up on those that stay unknown.
-    pub(super) fn resolve(&mut self, gates: &Gates, now: Instant) {
+    pub(super) fn resolve(&mut self, pod_policy: &CompiledPodPolicy, now: Instant) {
         for place in std::mem::take(&mut self.unresolved) {
             if self.uses[place]
                 .as_ref()
@@ -138,7 +147,8 @@ impl Store {
             let row = self.table.recorded.flows[place];
             let ends = self.table.ends(&row);
             let side = usize::from(!is_unknown_pod(ends[0]));
-            let Some(known) = describe([gates, gates], ends[side].address).filter(|end| !is_unknown_pod(end)) else {
+            let Some(known) = describe([pod_policy, pod_policy], ends[side].address).filter(|end| !is_unknown_pod(end))
+            else {
                 self.unresolved.insert(place);
                 continue;
             };
@@ -310,15 +320,15 @@ impl Tally {
     }
 }
 
-fn learned_names(gates: &Gates, tuple: &Tuple, count: Count) -> Vec<String> {
+fn learned_names(pod_policy: &CompiledPodPolicy, tuple: &Tuple, count: Count) -> Vec<String> {
     let age = if matches!(count, Count::Opened(_)) { FlowAge::New } else { FlowAge::Established };
     let mut names = Vec::new();
-    if let Some(learned) = gates.learned_names() {
+    if let Some(learned) = pod_policy.learned_names() {
         learned.visit(tuple.src, tuple.dst, age, &mut |name| names.push(name.to_owned()));
     }
     names.sort_unstable();
     names.dedup();
-    names.sort_by_cached_key(|name| !gates.policies().names_domain(name));
+    names.sort_by_cached_key(|name| !pod_policy.policies().names_domain(name));
     names.truncate(MAX_NAMES);
     names.shrink_to_fit();
     names

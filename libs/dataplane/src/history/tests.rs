@@ -8,7 +8,7 @@ use overlay_wire::kubernetes::policy::{
 };
 
 use super::*;
-use crate::policy::gates::{GateBuilder, LearnedNames, Policies, Population};
+use crate::policy::pod_policy::{LearnedNames, PodPolicyBuilder, Policies, Population};
 use crate::policy::{SIGHTING_DELAY, Tuple};
 use crate::testing::{ACK, H2, World, ip, prefix, segment, udp};
 use crate::verdict::Verdict;
@@ -108,8 +108,9 @@ impl Node {
                 .collect(),
             awaited: Vec::new(),
         };
-        let gates = GateBuilder::new(Arc::new(OneName)).build(&Arc::new(Policies::compile(&self.tables)), &population);
-        self.world.tables.policy = self.world.tables.policy.clone().with_gates(Some(Arc::new(gates)));
+        let pod_policy =
+            PodPolicyBuilder::new(Arc::new(OneName)).build(&Arc::new(Policies::compile(&self.tables)), &population);
+        self.world.tables.policy = self.world.tables.policy.clone().with_gates(Some(Arc::new(pod_policy)));
         self.world.tables.revision += 1;
     }
 
@@ -129,12 +130,12 @@ impl Node {
     fn step(&mut self) {
         self.world.now += SIGHTING_DELAY;
         let World { tables, engine, now, .. } = &mut self.world;
-        let gates = tables.policy.gates().unwrap();
+        let pod_policy = tables.policy.gates().unwrap();
         if let Some(batch) = engine.take_sightings(*now) {
-            self.observer.handle_sightings(&batch, gates, *now);
+            self.observer.handle_sightings(&batch, pod_policy, *now);
         }
         self.observer.handle_timeout(tables, engine.conntrack(), *now);
-        self.lines.extend(self.observer.poll_audit(gates, *now).into_iter().map(|line| match line {
+        self.lines.extend(self.observer.poll_audit(pod_policy, *now).into_iter().map(|line| match line {
             AuditLine::Flow { subject, cause } => format!("{subject} {cause}"),
             AuditLine::LeftOut(count) => format!("{count} more"),
         }));
@@ -355,11 +356,11 @@ fn scanning_pod_pushes_out_only_its_own_history_and_every_loss_is_counted() {
 #[test]
 fn kind_of_connection_after_the_16384th_evicts_others() {
     let Node { world, mut observer, .. } = Node::new("default members");
-    let gates: &Gates = world.tables.policy.gates().unwrap();
+    let pod_policy: &CompiledPodPolicy = world.tables.policy.gates().unwrap();
     let mut remember = |ports: std::ops::RangeInclusive<u16>| {
         for dst_port in ports {
             let tuple = Tuple { src: ip(WEB), dst: ip(DB), protocol: 17, src_port: 40_000, dst_port };
-            observer.store.insert([gates, gates], &tuple, Decider::Gates, Count::Opened(1), world.now);
+            observer.store.insert([pod_policy, pod_policy], &tuple, Decider::Gates, Count::Opened(1), world.now);
         }
         let Recollection { flows, missed, .. } = observer.recall(world.now);
         (flows.len() as u64, missed)

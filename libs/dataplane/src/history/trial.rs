@@ -1,19 +1,19 @@
 //! Judges remembered flows under the policies in effect and under changed ones.
 //!
-//! Both gates are asked, although a node enforces only those of its own pods: a flow that is denied at its source never reaches
+//! Both egress and ingress are checked, although a node enforces only the policies of its own pods: a flow that is denied at its source never reaches
 //! the other node, and is newly allowed only if that node would let it in.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use overlay_wire::kubernetes::policy::{Gate, Party, Policy, PolicyChanges, PolicyTables, SelectableNode};
+use overlay_wire::kubernetes::policy::{Party, Policy, PolicyChanges, PolicyDirection, PolicyTables, SelectableNode};
 
 use super::ends::Side;
 use super::interleave::interleave_by_owner;
 use super::store::Remembered;
 use crate::policy::Decider;
-use crate::policy::gates::{Counterpart, Flow, FlowAge, LearnedNames, Passage, PodClass, Policies, Ruling};
+use crate::policy::pod_policy::{Counterpart, Flow, FlowAge, LearnedNames, Passage, PodClass, Policies, Ruling};
 
 /// The effect of a change on a flow.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -117,8 +117,8 @@ impl Versions {
         }
         match (outcomes, after.obstacle()) {
             ([Some(false), Some(false)] | [Some(true), Some(true)], _) => Comparison::Same,
-            ([_, Some(false)], Some((gate, ruling))) if before.obstacle().is_none() => {
-                Comparison::Differs(Effect::Forbidden, self.after.policies.ruling_words(gate, ruling))
+            ([_, Some(false)], Some((direction, ruling))) if before.obstacle().is_none() => {
+                Comparison::Differs(Effect::Forbidden, self.after.policies.ruling_words(direction, ruling))
             }
             ([Some(false), Some(true)], _) => {
                 Comparison::Differs(Effect::Allowed, self.describe_opening(&before, &after))
@@ -127,12 +127,12 @@ impl Versions {
         }
     }
 
-    /// Says why the gates that were closed are open.
+    /// Says why the directions that denied the flow now allow it.
     fn describe_opening(&self, before: &Passage, after: &Passage) -> String {
         let opened = before.rulings().zip(after.rulings()).filter(|((_, before), _)| !before.allows());
-        let reasons = opened.map(|(_, (gate, ruling))| match ruling {
-            Ruling::Open => format!("no policy would restrict its {gate}"),
-            ruling => self.after.policies.ruling_words(gate, ruling),
+        let reasons = opened.map(|(_, (direction, ruling))| match ruling {
+            Ruling::Open => format!("no policy would restrict its {direction}"),
+            ruling => self.after.policies.ruling_words(direction, ruling),
         });
         reasons.collect::<Vec<_>>().join("; ")
     }
@@ -173,11 +173,11 @@ impl Judge {
             }
         });
         let flow = Flow { tuple: &remembered.tuple, age: FlowAge::New, names: Some(names) };
-        let ask = |gate, subject, other| match subject {
-            Counterpart::Pod(class) => Some(self.policies.judge(gate, class, other, &flow)),
+        let ask = |direction, subject, other| match subject {
+            Counterpart::Pod(class) => Some(self.policies.judge(direction, class, other, &flow)),
             Counterpart::Address | Counterpart::Unknown => None,
         };
-        Passage { egress: ask(Gate::Egress, from, to), ingress: ask(Gate::Ingress, to, from) }
+        Passage { egress: ask(PolicyDirection::Egress, from, to), ingress: ask(PolicyDirection::Ingress, to, from) }
     }
 }
 

@@ -27,7 +27,7 @@ pub use pod_names::{GRACE, LearnedAddress, RETENTION};
 
 use crate::conntrack::Conntrack;
 use crate::policy::domains::DomainIndex;
-use crate::policy::gates::{FlowAge, LearnedNames, Policies};
+use crate::policy::pod_policy::{FlowAge, LearnedNames, Policies};
 use crate::policy::{Answers, CompiledPolicy};
 use answer::Answer;
 use pod_names::{Bounds, PodNames, Provenance, Seconds};
@@ -44,7 +44,7 @@ const UDP_HEADER_BYTES: usize = 8;
 pub struct TrustedDns {
     /// The endpoints of its Service, each with its IP protocol.
     pub servers: BTreeSet<(u8, SocketAddr)>,
-    /// The ranges of ClusterIPs. These are not learned, because the gates see the endpoints behind them.
+    /// The ranges of ClusterIPs. These are not learned, because the pod policy sees the endpoints behind them.
     pub service_ranges: Vec<Prefix>,
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::answer::{Answer, is_name};
 use crate::policy::Answers;
 use crate::policy::domains::{Allowance, DomainIndex};
-use crate::policy::gates::{FlowAge, Policies};
+use crate::policy::pod_policy::{FlowAge, Policies};
 
 /// How long after its TTL an answer still allows new connections. Clients cache answers without regard to the TTL.
 pub const GRACE: Duration = Duration::from_secs(300);
@@ -16,7 +16,7 @@ pub const GRACE: Duration = Duration::from_secs(300);
 pub const RETENTION: Duration = Duration::from_secs(3600);
 /// An entry counts as used for this long after a flow to its address was last seen. It spans several sweeps.
 const USED_FOR: Seconds = 60;
-/// The most names of one address. The gate looks at each for every new flow, under a lock of the flow table.
+/// The most names of one address. The pod policy looks at each for every new flow, under a lock of the flow table.
 pub(super) const MAX_NAMES: usize = 128;
 /// The most names that are told for one address.
 const MAX_ASKED: usize = 16;

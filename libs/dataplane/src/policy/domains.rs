@@ -112,7 +112,7 @@ impl CompiledPolicy {
     #[inline]
     #[must_use]
     pub fn depends_on_answers(&self) -> bool {
-        self.gates.is_some() || self.has_domain_rules()
+        self.pod_policy.is_some() || self.has_domain_rules()
     }
 
     pub(crate) fn domain_index(&self) -> Option<&Arc<DomainIndex>> {

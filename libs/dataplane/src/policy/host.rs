@@ -2,7 +2,7 @@
 //!
 //! Such packets cross the veth directly and never the TUN, so the kernel filters them by rules written from this value.
 //! It says the same as [`CompiledPolicy::decide`](super::CompiledPolicy::decide) with this host at one end and one of
-//! its containers at the other: same rules, same order, same gates, same default.
+//! its containers at the other: same rules, same order, same pod policy, same default.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,8 +10,8 @@ use overlay_routing::networks::Networks;
 use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Protocol, Rule, RuleOptions, Selector};
 
-use super::gates::{Crossing, Gates, PodGroup, Residents};
 use super::host_rule::{HostRule, LocalEnds, is_label, within};
+use super::pod_policy::{CompiledPodPolicy, Crossing, PodGroup, Residents};
 use super::selector::{Addresses, is_suspended};
 use super::{Decision, HostResolver, ProxyPorts, Published, SenderRules, Served, Tuple, default, joined};
 use crate::end::End;
@@ -72,7 +72,7 @@ impl HostPolicy {
     }
 
     /// Like [`Self::new`] on a Kubernetes node, as [`Node`](super::Node) describes it. Its ports stay closed to internal networks.
-    /// Rules between two pods are kept, because they exempt translated flows from the gates.
+    /// Rules between two pods are kept, because they exempt translated flows from the pod policy.
     #[must_use]
     pub fn of_node(set: &PolicySet, hosts: &impl HostResolver, containers: &[Prefix], networks: &Networks) -> Self {
         let mut policy = Self { is_node: true, ..Self::default() }.with_rules(set, hosts, containers);
@@ -263,11 +263,11 @@ impl HostPolicy {
         default::decide(self.default, 6, End::Member, End::Outside).0
     }
 
-    /// The policy with Kubernetes' network policies. `own_addresses` are all addresses of this node: a pod with an egress gate reaches
+    /// The policy with Kubernetes' network policies. `own_addresses` are all addresses of this node: a pod with an egress policy reaches
     /// no other.
     #[must_use]
-    pub fn with_gates(self, gates: &Gates, own_addresses: &[IpAddr]) -> Self {
-        let residents = Residents::of(gates);
+    pub fn with_gates(self, pod_policy: &CompiledPodPolicy, own_addresses: &[IpAddr]) -> Self {
+        let residents = Residents::of(pod_policy);
         let groups = Crossing::ALL.map(|crossing| match crossing {
             Crossing::ToNode => residents.towards_node(own_addresses),
             Crossing::FromOverlay => residents.entered_from_overlay(),
@@ -276,21 +276,22 @@ impl HostPolicy {
         Self { groups, ..self }
     }
 
-    /// Opens hostPorts to the containers of this node that the ingress gates admit. It must follow [`Self::with_gates`], which leaves
+    /// Opens hostPorts to the containers of this node that the ingress policies admit. It must follow [`Self::with_gates`], which leaves
     /// them closed.
     #[must_use]
-    pub fn with_host_ports(mut self, gates: &Gates, published: &Published) -> Self {
-        self.groups[Crossing::FromNeighbour as usize] = Residents::of(gates).entered_by_neighbours(published.targets());
+    pub fn with_host_ports(mut self, pod_policy: &CompiledPodPolicy, published: &Published) -> Self {
+        self.groups[Crossing::FromNeighbour as usize] =
+            Residents::of(pod_policy).entered_by_neighbours(published.targets());
         self
     }
 
-    /// The pods whose gate the kernel enforces on one crossing. Other pods are not restricted there.
+    /// The pods whose policy the kernel enforces on one path. Other pods are not restricted there.
     #[must_use]
     pub fn groups(&self, crossing: Crossing) -> &[PodGroup] {
         &self.groups[crossing as usize]
     }
 
-    /// The explicit rules, which come before the gates. On a node too, they include those for flows to its pods.
+    /// The explicit rules, which come before the pod policy. On a node too, they include those for flows to its pods.
     #[must_use]
     pub fn written_rules(&self, direction: HostDirection) -> &[HostRule] {
         let rules = if direction == HostDirection::ToHost { &self.to_host } else { &self.to_container };

@@ -1,4 +1,4 @@
-//! What rules and gates ask about the DNS answers that a container has got.
+//! What rules and the pod policy ask about the DNS answers that a container has got.
 
 use std::fmt;
 use std::net::IpAddr;

@@ -9,7 +9,6 @@ mod compile;
 mod default;
 mod devices;
 pub(crate) mod domains;
-pub mod gates;
 mod host;
 mod host_rule;
 mod labels;
@@ -17,6 +16,7 @@ mod learned_names;
 mod matcher;
 mod networks;
 mod node;
+pub mod pod_policy;
 mod proxies;
 mod published;
 mod queries;
@@ -40,7 +40,7 @@ use std::sync::Arc;
 use overlay_routing::identities::Identities;
 use overlay_routing::networks::Networks;
 use overlay_wire::Prefix;
-use overlay_wire::kubernetes::policy::Gate;
+use overlay_wire::kubernetes::policy::PolicyDirection;
 use overlay_wire::mesh::{PROXY_PORT, is_ticket};
 use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Rule, Selector};
@@ -65,9 +65,9 @@ pub use sightings::{Decider, Ruled, SIGHTING_DELAY, Sighting, SightingBatch};
 
 use crate::end::End;
 use crate::reason::DropReason;
-use gates::{FlowAge, Gates, Ruling};
 use matcher::{Matcher, Matches};
 use networks::NetworkIndex;
+use pod_policy::{CompiledPodPolicy, FlowAge, Ruling};
 pub use record::RuleEvent;
 pub(crate) use record::RuleLog;
 use selector::{ResolvedNames, is_name};
@@ -130,8 +130,8 @@ pub enum DecidedBy {
         /// The end whose labels are missing.
         of: FlowEnd,
     },
-    /// This gate of Kubernetes' network policies is closed to the flow.
-    Gate(Gate),
+    /// Kubernetes' network policies deny the flow in this direction.
+    Gate(PolicyDirection),
     /// Nothing yet: Kubernetes' network policies need the labels of the pod at this end.
     PodLabels(FlowEnd),
 }
@@ -317,13 +317,13 @@ pub struct CompiledPolicy {
     domain_context: domains::DomainContext,
     hosts: HashSet<IpAddr>,
     node: Option<Node>,
-    gates: Option<Arc<Gates>>,
+    pod_policy: Option<Arc<CompiledPodPolicy>>,
     /// The rules that allow something to or from a host, a network or a service by name.
     named_allows: Vec<u32>,
     /// The ports that rules about requests name, sorted and disjoint.
     guarded_ports: Vec<PortRange>,
     /// Whether a NetworkPolicy limits requests.
-    has_request_gates: bool,
+    has_request_policies: bool,
     shadow: Option<Arc<Shadow>>,
 }
 
@@ -458,20 +458,21 @@ impl CompiledPolicy {
 
     /// The policy with Kubernetes' network policies. They are asked when no rule matches, and what they allow goes on to the default.
     #[must_use]
-    pub fn with_gates(self, gates: Option<Arc<Gates>>) -> Self {
-        Self { has_request_gates: gates.as_ref().is_some_and(|it| it.limits_requests()), gates, ..self }
+    pub fn with_gates(self, pod_policy: Option<Arc<CompiledPodPolicy>>) -> Self {
+        Self { has_request_policies: pod_policy.as_ref().is_some_and(|it| it.limits_requests()), pod_policy, ..self }
     }
 
     /// Kubernetes' network policies, on a node that enforces them.
     #[must_use]
-    pub fn gates(&self) -> Option<&Arc<Gates>> {
-        self.gates.as_ref()
+    pub fn gates(&self) -> Option<&Arc<CompiledPodPolicy>> {
+        self.pod_policy.as_ref()
     }
 
     /// Whether the other end of a flow may need the labels of the container that opens it.
     #[inline]
     pub(crate) fn introduces(&self) -> bool {
-        self.speaks_of_labels() || self.gates.as_ref().is_some_and(|it| it.policies().needs_counterparts(Gate::Ingress))
+        self.speaks_of_labels()
+            || self.pod_policy.as_ref().is_some_and(|it| it.policies().needs_counterparts(PolicyDirection::Ingress))
     }
 
     /// Whether a backend is a program of this host: a registered instance, or on a node anything at its addresses. The address may be
@@ -615,7 +616,7 @@ impl CompiledPolicy {
         let by_domain = self.domain_rules(tuple, (from, to), age);
         let matches =
             self.matcher.lookup(tuple, labels).for_devices(device_flow.as_ref()).with_domains(by_domain.as_ref());
-        self.first_decision(&matches, || self.stopped_at_gate(tuple, age).unwrap_or_else(by_default))
+        self.first_decision(&matches, || self.stopped_by_pod_policy(tuple, age).unwrap_or_else(by_default))
     }
 
     /// The decision of the first rule that matches, unless one before it might match and would decide otherwise.
@@ -658,13 +659,12 @@ impl CompiledPolicy {
     }
 
     /// The decision of Kubernetes' network policies, unless they let the flow pass.
-    fn stopped_at_gate(&self, tuple: &Tuple, age: FlowAge) -> Option<Decision> {
-        let by = match self.gates.as_ref()?.judge(tuple, age).obstacle()? {
-            (Gate::Egress, Ruling::AwaitsSubject) | (Gate::Ingress, Ruling::AwaitsCounterpart(_)) => {
-                DecidedBy::PodLabels(FlowEnd::Source)
-            }
+    fn stopped_by_pod_policy(&self, tuple: &Tuple, age: FlowAge) -> Option<Decision> {
+        let by = match self.pod_policy.as_ref()?.judge(tuple, age).obstacle()? {
+            (PolicyDirection::Egress, Ruling::AwaitsSubject)
+            | (PolicyDirection::Ingress, Ruling::AwaitsCounterpart(_)) => DecidedBy::PodLabels(FlowEnd::Source),
             (_, Ruling::AwaitsSubject | Ruling::AwaitsCounterpart(_)) => DecidedBy::PodLabels(FlowEnd::Destination),
-            (gate, _) => DecidedBy::Gate(gate),
+            (direction, _) => DecidedBy::Gate(direction),
         };
         Some(Decision { action: Action::Deny, by })
     }

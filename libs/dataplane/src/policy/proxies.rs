@@ -9,7 +9,7 @@ use overlay_wire::Prefix;
 use overlay_wire::packet::protocol;
 use overlay_wire::policy::Action;
 
-use super::gates::FlowAge;
+use super::pod_policy::FlowAge;
 use super::{CompiledPolicy, DecidedBy, Decision, Grounds, LabelUse, Tuple, default};
 use crate::end::End;
 

@@ -11,7 +11,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_wire::policy::Action;
 
-use super::gates::FlowAge;
+use super::pod_policy::FlowAge;
 use super::{CompiledPolicy, DecidedBy, Decision, Grounds, LabelUse, Tuple};
 use crate::end::End;
 

@@ -51,7 +51,7 @@ impl CompiledPolicy {
     #[inline]
     #[must_use]
     pub fn has_request_rules(&self) -> bool {
-        !self.guarded_ports.is_empty() || self.has_request_gates
+        !self.guarded_ports.is_empty() || self.has_request_policies
     }
 
     /// Whether the requests of an admitted connection have to be checked.
@@ -132,7 +132,7 @@ impl CompiledPolicy {
         let at = self.guarded_ports.partition_point(|range| range.last() < tuple.dst_port);
         let is_guarded = self.guarded_ports.get(at).is_some_and(|range| range.contains(tuple.dst_port));
         if tuple.protocol != protocol::TCP
-            || !is_guarded && !self.has_request_gates
+            || !is_guarded && !self.has_request_policies
             || is_ticket(tuple.src)
             || is_ticket(tuple.dst)
             || self.node.as_ref().is_some_and(|node| node.always_allows(tuple, from, to))
@@ -154,9 +154,9 @@ impl CompiledPolicy {
             is_admitted |= rule.action == Action::Allow && unknown.is_none();
             next = number + 1;
         }
-        // The gates are asked only about a connection that no rule decides.
-        if let Some(gates) = self.gates.as_ref().filter(|_| self.has_request_gates && !is_admitted) {
-            gates.allowed_requests(tuple, &mut |line| {
+        // The pod policy is asked only about a connection that no rule decides.
+        if let Some(pod_policy) = self.pod_policy.as_ref().filter(|_| self.has_request_policies && !is_admitted) {
+            pod_policy.allowed_requests(tuple, &mut |line| {
                 let (by, requests) = (Source::Policy(line.policy, line.unknown), Some(line.requests));
                 visit(Check { by, action: Action::Allow, requests, is_audited: line.is_audited });
             });

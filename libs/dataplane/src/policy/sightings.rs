@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::gates::Gates;
+use super::pod_policy::CompiledPodPolicy;
 use super::{CompiledPolicy, DecidedBy, Decision, Grounds, Tuple};
 use crate::DropReason;
 use crate::end::End;
@@ -28,7 +28,7 @@ const SOURCE_SHARE: u16 = 64;
 /// The kind of policy that decides a flow.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Decider {
-    /// It passes if the gates let it.
+    /// It passes if the pod policy allows it.
     Gates,
     /// The overlay's own rules or their default decide it, whatever Kubernetes' policies say.
     Rules,
@@ -59,8 +59,8 @@ pub struct Sighting<Fate> {
 /// The flows and drops that one worker saw within [`SIGHTING_DELAY`].
 #[derive(Debug, Default)]
 pub struct SightingBatch {
-    /// A node's gates at the first flow, which still include pods that have since ended.
-    pub gates: Option<Arc<Gates>>,
+    /// A node's pod policy at the first flow, which still includes pods that have since ended.
+    pub gates: Option<Arc<CompiledPodPolicy>>,
     /// The new flows, allowed or not.
     pub sightings: Vec<Sighting<Ruled>>,
     /// How many more flows did not fit.
@@ -84,7 +84,7 @@ impl SightingBatch {
 pub(crate) struct Sightings {
     /// Set by the first sighting of a batch.
     due_at: Option<Instant>,
-    gates: Option<Arc<Gates>>,
+    pod_policy: Option<Arc<CompiledPodPolicy>>,
     flows: Box<Table<Ruled>>,
     drops: Box<Table<DropReason>>,
     /// The reason for which the flow that was noted last is about to be dropped. That drop is not noted again.
@@ -93,7 +93,7 @@ pub(crate) struct Sightings {
 
 impl Sightings {
     pub(crate) fn new() -> Self {
-        Self { due_at: None, gates: None, flows: Table::new(), drops: Table::new(), denied: None }
+        Self { due_at: None, pod_policy: None, flows: Table::new(), drops: Table::new(), denied: None }
     }
 
     /// Notes a new flow, unless it waits for labels.
@@ -101,8 +101,8 @@ impl Sightings {
     pub(crate) fn note(&mut self, policy: &CompiledPolicy, tuple: &Tuple, ruled: (Decision, (End, End)), now: Instant) {
         let (decision, ends) = ruled;
         let Some(decider) = policy.decider(tuple, decision, ends) else { return };
-        if self.gates.is_none() {
-            self.gates.clone_from(&policy.gates);
+        if self.pod_policy.is_none() {
+            self.pod_policy.clone_from(&policy.pod_policy);
         }
         self.denied = (!decision.allows()).then(|| decision.drop_reason());
         self.due_at.get_or_insert_with(|| now + SIGHTING_DELAY);
@@ -126,20 +126,20 @@ impl Sightings {
     pub(crate) fn take(&mut self, now: Instant) -> Option<SightingBatch> {
         self.due_at.take_if(|due| *due <= now)?;
         let ((sightings, missed), (drops, missed_drops)) = (self.flows.take(), self.drops.take());
-        Some(SightingBatch { gates: self.gates.take(), sightings, missed, drops, missed_drops })
+        Some(SightingBatch { gates: self.pod_policy.take(), sightings, missed, drops, missed_drops })
     }
 }
 
 impl CompiledPolicy {
     /// The kind of policy that made a decision; `None` while labels are missing.
     pub(crate) fn decider(&self, tuple: &Tuple, decision: Decision, (from, to): (End, End)) -> Option<Decider> {
-        let is_up_to_gates = match decision.by {
+        let is_up_to_pod_policy = match decision.by {
             DecidedBy::Labels { .. } | DecidedBy::PodLabels(_) => return None,
             DecidedBy::Rule(_) | DecidedBy::Default(Grounds::Hosts | Grounds::Node) => false,
             DecidedBy::Default(_) => decision.allows(),
             DecidedBy::Gate(_) => self.by_default(tuple, from, to).allows(),
         };
-        Some(if is_up_to_gates { Decider::Gates } else { Decider::Rules })
+        Some(if is_up_to_pod_policy { Decider::Gates } else { Decider::Rules })
     }
 }
 
@@ -191,7 +191,7 @@ impl<Fate: Copy + Eq> Table<Fate> {
     }
 }
 
-/// Whether the gates treat two flows alike. They do not look at the source port.
+/// Whether the pod policy treats two flows alike. It does not look at the source port.
 fn are_alike(one: &Tuple, other: &Tuple) -> bool {
     Tuple { src_port: other.src_port, ..*one } == *other
 }

@@ -4,7 +4,7 @@
 //! hands its place in the rotation over, and the table forgets some connections sooner than the backend. But the closed connections
 //! that it still has show roughly where the predecessor was.
 
-use crate::policy::gates::TRANSLATOR_PORTS;
+use crate::policy::pod_policy::TRANSLATOR_PORTS;
 
 const BLOCK_PORTS: u16 = 256;
 const BLOCKS: u16 = (TRANSLATOR_PORTS.end - TRANSLATOR_PORTS.start) / BLOCK_PORTS;

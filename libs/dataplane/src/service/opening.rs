@@ -18,7 +18,7 @@ use super::table::{Backend, Clients, Frontend};
 use super::tickets::Leg;
 use crate::end::End;
 use crate::path::label_use;
-use crate::policy::gates::TRANSLATOR_PORTS;
+use crate::policy::pod_policy::TRANSLATOR_PORTS;
 use crate::policy::{Decision, Tuple};
 use crate::reason::DropReason;
 use crate::tables::Route;

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use overlay_dataplane::policy::gates::{GateBuilder, Policies, Population};
+use overlay_dataplane::policy::pod_policy::{PodPolicyBuilder, Policies, Population};
 use overlay_dataplane::{CompiledPolicy, Engine, Limits, LocalAddresses, PeerInfo, Reply, Route, Tables, Verdict};
 use overlay_routing::fib::Fib;
 use overlay_wire::kubernetes::policy::{
@@ -117,9 +117,9 @@ impl Node {
             occupants: vec![pod("10.42.1.5", 0), pod("10.42.2.5", count)],
             awaited: Vec::new(),
         };
-        let gates = GateBuilder::default().build(&Arc::new(Policies::compile(&tables)), &population);
+        let pod_policy = PodPolicyBuilder::default().build(&Arc::new(Policies::compile(&tables)), &population);
         let mut node = Self::new(0, 100);
-        node.tables.policy = CompiledPolicy::default().with_gates(Some(Arc::new(gates)));
+        node.tables.policy = CompiledPolicy::default().with_gates(Some(Arc::new(pod_policy)));
         node
     }
 

@@ -14,7 +14,7 @@ use overlay_wire::kubernetes::Cluster;
 use overlay_wire::kubernetes::policy::{Namespaces, Occupant, PodSet, PolicyTables};
 
 use super::DesiredAddresses;
-use crate::gates::OwnPods;
+use crate::pod_policy::OwnPods;
 
 /// Containers, each with the egress addresses that it uses.
 pub(crate) type Sources = BTreeMap<IpAddr, BTreeSet<IpAddr>>;

@@ -33,7 +33,7 @@ use self::public::PublicPorts;
 use self::report::Reporting;
 pub use self::review::EdgeReviewer;
 use crate::elections::{Order, Orders, Outcome, Outcomes};
-use crate::gates::OwnPods;
+use crate::pod_policy::OwnPods;
 use crate::services::Services;
 use crate::step_context::StepContext;
 use crate::view::announced_in_use;

@@ -9,7 +9,7 @@ use overlay_control::first_names;
 use overlay_dataplane::CompiledPolicy;
 use overlay_routing::networks::without;
 use overlay_wire::Prefix;
-use overlay_wire::kubernetes::policy::{Gate, Party, PolicyRule, Ports};
+use overlay_wire::kubernetes::policy::{Party, PolicyDirection, PolicyRule, Ports};
 use overlay_wire::packet::protocol::{self, ICMP, ICMPV6, SCTP, TCP, UDP};
 use overlay_wire::policy::{Protocol, Rule, Selector};
 
@@ -95,16 +95,18 @@ pub(crate) fn prefix_of(selector: &Selector) -> Option<Prefix> {
 }
 
 /// The address blocks in Kubernetes' network policies.
-pub(crate) fn gate_blocks(policy: &CompiledPolicy) -> impl Iterator<Item = Prefix> {
-    gate_rules(policy).flat_map(|rule| &rule.parties).flat_map(|party| match party {
+pub(crate) fn pod_policy_blocks(policy: &CompiledPolicy) -> impl Iterator<Item = Prefix> {
+    pod_policy_rules(policy).flat_map(|rule| &rule.parties).flat_map(|party| match party {
         Party::Block { range, except } => [&[*range], &except[..]].concat(),
         _ => Vec::new(),
     })
 }
 
-fn gate_rules(policy: &CompiledPolicy) -> impl Iterator<Item = &PolicyRule> {
-    let policies = policy.gates().into_iter().flat_map(|gates| gates.policies().all());
-    policies.flat_map(|(_, policy)| Gate::ALL.into_iter().filter_map(|gate| policy.rules(gate)).flatten())
+fn pod_policy_rules(policy: &CompiledPolicy) -> impl Iterator<Item = &PolicyRule> {
+    let policies = policy.gates().into_iter().flat_map(|pod_policy| pod_policy.policies().all());
+    policies.flat_map(|(_, policy)| {
+        PolicyDirection::ALL.into_iter().filter_map(|direction| policy.rules(direction)).flatten()
+    })
 }
 
 /// Some ports of a protocol, a whole protocol, or all protocols that have no range of their own.
@@ -174,9 +176,9 @@ pub(crate) struct TrafficCuts {
 
 impl TrafficCuts {
     /// Those of Kubernetes' network policies, apart from the ports that pods name.
-    pub(crate) fn of_gates(policy: &CompiledPolicy) -> Self {
+    pub(crate) fn of_pod_policy(policy: &CompiledPolicy) -> Self {
         let mut cuts = Self::default();
-        for ports in gate_rules(policy).flat_map(|rule| &rule.ports) {
+        for ports in pod_policy_rules(policy).flat_map(|rule| &rule.ports) {
             if let Ports::Numbered { protocol, first, last } = ports {
                 cuts.add_ports(protocol.number(), *first, *last);
             }

@@ -38,10 +38,10 @@ use crate::{HostKind, PeerTable, Step, View};
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
     pub(crate) snapshot: Arc<Snapshot>,
-    /// Whether the snapshot still lacks its gates and edge addresses.
+    /// Whether the snapshot still lacks its pod policies and edge addresses.
     pub(crate) is_rebuilt: bool,
     pub(crate) learned: LearnedRoutes,
-    /// The kernel's part of the policy, without the gates.
+    /// The kernel's part of the policy, without the pod policies.
     pub(crate) host_policy: HostPolicy,
     pub(crate) view: Arc<View>,
     pub(crate) memory: Memory,

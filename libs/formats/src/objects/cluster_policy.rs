@@ -8,7 +8,8 @@ use serde::de::IgnoredAny;
 use super::values::{Lenient, Selector, all_ports, items, port_range, range};
 use super::{Fallback, Fault, Flaw, Metadata, Part, Reduced};
 use overlay_wire::kubernetes::policy::{
-    Gate, LabelSelector, Namespaces, Party, PodSet, Policy, PolicyProtocol, PolicyRule, Ports, RuleAction, Tier,
+    LabelSelector, Namespaces, Party, PodSet, Policy, PolicyDirection, PolicyProtocol, PolicyRule, Ports, RuleAction,
+    Tier,
 };
 
 /// The longest domain name, without its final dot (RFC 1035, section 2.3.4).
@@ -132,8 +133,8 @@ impl Spec {
             flaws.extend(fault.map(|fault| Flaw { part: Part::Field(path), fault, fallback: Fallback::OnlyDenies }));
         }
 
-        let mut reduce = |gate, rules: &[Rule]| {
-            let reduced = rules.iter().enumerate().map(|(index, rule)| rule.reduce(gate, index, flaws));
+        let mut reduce = |direction, rules: &[Rule]| {
+            let reduced = rules.iter().enumerate().map(|(index, rule)| rule.reduce(direction, index, flaws));
             let reduced = reduced.map(|rule| match rule.action {
                 RuleAction::Accept if only_denies => PolicyRule { parties: Vec::new(), ports: Vec::new(), ..rule },
                 RuleAction::Pass if only_denies => PolicyRule { action: RuleAction::Deny, ..rule },
@@ -141,13 +142,20 @@ impl Spec {
             });
             (!rules.is_empty()).then(|| reduced.collect())
         };
-        let ingress = reduce(Gate::Ingress, items(&self.ingress));
-        Policy { tier, subject, egress: reduce(Gate::Egress, items(&self.egress)), ingress, audit: false, http: None }
+        let ingress = reduce(PolicyDirection::Ingress, items(&self.ingress));
+        Policy {
+            tier,
+            subject,
+            egress: reduce(PolicyDirection::Egress, items(&self.egress)),
+            ingress,
+            audit: false,
+            http: None,
+        }
     }
 }
 
 impl Rule {
-    fn reduce(&self, gate: Gate, index: usize, flaws: &mut Vec<Flaw>) -> PolicyRule {
+    fn reduce(&self, direction: PolicyDirection, index: usize, flaws: &mut Vec<Flaw>) -> PolicyRule {
         let name = self.name.clone().unwrap_or_default();
         let action = match self.action.as_deref().unwrap_or_default() {
             "Accept" => Ok(RuleAction::Accept),
@@ -155,8 +163,8 @@ impl Rule {
             "Pass" => Ok(RuleAction::Pass),
             other => Err(Fault::invalid("action", other, "Accept, Deny or Pass")),
         };
-        let part = Part::Rule(gate, index);
-        match action.clone().and_then(|action| Ok((action, self.parties(gate, action)?, self.ports()?))) {
+        let part = Part::Rule(direction, index);
+        match action.clone().and_then(|action| Ok((action, self.parties(direction, action)?, self.ports()?))) {
             Ok((action, parties, ports)) => PolicyRule { name, action, parties, ports },
             Err(fault) if action == Ok(RuleAction::Accept) => {
                 flaws.push(Flaw { part, fault, fallback: Fallback::MatchesNothing });
@@ -169,8 +177,8 @@ impl Rule {
         }
     }
 
-    fn parties(&self, gate: Gate, action: RuleAction) -> Result<Vec<Party>, Fault> {
-        let peers = if gate == Gate::Ingress { &self.from } else { &self.to };
+    fn parties(&self, direction: PolicyDirection, action: RuleAction) -> Result<Vec<Party>, Fault> {
+        let peers = if direction == PolicyDirection::Ingress { &self.from } else { &self.to };
         let mut parties = Vec::new();
         for peer in peers.as_ref().map(Lenient::get).transpose()?.into_iter().flatten() {
             peer.reduce(&mut parties)?;
@@ -178,7 +186,7 @@ impl Rule {
         if parties.is_empty() {
             return Err(Fault::Has("no peers"));
         }
-        if gate == Gate::Ingress && !parties.iter().all(|party| matches!(party, Party::Pods(_))) {
+        if direction == PolicyDirection::Ingress && !parties.iter().all(|party| matches!(party, Party::Pods(_))) {
             return Err(Fault::Has("a peer that only egress rules can have"));
         }
         if action != RuleAction::Accept && parties.iter().any(|party| matches!(party, Party::Domain(_))) {

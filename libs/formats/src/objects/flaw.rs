@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use overlay_wire::kubernetes::policy::Gate;
+use overlay_wire::kubernetes::policy::PolicyDirection;
 
 /// How much of a wrong value is quoted. The longest valid one is a domain name, and its start is enough to find it.
 const QUOTED_CHARACTERS: usize = 64;
@@ -32,7 +32,7 @@ pub enum Part {
     /// The field at this path.
     Field(&'static str),
     /// The rule with this index.
-    Rule(Gate, usize),
+    Rule(PolicyDirection, usize),
 }
 
 impl fmt::Display for Part {
@@ -40,7 +40,7 @@ impl fmt::Display for Part {
         match self {
             Self::Annotation(key) => write!(out, "the annotation {key}"),
             Self::Field(path) => out.write_str(path),
-            Self::Rule(gate, index) => write!(out, "spec.{gate}[{index}]"),
+            Self::Rule(direction, index) => write!(out, "spec.{direction}[{index}]"),
         }
     }
 }

@@ -5,7 +5,8 @@ use serde::Deserialize;
 use super::values::{Lenient, Selector, all_ports, items, port_range, range};
 use super::{Fallback, Fault, Flaw, Metadata, Part, Reduced};
 use overlay_wire::kubernetes::policy::{
-    Gate, LabelSelector, Namespaces, Party, PodSet, Policy, PolicyProtocol, PolicyRule, Ports, RuleAction, Tier,
+    LabelSelector, Namespaces, Party, PodSet, Policy, PolicyDirection, PolicyProtocol, PolicyRule, Ports, RuleAction,
+    Tier,
 };
 
 /// A NetworkPolicy. The items of the API's lists have no `kind`, and this type does not ask for one.
@@ -100,22 +101,30 @@ impl Spec {
             flaws.extend(fault.map(|fault| Flaw { part: Part::Field(path), fault, fallback: Fallback::OnlyDenies }));
         }
 
-        let mut reduce = |gate, name: &str, is_default: bool, rules: &[Lenient<Rule>]| {
+        let mut reduce = |direction, name: &str, is_default: bool, rules: &[Lenient<Rule>]| {
             let is_listed = types.iter().any(|listed| listed == name) || unknown_type.is_some();
             (is_listed || (types.is_empty() && is_default)).then(|| {
                 let rules = rules.iter().enumerate().filter(|_| !only_denies);
-                rules.map(|(index, rule)| reduce_rule(rule, gate, index, namespace, flaws)).collect()
+                rules.map(|(index, rule)| reduce_rule(rule, direction, index, namespace, flaws)).collect()
             })
         };
-        policy.ingress = reduce(Gate::Ingress, "Ingress", true, items(&self.ingress));
-        policy.egress = reduce(Gate::Egress, "Egress", !items(&self.egress).is_empty(), items(&self.egress));
+        policy.ingress = reduce(PolicyDirection::Ingress, "Ingress", true, items(&self.ingress));
+        policy.egress = reduce(PolicyDirection::Egress, "Egress", !items(&self.egress).is_empty(), items(&self.egress));
     }
 }
 
-fn reduce_rule(rule: &Lenient<Rule>, gate: Gate, index: usize, namespace: &str, flaws: &mut Vec<Flaw>) -> PolicyRule {
-    let part = Part::Rule(gate, index);
-    let lists = rule.get().and_then(|rule| match (gate, &rule.from, &rule.to) {
-        (Gate::Ingress, peers, None) | (Gate::Egress, None, peers) => Ok((items(peers), items(&rule.ports))),
+fn reduce_rule(
+    rule: &Lenient<Rule>,
+    direction: PolicyDirection,
+    index: usize,
+    namespace: &str,
+    flaws: &mut Vec<Flaw>,
+) -> PolicyRule {
+    let part = Part::Rule(direction, index);
+    let lists = rule.get().and_then(|rule| match (direction, &rule.from, &rule.to) {
+        (PolicyDirection::Ingress, peers, None) | (PolicyDirection::Egress, None, peers) => {
+            Ok((items(peers), items(&rule.ports)))
+        }
         _ => Err(Fault::Has("the peers of the other direction")),
     });
     let (parties, ports) = match lists {

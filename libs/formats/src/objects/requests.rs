@@ -4,7 +4,7 @@
 //! carry unchecked requests, and a limited policy allows none of it.
 
 use overlay_wire::kubernetes::policy::{
-    Gate, HTTP_ANNOTATION, Policy, PolicyProtocol, Ports, RequestLimit, RuleAction, Tier,
+    HTTP_ANNOTATION, Policy, PolicyDirection, PolicyProtocol, Ports, RequestLimit, RuleAction, Tier,
 };
 use overlay_wire::policy::Requests;
 
@@ -54,7 +54,7 @@ pub(super) fn limit(policy: &mut Policy, limit: Result<RequestLimit, Fault>, fla
             if rule.ports.is_empty() { Fallback::MatchesNothing } else { Fallback::EntryLeftOut }
         };
         let fault = Fault::Has("traffic other than listed TCP ports, which the annotation overlay/http cannot limit");
-        flaws.push(Flaw { part: Part::Rule(Gate::Ingress, index), fault, fallback });
+        flaws.push(Flaw { part: Part::Rule(PolicyDirection::Ingress, index), fault, fallback });
     }
     policy.http = is_checked.then_some(limit);
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use overlay_dataplane::HostPolicy;
 use overlay_dataplane::policy::Guarded;
-use overlay_dataplane::policy::gates::Crossing;
+use overlay_dataplane::policy::pod_policy::Crossing;
 use overlay_wire::Prefix;
 
 use super::outcome::{Reconciled, Scope};

@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::api::{PortProtocol, PublishedPort};
-use overlay_dataplane::policy::gates::TRANSLATOR_PORTS;
+use overlay_dataplane::policy::pod_policy::TRANSLATOR_PORTS;
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::ServiceProtocol;
 

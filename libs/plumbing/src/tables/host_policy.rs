@@ -15,7 +15,7 @@
 //! Lists of prefixes or ports are named sets, one for all rules with the same list: thousands of anonymous sets take the
 //! kernel many seconds.
 
-mod gates;
+mod pod_policy;
 mod senders;
 mod translated;
 
@@ -23,7 +23,7 @@ use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::IpAddr;
 
-use overlay_dataplane::policy::gates::Crossing;
+use overlay_dataplane::policy::pod_policy::Crossing;
 use overlay_dataplane::{Addresses, HostDirection, HostPolicy, HostRule};
 use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, PortRange, Protocol};
@@ -131,7 +131,7 @@ pub(crate) fn script_after(
     let name = table(config);
     let mut sets = Sets::default();
     let mut chains = String::new();
-    gates::write(&mut chains, &mut sets, config, policy);
+    pod_policy::write(&mut chains, &mut sets, config, policy);
     for host_direction in HostDirection::ALL {
         policy_chain(&mut chains, &mut sets, policy, host_direction);
     }
@@ -155,7 +155,7 @@ pub(crate) fn script_after(
     // A chain must be defined before any that jumps to it.
     refusal(&mut text, if policy.is_node() { NEVER_ON_NODE } else { NEVER });
     let mut stamp = DefaultHasher::new();
-    // Flows that pass a pod's ingress gates are not cached.
+    // Flows that pass a pod's ingress policy are not cached.
     let deciding = sets.text.lines().chain(chains.lines()).filter(|line| !line.starts_with("  map from_"));
     deciding.for_each(|line| line.hash(&mut stamp));
     for host_direction in HostDirection::ALL {
@@ -232,7 +232,7 @@ fn questions(config: &PlumbingConfig, verdict: &str) -> Vec<String> {
 
 /// The base chains. The side that opened a flow decides which rules apply.
 fn entrances(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy, to_api: Vec<String>) {
-    let question_verdict = gates::question_verdict(policy);
+    let question_verdict = pod_policy::question_verdict(policy);
     // A DNS cache on a node switches tracking off for its own traffic.
     let untracked =
         |verdict: &str| policy.is_node().then(|| format!("  ct state untracked meta l4proto {{ 6, 17 }} {verdict}"));
@@ -324,7 +324,7 @@ fn policy_chain(text: &mut String, sets: &mut Sets, policy: &HostPolicy, host_di
     line(text, 2, format_args!("meta l4proto {{ 6, 17 }} jump known_{chain}"));
     text.push_str(&first);
     if host_direction == HostDirection::ToHost {
-        lines(text, &gates::lookups(policy, Crossing::ToNode));
+        lines(text, &pod_policy::lookups(policy, Crossing::ToNode));
     }
     for rule in openings {
         rule_lines(text, sets, rule, &verdict(rule.action, chain), DELIVERED_TO);
@@ -350,7 +350,7 @@ fn untracked_chain(text: &mut String, sets: &mut Sets, policy: &HostPolicy) {
     let first = rule_chains(text, chain, &written.iter().collect::<Vec<_>>(), &mut write);
     line(text, 1, format_args!("chain {chain} {{"));
     text.push_str(&first);
-    lines(text, &gates::untracked_lookups(policy));
+    lines(text, &pod_policy::untracked_lookups(policy));
     openings.iter().for_each(|rule| write(text, rule));
     line(text, 2, format_args!("counter {} comment \"default\"", uncached(policy.default_action(host_direction, 6))));
     line(text, 1, format_args!("}}"));
@@ -490,7 +490,7 @@ fn address_match(sets: &mut Sets, addresses: &Addresses, CtAddress { tuple, fiel
 struct Sets {
     /// Their definitions.
     text: String,
-    /// The number of the rule that is being written; 0 for the gates.
+    /// The number of the rule that is being written; 0 for the pod policies.
     rule: u32,
     by_text: HashMap<(&'static str, String), String>,
     by_prefixes: HashMap<Vec<Prefix>, String>,

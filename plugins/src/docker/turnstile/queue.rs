@@ -1,4 +1,4 @@
-//! The order in which containers pass their gates: one at a time in each network, and otherwise as they came.
+//! The order in which containers pass the barrier: one at a time in each network, and otherwise as they came.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -13,7 +13,7 @@ pub(super) fn includes(networks: &BTreeSet<String>, network: &str) -> bool {
     networks.contains(network) || networks.contains(ANY_NETWORK)
 }
 
-/// The containers that wait at their gates, each with its delayed call `T`, and those that have passed.
+/// The containers that wait at the barrier, each with its delayed call `T`, and those that have passed.
 #[derive(Debug)]
 pub(super) struct Queue<T> {
     waiting: Vec<Waiting<T>>,
@@ -47,7 +47,7 @@ impl<T> Default for Queue<T> {
 }
 
 impl<T> Queue<T> {
-    /// Adds a container that has come to its gate. dockerd does one thing at a time with it, so an earlier pass is over.
+    /// Adds a container that has reached the barrier. dockerd does one thing at a time with it, so an earlier pass is over.
     pub(super) fn arrive(&mut self, container: String, networks: BTreeSet<String>, call: T, now: Instant) {
         self.passes.remove(&container);
         self.waiting.push(Waiting { container, networks, call, since: now });

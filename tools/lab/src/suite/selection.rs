@@ -51,7 +51,7 @@ const CLOSEST: &[(&str, &str)] = &[
     ("libs/director/", "tests/sim tests/connectivity tests/labels tests/networks"),
     ("libs/director/src/coordinator", "tests/sim tests/sites tests/mesh"),
     ("libs/director/src/edge/", "tests/sim tests/edge"),
-    ("libs/director/src/gates/", "tests/sim tests/kubernetes"),
+    ("libs/director/src/pod_policy/", "tests/sim tests/kubernetes"),
     ("libs/director/src/kubernetes/", "tests/sim tests/kubernetes"),
     ("libs/director/src/mesh/", "tests/mesh"),
     ("libs/director/src/policy", "tests/sim tests/cluster_policy"),

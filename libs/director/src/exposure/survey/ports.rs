@@ -10,7 +10,7 @@ use overlay_wire::Prefix;
 
 use super::{Flow, Survey, Verdict};
 use crate::exposure::cluster::{Cluster, HostedPort, Place, Role};
-use crate::exposure::ranges::{self, AddressRange, divide, everywhere, gate_blocks, prefix_of, protocol_name};
+use crate::exposure::ranges::{self, AddressRange, divide, everywhere, pod_policy_blocks, prefix_of, protocol_name};
 use crate::exposure::report::ForwardedPort;
 
 impl HostedPort {
@@ -179,7 +179,7 @@ impl Survey<'_> {
         cuts.extend(port.sources.iter().flatten());
         for filter in self.filters() {
             let rules = port.targets.iter().flat_map(|target| filter.rules_to(target.ip()));
-            cuts.extend(rules.filter_map(|rule| prefix_of(&rule.from)).chain(gate_blocks(filter)));
+            cuts.extend(rules.filter_map(|rule| prefix_of(&rule.from)).chain(pod_policy_blocks(filter)));
         }
         let clients = divisions
             .entry(cuts.into_iter().collect())

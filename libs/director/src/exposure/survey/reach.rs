@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use overlay_control::api::{EntryPoint, EntryPointKind, Openness};
 use overlay_control::first_names;
-use overlay_dataplane::policy::gates::{FlowAge, LearnedNames};
+use overlay_dataplane::policy::pod_policy::{FlowAge, LearnedNames};
 use overlay_dataplane::policy::{Lookup, SITE_PORTS, UNNAMED};
 use overlay_dataplane::{DecidedBy, Grounds};
 use overlay_routing::fib::Fib;
@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use super::{Detail, Flow, Survey, Verdict};
 use crate::exposure::cluster::{Cluster, Place, Role, Tunnel};
 use crate::exposure::ranges::{
-    TrafficCuts, TrafficRange, divide, everywhere, gate_blocks, prefix_name, prefix_names, prefix_of,
+    TrafficCuts, TrafficRange, divide, everywhere, pod_policy_blocks, prefix_name, prefix_names, prefix_of,
 };
 use crate::host_addresses;
 
@@ -72,7 +72,7 @@ impl Survey<'_> {
     fn entry_points_of(&self, tunnel: &Tunnel, known_networks: &BTreeSet<String>, detail: Detail) -> Vec<EntryPoint> {
         let cluster = self.cluster;
         let cuts = self.filters().flat_map(|filter| {
-            filter.rules().iter().filter_map(|rule| prefix_of(&rule.from)).chain(gate_blocks(filter))
+            filter.rules().iter().filter_map(|rule| prefix_of(&rule.from)).chain(pod_policy_blocks(filter))
         });
         let others = cluster.tunnels().map(|other| other.prefix).filter(|other| other.len() > tunnel.prefix.len());
         let mut excluded = if tunnel.role == Role::Device { Vec::new() } else { cluster.inner_ranges() };
@@ -153,7 +153,7 @@ impl Survey<'_> {
     fn direct_entry_points(&self, from: Place, detail: Detail) -> Vec<EntryPoint> {
         let cluster = self.cluster;
         let containers = cluster.containers();
-        let of_gates = TrafficCuts::of_gates(&cluster.tables.policy);
+        let of_pod_policy = TrafficCuts::of_pod_policy(&cluster.tables.policy);
 
         let hosts = cluster.hosts.values().flat_map(|host| host_addresses(host.prefixes));
         let devices = cluster.tunnels().filter(|it| it.role == Role::Device).map(|it| it.prefix.addr());
@@ -165,7 +165,9 @@ impl Survey<'_> {
             if detail == Detail::OwnContainers && to.host != Some(Owner::Local) {
                 continue;
             }
-            for (access, flow, verdict) in self.access(from, *to, of_gates.clone(), |state, flow| state.judge(flow)) {
+            for (access, flow, verdict) in
+                self.access(from, *to, of_pod_policy.clone(), |state, flow| state.judge(flow))
+            {
                 let is_selected = match detail {
                     Detail::EntryPoint => !verdict.has_grounds(&TRIVIAL),
                     Detail::OwnContainers => matches!(verdict.by, Some(DecidedBy::Rule(_))),
@@ -281,7 +283,7 @@ impl Survey<'_> {
         }
         // The filter lets an announced network call the target of a published port directly.
         ports.extend(cluster.tables.policy.published_ports(to.address));
-        if let Some(pod) = cluster.tables.policy.gates().and_then(|gates| gates.pod(to.address)) {
+        if let Some(pod) = cluster.tables.policy.gates().and_then(|pod_policy| pod_policy.pod(to.address)) {
             ports.extend(pod.ports.iter().map(|named| (named.protocol.number(), named.port)));
         }
         if let (Role::Host, Some(host)) = (to.role, to.host.map(|owner| &cluster.hosts[&owner])) {
@@ -304,19 +306,19 @@ impl Survey<'_> {
         }
 
         let cuts = self.filters().flat_map(|filter| {
-            filter.rules_from(from.address).filter_map(|rule| prefix_of(&rule.to)).chain(gate_blocks(filter))
+            filter.rules_from(from.address).filter_map(|rule| prefix_of(&rule.to)).chain(pod_policy_blocks(filter))
         });
         let mut excluded = cluster.inner_ranges();
         let tunnels = cluster.tunnels().filter(|tunnel| tunnel.role != Role::Outside);
         excluded.extend(tunnels.map(|tunnel| tunnel.prefix).filter(|other| other.len() > whole.len()));
         let ranges = divide(whole, cuts, &excluded);
 
-        let of_gates = TrafficCuts::of_gates(&cluster.tables.policy);
+        let of_pod_policy = TrafficCuts::of_pod_policy(&cluster.tables.policy);
         let mut reached: Vec<Vec<Access>> = Vec::new();
         let mut entry_points = Vec::new();
         for range in &ranges {
             let to = Place { address: range.sample, host, role };
-            let found = self.access(from, to, of_gates.clone(), |state, flow| state.judge(flow));
+            let found = self.access(from, to, of_pod_policy.clone(), |state, flow| state.judge(flow));
             reached.push(found.iter().map(|(access, ..)| access.clone()).collect());
 
             let around = range.parent.map_or(&[][..], |parent| &reached[parent]);

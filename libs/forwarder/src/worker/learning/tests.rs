@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use etherparse::PacketBuilder;
 use overlay_dataplane::learned::{LearnedTable, LocalPod, TrustedDns};
-use overlay_dataplane::policy::gates::{FlowAge, LearnedNames};
+use overlay_dataplane::policy::pod_policy::{FlowAge, LearnedNames};
 use overlay_dataplane::service::{Backend, Frontend, FrontendOptions, ServiceTable};
 use overlay_wire::offload::coalesce::{Coalescer, Joining, Trust};
 use overlay_wire::packet::{Headers, protocol};

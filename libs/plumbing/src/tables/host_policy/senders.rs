@@ -10,7 +10,7 @@ use overlay_dataplane::{HostDirection, HostPolicy, HostRule};
 use overlay_wire::policy::{Action, Protocol};
 
 use super::translated::family;
-use super::{ASKED_FOR, DELIVERED_TO, Sets, gates, rule_chains, rule_lines, uncached};
+use super::{ASKED_FOR, DELIVERED_TO, Sets, pod_policy, rule_chains, rule_lines, uncached};
 use crate::PlumbingConfig;
 use crate::desired::may_be_host;
 use crate::nft::{is_quotable, line};
@@ -129,7 +129,7 @@ pub(super) fn api_chain(
 
     let first = rule_chains(text, TO_API, &rules, |text, rule| {
         let verdict = if rule.action == Action::Allow {
-            gates::question_verdict(policy).to_owned()
+            pod_policy::question_verdict(policy).to_owned()
         } else {
             uncached(rule.action)
         };

@@ -1,6 +1,6 @@
 //! Compares the script with the compiled policy, using an interpreter for the few nft statements in it.
 
-mod gates;
+mod pod_policy;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};

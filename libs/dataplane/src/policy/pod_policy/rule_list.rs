@@ -1,4 +1,4 @@
-//! The rules of one gate, numbered in the order of evaluation, with indexes from an address, a name or a port to sets of them.
+//! The rules of one direction, numbered in the order of evaluation, with indexes from an address, a name or a port to sets of them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use overlay_routing::fib::Fib;
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::policy::{
-    Gate, LabelSelector, Party, Policy, PolicyProtocol, PolicyRule, Ports, RuleAction, SelectableNode, Tier,
+    LabelSelector, Party, Policy, PolicyDirection, PolicyProtocol, PolicyRule, Ports, RuleAction, SelectableNode, Tier,
 };
 
 use crate::policy::Inspection;
@@ -21,7 +21,7 @@ static NONE: RuleBits = RuleBits::EMPTY;
 pub struct RuleRef {
     /// The policy's number, for [`Policies::policy`](super::Policies::policy).
     pub policy: u32,
-    /// The rule's place among the policy's rules for one gate, counted from 0.
+    /// The rule's place among the policy's rules for one direction, counted from 0.
     pub place: u32,
 }
 
@@ -40,7 +40,7 @@ pub(super) struct Listed {
 }
 
 impl Listed {
-    fn new(gate: Gate, origin: RuleRef, policy: &Policy, rule: &PolicyRule) -> Self {
+    fn new(direction: PolicyDirection, origin: RuleRef, policy: &Policy, rule: &PolicyRule) -> Self {
         let has_exceptions =
             rule.parties.iter().any(|party| matches!(party, Party::Block { except, .. } if !except.is_empty()));
         let ranges = rule.ports.iter().filter_map(|ports| match *ports {
@@ -54,7 +54,7 @@ impl Listed {
             *end = if overlaps { (*end).max(*last) } else { *end };
             overlaps
         });
-        let limit = match policy.http.as_ref().filter(|_| gate == Gate::Ingress) {
+        let limit = match policy.http.as_ref().filter(|_| direction == PolicyDirection::Ingress) {
             None => Inspection::None,
             Some(limit) if limit.audit || policy.audit => Inspection::Audited,
             Some(_) => Inspection::Enforced,
@@ -146,15 +146,15 @@ struct Draft<'a> {
 impl RuleList {
     /// Lists the rules of `policies`, which are in the order of evaluation.
     pub(super) fn new(
-        gate: Gate,
+        direction: PolicyDirection,
         policies: &[(String, Arc<Policy>)],
         nodes: &BTreeMap<String, Arc<SelectableNode>>,
     ) -> Self {
         let (mut rules, mut starts, mut draft) = (Vec::new(), vec![0], Draft::default());
         let (mut next, mut namespace_tier) = (0, 0..0);
         for (number, (_, policy)) in (0u32..).zip(policies) {
-            for (place, rule) in (0u32..).zip(policy.rules(gate).unwrap_or_default()) {
-                rules.push(Listed::new(gate, RuleRef { policy: number, place }, policy, rule));
+            for (place, rule) in (0u32..).zip(policy.rules(direction).unwrap_or_default()) {
+                rules.push(Listed::new(direction, RuleRef { policy: number, place }, policy, rule));
                 draft.insert(next, rule);
                 next += 1;
             }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_wire::kubernetes::policy::{Gate, ObjectLabels, Pod, PolicyProtocol, RuleAction, Tier};
+use overlay_wire::kubernetes::policy::{ObjectLabels, Pod, PolicyDirection, PolicyProtocol, RuleAction, Tier};
 
 use super::Policies;
 use crate::policy::Inspection;
@@ -10,11 +10,11 @@ use crate::policy::bits::RuleBits;
 
 /// The selectors of some [`Policies`] that match a pod. It is valid only with those policies.
 #[derive(Debug, Default)]
-pub struct PodClass(pub(super) [GateClass; 2]);
+pub struct PodClass(pub(super) [DirectionClass; 2]);
 
-/// The part for one gate.
+/// The part for one direction.
 #[derive(Debug, Default)]
-pub(super) struct GateClass {
+pub(super) struct DirectionClass {
     /// The rules of the policies that apply to the pod.
     pub(super) as_subject: RuleBits,
     /// A NetworkPolicy that isolates it; one on audit only if no other does.
@@ -36,10 +36,10 @@ pub(super) struct Isolation {
 }
 
 impl PodClass {
-    /// Whether any policy applies to the pod at this gate.
+    /// Whether any policy applies to the pod in this direction.
     #[must_use]
-    pub fn is_subject(&self, gate: Gate) -> bool {
-        let class = &self.0[gate as usize];
+    pub fn is_subject(&self, direction: PolicyDirection) -> bool {
+        let class = &self.0[direction as usize];
         class.isolation.is_some() || class.as_subject.groups() > 0
     }
 }
@@ -59,12 +59,12 @@ impl Policies {
     #[must_use]
     pub fn classify_in(&self, pod: &Pod, namespace: &ObjectLabels) -> PodClass {
         let sets: Vec<_> = self.sets_of(pod, namespace).collect();
-        PodClass(Gate::ALL.map(|gate| {
-            let list = self.list(gate);
+        PodClass(PolicyDirection::ALL.map(|direction| {
+            let list = self.list(direction);
             let applying = || sets.iter().flat_map(|set| &set.subject_of).copied();
             let isolation = applying().filter_map(|number| {
                 let (_, policy) = self.policy(number)?;
-                let isolates = policy.tier == Tier::Namespace && policy.rules(gate).is_some();
+                let isolates = policy.tier == Tier::Namespace && policy.rules(direction).is_some();
                 isolates.then_some(Isolation { is_audited: policy.audit, policy: number })
             });
             let mut named: BTreeMap<_, Vec<u32>> = BTreeMap::new();
@@ -74,14 +74,14 @@ impl Policies {
                 named.entry((port.protocol, port.port)).or_default().extend(rules.map(|(_, rule)| rule));
             }
             named.retain(|_, rules| !rules.is_empty());
-            let naming = sets.iter().flat_map(|set| &set.party_of[gate as usize]).copied();
+            let naming = sets.iter().flat_map(|set| &set.party_of[direction as usize]).copied();
             let as_subject = RuleBits::from_unsorted(applying().flat_map(|number| list.rules_of(number)).collect());
             let isolation = isolation.min();
             let denies = |number: u32| {
                 list.rules.get(number as usize).is_some_and(|rule| rule.action == RuleAction::Deny && !rule.is_audited)
             };
             let limits = |number: u32| list.rules.get(number as usize).is_some_and(|it| it.limit != Inspection::None);
-            GateClass {
+            DirectionClass {
                 is_limited: list.has_limits && as_subject.iter().any(limits),
                 may_drop: isolation.is_some_and(|it| !it.is_audited) || as_subject.iter().any(denies),
                 as_subject,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use overlay_dataplane::Published;
 use overlay_dataplane::policy::Node;
-use overlay_dataplane::policy::gates::{FlowAge, Gates, Ruling};
+use overlay_dataplane::policy::pod_policy::{CompiledPodPolicy, FlowAge, Ruling};
 use overlay_routing::networks::Networks;
 use overlay_wire::kubernetes::policy::{Party, Policy, PolicyProtocol, PolicyRule, Ports, RuleAction, Tier};
 use proptest::collection::vec;
@@ -12,8 +12,8 @@ use proptest::option;
 use proptest::sample::select;
 
 use super::*;
-use crate::tests::gates::{accept, addresses_of, app, gates_of, network_policy, tcp};
 use crate::tests::host::on_host;
+use crate::tests::pod_policy::{accept, addresses_of, app, network_policy, pod_policy_of, tcp};
 
 /// The pods from `.4` on. The labels of `.6` are awaited.
 const APPS: [Option<&str>; 4] = [Some("a"), Some("b"), None, Some("a")];
@@ -69,7 +69,7 @@ fn policies() -> impl Strategy<Value = Vec<Policy>> {
     vec(policy, 1..6)
 }
 
-/// Whether a gate in the kernel lets a flow pass, and if so whether on audit.
+/// Whether a pod policy in the kernel lets a flow pass, and if so whether on audit.
 fn listed(policy: &HostPolicy, crossing: Crossing, flow: &Tuple) -> Option<bool> {
     let Some(group) = policy.groups(crossing).iter().find(|group| group.pods.contains(&flow.dst)) else {
         return Some(false);
@@ -93,11 +93,11 @@ proptest! {
         flows in vec((0usize..4, select(own_addresses()), select(vec![1u8, 6, 17, 132, 50]), port()), 1..60),
     ) {
         let (set, config) = (PolicySet { default, rules }, config(Path::new("/nowhere")));
-        let gates = Arc::new(gates_of(policies, &APPS));
+        let pod_policy = Arc::new(pod_policy_of(policies, &APPS));
         let node = Node { pods: config.own_prefixes.clone(), addresses: own_addresses() };
-        let compiled = CompiledPolicy::compile(&set, &known()).with_node(Some(node)).with_gates(Some(gates.clone()));
+        let compiled = CompiledPolicy::compile(&set, &known()).with_node(Some(node)).with_gates(Some(pod_policy.clone()));
         let policy = HostPolicy::of_node(&set, &known(), &config.own_prefixes, &Networks::default());
-        let ruleset = Ruleset::read(&script(&config, &policy.with_gates(&gates, &own_addresses())));
+        let ruleset = Ruleset::read(&script(&config, &policy.with_gates(&pod_policy, &own_addresses())));
         let mut seen = HashSet::new();
         for (pod, dst, protocol, port) in flows {
             let src = addresses_of(pod)[usize::from(dst.is_ipv6())];
@@ -106,8 +106,8 @@ proptest! {
             let flow = Tuple { src, dst, protocol, src_port: 40_000, dst_port };
             check(&set, &ruleset, &compiled, flow, HostDirection::ToHost);
             let is_gated = !matches!(compiled.decide(&flow, End::Member, End::Host).by, DecidedBy::Rule(_));
-            let is_audited = is_gated && matches!(gates.judge(&flow, FlowAge::New).egress, Some(Ruling::Audited(_)));
-            // A flow that is remembered does not get to the gate again.
+            let is_audited = is_gated && matches!(pod_policy.judge(&flow, FlowAge::New).egress, Some(Ruling::Audited(_)));
+            // A flow that is remembered does not get to the pod policy again.
             prop_assert!(ruleset.audited.take() == is_audited || !seen.insert(flow), "{flow}");
             seen.insert(flow);
             check(&set, &ruleset, &compiled, flow.reversed(), HostDirection::ToContainer);
@@ -119,15 +119,15 @@ proptest! {
         policies in policies(),
         flows in vec((0usize..4, 0usize..4, 0usize..2, select(vec![6u8, 17, 132]), port()), 1..60),
     ) {
-        let gates = gates_of(policies, &APPS);
+        let pod_policy = pod_policy_of(policies, &APPS);
         let targets = flows.iter().map(|&(_, to, family, protocol, port)| ((protocol, addresses_of(to)[family], port), true));
         let published = Published::new(targets.collect(), Vec::new(), Vec::new());
-        let policy = HostPolicy::default().with_gates(&gates, &[]).with_host_ports(&gates, &published);
+        let policy = HostPolicy::default().with_gates(&pod_policy, &[]).with_host_ports(&pod_policy, &published);
         for (from, to, family, protocol, dst_port) in flows {
             let gateway = ["10.42.1.3", "fd42:0:0:1::3"][family].parse().unwrap();
             for (crossing, src) in [(Crossing::FromOverlay, gateway), (Crossing::FromNeighbour, addresses_of(from)[family])] {
                 let flow = Tuple { src, dst: addresses_of(to)[family], protocol, src_port: 40_000, dst_port };
-                let expected = match gates.judge(&flow, FlowAge::New).ingress.unwrap() {
+                let expected = match pod_policy.judge(&flow, FlowAge::New).ingress.unwrap() {
                     Ruling::AwaitsSubject => None,
                     _ if src == flow.dst => Some(false),
                     ruling => ruling.allows().then_some(matches!(ruling, Ruling::Audited(_))),
@@ -138,23 +138,28 @@ proptest! {
     }
 }
 
-fn with_gates(gates: &Gates) -> HostPolicy {
-    HostPolicy::of_node(&PolicySet::default(), &known(), &[], &Networks::default()).with_gates(gates, &own_addresses())
+fn with_pod_policy(pod_policy: &CompiledPodPolicy) -> HostPolicy {
+    HostPolicy::of_node(&PolicySet::default(), &known(), &[], &Networks::default())
+        .with_gates(pod_policy, &own_addresses())
 }
 
 #[test]
 fn policies_that_restrict_no_pod_here_change_nothing() {
-    let gates = gates_of(vec![network_policy("elsewhere", Some(Vec::new()), Some(Vec::new()))], &[Some("a")]);
-    assert_eq!(with_gates(&gates), HostPolicy::of_node(&PolicySet::default(), &known(), &[], &Networks::default()));
-    assert!(!script(&config(Path::new("/nowhere")), &with_gates(&gates)).contains("network policy"));
+    let pod_policy = pod_policy_of(vec![network_policy("elsewhere", Some(Vec::new()), Some(Vec::new()))], &[Some("a")]);
+    assert_eq!(
+        with_pod_policy(&pod_policy),
+        HostPolicy::of_node(&PolicySet::default(), &known(), &[], &Networks::default())
+    );
+    assert!(!script(&config(Path::new("/nowhere")), &with_pod_policy(&pod_policy)).contains("network policy"));
 }
 
 #[test]
 fn pod_that_gets_an_egress_gate_replaces_the_table_and_one_with_an_ingress_gate_is_an_element() {
     let config = config(Path::new("/nowhere"));
     let policies = [network_policy("out", Some(Vec::new()), None), network_policy("in", None, Some(Vec::new()))];
-    let text =
-        |third| script(&config, &with_gates(&gates_of(policies.to_vec(), &[Some("out"), Some("in"), Some(third)])));
+    let text = |third| {
+        script(&config, &with_pod_policy(&pod_policy_of(policies.to_vec(), &[Some("out"), Some("in"), Some(third)])))
+    };
     assert_eq!(crate::nft::parts::difference(&text("free"), &text("out")), None);
     assert!(crate::nft::parts::difference(&text("free"), &text("in")).unwrap().starts_with("add element"));
 }
@@ -180,11 +185,11 @@ fn ten_thousand_policies_give_the_same_table_every_time_and_the_kernel_takes_it_
             policy
         };
         let apps: Vec<Option<&str>> = names.iter().map(|name| Some(name.as_str())).collect();
-        let [gates, again] = [(); 2].map(|()| gates_of((0..10_000).map(policy).collect(), &apps));
+        let [pod_policy, again] = [(); 2].map(|()| pod_policy_of((0..10_000).map(policy).collect(), &apps));
         let start = processor_time();
-        let policy = with_gates(&gates);
+        let policy = with_pod_policy(&pod_policy);
         let derived = processor_time() - start;
-        assert!(policy == with_gates(&again) && policy.groups(Crossing::ToNode).len() == 110);
+        assert!(policy == with_pod_policy(&again) && policy.groups(Crossing::ToNode).len() == 110);
         let start = processor_time();
         let output = crate::nft::run(&["-f", "-"], &script(&config, &policy)).unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

@@ -1,10 +1,10 @@
-//! The policies of a cluster, compiled: one ordered list of rules for each gate, and an index of their pod selectors.
+//! The policies of a cluster, compiled: one ordered list of rules for each direction, and an index of their pod selectors.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use overlay_wire::kubernetes::policy::{
-    Gate, Namespaces, ObjectLabels, Operator, Party, Pod, PodSet, Policy, PolicyRule, PolicyTables,
+    Namespaces, ObjectLabels, Operator, Party, Pod, PodSet, Policy, PolicyDirection, PolicyRule, PolicyTables,
 };
 
 use super::rule_list::{RuleList, RuleRef};
@@ -27,7 +27,7 @@ pub(super) struct SetUses {
     set: PodSet,
     /// The policies that apply to it.
     pub(super) subject_of: Vec<u32>,
-    /// For each gate, the rules that have it as a party.
+    /// For each direction, the rules that have it as a party.
     pub(super) party_of: [Vec<u32>; 2],
 }
 
@@ -43,7 +43,7 @@ impl Policies {
     pub fn compile(tables: &PolicyTables) -> Self {
         let mut policies: Vec<_> = tables.policies.iter().map(|(key, it)| (key.clone(), Arc::clone(it))).collect();
         policies.sort_by_key(|(_, policy)| policy.tier);
-        let lists = Gate::ALL.map(|gate| RuleList::new(gate, &policies, &tables.nodes));
+        let lists = PolicyDirection::ALL.map(|direction| RuleList::new(direction, &policies, &tables.nodes));
         let sets = set_uses(&policies, &lists);
         let mut sets_by_demand: HashMap<_, SetsByLabel> = HashMap::new();
         for (number, SetUses { set, .. }) in (0u32..).zip(&sets) {
@@ -79,20 +79,20 @@ impl Policies {
 
     /// The content of a rule.
     #[must_use]
-    pub fn rule(&self, gate: Gate, rule: RuleRef) -> Option<&PolicyRule> {
-        self.policy(rule.policy)?.1.rules(gate)?.get(rule.place as usize)
+    pub fn rule(&self, direction: PolicyDirection, rule: RuleRef) -> Option<&PolicyRule> {
+        self.policy(rule.policy)?.1.rules(direction)?.get(rule.place as usize)
     }
 
-    /// Whether some rule of a gate depends on the labels or ports of the pod at the other end.
+    /// Whether some rule of a direction depends on the labels or ports of the pod at the other end.
     #[must_use]
-    pub fn needs_counterparts(&self, gate: Gate) -> bool {
-        self.list(gate).needs_counterparts()
+    pub fn needs_counterparts(&self, direction: PolicyDirection) -> bool {
+        self.list(direction).needs_counterparts()
     }
 
     /// Whether some rule names a domain, exactly or by a wildcard. The name is in lower case and has no final dot.
     #[must_use]
     pub fn names_domain(&self, name: &str) -> bool {
-        self.list(Gate::Egress).domains_of(name).next().is_some()
+        self.list(PolicyDirection::Egress).domains_of(name).next().is_some()
     }
 
     /// The labels of a namespace that exists.
@@ -100,8 +100,8 @@ impl Policies {
         self.namespaces.get(name)
     }
 
-    pub(super) fn list(&self, gate: Gate) -> &RuleList {
-        &self.lists[gate as usize]
+    pub(super) fn list(&self, direction: PolicyDirection) -> &RuleList {
+        &self.lists[direction as usize]
     }
 
     /// The sets that a pod is in.
@@ -130,12 +130,12 @@ fn set_uses(policies: &[(String, Arc<Policy>)], lists: &[RuleList; 2]) -> Vec<Se
     let mut uses: HashMap<&PodSet, (Vec<u32>, [Vec<u32>; 2])> = HashMap::new();
     for (number, (_, policy)) in (0u32..).zip(policies) {
         uses.entry(&policy.subject).or_default().0.push(number);
-        for gate in Gate::ALL {
-            let rules = lists[gate as usize].rules_of(number).zip(policy.rules(gate).unwrap_or_default());
+        for direction in PolicyDirection::ALL {
+            let rules = lists[direction as usize].rules_of(number).zip(policy.rules(direction).unwrap_or_default());
             for (rule, content) in rules {
                 for party in &content.parties {
                     if let Party::Pods(set) = party {
-                        uses.entry(set).or_default().1[gate as usize].push(rule);
+                        uses.entry(set).or_default().1[direction as usize].push(rule);
                     }
                 }
             }

@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use overlay_dataplane::policy::gates::{Crossing, Permit, PodGroup};
+use overlay_dataplane::policy::pod_policy::{Crossing, Permit, PodGroup};
 use overlay_dataplane::{Addresses, HostDirection, HostPolicy};
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::policy::PolicyProtocol;
@@ -29,7 +29,7 @@ struct Layout {
     pod: CtAddress,
     other: CtAddress,
     destination: FlowFields,
-    /// The hand-written rules that stand before the gate.
+    /// The hand-written rules that stand before the pod policy.
     host_direction: HostDirection,
 }
 
@@ -70,7 +70,7 @@ impl Layout {
     }
 }
 
-/// The lines that send a flow through the gate of its pod; none if no pod has one.
+/// The lines that send a flow through the policy of its pod; none if no pod has one.
 pub(super) fn lookups(policy: &HostPolicy, crossing: Crossing) -> Vec<String> {
     if policy.groups(crossing).is_empty() { Vec::new() } else { Layout::of(crossing).lookups() }
 }
@@ -85,7 +85,7 @@ pub(super) fn question_verdict(policy: &HostPolicy) -> &'static str {
     if policy.groups(Crossing::ToNode).is_empty() { "accept" } else { "goto translated_to_node" }
 }
 
-/// Writes the chains and maps of all gates, and the chains at the hooks for translated flows.
+/// Writes the chains and maps of all pod policies, and the chains at the hooks for translated flows.
 pub(super) fn write(text: &mut String, sets: &mut Sets, config: &PlumbingConfig, policy: &HostPolicy) {
     let crossings: Vec<Crossing> = Crossing::ALL.into_iter().filter(|it| !policy.groups(*it).is_empty()).collect();
     if crossings.is_empty() {
@@ -151,8 +151,8 @@ fn maps(name: &str, crossing: Crossing, groups: &[PodGroup]) -> [String; 2] {
     })
 }
 
-/// The chain for flows that the kernel has translated. A hand-written rule that allows one exempts it from the gate. One that denies it
-/// leaves it to the gate, because it is not the kernel that enforces such rules on these paths.
+/// The chain for flows that the kernel has translated. A hand-written rule that allows one exempts it from the pod policy. One that denies it
+/// leaves it to the pod policy, because it is not the kernel that enforces such rules on these paths.
 fn translated_chains(sets: &mut Sets, policy: &HostPolicy, crossing: Crossing) -> Vec<String> {
     let Layout { name, pod, destination, host_direction, .. } = Layout::of(crossing);
     let rules = policy.written_rules(host_direction);
@@ -176,7 +176,7 @@ fn translated_chains(sets: &mut Sets, policy: &HostPolicy, crossing: Crossing) -
     contents
 }
 
-/// Each gate has its own hook, so that an exemption from one does not skip the other.
+/// Ingress and egress each have their own hook, so that an exemption from one does not skip the other.
 fn hooks(config: &PlumbingConfig, policy: &HostPolicy) -> Vec<String> {
     let (tun, group) = (&config.interface, config.group);
     let mut contents = Vec::new();

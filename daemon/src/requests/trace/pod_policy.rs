@@ -1,15 +1,15 @@
 //! Advice on permitting a flow that Kubernetes' network policies stop.
 //!
-//! Every node has all policies, so it can also advise on a gate of the other node.
+//! Every node has all policies, so it can also advise on a policy that the other node enforces.
 
 use std::net::IpAddr;
 
 use overlay_control::api::{TraceOutcome, TraceStep};
-use overlay_dataplane::policy::gates::{Counterpart, Flow, FlowAge, Gates, Ruling, Source};
+use overlay_dataplane::policy::pod_policy::{CompiledPodPolicy, Counterpart, Flow, FlowAge, Ruling, Source};
 use overlay_dataplane::{Route, Tables, Tuple};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::TracedPacket;
-use overlay_wire::kubernetes::policy::{Gate, Pod, PolicyProtocol, Tier};
+use overlay_wire::kubernetes::policy::{Pod, PolicyDirection, PolicyProtocol, Tier};
 
 /// Labels that controllers change with every rollout or run. A rule that names them would soon match nothing.
 const FLEETING_LABELS: [&str; 5] = [
@@ -20,38 +20,50 @@ const FLEETING_LABELS: [&str; 5] = [
     "batch.kubernetes.io/controller-uid",
 ];
 
-/// The change that would open a gate to a packet; `None` unless a policy closes it, as far as this node knows.
-pub(super) fn opening(gates: &Gates, gate: Gate, packet: &TracedPacket) -> Option<String> {
+/// The change that would permit a packet at ingress or egress; `None` unless a policy stops it, as far as this node knows.
+pub(super) fn opening(
+    pod_policy: &CompiledPodPolicy,
+    direction: PolicyDirection,
+    packet: &TracedPacket,
+) -> Option<String> {
     let TracedPacket { src, dst, protocol, src_port, dst_port, .. } = *packet;
-    let (own, other) = if gate == Gate::Egress { (src, dst) } else { (dst, src) };
-    let (pod, policies) = (gates.pod(own)?, gates.policies());
-    let counterpart = match gates.class(other) {
+    let (own, other) = if direction == PolicyDirection::Egress { (src, dst) } else { (dst, src) };
+    let (pod, policies) = (pod_policy.pod(own)?, pod_policy.policies());
+    let counterpart = match pod_policy.class(other) {
         Some(class) => Counterpart::Pod(class),
-        None if gates.awaits_occupant(other) => Counterpart::Unknown,
+        None if pod_policy.awaits_occupant(other) => Counterpart::Unknown,
         None => Counterpart::Address,
     };
     let flow = Flow { tuple: &Tuple { src, dst, protocol, src_port, dst_port }, age: FlowAge::New, names: None };
-    let Ruling::Denied(source) = policies.judge(gate, gates.class(own)?, counterpart, &flow) else { return None };
+    let Ruling::Denied(source) = policies.judge(direction, pod_policy.class(own)?, counterpart, &flow) else {
+        return None;
+    };
     let policy = format!(
-        "a NetworkPolicy in the namespace {} that selects {}, with the {gate} rule {}",
+        "a NetworkPolicy in the namespace {} that selects {}, with the {direction} rule {}",
         pod.namespace,
         pod.name,
-        rule_text(gate, &gates.pod(other).map_or_else(|| block_text(other), |other| pod_text(other, pod)), packet)
+        rule_text(
+            direction,
+            &pod_policy.pod(other).map_or_else(|| block_text(other), |other| pod_text(other, pod)),
+            packet
+        )
     );
     let Source::Rule(rule) = source else { return Some(policy) };
-    let text = policies.rule_words(gate, rule);
+    let text = policies.rule_words(direction, rule);
     Some(match policies.policy(rule.policy)?.1.tier {
         Tier::Admin(_) => format!("an Accept or Pass rule ahead of {text}; no NetworkPolicy overrides the Admin tier"),
         Tier::Namespace | Tier::Baseline(_) => {
-            format!("{policy}, which also closes the pod's other {gate}; or an Accept rule ahead of {text}")
+            format!("{policy}, which also closes the pod's other {direction}; or an Accept rule ahead of {text}")
         }
     })
 }
 
-/// Advises on the last step that another host has reported, if one of its gates is what stops the packet.
-pub(super) fn advise_on_remote(step: &mut TraceStep, gates: &Gates, packet: &TracedPacket) {
-    let gate = Gate::ALL.into_iter().find(|gate| step.text.starts_with(&format!("{gate} ")));
-    let advice = gate.filter(|_| step.outcome == TraceOutcome::Denied).and_then(|gate| opening(gates, gate, packet));
+/// Advises on the last step that another host has reported, if one of its pod policies is what stops the packet.
+pub(super) fn advise_on_remote(step: &mut TraceStep, pod_policy: &CompiledPodPolicy, packet: &TracedPacket) {
+    let direction = PolicyDirection::ALL.into_iter().find(|direction| step.text.starts_with(&format!("{direction} ")));
+    let advice = direction
+        .filter(|_| step.outcome == TraceOutcome::Denied)
+        .and_then(|direction| opening(pod_policy, direction, packet));
     step.permit = advice.or(step.permit.take());
 }
 
@@ -71,11 +83,11 @@ pub(super) fn labels_advice(tables: &Tables, address: IpAddr) -> String {
 }
 
 /// A rule of a NetworkPolicy in YAML. Protocols without ports pass only a rule that names none.
-fn rule_text(gate: Gate, party: &str, packet: &TracedPacket) -> String {
+fn rule_text(direction: PolicyDirection, party: &str, packet: &TracedPacket) -> String {
     let ports = PolicyProtocol::from_number(packet.protocol).map_or_else(String::new, |protocol| {
         format!(", ports: [{{protocol: {}, port: {}}}]", format!("{protocol:?}").to_uppercase(), packet.dst_port)
     });
-    format!("`{{{}: [{{{party}}}]{ports}}}`", if gate == Gate::Egress { "to" } else { "from" })
+    format!("`{{{}: [{{{party}}}]{ports}}}`", if direction == PolicyDirection::Egress { "to" } else { "from" })
 }
 
 fn block_text(address: IpAddr) -> String {
@@ -96,7 +108,7 @@ fn pod_text(other: &Pod, own: &Pod) -> String {
 mod tests {
     use std::sync::Arc;
 
-    use overlay_dataplane::policy::gates::{GateBuilder, Policies, Population};
+    use overlay_dataplane::policy::pod_policy::{PodPolicyBuilder, Policies, Population};
     use overlay_wire::kubernetes::policy::{Occupant, PolicyTables};
 
     use super::*;
@@ -104,8 +116,8 @@ mod tests {
     const WEB: [u8; 4] = [10, 42, 1, 9];
     const DB: [u8; 4] = [10, 42, 2, 9];
 
-    /// The gates of the node of `shop/web`, with one policy for `bank/db` on another node.
-    fn gates(tier: &str, rules: &str) -> Gates {
+    /// The pod policies of the node of `shop/web`, with one policy for `bank/db` on another node.
+    fn pod_policy(tier: &str, rules: &str) -> CompiledPodPolicy {
         let changes = format!(
             r#"{{"namespaces":{{"shop":{{}},"bank":{{}}}},"policies":{{"p":{{"tier":{tier},"ingress":[{rules}],
                 "subject":{{"namespaces":{{"named":"bank"}},"pods":[]}}}}}}}}"#
@@ -122,7 +134,7 @@ mod tests {
             occupants: vec![(WEB.into(), pod("shop", "web")), (DB.into(), pod("bank", "db"))],
             awaited: Vec::new(),
         };
-        GateBuilder::default().build(&Arc::new(Policies::compile(&tables)), &population)
+        PodPolicyBuilder::default().build(&Arc::new(Policies::compile(&tables)), &population)
     }
 
     fn packet(src: [u8; 4], protocol: u8) -> TracedPacket {
@@ -132,16 +144,16 @@ mod tests {
 
     #[test]
     fn isolated_pod_gets_a_rule_to_paste() {
-        let gates = gates(r#""namespace""#, "");
+        let pod_policy = pod_policy(r#""namespace""#, "");
         assert_eq!(
-            opening(&gates, Gate::Ingress, &packet(WEB, 6)).unwrap(),
+            opening(&pod_policy, PolicyDirection::Ingress, &packet(WEB, 6)).unwrap(),
             "a NetworkPolicy in the namespace bank that selects db, with the ingress rule `{from: [{namespaceSelector: \
              {matchLabels: {kubernetes.io/metadata.name: \"shop\"}}, podSelector: {matchLabels: {app: \"web\"}}}], \
              ports: [{protocol: TCP, port: 5432}]}`"
         );
-        let ping = opening(&gates, Gate::Ingress, &packet([192, 0, 2, 1], 1)).unwrap();
+        let ping = opening(&pod_policy, PolicyDirection::Ingress, &packet([192, 0, 2, 1], 1)).unwrap();
         assert!(ping.ends_with("`{from: [{ipBlock: {cidr: \"192.0.2.1/32\"}}]}`"), "{ping}");
-        assert_eq!(opening(&gates, Gate::Egress, &packet(WEB, 6)), None);
+        assert_eq!(opening(&pod_policy, PolicyDirection::Egress, &packet(WEB, 6)), None);
     }
 
     #[test]
@@ -149,8 +161,8 @@ mod tests {
         let advice = |tier, text: &str| {
             let (host, step, text) = ("b".to_owned(), "policy".to_owned(), text.to_owned());
             let mut step = TraceStep { host, step, outcome: TraceOutcome::Denied, text, permit: Some("there".into()) };
-            let gates = gates(tier, r#"{"action":"Deny","parties":["anyone"],"ports":["all"]}"#);
-            advise_on_remote(&mut step, &gates, &packet(WEB, 6));
+            let pod_policy = pod_policy(tier, r#"{"action":"Deny","parties":["anyone"],"ports":["all"]}"#);
+            advise_on_remote(&mut step, &pod_policy, &packet(WEB, 6));
             step.permit.unwrap()
         };
         let admin = advice(r#"{"admin":1}"#, "ingress to bank/db: ...");

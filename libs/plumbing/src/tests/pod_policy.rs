@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use overlay_control::api::{PortProtocol, PublishRequest};
 use overlay_dataplane::HostPolicy;
-use overlay_dataplane::policy::gates::{GateBuilder, Gates, Policies, Population, TRANSLATOR_PORTS};
+use overlay_dataplane::policy::pod_policy::{
+    CompiledPodPolicy, PodPolicyBuilder, Policies, Population, TRANSLATOR_PORTS,
+};
 use overlay_wire::kubernetes::ServiceProtocol;
 use overlay_wire::kubernetes::policy::{
     LabelSelector, NamedPort, Namespaces, Occupant, Operator, Party, Pod, PodSet, Policy, PolicyProtocol, PolicyRule,
@@ -69,8 +71,8 @@ pub(crate) fn addresses_of(pod: usize) -> [IpAddr; 2] {
     [format!("10.42.1.{}", pod + 4), format!("fd42:0:0:1::{:x}", pod + 4)].map(|address| address.parse().unwrap())
 }
 
-/// The gates of a node with pods that have these labels `app`, or whose labels are awaited. Each has the UDP port `web`.
-pub(crate) fn gates_of(policies: Vec<Policy>, apps: &[Option<&str>]) -> Gates {
+/// The pod policies of a node with pods that have these labels `app`, or whose labels are awaited. Each has the UDP port `web`.
+pub(crate) fn pod_policy_of(policies: Vec<Policy>, apps: &[Option<&str>]) -> CompiledPodPolicy {
     let policies = policies.into_iter().enumerate().map(|(number, it)| (format!("shop/{number}"), Arc::new(it)));
     let namespaces = [("shop".to_owned(), Arc::default())].into();
     let tables = PolicyTables { policies: policies.collect(), namespaces, ..PolicyTables::default() };
@@ -89,7 +91,7 @@ pub(crate) fn gates_of(policies: Vec<Policy>, apps: &[Option<&str>]) -> Gates {
         });
         population.occupants.extend(addresses_of(number).map(|address| (address, Occupant::Pod(Arc::clone(&pod)))));
     }
-    GateBuilder::default().build(&Arc::new(Policies::compile(&tables)), &population)
+    PodPolicyBuilder::default().build(&Arc::new(Policies::compile(&tables)), &population)
 }
 
 /// Makes a socket in a namespace.
@@ -180,13 +182,13 @@ impl Node {
     }
 
     fn apply(&mut self, rules: &str, policies: Vec<Policy>) {
-        let gates = gates_of(policies, &["client", "server", "other"].map(Some));
+        let pod_policy = pod_policy_of(policies, &["client", "server", "other"].map(Some));
         let config = self.plumber.config();
         let own = [&config.host_addresses, self.plumber.underlay_addresses()].concat();
         let policy =
             HostPolicy::of_node(&rules.parse().unwrap(), &|_: &str| None, &config.own_prefixes, &Default::default());
-        let policy = policy.with_gates(&gates, &own);
-        self.plumber.apply_host_policy(&policy.with_host_ports(&gates, &self.plumber.openings())).unwrap();
+        let policy = policy.with_gates(&pod_policy, &own);
+        self.plumber.apply_host_policy(&policy.with_host_ports(&pod_policy, &self.plumber.openings())).unwrap();
     }
 
     fn server(&self) -> UdpSocket {

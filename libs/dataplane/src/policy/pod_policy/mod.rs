@@ -1,4 +1,4 @@
-//! Kubernetes' network policies: every flow passes an egress gate on its source's node and an ingress gate on its destination's.
+//! Kubernetes' network policies: every flow passes an egress check on its source's node and an ingress check on its destination's.
 //!
 //! [`Policies`] are compiled when a policy, a namespace or a node changes. [`Gates`] add who has which address, and are built
 //! whenever a pod comes or goes. Selectors are evaluated then, once per pod, so a new flow costs a few lookups however many
@@ -21,7 +21,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_routing::fib::Fib;
-use overlay_wire::kubernetes::policy::{Gate, Pod};
+use overlay_wire::kubernetes::policy::{Pod, PolicyDirection};
 
 pub use class::PodClass;
 pub(crate) use holder::Holder;
@@ -29,35 +29,41 @@ pub use judge::{Counterpart, Flow, Ruling, Source};
 pub(super) use kernel::Residents;
 pub use kernel::{Crossing, Permit, PodGroup, PortSpan, Traffic};
 pub use policies::Policies;
-pub use population::{GateBuilder, Population};
+pub use population::{PodPolicyBuilder, Population};
 pub use rule_list::RuleRef;
 
 use super::Tuple;
 pub use super::learned_names::{FlowAge, LearnedNames};
+
+#[doc(hidden)]
+pub use crate::former_names::policy_pod_policy::*;
 
 /// The ports of the service address (`.2`) that the translator uses. The kernel masks with higher ones.
 pub const TRANSLATOR_PORTS: std::ops::Range<u16> = 1024..32_768;
 /// How many addresses at the start of a node's prefix are the node's own.
 const RESERVED_ADDRESSES: u128 = 4;
 
-/// The rulings of one node's gates on a flow. A gate that is elsewhere, or does not apply, is `None`.
+/// One node's verdicts on a flow. A direction that is checked elsewhere, or does not apply, is `None`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Passage {
-    /// The gate out of the source.
+    /// The verdict at the source's egress.
     pub egress: Option<Ruling>,
-    /// The gate into the destination.
+    /// The verdict at the destination's ingress.
     pub ingress: Option<Ruling>,
 }
 
 impl Passage {
-    /// The gates that apply, in order.
-    pub fn rulings(&self) -> impl Iterator<Item = (Gate, Ruling)> {
-        Gate::ALL.into_iter().zip([self.egress, self.ingress]).filter_map(|(gate, ruling)| Some((gate, ruling?)))
+    /// The directions that apply, in order, with their verdicts.
+    pub fn rulings(&self) -> impl Iterator<Item = (PolicyDirection, Ruling)> {
+        PolicyDirection::ALL
+            .into_iter()
+            .zip([self.egress, self.ingress])
+            .filter_map(|(direction, ruling)| Some((direction, ruling?)))
     }
 
     /// The ruling that stops the flow. A denial takes precedence, because waiting could not change the outcome.
     #[must_use]
-    pub fn obstacle(&self) -> Option<(Gate, Ruling)> {
+    pub fn obstacle(&self) -> Option<(PolicyDirection, Ruling)> {
         let denial = self.rulings().find(|(_, ruling)| matches!(ruling, Ruling::Denied(_) | Ruling::Vacant));
         denial.or_else(|| self.rulings().find(|(_, ruling)| !ruling.allows()))
     }
@@ -65,7 +71,7 @@ impl Passage {
 
 /// The policies of a node, with what it knows about the addresses of the cluster.
 #[derive(Clone, Debug, Default)]
-pub struct Gates {
+pub struct CompiledPodPolicy {
     policies: Arc<Policies>,
     occupants: HashMap<IpAddr, Entry>,
     /// The prefixes of all nodes.
@@ -95,12 +101,12 @@ enum Placement<'a> {
     /// An unused address of this node.
     Vacant,
     /// The service address. The translator gives it to the node itself, and to a pod that calls itself or may call its node. The kernel
-    /// gives it to a pod that calls a hostPort, and holds both gates for it ([`Crossing`]).
+    /// gives it to a pod that calls a hostPort, and checks both directions for it ([`Crossing`]).
     Masked,
     Elsewhere(Counterpart<'a>),
 }
 
-impl Gates {
+impl CompiledPodPolicy {
     /// The compiled policies.
     #[must_use]
     pub fn policies(&self) -> &Arc<Policies> {
@@ -131,13 +137,13 @@ impl Gates {
         }
     }
 
-    /// Asks this node's gates about a flow. The caller knows when the node itself is the source, and then does not ask.
+    /// Asks this node's policies about a flow. The caller knows when the node itself is the source, and then does not ask.
     #[must_use]
     pub fn judge(&self, tuple: &Tuple, age: FlowAge) -> Passage {
         let (from, to) = (self.locate(tuple.src), self.locate(tuple.dst));
         let flow = Flow { tuple, age, names: self.names.as_deref() };
-        let ask = |gate, subject: Placement<'_>, other: Placement<'_>| match subject {
-            Placement::Here(class) => Some(self.policies.judge(gate, class, other.as_counterpart(), &flow)),
+        let ask = |direction, subject: Placement<'_>, other: Placement<'_>| match subject {
+            Placement::Here(class) => Some(self.policies.judge(direction, class, other.as_counterpart(), &flow)),
             Placement::AwaitedHere => Some(Ruling::AwaitsSubject),
             Placement::Vacant => (!self.policies.is_empty()).then_some(Ruling::Vacant),
             Placement::Masked | Placement::Elsewhere(_) => None,
@@ -145,7 +151,7 @@ impl Gates {
         if matches!(from, Placement::Masked) {
             return Passage::default();
         }
-        Passage { egress: ask(Gate::Egress, from, to), ingress: ask(Gate::Ingress, to, from) }
+        Passage { egress: ask(PolicyDirection::Egress, from, to), ingress: ask(PolicyDirection::Ingress, to, from) }
     }
 
     fn locate(&self, address: IpAddr) -> Placement<'_> {

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use overlay_wire::kubernetes::policy::{ObjectLabels, Pod};
 
-use super::{Counterpart, Gates, LearnedNames, Placement};
+use super::{CompiledPodPolicy, Counterpart, LearnedNames, Placement};
 
-/// One end of a flow, as the gates classify it.
+/// One end of a flow, as the pod policy classifies it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Holder<'a> {
     /// A pod of this node, with the labels of its namespace.
@@ -22,7 +22,7 @@ pub(crate) enum Holder<'a> {
     Exempt,
 }
 
-impl Gates {
+impl CompiledPodPolicy {
     pub(crate) fn holder(&self, address: IpAddr) -> Holder<'_> {
         let known = || self.pod(address).and_then(|pod| Some((pod, self.policies.namespaces.get(&pod.namespace)?)));
         match self.locate(address) {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_dataplane::policy::gates::Population;
+use overlay_dataplane::policy::pod_policy::Population;
 use overlay_plumbing::lease::OwnLabels;
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::policy::{Occupant, Pod};
@@ -23,8 +23,8 @@ pub(crate) struct OwnPods {
 }
 
 impl OwnPods {
-    /// Whether the node needs gates: it enforces policies, or it has pods that it may have policies for.
-    pub(crate) fn need_gates(&self, policies: &NodePolicies) -> bool {
+    /// Whether the node needs pod policies: it enforces network policies, or it has pods that it may have policies for.
+    pub(crate) fn need_pod_policy(&self, policies: &NodePolicies) -> bool {
         policies.tables.is_some() || !self.awaited.is_empty()
     }
 

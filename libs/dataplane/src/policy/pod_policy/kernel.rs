@@ -1,4 +1,4 @@
-//! The gates as plain lists, for flows that bypass the packet path or whose real ends it cannot see.
+//! The pod policy as plain lists, for flows that bypass the packet path or whose real ends it cannot see.
 //!
 //! The lists are made by asking [`Policies::judge`], once for each range of ports that the rules treat alike. They are sorted, so the
 //! same policies and pods give equal lists. No proxy checks these flows, so a rule that limits requests allows none of them.
@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_wire::kubernetes::policy::{Gate, PolicyProtocol, Ports};
+use overlay_wire::kubernetes::policy::{PolicyDirection, PolicyProtocol, Ports};
 use overlay_wire::packet::protocol;
 
-use super::{Counterpart, Entry, Flow, FlowAge, Gates, PodClass, Policies, Ruling, Site};
+use super::{CompiledPodPolicy, Counterpart, Entry, Flow, FlowAge, PodClass, Policies, Ruling, Site};
 use crate::policy::bits::RuleBits;
 use crate::policy::{Opening, Tuple};
 
@@ -20,7 +20,7 @@ const GATEWAY: u128 = 3;
 /// The first and the last port of a range. Unlike the ranges of hand-written rules, it may hold port 0.
 pub type PortSpan = (u16, u16);
 
-/// A path on which the kernel enforces a gate.
+/// A path on which the kernel enforces a pod's ingress or egress policy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Crossing {
     /// From a pod to an address and port of its node, wherever the kernel then forwards the flow.
@@ -37,7 +37,7 @@ impl Crossing {
     pub const ALL: [Self; 3] = [Self::ToNode, Self::FromOverlay, Self::FromNeighbour];
 }
 
-/// Pods whose gate lets the same flows pass. It drops all others.
+/// Pods whose policy lets the same flows pass. It drops all others.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PodGroup {
     /// Their addresses, ascending.
@@ -46,7 +46,7 @@ pub struct PodGroup {
     pub permits: Vec<Permit>,
 }
 
-/// Flows that pass a gate.
+/// Flows that pass a pod's policy.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Permit {
     /// Their protocol and ports.
@@ -68,21 +68,24 @@ pub struct Traffic {
 
 /// The addresses of one node, with their occupants.
 pub(in crate::policy) struct Residents<'a> {
-    gates: &'a Gates,
+    pod_policy: &'a CompiledPodPolicy,
     entries: BTreeMap<IpAddr, &'a Entry>,
 }
 
 impl<'a> Residents<'a> {
-    pub(in crate::policy) fn of(gates: &'a Gates) -> Self {
-        let own = gates.occupants.iter().filter(|(address, _)| gates.sites.lookup(**address) == Some(&Site::ThisNode));
-        Self { gates, entries: own.map(|(address, entry)| (*address, entry)).collect() }
+    pub(in crate::policy) fn of(pod_policy: &'a CompiledPodPolicy) -> Self {
+        let own = pod_policy
+            .occupants
+            .iter()
+            .filter(|(address, _)| pod_policy.sites.lookup(**address) == Some(&Site::ThisNode));
+        Self { pod_policy, entries: own.map(|(address, entry)| (*address, entry)).collect() }
     }
 
     /// The groups for [`Crossing::ToNode`].
     pub(in crate::policy) fn towards_node(&self, own_addresses: &[IpAddr]) -> Vec<PodGroup> {
-        let mut survey = Survey::new(&self.gates.policies, Gate::Egress);
+        let mut survey = Survey::new(&self.pod_policy.policies, PolicyDirection::Egress);
         let mut by_class = HashMap::new();
-        self.groups(Gate::Egress, |_, class| {
+        self.groups(PolicyDirection::Egress, |_, class| {
             let permits_of_class = || permits(own_addresses.iter().map(|own| (*own, survey.traffic(class, *own))));
             by_class.entry(std::ptr::from_ref(class)).or_insert_with(permits_of_class).clone()
         })
@@ -90,9 +93,9 @@ impl<'a> Residents<'a> {
 
     /// The groups for [`Crossing::FromOverlay`].
     pub(in crate::policy) fn entered_from_overlay(&self) -> Vec<PodGroup> {
-        let mut survey = Survey::new(&self.gates.policies, Gate::Ingress);
-        self.groups(Gate::Ingress, |pod, class| {
-            let gateway = self.gates.sites.lookup_entry(pod).and_then(|(prefix, _)| prefix.nth(GATEWAY));
+        let mut survey = Survey::new(&self.pod_policy.policies, PolicyDirection::Ingress);
+        self.groups(PolicyDirection::Ingress, |pod, class| {
+            let gateway = self.pod_policy.sites.lookup_entry(pod).and_then(|(prefix, _)| prefix.nth(GATEWAY));
             let traffic = gateway.into_iter().flat_map(|gateway| survey.traffic(class, gateway));
             traffic.map(|traffic| Permit { traffic, others: None }).collect()
         })
@@ -100,7 +103,7 @@ impl<'a> Residents<'a> {
 
     /// The groups for [`Crossing::FromNeighbour`]. `targets` are the destinations of published ports, ascending.
     pub(in crate::policy) fn entered_by_neighbours(&self, targets: &[Opening]) -> Vec<PodGroup> {
-        self.groups(Gate::Ingress, |pod, class| {
+        self.groups(PolicyDirection::Ingress, |pod, class| {
             let own: Vec<&Opening> = targets.iter().filter(|(_, address, _)| *address == pod).collect();
             let clients = self.entries.iter().filter(|(client, _)| client.is_ipv4() == pod.is_ipv4());
             permits(clients.map(|(client, entry)| {
@@ -113,8 +116,14 @@ impl<'a> Residents<'a> {
                 for &&(protocol, dst, dst_port) in &own {
                     let Some(named) = PolicyProtocol::from_number(protocol) else { continue };
                     let tuple = Tuple { src: *client, dst, protocol, src_port: 0, dst_port };
-                    let judge =
-                        || self.gates.policies.judge_without_proxy(Gate::Ingress, class, other, &nameless(&tuple));
+                    let judge = || {
+                        self.pod_policy.policies.judge_without_proxy(
+                            PolicyDirection::Ingress,
+                            class,
+                            other,
+                            &nameless(&tuple),
+                        )
+                    };
                     // A pod always reaches itself.
                     let ruling = if *client == pod { Ruling::Open } else { judge() };
                     passing.insert(Some(named), (dst_port, dst_port), ruling);
@@ -124,12 +133,16 @@ impl<'a> Residents<'a> {
         })
     }
 
-    /// Groups the pods that a gate applies to. Nothing passes for a pod whose labels are awaited.
-    fn groups(&self, gate: Gate, mut permits_of: impl FnMut(IpAddr, &PodClass) -> Vec<Permit>) -> Vec<PodGroup> {
+    /// Groups the pods that a policy applies to in one direction. Nothing passes for a pod whose labels are awaited.
+    fn groups(
+        &self,
+        direction: PolicyDirection,
+        mut permits_of: impl FnMut(IpAddr, &PodClass) -> Vec<Permit>,
+    ) -> Vec<PodGroup> {
         let mut groups: BTreeMap<Vec<Permit>, Vec<IpAddr>> = BTreeMap::new();
         for (address, entry) in &self.entries {
             let permits = match entry {
-                Entry::Pod(_, class) if class.is_subject(gate) => permits_of(*address, class),
+                Entry::Pod(_, class) if class.is_subject(direction) => permits_of(*address, class),
                 Entry::Awaited => Vec::new(),
                 Entry::Pod(..) | Entry::Other => continue,
             };
@@ -181,10 +194,10 @@ impl Passing {
     }
 }
 
-/// Computes the traffic that one gate allows between pods and non-pod addresses.
+/// Computes the traffic that is allowed in one direction between pods and non-pod addresses.
 struct Survey<'a> {
     policies: &'a Policies,
-    gate: Gate,
+    direction: PolicyDirection,
     /// Cached results. Pods mostly differ in rules about other pods, which do not matter here.
     known: HashMap<Outline, Vec<Arc<Traffic>>>,
 }
@@ -201,8 +214,8 @@ struct Outline {
 }
 
 impl<'a> Survey<'a> {
-    fn new(policies: &'a Policies, gate: Gate) -> Self {
-        Self { policies, gate, known: HashMap::new() }
+    fn new(policies: &'a Policies, direction: PolicyDirection) -> Self {
+        Self { policies, direction, known: HashMap::new() }
     }
 
     fn traffic(&mut self, subject: &PodClass, address: IpAddr) -> Vec<Arc<Traffic>> {
@@ -211,9 +224,9 @@ impl<'a> Survey<'a> {
             return known.clone();
         }
         let ask = |protocol, dst_port| {
-            // A gate looks only at the address of the other end.
+            // The policy looks only at the address of the other end.
             let tuple = Tuple { src: address, dst: address, protocol, src_port: 0, dst_port };
-            self.policies.judge_without_proxy(self.gate, subject, Counterpart::Address, &nameless(&tuple))
+            self.policies.judge_without_proxy(self.direction, subject, Counterpart::Address, &nameless(&tuple))
         };
         let mut passing = Passing::default();
         passing.insert(None, (0, u16::MAX), ask(protocol::ICMP, 0));
@@ -228,21 +241,25 @@ impl<'a> Survey<'a> {
     }
 
     fn outline(&self, subject: &PodClass, address: IpAddr) -> Outline {
-        let (list, class) = (self.policies.list(self.gate), &subject.0[self.gate as usize]);
+        let (list, class) = (self.policies.list(self.direction), &subject.0[self.direction as usize]);
         let naming: Vec<&RuleBits> = list.blocks_of(address).chain([&list.for_anyone]).collect();
         Outline {
             address,
             isolation: class.isolation.map(|isolation| isolation.is_audited),
             rules: class.as_subject.iter().filter(|rule| naming.iter().any(|rules| rules.contains(*rule))).collect(),
             // A port's name is looked up in the destination.
-            named_ports: if self.gate == Gate::Ingress { class.named_ports.clone() } else { Vec::new() },
+            named_ports: if self.direction == PolicyDirection::Ingress {
+                class.named_ports.clone()
+            } else {
+                Vec::new()
+            },
         }
     }
 
     /// The first ports of the ranges within which all ports are treated alike, ascending from 0.
     fn port_edges(&self, outline: &Outline, protocol: PolicyProtocol) -> Vec<u16> {
-        let list = self.policies.list(self.gate);
-        let rule = |number: &u32| self.policies.rule(self.gate, list.rules.get(*number as usize)?.origin);
+        let list = self.policies.list(self.direction);
+        let rule = |number: &u32| self.policies.rule(self.direction, list.rules.get(*number as usize)?.origin);
         let ports = outline.rules.iter().filter_map(rule).flat_map(|rule| &rule.ports);
         let numbered = ports.filter_map(|ports| match *ports {
             Ports::Numbered { protocol, first, last } => Some((protocol, first, last)),

@@ -2,12 +2,12 @@
 //!
 //! Policies add up. One that admits a connection without a limit lets every request pass, and so does one whose limit is on audit.
 
-use overlay_wire::kubernetes::policy::Gate;
+use overlay_wire::kubernetes::policy::PolicyDirection;
 use overlay_wire::policy::Requests;
 
 use super::judge::Search;
 use super::rule_list::Listed;
-use super::{Counterpart, Flow, FlowAge, Gates, Placement, PodClass, Policies, Ruling, Source};
+use super::{CompiledPodPolicy, Counterpart, Flow, FlowAge, Placement, PodClass, Policies, Ruling, Source};
 use crate::policy::{FlowEnd, Inspection, Tuple};
 
 /// One line of a NetworkPolicy's limit.
@@ -21,24 +21,24 @@ pub(in crate::policy) struct Allowance<'a> {
     pub(in crate::policy) unknown: Option<FlowEnd>,
 }
 
-impl Gates {
+impl CompiledPodPolicy {
     /// Whether any NetworkPolicy limits requests.
     #[must_use]
     pub fn limits_requests(&self) -> bool {
-        self.policies.list(Gate::Ingress).has_limits
+        self.policies.list(PolicyDirection::Ingress).has_limits
     }
 
-    /// Visits the requests that the ingress gate of a local pod allows on an admitted connection. It visits none if the gate allows
+    /// Visits the requests that the ingress policy of a local pod allows on an admitted connection. It visits none if the policy allows
     /// every request.
     pub(in crate::policy) fn allowed_requests<'a>(&'a self, tuple: &Tuple, visit: &mut dyn FnMut(Allowance<'a>)) {
         let Placement::Here(subject) = self.locate(tuple.dst) else { return };
-        let subject = &subject.0[Gate::Ingress as usize];
+        let subject = &subject.0[PolicyDirection::Ingress as usize];
         if !subject.is_limited {
             return;
         }
         let from = self.locate(tuple.src);
         let flow = Flow { tuple, age: FlowAge::Established, names: None };
-        let search = Search::new(&self.policies, Gate::Ingress, subject, from.as_counterpart(), &flow);
+        let search = Search::new(&self.policies, PolicyDirection::Ingress, subject, from.as_counterpart(), &flow);
         if matches!(from, Placement::Masked) || search.is_decided_by_admin() {
             return;
         }
@@ -65,14 +65,14 @@ impl Policies {
     /// Like [`Self::judge`], for a flow that cannot be led through the proxy. It is denied if its requests would have to be checked.
     pub(super) fn judge_without_proxy(
         &self,
-        gate: Gate,
+        direction: PolicyDirection,
         subject: &PodClass,
         other: Counterpart<'_>,
         flow: &Flow<'_>,
     ) -> Ruling {
-        let (ruling, class) = (self.judge(gate, subject, other, flow), &subject.0[gate as usize]);
+        let (ruling, class) = (self.judge(direction, subject, other, flow), &subject.0[direction as usize]);
         let Some(isolation) = class.isolation.filter(|_| class.is_limited && ruling.allows()) else { return ruling };
-        let search = Search::new(self, gate, class, other, flow);
+        let search = Search::new(self, direction, class, other, flow);
         if !search.is_decided_by_admin() && search.limit() == Some(Inspection::Enforced) {
             return Ruling::Denied(Source::Isolation(isolation.policy));
         }

@@ -1,11 +1,11 @@
-//! The decision of one gate: the admin tier, then the NetworkPolicies if one isolates the pod, otherwise the baseline tier.
+//! The decision on a pod's ingress or egress: the admin tier, then the NetworkPolicies if one isolates the pod, otherwise the baseline tier.
 
 use std::net::IpAddr;
 use std::ops::Range;
 
-use overlay_wire::kubernetes::policy::{Gate, Party, PolicyProtocol, RuleAction};
+use overlay_wire::kubernetes::policy::{Party, PolicyDirection, PolicyProtocol, RuleAction};
 
-use super::class::GateClass;
+use super::class::DirectionClass;
 use super::rule_list::{Listed, PortMatches, RuleList};
 use super::{FlowAge, LearnedNames, PodClass, Policies, RuleRef};
 use crate::policy::bits::{RuleBits, lowest_accepted};
@@ -13,7 +13,7 @@ use crate::policy::{Inspection, Tuple};
 
 static NONE: RuleBits = RuleBits::EMPTY;
 
-/// The end of a flow that is not the gate's own pod.
+/// The end of a flow that is not the pod being checked.
 #[derive(Clone, Copy, Debug)]
 pub enum Counterpart<'a> {
     /// A pod.
@@ -24,7 +24,7 @@ pub enum Counterpart<'a> {
     Unknown,
 }
 
-/// A flow that a gate is asked about.
+/// A flow that the policies are asked about.
 #[derive(Clone, Copy, Debug)]
 pub struct Flow<'a> {
     /// Its first packet.
@@ -44,7 +44,7 @@ pub enum Source {
     Isolation(u32),
 }
 
-/// One gate's decision on a flow.
+/// The decision on a flow at one pod's ingress or egress.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Ruling {
     /// No policy decides, so it passes.
@@ -57,7 +57,7 @@ pub enum Ruling {
     Denied(Source),
     /// It is dropped, because the address is unused on this node.
     Vacant,
-    /// It waits for the labels of the gate's own pod.
+    /// It waits for the labels of the pod being checked.
     AwaitsSubject,
     /// It waits for the labels of the other end, which decide whether this rule matches.
     AwaitsCounterpart(RuleRef),
@@ -74,13 +74,19 @@ impl Ruling {
 }
 
 impl Policies {
-    /// Asks the gate of the pod `subject` about a flow to or from `other`.
+    /// Checks one direction of the pod `subject`, for a flow to or from `other`.
     #[must_use]
-    pub fn judge(&self, gate: Gate, subject: &PodClass, other: Counterpart<'_>, flow: &Flow<'_>) -> Ruling {
-        if !subject.is_subject(gate) {
+    pub fn judge(
+        &self,
+        direction: PolicyDirection,
+        subject: &PodClass,
+        other: Counterpart<'_>,
+        flow: &Flow<'_>,
+    ) -> Ruling {
+        if !subject.is_subject(direction) {
             return Ruling::Open;
         }
-        let search = Search::new(self, gate, &subject.0[gate as usize], other, flow);
+        let search = Search::new(self, direction, &subject.0[direction as usize], other, flow);
         let (tier, isolation) = (&search.list.namespace_tier, search.subject.isolation);
         let end = if isolation.is_some_and(|it| !it.is_audited) { tier.end } else { u32::MAX };
         let (mut from, mut audited) = (0, None);
@@ -116,12 +122,12 @@ impl Policies {
     }
 }
 
-/// Finds the rules of one gate that match one flow.
+/// Finds the rules of one direction that match one flow.
 pub(super) struct Search<'a> {
     policies: &'a Policies,
-    gate: Gate,
+    direction: PolicyDirection,
     list: &'a RuleList,
-    subject: &'a GateClass,
+    subject: &'a DirectionClass,
     other: Counterpart<'a>,
     flow: &'a Flow<'a>,
     /// The address of the other end.
@@ -134,16 +140,16 @@ impl<'a> Search<'a> {
     #[inline]
     pub(super) fn new(
         policies: &'a Policies,
-        gate: Gate,
-        subject: &'a GateClass,
+        direction: PolicyDirection,
+        subject: &'a DirectionClass,
         other: Counterpart<'a>,
         flow: &'a Flow<'a>,
     ) -> Self {
-        let (list, tuple) = (policies.list(gate), flow.tuple);
-        let address = if gate == Gate::Egress { tuple.dst } else { tuple.src };
+        let (list, tuple) = (policies.list(direction), flow.tuple);
+        let address = if direction == PolicyDirection::Egress { tuple.dst } else { tuple.src };
         let protocol = PolicyProtocol::from_number(tuple.protocol);
         let ports = list.ports_of(protocol, tuple.dst_port);
-        Self { policies, gate, list, subject, other, flow, address, protocol, ports }
+        Self { policies, direction, list, subject, other, flow, address, protocol, ports }
     }
 
     /// The rule for which the flow has to wait for an unknown pod's labels. `found` is the first that matches without them.
@@ -208,8 +214,9 @@ impl<'a> Search<'a> {
 
     /// The first rule that matches regardless of an unknown pod's labels.
     fn first(&self, within: Range<u32>) -> Option<u32> {
-        let other = if let Counterpart::Pod(class) = self.other { Some(&class.0[self.gate as usize]) } else { None };
-        let destination = if self.gate == Gate::Egress { other } else { Some(self.subject) };
+        let other =
+            if let Counterpart::Pod(class) = self.other { Some(&class.0[self.direction as usize]) } else { None };
+        let destination = if self.direction == PolicyDirection::Egress { other } else { Some(self.subject) };
         self.first_with(other.map_or(&NONE, |class| &class.as_party), self.named_by(destination), within)
     }
 
@@ -218,16 +225,16 @@ impl<'a> Search<'a> {
         if !matches!(self.other, Counterpart::Unknown) {
             return None;
         }
-        let named = match self.gate {
-            Gate::Egress if self.protocol.is_some() => &self.list.with_port_names,
-            Gate::Egress => &NONE,
-            Gate::Ingress => self.named_by(Some(self.subject)),
+        let named = match self.direction {
+            PolicyDirection::Egress if self.protocol.is_some() => &self.list.with_port_names,
+            PolicyDirection::Egress => &NONE,
+            PolicyDirection::Ingress => self.named_by(Some(self.subject)),
         };
         self.first_with(&self.list.for_pods, named, within)
     }
 
     /// The rules that match the flow's port through a named port of the destination.
-    fn named_by(&self, destination: Option<&'a GateClass>) -> &'a RuleBits {
+    fn named_by(&self, destination: Option<&'a DirectionClass>) -> &'a RuleBits {
         let found = destination.zip(self.protocol).and_then(|(class, protocol)| {
             let port = (protocol, self.flow.tuple.dst_port);
             class.named_ports.get(class.named_ports.binary_search_by_key(&port, |(port, _)| *port).ok()?)
@@ -265,7 +272,7 @@ impl<'a> Search<'a> {
     /// Whether every `ipBlock` of a rule that holds the address also excepts it.
     fn is_excepted(&self, number: u32) -> bool {
         let listed = self.list.rules.get(number as usize).filter(|rule| rule.has_exceptions);
-        listed.and_then(|it| self.policies.rule(self.gate, it.origin)).is_some_and(|rule| {
+        listed.and_then(|it| self.policies.rule(self.direction, it.origin)).is_some_and(|rule| {
             !rule.parties.iter().any(|party| match party {
                 Party::Block { range, except } => {
                     range.contains(self.address) && !except.iter().any(|part| part.contains(self.address))

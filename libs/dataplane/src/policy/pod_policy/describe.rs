@@ -1,60 +1,64 @@
 //! Describes verdicts, for `trace`, the log and `policy try`.
 
-use overlay_wire::kubernetes::policy::{Gate, HTTP_ANNOTATION, Tier};
+use overlay_wire::kubernetes::policy::{HTTP_ANNOTATION, PolicyDirection, Tier};
 
-use super::{Gates, Passage, Policies, RuleRef, Ruling, Source};
+use super::{CompiledPodPolicy, Passage, Policies, RuleRef, Ruling, Source};
 use crate::pending;
 use crate::policy::Tuple;
 
 impl Policies {
     /// Names a rule, as in `NetworkPolicy shop/web, ingress rule 2`.
     #[must_use]
-    pub fn rule_words(&self, gate: Gate, rule: RuleRef) -> String {
-        let name = self.rule(gate, rule).map(|rule| &rule.name).filter(|name| !name.is_empty());
+    pub fn rule_words(&self, direction: PolicyDirection, rule: RuleRef) -> String {
+        let name = self.rule(direction, rule).map(|rule| &rule.name).filter(|name| !name.is_empty());
         let name = name.map_or_else(String::new, |name| format!(" {name:?}"));
-        format!("{}, {gate} rule {}{name}", self.describe_policy(rule.policy), rule.place + 1)
+        format!("{}, {direction} rule {}{name}", self.describe_policy(rule.policy), rule.place + 1)
     }
 
-    /// Says why a gate denies a flow, or would without audit.
+    /// Says why a pod's policy denies a flow, or would without audit.
     #[must_use]
-    pub fn denial_words(&self, gate: Gate, source: Source) -> String {
+    pub fn denial_words(&self, direction: PolicyDirection, source: Source) -> String {
         match source {
-            Source::Rule(rule) => format!("{} denies it", self.rule_words(gate, rule)),
+            Source::Rule(rule) => format!("{} denies it", self.rule_words(direction, rule)),
             Source::Isolation(policy) => {
-                format!("{} isolates the pod, and no {gate} rule allows it", self.describe_policy(policy))
+                format!("{} isolates the pod, and no {direction} rule allows it", self.describe_policy(policy))
             }
         }
     }
 
-    /// Says what a gate has decided.
+    /// Says what was decided in one direction.
     #[must_use]
-    pub fn ruling_words(&self, gate: Gate, ruling: Ruling) -> String {
+    pub fn ruling_words(&self, direction: PolicyDirection, ruling: Ruling) -> String {
         let wait = format!("packets wait up to {} s for them, then they are denied", pending::WAIT.as_secs());
         match ruling {
             Ruling::Open => "no policy decides, so it passes".to_owned(),
             Ruling::Accepted(rule)
-                if gate == Gate::Ingress && self.policy(rule.policy).is_some_and(|(_, it)| it.http.is_some()) =>
+                if direction == PolicyDirection::Ingress
+                    && self.policy(rule.policy).is_some_and(|(_, it)| it.http.is_some()) =>
             {
                 format!(
                     "{} allows it, for the requests in the annotation {HTTP_ANNOTATION}",
-                    self.rule_words(gate, rule)
+                    self.rule_words(direction, rule)
                 )
             }
-            Ruling::Accepted(rule) => format!("{} allows it", self.rule_words(gate, rule)),
+            Ruling::Accepted(rule) => format!("{} allows it", self.rule_words(direction, rule)),
             Ruling::Audited(source) => {
-                format!("{}, but the policy is on audit, so it passes and is logged", self.denial_words(gate, source))
+                format!(
+                    "{}, but the policy is on audit, so it passes and is logged",
+                    self.denial_words(direction, source)
+                )
             }
-            Ruling::Denied(source) => self.denial_words(gate, source),
+            Ruling::Denied(source) => self.denial_words(direction, source),
             Ruling::Vacant => "this node knows no pod with that address".to_owned(),
             Ruling::AwaitsSubject => format!("the pod's labels are not known here; {wait}"),
             Ruling::Undecided(rule) => {
-                let rule = self.rule_words(gate, rule);
+                let rule = self.rule_words(direction, rule);
                 format!("{rule} needs the labels of the other pod; it passes, because no enforced policy can deny it")
             }
             Ruling::AwaitsCounterpart(rule) => {
                 format!(
                     "{} needs the labels of the other pod, which are not known here; {wait}",
-                    self.rule_words(gate, rule)
+                    self.rule_words(direction, rule)
                 )
             }
         }
@@ -70,15 +74,16 @@ impl Policies {
     }
 }
 
-impl Gates {
+impl CompiledPodPolicy {
     /// Describes the ruling that stops a flow on this node, or else all its rulings. The list may be empty.
     #[must_use]
     pub fn passage_words(&self, tuple: &Tuple, passage: &Passage) -> Vec<String> {
-        let describe = |(gate, ruling)| {
-            let (preposition, address) = if gate == Gate::Egress { ("from", tuple.src) } else { ("to", tuple.dst) };
+        let describe = |(direction, ruling)| {
+            let (preposition, address) =
+                if direction == PolicyDirection::Egress { ("from", tuple.src) } else { ("to", tuple.dst) };
             let pod =
                 self.pod(address).map_or_else(|| address.to_string(), |it| format!("{}/{}", it.namespace, it.name));
-            format!("{gate} {preposition} {pod}: {}", self.policies.ruling_words(gate, ruling))
+            format!("{direction} {preposition} {pod}: {}", self.policies.ruling_words(direction, ruling))
         };
         match passage.obstacle() {
             Some(obstacle) => vec![describe(obstacle)],

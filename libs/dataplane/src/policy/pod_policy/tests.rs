@@ -1,4 +1,4 @@
-//! Tests of the gates on the packet path. The comparison with a reference model is in the crate `tests`.
+//! Tests of the pod policy on the packet path. The comparison with a reference model is in the crate `tests`.
 
 use overlay_wire::kubernetes::policy::{
     LabelSelector, Namespaces, Occupant, Operator, Party, PodSet, Policy, PolicyProtocol, PolicyRule, PolicyTables,
@@ -53,18 +53,18 @@ fn population() -> Population {
     }
 }
 
-fn gates(policies: Vec<Policy>, population: &Population) -> Arc<Gates> {
+fn pod_policy(policies: Vec<Policy>, population: &Population) -> Arc<CompiledPodPolicy> {
     let tables = PolicyTables {
         policies: policies.into_iter().enumerate().map(|(at, it)| (format!("shop/p{at}"), Arc::new(it))).collect(),
         namespaces: [("shop".to_owned(), Arc::default())].into(),
         ..PolicyTables::default()
     };
-    Arc::new(GateBuilder::default().build(&Arc::new(Policies::compile(&tables)), population))
+    Arc::new(PodPolicyBuilder::default().build(&Arc::new(Policies::compile(&tables)), population))
 }
 
 fn enforce(world: &mut World, rules: &str, policies: Vec<Policy>, population: &Population) {
     let node = Node { pods: population.own_prefixes.clone(), addresses: Vec::new() };
-    world.tables.policy = policy(rules).with_node(Some(node)).with_gates(Some(gates(policies, population)));
+    world.tables.policy = policy(rules).with_node(Some(node)).with_gates(Some(pod_policy(policies, population)));
     world.tables.revision += 1;
 }
 
@@ -154,7 +154,8 @@ fn only_the_node_and_the_translator_pass_a_closed_gate() {
 
 #[test]
 fn audit_replaces_only_the_drops_of_its_own_policy() {
-    let ingress = |policies, port| gates(policies, &population()).judge(&tuple(WEB, DB, port), FlowAge::New).ingress;
+    let ingress =
+        |policies, port| pod_policy(policies, &population()).judge(&tuple(WEB, DB, port), FlowAge::New).ingress;
     let audited = |policy| Policy { audit: true, ..policy };
     let first = RuleRef { policy: 0, place: 0 };
     assert_eq!(ingress(vec![audited(web_to_db())], 22), Some(Ruling::Audited(Source::Isolation(0))));
@@ -276,7 +277,7 @@ fn unknown_client_waits_if_its_labels_decide_about_its_requests() {
     assert_eq!(verdict(vec![open_to(Party::Pods(app("web"))), anyone_peeks()]), waits);
     assert_eq!(verdict(vec![anyone_peeks(), web_reads(), open_to(Party::Anyone)]), Verdict::Deliver);
     let ruling =
-        gates(vec![anyone_peeks(), anyone_peeks()], &population()).judge(&tuple(UNKNOWN, DB, 80), FlowAge::New);
+        pod_policy(vec![anyone_peeks(), anyone_peeks()], &population()).judge(&tuple(UNKNOWN, DB, 80), FlowAge::New);
     assert_eq!(ruling.obstacle(), None);
 }
 
@@ -300,8 +301,8 @@ fn rule_that_only_might_match_allows_no_request() {
 #[test]
 fn limited_port_is_closed_on_the_paths_that_only_the_kernel_judges() {
     let permits = |policy| {
-        let gates = gates(vec![policy], &population());
-        let residents = Residents::of(&gates);
+        let pod_policy = pod_policy(vec![policy], &population());
+        let residents = Residents::of(&pod_policy);
         [residents.entered_from_overlay(), residents.entered_by_neighbours(&[(6, ip(DB), 80)])].map(|groups| {
             let is_from_others = |permit: &&Permit| permit.others != Some(vec![ip(DB)]);
             groups.iter().flat_map(|group| &group.permits).filter(is_from_others).count()

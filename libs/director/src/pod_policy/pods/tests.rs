@@ -55,7 +55,7 @@ fn sent(tables: Option<PolicyTables>) -> NodePolicies {
 /// One word for each lease.
 fn joined(roster: &mut Roster, leases: &OwnLabels, policies: &NodePolicies) -> String {
     let own = roster.join(leases, policies);
-    if !own.need_gates(policies) {
+    if !own.need_pod_policy(policies) {
         return "no gates".to_owned();
     }
     let word = |address| match own.occupants.get(address) {

@@ -8,7 +8,7 @@ use overlay_routing::fib::Fib;
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::policy::{Occupant, Pod};
 
-use super::{Entry, Gates, LearnedNames, PodClass, Policies, Site};
+use super::{CompiledPodPolicy, Entry, LearnedNames, PodClass, Policies, Site};
 
 /// The occupant of each address, as far as one node knows.
 #[derive(Clone, Debug, Default)]
@@ -23,24 +23,24 @@ pub struct Population {
     pub awaited: Vec<IpAddr>,
 }
 
-/// A builder of gates that caches each pod's selector results while the policies stay the same.
+/// A builder of the pod policy that caches each pod's selector results while the policies stay the same.
 #[derive(Debug, Default)]
-pub struct GateBuilder {
+pub struct PodPolicyBuilder {
     names: Option<Arc<dyn LearnedNames>>,
     policies: Arc<Policies>,
     /// By the address of the pod's allocation, which the entry keeps alive.
     entries: HashMap<usize, (Arc<Pod>, Arc<PodClass>)>,
 }
 
-impl GateBuilder {
-    /// A builder whose gates look up domain names in `names`.
+impl PodPolicyBuilder {
+    /// A builder whose pod policy looks up domain names in `names`.
     #[must_use]
     pub fn new(names: Arc<dyn LearnedNames>) -> Self {
         Self { names: Some(names), ..Self::default() }
     }
 
-    /// Builds the gates. It is quick for pods and policies that are the same allocations as at the last call.
-    pub fn build(&mut self, policies: &Arc<Policies>, population: &Population) -> Gates {
+    /// Builds the pod policy. It is quick for pods and policies that are the same allocations as at the last call.
+    pub fn build(&mut self, policies: &Arc<Policies>, population: &Population) -> CompiledPodPolicy {
         let mut before = std::mem::take(&mut self.entries);
         if !Arc::ptr_eq(&self.policies, policies) {
             before.clear();
@@ -66,7 +66,7 @@ impl GateBuilder {
         let others = population.node_prefixes.iter().filter(|prefix| !population.own_prefixes.contains(prefix));
         let sites = others.map(|prefix| (*prefix, Site::OtherNode));
         let sites = sites.chain(population.own_prefixes.iter().map(|prefix| (*prefix, Site::ThisNode)));
-        Gates {
+        CompiledPodPolicy {
             policies: Arc::clone(policies),
             occupants,
             sites: Fib::build(sites.collect()),

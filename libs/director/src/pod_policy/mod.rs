@@ -1,6 +1,6 @@
-//! Kubernetes' network policies in the director: builds the gates, and gives them to the packet path and the kernel.
+//! Kubernetes' network policies in the director: builds each pod's ingress and egress policy, and gives them to the packet path and the kernel.
 //!
-//! Pods come and go all the time, so their changes swap only the gates of the snapshot. The revision moves, and live flows are
+//! Pods come and go all the time, so their changes swap only the pod policies of the snapshot. The revision moves, and live flows are
 //! checked again, only if a decision can have changed.
 
 mod pods;
@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_config::Config;
-use overlay_dataplane::policy::gates::{GateBuilder, Gates, LearnedNames, Policies};
+use overlay_dataplane::policy::pod_policy::{CompiledPodPolicy, LearnedNames, PodPolicyBuilder, Policies};
 use overlay_dataplane::{HostPolicy, Published};
 use overlay_plumbing::lease::OwnLabels;
 use overlay_routing::gossip::GossipEvent;
 use overlay_wire::Prefix;
-use overlay_wire::kubernetes::policy::{Gate, Occupant};
+use overlay_wire::kubernetes::policy::{Occupant, PolicyDirection};
 
 pub(crate) use self::pods::{OwnPods, Roster, SavedRoster};
 use crate::step_context::StepContext;
@@ -26,14 +26,14 @@ use crate::{Census, HostKind, NodePolicies, Step, host_addresses};
 const GATHER: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Default)]
-pub(crate) struct PodGates {
+pub(crate) struct PodPolicyManager {
     /// The names that containers have looked up.
     pub(crate) learned: Option<Arc<dyn LearnedNames>>,
-    builder: GateBuilder,
+    builder: PodPolicyBuilder,
     pub(crate) roster: Roster,
-    /// The gates in the snapshot, with what they were built from.
-    built: Option<(Arc<Gates>, Basis)>,
-    /// Whether gossip knows other pods than the gates do.
+    /// The pod policies in the snapshot, with what they were built from.
+    built: Option<(Arc<CompiledPodPolicy>, Basis)>,
+    /// Whether gossip knows other pods than the pod policies do.
     remote_pods: RemotePods,
     /// Whether a decision can have changed since the last snapshot.
     pub(crate) has_new_decisions: bool,
@@ -41,7 +41,7 @@ pub(crate) struct PodGates {
     census: Census,
 }
 
-/// The sources of gates, apart from the pods of other nodes.
+/// The sources of pod policies, apart from the pods of other nodes.
 #[derive(Debug)]
 struct Basis {
     policies: Arc<Policies>,
@@ -50,7 +50,7 @@ struct Basis {
     node_prefixes: Vec<Prefix>,
 }
 
-/// The policy between containers and this host, before and after the gates were added.
+/// The policy between containers and this host, before and after the pod policies were added.
 #[derive(Debug, Default)]
 struct KernelPart {
     rules: HostPolicy,
@@ -67,7 +67,7 @@ struct NodeEntryPoints {
     published: Published,
 }
 
-/// How new gates differ from those before.
+/// How new pod policies differ from those before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Difference {
     None,
@@ -83,16 +83,16 @@ impl Basis {
     }
 
     fn needs_remote_pods(&self) -> bool {
-        Gate::ALL.into_iter().any(|gate| self.policies.needs_counterparts(gate))
+        PolicyDirection::ALL.into_iter().any(|direction| self.policies.needs_counterparts(direction))
     }
 
-    /// Whether its gates let everything pass, as if there were none.
+    /// Whether its pod policies let everything pass, as if there were none.
     fn is_open(&self) -> bool {
         self.policies.is_empty() && self.own.awaited.is_empty()
     }
 }
 
-/// Compares the gates of two bases. `remote` says whether the pods of other nodes have changed.
+/// Compares the pod policies of two bases. `remote` says whether the pods of other nodes have changed.
 fn difference(old: Option<&Basis>, new: Option<&Basis>, remote: RemotePods) -> Difference {
     match (old, new) {
         (None, None) => Difference::None,
@@ -117,23 +117,23 @@ enum RemotePods {
     Changed,
 }
 
-impl PodGates {
-    /// Gates that look up domain names in `names`.
+impl PodPolicyManager {
+    /// Pod policies that look up domain names in `names`.
     pub(crate) fn new(names: Arc<dyn LearnedNames>) -> Self {
-        Self { learned: Some(Arc::clone(&names)), builder: GateBuilder::new(names), ..Self::default() }
+        Self { learned: Some(Arc::clone(&names)), builder: PodPolicyBuilder::new(names), ..Self::default() }
     }
 
-    /// The gates for the snapshot.
-    pub(crate) fn current(&self) -> Option<Arc<Gates>> {
-        self.built.as_ref().map(|(gates, _)| Arc::clone(gates))
+    /// The pod policies for the snapshot.
+    pub(crate) fn current(&self) -> Option<Arc<CompiledPodPolicy>> {
+        self.built.as_ref().map(|(pod_policy, _)| Arc::clone(pod_policy))
     }
 
     /// Whether the node at the other end of a flow needs the labels of the pod that opens it.
     pub(crate) fn introduces(&self) -> bool {
-        self.basis().is_some_and(|basis| basis.policies.needs_counterparts(Gate::Ingress))
+        self.basis().is_some_and(|basis| basis.policies.needs_counterparts(PolicyDirection::Ingress))
     }
 
-    /// The occupants of this node's addresses, if it has gates.
+    /// The occupants of this node's addresses, if it has pod policies.
     pub(crate) fn own_pods(&self) -> Option<&OwnPods> {
         self.basis().map(|basis| &basis.own)
     }
@@ -153,18 +153,18 @@ impl PodGates {
         }
     }
 
-    /// Adds the gates to the active rules, and remembers the result.
+    /// Adds the pod policies to the active rules, and remembers the result.
     pub(crate) fn gated_host_policy(&mut self, context: &StepContext<'_>, rules: &HostPolicy) -> &HostPolicy {
-        let (entry_points, gates, kernel) = (node_entry_points(context), self.current(), &mut self.kernel);
+        let (entry_points, pod_policy, kernel) = (node_entry_points(context), self.current(), &mut self.kernel);
         if (&kernel.rules, &kernel.entry_points) != (rules, &entry_points) {
             *kernel = KernelPart { rules: rules.clone(), entry_points, gated: None };
         }
-        kernel.gated.get_or_insert_with(|| behind_gates(rules.clone(), gates.as_deref(), &kernel.entry_points))
+        kernel.gated.get_or_insert_with(|| add_pod_policy(rules.clone(), pod_policy.as_deref(), &kernel.entry_points))
     }
 
-    /// Adds the gates to rules that are only tried.
+    /// Adds the pod policies to rules that are only tried.
     pub(crate) fn added_to(&self, context: &StepContext<'_>, rules: HostPolicy) -> HostPolicy {
-        behind_gates(rules, self.current().as_deref(), &node_entry_points(context))
+        add_pod_policy(rules, self.current().as_deref(), &node_entry_points(context))
     }
 
     pub(crate) fn build(&mut self, context: &mut StepContext<'_>) {
@@ -183,7 +183,7 @@ impl PodGates {
         if let Some(own) = &own {
             self.publish_pods(context, own);
         }
-        let basis = own.filter(|own| own.need_gates(policies)).map(|own| Basis {
+        let basis = own.filter(|own| own.need_pod_policy(policies)).map(|own| Basis {
             policies: Arc::clone(&policies.compiled),
             own,
             own_prefixes: context.host_info.config.node.prefixes.clone(),
@@ -244,21 +244,32 @@ fn node_entry_points(context: &StepContext<'_>) -> NodeEntryPoints {
     }
 }
 
-/// Adds the gates of a node that has just started to the kernel's first policy.
+/// Adds the pod policies of a node that has just started to the kernel's first policy.
 #[must_use]
-pub fn with_first_gates(rules: HostPolicy, config: &Config, leases: &OwnLabels, policies: &NodePolicies) -> HostPolicy {
+pub fn with_initial_pod_policy(
+    rules: HostPolicy,
+    config: &Config,
+    leases: &OwnLabels,
+    policies: &NodePolicies,
+) -> HostPolicy {
     let own = Roster::default().join(leases, policies);
-    let build = || GateBuilder::default().build(&policies.compiled, &own.population(&config.node.prefixes));
+    let build = || PodPolicyBuilder::default().build(&policies.compiled, &own.population(&config.node.prefixes));
     // The plumbing finds the other entry points, which stay closed to restricted pods until the director begins.
     let entry_points =
         NodeEntryPoints { addresses: host_addresses(&config.node.prefixes), ..NodeEntryPoints::default() };
-    behind_gates(rules, own.need_gates(policies).then(build).as_ref(), &entry_points)
+    add_pod_policy(rules, own.need_pod_policy(policies).then(build).as_ref(), &entry_points)
 }
 
-/// Adds the gates of this node's pods to the policy between containers and this host.
-fn behind_gates(rules: HostPolicy, gates: Option<&Gates>, entry_points: &NodeEntryPoints) -> HostPolicy {
-    match gates {
-        Some(gates) => rules.with_gates(gates, &entry_points.addresses).with_host_ports(gates, &entry_points.published),
+/// Adds this node's pod policies to the policy between containers and this host.
+fn add_pod_policy(
+    rules: HostPolicy,
+    pod_policy: Option<&CompiledPodPolicy>,
+    entry_points: &NodeEntryPoints,
+) -> HostPolicy {
+    match pod_policy {
+        Some(pod_policy) => {
+            rules.with_gates(pod_policy, &entry_points.addresses).with_host_ports(pod_policy, &entry_points.published)
+        }
         None => rules,
     }
 }
