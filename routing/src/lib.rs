@@ -9,6 +9,7 @@ mod cluster;
 mod crypto;
 pub mod definitions;
 pub mod fib;
+mod former_names;
 pub mod gossip;
 pub mod identities;
 pub mod identity;

@@ -1,4 +1,4 @@
-//! Decisions about each peer: the encapsulation to use, and the holder of a contested WireGuard key.
+//! Decisions about each peer: the encapsulation to use, and the owner of a contested WireGuard key.
 //!
 //! Both decisions are functions of plain values. The daemon makes them whenever it rebuilds the snapshot, and the simulator makes
 //! them on every simulated host.
@@ -9,4 +9,7 @@ mod keys;
 
 pub use encapsulation::{Choice, Negotiation, PlainPath, PlainRules, Underlay};
 pub use gateways::Gateway;
-pub use keys::{KeyHolders, WireguardKey};
+pub use keys::{KeyOwners, WireguardKey};
+
+#[doc(hidden)]
+pub use crate::former_names::peering::*;

@@ -105,25 +105,25 @@ fn define(context: &mut Context<'_>, start: Start, args: &ProxyArgs) -> Outcome 
     };
 
     // Only the hosts of a proxy get its keys, so the last one that has them stays until a new one does.
-    let holders = if args.hosts.is_empty() { Vec::new() } else { authority_holders(context, &key.name) };
-    let has_new_holder = |holders: &[String]| args.hosts.iter().any(|host| holders.contains(host));
-    if !holders.is_empty() && !has_new_holder(&holders) && args.settings.trial.confirm.is_none() {
-        let both: Vec<String> = holders.iter().take(1).chain(&args.hosts).take(MAX_HOSTS).cloned().collect();
+    let owners = if args.hosts.is_empty() { Vec::new() } else { authority_owners(context, &key.name) };
+    let has_new_owner = |owners: &[String]| args.hosts.iter().any(|host| owners.contains(host));
+    if !owners.is_empty() && !has_new_owner(&owners) && args.settings.trial.confirm.is_none() {
+        let both: Vec<String> = owners.iter().take(1).chain(&args.hosts).take(MAX_HOSTS).cloned().collect();
         let updated = definition::update(context, std::slice::from_ref(&key), None, |_, current| {
             Ok(vec![current.change(&key, text_with(&both, current)?)])
         })?;
-        let Done { notes, .. } = updated.into_done(&format!("{} hands the keys of its authorities over", holders[0]));
+        let Done { notes, .. } = updated.into_done(&format!("{} hands the keys of its authorities over", owners[0]));
         notes.iter().for_each(|note| context.output.remark(note));
 
         let deadline = Instant::now() + HAND_OVER_TIMEOUT;
-        while !has_new_holder(&authority_holders(context, &key.name)) && Instant::now() < deadline {
+        while !has_new_owner(&authority_owners(context, &key.name)) && Instant::now() < deadline {
             std::thread::sleep(HAND_OVER_POLL);
         }
     }
     definition::write(context, &key, &args.settings.trial, &done, |_, current| text_with(&args.hosts, current))
 }
 
-fn authority_holders(context: &mut Context<'_>, name: &str) -> Vec<String> {
+fn authority_owners(context: &mut Context<'_>, name: &str) -> Vec<String> {
     let proxies = context.call(call::site::List).map(|list| list.proxies).unwrap_or_default();
     proxies.into_iter().filter(|proxy| proxy.name == name).flat_map(|proxy| proxy.authority_holders).collect()
 }

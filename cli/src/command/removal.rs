@@ -17,7 +17,7 @@ const LEFT: &str = "this host is no longer a member";
 /// Revokes a member with this request, after a warning about the keys that will be replaced.
 pub(super) fn revoke(context: &mut Context<'_>, member: &str, request: impl Call<Answer = Done>) -> Outcome {
     let mut warnings = Vec::new();
-    for proxy in Holder::find(context, Some(member)).proxies {
+    for proxy in KeyOwner::find(context, Some(member)).proxies {
         warnings.push(format!("{member} has had its proxy's keys, so once it is revoked, {}", replacement(&proxy)));
     }
     change_after_warnings(context, warnings, request, &format!("{member} is permanently revoked"))
@@ -26,14 +26,14 @@ pub(super) fn revoke(context: &mut Context<'_>, member: &str, request: impl Call
 pub(super) fn leave(context: &mut Context<'_>, args: &Leave) -> Outcome {
     if args.retire {
         // Keys are deleted next, so a failure must not pass for "no proxies".
-        let own = match Holder::ask_daemon(context, None) {
-            Err(Failure::Api(error)) if error.code == Code::NotMember.name() => Holder::default(),
+        let own = match KeyOwner::ask_daemon(context, None) {
+            Err(Failure::Api(error)) if error.code == Code::NotMember.name() => KeyOwner::default(),
             found => found?,
         };
         return retire(context, &own, &args.proxy_state);
     }
 
-    let own = Holder::find(context, None);
+    let own = KeyOwner::find(context, None);
     let mut warnings = Vec::new();
     for proxy in own.proxies.iter().filter(|_| !args.keep_identity) {
         let remedy = if proxy.sole_key_holders.contains(&own.name) {
@@ -49,13 +49,13 @@ pub(super) fn leave(context: &mut Context<'_>, args: &Leave) -> Outcome {
 
 /// A host with the proxies whose keys it has had.
 #[derive(Default)]
-struct Holder {
+struct KeyOwner {
     /// Empty if no member has its id.
     name: String,
     proxies: Vec<ProxyInfo>,
 }
 
-impl Holder {
+impl KeyOwner {
     /// Looks up a member, or else this host. A failure yields no proxies, because it must not hold up a revocation.
     fn find(context: &mut Context<'_>, member: Option<&str>) -> Self {
         Self::ask_daemon(context, member).unwrap_or_else(|_| {
@@ -75,7 +75,7 @@ impl Holder {
 
         let mut proxies = context.call(call::site::List)?.proxies;
         proxies.retain(|proxy| proxy.acme.is_some() || !proxy.authorities.is_empty());
-        // Older daemons list no holders.
+        // Older daemons list no key owners.
         proxies.retain(|proxy| {
             id.is_some_and(|id| proxy.key_holders.contains(&id)) || proxy.hosts.iter().any(|host| host.name == name)
         });
@@ -118,7 +118,7 @@ fn change_after_warnings(
 }
 
 /// Leaves, unless this host has done so already, and deletes its proxies' keys.
-fn retire(context: &mut Context<'_>, own: &Holder, proxy_state: &Path) -> Outcome {
+fn retire(context: &mut Context<'_>, own: &KeyOwner, proxy_state: &Path) -> Outcome {
     if let Some(proxy) = own.proxies.iter().find(|proxy| proxy.sole_key_holders.contains(&own.name)) {
         let name = &proxy.name;
         let why = format!("it has keys of the proxy {name} that no other running host has");

@@ -121,7 +121,7 @@ pub(crate) fn is_node(signed: &SignedCertificate) -> bool {
 }
 
 /// The host that a certificate is for.
-pub(crate) fn holder(signed: &SignedCertificate) -> Option<HostId> {
+pub(crate) fn subject(signed: &SignedCertificate) -> Option<HostId> {
     IdentityPublic::from_bytes(&signed.certificate.identity).ok().map(|identity| identity.host_id())
 }
 
@@ -139,8 +139,8 @@ pub(crate) fn node(node_info: &CertifiedNode) -> Node {
 
 /// Whether an issuer accepts a certificate as that of a node.
 pub(crate) fn is_current(issuer: &Issuer, signed: &SignedCertificate, node_info: &CertifiedNode) -> bool {
-    let holder = verify_certificate(signed, &issuer.cluster(), &issuer.trusted());
-    holder.is_ok_and(|identity| !issuer.revoked().contains(&identity.host_id()))
+    let subject = verify_certificate(signed, &issuer.cluster(), &issuer.trusted());
+    subject.is_ok_and(|identity| !issuer.revoked().contains(&identity.host_id()))
         && Node::of(&signed.certificate, &issuer.settings().pool) == Some(node(node_info))
 }
 

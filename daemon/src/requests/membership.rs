@@ -237,7 +237,7 @@ impl MembershipRequests {
         let mut known: BTreeMap<HostId, (SignedCertificate, Option<Standing>)> = BTreeMap::new();
         if let Some(issuer) = &*self.member_state.issuer.load() {
             for signed in &issuer.issued {
-                if let Some(host) = custody::holder(signed) {
+                if let Some(host) = custody::subject(signed) {
                     known.insert(host, (signed.clone(), None));
                 }
             }

@@ -35,7 +35,7 @@ impl PacketPath {
         self.is_recording.load(Relaxed) || self.shared.snapshot.load().tables.policy.depends_on_answers()
     }
 
-    /// Ends the flows and tickets of some addresses, so that their next holders inherit none.
+    /// Ends the flows and tickets of some addresses, so that their next owners inherit none.
     pub(crate) fn end_flows_of(&self, addresses: &[IpAddr]) {
         for address in addresses {
             let end = Some(Prefix::host(*address));

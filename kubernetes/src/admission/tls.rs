@@ -98,7 +98,7 @@ impl Server {
     }
 }
 
-/// Asks the issuer. The question is sent only to the holder of the published certificate.
+/// Asks the issuer. The question is sent only to the owner of the published certificate.
 ///
 /// # Errors
 /// When the issuer cannot be reached, shows another certificate, or does not answer in time.

@@ -32,7 +32,7 @@ use super::state::State;
 const ALERT_INTERVAL: Duration = Duration::from_millis(25);
 /// The interval for refreshing the answers, and the usual poll interval for kube-proxy.
 const INTERVAL: Duration = Duration::from_millis(250);
-/// The interval for retrying a port that is in use and identifying its holder.
+/// The interval for retrying a port that is in use and identifying its owner.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long after its start kube-proxy gets the node's port. Until then a program at the metrics port counts as kube-proxy even
 /// if it does not say so, since it may be too busy.

@@ -20,7 +20,7 @@ use super::identity::Identity;
 use super::objects::Stale;
 use super::standing::{Feeder, Holder, Report};
 use super::state::Shared;
-use super::translate::HostHolders;
+use super::translate::HostnameOwners;
 use crate::admission::tls::{receive, receive_at_most, send};
 
 /// The time between two reports of a standby, and between its attempts to reach the leader.
@@ -50,8 +50,8 @@ pub(super) enum Purpose {
 #[derive(Serialize, Deserialize)]
 struct Direction {
     feeder: SocketAddr,
-    /// The leader's holders of host names, if the standby has others.
-    holders: Option<HostHolders>,
+    /// The leader's host name owners, if the standby has others.
+    holders: Option<HostnameOwners>,
     translation_time: Duration,
 }
 
@@ -133,17 +133,17 @@ impl Peers {
         ended
     }
 
-    /// The holders for a standby that has derived others from the same objects. Each difference is corrected only once, because it
+    /// The host name owners for a standby that has derived others from the same objects. Each difference is corrected only once, because it
     /// may last while the two have different values.
-    fn correction(&self, report: &Report, last_compared: &mut Option<[u64; 2]>) -> Option<HostHolders> {
+    fn correction(&self, report: &Report, last_compared: &mut Option<[u64; 2]>) -> Option<HostnameOwners> {
         let state = self.controller.state.borrow();
         if state.stale >= Stale::Routes || !state.standing.progress.is_level_with(&report.progress) {
             return None;
         }
 
-        let digests = [state.holders_digest, report.holders_digest];
+        let digests = [state.owners_digest, report.holders_digest];
         let is_new = last_compared.replace(digests) != Some(digests);
-        (is_new && state.holders_digest != report.holders_digest).then(|| HostHolders::of(&state.cache))
+        (is_new && state.owners_digest != report.holders_digest).then(|| HostnameOwners::of(&state.cache))
     }
 
     async fn report_to(&self, leader: SocketAddr) -> io::Result<()> {
@@ -151,7 +151,7 @@ impl Peers {
         let mut stream = self.connect(leader, Purpose::Link).await?;
         while self.holder() == Holder::Peer(leader) {
             let progress = controller.state.borrow().standing.progress.clone();
-            let holders_digest = controller.state.borrow().holders_digest;
+            let holders_digest = controller.state.borrow().owners_digest;
             let translation_time = controller.translation_time();
             let exchange = async {
                 send(&mut stream, &Report { address: self.address, progress, holders_digest, translation_time })

@@ -64,7 +64,7 @@ pub(super) enum Feeder {
 pub(super) struct Report {
     pub(super) address: SocketAddr,
     pub(super) progress: Progress,
-    /// The digest of its holders of host names.
+    /// The digest of its host name owners.
     pub(super) holders_digest: u64,
     pub(super) translation_time: Duration,
 }

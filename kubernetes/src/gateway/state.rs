@@ -17,7 +17,7 @@ use super::outcome::Outcome;
 use super::resources::builtin::DataKey;
 use super::settings::GatewaySettings;
 use super::standing::{Feeder, Standing};
-use super::translate::{HostHolders, TranslationCache, translate};
+use super::translate::{HostnameOwners, TranslationCache, translate};
 use crate::problems::Problems;
 
 pub(super) type Shared = Rc<Controller>;
@@ -46,8 +46,8 @@ pub(super) struct State {
     pub(super) objects: Objects,
     pub(super) stale: Stale,
     pub(super) cache: TranslationCache,
-    /// The digest of the holders of host names after the last translation.
-    pub(super) holders_digest: u64,
+    /// The digest of the owners of host names after the last translation.
+    pub(super) owners_digest: u64,
     pub(super) outcome: Outcome,
     /// Counts the translations; 0 before the first.
     pub(super) revision: u64,
@@ -208,7 +208,7 @@ impl State {
     fn translate(&mut self, settings: &GatewaySettings) {
         let outcome = translate(&self.objects, settings, &mut self.cache);
         self.revision += 1;
-        self.holders_digest = HostHolders::of(&self.cache).digest();
+        self.owners_digest = HostnameOwners::of(&self.cache).digest();
 
         self.translated.retain(|id, _| outcome.verdicts.contains_key(id));
         for (id, verdict) in &outcome.verdicts {

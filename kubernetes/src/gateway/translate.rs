@@ -2,16 +2,16 @@
 
 mod backends;
 mod gateways;
-mod holders;
 mod ingresses;
 mod listeners;
 mod mesh;
+mod owners;
 mod pass;
 mod policy;
 mod references;
 mod rules;
 
-pub(super) use self::holders::HostHolders;
+pub(super) use self::owners::HostnameOwners;
 use self::pass::Pass;
 pub(super) use self::pass::TranslationCache;
 use super::objects::Objects;

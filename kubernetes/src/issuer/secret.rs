@@ -53,8 +53,8 @@ impl Vault {
     pub(super) async fn claim(&mut self) -> Result<Option<SecretText>, ApiError> {
         let secret = request("get the Secret overlay-authority", self.secrets.get_opt(SECRET)).await?;
         let secret = secret.ok_or_else(|| missing("Secret", SECRET))?;
-        let holder = secret.annotations().get(HOLDER);
-        if let Some(other) = holder.filter(|holder| self.has_claimed && **holder != self.pod) {
+        let owner = secret.annotations().get(HOLDER);
+        if let Some(other) = owner.filter(|owner| self.has_claimed && **owner != self.pod) {
             let pod = request("get pods", self.pods.get_opt(other)).await?;
             if pod.as_ref().is_some_and(is_running) {
                 let why = format!("the pod {other} has taken over");
@@ -63,7 +63,7 @@ impl Vault {
             }
         }
         self.version = secret.resource_version();
-        if holder != Some(&self.pod) {
+        if owner != Some(&self.pod) {
             self.write(json!({})).await?;
         }
         self.has_claimed = true;

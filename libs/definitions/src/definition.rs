@@ -187,7 +187,7 @@ pub fn key_named(kind: Kind, name: &str) -> Result<Key, Invalid> {
 pub fn is_covered_grant(key: &Key, all: &DefinitionSet) -> bool {
     let Some((prefix, member)) = tables::split_grant(key) else { return false };
     let mut others = all.keys().filter(|other| *other != key).filter_map(tables::split_grant);
-    others.any(|(wider, holder)| holder == member && wider.covers(&prefix))
+    others.any(|(wider, grantee)| grantee == member && wider.covers(&prefix))
 }
 
 /// Returns a key among a service's rules for requests that belongs to its definition instead.

@@ -79,7 +79,7 @@ impl Memory {
         }
     }
 
-    /// A name stays with its first holder until another is granted it. An issuer does not know this host's own rules.
+    /// A name stays with its first owner until another is granted it. An issuer does not know this host's own rules.
     fn identities(&self, names: BTreeSet<&str>, members: &[MemberView]) -> BTreeMap<String, HostId> {
         let mut hosts = self.current.hosts.clone();
         hosts.retain(|name, _| names.contains(name.as_str()));
@@ -96,7 +96,7 @@ impl Memory {
     pub(crate) fn withheld(&self, context: &StepContext<'_>, members: &[MemberView]) -> BTreeSet<String> {
         let is_withheld = |member: &&MemberView| {
             member.authority.certificate().is_some_and(|held| held.certificate.is_name_withheld())
-                || self.current.hosts.get(&member.name).is_some_and(|holder| *holder != member.host)
+                || self.current.hosts.get(&member.name).is_some_and(|owner| *owner != member.host)
         };
         let own = context.gossip.certificate().map(|own| &own.certificate).filter(|own| own.is_name_withheld());
         members.iter().filter(is_withheld).map(|member| &member.name).chain(own.map(|own| &own.name)).cloned().collect()

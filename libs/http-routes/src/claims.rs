@@ -7,15 +7,15 @@ use std::collections::BTreeMap;
 use crate::gateway::ANY_HOST;
 use crate::names::Names;
 
-/// The annotation by which the holder of a name lets other namespaces use it: their names with commas between, or `*`.
+/// The annotation by which the owner of a name lets other namespaces use it: their names with commas between, or `*`.
 pub const SHARE_ANNOTATION: &str = "overlay/share-hosts";
 
-/// The holders of names.
+/// The owners of names.
 #[derive(Debug, Default)]
-pub struct Claims(Names<Holder>);
+pub struct Claims(Names<HostOwner>);
 
 #[derive(Debug)]
-struct Holder {
+struct HostOwner {
     namespace: Box<str>,
     guests: Vec<String>,
 }
@@ -24,21 +24,21 @@ impl Claims {
     /// The other namespace that keeps this one from a name.
     #[must_use]
     pub fn obstacle(&self, name: &str, namespace: &str) -> Option<&str> {
-        let holder = self.0.find(name)?;
-        let is_guest = holder.guests.iter().any(|guest| guest == "*" || guest == namespace);
-        (*holder.namespace != *namespace && !is_guest).then_some(&holder.namespace)
+        let owner = self.0.find(name)?;
+        let is_guest = owner.guests.iter().any(|guest| guest == "*" || guest == namespace);
+        (*owner.namespace != *namespace && !is_guest).then_some(&owner.namespace)
     }
 
     /// Whether a namespace has this very name.
     #[must_use]
     pub fn is_held(&self, name: &str, namespace: &str) -> bool {
-        self.0.get(name).is_some_and(|holder| *holder.namespace == *namespace)
+        self.0.get(name).is_some_and(|owner| *owner.namespace == *namespace)
     }
 
     /// The namespace of each name.
     #[must_use]
     pub fn holders(&self) -> BTreeMap<String, String> {
-        self.0.entries().map(|(name, holder)| (name, holder.namespace.to_string())).collect()
+        self.0.entries().map(|(name, owner)| (name, owner.namespace.to_string())).collect()
     }
 
     /// Gives a name to a namespace, unless another has this very name. `shared` is the value of [`SHARE_ANNOTATION`].
@@ -47,17 +47,17 @@ impl Claims {
         if name == ANY_HOST || known.is_some_and(|it| *it.namespace != *namespace || shared.is_empty()) {
             return;
         }
-        let mut guests = known.map(|holder| holder.guests.clone()).unwrap_or_default();
+        let mut guests = known.map(|owner| owner.guests.clone()).unwrap_or_default();
         guests.extend(shared.split(',').map(str::trim).filter(|guest| !guest.is_empty()).map(str::to_owned));
-        self.0.insert(name, Holder { namespace: namespace.into(), guests });
+        self.0.insert(name, HostOwner { namespace: namespace.into(), guests });
     }
 }
 
 /// Why a name is refused, and what would allow it.
 #[must_use]
-pub fn refusal(name: &str, holder: &str) -> String {
+pub fn refusal(name: &str, owner: &str) -> String {
     format!(
-        "the host {name} belongs to the namespace {holder}, which can share it with the annotation {SHARE_ANNOTATION}"
+        "the host {name} belongs to the namespace {owner}, which can share it with the annotation {SHARE_ANNOTATION}"
     )
 }
 

@@ -9,7 +9,7 @@ use overlay_control::codes::Code;
 use overlay_wire::Prefix;
 use overlay_wire::gossip::identities::LabelError;
 
-use crate::holder::{Counts, Shortage};
+use crate::ipam_owner::{Counts, Shortage};
 
 /// A failed step of the host plumbing.
 #[derive(Debug, thiserror::Error)]

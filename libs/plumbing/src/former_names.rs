@@ -3,3 +3,7 @@
 pub(crate) mod interfaces {
     pub use crate::interfaces::conflicting_tunnels as tunnels_in_the_way;
 }
+
+pub(crate) mod ipam {
+    pub use crate::ipam::IpamOwner as Holder;
+}

@@ -2,7 +2,7 @@
 //!
 //! Pure: leases, blocks and reservations are the arguments. A network other than the default one has blocks, carved from
 //! the upper end of a prefix; what is in no block is the default network's, from the lower end. A released address is not
-//! given again before its cooldown has passed, so that packets for the old holder do not reach the new one.
+//! given again before its cooldown has passed, so that packets for the old owner do not reach the new one.
 //!
 //! Blocks have the usual size while the prefix has room for one. After that, a network gets the largest unused piece,
 //! which may be cut out of another network's block: see the `pieces` module.
@@ -17,7 +17,10 @@ use overlay_wire::Prefix;
 use overlay_wire::gossip::networks::{DEFAULT_NETWORK, MAX_NETWORK_BLOCKS};
 
 use crate::PlumbingError;
-pub use crate::holder::{Counts, Holder, Shortage};
+pub use crate::ipam_owner::{Counts, IpamOwner, Shortage};
+
+#[doc(hidden)]
+pub use crate::former_names::ipam::*;
 
 /// Addresses at the start of every prefix that containers never get: network, host, service, spare.
 pub const RESERVED: u128 = 4;
@@ -27,8 +30,8 @@ pub const RESERVED: u128 = 4;
 pub struct Space {
     /// The host's own prefixes.
     pub own: Vec<Prefix>,
-    /// The holder of each taken address.
-    pub taken: BTreeMap<IpAddr, Holder>,
+    /// The owner of each taken address.
+    pub taken: BTreeMap<IpAddr, IpamOwner>,
     /// The blocks of every network.
     pub blocks: Vec<(String, Prefix)>,
     /// Taken addresses that do not prevent a new block around them, such as the requester's own.
@@ -123,8 +126,8 @@ impl Space {
 
     /// Ends as few cooldowns as necessary, the oldest first.
     fn with_cooling(&self, prefix: &Prefix, find: impl Fn(&Self) -> Option<Grant>) -> Option<Grant> {
-        let left = |(address, holder): (&IpAddr, &Holder)| match holder {
-            Holder::Cooling(_, seconds) if address.is_ipv4() == prefix.is_ipv4() => Some((*seconds, *address)),
+        let left = |(address, taken_by): (&IpAddr, &IpamOwner)| match taken_by {
+            IpamOwner::Cooling(_, seconds) if address.is_ipv4() == prefix.is_ipv4() => Some((*seconds, *address)),
             _ => None,
         };
         let mut cooling: Vec<(u64, IpAddr)> = self.taken.iter().filter_map(left).collect();
@@ -218,8 +221,8 @@ impl Space {
             if reserved || Some(*address) == broadcast(prefix) {
                 return Err(refuse(format!("the first {RESERVED} addresses and the last are for the host itself")));
             }
-            if let Some(holder) = self.taken.get(address) {
-                return Err(refuse(holder.to_string()));
+            if let Some(taken_by) = self.taken.get(address) {
+                return Err(refuse(taken_by.to_string()));
             }
             if requested[..position].iter().any(|other| other.is_ipv4() == address.is_ipv4()) {
                 return Err(refuse("only one address per family is given".to_owned()));
@@ -329,7 +332,9 @@ impl Space {
     fn usage_of(&self, network: &str, prefix: Prefix, size: u128, set_aside: u128) -> IpamUsage {
         let mut counts = Counts::default();
         let taken = self.taken.iter().filter(|(address, _)| prefix.contains(**address));
-        taken.filter(|(address, _)| self.network_of(**address) == network).for_each(|(_, holder)| counts.add(holder));
+        taken
+            .filter(|(address, _)| self.network_of(**address) == network)
+            .for_each(|(_, taken_by)| counts.add(taken_by));
         let Counts { used, resting, reserved } = counts;
         let free = size.saturating_sub(set_aside).saturating_sub(u128::from(used + resting + reserved));
         let free = u64::try_from(free).unwrap_or(u64::MAX);
@@ -373,7 +378,7 @@ impl Space {
             && self.taken_in(block).all(|address| self.aside.contains(address))
     }
 
-    /// The addresses of a block that have a holder.
+    /// The addresses of a block that have an owner.
     fn taken_in(&self, block: &Prefix) -> impl Iterator<Item = &IpAddr> {
         let last = block.nth((1u128 << (bits(block) - block.len()).min(127)) - 1).unwrap_or(block.addr());
         self.taken.range(block.addr()..=last).map(|(address, _)| address)
@@ -410,9 +415,9 @@ impl Space {
         let was_tried =
             |other: &Prefix| if is_part { prefix.overlaps(other) } else { other.is_ipv4() == prefix.is_ipv4() };
         let (mut counts, mut of_others) = (Counts::default(), 0u128);
-        for (address, holder) in self.taken.iter().filter(|(address, _)| was_tried(&Prefix::host(**address))) {
+        for (address, taken_by) in self.taken.iter().filter(|(address, _)| was_tried(&Prefix::host(**address))) {
             match self.network_of(*address) {
-                owner if owner == network => counts.add(holder),
+                owner if owner == network => counts.add(taken_by),
                 DEFAULT_NETWORK => of_others += 1,
                 _ => {}
             }

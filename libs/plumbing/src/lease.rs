@@ -22,7 +22,7 @@ use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL};
 use serde::{Deserialize, Serialize};
 
 use crate::PlumbingError;
-use crate::ipam::Holder;
+use crate::ipam::IpamOwner;
 use crate::remembered::{Remembered, Tenant};
 
 /// Version of the lease files.
@@ -166,12 +166,12 @@ impl Lease {
 
     /// Returns why its addresses are not free.
     #[must_use]
-    pub fn holder(&self, now: SystemTime) -> Holder {
+    pub fn holder(&self, now: SystemTime) -> IpamOwner {
         match self.state {
-            LeaseState::Prepared | LeaseState::Committed => Holder::Endpoint(self.name.clone()),
+            LeaseState::Prepared | LeaseState::Committed => IpamOwner::Endpoint(self.name.clone()),
             LeaseState::Cooling => {
                 let since = unix(now).saturating_sub(self.changed_unix);
-                Holder::Cooling(self.name.clone(), COOLDOWN.as_secs().saturating_sub(since))
+                IpamOwner::Cooling(self.name.clone(), COOLDOWN.as_secs().saturating_sub(since))
             }
         }
     }
@@ -342,14 +342,14 @@ impl LeaseStore {
         self.live.get(name)
     }
 
-    /// Returns every leased address with its holder. A live lease takes precedence over a cooling one.
+    /// Returns every leased address with its owner. A live lease takes precedence over a cooling one.
     #[must_use]
-    pub fn taken(&self, now: SystemTime) -> BTreeMap<IpAddr, Holder> {
+    pub fn taken(&self, now: SystemTime) -> BTreeMap<IpAddr, IpamOwner> {
         let leases = self.cooling.values().chain(self.live.values());
-        let mut taken: BTreeMap<IpAddr, Holder> =
+        let mut taken: BTreeMap<IpAddr, IpamOwner> =
             leases.flat_map(|lease| lease.addresses.iter().map(move |address| (*address, lease.holder(now)))).collect();
         let kept = self.of_absent_proxy().into_iter().flat_map(|lease| &lease.addresses);
-        taken.extend(kept.map(|address| (*address, Holder::Proxy)));
+        taken.extend(kept.map(|address| (*address, IpamOwner::Proxy)));
         taken
     }
 
@@ -551,8 +551,8 @@ mod tests {
         for store in [&store, &LeaseStore::open(dir.path()).unwrap()] {
             assert_eq!(store.live("a"), Some(&second));
             let taken = store.taken(UNIX_EPOCH + Duration::from_secs(1010));
-            assert_eq!(taken[&"10.42.1.4".parse().unwrap()], Holder::Cooling("a".into(), 50));
-            assert_eq!(taken[&"10.42.1.5".parse().unwrap()], Holder::Endpoint("a".into()));
+            assert_eq!(taken[&"10.42.1.4".parse().unwrap()], IpamOwner::Cooling("a".into(), 50));
+            assert_eq!(taken[&"10.42.1.5".parse().unwrap()], IpamOwner::Endpoint("a".into()));
         }
     }
 

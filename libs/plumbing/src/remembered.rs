@@ -11,7 +11,7 @@ use overlay_wire::gossip::networks::{DEFAULT_NETWORK, MAX_NETWORK_BLOCKS};
 use serde::{Deserialize, Serialize};
 
 use crate::PlumbingError;
-use crate::ipam::{Grant, Holder, Space, Supply};
+use crate::ipam::{Grant, IpamOwner, Space, Supply};
 
 /// The most addresses that a host remembers. IPv6 blocks never fill up, so nothing else would limit them.
 pub const MAX_REMEMBERED: usize = 2048;
@@ -90,17 +90,17 @@ pub(crate) fn recall(
     former: &[(IpAddr, u64)],
     remembered: &[Remembered],
 ) -> Grant {
-    let is_released = |holder: &Holder| matches!(holder, Holder::Cooling(..) | Holder::Proxy);
+    let is_released = |owner: &IpamOwner| matches!(owner, IpamOwner::Cooling(..) | IpamOwner::Proxy);
     for (address, _) in former {
         let has_family = grant.addresses.iter().any(|given| given.is_ipv4() == address.is_ipv4());
-        if has_family || space.taken.get(address).is_some_and(|holder| !is_released(holder)) {
+        if has_family || space.taken.get(address).is_some_and(|owner| !is_released(owner)) {
             continue;
         }
 
         let mut view = Space { supply: Supply::Pieces, ..space.clone() };
         view.taken.remove(address);
         // The network may have lost its block, in which its other containers' addresses are still cooling down.
-        let cooling = view.taken.iter().filter(|(_, holder)| matches!(holder, Holder::Cooling(..)));
+        let cooling = view.taken.iter().filter(|(_, owner)| matches!(owner, IpamOwner::Cooling(..)));
         view.aside.extend(cooling.map(|(cooling, _)| *cooling));
         if let Ok(claimed) = claim(&view, network, pool, &[*address], remembered) {
             grant.addresses.push(*address);
@@ -131,10 +131,10 @@ pub(crate) fn claim(
 fn withholding<'a>(space: &Space, network: &str, remembered: impl Iterator<Item = &'a Remembered>) -> Space {
     let mut narrowed = space.clone();
     for known in remembered {
-        if !matches!(space.taken.get(&known.address), None | Some(Holder::Cooling(..))) {
+        if !matches!(space.taken.get(&known.address), None | Some(IpamOwner::Cooling(..))) {
             continue;
         }
-        narrowed.taken.insert(known.address, Holder::Reserved);
+        narrowed.taken.insert(known.address, IpamOwner::Reserved);
         if known.tenant.network == network {
             narrowed.aside.insert(known.address);
         } else {
@@ -243,14 +243,16 @@ mod tests {
         assert_eq!(give(&host(), DEFAULT_NETWORK, (4..32).rev()).addresses, [ip(31)]);
 
         let mut space = host();
-        space.taken.insert(ip(40), Holder::Endpoint("db".into()));
+        space.taken.insert(ip(40), IpamOwner::Endpoint("db".into()));
         assert_eq!(give(&space, DEFAULT_NETWORK, 4..32).addresses, [ip(32)], "that block is in use anyway");
     }
 
     #[test]
     fn remembered_address_gives_way_before_a_cooldown_ends() {
         let mut space = host();
-        space.taken.extend((4..255).filter(|last| *last != 9).map(|last| (ip(last), Holder::Cooling("a".into(), 30))));
+        space
+            .taken
+            .extend((4..255).filter(|last| *last != 9).map(|last| (ip(last), IpamOwner::Cooling("a".into(), 30))));
         assert_eq!(give(&space, DEFAULT_NETWORK, [9]).addresses, [ip(9)]);
     }
 

@@ -14,7 +14,7 @@ use overlay_control::api::HeldAddress;
 use serde::{Deserialize, Serialize};
 
 use crate::PlumbingError;
-use crate::ipam::Holder;
+use crate::ipam::IpamOwner;
 use crate::lease::{COOLDOWN, unix, write_durably};
 use crate::remembered::{Remembered, Tenant};
 
@@ -89,17 +89,17 @@ impl PluginReservations {
         Ok(Self { directory, known })
     }
 
-    /// Lists every address that is reserved or cooling down, with its holder.
-    pub fn taken(&self, now: SystemTime) -> impl Iterator<Item = (IpAddr, Holder)> {
+    /// Lists every address that is reserved or cooling down, with its owner.
+    pub fn taken(&self, now: SystemTime) -> impl Iterator<Item = (IpAddr, IpamOwner)> {
         self.known.values().map(move |entry| {
             let since = unix(now).saturating_sub(entry.changed_unix);
-            let holder = match entry.state {
-                ReservationState::Reserved => Holder::Plugin(entry.owner.clone()),
+            let owner = match entry.state {
+                ReservationState::Reserved => IpamOwner::Plugin(entry.owner.clone()),
                 ReservationState::Cooling => {
-                    Holder::Cooling(entry.owner.clone(), COOLDOWN.as_secs().saturating_sub(since))
+                    IpamOwner::Cooling(entry.owner.clone(), COOLDOWN.as_secs().saturating_sub(since))
                 }
             };
-            (entry.address, holder)
+            (entry.address, owner)
         })
     }
 
@@ -332,7 +332,7 @@ mod tests {
         );
         assert!(!reservations.is_reserved_by(address, Some("docker/net")) && reservations.list(now).is_empty());
         assert_eq!(reservations.expire(now).unwrap(), Vec::<IpAddr>::new());
-        assert_eq!(reservations.taken(now).collect::<Vec<_>>(), [(address, Holder::Cooling("docker/a".into(), 60))]);
+        assert_eq!(reservations.taken(now).collect::<Vec<_>>(), [(address, IpamOwner::Cooling("docker/a".into(), 60))]);
         assert_eq!(reservations.expire(now + Duration::from_secs(61)).unwrap(), [address]);
         assert_eq!(PluginReservations::open(dir.path()).unwrap().taken(now).count(), 0);
     }

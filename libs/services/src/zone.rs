@@ -77,7 +77,7 @@ pub struct Zone {
     private_sites: BTreeMap<Vec<u8>, HiddenSite>,
     networks: Networks,
     own: Addresses,
-    names: BTreeMap<IpAddr, Holder>,
+    names: BTreeMap<IpAddr, PtrOwner>,
     prefixes: Vec<(Prefix, Wire)>,
     /// Addresses of instances outside the overlay.
     outside: BTreeSet<IpAddr>,
@@ -86,7 +86,7 @@ pub struct Zone {
 
 /// The host, container or service that has an address.
 #[derive(Clone, Debug)]
-struct Holder {
+struct PtrOwner {
     /// The first label of its reverse name.
     label: Label,
     /// The second.
@@ -95,7 +95,7 @@ struct Holder {
     shown: Label,
 }
 
-impl Holder {
+impl PtrOwner {
     fn new(label: Label, kind: &'static str) -> Self {
         Self { shown: Arc::clone(&label), label, kind }
     }
@@ -222,7 +222,7 @@ impl Zone {
 
     fn add(
         to: &mut BTreeMap<Label, Addresses>,
-        names: &mut BTreeMap<IpAddr, Holder>,
+        names: &mut BTreeMap<IpAddr, PtrOwner>,
         kind: &'static str,
         name: &str,
         addresses: &[IpAddr],
@@ -235,7 +235,7 @@ impl Zone {
         let label = Label::from(label.as_bytes());
         // A name with dots has no full name that a reverse name could point to.
         for ip in addresses.iter().filter(|_| !has_dots) {
-            names.entry(*ip).or_insert_with(|| Holder::new(Arc::clone(&label), kind)).offer(&label);
+            names.entry(*ip).or_insert_with(|| PtrOwner::new(Arc::clone(&label), kind)).offer(&label);
         }
         let entry = to.entry(label).or_default();
         addresses.iter().for_each(|ip| entry.add(*ip));
@@ -246,7 +246,7 @@ impl Zone {
     pub fn set_services(&mut self, catalogue: Arc<Catalogue>, own: &str, datacenter: Option<String>) {
         for service in catalogue.services.values() {
             self.names
-                .extend(service.vips.iter().map(|vip| (*vip, Holder::new(service.name.as_bytes().into(), "svc"))));
+                .extend(service.vips.iter().map(|vip| (*vip, PtrOwner::new(service.name.as_bytes().into(), "svc"))));
         }
         let members = catalogue.services.values().flat_map(|service| &service.members);
         let addresses = members.map(|member| member.instance.address);
@@ -285,7 +285,7 @@ impl Zone {
 
     /// Lists every address of a container, with the name to show for it.
     pub fn containers(&self) -> impl Iterator<Item = (IpAddr, &str)> {
-        self.names.iter().filter_map(|(address, holder)| Some((*address, holder.shown_as("ctr")?)))
+        self.names.iter().filter_map(|(address, owner)| Some((*address, owner.shown_as("ctr")?)))
     }
 
     /// Returns the name to show for the container that has an address.
@@ -395,7 +395,7 @@ impl Zone {
         if usize::from(asked.len()) < if ipv4 { 32 } else { 128 } {
             return Found::Empty;
         }
-        let Some(Holder { label, kind, .. }) = self.names.get(&asked.addr()) else { return Found::Nothing };
+        let Some(PtrOwner { label, kind, .. }) = self.names.get(&asked.addr()) else { return Found::Nothing };
         let name = format!("{}.{kind}.{}.", String::from_utf8_lossy(label), self.apex);
         Wire::from_str(&name).map_or(Found::Nothing, Found::Pointer)
     }

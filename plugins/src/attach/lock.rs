@@ -2,7 +2,7 @@
 //! depends on the other links.
 //!
 //! The lock is `flock(2)` on a file that only root can open, so nothing in the container can hold it. The file is named
-//! after the namespace's inode, which is the same whichever path is used, and the holder removes it.
+//! after the namespace's inode, which is the same whichever path is used, and the lock's owner removes it.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
@@ -50,7 +50,7 @@ impl NamespaceLock {
             match try_lock(&path) {
                 Ok(Some(file)) => return Ok(Self { lock: Some((path, file)) }),
                 Ok(None) => {}
-                // The last holder has just removed the directory.
+                // The last owner has just removed the directory.
                 Err(error) if is_made && error.kind() == io::ErrorKind::NotFound => {}
                 Err(_) => return Ok(Self { lock: None }),
             }

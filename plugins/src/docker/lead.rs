@@ -80,22 +80,22 @@ impl State {
             |id: &str, known: &Network| container.is_some_and(|container| container.priority_in(id, known).is_some());
         let planned = self.networks.iter().filter(|(id, one)| *id != network && !one.deleted && is_planned(id, one));
         let (better, lesser): (Vec<_>, Vec<_>) = planned.partition(|(id, _)| is_better(id));
-        let holders = self.siblings(id, sandbox).filter(|(_, one)| one.leads);
-        let holders: Vec<(bool, u8)> = holders.map(|(_, one)| (is_better(&one.network), one.splits)).collect();
+        let routed = self.siblings(id, sandbox).filter(|(_, one)| one.leads);
+        let routed: Vec<(bool, u8)> = routed.map(|(_, one)| (is_better(&one.network), one.splits)).collect();
         // If dockerd does not say which networks are still to come, assume one better and one worse.
         let (better, lesser) = if container.is_some() { (better.len(), lesser.len()) } else { (1, 1) };
-        splits(better, lesser, &holders)
+        splits(better, lesser, &routed)
     }
 }
 
 /// How many times to halve a link's routes, given the numbers of better and worse networks in its container. `holders`
 /// has an entry for each link that already has such routes: whether it is better, and its number of splits.
-fn splits(better: usize, lesser: usize, holders: &[(bool, u8)]) -> Option<u8> {
+fn splits(better: usize, lesser: usize, routed: &[(bool, u8)]) -> Option<u8> {
     // Leave room for the networks that have yet to join, in any order.
     let room = usize::from(MAX_SPLITS).checked_sub(better)?;
     let preferred = u8::try_from(lesser.min(room)).ok()?;
     let is_in_order = |splits: &u8| {
-        holders.iter().all(|(is_better, theirs)| if *is_better { splits < theirs } else { splits > theirs })
+        routed.iter().all(|(is_better, theirs)| if *is_better { splits < theirs } else { splits > theirs })
     };
     (0..=MAX_SPLITS).filter(is_in_order).min_by_key(|splits| splits.abs_diff(preferred))
 }

@@ -100,8 +100,8 @@ impl Caller {
             fs::read_to_string(file(*process, "comm")).is_ok_and(|name| name.starts_with("conmon"))
                 && arguments(*process).iter().any(|word| word == container)
         };
-        let holders = processes.filter(is_its_conmon).chain(self.process);
-        let open = holders.flat_map(|process| fs::read_dir(file(process, "fd")).into_iter().flatten().flatten());
+        let owners = processes.filter(is_its_conmon).chain(self.process);
+        let open = owners.flat_map(|process| fs::read_dir(file(process, "fd")).into_iter().flatten().flatten());
         let inode = |entry: fs::DirEntry| {
             fs::read_link(entry.path()).ok()?.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
         };

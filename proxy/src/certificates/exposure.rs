@@ -48,9 +48,9 @@ impl Exposure {
         let certificates: Vec<_> = names.filter_map(|name| store.shared_certificate(name)).collect();
         let bundles = certificates.iter().map(|certificate| &certificate.bundle);
 
-        let holders: BTreeSet<&String> = bundles.clone().flat_map(|bundle| &bundle.known_to).collect();
-        let holders = holders.into_iter().filter_map(|id| id.parse().ok()).take(ProxyState::MAX_KEY_HOLDERS);
-        board.change_state(|state| state.key_holders = holders.collect());
+        let exposed_to: BTreeSet<&String> = bundles.clone().flat_map(|bundle| &bundle.known_to).collect();
+        let exposed_to = exposed_to.into_iter().filter_map(|id| id.parse().ok()).take(ProxyState::MAX_KEY_HOLDERS);
+        board.change_state(|state| state.key_holders = exposed_to.collect());
 
         let mut latest = self.latest.clone();
         if latest.finished_ms.is_some_and(|finished_ms| now_ms.saturating_sub(finished_ms) >= SHOWN_MS) {

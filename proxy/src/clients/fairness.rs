@@ -23,7 +23,7 @@ const MAX_NAMED: usize = 8;
 /// The room that one connection or request takes.
 #[derive(Debug, Clone)]
 pub(super) struct Claim {
-    holder: Holder,
+    owner: AllocationOwner,
     client: ClientId,
     group: Option<Group>,
     active_ms: u64,
@@ -32,7 +32,7 @@ pub(super) struct Claim {
 }
 
 #[derive(Debug, Clone)]
-enum Holder {
+enum AllocationOwner {
     Connection(Weak<ConnectionPermit>),
     Request(Weak<RequestPermit>),
 }
@@ -50,11 +50,11 @@ impl From<&Arc<ConnectionPermit>> for Claim {
     fn from(permit: &Arc<ConnectionPermit>) -> Self {
         let client = permit.client();
         let group = client.is_outsider().then_some(Group::Outsiders);
-        let holder = Holder::Connection(Arc::downgrade(permit));
+        let owner = AllocationOwner::Connection(Arc::downgrade(permit));
 
         // A proxy in front carries many clients, so it never counts as a large user.
         let size = if permit.is_intermediary.load(Relaxed) { 0 } else { 1 };
-        Self { holder, client, group, active_ms: permit.active_ms.load(Relaxed), size }
+        Self { owner, client, group, active_ms: permit.active_ms.load(Relaxed), size }
     }
 }
 
@@ -62,46 +62,46 @@ impl From<&Arc<RequestPermit>> for Claim {
     fn from(permit: &Arc<RequestPermit>) -> Self {
         let client = permit.client();
         let group = if client.is_outsider() { Group::Outsiders } else { Group::Site(permit.site_id.load(Relaxed)) };
-        let holder = Holder::Request(Arc::downgrade(permit));
-        Self { holder, client, group: Some(group), active_ms: permit.active_ms.load(Relaxed), size: 1 }
+        let owner = AllocationOwner::Request(Arc::downgrade(permit));
+        Self { owner, client, group: Some(group), active_ms: permit.active_ms.load(Relaxed), size: 1 }
     }
 }
 
 impl Claim {
     pub(super) fn is(&self, other: &Self) -> bool {
-        match (&self.holder, &other.holder) {
-            (Holder::Connection(own), Holder::Connection(other)) => own.ptr_eq(other),
-            (Holder::Request(own), Holder::Request(other)) => own.ptr_eq(other),
+        match (&self.owner, &other.owner) {
+            (AllocationOwner::Connection(own), AllocationOwner::Connection(other)) => own.ptr_eq(other),
+            (AllocationOwner::Request(own), AllocationOwner::Request(other)) => own.ptr_eq(other),
             _ => false,
         }
     }
 
-    /// Whether its holder has neither ended nor been told to.
+    /// Whether its owner has neither ended nor been told to.
     fn is_held(&self) -> bool {
-        match &self.holder {
-            Holder::Connection(permit) => permit.upgrade().is_some_and(|permit| !permit.evicted.is_raised()),
-            Holder::Request(permit) => permit.upgrade().is_some_and(|permit| !permit.evicted.is_raised()),
+        match &self.owner {
+            AllocationOwner::Connection(permit) => permit.upgrade().is_some_and(|permit| !permit.evicted.is_raised()),
+            AllocationOwner::Request(permit) => permit.upgrade().is_some_and(|permit| !permit.evicted.is_raised()),
         }
     }
 
     /// Its connection, if that has been without a request since the claim was made.
     fn idle_connection(&self) -> Option<Arc<ConnectionPermit>> {
-        let Holder::Connection(permit) = &self.holder else { return None };
+        let AllocationOwner::Connection(permit) = &self.owner else { return None };
         let permit = permit.upgrade()?;
         let is_quiet = permit.is_idle() && !permit.is_blocked.load(Relaxed);
         (is_quiet && permit.active_ms.load(Relaxed) == self.active_ms).then_some(permit)
     }
 
-    /// Ends its holder, and returns whether that frees any room.
+    /// Ends its owner, and returns whether that frees any room.
     fn evict(&self) -> bool {
         let was_held = self.is_held();
-        match &self.holder {
-            Holder::Connection(permit) => {
+        match &self.owner {
+            AllocationOwner::Connection(permit) => {
                 if let Some(permit) = permit.upgrade() {
                     permit.evicted.raise();
                 }
             }
-            Holder::Request(permit) => {
+            AllocationOwner::Request(permit) => {
                 if let Some(permit) = permit.upgrade() {
                     permit.evict();
                 }

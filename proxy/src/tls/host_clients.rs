@@ -18,7 +18,7 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::num_bigint::BigUint;
 
 use super::failure::Failure;
-use super::verifiers::{KeyHolder, TrustedClient};
+use super::verifiers::{AnyClientWithKey, TrustedClient};
 use super::{ServerSettings, parse, signatures, subject};
 use crate::digest;
 
@@ -77,8 +77,8 @@ impl HostClients {
         let revocations = demand.crl.as_deref().map(read_revocations).transpose().context("ca.crl")?;
 
         let config = (demand.verify != VerifyClient::Off).then(|| {
-            let key_holder = Arc::new(KeyHolder(verifier.root_hint_subjects().to_vec()));
-            ServerSettings::new(key_holder, TlsVersion::Tls12)
+            let possession_verifier = Arc::new(AnyClientWithKey(verifier.root_hint_subjects().to_vec()));
+            ServerSettings::new(possession_verifier, TlsVersion::Tls12)
         });
         let depth = demand.max_intermediates.to_string();
         let id = digest::short(&[&demand.ca, demand.crl.as_deref().unwrap_or_default(), &depth]);

@@ -19,7 +19,7 @@ use super::{names, parse, signatures};
 /// The most certificates of a peer's chain that are considered, as in webpki. This bounds the work for one handshake.
 const MAX_INTERMEDIATES: usize = 6;
 
-/// The role of a certificate's holder.
+/// The role of a certificate's owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     Client,
@@ -65,7 +65,7 @@ impl Verification<'_> {
         let authorities: Vec<_> = self.authorities.iter().filter_map(|der| parse(der).ok()).collect();
         let mut offered: Vec<_> =
             intermediates.iter().take(MAX_INTERMEDIATES).filter_map(|der| parse(der).ok()).collect();
-        // Otherwise the holder of any version 1 certificate could issue others.
+        // Otherwise the owner of any version 1 certificate could issue others.
         offered.retain(|intermediate| intermediate.is_ca());
 
         let mut current = leaf;

@@ -231,9 +231,9 @@ impl ClientCertVerifier for AnyClient {
 
 /// The same, but a client must prove that it has the key, so that its chain can be judged later.
 #[derive(Debug)]
-pub(super) struct KeyHolder(pub(super) Vec<DistinguishedName>);
+pub(super) struct AnyClientWithKey(pub(super) Vec<DistinguishedName>);
 
-impl ClientCertVerifier for KeyHolder {
+impl ClientCertVerifier for AnyClientWithKey {
     any_client_chain!();
     signatures!();
 }

@@ -1,6 +1,6 @@
 //! Finds out whether this host's identity runs on another machine, without disturbing that machine.
 //!
-//! The asker sends a question to its own identity: directly, and enclosed in questions to members, which pass it on. Only a holder of the
+//! The asker sends a question to its own identity: directly, and enclosed in questions to members, which pass it on. Only a host with the
 //! identity key can answer it, so no member can keep a host from starting.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Certificates changed by an issuer: requesting the change, and applying it without the holder's cooperation.
+//! Certificates changed by an issuer: requesting the change, and applying it without the subject's cooperation.
 //!
 //! A member publishes its own certificate, so it could hold on to one that grants more. The issuer therefore publishes the new one
 //! in a record of its own.
@@ -25,16 +25,16 @@ pub(super) fn request_regrant(transport: &mut Transport, store: &Store, request:
     true
 }
 
-/// The record to use for a reissued certificate: the holder's existing one, or else a free one, or else the oldest.
+/// The record to use for a reissued certificate: the subject's existing one, or else a free one, or else the oldest.
 pub(super) fn key_for(store: &Store, owner: HostId, certificate: &SignedCertificate) -> RecordKey {
-    let is_of_holder = |record: &Record| {
+    let has_same_subject = |record: &Record| {
         let said = decode_certificate_body(&record.body);
         said.is_ok_and(|said| said.certificate.identity == certificate.certificate.identity)
     };
     let keys = (0..MAX_REISSUED_SHARDS).map(|shard| RecordKey { owner, kind: RecordKind::REISSUED, shard });
     let key = keys.min_by_key(|key| {
         let held = store.get(key);
-        (!held.is_some_and(is_of_holder), held.map(|record| record.version))
+        (!held.is_some_and(has_same_subject), held.map(|record| record.version))
     });
     key.expect("there is at least one shard")
 }

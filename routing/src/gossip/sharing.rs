@@ -64,7 +64,7 @@ pub(super) fn has_feature(store: &Store, host: HostId) -> Option<bool> {
     store.host_body(host).map(|body| body.features & FEATURE_LABEL_REQUESTS != 0)
 }
 
-/// Whether a certificate marks its holder as a Kubernetes node.
+/// Whether a certificate marks its subject as a Kubernetes node.
 pub(super) fn is_node(certificate: Option<&SignedCertificate>) -> bool {
     certificate.is_some_and(|signed| signed.certificate.labels.contains_key(NODE_LABEL))
 }

@@ -40,7 +40,7 @@ const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
 /// Datagrams of authority records handed over to a member that came up; a digest exchange brings the rest.
 const MAX_HANDED_OVER: usize = 4;
 
-/// The holder of a reissued certificate.
+/// The subject of a reissued certificate.
 pub(super) enum Reissued {
     /// A member. The certificate applies to it from now on.
     Member(HostId),
@@ -245,7 +245,7 @@ impl Trust {
         self.decisions.lineage.key_of(CaId(owner.0))
     }
 
-    /// Verifies a certificate against the trusted authorities and returns its holder.
+    /// Verifies a certificate against the trusted authorities and returns its subject.
     pub(super) fn verify(&self, certificate: &SignedCertificate) -> Result<IdentityPublic, CertificateError> {
         verify_certificate(certificate, &self.local.cluster, self.trusted())
     }

@@ -79,7 +79,7 @@ impl GrantTable {
         let mut unreadable = Vec::new();
         for entry in definitions.of_kind(Kind::GRANT) {
             let name = GrantName::parse(entry.key());
-            if entry.text_at(now_ms).is_some_and(|text| name.is_none() || holder(text).is_none()) {
+            if entry.text_at(now_ms).is_some_and(|text| name.is_none() || grantee(text).is_none()) {
                 unreadable.push(entry.key().clone());
             }
             if let Some(name) = name {
@@ -156,7 +156,7 @@ impl MemberGrants {
         let mut removed = BTreeSet::new();
         for (prefix, entry) in versions.iter().filter(|(prefix, _)| is_network(prefix)) {
             match entry.text_at(now_ms) {
-                Some(text) if holder(text) == Some(host) => _ = given.insert(*prefix),
+                Some(text) if grantee(text) == Some(host) => _ = given.insert(*prefix),
                 Some(_) => {}
                 None => _ = removed.insert(*prefix),
             }
@@ -212,7 +212,7 @@ impl MemberGrants {
 }
 
 /// Returns the member that a stored text names. Later releases may add fields.
-fn holder(text: &str) -> Option<HostId> {
+fn grantee(text: &str) -> Option<HostId> {
     text.split_whitespace().next()?.parse().ok()
 }
 

@@ -22,7 +22,7 @@ pub enum GrantRefusal {
     Held {
         /// That grant.
         prefix: Prefix,
-        /// The name of its holder.
+        /// The name of the member that has it.
         member: String,
     },
     /// The prefix to remove is only part of a grant, or contains one.

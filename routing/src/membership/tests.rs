@@ -700,8 +700,8 @@ proptest! {
         let mut issuers = vec![Bench::new(&["10.42.0.0/19"]).issuer];
         let mut stored: Vec<_> = issuers.iter().map(Issuer::state_bytes).collect();
         let mut now = NOW;
-        // Each subnet's holder, and the time at which its claim ends.
-        let mut holders: BTreeMap<Prefix, (HostId, u64)> = BTreeMap::new();
+        // Each subnet's owner, and the time at which its claim ends.
+        let mut owners: BTreeMap<Prefix, (HostId, u64)> = BTreeMap::new();
         let mut serials = BTreeSet::new();
         for (which, step) in steps {
             let at = usize::from(which) % issuers.len();
@@ -736,7 +736,7 @@ proptest! {
                     let pending = issuers[at].forget(key(host).host_id(), now).expect("room");
                     stored[at] = pending.state_bytes();
                     for (subnet, free_from) in issuers[at].commit(pending).expect("fresh").freed {
-                        holders.insert(subnet, (key(host).host_id(), free_from));
+                        owners.insert(subnet, (key(host).host_id(), free_from));
                     }
                     None
                 }
@@ -751,12 +751,12 @@ proptest! {
                 prop_assert!(serials.insert(certificate.serial), "serial {} twice", certificate.serial);
                 let host = crate::identity::IdentityPublic::from_bytes(&certificate.identity).expect("a key").host_id();
                 for grant in &certificate.grants {
-                    for (held, (holder, until)) in &holders {
+                    for (held, (owner, until)) in &owners {
                         let gone = now >= *until;
-                        prop_assert!(*holder == host || gone || !held.overlaps(&grant.prefix()), "{held} twice");
+                        prop_assert!(*owner == host || gone || !held.overlaps(&grant.prefix()), "{held} twice");
                     }
-                    holders.retain(|held, _| !held.overlaps(&grant.prefix()));
-                    holders.insert(grant.prefix(), (host, u64::MAX));
+                    owners.retain(|held, _| !held.overlaps(&grant.prefix()));
+                    owners.insert(grant.prefix(), (host, u64::MAX));
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! Chooses the holder of a WireGuard key that several peers claim.
+//! Chooses the owner of a WireGuard key that several peers claim.
 //!
 //! A member's record does not prove that the member owns the key in it. If every claim counted, members could cut each other off
 //! by publishing each other's keys. So one peer holds each key, and the others get no tunnel. Members prove their keys in gossip,
@@ -18,9 +18,9 @@ pub type WireguardKey = [u8; 32];
 
 /// The peer that holds each key.
 #[derive(Debug, Default)]
-pub struct KeyHolders<'a>(BTreeMap<WireguardKey, Claim<'a>>);
+pub struct KeyOwners<'a>(BTreeMap<WireguardKey, Claim<'a>>);
 
-impl<'a> KeyHolders<'a> {
+impl<'a> KeyOwners<'a> {
     /// Decides between all claims. `foreign` has the name and key of each foreign peer; `members` has each member with the key of
     /// this host's current tunnel to it, if there is one.
     #[must_use]
@@ -38,22 +38,22 @@ impl<'a> KeyHolders<'a> {
         members: impl IntoIterator<Item = (&'a MemberView, Option<WireguardKey>)>,
         is_proven: impl Fn(HostId) -> bool,
     ) -> Self {
-        let mut holders = Self::default();
+        let mut owners = Self::default();
         for (name, key) in foreign {
-            holders.insert(key, Claim::foreign(name));
+            owners.insert(key, Claim::foreign(name));
         }
         for (view, tunnel_key) in members {
             let Some(key) = view.host_record.as_ref().map(|record| record.wireguard_key) else { continue };
             let has_tunnel = tunnel_key == Some(key);
-            holders.insert(key, Claim { is_proven: is_proven(view.host), has_tunnel, ..Claim::member(view) });
+            owners.insert(key, Claim { is_proven: is_proven(view.host), has_tunnel, ..Claim::member(view) });
         }
-        holders
+        owners
     }
 
     /// The name of the peer that holds a key, unless it is this member.
     #[must_use]
     pub fn other_holder(&self, key: &WireguardKey, member: HostId) -> Option<&'a str> {
-        self.0.get(key).filter(|holder| holder.host != Some(member)).map(|holder| holder.name)
+        self.0.get(key).filter(|owner| owner.host != Some(member)).map(|owner| owner.name)
     }
 
     fn insert(&mut self, key: WireguardKey, claim: Claim<'a>) {
@@ -124,14 +124,14 @@ mod tests {
         Claim { name, host: Some(HostId([id; 16])), is_proven: false, has_tunnel: false, has_left: false, address }
     }
 
-    /// The key's holder, which must not depend on the order of the claims.
-    fn holder<'a>(one: Claim<'a>, other: Claim<'a>) -> &'a str {
+    /// The key's owner, which must not depend on the order of the claims.
+    fn owner<'a>(one: Claim<'a>, other: Claim<'a>) -> &'a str {
         let names = [[one, other], [other, one]].map(|order| {
-            let mut holders = KeyHolders::default();
-            order.into_iter().for_each(|claim| holders.insert(KEY, claim));
-            let name = holders.0[&KEY].name;
+            let mut owners = KeyOwners::default();
+            order.into_iter().for_each(|claim| owners.insert(KEY, claim));
+            let name = owners.0[&KEY].name;
             for claim in order {
-                let refused = claim.host.and_then(|host| holders.other_holder(&KEY, host));
+                let refused = claim.host.and_then(|host| owners.other_holder(&KEY, host));
                 assert_eq!(refused, (claim.name != name && claim.host.is_some()).then_some(name));
             }
             name
@@ -143,30 +143,30 @@ mod tests {
     #[test]
     fn key_stays_with_the_member_whose_tunnel_has_it() {
         let victim = Claim { has_tunnel: true, ..member("victim", 2) };
-        assert_eq!(holder(victim, member("thief", 1)), "victim");
-        assert_eq!(holder(Claim { has_left: true, ..victim }, member("thief", 1)), "victim", "while it restarts");
+        assert_eq!(owner(victim, member("thief", 1)), "victim");
+        assert_eq!(owner(Claim { has_left: true, ..victim }, member("thief", 1)), "victim", "while it restarts");
     }
 
     #[test]
     fn without_a_tunnel_the_lower_host_has_the_key_and_foreign_peers_come_first() {
-        assert_eq!(holder(member("high", 2), member("low", 1)), "low");
-        assert_eq!(holder(Claim { has_tunnel: true, ..member("low", 1) }, Claim::foreign("router")), "router");
+        assert_eq!(owner(member("high", 2), member("low", 1)), "low");
+        assert_eq!(owner(Claim { has_tunnel: true, ..member("low", 1) }, Claim::foreign("router")), "router");
     }
 
     #[test]
     fn proof_beats_a_tunnel_a_lower_id_and_a_shared_address() {
         let victim = Claim { is_proven: true, has_left: true, ..member("victim", 2) };
         let thief = Claim { has_tunnel: true, address: victim.address, ..member("thief", 1) };
-        assert_eq!(holder(victim, thief), "victim");
-        assert_eq!(holder(victim, Claim { is_proven: true, name: "again", ..thief }), "again");
-        assert_eq!(holder(victim, Claim::foreign("router")), "router");
+        assert_eq!(owner(victim, thief), "victim");
+        assert_eq!(owner(victim, Claim { is_proven: true, name: "again", ..thief }), "again");
+        assert_eq!(owner(victim, Claim::foreign("router")), "router");
     }
 
     #[test]
     fn host_that_joins_again_keeps_its_key() {
         let before = Claim { has_tunnel: true, has_left: true, ..member("before", 1) };
         let again = Claim { address: before.address, ..member("again", 2) };
-        assert_eq!(holder(before, again), "again");
-        assert_eq!(holder(Claim { has_left: false, ..before }, again), "before", "a member that has not left keeps it");
+        assert_eq!(owner(before, again), "again");
+        assert_eq!(owner(Claim { has_left: false, ..before }, again), "before", "a member that has not left keeps it");
     }
 }

@@ -3,7 +3,7 @@
 /// The first byte of a message with a proof. No kind of message has this number.
 const WITH_PROOF: u8 = 28;
 
-/// A MAC that only the holders of the pair's two WireGuard keys can make.
+/// A MAC that only the owners of the pair's two WireGuard keys can make.
 pub type KeyProof = [u8; 16];
 
 /// Appends a proof. The message must follow.

@@ -323,7 +323,7 @@ pub struct Pod {
     pub ports: Vec<NamedPort>,
 }
 
-/// The holder of an address in a node's prefixes, as that node reports it.
+/// The workload that owns an address in a node's prefixes, as that node reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Occupant {
     /// A pod.

@@ -70,8 +70,8 @@ fn refused_claims(context: &mut Context<'_>, status: &Status) -> Vec<RouteEntry>
 /// Whether another member has, or claims, a subnet of this host.
 fn doubled_subnet(status: &Status, refused: &[RouteEntry]) -> Option<Cause> {
     let why = status.host.prefixes.iter().find_map(|own| {
-        if let Some(holder) = status.peers.iter().find(|peer| peer.subnets.contains(own)) {
-            return Some(format!("this host was given {own}, which {} has already", holder.name));
+        if let Some(owner) = status.peers.iter().find(|peer| peer.subnets.contains(own)) {
+            return Some(format!("this host was given {own}, which {} has already", owner.name));
         }
         let rival = &refused.iter().find(|route| route.prefix == *own)?.owner;
         Some(format!("two members claim this host's subnet {own} ({rival} claims {own}, which changes nothing)"))

@@ -28,16 +28,16 @@ pub(super) struct Scratch {
     /// Its first address, which is IPv4 if the host has that.
     pub(super) address: IpAddr,
     namespace: Namespace,
-    _holder: Deferred,
+    _owner: Deferred,
 }
 
 impl Scratch {
     pub(super) fn attach(context: &mut Context<'_>, name: String) -> Result<Self, Failure> {
-        let holder = hold(context, &name).map_err(|error| {
+        let owner = hold(context, &name).map_err(|error| {
             let next = "run this as root with CAP_SYS_ADMIN, on a host that has the program `unshare`";
             ApiError::new(Code::Namespace, "cannot make a scratch container", error.to_string(), next)
         })?;
-        let namespace = Namespace::of_process(holder.process_id());
+        let namespace = Namespace::of_process(owner.process_id());
         let (interface, netns) = ("eth0".to_owned(), namespace.path().display().to_string());
         let request = EndpointRequest { name: name.clone(), interface, netns, ..EndpointRequest::default() };
         let address = endpoint::link(context, &namespace, request)?.addresses.into_iter().min();
@@ -49,7 +49,7 @@ impl Scratch {
                 "see `overlayctl status`",
             )
         };
-        Ok(Self { name, address: address.ok_or_else(none)?, namespace, _holder: holder })
+        Ok(Self { name, address: address.ok_or_else(none)?, namespace, _owner: owner })
     }
 
     /// Serves a port until this process ends.

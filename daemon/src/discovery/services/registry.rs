@@ -309,7 +309,7 @@ impl Registry {
     /// When the check is unknown, its instance is set by the configuration file, or saving fails.
     pub fn remove_check(&self, by: Actor, id: &str) -> Result<(), RegistryError> {
         self.change(|state| {
-            let owner = by.holder_of_check(state, id)?.registration.id.clone();
+            let owner = by.owner_of_check(state, id)?.registration.id.clone();
             let without = |checks: &mut Vec<CheckSpec>| checks.retain(|known| known.id != id);
             if owner == HOST { host::change_checks(state, without) } else { change_checks(state, by, &owner, without) }
         })
@@ -490,7 +490,7 @@ impl Registry {
     /// When the check is unknown or has no TTL.
     pub fn report_check(&self, by: Actor, id: &str, health: Health, output: String) -> Result<bool, RegistryError> {
         let mut state = self.state.lock();
-        let check = by.holder_of_check(&mut state, id)?.checks.get_mut(id).ok_or_else(|| unknown("check", id))?;
+        let check = by.owner_of_check(&mut state, id)?.checks.get_mut(id).ok_or_else(|| unknown("check", id))?;
         if !matches!(check.spec.probe, Probe::Ttl(_)) {
             return Err(RegistryError::NotTtl(id.to_owned()));
         }

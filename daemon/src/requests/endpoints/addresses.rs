@@ -3,7 +3,7 @@
 use overlay_control::ApiError;
 use overlay_control::api::{IpamRequest, IpamResponse, Response};
 use overlay_plumbing::PlumbingError;
-use overlay_plumbing::ipam::Holder;
+use overlay_plumbing::ipam::IpamOwner;
 
 use crate::requests::done;
 use crate::requests::endpoints::EndpointRequests;
@@ -37,9 +37,9 @@ impl EndpointRequests {
             IpamRequest::Release { address } => {
                 let what =
                     match plumbing.change(async move |plumber| plumber.release(address)).await.map_err(refused)? {
-                        Holder::Reserved => format!("{address} is no longer reserved"),
-                        Holder::Proxy => format!("{address} is no longer kept for the proxy"),
-                        Holder::Cooling(identity, 0) => format!("{address} no longer waits for {identity}"),
+                        IpamOwner::Reserved => format!("{address} is no longer reserved"),
+                        IpamOwner::Proxy => format!("{address} is no longer kept for the proxy"),
+                        IpamOwner::Cooling(identity, 0) => format!("{address} no longer waits for {identity}"),
                         _ => format!("{address} is no longer in cooldown"),
                     };
                 Ok(done(true, vec![what]))

@@ -61,7 +61,7 @@ impl PortRequests {
         Ok(Response::PublishedPorts(ports.into_iter().map(|(port, _)| port).collect()))
     }
 
-    /// Names the proxy as the holder of its ports. The kernel shows only that systemd has opened them.
+    /// Names the proxy as the owner of its ports. The kernel shows only that systemd has opened them.
     fn explain(&self, error: PlumbingError) -> ApiError {
         let proxy_ports = self.sites.plan.load().proxy_ports;
         match error {

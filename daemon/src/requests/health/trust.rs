@@ -31,12 +31,8 @@ fn rival_keys(rivals: &[CaId], member_state: &MembershipState, members: &[Member
     let issuers: Vec<_> =
         certificates.map(|signed| &signed.certificate).filter(|held| held.rights.contains(Rights::ISSUER)).collect();
     let describe = |key: &CaId| {
-        let holders: Vec<&String> = issuers.iter().filter(|held| held.ca == *key).map(|held| &held.name).collect();
-        if holders.is_empty() {
-            format!("{key} (on no member)")
-        } else {
-            format!("{key} (on {})", first_names(holders))
-        }
+        let owners: Vec<&String> = issuers.iter().filter(|held| held.ca == *key).map(|held| &held.name).collect();
+        if owners.is_empty() { format!("{key} (on no member)") } else { format!("{key} (on {})", first_names(owners)) }
     };
 
     Some(Problem {

@@ -182,9 +182,9 @@ impl MembershipRequests {
 
     /// The members other than `member` that hold a grant of this very prefix.
     fn other_gateways(&self, member: HostId, prefix: Prefix) -> Vec<(HostId, String)> {
-        let mut holders = self.certificates_in_force();
-        holders.retain(|(host, held)| *host != member && held.grants.iter().any(|grant| grant.prefix() == prefix));
-        holders.into_iter().map(|(host, held)| (host, held.name)).collect()
+        let mut owners = self.certificates_in_force();
+        owners.retain(|(host, held)| *host != member && held.grants.iter().any(|grant| grant.prefix() == prefix));
+        owners.into_iter().map(|(host, held)| (host, held.name)).collect()
     }
 
     /// Refuses a second gateway if one of the gateways has an older release, which would give the network up.

@@ -45,7 +45,7 @@ impl Standby {
         let failure = self.failure.lock().clone();
         let Some(saved) = self.store.saved_membership() else { return NodeStanding::Standby };
         let own = saved.certificate();
-        let node = own.and_then(|own| custody::holder(&own).zip(custody::node_info(&own, &saved.pool)));
+        let node = own.and_then(|own| custody::subject(&own).zip(custody::node_info(&own, &saved.pool)));
         let Some((host, node)) = node else { return NodeStanding::Foreign(saved.cluster) };
         let keys = saved.authorities.iter().filter_map(|key| IdentityPublic::from_bytes(&key.0).ok());
         let authorities = keys.map(|key| ca_id(&key).to_string()).collect();

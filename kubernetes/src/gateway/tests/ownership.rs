@@ -1,4 +1,4 @@
-//! The holders of host names at a Gateway, in any order of creation and after a restart.
+//! The owners of host names at a Gateway, in any order of creation and after a restart.
 
 use proptest::prelude::*;
 use proptest::sample::subsequence;
@@ -82,7 +82,7 @@ impl Cluster {
         }
     }
 
-    fn forget_holders(&mut self) {
+    fn forget_owners(&mut self) {
         self.state.cache = Default::default();
         self.state.stale = Stale::References;
         self.state.refresh(&self.settings);
@@ -95,11 +95,11 @@ fn assert_unserved(samples: &[Sample], expected: &[&str]) {
     let mut cluster = Cluster::with_samples(samples);
     assert_eq!(cluster.unserved(samples), expected, "one by one");
 
-    cluster.forget_holders();
+    cluster.forget_owners();
     assert_eq!(cluster.unserved(samples), expected, "all at once");
 
     cluster.put_with_statuses(samples);
-    cluster.forget_holders();
+    cluster.forget_owners();
     assert_eq!(cluster.unserved(samples), expected, "after a restart");
 }
 
@@ -148,8 +148,8 @@ fn gateways_namespace_keeps_the_hosts_that_it_serves_itself() {
     let plain = serving("a/plain", "http", "own.test", "/login");
 
     let alias = own("https").redirecting(json!({ "hostname": "elsewhere.test" }));
-    for holder in [own("https"), alias, redirect("infra/own", "own.test").sharing("b")] {
-        assert_unserved(&[holder, secure.clone(), plain.clone()], &["a/secure", "a/plain"]);
+    for owner in [own("https"), alias, redirect("infra/own", "own.test").sharing("b")] {
+        assert_unserved(&[owner, secure.clone(), plain.clone()], &["a/secure", "a/plain"]);
     }
     assert_unserved(&[own("http"), secure.clone(), plain.clone()], &["a/plain"]);
     assert_unserved(&[secure, own("http"), plain], &[]);
@@ -186,7 +186,7 @@ fn holder_that_was_edited_while_no_controller_ran_keeps_its_name() {
 
     let edited = [thief("shop.test"), shop("/new")];
     cluster.put_with_statuses(&edited);
-    cluster.forget_holders();
+    cluster.forget_owners();
     assert_eq!(cluster.unserved(&edited), ["b/old"]);
 }
 

@@ -26,7 +26,7 @@ pub(in crate::gateway) struct TranslationCache {
     /// By the proxies of their class.
     pub(super) ingresses: BTreeMap<Key, IngressCache>,
     pub(super) default_class: Option<String>,
-    /// The holders of host names, by the proxies of their Gateway.
+    /// The owners of host names, by the proxies of their Gateway.
     pub(super) claims: BTreeMap<Key, Claims>,
     /// The certificate for the hosts of Ingresses that have none.
     pub(in crate::gateway) fallback: Credential,

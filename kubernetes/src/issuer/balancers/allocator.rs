@@ -93,9 +93,9 @@ impl Allocator {
         let held =
             applicants.iter().flat_map(|it| it.claim.assigned.iter().map(|address| (*address, it.key.to_owned())));
         self.note_freed(held.collect());
-        let mut holders: Vec<_> = applicants.iter_mut().collect();
-        holders.sort_by_cached_key(|it| self.settled.get(it.key) != it.claim.wish.as_ref());
-        holders.iter_mut().for_each(|applicant| round.keep(applicant, &applicant.claim.ingress));
+        let mut assignees: Vec<_> = applicants.iter_mut().collect();
+        assignees.sort_by_cached_key(|it| self.settled.get(it.key) != it.claim.wish.as_ref());
+        assignees.iter_mut().for_each(|applicant| round.keep(applicant, &applicant.claim.ingress));
         let kept = applicants.iter().filter(|it| !it.granted.is_empty() && it.released.is_empty());
         self.settled = kept.filter_map(|it| Some((it.key.to_owned(), it.claim.wish.clone()?))).collect();
         for applicant in &mut applicants {
@@ -156,7 +156,7 @@ struct Round<'a> {
     /// The Service that has each address for good: one that is not ours, or one that was granted it.
     owners: BTreeMap<IpAddr, &'a str>,
     /// All Services that were granted each address.
-    holders: BTreeMap<IpAddr, Vec<(&'a str, &'a Claim)>>,
+    assignees: BTreeMap<IpAddr, Vec<(&'a str, &'a Claim)>>,
     /// The addresses that a Service is giving up. They are free once its status shows that.
     leaving: BTreeSet<IpAddr>,
     /// The Services that have each address in `externalIPs`.
@@ -199,7 +199,7 @@ impl<'a> Round<'a> {
             Self {
                 inputs,
                 owners,
-                holders: BTreeMap::new(),
+                assignees: BTreeMap::new(),
                 leaving: BTreeSet::new(),
                 external,
                 room,
@@ -314,8 +314,8 @@ impl<'a> Round<'a> {
         if !is_usable(address) {
             return Err(Refusal::Unusable(address));
         }
-        if let Some(holders) = self.holders.get(&address) {
-            return holders.iter().try_for_each(|holder| claim.may_share(address, *holder));
+        if let Some(assignees) = self.assignees.get(&address) {
+            return assignees.iter().try_for_each(|assignee| claim.may_share(address, *assignee));
         }
         if let Some((kind, name)) = self.owner(address) {
             return Err(Refusal::Taken(address, kind, name.to_owned()));
@@ -383,7 +383,7 @@ impl<'a> Round<'a> {
 
     fn grant(&mut self, applicant: &mut Applicant<'a>, address: IpAddr) {
         self.room -= usize::from(self.owners.insert(address, applicant.key).is_none());
-        self.holders.entry(address).or_default().push((applicant.key, applicant.claim));
+        self.assignees.entry(address).or_default().push((applicant.key, applicant.claim));
         applicant.granted.push(address);
     }
 }

@@ -350,7 +350,7 @@ impl CertificateInfo {
         self.validity() == Some(Validity::Revoked)
     }
 
-    /// Finds a certificate by name or host id. A name refers to its current holder, and to a revoked host only if no
+    /// Finds a certificate by name or host id. A name refers to its current owner, and to a revoked host only if no
     /// other host has taken it.
     ///
     /// # Errors

@@ -336,7 +336,7 @@ pub struct ProxyState {
 }
 
 impl ProxyState {
-    /// The most holders of keys that one proxy reports.
+    /// The most key owners that one proxy reports.
     pub const MAX_KEY_HOLDERS: usize = 256;
 }
 

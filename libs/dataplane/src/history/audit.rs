@@ -12,7 +12,7 @@ use overlay_wire::kubernetes::policy::PolicyDirection;
 
 use super::ends::describe_traffic;
 use crate::policy::Tuple;
-use crate::policy::pod_policy::{CompiledPodPolicy, FlowAge, Holder, Ruling};
+use crate::policy::pod_policy::{CompiledPodPolicy, EndOwner, FlowAge, Ruling};
 
 /// The log rate of a node.
 const LINES: Rate = Rate { per_second: 10, burst: 200 };
@@ -219,7 +219,7 @@ impl Audit {
 
     fn want_ends(&mut self, pod_policy: &CompiledPodPolicy, tuple: &Tuple) {
         for address in [tuple.src, tuple.dst] {
-            let is_unknown = matches!(pod_policy.holder(address), Holder::Unknown);
+            let is_unknown = matches!(pod_policy.owner(address), EndOwner::Unknown);
             if is_unknown && self.unknown.len() < MAX_UNKNOWN && !self.unknown.contains(&address) {
                 self.unknown.push(address);
             }
@@ -241,12 +241,12 @@ fn findings(pod_policy: &CompiledPodPolicy, tuple: &Tuple, age: FlowAge) -> Vec<
 
 /// Describes one end of a flow; `None` for a pod that is not known.
 fn describe_end(pod_policy: &CompiledPodPolicy, address: IpAddr) -> Option<String> {
-    match pod_policy.holder(address) {
-        Holder::OwnPod(pod, _) | Holder::OtherPod(pod, _) => {
+    match pod_policy.owner(address) {
+        EndOwner::OwnPod(pod, _) | EndOwner::OtherPod(pod, _) => {
             Some(format!("{}/{} ({address})", pod.namespace, pod.name))
         }
-        Holder::Address | Holder::Exempt => Some(address.to_string()),
-        Holder::Unknown => None,
+        EndOwner::Address | EndOwner::Exempt => Some(address.to_string()),
+        EndOwner::Unknown => None,
     }
 }
 

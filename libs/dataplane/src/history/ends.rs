@@ -9,7 +9,7 @@ use overlay_wire::policy::Protocol;
 use overlay_wire::policy::recorded::{RecordedEnd, RecordedPod, Role};
 
 use super::table::fingerprint;
-use crate::policy::pod_policy::{CompiledPodPolicy, Holder};
+use crate::policy::pod_policy::{CompiledPodPolicy, EndOwner};
 
 /// The host of this node's own pods.
 const OWN_NODE: &str = ".";
@@ -105,12 +105,12 @@ impl fmt::Display for Side {
 /// Describes an address by the first of `pod_policy` that knows its pod. `None` if it is exempt from policies.
 pub(super) fn describe(pod_policy: [&CompiledPodPolicy; 2], address: IpAddr) -> Option<RecordedEnd> {
     let knowing = pod_policy.into_iter().find(|pod_policy| pod_policy.pod(address).is_some()).unwrap_or(pod_policy[0]);
-    let (pod, namespace_labels, host) = match knowing.holder(address) {
-        Holder::OwnPod(pod, namespace_labels) => (pod, namespace_labels, OWN_NODE),
-        Holder::OtherPod(pod, namespace_labels) => (pod, namespace_labels, ""),
-        Holder::Unknown => return Some(RecordedEnd::at(Role::Container, address)),
-        Holder::Address => return Some(RecordedEnd::at(Role::Machine, address)),
-        Holder::Exempt => return None,
+    let (pod, namespace_labels, host) = match knowing.owner(address) {
+        EndOwner::OwnPod(pod, namespace_labels) => (pod, namespace_labels, OWN_NODE),
+        EndOwner::OtherPod(pod, namespace_labels) => (pod, namespace_labels, ""),
+        EndOwner::Unknown => return Some(RecordedEnd::at(Role::Container, address)),
+        EndOwner::Address => return Some(RecordedEnd::at(Role::Machine, address)),
+        EndOwner::Exempt => return None,
     };
 
     let pod = Some(Box::new(RecordedPod {

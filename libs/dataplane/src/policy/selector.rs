@@ -137,7 +137,7 @@ pub(super) fn resolve(
                 None
             }
         },
-        // These are the local addresses; other holders of the label are looked up for each packet.
+        // These are the local addresses; others with the label are looked up for each packet.
         Selector::Label { key, value } => {
             let carrying = hosts.identities().into_iter().flat_map(|identities| identities.carrying(key, value));
             Some(Addresses::Prefixes(carrying.map(Prefix::host).collect()))

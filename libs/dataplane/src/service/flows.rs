@@ -252,7 +252,7 @@ impl Flow {
     }
 
     /// The client whose flow it is, also if the proxy has opened it.
-    pub(crate) fn holder(&self) -> IpAddr {
+    pub(crate) fn owner(&self) -> IpAddr {
         if let Leg::FromProxy(client) = self.leg { client } else { self.client.ip() }
     }
 
@@ -500,7 +500,7 @@ impl Shard {
     }
 
     pub(crate) fn add(&mut self, mut flow: Flow, used_ms: u64) -> Result<(), Full> {
-        let client = flow.holder();
+        let client = flow.owner();
         if !self.has_room(&flow) {
             self.make_room(&flow, used_ms);
             if !self.has_room(&flow) {
@@ -539,7 +539,7 @@ impl Shard {
     }
 
     fn has_room(&self, new: &Flow) -> bool {
-        let held = self.clients.get(&new.holder()).copied().unwrap_or(0) as usize;
+        let held = self.clients.get(&new.owner()).copied().unwrap_or(0) as usize;
         self.len() < self.capacity && held < (self.capacity / SHARE).max(1) && !self.is_outside_full(new)
     }
 
@@ -556,7 +556,7 @@ impl Shard {
             let at = self.swept % self.flows.len();
             self.swept = at + 1;
             let is_evictable = |flow: &Flow| {
-                let is_rival = is_full || is_outside_full && flow.is_outside || flow.holder() == new.holder();
+                let is_rival = is_full || is_outside_full && flow.is_outside || flow.owner() == new.owner();
                 flow.phase == Phase::Closing || is_rival && (flow.is_abandoned(now_ms) || flow.is_unconfirmed())
             };
             if let Some(flow) = self.flows[at].as_mut().filter(|flow| is_evictable(flow)) {
@@ -592,7 +592,7 @@ impl Shard {
             flow.state.pending.fetch_sub(1, Ordering::Relaxed);
             flow.frontend.pending.fetch_sub(1, Ordering::Relaxed);
         }
-        let client = flow.holder();
+        let client = flow.owner();
         if let Some(held) = self.clients.get_mut(&client) {
             *held -= 1;
             if *held == 0 {

@@ -367,7 +367,7 @@ fn ask(context: NatContext<'_>, protocol: u8, client: SocketAddr, backend: Socke
 #[cold]
 pub(super) fn recheck(context: NatContext<'_>, flow: &mut Flow) -> Option<DropReason> {
     let is_host = |address: IpAddr| context.tables.local.host.contains(&address);
-    let (client, backend) = (SocketAddr::new(flow.holder(), flow.client.port()), flow.backend);
+    let (client, backend) = (SocketAddr::new(flow.owner(), flow.client.port()), flow.backend);
     let is_hidden = flow.mask.is_some_and(|mask| mask.ip() != client.ip());
     let is_on_host = is_host(backend.ip()) || context.tables.policy.is_served_here(backend);
     if is_hidden && is_on_host && !is_host(client.ip()) {

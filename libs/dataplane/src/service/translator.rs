@@ -643,7 +643,7 @@ pub(super) fn has_valid_backend(services: &ServiceTable, flow: &Flow, now_ms: u6
 
 /// Whether a flow is shown under another address of its container, which has left that network since.
 fn has_lost_link(services: &ServiceTable, flow: &Flow) -> bool {
-    let client = flow.holder();
+    let client = flow.owner();
     let Some(shown) = flow.mask.map(|mask| mask.ip()).filter(|shown| *shown != client) else { return false };
     let is_of_host =
         is_ticket(shown) || [services.mask(client), services.gateway_address(client)].contains(&Some(shown));

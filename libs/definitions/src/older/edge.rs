@@ -13,11 +13,11 @@ use super::Exchange;
 use super::timed::{import_of, is_news, plain_versions};
 use crate::stored::{ParsedDefinitions, edge_key};
 
-/// Returns the imports for the state file of the host `holder`.
+/// Returns the imports for the state file of the host `owner`.
 #[must_use]
-pub fn edge_imports(book: &Book, holder: &Author) -> Vec<Import> {
+pub fn edge_imports(book: &Book, owner: &Author) -> Vec<Import> {
     let versions = book.all().into_iter();
-    versions.map(|((purpose, name), version)| import_of(edge_key(purpose, &name), &version, holder.clone())).collect()
+    versions.map(|((purpose, name), version)| import_of(edge_key(purpose, &name), &version, owner.clone())).collect()
 }
 
 /// Imports the news in a member's records, if it is an older author. Returns whether some are from a fast clock, and have to be

@@ -159,7 +159,7 @@ impl EdgeReviewer<'_> {
         hosts: &[String],
         users: &Users,
     ) -> Result<Option<String>, ApiError> {
-        let holders: BTreeSet<_> = self
+        let owners: BTreeSet<_> = self
             .in_use
             .iter()
             .filter(|used| used.address == address)
@@ -170,7 +170,7 @@ impl EdgeReviewer<'_> {
 
         for other in users.get(&address).into_iter().flatten() {
             // The loser of an earlier conflict must not block the winner. If it changes, it gets its own check.
-            let has_lost = holders.contains(&user.id()) && !holders.contains(&other.id());
+            let has_lost = owners.contains(&user.id()) && !owners.contains(&other.id());
             if other.id() == user.id() || has_lost {
                 continue;
             }

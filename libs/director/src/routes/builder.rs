@@ -21,7 +21,7 @@ use overlay_plumbing::protected::ProtectedNetworks;
 use overlay_routing::fib::Fib;
 use overlay_routing::gossip::{Gossip, MemberView};
 use overlay_routing::ownership::Owner;
-use overlay_routing::peering::{KeyHolders, Negotiation, PlainRules, Underlay};
+use overlay_routing::peering::{KeyOwners, Negotiation, PlainRules, Underlay};
 use overlay_routing::rib::Rib;
 use overlay_wire::device::{DEVICE_MTU, Device};
 use overlay_wire::gossip::PlainStatus;
@@ -82,7 +82,7 @@ pub(super) fn build(
         host,
         out: context.out,
         config,
-        holders: key_holders(host.peers(), context.gossip, config, members),
+        key_owners: collect_key_owners(host.peers(), context.gossip, config, members),
         plain_rules: PlainRules::new(underlay, validated_sources.map(|source| source.ip())),
         paths: HashMap::new(),
         infos: HashMap::new(),
@@ -115,19 +115,19 @@ pub(super) fn build(
 }
 
 /// Decides who holds each WireGuard key, given the proofs and the tunnels that exist now.
-fn key_holders<'a>(
+fn collect_key_owners<'a>(
     peer_table: &PeerTable,
     gossip: &Gossip,
     config: &'a Config,
     members: &[MemberInput<'a>],
-) -> KeyHolders<'a> {
+) -> KeyOwners<'a> {
     let foreign = config.peers.iter().filter_map(|peer| match &peer.kind {
         ForeignKind::Wireguard { public_key, .. } => Some((peer.name.as_str(), public_key.0)),
         ForeignKind::Gre { .. } | ForeignKind::Ipip { .. } => None,
     });
     let tunnel_key = |host| peer_table.member(host).and_then(|peer| peer.state.lock().public_key);
     let members = members.iter().map(|member| (member.view, tunnel_key(member.view.host)));
-    KeyHolders::with_proofs(foreign, members, |host| gossip.has_proven_key(host))
+    KeyOwners::with_proofs(foreign, members, |host| gossip.has_proven_key(host))
 }
 
 /// Runs are spoiled by this host's kernel or card, so paths that were not probed follow the majority of those that were. One member
@@ -146,7 +146,7 @@ struct Builder<'a> {
     host: &'a dyn Host,
     out: &'a mut Outputs,
     config: &'a Config,
-    holders: KeyHolders<'a>,
+    key_owners: KeyOwners<'a>,
     plain_rules: PlainRules<'a>,
     paths: HashMap<PeerIndex, PathPeer>,
     infos: HashMap<PeerIndex, PeerInfo>,
@@ -175,8 +175,8 @@ impl Builder<'_> {
             route.mtu = ASSUMED_MTU;
         }
         if let Some(record) = &view.host_record {
-            match self.holders.other_holder(&record.wireguard_key, view.host) {
-                Some(holder) => self.refuse_key(&peer, &record.wireguard_key, holder),
+            match self.key_owners.other_holder(&record.wireguard_key, view.host) {
+                Some(owner) => self.refuse_key(&peer, &record.wireguard_key, owner),
                 None => self.tunnel(&peer, &record.wireguard_key, endpoint, TunnelSettings::default()),
             }
             let own = self.aes.filter(|_| record.features & FEATURE_AES != 0);
@@ -288,13 +288,13 @@ impl Builder<'_> {
     }
 
     /// Leaves a member without a tunnel that says it has the key of another peer.
-    fn refuse_key(&mut self, peer: &Peer, public_key: &[u8; 32], holder: &str) {
+    fn refuse_key(&mut self, peer: &Peer, public_key: &[u8; 32], owner: &str) {
         let mut state = peer.state.lock();
         (state.tunnel, state.public_key, state.path) = (None, None, None);
         if state.refused_key.replace(*public_key) != Some(*public_key) {
             let cause = format!(
-                "it and {holder} claim the same WireGuard key; {holder} takes precedence, so there is no tunnel with this \
-                 one. If {holder} is permanently gone: overlayctl node rm {holder}"
+                "it and {owner} claim the same WireGuard key; {owner} takes precedence, so there is no tunnel with this \
+                 one. If {owner} is permanently gone: overlayctl node rm {owner}"
             );
             self.out.warn("key-refused", Some(&peer.name), cause);
         }

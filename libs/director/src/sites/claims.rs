@@ -14,7 +14,7 @@ use overlay_wire::service::claim::{ClaimOptions, SITE_META, SiteClaim};
 
 use super::SiteContext;
 use super::definitions::{Definitions, Outline};
-use super::holders::{ByService, Claimant, Contests, Holder, Holders, MAX_CLAIMED};
+use super::name_owners::{ByService, Claimant, Contests, MAX_CLAIMED, NameOwner, NameOwners};
 use super::paths::{ClaimedPath, Division, MAX_PATHS};
 use super::proxies::Proxy;
 
@@ -81,9 +81,9 @@ pub(super) fn rival_site<'a>(defined: &Names<&'a String>, name: &str, pattern: &
     defined.find(name).copied().filter(|site| *site == name || site.len() > pattern.len())
 }
 
-/// Judges all claims, and updates the holders. `add_guards` also gets the claims that a defined site has displaced.
+/// Judges all claims, and updates the owners. `add_guards` also gets the claims that a defined site has displaced.
 pub(super) fn assign(
-    holders: &mut Holders,
+    owners: &mut NameOwners,
     definitions: &Definitions,
     proxies: &[Proxy],
     here: &SiteContext<'_>,
@@ -155,20 +155,20 @@ pub(super) fn assign(
         claims.refuse(name, claimant, why, next);
     }
 
-    holders.0.retain(|name, _| delegated.find(name).is_some_and(|(pattern, _)| rival_site(name, pattern).is_none()));
+    owners.0.retain(|name, _| delegated.find(name).is_some_and(|(pattern, _)| rival_site(name, pattern).is_none()));
     if here.has_heard_members {
-        holders.follow(&valid, proxies, here);
+        owners.follow(&valid, proxies, here);
     }
 
     let nobody = ByService::new();
-    let is_full = holders.0.len() >= MAX_CLAIMED;
-    for name in holders.0.keys().chain(valid.keys()).cloned().collect::<BTreeSet<_>>() {
+    let is_full = owners.0.len() >= MAX_CLAIMED;
+    for name in owners.0.keys().chain(valid.keys()).cloned().collect::<BTreeSet<_>>() {
         let Some((pattern, delegation)) = delegated.find(&name) else { continue };
         let services = valid.get(&name).unwrap_or(&nobody);
         let division = Division { name: &name, services, is_shared: delegation.base.is_shared };
-        let claim = |owner: &Holder| Claim { paths: division.paths(owner), delegation: (*pattern).clone() };
+        let claim = |owner: &NameOwner| Claim { paths: division.paths(owner), delegation: (*pattern).clone() };
 
-        if let Some(owner) = holders.0.get_mut(&name) {
+        if let Some(owner) = owners.0.get_mut(&name) {
             if here.has_heard_members {
                 division.follow(owner, proxies, here);
             }
@@ -181,7 +181,7 @@ pub(super) fn assign(
                 claims.refuse(&name, claimant, why, "use a wildcard site".to_owned());
             }
         } else if let Some(service) = services.keys().next() {
-            claims.starting.insert(name.clone(), claim(&Holder::new(service)));
+            claims.starting.insert(name.clone(), claim(&NameOwner::new(service)));
         }
     }
 
@@ -191,7 +191,7 @@ pub(super) fn assign(
 }
 
 impl Claims {
-    fn refuse_losers(&mut self, division: &Division<'_>, owner: &Holder, paths: &[ClaimedPath]) {
+    fn refuse_losers(&mut self, division: &Division<'_>, owner: &NameOwner, paths: &[ClaimedPath]) {
         let guests = division.invited_by(owner);
         let owner = &owner.service;
 

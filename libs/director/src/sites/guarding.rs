@@ -11,8 +11,8 @@ use overlay_wire::service::claim::ClaimOptions;
 use super::SiteContext;
 use super::claims::{Claim, Claims, rival_site};
 use super::definitions::{Definitions, Outline};
-use super::holders::{ByService, Claimant, Contests};
 use super::kept_guards::{Guard, KeptGuards, forgotten_at};
+use super::name_owners::{ByService, Claimant, Contests};
 use super::paths::ClaimedPath;
 use super::pools::Scope;
 

@@ -1,6 +1,6 @@
 //! Divides a claimed name among services by their paths.
 //!
-//! The holder of the name is its *owner*. Another service gets a path only if the two name each other, or the delegation says so.
+//! The name has one *owner*. Another service gets a path only if the two name each other, or the delegation says so.
 //! Consent is mutual so that the outcome does not depend on which of them starts first.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,7 @@ use overlay_services::catalogue::Member;
 use overlay_wire::service::claim::ClaimOptions;
 
 use super::SiteContext;
-use super::holders::{ByService, Claimant, Contests, Holder, speak_http2};
+use super::name_owners::{ByService, Claimant, Contests, NameOwner, speak_http2};
 use super::proxies::Proxy;
 
 /// The most paths of one name.
@@ -36,42 +36,42 @@ pub(super) struct Division<'a> {
 }
 
 impl<'a> Division<'a> {
-    /// Updates the holders of the paths.
-    pub(super) fn follow(&self, owner: &mut Holder, proxies: &[Proxy], here: &SiteContext<'_>) {
+    /// Updates the owners of the paths.
+    pub(super) fn follow(&self, owner: &mut NameOwner, proxies: &[Proxy], here: &SiteContext<'_>) {
         self.hand_over(owner);
 
         let guests = self.invited_by(owner);
         let mut paths = std::mem::take(&mut owner.paths);
-        paths.0.retain(|_, holder| self.admits(&owner.service, &guests, &holder.service));
+        paths.0.retain(|_, path_owner| self.admits(&owner.service, &guests, &path_owner.service));
 
         let contests = self.contests(owner, &guests, &paths.0);
         paths.follow(&contests, proxies, here);
-        for (key, holder) in &mut paths.0 {
-            if let Some(claimants) = contests.get(key).and_then(|services| services.get(holder.service.as_str())) {
-                holder.options = joint_options(claimants);
+        for (key, path_owner) in &mut paths.0 {
+            if let Some(claimants) = contests.get(key).and_then(|services| services.get(path_owner.service.as_str())) {
+                path_owner.options = joint_options(claimants);
             }
         }
         owner.paths = paths;
     }
 
     /// Returns the paths of the name. One whose service is starting or has just gone is among them, without instances that serve.
-    pub(super) fn paths(&self, owner: &Holder) -> Vec<ClaimedPath> {
+    pub(super) fn paths(&self, owner: &NameOwner) -> Vec<ClaimedPath> {
         let held = &owner.paths.0;
         let contests = self.contests(owner, &self.invited_by(owner), held);
 
         let mut paths = Vec::new();
         for key in held.keys().chain(contests.keys()).collect::<BTreeSet<_>>() {
-            let (holder, services) = (held.get(key), contests.get(key));
+            let (path_owner, services) = (held.get(key), contests.get(key));
             let first = services.and_then(|services| services.keys().next().copied());
-            let Some(service) = holder.map(|holder| holder.service.as_str()).or(first) else { continue };
+            let Some(service) = path_owner.map(|path_owner| path_owner.service.as_str()).or(first) else { continue };
 
             let path = key.strip_prefix(self.name).unwrap_or_default().trim_end_matches('/').to_owned();
             let mut claimed = ClaimedPath { path, service: service.to_owned(), ..ClaimedPath::default() };
             if let Some(claimants) = services.and_then(|services| services.get(service)) {
                 claimed.add_instances(claimants);
-            } else if let Some(holder) = holder {
-                claimed.speaks_http2 = holder.speaks_http2;
-                claimed.options = holder.options.clone();
+            } else if let Some(path_owner) = path_owner {
+                claimed.speaks_http2 = path_owner.speaks_http2;
+                claimed.options = path_owner.options.clone();
             }
             paths.push(claimed);
         }
@@ -85,12 +85,12 @@ impl<'a> Division<'a> {
     }
 
     /// The services that the owner names, or named before it went.
-    pub(super) fn invited_by(&self, owner: &Holder) -> BTreeSet<String> {
+    pub(super) fn invited_by(&self, owner: &NameOwner) -> BTreeSet<String> {
         match self.services.get(owner.service.as_str()) {
             Some(claimants) => claimants.iter().flat_map(|claimant| &claimant.claim.options.share).cloned().collect(),
             None => {
-                let own = owner.paths.0.values().filter(|holder| holder.service == owner.service);
-                own.flat_map(|holder| &holder.options.share).cloned().collect()
+                let own = owner.paths.0.values().filter(|path_owner| path_owner.service == owner.service);
+                own.flat_map(|path_owner| &path_owner.options.share).cloned().collect()
             }
         }
     }
@@ -109,7 +109,7 @@ impl<'a> Division<'a> {
     }
 
     /// An owner that has only a path gives way to a partner that has the rest, as if that one had started first.
-    fn hand_over(&self, owner: &mut Holder) {
+    fn hand_over(&self, owner: &mut NameOwner) {
         let has_root = |service: &str| self.claimants(service).any(|claimant| claimant.claim.path.is_empty());
         if has_root(&owner.service) {
             return;
@@ -122,7 +122,12 @@ impl<'a> Division<'a> {
     }
 
     /// The admitted claims to each path, under keys such as `shop.example.com/api/`.
-    fn contests(&self, owner: &Holder, guests: &BTreeSet<String>, held: &BTreeMap<String, Holder>) -> Contests<'a> {
+    fn contests(
+        &self,
+        owner: &NameOwner,
+        guests: &BTreeSet<String>,
+        held: &BTreeMap<String, NameOwner>,
+    ) -> Contests<'a> {
         let mut contests = Contests::new();
         for (service, claimants) in
             self.services.iter().filter(|(service, _)| self.admits(&owner.service, guests, service))

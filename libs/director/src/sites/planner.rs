@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use super::backend_access::{BackendAccess, SavedAccess};
 use super::definitions::Definitions;
-use super::holders::Holders;
 use super::inputs::{SiteInputs, SiteNews};
 use super::kept_guards::KeptGuards;
 use super::lookups::Lookups;
+use super::name_owners::NameOwners;
 use super::plan::Plan;
 use super::presence::{Presence, Presences};
 use super::proxies::{self, Proxy};
@@ -35,8 +35,8 @@ const DOWNLOAD_POLL_MS: u64 = 1000;
 /// The state that lasts from one plan to the next.
 #[derive(Debug, Default)]
 pub struct Planner {
-    /// The holders of claimed names.
-    pub holders: Holders,
+    /// The owners of claimed names.
+    pub holders: NameOwners,
     guards: KeptGuards,
     definitions: Definitions,
     presences: Presences,
@@ -62,7 +62,7 @@ pub struct SavedSites {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Checkpoint {
-    holders: Holders,
+    holders: NameOwners,
     #[serde(skip_serializing_if = "KeptGuards::is_empty")]
     guards: KeptGuards,
     /// The requirements that were active.

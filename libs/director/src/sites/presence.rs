@@ -21,7 +21,7 @@ use super::lookups::Lookups;
 
 /// An endpoint has one address of each family.
 pub(super) const MAX_ADDRESSES: usize = 2;
-/// The most bytes of a presence: the daemon's limit on its proxy's state, and room for the holders.
+/// The most bytes of a presence: the daemon's limit on its proxy's state, and room for the owners.
 const MAX_PRESENCE_BYTES: usize = 1 << 20;
 /// The most bytes of the lookups in a presence, which is enough for about 2,000 names.
 const MAX_LOOKUP_BYTES: usize = 200_000;

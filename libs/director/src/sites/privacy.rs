@@ -135,10 +135,10 @@ impl Plan {
         let mut notes = self.publication_notes(proposal, &old, &new);
         for proxy in self.list.proxies.iter().filter(|proxy| !proxy.authority_holders.is_empty()) {
             let Some((name, moved)) = new.proxies.iter().find(|(name, _)| *name == proxy.name) else { continue };
-            if !proxy.authority_holders.iter().any(|holder| moved.hosts.contains(holder)) {
-                let holders = first_names(&proxy.authority_holders);
+            if !proxy.authority_holders.iter().any(|owner| moved.hosts.contains(owner)) {
+                let owners = first_names(&proxy.authority_holders);
                 notes.push(format!(
-                    "warning: only {holders} has the keys of the authorities of {name}, so clients that trust them will fail; \
+                    "warning: only {owners} has the keys of the authorities of {name}, so clients that trust them will fail; \
                      to keep them, leave it among the hosts until another has fetched the keys, as `overlayctl proxy set` does"
                 ));
             }

@@ -94,7 +94,7 @@ impl Proxy {
         let with_local = self.hosts.iter().filter(|host| host.roots().count() > 1);
         let newest = with_local.min_by_key(|host| (host.is_before_0_6, Reverse(host.roots().count())));
         let local_authority = newest.map(|host| host.roots().skip(1).collect());
-        let sole_holders = self.hosts.iter().filter(|host| self.is_sole_holder(host));
+        let sole_owners = self.hosts.iter().filter(|host| self.is_sole_owner(host));
 
         ProxyInfo {
             name: self.name.clone(),
@@ -103,30 +103,30 @@ impl Proxy {
             acme: self.definition.acme.as_ref().map(|acme| acme.directory.0.to_string()),
             authorities: authorities.into_iter().map(str::to_owned).collect(),
             local_authority,
-            key_holders: self.key_holders(),
-            sole_key_holders: sole_holders.map(|host| host.name.clone()).collect(),
-            authority_holders: self.authority_holders(),
+            key_holders: self.hosts_with_keys(),
+            sole_key_holders: sole_owners.map(|host| host.name.clone()).collect(),
+            authority_holders: self.hosts_with_authorities(),
         }
     }
 
-    fn authority_holders(&self) -> Vec<String> {
+    fn hosts_with_authorities(&self) -> Vec<String> {
         let all: BTreeSet<&String> = self.running().flat_map(Host::authorities).map(|it| &it.fingerprint).collect();
-        let holders = self.running().filter(|host| !all.is_empty() && host.authorities().count() == all.len());
-        holders.map(|host| host.name.clone()).collect()
+        let owners = self.running().filter(|host| !all.is_empty() && host.authorities().count() == all.len());
+        owners.map(|host| host.name.clone()).collect()
     }
 
-    fn key_holders(&self) -> Vec<HostId> {
-        let mut holders = BTreeSet::new();
+    fn hosts_with_keys(&self) -> Vec<HostId> {
+        let mut owners = BTreeSet::new();
         for host in &self.hosts {
-            holders.extend(host.presence.state.key_holders.iter().take(ProxyState::MAX_KEY_HOLDERS).copied());
+            owners.extend(host.presence.state.key_holders.iter().take(ProxyState::MAX_KEY_HOLDERS).copied());
             // Older proxies report no holders.
-            holders.extend(host.id.filter(|_| host.shared().next().is_some()));
+            owners.extend(host.id.filter(|_| host.shared().next().is_some()));
         }
-        holders.into_iter().collect()
+        owners.into_iter().collect()
     }
 
     /// Whether a host has the inner authority or a name's certificate, and no other running host does.
-    fn is_sole_holder(&self, host: &Host) -> bool {
+    fn is_sole_owner(&self, host: &Host) -> bool {
         let mut names: BTreeSet<&String> = host.shared().map(|certificate| &certificate.name).collect();
 
         let others = self.running().filter(|other| other.name != host.name);

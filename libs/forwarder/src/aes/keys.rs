@@ -1,6 +1,6 @@
 //! The key schedule (HKDF-SHA-256, RFC 5869), and sealing and opening with its keys (NIST SP 800-38D).
 //!
-//! No nonce is used twice: a [`SealingKey`] is derived once from a fresh share of its holder, and only it makes a [`Run`]. Neither can
+//! No nonce is used twice: a [`SealingKey`] is derived once from a fresh share of its owner, and only it makes a [`Run`]. Neither can
 //! be cloned or stored.
 
 use std::fmt;

@@ -26,7 +26,7 @@ const COOKIE_ABOVE: u64 = 200;
 /// The verdict on a handshake message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
-    /// An initiation from the holder of this key.
+    /// An initiation from the owner of this key.
     Initiation(PublicKeyBytes),
     /// A response or cookie reply for the tunnel with this 24-bit index.
     Answer(u32),

@@ -93,7 +93,7 @@ mod tests {
 
     use super::*;
     use crate::PlumbingError;
-    use crate::ipam::Holder;
+    use crate::ipam::IpamOwner;
 
     /// A default host that saves grants as the ledger does.
     struct Host {
@@ -137,7 +137,7 @@ mod tests {
                 self.space.blocks.push((owner, block));
             }
             for address in grant.addresses {
-                assert_eq!(self.space.taken.insert(address, Holder::Endpoint("c".into())), None, "{address}");
+                assert_eq!(self.space.taken.insert(address, IpamOwner::Endpoint("c".into())), None, "{address}");
                 self.given.insert(address, network.to_owned());
             }
         }
@@ -215,7 +215,7 @@ mod tests {
                     0..4 => {
                         if let Some(address) = host.given.keys().nth(place % host.given.len().max(1)).copied() {
                             host.given.remove(&address);
-                            host.space.taken.insert(address, Holder::Cooling("c".into(), 30));
+                            host.space.taken.insert(address, IpamOwner::Cooling("c".into(), 30));
                         }
                     }
                     _ => {
@@ -223,7 +223,7 @@ mod tests {
                         if let Ok(grant) = host.space.give(&BTreeSet::new(), |space| space.allocate(&network, &[])) {
                             for address in &grant.addresses {
                                 let before = host.space.taken.remove(address);
-                                prop_assert!(!matches!(before, Some(Holder::Endpoint(_))), "{} is in use", address);
+                                prop_assert!(!matches!(before, Some(IpamOwner::Endpoint(_))), "{} is in use", address);
                             }
                             host.save(&network, grant);
                         }

@@ -15,8 +15,8 @@ fn addresses(list: &[&str]) -> Vec<IpAddr> {
 }
 
 fn space(own: &[&str], taken: &[&str]) -> Space {
-    let holder = |address: IpAddr| (address, Holder::Endpoint("other".into()));
-    Space { own: prefixes(own), taken: addresses(taken).into_iter().map(holder).collect(), ..Space::default() }
+    let owner = |address: IpAddr| (address, IpamOwner::Endpoint("other".into()));
+    Space { own: prefixes(own), taken: addresses(taken).into_iter().map(owner).collect(), ..Space::default() }
 }
 
 fn with_blocks(own: &[&str], blocks: &[(&str, &str)]) -> Space {
@@ -95,7 +95,7 @@ fn network_gets_a_block_of_each_family_from_the_upper_end() {
 fn network_with_room_gets_no_block_and_a_full_one_does() {
     let own = ["10.42.1.0/28"];
     let mut space = with_blocks(&own, &[("web", "10.42.1.14/31")]);
-    space.taken.insert("10.42.1.14".parse().unwrap(), Holder::Endpoint("a".into()));
+    space.taken.insert("10.42.1.14".parse().unwrap(), IpamOwner::Endpoint("a".into()));
     // The last address of the prefix is nobody's, so the block is full.
     let got = space.allocate("web", &[]).unwrap();
     assert_eq!((got.carved, got.addresses), (prefixes(&["10.42.1.12/31"]), addresses(&["10.42.1.12"])));
@@ -127,7 +127,7 @@ fn blocks_that_stand_empty_come_back_where_a_prefix_is_used_up() {
         &[("web", "10.42.1.12/31"), ("web", "10.42.1.10/31"), ("web", "10.42.1.8/31"), ("web", "fd42:0:0:0:ffff::/80")],
     );
     for address in addresses(&["10.42.1.4", "10.42.1.5", "10.42.1.6", "10.42.1.7", "10.42.1.14", "10.42.1.12"]) {
-        space.taken.insert(address, Holder::Endpoint("a".into()));
+        space.taken.insert(address, IpamOwner::Endpoint("a".into()));
     }
     let nobody = BTreeSet::new();
     assert!(matches!(space.allocate("db", &[]), Err(PlumbingError::PrefixExhausted { .. })));
@@ -148,9 +148,9 @@ fn address_that_rests_longest_is_given_where_nothing_else_is_left() {
     for last in 5u8..15 {
         // The longer ago, the less is left; 10.42.1.9 was released first.
         let left = u64::from((last + 16 - 9) % 16);
-        space.taken.insert([10, 42, 1, last].into(), Holder::Cooling("short".into(), left));
+        space.taken.insert([10, 42, 1, last].into(), IpamOwner::Cooling("short".into(), left));
     }
-    space.taken.insert("fd42:0:0:1::4".parse().unwrap(), Holder::Cooling("short".into(), 0));
+    space.taken.insert("fd42:0:0:1::4".parse().unwrap(), IpamOwner::Cooling("short".into(), 0));
     let nobody = BTreeSet::new();
     let give = |space: &Space| space.give(&nobody, |space| space.allocate(DEFAULT_NETWORK, &[]));
     // The other family has room, so its cooldowns continue.
@@ -160,7 +160,7 @@ fn address_that_rests_longest_is_given_where_nothing_else_is_left() {
     // A network of its own needs room for a whole block.
     let block = space.give(&nobody, |space| space.allocate("web", &[])).unwrap();
     assert_eq!(block.carved[0], "10.42.1.10/31".parse().unwrap());
-    space.taken.values_mut().for_each(|holder| *holder = Holder::Endpoint("long".into()));
+    space.taken.values_mut().for_each(|owner| *owner = IpamOwner::Endpoint("long".into()));
     assert!(matches!(give(&space), Err(PlumbingError::PrefixExhausted { .. })));
 }
 
@@ -201,8 +201,8 @@ fn pool_confines_blocks_and_families() {
 #[test]
 fn usage_adds_up_to_the_prefix() {
     let mut space = with_blocks(&["10.42.1.0/24"], &[("web", "10.42.1.224/27"), ("db", "10.42.1.192/27")]);
-    space.taken.insert("10.42.1.4".parse().unwrap(), Holder::Endpoint("a".into()));
-    space.taken.insert("10.42.1.225".parse().unwrap(), Holder::Cooling("b".into(), 5));
+    space.taken.insert("10.42.1.4".parse().unwrap(), IpamOwner::Endpoint("a".into()));
+    space.taken.insert("10.42.1.225".parse().unwrap(), IpamOwner::Cooling("b".into(), 5));
     let usage = space.usage();
     let row = |at: usize| (usage[at].network.as_str(), usage[at].used, usage[at].resting, usage[at].free);
     assert_eq!(row(0), ("default", 1, 0, 256 - 64 - 4 - 1));
@@ -271,7 +271,7 @@ proptest! {
                 let own = space.own.iter().find(|own| own.contains(address));
                 let own = own.expect("an own address");
                 prop_assert!((0..RESERVED).all(|index| own.nth(index) != Some(address)), "{address} is reserved");
-                let held = space.taken.insert(address, Holder::Endpoint(names[network].to_owned()));
+                let held = space.taken.insert(address, IpamOwner::Endpoint(names[network].to_owned()));
                 prop_assert_eq!(held, None, "{} was given twice", address);
             }
         }
@@ -290,7 +290,8 @@ fn part_of_a_prefix_is_cut_into_blocks_around_what_its_owner_holds() {
     assert_eq!(grant.carved, ["10.42.1.128/27".parse().unwrap()]);
     assert_eq!(grant.addresses, addresses(&["10.42.1.144"]));
     space.blocks.push(("web".into(), grant.carved[0]));
-    (144..148).for_each(|last| drop(space.taken.insert([10, 42, 1, last].into(), Holder::Plugin("docker/p".into()))));
+    (144..148)
+        .for_each(|last| drop(space.taken.insert([10, 42, 1, last].into(), IpamOwner::Plugin("docker/p".into()))));
     assert!(matches!(space.allocate_part("web", &[part], &range), Err(PlumbingError::PrefixExhausted { .. })));
     // The rest of the block, then the other block of the part, and then no more.
     assert_eq!(space.allocate_part("web", &[part], &part).unwrap().addresses, addresses(&["10.42.1.128"]));

@@ -11,7 +11,7 @@ use super::addresses::OwnNetworks;
 use super::audit::{self, Repair};
 use super::{Plumber, Scope};
 use crate::PlumbingError;
-use crate::ipam::Holder;
+use crate::ipam::IpamOwner;
 
 impl Plumber {
     /// Returns a view of the networks this host takes part in. It follows later changes.
@@ -103,7 +103,7 @@ impl Plumber {
     ///
     /// # Errors
     /// When an endpoint or a plugin has it, or it is free already.
-    pub fn release(&mut self, address: IpAddr) -> Result<Holder, PlumbingError> {
+    pub fn release(&mut self, address: IpAddr) -> Result<IpamOwner, PlumbingError> {
         self.addresses.release(address, &mut self.endpoints)
     }
 

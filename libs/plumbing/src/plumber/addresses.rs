@@ -19,7 +19,7 @@ use overlay_wire::gossip::{NetworkEntry, NetworkMode, NetworkOptions};
 use super::endpoints::{Endpoints, Placement};
 use super::outcome::Reconciled;
 use super::settings::Settings;
-use crate::ipam::{Grant, Holder, Space, Supply};
+use crate::ipam::{Grant, IpamOwner, Space, Supply};
 use crate::lease::{LeaseStore, unix};
 use crate::ledger::Ledger;
 use crate::remembered::{Remembered, Tenant, claim, former_addresses, recall, spare, surplus};
@@ -229,8 +229,8 @@ impl Addresses {
     pub(super) fn reserve(&mut self, address: IpAddr, leases: &LeaseStore) -> Result<bool, PlumbingError> {
         let space = self.space(leases);
         match space.taken.get(&address) {
-            Some(Holder::Reserved) => return Ok(false),
-            Some(holder) => return Err(PlumbingError::AddressRefused { address, why: holder.to_string() }),
+            Some(IpamOwner::Reserved) => return Ok(false),
+            Some(taken_by) => return Err(PlumbingError::AddressRefused { address, why: taken_by.to_string() }),
             None => {}
         }
         let network = space.network_of(address).to_owned();
@@ -239,31 +239,31 @@ impl Addresses {
     }
 
     /// Releases an address that is cooling down, remembered or reserved by hand. Returns why it was taken.
-    pub(super) fn release(&mut self, address: IpAddr, endpoints: &mut Endpoints) -> Result<Holder, PlumbingError> {
+    pub(super) fn release(&mut self, address: IpAddr, endpoints: &mut Endpoints) -> Result<IpamOwner, PlumbingError> {
         let remembered = || {
             let known = self.remembered(endpoints.leases()).into_iter().find(|known| known.address == address)?;
-            Some(Holder::Cooling(known.tenant.identity, 0))
+            Some(IpamOwner::Cooling(known.tenant.identity, 0))
         };
-        let holder = self.space(endpoints.leases()).taken.remove(&address).or_else(remembered);
-        let holder = holder.ok_or(PlumbingError::AddressFree(address))?;
-        match &holder {
-            Holder::Endpoint(name) => {
+        let taken_by = self.space(endpoints.leases()).taken.remove(&address).or_else(remembered);
+        let taken_by = taken_by.ok_or(PlumbingError::AddressFree(address))?;
+        match &taken_by {
+            IpamOwner::Endpoint(name) => {
                 let why = format!("endpoint {name} has it, and gives it back with `overlayctl endpoint rm {name}`");
                 return Err(PlumbingError::AddressRefused { address, why });
             }
-            Holder::Plugin(owner) => {
+            IpamOwner::Plugin(owner) => {
                 let why = match owner.split_once('/') {
                     Some((DEVICE_OWNER, name)) => format!("a device has it, until `overlayctl device rm {name}`"),
                     _ => format!("{owner} has it, and the engine gives it back with its container or network"),
                 };
                 return Err(PlumbingError::AddressRefused { address, why });
             }
-            Holder::Reserved => {
+            IpamOwner::Reserved => {
                 self.ledger.release(address)?;
             }
-            Holder::Cooling(..) | Holder::Proxy => self.end_cooldown(&[address], endpoints)?,
+            IpamOwner::Cooling(..) | IpamOwner::Proxy => self.end_cooldown(&[address], endpoints)?,
         }
-        Ok(holder)
+        Ok(taken_by)
     }
 
     /// Removes the reservations of plugins whose cooldown is over.
@@ -298,21 +298,21 @@ impl Addresses {
         for lease in leases.all_live() {
             owners.extend(lease.addresses.iter().map(|address| (*address, lease.owner.clone())));
         }
-        let shown = space.taken.iter().map(|(address, holder)| {
-            let (state, endpoint, seconds) = match holder {
-                Holder::Endpoint(name) => (AddressState::Used, Some(name.clone()), None),
-                Holder::Cooling(name, seconds) => (AddressState::Resting, Some(name.clone()), Some(*seconds)),
-                Holder::Reserved => (AddressState::Reserved, None, None),
-                Holder::Proxy => (AddressState::Reserved, Some(PROXY_NAME.to_owned()), None),
-                Holder::Plugin(_) => (AddressState::Used, None, None),
+        let shown = space.taken.iter().map(|(address, taken_by)| {
+            let (state, endpoint, seconds) = match taken_by {
+                IpamOwner::Endpoint(name) => (AddressState::Used, Some(name.clone()), None),
+                IpamOwner::Cooling(name, seconds) => (AddressState::Resting, Some(name.clone()), Some(*seconds)),
+                IpamOwner::Reserved => (AddressState::Reserved, None, None),
+                IpamOwner::Proxy => (AddressState::Reserved, Some(PROXY_NAME.to_owned()), None),
+                IpamOwner::Plugin(_) => (AddressState::Used, None, None),
             };
             IpamAddress {
                 address: *address,
                 network: space.network_of(*address).to_owned(),
                 state,
                 endpoint,
-                owner: match holder {
-                    Holder::Plugin(owner) => Some(owner.clone()),
+                owner: match taken_by {
+                    IpamOwner::Plugin(owner) => Some(owner.clone()),
                     _ => owners.get(address).cloned().flatten(),
                 },
                 seconds,
@@ -325,7 +325,7 @@ impl Addresses {
     pub(super) fn list_remembered(&self, leases: &LeaseStore) -> Vec<RememberedAddress> {
         let taken = self.space(leases).taken;
         let mut remembered = self.remembered(leases);
-        remembered.retain(|known| matches!(taken.get(&known.address), None | Some(Holder::Cooling(..))));
+        remembered.retain(|known| matches!(taken.get(&known.address), None | Some(IpamOwner::Cooling(..))));
         remembered.sort_by_key(|known| known.address);
 
         let now = unix(SystemTime::now());
@@ -372,12 +372,12 @@ impl Addresses {
         if network != DEFAULT_NETWORK {
             options.pool = confined(&options.pool, request.part.as_ref());
             // An address in its cooldown does not prevent a new block around it, and stays taken inside the block.
-            let is_aside = |holder: &Holder| match holder {
-                Holder::Plugin(owner) => *owner == request.owner,
-                Holder::Cooling(..) => true,
-                Holder::Endpoint(_) | Holder::Reserved | Holder::Proxy => false,
+            let is_aside = |taken_by: &IpamOwner| match taken_by {
+                IpamOwner::Plugin(owner) => *owner == request.owner,
+                IpamOwner::Cooling(..) => true,
+                IpamOwner::Endpoint(_) | IpamOwner::Reserved | IpamOwner::Proxy => false,
             };
-            space.aside = space.taken.iter().filter(|(_, holder)| is_aside(holder)).map(|(one, _)| *one).collect();
+            space.aside = space.taken.iter().filter(|(_, taken_by)| is_aside(taken_by)).map(|(one, _)| *one).collect();
         }
         if let Some(address) = request.address {
             return claim(&space, network, &options.pool, &[address], remembered);
@@ -441,7 +441,7 @@ impl Addresses {
     /// Collects everything that allocation depends on.
     fn space(&self, leases: &LeaseStore) -> Space {
         let now = SystemTime::now();
-        let reserved = self.ledger.reserved().iter().map(|address| (*address, Holder::Reserved));
+        let reserved = self.ledger.reserved().iter().map(|address| (*address, IpamOwner::Reserved));
         let taken = taken(leases.taken(now).into_iter().chain(reserved).chain(self.plugin_reservations.taken(now)));
         Space {
             own: self.config.own_prefixes.clone(),
@@ -489,11 +489,11 @@ impl Addresses {
     }
 }
 
-/// Returns the first holder of each address. A cooldown that is over does not count, even if its file still exists.
-fn taken(holders: impl Iterator<Item = (IpAddr, Holder)>) -> BTreeMap<IpAddr, Holder> {
+/// Returns the first owner of each address. A cooldown that is over does not count, even if its file still exists.
+fn taken(owners: impl Iterator<Item = (IpAddr, IpamOwner)>) -> BTreeMap<IpAddr, IpamOwner> {
     let mut taken = BTreeMap::new();
-    for (address, holder) in holders.filter(|(_, holder)| !matches!(holder, Holder::Cooling(_, 0))) {
-        taken.entry(address).or_insert(holder);
+    for (address, taken_by) in owners.filter(|(_, taken_by)| !matches!(taken_by, IpamOwner::Cooling(_, 0))) {
+        taken.entry(address).or_insert(taken_by);
     }
     taken
 }
@@ -517,8 +517,8 @@ mod tests {
     #[test]
     fn address_is_free_the_moment_its_cooldown_is_over() {
         let ip = |last: u8| IpAddr::from([10, 42, 1, last]);
-        let cooling = |seconds| Holder::Cooling("a".into(), seconds);
-        let holders = [(ip(4), cooling(1)), (ip(5), cooling(0)), (ip(6), cooling(0)), (ip(6), Holder::Reserved)];
-        assert_eq!(taken(holders.into_iter()), BTreeMap::from([(ip(4), cooling(1)), (ip(6), Holder::Reserved)]));
+        let cooling = |seconds| IpamOwner::Cooling("a".into(), seconds);
+        let owners = [(ip(4), cooling(1)), (ip(5), cooling(0)), (ip(6), cooling(0)), (ip(6), IpamOwner::Reserved)];
+        assert_eq!(taken(owners.into_iter()), BTreeMap::from([(ip(4), cooling(1)), (ip(6), IpamOwner::Reserved)]));
     }
 }

@@ -25,18 +25,18 @@ pub(super) fn disagreements(
 ) -> Vec<(String, Repair)> {
     let is_own = |address: IpAddr| config.own_prefixes.iter().any(|prefix| prefix.contains(address));
     let mut found = Vec::new();
-    let mut holders: BTreeMap<IpAddr, &Lease> = BTreeMap::new();
+    let mut owners: BTreeMap<IpAddr, &Lease> = BTreeMap::new();
     // If two leases have the same address, the older one keeps it.
     let mut by_age: Vec<&Lease> = leases.all_live().collect();
     by_age.sort_by_key(|lease| lease.id);
     for lease in by_age {
-        let twice = lease.addresses.iter().find_map(|address| Some((address, holders.get(address)?)));
+        let twice = lease.addresses.iter().find_map(|address| Some((address, owners.get(address)?)));
         if let Some((address, older)) = twice {
             let what = format!("endpoints {} and {} both have {address}", older.name, lease.name);
             found.push((what, Repair::Detach(Box::new(lease.clone()))));
             continue;
         }
-        holders.extend(lease.addresses.iter().map(|address| (*address, lease)));
+        owners.extend(lease.addresses.iter().map(|address| (*address, lease)));
         if !links.iter().any(|link| link.name == lease.host_ifname) {
             let what = format!("endpoint {} has a lease and no link ({})", lease.name, lease.host_ifname);
             found.push((what, Repair::Detach(Box::new(lease.clone()))));

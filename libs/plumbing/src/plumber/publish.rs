@@ -266,12 +266,13 @@ impl Publisher {
         let moves = namespace_of(endpoint.as_deref()).is_some_and(|netns| {
             all.withdraw(|port| is_this(port) && namespace_of(port.endpoint.as_deref()) == Some(netns))
         });
-        if let Some(holder) = all.holder(host_ip, ipv4, request.protocol, host_port) {
-            let lease = holder.endpoint.as_deref().and_then(|endpoint| targets.leases.live(endpoint));
-            let container =
-                lease.filter(|_| holder.owner.contains('/')).and_then(|lease| display_name(targets.names.of(lease.id)));
-            let who = container.map_or_else(|| holder.owner.clone(), |name| format!("the container {name}"));
-            return Err(in_use(format!("{who} publishes {holder}")));
+        if let Some(existing) = all.holder(host_ip, ipv4, request.protocol, host_port) {
+            let lease = existing.endpoint.as_deref().and_then(|endpoint| targets.leases.live(endpoint));
+            let container = lease
+                .filter(|_| existing.owner.contains('/'))
+                .and_then(|lease| display_name(targets.names.of(lease.id)));
+            let who = container.map_or_else(|| existing.owner.clone(), |name| format!("the container {name}"));
+            return Err(in_use(format!("{who} publishes {existing}")));
         }
         // podman with CNI opens a socket on each port once it is published, to keep others away.
         let container = endpoint.as_deref().and_then(|name| container_of(targets.leases.live(name)?));

@@ -67,9 +67,9 @@ pub enum Standing {
     Blocked(Mac),
 }
 
-/// The holder of the address, as a standby sees it.
+/// The owner of the address, as a standby sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Holder {
+enum ObservedOwner {
     Unknown,
     Member(Mac),
     Stranger(Mac),
@@ -79,7 +79,7 @@ enum Holder {
 
 #[derive(Debug, Clone, Copy)]
 enum State {
-    Standby { holder: Holder, heard: Instant },
+    Standby { owner: ObservedOwner, heard: Instant },
     Claiming { probes_left: u8 },
     Announcing(Tenure),
 }
@@ -168,7 +168,7 @@ impl Announcer {
             stays
         });
         for (&address, &candidacy) in desired {
-            let state = State::Standby { holder: Holder::Unknown, heard: now };
+            let state = State::Standby { owner: ObservedOwner::Unknown, heard: now };
             let election =
                 self.elections.entry(address).or_insert(Election { address, candidacy, state, probe_at: now });
             let has_crossed = (election.candidacy.turn < WATCHERS) != (candidacy.turn < WATCHERS);
@@ -243,7 +243,7 @@ impl Announcer {
     pub fn standings(&self) -> impl Iterator<Item = (IpAddr, Standing)> {
         self.elections.iter().map(|(address, election)| match election.state {
             State::Announcing(Tenure { rivals, .. }) => (*address, Standing::Announcing { rivals }),
-            State::Standby { holder: Holder::Stranger(mac), .. } => (*address, Standing::Blocked(mac)),
+            State::Standby { owner: ObservedOwner::Stranger(mac), .. } => (*address, Standing::Blocked(mac)),
             State::Standby { .. } | State::Claiming { .. } => (*address, Standing::Standby),
         })
     }
@@ -288,14 +288,14 @@ impl Election {
         }
     }
 
-    /// When a standby claims the address unless it hears from its holder; `None` if it is too far behind to watch.
+    /// When a standby claims the address unless it hears from its owner; `None` if it is too far behind to watch.
     fn claim_at(&self) -> Option<Instant> {
-        let State::Standby { holder, heard } = self.state else { return None };
+        let State::Standby { owner, heard } = self.state else { return None };
         let rank = u32::from(Some(self.candidacy.turn).filter(|rank| *rank < WATCHERS)?);
-        Some(match holder {
-            Holder::Nobody => heard + CLAIM_PAUSE * rank,
-            Holder::Stranger(_) => heard + STRANGER_SILENCE + STANDBY_STAGGER * rank,
-            Holder::Unknown | Holder::Member(_) => heard + SILENCE + STANDBY_STAGGER * rank,
+        Some(match owner {
+            ObservedOwner::Nobody => heard + CLAIM_PAUSE * rank,
+            ObservedOwner::Stranger(_) => heard + STRANGER_SILENCE + STANDBY_STAGGER * rank,
+            ObservedOwner::Unknown | ObservedOwner::Member(_) => heard + SILENCE + STANDBY_STAGGER * rank,
         })
     }
 
@@ -306,11 +306,11 @@ impl Election {
         if self.probe_at <= now {
             match self.state {
                 State::Standby { .. } if self.claim_at().is_none() => {}
-                State::Standby { holder, .. } => {
-                    let (to, pause) = match holder {
-                        Holder::Member(mac) => (Some(mac), WATCH_EVERY),
-                        Holder::Stranger(mac) => (Some(mac), WATCH_STRANGER_EVERY),
-                        Holder::Unknown | Holder::Nobody => (None, WATCH_EVERY),
+                State::Standby { owner, .. } => {
+                    let (to, pause) = match owner {
+                        ObservedOwner::Member(mac) => (Some(mac), WATCH_EVERY),
+                        ObservedOwner::Stranger(mac) => (Some(mac), WATCH_STRANGER_EVERY),
+                        ObservedOwner::Unknown | ObservedOwner::Nobody => (None, WATCH_EVERY),
                     };
                     self.probe(voice, Role::Watching, to, now + pause);
                 }
@@ -339,33 +339,42 @@ impl Election {
     fn handle_frame(&mut self, voice: &mut Voice, frame: &Frame, now: Instant) {
         let role = frame.tag.map(|tag| tag.role);
         let claimant = match (frame.kind, role) {
-            (_, Some(Role::Announcing)) => Some(Holder::Member(frame.from)),
-            (Kind::Reply { .. } | Kind::Announcement, None) => Some(Holder::Stranger(frame.from)),
+            (_, Some(Role::Announcing)) => Some(ObservedOwner::Member(frame.from)),
+            (Kind::Reply { .. } | Kind::Announcement, None) => Some(ObservedOwner::Stranger(frame.from)),
             _ => None,
         };
         let is_ahead = |tag: Tag| (tag.turn, tag.host) < (self.candidacy.turn, voice.host);
-        let holder = match (self.state, claimant, role) {
+        let owner = match (self.state, claimant, role) {
             (State::Announcing(tenure), ..) => return self.defend(voice, tenure, frame, claimant, now),
             (State::Standby { .. }, ..) if self.claim_at().is_none() => return,
-            (_, Some(holder), _) => holder,
-            (State::Claiming { .. }, _, Some(Role::Claiming)) if frame.tag.is_some_and(is_ahead) => Holder::Unknown,
-            (State::Standby { holder: Holder::Stranger(_), .. }, ..) => return,
-            (State::Standby { .. }, _, Some(Role::Claiming)) => Holder::Unknown,
-            (State::Standby { holder, .. }, _, Some(Role::Releasing)) if holder == Holder::Member(frame.from) => {
-                Holder::Nobody
+            (_, Some(owner), _) => owner,
+            (State::Claiming { .. }, _, Some(Role::Claiming)) if frame.tag.is_some_and(is_ahead) => {
+                ObservedOwner::Unknown
+            }
+            (State::Standby { owner: ObservedOwner::Stranger(_), .. }, ..) => return,
+            (State::Standby { .. }, _, Some(Role::Claiming)) => ObservedOwner::Unknown,
+            (State::Standby { owner, .. }, _, Some(Role::Releasing)) if owner == ObservedOwner::Member(frame.from) => {
+                ObservedOwner::Nobody
             }
             _ => return,
         };
-        self.state = State::Standby { holder, heard: now };
+        self.state = State::Standby { owner, heard: now };
     }
 
     /// Handles a frame about an address that this host announces.
-    fn defend(&mut self, voice: &mut Voice, mut tenure: Tenure, frame: &Frame, claimant: Option<Holder>, now: Instant) {
+    fn defend(
+        &mut self,
+        voice: &mut Voice,
+        mut tenure: Tenure,
+        frame: &Frame,
+        claimant: Option<ObservedOwner>,
+        now: Instant,
+    ) {
         let within = |at: Instant, time: Duration| now.saturating_duration_since(at) < time;
         let is_beaten = match (claimant, frame.tag) {
             // The one that reaches more members was on the side of the link where the cluster is.
             // Otherwise the one that has announced for longer has the clients.
-            (Some(Holder::Member(_)), Some(tag)) => {
+            (Some(ObservedOwner::Member(_)), Some(tag)) => {
                 let own = if tag.turn & SENIORITY == 0 { tag.turn } else { seniority(tenure.since, now) };
                 (tag.reach, tag.turn, tag.host) > (voice.reach, own, voice.host)
             }
@@ -377,7 +386,7 @@ impl Election {
         };
         if is_beaten {
             self.release(voice, now);
-            self.state = State::Standby { holder: claimant.unwrap_or(Holder::Unknown), heard: now };
+            self.state = State::Standby { owner: claimant.unwrap_or(ObservedOwner::Unknown), heard: now };
             return;
         }
         let is_rival = frame.tag.is_some_and(|tag| matches!(tag.role, Role::Announcing | Role::Releasing));
@@ -386,7 +395,9 @@ impl Election {
         }
         match (frame.kind, frame.tag.map(|tag| tag.role)) {
             // A probe corrects no cache, so the address is defended with announcements (RFC 5227, section 2.4).
-            _ if matches!(claimant, Some(Holder::Stranger(_))) => (tenure.announced, tenure.announce_at) = (0, now),
+            _ if matches!(claimant, Some(ObservedOwner::Stranger(_))) => {
+                (tenure.announced, tenure.announce_at) = (0, now)
+            }
             // Clients may have learned the other's hardware address.
             (_, Some(Role::Releasing)) => (tenure.announced, tenure.announce_at) = (0, now),
             (Kind::Request { source }, role) => {
@@ -409,7 +420,7 @@ impl Election {
 
     fn release(&mut self, voice: &mut Voice, now: Instant) {
         if matches!(self.state, State::Announcing(_)) {
-            self.state = State::Standby { holder: Holder::Unknown, heard: now };
+            self.state = State::Standby { owner: ObservedOwner::Unknown, heard: now };
             self.probe(voice, Role::Releasing, None, now + WATCH_EVERY);
         }
     }

@@ -118,7 +118,7 @@ impl WriteLock {
             None => self.queue.push_back(Waiter { host, nonce, heard_at: now }),
         }
 
-        if self.queue.front().is_some_and(|holder| holder.host == host) {
+        if self.queue.front().is_some_and(|owner| owner.host == host) {
             self.grant(transport);
         } else if host != transport.host() {
             send(transport, host, DefinitionMessage::Queued(nonce));

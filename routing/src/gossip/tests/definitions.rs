@@ -194,25 +194,25 @@ fn author_learns_who_has_saved_its_change() {
 
 #[test]
 fn authors_take_turns_and_a_dead_holder_blocks_nobody() {
-    for holder in [0, 1] {
-        let waiter = 1 - holder;
+    for owner in [0, 1] {
+        let waiter = 1 - owner;
         let may_write = |sim: &Sim, node: usize| sim.nodes[node].gossip.may_write(sim.now);
         let mut sim = cluster(3);
 
-        sim.nodes[holder].gossip.request_write_lock(sim.now);
-        sim.run_until(SECOND, |sim| may_write(sim, holder));
+        sim.nodes[owner].gossip.request_write_lock(sim.now);
+        sim.run_until(SECOND, |sim| may_write(sim, owner));
         sim.nodes[waiter].gossip.request_write_lock(sim.now);
         sim.run_for(10 * SECOND);
         assert!(!may_write(&sim, waiter));
 
-        write(&mut sim, holder, 0..1, Some("first")).unwrap();
-        sim.nodes[holder].gossip.release_write_lock();
+        write(&mut sim, owner, 0..1, Some("first")).unwrap();
+        sim.nodes[owner].gossip.release_write_lock();
         sim.run_until(SECOND, |sim| may_write(sim, waiter));
         assert_eq!(text(&sim, waiter), Some("first"));
 
         sim.nodes[waiter].alive = false;
-        sim.nodes[holder].gossip.request_write_lock(sim.now);
-        sim.run_until(6 * SECOND, |sim| may_write(sim, holder));
+        sim.nodes[owner].gossip.request_write_lock(sim.now);
+        sim.run_until(6 * SECOND, |sim| may_write(sim, owner));
     }
 }
 

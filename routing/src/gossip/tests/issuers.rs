@@ -21,8 +21,8 @@ fn running_cluster(count: usize, seed: u64) -> Sim {
 /// Node 0 changes the grants of node 1.
 fn regrant(sim: &mut Sim, issuer: &mut Issuer, network: &str, action: GrantAction) -> SignedCertificate {
     issuer.hear(sim.nodes[0].gossip.heard());
-    let holder = sim.nodes[0].gossip.member(sim.id(1)).expect("a member");
-    let pending = issuer.regrant(holder.authority.certificate().expect("certified"), prefix(network), action, NOW);
+    let grantee = sim.nodes[0].gossip.member(sim.id(1)).expect("a member");
+    let pending = issuer.regrant(grantee.authority.certificate().expect("certified"), prefix(network), action, NOW);
     let signed = issuer.commit(pending.expect("free")).expect("fresh");
     sim.nodes[0].gossip.publish_reissued(&signed, sim.now);
     signed
@@ -54,20 +54,20 @@ fn seen(sim: &Sim) -> (Serial, Standing) {
 #[test]
 fn ended_grant_stays_ended_whatever_its_holder_publishes() {
     let mut sim = running_cluster(4, 301);
-    let (mut issuer, holder) = (issuer(&sim), Some(Owner::Member(sim.id(1))));
+    let (mut issuer, grantee) = (issuer(&sim), Some(Owner::Member(sim.id(1))));
     let all_say = |sim: &Sim, expected| [0, 2, 3].iter().all(|at| owner(sim, *at, "192.168.7.9") == expected);
     announce(&mut sim, 1, &[LAN]);
     sim.run_for(SECOND * 3);
     assert!(all_say(&sim, None));
     let granted = regrant(&mut sim, &mut issuer, LAN, GrantAction::Give);
-    sim.run_until(SECOND * 3, |sim| all_say(sim, holder) && sim.nodes[1].gossip.certificate() == Some(&granted));
+    sim.run_until(SECOND * 3, |sim| all_say(sim, grantee) && sim.nodes[1].gossip.certificate() == Some(&granted));
     sim.nodes[1].alive = false;
     regrant(&mut sim, &mut issuer, LAN, GrantAction::End);
     sim.run_until(SECOND * 3, |sim| all_say(sim, None));
     sim.nodes[1].alive = true;
     sim.run_until(SECOND * 20, all_know_all);
     sim.nodes[1].gossip.set_certificate(granted, sim.now).expect("its own");
-    // A host that joins later hears the holder's version first.
+    // A host that joins later hears the grantee's version first.
     let mut late = bare(4, 9, sim.now, 1000);
     late.set_membership(membership(4, certify(&ca(1), said(4)), &[1]), sim.now).expect("valid");
     sim.push(late, address(4));

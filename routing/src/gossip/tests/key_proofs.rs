@@ -9,7 +9,7 @@ use x25519_dalek::{PublicKey, StaticSecret};
 use super::certified::SECOND;
 use super::sim::{Sim, address, key, member, own_host};
 use crate::gossip::{Gossip, GossipEvent, OwnHost};
-use crate::peering::KeyHolders;
+use crate::peering::KeyOwners;
 
 const JUDGE: usize = 0;
 const VICTIM: usize = 1;
@@ -46,8 +46,8 @@ fn victim_holds(sim: &Sim, secret: u8) -> bool {
     let judge = &sim.nodes[JUDGE].gossip;
     let members = judge.members();
     let claims = members.iter().map(|view| (view, (view.host == sim.id(THIEF)).then(|| public(secret))));
-    let holders = KeyHolders::with_proofs([], claims, |host| judge.has_proven_key(host));
-    holders.other_holder(&public(secret), sim.id(VICTIM)).is_none()
+    let owners = KeyOwners::with_proofs([], claims, |host| judge.has_proven_key(host));
+    owners.other_holder(&public(secret), sim.id(VICTIM)).is_none()
 }
 
 fn proof(sim: &mut Sim, from: usize, to: usize) -> KeyProof {

@@ -6,7 +6,7 @@
 //! - A successor may retire a key that it descends from. That ends all keys but its own and its successors', rivals included.
 //! - A retired key is never trusted again. Its statement is kept only to lead other hosts to the trusted keys.
 //!
-//! The store holds only the newest statement of each key, which the key's holder can rewrite. So all statements are kept here, and
+//! The store holds only the newest statement of each key, which the key's owner can rewrite. So all statements are kept here, and
 //! a record's version decides nothing.
 
 use std::collections::BTreeSet;

@@ -92,8 +92,8 @@ impl GrantTable {
     /// Returns the member that a change applies to.
     fn member_meant(&self, name: &GrantName, action: GrantAction, overlay: &[Prefix]) -> Result<HostId, GrantObstacle> {
         let named: Vec<_> = self.members.values().filter(|member| member.certificate.name == name.member).collect();
-        if let Some(holder) = named.iter().find(|member| member.granted().contains(&name.prefix)) {
-            return Ok(holder.host);
+        if let Some(grantee) = named.iter().find(|member| member.granted().contains(&name.prefix)) {
+            return Ok(grantee.host);
         }
 
         check_network(name.prefix, action, overlay).map_err(GrantObstacle::Refused)?;
@@ -129,8 +129,8 @@ fn add_grant(
     let grants = grants_after(&certificates[&host], prefix, GrantAction::Give, &taken)?;
     certificates.entry(host).and_modify(|certificate| certificate.grants = grants);
 
-    let holders = certificates.iter().filter(|(_, certificate)| certificate.grants.contains(&Grant::explicit(prefix)));
-    Ok(holders.map(|(holder, _)| *holder).collect())
+    let grantees = certificates.iter().filter(|(_, certificate)| certificate.grants.contains(&Grant::explicit(prefix)));
+    Ok(grantees.map(|(grantee, _)| *grantee).collect())
 }
 
 /// Returns the edits for one member. Networks that a wider one replaces are removed, so that they do not return when it ends.

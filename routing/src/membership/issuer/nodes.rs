@@ -204,7 +204,7 @@ impl Issuer {
         Ok(Some(Pending::new(next, ())))
     }
 
-    /// A batch of the ledger's certificates that their holders do not present yet. An earlier issuer may have stopped before publishing
+    /// A batch of the ledger's certificates that their subjects do not present yet. An earlier issuer may have stopped before publishing
     /// them, and its records are ignored once it has lost its rights.
     #[must_use]
     pub fn unpublished(&self) -> Vec<SignedCertificate> {

@@ -65,7 +65,7 @@ impl Issuer {
         self.reissue(host, certificate, unix_now)
     }
 
-    /// A certificate's holder and its newest known certificate, since a member may present one from before it lost a
+    /// A certificate's subject and its newest known certificate, since a member may present one from before it lost a
     /// right.
     fn newest(&self, held: &SignedCertificate, unix_now: u64) -> Result<(HostId, Certificate), IssuerError> {
         let host = match verify_certificate(held, &self.cluster, &self.trusted()) {

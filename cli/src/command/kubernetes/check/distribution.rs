@@ -102,7 +102,7 @@ pub(super) fn for_network(cluster: &ClusterObjects, values: &mut Value) -> Optio
 }
 
 /// The DaemonSet by which the load balancer of k3s holds port 80 or 443 of the nodes for somebody else's Service.
-pub(super) fn holder_of_web_ports(cluster: &ClusterObjects) -> Option<&Workload> {
+pub(super) fn owner_of_web_ports(cluster: &ClusterObjects) -> Option<&Workload> {
     known(&cluster.daemon_sets).iter().find(|set| {
         let mut ports = set.spec.template.spec.containers.iter().flat_map(|container| &container.ports);
         let is_foreign = set.name().starts_with("svclb-") && !set.name().starts_with("svclb-overlay-");
@@ -120,11 +120,11 @@ pub(super) fn for_gateway(cluster: &ClusterObjects, values: &mut Value) -> Vec<F
         ));
     }
 
-    if let Some(holder) = holder_of_web_ports(cluster) {
+    if let Some(owner) = owner_of_web_ports(cluster) {
         values["gateway"]["service"]["type"] = json!("NodePort");
         let why = format!(
             "{} holds port 80 or 443 of the nodes, so a second LoadBalancer would get no address; the values use node ports",
-            holder.full_name()
+            owner.full_name()
         );
         let next = format!("remove their service.type once the old controller is gone; see {REFERENCE}");
         findings.push(Status::Warning.because("k3s-ports", why, next));

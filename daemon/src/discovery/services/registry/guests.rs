@@ -38,12 +38,12 @@ impl Actor {
     }
 
     /// The instance that has a check. The file may repeat an id that is in use: the caller's own comes first, then the file's.
-    pub(super) fn holder_of_check<'s>(self, state: &'s mut State, id: &str) -> Result<&'s mut Entry, RegistryError> {
-        let holders = state.entries.values_mut().filter(|entry| entry.checks.contains_key(id));
-        let holder = holders.min_by_key(|entry| (!self.owns(entry), entry.origin != Origin::File));
-        let holder = holder.ok_or_else(|| unknown("check", id))?;
-        self.may_change(holder)?;
-        Ok(holder)
+    pub(super) fn owner_of_check<'s>(self, state: &'s mut State, id: &str) -> Result<&'s mut Entry, RegistryError> {
+        let owners = state.entries.values_mut().filter(|entry| entry.checks.contains_key(id));
+        let owner = owners.min_by_key(|entry| (!self.owns(entry), entry.origin != Origin::File));
+        let owner = owner.ok_or_else(|| unknown("check", id))?;
+        self.may_change(owner)?;
+        Ok(owner)
     }
 
     /// Refuses the ids of other instances' checks. The host may take those that a container chose.
@@ -53,8 +53,8 @@ impl Actor {
                 |id: &&String| other.checks.contains_key(*id) && !(self == Self::Host && other.is_guest_check(id));
             if let Some(id) = requested.checks.iter().map(|check| &check.id).find(is_taken) {
                 self.may_change(other)?;
-                let holder = if other.registration.id == HOST { "the host" } else { &other.registration.id };
-                let why = format!("the id `{id}` belongs to a check of {holder}");
+                let owner = if other.registration.id == HOST { "the host" } else { &other.registration.id };
+                let why = format!("the id `{id}` belongs to a check of {owner}");
                 return Err(SpecError { field: "check", why }.into());
             }
         }
@@ -96,7 +96,7 @@ impl Registry {
         self.change(|state| {
             let is_its = |entry: &&Entry| entry.is_of_guest() && entry.attachment.as_ref() == Some(&attachment);
             match state.entries.get(&registration.id) {
-                Some(holder) => by.may_change(holder)?,
+                Some(owner) => by.may_change(owner)?,
                 None if state.entries.values().filter(is_its).count() >= MAX_PER_CONTAINER => {
                     return Err(RegistryError::ShareUsed);
                 }

@@ -186,8 +186,8 @@ pub(super) fn change_checks(state: &mut State, change: impl FnOnce(&mut Vec<Chec
         state.entries.remove(HOST);
         return Ok(());
     }
-    let holder = Registration { checks, ..Registration::new(HOST, Ipv4Addr::UNSPECIFIED.into(), 0) };
-    insert(state, holder, Origin::Http, Actor::Host).map(drop)
+    let host_entry = Registration { checks, ..Registration::new(HOST, Ipv4Addr::UNSPECIFIED.into(), 0) };
+    insert(state, host_entry, Origin::Http, Actor::Host).map(drop)
 }
 
 fn move_entry(entry: &mut Entry, old: IpAddr, new: IpAddr) {

@@ -33,7 +33,7 @@ impl<'a> Ownership<'a> {
             None => ownership.restore_from_statuses(attachments),
         }
 
-        // Nobody is refused yet, because a holder may share its name in a route that is newer than the guest's.
+        // Nobody is refused yet, because an owner may share its name in a route that is newer than the guest's.
         for attachment in attachments {
             ownership.claim_if_available(attachment);
         }
@@ -79,7 +79,7 @@ impl<'a> Ownership<'a> {
     }
 
     fn restore(&mut self, attachments: &[Attachment<'_>], earlier: &Claims) {
-        let mut port_holders = Vec::new();
+        let mut port_owners = Vec::new();
         for Attachment { route, bindings, .. } in attachments {
             for binding in bindings.iter().flatten() {
                 let hostname = &binding.effective_hostname;
@@ -89,19 +89,19 @@ impl<'a> Ownership<'a> {
                     .plain_port
                     .is_some_and(|port| earlier.is_held(&at_port(hostname, port), route.namespace()))
                 {
-                    port_holders.push((route, binding));
+                    port_owners.push((route, binding));
                 }
             }
         }
 
-        // These may ask for the whole name by now, which must not evict its holder.
-        for (route, binding) in port_holders {
+        // These may ask for the whole name by now, which must not evict its owner.
+        for (route, binding) in port_owners {
             self.reserve(route, binding);
         }
     }
 
     fn restore_from_statuses(&mut self, attachments: &[Attachment<'_>]) {
-        // Guests and the Gateway's namespace are accepted without being holders, so they come last.
+        // Guests and the Gateway's namespace are accepted without being owners, so they come last.
         let mut accepted: Vec<_> = attachments.iter().filter(|attachment| attachment.was_accepted()).collect();
         accepted.sort_by_cached_key(|Attachment { route, .. }| {
             (route.meta.annotation(SHARE_ANNOTATION).is_none(), route.namespace() == self.gateway_namespace)
@@ -120,7 +120,7 @@ impl<'a> Ownership<'a> {
             }
         }
 
-        // A holder that was edited while no controller ran still comes before the routes that were refused.
+        // An owner that was edited while no controller ran still comes before the routes that were refused.
         for attachment in attachments.iter().filter(|attachment| attachment.acceptance().is_some()) {
             self.claim_if_available(attachment);
         }
@@ -135,14 +135,14 @@ impl<'a> Ownership<'a> {
     fn check_available(&self, hostname: &str, plain_port: Option<u16>, namespace: &str) -> Result<(), Fault> {
         // If the Gateway's namespace has the whole name, its guests there are welcome at every port.
         let port = plain_port.filter(|_| !self.claims.is_held(hostname, self.gateway_namespace));
-        let holder = self
+        let owner = self
             .claims
             .obstacle(hostname, namespace)
             .or_else(|| self.claims.obstacle(&at_port(hostname, port?), namespace));
 
-        match holder {
-            Some(holder) if namespace != self.gateway_namespace => {
-                Err(Fault::new(Reason::HostnameConflict, claims::refusal(hostname, holder)))
+        match owner {
+            Some(owner) if namespace != self.gateway_namespace => {
+                Err(Fault::new(Reason::HostnameConflict, claims::refusal(hostname, owner)))
             }
             _ => Ok(()),
         }

@@ -6,9 +6,9 @@
 
 mod class;
 mod describe;
-mod holder;
 mod judge;
 mod kernel;
+mod owner;
 mod policies;
 mod population;
 mod requests;
@@ -24,10 +24,10 @@ use overlay_routing::fib::Fib;
 use overlay_wire::kubernetes::policy::{Pod, PolicyDirection};
 
 pub use class::PodClass;
-pub(crate) use holder::Holder;
 pub use judge::{Counterpart, Flow, Ruling, Source};
 pub(super) use kernel::Residents;
 pub use kernel::{Crossing, Permit, PodGroup, PortSpan, Traffic};
+pub(crate) use owner::EndOwner;
 pub use policies::Policies;
 pub use population::{PodPolicyBuilder, Population};
 pub use rule_list::RuleRef;

@@ -53,7 +53,7 @@ impl Flows {
         let hiding = shard.by_key.get(&reply).and_then(|at| shard.at(*at)).filter(|it| it.mask == Some(flow.client));
         [flow.client.ip()]
             .into_iter()
-            .chain(hiding.map(Flow::holder))
+            .chain(hiding.map(Flow::owner))
             .find(|client| may_stand_for(ticket, *client, self.secret_hash_of((*client, flow.vip))))
     }
 }

@@ -46,7 +46,7 @@ impl Translator {
     /// Ends the tickets of clients that have given up their addresses, and the proxy's connections for them.
     pub fn end_tickets_of(&self, clients: &[IpAddr]) {
         for mut shard in (0..).map_while(|part| self.flows.nth(part)) {
-            shard.take_out(|flow| flow.is_leg() && clients.contains(&flow.holder()));
+            shard.take_out(|flow| flow.is_leg() && clients.contains(&flow.owner()));
         }
     }
 
@@ -292,7 +292,7 @@ impl Translator {
         context.services.mask(key.src.ip()).filter(|mask| *mask == key.src.ip())?;
         let mut shard = self.flows.shard(key.src);
         let (_, flow) = shard.find(&NatKey { src: key.dst, dst: key.src, ..*key }, now_ms)?;
-        (flow.mask == Some(key.src) && !flow.is_inward()).then(|| flow.holder())
+        (flow.mask == Some(key.src) && !flow.is_inward()).then(|| flow.owner())
     }
 
     /// Translates a reply of an inward flow, before the filter sees it. `None` if it is no such reply.

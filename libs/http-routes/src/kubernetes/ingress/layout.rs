@@ -63,7 +63,7 @@ impl Layout<'_> {
 
             let finish = |route| self.finish(route, block, &block.settings.location);
             for redirect in self.redirects(block, scheme) {
-                if self.foreign_holder(block, &redirect).is_none() {
+                if self.foreign_owner(block, &redirect).is_none() {
                     rules.push(finish(RouteRule::new(redirect)));
                 }
             }
@@ -107,8 +107,8 @@ impl Layout<'_> {
                 }
             }
             for redirect in self.redirects(block, Scheme::Https) {
-                if let (Some(holder), Some(from)) = (self.foreign_holder(block, &redirect), &redirect.exact) {
-                    warn(Warning::RedirectTaken { path: from.0.clone(), holder: holder.clone() });
+                if let (Some(target_block), Some(from)) = (self.foreign_owner(block, &redirect), &redirect.exact) {
+                    warn(Warning::RedirectTaken { path: from.0.clone(), holder: target_block.clone() });
                 }
             }
 
@@ -137,7 +137,7 @@ impl Layout<'_> {
     /// The warning for a rewrite whose result no path serves.
     fn unserved(&self, closure: &Closure, block: &Block<'_>) -> Option<Warning> {
         let Action::Rewrite { path, .. } = &closure.action else { return None };
-        self.holder(closure, block).is_none().then(|| Warning::UnservedRewrite(path.0.clone()))
+        self.target_block(closure, block).is_none().then(|| Warning::UnservedRewrite(path.0.clone()))
     }
 
     fn rules_of(&self, block: &Block<'_>, scheme: Scheme) -> Vec<RouteRule> {
@@ -163,7 +163,7 @@ impl Layout<'_> {
     fn rewritten(&self, closure: &Closure, block: &Block<'_>, scheme: Scheme) -> Option<Vec<RouteRule>> {
         let Action::Rewrite { path, query, .. } = &closure.action else { return None };
         let Rule { regex, .. } = closure.rule();
-        let Some(holder) = self.holder(closure, block) else {
+        let Some(target_block) = self.target_block(closure, block) else {
             let rule = Rule { name: block.condition.name.clone(), regex, ..Rule::default() };
             return Some(vec![self.finish(
                 RouteRule { is_refused: true, ..RouteRule::new(rule) },
@@ -172,34 +172,36 @@ impl Layout<'_> {
             )]);
         };
 
-        let mut rules = match (&holder.rules, self.closure_of_whole(holder)) {
-            (Some(own), Some(whole)) if whole == closure && (scheme == Scheme::Https || !holder.redirects_to_https) => {
+        let mut rules = match (&target_block.rules, self.closure_of_whole(target_block)) {
+            (Some(own), Some(whole))
+                if whole == closure && (scheme == Scheme::Https || !target_block.redirects_to_https) =>
+            {
                 own.clone()
             }
-            _ => self.rules_of(holder, scheme),
+            _ => self.rules_of(target_block, scheme),
         };
         for route in &mut rules {
             route.rule = Rule { regex: regex.clone(), exact: None, path: None, ..route.rule.clone() };
             if !route.backends.is_empty() {
                 route.rule.rewrite.get_or_insert_default().path = Some(path.clone());
             }
-            *route = self.finish(route.clone(), holder, &holder.settings.location);
+            *route = self.finish(route.clone(), target_block, &target_block.settings.location);
             route.nginx.get_or_insert_default().query = query.clone();
         }
         Some(rules)
     }
 
     /// The path whose rules serve a rewritten request. There is none if nginx would take a further step with it.
-    fn holder<'b>(&'b self, closure: &Closure, block: &'b Block<'b>) -> Option<&'b Block<'b>> {
+    fn target_block<'b>(&'b self, closure: &Closure, block: &'b Block<'b>) -> Option<&'b Block<'b>> {
         let Action::Rewrite { path, stays, .. } = &closure.action else { return None };
         let is_exact = |other: &&Block<'_>| self.is_exact(other.path);
-        let holder =
+        let target_block =
             if *stays { block } else { self.blocks_for(&path.0).find(is_exact).or(self.blocks_for(&path.0).next())? };
 
-        let mut others = self.server.closures.iter().chain(&holder.settings.location.closures);
+        let mut others = self.server.closures.iter().chain(&target_block.settings.location.closures);
         let is_taken = !stays && others.any(|other| other != closure && other.matches(&path.0));
-        let Settings { rewrite_target, rule, .. } = holder.settings;
-        (!is_taken && rewrite_target.is_none() && rule.redirect.is_none()).then_some(holder)
+        let Settings { rewrite_target, rule, .. } = target_block.settings;
+        (!is_taken && rewrite_target.is_none() && rule.redirect.is_none()).then_some(target_block)
     }
 
     fn is_exact(&self, path: &IngressPath) -> bool {
@@ -269,10 +271,10 @@ impl Layout<'_> {
     }
 
     /// The Ingress of another namespace whose requests a redirect would take.
-    fn foreign_holder(&self, block: &Block<'_>, redirect: &Rule) -> Option<&Key> {
+    fn foreign_owner(&self, block: &Block<'_>, redirect: &Rule) -> Option<&Key> {
         let from = redirect.exact.as_ref().filter(|from| from.0 != block.path.path)?;
-        let holder = self.blocks_for(&from.0).next()?;
-        (!holder.has_namespace_of(block)).then_some(holder.ingress)
+        let target_block = self.blocks_for(&from.0).next()?;
+        (!target_block.has_namespace_of(block)).then_some(target_block.ingress)
     }
 
     /// `/app` for the path `/app/`, if nginx redirects it because it has no location of its own.

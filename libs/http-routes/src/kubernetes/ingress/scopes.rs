@@ -48,22 +48,22 @@ fn judge_host<'a>(name: &str, host: &'a Host<'a>, warnings: &mut Warnings<'a>) {
     let mut ingresses: Vec<_> = host.locations.iter().filter(|location| !location.is_canary()).collect();
     ingresses.dedup_by_key(|location| location.object.key);
     ingresses.sort_by_cached_key(|location| location.object.order_in_nginx());
-    let mut differs_for_all = |name, holder: &Location<'_>, consequence| {
-        let warning = Warning::DiffersByOther { name, holder: holder.object.key.clone(), consequence };
+    let mut differs_for_all = |name, owner: &Location<'_>, consequence| {
+        let warning = Warning::DiffersByOther { name, holder: owner.object.key.clone(), consequence };
         warnings.extend(ingresses.iter().map(|location| (location.object.key, warning.clone())));
     };
 
-    if let Some(holder) = ingresses.iter().find(|location| location.ingress.settings.is_passthrough)
-        && !passes_through_in_nginx(host, holder, ingresses[0])
+    if let Some(owner) = ingresses.iter().find(|location| location.ingress.settings.is_passthrough)
+        && !passes_through_in_nginx(host, owner, ingresses[0])
     {
         let consequence = "applies here, whereas ingress-nginx takes it only from a host's oldest Ingress, \
                            and leads to the Service of the path /";
-        differs_for_all("ssl-passthrough", holder, consequence);
+        differs_for_all("ssl-passthrough", owner, consequence);
     }
-    if let Some(holder) = ingresses.iter().find(|location| annotation(location, "ssl-ciphers").is_some())
+    if let Some(owner) = ingresses.iter().find(|location| annotation(location, "ssl-ciphers").is_some())
         && ingresses.len() > 1
     {
-        differs_for_all("ssl-ciphers", holder, "applies to its whole host in ingress-nginx, and has no effect here");
+        differs_for_all("ssl-ciphers", owner, "applies to its whole host in ingress-nginx, and has no effect here");
     }
 
     let mut with_aliases = ingresses.iter().filter(|location| !location.ingress.settings.aliases.is_empty());
@@ -87,7 +87,7 @@ fn judge_host<'a>(name: &str, host: &'a Host<'a>, warnings: &mut Warnings<'a>) {
     }
 }
 
-fn passes_through_in_nginx(host: &Host<'_>, holder: &Location<'_>, oldest: &Location<'_>) -> bool {
+fn passes_through_in_nginx(host: &Host<'_>, owner: &Location<'_>, oldest: &Location<'_>) -> bool {
     let Some(root) = host.locations.iter().find(|location| location.path.path == "/" && location.has_backend()) else {
         return false;
     };
@@ -97,7 +97,7 @@ fn passes_through_in_nginx(host: &Host<'_>, holder: &Location<'_>, oldest: &Loca
             && location.path.port == root.path.port
     };
     let mut asking = host.locations.iter().filter(|location| location.ingress.settings.is_passthrough);
-    holder.object.key == oldest.object.key && asking.all(leads_to_root)
+    owner.object.key == oldest.object.key && asking.all(leads_to_root)
 }
 
 fn judge_upstream<'a>(service: &Key, users: &[User<'a>], warnings: &mut Warnings<'a>) {

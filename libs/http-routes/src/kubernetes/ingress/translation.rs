@@ -36,7 +36,7 @@ pub struct Translation {
 /// The results that one translation keeps for the next.
 #[derive(Debug, Default)]
 pub struct IngressCache {
-    /// The holders of host names; `None` before the first translation.
+    /// The owners of host names; `None` before the first translation.
     claims: Option<Claims>,
     /// The settings with which the hosts were built.
     class: ClassSettings,
@@ -44,13 +44,13 @@ pub struct IngressCache {
 }
 
 impl IngressCache {
-    /// The holders of host names; `None` before the first translation.
+    /// The owners of host names; `None` before the first translation.
     #[must_use]
     pub fn claims(&self) -> Option<&Claims> {
         self.claims.as_ref()
     }
 
-    /// Replaces the holders that the next translation starts from.
+    /// Replaces the owners that the next translation starts from.
     pub fn set_claims(&mut self, claims: Claims) {
         self.claims = Some(claims);
     }
@@ -157,7 +157,7 @@ pub fn translate(
     translation
 }
 
-/// Gives each host to a namespace: to its earlier holder if that still asks for it, or else to the oldest Ingress's.
+/// Gives each host to a namespace: to its earlier owner if that still asks for it, or else to the oldest Ingress's.
 ///
 /// An alias is kept in the same way, but a new one gives way to a new host.
 fn claim_hosts(ingresses: &mut [ParsedObject<'_>], earlier: Option<&Claims>) -> Claims {
@@ -270,7 +270,7 @@ impl ParsedObject<'_> {
         for alias in &self.ingress.settings.aliases {
             match claims.obstacle(alias, &self.object.key.namespace) {
                 None => free.push((alias.as_str(), host)),
-                Some(holder) => verdict.warn(Warning::AliasTaken { host: alias.clone(), holder: holder.to_owned() }),
+                Some(owner) => verdict.warn(Warning::AliasTaken { host: alias.clone(), holder: owner.to_owned() }),
             }
         }
         free

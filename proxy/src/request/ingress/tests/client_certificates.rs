@@ -14,7 +14,7 @@ use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use super::*;
 use crate::testing::http2;
 
-type Holder = CertifiedIssuer<'static, KeyPair>;
+type TestIdentity = CertifiedIssuer<'static, KeyPair>;
 
 const SECRET: (&str, &str) = ("auth-tls-secret", "default/ca");
 const BAD: (u16, &str) = (400, "bad_certificate");
@@ -22,7 +22,7 @@ const DENIED: (u16, &str) = (403, "certificate_denied");
 const FORGED: [&str; 3] = ["ssl-client-verify: SUCCESS", "ssl_client_subject_dn: CN=root", "ssl-client-cert: x"];
 
 /// The name is also the serial number. One that begins with `ca` is an authority, and `old` has expired.
-fn issue(name: &str, issuer: Option<&Holder>) -> Holder {
+fn issue(name: &str, issuer: Option<&TestIdentity>) -> TestIdentity {
     let mut params = CertificateParams::default();
     params.serial_number = Some(name.as_bytes().to_vec().into());
     params.distinguished_name = DistinguishedName::new();
@@ -36,12 +36,12 @@ fn issue(name: &str, issuer: Option<&Holder>) -> Holder {
 
     let key = KeyPair::generate().unwrap();
     match issuer {
-        Some(issuer) => Holder::signed_by(params, key, issuer).unwrap(),
-        None => Holder::self_signed(params, key).unwrap(),
+        Some(issuer) => TestIdentity::signed_by(params, key, issuer).unwrap(),
+        None => TestIdentity::self_signed(params, key).unwrap(),
     }
 }
 
-fn revoke(issuer: &Holder, name: &str, last_year: i32) -> String {
+fn revoke(issuer: &TestIdentity, name: &str, last_year: i32) -> String {
     let this_update = date_time_ymd(2000, 1, 1);
     let serial_number = name.as_bytes().to_vec().into();
     let revoked =
@@ -57,18 +57,18 @@ fn revoke(issuer: &Holder, name: &str, last_year: i32) -> String {
     pem::encode("X509 CRL", params.signed_by(issuer).unwrap().der())
 }
 
-fn trusting(root: &Holder, ingresses: &[Value]) -> Class {
+fn trusting(root: &TestIdentity, ingresses: &[Value]) -> Class {
     let mut class = Class::plain(&[]);
     class.objects.ca = pem::encode("CERTIFICATE", root.der());
     class.apply(json!({}), ingresses);
     class
 }
 
-fn client(chain: &[&Holder], signer: Option<&Holder>) -> Arc<ClientConfig> {
+fn client(chain: &[&TestIdentity], signer: Option<&TestIdentity>) -> Arc<ClientConfig> {
     let mut config = tls::for_any_server(tls::HTTP1);
     if let Some(signer) = signer {
         let key = tls::PROVIDER.key_provider.load_private_key(signer.key().serialize_der().try_into().unwrap());
-        let shown = CertifiedKey::new(chain.iter().map(|holder| holder.der().clone()).collect(), key.unwrap());
+        let shown = CertifiedKey::new(chain.iter().map(|identity| identity.der().clone()).collect(), key.unwrap());
         Arc::make_mut(&mut config).client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(shown));
     }
     config
@@ -79,7 +79,7 @@ async fn connect(class: &Class, server_name: &'static str, config: &Arc<ClientCo
     Wire::new(TlsConnector::from(Arc::clone(config)).connect(server_name.try_into().unwrap(), plain.0).await.unwrap())
 }
 
-async fn get(class: &Class, chain: &[&Holder]) -> Message {
+async fn get(class: &Class, chain: &[&TestIdentity]) -> Message {
     connect(class, "web", &client(chain, chain.first().copied())).await.request("GET web/", &FORGED).await
 }
 

@@ -31,18 +31,18 @@ async fn redirects_take_only_requests_of_their_namespace() {
 
 #[tokio::test(start_paused = true)]
 async fn served_alias_stays_with_its_namespace() {
-    let holder = ingress("b.test/", &[("server-alias", "a.test *.wide.test"), ("response-headers", "X-Own: 1")]);
+    let owner = ingress("b.test/", &[("server-alias", "a.test *.wide.test"), ("response-headers", "X-Own: 1")]);
     let rivals =
         [ingress("a.test/", &[]), ingress("x.wide.test/", &[]), ingress("c.test/", &[("server-alias", "a.test")])];
     for rival in rivals {
-        let mut class = Class::plain(std::slice::from_ref(&holder));
-        class.apply(json!({}), &[foreign(rival), holder.clone()]);
+        let mut class = Class::plain(std::slice::from_ref(&owner));
+        class.apply(json!({}), &[foreign(rival), owner.clone()]);
         for place in ["a.test/", "x.wide.test/"] {
             assert_eq!(class.http(place, &[]).await.header("x-own"), "1", "{place}");
         }
     }
 
-    let class = Class::plain(&[holder, foreign(ingress("a.test/", &[]))]);
+    let class = Class::plain(&[owner, foreign(ingress("a.test/", &[]))]);
     assert_eq!(class.http("a.test/", &[]).await.header("x-own"), "");
 }
 

@@ -63,7 +63,7 @@ pub(super) fn find<'a>(cluster: &'a ClusterObjects, installed: &Installed<'a>) -
             Some(controller) => counterpart_of_nginx(controller, cluster),
             None => counterpart_of_class(origin, cluster),
         };
-        if distribution::holder_of_web_ports(cluster).is_some() {
+        if distribution::owner_of_web_ports(cluster).is_some() {
             exposure::avoid_balancer(&mut origin.counterpart);
         }
         exposure::settle_type(&installed.settings["classes"][&origin.target], &mut origin.counterpart);

@@ -6,7 +6,7 @@ use overlay_wire::gossip::networks::MAX_NETWORK_BLOCKS;
 
 /// Why an address is not free.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Holder {
+pub enum IpamOwner {
     /// An endpoint has it.
     Endpoint(String),
     /// An endpoint had it; its cooldown lasts this many more seconds.
@@ -19,7 +19,7 @@ pub enum Holder {
     Proxy,
 }
 
-impl fmt::Display for Holder {
+impl fmt::Display for IpamOwner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Endpoint(name) => write!(f, "endpoint {name} has it"),
@@ -71,11 +71,11 @@ pub struct Counts {
 
 impl Counts {
     /// Counts one.
-    pub fn add(&mut self, holder: &Holder) {
-        match holder {
-            Holder::Endpoint(_) | Holder::Plugin(_) => self.used += 1,
-            Holder::Cooling(..) => self.resting += 1,
-            Holder::Reserved | Holder::Proxy => self.reserved += 1,
+    pub fn add(&mut self, ipam_owner: &IpamOwner) {
+        match ipam_owner {
+            IpamOwner::Endpoint(_) | IpamOwner::Plugin(_) => self.used += 1,
+            IpamOwner::Cooling(..) => self.resting += 1,
+            IpamOwner::Reserved | IpamOwner::Proxy => self.reserved += 1,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The holders of host names, as one controller passes them to another.
+//! The owners of host names, as one controller passes them to another.
 //!
 //! They are the only input of a translation that depends on the order of past changes, which each controller may see differently.
 
@@ -13,9 +13,9 @@ use super::pass::TranslationCache;
 
 /// The namespace of each host name, by the set of proxies that serves it.
 #[derive(Debug, Serialize, Deserialize)]
-pub(in crate::gateway) struct HostHolders(BTreeMap<String, BTreeMap<String, String>>);
+pub(in crate::gateway) struct HostnameOwners(BTreeMap<String, BTreeMap<String, String>>);
 
-impl HostHolders {
+impl HostnameOwners {
     pub(in crate::gateway) fn of(cache: &TranslationCache) -> Self {
         let of_ingresses = cache.ingresses.iter().filter_map(|(proxies, cache)| Some((proxies, cache.claims()?)));
         let all = cache.claims.iter().chain(of_ingresses);
@@ -29,7 +29,7 @@ impl HostHolders {
         hasher.finish()
     }
 
-    /// Makes the next translation start from these holders.
+    /// Makes the next translation start from these owners.
     pub(in crate::gateway) fn restore(&self, cache: &mut TranslationCache) {
         for (proxies, own) in &mut cache.claims {
             if let Some(claims) = self.claims(proxies) {

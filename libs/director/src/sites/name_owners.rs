@@ -1,6 +1,6 @@
 //! Decides which service holds a name, or one path of a name.
 //!
-//! Of two services the current holder stays. Nothing that a claimant says decides that: hosts go by what they have seen, and where
+//! Of two services the current owner stays. Nothing that a claimant says decides that: hosts go by what they have seen, and where
 //! that differs, by the first proxy.
 
 use std::collections::BTreeMap;
@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 use super::SiteContext;
 use super::proxies::Proxy;
 
-/// How long a name stays with its holder after the last claim, so that a restart does not lose it.
+/// How long a name stays with its owner after the last claim, so that a restart does not lose it.
 const GRACE_MS: u64 = 30_000;
-/// How long a proxy waits for another to vouch for a holder, before it vouches for its own choice.
+/// How long a proxy waits for another to vouch for an owner, before it vouches for its own choice.
 const WITNESS_WAIT_MS: u64 = 30_000;
 /// The most claimed names.
 pub(super) const MAX_CLAIMED: usize = 8192;
@@ -31,12 +31,12 @@ pub(super) type ByService<'a> = BTreeMap<&'a str, Vec<&'a Claimant<'a>>>;
 /// The valid claims to each name or path.
 pub(super) type Contests<'a> = BTreeMap<String, ByService<'a>>;
 
-/// The holders of claimed names.
+/// The owners of claimed names.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Holders(pub(super) BTreeMap<String, Holder>);
+pub struct NameOwners(pub(super) BTreeMap<String, NameOwner>);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Holder {
+pub(super) struct NameOwner {
     pub(super) service: String,
     pub(super) speaks_http2: bool,
     /// Whether some host saw it have the name alone, or a proxy has vouched for it. Otherwise it is only the first in the alphabet.
@@ -47,41 +47,41 @@ pub(super) struct Holder {
     /// When this host's proxy stops waiting for a witness.
     #[serde(skip)]
     vouch_at_ms: Option<u64>,
-    /// For a name, the holders of its paths.
+    /// For a name, the owners of its paths.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) paths: Holders,
+    pub(super) paths: NameOwners,
     /// For a path, the options of its last claims.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) options: ClaimOptions,
 }
 
-impl Holder {
-    /// A holder that nobody has witnessed.
+impl NameOwner {
+    /// An owner that nobody has witnessed.
     pub(super) fn new(service: &str) -> Self {
         Self { service: service.to_owned(), ..Self::default() }
     }
 }
 
-impl Holders {
+impl NameOwners {
     pub(super) fn follow(&mut self, valid: &Contests<'_>, proxies: &[Proxy], here: &SiteContext<'_>) {
-        self.0.retain(|name, holder| {
+        self.0.retain(|name, owner| {
             let services = valid.get(name.as_str());
-            let is_claiming = services.is_some_and(|services| services.contains_key(holder.service.as_str()));
-            holder.gone_ms = (!is_claiming).then(|| holder.gone_ms.unwrap_or(here.now_ms).min(here.now_ms));
+            let is_claiming = services.is_some_and(|services| services.contains_key(owner.service.as_str()));
+            owner.gone_ms = (!is_claiming).then(|| owner.gone_ms.unwrap_or(here.now_ms).min(here.now_ms));
             if !is_claiming {
-                holder.vouch_at_ms = None;
+                owner.vouch_at_ms = None;
             }
-            holder.is_contested = services.is_some_and(|services| services.len() > usize::from(is_claiming));
-            if holder.gone_ms.is_none_or(|gone_ms| here.now_ms < gone_ms + GRACE_MS) {
+            owner.is_contested = services.is_some_and(|services| services.len() > usize::from(is_claiming));
+            if owner.gone_ms.is_none_or(|gone_ms| here.now_ms < gone_ms + GRACE_MS) {
                 return true;
             }
 
             // A name passes to a service that has one of its paths, rather than to a stranger.
-            let mut partners = holder.paths.0.values().map(|partner| &partner.service);
+            let mut partners = owner.paths.0.values().map(|partner| &partner.service);
             let heir =
                 partners.find(|partner| services.is_some_and(|services| services.contains_key(partner.as_str())));
             let Some(heir) = heir else { return false };
-            holder.service.clone_from(heir);
+            owner.service.clone_from(heir);
             true
         });
         let hosts = || proxies.iter().flat_map(|proxy| &proxy.hosts).filter(|host| host.run != ProxyRun::Unreachable);
@@ -92,8 +92,8 @@ impl Holders {
 
         for (name, services) in valid {
             let known = self.0.get(name);
-            let witnessed = known.filter(|holder| holder.is_witnessed).map(|holder| &holder.service);
-            // A host of 0.3.0 sees only plain claims, so it may not know the real holder.
+            let witnessed = known.filter(|owner| owner.is_witnessed).map(|owner| &owner.service);
+            // A host of 0.3.0 sees only plain claims, so it may not know the real owner.
             let are_plain = services.values().flatten().all(|claimant| claimant.claim.is_plain());
             let witnesses = hosts().filter(|host| are_plain || !host.is_older(here));
             let mut said = witnesses.filter_map(|host| match host.id == Some(here.own) {
@@ -105,7 +105,7 @@ impl Holders {
             let mut healthy =
                 services.iter().filter(|(_, members)| members.iter().any(|claimant| claimant.member.is_usable()));
             let (first, has_rival) = (healthy.next().map(|(service, _)| *service), healthy.next().is_some());
-            let service = said.or(known.map(|holder| &holder.service)).map(String::as_str).or(first);
+            let service = said.or(known.map(|owner| &owner.service)).map(String::as_str).or(first);
             let Some((service, members)) = service.and_then(|service| services.get_key_value(service)) else {
                 continue;
             };
@@ -113,10 +113,10 @@ impl Holders {
             let is_contested = services.len() > 1;
             let mut is_witnessed = said.is_some() || known.is_none() && !has_rival || !is_contested;
 
-            // Without a word from a proxy, each other host would keep the holder that it saw first.
+            // Without a word from a proxy, each other host would keep the owner that it saw first.
             let mut vouch_at_ms = None;
             if may_vouch && !is_witnessed {
-                let deadline_ms = known.and_then(|holder| holder.vouch_at_ms).unwrap_or(here.now_ms + WITNESS_WAIT_MS);
+                let deadline_ms = known.and_then(|owner| owner.vouch_at_ms).unwrap_or(here.now_ms + WITNESS_WAIT_MS);
                 if here.now_ms < deadline_ms {
                     vouch_at_ms = Some(deadline_ms);
                 } else {
@@ -125,7 +125,7 @@ impl Holders {
             }
 
             if known.is_some() || self.0.len() < MAX_CLAIMED {
-                let holder = Holder {
+                let owner = NameOwner {
                     service: service.to_string(),
                     speaks_http2,
                     is_witnessed,
@@ -134,24 +134,24 @@ impl Holders {
                     vouch_at_ms,
                     ..self.0.remove(name).unwrap_or_default()
                 };
-                self.0.insert(name.to_string(), holder);
+                self.0.insert(name.to_string(), owner);
             }
         }
     }
 
-    /// The contested names and paths whose first holder this host knows.
+    /// The contested names and paths whose first owner this host knows.
     pub(super) fn contested(&self) -> BTreeMap<String, String> {
-        let known = self.with_paths().filter(|(_, holder)| holder.is_contested && holder.is_witnessed);
-        known.map(|(name, holder)| (name.clone(), holder.service.clone())).collect()
+        let known = self.with_paths().filter(|(_, owner)| owner.is_contested && owner.is_witnessed);
+        known.map(|(name, owner)| (name.clone(), owner.service.clone())).collect()
     }
 
-    fn with_paths(&self) -> impl Iterator<Item = (&String, &Holder)> {
-        self.0.iter().chain(self.0.values().flat_map(|holder| &holder.paths.0))
+    fn with_paths(&self) -> impl Iterator<Item = (&String, &NameOwner)> {
+        self.0.iter().chain(self.0.values().flat_map(|owner| &owner.paths.0))
     }
 
     pub(super) fn due_ms(&self) -> Option<u64> {
-        let releases = self.with_paths().filter_map(|(_, holder)| holder.gone_ms).map(|gone_ms| gone_ms + GRACE_MS);
-        releases.chain(self.with_paths().filter_map(|(_, holder)| holder.vouch_at_ms)).min()
+        let releases = self.with_paths().filter_map(|(_, owner)| owner.gone_ms).map(|gone_ms| gone_ms + GRACE_MS);
+        releases.chain(self.with_paths().filter_map(|(_, owner)| owner.vouch_at_ms)).min()
     }
 }
 

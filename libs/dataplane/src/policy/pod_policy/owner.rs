@@ -1,4 +1,4 @@
-//! The holder of an address, for the flow history.
+//! The owner of an address, for the flow history.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use super::{CompiledPodPolicy, Counterpart, LearnedNames, Placement};
 
 /// One end of a flow, as the pod policy classifies it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Holder<'a> {
+pub(crate) enum EndOwner<'a> {
     /// A pod of this node, with the labels of its namespace.
     OwnPod(&'a Pod, &'a Arc<ObjectLabels>),
     /// A pod of another node, with the labels of its namespace.
@@ -23,16 +23,16 @@ pub(crate) enum Holder<'a> {
 }
 
 impl CompiledPodPolicy {
-    pub(crate) fn holder(&self, address: IpAddr) -> Holder<'_> {
+    pub(crate) fn owner(&self, address: IpAddr) -> EndOwner<'_> {
         let known = || self.pod(address).and_then(|pod| Some((pod, self.policies.namespaces.get(&pod.namespace)?)));
         match self.locate(address) {
-            Placement::Here(_) => known().map_or(Holder::Unknown, |(pod, labels)| Holder::OwnPod(pod, labels)),
+            Placement::Here(_) => known().map_or(EndOwner::Unknown, |(pod, labels)| EndOwner::OwnPod(pod, labels)),
             Placement::Elsewhere(Counterpart::Pod(_)) => {
-                known().map_or(Holder::Unknown, |(pod, labels)| Holder::OtherPod(pod, labels))
+                known().map_or(EndOwner::Unknown, |(pod, labels)| EndOwner::OtherPod(pod, labels))
             }
-            Placement::AwaitedHere | Placement::Elsewhere(Counterpart::Unknown) => Holder::Unknown,
-            Placement::Elsewhere(Counterpart::Address) => Holder::Address,
-            Placement::Vacant | Placement::Masked => Holder::Exempt,
+            Placement::AwaitedHere | Placement::Elsewhere(Counterpart::Unknown) => EndOwner::Unknown,
+            Placement::Elsewhere(Counterpart::Address) => EndOwner::Address,
+            Placement::Vacant | Placement::Masked => EndOwner::Exempt,
         }
     }
 
