@@ -1,5 +1,9 @@
 //! The names that public items had in earlier releases. Each module re-exports its part, hidden, so that outside programs keep compiling.
 
+pub(crate) mod changes_asking {
+    pub use crate::changes::asking::MemberProbe as Question;
+}
+
 pub(crate) mod health_doctor {
     pub use crate::health::doctor::{CheckContext as Facts, context as facts, describe_route as route_words};
 }

@@ -24,7 +24,7 @@ const DAEMON_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A node's request to the issuer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Question {
+pub(crate) struct NodeJoinRequest {
     /// The projected token of its pod. Nothing else says which node it is.
     pub(crate) token: SecretText,
     /// The host id under which it is a member, if it is one.

@@ -53,7 +53,7 @@ pub(crate) async fn run(settings: Settings) -> anyhow::Result<()> {
     let cluster = Arc::new(Cluster::new(settings)?);
     let answer = {
         let cluster = Arc::clone(&cluster);
-        move |question| review::answer(Arc::clone(&cluster), question)
+        move |request| review::answer(Arc::clone(&cluster), request)
     };
     let serving = server.serve(listener, |address| cluster.is_node_address(address), answer);
     let figures = cluster.daemon.clone().send_figures(|| Some(cluster.figures()));

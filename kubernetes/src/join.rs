@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::admission::node::NodeInfo;
-use crate::admission::{self, Answer, CONFIG_MAP, Published, Question, ask_daemon, tls};
+use crate::admission::{self, Answer, CONFIG_MAP, NodeJoinRequest, Published, ask_daemon, tls};
 use crate::daemon::Daemon;
 use crate::events::{self, Events};
 use crate::problems::Problems;
@@ -264,10 +264,17 @@ async fn ask_issuer(seen: &Seen, host: Option<HostId>) -> Result<Answer, ApiErro
         let next = "apply overlayd.yaml again, which mounts it";
         ApiError::new(Code::Io, "the token for the issuer cannot be read", format!("{TOKEN_FILE}: {error}"), next)
     })?;
-    tls::ask(issuer, &Question { token: SecretText::new(token.trim().to_owned()), host }).await.map_err(|error| {
-        let next = format!("allow TCP to {} from every node, and {see_issuer}", issuer.address);
-        ApiError::new(Code::JoinTimeout, "the issuer does not answer", format!("TCP {}: {error}", issuer.address), next)
-    })
+    tls::ask(issuer, &NodeJoinRequest { token: SecretText::new(token.trim().to_owned()), host }).await.map_err(
+        |error| {
+            let next = format!("allow TCP to {} from every node, and {see_issuer}", issuer.address);
+            ApiError::new(
+                Code::JoinTimeout,
+                "the issuer does not answer",
+                format!("TCP {}: {error}", issuer.address),
+                next,
+            )
+        },
+    )
 }
 
 /// Replaces advice that is meant for somebody who has typed `overlayctl join`.

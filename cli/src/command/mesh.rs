@@ -96,7 +96,7 @@ pub(super) fn summary(status: &MeshStatus) -> String {
     format!("{services}{rules}; proxy {}{connections}", status.proxy.name())
 }
 
-/// The answer to a question about the mesh. A daemon of an older release does not understand it, and has no mesh.
+/// The answer to a request about the mesh. A daemon of an older release does not understand it, and has no mesh.
 fn or_nothing<T: Default>(context: &mut Context<'_>, answer: Result<T, Failure>) -> T {
     answer.inspect_err(|_| context.disconnect()).unwrap_or_default()
 }

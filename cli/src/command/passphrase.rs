@@ -57,7 +57,7 @@ fn ask(purpose: Use) -> Result<Zeroizing<String>, Failure> {
 }
 
 /// Asks on the terminal, with echo off.
-pub(super) fn prompt(question: &str) -> Result<Zeroizing<String>, Failure> {
+pub(super) fn prompt(text: &str) -> Result<Zeroizing<String>, Failure> {
     let no_terminal = |error: String| {
         let next = "run it on a terminal, or give --passphrase-file PATH";
         Failure::from(usage("there is no terminal to ask for the passphrase", &error, next))
@@ -67,10 +67,10 @@ pub(super) fn prompt(question: &str) -> Result<Zeroizing<String>, Failure> {
     let before = tcgetattr(&terminal).map_err(|error| no_terminal(error.to_string()))?;
     let mut silent = before.clone();
     silent.local_modes.remove(LocalModes::ECHO);
-    // This discards what was typed so far, so it comes before the question.
+    // This discards what was typed so far, so it comes before the prompt.
     tcsetattr(&terminal, OptionalActions::Flush, &silent).map_err(|error| no_terminal(error.to_string()))?;
     let mut line = Zeroizing::new(String::with_capacity(256));
-    let read = (&terminal).write_all(question.as_bytes()).and_then(|()| BufReader::new(&terminal).read_line(&mut line));
+    let read = (&terminal).write_all(text.as_bytes()).and_then(|()| BufReader::new(&terminal).read_line(&mut line));
     // Restore echo whether or not the read succeeded.
     let restored = tcsetattr(&terminal, OptionalActions::Flush, &before);
     (&terminal).write_all(b"\n")?;

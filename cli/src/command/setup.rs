@@ -74,7 +74,7 @@ fn carry_out(context: &mut Context<'_>, request: &Request, report: &mut Report) 
     verify::run(context, request, report)
 }
 
-/// Asks for the plan, and separately for a restart of Docker. Both questions come before the first change.
+/// Asks for the plan, and separately for a restart of Docker. Both prompts come before the first change.
 fn agree(output: &Output, report: &mut Report) -> Result<bool, Failure> {
     if output.json || !io::stdin().is_terminal() {
         let why = "setup asks before it changes the host, and can do so only on a terminal and without --json";
@@ -93,9 +93,9 @@ fn agree(output: &Output, report: &mut Report) -> Result<bool, Failure> {
 }
 
 /// Anything but a yes is a no, and so is a terminal that has gone.
-pub(super) fn ask(question: &str) -> bool {
+pub(super) fn ask(prompt: &str) -> bool {
     let mut answer = String::new();
-    let answered = write!(io::stderr(), "{question} [y/N] ")
+    let answered = write!(io::stderr(), "{prompt} [y/N] ")
         .and_then(|()| io::stdin().lock().take(MAX_ANSWER_BYTES).read_line(&mut answer));
     answered.is_ok() && matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes")
 }

@@ -610,7 +610,7 @@ section! {
         /// Where names below `.consul` are answered; `None`: nowhere.
         consul_dns: Option<SocketAddr> {
             format: LOOPBACK,
-            default: Some((Ipv4Addr::LOCALHOST, 8600).into()), // where Consul answers questions about names
+            default: Some((Ipv4Addr::LOCALHOST, 8600).into()), // where Consul answers DNS queries
             applies: Restart,
             manual: "The loopback address that answers `.consul` names, or `\"off\"`.",
         }

@@ -1,4 +1,4 @@
-//! On-demand questions to members, and the listeners that wait for the answers.
+//! On-demand probes of members, and the listeners that wait for the answers.
 
 use std::time::Duration;
 
@@ -8,16 +8,19 @@ use tokio::sync::mpsc;
 
 use crate::process::clock::unix_ms;
 
-/// A question to members.
+#[doc(hidden)]
+pub use crate::former_names::changes_asking::*;
+
+/// A probe that is sent to members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Question {
+pub enum MemberProbe {
     /// Whether they answer.
     Reach,
     /// The time on their clocks.
     Clock,
 }
 
-/// A member's answer to a question.
+/// A member's answer to a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberAnswer {
     /// The member is reachable.

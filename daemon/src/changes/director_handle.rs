@@ -17,7 +17,7 @@ use overlay_wire::gossip::{Labels, QueryMessage, Record, TraceAnswer, TracedPack
 use overlay_wire::membership::{CaId, IssuerBody, Regrant, SignedCertificate};
 use tokio::sync::{Notify, mpsc, oneshot};
 
-use crate::changes::asking::{MemberAnswer, Question};
+use crate::changes::asking::{MemberAnswer, MemberProbe};
 use crate::changes::saved_driver::{Occasion, SavedDriver};
 use crate::process::errors::ended;
 
@@ -29,16 +29,16 @@ pub enum Change {
     /// Apply this configuration, read already.
     Apply(Box<Config>, oneshot::Sender<Result<Vec<overlay_config::Change>, ApiError>>),
     /// Ask members something by gossip. Answers are delivered until the receiver is dropped. Changes nothing.
-    Ask(Vec<HostId>, Question, mpsc::Sender<MemberAnswer>),
+    Ask(Vec<HostId>, MemberProbe, mpsc::Sender<MemberAnswer>),
     /// Get the current view of a member. Changes nothing.
     Member(HostId, oneshot::Sender<Option<MemberView>>),
     /// Ask a member what it would do with a packet; `None` when it cannot be asked. Changes nothing.
     AskTrace(HostId, Box<TracedPacket>, oneshot::Sender<Option<TraceAnswer>>),
     /// Send the answer to a member's trace request.
     AnswerTrace(HostId, u64, TraceAnswer),
-    /// Send a member's daemon a question, once. Changes nothing.
+    /// Send a member's daemon a query, once. Changes nothing.
     AskQuery(HostId, Vec<u8>, oneshot::Sender<Vec<u8>>),
-    /// Send the pieces of the answer to a member's question.
+    /// Send the pieces of the answer to a member's query.
     AnswerQuery(HostId, Vec<QueryMessage>),
     /// Rebuild the packet path's snapshot from the limits and from what the plumbing has reported.
     Rebuild(oneshot::Sender<()>),

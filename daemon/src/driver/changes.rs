@@ -13,7 +13,7 @@ use overlay_forwarder::shared::WorkerEvent;
 use tokio::sync::oneshot;
 
 use super::{Driver, announcements, endpoints, expired_members, foreign_prefixes, own_host, static_members};
-use crate::changes::asking::{MemberAnswer, Question};
+use crate::changes::asking::{MemberAnswer, MemberProbe};
 use crate::changes::director_handle::{Change, SiteNews};
 use crate::process::clock::unix_ms;
 use crate::state::settings::check_identities;
@@ -70,12 +70,12 @@ impl Driver {
                     self.feed(Input::Host);
                 }
             }
-            Change::Ask(members, question, listener) => {
+            Change::Ask(members, query, listener) => {
                 for host in members {
-                    match question {
-                        Question::Reach => self.gossip.check(host, now),
-                        Question::Clock if self.gossip.ask_clock(host, now) => {}
-                        Question::Clock => _ = listener.try_send(MemberAnswer::NoClock { host }),
+                    match query {
+                        MemberProbe::Reach => self.gossip.check(host, now),
+                        MemberProbe::Clock if self.gossip.ask_clock(host, now) => {}
+                        MemberProbe::Clock => _ = listener.try_send(MemberAnswer::NoClock { host }),
                     }
                 }
                 self.io.listeners.add(listener);
@@ -86,8 +86,8 @@ impl Driver {
             Change::Member(host, answer) => _ = answer.send(self.gossip.member(host)),
             Change::AskTrace(host, packet, answer) => self.links.traces.ask(&mut self.gossip, host, *packet, answer),
             Change::AnswerTrace(host, nonce, answer) => self.gossip.tell_trace(host, nonce, answer),
-            Change::AskQuery(host, question, done) => {
-                if let Some(message) = self.links.queries.ask(host, question, done) {
+            Change::AskQuery(host, query, done) => {
+                if let Some(message) = self.links.queries.ask(host, query, done) {
                     self.gossip.send_query(host, message);
                 }
             }

@@ -1,4 +1,4 @@
-//! Queries between daemons: matches the pieces of answers to this host's questions, and has members' questions answered by tasks.
+//! Queries between daemons: matches the pieces of answers to this host's queries, and has members' queries answered by tasks.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -15,15 +15,15 @@ use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::net::quota::Quota;
 use crate::process::clock::unix_ms;
 
-/// Concurrent questions from all members, and from one. A question that finds no room gets no answer.
+/// Concurrent queries from all members, and from one. A query over the limit gets no answer.
 const AT_ONCE: usize = 8;
 const AT_ONCE_OF_ONE: usize = 4;
-/// The questions that are answered: at most 3.2 MB a second, which leaves gossip its time.
-const QUESTIONS: Rate = Rate { per_second: 200, burst: 200 };
-/// Own questions in flight, at most. Their answers fit the queue of gossip's datagrams.
+/// The queries that are answered: at most 3.2 MB a second, which leaves gossip its time.
+const QUERY_RATE: Rate = Rate { per_second: 200, burst: 200 };
+/// Own queries in flight, at most. Their answers fit the queue of gossip's datagrams.
 const ASKED: usize = 64;
 
-/// Works out the answer to a member's question. An `Err` is a refusal, which is ready at once and takes nothing from the limits.
+/// Works out the answer to a member's query. An `Err` is a refusal, which is ready at once and takes nothing from the limits.
 pub(crate) type AnswerQuery = Box<dyn Fn(HostId, &[u8]) -> Result<BoxFuture<'static, Vec<u8>>, Vec<u8>> + Send + Sync>;
 
 struct Asked {
@@ -42,12 +42,12 @@ pub(crate) struct Queries {
 
 impl Queries {
     pub(crate) fn new(answer: AnswerQuery) -> Self {
-        let (quota, budget) = (Quota::new(AT_ONCE, AT_ONCE_OF_ONE), TokenBucket::full(QUESTIONS, Instant::now()));
+        let (quota, budget) = (Quota::new(AT_ONCE, AT_ONCE_OF_ONE), TokenBucket::full(QUERY_RATE, Instant::now()));
         // A late answer to the previous run must match nothing.
         Self { asked: HashMap::new(), last_nonce: unix_ms() << 16, quota, budget, answer }
     }
 
-    /// Notes a question, and returns the message to send. Without room, `done` is dropped.
+    /// Notes a query, and returns the message to send. Without room, `done` is dropped.
     pub(super) fn ask(&mut self, host: HostId, bytes: Vec<u8>, done: oneshot::Sender<Vec<u8>>) -> Option<QueryMessage> {
         self.asked.retain(|_, asked| !asked.done.is_closed());
         (self.asked.len() < ASKED).then(|| {
@@ -57,7 +57,7 @@ impl Queries {
         })
     }
 
-    /// Begins to answer a question, or collects a piece. Returns a refusal that is to be sent.
+    /// Begins to answer a query, or collects a piece. Returns a refusal that is to be sent.
     pub(super) fn handle_event(
         &mut self,
         event: &GossipEvent,
@@ -73,7 +73,7 @@ impl Queries {
             Ok(answer) => answer,
             Err(refusal) => return Some((host, pieces(nonce, &refusal).pop()?)),
         };
-        let slot = self.quota.take(host).filter(|_| self.budget.take(QUESTIONS, 1, Instant::now()))?;
+        let slot = self.quota.take(host).filter(|_| self.budget.take(QUERY_RATE, 1, Instant::now()))?;
         let changes = director.changes.clone();
         tokio::spawn(async move {
             let _ = changes.send(Change::AnswerQuery(host, pieces(nonce, &answer.await))).await;
@@ -82,7 +82,7 @@ impl Queries {
         None
     }
 
-    /// The member and the size of a piece that an open question still lacks.
+    /// The member and the size of a piece that an open query still lacks.
     pub(super) fn awaited_piece(&self, event: &GossipEvent) -> Option<(HostId, usize)> {
         let GossipEvent::Query { host, message } = event else { return None };
         let QueryPart::Piece { index, .. } = message.part else { return None };

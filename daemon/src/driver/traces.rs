@@ -1,4 +1,4 @@
-//! Questions about packets: those this host asked members, and those that members ask, answered by a task of their own.
+//! Queries about packets: those that this host has sent to members, and those that members send, answered by a task of their own.
 
 use std::time::Instant;
 
@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::net::quota::Quota;
 
-/// Concurrent questions from all members, and from one. A member repeats a question that finds no room.
+/// Concurrent queries from all members, and from one. A member repeats a query that is over the limit.
 const AT_ONCE: usize = 8;
 const AT_ONCE_OF_ONE: usize = 2;
 /// The most trace requests in flight.
@@ -55,7 +55,7 @@ impl Traces {
         }
     }
 
-    /// Begins to answer a question, or hands on an answer.
+    /// Begins to answer a query, or hands on an answer.
     pub(super) fn handle_event(&mut self, event: &GossipEvent, director: &DirectorHandle) {
         match event {
             GossipEvent::TraceAsked { host, nonce, packet } => {

@@ -205,13 +205,13 @@ impl Describer<'_> {
     /// The tuple that rules see of a flow in the kernel's table, if it runs between this host and one of its containers.
     pub(super) fn direct(&self, flow: &ports::Flow) -> Option<Tuple> {
         let is_container = |address| self.own_labels.known.contains_key(&address);
-        let is_question =
+        let is_for_daemon =
             self.tables.local.host.contains(&flow.to.ip()) && [NAMES_PORT, SERVICES_PORT].contains(&flow.to.port());
-        let (src, to) = if is_container(flow.from) && self.is_own(flow.answers.ip()) && !is_question {
+        let (src, to) = if is_container(flow.from) && self.is_own(flow.answers.ip()) && !is_for_daemon {
             (flow.from, flow.answers)
         } else if is_container(flow.from)
             && self.is_own(flow.to.ip())
-            && !is_question
+            && !is_for_daemon
             && !self.tables.in_pool(flow.answers.ip())
         {
             // A port of the host leads to another engine's container.

@@ -31,7 +31,7 @@ use crate::state::packet_path::PacketPath;
 /// A name that was unknown is looked up again for this long. Later the address may be another container's.
 const LATE_NAME_MS: u64 = 30_000;
 
-/// A watcher's question to one host.
+/// A watcher's query to one host.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct PageRequest {
     pub(crate) filter: WatchFilter,

@@ -57,7 +57,7 @@ impl<S: Sync> FromRequestParts<S> for Pairs {
 
 /// A read request of a Consul client.
 #[derive(Clone, Debug)]
-pub(super) struct Question {
+pub(super) struct ConsulQuery {
     pub(super) path: String,
     pub(super) pairs: Pairs,
     pub(super) filter: Filter,
@@ -67,7 +67,7 @@ pub(super) struct Question {
     pub(super) wait: Duration,
 }
 
-impl Question {
+impl ConsulQuery {
     pub(super) fn new(path: &str, pairs: Pairs, datacenter: &str) -> Result<Self, Refusal> {
         let bad = |message: String| Refusal::new(StatusCode::BAD_REQUEST, message);
         let is_said = |name: &&str| pairs.get(name).is_some_and(|value| !["", "default"].contains(&value));
@@ -105,18 +105,18 @@ fn owned((key, value): (&str, &str)) -> (String, String) {
     (key.to_owned(), value.to_owned())
 }
 
-impl FromRequestParts<Arc<HttpState>> for Question {
+impl FromRequestParts<Arc<HttpState>> for ConsulQuery {
     type Rejection = Refusal;
 
     async fn from_request_parts(parts: &mut Parts, http: &Arc<HttpState>) -> Result<Self, Refusal> {
         let config = http.parts.settings.config.load();
         let pairs = Pairs::new(parts.uri.query().unwrap_or_default());
-        let mut question = Self::new(parts.uri.path(), pairs, &config.services.datacenter)?;
+        let mut query = Self::new(parts.uri.path(), pairs, &config.services.datacenter)?;
         // Every client is on this host.
-        if let Some(near) = question.filter.near.as_mut().filter(|near| ["_agent", "_ip"].contains(&near.as_str())) {
+        if let Some(near) = query.filter.near.as_mut().filter(|near| ["_agent", "_ip"].contains(&near.as_str())) {
             near.clone_from(&config.node.name);
         }
-        Ok(question)
+        Ok(query)
     }
 }
 
@@ -124,27 +124,27 @@ impl FromRequestParts<Arc<HttpState>> for Question {
 mod tests {
     use super::*;
 
-    fn question(text: &str) -> Result<Question, Refusal> {
-        Question::new("/", Pairs::new(text), "overlay")
+    fn query(text: &str) -> Result<ConsulQuery, Refusal> {
+        ConsulQuery::new("/", Pairs::new(text), "overlay")
     }
 
     #[test]
     fn questions_of_known_clients_are_understood() {
-        let prometheus = question("index=77&stale=&wait=120000ms&tag=a&tag=b&dc=overlay&node-meta=zone%3Az1").unwrap();
+        let prometheus = query("index=77&stale=&wait=120000ms&tag=a&tag=b&dc=overlay&node-meta=zone%3Az1").unwrap();
         assert_eq!((prometheus.index, prometheus.filter.tags.len()), (Some(77), 2));
         assert_eq!(prometheus.filter.node_meta, [("zone".to_owned(), "z1".to_owned())]);
         assert!((120.0..=127.5).contains(&prometheus.wait.as_secs_f64()));
         // The first request of npm's `consul`.
-        assert_eq!(question("index=0&wait=2s").unwrap().index, None);
-        assert!(question("passing").unwrap().filter.passing && question("passing=True").unwrap().filter.passing);
-        assert!(!question("passing=false").unwrap().filter.passing);
+        assert_eq!(query("index=0&wait=2s").unwrap().index, None);
+        assert!(query("passing").unwrap().filter.passing && query("passing=True").unwrap().filter.passing);
+        assert!(!query("passing=false").unwrap().filter.passing);
     }
 
     #[test]
     fn wait_above_ten_minutes_is_cut_before_the_jitter_is_added() {
         let most = Duration::from_secs(600);
         for text in ["wait=10m", "wait=11m", "wait=100h"] {
-            assert!((most..=most + most / 16).contains(&question(text).unwrap().wait), "{text}");
+            assert!((most..=most + most / 16).contains(&query(text).unwrap().wait), "{text}");
         }
     }
 
@@ -159,8 +159,8 @@ mod tests {
             ("ns=a", 400),
             ("dc=other", 500),
         ] {
-            assert_eq!(question(text).unwrap_err().status.as_u16(), status, "{text}");
+            assert_eq!(query(text).unwrap_err().status.as_u16(), status, "{text}");
         }
-        assert!(question("ns=default&unknown=1").is_ok());
+        assert!(query("ns=default&unknown=1").is_ok());
     }
 }

@@ -73,10 +73,10 @@ fn is_local(address: IpAddr) -> bool {
         IpAddr::V4(address) => (AddressFamily::Inet, 32, RouteAddress::Inet(address)),
         IpAddr::V6(address) => (AddressFamily::Inet6, 128, RouteAddress::Inet6(address)),
     };
-    let mut question = RouteMessage::default();
-    (question.header.address_family, question.header.destination_prefix_length) = (family, bits);
-    question.attributes.push(RouteAttribute::Destination(destination));
-    let answer = netlink::ask(RouteNetlinkMessage::GetRoute(question), 0);
+    let mut request = RouteMessage::default();
+    (request.header.address_family, request.header.destination_prefix_length) = (family, bits);
+    request.attributes.push(RouteAttribute::Destination(destination));
+    let answer = netlink::ask(RouteNetlinkMessage::GetRoute(request), 0);
     matches!(answer, Ok(Some(RouteNetlinkMessage::NewRoute(route))) if route.header.kind == RouteType::Local)
 }
 

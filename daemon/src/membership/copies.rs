@@ -25,7 +25,7 @@ use super::store::Store;
 const FILE: &str = "last-start.json";
 /// The most members that are asked.
 const MAX_WITNESSES: usize = 8;
-/// The interval at which questions are repeated.
+/// The interval at which queries are repeated.
 const ROUND: Duration = Duration::from_millis(300);
 /// The rounds of a check, and those of a machine that has not changed when no member takes it to be up.
 const ROUNDS: u32 = 10;
@@ -44,7 +44,7 @@ struct Start {
     endpoints: Vec<SocketAddr>,
 }
 
-/// The questions of one start.
+/// The queries of one start.
 #[derive(Debug)]
 pub(crate) struct CopyCheck {
     identity: IdentityKey,

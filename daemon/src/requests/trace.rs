@@ -29,7 +29,7 @@ use overlay_control::api::{
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::trace::{sample, smallest, steps};
 use overlay_dataplane::{
-    DropReason, Origin, Outcome, Question, Route, Stage, Tables, Tuple, direct, explain, rehearse,
+    DropReason, Origin, Outcome, PacketQuery, Route, Stage, Tables, Tuple, direct, explain, rehearse,
 };
 use overlay_director::PeerTable;
 use overlay_forwarder::peers::PeerKind;
@@ -441,8 +441,8 @@ impl Tracer {
                 Part::Source => (Origin::Tun, bytes.len()),
                 Part::Destination(peer) => (Origin::Peer(peer), 0),
             };
-            let question = Question { origin, headers: &headers, segment_len, segments: 1 };
-            let (verdict, notes) = rehearse(&self.packet_path.conntrack, tables, &question, &mut bytes, Instant::now());
+            let query = PacketQuery { origin, headers: &headers, segment_len, segments: 1 };
+            let (verdict, notes) = rehearse(&self.packet_path.conntrack, tables, &query, &mut bytes, Instant::now());
             steps(tables, &tuple, origin, &notes, verdict)
         };
         let mut goes_to = None;
@@ -632,7 +632,7 @@ impl Tracer {
         (Vec::new(), Some(format!("{name} did not answer: its part is not known")))
     }
 
-    /// Answers the question of a member: only about packets between it and this host.
+    /// Answers the query of a member: only about packets between it and this host.
     pub(crate) async fn answer_trace(&self, asker: HostId, packet: &gossip::TracedPacket) -> gossip::TraceAnswer {
         let (source, target) = (self.owner(packet.src), self.owner(packet.dst));
         let report = self.edge.report.load_full();

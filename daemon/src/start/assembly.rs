@@ -592,7 +592,7 @@ fn driver(
         Box::pin(async move { tracer.answer_trace(host, &packet).await })
     }));
     let members = Arc::clone(&api.member_queries);
-    let queries = Queries::new(Box::new(move |host, question| members.answer(host, question)));
+    let queries = Queries::new(Box::new(move |host, query| members.answer(host, query)));
     let DirectorInputs { datagrams, worker_events, changes, work, keeper, .. } = inputs;
     let (sockets, membership) = (sockets.gossip()?, MembershipLink::new(work, keeper));
     Ok(Driver::new(

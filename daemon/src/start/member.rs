@@ -220,7 +220,7 @@ impl End {
     }
 }
 
-/// How often the workers are asked whether they respond. Each question wakes all of them.
+/// How often the workers are asked whether they respond. Each check wakes all of them.
 fn watchdog_interval() -> Duration {
     let timeout = std::env::var("WATCHDOG_USEC").ok().and_then(|it| it.parse().ok()).map(Duration::from_micros);
     timeout.map_or(Duration::MAX, |timeout| timeout / 6).min(Duration::from_secs(5))

@@ -82,7 +82,7 @@ impl Rivals {
     }
 
     /// Completes when an original that has yielded may start. A copy never starts by itself, or it would use the original's next reboot.
-    /// It goes on asking, because its questions show in the original's `status`.
+    /// It goes on asking, because its queries show in the original's `status`.
     pub(super) fn may_start<F: Fn() -> bool>(&self, is_waiting: F) -> impl Future<Output = ()> + use<F> {
         let check = self.check.clone().filter(|_| self.has_yielded);
         async move {

@@ -1,4 +1,4 @@
-//! The connection between a node and the issuer: one question and one answer over TLS 1.3, each a length and JSON.
+//! The connection between a node and the issuer: one request and one response over TLS 1.3, each a length and JSON.
 //!
 //! The issuer makes a certificate at every start. A node trusts only that one, which it has from the API server.
 
@@ -18,14 +18,14 @@ use tokio_rustls::rustls::pki_types::{PrivatePkcs8KeyDer, ServerName};
 use tokio_rustls::rustls::{self, ClientConfig, RootCertStore, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::{Answer, Published, Question};
+use super::{Answer, NodeJoinRequest, Published};
 
 /// The name in the issuer's certificate.
 const SERVER_NAME: &str = "overlay-issuer";
 /// The longest message. A token has about 1,300 bytes.
 const MAX_MESSAGE_BYTES: u32 = 16 * 1024;
-/// How long connecting, the handshake and the question may take.
-const QUESTION_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long connecting, the handshake and the request may take.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long the answer may take. It needs several requests to the API server.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 /// The most connections at a time, from all addresses of Nodes and from one address. Further ones are closed at once.
@@ -57,12 +57,12 @@ impl Server {
         Ok(Self { acceptor: Arc::new(config).into(), certificate: made.cert.der().to_vec() })
     }
 
-    /// Answers questions for ever. Some capacity is reserved for the addresses of Nodes.
+    /// Answers requests for ever. Some capacity is reserved for the addresses of Nodes.
     pub(crate) async fn serve<F>(
         &self,
         listener: TcpListener,
         is_node: impl Fn(IpAddr) -> bool,
-        answer: impl Fn(Question) -> F + Clone + Send + 'static,
+        answer: impl Fn(NodeJoinRequest) -> F + Clone + Send + 'static,
     ) where
         F: Future<Output = Answer> + Send,
     {
@@ -98,11 +98,11 @@ impl Server {
     }
 }
 
-/// Asks the issuer. The question is sent only to the owner of the published certificate.
+/// Asks the issuer. The request is sent only to the owner of the published certificate.
 ///
 /// # Errors
 /// When the issuer cannot be reached, shows another certificate, or does not answer in time.
-pub(crate) async fn ask(issuer: &Published, question: &Question) -> io::Result<Answer> {
+pub(crate) async fn ask(issuer: &Published, request: &NodeJoinRequest) -> io::Result<Answer> {
     let mut roots = RootCertStore::empty();
     roots.add(issuer.certificate.clone().into()).map_err(io::Error::other)?;
     let config = ClientConfig::builder_with_provider(provider())
@@ -115,9 +115,9 @@ pub(crate) async fn ask(issuer: &Published, question: &Question) -> io::Result<A
         let stream = TcpStream::connect(issuer.address).await?;
         stream.set_nodelay(true)?;
         let mut stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
-        send(&mut stream, question).await.map(|()| stream)
+        send(&mut stream, request).await.map(|()| stream)
     };
-    let mut stream = timeout(QUESTION_TIMEOUT, asking).await??;
+    let mut stream = timeout(REQUEST_TIMEOUT, asking).await??;
     timeout(ANSWER_TIMEOUT, receive(&mut stream)).await?
 }
 
@@ -129,18 +129,22 @@ pub(crate) fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-async fn converse<F>(acceptor: TlsAcceptor, stream: TcpStream, answer: impl FnOnce(Question) -> F) -> io::Result<()>
+async fn converse<F>(
+    acceptor: TlsAcceptor,
+    stream: TcpStream,
+    answer: impl FnOnce(NodeJoinRequest) -> F,
+) -> io::Result<()>
 where
     F: Future<Output = Answer>,
 {
     stream.set_nodelay(true)?;
     let asking = async {
         let mut stream = acceptor.accept(stream).await?;
-        receive(&mut stream).await.map(|question| (stream, question))
+        receive(&mut stream).await.map(|request| (stream, request))
     };
-    let (mut stream, question) = timeout(QUESTION_TIMEOUT, asking).await??;
+    let (mut stream, request) = timeout(REQUEST_TIMEOUT, asking).await??;
     let answering = async {
-        send(&mut stream, &answer(question).await).await?;
+        send(&mut stream, &answer(request).await).await?;
         stream.shutdown().await
     };
     timeout(ANSWER_TIMEOUT, answering).await?
@@ -182,27 +186,28 @@ mod tests {
     async fn issuer() -> Published {
         let (server, listener) = (Server::new().unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
         let (address, certificate) = (listener.local_addr().unwrap(), server.certificate.clone());
-        let echo = |question: Question| async { Answer::Invitation { token: question.token, subnets: Vec::new() } };
+        let echo =
+            |request: NodeJoinRequest| async { Answer::Invitation { token: request.token, subnets: Vec::new() } };
         tokio::spawn(async move { server.serve(listener, |source| source == address.ip(), echo).await });
         Published { address, certificate, host: None, authorities: Vec::new() }
     }
 
-    fn question(bytes: usize) -> Question {
-        Question { token: SecretText::new("t".repeat(bytes)), host: None }
+    fn request(bytes: usize) -> NodeJoinRequest {
+        NodeJoinRequest { token: SecretText::new("t".repeat(bytes)), host: None }
     }
 
     #[tokio::test]
     async fn only_the_published_certificate_is_trusted() {
         let issuer = issuer().await;
-        let answer = ask(&issuer, &question(5)).await.unwrap();
-        assert_eq!(answer, Answer::Invitation { token: question(5).token, subnets: Vec::new() });
+        let answer = ask(&issuer, &request(5)).await.unwrap();
+        assert_eq!(answer, Answer::Invitation { token: request(5).token, subnets: Vec::new() });
         let other = Published { certificate: Server::new().unwrap().certificate, ..issuer };
-        assert!(ask(&other, &question(5)).await.unwrap_err().to_string().contains("certificate"));
+        assert!(ask(&other, &request(5)).await.unwrap_err().to_string().contains("certificate"));
     }
 
     #[tokio::test]
     async fn long_question_gets_no_answer() {
-        assert!(ask(&issuer().await, &question(MAX_MESSAGE_BYTES as usize)).await.is_err());
+        assert!(ask(&issuer().await, &request(MAX_MESSAGE_BYTES as usize)).await.is_err());
     }
 
     #[tokio::test]
@@ -212,10 +217,10 @@ mod tests {
         for _ in 0..MAX_CONNECTIONS.1 {
             idle.push(TcpStream::connect(issuer.address).await.unwrap());
         }
-        assert!(ask(&issuer, &question(5)).await.is_err());
+        assert!(ask(&issuer, &request(5)).await.is_err());
         drop(idle);
         let again = async {
-            while ask(&issuer, &question(5)).await.is_err() {
+            while ask(&issuer, &request(5)).await.is_err() {
                 sleep(MIN_STAY).await;
             }
         };
@@ -232,6 +237,6 @@ mod tests {
             socket.bind(([127, 0, 1, last + 1], 0).into()).unwrap();
             idle.push(socket.connect(issuer.address).await.unwrap());
         }
-        ask(&issuer, &question(5)).await.unwrap();
+        ask(&issuer, &request(5)).await.unwrap();
     }
 }

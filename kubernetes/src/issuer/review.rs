@@ -13,7 +13,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::cluster::{Cluster, request};
 use crate::admission::node::{NodeInfo, label};
-use crate::admission::{self, Answer, Question, ask_daemon};
+use crate::admission::{self, Answer, NodeJoinRequest, ask_daemon};
 use crate::events;
 use crate::problems::printable;
 
@@ -34,15 +34,15 @@ struct Bearer {
 }
 
 /// Answers a node.
-pub(super) async fn answer(cluster: Arc<Cluster>, question: Question) -> Answer {
-    let bearer = match authenticate(&cluster, &question.token).await {
+pub(super) async fn answer(cluster: Arc<Cluster>, request: NodeJoinRequest) -> Answer {
+    let bearer = match authenticate(&cluster, &request.token).await {
         Ok(bearer) => bearer,
         Err(error) => {
             tracing::debug!(why = error.why, "{}", error.what);
             return Answer::Refused(error);
         }
     };
-    admit(&cluster, &bearer, question.host).await.unwrap_or_else(|error| {
+    admit(&cluster, &bearer, request.host).await.unwrap_or_else(|error| {
         if error.code == Code::JoinRefused.name() {
             tracing::warn!(why = error.why, "{}", error.what);
             let message = format!("{}. Why: {}. Next: {}", error.what, error.why, error.next);

@@ -69,7 +69,7 @@ enum Outcome {
 
 /// A packet to be decided, with its context.
 #[derive(Clone, Copy, Debug)]
-pub struct Question<'a> {
+pub struct PacketQuery<'a> {
     /// Where it comes from.
     pub origin: Origin,
     /// Its headers.
@@ -159,12 +159,12 @@ impl Engine {
     pub fn explained(
         &mut self,
         tables: &Tables,
-        question: &Question<'_>,
+        query: &PacketQuery<'_>,
         packet: &mut [u8],
         now: Instant,
         reply: &mut Reply,
     ) -> (Verdict, Notes) {
-        let Question { origin, headers, segment_len, segments } = *question;
+        let PacketQuery { origin, headers, segment_len, segments } = *query;
         let input = Input { tables, origin, headers, segment_len, segments, now };
         let mut notes = Notes::default();
         let verdict = self.run(&mut notes, &input, packet, reply);
@@ -517,11 +517,11 @@ impl Engine {
 pub fn rehearse(
     conntrack: &Conntrack,
     tables: &Tables,
-    question: &Question<'_>,
+    query: &PacketQuery<'_>,
     packet: &mut [u8],
     now: Instant,
 ) -> (Verdict, Notes) {
-    let Question { origin, headers, segment_len, segments } = *question;
+    let PacketQuery { origin, headers, segment_len, segments } = *query;
     let shadow = Arc::new(conntrack.shadow(headers, packet, now));
     let mut engine = Engine::for_worker(&shadow, now);
     let input = Input { tables, origin, headers, segment_len, segments, now };

@@ -17,7 +17,7 @@ pub(crate) mod policy_pod_policy {
 }
 
 pub(crate) mod root {
-    pub use crate::HostDirection as HostWay;
+    pub use crate::{HostDirection as HostWay, PacketQuery as Question};
 }
 
 pub(crate) mod service {

@@ -1,4 +1,4 @@
-//! Everything that the director learns about its own host: its state at the start, inputs, and answers to its questions.
+//! Everything that the director learns about its own host: its state at the start, inputs, and answers to its queries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -109,7 +109,7 @@ pub enum Input {
     Host,
 }
 
-/// The tables that the director shares with other tasks, and its questions to the host.
+/// The tables that the director shares with other tasks, and its queries to the host.
 pub trait Host {
     /// The peers, whose tunnels the director opens and closes.
     fn peers(&self) -> &PeerTable;

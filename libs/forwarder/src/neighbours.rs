@@ -53,9 +53,9 @@ impl Interface {
     /// Asks the kernel about an interface; `None` if it is gone or does not use ARP.
     #[must_use]
     pub fn find(index: u32) -> Option<Self> {
-        let mut question = LinkMessage::default();
-        question.header.index = index;
-        let Ok(Some(RouteNetlinkMessage::NewLink(link))) = netlink::ask(RouteNetlinkMessage::GetLink(question), 0)
+        let mut request = LinkMessage::default();
+        request.header.index = index;
+        let Ok(Some(RouteNetlinkMessage::NewLink(link))) = netlink::ask(RouteNetlinkMessage::GetLink(request), 0)
         else {
             return None;
         };

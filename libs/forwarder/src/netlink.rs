@@ -22,8 +22,8 @@ const SOCK_DIAG_BY_FAMILY: u16 = 20;
 ///
 /// # Errors
 /// When the kernel refuses, or is not understood.
-pub fn ask(question: RouteNetlinkMessage, flags: u16) -> io::Result<Option<RouteNetlinkMessage>> {
-    let Some(answer) = exchange(&question, flags.into())?.into_iter().next() else { return Ok(None) };
+pub fn ask(request: RouteNetlinkMessage, flags: u16) -> io::Result<Option<RouteNetlinkMessage>> {
+    let Some(answer) = exchange(&request, flags.into())?.into_iter().next() else { return Ok(None) };
     let mut header = NetlinkHeader::default();
     header.message_type = answer.kind;
     let parsed = RouteNetlinkMessage::deserialize(&header, &answer.body);
@@ -34,14 +34,14 @@ pub fn ask(question: RouteNetlinkMessage, flags: u16) -> io::Result<Option<Route
 ///
 /// # Errors
 /// When the kernel refuses, or is not understood.
-pub(crate) fn dump(question: RouteNetlinkMessage) -> io::Result<Vec<Vec<u8>>> {
-    Ok(exchange(&question, libc::NLM_F_DUMP)?.into_iter().map(|message| message.body).collect())
+pub(crate) fn dump(request: RouteNetlinkMessage) -> io::Result<Vec<Vec<u8>>> {
+    Ok(exchange(&request, libc::NLM_F_DUMP)?.into_iter().map(|message| message.body).collect())
 }
 
-fn exchange(question: &RouteNetlinkMessage, flags: i32) -> io::Result<Vec<Message<Vec<u8>>>> {
-    let mut body = vec![0; question.buffer_len()];
-    question.emit(&mut body);
-    Client::open(libc::NETLINK_ROUTE)?.ask(&Request::new(question.message_type(), flags, &body))
+fn exchange(request: &RouteNetlinkMessage, flags: i32) -> io::Result<Vec<Message<Vec<u8>>>> {
+    let mut body = vec![0; request.buffer_len()];
+    request.emit(&mut body);
+    Client::open(libc::NETLINK_ROUTE)?.ask(&Request::new(request.message_type(), flags, &body))
 }
 
 /// When the kernel last reported that it has no IPsec. Each request makes it look for the module, which starts a
@@ -84,34 +84,34 @@ pub struct TcpSocket {
 /// Looks up one TCP socket of this network namespace by its two ends (sock_diag(7)), without scanning all sockets. If
 /// there is none, it finds a socket that listens at `local`. With a `cookie`, only that exact socket matches.
 pub fn tcp_socket(local: std::net::SocketAddr, remote: std::net::SocketAddr, cookie: Option<u64>) -> Option<TcpSocket> {
-    let request = Request::new(SOCK_DIAG_BY_FAMILY, 0, &tcp_question(local, remote, cookie));
+    let request = Request::new(SOCK_DIAG_BY_FAMILY, 0, &tcp_request(local, remote, cookie));
     let answer = Client::open(libc::NETLINK_SOCK_DIAG).ok()?.ask(&request).ok()?.pop()?;
     read_tcp(answer.kind, &answer.body)
 }
 
 /// `struct inet_diag_req_v2` (`linux/inet_diag.h`).
-fn tcp_question(local: std::net::SocketAddr, remote: std::net::SocketAddr, cookie: Option<u64>) -> Vec<u8> {
+fn tcp_request(local: std::net::SocketAddr, remote: std::net::SocketAddr, cookie: Option<u64>) -> Vec<u8> {
     let family = if local.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
     // Family, protocol, no extensions, padding; sockets in any state.
-    let mut question = vec![family as u8, libc::IPPROTO_TCP as u8, 0, 0];
-    question.extend(u32::MAX.to_ne_bytes());
-    question.extend(local.port().to_be_bytes());
-    question.extend(remote.port().to_be_bytes());
+    let mut request = vec![family as u8, libc::IPPROTO_TCP as u8, 0, 0];
+    request.extend(u32::MAX.to_ne_bytes());
+    request.extend(local.port().to_be_bytes());
+    request.extend(remote.port().to_be_bytes());
     for end in [local, remote] {
         let mut address = [0; 16];
         match end.ip() {
             IpAddr::V4(ip) => address[..4].copy_from_slice(&ip.octets()),
             IpAddr::V6(ip) => address = ip.octets(),
         }
-        question.extend(address);
+        request.extend(address);
     }
     // Any interface.
-    question.extend([0; 4]);
+    request.extend([0; 4]);
     // Its lower half first, whatever the machine's order.
     let cookie = cookie.unwrap_or(u64::MAX);
-    question.extend((cookie as u32).to_ne_bytes());
-    question.extend(((cookie >> 32) as u32).to_ne_bytes());
-    question
+    request.extend((cookie as u32).to_ne_bytes());
+    request.extend(((cookie >> 32) as u32).to_ne_bytes());
+    request
 }
 
 /// Reads `struct inet_diag_msg`.

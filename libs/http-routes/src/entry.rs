@@ -107,7 +107,7 @@ pub struct Backend {
     /// TLS to it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tls: Option<BackendTls>,
-    /// The host in questions to it, if it decides about requests.
+    /// The host in subrequests to it, if it decides about requests.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
     /// The changes to the headers of requests that only it gets.

@@ -114,9 +114,9 @@ impl Kernel {
 
     /// Asks for one link. It is absent only if the kernel says so: an answer that cannot be read is an error.
     pub(crate) async fn link(&self, name: &str) -> Result<Option<Link>, PlumbingError> {
-        let mut question = LinkMessage::default();
-        question.attributes.push(LinkAttribute::IfName(name.into()));
-        let answers = listing::ask(&self.handle, RouteNetlinkMessage::GetLink(question), NLM_F_ACK).await;
+        let mut request = LinkMessage::default();
+        request.attributes.push(LinkAttribute::IfName(name.into()));
+        let answers = listing::ask(&self.handle, RouteNetlinkMessage::GetLink(request), NLM_F_ACK).await;
         match answers.and_then(|answers| links_of(&answers).pop().ok_or(rtnetlink::Error::RequestFailed)) {
             Ok(link) => Ok(Some(link)),
             Err(error) if matches!(errno(&error), Some(libc::ENODEV | libc::ENXIO)) => Ok(None),
@@ -261,10 +261,10 @@ impl Kernel {
 
     /// The addresses of one link, or of all for the index 0.
     async fn address_messages(&self, index: u32) -> Result<Vec<AddressMessage>, PlumbingError> {
-        let mut question = AddressMessage::default();
-        question.header.index = index;
+        let mut request = AddressMessage::default();
+        request.header.index = index;
         let address = |entry| if let RouteNetlinkMessage::NewAddress(message) = entry { Some(message) } else { None };
-        match listing::all(&self.handle, RouteNetlinkMessage::GetAddress(question)).await {
+        match listing::all(&self.handle, RouteNetlinkMessage::GetAddress(request)).await {
             Ok(entries) => Ok(entries.into_iter().filter_map(address).collect()),
             Err(error) if errno(&error) == Some(libc::ENODEV) => Ok(Vec::new()),
             Err(error) => Err(PlumbingError::netlink("list addresses")(error)),
@@ -337,10 +337,10 @@ impl Kernel {
     }
 
     pub(crate) async fn rules(&self, family: Family) -> Result<Vec<KernelRule>, PlumbingError> {
-        let mut question = RuleMessage::default();
-        question.header.family = address_family(family);
+        let mut request = RuleMessage::default();
+        request.header.family = address_family(family);
         let rule = |entry| if let RouteNetlinkMessage::NewRule(message) = entry { Some(message) } else { None };
-        match listing::all(&self.handle, RouteNetlinkMessage::GetRule(question)).await {
+        match listing::all(&self.handle, RouteNetlinkMessage::GetRule(request)).await {
             Ok(entries) => Ok(entries.into_iter().filter_map(rule).map(|m| parse_rule(family, m)).collect()),
             Err(error) if errno(&error) == Some(libc::EAFNOSUPPORT) => Ok(Vec::new()),
             Err(error) => Err(PlumbingError::netlink("list rules")(error)),

@@ -1,4 +1,4 @@
-//! One question for the addresses of a name.
+//! One query for the addresses of a name.
 //!
 //! An answer counts only if it has the random id and the question that were sent (RFC 5452).
 

@@ -16,7 +16,7 @@ pub(crate) struct Settings {
     pub(crate) search: Vec<String>,
     /// The number of dots from which a name is first tried without a search domain.
     pub(crate) ndots: usize,
-    /// How long one server may take for one question.
+    /// How long one server may take for one query.
     pub(crate) timeout: Duration,
     /// How often each server is asked.
     pub(crate) attempts: usize,

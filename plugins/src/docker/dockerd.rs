@@ -54,7 +54,7 @@ pub(super) struct Layout {
     pub(super) release: u32,
 }
 
-/// A question about a container, which dockerd answers as soon as nothing has the container locked.
+/// A query about a container, which dockerd answers as soon as nothing has the container locked.
 #[derive(Debug)]
 pub(super) struct Probe(UnixStream);
 

@@ -226,7 +226,7 @@ impl Driver {
     }
 
     /// Finishes what the former dockerd left half done. One that exits while it stops containers has dropped their endpoints, so
-    /// the next one never releases their addresses, and starts the containers before it answers any question.
+    /// the next one never releases their addresses, and starts the containers before it answers any query.
     pub(super) fn finish_releases(&self) {
         let mut state = self.state.lock();
         let left = state.endpoints.iter().filter(|(_, one)| !one.deleted && one.sandbox.is_none());

@@ -1,6 +1,6 @@
 //! The containers that belong to overlay networks, running or not.
 //!
-//! A starting dockerd answers no questions until its containers run, so the plugin keeps on disk what it needs to recognise them.
+//! A starting dockerd answers no queries until its containers run, so the plugin keeps on disk what it needs to recognise them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{

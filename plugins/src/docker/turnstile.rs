@@ -76,7 +76,7 @@ pub(super) enum Phase {
     /// It starts no containers, but may be cleaning up after an earlier run.
     #[default]
     Away,
-    /// It has greeted the plugin, and starts its containers without answering questions.
+    /// It has called the plugin, and starts its containers without answering queries.
     Starting,
     /// Its stream of events is open.
     Running,

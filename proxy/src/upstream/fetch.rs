@@ -108,8 +108,8 @@ impl Fetcher {
         let Some((socket, trusted)) = self.0.clone().zip(trusted) else {
             return Ok(self.lookup(host).await?.into_iter().map(|address| SocketAddr::new(address, port)).collect());
         };
-        let question = call::proxy::Locate { host: host.to_owned(), port, trusted };
-        let found = tokio::task::spawn_blocking(move || Client::connect(&socket)?.call(question)).await?;
+        let query = call::proxy::Locate { host: host.to_owned(), port, trusted };
+        let found = tokio::task::spawn_blocking(move || Client::connect(&socket)?.call(query)).await?;
         found.map_err(|error| anyhow!("{error}: {}", error.to_api().why))
     }
 

@@ -16,9 +16,9 @@ use super::transport::Transport;
 use super::view::GossipEvent;
 
 /// The maximum number of outstanding queries. The oldest is dropped first.
-const MAX_QUESTIONS: usize = 256;
+const MAX_QUERIES: usize = 256;
 /// How long an answer may take.
-const QUESTION_LIFE: Duration = Duration::from_secs(5);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Subject {
@@ -28,7 +28,7 @@ enum Subject {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Question {
+struct OutstandingQuery {
     host: HostId,
     subject: Subject,
     sent: Instant,
@@ -36,17 +36,17 @@ struct Question {
 
 /// The outstanding queries, by nonce.
 #[derive(Debug, Default)]
-pub(super) struct Questions(BTreeMap<u64, Question>);
+pub(super) struct OutstandingQueries(BTreeMap<u64, OutstandingQuery>);
 
-impl Questions {
-    fn ask(&mut self, nonce: u64, question: Question) {
-        self.0.retain(|_, asked| question.sent.saturating_duration_since(asked.sent) < QUESTION_LIFE);
-        if self.0.len() >= MAX_QUESTIONS
+impl OutstandingQueries {
+    fn ask(&mut self, nonce: u64, query: OutstandingQuery) {
+        self.0.retain(|_, asked| query.sent.saturating_duration_since(asked.sent) < QUERY_TIMEOUT);
+        if self.0.len() >= MAX_QUERIES
             && let Some(oldest) = self.0.iter().min_by_key(|(_, asked)| asked.sent).map(|(nonce, _)| *nonce)
         {
             self.0.remove(&oldest);
         }
-        self.0.insert(nonce, question);
+        self.0.insert(nonce, query);
     }
 
     /// Removes the query that an answer belongs to, and returns its round-trip time.
@@ -54,7 +54,7 @@ impl Questions {
         let asked = self.0.get(&nonce).filter(|asked| asked.host == host && asked.subject == subject)?;
         let took = now.saturating_duration_since(asked.sent);
         self.0.remove(&nonce);
-        (took < QUESTION_LIFE).then_some(took)
+        (took < QUERY_TIMEOUT).then_some(took)
     }
 
     /// Forgets the queries to a former member.
@@ -71,7 +71,7 @@ impl Questions {
         }
         if peer.pair.is_some() {
             let message = Message::Probe { nonce, plain: peer.plain_ours };
-            self.ask(nonce, Question { host: member, subject: Subject::Reach, sent: now });
+            self.ask(nonce, OutstandingQuery { host: member, subject: Subject::Reach, sent: now });
             transport.send(member, &message);
         }
     }
@@ -81,13 +81,13 @@ impl Questions {
         let answers = can_answer(&transport.peers, member);
         if answers {
             let nonce = transport.rng.next_u64();
-            self.ask(nonce, Question { host: member, subject: Subject::Clock, sent: now });
+            self.ask(nonce, OutstandingQuery { host: member, subject: Subject::Clock, sent: now });
             transport.send(member, &Message::ClockRequest { nonce });
         }
         answers
     }
 
-    /// Asks a member what it would do with a packet. Returns the nonce of the question.
+    /// Asks a member what it would do with a packet. Returns the nonce of the query.
     pub(super) fn ask_trace(
         &mut self,
         transport: &mut Transport,
@@ -99,7 +99,7 @@ impl Questions {
             return None;
         }
         let nonce = transport.rng.next_u64();
-        self.ask(nonce, Question { host: member, subject: Subject::Trace, sent: now });
+        self.ask(nonce, OutstandingQuery { host: member, subject: Subject::Trace, sent: now });
         transport.send(member, &Message::TraceRequest { nonce, packet });
         Some(nonce)
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::envelope::{IntroduceAckContent, IntroduceContent, introduce_ack_header, introduce_header};
-use overlay_wire::gossip::presence::PresenceQuestion;
+use overlay_wire::gossip::presence::PresenceQuery;
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 use overlay_wire::relay::StreamId;
 use rand_chacha::ChaCha20Rng;
@@ -18,7 +18,7 @@ use super::limiter::{ContactLimiter, SourceKind};
 use super::local::LocalHost;
 use super::peer::{MAX_PENDING_CONTACTS, Peer, PendingContact};
 use super::peers::Peers;
-use super::presence::{OpenedQuestion, PresenceResponder};
+use super::presence::{OpenedQuery, PresenceResponder};
 use super::reunion;
 use super::reunion::Reunion;
 use super::store::Store;
@@ -55,7 +55,7 @@ pub(super) struct Contacts {
 /// The content of a datagram that is sealed to this host's identity.
 pub(super) enum FirstContact {
     Introduce(Box<(Introducer, IntroduceContent)>),
-    Question(Box<OpenedQuestion>),
+    Query(Box<OpenedQuery>),
     /// An INTRODUCE that has an unverified statement of the recovery key in place of a certificate.
     Notice(Box<Record>),
 }
@@ -257,13 +257,8 @@ impl Contacts {
         let keys = IntroduceKeys::new(&self.local.identity.to_x25519(), &PublicKey::from(*ephemeral))?;
         let key = keys.introduce_key(&self.local.cluster, self.local.host, ephemeral);
         let bytes = sealed.open(&key)?;
-        if let Ok(question) = PresenceQuestion::decode(&bytes) {
-            return Some(FirstContact::Question(Box::new(OpenedQuestion {
-                question,
-                from,
-                ephemeral: *ephemeral,
-                key,
-            })));
+        if let Ok(query) = PresenceQuery::decode(&bytes) {
+            return Some(FirstContact::Query(Box::new(OpenedQuery { query, from, ephemeral: *ephemeral, key })));
         }
         let mut content = IntroduceContent::decode(&bytes).ok()?;
         // The sender does not matter, and a thief may have revoked it.

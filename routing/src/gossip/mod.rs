@@ -101,7 +101,7 @@ pub use view::{
 };
 
 use box_keys::BoxKeys;
-use check::Questions;
+use check::OutstandingQueries;
 use contact::Contacts;
 use coordinator::FormerMemberCalls;
 use detect::Detector;
@@ -128,7 +128,7 @@ use verdicts::VerdictPoller;
 
 /// The protocol versions this software speaks.
 pub const PROTOCOL_VERSIONS: (u16, u16) = (1, 1);
-/// The protocol period: probes, one digest exchange, questions about our routes.
+/// The protocol period: probes, one digest exchange, queries about our routes.
 const TICK: Duration = Duration::from_secs(1);
 
 /// The gossip state machine.
@@ -141,7 +141,7 @@ pub struct Gossip {
     store: Store,
     contacts: Contacts,
     detector: Detector,
-    questions: Questions,
+    queries: OutstandingQueries,
     reflexive: Reflexive,
     /// The networks of this host's own links.
     links: Vec<Prefix>,
@@ -197,7 +197,7 @@ impl Gossip {
             store: Store::default(),
             contacts: Contacts::new(Arc::clone(&local), now),
             detector: Detector::new(local.host),
-            questions: Questions::default(),
+            queries: OutstandingQueries::default(),
             reflexive: Reflexive::default(),
             links: Vec::new(),
             publisher: Publisher::new(Arc::clone(&local), config.own, box_key),

@@ -134,7 +134,7 @@ pub(super) struct Verdicts {
     pub(super) entries: Vec<(Prefix, RouteVerdict)>,
     pub(super) next_request: Option<Instant>,
     pub(super) pause: Duration,
-    /// Whether the last question has no answer yet.
+    /// Whether the last query has no answer yet.
     pub(super) is_asked: bool,
 }
 

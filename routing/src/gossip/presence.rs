@@ -1,6 +1,6 @@
 //! Finds out whether this host's identity runs on another machine, without disturbing that machine.
 //!
-//! The asker sends a question to its own identity: directly, and enclosed in questions to members, which pass it on. Only a host with the
+//! The asker sends a query to its own identity: directly, and enclosed in queries to members, which pass it on. Only a host with the
 //! identity key can answer it, so no member can keep a host from starting.
 
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use overlay_wire::gossip::envelope::{Envelope, introduce_header};
-use overlay_wire::gossip::presence::{PresenceAnswer, PresenceQuestion};
+use overlay_wire::gossip::presence::{PresenceAnswer, PresenceQuery};
 use overlay_wire::gossip::{HostBody, Record, RecordKey, RecordKind};
 use rand_chacha::ChaCha20Rng;
 use rand_core::{RngCore as _, SeedableRng as _};
@@ -22,7 +22,7 @@ use crate::crypto::{IntroduceKeys, Key, Sealed, introduce_signed_bytes, seal};
 use crate::identity::{IdentityKey, IdentityPublic};
 use crate::mark::mark_nonce;
 
-/// The most questions whose answers a member waits for.
+/// The most queries whose answers a member waits for.
 const MAX_PASSED_ON: usize = 64;
 /// The minimum interval between two reports of a copy.
 const REPORT_GAP: Duration = Duration::from_secs(20);
@@ -54,7 +54,7 @@ pub struct PresenceCheck {
     identity: IdentityPublic,
     cluster: [u8; 32],
     datagrams: Vec<(SocketAddr, Vec<u8>)>,
-    /// The key of each question and its recipient, by its ephemeral key.
+    /// The key of each query and its recipient, by its ephemeral key.
     keys: BTreeMap<[u8; 32], (Key, IdentityPublic)>,
     presence: Presence,
 }
@@ -66,7 +66,7 @@ impl std::fmt::Debug for PresenceCheck {
 }
 
 impl PresenceCheck {
-    /// Writes the questions. `boot_epoch` is that of the asking run, or 0 before a start.
+    /// Writes the queries. `boot_epoch` is that of the asking run, or 0 before a start.
     #[must_use]
     pub fn new(
         identity: &IdentityKey,
@@ -83,10 +83,10 @@ impl PresenceCheck {
             let ephemeral = PublicKey::from(&secret).to_bytes();
             let host = recipient.host_id();
             let key = IntroduceKeys::new(&secret, &recipient.to_x25519())?.introduce_key(&cluster, host, &ephemeral);
-            let mut question = PresenceQuestion { identity: *own.as_bytes(), boot_epoch, enclosed, signature: [0; 64] };
-            question.signature =
-                identity.sign(&introduce_signed_bytes(&cluster, host, &ephemeral, &question.unsigned_bytes()));
-            let datagram = seal_with(&key, &recipient, &ephemeral, &question.encode(), &mut rng);
+            let mut query = PresenceQuery { identity: *own.as_bytes(), boot_epoch, enclosed, signature: [0; 64] };
+            query.signature =
+                identity.sign(&introduce_signed_bytes(&cluster, host, &ephemeral, &query.unsigned_bytes()));
+            let datagram = seal_with(&key, &recipient, &ephemeral, &query.encode(), &mut rng);
             keys.insert(ephemeral, (key, recipient));
             Some(datagram)
         };
@@ -140,9 +140,9 @@ impl PresenceCheck {
     }
 }
 
-/// A question that has been decrypted, and not verified yet.
-pub(super) struct OpenedQuestion {
-    pub(super) question: PresenceQuestion,
+/// A query that has been decrypted, and not verified yet.
+pub(super) struct OpenedQuery {
+    pub(super) query: PresenceQuery,
     pub(super) from: SocketAddr,
     pub(super) ephemeral: [u8; 32],
     pub(super) key: Key,
@@ -151,7 +151,7 @@ pub(super) struct OpenedQuestion {
 /// The side of members and of the running host.
 #[derive(Debug, Default)]
 pub(super) struct PresenceResponder {
-    /// The asker of each question that was passed on, by its ephemeral key and the address that it went to.
+    /// The asker of each query that was passed on, by its ephemeral key and the address that it went to.
     askers: BTreeMap<([u8; 32], SocketAddr), SocketAddr>,
     reported_at: Option<Instant>,
 }
@@ -170,46 +170,46 @@ impl PresenceResponder {
         true
     }
 
-    /// Answers a question of a member, or of a copy of this host. Returns `None` if it is neither.
+    /// Answers a query of a member, or of a copy of this host. Returns `None` if it is neither.
     pub(super) fn answer(
         &mut self,
         transport: &mut Transport,
         store: &Store,
         local: &LocalHost,
-        opened: OpenedQuestion,
+        opened: OpenedQuery,
         now: Instant,
     ) -> Option<()> {
-        let OpenedQuestion { question, from, ephemeral, key } = opened;
-        let identity = IdentityPublic::from_bytes(&question.identity).ok()?;
+        let OpenedQuery { query, from, ephemeral, key } = opened;
+        let identity = IdentityPublic::from_bytes(&query.identity).ok()?;
         let host = identity.host_id();
         let peer = transport.peers.get(&host);
         if peer.is_none() && host != local.host {
             return None;
         }
-        let signed = introduce_signed_bytes(&local.cluster, local.host, &ephemeral, &question.unsigned_bytes());
-        identity.verify(&signed, &question.signature).ok()?;
+        let signed = introduce_signed_bytes(&local.cluster, local.host, &ephemeral, &query.unsigned_bytes());
+        identity.verify(&signed, &query.signature).ok()?;
 
         let answer = match peer {
             Some(peer) => {
                 let is_up = peer.state.is_reachable();
                 if let Some(endpoint) = peer.endpoint.filter(|_| is_up)
-                    && let Ok(Envelope::Introduce { ephemeral, .. }) = Envelope::parse(&question.enclosed)
+                    && let Ok(Envelope::Introduce { ephemeral, .. }) = Envelope::parse(&query.enclosed)
                 {
                     if self.askers.len() >= MAX_PASSED_ON {
                         self.askers.clear();
                     }
                     self.askers.insert((ephemeral, endpoint), from);
-                    transport.send_raw(host, endpoint, question.enclosed);
+                    transport.send_raw(host, endpoint, query.enclosed);
                 }
                 let record = store.get(&RecordKey { owner: host, kind: RecordKind::HOST, shard: 0 }).cloned();
                 PresenceAnswer::Known { is_up, record }
             }
-            // This run's own question has come back.
-            None if question.boot_epoch == local.boot_epoch => return Some(()),
+            // This run's own query has come back.
+            None if query.boot_epoch == local.boot_epoch => return Some(()),
             None => {
                 if self.reported_at.is_none_or(|at| now.saturating_duration_since(at) >= REPORT_GAP) {
                     self.reported_at = Some(now);
-                    transport.outbox.emit(GossipEvent::OwnIdentityElsewhere { boot_epoch: question.boot_epoch });
+                    transport.outbox.emit(GossipEvent::OwnIdentityElsewhere { boot_epoch: query.boot_epoch });
                 }
                 PresenceAnswer::Running(store.host_body(host).and_then(|body| body.endpoints.first().copied()))
             }

@@ -60,7 +60,7 @@ impl VerdictPoller {
         self.version
     }
 
-    /// Makes all members due for a question about a record that was just published with this version.
+    /// Makes all members due for a query about a record that was just published with this version.
     pub(super) fn restart(&mut self, peers: &mut Peers, version: u64, now: Instant) {
         self.version = version;
         for peer in peers.values_mut() {
@@ -153,10 +153,10 @@ impl VerdictPoller {
 
     /// Treats a member as if it had confirmed the current version at a random time in the past.
     pub(super) fn assume_aware(&self, transport: &mut Transport, host: HostId, now: Instant) {
-        let first_question = idle_verdict_pause(transport.peers.len()) / 1024 * (transport.rng.next_u32() % 1024);
+        let first_query = idle_verdict_pause(transport.peers.len()) / 1024 * (transport.rng.next_u32() % 1024);
         let Some(peer) = transport.peers.get_mut(&host) else { return };
         peer.verdicts =
-            Verdicts { version: self.version, next_request: Some(now + first_question), ..Verdicts::default() };
+            Verdicts { version: self.version, next_request: Some(now + first_query), ..Verdicts::default() };
     }
 }
 

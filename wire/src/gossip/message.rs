@@ -203,7 +203,7 @@ pub enum Message {
     Pieces(PieceMessage),
     /// About punching, or a host that joins through the sender. Sent only to hosts with the feature.
     Reach(ReachMessage),
-    /// A question about flows or checks, or a piece of its answer. Sent only to hosts with the feature.
+    /// A query about flows or checks, or a piece of its answer. Sent only to hosts with the feature.
     Query(QueryMessage),
     /// A message about definitions. Sent only to hosts with the feature.
     Definitions(DefinitionMessage),

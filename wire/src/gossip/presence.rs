@@ -1,19 +1,22 @@
-//! The question whether an identity is running somewhere, and its answers. All are sealed like an INTRODUCE.
+//! The query that asks whether an identity is running somewhere, and its answers. All are sealed like an INTRODUCE.
 //!
-//! A question begins with zeros where an INTRODUCE has its sender's key, so older releases discard it.
+//! A query begins with zeros where an INTRODUCE has its sender's key, so older releases discard it.
 
 use std::net::SocketAddr;
 
 use crate::codec::{DecodeError, Reader, put_optional_socket_addr};
 use crate::gossip::record::Record;
 
+#[doc(hidden)]
+pub use crate::former_names::gossip_presence::*;
+
 const MARK: [u8; 32] = [0; 32];
-/// The size of a question that encloses another. The padding keeps its answer from amplifying a replay.
+/// The size of a query that encloses another. The padding keeps its answer from amplifying a replay.
 const PADDED_BYTES: usize = 1100;
 
-/// A host's question about its own identity.
+/// A host's query about its own identity.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct PresenceQuestion {
+pub struct PresenceQuery {
     /// The identity key.
     pub identity: [u8; 32],
     /// The boot epoch of the run that asks; 0 before its start.
@@ -24,7 +27,7 @@ pub struct PresenceQuestion {
     pub signature: [u8; 64],
 }
 
-impl PresenceQuestion {
+impl PresenceQuery {
     /// Returns the bytes before the signature.
     #[must_use]
     pub fn unsigned_bytes(&self) -> Vec<u8> {
@@ -32,7 +35,7 @@ impl PresenceQuestion {
         [&MARK[..], &self.identity, &self.boot_epoch.to_be_bytes(), &length.to_be_bytes(), &self.enclosed].concat()
     }
 
-    /// Returns the question's bytes.
+    /// Returns the query's bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = self.unsigned_bytes();
@@ -43,7 +46,7 @@ impl PresenceQuestion {
         out
     }
 
-    /// Reads a question.
+    /// Reads a query.
     ///
     /// # Errors
     /// When the bytes are something else, or too few.
@@ -57,7 +60,7 @@ impl PresenceQuestion {
     }
 }
 
-/// An answer to a [`PresenceQuestion`].
+/// An answer to a [`PresenceQuery`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PresenceAnswer {
     /// The answer of the running host, with its first address.

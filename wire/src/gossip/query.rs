@@ -2,12 +2,12 @@
 
 use crate::codec::{DecodeError, Reader};
 
-/// The longest question, and the longest piece of an answer.
+/// The longest request, and the longest piece of an answer.
 pub const MAX_PIECE_BYTES: usize = 1024;
 /// The most pieces of an answer. They are sent at once, so a few answers must fit the receiver's queue.
 pub const MAX_PIECES: usize = 16;
 
-/// A question, or one piece of its answer.
+/// A request, or one piece of its answer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct QueryMessage {
     /// Chosen by the asker, and echoed by the answer.
@@ -21,7 +21,7 @@ pub struct QueryMessage {
 /// The place of a message in a query.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum QueryPart {
-    /// The whole question.
+    /// The whole request.
     Question,
     /// A piece of the answer.
     Piece {

@@ -257,8 +257,8 @@ impl Addition<'_> {
         Err(ApiError::new(Code::NotReady, what, "the proxy's definition has not reached it", next))
     }
 
-    fn agrees(&self, question: String) -> Result<bool, ApiError> {
-        if self.args.steps.yes { Ok(true) } else { self.interrupt.ask(move || setup::ask(&question)) }
+    fn agrees(&self, prompt: String) -> Result<bool, ApiError> {
+        if self.args.steps.yes { Ok(true) } else { self.interrupt.ask(move || setup::ask(&prompt)) }
     }
 
     fn record(&mut self, output: &mut Output, report: SetupReport) {
@@ -292,7 +292,7 @@ fn setup_steps(args: &NodeAdd, survey: &Survey) -> Vec<String> {
     }
     if !args.steps.no_engines {
         steps.push("connect its container engines");
-        // Without --yes, the restart has a question of its own.
+        // Without --yes, the restart has a prompt of its own.
         if survey.has_docker && !args.steps.no_restart && (args.steps.yes || args.steps.dry_run) {
             steps.push("restart Docker only if its DNS settings must change, which stops its containers");
         }

@@ -37,12 +37,12 @@ impl Interrupt {
         Err(ApiError::new(Code::Io, "the command was interrupted", why, "run it again to finish"))
     }
 
-    /// Waits for a question on the terminal. After a signal it gives up, and turns the echo back on.
-    pub(super) fn ask<T: Send + 'static>(&self, question: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
+    /// Waits for a prompt on the terminal. After a signal it gives up, and turns the echo back on.
+    pub(super) fn ask<T: Send + 'static>(&self, prompt: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
         let terminal = File::open("/dev/tty").ok();
         let modes = terminal.as_ref().and_then(|terminal| tcgetattr(terminal).ok());
 
-        let asking = thread::spawn(question);
+        let asking = thread::spawn(prompt);
         while !asking.is_finished() {
             if let Err(error) = self.check() {
                 if let Some((terminal, modes)) = terminal.zip(modes) {

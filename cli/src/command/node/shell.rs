@@ -210,8 +210,8 @@ impl Shell {
         let password = match self.password.take() {
             Some(password) => password,
             None => {
-                let question = format!("password for sudo on {}: ", self.destination);
-                self.interrupt.ask(move || passphrase::prompt(&question).ok())?.ok_or_else(|| {
+                let prompt = format!("password for sudo on {}: ", self.destination);
+                self.interrupt.ask(move || passphrase::prompt(&prompt).ok())?.ok_or_else(|| {
                     ApiError::new(
                         Code::Permission,
                         format!("sudo on {} wants a password", self.destination),

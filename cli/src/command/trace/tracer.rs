@@ -91,9 +91,9 @@ impl RequestTracer {
             return Some(());
         };
         let from = sources.iter().find(|from| from.is_ipv4() == to.is_ipv4() && !to.ip().is_loopback());
-        let question = from.map(|from| packet(args, &from.to_string(), (&to.ip().to_string(), to.port())));
+        let query = from.map(|from| packet(args, &from.to_string(), (&to.ip().to_string(), to.port())));
         // Only the hosts at the two ends can trace the packets.
-        let last = question.and_then(|question| context.call(question).ok()?.steps.pop());
+        let last = query.and_then(|query| context.call(query).ok()?.steps.pop());
         let Some(step) = last.filter(|step| step.outcome != TraceOutcome::Pass) else { return Some(()) };
 
         self.steps.truncate(next_step);
@@ -229,7 +229,7 @@ impl RequestTracer {
     }
 }
 
-/// The question about the first packet of a connection.
+/// The request to trace the first packet of a connection.
 pub(super) fn packet(args: &Words, from: &str, (to, port): (&str, u16)) -> call::Trace {
     let (from, to, source_port) = (from.to_owned(), to.to_owned(), args.sport);
     call::Trace(TraceRequest {

@@ -13,7 +13,7 @@ use overlay_forwarder::shared::Shared;
 const WARM_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The most pending queries. Further ones are dropped, and their clients retry.
-const MAX_QUESTIONS: usize = 1000;
+const MAX_PENDING_QUERIES: usize = 1000;
 
 /// Whether negative answers are reliable: the service table is complete, or the warm-up has timed out.
 pub(crate) fn is_warmed_up(shared: &Shared) -> bool {
@@ -50,7 +50,7 @@ impl WarmUp {
 
     /// Retries `answer` after each change of the zone until it gives a result; `None` if too many queries are pending.
     pub(super) async fn until<T>(&self, answer: impl Fn() -> Option<T>) -> Option<T> {
-        if self.heard.receiver_count() >= MAX_QUESTIONS {
+        if self.heard.receiver_count() >= MAX_PENDING_QUERIES {
             return None;
         }
         let mut heard = self.heard.subscribe();
@@ -94,7 +94,7 @@ mod tests {
     #[tokio::test]
     async fn no_more_than_so_many_questions_are_kept() {
         let warm_up = WarmUp::default();
-        let pending: Vec<_> = (0..MAX_QUESTIONS).map(|_| warm_up.heard.subscribe()).collect();
+        let pending: Vec<_> = (0..MAX_PENDING_QUERIES).map(|_| warm_up.heard.subscribe()).collect();
         assert_eq!(warm_up.until(|| Some(())).await, None);
         drop(pending);
         assert_eq!(warm_up.until(|| Some(())).await, Some(()));

@@ -1,4 +1,4 @@
-//! The answers of one peer to on-demand questions, and the checks that are pure functions of them.
+//! The answers of one peer to on-demand probes, and the checks that are pure functions of them.
 
 use std::net::SocketAddr;
 use std::time::Duration;

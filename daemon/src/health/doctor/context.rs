@@ -199,9 +199,9 @@ pub fn outgoing_interfaces(addresses: &[IpAddr], mark: u32) -> BTreeSet<String> 
 }
 
 fn interface_name(index: u32) -> Option<String> {
-    let mut question = LinkMessage::default();
-    question.header.index = index;
-    let answer = netlink::ask(RouteNetlinkMessage::GetLink(question), 0).ok()?;
+    let mut request = LinkMessage::default();
+    request.header.index = index;
+    let answer = netlink::ask(RouteNetlinkMessage::GetLink(request), 0).ok()?;
     let Some(RouteNetlinkMessage::NewLink(link)) = answer else { return None };
     link.attributes.into_iter().find_map(|attribute| match attribute {
         LinkAttribute::IfName(name) => Some(name),

@@ -18,7 +18,7 @@ use overlay_wire::service::{Health, Instance, Probe};
 use serde_json::{Value, json};
 
 use super::super::HttpState;
-use super::super::asked::{Pairs, Question};
+use super::super::asked::{ConsulQuery, Pairs};
 use super::super::guest::By;
 use super::super::refusal::{Refusal, json as answer};
 use crate::changes::director_handle::Change;
@@ -29,7 +29,7 @@ type Answer = Result<Response, Refusal>;
 /// The release of Consul whose API is spoken. Clients compare it: Nomad places no service where it is below 1.8.0.
 const API_VERSION: &str = "1.19.0";
 
-pub(super) async fn own(State(http): State<Arc<HttpState>>, question: Question) -> Answer {
+pub(super) async fn own(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> Answer {
     let parts = &http.parts;
     let config = parts.settings.config.load_full();
     let (name, id, dns) = (&config.node.name, parts.host_info.id.to_string(), config.services.consul_dns);
@@ -58,7 +58,7 @@ pub(super) async fn own(State(http): State<Arc<HttpState>>, question: Question) 
         });
         answer(StatusCode::OK, &body)
     };
-    http.read_own(&question, Part::Nodes, render).await
+    http.read_own(&query, Part::Nodes, render).await
 }
 
 fn member(name: &str, address: &str, id: &str, datacenter: &str, status: u8) -> Value {
@@ -77,7 +77,7 @@ fn member(name: &str, address: &str, id: &str, datacenter: &str, status: u8) -> 
     })
 }
 
-pub(super) async fn members(State(http): State<Arc<HttpState>>, question: Question) -> Answer {
+pub(super) async fn members(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> Answer {
     let view = http.parts.gossip_view.view.load_full();
     let has_left = |name: &str| {
         let member = view.members.iter().find(|member| member.name == name);
@@ -95,7 +95,7 @@ pub(super) async fn members(State(http): State<Arc<HttpState>>, question: Questi
         };
         answer(StatusCode::OK, &reader.catalogue.nodes.values().map(one).collect::<Vec<_>>())
     };
-    http.read_own(&question, Part::Nodes, render).await
+    http.read_own(&query, Part::Nodes, render).await
 }
 
 /// The port of an instance, as the rest of the cluster sees it.
@@ -104,17 +104,17 @@ fn port(catalogue: &Catalogue, instance: &Instance) -> u16 {
     Some(instance.port).filter(|port| *port != 0).or_else(defined).unwrap_or(0)
 }
 
-pub(super) async fn services(State(http): State<Arc<HttpState>>, question: Question) -> Answer {
+pub(super) async fn services(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> Answer {
     let render = |reader: &Reader<'_>| {
         let own = http.parts.service_state.registry.instances();
         let one = |instance| service_of(instance, port(reader.catalogue, instance), reader.datacenter, reader.index);
         let all: BTreeMap<&String, consul::Service<'_>> = own.iter().map(|(id, it)| (id, one(it))).collect();
         answer(StatusCode::OK, &all)
     };
-    http.read_own(&question, Part::All, render).await
+    http.read_own(&query, Part::All, render).await
 }
 
-pub(super) async fn service(State(http): State<Arc<HttpState>>, Path(id): Path<String>, question: Question) -> Answer {
+pub(super) async fn service(State(http): State<Arc<HttpState>>, Path(id): Path<String>, query: ConsulQuery) -> Answer {
     let render = |reader: &Reader<'_>| match http.parts.service_state.registry.instances().get(&id) {
         Some(own) => {
             let port = port(reader.catalogue, own);
@@ -122,7 +122,7 @@ pub(super) async fn service(State(http): State<Arc<HttpState>>, Path(id): Path<S
         }
         None => unknown_service(&id).into_response(),
     };
-    http.read_own(&question, Part::All, render).await
+    http.read_own(&query, Part::All, render).await
 }
 
 /// Details of local checks that gossip does not carry, limited to those that the caller may see.
@@ -157,7 +157,7 @@ impl LocalChecks {
     }
 }
 
-pub(super) async fn checks(State(http): State<Arc<HttpState>>, by: By, question: Question) -> Answer {
+pub(super) async fn checks(State(http): State<Arc<HttpState>>, by: By, query: ConsulQuery) -> Answer {
     let node = http.parts.settings.config.load().node.name.clone();
     let render = |reader: &Reader<'_>| {
         let registry = &http.parts.service_state.registry;
@@ -170,32 +170,32 @@ pub(super) async fn checks(State(http): State<Arc<HttpState>>, by: By, question:
         let all = own.values().flat_map(|instance| known.checks_of(&node, instance, reader.index)).chain(of_host);
         answer(StatusCode::OK, &all.map(|check| (check.id().to_owned(), check)).collect::<BTreeMap<_, _>>())
     };
-    http.read_own(&question, Part::All, render).await
+    http.read_own(&query, Part::All, render).await
 }
 
 pub(super) async fn health_by_name(
     State(http): State<Arc<HttpState>>,
     by: By,
     Path(name): Path<String>,
-    question: Question,
+    query: ConsulQuery,
 ) -> Answer {
-    health_of(&http, &by, &question, |instance| instance.service == name, true).await
+    health_of(&http, &by, &query, |instance| instance.service == name, true).await
 }
 
 pub(super) async fn health_by_id(
     State(http): State<Arc<HttpState>>,
     by: By,
     Path(id): Path<String>,
-    question: Question,
+    query: ConsulQuery,
 ) -> Answer {
-    health_of(&http, &by, &question, |instance| instance.id == id, false).await
+    health_of(&http, &by, &query, |instance| instance.id == id, false).await
 }
 
 /// The health of local instances. The status code reflects the worst one.
 async fn health_of(
     http: &HttpState,
     by: &By,
-    question: &Question,
+    query: &ConsulQuery,
     is_asked: impl Fn(&Instance) -> bool,
     as_list: bool,
 ) -> Answer {
@@ -210,7 +210,7 @@ async fn health_of(
             Some(Health::Warning) => StatusCode::TOO_MANY_REQUESTS,
             Some(Health::Critical) => StatusCode::SERVICE_UNAVAILABLE,
         };
-        if question.pairs.get("format") == Some("text") {
+        if query.pairs.get("format") == Some("text") {
             let word = worst.map_or("critical", Health::name);
             return (status, [(header::CONTENT_TYPE, "text/plain; charset=utf-8")], word).into_response();
         }
@@ -225,7 +225,7 @@ async fn health_of(
         let mut all: Vec<Value> = asked.iter().map(one).collect();
         if as_list { answer(status, &all) } else { answer(status, &all.pop()) }
     };
-    http.read_own(question, Part::All, render).await
+    http.read_own(query, Part::All, render).await
 }
 
 pub(super) async fn register(State(http): State<Arc<HttpState>>, by: By, pairs: Pairs, body: Bytes) -> Answer {

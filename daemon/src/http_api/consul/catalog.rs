@@ -13,7 +13,7 @@ use overlay_wire::service::Health;
 use serde_json::json;
 
 use super::super::HttpState;
-use super::super::asked::Question;
+use super::super::asked::ConsulQuery;
 use super::super::guest::By;
 use super::super::refusal::{Refusal, json as answer};
 use super::{KV_INDEX, text, with_index};
@@ -24,39 +24,39 @@ const SERVER_PORT: u16 = 8300;
 
 type Answer = Result<Response, Refusal>;
 
-pub(super) async fn datacenters(State(http): State<Arc<HttpState>>, question: Question) -> Answer {
-    let question = Question { index: None, ..question };
-    http.read(&question, Part::Nodes, |reader| text(&[reader.datacenter])).await
+pub(super) async fn datacenters(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> Answer {
+    let query = ConsulQuery { index: None, ..query };
+    http.read(&query, Part::Nodes, |reader| text(&[reader.datacenter])).await
 }
 
-pub(super) async fn nodes(State(http): State<Arc<HttpState>>, question: Question) -> Answer {
-    http.read(&question, Part::Nodes, |reader| text(&reader.nodes())).await
+pub(super) async fn nodes(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> Answer {
+    http.read(&query, Part::Nodes, |reader| text(&reader.nodes())).await
 }
 
-pub(super) async fn services(State(http): State<Arc<HttpState>>, question: Question) -> Answer {
+pub(super) async fn services(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> Answer {
     // Filtered by host, the list also changes when instances do.
-    let part = if question.filter.node_meta.is_empty() { Part::Services } else { Part::All };
-    http.read(&question, part, |reader| text(&reader.services())).await
+    let part = if query.filter.node_meta.is_empty() { Part::Services } else { Part::All };
+    http.read(&query, part, |reader| text(&reader.services())).await
 }
 
 pub(super) async fn service(
     State(http): State<Arc<HttpState>>,
     Path(name): Path<String>,
-    question: Question,
+    query: ConsulQuery,
 ) -> Answer {
-    http.read(&question, Part::Service(name.clone()), |reader| text(&reader.catalog(&name))).await
+    http.read(&query, Part::Service(name.clone()), |reader| text(&reader.catalog(&name))).await
 }
 
-pub(super) async fn health(State(http): State<Arc<HttpState>>, Path(name): Path<String>, question: Question) -> Answer {
-    http.read(&question, Part::Service(name.clone()), |reader| text(&reader.health(&name))).await
+pub(super) async fn health(State(http): State<Arc<HttpState>>, Path(name): Path<String>, query: ConsulQuery) -> Answer {
+    http.read(&query, Part::Service(name.clone()), |reader| text(&reader.health(&name))).await
 }
 
-pub(super) async fn checks(State(http): State<Arc<HttpState>>, Path(name): Path<String>, question: Question) -> Answer {
-    http.read(&question, Part::Service(name.clone()), |reader| text(&reader.checks(&name))).await
+pub(super) async fn checks(State(http): State<Arc<HttpState>>, Path(name): Path<String>, query: ConsulQuery) -> Answer {
+    http.read(&query, Part::Service(name.clone()), |reader| text(&reader.checks(&name))).await
 }
 
 /// A host with a map of its instances; `null` when there is none, as Consul has it.
-pub(super) async fn node(State(http): State<Arc<HttpState>>, Path(name): Path<String>, question: Question) -> Answer {
+pub(super) async fn node(State(http): State<Arc<HttpState>>, Path(name): Path<String>, query: ConsulQuery) -> Answer {
     let render = |reader: &consul::Reader<'_>| {
         let found = reader.node(&name).map(|(node, services)| {
             let services: BTreeMap<String, consul::Service<'_>> =
@@ -65,32 +65,32 @@ pub(super) async fn node(State(http): State<Arc<HttpState>>, Path(name): Path<St
         });
         text(&found)
     };
-    http.read(&question, Part::All, render).await
+    http.read(&query, Part::All, render).await
 }
 
 /// The same with a list.
 pub(super) async fn node_services(
     State(http): State<Arc<HttpState>>,
     Path(name): Path<String>,
-    question: Question,
+    query: ConsulQuery,
 ) -> Answer {
     let render = |reader: &consul::Reader<'_>| {
         let found = reader.node(&name).map(|(node, services)| json!({ "Node": node, "Services": services }));
         text(&found)
     };
-    http.read(&question, Part::All, render).await
+    http.read(&query, Part::All, render).await
 }
 
 pub(super) async fn node_health(
     State(http): State<Arc<HttpState>>,
     Path(name): Path<String>,
-    question: Question,
+    query: ConsulQuery,
 ) -> Answer {
     let render = |reader: &consul::Reader<'_>| text(&reader.node_health(&name).unwrap_or_default());
-    http.read(&question, Part::All, render).await
+    http.read(&query, Part::All, render).await
 }
 
-pub(super) async fn state(State(http): State<Arc<HttpState>>, Path(state): Path<String>, question: Question) -> Answer {
+pub(super) async fn state(State(http): State<Arc<HttpState>>, Path(state): Path<String>, query: ConsulQuery) -> Answer {
     let health = match state.as_str() {
         "any" => None,
         "passing" => Some(Health::Passing),
@@ -98,7 +98,7 @@ pub(super) async fn state(State(http): State<Arc<HttpState>>, Path(state): Path<
         "critical" => Some(Health::Critical),
         _ => return Err(Refusal::field("state", "the state is any, passing, warning or critical")),
     };
-    http.read(&question, Part::All, |reader| text(&reader.state(health))).await
+    http.read(&query, Part::All, |reader| text(&reader.state(health))).await
 }
 
 /// There is no leader: each host answers for itself.
@@ -116,10 +116,10 @@ pub(super) async fn peers(State(http): State<Arc<HttpState>>) -> Response {
 }
 
 /// The store is always empty, so a blocking query just runs to its timeout.
-pub(super) async fn key(State(http): State<Arc<HttpState>>, question: Question) -> Answer {
-    if question.index == Some(KV_INDEX) {
+pub(super) async fn key(State(http): State<Arc<HttpState>>, query: ConsulQuery) -> Answer {
+    if query.index == Some(KV_INDEX) {
         let _slot = http.wait_slot()?;
-        http.unless_halted(tokio::time::sleep(question.wait)).await;
+        http.unless_halted(tokio::time::sleep(query.wait)).await;
     }
     Ok(with_index(StatusCode::NOT_FOUND.into_response(), KV_INDEX))
 }

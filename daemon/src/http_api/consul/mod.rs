@@ -17,7 +17,7 @@ use overlay_services::Part;
 use overlay_services::consul::Reader;
 
 use super::HttpState;
-use super::asked::Question;
+use super::asked::ConsulQuery;
 use super::caller::may_change;
 use super::refusal::Refusal;
 use super::rendered::Key;
@@ -82,30 +82,30 @@ impl HttpState {
     /// Answers a possibly blocking query that depends only on the catalogue, and caches the response.
     async fn read(
         &self,
-        question: &Question,
+        query: &ConsulQuery,
         part: Part,
         answer: impl FnOnce(&Reader<'_>) -> Vec<u8>,
     ) -> Result<Response, Refusal> {
         self.warmed_up().await;
-        let (path, filter) = (question.path.clone(), question.filter.clone());
+        let (path, filter) = (query.path.clone(), query.filter.clone());
         let render = |reader: &Reader<'_>| {
             let body = self.rendered.get(Key { path, filter, index: reader.index }, || answer(reader));
             ([(header::CONTENT_TYPE, "application/json")], body).into_response()
         };
-        self.read_own(question, part, render).await
+        self.read_own(query, part, render).await
     }
 
     /// Answers a possibly blocking query without the cache, so the response may include local state.
     async fn read_own(
         &self,
-        question: &Question,
+        query: &ConsulQuery,
         part: Part,
         answer: impl FnOnce(&Reader<'_>) -> Response,
     ) -> Result<Response, Refusal> {
-        let watched = self.after(&part, question.index, question.wait).await?;
+        let watched = self.after(&part, query.index, query.wait).await?;
         let config = self.parts.settings.config.load();
         let (index, datacenter) = (watched.index(&part), config.services.datacenter.as_str());
-        let reader = Reader { catalogue: &watched.catalogue, datacenter, index, filter: &question.filter };
+        let reader = Reader { catalogue: &watched.catalogue, datacenter, index, filter: &query.filter };
         Ok(with_index(answer(&reader), index))
     }
 }

@@ -15,7 +15,7 @@ use rand_core::{OsRng, RngCore};
 use tokio::sync::mpsc;
 
 use super::{IssuerTask, Unrenewed, done, not_committed};
-use crate::changes::asking::{MemberAnswer, Question};
+use crate::changes::asking::{MemberAnswer, MemberProbe};
 use crate::changes::director_handle::{Change, MembershipChange};
 use crate::membership::backup::open_export;
 use crate::membership::refusals::{
@@ -189,7 +189,7 @@ impl IssuerTask {
             let _ = self
                 .director
                 .changes
-                .send(Change::Ask(hosts.iter().copied().collect(), Question::Reach, listener))
+                .send(Change::Ask(hosts.iter().copied().collect(), MemberProbe::Reach, listener))
                 .await;
             let deadline = tokio::time::Instant::now() + REACH_TIMEOUT;
             while !hosts.is_empty()

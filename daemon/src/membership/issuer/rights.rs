@@ -19,7 +19,7 @@ use crate::membership::refusals::refused;
 use crate::process::clock::unix_now;
 use crate::process::errors::ended;
 
-/// The bytes of a piece. In base64 and JSON they fit a question of 1 KiB.
+/// The bytes of a piece. In base64 and JSON they fit a query of 1 KiB.
 const PIECE_BYTES: usize = 600;
 
 /// The states of new issuers that are on their way.

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::{MembershipRequests, POLL};
 use crate::changes::director_handle::{Change, MembershipChange};
 use crate::membership::{RightsWork, custody};
-use crate::requests::traffic::queries::Question;
+use crate::requests::traffic::queries::MemberQuery;
 use crate::requests::{done, not_found};
 
 /// The time that a member has to answer. One that has just started catches up first.
@@ -69,7 +69,7 @@ impl MembershipRequests {
         if held.rights.contains(Rights::ISSUER) {
             let next = format!("start or upgrade it; if it is gone, run `overlayctl node rm {name}`");
             self.check_release(host, name, &next)?;
-            blocks = self.ask_member(host, name, &Question::ResignAuthority, &next).await?;
+            blocks = self.ask_member(host, name, &MemberQuery::ResignAuthority, &next).await?;
             notes
                 .push("it has deleted the authority's key; if a copy may exist, run `overlayctl ca rotate`".to_owned());
             notes.push(crate::membership::ended_issuer(name));
@@ -149,7 +149,7 @@ impl MembershipRequests {
         self.check_release(host, name, &format!("upgrade it, use `overlayctl ca import` there, or {policy_only}"))?;
 
         for piece in self.member_state.change_rights(|reply| RightsWork::Split(host, reply)).await? {
-            self.ask_member::<()>(host, name, &Question::AcceptAuthority(piece), "run the command again").await?;
+            self.ask_member::<()>(host, name, &MemberQuery::AcceptAuthority(piece), "run the command again").await?;
         }
         Ok(())
     }
@@ -162,12 +162,12 @@ impl MembershipRequests {
         Err(ApiError::new(Code::Conflict, what, "it runs a release before 0.4.0", next))
     }
 
-    /// Repeats a question until the member answers. `next` is the advice if it does not.
+    /// Repeats a query until the member answers. `next` is the advice if it does not.
     async fn ask_member<T: DeserializeOwned>(
         &self,
         host: HostId,
         name: &str,
-        question: &Question,
+        query: &MemberQuery,
         next: &str,
     ) -> Result<T, ApiError> {
         let deadline = Instant::now() + ANSWER_TIMEOUT;
@@ -175,7 +175,7 @@ impl MembershipRequests {
             let view = self.gossip_view.view.load_full();
             let member = view.member(host).ok_or_else(|| not_found("member", name, "overlayctl node list"))?;
 
-            match self.member_queries.ask::<Result<T, ApiError>>(member, question).await {
+            match self.member_queries.ask::<Result<T, ApiError>>(member, query).await {
                 Ok(answer) => {
                     return answer.map_err(|error| ApiError { what: format!("{name}: {}", error.what), ..error });
                 }

@@ -14,7 +14,7 @@ use overlay_wire::{Encapsulation, HostId, PeerIndex, Prefix};
 use rand_core::RngCore;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::changes::asking::{MemberAnswer, Question};
+use crate::changes::asking::{MemberAnswer, MemberProbe};
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::health::doctor::{self, Carrier, Data, PeerFindings, Sizes, Udp};
 use crate::requests::peers::PeerReport;
@@ -131,7 +131,7 @@ impl Prober {
         let reachable = view.members.iter().filter(|member| member.state.is_reachable()).take(CLOCKS);
         let mut waiting: Vec<(HostId, &str)> = reachable.map(|member| (member.host, member.name.as_str())).collect();
         let mut offsets = Vec::new();
-        let Some(mut answers) = self.question(waiting.iter().map(|(host, _)| *host).collect(), Question::Clock).await
+        let Some(mut answers) = self.probe(waiting.iter().map(|(host, _)| *host).collect(), MemberProbe::Clock).await
         else {
             return offsets;
         };
@@ -176,9 +176,9 @@ impl Prober {
         Some((member.name.clone(), self.find_size(Some(member.host), target).await?))
     }
 
-    async fn question(&self, members: Vec<HostId>, question: Question) -> Option<mpsc::Receiver<MemberAnswer>> {
+    async fn probe(&self, members: Vec<HostId>, probe: MemberProbe) -> Option<mpsc::Receiver<MemberAnswer>> {
         let (listener, answers) = mpsc::channel(64);
-        self.director.changes.send(Change::Ask(members, question, listener)).await.ok().map(|()| answers)
+        self.director.changes.send(Change::Ask(members, probe, listener)).await.ok().map(|()| answers)
     }
 
     async fn member(&self, host: HostId) -> Option<MemberView> {
@@ -216,7 +216,7 @@ impl Prober {
     async fn reach(&self, member: HostId) -> Option<Duration> {
         let begun = Instant::now();
         for left in (0..TRIES).rev() {
-            let mut answers = self.question(vec![member], Question::Reach).await?;
+            let mut answers = self.probe(vec![member], MemberProbe::Reach).await?;
             let wait = if left > 0 { TRY_EVERY } else { LAST_ANSWER };
             let answer = tokio::time::timeout(wait, async {
                 while let Some(answer) = answers.recv().await {
@@ -239,7 +239,7 @@ impl Prober {
     async fn ask_clock(&self, member: Option<HostId>) -> Option<i64> {
         let member = member?;
         for left in (0..TRIES).rev() {
-            let mut answers = self.question(vec![member], Question::Clock).await?;
+            let mut answers = self.probe(vec![member], MemberProbe::Clock).await?;
             let wait = if left > 0 { TRY_EVERY } else { LAST_ANSWER };
             let answer = tokio::time::timeout(wait, async {
                 while let Some(answer) = answers.recv().await {

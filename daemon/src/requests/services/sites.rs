@@ -176,14 +176,14 @@ impl SiteRequests {
         self.edge_requests.check_addresses(proposal, &address_user(proxy), &definition)
     }
 
-    /// Answers a question about the cluster, on a blocking thread.
+    /// Answers a query about the cluster, on a blocking thread.
     async fn consult<T: Send + 'static>(
         &self,
         now_ms: u64,
-        question: impl FnOnce(&SiteContext<'_>) -> T + Send + 'static,
+        query: impl FnOnce(&SiteContext<'_>) -> T + Send + 'static,
     ) -> Result<T, ApiError> {
         let (inputs, news) = self.read_inputs().await?;
-        let thread = tokio::task::spawn_blocking(move || question(&inputs.surroundings(&news, now_ms)));
+        let thread = tokio::task::spawn_blocking(move || query(&inputs.surroundings(&news, now_ms)));
         thread.await.map_err(|_| ended("planner of sites"))
     }
 

@@ -1,7 +1,7 @@
 //! The steps that the mesh adds to the path of a packet, and the rules for the requests of its connection.
 //!
 //! Only the destination's host knows all those rules, and they may not fit one answer. They are fetched as JSON, page by page. The
-//! question for a page is a trace of the same packet whose size is the page's number. No packet is that small, and only a host that
+//! query for a page is a trace of the same packet whose size is the page's number. No packet is that small, and only a host that
 //! has shown the step `requests` is asked, so older releases never meet it.
 
 use std::ops::RangeInclusive;

@@ -1,4 +1,4 @@
-//! Questions to other members about their flows, checks, sites, open ports and the authority's key, and the answers to theirs.
+//! Queries to other members about their flows, checks, sites, open ports and the authority's key, and the answers to theirs.
 //!
 //! Both are JSON, and answers are deflated.
 
@@ -55,7 +55,7 @@ const RECORDING_DISCOUNT: usize = 12;
 /// much from a member, and beyond that it drops probes too.
 const BYTES_PER_SECOND: f64 = 16_384.0;
 const BURST: Duration = Duration::from_secs(3);
-/// The bytes that gossip adds to a question and to its answer.
+/// The bytes that gossip adds to a query and to its answer.
 const OVERHEAD: usize = 200;
 /// How long an answer is waited for, and how often.
 const ANSWER: Duration = Duration::from_secs(1);
@@ -69,7 +69,7 @@ const ANSWERS_KEPT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Question {
+pub(crate) enum MemberQuery {
     /// The answer is a [`Page`].
     Flows(PageRequest),
     /// The answer is the output of each check that does not pass, by its id.
@@ -103,7 +103,7 @@ pub(crate) struct MemberQueries {
     pub(crate) counters: AnswerCache<SiteCounters>,
 }
 
-/// The latest answers to a question that every local user can ask. The lock keeps one such question in flight at most.
+/// The latest answers to a query that every local user can ask. The lock keeps one such query in flight at most.
 type AnswerCache<T> = tokio::sync::Mutex<HashMap<HostId, (Instant, Result<T, String>)>>;
 
 /// The output of a member's failing checks, by their ids.
@@ -143,23 +143,23 @@ impl MemberQueries {
     }
 
     /// Asks a member. An error says why there is no answer.
-    pub(crate) async fn ask<T: DeserializeOwned>(&self, member: &MemberView, question: &Question) -> Result<T, String> {
+    pub(crate) async fn ask<T: DeserializeOwned>(&self, member: &MemberView, query: &MemberQuery) -> Result<T, String> {
         if !member.state.is_reachable() {
             return Err("it is down".to_owned());
         }
         if member.lacks(FEATURE_QUERIES) {
             return Err("it runs an older release".to_owned());
         }
-        let discount = if matches!(question, Question::Recording(_) | Question::LargeRecording(_)) {
+        let discount = if matches!(query, MemberQuery::Recording(_) | MemberQuery::LargeRecording(_)) {
             RECORDING_DISCOUNT
         } else {
             1
         };
-        let question = json(question);
+        let query = json(query);
         for _ in 0..TRIES {
-            tokio::time::sleep(self.pace.charge(member.host, question.len() + OVERHEAD, Instant::now())).await;
+            tokio::time::sleep(self.pace.charge(member.host, query.len() + OVERHEAD, Instant::now())).await;
             let (done, answer) = oneshot::channel();
-            let _ = self.director.changes.send(Change::AskQuery(member.host, question.clone(), done)).await;
+            let _ = self.director.changes.send(Change::AskQuery(member.host, query.clone(), done)).await;
             if let Ok(Ok(bytes)) = tokio::time::timeout(ANSWER, answer).await {
                 self.pace.charge(member.host, bytes.len() / discount, Instant::now());
                 let text = DeflateDecoder::new(&bytes[..]).take((LARGE_ROOM + MAX_PIECE_BYTES) as u64);
@@ -189,13 +189,13 @@ impl MemberQueries {
     }
 
     async fn report_of(&self, member: &MemberView) -> Result<HostReport, String> {
-        let mut whole: ReportPage = self.ask(member, &Question::Exposure(0)).await?;
+        let mut whole: ReportPage = self.ask(member, &MemberQuery::Exposure(0)).await?;
         if whole.total_bytes > MAX_REPORT_BYTES {
             return Err("it has too many ports to send; run the command there".to_owned());
         }
 
         while whole.text.len() < whole.total_bytes {
-            let page: ReportPage = self.ask(member, &Question::Exposure(whole.text.len())).await?;
+            let page: ReportPage = self.ask(member, &MemberQuery::Exposure(whole.text.len())).await?;
             if page.hash != whole.hash || page.text.is_empty() {
                 return Err("its ports changed while it answered".to_owned());
             }
@@ -206,12 +206,12 @@ impl MemberQueries {
 
     /// Asks a member why its checks fail.
     pub(crate) async fn failing_checks(&self, host: &str) -> Result<Outputs, String> {
-        self.ask_cached(host, &Question::FailingChecks, &self.outputs).await
+        self.ask_cached(host, &MemberQuery::FailingChecks, &self.outputs).await
     }
 
     /// Asks a member for the counters of its proxy.
     pub(crate) async fn site_counters(&self, host: &str) -> Result<SiteCounters, String> {
-        self.ask_cached(host, &Question::SiteCounters, &self.counters).await
+        self.ask_cached(host, &MemberQuery::SiteCounters, &self.counters).await
     }
 
     pub(crate) fn own_site_counters(&self) -> SiteCounters {
@@ -223,7 +223,7 @@ impl MemberQueries {
     async fn ask_cached<T: Clone + DeserializeOwned>(
         &self,
         host: &str,
-        question: &Question,
+        query: &MemberQuery,
         cache: &AnswerCache<T>,
     ) -> Result<T, String> {
         let view = self.gossip_view.view.load_full();
@@ -235,32 +235,27 @@ impl MemberQueries {
             return answer.clone();
         }
 
-        let answer = self.ask::<T>(member, question).await;
+        let answer = self.ask::<T>(member, query).await;
         known.insert(member.host, (Instant::now(), answer.clone()));
         answer
     }
 
-    /// Answers a member's question, or refuses it.
-    pub(crate) fn answer(
-        self: &Arc<Self>,
-        host: HostId,
-        question: &[u8],
-    ) -> Result<BoxFuture<'static, Vec<u8>>, Vec<u8>> {
+    /// Answers a member's query, or refuses it.
+    pub(crate) fn answer(self: &Arc<Self>, host: HostId, query: &[u8]) -> Result<BoxFuture<'static, Vec<u8>>, Vec<u8>> {
         let refusal = |why: &str| deflated(&Err::<(), _>(why), Compression::none());
         if !self.gossip_view.view.load().member(host).is_some_and(|member| self.is_answered(member)) {
             return Err(refusal("it does not let this host watch it"));
         }
-        let question =
-            serde_json::from_slice(question).map_err(|_| refusal("its release does not support this request"))?;
+        let query = serde_json::from_slice(query).map_err(|_| refusal("its release does not support this request"))?;
         let is_issuer =
             self.gossip_view.view.load().member(host).is_some_and(|member| member.authority.has(Rights::ISSUER));
-        if matches!(question, Question::AcceptAuthority(_) | Question::ResignAuthority) && !is_issuer {
+        if matches!(query, MemberQuery::AcceptAuthority(_) | MemberQuery::ResignAuthority) && !is_issuer {
             return Err(refusal("it does not know this host as an issuer"));
         }
 
         let may_change =
             |member: &MemberView| member.authority.certificate().is_none() || member.authority.has(Rights::POLICY);
-        if let Question::Recording(action) | Question::LargeRecording(action) = question
+        if let MemberQuery::Recording(action) | MemberQuery::LargeRecording(action) = query
             && matches!(action, RecordingAction::Start(_) | RecordingAction::Stop | RecordingAction::Delete)
             && !self.gossip_view.view.load().member(host).is_some_and(may_change)
         {
@@ -269,24 +264,24 @@ impl MemberQueries {
 
         let this = Arc::clone(self);
         Ok(Box::pin(async move {
-            match question {
-                Question::Flows(request) => {
+            match query {
+                MemberQuery::Flows(request) => {
                     let answer = deflated(&this.own_page(request.clone(), USUAL_ROOM).await, Compression::fast());
                     if answer.len() <= MAX_ANSWER {
                         return answer;
                     }
                     deflated(&this.own_page(request, SURE_ROOM).await, Compression::none())
                 }
-                Question::Recording(action) => this.recording_answer(action, USUAL_ROOM).await,
-                Question::LargeRecording(action) => this.recording_answer(action, LARGE_ROOM).await,
-                Question::AcceptAuthority(piece) => {
+                MemberQuery::Recording(action) => this.recording_answer(action, USUAL_ROOM).await,
+                MemberQuery::LargeRecording(action) => this.recording_answer(action, LARGE_ROOM).await,
+                MemberQuery::AcceptAuthority(piece) => {
                     let outcome = this.member_state.change_rights(|reply| RightsWork::Accept(host, piece, reply)).await;
                     deflated(&Ok::<_, ()>(outcome), Compression::none())
                 }
-                Question::ResignAuthority => deflated(&Ok::<_, ()>(this.resign(host).await), Compression::fast()),
-                Question::Exposure(offset) => report_answer(this.exposure_reader.report_text().await, offset),
-                Question::SiteCounters => counters_answer(this.own_site_counters()),
-                Question::FailingChecks => {
+                MemberQuery::ResignAuthority => deflated(&Ok::<_, ()>(this.resign(host).await), Compression::fast()),
+                MemberQuery::Exposure(offset) => report_answer(this.exposure_reader.report_text().await, offset),
+                MemberQuery::SiteCounters => counters_answer(this.own_site_counters()),
+                MemberQuery::FailingChecks => {
                     deflated(&Ok::<_, ()>(failing(this.service_state.registry.checks())), Compression::fast())
                 }
             }

@@ -6,7 +6,7 @@ use futures_util::StreamExt as _;
 use overlay_control::api::{RecordingAnswer, RecordingRequest};
 use overlay_wire::gossip::body::FEATURE_CLOSED_PORTS;
 
-use crate::requests::traffic::queries::{MemberQueries, Question};
+use crate::requests::traffic::queries::{MemberQueries, MemberQuery};
 
 /// The hosts that are asked at once.
 const AT_ONCE: usize = 32;
@@ -26,9 +26,9 @@ pub(crate) async fn ask(queries: &MemberQueries, own: &str, request: RecordingRe
             _ if host == own => queries.own_recording(action, OWN_ROOM).await,
             // That feature came with 0.6.0 too.
             Some(member) if member.lacks(FEATURE_CLOSED_PORTS) => {
-                queries.ask(member, &Question::Recording(action)).await
+                queries.ask(member, &MemberQuery::Recording(action)).await
             }
-            Some(member) => queries.ask(member, &Question::LargeRecording(action)).await,
+            Some(member) => queries.ask(member, &MemberQuery::LargeRecording(action)).await,
             None => Err("it is no longer a member".to_owned()),
         };
         RecordingAnswer { host, outcome }

@@ -11,7 +11,7 @@ use overlay_control::{ApiError, Code};
 
 use crate::flow_watch::{Page, PageRequest};
 use crate::requests::not_found;
-use crate::requests::traffic::queries::{MemberQueries, Question};
+use crate::requests::traffic::queries::{MemberQueries, MemberQuery};
 
 /// The hosts that are asked at once.
 const AT_ONCE: usize = 12;
@@ -19,7 +19,7 @@ const AT_ONCE: usize = 12;
 const MAX_LINES_BYTES: usize = 96 << 10;
 const MAX_ROUND: Duration = Duration::from_secs(1);
 
-/// The longest filter in JSON. It must fit a question, and it is tried on every line.
+/// The longest filter in JSON. It must fit a query, and it is tried on every line.
 const MAX_FILTER_BYTES: usize = 800;
 /// The gaps that are taken from one host's answer, and the characters of each.
 const MAX_GAPS: (usize, usize) = (2, 200);
@@ -72,7 +72,7 @@ pub(crate) async fn round(queries: &MemberQueries, own: &str, request: WatchRequ
         let member = members.get(name.as_str()).copied().filter(|_| name != own);
         async move {
             let page: Result<Page, String> = match member {
-                Some(member) => queries.ask(member, &Question::Flows(request)).await,
+                Some(member) => queries.ask(member, &MemberQuery::Flows(request)).await,
                 None if name != own => Err("it is no longer a member".to_owned()),
                 None => queries.own_page(request, MAX_LINES_BYTES).await,
             };

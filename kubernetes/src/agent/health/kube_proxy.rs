@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::answers::SERVER_HEADER;
 use super::server::{Sharing, bind};
 
-/// How long a question may take at all addresses together.
+/// How long a query may take at all addresses together.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How much of an answer is read, in bytes. Its metrics have about a tenth of that.
 const ANSWER_BYTES: u64 = 1 << 20;

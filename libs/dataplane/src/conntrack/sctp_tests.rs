@@ -29,8 +29,8 @@ fn from_b(world: &mut World, chunk: u8) -> Verdict {
 }
 
 fn associated(mut world: World) -> World {
-    for (question, answer) in [(Sctp::INIT, Sctp::INIT_ACK), (Sctp::COOKIE_ECHO, Sctp::COOKIE_ACK)] {
-        assert_eq!((from_a(&mut world, question), from_b(&mut world, answer)), (SENT, Verdict::Deliver));
+    for (request, answer) in [(Sctp::INIT, Sctp::INIT_ACK), (Sctp::COOKIE_ECHO, Sctp::COOKIE_ACK)] {
+        assert_eq!((from_a(&mut world, request), from_b(&mut world, answer)), (SENT, Verdict::Deliver));
     }
     world
 }

@@ -142,7 +142,7 @@ fn idle_flow_ends_exactly_at_its_timeout() {
     assert_lives(30, &|world| send(world, icmp(A, B, 8, 0, 7, &[])));
 }
 
-/// A resolver: each question comes from another port, and is over with its answer.
+/// A resolver: each query comes from another port, and is over with its answer.
 #[test]
 fn questions_of_a_busy_source_make_room_for_its_next_flows() {
     let mut world = World::new("");

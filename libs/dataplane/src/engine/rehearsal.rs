@@ -150,12 +150,12 @@ fn trace_equals_reality_on_ten_thousand_random_packets() {
             let Ok(headers) = Headers::parse(&packet) else { continue };
             let segments = if headers.tcp().is_some() && packet.len() > 1000 { dice.of(&[1u32, 3]) } else { 1 };
             let segment_len = if origin == Origin::Tun { packet.len() / segments as usize } else { 0 };
-            let question = Question { origin, headers: &headers, segment_len, segments };
+            let query = PacketQuery { origin, headers: &headers, segment_len, segments };
 
             let hits = world.tables.policy.hits();
             let flows = world.flows();
             let counters = world.engine.counters().clone();
-            let dry_run = rehearse(world.engine.conntrack(), &world.tables, &question, &mut packet.clone(), world.now);
+            let dry_run = rehearse(world.engine.conntrack(), &world.tables, &query, &mut packet.clone(), world.now);
             assert_eq!(world.tables.policy.hits(), hits, "a rehearsal is not counted");
             assert_eq!(world.flows(), flows, "a rehearsal leaves the flows alone");
             assert_eq!(*world.engine.counters(), counters);
@@ -165,7 +165,7 @@ fn trace_equals_reality_on_ten_thousand_random_packets() {
             let verdict = match (place % 3, origin) {
                 (0, _) => {
                     let (verdict, notes) =
-                        world.engine.explained(&world.tables, &question, &mut packet, world.now, &mut world.reply);
+                        world.engine.explained(&world.tables, &query, &mut packet, world.now, &mut world.reply);
                     assert_eq!(notes, dry_run.1, "{context}");
                     verdict
                 }
@@ -239,8 +239,8 @@ fn established_flow_names_the_rule_that_keeps_it_and_its_direction() {
     world.connect("10.42.1.5", 1000, "10.42.2.5", 80);
     let mut answer = segment("10.42.2.5", 80, "10.42.1.5", 1000, ACK, 5001, 1001, 100);
     let headers = Headers::parse(&answer).expect("a packet");
-    let question = Question { origin: Origin::Peer(H2), headers: &headers, segment_len: 0, segments: 1 };
-    let (verdict, notes) = rehearse(world.engine.conntrack(), &world.tables, &question, &mut answer, world.now);
+    let query = PacketQuery { origin: Origin::Peer(H2), headers: &headers, segment_len: 0, segments: 1 };
+    let (verdict, notes) = rehearse(world.engine.conntrack(), &world.tables, &query, &mut answer, world.now);
     assert_eq!(verdict, Verdict::Deliver);
     let flow = notes.flow.expect("a flow");
     assert_eq!((flow.state, flow.is_reply), (crate::FlowState::Established, true));

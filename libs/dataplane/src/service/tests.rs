@@ -656,15 +656,15 @@ fn drained_backend_keeps_its_connections_until_the_time_is_over() {
     assert_eq!(ended, 1);
 }
 
-/// A resolver behind a service: every question comes from another port and is over with its answer.
+/// A resolver behind a service: every query comes from another port and is over with its answer.
 #[test]
 fn many_short_questions_of_one_client_leave_room_for_the_next() {
     let mut host = Host::new(&TWO, &with(Algorithm::RoundRobin));
     for port in 1000..9000 {
         host.advance(Duration::from_millis(10));
-        let mut question = udp(CLIENT, port, VIP, 80, 40);
-        assert_eq!(host.forward(&mut question), ForwardOutcome::Translated, "port {port}");
-        let backend = ends(&question).1;
+        let mut query = udp(CLIENT, port, VIP, 80, 40);
+        assert_eq!(host.forward(&mut query), ForwardOutcome::Translated, "port {port}");
+        let backend = ends(&query).1;
         let mut answer = udp(&backend.ip().to_string(), backend.port(), CLIENT, port, 100);
         assert_eq!(host.backward(&mut answer), Back::Translated, "port {port}");
     }
@@ -680,9 +680,9 @@ fn answered_questions_use_no_connections_up_and_their_flows_may_go_on() {
     for port in 1000..2000 {
         host.advance(Duration::from_millis(125));
         host.translator.expire(host.world.now);
-        let mut question = udp(CLIENT, port, VIP, 80, 40);
-        assert_eq!(host.forward(&mut question), ForwardOutcome::Translated, "port {port}");
-        let backend = ends(&question).1;
+        let mut query = udp(CLIENT, port, VIP, 80, 40);
+        assert_eq!(host.forward(&mut query), ForwardOutcome::Translated, "port {port}");
+        let backend = ends(&query).1;
         let mut answer = udp(&backend.ip().to_string(), backend.port(), CLIENT, port, 100);
         assert_eq!(host.backward(&mut answer), Back::Translated, "port {port}");
         last = Some(backend);
@@ -690,9 +690,9 @@ fn answered_questions_use_no_connections_up_and_their_flows_may_go_on() {
     host.advance(Duration::from_secs(20));
     host.translator.expire(host.world.now);
     assert_eq!(active(&host), 0);
-    let mut question = udp(CLIENT, 1999, VIP, 80, 40);
-    assert_eq!(host.forward(&mut question), ForwardOutcome::Translated);
-    assert_eq!((Some(ends(&question).1), active(&host)), (last, 1));
+    let mut query = udp(CLIENT, 1999, VIP, 80, 40);
+    assert_eq!(host.forward(&mut query), ForwardOutcome::Translated);
+    assert_eq!((Some(ends(&query).1), active(&host)), (last, 1));
 }
 
 #[test]

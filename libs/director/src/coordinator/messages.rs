@@ -76,9 +76,9 @@ pub enum Action {
     SignalDemand(ProxyKind, Demand),
     /// End the tickets of containers that have gone, before others get their addresses.
     EndTickets(Vec<IpAddr>),
-    /// Answer questions about sites from this plan.
+    /// Answer queries about sites from this plan.
     ShowSites(Arc<Plan>),
-    /// Answer questions about the mesh from this list.
+    /// Answer queries about the mesh from this list.
     ShowMesh(Vec<MeshServiceInfo>),
     /// Replace the problems of sites, or those of the mesh.
     ShowProblems(ProxyKind, Vec<Problem>),

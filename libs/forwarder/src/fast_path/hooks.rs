@@ -84,9 +84,9 @@ impl Hooks {
     }
 
     fn attach_to_underlay(&self, device: u32) -> Result<(), String> {
-        let mut question = LinkMessage::default();
-        question.header.index = device;
-        let (header, name) = link(question).map_err(|error| format!("underlay device {device} is unknown: {error}"))?;
+        let mut request = LinkMessage::default();
+        request.header.index = device;
+        let (header, name) = link(request).map_err(|error| format!("underlay device {device} is unknown: {error}"))?;
         if header.link_layer_type != LinkLayerType::Ether {
             return Err(format!("{name} is not an Ethernet device, so the daemon carries the flows that use it"));
         }
@@ -149,13 +149,13 @@ fn find(is_chosen: impl Fn(&str) -> bool) -> io::Result<Vec<Filter>> {
 }
 
 fn link_named(name: &str) -> io::Result<LinkHeader> {
-    let mut question = LinkMessage::default();
-    question.attributes.push(LinkAttribute::IfName(name.to_owned()));
-    link(question).map(|(header, _)| header)
+    let mut request = LinkMessage::default();
+    request.attributes.push(LinkAttribute::IfName(name.to_owned()));
+    link(request).map(|(header, _)| header)
 }
 
-fn link(question: LinkMessage) -> io::Result<(LinkHeader, String)> {
-    let Some(RouteNetlinkMessage::NewLink(link)) = netlink::ask(RouteNetlinkMessage::GetLink(question), 0)? else {
+fn link(request: LinkMessage) -> io::Result<(LinkHeader, String)> {
+    let Some(RouteNetlinkMessage::NewLink(link)) = netlink::ask(RouteNetlinkMessage::GetLink(request), 0)? else {
         return Err(io::ErrorKind::InvalidData.into());
     };
     let name = link.attributes.into_iter().find_map(|attribute| match attribute {

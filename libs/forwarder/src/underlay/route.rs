@@ -106,19 +106,19 @@ fn interface_of(route: &RouteMessage) -> Option<u32> {
 
 /// The kernel's route for marked packets to an address, from a source that was chosen or from any.
 fn look_up(to: IpAddr, source: Option<IpAddr>, mark: u32) -> io::Result<RouteMessage> {
-    let mut question = RouteMessage::default();
+    let mut request = RouteMessage::default();
     let (family, bits) = if to.is_ipv4() { (AddressFamily::Inet, 32) } else { (AddressFamily::Inet6, 128) };
     let address = |ip: IpAddr| match ip {
         IpAddr::V4(v4) => RouteAddress::Inet(v4),
         IpAddr::V6(v6) => RouteAddress::Inet6(v6),
     };
-    (question.header.address_family, question.header.destination_prefix_length) = (family, bits);
-    question.attributes = vec![RouteAttribute::Destination(address(to)), RouteAttribute::Mark(mark)];
+    (request.header.address_family, request.header.destination_prefix_length) = (family, bits);
+    request.attributes = vec![RouteAttribute::Destination(address(to)), RouteAttribute::Mark(mark)];
     if let Some(source) = source {
-        question.header.source_prefix_length = bits;
-        question.attributes.push(RouteAttribute::Source(address(source)));
+        request.header.source_prefix_length = bits;
+        request.attributes.push(RouteAttribute::Source(address(source)));
     }
-    match netlink::ask(RouteNetlinkMessage::GetRoute(question), 0)? {
+    match netlink::ask(RouteNetlinkMessage::GetRoute(request), 0)? {
         Some(RouteNetlinkMessage::NewRoute(route)) => Ok(route),
         _ => Err(io::ErrorKind::InvalidData.into()),
     }

@@ -6,7 +6,7 @@ use overlay_wire::packet::protocol;
 use super::testing::{datagram, worker, written};
 use super::*;
 
-/// How many iterations a worker took until now. Before it hears the first question it has slept.
+/// How many iterations a worker took until now. Before it hears the first request it has slept.
 fn iterations(handle: &WorkerHandle) -> u64 {
     let (answer, answered) = tokio::sync::oneshot::channel();
     assert!(handle.send(WorkerCommand::Counters(answer)));
@@ -64,7 +64,7 @@ fn packet_after_a_pause_takes_one_turn() {
         assert_eq!(written(&device), 7);
         iterations(&handle) - before
     });
-    // And one after the first question.
+    // And one after the first request.
     assert_eq!(least.min(), Some(2));
     assert!(handle.send(WorkerCommand::Stop { remove_device: false }));
     thread.join().expect("a worker that ends");

@@ -5,7 +5,7 @@
 
 use std::io::IoSlice;
 
-use overlay_dataplane::{DropReason, Notes, Origin, Question, Verdict};
+use overlay_dataplane::{DropReason, Notes, Origin, PacketQuery, Verdict};
 use overlay_wire::offload::{GsoKind, Segments, VnetHeader};
 use overlay_wire::packet::Headers;
 use overlay_wire::{Mtu, PeerIndex, fragment};
@@ -211,10 +211,9 @@ impl Worker {
     #[cold]
     fn decide_and_capture(&mut self, context: &BatchContext<'_>, packet: &mut SuperPacket<'_>) -> Verdict {
         let Segmentation { segment_len, segments, .. } = packet.segmentation;
-        let question = Question { origin: packet.origin, headers: packet.headers, segment_len, segments };
+        let query = PacketQuery { origin: packet.origin, headers: packet.headers, segment_len, segments };
         let tables = &context.snapshot.tables;
-        let (verdict, notes) =
-            self.engine.explained(tables, &question, packet.head_mut(), context.now, &mut self.reply);
+        let (verdict, notes) = self.engine.explained(tables, &query, packet.head_mut(), context.now, &mut self.reply);
         self.capture(context, packet, verdict, &notes);
         verdict
     }

@@ -44,7 +44,7 @@ pub fn server_problems<'a>(
     server: SocketAddr,
 ) -> impl Iterator<Item = Problem> {
     let address = server.ip();
-    let question = Packet {
+    let query = Packet {
         input: CONTAINER,
         output: Link::Other,
         sources: &[],
@@ -52,7 +52,7 @@ pub fn server_problems<'a>(
         ports: server.port()..=server.port(),
         tracking: Tracking::Translated,
     };
-    dropping(tables, ours).filter(move |found| !found.table.fates(found.name, &question).accepted).map(move |found| {
+    dropping(tables, ours).filter(move |found| !found.table.fates(found.name, &query).accepted).map(move |found| {
         let family = if address.is_ipv4() { "ip" } else { "ip6" };
         let command = match found.manager() {
             Manager::Ufw => format!("ufw allow to {address}"),

@@ -1,6 +1,6 @@
 //! Other programs' routes, which on a BGP router number a million (rtnetlink(7)).
 //!
-//! A small table is listed afresh for every question. A large one is summarised while it is read, and the summary then follows the
+//! A small table is listed afresh for every query. A large one is summarised while it is read, and the summary then follows the
 //! kernel's notifications. Those do not tell of every change, so it is also read again in the background now and then.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +24,7 @@ const COARSE_LENGTH: u8 = 16;
 /// The age at which a summary is read again: if it may have missed a change, and in any case.
 const DOUBTED_LIFETIME: Duration = Duration::from_secs(60);
 const LIFETIME: Duration = Duration::from_secs(600);
-/// The notifications that are applied for one question.
+/// The notifications that are applied for one query.
 const MAX_NOTIFICATIONS: usize = 10_000;
 
 /// The lengths of `rtmsg` and `rtnexthop`.

@@ -14,25 +14,25 @@ const ATTEMPTS: usize = 4;
 type Message = NetlinkMessage<RouteNetlinkMessage>;
 
 /// Returns the entries of a list. The connection must pass on the kernel's closing message.
-pub(super) async fn all(handle: &Handle, question: RouteNetlinkMessage) -> Result<Vec<RouteNetlinkMessage>, Error> {
-    until_whole(|| send(handle, question.clone(), NLM_F_DUMP)).await
+pub(super) async fn all(handle: &Handle, query: RouteNetlinkMessage) -> Result<Vec<RouteNetlinkMessage>, Error> {
+    until_whole(|| send(handle, query.clone(), NLM_F_DUMP)).await
 }
 
-/// Returns the answers to one question.
+/// Returns the answers to one query.
 pub(super) async fn ask(
     handle: &Handle,
-    question: RouteNetlinkMessage,
+    query: RouteNetlinkMessage,
     flags: u16,
 ) -> Result<Vec<RouteNetlinkMessage>, Error> {
-    Ok(read(send(handle, question, flags)?).await?.entries)
+    Ok(read(send(handle, query, flags)?).await?.entries)
 }
 
 fn send(
     handle: &Handle,
-    question: RouteNetlinkMessage,
+    query: RouteNetlinkMessage,
     flags: u16,
 ) -> Result<impl Stream<Item = Message> + Unpin + use<>, Error> {
-    let mut request = NetlinkMessage::from(question);
+    let mut request = NetlinkMessage::from(query);
     request.header.flags = NLM_F_REQUEST | flags;
     handle.clone().request(request)
 }

@@ -117,13 +117,13 @@ fn tracked_answers(config: &PlumbingConfig) -> Vec<String> {
 
 /// Accepts DNS queries from containers of other engines: dockerd has one server for all of its containers.
 fn foreign_dns_queries(config: &PlumbingConfig) -> Vec<String> {
-    let question = |own: &IpAddr| {
+    let query_rule = |own: &IpAddr| {
         let family = if own.is_ipv4() { "ip" } else { "ip6" };
         format!(
             "  {FROM_OTHERS} {family} daddr {own} meta l4proto {{ 6, 17 }} th dport {NAMES_PORT} fib saddr . iif oif != 0 accept"
         )
     };
-    config.host_addresses.iter().map(question).collect()
+    config.host_addresses.iter().map(query_rule).collect()
 }
 
 /// Confines containers of internal networks to the overlay. In ranges that yield to a network of the host, services

@@ -217,8 +217,8 @@ fn asked_ports() -> String {
 }
 
 /// Rules for containers' queries to this host's DNS and service API, and for the replies.
-fn questions(config: &PlumbingConfig, verdict: &str) -> Vec<String> {
-    let question = |own: &IpAddr| {
+fn query_rules(config: &PlumbingConfig, verdict: &str) -> Vec<String> {
+    let query_rule = |own: &IpAddr| {
         let (family, own) = (if own.is_ipv4() { "ip" } else { "ip6" }, *own);
         [6, 17].map(|protocol| {
             format!(
@@ -227,12 +227,12 @@ fn questions(config: &PlumbingConfig, verdict: &str) -> Vec<String> {
             )
         })
     };
-    config.host_addresses.iter().flat_map(question).collect()
+    config.host_addresses.iter().flat_map(query_rule).collect()
 }
 
 /// The base chains. The side that opened a flow decides which rules apply.
 fn entrances(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy, to_api: Vec<String>) {
-    let question_verdict = pod_policy::question_verdict(policy);
+    let query_verdict = pod_policy::query_verdict(policy);
     // A DNS cache on a node switches tracking off for its own traffic.
     let untracked =
         |verdict: &str| policy.is_node().then(|| format!("  ct state untracked meta l4proto {{ 6, 17 }} {verdict}"));
@@ -253,7 +253,7 @@ fn entrances(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy, to
     // A flow to a published port. If this host opened it, it was checked on its way out.
     contents.push("  ct status & dnat == dnat ct direction reply accept".to_owned());
     contents.extend(to_api);
-    contents.extend(questions(config, question_verdict));
+    contents.extend(query_rules(config, query_verdict));
     contents.extend(untracked("goto untracked_to_host").into_iter().chain(state_rules.clone()));
     contents.extend(translated::to_public(policy, "original"));
     contents.extend(directions(HostDirection::ToHost, HostDirection::ToContainer));
@@ -263,7 +263,7 @@ fn entrances(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy, to
     contents.push("  ct state related tcp flags & rst == rst accept".to_owned());
     // The hook still names the container's link, but these are on their way to the daemon, which judges them.
     contents.push(format!("  {} accept", guard::diverted_reply(config)));
-    contents.extend(questions(config, question_verdict));
+    contents.extend(query_rules(config, query_verdict));
     contents.extend(untracked("accept").into_iter().chain(state_rules));
     contents.extend(translated::to_public(policy, "reply"));
     contents.extend(directions(HostDirection::ToContainer, HostDirection::ToHost));

@@ -23,7 +23,7 @@ pub(super) fn ancestors(name: &Name) -> Vec<Name> {
 }
 
 /// Begins a request, with an id that cannot be guessed (RFC 5452).
-pub(super) fn question(name: &Name, kind: Rtype) -> QuestionBuilder<Vec<u8>> {
+pub(super) fn query_builder(name: &Name, kind: Rtype) -> QuestionBuilder<Vec<u8>> {
     let id = rand::generate::<[u8; 2]>(&SystemRandom::new()).expect("the kernel has random numbers").expose();
 
     let mut builder = MessageBuilder::new_vec().question();

@@ -8,7 +8,7 @@ use overlay_routes::proxy::Resolver;
 
 use super::error::DnsError;
 use super::exchange::exchange;
-use super::message::{Name, Response, question};
+use super::message::{Name, Response, query_builder};
 
 pub(super) const DNS_PORT: u16 = 53;
 /// With systemd-resolved, only the second file names the real servers.
@@ -44,7 +44,7 @@ impl Resolvers {
     }
 
     pub(super) async fn ask(&mut self, name: &Name, kind: Rtype) -> Result<Response, DnsError> {
-        let mut query = question(name, kind);
+        let mut query = query_builder(name, kind);
         query.header_mut().set_rd(true);
         let query = query.into_message();
 

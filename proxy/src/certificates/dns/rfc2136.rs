@@ -10,7 +10,7 @@ use domain::tsig::{ClientTransaction, Key, ValidationError};
 
 use super::error::DnsError;
 use super::exchange::exchange;
-use super::message::{Message, Name, Response, ancestors, parse_name, question};
+use super::message::{Message, Name, Response, ancestors, parse_name, query_builder};
 use super::record::{Change, Record};
 use crate::certificates::credentials::Rfc2136;
 use crate::upstream::Fetcher;
@@ -50,7 +50,7 @@ impl Primary<'_> {
             Change::Remove => (Class::NONE, 0),
         };
 
-        let mut update = question(&self.zone(&name).await?, Rtype::SOA).authority();
+        let mut update = query_builder(&self.zone(&name).await?, Rtype::SOA).authority();
         update.header_mut().set_opcode(Opcode::UPDATE);
         update.push((&name, class, ttl_s, text)).expect("one record fits a message");
 
@@ -63,10 +63,10 @@ impl Primary<'_> {
     async fn zone(&self, name: &Name) -> Result<Name, DnsError> {
         for candidate in ancestors(name) {
             // The key may choose a view of the zone. Some servers take it only for updates.
-            let response = match self.send_signed(question(&candidate, Rtype::SOA).additional()).await {
+            let response = match self.send_signed(query_builder(&candidate, Rtype::SOA).additional()).await {
                 Ok(response) if response.is_conclusive() => response,
                 Err(error @ DnsError::ProviderUnreachable(_)) => return Err(error),
-                _ => self.send(&question(&candidate, Rtype::SOA).into_message()).await?,
+                _ => self.send(&query_builder(&candidate, Rtype::SOA).into_message()).await?,
             };
 
             if response.is_authoritative(&candidate)

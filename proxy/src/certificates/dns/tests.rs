@@ -115,7 +115,7 @@ async fn each_provider_adds_and_removes_only_its_own_value() {
         let world = host.world.lock();
         let values: Vec<&str> = world.texts.iter().map(|text| text.value.as_str()).collect();
         assert_eq!(values, ["of-traefik", "ungWv48Bz-pBQUDeXa4iI7ADYaOWF3qctBD_YfIAFa0"]);
-        assert!(!world.resolver_questions.iter().any(|name| name == NAME));
+        assert!(!world.resolver_queries.iter().any(|name| name == NAME));
     }
 }
 
@@ -301,7 +301,7 @@ async fn forged_datagram_is_ignored_and_a_truncated_one_leads_to_tcp() {
         }
     };
     let address = tcp.local_addr().unwrap();
-    let query = message::question(&message::parse_name(NAME).unwrap(), Rtype::TXT).into_message();
+    let query = message::query_builder(&message::parse_name(NAME).unwrap(), Rtype::TXT).into_message();
 
     let mut responses = [(); 3].map(|()| query.clone());
     responses.iter_mut().for_each(|response| response.header_mut().set_qr(true));

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 use super::error::DnsError;
 use super::exchange::exchange;
-use super::message::{Name, Response, ancestors, parse_name, question};
+use super::message::{Name, Response, ancestors, parse_name, query_builder};
 use super::resolvers::{DNS_PORT, Resolvers};
 
 const MAX_CNAMES: usize = 10;
@@ -127,7 +127,7 @@ pub(super) fn ask_all(servers: &[NameServer], name: &Name) -> JoinSet<(String, i
         for address in &server.addresses {
             let host = server.name.clone();
             let address = SocketAddr::new(*address, DNS_PORT);
-            let query = question(name, Rtype::TXT).into_message();
+            let query = query_builder(name, Rtype::TXT).into_message();
             queries.spawn(async move { (host, exchange(address, &query).await) });
         }
     }

@@ -120,7 +120,7 @@ impl Gossip {
     pub(super) fn clock_tick(&mut self, now: Instant) {
         if self.trust.clock.tick(self.trust.is_clock_suspect(), now) {
             for member in self.transport.random_reachable(CLOCK_WITNESSES, self.local.host) {
-                self.questions.ask_clock(&mut self.transport, member, now);
+                self.queries.ask_clock(&mut self.transport, member, now);
             }
         }
     }

@@ -112,7 +112,7 @@ impl Gossip {
             }
             Message::ClockRequest { nonce } => transport.outbox.emit(GossipEvent::ClockAsked { host, nonce }),
             Message::Clock { nonce, unix_ms } => {
-                if self.questions.handle_clock(&mut transport.outbox, host, nonce, unix_ms, now) {
+                if self.queries.handle_clock(&mut transport.outbox, host, nonce, unix_ms, now) {
                     self.trust.clock.handle_answer(host, unix_ms / 1000, now);
                 }
             }
@@ -120,7 +120,7 @@ impl Gossip {
                 transport.outbox.emit(GossipEvent::TraceAsked { host, nonce, packet })
             }
             Message::Trace { nonce, answer } => {
-                self.questions.handle_trace(&mut transport.outbox, host, nonce, answer, now)
+                self.queries.handle_trace(&mut transport.outbox, host, nonce, answer, now)
             }
             Message::Query(message) => transport.outbox.emit(GossipEvent::Query { host, message }),
             Message::CertificateRequest { nonce } => {
@@ -199,9 +199,9 @@ impl Gossip {
         let (introducer, content) = match opened {
             Some(FirstContact::Introduce(introduce)) => *introduce,
             Some(FirstContact::Notice(statement)) => return self.accept_recovery(*statement, now),
-            Some(FirstContact::Question(question)) => {
+            Some(FirstContact::Query(query)) => {
                 let answered =
-                    self.contacts.presence.answer(&mut self.transport, &self.store, &self.local, *question, now);
+                    self.contacts.presence.answer(&mut self.transport, &self.store, &self.local, *query, now);
                 self.transport.outbox.counters.unauthenticated += u64::from(answered.is_none());
                 return;
             }
@@ -289,7 +289,7 @@ impl Gossip {
         if let (Path::Direct(_), Some(peer)) = (from, self.transport.peers.get_mut(&host)) {
             peer.bypass.answered_directly = Some(now);
         }
-        if let Some(round_trip) = self.questions.handle_ack(host, nonce, now) {
+        if let Some(round_trip) = self.queries.handle_ack(host, nonce, now) {
             self.member_answers(host, now);
             self.transport.outbox.emit(GossipEvent::CheckAnswered { host, round_trip });
             return;

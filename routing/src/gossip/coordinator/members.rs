@@ -81,7 +81,7 @@ impl Gossip {
             self.refresh_signers();
         }
         self.detector.forget(host);
-        self.questions.forget(host);
+        self.queries.forget(host);
         self.reflexive.forget(host);
         self.tables.invalidate();
     }

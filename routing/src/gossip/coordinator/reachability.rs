@@ -52,14 +52,14 @@ impl Gossip {
     /// [`GossipEvent::CheckAnswered`]: crate::gossip::GossipEvent::CheckAnswered
     /// [`GossipEvent::MemberUp`]: crate::gossip::GossipEvent::MemberUp
     pub fn check(&mut self, member: HostId, now: Instant) {
-        self.questions.check(&mut self.transport, member, now);
+        self.queries.check(&mut self.transport, member, now);
     }
 
     /// Asks a member for its time. Returns false if it is unreachable; otherwise [`GossipEvent::ClockAnswered`] follows.
     ///
     /// [`GossipEvent::ClockAnswered`]: crate::gossip::GossipEvent::ClockAnswered
     pub fn ask_clock(&mut self, member: HostId, now: Instant) -> bool {
-        self.questions.ask_clock(&mut self.transport, member, now)
+        self.queries.ask_clock(&mut self.transport, member, now)
     }
 
     /// Asks a member what it would do with a packet; `None` when it cannot be reached. [`GossipEvent::TraceAnswered`]
@@ -67,10 +67,10 @@ impl Gossip {
     ///
     /// [`GossipEvent::TraceAnswered`]: crate::gossip::GossipEvent::TraceAnswered
     pub fn ask_trace(&mut self, member: HostId, packet: TracedPacket, now: Instant) -> Option<u64> {
-        self.questions.ask_trace(&mut self.transport, member, packet, now)
+        self.queries.ask_trace(&mut self.transport, member, packet, now)
     }
 
-    /// Sends a member a question or a piece of an answer, once. The caller matches them, and repeats what is lost.
+    /// Sends a member a query or a piece of an answer, once. The caller matches them, and repeats what is lost.
     pub fn send_query(&mut self, member: HostId, message: QueryMessage) {
         self.transport.send(member, &Message::Query(message));
     }

@@ -17,7 +17,7 @@ use crate::gossip::{Gossip, membership, paths, punch, sources};
 use crate::rib::ForeignPrefixes;
 
 /// The delay before members are asked about a new record, which gives its push time to arrive.
-const FIRST_QUESTION: Duration = Duration::from_millis(100);
+const FIRST_QUERY_DELAY: Duration = Duration::from_millis(100);
 
 impl Gossip {
     /// Replaces the foreign peers' prefixes.
@@ -68,7 +68,7 @@ impl Gossip {
         let Some(version) = self.publisher.publish(&mut self.store, key, body) else { return };
         if is_judged(key.kind) {
             self.verdicts.restart(&mut self.transport.peers, version, now);
-            self.next_tick = self.next_tick.min(now + FIRST_QUESTION);
+            self.next_tick = self.next_tick.min(now + FIRST_QUERY_DELAY);
         }
         self.tables.record_changed(key.kind);
         self.spread(key, now);

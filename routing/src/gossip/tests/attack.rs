@@ -473,16 +473,16 @@ fn records_asked_for_with_another_host_as_sender_are_not_sent_to_it() {
     // Request records by key, and by claiming that a bucket is empty.
     let lacking =
         |key: &RecordKey| Message::Versions { bucket: bucket_of(key), after: None, through: None, entries: Vec::new() };
-    let mut questions: Vec<Message> = keys.iter().map(lacking).collect();
-    questions.push(Message::Want(keys));
+    let mut queries: Vec<Message> = keys.iter().map(lacking).collect();
+    queries.push(Message::Want(keys));
     let victim: SocketAddr = "203.0.113.66:7".parse().expect("address");
     let mut sent: Vec<usize> = Vec::new();
-    for question in &questions {
+    for query in &queries {
         let gossip = &mut sim.nodes[liar].gossip;
-        gossip.transport.send_with_ttl(host, question, address(asked), 0);
-        let question = gossip.poll_transmit().expect("a channel").bytes;
+        gossip.transport.send_with_ttl(host, query, address(asked), 0);
+        let query = gossip.poll_transmit().expect("a channel").bytes;
         let gossip = &mut sim.nodes[asked].gossip;
-        gossip.handle_datagram(victim, &question, now);
+        gossip.handle_datagram(victim, &query, now);
         let answers = std::iter::from_fn(|| gossip.poll_transmit()).filter(|transmit| transmit.to == victim);
         sent.extend(answers.map(|transmit| transmit.bytes.len()));
     }

@@ -99,7 +99,7 @@ fn clock_is_told_once_per_question_and_only_by_whom_was_asked() {
         .collect();
     assert_eq!(asked.len(), 1, "{:?}", sim.nodes[1].events);
     assert_eq!(told(&sim), [], "nothing is told before the driver answers");
-    // An answer to another question, the answer, and the same again.
+    // An answer to another query, the answer, and the same again.
     for nonce in [asked[0] ^ 1, asked[0], asked[0]] {
         sim.nodes[1].gossip.answer_clock(first, nonce, CLOCK);
     }

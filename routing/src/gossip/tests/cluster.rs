@@ -365,7 +365,7 @@ fn names_have_nobody_asked_about_prefixes_and_stand_for_no_routes() {
 fn lost_datagram_delays_word_that_a_member_has_a_record_by_less_than_half_a_second() {
     let mut sim = Sim::new(2, 24);
     sim.run_until(SECOND * 3, |sim| sim.all_up() && is_judged(sim));
-    // The push, then the first question as well.
+    // The push, then the first query as well.
     for (lost_ms, announced) in [(1, "172.16.1.0/24"), (110, "172.16.1.0/25")] {
         // Between two ticks.
         sim.run_for(SECOND * 9 / 4);

@@ -29,7 +29,7 @@ fn met(count: usize, endpoints: Vec<SocketAddr>) -> (Sim, Vec<HostId>) {
 }
 
 /// The datagram with which a host checks that the first host answers.
-fn question(gossip: &mut Gossip, first: HostId, now: Instant) -> Vec<u8> {
+fn query(gossip: &mut Gossip, first: HostId, now: Instant) -> Vec<u8> {
     gossip.check(first, now);
     gossip.poll_transmit().expect("a probe").bytes
 }
@@ -93,8 +93,8 @@ fn path_probes_are_answered_each_from_where_it_came_to_and_nothing_else_leaves_f
 fn only_a_members_own_datagrams_say_from_where_it_is_sent_to() {
     let (mut sim, ids) = met(3, vec![address(0)]);
     let (now, other) = (sim.now, IpAddr::from(MORE[0]));
-    let forged = question(&mut sim.nodes[2].gossip, ids[0], now);
-    let real = question(&mut sim.nodes[1].gossip, ids[0], now);
+    let forged = query(&mut sim.nodes[2].gossip, ids[0], now);
+    let real = query(&mut sim.nodes[1].gossip, ids[0], now);
     let target = &mut sim.nodes[0].gossip;
     // The third host forges the second host's address on its datagram.
     target.handle_datagram_to(Some(other), address(1), &forged, now);

@@ -36,8 +36,8 @@ fn ask(sim: &mut Sim, from: usize, message: &Message) -> Vec<Transmit> {
     let gossip = &mut sim.nodes[from].gossip;
     sent(gossip);
     gossip.transport.send(to, message);
-    let question = gossip.poll_transmit().expect("a channel with node 0").bytes;
-    sim.nodes[0].gossip.handle_datagram(address(from), &question, now);
+    let query = gossip.poll_transmit().expect("a channel with node 0").bytes;
+    sim.nodes[0].gossip.handle_datagram(address(from), &query, now);
     sent(&mut sim.nodes[0].gossip)
 }
 
@@ -110,10 +110,10 @@ fn records_on_request_are_no_more_than_the_member_takes() {
     let mut sim = running_cluster(3, 95);
     let now = sim.now;
     let records: Vec<Record> = (0..50).map(|shard| signed(2, RecordKind(99), shard, vec![7; 900])).collect();
-    let question = Message::Want(records.iter().map(|record| record.key).collect());
+    let query = Message::Want(records.iter().map(|record| record.key).collect());
     records.into_iter().for_each(|record| sim.nodes[0].gossip.accept_record(record, now));
     let bytes = |sim: &mut Sim, from: usize| -> usize {
-        ask(sim, from, &question).iter().map(|transmit| transmit.bytes.len()).sum()
+        ask(sim, from, &query).iter().map(|transmit| transmit.bytes.len()).sum()
     };
     let first = bytes(&mut sim, 1);
     assert!(first > 45_000, "the control: all that it asks for");

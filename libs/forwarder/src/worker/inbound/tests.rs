@@ -62,10 +62,10 @@ fn tunnels(now: Instant) -> (Tunnel, Tunnel) {
     let [own, other] = [[1; 32], [2; 32]].map(Keys::from_secret);
     let mut ours = Tunnel::new(&own, &other.public(), None, None, RECEIVER);
     let mut theirs = Tunnel::new(&other, &own.public(), None, None, 1);
-    let (mut question, mut answer) = ([0; HANDSHAKE_MAX], [0; HANDSHAKE_MAX]);
-    let len = theirs.initiate(now, &mut question).expect("an initiation");
-    let len = ours.handle_handshake(&question[..len], now, &mut answer).reply.expect("a response");
-    assert!(theirs.handle_handshake(&answer[..len], now, &mut question).established);
+    let (mut request, mut answer) = ([0; HANDSHAKE_MAX], [0; HANDSHAKE_MAX]);
+    let len = theirs.initiate(now, &mut request).expect("an initiation");
+    let len = ours.handle_handshake(&request[..len], now, &mut answer).reply.expect("a response");
+    assert!(theirs.handle_handshake(&answer[..len], now, &mut request).established);
     (ours, theirs)
 }
 

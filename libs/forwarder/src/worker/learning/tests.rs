@@ -38,7 +38,7 @@ fn node(now: Instant) -> (Worker, UnixDatagram, Arc<LearnedTable>) {
     (worker, device, table)
 }
 
-fn question(server: [u8; 4], port: u16) -> Vec<u8> {
+fn query(server: [u8; 4], port: u16) -> Vec<u8> {
     let mut packet = Vec::new();
     PacketBuilder::ipv4(POD, server, 64).udp(4000, port).write(&mut packet, &[0]).expect("memory");
     packet
@@ -78,7 +78,7 @@ fn receive_joined(worker: &mut Worker, context: &mut BatchContext<'_>) {
 fn answer_is_not_written_until_the_table_has_taken_it() {
     let (now, snapshot) = (Instant::now(), enforcing(1, "default open"));
     let (mut worker, device, table) = node(now);
-    worker.inject(&snapshot, &mut question(LOCAL_DNS, PORT), now);
+    worker.inject(&snapshot, &mut query(LOCAL_DNS, PORT), now);
     worker.inject(&snapshot, &mut answer(LOCAL_DNS, 1), now);
     assert_eq!([written(&device), written(&device)], [0, 1]);
     device.set_read_timeout(Some(Duration::from_millis(200))).expect("a socket");
@@ -111,7 +111,7 @@ fn answer_through_the_cluster_ip_is_judged_by_its_endpoint() {
     let (vip, options) = ((CLUSTER_IP, 53).into(), FrontendOptions::default());
     let frontend = Frontend::new("dns".into(), vip, protocol::UDP, &options, vec![backend], Arc::default());
     worker.services = Arc::new(ServiceTable::new(vec![prefix("10.96.0.0/16")], Vec::new(), vec![frontend.into()], 1));
-    worker.inject(&snapshot, &mut question(CLUSTER_IP, 53), now);
+    worker.inject(&snapshot, &mut query(CLUSTER_IP, 53), now);
     worker.inject(&snapshot, &mut answer(LOCAL_DNS, 1), now);
     let mut packet = [0; 128];
     assert_eq!((written(&device), device.recv(&mut packet).is_ok()), (0, true));
@@ -125,7 +125,7 @@ fn joined_answers_from_another_node_all_count_at_once_or_after_waiting_for_label
         let now = Instant::now();
         let (mut worker, device, table) = node(now);
         let changed = enforcing(2, rules);
-        worker.inject(&enforcing(1, "default open"), &mut question(REMOTE_DNS, PORT), now);
+        worker.inject(&enforcing(1, "default open"), &mut query(REMOTE_DNS, PORT), now);
         receive_joined(&mut worker, &mut BatchContext::new(&changed, now));
         assert_eq!([worker.pending.is_empty(), knows(&table, 1)], [rules == "default open"; 2]);
         worker.retry_pending(&enforcing(3, "default open"), now);
@@ -138,7 +138,7 @@ fn joined_answers_from_another_node_all_count_at_once_or_after_waiting_for_label
 fn host_that_enforces_no_policies_learns_nothing() {
     let (now, snapshot) = (Instant::now(), snapshot(1, "default open"));
     let (mut worker, device, table) = node(now);
-    worker.inject(&snapshot, &mut question(LOCAL_DNS, PORT), now);
+    worker.inject(&snapshot, &mut query(LOCAL_DNS, PORT), now);
     worker.inject(&snapshot, &mut answer(LOCAL_DNS, 1), now);
     assert_eq!(([written(&device), written(&device)], knows(&table, 1)), ([0, 1], false));
 }

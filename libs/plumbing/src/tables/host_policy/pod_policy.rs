@@ -80,8 +80,8 @@ pub(super) fn untracked_lookups(policy: &HostPolicy) -> Vec<String> {
     if policy.groups(Crossing::ToNode).is_empty() { Vec::new() } else { Layout::UNTRACKED.lookups() }
 }
 
-/// The verdict for a pod's questions to the daemon's own servers, which no hand-written rule can forbid.
-pub(super) fn question_verdict(policy: &HostPolicy) -> &'static str {
+/// The verdict for a pod's queries to the daemon's own servers, which no hand-written rule can forbid.
+pub(super) fn query_verdict(policy: &HostPolicy) -> &'static str {
     if policy.groups(Crossing::ToNode).is_empty() { "accept" } else { "goto translated_to_node" }
 }
 

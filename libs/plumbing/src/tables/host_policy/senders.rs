@@ -129,7 +129,7 @@ pub(super) fn api_chain(
 
     let first = rule_chains(text, TO_API, &rules, |text, rule| {
         let verdict = if rule.action == Action::Allow {
-            pod_policy::question_verdict(policy).to_owned()
+            pod_policy::query_verdict(policy).to_owned()
         } else {
             uncached(rule.action)
         };

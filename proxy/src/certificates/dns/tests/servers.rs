@@ -42,7 +42,7 @@ pub(super) struct World {
     pub(super) http_failure: Option<StatusCode>,
     /// Whether HTTP requests take effect without a response.
     pub(super) loses_responses: bool,
-    pub(super) resolver_questions: Vec<String>,
+    pub(super) resolver_queries: Vec<String>,
     pub(super) webhook_calls: Vec<(String, Value)>,
 }
 
@@ -117,7 +117,7 @@ impl World {
         let asked = owner.to_string();
         let zone = zone_of(&asked);
         if server == RESOLVER {
-            self.resolver_questions.push(asked.clone());
+            self.resolver_queries.push(asked.clone());
         }
 
         let mut answer = MessageBuilder::new_vec().start_answer(request, Rcode::NOERROR).unwrap();
