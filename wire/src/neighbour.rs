@@ -72,7 +72,7 @@ pub struct Tag {
 pub enum Kind {
     /// Asks who has it. A probe has no source.
     Request {
-        /// The asker's own address.
+        /// The requester's own address.
         source: Option<IpAddr>,
     },
     /// Answers a request.

@@ -43,7 +43,7 @@ pub(crate) struct PageRequest {
 /// One host's answer.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Page {
-    /// Their field `host` is empty: the asker knows whom it has asked.
+    /// Their field `host` is empty: the requester knows whom it has asked.
     pub(crate) lines: Vec<FlowLine>,
     pub(crate) cursor: WatchCursor,
     /// The reasons why lines are missing.

@@ -162,11 +162,11 @@ impl IssuerTask {
             }
             Work::Rights(work) => self.change_rights(work).await,
             // The member asks again if the request is lost.
-            Work::Regrant(asker, request) if self.is_older(asker) => {
-                _ = self.member_state.older_regrants.send((asker, request))
+            Work::Regrant(requester, request) if self.is_older(requester) => {
+                _ = self.member_state.older_regrants.send((requester, request))
             }
-            Work::Regrant(asker, request) => {
-                if let Err(error) = self.regrant(asker, request).await {
+            Work::Regrant(requester, request) => {
+                if let Err(error) = self.regrant(requester, request).await {
                     self.events.warn("grant-refused", Some(&request.prefix.to_string()), error.why);
                 }
             }
@@ -408,7 +408,7 @@ impl IssuerTask {
         Ok(())
     }
 
-    async fn regrant(&mut self, asker: HostId, request: Regrant) -> Result<(), ApiError> {
+    async fn regrant(&mut self, requester: HostId, request: Regrant) -> Result<(), ApiError> {
         let Regrant { member, serial, prefix, action } = request;
         let held = self
             .member_state
@@ -425,12 +425,12 @@ impl IssuerTask {
             GrantAction::Give => "route-granted",
             GrantAction::End => "route-revoked",
         };
-        let asker = if asker == self.host_info.id {
+        let requester = if requester == self.host_info.id {
             "this host".to_owned()
         } else {
-            self.gossip_view.name_of(asker, &self.peer_table)
+            self.gossip_view.name_of(requester, &self.peer_table)
         };
-        self.events.info(kind, Some(&held.certificate.name), format!("{prefix}, at the request of {asker}"));
+        self.events.info(kind, Some(&held.certificate.name), format!("{prefix}, at the request of {requester}"));
         Ok(())
     }
 
@@ -545,8 +545,8 @@ impl IssuerTask {
             IssuerRequest::Rotate => self.rotate().await,
             IssuerRequest::FinishRotation(unrenewed) => self.finish_rotation(unrenewed).await,
             IssuerRequest::Recover(order) => self.recover(*order).await,
-            IssuerRequest::Regrant(asker, request) => {
-                self.regrant(asker, request).await?;
+            IssuerRequest::Regrant(requester, request) => {
+                self.regrant(requester, request).await?;
                 Ok(done("the certificate is reissued"))
             }
             IssuerRequest::Custody(request) => self.custody(request).await.map(custody::answer),

@@ -633,17 +633,17 @@ impl Tracer {
     }
 
     /// Answers the query of a member: only about packets between it and this host.
-    pub(crate) async fn answer_trace(&self, asker: HostId, packet: &gossip::TracedPacket) -> gossip::TraceAnswer {
+    pub(crate) async fn answer_trace(&self, requester: HostId, packet: &gossip::TracedPacket) -> gossip::TraceAnswer {
         let (source, target) = (self.owner(packet.src), self.owner(packet.dst));
         let report = self.edge.report.load_full();
         let own = self.settings.config.load().node.name.clone();
         let is_gateway = target.is_none() && report.egress.iter().any(|rule| rule.exit.gateways.contains(&own));
         let part = match (source, target) {
-            (Some(Owner::Member(host)), _) if host == asker && (target == Some(Owner::Local) || is_gateway) => {
+            (Some(Owner::Member(host)), _) if host == requester && (target == Some(Owner::Local) || is_gateway) => {
                 let peer = self.peer_table.find_peer(&PeerKind::Member(host));
                 peer.map(|peer| Part::Destination(peer.index))
             }
-            (Some(Owner::Local), Some(Owner::Member(host))) if host == asker => Some(Part::Source),
+            (Some(Owner::Local), Some(Owner::Member(host))) if host == requester => Some(Part::Source),
             _ => None,
         };
         let Some(part) = part else { return gossip::TraceAnswer::default() };

@@ -199,15 +199,15 @@ impl GrantReconciler {
         let mut queue = self.member_requests.member_state.older_regrants.subscribe();
         loop {
             // A member asks again if its request was pushed out of the queue.
-            if let Ok((asker, request)) = queue.recv().await
-                && let Err(error) = self.regrant_for(asker, request).await
+            if let Ok((requester, request)) = queue.recv().await
+                && let Err(error) = self.regrant_for(requester, request).await
             {
                 self.events.warn("grant-refused", Some(&request.prefix.to_string()), error.why);
             }
         }
     }
 
-    async fn regrant_for(&self, asker: HostId, request: Regrant) -> Result<(), ApiError> {
+    async fn regrant_for(&self, requester: HostId, request: Regrant) -> Result<(), ApiError> {
         let requests = &self.member_requests;
         let transaction = requests.writer.begin().await?;
         let earlier = requests.held_by(request.member)?;
@@ -215,7 +215,7 @@ impl GrantReconciler {
             return Ok(());
         }
 
-        requests.ask_issuer(IssuerRequest::Regrant(asker, request)).await?;
+        requests.ask_issuer(IssuerRequest::Regrant(requester, request)).await?;
         requests.store_grant(transaction, request.member, request.prefix, &earlier).await.map(drop)
     }
 }

@@ -45,7 +45,7 @@ pub enum Transport {
 
 /// The client and transport of a query.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Asker {
+pub struct QueryClient {
     /// The address that the query comes from: names of containers are looked for in its networks first.
     pub address: IpAddr,
     /// The query's transport.
@@ -88,8 +88,8 @@ struct Draft<'a> {
 
 /// Answers one query. `rotation` rotates the order of addresses.
 #[must_use]
-pub fn answer(zone: &Zone, query: &[u8], asker: Asker, rotation: usize) -> Answered {
-    answer_within(zone, query, asker, rotation, None)
+pub fn answer(zone: &Zone, query: &[u8], client: QueryClient, rotation: usize) -> Answered {
+    answer_within(zone, query, client, rotation, None)
 }
 
 /// Answers a query for which [`answer`] has no container, from those of other networks that the client may reach.
@@ -97,11 +97,11 @@ pub fn answer(zone: &Zone, query: &[u8], asker: Asker, rotation: usize) -> Answe
 pub fn answer_from_other_networks(
     zone: &Zone,
     query: &[u8],
-    asker: Asker,
+    client: QueryClient,
     rotation: usize,
     may_reach: &dyn Fn(IpAddr, IpAddr) -> bool,
 ) -> Answered {
-    answer_within(zone, query, asker, rotation, Some(may_reach))
+    answer_within(zone, query, client, rotation, Some(may_reach))
 }
 
 /// Returns the container on whose behalf this host asks, by the address of its best link.
@@ -126,7 +126,13 @@ fn relayed_links<'a>(zone: &Zone, message: &'a Message<[u8]>, client: IpAddr) ->
 /// The test of which containers in other networks a client may reach, if those count.
 type OtherNetworks<'a> = Option<&'a dyn Fn(IpAddr, IpAddr) -> bool>;
 
-fn answer_within(zone: &Zone, query: &[u8], asker: Asker, rotation: usize, others: OtherNetworks<'_>) -> Answered {
+fn answer_within(
+    zone: &Zone,
+    query: &[u8],
+    client: QueryClient,
+    rotation: usize,
+    others: OtherNetworks<'_>,
+) -> Answered {
     let Ok(message) = Message::from_slice(query) else { return Answered::Nothing };
     let header = message.header();
     if header.qr() {
@@ -134,11 +140,11 @@ fn answer_within(zone: &Zone, query: &[u8], asker: Asker, rotation: usize, other
     }
     let opt = message.opt();
     let asked = opt.as_ref().map_or(PLAIN_BYTES, |opt| opt.udp_payload_size().max(PLAIN_BYTES));
-    let limit = match asker.transport {
+    let limit = match client.transport {
         Transport::Udp { ceiling } => usize::from(asked.min(ceiling.max(PLAIN_BYTES))),
         Transport::Tcp => MAX_TCP_BYTES,
     };
-    let is_tcp = asker.transport == Transport::Tcp;
+    let is_tcp = client.transport == Transport::Tcp;
     let mut draft = Draft { message, rcode: OptRcode::NOERROR, is_ours: false, edns: opt.is_some(), limit, is_tcp };
     let refuse = |draft: &mut Draft<'_>, rcode: OptRcode| {
         draft.rcode = rcode;
@@ -155,7 +161,7 @@ fn answer_within(zone: &Zone, query: &[u8], asker: Asker, rotation: usize, other
         return refuse(&mut draft, OptRcode::REFUSED);
     }
     draft.is_ours = true;
-    draft.found(zone, &question, asker.address, rotation, others)
+    draft.found(zone, &question, client.address, rotation, others)
 }
 
 /// An answer with only a response code, for a query that could not be answered.
@@ -189,7 +195,7 @@ impl Draft<'_> {
         mut self,
         zone: &Zone,
         question: &Question<ParsedName<&[u8]>>,
-        asker: IpAddr,
+        client: IpAddr,
         rotation: usize,
         others: OtherNetworks<'_>,
     ) -> Answered {
@@ -202,17 +208,17 @@ impl Draft<'_> {
         }
         let labels = &labels[..count];
         let (name, kind) = (question.qname(), question.qtype());
-        let links = relayed_links(zone, self.message, asker).unwrap_or_default();
-        let asker = links.first().map_or(asker, |link| link.address);
+        let links = relayed_links(zone, self.message, client).unwrap_or_default();
+        let client = links.first().map_or(client, |link| link.address);
         // The public records of the type HTTPS could lead a browser past the proxy. Mail and challenges stay outside.
         if matches!(kind, Rtype::A | Rtype::AAAA | Rtype::HTTPS)
-            && let Some(proxies) = zone.find_private_site(labels, asker)
+            && let Some(proxies) = zone.find_private_site(labels, client)
         {
             return self
                 .write(|answers| !proxies.has(kind) || push(answers, name, kind, TTL, proxies, rotation), |_| true);
         }
 
-        let found = zone.find(labels, asker);
+        let found = zone.find(labels, client);
         if kind == Rtype::ANY && !matches!(found, Found::Empty | Found::Nothing | Found::Elsewhere) {
             return self.write(|answers| push_any(answers, name), |_| true);
         }
@@ -226,8 +232,8 @@ impl Draft<'_> {
             // Other types belong to the outside, where an alias such as `example.com` has them. Docker's resolver does the same.
             Found::Elsewhere if matches!(kind, Rtype::A | Rtype::AAAA | Rtype::MX) => {
                 let short = match others {
-                    Some(may_reach) => zone.find_reachable(labels, asker, may_reach),
-                    None if links.is_empty() => zone.find_short(labels, asker),
+                    Some(may_reach) => zone.find_reachable(labels, client, may_reach),
+                    None if links.is_empty() => zone.find_short(labels, client),
                     None => zone.find_relayed(labels, &links),
                 };
                 let Some(addresses) = short else { return Answered::Elsewhere };

@@ -11,12 +11,12 @@ use crate::catalogue::tests::{instance, report};
 use crate::zone::tests::zone;
 use crate::{is_answer, question, with_id};
 
-const UDP: Asker = over(Transport::Udp { ceiling: 1232 });
-const TCP: Asker = over(Transport::Tcp);
+const UDP: QueryClient = over(Transport::Udp { ceiling: 1232 });
+const TCP: QueryClient = over(Transport::Tcp);
 
 /// A container asks.
-const fn over(transport: Transport) -> Asker {
-    Asker { address: std::net::IpAddr::V4(std::net::Ipv4Addr::new(10, 42, 1, 4)), transport }
+const fn over(transport: Transport) -> QueryClient {
+    QueryClient { address: std::net::IpAddr::V4(std::net::Ipv4Addr::new(10, 42, 1, 4)), transport }
 }
 
 fn query(name: &str, kind: Rtype, size: Option<u16>) -> Vec<u8> {
@@ -36,8 +36,8 @@ fn query(name: &str, kind: Rtype, size: Option<u16>) -> Vec<u8> {
     additional.finish()
 }
 
-fn reply(query: &[u8], asker: Asker) -> Message<Vec<u8>> {
-    match answer(&zone(), query, asker, 0) {
+fn reply(query: &[u8], query_client: QueryClient) -> Message<Vec<u8>> {
+    match answer(&zone(), query, query_client, 0) {
         Answered::Reply(bytes) | Answered::Denial(bytes) => Message::from_octets(bytes).unwrap(),
         other => panic!("{other:?}"),
     }
@@ -258,8 +258,10 @@ fn shop() -> Zone {
 
 /// The addresses in the shop's answer; `None` if the query is for another server.
 fn addresses(query: &[u8], client: &str) -> Option<String> {
-    let asker = Asker { address: client.parse().unwrap(), ..UDP };
-    let (Answered::Reply(bytes) | Answered::Denial(bytes)) = answer(&shop(), query, asker, 0) else { return None };
+    let query_client = QueryClient { address: client.parse().unwrap(), ..UDP };
+    let (Answered::Reply(bytes) | Answered::Denial(bytes)) = answer(&shop(), query, query_client, 0) else {
+        return None;
+    };
     let message = Message::from_octets(bytes).unwrap();
     let records = message.answer().unwrap().limit_to::<A>();
     Some(records.map(|record| record.unwrap().data().to_string()).collect::<Vec<_>>().join(" "))

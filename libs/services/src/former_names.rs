@@ -3,3 +3,7 @@
 pub(crate) mod prometheus {
     pub use crate::prometheus::TargetFilter as Wanted;
 }
+
+pub(crate) mod root {
+    pub use crate::QueryClient as Asker;
+}

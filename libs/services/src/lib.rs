@@ -32,7 +32,9 @@ mod watch;
 mod zone;
 
 pub use addresses::Addresses;
-pub use answer::{Answered, Asker, MAX_TCP_BYTES, Transport, answer, answer_from_other_networks, failure, relayed_for};
+pub use answer::{
+    Answered, MAX_TCP_BYTES, QueryClient, Transport, answer, answer_from_other_networks, failure, relayed_for,
+};
 pub use catalogue::Catalogue;
 pub use forward::{
     NAME_BITS_BYTES, Question, address_query, as_asked, essence, is_answer, is_spelled_alike, question, with_case,
@@ -41,3 +43,6 @@ pub use forward::{
 pub use service_names::{Record, Target};
 pub use watch::{Part, Watched};
 pub use zone::{Found, MoveKind, NameMove, NameWatch, NamedContainer, Zone, ZoneError};
+
+#[doc(hidden)]
+pub use crate::former_names::root::*;

@@ -57,8 +57,8 @@ impl Networks {
     }
 
     /// The addresses that share a network with the container that sent the query; `None` if there are none.
-    pub(crate) fn near(&self, asker: IpAddr, addresses: &Addresses) -> Option<Addresses> {
-        let own: BTreeSet<&str> = self.of_client(&asker).collect();
+    pub(crate) fn near(&self, client: IpAddr, addresses: &Addresses) -> Option<Addresses> {
+        let own: BTreeSet<&str> = self.of_client(&client).collect();
         Some(addresses.only(|ip| own.contains(self.of(ip)))).filter(|near| !near.is_empty())
     }
 }

@@ -3,10 +3,10 @@
 //! | name | what |
 //! | --- | --- |
 //! | `NODE.node.DOMAIN` | a host |
-//! | `CONTAINER.NODE.node.DOMAIN` | a container on that host, in the asker's own networks if there is one of the name |
-//! | `CONTAINER.ctr.DOMAIN` | a container, in the asker's own networks if there is one of the name |
+//! | `CONTAINER.NODE.node.DOMAIN` | a container on that host, in the client's own networks if there is one of the name |
+//! | `CONTAINER.ctr.DOMAIN` | a container, in the client's own networks if there is one of the name |
 //! | `CONTAINER.NETWORK.net.DOMAIN` | a container of that network |
-//! | `CONTAINER`, `CONTAINER.NETWORK`, and both below `near.DOMAIN` | a container in the asker's own networks, and no other |
+//! | `CONTAINER`, `CONTAINER.NETWORK`, and both below `near.DOMAIN` | a container in the client's own networks, and no other |
 //! | `HEX.addr.DOMAIN` | the address itself, 8 or 32 hexadecimal digits, inside the overlay or of an instance |
 //! | `…svc.DOMAIN`, `…ep.DOMAIN`, `…consul` | services and instances: [`crate::service_names`] |
 //! | `NAME.site.DOMAIN` | the proxies of a site with this name |
@@ -314,9 +314,9 @@ impl Zone {
 
     /// Looks up a name for a client. The labels come leftmost first, without the root.
     #[must_use]
-    pub fn find(&self, labels: &[&[u8]], asker: IpAddr) -> Found<'_> {
+    pub fn find(&self, labels: &[&[u8]], client: IpAddr) -> Found<'_> {
         if let Some(rest) = below(labels, &self.labels) {
-            return self.find_own(rest, asker);
+            return self.find_own(rest, client);
         }
         for (suffix, ipv4) in [([&b"in-addr"[..], b"arpa"], true), ([b"ip6", b"arpa"], false)] {
             if let Some(rest) = below(labels, &suffix) {
@@ -337,26 +337,28 @@ impl Zone {
         }
     }
 
-    fn find_own(&self, rest: &[&[u8]], asker: IpAddr) -> Found<'_> {
+    fn find_own(&self, rest: &[&[u8]], client: IpAddr) -> Found<'_> {
         let Some((kind, rest)) = rest.split_last() else { return Found::Apex };
         let kind = Kind::ALL.into_iter().find(|(name, _)| kind.eq_ignore_ascii_case(name)).map(|(_, kind)| kind);
         match kind {
             Some(Kind::Service) => return self.found(self.services.under_svc(rest)),
             Some(Kind::Instance) => return self.found(self.services.under_ep(rest)),
             Some(Kind::Network) => return self.find_in_network(rest),
-            Some(Kind::Near) if !rest.is_empty() => return self.find_short(rest, asker).map_or(Found::Nothing, moving),
+            Some(Kind::Near) if !rest.is_empty() => {
+                return self.find_short(rest, client).map_or(Found::Nothing, moving);
+            }
             _ => {}
         }
         let (kind, label) = match (kind, rest) {
             (None, _) => return Found::Nothing,
             (Some(_), []) => return Found::Empty,
             (Some(kind), [label]) => (kind, label.to_ascii_lowercase()),
-            (Some(Kind::Node), [name @ .., host]) => return self.find_on_host(name, host, asker),
+            (Some(Kind::Node), [name @ .., host]) => return self.find_on_host(name, host, client),
             (Some(_), _) => return Found::Nothing,
         };
         let found = match kind {
             Kind::Node => self.hosts.get(&*label).map(whole),
-            Kind::Container => self.containers.get(&*label).map(|all| self.find_container(all, asker)),
+            Kind::Container => self.containers.get(&*label).map(|all| self.find_container(all, client)),
             Kind::Site => self.sites.get(&*label).map(whole),
             Kind::Server => (label == b"ns").then(|| whole(&self.own)),
             // Dealt with above.
@@ -368,9 +370,9 @@ impl Zone {
 
     /// Selects the containers of one name that a client means. The host, and any other client outside all networks,
     /// means all of them.
-    fn find_container<'a>(&self, all: &'a Addresses, asker: IpAddr) -> Found<'a> {
-        match self.networks.near(asker, all) {
-            _ if !self.is_container(asker) => whole(all),
+    fn find_container<'a>(&self, all: &'a Addresses, client: IpAddr) -> Found<'a> {
+        match self.networks.near(client, all) {
+            _ if !self.is_container(client) => whole(all),
             Some(near) => Found::Addresses(Cow::Owned(near)),
             None => Found::Far(all),
         }
@@ -420,8 +422,8 @@ impl Zone {
         Wire::from_str(&text).ok()
     }
 
-    fn is_container(&self, asker: IpAddr) -> bool {
-        self.is_inside(asker) && !self.own.contains(asker)
+    fn is_container(&self, client: IpAddr) -> bool {
+        self.is_inside(client) && !self.own.contains(client)
     }
 
     fn is_inside(&self, ip: IpAddr) -> bool {
@@ -568,13 +570,13 @@ pub(crate) mod tests {
         zone.add_container("db", &[ip("10.42.2.70")]);
         zone.add_container("mail", &[ip("10.42.2.71")]);
         zone.add_linked(&[ip("10.42.1.80"), ip("10.42.2.80")]);
-        let ask = |name: &str, asker: &str| {
+        let ask = |name: &str, client: &str| {
             let labels: Vec<&[u8]> = name.split('.').map(str::as_bytes).collect();
             let shown = |all: &Addresses| {
                 let v4 = all.v4.iter().map(ToString::to_string);
                 v4.chain(all.v6.iter().map(ToString::to_string)).collect::<Vec<_>>().join(" ")
             };
-            match zone.find(&labels, ip(asker)) {
+            match zone.find(&labels, ip(client)) {
                 Found::Addresses(all) => shown(&all),
                 Found::Far(all) => format!("far {}", shown(all)),
                 other => format!("{other:?}"),

@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
 use super::beside::{Installed, LinkAddress};
-use super::dns::{self, Asker, Listeners, Overlay, StoredListeners};
+use super::dns::{self, ClientContainer, Listeners, Overlay, StoredListeners};
 use super::state::State;
 use crate::attach::Namespace;
 use crate::dockerd_process;
@@ -55,7 +55,7 @@ struct Sandbox {
 
 #[derive(Debug)]
 struct Entered {
-    asker: Arc<Asker>,
+    container: Arc<ClientContainer>,
     routes: Installed,
     /// Whether `routes` fits the links, and dockerd had set all of them up.
     is_routed: bool,
@@ -122,7 +122,7 @@ impl Sandboxes {
             let mut sandbox = match before.remove(&path) {
                 Some(Sandbox { entered: Ok(mut entered), links: known, mut since }) => {
                     if known != links {
-                        describe(&entered.asker, &links);
+                        describe(&entered.container, &links);
                         (entered.is_routed, since) = (false, Instant::now());
                     }
                     Sandbox { links, since, entered: Ok(entered) }
@@ -147,16 +147,22 @@ impl Sandboxes {
             let _context = runtime.enter();
             let listeners = stored.map_or_else(|| Listeners::open(path), Ok)?;
             let kernel = Mutex::new(Kernel::open()?);
-            let asker = Arc::new(Asker {
+            let container = Arc::new(ClientContainer {
                 namespace: namespace.clone(),
                 kernel,
                 links: Mutex::default(),
                 pools: Mutex::default(),
             });
-            describe(&asker, links);
-            let relay = dns::start(&listeners, Arc::clone(&asker), Arc::clone(&self.overlay))?;
+            describe(&container, links);
+            let relay = dns::start(&listeners, Arc::clone(&container), Arc::clone(&self.overlay))?;
             listeners.store();
-            Ok(Entered { asker, routes: Installed::default(), is_routed: false, _relay: relay, _listeners: listeners })
+            Ok(Entered {
+                container,
+                routes: Installed::default(),
+                is_routed: false,
+                _relay: relay,
+                _listeners: listeners,
+            })
         });
         entered.flatten()
     }
@@ -193,8 +199,8 @@ impl Sandboxes {
     /// The namespaces of the running containers that lack the route to a gateway of theirs.
     pub(super) fn without_routes(&self) -> Vec<String> {
         let is_cut_off = |sandbox: &Sandbox| {
-            let Ok(Entered { asker, is_routed: true, .. }) = &sandbox.entered else { return false };
-            let Ok(routes) = asker.kernel.lock().routes(MAIN_TABLE) else { return false };
+            let Ok(Entered { container, is_routed: true, .. }) = &sandbox.entered else { return false };
+            let Ok(routes) = container.kernel.lock().routes(MAIN_TABLE) else { return false };
             let mut gateways = sandbox.links.iter().filter(|link| link.is_named).flat_map(|link| link.gateways.first());
             gateways.any(|(_, gateway)| {
                 routes.iter().all(|route| !route.to.contains(*gateway) && route.gateway != Some(*gateway))
@@ -208,11 +214,11 @@ impl Sandboxes {
     pub(super) fn route_blocks(&self, network: &str, blocks: Vec<Prefix>) {
         let all = self.by_path.lock();
         for sandbox in all.values() {
-            if let Ok(Entered { asker, .. }) = &sandbox.entered
+            if let Ok(Entered { container, .. }) = &sandbox.entered
                 && let Some(link) = sandbox.links.iter().find(|link| link.network == network)
-                && (sandbox.links.len() > 1 || !asker.other_subnets().is_empty())
+                && (sandbox.links.len() > 1 || !container.other_subnets().is_empty())
             {
-                route_link(asker, link, &blocks);
+                route_link(container, link, &blocks);
             }
         }
         self.blocks.lock().insert(network.to_owned(), blocks);
@@ -234,7 +240,7 @@ impl Sandboxes {
             is_ours && !route.is_default() && is_outdated
         };
 
-        let kernel = entered.asker.kernel.lock();
+        let kernel = entered.container.kernel.lock();
         for route in kernel.routes(MAIN_TABLE).unwrap_or_default().into_iter().filter(conflicts) {
             // If it stays, dockerd names it in its error.
             let _ = kernel.apply(&Change::RemoveRoute(route));
@@ -254,7 +260,7 @@ impl Sandbox {
             };
             link_addresses.extend(link.addresses.iter().filter_map(link_address));
         }
-        let routed = entered.routes.update(&entered.asker.kernel.lock(), &link_addresses, ranges);
+        let routed = entered.routes.update(&entered.container.kernel.lock(), &link_addresses, ranges);
         if let Err(error) = &routed
             && self.links.iter().all(|link| link.is_named)
         {
@@ -264,7 +270,7 @@ impl Sandbox {
             );
         }
         for link in self.links.iter().filter(|_| self.links.len() > 1) {
-            route_link(&entered.asker, link, blocks.get(&link.network).map_or(&[], Vec::as_slice));
+            route_link(&entered.container, link, blocks.get(&link.network).map_or(&[], Vec::as_slice));
         }
         // The next change to its links tries again.
         entered.is_routed = routed.unwrap_or(true);
@@ -292,19 +298,19 @@ fn links_by_sandbox(state: &State) -> BTreeMap<String, Vec<Link>> {
 }
 
 /// Applies a container's links.
-fn describe(asker: &Asker, links: &[Link]) {
+fn describe(container: &ClientContainer, links: &[Link]) {
     let mut option = Vec::new();
     for link in links {
         if let Some(&address) = link.addresses.first() {
             RelayedLink { address, network: link.network_name.as_bytes() }.emit(&mut option);
         }
     }
-    *asker.links.lock() = option;
-    *asker.pools.lock() = links.iter().flat_map(|link| &link.gateways).map(|(pool, _)| *pool).collect();
+    *container.links.lock() = option;
+    *container.pools.lock() = links.iter().flat_map(|link| &link.gateways).map(|(pool, _)| *pool).collect();
 
     // Replies to a newer block leave by the leading link, so a strict filter would drop what arrives from there on another.
     if links.len() > 1 {
-        let kernel = asker.kernel.lock();
+        let kernel = container.kernel.lock();
         let addresses = kernel.addresses().unwrap_or_default();
         for address in
             addresses.iter().filter(|address| links.iter().any(|link| link.addresses.contains(&address.local)))
@@ -315,8 +321,8 @@ fn describe(asker: &Asker, links: &[Link]) {
     }
 }
 
-fn route_link(asker: &Asker, link: &Link, blocks: &[Prefix]) {
-    if let Err(error) = add_routes(&asker.kernel.lock(), link, blocks) {
+fn route_link(container: &ClientContainer, link: &Link, blocks: &[Prefix]) {
+    if let Err(error) = add_routes(&container.kernel.lock(), link, blocks) {
         eprintln!("{:?} lacks routes to new containers of this host: {error}", link.addresses);
     }
 }

@@ -1,6 +1,6 @@
 //! Finds out whether this host's identity runs on another machine, without disturbing that machine.
 //!
-//! The asker sends a query to its own identity: directly, and enclosed in queries to members, which pass it on. Only a host with the
+//! The requester sends a query to its own identity: directly, and enclosed in queries to members, which pass it on. Only a host with the
 //! identity key can answer it, so no member can keep a host from starting.
 
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ const MAX_PASSED_ON: usize = 64;
 /// The minimum interval between two reports of a copy.
 const REPORT_GAP: Duration = Duration::from_secs(20);
 
-/// A host to ask. With the asker's own identity, it is the machine that ran it last.
+/// A host to ask. With the requester's own identity, it is the machine that ran it last.
 #[derive(Debug, Clone)]
 pub struct Witness {
     /// Its identity.
@@ -49,7 +49,7 @@ pub struct Presence {
     pub newest_epoch: u64,
 }
 
-/// The asker's side. Its datagrams may be sent any number of times.
+/// The requester's side. Its datagrams may be sent any number of times.
 pub struct PresenceCheck {
     identity: IdentityPublic,
     cluster: [u8; 32],
@@ -151,13 +151,13 @@ pub(super) struct OpenedQuery {
 /// The side of members and of the running host.
 #[derive(Debug, Default)]
 pub(super) struct PresenceResponder {
-    /// The asker of each query that was passed on, by its ephemeral key and the address that it went to.
-    askers: BTreeMap<([u8; 32], SocketAddr), SocketAddr>,
+    /// The requester of each query that was passed on, by its ephemeral key and the address that it went to.
+    requesters: BTreeMap<([u8; 32], SocketAddr), SocketAddr>,
     reported_at: Option<Instant>,
 }
 
 impl PresenceResponder {
-    /// Passes a running host's answer back to the asker. Returns whether the datagram is one.
+    /// Passes a running host's answer back to the requester. Returns whether the datagram is one.
     pub(super) fn pass_back(
         &mut self,
         transport: &mut Transport,
@@ -165,8 +165,8 @@ impl PresenceResponder {
         ephemeral: [u8; 32],
         datagram: &[u8],
     ) -> bool {
-        let Some(asker) = self.askers.remove(&(ephemeral, from)) else { return false };
-        transport.outbox.transmit(None, asker, datagram.to_vec());
+        let Some(requester) = self.requesters.remove(&(ephemeral, from)) else { return false };
+        transport.outbox.transmit(None, requester, datagram.to_vec());
         true
     }
 
@@ -195,10 +195,10 @@ impl PresenceResponder {
                 if let Some(endpoint) = peer.endpoint.filter(|_| is_up)
                     && let Ok(Envelope::Introduce { ephemeral, .. }) = Envelope::parse(&query.enclosed)
                 {
-                    if self.askers.len() >= MAX_PASSED_ON {
-                        self.askers.clear();
+                    if self.requesters.len() >= MAX_PASSED_ON {
+                        self.requesters.clear();
                     }
-                    self.askers.insert((ephemeral, endpoint), from);
+                    self.requesters.insert((ephemeral, endpoint), from);
                     transport.send_raw(host, endpoint, query.enclosed);
                 }
                 let record = store.get(&RecordKey { owner: host, kind: RecordKind::HOST, shard: 0 }).cloned();

@@ -10,7 +10,7 @@ pub const MAX_PIECES: usize = 16;
 /// A request, or one piece of its answer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct QueryMessage {
-    /// Chosen by the asker, and echoed by the answer.
+    /// Chosen by the requester, and echoed by the answer.
     pub nonce: u64,
     /// Which of the two it is.
     pub part: QueryPart,

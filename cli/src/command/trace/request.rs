@@ -22,7 +22,7 @@ use overlay_wire::definition::Kind;
 
 use super::entrance::{self, Connection};
 use super::tracer::{Asked, RequestTracer, begin, choose_rule, packet, serve};
-use super::visitor::{self, Asker};
+use super::visitor::{self, DnsClientKind};
 use super::{dns_challenge, gateway, mesh, url};
 use crate::args::Trace as Words;
 use crate::command::Context;
@@ -167,9 +167,9 @@ fn through_site(
     if let Some((proxy, host)) =
         serving.first().filter(|_| connection.is_none() && given.is_none_or(|client| cluster.has(client)))
     {
-        let asker = Asker::find(context, &args.from, cluster.status);
-        match (asker.resolve(detail.as_deref(), host), &asker) {
-            (None, Asker::Device(device)) => given = Some(visitor::leave_tunnel(&mut tracer, device)),
+        let client_kind = DnsClientKind::find(context, &args.from, cluster.status);
+        match (client_kind.resolve(detail.as_deref(), host), &client_kind) {
+            (None, DnsClientKind::Device(device)) => given = Some(visitor::leave_tunnel(&mut tracer, device)),
             (addresses, _) => {
                 let addresses = addresses.unwrap_or_else(|| entrance::likely_addresses(proxy, host, cluster.status));
                 connection = Some(entrance::connect(context, args, &addresses, port)?);

@@ -13,14 +13,14 @@ use crate::command::Context;
 const ANY_OUTSIDER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
 
 /// The kind of client that looks a site's name up.
-pub(super) enum Asker {
+pub(super) enum DnsClientKind {
     Device(Box<DeviceInfo>),
     /// A host, which asks the outside DNS.
     Host,
     Container,
 }
 
-impl Asker {
+impl DnsClientKind {
     pub(super) fn find(context: &mut Context<'_>, from: &str, status: &Status) -> Self {
         if from == status.host.name || status.peers.iter().any(|peer| peer.name == from) {
             return Self::Host;

@@ -7,7 +7,7 @@ use std::time::Instant;
 use overlay_dataplane::CompiledPolicy;
 use overlay_dataplane::policy::{Lookup, Query, QueryVerdict, UNNAMED};
 use overlay_services::{
-    Answered, Asker, Question, Transport, answer_from_other_networks, failure, question, relayed_for,
+    Answered, QueryClient, Question, Transport, answer_from_other_networks, failure, question, relayed_for,
 };
 use overlay_wire::dns_relay::{Handling, PlainQuery};
 
@@ -21,7 +21,7 @@ const ADDRESS_TYPES: [u16; 4] = [1, 28, 64, 65];
 pub(super) struct OutsideQuery<'a> {
     bytes: &'a [u8],
     pub(super) question: Question,
-    asker: Asker,
+    requester: QueryClient,
     /// The container or other client that wants the answer.
     pub(super) client: IpAddr,
     /// Whether the Docker plugin asks on its behalf.
@@ -29,10 +29,16 @@ pub(super) struct OutsideQuery<'a> {
 }
 
 impl<'a> OutsideQuery<'a> {
-    pub(super) fn parse(parts: &NameParts, bytes: &'a [u8], asker: Asker) -> Option<Self> {
+    pub(super) fn parse(parts: &NameParts, bytes: &'a [u8], requester: QueryClient) -> Option<Self> {
         let (_, question) = question(bytes)?;
-        let relayed = relayed_for(&parts.zone.load(), bytes, asker.address);
-        Some(Self { bytes, question, asker, client: relayed.unwrap_or(asker.address), is_relayed: relayed.is_some() })
+        let relayed = relayed_for(&parts.zone.load(), bytes, requester.address);
+        Some(Self {
+            bytes,
+            question,
+            requester,
+            client: relayed.unwrap_or(requester.address),
+            is_relayed: relayed.is_some(),
+        })
     }
 
     /// A response with only a code, which the plugin handles as it is told.
@@ -112,7 +118,7 @@ impl Outside {
     }
 
     async fn forward(&self, query: &OutsideQuery<'_>, addresses: &[IpAddr], noted: NotedLookup) -> Option<Vec<u8>> {
-        let transport = if query.asker.transport == Transport::Tcp {
+        let transport = if query.requester.transport == Transport::Tcp {
             ClientTransport::Connection
         } else {
             ClientTransport::Datagram
@@ -182,7 +188,7 @@ impl Outside {
         let zone = Some(self.parts.zone.load()).filter(|zone| zone.has_short_names(query.client))?;
         let snapshot = self.parts.internal_clients.shared().snapshot.load();
         let may_reach = |from, to| snapshot.tables.policy.has_rule_allowing(from, to);
-        match answer_from_other_networks(&zone, query.bytes, query.asker, rotation, &may_reach) {
+        match answer_from_other_networks(&zone, query.bytes, query.requester, rotation, &may_reach) {
             Answered::Reply(response) => Some(response),
             Answered::Denial(_) | Answered::Elsewhere | Answered::Nothing => None,
         }

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use overlay_services::{Answered, Asker, Transport, answer, relayed_for};
+use overlay_services::{Answered, QueryClient, Transport, answer, relayed_for};
 use overlay_wire::dns_relay::{Handling, parse_report};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -116,7 +116,8 @@ impl State {
 
     fn judge(&self, query: &[u8], client: IpAddr, transport: Transport) -> Disposition {
         let counters = &self.parts.counters;
-        match answer(&self.parts.zone.load(), query, Asker { address: client, transport }, self.beginnings.draw()) {
+        match answer(&self.parts.zone.load(), query, QueryClient { address: client, transport }, self.beginnings.draw())
+        {
             Answered::Denial(_) if !self.warm_up.is_over() => Disposition::Later,
             Answered::Reply(mut bytes) | Answered::Denial(mut bytes) => {
                 count(&counters.answered);
@@ -153,7 +154,7 @@ impl State {
             Disposition::Nothing => return None,
             Disposition::Outside | Disposition::Later => {}
         }
-        let parsed = OutsideQuery::parse(&self.parts, query, Asker { address: client, transport });
+        let parsed = OutsideQuery::parse(&self.parts, query, QueryClient { address: client, transport });
         let outside =
             async || self.outside.answer(parsed.as_ref()?, self.beginnings.draw(), self.warm_up.is_over()).await;
 

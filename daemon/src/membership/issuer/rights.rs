@@ -55,7 +55,7 @@ impl IssuerTask {
             RightsWork::Add(host, rights, reply) => _ = reply.send(self.add_rights(host, rights).await),
             RightsWork::Withdraw(host, blocks, reply) => _ = reply.send(self.withdraw_rights(host, &blocks).await),
             RightsWork::Accept(sender, piece, reply) => _ = reply.send(self.accept_piece(sender, piece).await),
-            RightsWork::Resign(asker, reply) => _ = reply.send(self.resign(asker).await),
+            RightsWork::Resign(requester, reply) => _ = reply.send(self.resign(requester).await),
         }
     }
 
@@ -153,7 +153,7 @@ impl IssuerTask {
         self.become_issuer(issuer).await
     }
 
-    async fn resign(&mut self, asker: HostId) -> Result<Vec<Prefix>, ApiError> {
+    async fn resign(&mut self, requester: HostId) -> Result<Vec<Prefix>, ApiError> {
         self.refuse_on_node()?;
         let store = self.store.clone();
         let erased = tokio::task::spawn_blocking(move || store.erase_issuer()).await.map_err(|_| ended("issuer"))?;
@@ -161,14 +161,14 @@ impl IssuerTask {
 
         if let Some(issuer) = self.issuer.take() {
             self.transfers = Transfers::default();
-            self.transfers.returned.insert(asker, issuer.slice().free().collect());
+            self.transfers.returned.insert(requester, issuer.slice().free().collect());
             self.was_restored = false;
             self.publish();
             self.send_to_director(MembershipChange::StopIssuing).await;
             self.send_to_director(MembershipChange::Tokens(Vec::new())).await;
             self.events.info("issuer-ended", None, "another issuer has demoted this host");
         }
-        Ok(self.transfers.returned.get(&asker).cloned().unwrap_or_default())
+        Ok(self.transfers.returned.get(&requester).cloned().unwrap_or_default())
     }
 
     fn refuse_on_node(&self) -> Result<(), ApiError> {

@@ -303,13 +303,13 @@ impl MemberQueries {
         answer.await.unwrap_or_else(|why| deflated(&Err::<(), _>(why), Compression::none()))
     }
 
-    async fn resign(&self, asker: HostId) -> Result<Vec<Prefix>, ApiError> {
+    async fn resign(&self, requester: HostId) -> Result<Vec<Prefix>, ApiError> {
         // Two issuers that demote each other at once would both delete the key.
         let Ok(_guard) = self.member_state.rights_change.try_lock() else {
             let why = "it is promoting or demoting a member itself";
             return Err(ApiError::new(Code::Busy, "it keeps the authority's key", why, "run the command again"));
         };
-        self.member_state.change_rights(|reply| RightsWork::Resign(asker, reply)).await
+        self.member_state.change_rights(|reply| RightsWork::Resign(requester, reply)).await
     }
 
     /// Passes an action to this host's recording.

@@ -66,7 +66,7 @@ pub struct DnsStatus {
 }
 
 impl DnsStatus {
-    /// Returns the search domain for containers, which has the names of the asker's own networks.
+    /// Returns the search domain for containers, which has the names of the client's own networks.
     #[must_use]
     pub fn search_domain(&self) -> String {
         format!("near.{}", self.domain)

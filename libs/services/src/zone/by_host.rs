@@ -75,12 +75,12 @@ impl Zone {
     }
 
     /// Looks up `CONTAINER.HOST`, where the container's name may have dots.
-    pub(super) fn find_on_host(&self, name: &[&[u8]], host: &[u8], asker: IpAddr) -> Found<'_> {
+    pub(super) fn find_on_host(&self, name: &[&[u8]], host: &[u8], client: IpAddr) -> Found<'_> {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).to_ascii_lowercase();
         let published = self.by_host.get(&text(host)).and_then(|names| names.get(&text(&name.join(&b'.'))));
         let Some(all) = published.map(|addresses| Addresses::of(addresses)) else { return Found::Nothing };
 
-        let near = self.networks.near(asker, &all).filter(|_| self.is_container(asker));
+        let near = self.networks.near(client, &all).filter(|_| self.is_container(client));
         Found::Addresses(std::borrow::Cow::Owned(near.unwrap_or(all)))
     }
 }
@@ -134,9 +134,9 @@ pub(super) mod tests {
     #[test]
     fn name_with_a_host_gives_that_host_s_replica_in_the_asker_s_networks_first() {
         let zone = zone(&["h1 10.42.1.4 db", "h2 10.42.2.4 db a.b", "h2 10.42.2.70 db"]);
-        let ask = |name: &str, asker: &str| {
+        let ask = |name: &str, client: &str| {
             let name = format!("{name}.node.overlay.internal");
-            match zone.find(&name.split('.').map(str::as_bytes).collect::<Vec<_>>(), asker.parse().unwrap()) {
+            match zone.find(&name.split('.').map(str::as_bytes).collect::<Vec<_>>(), client.parse().unwrap()) {
                 Found::Addresses(addresses) => format!("{:?}", addresses.v4),
                 other => format!("{other:?}"),
             }

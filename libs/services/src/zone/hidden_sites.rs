@@ -44,8 +44,8 @@ impl Zone {
     }
 
     /// Finds the proxies of a hidden site. A proxy gets none, because its server often has the site's own name.
-    pub(crate) fn find_private_site(&self, labels: &[&[u8]], asker: IpAddr) -> Option<&Addresses> {
-        if self.private_sites.is_empty() || self.outsiders.contains(&asker) {
+    pub(crate) fn find_private_site(&self, labels: &[&[u8]], client: IpAddr) -> Option<&Addresses> {
+        if self.private_sites.is_empty() || self.outsiders.contains(&client) {
             return None;
         }
 
@@ -55,10 +55,10 @@ impl Zone {
         match self.private_sites.get(&name).or_else(|| wildcards.next())? {
             HiddenSite::Public => None,
             HiddenSite::Private(proxies) => Some(proxies),
-            HiddenSite::Listed { devices, for_devices, .. } if devices.contains(&asker) => Some(for_devices),
+            HiddenSite::Listed { devices, for_devices, .. } if devices.contains(&client) => Some(for_devices),
             HiddenSite::Listed { for_containers, .. } => {
-                let is_inside = self.prefixes.iter().any(|(prefix, _)| prefix.contains(asker));
-                for_containers.as_ref().filter(|_| is_inside && !self.networks.is_device(asker))
+                let is_inside = self.prefixes.iter().any(|(prefix, _)| prefix.contains(client));
+                for_containers.as_ref().filter(|_| is_inside && !self.networks.is_device(client))
             }
         }
     }
@@ -77,9 +77,9 @@ mod tests {
         zone.add_device(&[phone, laptop], &Default::default());
         zone.add_listed_site("a.test", vec![phone], &[proxy], Some(&[entrance]));
 
-        for (asker, answer) in [(phone, Some(proxy)), (laptop, None), (container, Some(entrance)), (lan, None)] {
-            let found = zone.find_private_site(&[b"a", b"test"], asker).map(|all| format!("{all:?}"));
-            assert_eq!(found, answer.map(|address| format!("{:?}", collect(&[address]))), "{asker}");
+        for (client, answer) in [(phone, Some(proxy)), (laptop, None), (container, Some(entrance)), (lan, None)] {
+            let found = zone.find_private_site(&[b"a", b"test"], client).map(|all| format!("{all:?}"));
+            assert_eq!(found, answer.map(|address| format!("{:?}", collect(&[address]))), "{client}");
         }
     }
 }

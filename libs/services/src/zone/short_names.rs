@@ -1,6 +1,6 @@
 //! Short names: those that a container finds on its engine's own bridge, without a domain.
 //!
-//! They are looked up in the asker's networks alone, so a container hides no outside name from anybody else.
+//! They are looked up in the client's networks alone, so a container hides no outside name from anybody else.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -11,4 +11,4 @@ mod relay;
 
 pub(super) use listeners::{Listeners, StoredListeners};
 pub use redirect::lacks_owned_tables;
-pub(super) use relay::{Asker, Overlay, Server, start};
+pub(super) use relay::{ClientContainer, Overlay, Server, start};

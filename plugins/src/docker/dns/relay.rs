@@ -82,7 +82,7 @@ pub(in crate::docker) struct Overlay {
 
 /// The container that asks.
 #[derive(Debug)]
-pub(in crate::docker) struct Asker {
+pub(in crate::docker) struct ClientContainer {
     pub(in crate::docker) namespace: Namespace,
     pub(in crate::docker) kernel: Mutex<Kernel>,
     /// Its links, as the data of the EDNS option.
@@ -91,7 +91,7 @@ pub(in crate::docker) struct Asker {
     pub(in crate::docker) pools: Mutex<Vec<Prefix>>,
 }
 
-impl Asker {
+impl ClientContainer {
     /// The subnets of its other networks, such as Docker's bridges. An overlay address has no subnet.
     pub(in crate::docker) fn other_subnets(&self) -> Vec<Prefix> {
         let addresses = self.kernel.lock().addresses().unwrap_or_default();
@@ -111,7 +111,7 @@ enum Transport {
 }
 
 struct Relay {
-    asker: Arc<Asker>,
+    container: Arc<ClientContainer>,
     overlay: Arc<Overlay>,
     docker: DatagramClient,
     docker_permits: Semaphore,
@@ -124,7 +124,7 @@ struct Relay {
 /// Serves a container until the returned tasks are dropped. The calling thread must be in its network namespace, and in a runtime.
 pub(in crate::docker) fn start(
     listeners: &Listeners,
-    asker: Arc<Asker>,
+    container: Arc<ClientContainer>,
     overlay: Arc<Overlay>,
 ) -> io::Result<JoinSet<()>> {
     let docker = std::net::UdpSocket::bind((EXEMPT, 0))?;
@@ -134,7 +134,7 @@ pub(in crate::docker) fn start(
     listeners.tcp.set_nonblocking(true)?;
     let udp = UdpSocket::from_std(listeners.udp.try_clone()?)?;
     let relay = Arc::new(Relay {
-        asker,
+        container,
         overlay,
         docker: DatagramClient::new(docker)?,
         docker_permits: Semaphore::new(MAX_AT_DOCKER),
@@ -203,7 +203,7 @@ impl Relay {
             None => return docker().await,
         };
 
-        let relayed = plain.relayed(&self.asker.links.lock());
+        let relayed = plain.relayed(&self.container.links.lock());
         let delayed = Notify::new();
         let meanwhile = async {
             delayed.notified().await;
@@ -245,7 +245,7 @@ impl Relay {
     /// Whether no query of this container may get round the daemon. A new container counts as guarded until the daemon says otherwise.
     fn is_guarded(&self) -> bool {
         self.overlay.unjudged.lock().as_ref().is_some_and(|unjudged| {
-            let links = self.asker.links.lock();
+            let links = self.container.links.lock();
             let links = RelayedLink::parse_all(&links).unwrap_or_default();
             links.is_empty() || links.iter().any(|link| !unjudged.contains(&link.address))
         })
@@ -256,7 +256,7 @@ impl Relay {
         if query.first_ttl(response).is_some()
             && let Some(client) = &*self.overlay.client.lock()
         {
-            client.tell(&dns_relay::report(response, &self.asker.links.lock()));
+            client.tell(&dns_relay::report(response, &self.container.links.lock()));
         }
     }
 
@@ -264,7 +264,7 @@ impl Relay {
     fn has_other_networks(&self) -> bool {
         let now = Instant::now();
         let mut only_overlay_until = self.only_overlay_until.lock();
-        if now >= *only_overlay_until && self.asker.other_subnets().is_empty() {
+        if now >= *only_overlay_until && self.container.other_subnets().is_empty() {
             *only_overlay_until = now + FRESH;
         }
         now >= *only_overlay_until
@@ -280,7 +280,7 @@ impl Relay {
             A => response.last_chunk::<4>().copied().map(IpAddr::from),
             _ => response.last_chunk::<16>().copied().map(IpAddr::from),
         };
-        let subnets = [self.asker.other_subnets(), self.asker.pools.lock().clone()].concat();
+        let subnets = [self.container.other_subnets(), self.container.pools.lock().clone()].concat();
         address.is_some_and(|address| subnets.iter().any(|subnet| subnet.contains(address)))
     }
 
@@ -290,7 +290,7 @@ impl Relay {
             if transport == Transport::Udp {
                 return self.docker.ask(query).await;
             }
-            let socket = self.asker.namespace.enter(TcpSocket::new_v4).flatten().ok()?;
+            let socket = self.container.namespace.enter(TcpSocket::new_v4).flatten().ok()?;
             redirect::mark(&socket).ok()?;
             socket.bind((EXEMPT, 0).into()).ok()?;
             over_stream(socket.connect(RESOLVER.into()).await.ok()?, query, |_| true).await.ok()

@@ -75,7 +75,7 @@ impl Gossip {
         self.transport.send(member, &Message::Query(message));
     }
 
-    /// Gives a member back the budget for a piece of an answer that this host has asked for. The asker sets the pace of those.
+    /// Gives a member back the budget for a piece of an answer that this host has asked for. The requester sets the pace of those.
     pub fn refund_answer(&mut self, member: HostId, bytes: usize) {
         if let Some(peer) = self.transport.peers.get_mut(&member) {
             peer.bucket.refund(bytes as u64);

@@ -111,8 +111,8 @@ fn only_members_that_may_write_policy_reach_the_issuer_with_a_grant() {
     sim.nodes[2].gossip.set_certificate(certify(&ca(1), entitled), sim.now).expect("its own");
     sim.run_for(SECOND * 3);
     assert_eq!(sim.nodes[0].gossip.heard().issuers, [], "a plain member cannot claim a part of the pool");
-    for (asker, expected) in [(1, 0), (2, 1)] {
-        assert!(sim.nodes[asker].gossip.request_regrant(request, 0));
+    for (requester, expected) in [(1, 0), (2, 1)] {
+        assert!(sim.nodes[requester].gossip.request_regrant(request, 0));
         sim.run_for(SECOND);
         assert_eq!(count(&sim, |event| matches!(event, GossipEvent::RegrantRequested { .. })), expected);
     }

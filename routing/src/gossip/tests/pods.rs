@@ -22,7 +22,7 @@ use crate::gossip::{Gossip, GossipEvent, OwnHost, cluster_id};
 /// The issuer, which is not a node.
 const OUTSIDER: usize = 0;
 const OWNER: usize = 1;
-const ASKER: usize = 2;
+const REQUESTER: usize = 2;
 const THIRD: usize = 3;
 /// A few round trips, and less than the pause before a repetition.
 const AT_ONCE: Duration = Duration::from_millis(20);
@@ -48,11 +48,11 @@ fn cluster(seed: u64) -> Sim {
     sim
 }
 
-/// A cluster in which the asker knows the owner's pods `a` and `b`, at the addresses 5 and 6.
+/// A cluster in which the requester knows the owner's pods `a` and `b`, at the addresses 5 and 6.
 fn subscribed(seed: u64) -> Sim {
     let mut sim = cluster(seed);
     publish(&mut sim, &[(5, pod("a")), (6, pod("b"))]);
-    ask(&mut sim, ASKER, &[5, 6]);
+    ask(&mut sim, REQUESTER, &[5, 6]);
     expect(&mut sim, AT_ONCE, &[(5, pod("a")), (6, pod("b"))]);
     sim
 }
@@ -99,12 +99,12 @@ fn known(sim: &Sim, at: usize) -> BTreeMap<IpAddr, Occupant> {
 #[track_caller]
 fn expect(sim: &mut Sim, limit: Duration, pods: &[(u8, Occupant)]) {
     let expected = by_address(pods);
-    sim.run_until(limit, |sim| known(sim, ASKER) == expected);
+    sim.run_until(limit, |sim| known(sim, REQUESTER) == expected);
 }
 
 fn changes(sim: &mut Sim) -> usize {
     sim.run_for(Duration::ZERO);
-    sim.nodes[ASKER].events.drain(..).filter(|(_, event)| *event == GossipEvent::PodsChanged).count()
+    sim.nodes[REQUESTER].events.drain(..).filter(|(_, event)| *event == GossipEvent::PodsChanged).count()
 }
 
 /// How many datagrams a call makes a node send. They are lost.
@@ -137,7 +137,7 @@ fn subscriber_follows_changes_at_once_and_others_hear_nothing() {
     publish(&mut sim, &[(5, Occupant::Other), (7, pod("c"))]);
     expect(&mut sim, AT_ONCE, &[(5, Occupant::Other)]);
     assert_eq!(changes(&mut sim), 1);
-    assert_eq!(sim.nodes[ASKER].gossip.pod(ip(5)), Some(&Occupant::Other));
+    assert_eq!(sim.nodes[REQUESTER].gossip.pod(ip(5)), Some(&Occupant::Other));
     sim.run_for(SECOND * 10);
     assert!(known(&sim, THIRD).is_empty());
     assert!(sim.nodes.iter().all(|node| node.gossip.records().all(|record| record.key.kind != RecordKind::PODS)));
@@ -151,13 +151,13 @@ fn addresses_that_are_known_own_or_no_nodes_are_not_asked_for() {
     announce(&mut sim, OWNER, &["172.20.1.0/24"]);
     sim.run_for(SECOND * 2);
     let asks = |sim: &mut Sim, text: &str| {
-        sent_by(sim, ASKER, |sim| sim.nodes[ASKER].gossip.ask_pods(&[text.parse().unwrap()], sim.now))
+        sent_by(sim, REQUESTER, |sim| sim.nodes[REQUESTER].gossip.ask_pods(&[text.parse().unwrap()], sim.now))
     };
     for address in ["10.42.2.5", "10.42.3.5", "10.42.1.5", "172.20.1.5", "192.0.2.9"] {
         assert_eq!(asks(&mut sim, address), 0, "{address}");
     }
     assert_eq!(asks(&mut sim, "10.42.2.9"), 1);
-    assert_eq!(sim.nodes[ASKER].gossip.node_prefixes(), [prefix("10.42.2.0/24"), prefix("10.42.4.0/24")]);
+    assert_eq!(sim.nodes[REQUESTER].gossip.node_prefixes(), [prefix("10.42.2.0/24"), prefix("10.42.4.0/24")]);
 }
 
 #[test]
@@ -167,7 +167,8 @@ fn pod_is_introduced_once_and_only_to_nodes() {
     let introduce = |sim: &mut Sim, to: usize, last| {
         sent_by(sim, OWNER, |sim| sim.nodes[OWNER].gossip.introduce_pod(key(to).host_id(), ip(last), sim.now))
     };
-    let sent = [(OUTSIDER, 5), (ASKER, 6), (ASKER, 5), (ASKER, 5)].map(|(to, last)| introduce(&mut sim, to, last));
+    let sent =
+        [(OUTSIDER, 5), (REQUESTER, 6), (REQUESTER, 5), (REQUESTER, 5)].map(|(to, last)| introduce(&mut sim, to, last));
     assert_eq!(sent, [0, 0, 1, 0]);
     expect(&mut sim, SECOND, &[(5, pod("a"))]);
 }
@@ -175,7 +176,7 @@ fn pod_is_introduced_once_and_only_to_nodes() {
 #[test]
 fn early_request_is_answered_on_publication_but_not_for_ever() {
     let mut sim = subscribed(4);
-    ask(&mut sim, ASKER, &[7, 8]);
+    ask(&mut sim, REQUESTER, &[7, 8]);
     sim.run_for(SECOND * 3);
     publish(&mut sim, &[(7, pod("c"))]);
     expect(&mut sim, AT_ONCE, &[(7, pod("c"))]);
@@ -194,10 +195,10 @@ fn loss_and_reordering_never_bring_back_an_older_pod() {
         for round in 0..90 {
             let pods = [(5, pod(&format!("{round:02}")))];
             publish(&mut sim, &pods[..usize::from(round % 6 < 5)]);
-            ask(&mut sim, ASKER, &[5]);
+            ask(&mut sim, REQUESTER, &[5]);
             for _ in 0..10 {
                 sim.run_for(SECOND / 200);
-                match sim.nodes[ASKER].gossip.pod(ip(5)) {
+                match sim.nodes[REQUESTER].gossip.pod(ip(5)) {
                     Some(Occupant::Pod(pod)) => {
                         assert!(pod.name >= newest, "seed {seed}: {} after {newest}", pod.name);
                         seen += usize::from(pod.name != newest);
@@ -210,7 +211,7 @@ fn loss_and_reordering_never_bring_back_an_older_pod() {
         }
         assert!(seen >= 3, "seed {seed}: only {seen} pods arrived");
         sim.run_for(SECOND * 10);
-        assert!(known(&sim, ASKER).is_empty(), "seed {seed}");
+        assert!(known(&sim, REQUESTER).is_empty(), "seed {seed}");
     }
 }
 
@@ -220,8 +221,8 @@ fn update_overtaken_by_a_withdrawal_is_ignored() {
     (0..60).for_each(|_| drop(publish(&mut sim, &[(5, pod("a")), (6, pod("b"))])));
     publish(&mut sim, &[]);
     expect(&mut sim, AT_ONCE, &[]);
-    send(&mut sim, OWNER, ASKER, update(ip(5), OWNER, head(OWNER, ip(5))));
-    assert!(known(&sim, ASKER).is_empty());
+    send(&mut sim, OWNER, REQUESTER, update(ip(5), OWNER, head(OWNER, ip(5))));
+    assert!(known(&sim, REQUESTER).is_empty());
 }
 
 #[test]
@@ -238,14 +239,14 @@ fn pod_that_replaces_a_lost_withdrawal_is_followed_to_its_end() {
 #[test]
 fn subscription_outlasts_a_take_over_of_either_end() {
     let mut sim = subscribed(5);
-    for (index, name) in [(OWNER, "c"), (ASKER, "d")] {
-        let (before, mut certificate) = (known(&sim, ASKER), said(index));
+    for (index, name) in [(OWNER, "c"), (REQUESTER, "d")] {
+        let (before, mut certificate) = (known(&sim, REQUESTER), said(index));
         certificate.labels.insert(NODE_LABEL.to_owned(), "n".to_owned());
         sim.take_over(index, Vec::new(), |gossip, now| {
             gossip.set_own_host(OwnHost { features: FEATURE_PODS, ..own_host(index) }, now).unwrap();
             gossip.set_membership(membership(index, certify(&ca(1), certificate), &[0]), now).unwrap();
         });
-        assert!(sim.all_up() && known(&sim, ASKER) == before);
+        assert!(sim.all_up() && known(&sim, REQUESTER) == before);
         publish(&mut sim, &[(5, pod("a")), (6, pod(name))]);
         expect(&mut sim, AT_ONCE, &[(5, pod("a")), (6, pod(name))]);
     }
@@ -258,17 +259,17 @@ fn restarted_owner_withdraws_nothing_until_it_publishes() {
     for round in (0..50).rev() {
         publish(&mut sim, &[(5, pod("a")), (6, pod(&round.to_string())), (7, pod("c"))]);
     }
-    ask(&mut sim, ASKER, &[7]);
+    ask(&mut sim, REQUESTER, &[7]);
     let old = [(5, pod("a")), (6, pod("0")), (7, pod("c"))];
     expect(&mut sim, SECOND, &old);
-    let before = known(&sim, ASKER);
+    let before = known(&sim, REQUESTER);
     changes(&mut sim);
     restart(&mut sim, OWNER, FEATURE_PODS);
     sim.run_for(SECOND * 60);
-    assert_eq!((known(&sim, ASKER), changes(&mut sim)), (by_address(&old), 0));
+    assert_eq!((known(&sim, REQUESTER), changes(&mut sim)), (by_address(&old), 0));
     publish(&mut sim, &[(5, pod("a")), (6, pod("reused"))]);
     expect(&mut sim, AT_ONCE, &[(5, pod("a")), (6, pod("reused"))]);
-    let (Occupant::Pod(old), Occupant::Pod(new)) = (&before[&ip(5)], &known(&sim, ASKER)[&ip(5)]) else { panic!() };
+    let (Occupant::Pod(old), Occupant::Pod(new)) = (&before[&ip(5)], &known(&sim, REQUESTER)[&ip(5)]) else { panic!() };
     assert!(Arc::ptr_eq(old, new));
     publish(&mut sim, &[]);
     expect(&mut sim, AT_ONCE, &[]);
@@ -277,19 +278,19 @@ fn restarted_owner_withdraws_nothing_until_it_publishes() {
 #[test]
 fn restarted_subscriber_is_introduced_again() {
     let mut sim = subscribed(6);
-    restart(&mut sim, ASKER, FEATURE_PODS);
-    sim.nodes[OWNER].gossip.introduce_pod(key(ASKER).host_id(), ip(5), sim.now);
+    restart(&mut sim, REQUESTER, FEATURE_PODS);
+    sim.nodes[OWNER].gossip.introduce_pod(key(REQUESTER).host_id(), ip(5), sim.now);
     expect(&mut sim, SECOND, &[(5, pod("a"))]);
 }
 
 #[test]
 fn address_reused_behind_a_partition_has_the_new_pod_when_it_ends() {
     let mut sim = subscribed(7);
-    sim.partition(&[ASKER], &[OUTSIDER, OWNER, THIRD]);
+    sim.partition(&[REQUESTER], &[OUTSIDER, OWNER, THIRD]);
     publish(&mut sim, &[]);
     publish(&mut sim, &[(5, pod("reused"))]);
     sim.run_for(SECOND * 15);
-    assert_eq!(known(&sim, ASKER).len(), 2);
+    assert_eq!(known(&sim, REQUESTER).len(), 2);
     sim.cut.clear();
     sim.run_until(SECOND * 10, Sim::all_up);
     expect(&mut sim, SECOND / 2, &[(5, pod("reused"))]);
@@ -301,10 +302,10 @@ fn address_reused_behind_a_partition_has_the_new_pod_when_it_ends() {
 fn pods_of_a_node_out_of_reach_are_forgotten_before_addresses_cool_down() {
     for cut_off in [&[OWNER][..], &[OUTSIDER, OWNER, THIRD]] {
         let mut sim = subscribed(8);
-        sim.partition(&[ASKER], cut_off);
+        sim.partition(&[REQUESTER], cut_off);
         expect(&mut sim, SECOND * 35, &[]);
         sim.cut.clear();
-        ask(&mut sim, ASKER, &[5]);
+        ask(&mut sim, REQUESTER, &[5]);
         expect(&mut sim, SECOND * 10, &[(5, pod("a"))]);
     }
 }
@@ -313,8 +314,8 @@ fn pods_of_a_node_out_of_reach_are_forgotten_before_addresses_cool_down() {
 fn owner_that_had_removed_the_subscriber_is_asked_again() {
     let mut sim = subscribed(9);
     let owner = &mut sim.nodes[OWNER].gossip;
-    owner.transport.remove_member(key(ASKER).host_id());
-    owner.store.remove_owner(key(ASKER).host_id());
+    owner.transport.remove_member(key(REQUESTER).host_id());
+    owner.store.remove_owner(key(REQUESTER).host_id());
     owner.tables.invalidate();
     owner.rebuild_tables();
     publish(&mut sim, &[(5, pod("reused"))]);
@@ -327,19 +328,19 @@ fn largest_pods_arrive_whole_under_loss_and_a_larger_one_not_at_all() {
     (sim.loss_percent, sim.delay) = (20, (SECOND / 1000, SECOND / 50));
     let all = |letter| (10..30).map(|last| (last, large(letter, 16 * 1024))).collect::<Vec<_>>();
     assert!(publish(&mut sim, &all("a")).is_empty());
-    ask(&mut sim, ASKER, &Vec::from_iter(10..30));
+    ask(&mut sim, REQUESTER, &Vec::from_iter(10..30));
     expect(&mut sim, SECOND * 60, &all("a"));
     publish(&mut sim, &all("b"));
     sim.run_until(SECOND * 90, |sim| {
-        assert_eq!(sim.nodes[ASKER].gossip.pods().count(), 20, "the old pod stays until the new one is complete");
-        known(sim, ASKER) == by_address(&all("b"))
+        assert_eq!(sim.nodes[REQUESTER].gossip.pods().count(), 20, "the old pod stays until the new one is complete");
+        known(sim, REQUESTER) == by_address(&all("b"))
     });
     assert_eq!(publish(&mut sim, &[(10, large("c", 16 * 1024 + 1))]), [ip(10)]);
     expect(&mut sim, SECOND * 20, &[]);
-    ask(&mut sim, ASKER, &[10]);
+    ask(&mut sim, REQUESTER, &[10]);
     sim.run_for(SECOND * 5);
-    assert!(known(&sim, ASKER).is_empty());
-    assert_eq!(sim.nodes[ASKER].gossip.counters().records_refused, 0);
+    assert!(known(&sim, REQUESTER).is_empty());
+    assert_eq!(sim.nodes[REQUESTER].gossip.counters().records_refused, 0);
 }
 
 #[test]
@@ -351,7 +352,7 @@ fn pod_with_more_than_200_labels_and_ports_is_left_out() {
     };
     let mut sim = cluster(10);
     assert_eq!(publish(&mut sim, &[(5, with_labels(199)), (6, with_labels(200))]), [ip(6)]);
-    ask(&mut sim, ASKER, &[5, 6]);
+    ask(&mut sim, REQUESTER, &[5, 6]);
     expect(&mut sim, SECOND * 5, &[(5, with_labels(199))]);
 }
 
@@ -367,11 +368,11 @@ fn record_counts_only_with_the_owners_signature_over_all_of_it() {
     ];
     let mut sim = subscribed(11);
     for (signer, head) in forged {
-        send(&mut sim, OWNER, ASKER, update(ip(5), signer, head));
-        assert_eq!(known(&sim, ASKER), by_address(&[(6, pod("b"))]), "{head:?}");
+        send(&mut sim, OWNER, REQUESTER, update(ip(5), signer, head));
+        assert_eq!(known(&sim, REQUESTER), by_address(&[(6, pod("b"))]), "{head:?}");
     }
-    send(&mut sim, OWNER, ASKER, update(ip(5), OWNER, right));
-    assert_eq!(known(&sim, ASKER)[&ip(5)], pod("made-up"));
+    send(&mut sim, OWNER, REQUESTER, update(ip(5), OWNER, right));
+    assert_eq!(known(&sim, REQUESTER)[&ip(5)], pod("made-up"));
 }
 
 #[test]
@@ -379,23 +380,23 @@ fn node_cannot_speak_for_addresses_outside_its_container_prefixes() {
     let mut sim = subscribed(12);
     announce(&mut sim, THIRD, &["172.20.1.0/24"]);
     sim.run_for(SECOND * 2);
-    let before = known(&sim, ASKER);
+    let before = known(&sim, REQUESTER);
     for address in [ip(5), ip(9), [10, 42, 3, 5].into(), [172, 20, 1, 5].into()] {
-        send(&mut sim, THIRD, ASKER, update(address, THIRD, head(THIRD, address)));
-        send(&mut sim, THIRD, ASKER, update(address, OWNER, head(OWNER, address)));
+        send(&mut sim, THIRD, REQUESTER, update(address, THIRD, head(THIRD, address)));
+        send(&mut sim, THIRD, REQUESTER, update(address, OWNER, head(OWNER, address)));
     }
-    assert_eq!(known(&sim, ASKER), before);
+    assert_eq!(known(&sim, REQUESTER), before);
     let own = [10, 42, 4, 5].into();
-    send(&mut sim, THIRD, ASKER, update(own, THIRD, head(THIRD, own)));
-    assert_eq!(known(&sim, ASKER).len(), 3, "the control");
+    send(&mut sim, THIRD, REQUESTER, update(own, THIRD, head(THIRD, own)));
+    assert_eq!(known(&sim, REQUESTER).len(), 3, "the control");
 }
 
 #[test]
 fn member_that_is_no_node_is_neither_believed_nor_answered() {
     let mut sim = subscribed(13);
     let own = [10, 42, 1, 5].into();
-    send(&mut sim, OUTSIDER, ASKER, update(own, OUTSIDER, head(OUTSIDER, own)));
-    assert_eq!(known(&sim, ASKER).len(), 2);
+    send(&mut sim, OUTSIDER, REQUESTER, update(own, OUTSIDER, head(OUTSIDER, own)));
+    assert_eq!(known(&sim, REQUESTER).len(), 2);
     let answers = [OUTSIDER, THIRD].map(|from| {
         sent_by(&mut sim, OWNER, |sim| {
             let (owner, request) = (&mut sim.nodes[OWNER].gossip, PodMessage::Request([ip(5)].into()));
@@ -424,7 +425,7 @@ fn pods_are_forgotten_when_their_node_loses_its_standing_or_prefix() {
         lose(&mut sim);
         expect(&mut sim, SECOND * 3, &[]);
         assert!(changes(&mut sim) > 0);
-        assert!(!sim.nodes[ASKER].gossip.node_prefixes().contains(&prefix("10.42.2.0/24")));
+        assert!(!sim.nodes[REQUESTER].gossip.node_prefixes().contains(&prefix("10.42.2.0/24")));
     }
 }
 
@@ -432,15 +433,15 @@ fn pods_are_forgotten_when_their_node_loses_its_standing_or_prefix() {
 fn node_of_an_older_release_is_forgotten_and_gets_no_pod_messages() {
     let mut sim = subscribed(15);
     restart(&mut sim, OWNER, 0);
-    assert!(known(&sim, ASKER).is_empty());
+    assert!(known(&sim, REQUESTER).is_empty());
     let own = [10, 42, 3, 5].into();
-    let sent = sent_by(&mut sim, ASKER, |sim| {
-        ask(sim, ASKER, &[5]);
-        sim.nodes[ASKER].gossip.publish_pods(&[(own, pod("a"))].into(), sim.now);
-        sim.nodes[ASKER].gossip.introduce_pod(key(OWNER).host_id(), own, sim.now);
+    let sent = sent_by(&mut sim, REQUESTER, |sim| {
+        ask(sim, REQUESTER, &[5]);
+        sim.nodes[REQUESTER].gossip.publish_pods(&[(own, pod("a"))].into(), sim.now);
+        sim.nodes[REQUESTER].gossip.introduce_pod(key(OWNER).host_id(), own, sim.now);
     });
     assert_eq!(sent, 0);
-    assert!(sim.nodes[ASKER].gossip.node_prefixes().contains(&prefix("10.42.2.0/24")), "its pods are unknown");
+    assert!(sim.nodes[REQUESTER].gossip.node_prefixes().contains(&prefix("10.42.2.0/24")), "its pods are unknown");
 }
 
 #[test]
@@ -453,7 +454,7 @@ fn node_that_floods_requests_gets_its_budget_and_delays_nobody() {
     let bytes = answers.map(|(_, _, bytes)| bytes.len() as u64).sum::<u64>();
     let budget = ANSWER_RATE.burst + 2 * ANSWER_RATE.per_second;
     assert!((budget / 2..budget * 11 / 10).contains(&bytes), "{bytes} bytes");
-    ask(&mut sim, ASKER, &[5]);
+    ask(&mut sim, REQUESTER, &[5]);
     expect(&mut sim, AT_ONCE, &[(5, pod("a"))]);
 }
 
@@ -462,12 +463,12 @@ fn subscription_outlasts_a_new_box_key_of_the_asker() {
     // Without the feature, the owner takes the new key for a restart.
     for owner_features in [FEATURE_PODS, FEATURE_PODS | FEATURE_KEY_REPLACEMENT] {
         let mut sim = subscribed(1);
-        for (index, features) in [(OWNER, owner_features), (ASKER, FEATURE_PODS | FEATURE_KEY_REPLACEMENT)] {
+        for (index, features) in [(OWNER, owner_features), (REQUESTER, FEATURE_PODS | FEATURE_KEY_REPLACEMENT)] {
             sim.nodes[index].gossip.set_own_host(OwnHost { features, ..own_host(index) }, sim.now).unwrap();
         }
-        let before = box_key(&sim, ASKER, OWNER);
-        age(&mut sim, ASKER, DAY);
-        sim.run_until(SECOND * 10, |sim| box_key(sim, ASKER, OWNER) != before);
+        let before = box_key(&sim, REQUESTER, OWNER);
+        age(&mut sim, REQUESTER, DAY);
+        sim.run_until(SECOND * 10, |sim| box_key(sim, REQUESTER, OWNER) != before);
         sim.run_for(AT_ONCE);
 
         publish(&mut sim, &[(5, pod("c"))]);

@@ -3,8 +3,8 @@
 use std::sync::OnceLock;
 
 use overlay_services::{
-    Answered, Asker, MAX_TCP_BYTES, NAME_BITS_BYTES, Transport, Zone, answer, as_asked, essence, failure, is_answer,
-    question, with_case, with_id,
+    Answered, MAX_TCP_BYTES, NAME_BITS_BYTES, QueryClient, Transport, Zone, answer, as_asked, essence, failure,
+    is_answer, question, with_case, with_id,
 };
 
 fn zone() -> &'static Zone {
@@ -28,7 +28,7 @@ pub fn message(bytes: &[u8]) {
         (Transport::Udp { ceiling: 0 }, 512),
         (Transport::Tcp, MAX_TCP_BYTES),
     ] {
-        let asker = Asker { address: std::net::IpAddr::from([10, 42, 7, 9]), transport };
+        let asker = QueryClient { address: std::net::IpAddr::from([10, 42, 7, 9]), transport };
         if let Answered::Reply(reply) | Answered::Denial(reply) = answer(zone(), bytes, asker, bytes.len()) {
             assert!(reply.len() >= 12 && reply.len() <= most, "{} bytes over {transport:?}", reply.len());
             assert_eq!((reply[..2] == bytes[..2], reply[2] & 0x80), (true, 0x80));
