@@ -145,9 +145,9 @@ impl Output {
         lines.iter().try_for_each(|line| self.line(line))
     }
 
-    /// Prints one line made of pieces, each in its style.
-    pub(crate) fn styled(&mut self, pieces: &[(Style, &str)]) -> Result<(), Failure> {
-        let line: String = pieces.iter().map(|(style, text)| self.terminal.paint(*style, &printable(text))).collect();
+    /// Prints one line made of spans, each in its style.
+    pub(crate) fn styled(&mut self, spans: &[(Style, &str)]) -> Result<(), Failure> {
+        let line: String = spans.iter().map(|(style, text)| self.terminal.paint(*style, &printable(text))).collect();
         Ok(writeln!(self.out, "{line}")?)
     }
 

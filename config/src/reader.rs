@@ -60,7 +60,7 @@ impl<'a> Source<'a> {
     fn invisible_in(&self, line: usize) -> Option<String> {
         let start = line.checked_sub(2).and_then(|before| self.line_ends.get(before)).map_or(0, |end| end + 1);
         let code = self.text.get(start..)?.split(['\n', '#']).next()?;
-        // Every second piece is inside quotes, where any character is allowed.
+        // Every second part is inside quotes, where any character is allowed.
         let mut outside = code.split(['"', '\'']).step_by(2).flat_map(str::chars);
         let found = outside.find(|c| !c.is_ascii() && (c.is_whitespace() || ('\u{200b}'..='\u{200f}').contains(c)))?;
         Some(format!(

@@ -2,11 +2,11 @@
 //!
 //! [`reduce`] judges one object by itself. [`Store`] holds the results and judges them against each other.
 
+pub(crate) mod chunks;
 mod entrances;
 mod findings;
 mod flaw;
 pub(crate) mod limits;
-pub(crate) mod pieces;
 pub(crate) mod reduce;
 mod store;
 #[cfg(test)]

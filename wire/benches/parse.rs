@@ -65,8 +65,8 @@ fn assert_nothing_allocates() {
         icmp::build_error(packet, &headers, headers.dst, IcmpError::TooBig { mtu: 1280 }, &mut out);
         icmp::build_tcp_reset(&headers, &mut out);
         icmp::build_echo_reply(packet, &headers, &mut out);
-        let _ = black_box(fragment::split(packet, &headers, Mtu::MIN, &mut out, |piece| {
-            black_box(piece);
+        let _ = black_box(fragment::split(packet, &headers, Mtu::MIN, &mut out, |fragment| {
+            black_box(fragment);
         }));
         let _ = black_box(GreHeader::parse(packet));
         let _ = black_box(Outer::parse_ipv4(packet));

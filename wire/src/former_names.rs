@@ -1,13 +1,35 @@
 //! The names that public items had in earlier releases. Each module re-exports its part, hidden, so that outside programs keep compiling.
 
+pub(crate) mod gossip {
+    pub use crate::gossip::chunks as pieces;
+}
+
+pub(crate) mod gossip_document {
+    pub use crate::gossip::document::{ChunkHash as PieceHash, ChunkMessage as PieceMessage};
+}
+
 pub(crate) mod gossip_message {
     pub use crate::gossip::message::MAX_REQUESTED_KEYS as MAX_WANTED;
+}
+
+pub(crate) mod gossip_pod_message {
+    pub use crate::gossip::pod_message::{
+        CHUNK_BYTES as PIECE_BYTES, MAX_CHUNKS as MAX_PIECES, PodRecordChunk as Piece,
+    };
 }
 
 pub(crate) mod gossip_presence {
     pub use crate::gossip::presence::PresenceQuery as PresenceQuestion;
 }
 
+pub(crate) mod gossip_query {
+    pub use crate::gossip::query::{MAX_CHUNK_BYTES as MAX_PIECE_BYTES, MAX_CHUNKS as MAX_PIECES};
+}
+
 pub(crate) mod kubernetes_policy {
     pub use crate::kubernetes::policy::PolicyDirection as Gate;
+}
+
+pub(crate) mod membership_policy {
+    pub use crate::membership::policy::POLICY_CHUNK_BYTES as POLICY_PIECE_BYTES;
 }

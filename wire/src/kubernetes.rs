@@ -261,7 +261,7 @@ pub struct TableChanges {
 pub struct Position {
     /// Chosen at random whenever the tables are sent whole.
     pub session: u64,
-    /// 0 for the first piece, and one more for each piece or difference after it.
+    /// 0 for the first chunk, and one more for each chunk or difference after it.
     pub number: u64,
 }
 

@@ -143,7 +143,7 @@ fn without_secrets(text: &str) -> String {
         }
     };
     let ends_word = |c: char| c.is_whitespace() || c == '"';
-    let words = text.split_inclusive(ends_word).map(|piece| piece.split_at(piece.trim_end_matches(ends_word).len()));
+    let words = text.split_inclusive(ends_word).map(|chunk| chunk.split_at(chunk.trim_end_matches(ends_word).len()));
     words.map(|(word, end)| hide(word) + end).collect()
 }
 

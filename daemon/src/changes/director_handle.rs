@@ -38,7 +38,7 @@ pub enum Change {
     AnswerTrace(HostId, u64, TraceAnswer),
     /// Send a member's daemon a query, once. Changes nothing.
     AskQuery(HostId, Vec<u8>, oneshot::Sender<Vec<u8>>),
-    /// Send the pieces of the answer to a member's query.
+    /// Send the chunks of the answer to a member's query.
     AnswerQuery(HostId, Vec<QueryMessage>),
     /// Rebuild the packet path's snapshot from the limits and from what the plumbing has reported.
     Rebuild(oneshot::Sender<()>),

@@ -91,7 +91,7 @@ impl Driver {
             _ => {}
         }
         self.links.traces.handle_event(event, &self.parts.director);
-        if let Some((host, bytes)) = self.links.queries.awaited_piece(event) {
+        if let Some((host, bytes)) = self.links.queries.awaited_chunk(event) {
             self.gossip.refund_answer(host, bytes);
         }
         if let Some((host, refusal)) = self.links.queries.handle_event(event, &self.parts.director) {

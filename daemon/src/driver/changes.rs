@@ -91,7 +91,7 @@ impl Driver {
                     self.gossip.send_query(host, message);
                 }
             }
-            Change::AnswerQuery(host, pieces) => pieces.into_iter().for_each(|it| self.gossip.send_query(host, it)),
+            Change::AnswerQuery(host, chunks) => chunks.into_iter().for_each(|it| self.gossip.send_query(host, it)),
             Change::AskPods(addresses) => self.director.ask_pods(&addresses, &mut self.gossip, now),
             Change::AskLabels(addresses, done) => {
                 let missing = self.gossip.labels_to_ask_for(&addresses);

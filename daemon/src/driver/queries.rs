@@ -1,4 +1,4 @@
-//! Queries between daemons: matches the pieces of answers to this host's queries, and has members' queries answered by tasks.
+//! Queries between daemons: matches the chunks of answers to this host's queries, and has members' queries answered by tasks.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use overlay_routing::gossip::GossipEvent;
 use overlay_wire::HostId;
 use overlay_wire::bucket::{Rate, TokenBucket};
-use overlay_wire::gossip::query::{MAX_PIECE_BYTES, MAX_PIECES};
+use overlay_wire::gossip::query::{MAX_CHUNK_BYTES, MAX_CHUNKS};
 use overlay_wire::gossip::{QueryMessage, QueryPart};
 use tokio::sync::oneshot;
 
@@ -28,7 +28,7 @@ pub(crate) type AnswerQuery = Box<dyn Fn(HostId, &[u8]) -> Result<BoxFuture<'sta
 
 struct Asked {
     host: HostId,
-    pieces: Vec<Option<Vec<u8>>>,
+    answer_chunks: Vec<Option<Vec<u8>>>,
     done: oneshot::Sender<Vec<u8>>,
 }
 
@@ -52,12 +52,12 @@ impl Queries {
         self.asked.retain(|_, asked| !asked.done.is_closed());
         (self.asked.len() < ASKED).then(|| {
             self.last_nonce += 1;
-            self.asked.insert(self.last_nonce, Asked { host, pieces: Vec::new(), done });
+            self.asked.insert(self.last_nonce, Asked { host, answer_chunks: Vec::new(), done });
             QueryMessage { nonce: self.last_nonce, part: QueryPart::Question, bytes }
         })
     }
 
-    /// Begins to answer a query, or collects a piece. Returns a refusal that is to be sent.
+    /// Begins to answer a query, or collects a chunk. Returns a refusal that is to be sent.
     pub(super) fn handle_event(
         &mut self,
         event: &GossipEvent,
@@ -66,55 +66,55 @@ impl Queries {
         let GossipEvent::Query { host, message } = event else { return None };
         let (host, nonce) = (*host, message.nonce);
         if message.part != QueryPart::Question {
-            self.handle_piece(host, message);
+            self.handle_chunk(host, message);
             return None;
         }
         let answer = match (self.answer)(host, &message.bytes) {
             Ok(answer) => answer,
-            Err(refusal) => return Some((host, pieces(nonce, &refusal).pop()?)),
+            Err(refusal) => return Some((host, answer_chunks(nonce, &refusal).pop()?)),
         };
         let slot = self.quota.take(host).filter(|_| self.budget.take(QUERY_RATE, 1, Instant::now()))?;
         let changes = director.changes.clone();
         tokio::spawn(async move {
-            let _ = changes.send(Change::AnswerQuery(host, pieces(nonce, &answer.await))).await;
+            let _ = changes.send(Change::AnswerQuery(host, answer_chunks(nonce, &answer.await))).await;
             drop(slot);
         });
         None
     }
 
-    /// The member and the size of a piece that an open query still lacks.
-    pub(super) fn awaited_piece(&self, event: &GossipEvent) -> Option<(HostId, usize)> {
+    /// The member and the size of a chunk that an open query still lacks.
+    pub(super) fn awaited_chunk(&self, event: &GossipEvent) -> Option<(HostId, usize)> {
         let GossipEvent::Query { host, message } = event else { return None };
         let QueryPart::Piece { index, .. } = message.part else { return None };
         let asked = self.asked.get(&message.nonce).filter(|asked| asked.host == *host)?;
-        asked.pieces.get(usize::from(index)).is_none_or(Option::is_none).then_some((*host, message.bytes.len()))
+        asked.answer_chunks.get(usize::from(index)).is_none_or(Option::is_none).then_some((*host, message.bytes.len()))
     }
 
-    fn handle_piece(&mut self, host: HostId, message: &QueryMessage) {
+    fn handle_chunk(&mut self, host: HostId, message: &QueryMessage) {
         let QueryPart::Piece { index, count } = message.part else { return };
         let Some(asked) = self.asked.get_mut(&message.nonce).filter(|asked| asked.host == host) else { return };
-        asked.pieces.resize(count.into(), None);
-        if let Some(piece) = asked.pieces.get_mut(usize::from(index)) {
-            *piece = Some(message.bytes.clone());
+        asked.answer_chunks.resize(count.into(), None);
+        if let Some(chunk) = asked.answer_chunks.get_mut(usize::from(index)) {
+            *chunk = Some(message.bytes.clone());
         }
-        if asked.pieces.iter().all(Option::is_some)
-            && let Some(Asked { pieces, done, .. }) = self.asked.remove(&message.nonce)
+        if asked.answer_chunks.iter().all(Option::is_some)
+            && let Some(Asked { answer_chunks, done, .. }) = self.asked.remove(&message.nonce)
         {
             // The caller may have given up.
-            let _ = done.send(pieces.into_iter().flatten().flatten().collect());
+            let _ = done.send(answer_chunks.into_iter().flatten().flatten().collect());
         }
     }
 }
 
-fn pieces(nonce: u64, answer: &[u8]) -> Vec<QueryMessage> {
-    let chunks = answer.chunks(MAX_PIECE_BYTES).take(MAX_PIECES);
+fn answer_chunks(nonce: u64, answer: &[u8]) -> Vec<QueryMessage> {
+    let chunks = answer.chunks(MAX_CHUNK_BYTES).take(MAX_CHUNKS);
     let count = chunks.len() as u8;
-    let piece = |(bytes, index): (&[u8], u8)| QueryMessage {
+    let chunk = |(bytes, index): (&[u8], u8)| QueryMessage {
         nonce,
         part: QueryPart::Piece { index, count },
         bytes: bytes.to_vec(),
     };
-    chunks.zip(0..).map(piece).collect()
+    chunks.zip(0..).map(chunk).collect()
 }
 
 #[cfg(test)]
@@ -127,11 +127,11 @@ mod tests {
         let (mut queries, (done, mut answer)) = (Queries::new(Box::new(|_, _| Err(Vec::new()))), oneshot::channel());
         let nonce = queries.ask(asked, Vec::new(), done).unwrap().nonce;
         let text: Vec<u8> = (0..3000).map(|number| (number % 251) as u8).collect();
-        let parts = pieces(nonce, &text);
-        parts.iter().for_each(|piece| queries.handle_piece(other, piece));
-        [2, 0, 0].into_iter().for_each(|index| queries.handle_piece(asked, &parts[index]));
+        let parts = answer_chunks(nonce, &text);
+        parts.iter().for_each(|chunk| queries.handle_chunk(other, chunk));
+        [2, 0, 0].into_iter().for_each(|index| queries.handle_chunk(asked, &parts[index]));
         assert!(answer.try_recv().is_err());
-        queries.handle_piece(asked, &parts[1]);
+        queries.handle_chunk(asked, &parts[1]);
         assert_eq!((answer.try_recv().unwrap(), queries.asked.len()), (text, 0));
     }
 }

@@ -287,8 +287,8 @@ async fn with_body(
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|_| Refusal::new(StatusCode::BAD_REQUEST, "the body was cut off"))?;
             // Trailers are ignored.
-            let Ok(piece) = frame.into_data() else { continue };
-            length += piece.len();
+            let Ok(chunk) = frame.into_data() else { continue };
+            length += chunk.len();
             if length > MAX_BODY_BYTES {
                 return Err(too_large());
             }
@@ -300,7 +300,7 @@ async fn with_body(
                 let room = memory.for_body(client, MAX_BODY_BYTES);
                 share = Some(room.ok_or_else(|| Refusal::new(StatusCode::TOO_MANY_REQUESTS, message))?);
             }
-            bytes.extend_from_slice(&piece);
+            bytes.extend_from_slice(&chunk);
         }
         Ok((bytes, share))
     };

@@ -138,9 +138,9 @@ fn bodies_and_heads_are_bounded() {
         assert_eq!(status(address, &request("PUT /eureka/body", OURS, &"x".repeat(512 * 1024))).await, "200");
         assert_eq!(status(address, &request("PUT /eureka/body", OURS, &"x".repeat(512 * 1024 + 1))).await, "413");
         // Without a length it is counted as it comes.
-        let piece = format!("10000\r\n{}\r\n", "x".repeat(0x10000));
+        let chunk = format!("10000\r\n{}\r\n", "x".repeat(0x10000));
         let chunked =
-            format!("PUT /eureka/body HTTP/1.1\r\n{OURS}Transfer-Encoding: chunked\r\n\r\n{}", piece.repeat(9));
+            format!("PUT /eureka/body HTTP/1.1\r\n{OURS}Transfer-Encoding: chunked\r\n\r\n{}", chunk.repeat(9));
         assert_eq!(status(address, &chunked).await, "413");
         let long = format!("{OURS}X: {}\r\n", "x".repeat(40_000));
         assert_eq!(status(address, &request("GET /page", &long, "")).await, "431");
@@ -203,12 +203,12 @@ fn client_that_takes_its_answer_too_slowly_is_hung_up_on() {
     with_server(limits, async |address, _| {
         let mut stream = TcpStream::connect(address).await.expect("it listens");
         stream.write_all(request("GET /large", OURS, "").as_bytes()).await.expect("written");
-        let mut piece = vec![0; 64 * 1024];
-        let mut taken = stream.read(&mut piece).await.expect("it begins");
+        let mut chunk = vec![0; 64 * 1024];
+        let mut taken = stream.read(&mut chunk).await.expect("it begins");
         // The server's deadline is running by now.
         let start = Instant::now();
         while start.elapsed() < Duration::from_secs(3) {
-            taken += stream.read(&mut piece).await.unwrap_or(0);
+            taken += stream.read(&mut chunk).await.unwrap_or(0);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         let mut rest = Vec::new();

@@ -119,20 +119,20 @@ pub(crate) enum RightsWork {
     /// Check that this host can sign certificates now.
     Check(Reply<()>),
     /// Split off an issuer for a member. Until it has got the `issuer` permission, the reply stays the same.
-    Split(HostId, Reply<Vec<AuthorityPiece>>),
+    Split(HostId, Reply<Vec<AuthorityChunk>>),
     /// Add rights to a member's certificate.
     Add(HostId, Rights, Reply<()>),
     /// Take the rights `policy` and `issuer` from a member, and the free blocks that it has given up.
     Withdraw(HostId, Vec<Prefix>, Reply<()>),
-    /// Accept a piece from another issuer. The last one makes this host an issuer.
-    Accept(HostId, AuthorityPiece, Reply<()>),
+    /// Accept a chunk from another issuer. The last one makes this host an issuer.
+    Accept(HostId, AuthorityChunk, Reply<()>),
     /// Delete the authority's key, and reply with the free blocks.
     Resign(HostId, Reply<Vec<Prefix>>),
 }
 
 /// A part of a new issuer's state that fits into a query.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct AuthorityPiece {
+pub(crate) struct AuthorityChunk {
     pub(crate) index: u8,
     pub(crate) count: u8,
     /// The bytes, in base64.

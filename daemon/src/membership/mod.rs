@@ -28,7 +28,7 @@ pub(crate) use issuer::IssuerTask;
 pub(crate) use join::{JoinFallbacks, is_refusal, join};
 pub(crate) use keeper::{keep, save_epoch};
 pub(crate) use leave::leave;
-pub(crate) use messages::{AuthorityPiece, IssuerRequest, IssuerView, RecoveryOrder, RightsWork, Unrenewed, Work};
+pub(crate) use messages::{AuthorityChunk, IssuerRequest, IssuerView, RecoveryOrder, RightsWork, Unrenewed, Work};
 pub(crate) use name::{host_name, identity_or_new};
 pub(crate) use named_hosts::NamedHosts;
 pub(crate) use saved::{Bytes, SavedMembership, SavedPeer};

@@ -155,15 +155,15 @@ async fn serve(mut stream: UnixStream, api: Arc<WgDevice>) -> io::Result<()> {
 /// Reads a request including its final empty line; `None` if the caller closed before sending one.
 async fn receive(stream: &mut UnixStream) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
     let mut request = Zeroizing::new(Vec::new());
-    let mut piece = Zeroizing::new([0; 4096]);
+    let mut chunk = Zeroizing::new([0; 4096]);
     loop {
-        let have = stream.read(piece.as_mut()).await?;
+        let have = stream.read(chunk.as_mut()).await?;
         if have == 0 {
             // Cut off: it goes to the parser, which refuses it.
             return Ok((!request.is_empty()).then_some(request));
         }
         let from = request.len().saturating_sub(1);
-        request.extend_from_slice(piece.get(..have).unwrap_or_default());
+        request.extend_from_slice(chunk.get(..have).unwrap_or_default());
         if request.len() > MAX_REQUEST_BYTES {
             return Err(io::ErrorKind::FileTooLarge.into());
         }

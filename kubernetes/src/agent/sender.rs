@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 use super::state::State;
 use crate::daemon::Daemon;
 use crate::policies::{Batch, PolicyStore};
-use crate::tables::pieces;
+use crate::tables::chunks;
 
 /// How often the daemon is asked for its position, which is how a restart is noticed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -132,8 +132,8 @@ impl Sender<'_> {
             let cluster = changes.cluster.take_if(|_| has_edge_changed);
             let first = cluster.map(|cluster| TableChanges { cluster: Some(cluster), ..TableChanges::default() });
             let services =
-                Some(changes).filter(|it| *it != TableChanges::default()).into_iter().flat_map(pieces::split);
-            let policies = policy_pieces(self.state.take_policies(PolicyStore::take_difference));
+                Some(changes).filter(|it| *it != TableChanges::default()).into_iter().flat_map(chunks::split);
+            let policies = policy_chunks(self.state.take_policies(PolicyStore::take_difference));
             return self.send_difference(position, first.into_iter().chain(policies).chain(services)).await;
         }
         // Changes would pile up while the daemon is down, and the whole tables include them.
@@ -155,9 +155,9 @@ impl Sender<'_> {
     async fn send_difference(
         &mut self,
         mut position: Position,
-        pieces: impl Iterator<Item = TableChanges>,
+        chunks: impl Iterator<Item = TableChanges>,
     ) -> Result<(), ApiError> {
-        for changes in pieces {
+        for changes in chunks {
             tracing::debug!(services = changes.services.len(), slices = changes.slices.len(), "sending a difference");
             position.number += 1;
             self.daemon.call(call::kubernetes::Difference { position, changes }).await?;
@@ -172,11 +172,11 @@ impl Sender<'_> {
         let (services, slices) = (tables.services.len(), tables.slices.len());
         let session = OsRng.next_u64();
         // An empty part for policies tells the daemon to enforce them, even if the cluster has nothing to put into it.
-        let enforcing = |piece| TableChanges { policy: Some(PolicyChanges::default()), ..piece };
-        let pieces = pieces::split(tables).into_iter().map(enforcing).chain(policy_pieces(policies));
-        let mut pieces = (0..).zip(pieces).peekable();
-        while let Some((number, changes)) = pieces.next() {
-            let (position, is_last) = (Position { session, number }, pieces.peek().is_none());
+        let enforcing = |chunk| TableChanges { policy: Some(PolicyChanges::default()), ..chunk };
+        let chunks = chunks::split(tables).into_iter().map(enforcing).chain(policy_chunks(policies));
+        let mut chunks = (0..).zip(chunks).peekable();
+        while let Some((number, changes)) = chunks.next() {
+            let (position, is_last) = (Position { session, number }, chunks.peek().is_none());
             self.daemon.call(call::kubernetes::Piece { position, changes, is_last }).await?;
             self.position = Some(position);
         }
@@ -207,8 +207,8 @@ impl Sender<'_> {
     }
 }
 
-fn policy_pieces(batch: Batch) -> impl Iterator<Item = TableChanges> {
-    batch.into_pieces().map(|piece| TableChanges { policy: Some(piece), ..TableChanges::default() })
+fn policy_chunks(batch: Batch) -> impl Iterator<Item = TableChanges> {
+    batch.into_chunks().map(|chunk| TableChanges { policy: Some(chunk), ..TableChanges::default() })
 }
 
 fn problem(what: &str, error: &ApiError) -> Problem {

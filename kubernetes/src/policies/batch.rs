@@ -1,13 +1,13 @@
-//! Changes to the policy tables, in an order in which they can take effect piece by piece.
+//! Changes to the policy tables, in an order in which they can take effect chunk by chunk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use overlay_wire::kubernetes::policy::{ObjectLabels, Pod, Policy, PolicyChanges, SelectableNode};
 
-use crate::tables::pieces::{PIECE_BYTES, json_bytes};
+use crate::tables::chunks::{CHUNK_BYTES, json_bytes};
 
-/// Keys with their new values. They are shared with the store, and copied only one piece at a time.
+/// Keys with their new values. They are shared with the store, and copied only one chunk at a time.
 type Changed<T> = Vec<(String, Option<Arc<T>>)>;
 
 /// Changes that were taken from the store together.
@@ -27,11 +27,11 @@ enum Change {
 }
 
 impl Batch {
-    /// Splits it into pieces that each fit into a request to overlayd. There are none if nothing has changed.
+    /// Splits it into chunks that each fit into a request to overlayd. There are none if nothing has changed.
     ///
     /// What a policy selects comes before the policy, and goes after it. A policy comes before those that it overrides, and
     /// before any is removed. A pod comes after all policies.
-    pub(crate) fn into_pieces(mut self) -> impl Iterator<Item = PolicyChanges> {
+    pub(crate) fn into_chunks(mut self) -> impl Iterator<Item = PolicyChanges> {
         self.policies
             .sort_by_key(|(key, policy)| (policy.is_none(), policy.as_ref().map(|it| it.tier), !key.contains('/')));
         let (namespaces, removed_namespaces) = self.namespaces.into_iter().partition(|(_, labels)| labels.is_some());
@@ -42,19 +42,19 @@ impl Batch {
             .chain(tagged(removed_namespaces, Change::Namespace).chain(tagged(removed_nodes, Change::Node)))
             .peekable();
         std::iter::from_fn(move || {
-            let (mut piece, mut filled) = (PolicyChanges::default(), 0);
+            let (mut chunk, mut filled) = (PolicyChanges::default(), 0);
             while let Some((key, change, bytes)) =
-                changes.next_if(|(.., bytes)| filled == 0 || filled + bytes <= PIECE_BYTES)
+                changes.next_if(|(.., bytes)| filled == 0 || filled + bytes <= CHUNK_BYTES)
             {
                 filled += bytes;
                 match change {
-                    Change::Namespace(labels) => insert(&mut piece.namespaces, key, labels),
-                    Change::Node(node) => insert(&mut piece.nodes, key, node),
-                    Change::Policy(policy) => insert(&mut piece.policies, key, policy),
-                    Change::Pod(pod) => insert(&mut piece.pods, key, pod),
+                    Change::Namespace(labels) => insert(&mut chunk.namespaces, key, labels),
+                    Change::Node(node) => insert(&mut chunk.nodes, key, node),
+                    Change::Policy(policy) => insert(&mut chunk.policies, key, policy),
+                    Change::Pod(pod) => insert(&mut chunk.pods, key, pod),
                 }
             }
-            (filled > 0).then_some(piece)
+            (filled > 0).then_some(chunk)
         })
     }
 }

@@ -10,8 +10,8 @@ use serde_json::Value;
 use super::list::List;
 use super::object::Reduce;
 use crate::edge::{API_VERSION, EgressRule, Pool, pools_in_force};
+use crate::tables::chunks::json_bytes;
 use crate::tables::limits::MAX_EGRESS_BYTES;
-use crate::tables::pieces::json_bytes;
 use crate::tables::{Edge, Findings, Flaw, Kind};
 
 const POOL: Kind = (API_VERSION, "AddressPool");

@@ -12,8 +12,8 @@ use serde_json::Value;
 
 use crate::problems::printable;
 use crate::tables::Flaw;
+use crate::tables::chunks::{MAX_ENTRY_BYTES, json_bytes};
 use crate::tables::limits::MAX_RULE_PORTS;
-use crate::tables::pieces::{MAX_ENTRY_BYTES, json_bytes};
 use crate::tables::reduce::{MAX_FLAWS, QUOTED_BYTES};
 
 /// The annotation of a mirror pod. Its value is the UID under which the kubelet runs the static pod.

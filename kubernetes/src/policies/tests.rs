@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::tables::Findings;
-use crate::tables::pieces::json_bytes;
+use crate::tables::chunks::json_bytes;
 
 /// A pod of the namespace `shop`, whose UID is `uid-NAME`.
 pub(crate) fn pod(name: &str) -> Value {
@@ -80,12 +80,12 @@ fn store(pods: &[Value], policies: &[Value]) -> PolicyStore {
 
 fn whole(store: &mut PolicyStore) -> PolicyTables {
     let mut tables = PolicyTables::default();
-    store.take_whole().into_pieces().for_each(|piece| tables.apply(piece));
+    store.take_whole().into_chunks().for_each(|chunk| tables.apply(chunk));
     tables
 }
 
 fn difference(store: &mut PolicyStore) -> Vec<PolicyChanges> {
-    store.take_difference().into_pieces().collect()
+    store.take_difference().into_chunks().collect()
 }
 
 fn whats(store: &PolicyStore) -> Vec<String> {
@@ -184,13 +184,13 @@ fn many_changes_come_in_small_pieces_whose_order_opens_no_hole() {
     store.update_namespaces(all(&[namespace("new")]));
     store.update_pods(one(pod("a")));
     store.release("uid-a");
-    let pieces = difference(&mut store);
-    assert!(pieces.len() > 3 && pieces.iter().all(|piece| json_bytes(piece) < MAX_REQUEST_BYTES / 3));
-    assert!(pieces[0].namespaces.keys().eq(["new"]) && pieces[0].policies.contains_key("z"));
-    let last = pieces.last().unwrap();
+    let chunks = difference(&mut store);
+    assert!(chunks.len() > 3 && chunks.iter().all(|chunk| json_bytes(chunk) < MAX_REQUEST_BYTES / 3));
+    assert!(chunks[0].namespaces.keys().eq(["new"]) && chunks[0].policies.contains_key("z"));
+    let last = chunks.last().unwrap();
     assert!(last.namespaces.keys().eq(["shop"]) && last.pods.len() == 1);
-    let first_removal = pieces.iter().position(|piece| piece.policies.values().any(Option::is_none));
-    assert!(pieces.iter().rposition(|piece| piece.policies.values().any(Option::is_some)) <= first_removal);
+    let first_removal = chunks.iter().position(|chunk| chunk.policies.values().any(Option::is_none));
+    assert!(chunks.iter().rposition(|chunk| chunk.policies.values().any(Option::is_some)) <= first_removal);
     store.update_network_policies(all(&policies("b")));
     assert_eq!(difference(&mut store), []);
 }

@@ -1,7 +1,7 @@
 //! How large network policies and the objects about edge addresses may be. Beyond these limits they get a [`Flaw`](super::Flaw), and
 //! policies fail closed.
 
-use super::pieces::MAX_ENTRY_BYTES;
+use super::chunks::MAX_ENTRY_BYTES;
 
 /// The most ports and port ranges of one rule.
 pub(crate) const MAX_RULE_PORTS: usize = 1024;

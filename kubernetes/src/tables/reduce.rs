@@ -18,8 +18,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
+use super::chunks;
 use super::flaw::Flaw;
-use super::pieces;
 use crate::api::outermost;
 use crate::endpoint_state::{PROXY_LABEL, endpoint_state};
 use crate::problems::printable;
@@ -392,7 +392,7 @@ fn hints(given: &discovery::EndpointHints, node_name: &str) -> Hints {
 }
 
 fn if_small<T: Serialize>(entry: T, flaws: &mut Vec<Flaw>) -> Option<T> {
-    if pieces::json_bytes(&entry) <= pieces::MAX_ENTRY_BYTES {
+    if chunks::json_bytes(&entry) <= chunks::MAX_ENTRY_BYTES {
         return Some(entry);
     }
     flaws.insert(0, Flaw::TooLarge);

@@ -312,12 +312,12 @@ fn list_that_changes_nothing_of_ours_makes_no_difference() {
 fn large_tables_are_split_well_under_the_frame_limit() {
     let slices: Vec<_> = (0..300).map(|number| slice(&format!("s{number}"), &["10.42.0.5"; 100])).collect();
     let whole = store(&[service("web", "10.96.0.5")], &slices).take_whole().unwrap();
-    let pieces = pieces::split(whole.clone());
-    assert!(pieces.len() > 4 && pieces.iter().all(|piece| pieces::json_bytes(piece) < MAX_REQUEST_BYTES / 3));
+    let chunks = chunks::split(whole.clone());
+    assert!(chunks.len() > 4 && chunks.iter().all(|chunk| chunks::json_bytes(chunk) < MAX_REQUEST_BYTES / 3));
     let mut joined = TableChanges::default();
-    pieces.into_iter().for_each(|piece| apply(&mut joined, piece));
+    chunks.into_iter().for_each(|chunk| apply(&mut joined, chunk));
     assert_eq!(joined, whole);
-    assert_eq!(pieces::split(TableChanges::default()).len(), 1);
+    assert_eq!(chunks::split(TableChanges::default()).len(), 1);
 }
 
 proptest! {

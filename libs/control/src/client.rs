@@ -388,8 +388,8 @@ mod tests {
         let reply = Reply::Ok(Box::new(Response::Captured(Box::new(sent.clone()))));
         let frame = frame::encode(&ReplyFrame { version: PROTOCOL_VERSION, reply }, MAX_REPLY_BYTES).expect("a frame");
         let writer = thread::spawn(move || {
-            for piece in frame.chunks(frame.len() / 3) {
-                theirs.write_all(piece).expect("somebody reads");
+            for chunk in frame.chunks(frame.len() / 3) {
+                theirs.write_all(chunk).expect("somebody reads");
                 // Longer than is waited for a frame to begin.
                 thread::sleep(wait * 10);
             }

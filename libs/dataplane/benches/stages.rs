@@ -134,12 +134,12 @@ fn exceptions(stages: &mut Stages) {
     packet[6] = 0;
     let headers = parse(&packet);
     stages.run("cut a packet into two fragments", 1, || {
-        let mut pieces = 0;
-        let cut = fragment::split(black_box(&packet), &headers, Mtu::IPV6_MIN, &mut out, |piece| {
-            black_box(piece);
-            pieces += 1;
+        let mut chunks = 0;
+        let cut = fragment::split(black_box(&packet), &headers, Mtu::IPV6_MIN, &mut out, |chunk| {
+            black_box(chunk);
+            chunks += 1;
         });
-        assert!(cut.is_ok() && pieces == 2);
+        assert!(cut.is_ok() && chunks == 2);
     });
 }
 

@@ -20,7 +20,7 @@ pub enum Origin {
 pub enum Verdict {
     /// Encapsulate to the peer.
     Forward(PeerIndex),
-    /// Fragment the inner packet to this size, then encapsulate each piece to the peer.
+    /// Fragment the inner packet to this size, then encapsulate each fragment to the peer.
     ForwardFragmented(PeerIndex, Mtu),
     /// Write to the TUN.
     Deliver,

@@ -41,7 +41,7 @@ pub fn tun_mtu(underlay: u16, prefixes: &[Prefix]) -> Mtu {
     if prefixes.iter().all(Prefix::is_ipv4) { fits } else { fits.max(Mtu::IPV6_MIN) }
 }
 
-/// The largest inner packet that reaches a peer in one piece and that its own TUN takes.
+/// The largest inner packet that reaches a peer unfragmented and that its own TUN takes.
 #[must_use]
 pub fn inner_mtu(path: u16, overhead: u16, own: Mtu, theirs: Option<Mtu>) -> Mtu {
     let fits = Mtu::new(path.saturating_sub(overhead)).unwrap_or(Mtu::MIN);

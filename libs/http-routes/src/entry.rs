@@ -7,7 +7,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-pub use self::login::{Login, Piece, Subrequest};
+pub use self::login::{AuthTextPart, Login, Subrequest};
 use crate::nginx::Extras;
 use crate::reason::Reason;
 use crate::rewrite::HeaderChanges;

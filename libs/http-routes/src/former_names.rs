@@ -1,5 +1,9 @@
 //! The names that public items had in earlier releases. Each module re-exports its part, hidden, so that outside programs keep compiling.
 
+pub(crate) mod gateway {
+    pub use crate::gateway::AuthTextPart as Piece;
+}
+
 pub(crate) mod pem {
     pub use crate::pem::RequiredContents as Wanted;
 }

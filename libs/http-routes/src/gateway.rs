@@ -15,12 +15,15 @@ pub use self::client_certificates::{
     CLIENT_HEADERS, ClientCertificates, VerifyClient, is_open_over_http, revocation_lists,
 };
 pub use self::rules::{OlderProxies, RouteRule, SiteRules, auth_target, covering_rule};
-pub use crate::entry::{Backend, BackendTls, Credential, Entry, Login, Piece, Subrequest, Trust};
+pub use crate::entry::{AuthTextPart, Backend, BackendTls, Credential, Entry, Login, Subrequest, Trust};
 use crate::matching::RegexOrder;
 use crate::normalise::{Checked, Paths};
 use crate::reason::Reason;
 use crate::site::{Site, Table};
 use crate::values::{Certificates, Invalid};
+
+#[doc(hidden)]
+pub use crate::former_names::gateway::*;
 
 /// The name of a listener or a site that takes every host.
 pub const ANY_HOST: &str = "*";

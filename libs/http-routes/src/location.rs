@@ -61,7 +61,7 @@ impl Relocation<'_> {
             },
         };
 
-        // A rule for `/app/admin` that leads to `/admin` is a piece of one that strips `/app`.
+        // A rule for `/app/admin` that leads to `/admin` is a part of one that strips `/app`.
         let (mut from, mut to) = (from.trim_end_matches('/'), to.trim_end_matches('/'));
         while let (Some(one), Some(other)) = (from.rsplit_once('/'), to.rsplit_once('/'))
             && one.1 == other.1

@@ -104,9 +104,9 @@ impl Extras {
 
 /// Replaces each `${N}` of a template by that group.
 fn fill(template: &str, groups: Option<&Captures<'_>>, escape: impl Fn(&str) -> String) -> String {
-    let mut pieces = template.split("${");
-    let mut filled = pieces.next().unwrap_or_default().to_owned();
-    for (number, rest) in pieces.filter_map(|piece| piece.split_once('}')) {
+    let mut parts = template.split("${");
+    let mut filled = parts.next().unwrap_or_default().to_owned();
+    for (number, rest) in parts.filter_map(|part| part.split_once('}')) {
         let group = groups.and_then(|groups| groups.get(number.parse().ok()?));
         filled += &escape(group.map_or("", |group| group.as_str()));
         filled += rest;

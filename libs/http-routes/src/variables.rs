@@ -91,12 +91,12 @@ impl Text {
             return Err(TextError::TooManyVariables);
         }
 
-        let mut pieces = source.split('$');
-        let mut parts = vec![Part::Literal(pieces.next().unwrap_or_default().to_owned())];
-        for piece in pieces {
-            let name_end = piece.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(piece.len());
-            let in_braces = piece.strip_prefix('{').and_then(|rest| rest.split_once('}'));
-            let (name, rest) = in_braces.unwrap_or(piece.split_at(name_end));
+        let mut segments = source.split('$');
+        let mut parts = vec![Part::Literal(segments.next().unwrap_or_default().to_owned())];
+        for segment in segments {
+            let name_end = segment.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(segment.len());
+            let in_braces = segment.strip_prefix('{').and_then(|rest| rest.split_once('}'));
+            let (name, rest) = in_braces.unwrap_or(segment.split_at(name_end));
 
             let variable = Variable::named(name).ok_or_else(|| TextError::UnknownVariable(name.to_owned()))?;
             parts.extend([Part::Variable(variable), Part::Literal(rest.to_owned())]);

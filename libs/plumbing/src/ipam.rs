@@ -4,10 +4,10 @@
 //! the upper end of a prefix; what is in no block is the default network's, from the lower end. A released address is not
 //! given again before its cooldown has passed, so that packets for the old owner do not reach the new one.
 //!
-//! Blocks have the usual size while the prefix has room for one. After that, a network gets the largest unused piece,
-//! which may be cut out of another network's block: see the `pieces` module.
+//! Blocks have the usual size while the prefix has room for one. After that, a network gets the largest unused chunk,
+//! which may be cut out of another network's block: see the `chunks` module.
 
-mod pieces;
+mod chunks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -59,7 +59,7 @@ pub struct Grant {
     pub addresses: Vec<IpAddr>,
     /// Blocks that the network gets for them.
     pub carved: Vec<Prefix>,
-    /// Blocks that are taken back for them: empty ones, and those that a piece is cut from.
+    /// Blocks that are taken back for them: empty ones, and those that a chunk is cut from.
     pub freed: Vec<Prefix>,
     /// The remainders of cut blocks, with the networks that keep them.
     pub remainders: Vec<(String, Prefix)>,
@@ -97,8 +97,8 @@ impl Space {
             return Ok(grant);
         }
         let tight = Self { supply: Supply::Pieces, uncut: &self.uncut | keep, ..self.clone() };
-        let piece = |space: &Self| space.with_empty_blocks(&prefix, keep, &find);
-        piece(&tight).or_else(|| tight.with_cooling(&prefix, piece)).map_or(found, Ok)
+        let chunk = |space: &Self| space.with_empty_blocks(&prefix, keep, &find);
+        chunk(&tight).or_else(|| tight.with_cooling(&prefix, chunk)).map_or(found, Ok)
     }
 
     fn with_empty_blocks(
@@ -172,7 +172,7 @@ impl Space {
                     Some(Grant { carved: vec![block], ..Grant::of(self.lowest_free(&block, &[])?) })
                 })
             };
-            let found = found.or_else(|| pieces::largest(self, network, pool, &prefixes));
+            let found = found.or_else(|| chunks::largest(self, network, pool, &prefixes));
             grant.extend(found.ok_or_else(|| self.exhausted(network, **last))?);
         }
         match grant.addresses.is_empty() {
@@ -233,7 +233,7 @@ impl Space {
                 None if network == DEFAULT_NETWORK => {}
                 None => {
                     let around = self.candidates(prefix, pool).find(|block| block.contains(*address));
-                    let block = around.and_then(|usual| pieces::around(self, prefix, usual, *address));
+                    let block = around.and_then(|usual| chunks::around(self, prefix, usual, *address));
                     let block = block.ok_or_else(|| {
                         refuse(format!("it is in the part of network {DEFAULT_NETWORK}, or outside the network's pool"))
                     })?;
@@ -255,7 +255,7 @@ impl Space {
             return Err(PlumbingError::NotOwnPrefix(*within));
         }
         let free = self.lowest_free(within, &self.all_blocks()).map(Grant::of);
-        let found = free.or_else(|| pieces::largest(self, DEFAULT_NETWORK, &[], &[within]));
+        let found = free.or_else(|| chunks::largest(self, DEFAULT_NETWORK, &[], &[within]));
         found.ok_or_else(|| self.exhausted(DEFAULT_NETWORK, *within))
     }
 
@@ -274,7 +274,7 @@ impl Space {
             Some(Grant { carved: vec![block], ..Grant::of(self.lowest_free_of_both(&block, within)?) })
         });
         whole
-            .or_else(|| pieces::largest(self, network, pool, &[within]))
+            .or_else(|| chunks::largest(self, network, pool, &[within]))
             .ok_or_else(|| self.exhausted(network, *within))
     }
 

@@ -1,4 +1,4 @@
-//! Runs `nft`: installs our tables, compares them with the kernel's, and has the pieces of script that several tables share.
+//! Runs `nft`: installs our tables, compares them with the kernel's, and has the script fragments that several tables share.
 
 pub(crate) mod elements;
 pub(crate) mod parts;

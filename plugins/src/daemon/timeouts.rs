@@ -17,7 +17,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Decides whether to keep waiting for a silent daemon.
 pub(crate) type Reprieve = Arc<dyn Fn() -> bool + Send + Sync>;
 
-/// The time limits of one piece of work. Clones share the last sign of life, so all its connections count together.
+/// The time limits of one operation. Clones share the last sign of life, so all its connections count together.
 #[derive(Clone)]
 pub(crate) struct Timeouts {
     /// How long the daemon may give no sign of life.

@@ -216,16 +216,16 @@ impl Dockerd {
     pub(super) fn get(&self, path: &str, timeout: Duration) -> io::Result<Vec<u8>> {
         let end = Instant::now() + timeout;
         let mut stream = self.ask(path)?;
-        let (mut answer, mut piece) = (Vec::new(), [0; 8192]);
+        let (mut answer, mut chunk) = (Vec::new(), [0; 8192]);
         loop {
             let left = end.saturating_duration_since(Instant::now());
             if left.is_zero() || answer.len() as u64 > MAX_ANSWER_BYTES {
                 return Err(io::Error::new(ErrorKind::TimedOut, "dockerd did not respond in time"));
             }
             stream.set_read_timeout(Some(left))?;
-            match stream.read(&mut piece)? {
+            match stream.read(&mut chunk)? {
                 0 => return Ok(answer),
-                length => answer.extend(&piece[..length]),
+                length => answer.extend(&chunk[..length]),
             }
         }
     }

@@ -100,7 +100,7 @@ fn splits(better: usize, lesser: usize, routed: &[(bool, u8)]) -> Option<u8> {
     (0..=MAX_SPLITS).filter(is_in_order).min_by_key(|splits| splits.abs_diff(preferred))
 }
 
-/// The overlay minus this host's own prefixes, with each piece halved the given number of times. dockerd rejects a
+/// The overlay minus this host's own prefixes, with each prefix halved the given number of times. dockerd rejects a
 /// second network whose address is covered by a route of the first.
 pub(super) fn elsewhere(pool: &[Prefix], own: &[Prefix], splits: u8) -> Vec<Prefix> {
     let mut found = Vec::new();

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader};
 
 use super::script::{Field, Framing, Head};
-use super::transport::{Failure, Piece, Receiver, Sender};
+use super::transport::{BodyChunk, Failure, Receiver, Sender};
 use crate::testing::Wire;
 
 const READ_BUFFER_BYTES: usize = 64 * 1024;
@@ -112,7 +112,7 @@ impl Reader {
     }
 
     /// Reads some of the remaining bytes.
-    async fn data(&mut self) -> Result<Piece, Failure> {
+    async fn data(&mut self) -> Result<BodyChunk, Failure> {
         let buffered = self.input.fill_buf().await.map_err(|_| Failure::Closed)?;
         if buffered.is_empty() {
             return Err(Failure::Closed);
@@ -121,15 +121,15 @@ impl Reader {
         let data = Bytes::copy_from_slice(&buffered[..buffered.len().min(self.remaining_bytes)]);
         self.input.consume(data.len());
         self.remaining_bytes -= data.len();
-        Ok(Piece::Data(data))
+        Ok(BodyChunk::Data(data))
     }
 
-    async fn chunked_data(&mut self) -> Result<Piece, Failure> {
+    async fn chunked_data(&mut self) -> Result<BodyChunk, Failure> {
         if self.remaining_bytes == 0 {
             let size = self.text_line().await?;
             self.remaining_bytes = usize::from_str_radix(&size, 16).map_err(|_| Failure::Malformed)?;
             if self.remaining_bytes == 0 {
-                return Ok(Piece::End { trailers: self.fields().await? });
+                return Ok(BodyChunk::End { trailers: self.fields().await? });
             }
         }
 
@@ -174,8 +174,8 @@ impl Receiver for Reader {
         Ok(head)
     }
 
-    async fn next(&mut self) -> Result<Piece, Failure> {
-        let end = Piece::End { trailers: Vec::new() };
+    async fn next(&mut self) -> Result<BodyChunk, Failure> {
+        let end = BodyChunk::End { trailers: Vec::new() };
         match self.framing {
             Framing::Length if self.remaining_bytes > 0 => self.data().await,
             Framing::NoBody | Framing::Length => Ok(end),

@@ -11,7 +11,7 @@ use hyper::{Request, Response};
 use tokio::sync::oneshot;
 
 use super::script::{Field, Framing, Head};
-use super::transport::{Failure, Piece, Receiver, Sender};
+use super::transport::{BodyChunk, Failure, Receiver, Sender};
 
 /// Room for all streams of a script, so that a slow reader stalls no other.
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
@@ -119,15 +119,15 @@ impl Receiver for Reader {
         }
     }
 
-    async fn next(&mut self) -> Result<Piece, Failure> {
+    async fn next(&mut self) -> Result<BodyChunk, Failure> {
         let Self::Body(stream) = self else { return Err(Failure::Closed) };
         if let Some(data) = stream.data().await.transpose()? {
             stream.flow_control().release_capacity(data.len())?;
-            return Ok(Piece::Data(data));
+            return Ok(BodyChunk::Data(data));
         }
 
         let trailers = stream.trailers().await?.unwrap_or_default();
-        Ok(Piece::End { trailers: from_headers(&trailers) })
+        Ok(BodyChunk::End { trailers: from_headers(&trailers) })
     }
 }
 

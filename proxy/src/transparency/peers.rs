@@ -8,7 +8,7 @@ use tokio::time::{Instant, timeout};
 
 use super::script::{Body, Course, Exchange, Framing, Head, Message};
 use super::transcript::{Received, Transcript};
-use super::transport::{Failure, Piece, Receiver, Sender};
+use super::transport::{BodyChunk, Failure, Receiver, Sender};
 use crate::testing::{sleep_secs, until_idle};
 
 /// Longer than all pauses of an exchange together.
@@ -139,12 +139,12 @@ impl Peers {
 
         message.failure = loop {
             match patiently(receiver.next()).await {
-                Ok(Piece::Data(data)) if data.is_empty() => {}
-                Ok(Piece::Data(data)) => {
+                Ok(BodyChunk::Data(data)) if data.is_empty() => {}
+                Ok(BodyChunk::Data(data)) => {
                     *message.arrivals.entry(self.elapsed_secs()).or_default() += data.len();
                     message.body.extend_from_slice(&data);
                 }
-                Ok(Piece::End { trailers }) => {
+                Ok(BodyChunk::End { trailers }) => {
                     message.trailers = trailers;
                     break None;
                 }

@@ -19,14 +19,14 @@ pub(super) trait Sender {
 pub(super) trait Receiver {
     async fn head(&mut self) -> Result<Head, Failure>;
 
-    async fn next(&mut self) -> Result<Piece, Failure>;
+    async fn next(&mut self) -> Result<BodyChunk, Failure>;
 
     /// Takes the rest of the connection as the body.
     fn switch_protocols(&mut self) {}
 }
 
-/// The next piece of a body.
-pub(super) enum Piece {
+/// The next chunk of a body.
+pub(super) enum BodyChunk {
     Data(Bytes),
     End { trailers: Vec<Field> },
 }

@@ -1,7 +1,7 @@
-//! Fetches and serves the pieces of documents ([`overlay_wire::gossip::document`]).
+//! Fetches and serves the chunks of documents ([`overlay_wire::gossip::document`]).
 //!
-//! A piece is accepted only if the signed head leads to its hash, so any member may supply it. A document takes effect whole; until then
-//! its previous version stays active. Pieces that two versions share are not fetched again.
+//! A chunk is accepted only if the signed head leads to its hash, so any member may supply it. A document takes effect whole; until then
+//! its previous version stays active. Chunks that two versions share are not fetched again.
 
 mod tree;
 
@@ -10,19 +10,19 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
-use overlay_wire::gossip::document::{DocumentHead, FAN_OUT, PieceHash, PieceMessage, Shards};
+use overlay_wire::gossip::document::{ChunkHash, ChunkMessage, DocumentHead, FAN_OUT, Shards};
 use overlay_wire::gossip::{Message, RecordKey, RecordKind};
 
-use self::tree::{Pieces, Progress};
+use self::tree::{ChunkMap, Progress};
 use super::limiter::{Bucket, Rate};
 use super::peer::ANSWER_RATE;
 use super::store::Store;
 use super::transport::Transport;
 use super::view::MemberState;
 
-/// The most pieces of all members' documents together, apart from policies: 256 MiB of memory at worst.
-const MAX_PIECES: usize = 131_072;
-/// Bytes of pieces sent to all members together. A member that gets no answer asks another.
+/// The most chunks of all members' documents together, apart from policies: 256 MiB of memory at worst.
+const MAX_CHUNKS: usize = 131_072;
+/// Bytes of chunks sent to all members together. A member that gets no answer asks another.
 const SERVE_RATE: Rate = Rate { per_second: 2 << 20, burst: 4 << 20 };
 /// The first and the longest wait for an answer.
 const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
@@ -39,22 +39,22 @@ pub(super) struct Documents {
 
 struct Document {
     head: DocumentHead,
-    pieces: Pieces,
+    chunks: ChunkMap,
 }
 
 struct Fetch {
     /// When this host last had the whole document.
     since: Instant,
-    /// Whether it fits into [`MAX_PIECES`]. Otherwise nothing is asked for.
+    /// Whether it fits into [`MAX_CHUNKS`]. Otherwise nothing is asked for.
     has_room: bool,
-    asked: BTreeSet<PieceHash>,
+    asked: BTreeSet<ChunkHash>,
     source: Option<HostId>,
-    /// Requests since the last piece arrived.
+    /// Requests since the last chunk arrived.
     unanswered: u32,
     retry_at: Instant,
 }
 
-/// A document of which this host lacks pieces.
+/// A document of which this host lacks chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MissingDocument {
     /// The member that published it.
@@ -77,7 +77,7 @@ pub(super) fn reads_documents(store: &Store, host: HostId) -> Option<bool> {
     store.host_body(host).map(|body| body.features & FEATURE_DOCUMENTS != 0)
 }
 
-/// The body of the record that names these pieces; empty if there are none.
+/// The body of the record that names these chunks; empty if there are none.
 pub(super) fn head_of(first: usize, bodies: &[Vec<u8>]) -> Vec<u8> {
     if bodies.is_empty() { Vec::new() } else { tree::build(first, bodies).0.encode() }
 }
@@ -87,7 +87,7 @@ impl Documents {
         Self { held: BTreeMap::new(), fetches: BTreeMap::new(), served: Bucket::full(SERVE_RATE, now) }
     }
 
-    /// Starts fetching the document that a stored DOCUMENT record names, reusing any of the `known` bodies that are its pieces. Returns
+    /// Starts fetching the document that a stored DOCUMENT record names, reusing any of the `known` bodies that are its chunks. Returns
     /// whether the store's shards have changed.
     pub(super) fn handle_record(
         &mut self,
@@ -103,9 +103,9 @@ impl Documents {
         let Some(head) = store.get(&key).and_then(|record| DocumentHead::decode(&record.body, kind).ok()) else {
             return store.set_document(key, 0, Vec::new());
         };
-        let mut pieces = before.map(|document| document.pieces).unwrap_or_default();
-        pieces.extend(tree::build(0, known).1);
-        self.held.insert(key, Document { head, pieces });
+        let mut chunks = before.map(|document| document.chunks).unwrap_or_default();
+        chunks.extend(tree::build(0, known).1);
+        self.held.insert(key, Document { head, chunks });
         let has_room = key.owner == transport.host() || self.has_room_for(key);
         let fetch = Fetch { since, has_room, asked: BTreeSet::new(), source: None, unanswered: 0, retry_at: now };
         self.fetches.insert(key, fetch);
@@ -118,26 +118,26 @@ impl Documents {
         transport: &mut Transport,
         store: &mut Store,
         host: HostId,
-        message: PieceMessage,
+        message: ChunkMessage,
         now: Instant,
     ) -> Option<RecordKey> {
         match message {
-            PieceMessage::Request(key, hashes) => {
+            ChunkMessage::Request(key, hashes) => {
                 self.answer(transport, host, key, &hashes, now);
                 None
             }
-            PieceMessage::Piece(key, bytes) => {
+            ChunkMessage::Piece(key, bytes) => {
                 let (document, fetch) = (self.held.get_mut(&key)?, self.fetches.get_mut(&key)?);
                 let hash = tree::hash(&bytes);
                 fetch.asked.take(&hash)?;
                 fetch.unanswered = 0;
-                document.pieces.insert(hash, bytes);
+                document.chunks.insert(hash, bytes);
                 (fetch.asked.is_empty() && self.advance(transport, store, key, now)).then_some(key)
             }
         }
     }
 
-    /// Asks another member for the pieces that have not arrived. Returns the documents that are complete now.
+    /// Asks another member for the chunks that have not arrived. Returns the documents that are complete now.
     pub(super) fn handle_timeout(
         &mut self,
         transport: &mut Transport,
@@ -180,17 +180,17 @@ impl Documents {
 
     fn has_room_for(&self, key: RecordKey) -> bool {
         let counts = |other: &RecordKey| *other == key || self.fetches.get(other).is_none_or(|fetch| fetch.has_room);
-        let pieces = self.held.iter().filter(|(other, _)| counts(other)).map(|(_, it)| usize::from(it.head.count));
-        key.shard == RecordKind::POLICY.0 || pieces.sum::<usize>() <= MAX_PIECES
+        let chunks = self.held.iter().filter(|(other, _)| counts(other)).map(|(_, it)| usize::from(it.head.count));
+        key.shard == RecordKind::POLICY.0 || chunks.sum::<usize>() <= MAX_CHUNKS
     }
 
-    /// Stores the document if it is complete, and asks for more pieces otherwise. Returns whether the store's shards have changed.
+    /// Stores the document if it is complete, and asks for more chunks otherwise. Returns whether the store's shards have changed.
     fn advance(&mut self, transport: &mut Transport, store: &mut Store, key: RecordKey, now: Instant) -> bool {
         let (Some(document), Some(fetch)) = (self.held.get_mut(&key), self.fetches.get_mut(&key)) else { return false };
-        let Progress { needed, mut missing, bodies, has_index } = tree::walk(&document.head, &document.pieces);
-        // Pieces of the previous version may be needed again, which only the index can tell.
-        if has_index || document.pieces.len() > 2 * Shards::of(RecordKind(key.shard)).map_or(0, |most| most.in_all) {
-            document.pieces.retain(|hash, _| needed.contains(hash));
+        let Progress { needed, mut missing, bodies, has_index } = tree::walk(&document.head, &document.chunks);
+        // Chunks of the previous version may be needed again, which only the index can tell.
+        if has_index || document.chunks.len() > 2 * Shards::of(RecordKind(key.shard)).map_or(0, |most| most.in_all) {
+            document.chunks.retain(|hash, _| needed.contains(hash));
         }
         if !fetch.has_room {
             fetch.retry_at = now + RETRY.1;
@@ -207,28 +207,28 @@ impl Documents {
         let owner = transport.peers.get(&key.owner).filter(|peer| peer.state == MemberState::Up).map(|peer| peer.host);
         fetch.source = fetch.source.or(owner).or_else(|| other_source(transport, store, key.owner));
         if let Some(source) = fetch.source {
-            transport.send(source, &Message::Pieces(PieceMessage::Request(key, missing)));
+            transport.send(source, &Message::Pieces(ChunkMessage::Request(key, missing)));
         }
         false
     }
 
-    /// Sends the requested pieces as far as the budgets allow. A member must have answered a probe at its address, because a forged
+    /// Sends the requested chunks as far as the budgets allow. A member must have answered a probe at its address, because a forged
     /// source address could otherwise direct them at a third party.
-    fn answer(&mut self, transport: &mut Transport, host: HostId, key: RecordKey, hashes: &[PieceHash], now: Instant) {
+    fn answer(&mut self, transport: &mut Transport, host: HostId, key: RecordKey, hashes: &[ChunkHash], now: Instant) {
         let Some(document) = self.held.get(&key) else { return };
-        for piece in hashes.iter().filter_map(|hash| document.pieces.get(hash)) {
+        for chunk in hashes.iter().filter_map(|hash| document.chunks.get(hash)) {
             let Some(peer) = transport.peers.get_mut(&host).filter(|peer| peer.is_proven()) else { return };
-            let cost = (piece.len() + RecordKey::LEN + 64) as u64;
+            let cost = (chunk.len() + RecordKey::LEN + 64) as u64;
             if !self.served.has(SERVE_RATE, cost, now) || !peer.answers.take(ANSWER_RATE, cost, now) {
                 return;
             }
             self.served.take(SERVE_RATE, cost, now);
-            transport.send(host, &Message::Pieces(PieceMessage::Piece(key, piece.clone())));
+            transport.send(host, &Message::Pieces(ChunkMessage::Piece(key, chunk.clone())));
         }
     }
 }
 
-/// A member other than the owner that may have its pieces.
+/// A member other than the owner that may have its chunks.
 fn other_source(transport: &mut Transport, store: &Store, owner: HostId) -> Option<HostId> {
     transport.random_reachable(DRAWN, owner).into_iter().find(|host| reads_documents(store, *host) == Some(true))
 }

@@ -297,7 +297,7 @@ fn labels_of<'a>(
     let prefixes = store.host_body(peer.host).map(|body| body.prefixes).unwrap_or_default();
     let hosts: BTreeSet<IpAddr> = host_addresses(&prefixes).filter(|address| rib.owner(*address) == owner).collect();
     let mut refused = Vec::new();
-    // An address that moves between pieces is briefly in both. The newer record wins.
+    // An address that moves between chunks is briefly in both. The newer record wins.
     let mut found: BTreeMap<IpAddr, (u64, Arc<Labels>)> = BTreeMap::new();
     for record in store.of_kind(peer.host, RecordKind::IDENTITIES).filter(|record| !record.is_withdrawal()) {
         let Ok(body) = IdentitiesBody::decode(&record.body) else { continue };

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::Prefix;
 use overlay_wire::gossip::RecordKind;
-use overlay_wire::gossip::pieces::Placed;
+use overlay_wire::gossip::chunks::Placed;
 use rand_chacha::ChaCha20Rng;
 use rand_core::SeedableRng as _;
 use x25519_dalek::StaticSecret;

@@ -49,8 +49,8 @@ impl CurrentPolicy {
         *self = Self { current: Some(policy), version, is_mirrored: false };
     }
 
-    /// The pieces of the current policy, if it needs a document. A new revision has most of them too.
-    pub(super) fn pieces(&self) -> Vec<Vec<u8>> {
+    /// The chunks of the current policy, if it needs a document. A new revision has most of them too.
+    pub(super) fn chunks(&self) -> Vec<Vec<u8>> {
         self.current.as_ref().map(|policy| older_releases::cut(&policy.text)).unwrap_or_default()
     }
 

@@ -29,8 +29,8 @@ pub(super) struct Sharer {
     /// The names of this host's containers, as the driver gave them.
     pub(super) names: ContainerNames,
     /// The published shards of names and labels. They change with every container, so they are kept decoded.
-    pub(super) name_pieces: BTreeMap<RecordKind, Vec<NamesBody>>,
-    pub(super) label_pieces: Vec<IdentitiesBody>,
+    pub(super) name_chunks: BTreeMap<RecordKind, Vec<NamesBody>>,
+    pub(super) label_chunks: Vec<IdentitiesBody>,
 }
 
 impl Sharer {

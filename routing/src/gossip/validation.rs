@@ -30,22 +30,22 @@ pub(super) fn is_valid_body(record: &Record) -> bool {
         RecordKind::POLICY_STATUS => {
             record.key.shard == 0 && (record.is_withdrawal() || PolicyStatus::decode(&record.body).is_ok())
         }
-        RecordKind::NAMES => is_piece(record, NamesBody::decode),
-        RecordKind::IDENTITIES => is_piece(record, IdentitiesBody::decode),
-        RecordKind::SERVICES => is_piece(record, ServicesBody::decode),
-        RecordKind::DEFINITIONS => is_piece(record, DefinitionsBody::decode),
+        RecordKind::NAMES => is_chunk(record, NamesBody::decode),
+        RecordKind::IDENTITIES => is_chunk(record, IdentitiesBody::decode),
+        RecordKind::SERVICES => is_chunk(record, ServicesBody::decode),
+        RecordKind::DEFINITIONS => is_chunk(record, DefinitionsBody::decode),
         RecordKind::NETWORKS => {
             usize::from(record.key.shard) < MAX_NETWORK_SHARDS
                 && (record.is_withdrawal() || NetworksBody::decode(&record.body).is_ok())
         }
-        RecordKind::EDGE_STANCES => is_piece(record, Stances::decode),
-        RecordKind::EGRESS_SOURCES => is_piece(record, EgressSources::decode),
-        RecordKind::EDGE_DEFINITIONS => is_piece(record, EdgeDefinitions::decode),
+        RecordKind::EDGE_STANCES => is_chunk(record, Stances::decode),
+        RecordKind::EGRESS_SOURCES => is_chunk(record, EgressSources::decode),
+        RecordKind::EDGE_DEFINITIONS => is_chunk(record, EdgeDefinitions::decode),
         _ => true,
     }
 }
 
-fn is_piece<B, E>(record: &Record, decode: fn(&[u8]) -> Result<B, E>) -> bool {
+fn is_chunk<B, E>(record: &Record, decode: fn(&[u8]) -> Result<B, E>) -> bool {
     Shards::of(record.key.kind).is_some_and(|most| usize::from(record.key.shard) < most.in_records)
         && (record.is_withdrawal() || decode(&record.body).is_ok())
 }

@@ -382,7 +382,7 @@ pub enum GossipEvent {
         /// The packet.
         packet: TracedPacket,
     },
-    /// A member sent a query or a piece of an answer with [`super::Gossip::send_query`].
+    /// A member sent a query or a chunk of an answer with [`super::Gossip::send_query`].
     Query {
         /// The member.
         host: HostId,

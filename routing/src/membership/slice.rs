@@ -98,7 +98,7 @@ impl Slice {
     /// Splits off about half of each family. The largest block is halved, and each remaining block goes to whichever
     /// side has less.
     ///
-    /// `lens` holds the IPv4 and IPv6 subnet lengths. A block is never split into pieces smaller than a subnet.
+    /// `lens` holds the IPv4 and IPv6 subnet lengths. A block is never split into parts smaller than a subnet.
     #[must_use]
     pub fn split(&mut self, lens: (u8, u8)) -> Self {
         let mut other = Self::default();

@@ -7,10 +7,10 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
-use overlay_wire::gossip::document::PieceMessage;
+use overlay_wire::gossip::document::ChunkMessage;
 use overlay_wire::gossip::identities::{Identities, place};
 use overlay_wire::gossip::message::{Message, PlainStatus, RouteVerdict, VersionEntry};
-use overlay_wire::gossip::pod_message::{Occasion, Piece, PodMessage};
+use overlay_wire::gossip::pod_message::{Occasion, PodMessage, PodRecordChunk};
 use overlay_wire::gossip::reach::{Half, ReachBody, ReachMessage};
 use overlay_wire::gossip::record::{Record, RecordKey, RecordKind};
 use overlay_wire::gossip::{
@@ -305,7 +305,7 @@ fn messages() -> Vec<(&'static str, Vec<u8>)> {
     let key = record().key;
     let entries = vec![VersionEntry { key, version: 5, hash: 6 }];
     let document = RecordKey { kind: RecordKind::DOCUMENT, shard: RecordKind::NAMES.0, ..key };
-    let pieces = [Piece::cut(V4.0, 5, POD), Piece::cut(V6.0, 6, &[9; 64])].concat();
+    let pieces = [PodRecordChunk::cut(V4.0, 5, POD), PodRecordChunk::cut(V6.0, 6, &[9; 64])].concat();
     let all = vec![
         ("probe", Message::Probe { nonce: 1, plain: PlainStatus::Gre }),
         ("ack", Message::Ack { nonce: 1, plain: PlainStatus::Refused, observed: Some(endpoint()) }),
@@ -336,8 +336,8 @@ fn messages() -> Vec<(&'static str, Vec<u8>)> {
         ),
         ("pod-request", Message::Pods(PodMessage::Request([V4.0, V6.0].into()))),
         ("pod-update", Message::Pods(PodMessage::Records { occasion: Occasion::Update, version: 7, pieces })),
-        ("piece-request", Message::Pieces(PieceMessage::Request(document, vec![[7; 32]; 2]))),
-        ("piece", Message::Pieces(PieceMessage::Piece(document, vec![7; 40]))),
+        ("piece-request", Message::Pieces(ChunkMessage::Request(document, vec![[7; 32]; 2]))),
+        ("piece", Message::Pieces(ChunkMessage::Piece(document, vec![7; 40]))),
         ("punch", Message::Reach(ReachMessage::Punch { ttl: 2, endpoints: vec![endpoint()] })),
         ("join-half", Message::Reach(ReachMessage::Join(Half { ticket: 1, is_second: true, bytes: vec![7; 40] }))),
         ("pod-ack", Message::Pods(PodMessage::Ack { version: 7, addresses: [V4.0].into() })),

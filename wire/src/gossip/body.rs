@@ -44,7 +44,7 @@ pub const FEATURE_PODS: u64 = 256;
 pub const FEATURE_UNFINISHED_UDP: u64 = 512;
 /// Feature bit: the host knows public addresses and egress rules.
 pub const FEATURE_EDGE: u64 = 1024;
-/// Feature bit: the host reads documents and serves their pieces.
+/// Feature bit: the host reads documents and serves their chunks.
 pub const FEATURE_DOCUMENTS: u64 = 2048;
 /// Feature bit: the host knows edge addresses with several users, and networks with several gateways.
 pub const FEATURE_SHARING: u64 = 4096;

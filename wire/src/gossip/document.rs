@@ -1,18 +1,21 @@
-//! Documents: data that has no room in records. A signed DOCUMENT record names it by hash, and members fetch it in pieces.
+//! Documents: data that has no room in records. A signed DOCUMENT record names it by hash, and members fetch it in chunks.
 //!
-//! A document continues the records of one kind: its pieces are the bodies of the shards from `first` on. Releases without documents
+//! A document continues the records of one kind: its chunks are the bodies of the shards from `first` on. Releases without documents
 //! relay the DOCUMENT record unread, and know only the shards before it.
 //!
-//! Every piece is named by its hash. Hashes that do not fit the record are listed in index pieces, 32 to a piece, and so on upwards.
+//! Every chunk is named by its hash. Hashes that do not fit the record are listed in index chunks, 32 to a chunk, and so on upwards.
 
 use crate::codec::{BODY_VERSION, DecodeError, Reader};
 use crate::gossip::record::{MAX_BODY_BYTES, RecordKey, RecordKind};
 
-/// The hash of a piece.
-pub type PieceHash = [u8; 32];
+#[doc(hidden)]
+pub use crate::former_names::gossip_document::*;
 
-/// Hashes in one index piece, and in one request.
-pub const FAN_OUT: usize = MAX_BODY_BYTES / size_of::<PieceHash>();
+/// The hash of a chunk.
+pub type ChunkHash = [u8; 32];
+
+/// Hashes in one index chunk, and in one request.
+pub const FAN_OUT: usize = MAX_BODY_BYTES / size_of::<ChunkHash>();
 /// Hashes in the DOCUMENT record.
 pub const MAX_TOP: usize = FAN_OUT - 1;
 
@@ -21,7 +24,7 @@ pub const MAX_TOP: usize = FAN_OUT - 1;
 pub struct Shards {
     /// The limit for records, which every release reads.
     pub in_records: usize,
-    /// The limit for records and document pieces together.
+    /// The limit for records and document chunks together.
     pub in_all: usize,
 }
 
@@ -59,15 +62,15 @@ impl Shards {
 /// The body of a DOCUMENT record, whose shard is the kind that it continues.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DocumentHead {
-    /// The shard of the first piece.
+    /// The shard of the first chunk.
     pub first: u16,
-    /// The number of pieces, without index pieces; at least 1.
+    /// The number of chunks, without index chunks; at least 1.
     pub count: u16,
     /// The hashes of the uppermost level.
-    pub top: Vec<PieceHash>,
+    pub top: Vec<ChunkHash>,
 }
 
-/// The number of hashes on each level for a document of `count` pieces, the pieces themselves first.
+/// The number of hashes on each level for a document of `count` chunks, the chunks themselves first.
 #[must_use]
 pub fn levels(count: usize) -> Vec<usize> {
     std::iter::successors(Some(count), |below| (*below > MAX_TOP).then(|| below.div_ceil(FAN_OUT))).collect()
@@ -101,16 +104,16 @@ impl DocumentHead {
     }
 }
 
-/// A message about the pieces of one document, which is named by the key of its DOCUMENT record.
+/// A message about the chunks of one document, which is named by the key of its DOCUMENT record.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum PieceMessage {
-    /// Asks for at most [`FAN_OUT`] pieces. Those that the receiver lacks get no answer.
-    Request(RecordKey, Vec<PieceHash>),
-    /// Carries one piece.
+pub enum ChunkMessage {
+    /// Asks for at most [`FAN_OUT`] chunks. Those that the receiver lacks get no answer.
+    Request(RecordKey, Vec<ChunkHash>),
+    /// Carries one chunk.
     Piece(RecordKey, Vec<u8>),
 }
 
-impl PieceMessage {
+impl ChunkMessage {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Self::Request(key, hashes) => {
@@ -168,8 +171,8 @@ mod tests {
     #[test]
     fn largest_messages_fit_a_datagram_and_come_back() {
         let key = RecordKey { owner: HostId([3; 16]), kind: RecordKind::DOCUMENT, shard: 8 };
-        let request = PieceMessage::Request(key, vec![[7; 32]; FAN_OUT]);
-        for message in [request, PieceMessage::Piece(key, vec![9; MAX_BODY_BYTES])].map(Message::Pieces) {
+        let request = ChunkMessage::Request(key, vec![[7; 32]; FAN_OUT]);
+        for message in [request, ChunkMessage::Piece(key, vec![9; MAX_BODY_BYTES])].map(Message::Pieces) {
             let mut bytes = Vec::new();
             message.encode(&mut bytes);
             assert!(bytes.len() <= MAX_MESSAGE_BYTES);
@@ -192,7 +195,7 @@ mod tests {
         ] {
             let Shards { in_all, in_records } = Shards::known(kind);
             assert_eq!(
-                [in_all, in_records].map(|pieces| pieces * MAX_BODY_BYTES / 1024),
+                [in_all, in_records].map(|chunks| chunks * MAX_BODY_BYTES / 1024),
                 [all_kib, older_kib],
                 "{kind:?}"
             );

@@ -1,6 +1,6 @@
-//! The bodies of the records about edge addresses. Each kind is a map that is spread over pieces.
+//! The bodies of the records about edge addresses. Each kind is a map that is spread over chunks.
 //!
-//! A body is its version and the piece's entries, encoded like those of [`super::services`].
+//! A body is its version and the chunk's entries, encoded like those of [`super::services`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::chunks::{self, Placed, Room};
 use super::document::Shards;
-use super::pieces::{self, Placed, Room};
 use super::record::{MAX_BODY_BYTES, RecordKind};
 use super::services::{decode, encode, len_of};
 use crate::codec::DecodeError;
@@ -42,14 +42,14 @@ pub trait Table {
         if is_valid { Ok(entries) } else { Err(DecodeError::Value { field: "edge address" }) }
     }
 
-    /// The bodies for these entries, given the `previous` pieces. An empty piece has an empty body.
+    /// The bodies for these entries, given the `previous` chunks. An empty chunk has an empty body.
     fn bodies(
         previous: Vec<BTreeMap<Self::Key, Self::Value>>,
         desired: &BTreeMap<Self::Key, Self::Value>,
     ) -> Placed<Vec<u8>> {
         let room = Room { bytes: MAX_BODY_BYTES - 3, entries: usize::MAX, pieces: Self::SHARDS };
-        let placed = pieces::place(previous.into_iter(), desired, room, |key, value| len_of(&(key, value)));
-        placed.map(|piece| encode(VERSION, &piece).ok().filter(|_| !piece.is_empty()).unwrap_or_default())
+        let placed = chunks::place(previous.into_iter(), desired, room, |key, value| len_of(&(key, value)));
+        placed.map(|chunk| encode(VERSION, &chunk).ok().filter(|_| !chunk.is_empty()).unwrap_or_default())
     }
 }
 

@@ -9,8 +9,8 @@ use std::net::IpAddr;
 
 use crate::codec::{DecodeError, Reader, put_ip, put_name};
 use crate::gossip::body::BodyError;
+use crate::gossip::chunks::Placed;
 use crate::gossip::document::Shards;
-use crate::gossip::pieces::Placed;
 use crate::gossip::record::{MAX_BODY_BYTES, RecordKind};
 use crate::policy::{MAX_NAME_BYTES, is_label};
 
@@ -80,7 +80,7 @@ pub(super) fn labels_len(labels: &Labels) -> usize {
     labels.iter().map(|(key, value)| 2 + key.len() + value.len()).sum()
 }
 
-/// One piece of a host's container labels.
+/// One chunk of a host's container labels.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct IdentitiesBody {
     /// Addresses grouped by their labels, in ascending order.
@@ -88,7 +88,7 @@ pub struct IdentitiesBody {
 }
 
 impl IdentitiesBody {
-    /// Every address in this piece with its labels.
+    /// Every address in this chunk with its labels.
     pub fn iter(&self) -> impl Iterator<Item = (IpAddr, &Labels)> {
         self.groups.iter().flat_map(|(labels, addresses)| addresses.iter().map(move |address| (*address, labels)))
     }
@@ -98,13 +98,13 @@ impl IdentitiesBody {
         self.groups.iter()
     }
 
-    /// Whether this piece is empty.
+    /// Whether this chunk is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.groups.is_empty()
     }
 
-    /// Whether the address is in this piece.
+    /// Whether the address is in this chunk.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
         self.groups.values().any(|addresses| addresses.contains(&address))
@@ -217,13 +217,13 @@ pub(super) fn address_len(address: &IpAddr) -> usize {
     if address.is_ipv4() { 5 } else { 17 }
 }
 
-/// Splits a host's container labels into pieces. Unchanged entries stay in their piece, so a change affects few
+/// Splits a host's container labels into chunks. Unchanged entries stay in their chunk, so a change affects few
 /// records, unless they are in the document and a record has room again. All labels must [fit a record](fits_record).
 pub fn place(previous: Vec<IdentitiesBody>, desired: &Identities) -> Placed<IdentitiesBody> {
     let mut left: Vec<_> = desired.iter().map(|(address, labels)| (*address, Some(labels))).collect();
     let mut homes: BTreeMap<IpAddr, usize> = BTreeMap::new();
     let mut pieces: Vec<IdentitiesBody> = Vec::with_capacity(previous.len());
-    for (at, mut piece) in previous.into_iter().take(SHARDS.in_all).enumerate() {
+    for (at, mut chunk) in previous.into_iter().take(SHARDS.in_all).enumerate() {
         let records = if at >= SHARDS.in_records { &mut pieces[..SHARDS.in_records] } else { &mut [] };
         let mut stays = |address: &IpAddr, labels: &Labels| {
             let Ok(entry) = left.binary_search_by_key(address, |(address, _)| *address) else { return false };
@@ -234,25 +234,25 @@ pub fn place(previous: Vec<IdentitiesBody>, desired: &Identities) -> Placed<Iden
             let record = records.iter_mut().find(|record| record.has_room_for(address, labels));
             record.map(|record| record.insert(*address, labels)).is_none()
         };
-        piece.groups.retain(|labels, addresses| {
+        chunk.groups.retain(|labels, addresses| {
             addresses.retain(|address| stays(address, labels));
             !addresses.is_empty()
         });
-        pieces.push(piece);
+        pieces.push(chunk);
     }
     let mut left_out = 0;
     for (address, labels) in left.into_iter().filter_map(|(address, labels)| Some((address, labels?))) {
-        // Prefer its previous piece, then one that already has its labels, then any with room.
+        // Prefer its previous chunk, then one that already has its labels, then any with room.
         let home = homes.get(&address).copied();
-        let alike = pieces.iter().position(|piece| piece.groups.contains_key(labels));
+        let alike = pieces.iter().position(|chunk| chunk.groups.contains_key(labels));
         let at = home.into_iter().chain(alike).chain(0..pieces.len());
         let at = at.into_iter().find(|at| pieces[*at].has_room_for(&address, labels));
         match at {
             Some(at) => pieces[at].insert(address, labels),
             None if pieces.len() < SHARDS.in_all => {
-                let mut piece = IdentitiesBody::default();
-                piece.insert(address, labels);
-                pieces.push(piece);
+                let mut chunk = IdentitiesBody::default();
+                chunk.insert(address, labels);
+                pieces.push(chunk);
             }
             None => left_out += 1,
         }
@@ -277,8 +277,8 @@ mod tests {
         (0..count).map(|n| (ip(n), labels(&[("name", &format!("container-{n}")), ("role", "web")]))).collect()
     }
 
-    fn all(pieces: &[IdentitiesBody]) -> Identities {
-        pieces.iter().flat_map(|piece| piece.iter().map(|(ip, labels)| (ip, labels.clone()))).collect()
+    fn all(chunks: &[IdentitiesBody]) -> Identities {
+        chunks.iter().flat_map(|chunk| chunk.iter().map(|(ip, labels)| (ip, labels.clone()))).collect()
     }
 
     #[test]
@@ -325,7 +325,7 @@ mod tests {
     fn one_change_touches_one_piece_and_pieces_fit_their_records() {
         let Placed { pieces: before, .. } = place(Vec::new(), &own(150));
         assert!(before.len() > 1 && all(&before) == own(150));
-        assert!(before.iter().all(|piece| piece.encode().is_ok()));
+        assert!(before.iter().all(|chunk| chunk.encode().is_ok()));
         let mut desired = own(150);
         desired.insert(ip(77), labels(&[("role", "db")]));
         let Placed { pieces: after, .. } = place(before.clone(), &desired);
@@ -340,7 +340,7 @@ mod tests {
         let large = |n: u16| (0..8).map(|at| (format!("{n:030}-{at}"), "v".repeat(30))).collect();
         let Placed { pieces, left_out } = place(Vec::new(), &(0..1025).map(|n| (ip(n), large(n))).collect());
         assert_eq!((pieces.len(), left_out), (SHARDS.in_all, 1));
-        assert!(pieces.iter().all(|piece| piece.encode().is_ok()));
+        assert!(pieces.iter().all(|chunk| chunk.encode().is_ok()));
     }
 
     #[test]
@@ -383,10 +383,10 @@ mod tests {
                 desired.insert("fd42::9".parse().unwrap(), Labels::new());
             }
             let Placed { pieces, .. } = place(Vec::new(), &desired);
-            for piece in &pieces {
-                let bytes = piece.encode().unwrap();
-                prop_assert_eq!(bytes.len(), piece.len());
-                prop_assert_eq!(&IdentitiesBody::decode(&bytes).unwrap(), piece);
+            for chunk in &pieces {
+                let bytes = chunk.encode().unwrap();
+                prop_assert_eq!(bytes.len(), chunk.len());
+                prop_assert_eq!(&IdentitiesBody::decode(&bytes).unwrap(), chunk);
                 for cut in 0..bytes.len() {
                     prop_assert!(IdentitiesBody::decode(&bytes[..cut]).is_err());
                 }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use crate::codec::{DecodeError, Reader, put_optional_socket_addr, put_prefix};
 use crate::gossip::definition::message::DefinitionMessage;
-use crate::gossip::document::PieceMessage;
+use crate::gossip::document::ChunkMessage;
 use crate::gossip::label_message::LabelMessage;
 use crate::gossip::pod_message::PodMessage;
 use crate::gossip::query::QueryMessage;
@@ -199,11 +199,11 @@ pub enum Message {
     Labels(LabelMessage),
     /// About the pods at single addresses. Sent only to Kubernetes nodes with the feature.
     Pods(PodMessage),
-    /// About the pieces of a document. Sent only to hosts that have published one or have the feature.
-    Pieces(PieceMessage),
+    /// About the chunks of a document. Sent only to hosts that have published one or have the feature.
+    Pieces(ChunkMessage),
     /// About punching, or a host that joins through the sender. Sent only to hosts with the feature.
     Reach(ReachMessage),
-    /// A query about flows or checks, or a piece of its answer. Sent only to hosts with the feature.
+    /// A query about flows or checks, or a chunk of its answer. Sent only to hosts with the feature.
     Query(QueryMessage),
     /// A message about definitions. Sent only to hosts with the feature.
     Definitions(DefinitionMessage),
@@ -360,7 +360,7 @@ impl Message {
             21 => Self::Regrant(Regrant::decode(&mut reader)?),
             22 => Self::Labels(LabelMessage::decode(&mut reader)?),
             23 => Self::Pods(PodMessage::decode(&mut reader)?),
-            24 => Self::Pieces(PieceMessage::decode(&mut reader)?),
+            24 => Self::Pieces(ChunkMessage::decode(&mut reader)?),
             25 => Self::Reach(ReachMessage::decode(&mut reader)?),
             26 => Self::Query(QueryMessage::decode(&mut reader)?),
             27 => Self::Definitions(DefinitionMessage::decode(&mut reader)?),

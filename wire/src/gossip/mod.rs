@@ -3,6 +3,7 @@
 //! Everything is fixed-order big-endian binary with one encoding per value: decoding accepts exactly what encoding emits.
 
 pub mod body;
+pub mod chunks;
 pub mod definition;
 pub mod document;
 pub mod edge;
@@ -14,7 +15,6 @@ pub mod label_message;
 pub mod message;
 pub mod names;
 pub mod networks;
-pub mod pieces;
 pub mod pod_message;
 pub mod pods;
 pub mod presence;
@@ -42,3 +42,6 @@ pub use query::{QueryMessage, QueryPart};
 pub use record::{Record, RecordKey, RecordKind};
 pub use services::{DefinitionsBody, ServicesBody};
 pub use trace::{TraceAnswer, TraceOutcome, TraceStep, TracedPacket};
+
+#[doc(hidden)]
+pub use crate::former_names::gossip::*;

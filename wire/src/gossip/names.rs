@@ -10,8 +10,8 @@ use std::net::IpAddr;
 use crate::codec::{DecodeError, Reader, put_ip};
 pub use crate::dns_label::{MAX_DOMAIN_NAME_BYTES, MAX_LABEL_BYTES, is_domain_name, is_label};
 use crate::gossip::body::BodyError;
+use crate::gossip::chunks::{self, Placed, Room};
 use crate::gossip::document::Shards;
-use crate::gossip::pieces::{self, Placed, Room};
 use crate::gossip::record::{MAX_BODY_BYTES, RecordKind};
 
 const VERSION: u8 = 1;
@@ -26,10 +26,10 @@ const MAX_NAMES: usize = 200;
 /// Names of containers with their addresses, the addresses ascending.
 pub type ContainerNames = BTreeMap<String, Vec<IpAddr>>;
 
-/// One piece of a host's container names.
+/// One chunk of a host's container names.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct NamesBody {
-    /// The names in this piece.
+    /// The names in this chunk.
     pub names: ContainerNames,
 }
 
@@ -116,7 +116,7 @@ fn entry_len(name: &str, addresses: &[IpAddr]) -> usize {
     2 + name.len() + addresses.iter().map(address).sum::<usize>()
 }
 
-/// Splits a host's container names into pieces.
+/// Splits a host's container names into chunks.
 pub fn place(mut previous: Vec<NamesBody>, desired: &ContainerNames) -> Placed<NamesBody> {
     let room = Room { bytes: MAX_BODY_BYTES - 2, entries: MAX_NAMES, pieces: SHARDS };
     let (mut first, mut further) = (Cow::Borrowed(desired), Vec::new());
@@ -126,21 +126,21 @@ pub fn place(mut previous: Vec<NamesBody>, desired: &ContainerNames) -> Placed<N
         first.to_mut().extend(parts.next().map(|part| (name.clone(), part)));
         for part in parts {
             // Taken out, so that it is not mistaken for a changed first part.
-            let stood = previous.iter().position(|piece| piece.names.get(name) == Some(&part));
+            let stood = previous.iter().position(|chunk| chunk.names.get(name) == Some(&part));
             if let Some(at) = stood {
                 previous[at].names.remove(name);
             }
             further.push((name, part, stood));
         }
     }
-    let before = previous.into_iter().map(|piece| piece.names);
+    let before = previous.into_iter().map(|chunk| chunk.names);
     let Placed { mut pieces, mut left_out } =
-        pieces::place(before, &first, room, |name, addresses| entry_len(name, addresses));
+        chunks::place(before, &first, room, |name, addresses| entry_len(name, addresses));
     for &(name, ref addresses, stood) in &further {
-        let fits = |piece: &ContainerNames| {
-            let used: usize = piece.iter().map(|(name, addresses)| entry_len(name, addresses)).sum();
-            let has_room = used + entry_len(name, addresses) <= room.bytes && piece.len() < room.entries;
-            has_room && !piece.contains_key(name)
+        let fits = |chunk: &ContainerNames| {
+            let used: usize = chunk.iter().map(|(name, addresses)| entry_len(name, addresses)).sum();
+            let has_room = used + entry_len(name, addresses) <= room.bytes && chunk.len() < room.entries;
+            has_room && !chunk.contains_key(name)
         };
         let stood = stood.filter(|at| pieces.get(*at).is_some_and(fits));
         let at = stood.or_else(|| pieces.iter().position(fits)).unwrap_or(pieces.len());
@@ -148,7 +148,7 @@ pub fn place(mut previous: Vec<NamesBody>, desired: &ContainerNames) -> Placed<N
             pieces.push(ContainerNames::new());
         }
         match pieces.get_mut(at) {
-            Some(piece) => drop(piece.insert(name.clone(), addresses.clone())),
+            Some(chunk) => drop(chunk.insert(name.clone(), addresses.clone())),
             None => left_out += 1,
         }
     }
@@ -169,8 +169,8 @@ mod tests {
         (0..count).map(|n| (format!("container-{n}"), vec![ip(n)])).collect()
     }
 
-    fn all(pieces: &[NamesBody]) -> ContainerNames {
-        pieces.iter().flat_map(|piece| piece.names.clone()).collect()
+    fn all(chunks: &[NamesBody]) -> ContainerNames {
+        chunks.iter().flat_map(|chunk| chunk.names.clone()).collect()
     }
 
     #[test]
@@ -187,7 +187,7 @@ mod tests {
     fn one_change_touches_one_piece_and_pieces_fit_their_records() {
         let before = place(&[], &names(150));
         assert!(before.len() > 1 && all(&before) == names(150));
-        assert!(before.iter().all(|piece| piece.encode().is_ok()));
+        assert!(before.iter().all(|chunk| chunk.encode().is_ok()));
         let mut desired = names(150);
         desired.remove("container-77");
         desired.insert("another".into(), vec!["fd42::1".parse().unwrap()]);
@@ -203,15 +203,15 @@ mod tests {
         let many = |count: u8| (0..count).map(|last| IpAddr::from([10, 42, 7, last])).collect::<Vec<_>>();
         let mut desired = names(100);
         desired.insert("db".into(), many(20));
-        let gathered = |pieces: &[NamesBody]| {
+        let gathered = |chunks: &[NamesBody]| {
             let mut found: Vec<IpAddr> =
-                pieces.iter().filter_map(|piece| piece.names.get("db")).flatten().copied().collect();
+                chunks.iter().filter_map(|chunk| chunk.names.get("db")).flatten().copied().collect();
             found.sort_unstable();
             found
         };
         let before = place(&[], &desired);
         assert_eq!(gathered(&before), many(20));
-        assert!(before.iter().all(|piece| piece.encode().is_ok()));
+        assert!(before.iter().all(|chunk| chunk.encode().is_ok()));
         assert_eq!(place(&before, &desired), before, "nothing moves without a cause");
         desired.insert("db".into(), many(3));
         assert_eq!(gathered(&place(&before, &desired)), many(3));

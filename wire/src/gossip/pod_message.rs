@@ -1,6 +1,6 @@
 //! The messages in which a Kubernetes node asks another for the PODS records of single addresses, and is notified when they change.
 //!
-//! They go directly between the two nodes. A record that is larger than a datagram travels in pieces.
+//! They go directly between the two nodes. A record that is larger than a datagram travels in chunks.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,11 +11,14 @@ use super::label_message::{MAX_ADDRESSES, addresses, put_addresses};
 use super::pods::{MAX_POD_BYTES, SIGNATURE_BYTES};
 use crate::codec::{DecodeError, Reader, put_ip};
 
-/// The most bytes of a record in one piece.
-pub const PIECE_BYTES: usize = 1024;
-/// The most pieces of one record.
-pub const MAX_PIECES: usize = (MAX_POD_BYTES + SIGNATURE_BYTES).div_ceil(PIECE_BYTES);
-/// The bytes of a message before its pieces: message kind, pod message kind, version and count.
+#[doc(hidden)]
+pub use crate::former_names::gossip_pod_message::*;
+
+/// The most bytes of a record in one chunk.
+pub const CHUNK_BYTES: usize = 1024;
+/// The most chunks of one record.
+pub const MAX_CHUNKS: usize = (MAX_POD_BYTES + SIGNATURE_BYTES).div_ceil(CHUNK_BYTES);
+/// The bytes of a message before its chunks: message kind, pod message kind, version and count.
 const HEAD_BYTES: usize = 11;
 
 /// A message about the occupants of single addresses.
@@ -30,7 +33,7 @@ pub enum PodMessage {
         /// Goes up with every change to the sender's pods in this run. The records are current as of this version.
         version: u64,
         /// The records, or parts of them.
-        pieces: Vec<Piece>,
+        pieces: Vec<PodRecordChunk>,
     },
     /// Acknowledges the records that an update has completed.
     Ack {
@@ -52,31 +55,31 @@ pub enum Occasion {
 
 /// A PODS record, or a part of one.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Piece {
+pub struct PodRecordChunk {
     /// The address that the record is about.
     pub address: IpAddr,
     /// The record's version.
     pub version: u64,
-    /// Which piece this is, counted from 0.
+    /// Which chunk this is, counted from 0.
     pub index: u8,
-    /// How many pieces the record has, at most [`MAX_PIECES`].
+    /// How many chunks the record has, at most [`MAX_CHUNKS`].
     pub count: u8,
-    /// At most [`PIECE_BYTES`] of the record.
+    /// At most [`CHUNK_BYTES`] of the record.
     pub bytes: Vec<u8>,
 }
 
 impl PodMessage {
-    /// Packs pieces, in their order, into messages that fit a datagram each.
+    /// Packs chunks, in their order, into messages that fit a datagram each.
     #[must_use]
-    pub fn records(occasion: Occasion, version: u64, pieces: Vec<Piece>) -> Vec<Self> {
-        let mut parts: Vec<Vec<Piece>> = Vec::new();
+    pub fn records(occasion: Occasion, version: u64, pieces: Vec<PodRecordChunk>) -> Vec<Self> {
+        let mut parts: Vec<Vec<PodRecordChunk>> = Vec::new();
         let mut room = 0;
-        for piece in pieces {
-            let len = piece.encoded_len();
+        for chunk in pieces {
+            let len = chunk.encoded_len();
             match parts.last_mut().filter(|part| len <= room && part.len() < MAX_ADDRESSES) {
-                Some(part) => part.push(piece),
+                Some(part) => part.push(chunk),
                 None => {
-                    parts.push(vec![piece]);
+                    parts.push(vec![chunk]);
                     room = MAX_MESSAGE_BYTES - HEAD_BYTES;
                 }
             }
@@ -95,7 +98,7 @@ impl PodMessage {
                 out.push(if *occasion == Occasion::Answer { 2 } else { 3 });
                 out.extend_from_slice(&version.to_be_bytes());
                 out.push(pieces.len().min(255) as u8);
-                pieces.iter().for_each(|piece| piece.encode(out));
+                pieces.iter().for_each(|chunk| chunk.encode(out));
             }
             Self::Ack { version, addresses } => {
                 out.push(4);
@@ -108,7 +111,7 @@ impl PodMessage {
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let records = |reader: &mut Reader<'_>, occasion| {
             let (version, count) = (reader.u64("pods version")?, reader.count("pieces", MAX_ADDRESSES)?);
-            let pieces = (0..count).map(|_| Piece::decode(reader)).collect::<Result<_, _>>()?;
+            let pieces = (0..count).map(|_| PodRecordChunk::decode(reader)).collect::<Result<_, _>>()?;
             Ok(Self::Records { occasion, version, pieces })
         };
         match reader.u8("pod message kind")? {
@@ -121,13 +124,13 @@ impl PodMessage {
     }
 }
 
-impl Piece {
-    /// Cuts a record, which is a body and its signature, into pieces.
+impl PodRecordChunk {
+    /// Cuts a record, which is a body and its signature, into chunks.
     #[must_use]
     pub fn cut(address: IpAddr, version: u64, record: &[u8]) -> Vec<Self> {
-        let count = record.len().div_ceil(PIECE_BYTES) as u8;
-        let piece = |(index, bytes): (u8, &[u8])| Self { address, version, index, count, bytes: bytes.to_vec() };
-        (0..count).zip(record.chunks(PIECE_BYTES)).map(piece).collect()
+        let count = record.len().div_ceil(CHUNK_BYTES) as u8;
+        let chunk = |(index, bytes): (u8, &[u8])| Self { address, version, index, count, bytes: bytes.to_vec() };
+        (0..count).zip(record.chunks(CHUNK_BYTES)).map(chunk).collect()
     }
 
     /// The bytes that it takes in a message.
@@ -146,13 +149,13 @@ impl Piece {
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let (address, version) = (reader.ip("pod address")?, reader.u64("pod version")?);
-        let (index, count) = (reader.u8("piece number")?, reader.count("count of pieces", MAX_PIECES)? as u8);
+        let (index, count) = (reader.u8("piece number")?, reader.count("count of pieces", MAX_CHUNKS)? as u8);
         if index >= count {
             return Err(DecodeError::Value { field: "piece number" });
         }
         let len = usize::from(reader.u16("piece length")?);
-        if len > PIECE_BYTES {
-            return Err(DecodeError::TooLong { field: "piece", max: PIECE_BYTES });
+        if len > CHUNK_BYTES {
+            return Err(DecodeError::TooLong { field: "piece", max: CHUNK_BYTES });
         }
         Ok(Self { address, version, index, count, bytes: reader.bytes("piece", len)?.to_vec() })
     }
@@ -179,7 +182,8 @@ mod tests {
         let ack = PodMessage::Ack { version: 9, addresses: [address].into() };
         assert_eq!(bytes_of(ack), [23, 4, 0, 0, 0, 0, 0, 0, 0, 9, 1, 4, 10, 42, 1, 5]);
         for (occasion, kind) in [(Occasion::Answer, 2), (Occasion::Update, 3)] {
-            let bytes = bytes_of(PodMessage::Records { occasion, version: 9, pieces: Piece::cut(address, 7, b"ab") });
+            let bytes =
+                bytes_of(PodMessage::Records { occasion, version: 9, pieces: PodRecordChunk::cut(address, 7, b"ab") });
             assert_eq!(bytes[..11], [23, kind, 0, 0, 0, 0, 0, 0, 0, 9, 1]);
             assert_eq!(bytes[11..], [4, 10, 42, 1, 5, 0, 0, 0, 0, 0, 0, 0, 7, 0, 1, 0, 2, b'a', b'b']);
         }
@@ -190,11 +194,11 @@ mod tests {
         let address = IpAddr::from([0xfd42, 0, 0, 0, 0, 0, 0, 1]);
         let record = |len: usize| (0..len).map(|at| (at % 251) as u8).collect::<Vec<_>>();
         let records = [64, 65, 300, 700, 1024, 1025, 64, MAX_POD_BYTES + SIGNATURE_BYTES].map(record);
-        let pieces = records.iter().flat_map(|record| Piece::cut(address, 1, record)).collect();
+        let pieces = records.iter().flat_map(|record| PodRecordChunk::cut(address, 1, record)).collect();
         let mut found = Vec::new();
         for message in PodMessage::records(Occasion::Update, 1, pieces) {
             let PodMessage::Records { pieces, .. } = &message else { panic!("{message:?}") };
-            found.extend(pieces.iter().flat_map(|piece| piece.bytes.clone()));
+            found.extend(pieces.iter().flat_map(|chunk| chunk.bytes.clone()));
             bytes_of(message);
         }
         assert_eq!(found, records.concat());
@@ -203,10 +207,10 @@ mod tests {
     #[test]
     fn piece_beyond_the_limits_is_refused() {
         let decodes = |index, count, len| {
-            let piece = Piece { address: [10, 0, 0, 1].into(), version: 1, index, count, bytes: vec![0; len] };
+            let chunk = PodRecordChunk { address: [10, 0, 0, 1].into(), version: 1, index, count, bytes: vec![0; len] };
             let mut bytes = Vec::new();
-            piece.encode(&mut bytes);
-            Piece::decode(&mut Reader::new(&bytes)).is_ok()
+            chunk.encode(&mut bytes);
+            PodRecordChunk::decode(&mut Reader::new(&bytes)).is_ok()
         };
         assert!(decodes(16, 17, 1024));
         assert!(!decodes(17, 17, 1) && !decodes(0, 18, 1) && !decodes(0, 0, 1) && !decodes(0, 1, 1025));

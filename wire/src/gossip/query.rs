@@ -2,19 +2,22 @@
 
 use crate::codec::{DecodeError, Reader};
 
-/// The longest request, and the longest piece of an answer.
-pub const MAX_PIECE_BYTES: usize = 1024;
-/// The most pieces of an answer. They are sent at once, so a few answers must fit the receiver's queue.
-pub const MAX_PIECES: usize = 16;
+#[doc(hidden)]
+pub use crate::former_names::gossip_query::*;
 
-/// A request, or one piece of its answer.
+/// The longest request, and the longest chunk of an answer.
+pub const MAX_CHUNK_BYTES: usize = 1024;
+/// The most chunks of an answer. They are sent at once, so a few answers must fit the receiver's queue.
+pub const MAX_CHUNKS: usize = 16;
+
+/// A request, or one chunk of its answer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct QueryMessage {
     /// Chosen by the requester, and echoed by the answer.
     pub nonce: u64,
     /// Which of the two it is.
     pub part: QueryPart,
-    /// At most [`MAX_PIECE_BYTES`].
+    /// At most [`MAX_CHUNK_BYTES`].
     pub bytes: Vec<u8>,
 }
 
@@ -23,11 +26,11 @@ pub struct QueryMessage {
 pub enum QueryPart {
     /// The whole request.
     Question,
-    /// A piece of the answer.
+    /// A chunk of the answer.
     Piece {
         /// Its place, from 0.
         index: u8,
-        /// The number of pieces, 1 to [`MAX_PIECES`].
+        /// The number of chunks, 1 to [`MAX_CHUNKS`].
         count: u8,
     },
 }
@@ -47,11 +50,11 @@ impl QueryMessage {
         let nonce = reader.u64("nonce")?;
         let part = match reader.array("query piece")? {
             [0, 0] => QueryPart::Question,
-            [index, count] if index < count && usize::from(count) <= MAX_PIECES => QueryPart::Piece { index, count },
+            [index, count] if index < count && usize::from(count) <= MAX_CHUNKS => QueryPart::Piece { index, count },
             _ => return Err(DecodeError::Value { field: "query piece" }),
         };
         let len = usize::from(reader.u16("query length")?);
-        if len > MAX_PIECE_BYTES {
+        if len > MAX_CHUNK_BYTES {
             return Err(DecodeError::Value { field: "query length" });
         }
         Ok(Self { nonce, part, bytes: reader.bytes("query", len)?.to_vec() })
@@ -73,9 +76,9 @@ mod tests {
             assert!(bytes.len() <= MAX_MESSAGE_BYTES);
             Message::decode(&bytes) == Ok(message)
         };
-        let piece = |index, count| QueryPart::Piece { index, count };
-        assert!(comes_back(QueryPart::Question, 0) && comes_back(piece(15, 16), MAX_PIECE_BYTES));
-        assert!(!comes_back(piece(0, 1), MAX_PIECE_BYTES + 1));
-        assert!(!comes_back(piece(1, 1), 0) && !comes_back(piece(0, 17), 0) && !comes_back(piece(1, 0), 0));
+        let chunk = |index, count| QueryPart::Piece { index, count };
+        assert!(comes_back(QueryPart::Question, 0) && comes_back(chunk(15, 16), MAX_CHUNK_BYTES));
+        assert!(!comes_back(chunk(0, 1), MAX_CHUNK_BYTES + 1));
+        assert!(!comes_back(chunk(1, 1), 0) && !comes_back(chunk(0, 17), 0) && !comes_back(chunk(1, 0), 0));
     }
 }

@@ -29,7 +29,7 @@ impl RecordKind {
     pub const CERTIFICATE: Self = Self(3);
     /// Trusted authority keys and revoked hosts; the owner is the authority itself.
     pub const AUTHORITY: Self = Self(4);
-    /// Pieces of the cluster's policy text.
+    /// Chunks of the cluster's policy text.
     pub const POLICY: Self = Self(5);
     /// The status of the cluster's policy on the host.
     pub const POLICY_STATUS: Self = Self(6);

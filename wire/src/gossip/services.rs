@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::DecodeError;
 use crate::gossip::body::BodyError;
+use crate::gossip::chunks::{self, Placed, Room};
 use crate::gossip::document::Shards;
-use crate::gossip::pieces::{self, Placed, Room};
 use crate::gossip::record::{MAX_BODY_BYTES, RecordKind};
 use crate::service::{Definition, Instance, OnFail, Span, is_service_name};
 
@@ -75,7 +75,7 @@ pub struct HostZone {
 /// A host's service definitions and its location.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DefinitionsBody {
-    /// Where the host is; in the first piece only.
+    /// Where the host is; in the first chunk only.
     pub place: HostZone,
     /// Services by name.
     pub services: BTreeMap<String, TimedDefinition>,
@@ -141,11 +141,11 @@ impl ServicesBody {
         Ok(Self { instances: list.into_iter().map(|instance| (instance.id.clone(), instance)).collect() })
     }
 
-    /// Splits a host's instances into pieces, given the `previous` pieces published. Each must fit a record.
+    /// Splits a host's instances into chunks, given the `previous` chunks published. Each must fit a record.
     pub fn place(previous: Vec<Self>, desired: &BTreeMap<String, Instance>) -> Placed<Self> {
         let room = Room { bytes: ENTRY_BYTES, entries: usize::MAX, pieces: SERVICE_SHARDS };
-        let previous = previous.into_iter().map(|piece| piece.instances);
-        pieces::place(previous, desired, room, |_, instance| len_of(instance)).map(|instances| Self { instances })
+        let previous = previous.into_iter().map(|chunk| chunk.instances);
+        chunks::place(previous, desired, room, |_, instance| len_of(instance)).map(|instances| Self { instances })
     }
 }
 
@@ -205,7 +205,7 @@ impl DefinitionsBody {
         Ok(body)
     }
 
-    /// Splits a host's definitions into pieces, given the `previous` pieces published. `copies` lists the
+    /// Splits a host's definitions into chunks, given the `previous` chunks published. `copies` lists the
     /// definitions that originated on another host.
     pub fn place(
         previous: Vec<Self>,
@@ -214,13 +214,13 @@ impl DefinitionsBody {
         copies: &BTreeSet<String>,
     ) -> Placed<Self> {
         let room = Room { bytes: ENTRY_BYTES - 132, entries: usize::MAX, pieces: DEFINITION_SHARDS };
-        let previous = previous.into_iter().map(|piece| piece.services);
+        let previous = previous.into_iter().map(|chunk| chunk.services);
         // The name is stored again for a copy, and again for a service that keeps connections.
         let times = |name: &str, said: &TimedDefinition| {
             1 + usize::from(copies.contains(name)) + usize::from(said.keeps_connections())
         };
         let len = |name: &String, said: &TimedDefinition| times(name, said) * len_of(name) + len_of(said);
-        let Placed { pieces, left_out } = pieces::place(previous, desired, room, len);
+        let Placed { pieces, left_out } = chunks::place(previous, desired, room, len);
         let whole = |services: BTreeMap<String, TimedDefinition>| Self {
             place: HostZone::default(),
             copies: services.keys().filter(|name| copies.contains(*name)).cloned().collect(),
@@ -279,11 +279,11 @@ mod tests {
         let Placed { pieces, left_out } = ServicesBody::place(Vec::new(), &instances(1000));
         assert!(left_out == 0 && pieces.len() < 64, "{} pieces", pieces.len());
         let mut again = BTreeMap::new();
-        for piece in &pieces {
-            let bytes = piece.encode().unwrap();
-            assert_eq!(ServicesBody::decode(&bytes).unwrap(), *piece);
+        for chunk in &pieces {
+            let bytes = chunk.encode().unwrap();
+            assert_eq!(ServicesBody::decode(&bytes).unwrap(), *chunk);
             (0..bytes.len()).for_each(|cut| assert!(ServicesBody::decode(&bytes[..cut]).is_err()));
-            again.extend(piece.instances.clone());
+            again.extend(chunk.instances.clone());
         }
         assert_eq!(again, instances(1000));
     }
@@ -295,12 +295,12 @@ mod tests {
         let copies = (0..50).map(|n| format!("s{n}")).collect();
         let Placed { pieces, left_out } = DefinitionsBody::place(Vec::new(), &place, &services, &copies);
         assert!(left_out == 0 && pieces.len() > 1);
-        for piece in &pieces {
-            let bytes = piece.encode().unwrap();
-            assert_eq!(DefinitionsBody::decode(&bytes).unwrap(), *piece);
+        for chunk in &pieces {
+            let bytes = chunk.encode().unwrap();
+            assert_eq!(DefinitionsBody::decode(&bytes).unwrap(), *chunk);
             (0..bytes.len()).for_each(|cut| assert!(DefinitionsBody::decode(&bytes[..cut]).is_err()));
         }
-        assert_eq!(pieces.iter().flat_map(|piece| piece.copies.clone()).collect::<BTreeSet<_>>(), copies);
+        assert_eq!(pieces.iter().flat_map(|chunk| chunk.copies.clone()).collect::<BTreeSet<_>>(), copies);
         assert_eq!((&pieces[0].place, &pieces[1].place), (&place, &HostZone::default()));
         let none = |place: &HostZone| DefinitionsBody::place(Vec::new(), place, &BTreeMap::new(), &copies).pieces.len();
         assert_eq!((none(&HostZone::default()), none(&place)), (0, 1));
@@ -331,12 +331,12 @@ mod tests {
             DefinitionsBody::decode(&bytes).is_ok()
         };
         assert_eq!([named(&["web"]), named(&["db"]), named(&[])], [true, false, false], "the same in two forms");
-        // Full pieces have room for it.
+        // Full chunks have room for it.
         let many = (0..100).map(|n| (format!("{n:0>63}"), kept.clone())).collect::<BTreeMap<_, _>>();
         let copies = many.keys().cloned().collect();
         let place = HostZone { zone: "z".repeat(63), region: "r".repeat(63) };
         let Placed { pieces, left_out } = DefinitionsBody::place(Vec::new(), &place, &many, &copies);
-        assert!(left_out == 0 && pieces.iter().all(|piece| piece.encode().is_ok()));
+        assert!(left_out == 0 && pieces.iter().all(|chunk| chunk.encode().is_ok()));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use super::services::Timed;
 
 /// The most bytes of one definition.
 pub const MAX_TEXT_BYTES: usize = 512 * 1024;
-/// Bytes of an entry in one part. Three parts fill a piece.
+/// Bytes of an entry in one part. Three parts fill a chunk.
 const PART_BYTES: usize = 320;
 
 /// The kind of an entry.

@@ -1,31 +1,34 @@
-//! The bodies of POLICY and POLICY-STATUS records: pieces of a policy text, and whether a host could apply it.
+//! The bodies of POLICY and POLICY-STATUS records: chunks of a policy text, and whether a host could apply it.
 
 use crate::codec::{BODY_VERSION, BodyError, DecodeError, Reader};
 
-/// Text bytes in every piece but the last.
-pub const POLICY_PIECE_BYTES: usize = 960;
-/// The most pieces of one text.
+#[doc(hidden)]
+pub use crate::former_names::membership_policy::*;
+
+/// Text bytes in every chunk but the last.
+pub const POLICY_CHUNK_BYTES: usize = 960;
+/// The most chunks of one text.
 pub const MAX_POLICY_SHARDS: usize = 32;
 /// The longest reason of a refusal, in bytes.
 pub const MAX_REASON_BYTES: usize = 200;
 /// The longest policy text that records hold. A longer one travels in a document.
-pub const MAX_POLICY_BYTES: usize = POLICY_PIECE_BYTES * MAX_POLICY_SHARDS;
+pub const MAX_POLICY_BYTES: usize = POLICY_CHUNK_BYTES * MAX_POLICY_SHARDS;
 
-/// One piece of a policy text. The record's shard gives its position.
+/// One chunk of a policy text. The record's shard gives its position.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PolicyShard {
     /// The revision of the whole text.
     pub revision: u64,
     /// The hash of the whole text.
     pub hash: [u8; 32],
-    /// How many pieces there are, 1 to 32.
+    /// How many chunks there are, 1 to 32.
     pub count: u8,
-    /// This piece: 960 bytes, the last one 1 to 960 (an empty text has one empty piece).
+    /// This chunk: 960 bytes, the last one 1 to 960 (an empty text has one empty chunk).
     pub piece: Vec<u8>,
 }
 
 impl PolicyShard {
-    /// Splits a text of valid length into pieces, one per shard.
+    /// Splits a text of valid length into chunks, one per shard.
     ///
     /// # Errors
     /// When the text is longer than [`MAX_POLICY_BYTES`].
@@ -33,9 +36,9 @@ impl PolicyShard {
         if text.len() > MAX_POLICY_BYTES {
             return Err(BodyError::TooLarge { bytes: text.len(), max: MAX_POLICY_BYTES });
         }
-        let pieces: Vec<&[u8]> = if text.is_empty() { vec![&[]] } else { text.chunks(POLICY_PIECE_BYTES).collect() };
-        let count = pieces.len() as u8;
-        Ok(pieces.into_iter().map(|piece| Self { revision, hash, count, piece: piece.to_vec() }).collect())
+        let chunks: Vec<&[u8]> = if text.is_empty() { vec![&[]] } else { text.chunks(POLICY_CHUNK_BYTES).collect() };
+        let count = chunks.len() as u8;
+        Ok(chunks.into_iter().map(|chunk| Self { revision, hash, count, piece: chunk.to_vec() }).collect())
     }
 
     /// The body's bytes.
@@ -68,9 +71,9 @@ impl PolicyShard {
         let piece = reader.rest().to_vec();
         let is_last = shard + 1 == u16::from(count);
         let fits = if is_last {
-            piece.len() <= POLICY_PIECE_BYTES && (count == 1 || !piece.is_empty())
+            piece.len() <= POLICY_CHUNK_BYTES && (count == 1 || !piece.is_empty())
         } else {
-            piece.len() == POLICY_PIECE_BYTES
+            piece.len() == POLICY_CHUNK_BYTES
         };
         if !fits {
             return Err(DecodeError::Value { field: "policy piece" });

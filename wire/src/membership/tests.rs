@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::certificate::{MAX_CERTIFICATE_BYTES, certificate_body, decode_certificate_body};
 use super::join::JOIN_CONTENT_BYTES;
-use super::policy::POLICY_PIECE_BYTES;
+use super::policy::POLICY_CHUNK_BYTES;
 use super::*;
 use crate::gossip::body::BodyError;
 use crate::gossip::envelope::{AEAD_TAG_BYTES, MAX_SENT_BYTES, join_ack_header};
@@ -122,18 +122,18 @@ proptest! {
     #[test]
     fn policy_text_is_the_sum_of_its_pieces(len in 0usize..=MAX_POLICY_BYTES, revision in any::<u64>()) {
         let text: Vec<u8> = (0..len).map(|n| b'a' + (n % 26) as u8).collect();
-        let pieces = PolicyShard::cut(revision, [4; 32], &text).expect("not too long");
+        let chunks = PolicyShard::cut(revision, [4; 32], &text).expect("not too long");
         let mut again = Vec::new();
-        for (shard, piece) in (0u16..).zip(&pieces) {
-            let body = piece.encode();
+        for (shard, chunk) in (0u16..).zip(&chunks) {
+            let body = chunk.encode();
             prop_assert!(body.len() <= crate::gossip::record::MAX_BODY_BYTES);
-            prop_assert_eq!(PolicyShard::decode(&body, shard), Ok(piece.clone()));
-            // A full piece is valid in any position; a short one is valid only as the last.
-            if piece.piece.len() != POLICY_PIECE_BYTES && pieces.len() > 1 {
+            prop_assert_eq!(PolicyShard::decode(&body, shard), Ok(chunk.clone()));
+            // A full chunk is valid in any position; a short one is valid only as the last.
+            if chunk.piece.len() != POLICY_CHUNK_BYTES && chunks.len() > 1 {
                 prop_assert!(PolicyShard::decode(&body, 0).is_err());
             }
-            prop_assert!(PolicyShard::decode(&body, u16::from(piece.count)).is_err());
-            again.extend_from_slice(&piece.piece);
+            prop_assert!(PolicyShard::decode(&body, u16::from(chunk.count)).is_err());
+            again.extend_from_slice(&chunk.piece);
         }
         prop_assert_eq!(again, text);
     }
@@ -263,7 +263,7 @@ fn ninth_label_and_label_of_32_bytes_are_refused() {
 
 #[test]
 fn policy_above_30_kib_does_not_fit_into_records() {
-    let pieces = |bytes: usize| PolicyShard::cut(1, [4; 32], &vec![b'a'; bytes]).map(|pieces| pieces.len());
-    assert_eq!(pieces(30 * 1024), Ok(32));
-    assert!(matches!(pieces(30 * 1024 + 1), Err(BodyError::TooLarge { .. })));
+    let chunks = |bytes: usize| PolicyShard::cut(1, [4; 32], &vec![b'a'; bytes]).map(|chunks| chunks.len());
+    assert_eq!(chunks(30 * 1024), Ok(32));
+    assert!(matches!(chunks(30 * 1024 + 1), Err(BodyError::TooLarge { .. })));
 }

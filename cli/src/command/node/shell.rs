@@ -25,7 +25,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest reply. The status of a host with 1,000 peers has about 1 MiB.
 const MAX_REPLY_BYTES: usize = 8 << 20;
-/// Longer lines are read in pieces.
+/// Longer lines are read in chunks.
 const MAX_LINE_BYTES: u64 = 64 << 10;
 /// The lines that may wait for the command's thread. The readers block when there are more.
 const QUEUED_LINES: usize = 64;

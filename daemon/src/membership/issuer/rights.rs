@@ -14,20 +14,20 @@ use zeroize::Zeroizing;
 use super::{IssuerTask, not_committed};
 use crate::changes::director_handle::MembershipChange;
 use crate::membership::custody;
-use crate::membership::messages::{AuthorityPiece, RightsWork};
+use crate::membership::messages::{AuthorityChunk, RightsWork};
 use crate::membership::refusals::refused;
 use crate::process::clock::unix_now;
 use crate::process::errors::ended;
 
-/// The bytes of a piece. In base64 and JSON they fit a query of 1 KiB.
-const PIECE_BYTES: usize = 600;
+/// The bytes of a chunk. In base64 and JSON they fit a query of 1 KiB.
+const CHUNK_BYTES: usize = 600;
 
 /// The states of new issuers that are on their way.
 #[derive(Default)]
 pub(crate) struct Transfers {
     /// The state that was split off for a member, under a key. A second attempt reuses it, because each takes half of the slice.
-    outgoing: BTreeMap<(HostId, CaId), Vec<AuthorityPiece>>,
-    /// The pieces that each issuer has sent so far, in order.
+    outgoing: BTreeMap<(HostId, CaId), Vec<AuthorityChunk>>,
+    /// The chunks that each issuer has sent so far, in order.
     incoming: BTreeMap<HostId, Vec<SecretText>>,
     /// The free blocks that this host has given to an issuer, in case its answer is lost.
     returned: BTreeMap<HostId, Vec<Prefix>>,
@@ -54,15 +54,15 @@ impl IssuerTask {
             RightsWork::Split(host, reply) => _ = reply.send(self.split(host).await),
             RightsWork::Add(host, rights, reply) => _ = reply.send(self.add_rights(host, rights).await),
             RightsWork::Withdraw(host, blocks, reply) => _ = reply.send(self.withdraw_rights(host, &blocks).await),
-            RightsWork::Accept(sender, piece, reply) => _ = reply.send(self.accept_piece(sender, piece).await),
+            RightsWork::Accept(sender, chunk, reply) => _ = reply.send(self.accept_chunk(sender, chunk).await),
             RightsWork::Resign(requester, reply) => _ = reply.send(self.resign(requester).await),
         }
     }
 
-    async fn split(&mut self, host: HostId) -> Result<Vec<AuthorityPiece>, ApiError> {
+    async fn split(&mut self, host: HostId) -> Result<Vec<AuthorityChunk>, ApiError> {
         let transfer = (host, self.signer()?.ca());
-        if let Some(pieces) = self.transfers.outgoing.get(&transfer) {
-            return Ok(pieces.clone());
+        if let Some(authority_chunks) = self.transfers.outgoing.get(&transfer) {
+            return Ok(authority_chunks.clone());
         }
 
         let name = self.held_by(host)?.certificate.name;
@@ -82,12 +82,12 @@ impl IssuerTask {
         })?;
         let state = self.commit(pending).await?;
 
-        let chunks = state.chunks(PIECE_BYTES);
+        let chunks = state.chunks(CHUNK_BYTES);
         let count = u8::try_from(chunks.len()).map_err(|_| refused(&IssuerError::Full("free blocks")))?;
-        let piece = |(index, bytes)| AuthorityPiece { index, count, data: SecretText::new(STANDARD.encode(bytes)) };
-        let pieces: Vec<AuthorityPiece> = (0..count).zip(chunks).map(piece).collect();
-        self.transfers.outgoing.insert(transfer, pieces.clone());
-        Ok(pieces)
+        let chunk = |(index, bytes)| AuthorityChunk { index, count, data: SecretText::new(STANDARD.encode(bytes)) };
+        let authority_chunks: Vec<AuthorityChunk> = (0..count).zip(chunks).map(chunk).collect();
+        self.transfers.outgoing.insert(transfer, authority_chunks.clone());
+        Ok(authority_chunks)
     }
 
     async fn add_rights(&mut self, host: HostId, rights: Rights) -> Result<(), ApiError> {
@@ -124,24 +124,24 @@ impl IssuerTask {
         Ok(())
     }
 
-    async fn accept_piece(&mut self, sender: HostId, piece: AuthorityPiece) -> Result<(), ApiError> {
+    async fn accept_chunk(&mut self, sender: HostId, chunk: AuthorityChunk) -> Result<(), ApiError> {
         self.refuse_on_node()?;
-        // The sender repeats a piece whose answer was lost.
+        // The sender repeats a chunk whose answer was lost.
         if self.signer().is_ok() {
             return Ok(());
         }
 
         let received = self.transfers.incoming.entry(sender).or_default();
-        received.truncate(piece.index.into());
-        if received.len() != usize::from(piece.index) {
+        received.truncate(chunk.index.into());
+        if received.len() != usize::from(chunk.index) {
             return Err(unusable("a piece of it is missing"));
         }
-        received.push(piece.data);
-        if received.len() < piece.count.into() {
+        received.push(chunk.data);
+        if received.len() < chunk.count.into() {
             return Ok(());
         }
 
-        let mut state = Zeroizing::new(Vec::with_capacity(received.len() * PIECE_BYTES));
+        let mut state = Zeroizing::new(Vec::with_capacity(received.len() * CHUNK_BYTES));
         for data in self.transfers.incoming.remove(&sender).unwrap_or_default() {
             STANDARD.decode_vec(data.reveal(), &mut state).map_err(|_| unusable("it is not base64"))?;
         }

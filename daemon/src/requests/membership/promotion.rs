@@ -148,8 +148,8 @@ impl MembershipRequests {
         }
         self.check_release(host, name, &format!("upgrade it, use `overlayctl ca import` there, or {policy_only}"))?;
 
-        for piece in self.member_state.change_rights(|reply| RightsWork::Split(host, reply)).await? {
-            self.ask_member::<()>(host, name, &MemberQuery::AcceptAuthority(piece), "run the command again").await?;
+        for chunk in self.member_state.change_rights(|reply| RightsWork::Split(host, reply)).await? {
+            self.ask_member::<()>(host, name, &MemberQuery::AcceptAuthority(chunk), "run the command again").await?;
         }
         Ok(())
     }

@@ -9,15 +9,15 @@ use overlay_wire::gossip;
 use overlay_wire::gossip::trace::{MAX_STEP_TEXT, MAX_STEPS};
 
 /// The most steps that the filter's text takes.
-const MAX_PIECES: usize = 5;
+const MAX_CHUNKS: usize = 5;
 
 /// Encodes steps as a gossip answer.
 pub(super) fn emit(path: &[TraceStep]) -> gossip::TraceAnswer {
     let filter = Stage::Policy.to_string();
     let mut steps = Vec::new();
     for step in path {
-        let pieces = if step.step == filter { pieces(&step.text) } else { vec![step.text.as_str()] };
-        steps.extend(pieces.into_iter().map(|text| to_wire(step, text)));
+        let chunks = if step.step == filter { chunks(&step.text) } else { vec![step.text.as_str()] };
+        steps.extend(chunks.into_iter().map(|text| to_wire(step, text)));
     }
     // The last step decides, so it is kept whatever else has to go.
     while steps.len() > MAX_STEPS {
@@ -39,16 +39,16 @@ pub(super) fn parse(host: &str, answer: gossip::TraceAnswer) -> Vec<TraceStep> {
     path
 }
 
-/// Cuts a text into pieces that fit a step, behind a space where there is one. The last piece may be too long.
-fn pieces(mut text: &str) -> Vec<&str> {
-    let mut pieces = Vec::new();
-    while let Some((limit, _)) = text.char_indices().nth(MAX_STEP_TEXT).filter(|_| pieces.len() + 1 < MAX_PIECES) {
-        let (piece, rest) = text.split_at(text[..limit].rfind(' ').map_or(limit, |space| space + 1));
-        pieces.push(piece);
+/// Cuts a text into chunks that fit a step, behind a space where there is one. The last chunk may be too long.
+fn chunks(mut text: &str) -> Vec<&str> {
+    let mut chunks = Vec::new();
+    while let Some((limit, _)) = text.char_indices().nth(MAX_STEP_TEXT).filter(|_| chunks.len() + 1 < MAX_CHUNKS) {
+        let (chunk, rest) = text.split_at(text[..limit].rfind(' ').map_or(limit, |space| space + 1));
+        chunks.push(chunk);
         text = rest;
     }
-    pieces.push(text);
-    pieces
+    chunks.push(text);
+    chunks
 }
 
 /// The mapping between API and gossip outcomes.

@@ -136,10 +136,10 @@ pub(super) fn tuple_of(&TracedPacket { src, dst, protocol, src_port, dst_port, .
 /// One page of checks. It has no steps beyond their end.
 pub(super) fn page(checks: &[RequestCheck], number: u16) -> gossip::TraceAnswer {
     let text: Vec<char> = serde_json::to_string(checks).unwrap_or_default().chars().collect();
-    let pieces = text.chunks(MAX_STEP_TEXT).skip(usize::from(number.saturating_sub(1)) * MAX_STEPS).take(MAX_STEPS);
+    let chunks = text.chunks(MAX_STEP_TEXT).skip(usize::from(number.saturating_sub(1)) * MAX_STEPS).take(MAX_STEPS);
     let step =
-        |piece| gossip::TraceStep::new(PAGE_STEP, gossip::TraceOutcome::Pass, &String::from_iter::<&[char]>(piece));
-    gossip::TraceAnswer { steps: pieces.map(step).collect() }
+        |chunk| gossip::TraceStep::new(PAGE_STEP, gossip::TraceOutcome::Pass, &String::from_iter::<&[char]>(chunk));
+    gossip::TraceAnswer { steps: chunks.map(step).collect() }
 }
 
 #[cfg(test)]

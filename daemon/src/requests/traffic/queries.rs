@@ -17,7 +17,7 @@ use overlay_dataplane::policy::SIGHTING_DELAY;
 use overlay_director::exposure::{HostReport, Reports};
 use overlay_routing::gossip::{MemberView, Standing};
 use overlay_wire::gossip::body::FEATURE_QUERIES;
-use overlay_wire::gossip::query::{MAX_PIECE_BYTES, MAX_PIECES};
+use overlay_wire::gossip::query::{MAX_CHUNK_BYTES, MAX_CHUNKS};
 use overlay_wire::membership::{Certificate, Rights};
 use overlay_wire::policy::recorded::Recorded;
 use overlay_wire::service::Health;
@@ -30,7 +30,7 @@ use tokio::sync::oneshot;
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::discovery::services::ServiceState;
 use crate::flow_watch::{FlowWatch, Page, PageRequest, Recorder};
-use crate::membership::{AuthorityPiece, MembershipState, RightsWork};
+use crate::membership::{AuthorityChunk, MembershipState, RightsWork};
 use crate::process::clock::unix_ms;
 use crate::requests::lookup::label_lookup;
 use crate::requests::traffic::exposure_context::{ExposureReader, ReportPage};
@@ -41,9 +41,9 @@ use crate::state::gossip_view::GossipView;
 /// The label of a certificate that lets a host watch others, without permission to change the policy.
 const WATCH_LABEL: (&str, &str) = ("watch", "flows");
 /// The longest deflated answer.
-const MAX_ANSWER: usize = MAX_PIECES * MAX_PIECE_BYTES;
+const MAX_ANSWER: usize = MAX_CHUNKS * MAX_CHUNK_BYTES;
 /// The JSON that fits it even if it cannot be compressed, beside the answer's other fields.
-const SURE_ROOM: usize = MAX_ANSWER - MAX_PIECE_BYTES;
+const SURE_ROOM: usize = MAX_ANSWER - MAX_CHUNK_BYTES;
 /// The JSON of lines that is tried first. It usually shrinks to a tenth.
 const USUAL_ROOM: usize = 48 << 10;
 /// The same for a part of a recording, which has very many lines that are alike.
@@ -83,7 +83,7 @@ pub(crate) enum MemberQuery {
     /// The answer is a [`ReportPage`] from this offset on.
     Exposure(usize),
     /// An issuer promotes this host. The answer is a `Result<(), ApiError>`.
-    AcceptAuthority(AuthorityPiece),
+    AcceptAuthority(AuthorityChunk),
     /// An issuer demotes it. The answer is a `Result` with the free blocks of its slice.
     ResignAuthority,
 }
@@ -162,7 +162,7 @@ impl MemberQueries {
             let _ = self.director.changes.send(Change::AskQuery(member.host, query.clone(), done)).await;
             if let Ok(Ok(bytes)) = tokio::time::timeout(ANSWER, answer).await {
                 self.pace.charge(member.host, bytes.len() / discount, Instant::now());
-                let text = DeflateDecoder::new(&bytes[..]).take((LARGE_ROOM + MAX_PIECE_BYTES) as u64);
+                let text = DeflateDecoder::new(&bytes[..]).take((LARGE_ROOM + MAX_CHUNK_BYTES) as u64);
                 let answer: Result<T, String> = serde_json::from_reader(std::io::BufReader::new(text))
                     .map_err(|error| format!("its answer cannot be read: {error}"))?;
                 return answer.map_err(|why| why.chars().take(MAX_OUTPUT).collect());
@@ -274,8 +274,8 @@ impl MemberQueries {
                 }
                 MemberQuery::Recording(action) => this.recording_answer(action, USUAL_ROOM).await,
                 MemberQuery::LargeRecording(action) => this.recording_answer(action, LARGE_ROOM).await,
-                MemberQuery::AcceptAuthority(piece) => {
-                    let outcome = this.member_state.change_rights(|reply| RightsWork::Accept(host, piece, reply)).await;
+                MemberQuery::AcceptAuthority(chunk) => {
+                    let outcome = this.member_state.change_rights(|reply| RightsWork::Accept(host, chunk, reply)).await;
                     deflated(&Ok::<_, ()>(outcome), Compression::none())
                 }
                 MemberQuery::ResignAuthority => deflated(&Ok::<_, ()>(this.resign(host).await), Compression::fast()),

@@ -30,7 +30,7 @@ fn entries(tables: &PolicyTables) -> usize {
 
 fn follow(store: &mut PolicyStore, tables: &mut PolicyTables, news: News<overlay_wire::kubernetes::policy::Policy>) {
     store.update_network_policies(news);
-    difference(store).into_iter().for_each(|piece| tables.apply(piece));
+    difference(store).into_iter().for_each(|chunk| tables.apply(chunk));
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Kubernetes: the tables that `overlay-kubernetes` hands to the daemon of its node, and what it has to report.
 //!
-//! The tables come whole, as pieces numbered from 0, and are applied by the last piece. Differences continue the
+//! The tables come whole, as chunks numbered from 0, and are applied by the last chunk. Differences continue the
 //! numbering. A message out of sequence is refused with `CONFLICT`, as is any difference after a restart of the daemon. The
-//! sender then begins a new session. Until its last piece arrives, the tables from before stay active.
+//! sender then begins a new session. Until its last chunk arrives, the tables from before stay active.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,7 +22,7 @@ requests! {
     #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum KubernetesRequest, mod calls {
-        /// A piece of the whole tables. The last piece is answered once the tables are active.
+        /// A chunk of the whole tables. The last chunk is answered once the tables are active.
         Piece {
             /// Its place in the sequence.
             position: Position,

@@ -10,7 +10,7 @@ fn datagram(dport: u16, len: usize) -> Vec<u8> {
     udp_bytes(1000, dport, len - 8)
 }
 
-fn piece(family: Family, id: u32, bytes: &[u8], start: usize, end: usize) -> Vec<u8> {
+fn fragment(family: Family, id: u32, bytes: &[u8], start: usize, end: usize) -> Vec<u8> {
     let more = end < bytes.len();
     match family {
         Family::V4 => fragment_v4(id as u16, start as u16, more, 17, &bytes[start..end]),
@@ -38,7 +38,7 @@ fn fragments_in_order_pass_as_they_come() {
         let mut world = World::new("");
         let bytes = datagram(80, 64);
         for start in (0..64).step_by(16) {
-            let verdict = world.out(&mut piece(family, 1, &bytes, start, start + 16));
+            let verdict = world.out(&mut fragment(family, 1, &bytes, start, start + 16));
             assert_eq!(verdict, Verdict::Forward(H2), "{family:?} at {start}");
         }
         assert!(world.engine.fragments_are_empty(), "a complete datagram is forgotten");
@@ -51,10 +51,10 @@ fn reverse_order_is_held_and_released_by_the_first() {
         let mut world = World::new("");
         let bytes = datagram(80, 64);
         for start in [48, 32, 16] {
-            assert_eq!(world.out(&mut piece(family, 1, &bytes, start, start + 16)), Verdict::PendingFragment);
+            assert_eq!(world.out(&mut fragment(family, 1, &bytes, start, start + 16)), Verdict::PendingFragment);
         }
         assert!(released(&mut world).is_empty());
-        assert_eq!(world.out(&mut piece(family, 1, &bytes, 0, 16)), Verdict::Forward(H2));
+        assert_eq!(world.out(&mut fragment(family, 1, &bytes, 0, 16)), Verdict::Forward(H2));
         assert_eq!(released(&mut world), [Verdict::Forward(H2); 3]);
         assert_eq!(world.engine.pending_fragment_bytes(), 0);
         assert!(world.engine.fragments_are_empty());
@@ -66,10 +66,10 @@ fn refused_first_fragment_refuses_the_rest() {
     for family in BOTH {
         let mut world = World::new("deny udp/81 from any to any");
         let bytes = datagram(81, 64);
-        assert_eq!(world.out(&mut piece(family, 1, &bytes, 48, 64)), Verdict::PendingFragment);
-        assert_eq!(world.out(&mut piece(family, 1, &bytes, 0, 16)), Verdict::Drop(DropReason::PolicyDeny));
+        assert_eq!(world.out(&mut fragment(family, 1, &bytes, 48, 64)), Verdict::PendingFragment);
+        assert_eq!(world.out(&mut fragment(family, 1, &bytes, 0, 16)), Verdict::Drop(DropReason::PolicyDeny));
         let refused = Verdict::Drop(DropReason::FragmentRefused);
-        assert_eq!(world.out(&mut piece(family, 1, &bytes, 16, 32)), refused);
+        assert_eq!(world.out(&mut fragment(family, 1, &bytes, 16, 32)), refused);
         assert!(released(&mut world).is_empty());
         assert_eq!(world.engine.counters().dropped(DropReason::FragmentRefused), 2, "the held one counts too");
     }
@@ -92,14 +92,14 @@ fn overlaps_and_contradictions_never_complete_a_datagram() {
         ("data behind the end", &[(0, 16), (16, 64), (64, 80)]),
     ];
     for family in BOTH {
-        for (name, pieces) in cases {
+        for (name, fragments) in cases {
             let mut world = World::new("");
             let bytes = datagram(80, 64);
             let longer = datagram(80, 96);
             let mut passed = Vec::new();
-            for &(start, end) in pieces {
+            for &(start, end) in fragments {
                 let source = if end > 64 { &longer } else { &bytes };
-                let verdict = world.out(&mut piece(family, 1, source, start, end));
+                let verdict = world.out(&mut fragment(family, 1, source, start, end));
                 if verdict == Verdict::Forward(H2) {
                     passed.push((start, end));
                 }
@@ -191,8 +191,8 @@ fn same_identification_from_another_peer_is_another_datagram() {
 }
 
 /// Whether a receiver that follows RFC 5722 could reassemble the fragments that passed.
-fn reassembles(pieces: &[(usize, usize)], len: usize) -> bool {
-    let mut sorted = pieces.to_vec();
+fn reassembles(fragments: &[(usize, usize)], len: usize) -> bool {
+    let mut sorted = fragments.to_vec();
     sorted.sort_unstable();
     let mut at = 0;
     for (start, end) in sorted {
@@ -219,21 +219,21 @@ proptest! {
         let mut edges: Vec<usize> = cuts.iter().map(|cut| cut * 8).collect();
         edges.insert(0, 0);
         edges.push(len);
-        let mut pieces: Vec<(usize, usize)> = edges.windows(2).map(|pair| (pair[0], pair[1])).collect();
+        let mut fragments: Vec<(usize, usize)> = edges.windows(2).map(|pair| (pair[0], pair[1])).collect();
         if let Some((start, span)) = twice {
             let end = ((start + span) * 8).min(len);
-            if start * 8 < end { pieces.push((start * 8, end)); }
+            if start * 8 < end { fragments.push((start * 8, end)); }
         }
         for (at, index) in order.iter().enumerate() {
-            let at = at % pieces.len();
-            let other = index.index(pieces.len());
-            pieces.swap(at, other);
+            let at = at % fragments.len();
+            let other = index.index(fragments.len());
+            fragments.swap(at, other);
         }
         let mut world = World::new("deny udp/81 from any to any");
         let mut through = Vec::new();
         let mut held = Vec::new();
-        for &(start, end) in &pieces {
-            match world.out(&mut piece(family, 3, &bytes, start, end)) {
+        for &(start, end) in &fragments {
+            match world.out(&mut fragment(family, 3, &bytes, start, end)) {
                 Verdict::Forward(_) => through.push((start, end)),
                 Verdict::PendingFragment => held.push((start, end)),
                 _ => {}
@@ -246,7 +246,7 @@ proptest! {
         }
         // Without an overlap the whole arrives exactly when the filter allows it.
         if twice.is_none() {
-            prop_assert_eq!(reassembles(&through, len), allowed, "{:?}", pieces);
+            prop_assert_eq!(reassembles(&through, len), allowed, "{:?}", fragments);
         } else if !allowed {
             prop_assert!(through.is_empty(), "{:?}", through);
         }

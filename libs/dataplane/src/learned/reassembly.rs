@@ -1,7 +1,7 @@
 //! Puts together the answers to one pod that come in several packets: TCP segments (RFC 7766, section 8) and fragments of a datagram.
 //!
 //! A connection is read only from its SYN-ACK on. Guessing where a message begins would let the data of a TXT record pass for an
-//! answer. Pieces may come in any order, because the pod's kernel keeps them and the server does not send them again.
+//! answer. Chunks may come in any order, because the pod's kernel keeps them and the server does not send them again.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -146,7 +146,7 @@ impl Reassembly {
 }
 
 impl Stream {
-    /// Stores bytes, except those that were consumed before. It ignores a piece that lies too far ahead or makes too many gaps.
+    /// Stores bytes, except those that were consumed before. It ignores a chunk that lies too far ahead or makes too many gaps.
     fn insert(&mut self, position: u32, data: &[u8]) {
         let distance = position.wrapping_sub(self.start) as i32;
         let (offset, known) = (distance.max(0) as usize, distance.min(0).unsigned_abs() as usize);

@@ -407,13 +407,13 @@ fn fragmented_answer_counts_with_its_last_missing_piece_if_the_first_was_trusted
 proptest! {
     #[test]
     fn answers_over_tcp_count_exactly_when_the_pod_can_read_them(
-        pieces in prop::collection::vec((0..150usize, 1..60usize), 0..30),
+        chunks in prop::collection::vec((0..150usize, 1..60usize), 0..30),
     ) {
         let addresses = ["192.0.2.1", "192.0.2.2", "192.0.2.3"];
         let stream = addresses.map(|address| framed(&simple("web.example", address))).concat();
         let (mut node, mut has_come) = (Node::new(), vec![false; stream.len()]);
         node.connect(5000, (DNS, 53));
-        for (start, len) in pieces.into_iter().chain([(0, stream.len())]) {
+        for (start, len) in chunks.into_iter().chain([(0, stream.len())]) {
             let range = start.min(stream.len())..(start + len).min(stream.len());
             node.send(5000, range.start, if range.end == stream.len() { ACK | FIN } else { ACK }, &stream[range.clone()]);
             has_come[range].fill(true);

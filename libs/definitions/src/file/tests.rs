@@ -339,7 +339,7 @@ fn variable_gives_a_secret_only_where_it_stays_hidden() {
 const AWKWARD: &str = "[\\x00-\\x1f\\x7f\u{85}\u{200f}\u{202e}\u{2028}\u{feff}]|[\"'\\\\\\[.#= \r\n]|\\PC|key";
 
 fn awkward_text() -> impl Strategy<Value = String> {
-    prop::collection::vec(AWKWARD, 0..8).prop_map(|pieces| pieces.concat())
+    prop::collection::vec(AWKWARD, 0..8).prop_map(|fragments| fragments.concat())
 }
 
 proptest! {

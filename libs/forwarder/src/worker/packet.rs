@@ -50,7 +50,7 @@ pub(super) struct SuperPacket<'p> {
 }
 
 impl<'p> SuperPacket<'p> {
-    /// A packet that is stored in one piece.
+    /// A packet that is stored contiguously.
     #[inline]
     pub(super) fn contiguous(
         origin: Origin,

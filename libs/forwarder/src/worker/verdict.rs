@@ -187,8 +187,13 @@ impl Worker {
         mtu: Mtu,
     ) {
         let mut send_fragments = |bytes: &[u8], headers: &Headers| {
-            let split = fragment::split(bytes, headers, mtu, &mut self.fragment_buffer, |piece| {
-                self.transmitter.send_to(context, peer, Outgoing::Packet(piece), Inner::of(headers, mtu.get().into()));
+            let split = fragment::split(bytes, headers, mtu, &mut self.fragment_buffer, |fragment| {
+                self.transmitter.send_to(
+                    context,
+                    peer,
+                    Outgoing::Packet(fragment),
+                    Inner::of(headers, mtu.get().into()),
+                );
             });
             if split.is_err() {
                 self.shared.counters.add(PathDrop::Offload, 1);

@@ -34,9 +34,9 @@ pub struct Subrequest {
     /// The headers that are set, in this order. An empty value removes its header.
     pub headers: Vec<(Field, Text)>,
     /// The URL to which a client is sent after 401. It replaces the rule's `sign_in`.
-    pub sign_in: Option<Vec<Piece>>,
+    pub sign_in: Option<Vec<AuthTextPart>>,
     /// The headers that the backend gets beside the rule's `copy`.
-    pub identity: Vec<(Field, Vec<Piece>)>,
+    pub identity: Vec<(Field, Vec<AuthTextPart>)>,
     /// Whether the client gets the service's cookies even with a backend's error.
     pub always_sets_cookies: bool,
 }
@@ -44,7 +44,7 @@ pub struct Subrequest {
 /// A part of a text that is put together once the service has responded.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Piece {
+pub enum AuthTextPart {
     /// A text with the variables of the client's request.
     Request(Text),
     /// A header of the service's response.

@@ -1,5 +1,5 @@
-//! Receives the tables in numbered pieces and differences. The active tables are always ones that the sender had: a gap in the
-//! numbers is refused, and pieces are collected apart until the last one arrives.
+//! Receives the tables in numbered chunks and differences. The active tables are always ones that the sender had: a gap in the
+//! numbers is refused, and chunks are collected apart until the last one arrives.
 
 use std::collections::BTreeSet;
 
@@ -48,17 +48,17 @@ impl Receiver {
         self.position
     }
 
-    /// Collects a piece of the whole tables. Number 0 starts over.
+    /// Collects a chunk of the whole tables. Number 0 starts over.
     ///
     /// # Errors
-    /// When the piece is out of sequence or the tables grow too large. The pieces before it are discarded.
+    /// When the chunk is out of sequence or the tables grow too large. The chunks before it are discarded.
     pub fn handle_piece(&mut self, position: Position, changes: TableChanges) -> Result<(), ReceiveError> {
         let tables = self.collect(position, changes)?;
         self.arriving = Some((position, tables));
         Ok(())
     }
 
-    /// Collects the last piece and applies the tables.
+    /// Collects the last chunk and applies the tables.
     ///
     /// # Errors
     /// As [`Self::handle_piece`].

@@ -3,7 +3,7 @@
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::http::uri::Authority;
-use overlay_routes::gateway::{Piece, Subrequest};
+use overlay_routes::gateway::{AuthTextPart, Subrequest};
 use overlay_routes::values::{Range, is_in};
 use overlay_routes::variables::{Text, Variable};
 use overlay_routes::{Reason, forwarded};
@@ -125,8 +125,8 @@ impl Customisation for IngressExchange<'_> {
     fn identity(&self, response: &HeaderMap) -> Result<HeaderMap, Reason> {
         let mut room = MAX_EXPANDED_BYTES;
         let mut identity = HeaderMap::new();
-        for (name, pieces) in &self.settings.identity {
-            let value = header_value(&join(pieces, response, |text| self.expand(text)), &mut room)?;
+        for (name, parts) in &self.settings.identity {
+            let value = header_value(&join(parts, response, |text| self.expand(text)), &mut room)?;
             if !value.is_empty() {
                 identity.try_insert(&name.0, value).map_err(|_| Reason::Malformed)?;
             }
@@ -155,12 +155,12 @@ impl IngressExchange<'_> {
     }
 }
 
-fn join(pieces: &[Piece], response: &HeaderMap, expand: impl Fn(&Text) -> Vec<u8>) -> Vec<u8> {
+fn join(parts: &[AuthTextPart], response: &HeaderMap, expand: impl Fn(&Text) -> Vec<u8>) -> Vec<u8> {
     let mut joined = Vec::new();
-    for piece in pieces {
-        match piece {
-            Piece::Request(text) => joined.extend(expand(text)),
-            Piece::Response(name) => {
+    for part in parts {
+        match part {
+            AuthTextPart::Request(text) => joined.extend(expand(text)),
+            AuthTextPart::Response(name) => {
                 let lines: Vec<_> = response.get_all(&name.0).iter().map(HeaderValue::as_bytes).collect();
                 joined.extend(lines.join(&b", "[..]));
             }

@@ -63,9 +63,9 @@ impl Gossip {
         self.publish_table::<MoreTags>(&remainders, &[], now);
         let placed = ServicesBody::place(self.own_shards(RecordKind::SERVICES, ServicesBody::decode), &short);
         let left_out = placed.left_out;
-        // Encoding cannot fail: the instances are valid and the piece is within its size limit.
+        // Encoding cannot fail: the instances are valid and the chunk is within its size limit.
         let bodies = placed
-            .map(|piece| if piece.instances.is_empty() { Vec::new() } else { piece.encode().unwrap_or_default() });
+            .map(|chunk| if chunk.instances.is_empty() { Vec::new() } else { chunk.encode().unwrap_or_default() });
         self.push_shards(RecordKind::SERVICES, bodies, now);
         left_out
     }
@@ -88,7 +88,7 @@ impl Gossip {
             placed = DefinitionsBody::place(before, place, &own, &BTreeSet::new());
         }
         let left_out = placed.left_out;
-        let bodies = placed.map(|piece| if piece.is_empty() { Vec::new() } else { piece.encode().unwrap_or_default() });
+        let bodies = placed.map(|chunk| if chunk.is_empty() { Vec::new() } else { chunk.encode().unwrap_or_default() });
         self.push_shards(RecordKind::DEFINITIONS, bodies, now);
         left_out
     }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::document::{PieceMessage, Shards};
-use overlay_wire::gossip::pieces::Placed;
+use overlay_wire::gossip::chunks::Placed;
+use overlay_wire::gossip::document::{ChunkMessage, Shards};
 use overlay_wire::gossip::{Record, RecordKey, RecordKind};
 
 use crate::gossip::documents::{self, MissingDocument, document_key};
@@ -85,13 +85,13 @@ impl Gossip {
 
     /// Starts fetching the document of a newly stored DOCUMENT record.
     pub(super) fn note_document(&mut self, key: RecordKey, now: Instant) {
-        let known = if key.shard == RecordKind::POLICY.0 { self.policy.pieces() } else { Vec::new() };
+        let known = if key.shard == RecordKind::POLICY.0 { self.policy.chunks() } else { Vec::new() };
         if self.documents.handle_record(&mut self.transport, &mut self.store, key, &known, now) {
             self.document_changed(key);
         }
     }
 
-    pub(super) fn handle_piece_message(&mut self, host: HostId, message: PieceMessage, now: Instant) {
+    pub(super) fn handle_chunk_message(&mut self, host: HostId, message: ChunkMessage, now: Instant) {
         if let Some(key) = self.documents.handle_message(&mut self.transport, &mut self.store, host, message, now) {
             self.document_changed(key);
         }
@@ -111,10 +111,10 @@ impl Gossip {
         };
         let first = (0..).zip(bodies).take_while(is_in_record).count();
         let end = bodies.iter().rposition(|body| !body.is_empty()).map_or(0, |last| last + 1);
-        let pieces = bodies.get(first..end).unwrap_or_default().to_vec();
+        let chunks = bodies.get(first..end).unwrap_or_default().to_vec();
         let key = document_key(self.local.host, kind);
-        let record = self.publish_unless_unused(key, documents::head_of(first, &pieces), now)?;
-        if self.documents.handle_record(&mut self.transport, &mut self.store, key, &pieces, now) {
+        let record = self.publish_unless_unused(key, documents::head_of(first, &chunks), now)?;
+        if self.documents.handle_record(&mut self.transport, &mut self.store, key, &chunks, now) {
             self.document_changed(key);
         }
         Some(record)

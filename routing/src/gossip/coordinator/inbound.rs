@@ -132,7 +132,7 @@ impl Gossip {
             }
             Message::Labels(message) => self.handle_label_message(host, message, now),
             Message::Pods(message) => self.pods.handle_message(transport, &self.store, host, message, now),
-            Message::Pieces(message) => self.handle_piece_message(host, message, now),
+            Message::Pieces(message) => self.handle_chunk_message(host, message, now),
             Message::Definitions(message) => {
                 if self.handle_definition_message(host, message, now) == Budget::Transfer
                     && let Some(peer) = self.transport.peers.get_mut(&host)

@@ -195,14 +195,14 @@ impl Gossip {
     fn publish_label_records(&mut self, now: Instant) -> usize {
         let none = Published::new();
         let identities = if self.sharer.current == Sharing::OnRequest { &none } else { self.tables.labels.own() };
-        let published = std::mem::take(&mut self.sharer.label_pieces);
+        let published = std::mem::take(&mut self.sharer.label_chunks);
         let placed = overlay_wire::gossip::identities::place(published, identities);
         let left_out = placed.left_out;
-        // Encoding cannot fail: the labels are valid and the piece is within its size limit.
+        // Encoding cannot fail: the labels are valid and the chunk is within its size limit.
         let bodies = placed
             .each_ref()
-            .map(|piece| if piece.is_empty() { Vec::new() } else { piece.encode().unwrap_or_default() });
-        self.sharer.label_pieces = placed.pieces;
+            .map(|chunk| if chunk.is_empty() { Vec::new() } else { chunk.encode().unwrap_or_default() });
+        self.sharer.label_chunks = placed.pieces;
         self.push_shards(RecordKind::IDENTITIES, bodies, now);
         self.tables.invalidate();
         left_out
@@ -212,13 +212,13 @@ impl Gossip {
         for kind in NAME_KINDS {
             let of_kind = names.iter().filter(|(name, _)| kind_of(name) == kind);
             let of_kind = of_kind.map(|(name, addresses)| (name.clone(), addresses.clone())).collect();
-            let published = self.sharer.name_pieces.remove(&kind).unwrap_or_default();
+            let published = self.sharer.name_chunks.remove(&kind).unwrap_or_default();
             let placed = overlay_wire::gossip::names::place(published, &of_kind);
-            // Encoding cannot fail: the names are valid and the piece is within its size limit.
-            let bodies = placed.each_ref().map(|piece| {
-                if piece.names.is_empty() { Vec::new() } else { piece.encode_as(kind).unwrap_or_default() }
+            // Encoding cannot fail: the names are valid and the chunk is within its size limit.
+            let bodies = placed.each_ref().map(|chunk| {
+                if chunk.names.is_empty() { Vec::new() } else { chunk.encode_as(kind).unwrap_or_default() }
             });
-            self.sharer.name_pieces.insert(kind, placed.pieces);
+            self.sharer.name_chunks.insert(kind, placed.pieces);
             self.publish_shards(kind, bodies, now);
         }
     }

@@ -6,7 +6,7 @@ use overlay_wire::HostId;
 use overlay_wire::definition::Author;
 use overlay_wire::gossip::RecordKind;
 use overlay_wire::gossip::body::FEATURE_DEFINITIONS;
-use overlay_wire::gossip::pieces::Placed;
+use overlay_wire::gossip::chunks::Placed;
 
 use crate::definitions::Import;
 use crate::gossip::Gossip;

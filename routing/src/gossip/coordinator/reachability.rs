@@ -70,12 +70,12 @@ impl Gossip {
         self.queries.ask_trace(&mut self.transport, member, packet, now)
     }
 
-    /// Sends a member a query or a piece of an answer, once. The caller matches them, and repeats what is lost.
+    /// Sends a member a query or a chunk of an answer, once. The caller matches them, and repeats what is lost.
     pub fn send_query(&mut self, member: HostId, message: QueryMessage) {
         self.transport.send(member, &Message::Query(message));
     }
 
-    /// Gives a member back the budget for a piece of an answer that this host has asked for. The requester sets the pace of those.
+    /// Gives a member back the budget for a chunk of an answer that this host has asked for. The requester sets the pace of those.
     pub fn refund_answer(&mut self, member: HostId, bytes: usize) {
         if let Some(peer) = self.transport.peers.get_mut(&member) {
             peer.bucket.refund(bytes as u64);

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use overlay_wire::gossip::chunks::Placed;
 use overlay_wire::gossip::document::Shards;
-use overlay_wire::gossip::pieces::Placed;
 use overlay_wire::gossip::{IdentitiesBody, NamesBody, Record, RecordKind};
 use rand_chacha::ChaCha20Rng;
 use rand_core::SeedableRng as _;
@@ -148,10 +148,10 @@ impl Gossip {
             }
             self.shards.insert(kind, Placed { pieces, left_out: 0 });
             match kind {
-                RecordKind::IDENTITIES => self.sharer.label_pieces = self.own_shards(kind, IdentitiesBody::decode),
+                RecordKind::IDENTITIES => self.sharer.label_chunks = self.own_shards(kind, IdentitiesBody::decode),
                 RecordKind::NAMES | RecordKind::DOTTED_NAMES => {
                     let pieces = self.own_shards(kind, |body| NamesBody::decode_as(kind, body));
-                    self.sharer.name_pieces.insert(kind, pieces);
+                    self.sharer.name_chunks.insert(kind, pieces);
                 }
                 _ => {}
             }

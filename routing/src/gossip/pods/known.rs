@@ -1,4 +1,4 @@
-//! The known pods of other nodes, and the pieces of incomplete records.
+//! The known pods of other nodes, and the chunks of incomplete records.
 //!
 //! Every node has a share of memory that nobody else can use up. A record that is refused, for whatever reason, leaves its address
 //! unknown: the occupant that was known before is not there any more.
@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::pod_message::Piece;
+use overlay_wire::gossip::pod_message::PodRecordChunk;
 use overlay_wire::gossip::pods::{PodRecordHead, SIGNATURE_BYTES, decode_occupant, encode_occupant};
 use overlay_wire::kubernetes::policy::Occupant;
 
@@ -56,7 +56,7 @@ struct NodePods {
     incomplete: BTreeMap<IpAddr, Incomplete>,
 }
 
-/// A record's version, and its pieces so far.
+/// A record's version, and its chunks so far.
 type Incomplete = (u64, Vec<Option<Vec<u8>>>);
 
 struct Entry {
@@ -122,13 +122,18 @@ impl KnownPods {
         node.newest == version
     }
 
-    /// Takes a piece, and returns whether its record needs no repetition.
-    pub(super) fn handle_piece(&mut self, signer: &Signer<'_>, piece: Piece, counters: &mut GossipCounters) -> bool {
-        let (node, address, version) = (self.nodes.entry(signer.host).or_default(), piece.address, piece.version);
+    /// Takes a chunk, and returns whether its record needs no repetition.
+    pub(super) fn handle_chunk(
+        &mut self,
+        signer: &Signer<'_>,
+        chunk: PodRecordChunk,
+        counters: &mut GossipCounters,
+    ) -> bool {
+        let (node, address, version) = (self.nodes.entry(signer.host).or_default(), chunk.address, chunk.version);
         if node.entries.get(&address).is_some_and(|entry| entry.version >= Some(version)) {
             return true;
         }
-        let Some(record) = node.assemble(piece) else { return false };
+        let Some(record) = node.assemble(chunk) else { return false };
         let before = self.remove(signer.host, address);
         match signer.open(address, version, &record) {
             None => counters.records_refused += 1,
@@ -202,17 +207,17 @@ impl Signer<'_> {
 }
 
 impl NodePods {
-    /// Adds a piece to its record, and returns the record once it is complete.
-    fn assemble(&mut self, piece: Piece) -> Option<Vec<u8>> {
-        let count = usize::from(piece.count);
-        let begun = self.incomplete.remove(&piece.address);
-        let begun = begun.filter(|(version, parts)| *version == piece.version && parts.len() == count);
+    /// Adds a chunk to its record, and returns the record once it is complete.
+    fn assemble(&mut self, chunk: PodRecordChunk) -> Option<Vec<u8>> {
+        let count = usize::from(chunk.count);
+        let begun = self.incomplete.remove(&chunk.address);
+        let begun = begun.filter(|(version, parts)| *version == chunk.version && parts.len() == count);
         let mut parts = begun.map_or_else(|| vec![None; count], |(_, parts)| parts);
-        *parts.get_mut(usize::from(piece.index))? = Some(piece.bytes);
+        *parts.get_mut(usize::from(chunk.index))? = Some(chunk.bytes);
         if parts.iter().all(Option::is_some) {
             return Some(parts.into_iter().flatten().flatten().collect());
         }
-        self.incomplete.insert(piece.address, (piece.version, parts));
+        self.incomplete.insert(chunk.address, (chunk.version, parts));
         if self.incomplete.len() > MAX_INCOMPLETE {
             self.incomplete.pop_last();
         }
@@ -260,10 +265,11 @@ mod tests {
     #[test]
     fn records_that_never_end_are_bounded_and_versions_do_not_mix() {
         let mut node = NodePods::default();
-        let piece = |at, version, index| Piece { address: address(at), version, index, count: 2, bytes: vec![index] };
-        assert!((0..1000).rev().all(|at| node.assemble(piece(at, 1, 1)).is_none()));
+        let chunk =
+            |at, version, index| PodRecordChunk { address: address(at), version, index, count: 2, bytes: vec![index] };
+        assert!((0..1000).rev().all(|at| node.assemble(chunk(at, 1, 1)).is_none()));
         assert_eq!(node.incomplete.len(), MAX_INCOMPLETE);
-        assert_eq!(node.assemble(piece(0, 1, 0)), Some(vec![0, 1]));
-        assert_eq!(node.assemble(piece(1, 2, 0)), None);
+        assert_eq!(node.assemble(chunk(0, 1, 0)), Some(vec![0, 1]));
+        assert_eq!(node.assemble(chunk(1, 2, 0)), None);
     }
 }

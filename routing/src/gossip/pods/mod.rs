@@ -186,9 +186,9 @@ impl PodExchange {
                 let (identity, cluster) = (peer.member.identity, &self.local.cluster);
                 let signer = Signer { host, identity, cluster, boot_epoch: body.boot_epoch, owns };
                 let mut addresses = BTreeSet::new();
-                for piece in pieces {
-                    let address = piece.address;
-                    if self.known.handle_piece(&signer, piece, &mut transport.outbox.counters) {
+                for chunk in pieces {
+                    let address = chunk.address;
+                    if self.known.handle_chunk(&signer, chunk, &mut transport.outbox.counters) {
                         addresses.insert(address);
                     }
                 }

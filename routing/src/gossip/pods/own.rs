@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::Message;
-use overlay_wire::gossip::pod_message::{Occasion, Piece, PodMessage};
+use overlay_wire::gossip::pod_message::{Occasion, PodMessage, PodRecordChunk};
 use overlay_wire::gossip::pods::{PodRecordHead, SIGNATURE_BYTES, encode_occupant};
 use overlay_wire::kubernetes::policy::Occupant;
 
@@ -18,8 +18,8 @@ use crate::gossip::transport::Transport;
 
 /// How many signed withdrawals are kept. Others are signed when they are sent.
 const MAX_WITHDRAWALS: usize = 1024;
-/// The overhead charged per piece, so that a member's budget also covers the headers.
-const PIECE_CHARGE: usize = 32;
+/// The overhead charged per chunk, so that a member's budget also covers the headers.
+const CHUNK_CHARGE: usize = 32;
 /// The most labels and named ports of a pod that is published. Receivers pay for each, however short, out of this node's share.
 const MAX_LABELS_AND_PORTS: usize = 200;
 
@@ -30,8 +30,8 @@ pub(super) struct OwnPods {
     /// The occupants as the driver supplied them.
     occupants: BTreeMap<IpAddr, Occupant>,
     /// The records of the occupants that fit one.
-    records: BTreeMap<IpAddr, Vec<Piece>>,
-    withdrawals: BTreeMap<IpAddr, Vec<Piece>>,
+    records: BTreeMap<IpAddr, Vec<PodRecordChunk>>,
+    withdrawals: BTreeMap<IpAddr, Vec<PodRecordChunk>>,
 }
 
 impl OwnPods {
@@ -70,7 +70,7 @@ impl OwnPods {
         self.occupants.keys().filter(|address| !self.records.contains_key(address)).copied().collect()
     }
 
-    /// Sends a node as many records as its budget allows. A record is sent whole or not at all, or the last pieces of a large one
+    /// Sends a node as many records as its budget allows. A record is sent whole or not at all, or the last chunks of a large one
     /// might never be sent.
     pub(super) fn send(
         &self,
@@ -84,25 +84,26 @@ impl OwnPods {
         if !transport.peers.get(&member).is_some_and(|peer| is_node(peer.authority.certificate())) {
             return;
         }
-        let mut pieces = Vec::new();
+        let mut chunks = Vec::new();
         for address in addresses {
             let signed = self.records.get(address).or_else(|| self.withdrawals.get(address));
-            let charge = |pieces: &Vec<Piece>| pieces.iter().map(|piece| PIECE_CHARGE + piece.bytes.len()).sum();
-            if !may_send(transport, member, signed.map_or(PIECE_CHARGE + SIGNATURE_BYTES, charge), now) {
+            let charge =
+                |chunks: &Vec<PodRecordChunk>| chunks.iter().map(|chunk| CHUNK_CHARGE + chunk.bytes.len()).sum();
+            if !may_send(transport, member, signed.map_or(CHUNK_CHARGE + SIGNATURE_BYTES, charge), now) {
                 break;
             }
-            pieces.extend(signed.cloned().unwrap_or_else(|| self.sign(*address, Vec::new())));
+            chunks.extend(signed.cloned().unwrap_or_else(|| self.sign(*address, Vec::new())));
         }
-        for message in PodMessage::records(occasion, version, pieces) {
+        for message in PodMessage::records(occasion, version, chunks) {
             transport.send(member, &Message::Pods(message));
         }
     }
 
-    fn sign(&self, address: IpAddr, mut body: Vec<u8>) -> Vec<Piece> {
+    fn sign(&self, address: IpAddr, mut body: Vec<u8>) -> Vec<PodRecordChunk> {
         let LocalHost { identity, host, cluster, boot_epoch, .. } = &*self.local;
         let head = PodRecordHead { owner: *host, address, boot_epoch: *boot_epoch, version: self.version };
         body.extend(identity.sign(&head.signed_bytes(cluster, &body)));
-        Piece::cut(address, self.version, &body)
+        PodRecordChunk::cut(address, self.version, &body)
     }
 }
 

@@ -1,6 +1,6 @@
 //! The POLICY records, in which releases without the store exchange the cluster's policy.
 //!
-//! For them, the greatest (revision, hash) whose pieces have all arrived wins, whichever host with the right has published it.
+//! For them, the greatest (revision, hash) whose chunks have all arrived wins, whichever host with the right has published it.
 //!
 //! A text that is too long for the records travels in a document. The records then hold a notice with its hash, under the same revision.
 //! Releases without documents refuse the notice as a policy of a newer format, keep their rules, and say so.
@@ -25,14 +25,14 @@ pub(in crate::gossip) fn bodies(revision: u64, text: &str) -> Result<Vec<Vec<u8>
     }
 
     let notice = notice(&policy_hash(text));
-    let pieces = cut(text);
-    let in_records = if pieces.is_empty() { text } else { &notice };
+    let chunks = cut(text);
+    let in_records = if chunks.is_empty() { text } else { &notice };
     let shards = PolicyShard::cut(revision, policy_hash(in_records), in_records.as_bytes())?;
 
     let mut bodies: Vec<Vec<u8>> = shards.iter().map(PolicyShard::encode).collect();
-    if !pieces.is_empty() {
+    if !chunks.is_empty() {
         bodies.resize(MAX_POLICY_SHARDS, Vec::new());
-        bodies.extend(pieces);
+        bodies.extend(chunks);
     }
     Ok(bodies)
 }
@@ -49,27 +49,27 @@ pub(super) fn translate(status: PolicyStatus, policy: &ClusterPolicy) -> PolicyS
 
 /// Whether an owner's first record belongs to this policy.
 pub(in crate::gossip) fn is_published_by(store: &Store, owner: HostId, policy: &ClusterPolicy) -> bool {
-    let Some(first) = piece(store, owner, 0) else { return false };
+    let Some(first) = chunk(store, owner, 0) else { return false };
     first.revision == policy.revision && (first.hash == policy.hash || first.piece == notice(&policy.hash).as_bytes())
 }
 
 /// Whether an owner's records may hold a policy that outranks this one.
 pub(in crate::gossip) fn may_outrank(store: &Store, owner: HostId, policy: &ClusterPolicy) -> bool {
-    piece(store, owner, 0).is_some_and(|first| first.revision >= policy.revision)
+    chunk(store, owner, 0).is_some_and(|first| first.revision >= policy.revision)
         && !is_published_by(store, owner, policy)
 }
 
-fn piece(store: &Store, owner: HostId, shard: u16) -> Option<PolicyShard> {
+fn chunk(store: &Store, owner: HostId, shard: u16) -> Option<PolicyShard> {
     let record = store.get(&RecordKey { owner, kind: RecordKind::POLICY, shard })?;
     PolicyShard::decode(&record.body, shard).ok()
 }
 
-/// The whole text an owner published, if every piece of it is here.
+/// The whole text an owner published, if every chunk of it is here.
 pub(in crate::gossip) fn complete_policy(store: &Store, owner: HostId) -> Option<ClusterPolicy> {
-    let first = piece(store, owner, 0)?;
+    let first = chunk(store, owner, 0)?;
     let mut bytes = Vec::new();
     for shard in 0..u16::from(first.count) {
-        let part = piece(store, owner, shard)?;
+        let part = chunk(store, owner, shard)?;
         if (part.revision, part.hash, part.count) != (first.revision, first.hash, first.count) {
             return None;
         }
@@ -82,8 +82,8 @@ pub(in crate::gossip) fn complete_policy(store: &Store, owner: HostId) -> Option
     if !policy.is_notice() {
         return Some(policy);
     }
-    let pieces = store.of_kind(owner, RecordKind::POLICY).filter(|it| usize::from(it.key.shard) >= MAX_POLICY_SHARDS);
-    let text = String::from_utf8(pieces.flat_map(|record| &record.body).copied().collect()).ok()?;
+    let chunks = store.of_kind(owner, RecordKind::POLICY).filter(|it| usize::from(it.key.shard) >= MAX_POLICY_SHARDS);
+    let text = String::from_utf8(chunks.flat_map(|record| &record.body).copied().collect()).ok()?;
     let hash = policy_hash(&text);
     (text.len() <= MAX_DOCUMENT_BYTES && notice(&hash) == policy.text).then_some(ClusterPolicy { hash, text, ..policy })
 }
@@ -93,21 +93,21 @@ fn notice(hash: &[u8; 32]) -> String {
     format!("{NOTICE}{}\n\n", hex(hash))
 }
 
-/// Cuts a text that is too long for the records into pieces of 512 to 1,024 bytes; a shorter text gives none. The content of a line
-/// decides whether a piece ends after it, so that texts with the same lines have the same pieces wherever those lines stand.
+/// Cuts a text that is too long for the records into chunks of 512 to 1,024 bytes; a shorter text gives none. The content of a line
+/// decides whether a chunk ends after it, so that texts with the same lines have the same chunks wherever those lines stand.
 pub(super) fn cut(text: &str) -> Vec<Vec<u8>> {
     if text.len() <= MAX_POLICY_BYTES {
         return Vec::new();
     }
     let mut rest = text.as_bytes();
-    let mut pieces = Vec::new();
+    let mut chunks = Vec::new();
     while !rest.is_empty() {
         let most = rest.len().min(MAX_BODY_BYTES);
         let line_ends = (MAX_BODY_BYTES / 2..=most).filter(|end| rest[end - 1] == b'\n');
         let end = line_ends.min_by_key(|end| Blake2s256::digest(&rest[end - 256..*end])).unwrap_or(most);
-        let (piece, after) = rest.split_at(end);
-        pieces.push(piece.to_vec());
+        let (chunk, after) = rest.split_at(end);
+        chunks.push(chunk.to_vec());
         rest = after;
     }
-    pieces
+    chunks
 }

@@ -1,4 +1,4 @@
-//! Data beyond the room of records, which members fetch in pieces.
+//! Data beyond the room of records, which members fetch in chunks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use overlay_wire::edge::Stance;
 use overlay_wire::gossip::body::FEATURE_DOCUMENTS;
-use overlay_wire::gossip::document::PieceMessage;
+use overlay_wire::gossip::document::ChunkMessage;
 use overlay_wire::gossip::edge::{EgressSources, Stances};
 use overlay_wire::gossip::identities::{Identities, MAX_LABELS};
 use overlay_wire::gossip::names::ContainerNames;
@@ -150,7 +150,7 @@ fn document_that_nobody_supplies_is_reported_and_forged_pieces_are_ignored() {
     sim.nodes[0].gossip.documents.forget(host);
     sim.run_for(SECOND * 5);
     let (key, member) = (document_key(host, RecordKind::NAMES), sim.id(1));
-    sim.nodes[0].gossip.transport.send(member, &Message::Pieces(PieceMessage::Piece(key, vec![0; 1024])));
+    sim.nodes[0].gossip.transport.send(member, &Message::Pieces(ChunkMessage::Piece(key, vec![0; 1024])));
     sim.run_for(SECOND * 5);
     let missing = sim.nodes[1].gossip.shortfalls().missing;
     assert_eq!(missing.iter().map(|it| (it.owner, it.kind)).collect::<Vec<_>>(), [(host, RecordKind::NAMES)]);
@@ -232,7 +232,7 @@ fn largest_policy_on_trial_reaches_all_and_older_releases_get_a_revision_that_th
     let text = PolicyDocument { made: PolicyMade::Applied, rules: Some(rules(2)), trial }.emit().unwrap();
     let now = sim.now;
     let hash = sim.nodes[0].gossip.publish_policy(2, &text, now).unwrap();
-    // Both texts have nearly all pieces in common.
+    // Both texts have nearly all chunks in common.
     assert!(converge(&mut sim) < SECOND * 12);
     assert!(sim.nodes.iter().all(|node| node.gossip.policy().is_some_and(|it| it.hash == hash && it.text == text)));
     let records: Vec<_> = sim.nodes[1].gossip.records().filter(|it| it.key.kind == RecordKind::POLICY).collect();

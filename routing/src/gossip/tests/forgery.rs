@@ -133,13 +133,13 @@ fn only_the_right_in_a_valid_certificate_writes_policy() {
     let publish = |gossip: &mut Gossip, revision: u64| {
         let text = "default open\n";
         let shards = PolicyShard::cut(revision, policy_hash(text), text.as_bytes()).expect("short");
-        for (shard, piece) in (0..).zip(shards) {
-            relay(gossip, signed(&key(1), host, RecordKind::POLICY, shard, 5000 + revision, piece.encode()), now);
+        for (shard, chunk) in (0..).zip(shards) {
+            relay(gossip, signed(&key(1), host, RecordKind::POLICY, shard, 5000 + revision, chunk.encode()), now);
         }
     };
     publish(&mut gossip, 1);
     assert_eq!(gossip.policy(), None);
-    // Even with permission to publish, a wrong hash or a missing piece leaves no complete policy.
+    // Even with permission to publish, a wrong hash or a missing chunk leaves no complete policy.
     let lawful = Certificate { rights: Rights::POLICY, serial: Serial(70), ..said(1) };
     relay(
         &mut gossip,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_wire::gossip::body::{FEATURE_KEY_REPLACEMENT, FEATURE_PODS};
-use overlay_wire::gossip::pod_message::{Occasion, Piece};
+use overlay_wire::gossip::pod_message::{Occasion, PodRecordChunk};
 use overlay_wire::gossip::pods::{MAX_POD_BYTES, PodRecordHead, encode_occupant};
 use overlay_wire::gossip::{Message, PodMessage, RecordKind};
 use overlay_wire::kubernetes::NODE_LABEL;
@@ -73,7 +73,7 @@ fn pod(name: &str) -> Occupant {
     Occupant::Pod(Arc::new(Pod { namespace: "shop".into(), name: name.into(), labels, ports }))
 }
 
-/// A pod whose body has exactly `bytes`, and whose every piece depends on `letter`.
+/// A pod whose body has exactly `bytes`, and whose every chunk depends on `letter`.
 fn large(letter: &str, bytes: usize) -> Occupant {
     let (count, rest) = ((bytes - 7) / 90, (bytes - 7) % 90);
     let labels = (0..count).map(|at| (format!("{at:023}"), letter.repeat(63))).collect();
@@ -127,7 +127,7 @@ fn head(owner: usize, address: IpAddr) -> PodRecordHead {
 fn update(address: IpAddr, signer: usize, head: PodRecordHead) -> PodMessage {
     let mut record = encode_occupant(&pod("made-up")).unwrap();
     record.extend(key(signer).sign(&head.signed_bytes(&cluster_id("prod"), &record)));
-    PodMessage::Records { occasion: Occasion::Update, version: 50, pieces: Piece::cut(address, 50, &record) }
+    PodMessage::Records { occasion: Occasion::Update, version: 50, pieces: PodRecordChunk::cut(address, 50, &record) }
 }
 
 #[test]

@@ -65,10 +65,10 @@ impl Decisions {
         self.recovery.encode(&mut out);
         put_list(&mut out, self.history.iter(), |out, history| history.encode(out));
 
-        let record = |(piece, shard): (&[u8], u16)| Record {
+        let record = |(chunk, shard): (&[u8], u16)| Record {
             key: RecordKey { owner, kind: RecordKind::DECISIONS, shard },
             version: 0,
-            body: piece.to_vec(),
+            body: chunk.to_vec(),
             signature: [0; 64],
         };
         out.chunks(MAX_BODY_BYTES).zip(0..=u16::MAX).map(record).collect()
@@ -76,9 +76,9 @@ impl Decisions {
 
     /// Reads a host's own decisions out of its saved records. `None` if an older release saved them.
     pub(super) fn from_records(records: &[Record], owner: HostId) -> Result<Option<Self>, DecodeError> {
-        let pieces =
+        let chunks =
             records.iter().filter(|record| record.key.kind == RecordKind::DECISIONS && record.key.owner == owner);
-        let bytes: Vec<u8> = pieces.flat_map(|record| record.body.iter().copied()).collect();
+        let bytes: Vec<u8> = chunks.flat_map(|record| record.body.iter().copied()).collect();
         match bytes.split_first() {
             None => Ok(None),
             Some((&BODY_VERSION, rest)) => Self::decode(&mut Reader::new(rest)).map(Some),

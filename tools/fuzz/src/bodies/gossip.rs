@@ -68,7 +68,7 @@ pub fn record(bytes: &[u8]) {
         // What fitted one record stays in it, and alone it needs no more.
         let again = place(vec![body.clone()], &all);
         assert_eq!((again.pieces, again.left_out), (vec![body], 0));
-        let overlay_wire::gossip::pieces::Placed { pieces, left_out } = place(Vec::new(), &all);
+        let overlay_wire::gossip::chunks::Placed { pieces, left_out } = place(Vec::new(), &all);
         assert!(left_out == 0 && pieces.len() <= 2 && pieces.iter().all(|piece| piece.encode().is_ok()));
     }
     if let Ok(occupant) = decode_occupant(bytes) {

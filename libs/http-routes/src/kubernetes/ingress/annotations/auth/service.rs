@@ -176,8 +176,8 @@ fn sign_in(reader: &mut Reader<'_>, captures: &Captures, subrequest: &mut Subreq
     let page = reader.parsed("auth-signin", "a URL or a path", |value| is_url(value).then_some(value))?;
 
     let plain = plain_sign_in(page, parameter);
-    match captures.pieces(&with_return_url(page, parameter)) {
-        Ok(pieces) => subrequest.sign_in = Some(pieces),
+    match captures.text_parts(&with_return_url(page, parameter)) {
+        Ok(parts) => subrequest.sign_in = Some(parts),
         Err(_) if plain.is_some() => {
             reader.differs("auth-signin", "has an unknown variable in its way back, so the page gets the client's URL");
         }

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use http::header::SET_COOKIE;
 use regex_lite::Regex;
 
-use crate::gateway::{Piece, Subrequest};
+use crate::gateway::{AuthTextPart, Subrequest};
 use crate::kubernetes::ingress::directives::{self, Directive, SyntaxError};
 use crate::kubernetes::ingress::snippet::{MAX_EFFECTS, MAX_FAULTS};
 use crate::values::{Field, quoted};
@@ -42,7 +42,7 @@ pub(in crate::kubernetes::ingress) enum Fault {
 pub(super) struct Captures {
     /// The header of the response for each name; `None` if the variable stays empty.
     variables: BTreeMap<String, Option<Field>>,
-    pub(super) identity: Vec<(Field, Vec<Piece>)>,
+    pub(super) identity: Vec<(Field, Vec<AuthTextPart>)>,
     pub(super) always_sets_cookies: bool,
 }
 
@@ -104,21 +104,21 @@ impl Captures {
     }
 
     /// Parses a text that may have these variables beside those of the request.
-    pub(super) fn pieces(&self, text: &str) -> Result<Vec<Piece>, TextError> {
+    pub(super) fn text_parts(&self, text: &str) -> Result<Vec<AuthTextPart>, TextError> {
         if text.matches('$').count() > MAX_VARIABLES {
             return Err(TextError::TooManyVariables);
         }
 
-        let mut pieces = Vec::new();
+        let mut text_parts = Vec::new();
         let mut start = 0;
         for variable in VARIABLE.find_iter(text) {
             let Some(header) = self.variables.get(&variable_name(variable.as_str())) else { continue };
-            pieces.push(Piece::Request(Text::parse(&text[start..variable.start()])?));
-            pieces.extend(header.clone().map(Piece::Response));
+            text_parts.push(AuthTextPart::Request(Text::parse(&text[start..variable.start()])?));
+            text_parts.extend(header.clone().map(AuthTextPart::Response));
             start = variable.end();
         }
-        pieces.push(Piece::Request(Text::parse(&text[start..])?));
-        Ok(pieces)
+        text_parts.push(AuthTextPart::Request(Text::parse(&text[start..])?));
+        Ok(text_parts)
     }
 
     fn take_from(&mut self, text: &str) -> Result<Vec<Directive>, SyntaxError> {
@@ -150,8 +150,8 @@ impl Captures {
         match tokens(directive)[..] {
             // A line beyond the limit is left over, and its unknown variable refuses the Ingress.
             ["proxy_set_header", name, value] if self.identity.len() < MAX_EFFECTS => {
-                let pieces = self.pieces(value).ok().filter(|pieces| pieces.len() > 1)?;
-                self.identity.push((name.to_owned().try_into().ok()?, pieces));
+                let text_parts = self.text_parts(value).ok().filter(|text_parts| text_parts.len() > 1)?;
+                self.identity.push((name.to_owned().try_into().ok()?, text_parts));
             }
             ["add_header", name, value] if self.passes_cookies(name, value) => {}
             ["add_header", name, value, "always"] if self.passes_cookies(name, value) => {

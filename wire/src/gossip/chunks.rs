@@ -7,37 +7,37 @@ use super::document::Shards;
 /// The capacity limits.
 #[derive(Clone, Copy, Debug)]
 pub struct Room {
-    /// Bytes of entries in one piece.
+    /// Bytes of entries in one chunk.
     pub bytes: usize,
-    /// Entries in one piece.
+    /// Entries in one chunk.
     pub entries: usize,
-    /// Pieces.
+    /// The number of chunks.
     pub pieces: Shards,
 }
 
-/// Entries distributed over pieces. Gossip publishes only this type, so the overflow count cannot be lost.
+/// Entries distributed over chunks. Gossip publishes only this type, so the overflow count cannot be lost.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[must_use]
 pub struct Placed<P> {
-    /// The pieces, by shard.
+    /// The chunks, by shard.
     pub pieces: Vec<P>,
     /// The number of entries that are in none of them.
     pub left_out: usize,
 }
 
 impl<P> Placed<P> {
-    /// Borrows every piece.
+    /// Borrows every chunk.
     pub fn each_ref(&self) -> Placed<&P> {
         Placed { pieces: self.pieces.iter().collect(), left_out: self.left_out }
     }
 
-    /// Converts every piece.
+    /// Converts every chunk.
     pub fn map<Q>(self, convert: impl FnMut(P) -> Q) -> Placed<Q> {
         Placed { pieces: self.pieces.into_iter().map(convert).collect(), left_out: self.left_out }
     }
 }
 
-/// Distributes entries over pieces. An entry stays in its piece as long as there is room, even if it changed: pieces
+/// Distributes entries over chunks. An entry stays in its chunk as long as there is room, even if it changed: chunks
 /// spread independently, so an entry that moves is briefly in neither. Only an entry in a document moves by itself, into a record that
 /// has room again, where older releases see it. The entries left out are the last by key among those that are new or have grown.
 pub fn place<K: Ord + Clone, V: Eq + Clone>(
@@ -48,11 +48,11 @@ pub fn place<K: Ord + Clone, V: Eq + Clone>(
 ) -> Placed<BTreeMap<K, V>> {
     let mut left: BTreeMap<&K, &V> = desired.iter().collect();
     let mut pieces: Vec<(BTreeMap<K, V>, usize)> = Vec::new();
-    let fits = |piece: &BTreeMap<K, V>, used: usize, len: usize| used + len <= room.bytes && piece.len() < room.entries;
-    for mut piece in previous.take(room.pieces.in_all) {
+    let fits = |chunk: &BTreeMap<K, V>, used: usize, len: usize| used + len <= room.bytes && chunk.len() < room.entries;
+    for mut chunk in previous.take(room.pieces.in_all) {
         let mut changed = Vec::new();
-        // An entry that appears in two pieces stays in the first.
-        piece.retain(|key, value| {
+        // An entry that appears in two chunks stays in the first.
+        chunk.retain(|key, value| {
             let found = left.remove_entry::<K>(key);
             if let Some((key, now)) = found.filter(|(_, now)| *now != value) {
                 changed.push((key, now));
@@ -61,7 +61,7 @@ pub fn place<K: Ord + Clone, V: Eq + Clone>(
             found.is_some()
         });
         let (mut used, is_in_document) = (0, pieces.len() >= room.pieces.in_records);
-        piece.retain(|key, value| {
+        chunk.retain(|key, value| {
             let len = len(key, value);
             let records = if is_in_document { &mut pieces[..room.pieces.in_records] } else { &mut [] };
             let Some((record, taken)) = records.iter_mut().find(|(record, taken)| fits(record, *taken, len)) else {
@@ -74,19 +74,19 @@ pub fn place<K: Ord + Clone, V: Eq + Clone>(
         });
         for (key, value) in changed {
             let len = len(key, value);
-            if fits(&piece, used, len) {
-                piece.insert(key.clone(), value.clone());
+            if fits(&chunk, used, len) {
+                chunk.insert(key.clone(), value.clone());
                 used += len;
             } else {
                 left.insert(key, value);
             }
         }
-        pieces.push((piece, used));
+        pieces.push((chunk, used));
     }
     let mut left_out = 0;
     for (key, value) in left {
         let len = len(key, value);
-        let at = match pieces.iter().position(|(piece, used)| fits(piece, *used, len)) {
+        let at = match pieces.iter().position(|(chunk, used)| fits(chunk, *used, len)) {
             Some(at) => at,
             None if pieces.len() < room.pieces.in_all && len <= room.bytes => {
                 pieces.push((BTreeMap::new(), 0));
@@ -100,7 +100,7 @@ pub fn place<K: Ord + Clone, V: Eq + Clone>(
         pieces[at].0.insert(key.clone(), value.clone());
         pieces[at].1 += len;
     }
-    Placed { pieces, left_out }.map(|(piece, _)| piece)
+    Placed { pieces, left_out }.map(|(chunk, _)| chunk)
 }
 
 #[cfg(test)]
@@ -127,14 +127,14 @@ mod tests {
     #[test]
     fn changed_entry_moves_only_when_it_has_outgrown_its_piece() {
         let Placed { pieces: before, .. } = place(std::iter::empty(), &entries(20), ROOM, |_, _| 10);
-        // There is room in the first piece now.
+        // There is room in the first chunk now.
         let mut desired = entries(20);
         desired.remove(&1);
         desired.insert(9, 1);
         let place_of_9 = |growth: usize| {
             let len = |_: &u32, value: &u32| 10 + *value as usize * growth;
             let Placed { pieces: after, .. } = place(before.iter().cloned(), &desired, ROOM, len);
-            after.iter().position(|piece| piece.contains_key(&9))
+            after.iter().position(|chunk| chunk.contains_key(&9))
         };
         assert_eq!((place_of_9(0), place_of_9(25)), (Some(1), Some(2)));
     }

@@ -1,4 +1,4 @@
-//! Splits changes into pieces that each fit into a request to overlayd.
+//! Splits changes into chunks that each fit into a request to overlayd.
 
 use std::io;
 
@@ -6,47 +6,47 @@ use overlay_control::frame::MAX_REQUEST_BYTES;
 use overlay_wire::kubernetes::TableChanges;
 use serde::Serialize;
 
-/// The size up to which a piece is filled, in bytes of JSON. A larger entry gets a piece of its own.
-pub(crate) const PIECE_BYTES: usize = MAX_REQUEST_BYTES / 4;
+/// The size up to which a chunk is filled, in bytes of JSON. A larger entry gets a chunk of its own.
+pub(crate) const CHUNK_BYTES: usize = MAX_REQUEST_BYTES / 4;
 /// The size of the largest entry, in bytes of JSON.
 pub(crate) const MAX_ENTRY_BYTES: usize = MAX_REQUEST_BYTES / 4 * 3;
 
-/// Splits changes into at least one piece.
+/// Splits changes into at least one chunk.
 ///
-/// The pieces of a difference take effect one by one, so their order matters: a Service gets its range, its endpoints and its
+/// The chunks of a difference take effect one by one, so their order matters: a Service gets its range, its endpoints and its
 /// routes before it appears, and gives up its address before another one takes it.
 pub(crate) fn split(TableChanges { cluster, services, slices, mesh, .. }: TableChanges) -> Vec<TableChanges> {
-    let mut pieces = Pieces::default();
-    pieces.with_room(json_bytes(&cluster)).cluster = cluster.clone();
+    let mut chunks = ChunkBuilder::default();
+    chunks.with_room(json_bytes(&cluster)).cluster = cluster.clone();
     let (removed, present): (Vec<_>, Vec<_>) = services.into_iter().partition(|(_, service)| service.is_none());
     for entry in removed {
-        pieces.with_room(json_bytes(&entry)).services.extend([entry]);
+        chunks.with_room(json_bytes(&entry)).services.extend([entry]);
     }
     let (removed_slices, present_slices): (Vec<_>, Vec<_>) = slices.into_iter().partition(|(_, slice)| slice.is_none());
     for entry in present_slices.into_iter().chain(removed_slices) {
-        pieces.with_room(json_bytes(&entry)).slices.extend([entry]);
+        chunks.with_room(json_bytes(&entry)).slices.extend([entry]);
     }
     for entry in mesh {
-        pieces.with_room(json_bytes(&entry)).mesh.extend([entry]);
+        chunks.with_room(json_bytes(&entry)).mesh.extend([entry]);
     }
     for entry in present {
-        pieces.with_room(json_bytes(&entry)).services.extend([entry]);
+        chunks.with_room(json_bytes(&entry)).services.extend([entry]);
     }
-    pieces.full.push(pieces.current);
-    pieces.full
+    chunks.full.push(chunks.current);
+    chunks.full
 }
 
 #[derive(Default)]
-struct Pieces {
+struct ChunkBuilder {
     full: Vec<TableChanges>,
     current: TableChanges,
     current_bytes: usize,
 }
 
-impl Pieces {
-    /// The piece that an entry of this size goes into.
+impl ChunkBuilder {
+    /// The chunk that an entry of this size goes into.
     fn with_room(&mut self, bytes: usize) -> &mut TableChanges {
-        if self.current_bytes + bytes > PIECE_BYTES && self.current != TableChanges::default() {
+        if self.current_bytes + bytes > CHUNK_BYTES && self.current != TableChanges::default() {
             self.full.push(std::mem::take(&mut self.current));
             self.current_bytes = 0;
         }

@@ -1,7 +1,7 @@
 //! IPv4 blocks smaller than the usual size, for a prefix that has no room for a whole one.
 //!
-//! A piece is an aligned range in which no address is taken. It lies in no block, or is cut out of another network's
-//! block, and that network keeps the rest. No address in use ever changes its network. The largest piece is given first,
+//! A chunk is an aligned range in which no address is taken. It lies in no block, or is cut out of another network's
+//! block, and that network keeps the rest. No address in use ever changes its network. The largest chunk is given first,
 //! so sizes even out as networks are added, and a growing network needs few blocks.
 //!
 //! Blocks start large and are cut late because a container's routes to its networks' blocks are set when it attaches:
@@ -17,7 +17,7 @@ use super::{Grant, Space, Supply, size};
 /// The most blocks that cuts may split a network into. It keeps four of its allowance to grow with.
 const MAX_BLOCKS_AFTER_CUT: usize = MAX_NETWORK_BLOCKS - 4;
 
-/// Gives a network an address in one of `ranges`, from the largest piece. The default network takes no block: the piece
+/// Gives a network an address in one of `ranges`, from the largest chunk. The default network takes no block: the chunk
 /// just ceases to be another network's.
 pub(super) fn largest(space: &Space, network: &str, pool: &[Prefix], ranges: &[&Prefix]) -> Option<Grant> {
     if space.supply == Supply::WholeBlocks || space.check_count(network, 1).is_err() {
@@ -26,13 +26,13 @@ pub(super) fn largest(space: &Space, network: &str, pool: &[Prefix], ranges: &[&
     let own = space.own.iter().filter(|own| own.is_ipv4());
     let mut level: Vec<Prefix> = own.flat_map(|own| space.candidates(own, pool)).collect();
     while !level.is_empty() {
-        level.retain(|piece| {
+        level.retain(|chunk| {
             let is_closed = |owner: &String| owner == network || space.uncut.contains(owner);
-            ranges.iter().any(|range| range.overlaps(piece))
-                && (space.taken_in(piece).count() as u128) < size(piece)
-                && !space.blocks.iter().any(|(owner, block)| block.covers(piece) && is_closed(owner))
+            ranges.iter().any(|range| range.overlaps(chunk))
+                && (space.taken_in(chunk).count() as u128) < size(chunk)
+                && !space.blocks.iter().any(|(owner, block)| block.covers(chunk) && is_closed(owner))
         });
-        let offers = level.iter().filter_map(|piece| offer(space, network, *piece, ranges));
+        let offers = level.iter().filter_map(|chunk| offer(space, network, *chunk, ranges));
         if let Some((_, grant)) = offers.min_by_key(|(crowding, _)| *crowding) {
             return Some(grant);
         }
@@ -41,8 +41,8 @@ pub(super) fn largest(space: &Space, network: &str, pool: &[Prefix], ranges: &[&
     None
 }
 
-/// Returns the block for a claimed address: the usual one if it is free, or the largest free piece of it if it has been
-/// divided among networks already, or if pieces are asked for.
+/// Returns the block for a claimed address: the usual one if it is free, or the largest free chunk of it if it has been
+/// divided among networks already, or if chunks are asked for.
 pub(super) fn around(space: &Space, own: &Prefix, usual: Prefix, address: IpAddr) -> Option<Prefix> {
     let is_divided = space.supply == Supply::Pieces || space.blocks.iter().any(|(_, block)| block.overlaps(&usual));
     let longest = if is_divided && usual.is_ipv4() { 32 } else { usual.len() };
@@ -50,23 +50,23 @@ pub(super) fn around(space: &Space, own: &Prefix, usual: Prefix, address: IpAddr
     blocks.find(|block| space.is_free(own, block))
 }
 
-/// Returns the grant of a piece that can be given, and the number of addresses taken in the block that it is cut from.
-fn offer(space: &Space, network: &str, piece: Prefix, ranges: &[&Prefix]) -> Option<(usize, Grant)> {
-    if space.taken_in(&piece).next().is_some() {
+/// Returns the grant of a chunk that can be given, and the number of addresses taken in the block that it is cut from.
+fn offer(space: &Space, network: &str, chunk: Prefix, ranges: &[&Prefix]) -> Option<(usize, Grant)> {
+    if space.taken_in(&chunk).next().is_some() {
         return None;
     }
-    let mut grant = Grant::of(ranges.iter().find_map(|range| space.lowest_free_of_both(&piece, range))?);
+    let mut grant = Grant::of(ranges.iter().find_map(|range| space.lowest_free_of_both(&chunk, range))?);
     if network != DEFAULT_NETWORK {
-        grant.carved.push(piece);
+        grant.carved.push(chunk);
     }
-    let Some((owner, block)) = space.blocks.iter().find(|(_, block)| block.covers(&piece)) else {
-        let own = space.own.iter().find(|own| own.covers(&piece))?;
-        return space.is_free(own, &piece).then_some((0, grant));
+    let Some((owner, block)) = space.blocks.iter().find(|(_, block)| block.covers(&chunk)) else {
+        let own = space.own.iter().find(|own| own.covers(&chunk))?;
+        return space.is_free(own, &chunk).then_some((0, grant));
     };
     let mut rest = *block;
-    while rest != piece {
+    while rest != chunk {
         let [upper, lower] = halves(&rest)?;
-        let (cut, kept) = if upper.covers(&piece) { (upper, lower) } else { (lower, upper) };
+        let (cut, kept) = if upper.covers(&chunk) { (upper, lower) } else { (lower, upper) };
         grant.remainders.push((owner.clone(), kept));
         rest = cut;
     }
