@@ -1,6 +1,6 @@
 //! The overlay's two custom resources, AddressPool and EgressAddress, as the agent and the issuer read them.
 //!
-//! The API server checks most of their fields. What it cannot check is a flaw here.
+//! The API server checks most of their fields. What it cannot check becomes a diagnostic here.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -17,7 +17,7 @@ use serde_json::Value;
 use crate::admission::node::host_name;
 use crate::api::parse_cidr;
 use crate::problems::printable;
-use crate::tables::Flaw;
+use crate::tables::ObjectDiagnostic;
 use crate::tables::limits::MAX_POOLS;
 use crate::tables::reduce::QUOTED_BYTES;
 
@@ -40,13 +40,15 @@ pub(crate) struct Pool {
 }
 
 impl Pool {
-    /// Reads an object, and adds the ranges that are left out to `flaws`.
-    pub(crate) fn of(object: &Value, flaws: &mut Vec<Flaw>) -> Self {
+    /// Reads an object, and adds the ranges that are left out to `diagnostics`.
+    pub(crate) fn of(object: &Value, diagnostics: &mut Vec<ObjectDiagnostic>) -> Self {
         let spec = &object["spec"];
         if texts(&spec["addresses"]).count() > MAX_RANGES {
-            flaws.push(Flaw::Range(format!("a pool has at most {MAX_RANGES} ranges")));
+            diagnostics.push(ObjectDiagnostic::Range(format!("a pool has at most {MAX_RANGES} ranges")));
         }
-        let parse = |text: &str| text.parse::<AddressRange>().map_err(|error| flaws.push(Flaw::Range(error.why))).ok();
+        let parse = |text: &str| {
+            text.parse::<AddressRange>().map_err(|error| diagnostics.push(ObjectDiagnostic::Range(error.why))).ok()
+        };
         let ranges = texts(&spec["addresses"]).take(MAX_RANGES).filter_map(parse).collect();
         Self { created: created(object), ranges, is_automatic: spec["autoAssign"] != false }
     }
@@ -75,11 +77,11 @@ pub(crate) struct EgressRule {
 }
 
 impl EgressRule {
-    /// Reads an object. One with a flaw has no address and no gateway, so its pods cannot leave with another address.
+    /// Reads an object. An invalid one has no address and no gateway, so its pods cannot leave with another address.
     ///
     /// # Errors
     /// When its selectors are malformed, so that its pods are not known.
-    pub(crate) fn of(object: &Value, flaws: &mut Vec<Flaw>) -> serde_json::Result<Self> {
+    pub(crate) fn of(object: &Value, diagnostics: &mut Vec<ObjectDiagnostic>) -> serde_json::Result<Self> {
         let spec = &object["spec"];
         let namespaces = selector(&spec["namespaceSelector"])?;
         let namespaces = namespaces.ok_or_else(|| serde_json::Error::missing_field("namespaceSelector"))?;
@@ -89,7 +91,7 @@ impl EgressRule {
         let closed =
             Exit { to: to.clone().unwrap_or_default(), except: except.clone().unwrap_or_default(), ..Exit::default() };
         let exit = to.and(except).and_then(|_| open(spec, closed.clone())).unwrap_or_else(|why| {
-            flaws.push(Flaw::NoGateway(why));
+            diagnostics.push(ObjectDiagnostic::NoGateway(why));
             closed
         });
         let pods = PodSet { namespaces: Namespaces::Selected(namespaces), pods };
@@ -97,7 +99,7 @@ impl EgressRule {
     }
 }
 
-/// The well-formed addresses that an EgressAddress names, whatever its flaws.
+/// The well-formed addresses that an EgressAddress names, even if it is invalid.
 pub(crate) fn egress_addresses(object: &Value) -> Vec<IpAddr> {
     texts(&object["spec"]["addresses"]).filter_map(|text| text.parse().ok()).collect()
 }

@@ -3,15 +3,15 @@
 //! [`reduce`] judges one object by itself. [`Store`] holds the results and judges them against each other.
 
 pub(crate) mod chunks;
+mod diagnostic;
 mod entrances;
 mod findings;
-mod flaw;
 pub(crate) mod limits;
 pub(crate) mod reduce;
 mod store;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub(crate) use diagnostic::ObjectDiagnostic;
 pub(crate) use findings::{Findings, Kind};
-pub(crate) use flaw::Flaw;
 pub(crate) use store::{Edge, HealthCheck, Store, Update};

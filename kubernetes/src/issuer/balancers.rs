@@ -57,7 +57,7 @@ struct Objects {
 pub(super) async fn run(cluster: &Cluster) {
     let (objects, watcher) = (Objects::default(), &cluster.watcher);
     let ours = |plural| Collection::new(edge::API_VERSION, plural);
-    // The agents report the flaws of these objects.
+    // The agents report the errors in these objects.
     let pool = |object: &Value| Some(Pool::of(object, &mut Vec::new()));
     let egress = |object: &Value| Some(edge::egress_addresses(object));
     tokio::join!(

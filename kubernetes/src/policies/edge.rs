@@ -12,20 +12,20 @@ use super::object::Reduce;
 use crate::edge::{API_VERSION, EgressRule, Pool, pools_in_force};
 use crate::tables::chunks::json_bytes;
 use crate::tables::limits::MAX_EGRESS_BYTES;
-use crate::tables::{Edge, Findings, Flaw, Kind};
+use crate::tables::{Edge, Findings, Kind, ObjectDiagnostic};
 
 const POOL: Kind = (API_VERSION, "AddressPool");
 const EGRESS: Kind = (API_VERSION, "EgressAddress");
 
 impl Reduce for Pool {
-    fn reduce(object: &Value, flaws: &mut Vec<Flaw>) -> serde_json::Result<Option<Self>> {
-        Ok(Some(Self::of(object, flaws)))
+    fn reduce(object: &Value, diagnostics: &mut Vec<ObjectDiagnostic>) -> serde_json::Result<Option<Self>> {
+        Ok(Some(Self::of(object, diagnostics)))
     }
 }
 
 impl Reduce for EgressRule {
-    fn reduce(object: &Value, flaws: &mut Vec<Flaw>) -> serde_json::Result<Option<Self>> {
-        Self::of(object, flaws).map(Some)
+    fn reduce(object: &Value, diagnostics: &mut Vec<ObjectDiagnostic>) -> serde_json::Result<Option<Self>> {
+        Self::of(object, diagnostics).map(Some)
     }
 }
 
@@ -48,18 +48,18 @@ impl EdgeLists {
     }
 
     pub(super) fn add_findings(&self, findings: &mut Findings) {
-        self.egress.add_flaws(findings, EGRESS);
-        self.pools.add_flaws(findings, POOL);
-        self.combine(|kind, name, flaw| {
+        self.egress.add_diagnostics(findings, EGRESS);
+        self.pools.add_diagnostics(findings, POOL);
+        self.combine(|kind, name, diagnostic| {
             let uid = if kind == POOL { self.pools.uid(name) } else { self.egress.uid(name) };
-            findings.add(kind, name, uid, &flaw);
+            findings.add(kind, name, uid, &diagnostic);
         });
     }
 
     /// Fills the tables, the oldest object first, and tells `report` about each one that does not fit.
-    fn combine(&self, mut report: impl FnMut(Kind, &str, Flaw)) -> Edge {
+    fn combine(&self, mut report: impl FnMut(Kind, &str, ObjectDiagnostic)) -> Edge {
         let [pools, beyond] = pools_in_force(self.pools.values().map(|(name, pool)| (name.as_str(), &**pool)));
-        beyond.iter().for_each(|(name, _)| report(POOL, name, Flaw::TooManyPools));
+        beyond.iter().for_each(|(name, _)| report(POOL, name, ObjectDiagnostic::TooManyPools));
         let balancer_ranges = pools.iter().flat_map(|(_, pool)| &pool.ranges).copied().collect();
         let mut edge = Edge { balancer_ranges, ..Edge::default() };
         let mut rules: Vec<_> = self.egress.values().collect();
@@ -69,16 +69,16 @@ impl EdgeLists {
             let mut entry = rule.entry.clone();
             let needed = json_bytes(&(name, &entry));
             if bytes + needed > MAX_EGRESS_BYTES {
-                report(EGRESS, name, Flaw::EgressTooLarge);
+                report(EGRESS, name, ObjectDiagnostic::EgressTooLarge);
                 continue;
             }
             bytes += needed;
             if let Some(address) = entry.exit.addresses.iter().find(|address| addresses.contains(*address)) {
-                report(EGRESS, name, Flaw::NoGateway(format!("an older EgressAddress has {address}")));
+                report(EGRESS, name, ObjectDiagnostic::NoGateway(format!("an older EgressAddress has {address}")));
                 entry.exit.addresses.clear();
             } else if addresses.len() + entry.exit.addresses.len() > MAX_ADDRESSES {
                 let why = format!("older EgressAddresses use up the cluster's {MAX_ADDRESSES} edge addresses");
-                report(EGRESS, name, Flaw::NoGateway(why));
+                report(EGRESS, name, ObjectDiagnostic::NoGateway(why));
                 entry.exit.addresses.clear();
             }
             addresses.extend(entry.exit.addresses.iter().copied());

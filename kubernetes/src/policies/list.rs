@@ -96,10 +96,10 @@ impl<T: PartialEq> List<T> {
         self.entries.get(key)?.uid.as_deref()
     }
 
-    /// Adds the flaws that the objects have by themselves.
-    pub(super) fn add_flaws(&self, findings: &mut Findings, kind: Kind) {
+    /// Adds each object's own diagnostics.
+    pub(super) fn add_diagnostics(&self, findings: &mut Findings, kind: Kind) {
         for (key, entry) in &self.entries {
-            entry.flaws.iter().for_each(|flaw| findings.add(kind, key, entry.uid.as_deref(), flaw));
+            entry.diagnostics.iter().for_each(|diagnostic| findings.add(kind, key, entry.uid.as_deref(), diagnostic));
         }
     }
 

@@ -11,10 +11,10 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
 use crate::problems::printable;
-use crate::tables::Flaw;
+use crate::tables::ObjectDiagnostic;
 use crate::tables::chunks::{MAX_ENTRY_BYTES, json_bytes};
 use crate::tables::limits::MAX_RULE_PORTS;
-use crate::tables::reduce::{MAX_FLAWS, QUOTED_BYTES};
+use crate::tables::reduce::{MAX_DIAGNOSTICS, QUOTED_BYTES};
 
 /// The annotation of a mirror pod. Its value is the UID under which the kubelet runs the static pod.
 const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
@@ -35,7 +35,7 @@ pub(crate) struct Entry<T> {
     pub(crate) version: String,
     /// Absent if the object is not in the tables.
     pub(super) value: Option<Arc<T>>,
-    pub(super) flaws: Vec<Flaw>,
+    pub(super) diagnostics: Vec<ObjectDiagnostic>,
 }
 
 /// A pod of this node that has its own network.
@@ -52,7 +52,7 @@ pub(crate) struct OwnPod {
 /// Reduces one kind of object to the fields that the tables need.
 pub(crate) trait Reduce: Clone + Sized {
     /// Reduces an object, and adds its faults to `flaws`. `None` leaves it out.
-    fn reduce(object: &Value, flaws: &mut Vec<Flaw>) -> serde_json::Result<Option<Self>>;
+    fn reduce(object: &Value, diagnostics: &mut Vec<ObjectDiagnostic>) -> serde_json::Result<Option<Self>>;
 }
 
 /// The key of an object.
@@ -63,19 +63,19 @@ pub(crate) fn key_of(namespace: Option<&str>, name: &str) -> String {
 impl<'de, T: Reduce> Deserialize<'de> for Object<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let object = Value::deserialize(deserializer)?;
-        let mut flaws = Vec::new();
-        let value = T::reduce(&object, &mut flaws).unwrap_or_else(|error| {
-            flaws.push(Flaw::Unparsable(printable(&error.to_string(), QUOTED_BYTES)));
+        let mut diagnostics = Vec::new();
+        let value = T::reduce(&object, &mut diagnostics).unwrap_or_else(|error| {
+            diagnostics.push(ObjectDiagnostic::Unparsable(printable(&error.to_string(), QUOTED_BYTES)));
             None
         });
-        flaws.dedup();
-        flaws.truncate(MAX_FLAWS);
-        flaws.shrink_to_fit();
+        diagnostics.dedup();
+        diagnostics.truncate(MAX_DIAGNOSTICS);
+        diagnostics.shrink_to_fit();
         let entry = Entry {
             uid: metadata(&object, "uid").map(str::to_owned),
             version: metadata(&object, "resourceVersion").unwrap_or_default().to_owned(),
             value: value.map(Arc::new),
-            flaws,
+            diagnostics,
         };
         Ok(Self { key: key_of(metadata(&object, "namespace"), metadata(&object, "name").unwrap_or_default()), entry })
     }
@@ -89,14 +89,14 @@ fn labels(object: &Value) -> serde_json::Result<ObjectLabels> {
     Option::deserialize(&object["metadata"]["labels"]).map(Option::unwrap_or_default)
 }
 
-fn if_it_fits<T: Serialize>(value: T, flaws: &mut Vec<Flaw>) -> Option<T> {
+fn if_it_fits<T: Serialize>(value: T, diagnostics: &mut Vec<ObjectDiagnostic>) -> Option<T> {
     let fits = json_bytes(&value) <= MAX_ENTRY_BYTES;
-    flaws.extend((!fits).then_some(Flaw::TooManyLabels));
+    diagnostics.extend((!fits).then_some(ObjectDiagnostic::TooManyLabels));
     fits.then_some(value)
 }
 
 impl Reduce for Policy {
-    fn reduce(object: &Value, flaws: &mut Vec<Flaw>) -> serde_json::Result<Option<Self>> {
+    fn reduce(object: &Value, diagnostics: &mut Vec<ObjectDiagnostic>) -> serde_json::Result<Option<Self>> {
         // The items of a list need not have a `kind`, and only a NetworkPolicy has a namespace.
         let Reduced { mut policy, flaws: found, .. } = match metadata(object, "namespace") {
             Some(_) => NetworkPolicyObject::deserialize(object)?.reduce(),
@@ -104,12 +104,12 @@ impl Reduce for Policy {
         };
         if json_bytes(&policy) > MAX_ENTRY_BYTES {
             close(&mut policy);
-            flaws.push(Flaw::PolicyTooLarge);
+            diagnostics.push(ObjectDiagnostic::PolicyTooLarge);
         } else if policy.egress.iter().chain(&policy.ingress).flatten().any(|rule| rule.ports.len() > MAX_RULE_PORTS) {
             close(&mut policy);
-            flaws.push(Flaw::TooManyRulePorts);
+            diagnostics.push(ObjectDiagnostic::TooManyRulePorts);
         }
-        flaws.extend(found.into_iter().map(Flaw::Policy));
+        diagnostics.extend(found.into_iter().map(ObjectDiagnostic::Policy));
         Ok(Some(policy))
     }
 }
@@ -130,19 +130,19 @@ pub(super) fn close(policy: &mut Policy) {
 }
 
 impl Reduce for ObjectLabels {
-    fn reduce(object: &Value, flaws: &mut Vec<Flaw>) -> serde_json::Result<Option<Self>> {
-        Ok(if_it_fits(labels(object)?, flaws))
+    fn reduce(object: &Value, diagnostics: &mut Vec<ObjectDiagnostic>) -> serde_json::Result<Option<Self>> {
+        Ok(if_it_fits(labels(object)?, diagnostics))
     }
 }
 
 impl Reduce for SelectableNode {
-    fn reduce(object: &Value, flaws: &mut Vec<Flaw>) -> serde_json::Result<Option<Self>> {
-        Ok(if_it_fits(NodeObject::deserialize(object)?.reduce().1, flaws))
+    fn reduce(object: &Value, diagnostics: &mut Vec<ObjectDiagnostic>) -> serde_json::Result<Option<Self>> {
+        Ok(if_it_fits(NodeObject::deserialize(object)?.reduce().1, diagnostics))
     }
 }
 
 impl Reduce for OwnPod {
-    fn reduce(object: &Value, flaws: &mut Vec<Flaw>) -> serde_json::Result<Option<Self>> {
+    fn reduce(object: &Value, diagnostics: &mut Vec<ObjectDiagnostic>) -> serde_json::Result<Option<Self>> {
         let spec = &object["spec"];
         if spec["hostNetwork"] == true {
             return Ok(None);
@@ -158,7 +158,12 @@ impl Reduce for OwnPod {
         let uid = required("uid")?;
         let mirrors = object["metadata"]["annotations"][MIRROR_ANNOTATION].as_str().map(str::to_owned);
         let created = metadata(object, "creationTimestamp").unwrap_or_default().to_owned();
-        Ok(if_it_fits((pod, mirrors), flaws).map(|(pod, mirrors)| Self { uid, mirrors, created, pod: Arc::new(pod) }))
+        Ok(if_it_fits((pod, mirrors), diagnostics).map(|(pod, mirrors)| Self {
+            uid,
+            mirrors,
+            created,
+            pod: Arc::new(pod),
+        }))
     }
 }
 

@@ -13,7 +13,7 @@ use super::edge::EdgeLists;
 use super::list::{Census, List, News};
 use super::object::OwnPod;
 use crate::edge::{EgressRule, Pool};
-use crate::tables::{Edge, Findings, Flaw};
+use crate::tables::{Edge, Findings, ObjectDiagnostic};
 
 /// A kind of object that must be up to date before a new pod is released.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -199,18 +199,23 @@ impl PolicyStore {
     /// Adds the findings about the objects.
     pub(crate) fn add_findings(&self, findings: &mut Findings) {
         let cluster_policy = ("policy.networking.k8s.io/v1beta1", "ClusterNetworkPolicy");
-        self.cluster_policies.add_flaws(findings, cluster_policy);
+        self.cluster_policies.add_diagnostics(findings, cluster_policy);
         let network_policy = ("networking.k8s.io/v1", "NetworkPolicy");
         for (key, isolates_namespace) in self.budget.cut_policies() {
             if let Some(entry) = self.network_policies.entries.get(key) {
-                findings.add(network_policy, key, entry.uid.as_deref(), &Flaw::OverBudget { isolates_namespace });
+                findings.add(
+                    network_policy,
+                    key,
+                    entry.uid.as_deref(),
+                    &ObjectDiagnostic::OverBudget { isolates_namespace },
+                );
             }
         }
-        self.network_policies.add_flaws(findings, network_policy);
+        self.network_policies.add_diagnostics(findings, network_policy);
         self.edge.add_findings(findings);
-        self.namespaces.add_flaws(findings, ("v1", "Namespace"));
-        self.nodes.add_flaws(findings, ("v1", "Node"));
-        self.pods.add_flaws(findings, ("v1", "Pod"));
+        self.namespaces.add_diagnostics(findings, ("v1", "Namespace"));
+        self.nodes.add_diagnostics(findings, ("v1", "Node"));
+        self.pods.add_diagnostics(findings, ("v1", "Pod"));
     }
 
     fn enforce_budget(&mut self) {

@@ -4,19 +4,19 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use overlay_control::ProblemCode;
 use overlay_control::api::Problem;
 
-use super::flaw::Flaw;
+use super::diagnostic::ObjectDiagnostic;
 use super::reduce::Record;
 
-/// How many flaws `status` shows one by one.
-const SHOWN_FLAWS: usize = 10;
+/// How many diagnostics `status` shows one by one.
+const SHOWN_DIAGNOSTICS: usize = 10;
 /// How many findings are kept for events. The rest are only counted.
 const KEPT: usize = 250;
 
 /// The objects that are not active as they were written.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Findings {
-    flaws: Vec<(Object, Problem)>,
-    flaw_count: usize,
+    diagnostics: Vec<(Object, Problem)>,
+    diagnostic_count: usize,
 }
 
 /// An object's API version and kind.
@@ -45,28 +45,39 @@ impl Object {
 }
 
 impl Findings {
-    /// Adds an object's own flaws, and its conflicts with other objects.
-    pub(super) fn add_flaws<T>(&mut self, kind: Kind, key: &str, record: &Record<T>, others: Vec<Flaw>) {
-        record.flaws.iter().chain(&others).for_each(|flaw| self.add(kind, key, record.uid.as_deref(), flaw));
+    /// Adds an object's own diagnostics, and its conflicts with other objects.
+    pub(super) fn add_diagnostics<T>(
+        &mut self,
+        kind: Kind,
+        key: &str,
+        record: &Record<T>,
+        others: Vec<ObjectDiagnostic>,
+    ) {
+        record
+            .diagnostics
+            .iter()
+            .chain(&others)
+            .for_each(|diagnostic| self.add(kind, key, record.uid.as_deref(), diagnostic));
     }
 
-    /// Adds one flaw of an object.
-    pub(crate) fn add(&mut self, kind: Kind, key: &str, uid: Option<&str>, flaw: &Flaw) {
-        self.flaw_count += 1;
-        if self.flaws.len() < KEPT {
+    /// Adds one diagnostic for an object.
+    pub(crate) fn add(&mut self, kind: Kind, key: &str, uid: Option<&str>, diagnostic: &ObjectDiagnostic) {
+        self.diagnostic_count += 1;
+        if self.diagnostics.len() < KEPT {
             let object = Object { kind, key: key.to_owned(), uid: uid.map(str::to_owned) };
-            self.flaws.push((object, flaw.problem(kind.1, key)));
+            self.diagnostics.push((object, diagnostic.problem(kind.1, key)));
         }
     }
 
     /// The problems for `status`.
     pub(crate) fn summary(&self) -> Vec<Problem> {
-        let mut problems: Vec<_> = self.flaws.iter().take(SHOWN_FLAWS).map(|(_, problem)| problem.clone()).collect();
-        if self.flaw_count > SHOWN_FLAWS {
+        let mut problems: Vec<_> =
+            self.diagnostics.iter().take(SHOWN_DIAGNOSTICS).map(|(_, problem)| problem.clone()).collect();
+        if self.diagnostic_count > SHOWN_DIAGNOSTICS {
             problems.push(Problem {
                 code: ProblemCode::KubernetesObject.into(),
                 what: "more objects have errors than are shown".to_owned(),
-                why: format!("there are {} errors in total", self.flaw_count),
+                why: format!("there are {} errors in total", self.diagnostic_count),
                 next: "see `kubectl get events -A --field-selector reason=OverlayKubernetesObject`, and the reason \
                        OverlayKubernetesPolicy for policies"
                     .to_owned(),
@@ -77,6 +88,6 @@ impl Findings {
 
     /// The problems for events, each with its object.
     pub(crate) fn by_object(&self) -> impl Iterator<Item = (ObjectReference, Problem)> {
-        self.flaws.iter().map(|(object, problem)| (object.reference(), problem.clone()))
+        self.diagnostics.iter().map(|(object, problem)| (object.reference(), problem.clone()))
     }
 }

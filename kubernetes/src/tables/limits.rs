@@ -1,4 +1,4 @@
-//! How large network policies and the objects about edge addresses may be. Beyond these limits they get a [`Flaw`](super::Flaw), and
+//! How large network policies and the objects about edge addresses may be. Beyond these limits they get a [`ObjectDiagnostic`](super::ObjectDiagnostic), and
 //! policies fail closed.
 
 use super::chunks::MAX_ENTRY_BYTES;

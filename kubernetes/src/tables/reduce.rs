@@ -19,7 +19,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
 use super::chunks;
-use super::flaw::Flaw;
+use super::diagnostic::ObjectDiagnostic;
 use crate::api::outermost;
 use crate::endpoint_state::{PROXY_LABEL, endpoint_state};
 use crate::problems::printable;
@@ -43,8 +43,8 @@ const DELETION_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 const MAX_NODE_ADDRESSES: usize = 256;
 /// The API's default for `sessionAffinityConfig.clientIP.timeoutSeconds`.
 const DEFAULT_AFFINITY_S: u32 = 10_800;
-/// How many flaws are kept of one object. The others show once these are corrected.
-pub(crate) const MAX_FLAWS: usize = 3;
+/// How many diagnostics are kept of one object. The others show once these are corrected.
+pub(crate) const MAX_DIAGNOSTICS: usize = 3;
 /// How much of a malformed value is quoted, in bytes.
 pub(crate) const QUOTED_BYTES: usize = 200;
 
@@ -64,7 +64,7 @@ pub(crate) struct Record<T> {
     pub(super) created_s: i64,
     /// Absent if the whole object is left out.
     pub(super) value: Option<T>,
-    pub(super) flaws: Vec<Flaw>,
+    pub(super) diagnostics: Vec<ObjectDiagnostic>,
 }
 
 /// A Service that has a ClusterIP.
@@ -123,8 +123,8 @@ pub(crate) trait Reduce:
     /// The fields that the tables need.
     type Reduced: PartialEq;
 
-    /// Reduces it for the node of this name, and adds its faults to `flaws`. `None` leaves it out.
-    fn reduce(self, node_name: &str, flaws: &mut Vec<Flaw>) -> Option<Self::Reduced>;
+    /// Reduces it for the node of this name, and adds its faults to `diagnostics`. `None` leaves it out.
+    fn reduce(self, node_name: &str, diagnostics: &mut Vec<ObjectDiagnostic>) -> Option<Self::Reduced>;
 }
 
 impl<K: Reduce> Parsed<K> {
@@ -138,18 +138,23 @@ impl<K: Reduce> Parsed<K> {
     pub(crate) fn record(self, node_name: &str) -> Option<Record<K::Reduced>> {
         let created = self.object.as_ref().ok().and_then(|object| object.meta().creation_timestamp.as_ref());
         let created_s = created.map_or(i64::MAX, |time| time.0.as_second());
-        let mut flaws = Vec::new();
+        let mut diagnostics = Vec::new();
         let value = match self.object {
-            Ok(object) => object.reduce(node_name, &mut flaws),
+            Ok(object) => object.reduce(node_name, &mut diagnostics),
             Err(why) => {
-                flaws.push(Flaw::Unparsable(why));
+                diagnostics.push(ObjectDiagnostic::Unparsable(why));
                 None
             }
         };
-        flaws.dedup();
-        flaws.truncate(MAX_FLAWS);
-        flaws.shrink_to_fit();
-        (value.is_some() || !flaws.is_empty()).then_some(Record { uid: self.metadata.uid, created_s, value, flaws })
+        diagnostics.dedup();
+        diagnostics.truncate(MAX_DIAGNOSTICS);
+        diagnostics.shrink_to_fit();
+        (value.is_some() || !diagnostics.is_empty()).then_some(Record {
+            uid: self.metadata.uid,
+            created_s,
+            value,
+            diagnostics,
+        })
     }
 }
 
@@ -212,7 +217,7 @@ impl<K: Reduce> Resource for Parsed<K> {
 impl Reduce for core_v1::Service {
     type Reduced = ReducedService;
 
-    fn reduce(self, _: &str, flaws: &mut Vec<Flaw>) -> Option<ReducedService> {
+    fn reduce(self, _: &str, diagnostics: &mut Vec<ObjectDiagnostic>) -> Option<ReducedService> {
         let spec = self.spec?;
         let is_excluded = [PROXY_NAME_LABEL, HEADLESS_LABEL].iter().any(|key| label(&self.metadata, key).is_some());
         if is_excluded || spec.type_.as_deref() == Some("ExternalName") {
@@ -222,18 +227,19 @@ impl Reduce for core_v1::Service {
         let mut addresses: Vec<IpAddr> = Vec::new();
         for text in texts.iter().filter(|text| !matches!(text.as_str(), "" | "None")) {
             let is_new_family = |address: IpAddr| addresses.iter().all(|other| other.is_ipv4() != address.is_ipv4());
-            let address = address(text, is_new_family, flaws);
+            let address = address(text, is_new_family, diagnostics);
             addresses.extend(address);
         }
         if addresses.is_empty() {
             return None;
         }
         let ports = spec.ports.iter().flatten();
-        let ports: Vec<_> =
-            ports.filter_map(|given| port(given.name.clone(), given.protocol.clone(), given.port, flaws)).collect();
+        let ports: Vec<_> = ports
+            .filter_map(|given| port(given.name.clone(), given.protocol.clone(), given.port, diagnostics))
+            .collect();
         let object = external::Object { metadata: &self.metadata, spec: &spec, status: self.status.as_ref() };
-        let external = object.external(&addresses, ports.len(), flaws).map(Box::new);
-        let health_port = object.health_port(flaws);
+        let external = object.external(&addresses, ports.len(), diagnostics).map(Box::new);
+        let health_port = object.health_port(diagnostics);
         let timeout_s = spec.session_affinity_config.and_then(|config| config.client_ip?.timeout_seconds);
         let timeout_s = timeout_s.and_then(|seconds| u32::try_from(seconds).ok()).filter(|seconds| *seconds > 0);
         let has_affinity = spec.session_affinity.as_deref() == Some("ClientIP");
@@ -242,7 +248,7 @@ impl Reduce for core_v1::Service {
             Some("Local") => TrafficPolicy::Local,
             _ => TrafficPolicy::Cluster,
         };
-        let entry = if_small(Service { addresses, ports, affinity_s, internal_traffic, external }, flaws)?;
+        let entry = if_small(Service { addresses, ports, affinity_s, internal_traffic, external }, diagnostics)?;
         Some(ReducedService { entry, health_port })
     }
 }
@@ -250,7 +256,7 @@ impl Reduce for core_v1::Service {
 impl Reduce for discovery::EndpointSlice {
     type Reduced = ReducedSlice;
 
-    fn reduce(self, node_name: &str, flaws: &mut Vec<Flaw>) -> Option<ReducedSlice> {
+    fn reduce(self, node_name: &str, diagnostics: &mut Vec<ObjectDiagnostic>) -> Option<ReducedSlice> {
         if [PROXY_NAME_LABEL, HEADLESS_LABEL].iter().any(|key| label(&self.metadata, key).is_some()) {
             return None;
         }
@@ -260,7 +266,7 @@ impl Reduce for discovery::EndpointSlice {
             "IPv4" => true,
             "IPv6" => false,
             other => {
-                flaws.push(Flaw::AddressType(printable(other, QUOTED_BYTES)));
+                diagnostics.push(ObjectDiagnostic::AddressType(printable(other, QUOTED_BYTES)));
                 return Some(ReducedSlice {
                     entry: EndpointSlice { service, ..EndpointSlice::default() },
                     ..ReducedSlice::default()
@@ -270,13 +276,13 @@ impl Reduce for discovery::EndpointSlice {
         // A port without a number is not a target for a Service. A protocol that is not carried is reported for the Service.
         let is_carried = |given: &discovery::EndpointPort| protocol(given.protocol.as_deref()).is_some();
         let ports = self.ports.into_iter().flatten().filter(is_carried);
-        let ports = ports.filter_map(|given| port(given.name, given.protocol, given.port?, flaws)).collect();
+        let ports = ports.filter_map(|given| port(given.name, given.protocol, given.port?, diagnostics)).collect();
         let mut endpoints = Vec::with_capacity(self.endpoints.len());
         let mut zones: BTreeMap<String, Vec<usize>> = BTreeMap::new();
         for given in self.endpoints {
             // The API defines no meaning for addresses after the first.
             let first = given.addresses.first();
-            let Some(address) = first.and_then(|text| address(text, |it| it.is_ipv4() == is_ipv4, flaws)) else {
+            let Some(address) = first.and_then(|text| address(text, |it| it.is_ipv4() == is_ipv4, diagnostics)) else {
                 continue;
             };
             let pod = given.target_ref.filter(|target| {
@@ -295,7 +301,7 @@ impl Reduce for discovery::EndpointSlice {
                 hints,
             });
         }
-        let entry = if_small(EndpointSlice { service, ports, endpoints }, flaws)?;
+        let entry = if_small(EndpointSlice { service, ports, endpoints }, diagnostics)?;
         let is_of_proxies = label(&self.metadata, PROXY_LABEL).is_some();
         Some(ReducedSlice { entry, zones: zones.into_iter().collect(), is_of_proxies })
     }
@@ -304,7 +310,7 @@ impl Reduce for discovery::EndpointSlice {
 impl Reduce for core_v1::Node {
     type Reduced = ReducedNode;
 
-    fn reduce(self, _: &str, _: &mut Vec<Flaw>) -> Option<ReducedNode> {
+    fn reduce(self, _: &str, _: &mut Vec<ObjectDiagnostic>) -> Option<ReducedNode> {
         let listed = self.status.and_then(|status| status.addresses).unwrap_or_default();
         let internal = listed.iter().filter(|entry| entry.type_ == "InternalIP").map(|entry| entry.address.as_str());
         let named = self.metadata.annotations.as_ref().and_then(|all| all.get(UNDERLAY_ANNOTATION));
@@ -336,9 +342,11 @@ fn underlay<'a>(texts: impl Iterator<Item = &'a str>) -> Option<Vec<IpAddr>> {
 impl Reduce for ServiceCIDR {
     type Reduced = Vec<Prefix>;
 
-    fn reduce(self, _: &str, flaws: &mut Vec<Flaw>) -> Option<Vec<Prefix>> {
+    fn reduce(self, _: &str, diagnostics: &mut Vec<ObjectDiagnostic>) -> Option<Vec<Prefix>> {
         let parse = |text: String| {
-            parse_ranges(&text).map_err(|why| flaws.push(Flaw::Range(printable(&why, QUOTED_BYTES)))).ok()
+            parse_ranges(&text)
+                .map_err(|why| diagnostics.push(ObjectDiagnostic::Range(printable(&why, QUOTED_BYTES))))
+                .ok()
         };
         Some(self.spec?.cidrs?.into_iter().filter_map(parse).flatten().collect())
     }
@@ -348,15 +356,19 @@ fn label<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a String> {
     metadata.labels.as_ref()?.get(key)
 }
 
-fn address(text: &str, has_right_family: impl Fn(IpAddr) -> bool, flaws: &mut Vec<Flaw>) -> Option<IpAddr> {
+fn address(
+    text: &str,
+    has_right_family: impl Fn(IpAddr) -> bool,
+    diagnostics: &mut Vec<ObjectDiagnostic>,
+) -> Option<IpAddr> {
     // An IPv4-mapped address would get past the checks for IPv4.
     let parsed = text.parse().ok().filter(|address: &IpAddr| address.to_canonical() == *address);
-    let flaw = match parsed.filter(|address| has_right_family(*address)) {
-        Some(address) if Prefix::host(address).is_reserved() => Flaw::Reserved(address),
+    let diagnostic = match parsed.filter(|address| has_right_family(*address)) {
+        Some(address) if Prefix::host(address).is_reserved() => ObjectDiagnostic::Reserved(address),
         Some(address) => return Some(address),
-        None => Flaw::Malformed(printable(text, QUOTED_BYTES)),
+        None => ObjectDiagnostic::Malformed(printable(text, QUOTED_BYTES)),
     };
-    flaws.push(flaw);
+    diagnostics.push(diagnostic);
     None
 }
 
@@ -369,15 +381,21 @@ fn protocol(name: Option<&str>) -> Option<ServiceProtocol> {
     }
 }
 
-fn port(name: Option<String>, protocol_name: Option<String>, number: i32, flaws: &mut Vec<Flaw>) -> Option<Port> {
-    let flaw = match (protocol(protocol_name.as_deref()), u16::try_from(number)) {
+fn port(
+    name: Option<String>,
+    protocol_name: Option<String>,
+    number: i32,
+    diagnostics: &mut Vec<ObjectDiagnostic>,
+) -> Option<Port> {
+    let diagnostic = match (protocol(protocol_name.as_deref()), u16::try_from(number)) {
         (Some(protocol), Ok(port @ 1..)) => return Some(Port { name: name.unwrap_or_default(), protocol, port }),
-        (Some(_), _) => Flaw::PortNumber(number),
-        (None, _) => {
-            Flaw::Protocol { protocol: printable(&protocol_name.unwrap_or_default(), QUOTED_BYTES), port: number }
-        }
+        (Some(_), _) => ObjectDiagnostic::PortNumber(number),
+        (None, _) => ObjectDiagnostic::Protocol {
+            protocol: printable(&protocol_name.unwrap_or_default(), QUOTED_BYTES),
+            port: number,
+        },
     };
-    flaws.push(flaw);
+    diagnostics.push(diagnostic);
     None
 }
 
@@ -391,10 +409,10 @@ fn hints(given: &discovery::EndpointHints, node_name: &str) -> Hints {
     }
 }
 
-fn if_small<T: Serialize>(entry: T, flaws: &mut Vec<Flaw>) -> Option<T> {
+fn if_small<T: Serialize>(entry: T, diagnostics: &mut Vec<ObjectDiagnostic>) -> Option<T> {
     if chunks::json_bytes(&entry) <= chunks::MAX_ENTRY_BYTES {
         return Some(entry);
     }
-    flaws.insert(0, Flaw::TooLarge);
+    diagnostics.insert(0, ObjectDiagnostic::TooLarge);
     None
 }

@@ -10,11 +10,11 @@ use overlay_wire::Prefix;
 use overlay_wire::edge::AddressRange;
 use overlay_wire::kubernetes::{Cluster, EndpointSlice, EndpointState, MeshRoutes, PodEgress, Service, TableChanges};
 
+use super::diagnostic::ObjectDiagnostic;
 use super::entrances::{Entrance, Entrances};
 use super::findings::Findings;
-use super::flaw::Flaw;
 use super::reduce::mesh::{self, ReducedMesh};
-use super::reduce::{MAX_FLAWS, Record, ReducedNode, ReducedService, ReducedSlice};
+use super::reduce::{MAX_DIAGNOSTICS, Record, ReducedNode, ReducedService, ReducedSlice};
 use crate::api::outermost;
 use crate::endpoint_state::keep_last_proxies;
 
@@ -340,69 +340,75 @@ impl Store {
     /// Adds the findings about the objects.
     pub(crate) fn add_findings(&self, findings: &mut Findings) {
         for (key, record) in &self.cidrs.records {
-            findings.add_flaws(("networking.k8s.io/v1", "ServiceCIDR"), key, record, Vec::new());
+            findings.add_diagnostics(("networking.k8s.io/v1", "ServiceCIDR"), key, record, Vec::new());
         }
         for (key, record) in &self.mesh.records {
-            findings.add_flaws(("v1", "ConfigMap"), key, record, Vec::new());
+            findings.add_diagnostics(("v1", "ConfigMap"), key, record, Vec::new());
         }
         let ranges = self.current_ranges();
         for (key, record) in &self.services.records {
             let addresses = record.value.iter().flat_map(|service| &service.entry.addresses);
-            let mut flaws: Vec<_> = addresses.filter_map(|address| self.flaw_of_cluster_ip(key, *address)).collect();
+            let mut diagnostics: Vec<_> =
+                addresses.filter_map(|address| self.diagnose_cluster_ip(key, *address)).collect();
             if let Some(service) = &record.value {
-                flaws.extend(self.flaws_of_entrances(key, service, &ranges).take(MAX_FLAWS));
+                diagnostics.extend(self.diagnose_external_ports(key, service, &ranges).take(MAX_DIAGNOSTICS));
             }
-            findings.add_flaws(("v1", "Service"), key, record, flaws);
+            findings.add_diagnostics(("v1", "Service"), key, record, diagnostics);
         }
         for (key, record) in &self.slices.records {
             // A slice without a Service of ours gets no traffic whatever it says.
             if record.value.as_ref().is_none_or(|slice| self.services.value(&slice.entry.service).is_some()) {
                 let addresses =
                     record.value.iter().flat_map(|slice| &slice.entry.endpoints).map(|endpoint| endpoint.address);
-                let flaws = addresses.filter(|address| contains(&ranges, *address)).map(Flaw::ServiceAddress);
-                let flaws = flaws.take(MAX_FLAWS).collect();
-                findings.add_flaws(("discovery.k8s.io/v1", "EndpointSlice"), key, record, flaws);
+                let diagnostics =
+                    addresses.filter(|address| contains(&ranges, *address)).map(ObjectDiagnostic::ServiceAddress);
+                let diagnostics = diagnostics.take(MAX_DIAGNOSTICS).collect();
+                findings.add_diagnostics(("discovery.k8s.io/v1", "EndpointSlice"), key, record, diagnostics);
             }
         }
     }
 
-    fn flaw_of_cluster_ip(&self, key: &str, address: IpAddr) -> Option<Flaw> {
+    fn diagnose_cluster_ip(&self, key: &str, address: IpAddr) -> Option<ObjectDiagnostic> {
         if let Some(owner) = self.owner(address).filter(|owner| *owner != key) {
-            return Some(Flaw::AddressTaken { address, owner: owner.to_owned() });
+            return Some(ObjectDiagnostic::AddressTaken { address, owner: owner.to_owned() });
         }
         let is_outside = !self.declared_ranges.is_empty() && !contains(&self.declared_ranges, address);
-        is_outside.then_some(Flaw::OutsideRanges(address))
+        is_outside.then_some(ObjectDiagnostic::OutsideRanges(address))
     }
 
-    fn flaws_of_entrances<'a>(
+    fn diagnose_external_ports<'a>(
         &'a self,
         key: &'a str,
         service: &'a ReducedService,
         ranges: &'a [Prefix],
-    ) -> impl Iterator<Item = Flaw> {
+    ) -> impl Iterator<Item = ObjectDiagnostic> {
         let node_ports = service.entry.external.iter().flat_map(|it| &it.node_ports).map(Entrance::node_port);
         let ports = node_ports.chain(service.health_port.map(Entrance::health_port));
         let of_addresses = external_addresses(&service.entry)
-            .filter_map(move |address| self.flaw_of_external_address(key, &service.entry, address, ranges));
-        ports.filter_map(move |entrance| self.flaw_of_entrance(key, entrance)).chain(of_addresses)
+            .filter_map(move |address| self.diagnose_external_address(key, &service.entry, address, ranges));
+        ports.filter_map(move |entrance| self.diagnose_external_port(key, entrance)).chain(of_addresses)
     }
 
-    fn flaw_of_entrance(&self, key: &str, entrance: Entrance) -> Option<Flaw> {
+    fn diagnose_external_port(&self, key: &str, entrance: Entrance) -> Option<ObjectDiagnostic> {
         let owner = self.entrances.owner(entrance).filter(|owner| *owner != key)?;
-        Some(Flaw::EntranceTaken { lost: entrance.loss(), shared: entrance.to_string(), owner: owner.to_owned() })
+        Some(ObjectDiagnostic::EntranceTaken {
+            lost: entrance.loss(),
+            shared: entrance.to_string(),
+            owner: owner.to_owned(),
+        })
     }
 
-    fn flaw_of_external_address(
+    fn diagnose_external_address(
         &self,
         key: &str,
         service: &Service,
         address: IpAddr,
         ranges: &[Prefix],
-    ) -> Option<Flaw> {
+    ) -> Option<ObjectDiagnostic> {
         if contains(ranges, address) || contains(&self.pool, address) {
-            return Some(Flaw::InsideCluster(address));
+            return Some(ObjectDiagnostic::InsideCluster(address));
         }
-        Entrance::all_at(address, service).find_map(|entrance| self.flaw_of_entrance(key, entrance))
+        Entrance::all_at(address, service).find_map(|entrance| self.diagnose_external_port(key, entrance))
     }
 
     fn owner(&self, address: IpAddr) -> Option<&str> {
@@ -464,11 +470,11 @@ impl Store {
         if let Some(mut external) = service.external.take() {
             let is_usable = |address: &IpAddr| {
                 service.addresses.iter().any(|own| own.is_ipv4() == address.is_ipv4())
-                    && self.flaw_of_external_address(key, &service, *address, &self.ranges).is_none()
+                    && self.diagnose_external_address(key, &service, *address, &self.ranges).is_none()
             };
             external.addresses.retain(is_usable);
             external.balancer_addresses.retain(is_usable);
-            external.node_ports.retain(|port| self.flaw_of_entrance(key, Entrance::node_port(port)).is_none());
+            external.node_ports.retain(|port| self.diagnose_external_port(key, Entrance::node_port(port)).is_none());
             service.external = Some(external);
         }
         (!service.addresses.is_empty()).then_some(service)

@@ -1,10 +1,10 @@
 //! NetworkPolicies, ClusterNetworkPolicies and Nodes as the API writes them, and their reduction to the types of [`overlay_wire::kubernetes::policy`].
 //!
-//! Only the fields that matter are read. A part that cannot be understood never fails the object. It becomes a [`Flaw`], and the
+//! Only the fields that matter are read. A part that cannot be understood never fails the object. It becomes a [`PolicyDiagnostic`], and the
 //! policy then allows less than it may have meant to, never more. The formats must describe themselves, as JSON does.
 
 mod cluster_policy;
-mod flaw;
+mod diagnostic;
 mod network_policy;
 mod node;
 mod requests;
@@ -13,12 +13,15 @@ mod values;
 use serde::Deserialize;
 
 pub use cluster_policy::ClusterPolicyObject;
-pub use flaw::{Fallback, Fault, Flaw, Part};
+pub use diagnostic::{Fallback, Fault, Part, PolicyDiagnostic};
 pub use network_policy::NetworkPolicyObject;
 pub use node::NodeObject;
 
 use overlay_wire::kubernetes::policy::{AUDIT_ANNOTATION, HTTP_AUDIT_ANNOTATION, Policy, RequestLimit};
 use values::Lenient;
+
+#[doc(hidden)]
+pub use crate::former_names::objects::*;
 
 /// A policy of either kind, told apart by its field `kind`.
 #[derive(Debug, Clone, Deserialize)]
@@ -49,7 +52,7 @@ pub struct Reduced {
     /// The policy to enforce. Each rule keeps its position in the object.
     pub policy: Policy,
     /// The parts that are not enforced as they were written.
-    pub flaws: Vec<Flaw>,
+    pub flaws: Vec<PolicyDiagnostic>,
 }
 
 /// The metadata of a policy.
@@ -74,23 +77,27 @@ struct Annotations {
 }
 
 impl Metadata {
-    fn is_audited(&self, flaws: &mut Vec<Flaw>) -> bool {
+    fn is_audited(&self, diagnostics: &mut Vec<PolicyDiagnostic>) -> bool {
         is_true(self.annotations.as_ref().and_then(|all| all.audit.as_ref())).unwrap_or_else(|fault| {
-            flaws.push(Flaw { part: Part::Annotation(AUDIT_ANNOTATION), fault, fallback: Fallback::Enforced });
+            diagnostics.push(PolicyDiagnostic {
+                part: Part::Annotation(AUDIT_ANNOTATION),
+                fault,
+                fallback: Fallback::Enforced,
+            });
             false
         })
     }
 
     /// Applies the annotations about HTTP requests to a policy that is otherwise complete.
-    fn limit_requests(&self, policy: &mut Policy, flaws: &mut Vec<Flaw>) {
+    fn limit_requests(&self, policy: &mut Policy, diagnostics: &mut Vec<PolicyDiagnostic>) {
         let Some(Annotations { http: Some(text), http_audit, .. }) = &self.annotations else { return };
         let audit = is_true(http_audit.as_ref()).unwrap_or_else(|fault| {
             let part = Part::Annotation(HTTP_AUDIT_ANNOTATION);
-            flaws.push(Flaw { part, fault, fallback: Fallback::LimitEnforced });
+            diagnostics.push(PolicyDiagnostic { part, fault, fallback: Fallback::LimitEnforced });
             false
         });
         let lines = text.get().and_then(|text| requests::lines(text));
-        requests::limit(policy, lines.map(|requests| RequestLimit { requests, audit }), flaws);
+        requests::limit(policy, lines.map(|requests| RequestLimit { requests, audit }), diagnostics);
     }
 }
 

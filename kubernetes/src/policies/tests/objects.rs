@@ -201,9 +201,12 @@ fn annotated(annotations: &Value, ports: &Value) -> (Policy, usize, Vec<String>)
 #[test]
 fn limit_on_requests_is_read_stored_and_counted() {
     let ports = json!([{"port": 80}, {"port": "web"}, {"port": 90, "endPort": 99}]);
-    let (mut policy, kept, flaws) =
+    let (mut policy, kept, diagnostics) =
         annotated(&json!({HTTP_ANNOTATION: "\r\n  GET,HEAD  /items \r\n\n\tany\n"}), &ports);
-    assert_eq!((&json!(policy)["http"], kept, flaws), (&json!({"requests": ["GET,HEAD /items", "any"]}), 3, vec![]));
+    assert_eq!(
+        (&json!(policy)["http"], kept, diagnostics),
+        (&json!({"requests": ["GET,HEAD /items", "any"]}), 3, vec![])
+    );
     let (plain, ..) = annotated(&json!({HTTP_AUDIT_ANNOTATION: "true"}), &ports);
     assert_eq!(json!(plain).get("http"), None, "the form of release 0.2.0");
     for policy in [&policy, &plain] {
@@ -213,8 +216,9 @@ fn limit_on_requests_is_read_stored_and_counted() {
     close(&mut policy);
     assert_eq!(policy_entries(&policy), 1);
     for (value, expected) in [("true", (true, 0)), ("false", (false, 0)), ("yes", (false, 1))] {
-        let (policy, _, flaws) = annotated(&json!({HTTP_ANNOTATION: "GET", HTTP_AUDIT_ANNOTATION: value}), &ports);
-        assert_eq!((policy.http.unwrap().audit, flaws.len()), expected);
+        let (policy, _, diagnostics) =
+            annotated(&json!({HTTP_ANNOTATION: "GET", HTTP_AUDIT_ANNOTATION: value}), &ports);
+        assert_eq!((policy.http.unwrap().audit, diagnostics.len()), expected);
     }
 }
 
@@ -222,10 +226,10 @@ fn limit_on_requests_is_read_stored_and_counted() {
 fn unreadable_limit_closes_the_ingress_rules() {
     let long = [json!("GET\n".repeat(65)), json!(format!("GET /{}", "a".repeat(8192)))];
     for text in [json!("GET /a\nget /b"), json!(" \n"), json!(["GET"])].into_iter().chain(long) {
-        let (policy, kept, flaws) = annotated(&json!({HTTP_ANNOTATION: text}), &json!([{"port": 80}]));
-        assert_eq!((policy.http, kept, flaws.len()), (None, 0, 1), "{text}");
-        assert!(flaws[0].starts_with("the annotation overlay/http has "), "{flaws:?}");
-        assert!(flaws[0].ends_with("so the policy's ingress rules allow nothing"), "{flaws:?}");
+        let (policy, kept, diagnostics) = annotated(&json!({HTTP_ANNOTATION: text}), &json!([{"port": 80}]));
+        assert_eq!((policy.http, kept, diagnostics.len()), (None, 0, 1), "{text}");
+        assert!(diagnostics[0].starts_with("the annotation overlay/http has "), "{diagnostics:?}");
+        assert!(diagnostics[0].ends_with("so the policy's ingress rules allow nothing"), "{diagnostics:?}");
     }
 }
 
@@ -233,11 +237,11 @@ fn unreadable_limit_closes_the_ingress_rules() {
 fn limited_policy_allows_only_listed_tcp_ports_unless_it_is_on_audit() {
     let mixed = json!([{"port": 443}, {"protocol": "UDP", "port": 443}, {"protocol": "SCTP", "port": "web"}]);
     for (ports, enforced, written) in [(json!([]), 0, 1), (json!([{"protocol": "TCP"}]), 0, 1), (mixed, 1, 3)] {
-        let (policy, kept, flaws) = annotated(&json!({HTTP_ANNOTATION: "GET"}), &ports);
-        assert_eq!((policy.http.is_some(), kept, flaws.len()), (true, enforced, 1), "{ports}");
+        let (policy, kept, diagnostics) = annotated(&json!({HTTP_ANNOTATION: "GET"}), &ports);
+        assert_eq!((policy.http.is_some(), kept, diagnostics.len()), (true, enforced, 1), "{ports}");
         for audit in [AUDIT_ANNOTATION, HTTP_AUDIT_ANNOTATION] {
-            let (policy, kept, flaws) = annotated(&json!({HTTP_ANNOTATION: "GET", audit: "true"}), &ports);
-            assert_eq!((policy.http, kept, flaws.len()), (None, written, 1), "{ports}");
+            let (policy, kept, diagnostics) = annotated(&json!({HTTP_ANNOTATION: "GET", audit: "true"}), &ports);
+            assert_eq!((policy.http, kept, diagnostics.len()), (None, written, 1), "{ports}");
         }
     }
 }

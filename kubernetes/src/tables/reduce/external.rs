@@ -10,7 +10,7 @@ use overlay_wire::kubernetes::{External, TrafficPolicy};
 use super::{QUOTED_BYTES, address, port, protocol};
 use crate::api::{outermost, parse_cidr};
 use crate::problems::printable;
-use crate::tables::flaw::Flaw;
+use crate::tables::diagnostic::ObjectDiagnostic;
 
 /// The older form of `loadBalancerSourceRanges`. It counts only while that field is empty.
 pub(super) const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
@@ -31,7 +31,7 @@ impl Object<'_> {
         &self,
         cluster_ips: &[IpAddr],
         port_count: usize,
-        flaws: &mut Vec<Flaw>,
+        diagnostics: &mut Vec<ObjectDiagnostic>,
     ) -> Option<External> {
         let has_node_ports = self.is_balanced() || self.spec.type_.as_deref() == Some("NodePort");
         // A port that is left out has been reported already.
@@ -39,18 +39,23 @@ impl Object<'_> {
             has_node_ports && protocol(given.protocol.as_deref()).is_some() && (1..=65_535).contains(&given.port)
         };
         let node_port = |given: &ServicePort| {
-            port(given.name.clone(), given.protocol.clone(), given.node_port.filter(|number| *number != 0)?, flaws)
+            port(
+                given.name.clone(),
+                given.protocol.clone(),
+                given.node_port.filter(|number| *number != 0)?,
+                diagnostics,
+            )
         };
         let node_ports = self.spec.ports.iter().flatten().filter(is_carried).filter_map(node_port).collect();
 
-        let mut balancer_addresses = addresses(self.ingress(), cluster_ips, flaws);
-        let mut addresses = addresses(self.spec.external_ips.iter().flatten(), cluster_ips, flaws);
+        let mut balancer_addresses = addresses(self.ingress(), cluster_ips, diagnostics);
+        let mut addresses = addresses(self.spec.external_ips.iter().flatten(), cluster_ips, diagnostics);
         // Otherwise an address that is in both lists would get around the source ranges.
         addresses.retain(|address| balancer_addresses.binary_search(address).is_err());
-        let balancer_sources = self.sources(flaws);
+        let balancer_sources = self.sources(diagnostics);
         let room = MAX_PAIRS / port_count.max(1) / (1 + balancer_sources.as_ref().map_or(0, Vec::len));
         if balancer_addresses.len() + addresses.len() > room {
-            flaws.push(Flaw::TooManyAddresses(room));
+            diagnostics.push(ObjectDiagnostic::TooManyAddresses(room));
             balancer_addresses.truncate(room);
             addresses.truncate(room - balancer_addresses.len());
         }
@@ -61,10 +66,10 @@ impl Object<'_> {
     }
 
     /// The port at which load balancers ask whether this node has endpoints.
-    pub(super) fn health_port(&self, flaws: &mut Vec<Flaw>) -> Option<u16> {
+    pub(super) fn health_port(&self, diagnostics: &mut Vec<ObjectDiagnostic>) -> Option<u16> {
         let is_needed = self.is_balanced() && self.traffic() == TrafficPolicy::Local;
         let number = self.spec.health_check_node_port.filter(|number| is_needed && *number != 0)?;
-        port(None, None, number, flaws).map(|it| it.port)
+        port(None, None, number, diagnostics).map(|it| it.port)
     }
 
     fn is_balanced(&self) -> bool {
@@ -86,7 +91,7 @@ impl Object<'_> {
     }
 
     /// The clients that may use its load balancers, sorted and disjoint. A malformed range admits nobody.
-    fn sources(&self, flaws: &mut Vec<Flaw>) -> Option<Vec<Prefix>> {
+    fn sources(&self, diagnostics: &mut Vec<ObjectDiagnostic>) -> Option<Vec<Prefix>> {
         if !self.is_balanced() {
             return None;
         }
@@ -99,7 +104,7 @@ impl Object<'_> {
         };
         let parse = |text: &str| {
             let range = parse_cidr(text.trim());
-            flaws.extend(range.is_none().then(|| Flaw::SourceRange(printable(text, QUOTED_BYTES))));
+            diagnostics.extend(range.is_none().then(|| ObjectDiagnostic::SourceRange(printable(text, QUOTED_BYTES))));
             range
         };
         Some(outermost(texts.into_iter().filter_map(parse)))
@@ -110,13 +115,13 @@ impl Object<'_> {
 fn addresses<'a>(
     texts: impl Iterator<Item = &'a String>,
     cluster_ips: &[IpAddr],
-    flaws: &mut Vec<Flaw>,
+    diagnostics: &mut Vec<ObjectDiagnostic>,
 ) -> Vec<IpAddr> {
     let mut usable = Vec::new();
     for text in texts {
-        match address(text, |_| true, flaws) {
+        match address(text, |_| true, diagnostics) {
             Some(address) if cluster_ips.iter().any(|own| own.is_ipv4() == address.is_ipv4()) => usable.push(address),
-            Some(address) => flaws.push(Flaw::OtherFamily(address)),
+            Some(address) => diagnostics.push(ObjectDiagnostic::OtherFamily(address)),
             None => {}
         }
     }

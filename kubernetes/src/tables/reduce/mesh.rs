@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use overlay_control::api::MESH_NAME;
 use overlay_wire::kubernetes::MeshRoutes;
 
-use super::{Flaw, QUOTED_BYTES, Reduce, if_small};
+use super::{ObjectDiagnostic, QUOTED_BYTES, Reduce, if_small};
 use crate::problems::printable;
 
 /// The label that they all have.
@@ -37,13 +37,15 @@ pub(crate) fn service_of(key: &str) -> Option<String> {
 impl Reduce for ConfigMap {
     type Reduced = ReducedMesh;
 
-    fn reduce(self, _: &str, flaws: &mut Vec<Flaw>) -> Option<ReducedMesh> {
+    fn reduce(self, _: &str, diagnostics: &mut Vec<ObjectDiagnostic>) -> Option<ReducedMesh> {
         let mut data = self.data?;
         if self.metadata.name.as_deref() == Some(MESH_NAME) {
-            return if_small(data.remove(SETTINGS_KEY)?, flaws).map(ReducedMesh::Settings);
+            return if_small(data.remove(SETTINGS_KEY)?, diagnostics).map(ReducedMesh::Settings);
         }
         let routes = serde_json::from_str(data.get(ROUTES_KEY)?);
-        let routes = routes.map_err(|error| flaws.push(Flaw::Unparsable(printable(&error.to_string(), QUOTED_BYTES))));
-        if_small(routes.ok()?, flaws).map(ReducedMesh::Routes)
+        let routes = routes.map_err(|error| {
+            diagnostics.push(ObjectDiagnostic::Unparsable(printable(&error.to_string(), QUOTED_BYTES)))
+        });
+        if_small(routes.ok()?, diagnostics).map(ReducedMesh::Routes)
     }
 }

@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::values::{Lenient, Selector, all_ports, items, port_range, range};
-use super::{Fallback, Fault, Flaw, Metadata, Part, Reduced};
+use super::{Fallback, Fault, Metadata, Part, PolicyDiagnostic, Reduced};
 use overlay_wire::kubernetes::policy::{
     LabelSelector, Namespaces, Party, PodSet, Policy, PolicyDirection, PolicyProtocol, PolicyRule, Ports, RuleAction,
     Tier,
@@ -94,7 +94,7 @@ impl ClusterPolicyObject {
         let mut policy = match self.spec.as_ref().map_or(Err(Fault::Has("no content")), Lenient::get) {
             Ok(spec) => spec.reduce(&mut flaws),
             Err(fault) => {
-                flaws.push(Flaw { part: Part::Field("spec"), fault, fallback: Fallback::OnlyDenies });
+                flaws.push(PolicyDiagnostic { part: Part::Field("spec"), fault, fallback: Fallback::OnlyDenies });
                 let rules = Some(vec![PolicyRule::denying_all(String::new())]);
                 Policy {
                     tier: Tier::Admin(0),
@@ -116,7 +116,7 @@ fn all_pods() -> PodSet {
 }
 
 impl Spec {
-    fn reduce(&self, flaws: &mut Vec<Flaw>) -> Policy {
+    fn reduce(&self, diagnostics: &mut Vec<PolicyDiagnostic>) -> Policy {
         let (tier, tier_fault) = match self.tier.as_str() {
             "Admin" => (Tier::Admin(self.priority), None),
             "Baseline" => (Tier::Baseline(self.priority), None),
@@ -130,11 +130,15 @@ impl Spec {
         });
         let only_denies = tier_fault.is_some() || subject_fault.is_some();
         for (path, fault) in [("spec.tier", tier_fault), ("spec.subject", subject_fault)] {
-            flaws.extend(fault.map(|fault| Flaw { part: Part::Field(path), fault, fallback: Fallback::OnlyDenies }));
+            diagnostics.extend(fault.map(|fault| PolicyDiagnostic {
+                part: Part::Field(path),
+                fault,
+                fallback: Fallback::OnlyDenies,
+            }));
         }
 
         let mut reduce = |direction, rules: &[Rule]| {
-            let reduced = rules.iter().enumerate().map(|(index, rule)| rule.reduce(direction, index, flaws));
+            let reduced = rules.iter().enumerate().map(|(index, rule)| rule.reduce(direction, index, diagnostics));
             let reduced = reduced.map(|rule| match rule.action {
                 RuleAction::Accept if only_denies => PolicyRule { parties: Vec::new(), ports: Vec::new(), ..rule },
                 RuleAction::Pass if only_denies => PolicyRule { action: RuleAction::Deny, ..rule },
@@ -155,7 +159,7 @@ impl Spec {
 }
 
 impl Rule {
-    fn reduce(&self, direction: PolicyDirection, index: usize, flaws: &mut Vec<Flaw>) -> PolicyRule {
+    fn reduce(&self, direction: PolicyDirection, index: usize, diagnostics: &mut Vec<PolicyDiagnostic>) -> PolicyRule {
         let name = self.name.clone().unwrap_or_default();
         let action = match self.action.as_deref().unwrap_or_default() {
             "Accept" => Ok(RuleAction::Accept),
@@ -167,11 +171,11 @@ impl Rule {
         match action.clone().and_then(|action| Ok((action, self.parties(direction, action)?, self.ports()?))) {
             Ok((action, parties, ports)) => PolicyRule { name, action, parties, ports },
             Err(fault) if action == Ok(RuleAction::Accept) => {
-                flaws.push(Flaw { part, fault, fallback: Fallback::MatchesNothing });
+                diagnostics.push(PolicyDiagnostic { part, fault, fallback: Fallback::MatchesNothing });
                 PolicyRule { name, action: RuleAction::Accept, parties: Vec::new(), ports: Vec::new() }
             }
             Err(fault) => {
-                flaws.push(Flaw { part, fault, fallback: Fallback::DeniesAll });
+                diagnostics.push(PolicyDiagnostic { part, fault, fallback: Fallback::DeniesAll });
                 PolicyRule::denying_all(name)
             }
         }

@@ -3,7 +3,7 @@
 use serde::Deserialize;
 
 use super::values::{Lenient, Selector, all_ports, items, port_range, range};
-use super::{Fallback, Fault, Flaw, Metadata, Part, Reduced};
+use super::{Fallback, Fault, Metadata, Part, PolicyDiagnostic, Reduced};
 use overlay_wire::kubernetes::policy::{
     LabelSelector, Namespaces, Party, PodSet, Policy, PolicyDirection, PolicyProtocol, PolicyRule, Ports, RuleAction,
     Tier,
@@ -82,7 +82,9 @@ impl NetworkPolicyObject {
         };
         match self.spec.as_ref().map_or(Ok(&Spec::default()), Lenient::get) {
             Ok(spec) => spec.fill(&mut policy, namespace, &mut flaws),
-            Err(fault) => flaws.push(Flaw { part: Part::Field("spec"), fault, fallback: Fallback::OnlyDenies }),
+            Err(fault) => {
+                flaws.push(PolicyDiagnostic { part: Part::Field("spec"), fault, fallback: Fallback::OnlyDenies })
+            }
         }
         self.metadata.limit_requests(&mut policy, &mut flaws);
         Reduced { key: format!("{namespace}/{}", self.metadata.name), policy, flaws }
@@ -90,7 +92,7 @@ impl NetworkPolicyObject {
 }
 
 impl Spec {
-    fn fill(&self, policy: &mut Policy, namespace: &str, flaws: &mut Vec<Flaw>) {
+    fn fill(&self, policy: &mut Policy, namespace: &str, diagnostics: &mut Vec<PolicyDiagnostic>) {
         let mut subject_fault = None;
         policy.subject.pods = self.pod_selector.as_ref().map(|it| it.widen(&mut subject_fault)).unwrap_or_default();
         let types = items(&self.policy_types);
@@ -98,14 +100,18 @@ impl Spec {
         let type_fault = unknown_type.map(|name| Fault::invalid("type", name, "Ingress or Egress"));
         let only_denies = subject_fault.is_some() || type_fault.is_some();
         for (path, fault) in [("spec.podSelector", subject_fault), ("spec.policyTypes", type_fault)] {
-            flaws.extend(fault.map(|fault| Flaw { part: Part::Field(path), fault, fallback: Fallback::OnlyDenies }));
+            diagnostics.extend(fault.map(|fault| PolicyDiagnostic {
+                part: Part::Field(path),
+                fault,
+                fallback: Fallback::OnlyDenies,
+            }));
         }
 
         let mut reduce = |direction, name: &str, is_default: bool, rules: &[Lenient<Rule>]| {
             let is_listed = types.iter().any(|listed| listed == name) || unknown_type.is_some();
             (is_listed || (types.is_empty() && is_default)).then(|| {
                 let rules = rules.iter().enumerate().filter(|_| !only_denies);
-                rules.map(|(index, rule)| reduce_rule(rule, direction, index, namespace, flaws)).collect()
+                rules.map(|(index, rule)| reduce_rule(rule, direction, index, namespace, diagnostics)).collect()
             })
         };
         policy.ingress = reduce(PolicyDirection::Ingress, "Ingress", true, items(&self.ingress));
@@ -118,7 +124,7 @@ fn reduce_rule(
     direction: PolicyDirection,
     index: usize,
     namespace: &str,
-    flaws: &mut Vec<Flaw>,
+    diagnostics: &mut Vec<PolicyDiagnostic>,
 ) -> PolicyRule {
     let part = Part::Rule(direction, index);
     let lists = rule.get().and_then(|rule| match (direction, &rule.from, &rule.to) {
@@ -129,12 +135,13 @@ fn reduce_rule(
     });
     let (parties, ports) = match lists {
         Ok((peers, ports)) => {
-            let mut report = |fault| flaws.push(Flaw { part, fault, fallback: Fallback::EntryLeftOut });
+            let mut report =
+                |fault| diagnostics.push(PolicyDiagnostic { part, fault, fallback: Fallback::EntryLeftOut });
             let parties = reduce_list(peers, Party::Anyone, |peer| peer.reduce(namespace), &mut report);
             (parties, reduce_list(ports, Ports::All, Port::reduce, &mut report))
         }
         Err(fault) => {
-            flaws.push(Flaw { part, fault, fallback: Fallback::MatchesNothing });
+            diagnostics.push(PolicyDiagnostic { part, fault, fallback: Fallback::MatchesNothing });
             (Vec::new(), Vec::new())
         }
     };

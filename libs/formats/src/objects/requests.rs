@@ -8,7 +8,7 @@ use overlay_wire::kubernetes::policy::{
 };
 use overlay_wire::policy::Requests;
 
-use super::flaw::{Fallback, Fault, Flaw, Part};
+use super::diagnostic::{Fallback, Fault, Part, PolicyDiagnostic};
 
 /// The most lines and bytes of the annotation. The proxy gets a copy for each connection, and reads it for each request.
 const MAX_LINES: usize = 64;
@@ -28,11 +28,11 @@ pub(super) fn lines(text: &str) -> Result<Vec<Requests>, Fault> {
 }
 
 /// Gives a policy its limit, and takes from its ingress rules whatever the limit cannot cover.
-pub(super) fn limit(policy: &mut Policy, limit: Result<RequestLimit, Fault>, flaws: &mut Vec<Flaw>) {
+pub(super) fn limit(policy: &mut Policy, limit: Result<RequestLimit, Fault>, diagnostics: &mut Vec<PolicyDiagnostic>) {
     let part = Part::Annotation(HTTP_ANNOTATION);
     let Some(rules) = &mut policy.ingress else {
         let fault = Fault::Has("no ingress rules to limit");
-        return flaws.push(Flaw { part, fault, fallback: Fallback::Unchecked });
+        return diagnostics.push(PolicyDiagnostic { part, fault, fallback: Fallback::Unchecked });
     };
     let limit =
         if policy.tier == Tier::Namespace { limit } else { Err(Fault::Has("a meaning only on a NetworkPolicy")) };
@@ -40,7 +40,7 @@ pub(super) fn limit(policy: &mut Policy, limit: Result<RequestLimit, Fault>, fla
         Ok(limit) => limit,
         Err(fault) => {
             rules.iter_mut().filter(|rule| rule.action == RuleAction::Accept).for_each(|rule| rule.ports.clear());
-            return flaws.push(Flaw { part, fault, fallback: Fallback::NoIngress });
+            return diagnostics.push(PolicyDiagnostic { part, fault, fallback: Fallback::NoIngress });
         }
     };
     let (is_audited, mut is_checked) = (limit.audit || policy.audit, true);
@@ -54,7 +54,7 @@ pub(super) fn limit(policy: &mut Policy, limit: Result<RequestLimit, Fault>, fla
             if rule.ports.is_empty() { Fallback::MatchesNothing } else { Fallback::EntryLeftOut }
         };
         let fault = Fault::Has("traffic other than listed TCP ports, which the annotation overlay/http cannot limit");
-        flaws.push(Flaw { part: Part::Rule(PolicyDirection::Ingress, index), fault, fallback });
+        diagnostics.push(PolicyDiagnostic { part: Part::Rule(PolicyDirection::Ingress, index), fault, fallback });
     }
     policy.http = is_checked.then_some(limit);
 }

@@ -54,7 +54,7 @@ pub(super) fn read(kubectl: &Kubectl, args: &PolicyTry) -> Result<Change, ApiErr
         let reduced = PolicyObject::deserialize(&object).map_err(|error| not_understood(&error))?.reduce();
         let (kind, key) = (reduced.policy.kind(), reduced.key);
         if !args.delete {
-            change.warnings.extend(reduced.flaws.iter().map(|flaw| format!("{kind} {key}: {flaw}")));
+            change.warnings.extend(reduced.flaws.iter().map(|diagnostic| format!("{kind} {key}: {diagnostic}")));
         }
         if change.request.policies.insert(key.clone(), (!args.delete).then_some(reduced.policy)).is_some() {
             change.warnings.push(format!("{kind} {key} is there more than once; the last one counts"));

@@ -1,4 +1,4 @@
-//! The possible flaws of an object, and their messages.
+//! The possible diagnostics for an object, and their messages.
 
 use std::net::IpAddr;
 
@@ -10,7 +10,7 @@ use super::limits::{MAX_CLUSTER_ENTRIES, MAX_NAMESPACE_ENTRIES, MAX_POOLS, MAX_R
 
 /// A reason why an object, or a part of it, is not in the tables as it was written.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Flaw {
+pub(crate) enum ObjectDiagnostic {
     /// It is not an object of its kind. Holds the parser's message.
     Unparsable(String),
     /// It does not fit into a request to overlayd.
@@ -44,7 +44,7 @@ pub(crate) enum Flaw {
     /// It has a malformed source range.
     SourceRange(String),
     /// It is a policy with a part that cannot be enforced as it was written.
-    Policy(objects::Flaw),
+    Policy(objects::PolicyDiagnostic),
     /// It is a policy that does not fit into a request to overlayd.
     PolicyTooLarge,
     /// It is a policy with a rule that has too many ports.
@@ -61,7 +61,7 @@ pub(crate) enum Flaw {
     EgressTooLarge,
 }
 
-impl Flaw {
+impl ObjectDiagnostic {
     /// The problem of the object of this kind and key.
     pub(crate) fn problem(&self, kind: &str, key: &str) -> Problem {
         let object = format!("{kind} {key}");
@@ -138,8 +138,8 @@ impl Flaw {
                 "it is not a range like 192.0.2.0/24".to_owned(),
                 correct,
             ),
-            Self::Policy(flaw) => {
-                (format!("{} of {object} is not active as it was written", flaw.part), flaw.to_string(), correct)
+            Self::Policy(diagnostic) => {
+                (format!("{} of {object} is not active as it was written", diagnostic.part), diagnostic.to_string(), correct)
             }
             Self::PolicyTooLarge => (
                 format!("{object} allows nothing"),

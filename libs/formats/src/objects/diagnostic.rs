@@ -1,4 +1,4 @@
-//! Flaws of a policy, and their messages.
+//! Diagnostics for a policy, and their messages.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ const QUOTED_CHARACTERS: usize = 64;
 
 /// A part of a policy that is not enforced as it was written.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Flaw {
+pub struct PolicyDiagnostic {
     /// Where it is.
     pub part: Part,
     /// The fault in that part.
@@ -18,7 +18,7 @@ pub struct Flaw {
     pub fallback: Fallback,
 }
 
-impl fmt::Display for Flaw {
+impl fmt::Display for PolicyDiagnostic {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{} {}, so {}", self.part, self.fault, self.fallback)
     }
