@@ -29,7 +29,7 @@ fn join(main: &Path, files: &[PathBuf], read_text: Read) -> Result<String, Probl
     }
     let (mut all, mut problems) = (Table::new(), Vec::new());
     for file in present {
-        // Each is checked alone, so that a mistake is reported with its own file and line.
+        // Each is checked alone, so that an error is reported with its own file and line.
         let (name, text) = (file.display().to_string(), read_text(file)?);
         let mut source = Source::new(&name, &text);
         raw::read_file(&mut source);

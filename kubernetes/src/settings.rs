@@ -1,6 +1,6 @@
 //! The settings: environment variables from the ConfigMap `overlay-settings` and from the downward API.
 //!
-//! An empty variable counts as absent. Checking reports every mistake at once.
+//! An empty variable counts as absent. Checking reports every error at once.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -56,9 +56,9 @@ impl Settings {
     /// # Errors
     /// As [`Settings::from_environment`].
     pub(crate) fn parse(variable: impl Fn(&str) -> Option<String>) -> Result<Self, ApiError> {
-        let mut reader = Reader { variable, mistakes: Vec::new() };
+        let mut reader = Reader { variable, errors: Vec::new() };
         if reader.text("NODE_NAME").is_none() {
-            reader.mistakes.push("NODE_NAME is not set; the manifest takes it from spec.nodeName".to_owned());
+            reader.errors.push("NODE_NAME is not set; the manifest takes it from spec.nodeName".to_owned());
         }
         let settings = Self {
             node_name: reader.checked("NODE_NAME", parse_domain).unwrap_or_default(),
@@ -75,8 +75,8 @@ impl Settings {
                 .unwrap_or_else(|| CLUSTER_DOMAIN.to_owned()),
             socket: reader.socket(),
         };
-        let mistakes = [reader.mistakes, settings.overlaps()].concat();
-        if mistakes.is_empty() {
+        let errors = [reader.errors, settings.overlaps()].concat();
+        if errors.is_empty() {
             return Ok(settings);
         }
         let next = format!(
@@ -84,7 +84,7 @@ impl Settings {
              `kubectl -n {0} rollout restart daemonset/overlayd deployment/overlay-issuer`",
             settings.namespace
         );
-        Err(ApiError::new(Code::Config, "the settings cannot be used", mistakes.join("; "), next))
+        Err(ApiError::new(Code::Config, "the settings cannot be used", errors.join("; "), next))
     }
 
     fn overlaps(&self) -> Vec<String> {
@@ -107,7 +107,7 @@ impl Settings {
 
 /// The agent's socket, beside overlayd's. It is named after the pod, because a node has two during a rollout.
 pub(crate) fn agent_socket() -> PathBuf {
-    let reader = Reader { variable: environment, mistakes: Vec::new() };
+    let reader = Reader { variable: environment, errors: Vec::new() };
     let pod = reader.text("OVERLAY_POD").map(|pod| format!("-{pod}")).unwrap_or_default();
     reader.socket().with_file_name(format!("agent{pod}.sock"))
 }
@@ -116,10 +116,10 @@ fn environment(name: &str) -> Option<String> {
     std::env::var_os(name).map(|value| value.to_string_lossy().into_owned())
 }
 
-/// Reads variables and collects their mistakes.
+/// Reads variables and collects their errors.
 struct Reader<F> {
     variable: F,
-    mistakes: Vec<String>,
+    errors: Vec<String>,
 }
 
 impl<F: Fn(&str) -> Option<String>> Reader<F> {
@@ -133,7 +133,7 @@ impl<F: Fn(&str) -> Option<String>> Reader<F> {
 
     fn checked<T>(&mut self, name: &str, parse: impl Fn(&str) -> Result<T, String>) -> Option<T> {
         let text = self.text(name)?;
-        parse(&text).map_err(|why| self.mistakes.push(format!("{name} is {text:?}, but {why}"))).ok()
+        parse(&text).map_err(|why| self.errors.push(format!("{name} is {text:?}, but {why}"))).ok()
     }
 }
 

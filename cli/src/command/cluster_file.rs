@@ -1,6 +1,6 @@
 //! `overlayctl export`, `diff` and `apply`: all definitions of the cluster as one file.
 
-mod mistakes;
+mod diagnostics;
 pub(super) mod submission;
 
 use std::collections::BTreeMap;
@@ -36,8 +36,8 @@ pub(super) fn export(context: &mut Context<'_>) -> Outcome {
 
     // A later release may have written keys that this one refuses.
     let secrets = Secrets { environment: &BTreeMap::new(), in_force: Some(&definitions) };
-    for mistake in ClusterFile::parse(&export.text, secrets).mistakes {
-        notes.push(format!("this release cannot apply the file: {}", Invalid::from(mistake)));
+    for diagnostic in ClusterFile::parse(&export.text, secrets).mistakes {
+        notes.push(format!("this release cannot apply the file: {}", Invalid::from(diagnostic)));
     }
 
     let output = &mut *context.output;
@@ -65,7 +65,7 @@ pub(super) fn apply(context: &mut Context<'_>, args: &Apply) -> Outcome {
     let submission = Submission { action: Action::Write, pruned, trial: args.confirm, source: ChangeSource::File };
     let accepted = match submission.run(context, &args.file)? {
         Verdict::Accepted(accepted) => accepted,
-        Verdict::Refused(mistakes) => return Ok(mistakes::report(context.output, &args.file, &mistakes)),
+        Verdict::Refused(diagnostics) => return Ok(diagnostics::report(context.output, &args.file, &diagnostics)),
     };
 
     let mut notes = accepted.notes.clone();
@@ -93,8 +93,11 @@ pub(super) fn read_host(path: &Path, name: &str) -> Result<Host, ApiError> {
         ApiError::new(Code::Invalid, format!("{} was refused, and nothing was changed", path.display()), why, next)
     };
 
-    if let Some(mistake) = file.mistakes.into_iter().next() {
-        return Err(refused(Invalid::from(mistake).to_string(), "correct it; `overlayctl diff` lists all its errors"));
+    if let Some(diagnostic) = file.mistakes.into_iter().next() {
+        return Err(refused(
+            Invalid::from(diagnostic).to_string(),
+            "correct it; `overlayctl diff` lists all its errors",
+        ));
     }
     if let Some(Definition::Host(host)) = file.definitions.remove(&Key::new(Kind::HOST, name)) {
         return Ok(host);
@@ -112,7 +115,7 @@ fn compare(context: &mut Context<'_>, args: &Diff) -> Outcome {
     let submission = Submission { action: Action::Check, pruned, trial: None, source: ChangeSource::File };
     let mut accepted = match submission.run(context, &args.file)? {
         Verdict::Accepted(accepted) => accepted,
-        Verdict::Refused(mistakes) => return Ok(mistakes::report(context.output, &args.file, &mistakes)),
+        Verdict::Refused(diagnostics) => return Ok(diagnostics::report(context.output, &args.file, &diagnostics)),
     };
 
     let ended = first_names(

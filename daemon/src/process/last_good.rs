@@ -1,6 +1,6 @@
 //! The last configuration with which the daemon of a pod has started.
 //!
-//! All nodes get their settings from one place, and nobody is there to correct a mistake when one of them reboots.
+//! All nodes get their settings from one place, and nobody is there to correct an error when one of them reboots.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ static REFUSED: OnceLock<ApiError> = OnceLock::new();
 /// Set once this daemon has run. A later failure is not caused by its settings.
 static HAS_RUN: OnceLock<()> = OnceLock::new();
 
-/// The file, if this daemon runs in a pod. It is in the default state directory, because the mistake may be in the name of another.
+/// The file, if this daemon runs in a pod. It is in the default state directory, because the error may be in the name of another.
 fn path() -> Option<PathBuf> {
     own_pod().map(|_| Config::state_dir_of("", Path::new("")).join("last-good.toml"))
 }

@@ -32,8 +32,8 @@ pub(super) async fn run(daemon: Daemon, events: Events, state: &State) -> Infall
         if !state.rollout.is_ours() {
             continue;
         }
-        let mistake = state.store.lock().bad_underlay().map(bad_underlay);
-        state.problems.set("annotation", Vec::from_iter(mistake));
+        let underlay_problem = state.store.lock().bad_underlay().map(bad_underlay);
+        state.problems.set("annotation", Vec::from_iter(underlay_problem));
         // The problems of a daemon that does not answer are not known to have ended.
         if let Ok(status) = daemon.call(call::Status).await {
             of_daemon = problems_of(*status);

@@ -315,7 +315,7 @@ impl Reduce for core_v1::Node {
         let internal = listed.iter().filter(|entry| entry.type_ == "InternalIP").map(|entry| entry.address.as_str());
         let named = self.metadata.annotations.as_ref().and_then(|all| all.get(UNDERLAY_ANNOTATION));
         let chosen = named.and_then(|text| underlay(text.split(',')));
-        let mistake = named.filter(|_| chosen.is_none()).map(|text| printable(text, QUOTED_BYTES));
+        let invalid_text = named.filter(|_| chosen.is_none()).map(|text| printable(text, QUOTED_BYTES));
         let underlay = chosen.or_else(|| underlay(internal)).unwrap_or_default();
         let listed = listed.iter().filter(|entry| matches!(entry.type_.as_str(), "InternalIP" | "ExternalIP"));
         let parsed = listed.filter_map(|entry| entry.address.parse::<IpAddr>().ok());
@@ -324,7 +324,7 @@ impl Reduce for core_v1::Node {
         Some(ReducedNode {
             addresses: outermost(usable.take(MAX_NODE_ADDRESSES)),
             underlay,
-            bad_underlay: mistake,
+            bad_underlay: invalid_text,
             zone: label(&self.metadata, ZONE_LABEL).cloned(),
             is_leaving: self.metadata.deletion_timestamp.is_some() || taints.any(|taint| taint.key == DELETION_TAINT),
             is_excluded: label(&self.metadata, EXCLUSION_LABEL).is_some(),

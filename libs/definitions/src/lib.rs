@@ -9,6 +9,7 @@
 pub mod definition;
 pub mod exposure;
 pub mod file;
+mod former_names;
 pub mod hosts;
 pub mod http;
 pub mod older;

@@ -119,14 +119,14 @@ impl Proposal {
 pub struct Review {
     /// The edits that carry it out.
     pub edits: Vec<Edit>,
-    /// Its mistakes. If there are any, no edit is made.
+    /// Its errors. If there are any, no edit is made.
     pub faults: Vec<DefinitionFault>,
     /// Messages for the user.
     pub notes: Vec<String>,
 }
 
 impl Review {
-    /// Records a mistake in a definition, or in one of its fields.
+    /// Records an error in a definition, or in one of its fields.
     pub fn refuse(&mut self, key: &Key, field: Option<&str>, error: ApiError) {
         self.faults.push(DefinitionFault { key: key.clone(), field: field.map(str::to_owned), error });
     }

@@ -7,3 +7,7 @@ pub(crate) mod gateway {
 pub(crate) mod pem {
     pub use crate::pem::RequiredContents as Wanted;
 }
+
+pub(crate) mod rule {
+    pub use crate::rule::LintPolicy as LikelyMistakes;
+}

@@ -13,7 +13,7 @@ use overlay_wire::service::Span;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub use self::check::{LikelyMistakes, Limits, Violation};
+pub use self::check::{Limits, LintPolicy, Violation};
 use crate::cors::Cors;
 use crate::jwt::Jwt;
 use crate::keys::keyed;
@@ -22,6 +22,9 @@ pub use crate::password::User;
 use crate::respond::FixedResponse;
 use crate::rewrite::{HeaderChanges, HostName, Matched, Path, Redirect, Rewrite};
 use crate::values::{Certificates, Field, Invalid, Method, Pattern, Range, Size, Target, Targets, is_in, parsed};
+
+#[doc(hidden)]
+pub use crate::former_names::rule::*;
 
 /// The wait for a response's head, as in nginx.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn mistake_leaves_no_claim() {
-        for mistake in [
+        for error in [
             "@setings=login",
             "@settings=",
             "@settings=login@file",
@@ -173,7 +173,7 @@ mod tests {
             "@2.name=admin;@2.host=A.test;@2.path=/admin;@2.setings=login",
             "@2.host=a.test;@2.path=/no-port",
         ] {
-            assert_eq!(declared(mistake), (Vec::new(), true), "{mistake}");
+            assert_eq!(declared(error), (Vec::new(), true), "{error}");
         }
         assert_eq!(declared("@2.name=other;@2.host=b.test;@2.path=bad").0, ["overlay-hosts: a.test"]);
         assert_eq!(declared("overlay.label.settings=a;com.example.service.path=/a").0, ["overlay-hosts: a.test"]);
@@ -181,14 +181,14 @@ mod tests {
 
     #[test]
     fn wrong_prefix_draws_a_warning_and_keeps_the_site_as_in_earlier_releases() {
-        for mistake in [
+        for error in [
             "overlay.settings=login",
             "overlayd.service.settings=login",
             "overlay.services.path=/a",
             "ovrelay.service.settings=login",
         ] {
-            let (meta, _) = declared(mistake);
-            assert!(meta[0].starts_with(FOREIGN_GUARDS_META), "{mistake}");
+            let (meta, _) = declared(error);
+            assert!(meta[0].starts_with(FOREIGN_GUARDS_META), "{error}");
             assert_eq!(meta[1], "overlay-hosts: a.test");
         }
     }

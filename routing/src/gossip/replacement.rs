@@ -30,7 +30,7 @@ pub(super) const SETTLE: Duration = Duration::from_secs(3);
 
 impl Peer {
     /// Whether it takes a new box key for a restart.
-    pub(super) fn mistakes_replacement(&self) -> bool {
+    pub(super) fn sees_new_key_as_restart(&self) -> bool {
         self.features & FEATURE_KEY_REPLACEMENT == 0
     }
 
@@ -42,7 +42,7 @@ impl Peer {
 
 /// Whether packets to a member must take WireGuard for now. Two replacements at once make more GRE keys than workers accept.
 pub(super) fn pauses_plain(transport: &Transport, peer: &Peer) -> bool {
-    transport.box_keys.is_replacing() && (peer.mistakes_replacement() || peer.is_in_overlap())
+    transport.box_keys.is_replacing() && (peer.sees_new_key_as_restart() || peer.is_in_overlap())
 }
 
 /// The plain status that a member can be relied on to have heard.
@@ -75,7 +75,7 @@ pub(super) fn prepare_if_due(transport: &mut Transport, now: Instant) {
 fn would_lose_packets(transport: &Transport) -> bool {
     let reachable = || transport.peers.values().filter(|peer| peer.state.is_reachable());
     let is_relayed = |peer: &Peer| peer.reach.is_relayed || matches!(peer.bypass.current(), Some(Bypass::Relay(_)));
-    let is_older = |peer: &Peer| peer.mistakes_replacement() && peer.features & FEATURE_BYPASS != 0;
+    let is_older = |peer: &Peer| peer.sees_new_key_as_restart() && peer.features & FEATURE_BYPASS != 0;
     let is_plain = |peer: &Peer| matches!(peer.plain_theirs, PlainStatus::Gre | PlainStatus::Ipip);
     (reachable().any(is_relayed) && reachable().any(is_older))
         || reachable().any(|peer| is_plain(peer) && peer.is_in_overlap())
@@ -100,7 +100,7 @@ pub(super) fn switch(transport: &mut Transport, host: HostId, until: Instant) {
     if peer.pair.as_ref().and_then(Pair::confirmed).is_none() {
         // It may not know the new GRE key, so plain packets wait until it has answered a probe.
         peer.plain_heard = PlainStatus::Unknown;
-    } else if peer.mistakes_replacement() {
+    } else if peer.sees_new_key_as_restart() {
         // It could not read the probe that is under way.
         peer.probe = None;
     }

@@ -8,7 +8,7 @@ use overlay_control::api::{
     Base, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionFault, Pruning, call,
 };
 use overlay_control::{ApiError, Code, first_names};
-use overlay_definitions::file::{ClusterFile, Mistake, SECRET_PREFIX, Secrets};
+use overlay_definitions::file::{ClusterFile, ClusterFileError, SECRET_PREFIX, Secrets};
 use overlay_definitions::{Definition, DefinitionSet, Key, Kind, older};
 use overlay_wire::definition::TrialId;
 
@@ -39,10 +39,10 @@ pub(crate) enum Pruned {
 
 pub(super) enum Verdict {
     Accepted(Box<Accepted>),
-    Refused(Vec<Mistake>),
+    Refused(Vec<ClusterFileError>),
 }
 
-/// The outcome for a file without mistakes.
+/// The outcome for a file without errors.
 pub(super) struct Accepted {
     pub(super) before: InForce,
     pub(super) desired: DefinitionSet,
@@ -262,18 +262,18 @@ fn unrecorded_members(in_force: &InForce, file: &ClusterFile) -> Option<String> 
         .then(|| format!("the file lacks the subnets of {names}, which a rebuild needs; `overlayctl export` has them"))
 }
 
-/// Joins the daemon's faults to the file's own mistakes.
+/// Joins the daemon's faults to the file's own errors.
 fn refusal(file: &ClusterFile, faults: Vec<DefinitionFault>) -> Verdict {
-    let mut mistakes = file.mistakes.clone();
+    let mut diagnostics = file.mistakes.clone();
     for DefinitionFault { key, field, error } in faults {
-        // The cause may begin with the field, which the mistake names already.
+        // The cause may begin with the field, which the error names already.
         let cause = field.as_ref().and_then(|field| error.why.strip_prefix(&format!("{field}: ")));
         let why = format!("{}; {}", cause.unwrap_or(&error.why), error.next);
-        mistakes.push(file.locate(&key, field.as_deref(), why));
+        diagnostics.push(file.locate(&key, field.as_deref(), why));
     }
 
-    mistakes.sort_by_key(|mistake| mistake.line);
-    Verdict::Refused(mistakes)
+    diagnostics.sort_by_key(|diagnostic| diagnostic.line);
+    Verdict::Refused(diagnostics)
 }
 
 fn secret_variables() -> BTreeMap<String, String> {

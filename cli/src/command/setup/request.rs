@@ -1,4 +1,4 @@
-//! The checked command line. Files and the token are read here, so that a mistake in them shows before anything has changed.
+//! The checked command line. Files and the token are read here, so that an error in them shows before anything has changed.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Whether the files on disk would let the daemon start again. The running daemon does not need them, so a mistake would otherwise show
+//! Whether the files on disk would let the daemon start again. The running daemon does not need them, so an error would otherwise show
 //! only at the next boot or upgrade.
 
 use overlay_config::{Config, Role, secret};

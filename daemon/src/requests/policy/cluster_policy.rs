@@ -151,7 +151,7 @@ impl ClusterPolicyRequests {
     }
 
     async fn apply(&self, text: String, confirm_s: Option<u32>) -> Result<Response, ApiError> {
-        // A mistake in the request is named before a missing right.
+        // An error in the request is named before a missing right.
         check_trial(confirm_s)?;
         parse(&text)?;
         self.check_right()?;

@@ -16,7 +16,7 @@ pub(crate) type AreaFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, ApiErr
 pub(crate) trait Area: Debug + Send + Sync {
     fn kinds(&self) -> &'static [Kind];
 
-    /// Checks the proposal's changes of its kinds against the state after the whole proposal, and names every mistake.
+    /// Checks the proposal's changes of its kinds against the state after the whole proposal, and names every error.
     /// It changes nothing.
     fn review<'a>(&'a self, proposal: &'a Proposal) -> AreaFuture<'a, Review>;
 

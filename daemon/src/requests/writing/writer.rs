@@ -214,7 +214,7 @@ impl DefinitionWriter {
         Ok(review)
     }
 
-    /// Carries out a review's edits, unless it has found mistakes.
+    /// Carries out a review's edits, unless it has found errors.
     pub(crate) async fn commit(
         &self,
         transaction: Transaction,

@@ -266,7 +266,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Returns an address to the Service that had it, as after a mistake in its pool.
+    /// Returns an address to the Service that had it, as after an error in its pool.
     fn restore(&mut self, applicant: &mut Applicant<'a>, address: IpAddr) {
         if self.is_free(address) && self.objection_to_keeping(applicant, address).is_none() {
             self.grant(applicant, address);

@@ -182,7 +182,7 @@ pub struct DefinitionChange {
 pub struct ChangeReport {
     /// The definitions that change.
     pub changed: Vec<Key>,
-    /// The mistakes. If there are any, nothing was changed.
+    /// The errors. If there are any, nothing was changed.
     pub faults: Vec<DefinitionFault>,
     /// Messages for the user, including the hosts that were not reached.
     pub notes: Vec<String>,
@@ -204,12 +204,12 @@ impl ChangeReport {
     }
 }
 
-/// A mistake in one definition.
+/// An error in one definition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DefinitionFault {
     /// The definition.
     pub key: Key,
-    /// The key inside it, such as `hosts`, if the mistake has one.
+    /// The key inside it, such as `hosts`, if the error has one.
     pub field: Option<String>,
     /// The refusal.
     pub error: ApiError,

@@ -24,16 +24,16 @@ const MAX_RECOVERY_BYTES: usize = 2 << 20;
 /// The most dots inside one key of a fault's path.
 const MAX_DOTS_IN_KEY: usize = 16;
 
-/// A mistake in a file.
+/// An error in a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mistake {
+pub struct ClusterFileError {
     /// Its line, counted from 1; `None` if it concerns the whole file.
     pub line: Option<usize>,
     /// Its key and cause.
     pub fault: Invalid,
 }
 
-impl Mistake {
+impl ClusterFileError {
     pub(super) fn new(line: usize, key: impl Into<String>, why: impl Into<String>) -> Self {
         Self { line: Some(line), fault: Invalid::new(key, why) }
     }
@@ -47,9 +47,9 @@ impl Mistake {
     }
 }
 
-impl From<Mistake> for Invalid {
-    fn from(mistake: Mistake) -> Self {
-        let Mistake { line, fault } = mistake;
+impl From<ClusterFileError> for Invalid {
+    fn from(error: ClusterFileError) -> Self {
+        let ClusterFileError { line, fault } = error;
         match line {
             None => fault,
             Some(line) if fault.key.is_empty() => Self::new(format!("line {line}"), fault.why),
@@ -208,31 +208,31 @@ fn split_index(path: &str) -> Option<(usize, &str)> {
 }
 
 /// Parses a document into its top-level keys, or returns its syntax errors.
-pub(super) fn parse(text: &str) -> Result<BTreeMap<String, Node>, Vec<Mistake>> {
-    check_size(text).map_err(|mistake| vec![mistake])?;
+pub(super) fn parse(text: &str) -> Result<BTreeMap<String, Node>, Vec<ClusterFileError>> {
+    check_size(text).map_err(|error| vec![error])?;
 
     let line_ends = text.match_indices('\n').map(|(offset, _)| offset).collect();
-    let mut builder = Builder { text, line_ends, mistakes: Vec::new() };
+    let mut builder = Builder { text, line_ends, errors: Vec::new() };
 
     let root = DeTable::parse(text).map_err(|first| builder.syntax_errors(first))?;
     let root = builder.table(root.into_inner(), 0);
-    if builder.mistakes.is_empty() { Ok(root) } else { Err(builder.mistakes) }
+    if builder.errors.is_empty() { Ok(root) } else { Err(builder.errors) }
 }
 
-fn check_size(text: &str) -> Result<(), Mistake> {
+fn check_size(text: &str) -> Result<(), ClusterFileError> {
     if text.len() > MAX_FILE_BYTES {
-        return Err(Mistake::of_file(format!("it is larger than {} MiB", MAX_FILE_BYTES >> 20)));
+        return Err(ClusterFileError::of_file(format!("it is larger than {} MiB", MAX_FILE_BYTES >> 20)));
     }
     if text.contains('\0') {
-        return Err(Mistake::of_file("it contains NUL bytes, so it is not text; save it as UTF-8"));
+        return Err(ClusterFileError::of_file("it contains NUL bytes, so it is not text; save it as UTF-8"));
     }
 
     let headers = text.lines().filter(|line| line.starts_with('[') && !line.starts_with("[[")).count();
     if headers > MAX_HEADERS {
-        return Err(Mistake::of_file(format!("it has {headers} tables, and {MAX_HEADERS} are allowed")));
+        return Err(ClusterFileError::of_file(format!("it has {headers} tables, and {MAX_HEADERS} are allowed")));
     }
     if text.matches(['[', '{']).count() > MAX_BRACKETS || text.matches([',', '.', '=']).count() > MAX_SEPARATORS {
-        return Err(Mistake::of_file("it has more tables, lists or values than a cluster can store"));
+        return Err(ClusterFileError::of_file("it has more tables, lists or values than a cluster can store"));
     }
     Ok(())
 }
@@ -241,7 +241,7 @@ fn check_size(text: &str) -> Result<(), Mistake> {
 struct Builder<'a> {
     text: &'a str,
     line_ends: Vec<usize>,
-    mistakes: Vec<Mistake>,
+    errors: Vec<ClusterFileError>,
 }
 
 impl Builder<'_> {
@@ -250,7 +250,7 @@ impl Builder<'_> {
     }
 
     /// Returns the first error of each line.
-    fn syntax_errors(&self, first: toml::de::Error) -> Vec<Mistake> {
+    fn syntax_errors(&self, first: toml::de::Error) -> Vec<ClusterFileError> {
         let mut errors = vec![first];
         if self.text.len() <= MAX_RECOVERY_BYTES {
             errors.extend(DeTable::parse_recoverable(self.text).1);
@@ -259,7 +259,7 @@ impl Builder<'_> {
         let mut by_line = BTreeMap::new();
         for error in errors {
             let line = error.span().map(|span| self.line_at(span.start));
-            by_line.entry(line).or_insert_with(|| Mistake { line, fault: Invalid::new("", error.message()) });
+            by_line.entry(line).or_insert_with(|| ClusterFileError { line, fault: Invalid::new("", error.message()) });
         }
         by_line.into_values().collect()
     }
@@ -289,7 +289,7 @@ impl Builder<'_> {
     }
 
     fn refuse(&mut self, line: usize, why: &str) -> Node {
-        self.mistakes.push(Mistake::new(line, "", why));
+        self.errors.push(ClusterFileError::new(line, "", why));
         Node::new(line, Value::Null)
     }
 }

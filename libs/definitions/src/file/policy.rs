@@ -3,36 +3,40 @@
 use overlay_wire::membership::document::MAX_RULES_BYTES;
 use overlay_wire::policy::{PolicyFile, PolicyFileError, PolicySetError};
 
-use super::document::{Content, Mistake, Node};
+use super::document::{ClusterFileError, Content, Node};
 use crate::definition::POLICY_RULES as RULES;
 
-/// Returns the policy's text, or every mistake in its table.
-pub(super) fn read(table: &Node) -> Result<String, Vec<Mistake>> {
-    let mut mistakes = Vec::new();
+/// Returns the policy's text, or every error in its table.
+pub(super) fn read(table: &Node) -> Result<String, Vec<ClusterFileError>> {
+    let mut errors = Vec::new();
     for (key, value) in table.as_table().into_iter().flatten() {
         if key != RULES {
-            mistakes.push(Mistake::new(value.line, key, "the only key is `rules`, which also has the `default` line"));
+            errors.push(ClusterFileError::new(
+                value.line,
+                key,
+                "the only key is `rules`, which also has the `default` line",
+            ));
         }
     }
 
     match read_rules(table.get(RULES).unwrap_or(table)) {
-        Ok(text) if mistakes.is_empty() => return Ok(text),
+        Ok(text) if errors.is_empty() => return Ok(text),
         Ok(_) => {}
-        Err(in_rules) => mistakes.extend(in_rules),
+        Err(in_rules) => errors.extend(in_rules),
     }
-    Err(mistakes)
+    Err(errors)
 }
 
-/// Returns a mistake in one line of the rules, counted from 1.
-fn mistake_in_line(rules: &Node, number: usize, why: String) -> Mistake {
+/// Returns an error in one line of the rules, counted from 1.
+fn error_in_line(rules: &Node, number: usize, why: String) -> ClusterFileError {
     match rules.content {
-        Content::Lines { first_line, .. } => Mistake::new(first_line + number - 1, RULES, why),
-        _ => Mistake::new(rules.line, RULES, format!("line {number} of the text: {why}")),
+        Content::Lines { first_line, .. } => ClusterFileError::new(first_line + number - 1, RULES, why),
+        _ => ClusterFileError::new(rules.line, RULES, format!("line {number} of the text: {why}")),
     }
 }
 
-fn read_rules(rules: &Node) -> Result<String, Vec<Mistake>> {
-    let refuse = |why: &str| vec![Mistake::new(rules.line, RULES, why)];
+fn read_rules(rules: &Node) -> Result<String, Vec<ClusterFileError>> {
+    let refuse = |why: &str| vec![ClusterFileError::new(rules.line, RULES, why)];
 
     let Some(text) = rules.as_str() else {
         return Err(refuse("give one rule on each line, between \"\"\" and \"\"\""));
@@ -42,15 +46,15 @@ fn read_rules(rules: &Node) -> Result<String, Vec<Mistake>> {
     }
 
     text.parse::<PolicyFile>().map(|file| file.text).map_err(|error| {
-        let mistakes = faulty_lines(rules, text);
-        if mistakes.is_empty() { refuse(&error.to_string()) } else { mistakes }
+        let errors = faulty_lines(rules, text);
+        if errors.is_empty() { refuse(&error.to_string()) } else { errors }
     })
 }
 
-fn faulty_lines(rules: &Node, text: &str) -> Vec<Mistake> {
+fn faulty_lines(rules: &Node, text: &str) -> Vec<ClusterFileError> {
     const DEFAULT_TWICE: &str = "`default` is given twice";
 
-    let mut mistakes = Vec::new();
+    let mut errors = Vec::new();
     let mut has_default = false;
 
     for (line, number) in text.lines().zip(1..) {
@@ -65,7 +69,7 @@ fn faulty_lines(rules: &Node, text: &str) -> Vec<Mistake> {
             Err(PolicyFileError::Line(PolicySetError::Default { source, .. })) => source.to_string(),
             Err(PolicyFileError::Line(PolicySetError::DefaultTwice { .. })) => DEFAULT_TWICE.to_owned(),
         };
-        mistakes.push(mistake_in_line(rules, number, why));
+        errors.push(error_in_line(rules, number, why));
     }
-    mistakes
+    errors
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use overlay_wire::definition::{Key, Kind, MAX_KEY_BYTES};
 use overlay_wire::service;
 
-use super::document::{self, Content, Mistake, Node};
+use super::document::{self, ClusterFileError, Content, Node};
 use super::secrets::{self, Secrets};
 use super::section::{AMBIGUOUS, FIRST_LINE, FORMAT, FORMAT_KEY, LAST_LINE, SECTIONS, Section, Shape};
 use super::{policy, search};
@@ -24,8 +24,8 @@ const MAX_SITE_BYTES: usize = 4 << 20;
 pub struct ClusterFile {
     /// Its valid definitions.
     pub definitions: DefinitionSet,
-    /// Its mistakes, by line. A file that has any must not be applied.
-    pub mistakes: Vec<Mistake>,
+    /// Its errors, by line. A file that has any must not be applied.
+    pub mistakes: Vec<ClusterFileError>,
     /// The tables of all definitions with a valid name.
     entries: BTreeMap<Key, Entry>,
 }
@@ -59,12 +59,12 @@ impl ClusterFile {
 
     /// Finds the line for a fault in a plain text. `field` is the path of a key.
     #[must_use]
-    pub fn locate(&self, key: &Key, field: Option<&str>, why: String) -> Mistake {
+    pub fn locate(&self, key: &Key, field: Option<&str>, why: String) -> ClusterFileError {
         let Some(entry) = self.entries.get(key) else {
-            return Mistake::of_file(format!("{key}, which is not in the file: {why}"));
+            return ClusterFileError::of_file(format!("{key}, which is not in the file: {why}"));
         };
         let field = key_of_field(key.kind, field.unwrap_or_default());
-        Mistake::new(entry.table.locate(field).line, field, why).below(&entry.path())
+        ClusterFileError::new(entry.table.locate(field).line, field, why).below(&entry.path())
     }
 
     /// Returns a warning if a definition's table puts a service into the mesh, and looks as if it were meant to define it.
@@ -92,21 +92,21 @@ impl ClusterFile {
         let text = normalise(text);
         let mut file = Self::default();
 
-        if let Err(mistake) = file.read(&text, scope) {
-            file.mistakes.push(mistake);
+        if let Err(error) = file.read(&text, scope) {
+            file.mistakes.push(error);
         }
-        file.mistakes.sort_by_key(|mistake| mistake.line);
+        file.mistakes.sort_by_key(|error| error.line);
         file.mistakes.dedup();
         file
     }
 
-    /// Fails with a mistake that makes further checks pointless.
-    fn read(&mut self, text: &str, scope: Scope<'_>) -> Result<(), Mistake> {
+    /// Fails with an error that makes further checks pointless.
+    fn read(&mut self, text: &str, scope: Scope<'_>) -> Result<(), ClusterFileError> {
         check_whole(text)?;
         let mut root = match document::parse(text) {
             Ok(root) => root,
-            Err(mistakes) => {
-                self.mistakes = mistakes;
+            Err(errors) => {
+                self.mistakes = errors;
                 return Ok(());
             }
         };
@@ -116,14 +116,18 @@ impl ClusterFile {
         }
         let format = root.remove(FORMAT_KEY);
         if let Some(format) = format.as_ref().filter(|format| format.to_json() != FORMAT) {
-            return Err(Mistake::new(format.line, FORMAT_KEY, format!("this release reads only format {FORMAT}")));
+            return Err(ClusterFileError::new(
+                format.line,
+                FORMAT_KEY,
+                format!("this release reads only format {FORMAT}"),
+            ));
         }
 
         let mut entries = Vec::new();
         for (name, node) in root {
             match split_section(&name, node, scope) {
                 Ok(more) => entries.extend(more),
-                Err(mistake) => self.mistakes.push(mistake),
+                Err(error) => self.mistakes.push(error),
             }
         }
         check_limits(&entries)?;
@@ -131,7 +135,7 @@ impl ClusterFile {
         let is_blank = entries.is_empty() && format.is_none() && self.mistakes.is_empty();
         if is_blank && matches!(scope, Scope::Cluster(_)) {
             let why = "it has no definition, and a failed export would look the same";
-            return Err(Mistake::of_file(format!(
+            return Err(ClusterFileError::of_file(format!(
                 "{why}; write `{FORMAT_KEY} = {FORMAT}` into it if that is intended"
             )));
         }
@@ -139,40 +143,44 @@ impl ClusterFile {
         entries.sort_by_key(|entry| entry.table.line);
         for entry in entries {
             let path = entry.path();
-            let mistakes = self.insert(entry, scope);
-            self.mistakes.extend(mistakes.into_iter().map(|mistake| mistake.below(&path)));
+            let errors = self.insert(entry, scope);
+            self.mistakes.extend(errors.into_iter().map(|error| error.below(&path)));
         }
         Ok(())
     }
 
-    /// Checks and inserts one definition, and returns its mistakes.
-    fn insert(&mut self, mut entry: Entry, scope: Scope<'_>) -> Vec<Mistake> {
+    /// Checks and inserts one definition, and returns its errors.
+    fn insert(&mut self, mut entry: Entry, scope: Scope<'_>) -> Vec<ClusterFileError> {
         let line = entry.table.line;
         if entry.has_split_name() {
-            return vec![Mistake::new(line, "", "put a name with dots in quotes, as in [site.\"shop.example.com\"]")];
+            return vec![ClusterFileError::new(
+                line,
+                "",
+                "put a name with dots in quotes, as in [site.\"shop.example.com\"]",
+            )];
         }
 
         let key = match entry.key() {
             Ok(key) => key,
-            Err(fault) => return entry.mistakes_beside(fault),
+            Err(fault) => return entry.errors_beside(fault),
         };
         if let Some(first) = self.entries.get(&key) {
             let why = format!("the file has this name twice, first on line {}", first.table.line);
-            return vec![Mistake::new(line, "", why)];
+            return vec![ClusterFileError::new(line, "", why)];
         }
 
-        let mut mistakes = match scope {
+        let mut errors = match scope {
             Scope::Sites => Vec::new(),
             Scope::Cluster(secrets) => secrets.fill(&key, &mut entry.table),
         };
         match entry.definition(&key) {
-            Ok(definition) if mistakes.is_empty() => _ = self.definitions.insert(key.clone(), definition),
+            Ok(definition) if errors.is_empty() => _ = self.definitions.insert(key.clone(), definition),
             Ok(_) => {}
-            Err(more) => mistakes.extend(more),
+            Err(more) => errors.extend(more),
         }
 
         self.entries.insert(key, entry);
-        mistakes
+        errors
     }
 }
 
@@ -199,26 +207,26 @@ impl Entry {
             && table.iter().all(|(key, value)| value.as_table().is_some() && !site::is_key(key))
     }
 
-    fn definition(&self, key: &Key) -> Result<Definition, Vec<Mistake>> {
+    fn definition(&self, key: &Key) -> Result<Definition, Vec<ClusterFileError>> {
         if key.kind == Kind::POLICY {
             return policy::read(&self.table).map(Definition::Policy);
         }
 
         Definition::from_table(key, self.table.to_json()).map_err(|first| {
-            let mut mistakes = search::all_mistakes(key, &self.table, first);
-            secrets::redact(key, &self.table, &mut mistakes);
-            mistakes
+            let mut errors = search::all_errors(key, &self.table, first);
+            secrets::redact(key, &self.table, &mut errors);
+            errors
         })
     }
 
-    /// Returns the fault of its name, and the mistakes that it would have under a valid one.
-    fn mistakes_beside(&self, in_name: Invalid) -> Vec<Mistake> {
-        let mut mistakes = self.definition(&Key::new(self.section.kind, "any")).err().unwrap_or_default();
-        // The name of a grant is made of its keys, whose mistakes are listed already.
+    /// Returns the fault of its name, and the errors that it would have under a valid one.
+    fn errors_beside(&self, in_name: Invalid) -> Vec<ClusterFileError> {
+        let mut errors = self.definition(&Key::new(self.section.kind, "any")).err().unwrap_or_default();
+        // The name of a grant is made of its keys, whose errors are listed already.
         if self.section.shape == Shape::Named {
-            mistakes.push(Mistake { line: Some(self.table.line), fault: in_name });
+            errors.push(ClusterFileError { line: Some(self.table.line), fault: in_name });
         }
-        mistakes
+        errors
     }
 }
 
@@ -228,31 +236,31 @@ fn normalise(text: &str) -> String {
 }
 
 /// Refuses an export that was cut off. It could be valid TOML, and lack definitions or the guards of its last site.
-fn check_whole(text: &str) -> Result<(), Mistake> {
+fn check_whole(text: &str) -> Result<(), ClusterFileError> {
     if text.starts_with(FIRST_LINE) && !text.lines().rev().any(|line| line.trim() == LAST_LINE) {
         let why = format!("the export is truncated; if nothing is missing, add the line `{LAST_LINE}`");
-        return Err(Mistake::new(text.lines().count(), "", why));
+        return Err(ClusterFileError::new(text.lines().count(), "", why));
     }
     Ok(())
 }
 
-fn refuse_cluster_file(root: &BTreeMap<String, Node>) -> Result<(), Mistake> {
+fn refuse_cluster_file(root: &BTreeMap<String, Node>) -> Result<(), ClusterFileError> {
     const WHY: &str = "only a cluster file has this; use `overlayctl diff` and `overlayctl apply`";
 
     for (name, node) in root {
         if name == FORMAT_KEY || Section::named(name).is_some_and(|section| !section.kind.is_http()) {
-            return Err(Mistake::new(node.line, name, WHY));
+            return Err(ClusterFileError::new(node.line, name, WHY));
         }
     }
     Ok(())
 }
 
-fn split_section(name: &str, node: Node, scope: Scope<'_>) -> Result<Vec<Entry>, Mistake> {
+fn split_section(name: &str, node: Node, scope: Scope<'_>) -> Result<Vec<Entry>, ClusterFileError> {
     let line = node.line;
     let Some(section) = Section::named(name) else {
         let is_allowed = |section: &Section| matches!(scope, Scope::Cluster(_)) || section.kind.is_http();
         let patterns: Vec<String> = SECTIONS.into_iter().filter(is_allowed).map(Section::pattern).collect();
-        return Err(Mistake::new(line, name, format!("the tables of this file are {}", patterns.join(", "))));
+        return Err(ClusterFileError::new(line, name, format!("the tables of this file are {}", patterns.join(", "))));
     };
 
     let unnamed = |table| Entry { section, name: String::new(), table };
@@ -262,16 +270,18 @@ fn split_section(name: &str, node: Node, scope: Scope<'_>) -> Result<Vec<Entry>,
         (Shape::Named, Content::Table(tables)) => {
             Ok(tables.into_iter().map(|(name, table)| Entry { section, name, table }).collect())
         }
-        _ => Err(Mistake::new(line, name, format!("write this as {}", section.pattern()))),
+        _ => Err(ClusterFileError::new(line, name, format!("write this as {}", section.pattern()))),
     }
 }
 
-fn check_limits(entries: &[Entry]) -> Result<(), Mistake> {
+fn check_limits(entries: &[Entry]) -> Result<(), ClusterFileError> {
     const SITES: &str = "sites, delegations, proxies and rules of services";
 
     let check = |count: usize, limit: usize, unit: &str| {
         if count > limit {
-            return Err(Mistake::of_file(format!("it has {count} {unit}, and a cluster can store at most {limit}")));
+            return Err(ClusterFileError::of_file(format!(
+                "it has {count} {unit}, and a cluster can store at most {limit}"
+            )));
         }
         Ok(())
     };

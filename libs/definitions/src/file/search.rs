@@ -1,4 +1,4 @@
-//! Finds all mistakes in a definition with a check that stops at the first.
+//! Finds all errors in a definition with a check that stops at the first.
 //!
 //! The search removes the faulty value, or supplies the missing one, and checks again. It does not report faults that these
 //! repairs cause. Rules are checked one at a time, so that the work grows in step with their number.
@@ -6,7 +6,7 @@
 use overlay_wire::definition::{Key, Kind};
 use serde_json::{Value, json};
 
-use super::document::{Content, Location, Mistake, Node, Step};
+use super::document::{ClusterFileError, Content, Location, Node, Step};
 use crate::Definition;
 use overlay_routes::values::Invalid;
 
@@ -15,10 +15,10 @@ const EFFORT: usize = 128;
 const RULE: &str = "rule";
 const ONLY_RULE: &str = "rule 1";
 
-/// Returns the mistakes of a table whose check has failed with `first`.
-pub(super) fn all_mistakes(key: &Key, table: &Node, first: Invalid) -> Vec<Mistake> {
+/// Returns the errors of a table whose check has failed with `first`.
+pub(super) fn all_errors(key: &Key, table: &Node, first: Invalid) -> Vec<ClusterFileError> {
     let budget_bytes = EFFORT * table.json_bytes();
-    let mut search = Search { key, table: table.clone(), removed: Vec::new(), budget_bytes, mistakes: Vec::new() };
+    let mut search = Search { key, table: table.clone(), removed: Vec::new(), budget_bytes, errors: Vec::new() };
 
     let has_rules = matches!(key.kind, Kind::SITE | Kind::DELEGATION | Kind::SERVICE_RULES | Kind::SETTINGS);
     match table.get(RULE).and_then(Node::as_list) {
@@ -27,14 +27,14 @@ pub(super) fn all_mistakes(key: &Key, table: &Node, first: Invalid) -> Vec<Mista
         _ => _ = search.repair(),
     }
 
-    let mut mistakes = search.mistakes;
-    if mistakes.is_empty() {
-        mistakes.push(Mistake::new(table.locate(&first.key).line, first.key, first.why));
+    let mut errors = search.errors;
+    if errors.is_empty() {
+        errors.push(ClusterFileError::new(table.locate(&first.key).line, first.key, first.why));
     }
     if search.budget_bytes == 0 {
-        mistakes.push(Mistake::new(table.line, "", "this table may have more errors; correct these first"));
+        errors.push(ClusterFileError::new(table.line, "", "this table may have more errors; correct these first"));
     }
-    mistakes
+    errors
 }
 
 struct Search<'a> {
@@ -43,7 +43,7 @@ struct Search<'a> {
     /// The paths of the values that were taken out.
     removed: Vec<Vec<Step>>,
     budget_bytes: usize,
-    mistakes: Vec<Mistake>,
+    errors: Vec<ClusterFileError>,
 }
 
 impl Search<'_> {
@@ -53,7 +53,7 @@ impl Search<'_> {
             self.set_rule(Node::new(first.line, json!({ "to": "any" })));
         }
         let is_valid = self.repair();
-        self.mistakes.retain(|mistake| !mistake.fault.key.starts_with(ONLY_RULE));
+        self.errors.retain(|error| !error.fault.key.starts_with(ONLY_RULE));
         if !is_valid || self.table.get(RULE).is_none() {
             return;
         }
@@ -63,13 +63,13 @@ impl Search<'_> {
             if self.budget_bytes == 0 {
                 return;
             }
-            let known = self.mistakes.len();
+            let known = self.errors.len();
             self.removed.truncate(removed_from_site);
             self.set_rule(rule.clone());
             self.repair();
 
-            for mistake in &mut self.mistakes[known..] {
-                mistake.fault.key = mistake.fault.key.replacen(ONLY_RULE, &format!("rule {number}"), 1);
+            for error in &mut self.errors[known..] {
+                error.fault.key = error.fault.key.replacen(ONLY_RULE, &format!("rule {number}"), 1);
             }
         }
     }
@@ -93,7 +93,7 @@ impl Search<'_> {
 
             let (path, location) = self.locate(&fault.key);
             if !self.is_caused_by_repair(&location) {
-                self.mistakes.push(Mistake::new(location.line, without_indices(path), fault.why));
+                self.errors.push(ClusterFileError::new(location.line, without_indices(path), fault.why));
             }
             if !self.repair_at(location) {
                 break;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use overlay_wire::definition::Key;
 use serde_json::{Value, json};
 
-use super::document::{Mistake, Node, Step};
+use super::document::{ClusterFileError, Node, Step};
 use crate::{Definition, DefinitionSet};
 use overlay_routes::site::Table;
 use overlay_routes::values::quoted;
@@ -64,20 +64,20 @@ const MAX_NAME_CHARS: usize = 24;
 pub struct Secrets<'a> {
     /// The environment's variables, which take precedence.
     pub environment: &'a BTreeMap<String, String>,
-    /// The active definitions. Without them a missing value is not a mistake, and the file can only be checked, not applied.
+    /// The active definitions. Without them a missing value is not an error, and the file can only be checked, not applied.
     pub in_force: Option<&'a DefinitionSet>,
 }
 
 impl Secrets<'_> {
     /// Replaces the placeholders in a table. One without a value gets a stand-in, so that the other checks can run.
-    pub(super) fn fill(&self, key: &Key, table: &mut Node) -> Vec<Mistake> {
+    pub(super) fn fill(&self, key: &Key, table: &mut Node) -> Vec<ClusterFileError> {
         let slots = secret_slots(key, table);
         if slots.is_empty() {
             return Vec::new();
         }
 
         let in_force = self.in_force.and_then(|all| all.get(key)).map(|known| values(key, known)).unwrap_or_default();
-        let mut mistakes = Vec::new();
+        let mut errors = Vec::new();
 
         for (exported_as, slot) in slots {
             let Some(variable) = placeholder(&slot.value) else { continue };
@@ -85,12 +85,12 @@ impl Secrets<'_> {
             let found = self.environment.get(variable).or(in_force.get(variable)).or(in_force.get(&exported_as));
 
             let value = self.check(&slot, variable, found).unwrap_or_else(|why| {
-                mistakes.push(Mistake::new(slot.value.line, &slot.path, why));
+                errors.push(ClusterFileError::new(slot.value.line, &slot.path, why));
                 slot.stand_in()
             });
             slot.set(table, value.into());
         }
-        mistakes
+        errors
     }
 
     fn check<'v>(&self, slot: &Slot, variable: &str, value: Option<&'v String>) -> Result<&'v str, String> {
@@ -143,15 +143,15 @@ pub(super) fn least_bytes(table: &Node) -> usize {
 }
 
 /// Takes a table's secrets out of the messages that quote them.
-pub(super) fn redact(key: &Key, table: &Node, mistakes: &mut [Mistake]) {
+pub(super) fn redact(key: &Key, table: &Node, errors: &mut [ClusterFileError]) {
     let mut by_line: BTreeMap<Option<usize>, Vec<String>> = BTreeMap::new();
     for (_, slot) in secret_slots(key, table) {
         by_line.entry(Some(slot.value.line)).or_default().extend(slot.value.as_str().map(quoted));
     }
 
-    for mistake in mistakes {
-        for secret in by_line.get(&mistake.line).into_iter().flatten() {
-            mistake.fault.why = mistake.fault.why.replace(secret, "the value");
+    for error in errors {
+        for secret in by_line.get(&error.line).into_iter().flatten() {
+            error.fault.why = error.fault.why.replace(secret, "the value");
         }
     }
 }

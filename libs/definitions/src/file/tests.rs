@@ -1,4 +1,4 @@
-//! Round trips, mistakes, limits and secrets.
+//! Round trips, errors, limits and secrets.
 
 use proptest::prelude::*;
 use serde_json::json;
@@ -43,25 +43,25 @@ fn valid(file: ClusterFile) -> DefinitionSet {
 }
 
 #[track_caller]
-fn only_mistake(file: ClusterFile) -> String {
+fn only_error(file: ClusterFile) -> String {
     assert_eq!(file.mistakes.len(), 1, "{:#?}", file.mistakes);
     file.mistakes[0].fault.why.clone()
 }
 
-/// Asserts that each line with `#!` has one mistake, and that there are no others.
+/// Asserts that each line with `#!` has one error, and that there are no others.
 #[track_caller]
 fn assert_marked_lines_are_named(text: &str) {
     let marked: Vec<usize> =
         text.lines().zip(1..).filter(|(line, _)| line.contains("#!")).map(|(_, number)| number).collect();
-    let mistakes = read(text).mistakes;
-    let named: Vec<usize> = mistakes.iter().map(|mistake| mistake.line.unwrap()).collect();
-    assert_eq!(named, marked, "{mistakes:?}");
+    let errors = read(text).mistakes;
+    let named: Vec<usize> = errors.iter().map(|error| error.line.unwrap()).collect();
+    assert_eq!(named, marked, "{errors:?}");
 }
 
 #[test]
 fn crowd_of_inline_values_is_refused_before_parsing() {
     for items in ["{},".repeat(600_000), "1,".repeat(3_000_000)] {
-        assert!(only_mistake(read(&format!("a = [{items}]"))).contains("than a cluster can store"));
+        assert!(only_error(read(&format!("a = [{items}]"))).contains("than a cluster can store"));
     }
 }
 
@@ -113,7 +113,7 @@ fn table_that_only_seems_to_define_a_service_gets_a_warning() {
         assert_eq!(file.doubt(&key).is_some(), is_doubtful, "{text}");
         assert!(valid(file).contains_key(&key));
     }
-    assert!(only_mistake(read("[service.cache]\n[mesh_service.cache]")).contains("twice"));
+    assert!(only_error(read("[service.cache]\n[mesh_service.cache]")).contains("twice"));
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn export_names_what_is_on_trial_and_means_the_same() {
 #[test]
 fn crowd_of_ports_is_refused_by_its_number() {
     let text = format!("[service_definition.a]\nports = [{}]", "1,".repeat(20_000));
-    assert!(only_mistake(read(&text)).contains("20000 ports"));
+    assert!(only_error(read(&text)).contains("20000 ports"));
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn export_that_is_cut_off_anywhere_is_refused() {
         assert_eq!(valid(read(&text)), definitions);
 
         for length in 0..text.trim_end().len() {
-            only_mistake(read(&text[..length]));
+            only_error(read(&text[..length]));
         }
     }
 }
@@ -267,7 +267,7 @@ fn input_beyond_the_limits_is_refused_before_its_tables_are_checked() {
     let deep = format!("a = {}{}", "[".repeat(40), "]".repeat(40));
     let large = format!("[site.a]\nto = '{}'", "a".repeat(4 << 20));
     for (text, expected) in [(many.repeat(10), "tables"), (deep, "nested"), (large, "can store at most 4194304")] {
-        assert!(only_mistake(read(&text)).contains(expected), "{expected}");
+        assert!(only_error(read(&text)).contains(expected), "{expected}");
     }
 }
 
@@ -330,10 +330,10 @@ fn variable_gives_a_secret_only_where_it_stays_hidden() {
     assert!(
         valid(apply("x-key", "OVERLAY_SECRET_A", "hunter2")).values().all(|site| site.to_text().contains("hunter2"))
     );
-    assert!(only_mistake(apply("x-key", "HOME", "hunter2")).contains(SECRET_PREFIX));
-    assert!(only_mistake(apply("x-key", "OVERLAY_SECRET_A", "")).contains("empty"));
-    assert!(only_mistake(apply("x-tier", "OVERLAY_SECRET_A", "hunter2")).contains("would not hide"));
-    assert!(!only_mistake(apply("x-key", "OVERLAY_SECRET_A", "hunter2\n")).contains("hunter2"));
+    assert!(only_error(apply("x-key", "HOME", "hunter2")).contains(SECRET_PREFIX));
+    assert!(only_error(apply("x-key", "OVERLAY_SECRET_A", "")).contains("empty"));
+    assert!(only_error(apply("x-tier", "OVERLAY_SECRET_A", "hunter2")).contains("would not hide"));
+    assert!(!only_error(apply("x-key", "OVERLAY_SECRET_A", "hunter2\n")).contains("hunter2"));
 }
 
 const AWKWARD: &str = "[\\x00-\\x1f\\x7f\u{85}\u{200f}\u{202e}\u{2028}\u{feff}]|[\"'\\\\\\[.#= \r\n]|\\PC|key";

@@ -289,7 +289,7 @@ fn is_proxy(user: &str) -> bool {
     user.starts_with(&address_user(""))
 }
 
-/// Returns the public addresses in a proxy's text, which has one or a list. The review of sites names any mistakes.
+/// Returns the public addresses in a proxy's text, which has one or a list. The review of sites names any errors.
 fn proxy_addresses(text: &str) -> Vec<IpAddr> {
     let proxy: Value = serde_json::from_str(text).unwrap_or_default();
     let values = match &proxy["public"] {

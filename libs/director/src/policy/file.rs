@@ -16,7 +16,7 @@ use crate::definitions::{Proposal, Review, Verdict, end_trials};
 
 const UNCHANGED: &str = "nothing was changed";
 /// The most wrong lines that one review names.
-const MAX_MISTAKES: usize = 100;
+const MAX_ERRORS: usize = 100;
 
 /// Returns a version's rules as they were written. After a trial that has lapsed, these are the rules before it.
 #[must_use]
@@ -50,7 +50,7 @@ pub fn review_policy(proposal: &Proposal, tracker: &PolicyTracker, instant: Inst
                 Err(error) => review.refuse(key, None, error),
             },
             Err(first) => {
-                for why in mistakes(text.unwrap_or_default(), &first) {
+                for why in errors(text.unwrap_or_default(), &first) {
                     review.refuse(key, None, ApiError::new(Code::Policy, UNCHANGED, why, "correct the policy's rules"));
                 }
             }
@@ -107,9 +107,9 @@ fn canonical(rules: &str) -> String {
     }
 }
 
-/// Describes the first mistake of a text, and the wrong lines after it.
-fn mistakes(text: &str, first: &PolicyFileError) -> Vec<String> {
-    let mistake_in = |(line, line_text): (usize, &str)| match line_text.parse::<PolicyFile>() {
+/// Describes the first error of a text, and the wrong lines after it.
+fn errors(text: &str, first: &PolicyFileError) -> Vec<String> {
+    let error_in = |(line, line_text): (usize, &str)| match line_text.parse::<PolicyFile>() {
         Err(PolicyFileError::Line(PolicySetError::Rule { source, .. })) => Some(PolicySetError::Rule { line, source }),
         Err(PolicyFileError::Line(PolicySetError::Default { source, .. })) => {
             Some(PolicySetError::Default { line, source })
@@ -117,7 +117,6 @@ fn mistakes(text: &str, first: &PolicyFileError) -> Vec<String> {
         _ => None,
     };
 
-    let others =
-        (1..).zip(text.lines()).filter_map(mistake_in).map(PolicyFileError::Line).filter(|other| other != first);
-    std::iter::once(first.clone()).chain(others).take(MAX_MISTAKES).map(|mistake| mistake.to_string()).collect()
+    let others = (1..).zip(text.lines()).filter_map(error_in).map(PolicyFileError::Line).filter(|other| other != first);
+    std::iter::once(first.clone()).chain(others).take(MAX_ERRORS).map(|error| error.to_string()).collect()
 }

@@ -169,7 +169,7 @@ impl Reviewer<'_> {
     }
 }
 
-/// Parses a proposed text, in which an unknown field is a mistake.
+/// Parses a proposed text, in which an unknown field is an error.
 fn parse_strictly(key: &Key, text: &str) -> Result<Definition, SpecError> {
     serde_json::from_str::<Definition>(text).map_err(|error| malformed(&error))?;
     Definition::parse(key, text)

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::values::{Invalid, read};
 
-/// A field that must be a valid `T`. It is checked during translation, so that a mistake closes only the rules that depend on it.
+/// A field that must be a valid `T`. It is checked during translation, so that an error closes only the rules that depend on it.
 #[derive(Debug, Deserialize)]
 #[serde(transparent)]
 pub struct Unchecked<T> {

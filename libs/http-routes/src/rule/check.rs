@@ -17,25 +17,25 @@ pub struct Limits {
     /// The statuses that a redirect may have.
     pub redirect_statuses: &'static [u16],
     /// The treatment of rules that the proxy can serve, but that are probably not what their author meant.
-    pub likely_mistakes: LikelyMistakes,
+    pub likely_mistakes: LintPolicy,
 }
 
 impl Limits {
     /// The limits of sites. Every host checks a site for itself, so older hosts would refuse one that goes beyond these.
     pub const SITE: Self =
-        Self { max_retries: 5, redirect_statuses: &[301, 302, 303, 307, 308], likely_mistakes: LikelyMistakes::Refuse };
+        Self { max_retries: 5, redirect_statuses: &[301, 302, 303, 307, 308], likely_mistakes: LintPolicy::Refuse };
 
     /// The limits in Kubernetes, where the CRDs and ingress-nginx define what is valid.
     pub const KUBERNETES: Self = Self {
         max_retries: 10,
         redirect_statuses: &[300, 301, 302, 303, 304, 305, 306, 307, 308],
-        likely_mistakes: LikelyMistakes::Accept,
+        likely_mistakes: LintPolicy::Accept,
     };
 }
 
 /// The treatment of a rule that works, but probably not as intended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LikelyMistakes {
+pub enum LintPolicy {
     /// The rule is refused.
     Refuse,
     /// The rule is served as it is written.
@@ -135,10 +135,10 @@ struct Check<'a> {
 }
 
 impl Check<'_> {
-    fn likely_mistake(&self, violation: Violation) -> Result<(), Violation> {
+    fn lint(&self, violation: Violation) -> Result<(), Violation> {
         match self.limits.likely_mistakes {
-            LikelyMistakes::Refuse => Err(violation),
-            LikelyMistakes::Accept => Ok(()),
+            LintPolicy::Refuse => Err(violation),
+            LintPolicy::Accept => Ok(()),
         }
     }
 
@@ -150,17 +150,17 @@ impl Check<'_> {
 
         let has_one_reading = |path: &Path| other_readings(&path.0).is_ok_and(|readings| readings.is_empty());
         if !path.iter().chain(exact).all(has_one_reading) {
-            self.likely_mistake(Violation::AmbiguousPath)?;
+            self.lint(Violation::AmbiguousPath)?;
         }
         if self.rule.prefix().ends_with('*') {
-            self.likely_mistake(Violation::WildcardInPath)?;
+            self.lint(Violation::WildcardInPath)?;
         }
         Ok(())
     }
 
     fn destination(&self) -> Result<(), Violation> {
         if self.rule.destinations() != 1 {
-            self.likely_mistake(Violation::UnclearDestination)?;
+            self.lint(Violation::UnclearDestination)?;
         }
         if let Some(rewrite) = &self.rule.rewrite {
             self.new_prefix("rewrite.prefix", rewrite.prefix.as_ref(), rewrite.path.as_ref())?;
@@ -173,7 +173,7 @@ impl Check<'_> {
 
     fn new_prefix(&self, key: &'static str, prefix: Option<&Path>, path: Option<&Template>) -> Result<(), Violation> {
         if prefix.is_some() && (path.is_some() || self.rule.exact.is_some() || self.rule.regex.is_some()) {
-            self.likely_mistake(Violation::MisplacedPrefix { key })?;
+            self.lint(Violation::MisplacedPrefix { key })?;
         }
         Ok(())
     }
@@ -182,7 +182,7 @@ impl Check<'_> {
         self.new_prefix("redirect.prefix", redirect.prefix.as_ref(), redirect.path.as_ref())?;
 
         if matches!(redirect, Redirect { scheme: None, host: None, port: None, path: None, prefix: None, .. }) {
-            self.likely_mistake(Violation::RedirectLoop)?;
+            self.lint(Violation::RedirectLoop)?;
         }
         if redirect.status.is_some_and(|status| !self.limits.redirect_statuses.contains(&status)) {
             return Err(Violation::RedirectStatus);
@@ -198,7 +198,7 @@ impl Check<'_> {
             && cors.credentials
             && cors.origins.iter().any(|origin| origin.0 == "*")
         {
-            self.likely_mistake(Violation::CredentialsForAnyOrigin)?;
+            self.lint(Violation::CredentialsForAnyOrigin)?;
         }
         if self.rule.proxy_protocol && self.rule.protocol != Protocol::Http1 {
             return Err(Violation::ProxyProtocolOverHttp2);
@@ -218,7 +218,7 @@ impl Check<'_> {
         let Some(fault) = &self.rule.fault else { return Ok(()) };
 
         if fault.delay.is_none() && fault.status.is_none() {
-            self.likely_mistake(Violation::EmptyFault)?;
+            self.lint(Violation::EmptyFault)?;
         }
         self.error_statuses("fault.status", fault.status.as_slice())?;
         percentage("fault.percent", fault.percent)
@@ -238,14 +238,14 @@ impl Check<'_> {
 
     fn timeout(&self, key: &'static str, timeout: Option<Span>) -> Result<(), Violation> {
         if timeout.is_some_and(Span::is_zero) {
-            self.likely_mistake(Violation::ZeroTimeout { key })?;
+            self.lint(Violation::ZeroTimeout { key })?;
         }
         Ok(())
     }
 
     fn error_statuses(&self, key: &'static str, statuses: &[u16]) -> Result<(), Violation> {
         if statuses.iter().any(|status| !(400..600).contains(status)) {
-            self.likely_mistake(Violation::NoErrorStatus { key })?;
+            self.lint(Violation::NoErrorStatus { key })?;
         }
         Ok(())
     }

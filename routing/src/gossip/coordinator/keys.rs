@@ -60,7 +60,7 @@ impl Gossip {
     pub(super) fn follow_older_member(&mut self, host: HostId, now: Instant) {
         let Stage::Overlap { until, .. } = self.transport.box_keys.stage else { return };
         let Some(peer) = self.transport.peers.get(&host) else { return };
-        if peer.mistakes_replacement() && peer.pair.as_ref().and_then(Pair::confirmed).is_some() {
+        if peer.sees_new_key_as_restart() && peer.pair.as_ref().and_then(Pair::confirmed).is_some() {
             self.switch_box_key(&[host], until, now);
         }
     }
@@ -89,7 +89,7 @@ impl Gossip {
         for &host in members {
             replacement::switch(&mut self.transport, host, until);
             // The requests are repeated until they are answered, which the member can do only after it has forgotten the earlier ones.
-            if self.transport.peers.get(&host).is_some_and(Peer::mistakes_replacement) {
+            if self.transport.peers.get(&host).is_some_and(Peer::sees_new_key_as_restart) {
                 self.subscribe_again(host, now);
                 self.pods.confirm(&mut self.transport, &self.store, host, now);
             }

@@ -142,7 +142,7 @@ impl GrantArea {
     }
 }
 
-/// Returns the cause for a note, or an error if the grant is a mistake.
+/// Returns the cause for a note, or an error if the grant is invalid.
 fn explain(name: &GrantName, obstacle: &GrantObstacle) -> Result<String, ApiError> {
     let GrantName { prefix, member } = name;
     match obstacle {
