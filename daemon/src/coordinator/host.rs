@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use overlay_director::coordinator::{HostState, Input};
 use overlay_plumbing::PlumbingHandle;
-use overlay_plumbing::resident::Residents;
+use overlay_plumbing::attachment::LocalAttachments;
 use tokio::sync::watch;
 
 use crate::discovery::services::ServiceState;
@@ -30,7 +30,7 @@ pub(crate) struct HostReader {
 
 pub(crate) struct HostChanges {
     catalogue: watch::Receiver<u64>,
-    residents: watch::Receiver<Residents>,
+    attachments: watch::Receiver<LocalAttachments>,
     kubernetes: watch::Receiver<Option<SystemTime>>,
     filter: watch::Receiver<FilterState>,
 }
@@ -55,7 +55,7 @@ impl HostReader {
     pub(crate) fn subscribe(&self) -> HostChanges {
         HostChanges {
             catalogue: self.service_state.catalogue.subscribe(),
-            residents: self.plumbing.residents(),
+            attachments: self.plumbing.residents(),
             kubernetes: self.kubernetes.changed.subscribe(),
             filter: self.mesh.filter.subscribe(),
         }
@@ -67,7 +67,7 @@ impl HostChanges {
     pub(crate) async fn next(&mut self) -> Input {
         tokio::select! {
             Ok(()) = self.catalogue.changed() => Input::Catalogue,
-            Ok(()) = self.residents.changed() => Input::Residents,
+            Ok(()) = self.attachments.changed() => Input::Residents,
             Ok(()) = self.kubernetes.changed() => Input::Kubernetes,
             Ok(()) = self.filter.changed() => Input::Filter,
             else => std::future::pending().await,

@@ -8,8 +8,8 @@ use overlay_director::elections::Outcomes;
 use overlay_director::mesh::MeshRequirements;
 use overlay_director::{Input, NodePolicies, ProxyRequirements};
 use overlay_plumbing::Openings;
+use overlay_plumbing::attachment::{LocalAttachments, linked};
 use overlay_plumbing::lease::OwnLabels;
-use overlay_plumbing::resident::{Residents, linked};
 use overlay_plumbing::tables::edge::EdgeRules;
 use tokio::sync::watch;
 
@@ -23,7 +23,7 @@ pub(super) struct Feeds {
     openings: Feed<Openings>,
     names: Feed<BTreeMap<String, Vec<IpAddr>>>,
     labels: Feed<Arc<OwnLabels>>,
-    residents: Feed<Residents>,
+    attachments: Feed<LocalAttachments>,
     edge_rules: Feed<Arc<EdgeRules>>,
     policies: Feed<NodePolicies>,
     registry: Feed<u64>,
@@ -40,7 +40,7 @@ impl Feeds {
             openings: Feed::new(parts.plumbing.openings()),
             names: Feed::new(parts.plumbing.names()),
             labels: Feed::new(parts.plumbing.labels()),
-            residents: Feed::new(parts.plumbing.residents()),
+            attachments: Feed::new(parts.plumbing.residents()),
             edge_rules: Feed::new(parts.plumbing.edge_rules()),
             policies: Feed::new(parts.kubernetes.policies.subscribe()),
             registry: Feed::new(parts.service_state.registry.subscribe()),
@@ -56,7 +56,7 @@ impl Feeds {
             () = self.openings.changed() => {}
             () = self.names.changed() => {}
             () = self.labels.changed() => {}
-            () = self.residents.changed() => {}
+            () = self.attachments.changed() => {}
             () = self.edge_rules.changed() => {}
             () = self.policies.changed() => {}
             () = self.registry.changed() => {}
@@ -68,19 +68,21 @@ impl Feeds {
     /// Delivers every value that has changed, so that a request sees whatever happened before it was sent.
     pub(super) fn deliver(&mut self, parts: &DriverParts, feed: impl FnMut(Input)) {
         let (registry, learned) = (&parts.service_state.registry, &parts.packet_path.shared.learned);
-        let residents = self.residents.take().inspect(|residents| _ = registry.keep_attached(residents));
+        let attachments = self.attachments.take().inspect(|attachments| _ = registry.keep_attached(attachments));
         let registered = self.registry.take().map(|_| {
             // A new instance may be at a container's address, and a change that was taken back may have revived one.
-            let residents = self.residents.0.borrow().clone();
-            registry.keep_attached(&residents);
+            let attachments = self.attachments.0.borrow().clone();
+            registry.keep_attached(&attachments);
             registry.follow_host(&parts.host_info.addresses, &parts.settings.config.load().node.prefixes);
             Input::Registry
         });
         let inputs = [
-            residents.as_ref().map(|residents| {
-                Input::Containers(residents.values().map(|it| it.addresses.clone()).chain(linked(residents)).collect())
+            attachments.as_ref().map(|attachments| {
+                Input::Containers(
+                    attachments.values().map(|it| it.addresses.clone()).chain(linked(attachments)).collect(),
+                )
             }),
-            residents.map(|residents| Input::Linked(linked(&residents).collect())),
+            attachments.map(|attachments| Input::Linked(linked(&attachments).collect())),
             registered,
             self.proxies.take().map(Input::Proxies),
             self.mesh.take().map(Input::Mesh),

@@ -348,8 +348,8 @@ impl Recorder {
         let Filters { baseline, shadow, .. } = &*filters.get_or_insert_with(derive);
 
         let docker_containers = || {
-            let residents = self.plumbing.residents().borrow().clone();
-            residents
+            let attachments = self.plumbing.residents().borrow().clone();
+            attachments
                 .iter()
                 .filter(|(name, _)| name.starts_with(DOCKER_ENDPOINT))
                 .flat_map(|(_, it)| it.addresses.clone())

@@ -131,8 +131,8 @@ impl HttpState {
     /// Removes the instances of containers that are gone.
     fn end_left(&self) {
         let parts = &self.parts;
-        let residents = parts.plumbing.residents().borrow().clone();
-        parts.service_state.registry.keep_attached(&residents);
+        let attachments = parts.plumbing.residents().borrow().clone();
+        parts.service_state.registry.keep_attached(&attachments);
     }
 }
 

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_dataplane::Tables;
-use overlay_plumbing::resident::Residents;
+use overlay_plumbing::attachment::LocalAttachments;
 use overlay_routing::identities::Identities;
 use overlay_services::Catalogue;
 use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL, pod_name_label};
@@ -18,7 +18,7 @@ pub(super) struct Namer<'a> {
     pub(super) host: &'a str,
     pub(super) tables: &'a Tables,
     pub(super) catalogue: &'a Catalogue,
-    pub(super) residents: &'a Residents,
+    pub(super) attachments: &'a LocalAttachments,
     pub(super) identities: &'a Identities,
 }
 
@@ -38,8 +38,8 @@ impl Namer<'_> {
         let is_host = self.tables.local.host.contains(&address);
         let service = self.catalogue.members_at(address).first().map(|(service, _)| service.name.to_string());
         let container = || {
-            let resident = self.residents.values().find(|it| it.addresses.contains(&address))?;
-            resident.given_names().first().or(resident.names.first()).cloned()
+            let attachment = self.attachments.values().find(|it| it.addresses.contains(&address))?;
+            attachment.given_names().first().or(attachment.names.first()).cloned()
         };
         service.filter(|_| !is_host).or_else(container).unwrap_or_else(|| match self.tables.owner(address) {
             Some(overlay_dataplane::Route::Local) => format!("host:{}", self.host),

@@ -18,7 +18,7 @@ pub(crate) fn describe_ticket(side: Side, client: IpAddr, called: SocketAddr, ho
         host: &host.config.node.name,
         tables,
         catalogue: &host.catalogue,
-        residents: &host.residents,
+        attachments: &host.residents,
         identities: &host.view.identities,
     };
 

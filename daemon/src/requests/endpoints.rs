@@ -141,8 +141,8 @@ impl EndpointRequests {
             .await
             .map_err(|error| refused(&error))?;
         if is_serving {
-            let residents = self.plumbing.residents().borrow().clone();
-            self.service_state.registry.keep_attached(&residents);
+            let attachments = self.plumbing.residents().borrow().clone();
+            self.service_state.registry.keep_attached(&attachments);
             self.director.call(Change::Services).await?;
         }
         self.labels_in_force().await?;

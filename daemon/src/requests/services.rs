@@ -140,7 +140,7 @@ impl ServiceRequests {
     /// the container.
     async fn attach_services(&self, services: EndpointServices) -> Result<Response, ApiError> {
         let EndpointServices { endpoint, engine, instances, mut refused } = services;
-        let lease = self.plumbing.residents().borrow().get(&endpoint).map(|resident| resident.lease);
+        let lease = self.plumbing.residents().borrow().get(&endpoint).map(|container| container.lease);
         let lease = lease.ok_or_else(|| not_found("endpoint", &endpoint, "overlayctl endpoint list"))?;
         let mut allowed = Vec::new();
         for instance in instances {
@@ -163,8 +163,8 @@ impl ServiceRequests {
             self.events.warn("service-refused", Some(&attachment.endpoint), why.as_str());
         }
         // The endpoint may have been removed meanwhile, and no later request would clean up.
-        let residents = self.plumbing.residents().borrow().clone();
-        self.service_state.registry.keep_attached(&residents);
+        let attachments = self.plumbing.residents().borrow().clone();
+        self.service_state.registry.keep_attached(&attachments);
         self.director.call(Change::Services).await?;
         Ok(done(true, refused))
     }

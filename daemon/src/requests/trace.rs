@@ -223,9 +223,9 @@ impl Tracer {
 
     /// The namespace of a local address, if it has further links.
     fn shared_namespace(&self, address: IpAddr) -> Option<String> {
-        let residents = self.plumbing.residents().borrow().clone();
-        let own = residents.values().find(|link| link.addresses.contains(&address) && !link.netns.is_empty())?;
-        residents.values().any(|link| link.netns == own.netns && link.lease != own.lease).then(|| own.netns.clone())
+        let attachments = self.plumbing.residents().borrow().clone();
+        let own = attachments.values().find(|link| link.addresses.contains(&address) && !link.netns.is_empty())?;
+        attachments.values().any(|link| link.netns == own.netns && link.lease != own.lease).then(|| own.netns.clone())
     }
 
     /// The two addresses: of one family, and in one network if the ends share one.
@@ -561,9 +561,9 @@ impl Tracer {
             let text = match overlay_wire::kubernetes::pod_of(&lease.labels) {
                 Some(pod) => format!("to the pod {pod} through {}", lease.host_ifname),
                 None => {
-                    let residents = self.plumbing.residents().borrow().clone();
-                    let resident = residents.get(&lease.name).filter(|_| lease.owner.is_some());
-                    let given = resident.and_then(|resident| display_name(resident.given_names()));
+                    let attachments = self.plumbing.residents().borrow().clone();
+                    let attachment = attachments.get(&lease.name).filter(|_| lease.owner.is_some());
+                    let given = attachment.and_then(|attachment| display_name(attachment.given_names()));
                     format!("to the container {} through {}", given.unwrap_or(&lease.name), lease.host_ifname)
                 }
             };

@@ -320,7 +320,7 @@ impl LeaseStore {
     #[must_use]
     pub fn containers(&self) -> Vec<Vec<IpAddr>> {
         let links = self.all_live().map(|lease| (lease.netns.as_str(), &lease.addresses[..]));
-        let whole = crate::resident::shared_namespaces(links).into_values().map(|links| links.concat());
+        let whole = crate::attachment::shared_namespaces(links).into_values().map(|links| links.concat());
         self.all_live().map(|lease| lease.addresses.clone()).chain(whole).collect()
     }
 

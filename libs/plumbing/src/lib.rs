@@ -7,6 +7,7 @@
 
 #![deny(unsafe_code)]
 
+pub mod attachment;
 pub mod desired;
 pub mod endpoint;
 mod error;
@@ -33,7 +34,6 @@ pub mod ports;
 pub mod protected;
 pub mod remembered;
 pub mod reservations;
-pub mod resident;
 mod service;
 pub mod sysctl;
 pub mod tables;
@@ -58,6 +58,9 @@ use overlay_wire::gossip::NetworkOptions;
 pub use error::{PlumbingError, TeardownErrors};
 pub use plumber::{Plumber, Reconciled};
 pub use service::{Beginning, Desired, Openings, PlumbingHandle, start, start_with_services};
+
+#[doc(hidden)]
+pub use crate::former_names::root::*;
 
 /// The routing tables that belong to the daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -47,13 +47,13 @@ use self::publish::{Publisher, Restrictions, Targets};
 use self::routing::Routing;
 use self::settings::Settings;
 use self::shortcut::Shortcut;
+use crate::attachment::LocalAttachments;
 use crate::desired::Attachment;
 use crate::interfaces::{Interface, conflicting_tunnels};
 use crate::lease::{Lease, OwnLabels};
 use crate::netlink::{Kernel, Link};
 use crate::ports::table::OwnServer;
 use crate::protected::ProtectedNetworks;
-use crate::resident::Residents;
 use crate::tables::edge::EdgeRules;
 use crate::tables::external_ports::Entrance;
 use crate::tables::host_policy::Callers;
@@ -588,15 +588,15 @@ impl Plumber {
 
     /// Describes every endpoint for names and services.
     #[must_use]
-    pub fn residents(&self) -> Residents {
-        let mut residents = Residents::default();
-        self.update_residents(&mut residents);
-        residents
+    pub fn residents(&self) -> LocalAttachments {
+        let mut attachments = LocalAttachments::default();
+        self.update_attachments(&mut attachments);
+        attachments
     }
 
     /// Brings an earlier result of [`Self::residents`] up to date. Returns whether it has changed.
-    pub(crate) fn update_residents(&self, residents: &mut Residents) -> bool {
-        self.endpoints.update_residents(residents)
+    pub(crate) fn update_attachments(&self, attachments: &mut LocalAttachments) -> bool {
+        self.endpoints.update_attachments(attachments)
     }
 
     /// Returns the addresses of containers that their engine confines to the overlay.

@@ -21,11 +21,11 @@ use overlay_wire::gossip::names::ContainerNames;
 use tokio::sync::{mpsc, oneshot, watch as watched};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
+use crate::attachment::LocalAttachments;
 use crate::lease::{Lease, OwnLabels};
 use crate::plumber::{OwnNetworks, Plumber, Reconciled, Scope};
 use crate::ports::table::OwnServer;
 use crate::protected::ProtectedNetworks;
-use crate::resident::Residents;
 use crate::tables::edge::EdgeRules;
 use crate::watch::{self, Change};
 use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, TeardownErrors};
@@ -116,7 +116,7 @@ pub struct PlumbingHandle {
     openings: watched::Receiver<Openings>,
     names: watched::Receiver<ContainerNames>,
     labels: watched::Receiver<Arc<OwnLabels>>,
-    residents: watched::Receiver<Residents>,
+    attachments: watched::Receiver<LocalAttachments>,
     internal_addresses: watched::Receiver<BTreeSet<IpAddr>>,
     edge_rules: watched::Receiver<Arc<EdgeRules>>,
     firewall: watched::Receiver<()>,
@@ -130,7 +130,7 @@ struct Outputs {
     openings: watched::Sender<Openings>,
     names: watched::Sender<ContainerNames>,
     labels: watched::Sender<Arc<OwnLabels>>,
-    residents: watched::Sender<Residents>,
+    attachments: watched::Sender<LocalAttachments>,
     internal_addresses: watched::Sender<BTreeSet<IpAddr>>,
     edge_rules: watched::Sender<Arc<EdgeRules>>,
     firewall: watched::Sender<()>,
@@ -166,7 +166,7 @@ pub async fn start_with_services(
     let (send_names, names) = watched::channel(ContainerNames::new());
     let (send_internal_addresses, internal_addresses) = watched::channel(BTreeSet::new());
     let (send_labels, labels) = watched::channel(Arc::default());
-    let (send_residents, residents) = watched::channel(Residents::default());
+    let (send_attachments, attachments) = watched::channel(LocalAttachments::default());
     let (send_edge_rules, edge_rules) = watched::channel(Arc::default());
     let (send_firewall, firewall) = watched::channel(());
     let (send_shortcut, shortcut) = watched::channel(None);
@@ -176,7 +176,7 @@ pub async fn start_with_services(
         openings: send_openings,
         names: send_names,
         labels: send_labels,
-        residents: send_residents,
+        attachments: send_attachments,
         internal_addresses: send_internal_addresses,
         edge_rules: send_edge_rules,
         firewall: send_firewall,
@@ -198,7 +198,7 @@ pub async fn start_with_services(
         openings,
         names,
         labels,
-        residents,
+        attachments,
         internal_addresses,
         edge_rules,
         firewall,
@@ -361,8 +361,8 @@ impl PlumbingHandle {
 
     /// Watches this host's containers as they come, go or are renamed.
     #[must_use]
-    pub fn residents(&self) -> watched::Receiver<Residents> {
-        self.residents.clone()
+    pub fn residents(&self) -> watched::Receiver<LocalAttachments> {
+        self.attachments.clone()
     }
 
     /// The networks this host takes part in, with its blocks of them.
@@ -661,7 +661,7 @@ impl Outputs {
         send_if_changed(&self.internal_addresses, plumber.internal_addresses());
         send_if_changed(&self.edge_rules, Arc::clone(plumber.edge_rules()));
         send_if_changed(&self.labels, plumber.labels());
-        self.residents.send_if_modified(|residents| plumber.update_residents(residents));
+        self.attachments.send_if_modified(|attachments| plumber.update_attachments(attachments));
         self.names.send_if_modified(|names| plumber.update_names(names));
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use overlay_plumbing::resident::Resident;
+use overlay_plumbing::attachment::LocalAttachment;
 use overlay_services::catalogue::CAUSE_CHECK;
 use overlay_services::consul::NODE_MAINTENANCE;
 use overlay_services::health::CheckState;
@@ -58,14 +58,14 @@ pub(super) struct Home {
 }
 
 impl Home {
-    pub(super) fn of(resident: &Resident) -> Self {
-        Self { lease: resident.lease, network: resident.network.clone(), names: resident.names.clone() }
+    pub(super) fn of(attachment: &LocalAttachment) -> Self {
+        Self { lease: attachment.lease, network: attachment.network.clone(), names: attachment.names.clone() }
     }
 
-    /// Whether `resident` is this container or its replacement.
-    pub(super) fn is(&self, resident: &Resident) -> bool {
-        let shares_name = || resident.names.iter().any(|name| self.names.contains(name));
-        self.lease == resident.lease || (self.network == resident.network && shares_name())
+    /// Whether `attachment` is this container or its replacement.
+    pub(super) fn is(&self, attachment: &LocalAttachment) -> bool {
+        let shares_name = || attachment.names.iter().any(|name| self.names.contains(name));
+        self.lease == attachment.lease || (self.network == attachment.network && shares_name())
     }
 }
 

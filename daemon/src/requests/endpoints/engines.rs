@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use overlay_control::api::{EngineReport, Omission, Problem, Response, StoppedContainer, short_id};
 use overlay_control::{ApiError, ProblemCode, first_names};
 use overlay_plumbing::PlumbingHandle;
+use overlay_plumbing::attachment::LocalAttachments;
 use overlay_plumbing::lease::write_durably;
-use overlay_plumbing::resident::Residents;
 use parking_lot::Mutex;
 
 use crate::requests::{done, not_found};
@@ -85,13 +85,13 @@ impl EngineRequests {
 
     async fn omit(&self, endpoint: &str, omission: Omission, why: &str) -> Result<(), ApiError> {
         let _guard = self.saving.lock().await;
-        let residents = self.plumbing.read(|plumber| plumber.residents()).await?;
-        let resident =
-            residents.get(endpoint).ok_or_else(|| not_found("endpoint", endpoint, "overlayctl endpoint list"))?;
+        let attachments = self.plumbing.read(|plumber| plumber.residents()).await?;
+        let attachment =
+            attachments.get(endpoint).ok_or_else(|| not_found("endpoint", endpoint, "overlayctl endpoint list"))?;
         let bytes = {
             let mut omissions = self.omissions.lock();
-            omissions.retain(|lease, _| residents.values().any(|it| it.lease == *lease));
-            omissions.entry(resident.lease).or_default().insert(omission, cut(why));
+            omissions.retain(|lease, _| attachments.values().any(|it| it.lease == *lease));
+            omissions.entry(attachment.lease).or_default().insert(omission, cut(why));
             serde_json::to_vec_pretty(&*omissions).unwrap_or_default()
         };
         let path = self.path.clone();
@@ -103,29 +103,29 @@ impl EngineRequests {
 
     /// The problems and fallbacks of the containers that exist now: one for each kind.
     pub(crate) fn problems(&self) -> Vec<Problem> {
-        let residents = self.plumbing.residents().borrow().clone();
+        let attachments = self.plumbing.residents().borrow().clone();
         let awaited = self.plumbing.labels().borrow().awaited.clone();
         let omissions = self.omissions.lock();
         let mut by_kind: BTreeMap<Omission, Vec<(&str, &str)>> = BTreeMap::new();
-        for (endpoint, resident) in residents.iter() {
-            let name = resident.names.get(1).unwrap_or(endpoint);
-            let is_awaited = resident.addresses.iter().any(|address| awaited.contains(address));
-            for (omission, why) in omissions.get(&resident.lease).into_iter().flatten() {
+        for (endpoint, attachment) in attachments.iter() {
+            let name = attachment.names.get(1).unwrap_or(endpoint);
+            let is_awaited = attachment.addresses.iter().any(|address| awaited.contains(address));
+            for (omission, why) in omissions.get(&attachment.lease).into_iter().flatten() {
                 if *omission != Omission::UnknownLabels || is_awaited {
                     by_kind.entry(*omission).or_default().push((name, why));
                 }
             }
         }
         let omitted = by_kind.into_iter().filter_map(|(omission, containers)| omitted(omission, &containers));
-        omitted.chain(stopped(&self.stopped.lock())).chain(self.docker_problems(&residents)).collect()
+        omitted.chain(stopped(&self.stopped.lock())).chain(self.docker_problems(&attachments)).collect()
     }
 
-    fn docker_problems(&self, residents: &Residents) -> Vec<Problem> {
+    fn docker_problems(&self, attachments: &LocalAttachments) -> Vec<Problem> {
         let report = self.docker.lock();
         if report.at.elapsed() < DOCKER_SILENCE {
             return report.problems.clone();
         }
-        Vec::from_iter(residents.keys().any(|endpoint| is_of_docker(endpoint)).then(silent_plugin))
+        Vec::from_iter(attachments.keys().any(|endpoint| is_of_docker(endpoint)).then(silent_plugin))
     }
 
     /// The problem of Docker's containers that have lost their link or their routes.

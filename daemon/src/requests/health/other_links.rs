@@ -4,19 +4,19 @@ use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
 use overlay_dataplane::policy::Lookup;
 use overlay_forwarder::snapshot::Snapshot;
+use overlay_plumbing::attachment::LocalAttachments;
 use overlay_plumbing::lease::{Lease, LeaseState};
 use overlay_plumbing::other_links;
-use overlay_plumbing::resident::Residents;
 
 /// Asks the kernel, and so blocks.
-pub(super) fn problem(snapshot: &Snapshot, mut leases: Vec<Lease>, residents: &Residents) -> Option<Problem> {
+pub(super) fn problem(snapshot: &Snapshot, mut leases: Vec<Lease>, attachments: &LocalAttachments) -> Option<Problem> {
     let policy = Some(&snapshot.tables.policy).filter(|policy| policy.has_domain_rules())?;
     leases.retain(|lease| lease.state != LeaseState::Cooling);
     let is_confined = |lease: &Lease| matches!(policy.judge_lookup(&lease.addresses, ""), Lookup::Refused(_));
     let found = other_links::find(&leases, is_confined).ok()?;
 
     let name = |lease: &Lease| {
-        let given = residents.get(&lease.name).and_then(|resident| resident.given_names().first());
+        let given = attachments.get(&lease.name).and_then(|attachment| attachment.given_names().first());
         given.unwrap_or(&lease.name).clone()
     };
     let (first, link) = found.first()?;

@@ -33,9 +33,10 @@ pub(crate) struct ContainerIndex {
 
 /// Lists the endpoints of this host with their names.
 pub(crate) async fn endpoints(plumbing: &PlumbingHandle) -> Result<Vec<EndpointInfo>, PlumbingError> {
-    let (leases, residents) = plumbing.read(|plumber| (plumber.endpoints(), plumber.residents())).await?;
+    let (leases, attachments) = plumbing.read(|plumber| (plumber.endpoints(), plumber.residents())).await?;
     let info = |lease: &Lease| {
-        let names = residents.get(&lease.name).map(|resident| resident.given_names().to_vec()).unwrap_or_default();
+        let names =
+            attachments.get(&lease.name).map(|attachment| attachment.given_names().to_vec()).unwrap_or_default();
         EndpointInfo { names, ..lease.to_info() }
     };
     Ok(leases.iter().map(info).collect())

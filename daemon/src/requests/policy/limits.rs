@@ -113,8 +113,8 @@ impl LimitRequests {
 
     /// Removes the limits of containers that are gone, because their addresses may be reused.
     pub(crate) async fn prune_limits(&self) {
-        let residents = self.plumbing.residents().borrow().clone();
-        match self.limits.prune(|lease| residents.values().any(|resident| resident.lease == lease)) {
+        let attachments = self.plumbing.residents().borrow().clone();
+        match self.limits.prune(|lease| attachments.values().any(|attachment| attachment.lease == lease)) {
             Ok(false) => {}
             Ok(true) => self.rebuild().await,
             Err(error) => tracing::warn!(cause = %error, "the limit of a container that is gone stays for now"),

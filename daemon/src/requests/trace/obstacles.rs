@@ -19,8 +19,8 @@ impl Tracer {
         }
 
         // Docker's plugin passes queries on from the host, so they do not meet the firewall's rules for containers.
-        let residents = self.plumbing.residents().borrow().clone();
-        let (endpoint, _) = residents.iter().find(|(_, resident)| resident.addresses.contains(&packet.src))?;
+        let attachments = self.plumbing.residents().borrow().clone();
+        let (endpoint, _) = attachments.iter().find(|(_, attachment)| attachment.addresses.contains(&packet.src))?;
         let problem = if is_of_docker(endpoint) {
             self.engine_requests.name_problem()?
         } else {
@@ -47,9 +47,10 @@ impl Tracer {
     /// The doubt about a packet from or to a Docker container of this host, while some of those are cut off.
     pub(super) fn detachment_doubt(&self, packet: &TracedPacket) -> Option<String> {
         let problem = self.engine_requests.detachment()?;
-        let residents = self.plumbing.residents().borrow().clone();
-        let mut ends =
-            residents.iter().filter(|(_, it)| it.addresses.contains(&packet.src) || it.addresses.contains(&packet.dst));
+        let attachments = self.plumbing.residents().borrow().clone();
+        let mut ends = attachments
+            .iter()
+            .filter(|(_, it)| it.addresses.contains(&packet.src) || it.addresses.contains(&packet.dst));
         ends.any(|(endpoint, _)| is_of_docker(endpoint))
             .then(|| format!("whether it arrives, because {}", problem.what))
     }

@@ -11,7 +11,7 @@ use overlay_wire::Prefix;
 use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Protocol, Rule, RuleOptions, Selector};
 
 use super::host_rule::{HostRule, LocalEnds, is_label, within};
-use super::pod_policy::{CompiledPodPolicy, Crossing, PodGroup, Residents};
+use super::pod_policy::{CompiledPodPolicy, Crossing, PodGroup, PodsOnNode};
 use super::selector::{Addresses, is_suspended};
 use super::{Decision, HostResolver, ProxyPorts, Published, SenderRules, Served, Tuple, default, joined};
 use crate::end::End;
@@ -267,11 +267,11 @@ impl HostPolicy {
     /// no other.
     #[must_use]
     pub fn with_gates(self, pod_policy: &CompiledPodPolicy, own_addresses: &[IpAddr]) -> Self {
-        let residents = Residents::of(pod_policy);
+        let on_node = PodsOnNode::of(pod_policy);
         let groups = Crossing::ALL.map(|crossing| match crossing {
-            Crossing::ToNode => residents.towards_node(own_addresses),
-            Crossing::FromOverlay => residents.entered_from_overlay(),
-            Crossing::FromNeighbour => residents.entered_by_neighbours(&[]),
+            Crossing::ToNode => on_node.towards_node(own_addresses),
+            Crossing::FromOverlay => on_node.entered_from_overlay(),
+            Crossing::FromNeighbour => on_node.entered_by_neighbours(&[]),
         });
         Self { groups, ..self }
     }
@@ -281,7 +281,7 @@ impl HostPolicy {
     #[must_use]
     pub fn with_host_ports(mut self, pod_policy: &CompiledPodPolicy, published: &Published) -> Self {
         self.groups[Crossing::FromNeighbour as usize] =
-            Residents::of(pod_policy).entered_by_neighbours(published.targets());
+            PodsOnNode::of(pod_policy).entered_by_neighbours(published.targets());
         self
     }
 

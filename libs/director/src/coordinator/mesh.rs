@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use overlay_control::api::{MESH_NAME, MeshRun, MeshTables, Problem, ProxyReport, UpstreamFailure};
-use overlay_plumbing::resident::Residents;
+use overlay_plumbing::attachment::LocalAttachments;
 
 use super::mesh_problems;
 use super::messages::{Action, HostState, Input, Job, SavedMesh};
@@ -42,14 +42,14 @@ pub(super) struct Mesh {
 #[derive(Debug, Default)]
 struct Progress {
     is_plan_outdated: bool,
-    has_new_residents: bool,
+    has_new_attachments: bool,
     /// A job takes the planner along, and its result brings it back.
     planner: MeshPlanner,
     plan: Option<MeshPlan>,
     /// The proxy's settings that go with the plan.
     settings: Option<String>,
-    /// The residents in the last round.
-    residents: Residents,
+    /// The attachments in the last round.
+    attachments: LocalAttachments,
     /// The proxy's endpoints that go with the requirements.
     endpoints: Vec<ProxyEndpoint>,
     /// When a service or a rule last needed the proxy.
@@ -89,7 +89,7 @@ impl Mesh {
     pub(super) fn handle_input(&mut self, input: Input) {
         match input {
             Input::Catalogue | Input::Kubernetes => self.progress.is_plan_outdated = true,
-            Input::Residents => self.progress.has_new_residents = true,
+            Input::Residents => self.progress.has_new_attachments = true,
             // Every iteration looks for rules about requests.
             Input::Filter => {}
             Input::Document(_) | Input::MembersHeard => {}
@@ -123,8 +123,8 @@ impl Mesh {
         let is_node = host.config.node.is_kubernetes_node;
         let mut eligible = host.residents.iter().filter(|(name, _)| is_node || *name == MESH_NAME);
         let sender =
-            eligible.find(|(_, resident)| addresses.iter().any(|address| resident.addresses.contains(address)));
-        let Some((name, resident)) = sender else { return Receipt::StateMissing };
+            eligible.find(|(_, attachment)| addresses.iter().any(|address| attachment.addresses.contains(address)));
+        let Some((name, attachment)) = sender else { return Receipt::StateMissing };
 
         if let Some((state, _)) = &report.state {
             self.failures = UpstreamFailure::bounded(&state.failures);
@@ -132,22 +132,22 @@ impl Mesh {
         for growth in &report.figures {
             self.metrics.add(growth, now);
         }
-        self.supervisor.handle_report(name, &resident.addresses, report)
+        self.supervisor.handle_report(name, &attachment.addresses, report)
     }
 
     /// Forgets the proxies and the tickets of containers that have gone.
-    fn follow_residents(&mut self, context: &mut RoundContext<'_>) {
-        let residents = &context.host.residents;
-        let before = replace(&mut self.progress.residents, Arc::clone(residents));
-        self.progress.has_new_residents = false;
-        self.supervisor.handle_residents(residents);
-        if !self.is_in_use() || Arc::ptr_eq(&before, residents) {
+    fn follow_attachments(&mut self, context: &mut RoundContext<'_>) {
+        let attachments = &context.host.residents;
+        let before = replace(&mut self.progress.attachments, Arc::clone(attachments));
+        self.progress.has_new_attachments = false;
+        self.supervisor.handle_attachments(attachments);
+        if !self.is_in_use() || Arc::ptr_eq(&before, attachments) {
             return;
         }
 
         let mut released = Vec::new();
         for (name, former) in before.iter() {
-            if residents.get(name).is_none_or(|current| current.lease != former.lease) {
+            if attachments.get(name).is_none_or(|current| current.lease != former.lease) {
                 released.extend_from_slice(&former.addresses);
             }
         }
@@ -201,7 +201,8 @@ impl Feature for Mesh {
     }
 
     fn due(&self, context: &RoundContext<'_>) -> Due {
-        let has_news = if self.is_in_use() { self.progress.has_new_residents } else { context.host.has_request_rules };
+        let has_news =
+            if self.is_in_use() { self.progress.has_new_attachments } else { context.host.has_request_rules };
         if has_news || self.progress.is_plan_outdated { Due::At(context.now.instant) } else { Due::Never }
     }
 
@@ -229,7 +230,7 @@ impl Feature for Mesh {
     }
 
     fn open_path(&mut self, context: &mut RoundContext<'_>) -> Option<Job> {
-        self.follow_residents(context);
+        self.follow_attachments(context);
         self.update_demand(context.host, context.now.instant);
 
         let endpoints = self.supervisor.endpoints();

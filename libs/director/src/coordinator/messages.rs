@@ -8,7 +8,7 @@ use overlay_config::Config;
 use overlay_control::ApiError;
 use overlay_control::api::{MeshServiceInfo, MeshTables, Problem, ProxyTables};
 use overlay_forwarder::snapshot::Snapshot;
-use overlay_plumbing::resident::Residents;
+use overlay_plumbing::attachment::LocalAttachments;
 use overlay_routing::definitions::Import;
 use overlay_routing::gossip::Gossip;
 use overlay_services::Catalogue;
@@ -33,7 +33,7 @@ pub struct HostState {
     /// The cluster's services.
     pub catalogue: Arc<Catalogue>,
     /// This host's endpoints, including those of its proxies.
-    pub residents: Residents,
+    pub residents: LocalAttachments,
     /// Its addresses outside the overlay.
     pub own_addresses: Vec<IpAddr>,
     /// The packet path's tables.

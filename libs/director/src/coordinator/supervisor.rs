@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use overlay_control::ProblemCode;
 use overlay_control::api::{Problem, ProxyReport, RequestLog, Tapped};
-use overlay_plumbing::resident::Residents;
+use overlay_plumbing::attachment::LocalAttachments;
 use serde::{Deserialize, Serialize};
 
 /// How long a proxy may take to start.
@@ -229,9 +229,9 @@ impl ProxySupervisor {
     }
 
     /// Forgets the processes whose endpoints have gone. Their addresses may be given to other containers.
-    pub(super) fn handle_residents(&mut self, residents: &Residents) {
+    pub(super) fn handle_attachments(&mut self, attachments: &LocalAttachments) {
         self.processes.retain(|Process { endpoint, .. }| {
-            residents.get(&endpoint.name).is_some_and(|resident| resident.addresses == endpoint.addresses)
+            attachments.get(&endpoint.name).is_some_and(|attachment| attachment.addresses == endpoint.addresses)
         });
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use overlay_config::Config;
 use overlay_control::api::{MESH_NAME, MeshRun, MeshTables, PROXY_NAME, ProxyTables, SiteDefinition};
 use overlay_control::{ApiError, Code};
-use overlay_plumbing::resident::Resident;
+use overlay_plumbing::attachment::LocalAttachment;
 use overlay_routing::definitions::Import;
 use overlay_wire::HostId;
 use overlay_wire::definition::{Author, Content, Key, Kind};
@@ -119,7 +119,7 @@ impl Driver {
 
     fn attach(&mut self, name: &str, last_byte: u8) -> IpAddr {
         let address = IpAddr::from([10, 42, 1, last_byte]);
-        let resident = Resident {
+        let attachment = LocalAttachment {
             lease: last_byte.into(),
             addresses: vec![address],
             network: String::new(),
@@ -128,7 +128,7 @@ impl Driver {
             dns_servers: Vec::new(),
         };
 
-        Arc::make_mut(&mut self.host.residents).insert(name.to_owned(), resident);
+        Arc::make_mut(&mut self.host.residents).insert(name.to_owned(), attachment);
         self.coordinator.handle_input(Input::Residents);
         address
     }

@@ -16,6 +16,7 @@ use overlay_wire::gossip::networks::DEFAULT_NETWORK;
 
 use super::outcome::Reconciled;
 use super::settings::Settings;
+use crate::attachment::{LocalAttachment, LocalAttachments, shared_namespaces};
 use crate::desired::Attachment;
 use crate::lease::{COOLDOWN, Lease, LeaseState, LeaseStore, PREPARE_TIMEOUT, VERSION, unix};
 use crate::map_changes::MapChanges;
@@ -23,7 +24,6 @@ use crate::names::GivenNames;
 use crate::netlink::{Kernel, Link};
 use crate::remembered::Tenant;
 use crate::reservations::PluginReservations;
-use crate::resident::{Resident, Residents, shared_namespaces};
 use crate::{PlumbingConfig, PlumbingError, endpoint};
 
 /// The minimum MTU of IPv6, in bytes.
@@ -296,14 +296,14 @@ impl Endpoints {
     }
 
     /// Updates the descriptions of the endpoints. Returns whether they have changed.
-    pub(super) fn update_residents(&self, residents: &mut Residents) -> bool {
-        let describes = |known: &Resident, lease: &&Lease| {
+    pub(super) fn update_attachments(&self, attachments: &mut LocalAttachments) -> bool {
+        let describes = |known: &LocalAttachment, lease: &&Lease| {
             (known.lease, &known.addresses, &known.netns) == (lease.id, &lease.addresses, &lease.netns)
                 && known.network == lease.network_name()
                 && known.given_names() == self.names.of(lease.id)
                 && known.dns_servers == self.names.servers_of(lease.id)
         };
-        let resident = |lease: &Lease| Resident {
+        let attachment = |lease: &Lease| LocalAttachment {
             lease: lease.id,
             addresses: lease.addresses.clone(),
             network: lease.network_name().to_owned(),
@@ -312,8 +312,8 @@ impl Endpoints {
             dns_servers: self.names.servers_of(lease.id).to_vec(),
         };
         let desired = self.leases.all_live().map(|lease| (lease.name.as_str(), lease));
-        let changes = MapChanges::find(residents, desired, describes);
-        changes.map(|changes| changes.apply(Arc::make_mut(residents), resident)).is_some()
+        let changes = MapChanges::find(attachments, desired, describes);
+        changes.map(|changes| changes.apply(Arc::make_mut(attachments), attachment)).is_some()
     }
 
     /// Returns the addresses of containers that their engine confines to the overlay.

@@ -11,7 +11,7 @@ use overlay_director::definitions::Review;
 use overlay_director::exposure::ExposureContext;
 use overlay_director::sites::SiteContext;
 use overlay_director::{Director, Now, Outputs};
-use overlay_plumbing::resident::Resident;
+use overlay_plumbing::attachment::LocalAttachment;
 use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::Gossip;
 use overlay_routing::networks::Networks;
@@ -205,8 +205,8 @@ fn job_time(rng: &mut ChaCha8Rng) -> Duration {
     Duration::from_millis(1 + below(rng, longest_ms) as u64)
 }
 
-fn resident(address: IpAddr) -> Resident {
-    Resident {
+fn resident(address: IpAddr) -> LocalAttachment {
+    LocalAttachment {
         lease: 1,
         addresses: vec![address],
         network: "default".to_owned(),

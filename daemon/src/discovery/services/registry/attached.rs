@@ -7,7 +7,7 @@ use std::time::Instant;
 use overlay_wire::service::Registration;
 
 use super::{Actor, Attachment, Entry, Origin, Registry, RegistryError, home, insert};
-use overlay_plumbing::resident::Resident;
+use overlay_plumbing::attachment::LocalAttachment;
 
 /// The start of the reason for maintenance that an engine has asked for. It is stored, so it cannot change.
 pub(super) const ENGINE_REASON: &str = "its engine says that the container is ";
@@ -106,16 +106,17 @@ impl Registry {
 
     /// Removes instances whose endpoint is gone, and hides those whose container is absent. Returns whether there is a change to
     /// publish. It is saved later, since a restart repeats this step.
-    pub fn keep_attached(&self, residents: &BTreeMap<String, Resident>) -> bool {
-        let is_there = |it: &Attachment| residents.get(&it.endpoint).is_some_and(|resident| resident.lease == it.lease);
+    pub fn keep_attached(&self, attachments: &BTreeMap<String, LocalAttachment>) -> bool {
+        let is_there =
+            |it: &Attachment| attachments.get(&it.endpoint).is_some_and(|attachment| attachment.lease == it.lease);
         let is_over = |entry: &Entry| entry.attachment.as_ref().is_some_and(|it| !is_there(it));
         let mut state = self.state.lock();
         state.displaced.retain(|_, entry| !is_over(entry));
-        home::locate(&mut state.displaced, residents);
+        home::locate(&mut state.displaced, attachments);
         let before = state.entries.len();
         state.entries.retain(|_, entry| !is_over(entry));
         let has_ended = state.entries.len() < before;
-        let (has_moved, is_unsaved) = home::locate(&mut state.entries, residents);
+        let (has_moved, is_unsaved) = home::locate(&mut state.entries, attachments);
         drop(state);
         if has_ended || is_unsaved {
             self.is_unsaved.store(true, Relaxed);
@@ -155,8 +156,8 @@ mod tests {
     }
 
     /// Containers by name and number.
-    fn residents(there: &[(&str, u64)]) -> BTreeMap<String, Resident> {
-        let resident = |name: &str, lease| Resident {
+    fn attachments(there: &[(&str, u64)]) -> BTreeMap<String, LocalAttachment> {
+        let attachment = |name: &str, lease| LocalAttachment {
             dns_servers: Vec::new(),
             lease,
             addresses: Vec::new(),
@@ -164,7 +165,7 @@ mod tests {
             netns: String::new(),
             names: vec![name.to_owned()],
         };
-        there.iter().map(|(name, lease)| ((*name).to_owned(), resident(name, *lease))).collect()
+        there.iter().map(|(name, lease)| ((*name).to_owned(), attachment(name, *lease))).collect()
     }
 
     /// Lets the checks of these instances run and pass.
@@ -195,7 +196,7 @@ mod tests {
         assert_eq!(registry.instances()["a1"].health, Health::Passing);
         assert!(registry.drain_endpoint("a").unwrap() && !registry.drain_endpoint("c").unwrap());
         assert!(registry.instances()["a1"].draining && !registry.instances()["b1"].draining);
-        let there = residents(&[("a", 1), ("b", 3)]);
+        let there = attachments(&[("a", 1), ("b", 3)]);
         assert!(registry.keep_attached(&there), "b was attached anew");
         assert!(!registry.keep_attached(&there));
         assert_eq!(ids(&registry), ["a1", "own"]);
@@ -206,7 +207,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let registry = registry(directory.path());
         let at = |name: &str, lease, ip: &str| {
-            let mut there = residents(&[(name, lease)]);
+            let mut there = attachments(&[(name, lease)]);
             there.get_mut(name).unwrap().addresses = vec![ip.parse().unwrap()];
             there
         };
@@ -293,7 +294,7 @@ mod tests {
         registry.attach(&of(1), vec![instance("labelled")], Origin::Docker).unwrap();
         registry.attach(&of(1), Vec::new(), Origin::Docker).unwrap();
         assert_eq!(ids(&registry), ["own"]);
-        assert!(registry.keep_attached(&residents(&[("a", 2)])));
+        assert!(registry.keep_attached(&attachments(&[("a", 2)])));
         assert!(ids(&registry).is_empty());
     }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::{Entry, Home, Registry};
-use overlay_plumbing::resident::Resident;
+use overlay_plumbing::attachment::LocalAttachment;
 
 /// An instance whose container is not there.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,13 +18,16 @@ pub(crate) struct Homeless {
 }
 
 /// Matches instances with their containers. Returns whether there is a change to publish, and whether there is one to save.
-pub(super) fn locate(entries: &mut BTreeMap<String, Entry>, residents: &BTreeMap<String, Resident>) -> (bool, bool) {
-    let addresses = residents.values().flat_map(|one| one.addresses.iter().map(move |ip| (*ip, one)));
-    let at = LazyCell::new(|| addresses.collect::<BTreeMap<IpAddr, &Resident>>());
+pub(super) fn locate(
+    entries: &mut BTreeMap<String, Entry>,
+    attachments: &BTreeMap<String, LocalAttachment>,
+) -> (bool, bool) {
+    let addresses = attachments.values().flat_map(|one| one.addresses.iter().map(move |ip| (*ip, one)));
+    let at = LazyCell::new(|| addresses.collect::<BTreeMap<IpAddr, &LocalAttachment>>());
     let (mut is_news, mut is_unsaved) = (false, false);
     for entry in entries.values_mut().filter(|entry| entry.attachment.is_none()) {
         let there = at.get(&entry.registration.address).copied();
-        let is_home = |there: &&Resident| entry.home.as_ref().is_none_or(|home| home.is(there));
+        let is_home = |there: &&LocalAttachment| entry.home.as_ref().is_none_or(|home| home.is(there));
         let host = there.filter(is_home);
         let is_away = entry.home.is_some() && host.is_none();
         is_news |= std::mem::replace(&mut entry.is_away, is_away) != is_away;

@@ -67,12 +67,12 @@ pub struct Traffic {
 }
 
 /// The addresses of one node, with their occupants.
-pub(in crate::policy) struct Residents<'a> {
+pub(in crate::policy) struct PodsOnNode<'a> {
     pod_policy: &'a CompiledPodPolicy,
     entries: BTreeMap<IpAddr, &'a Entry>,
 }
 
-impl<'a> Residents<'a> {
+impl<'a> PodsOnNode<'a> {
     pub(in crate::policy) fn of(pod_policy: &'a CompiledPodPolicy) -> Self {
         let own = pod_policy
             .occupants

@@ -25,7 +25,7 @@ use overlay_wire::kubernetes::policy::{Pod, PolicyDirection};
 
 pub use class::PodClass;
 pub use judge::{Counterpart, Flow, Ruling, Source};
-pub(super) use kernel::Residents;
+pub(super) use kernel::PodsOnNode;
 pub use kernel::{Crossing, Permit, PodGroup, PortSpan, Traffic};
 pub(crate) use owner::EndOwner;
 pub use policies::Policies;

@@ -302,8 +302,8 @@ fn rule_that_only_might_match_allows_no_request() {
 fn limited_port_is_closed_on_the_paths_that_only_the_kernel_judges() {
     let permits = |policy| {
         let pod_policy = pod_policy(vec![policy], &population());
-        let residents = Residents::of(&pod_policy);
-        [residents.entered_from_overlay(), residents.entered_by_neighbours(&[(6, ip(DB), 80)])].map(|groups| {
+        let on_node = PodsOnNode::of(&pod_policy);
+        [on_node.entered_from_overlay(), on_node.entered_by_neighbours(&[(6, ip(DB), 80)])].map(|groups| {
             let is_from_others = |permit: &&Permit| permit.others != Some(vec![ip(DB)]);
             groups.iter().flat_map(|group| &group.permits).filter(is_from_others).count()
         })

@@ -135,6 +135,6 @@ fn rollout_gives_new_connections_to_the_newest_of_a_few_processes() {
     assert_eq!(supervisor.serving_addresses(), address(6));
     assert_eq!(supervisor.connections(), 3 * MAX_PROCESSES as u32);
 
-    supervisor.handle_residents(&Residents::default());
+    supervisor.handle_attachments(&LocalAttachments::default());
     assert_eq!(supervisor.endpoints(), []);
 }

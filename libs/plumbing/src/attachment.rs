@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+#[doc(hidden)]
+pub use crate::former_names::attachment::*;
+
 /// One endpoint of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Resident {
+pub struct LocalAttachment {
     /// The number of its lease, which changes when the name is attached again.
     pub lease: u64,
     /// Its addresses.
@@ -21,7 +24,7 @@ pub struct Resident {
     pub dns_servers: Vec<IpAddr>,
 }
 
-impl Resident {
+impl LocalAttachment {
     /// Returns the names that the endpoint was given, without its own.
     #[must_use]
     pub fn given_names(&self) -> &[String] {
@@ -30,11 +33,11 @@ impl Resident {
 }
 
 /// The endpoints by name.
-pub type Residents = Arc<BTreeMap<String, Resident>>;
+pub type LocalAttachments = Arc<BTreeMap<String, LocalAttachment>>;
 
 /// The addresses of each container that has several links.
-pub fn linked(residents: &BTreeMap<String, Resident>) -> impl Iterator<Item = Vec<IpAddr>> + '_ {
-    let several = shared_namespaces(residents.values().map(|it| (it.netns.as_str(), it))).into_values();
+pub fn linked(attachments: &BTreeMap<String, LocalAttachment>) -> impl Iterator<Item = Vec<IpAddr>> + '_ {
+    let several = shared_namespaces(attachments.values().map(|it| (it.netns.as_str(), it))).into_values();
     several.map(|links| links.into_iter().flat_map(|link| link.addresses.iter().copied()).collect())
 }
 
