@@ -18,6 +18,10 @@ pub(crate) mod gossip_pod_message {
     };
 }
 
+pub(crate) mod gossip_pods {
+    pub use crate::gossip::pods::{decode_workload as decode_occupant, encode_workload as encode_occupant};
+}
+
 pub(crate) mod gossip_presence {
     pub use crate::gossip::presence::PresenceQuery as PresenceQuestion;
 }
@@ -27,7 +31,7 @@ pub(crate) mod gossip_query {
 }
 
 pub(crate) mod kubernetes_policy {
-    pub use crate::kubernetes::policy::PolicyDirection as Gate;
+    pub use crate::kubernetes::policy::{PolicyDirection as Gate, Workload as Occupant};
 }
 
 pub(crate) mod membership_policy {

@@ -13,7 +13,7 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::Labels;
 use overlay_wire::gossip::identities::Identities;
 use overlay_wire::gossip::names::ContainerNames;
-use overlay_wire::kubernetes::policy::{self, NamedPort, Occupant, PolicyProtocol};
+use overlay_wire::kubernetes::policy::{self, NamedPort, PolicyProtocol, Workload};
 use overlay_wire::kubernetes::{POD_NAME_LABEL, POD_NAMESPACE_LABEL};
 
 use super::cast;
@@ -43,7 +43,7 @@ struct NodePods {
     host: HostId,
     labels: Identities,
     names: ContainerNames,
-    occupants: BTreeMap<IpAddr, Occupant>,
+    occupants: BTreeMap<IpAddr, Workload>,
     serials: BTreeMap<IpAddr, u64>,
     /// Addresses are given out in turn, so one that was released has its cooldown.
     last_given: u32,
@@ -126,7 +126,7 @@ impl Pods {
     }
 }
 
-fn occupant(serial: u64, namespace: &str, name: &str) -> Occupant {
+fn occupant(serial: u64, namespace: &str, name: &str) -> Workload {
     let (team, workload) = (TEAMS[serial as usize % TEAMS.len()], WORKLOADS[serial as usize % WORKLOADS.len()]);
     let labels = [
         ("app.kubernetes.io/instance", workload),
@@ -137,7 +137,7 @@ fn occupant(serial: u64, namespace: &str, name: &str) -> Occupant {
         ("helm.sh/chart", "service-2.11.0"),
         ("pod-template-hash", "7d9c6b5f48"),
     ];
-    Occupant::Pod(Arc::new(policy::Pod {
+    Workload::Pod(Arc::new(policy::Pod {
         namespace: namespace.to_owned(),
         name: name.to_owned(),
         labels: labels.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),

@@ -15,7 +15,7 @@ use overlay_formats::objects::{NodeObject, PolicyObject};
 use overlay_tests::kubernetes::policy::generator::Generator;
 use overlay_tests::kubernetes::policy::model::{DnsAnswer, Model, Objects, Protocol, Reason, Traffic, Verdict};
 use overlay_wire::Prefix;
-use overlay_wire::kubernetes::policy::{NamedPort, Occupant, Pod, PolicyDirection, PolicyTables};
+use overlay_wire::kubernetes::policy::{NamedPort, Pod, PolicyDirection, PolicyTables, Workload};
 use overlay_wire::policy::PolicySet;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -212,7 +212,7 @@ fn tables(objects: &Objects) -> PolicyTables {
 }
 
 /// The addresses of a Pod object, each with what the agent makes of the pod.
-fn occupants(object: &Value) -> Vec<(IpAddr, Occupant)> {
+fn occupants(object: &Value) -> Vec<(IpAddr, Workload)> {
     let list = |value: &Value| read::<Vec<Value>>(value);
     let ports = list(&object["spec"]["containers"]).into_iter().flat_map(|container| list(&container["ports"]));
     let named = ports.filter(|port| port["name"].is_string()).map(|port| NamedPort {
@@ -221,7 +221,7 @@ fn occupants(object: &Value) -> Vec<(IpAddr, Occupant)> {
         port: read(&port["containerPort"]),
     });
     let pod = Arc::new(Pod { ports: named.collect(), ..read(&object["metadata"]) });
-    list(&object["status"]["podIPs"]).iter().map(|it| (read(&it["ip"]), Occupant::Pod(Arc::clone(&pod)))).collect()
+    list(&object["status"]["podIPs"]).iter().map(|it| (read(&it["ip"]), Workload::Pod(Arc::clone(&pod)))).collect()
 }
 
 fn read<T: DeserializeOwned>(value: &Value) -> T {

@@ -21,7 +21,7 @@ pub const MAX_CHUNKS: usize = (MAX_POD_BYTES + SIGNATURE_BYTES).div_ceil(CHUNK_B
 /// The bytes of a message before its chunks: message kind, pod message kind, version and count.
 const HEAD_BYTES: usize = 11;
 
-/// A message about the occupants of single addresses.
+/// A message about the workloads at single addresses.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PodMessage {
     /// Subscribes to these addresses.

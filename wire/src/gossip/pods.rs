@@ -1,4 +1,4 @@
-//! PODS records: a Kubernetes node's statement about the occupant of one of its addresses.
+//! PODS records: a Kubernetes node's statement about the workload at one of its addresses.
 //!
 //! They are never gossiped, and are signed under their own domain tag so that they cannot pass for gossip records.
 //! A record is its body followed by the signature. The other signed fields travel beside it or follow from the channel.
@@ -9,7 +9,10 @@ use std::sync::Arc;
 use super::record::RecordKind;
 use crate::HostId;
 use crate::codec::{BodyError, DecodeError, Reader, put_ip};
-use crate::kubernetes::policy::{NamedPort, ObjectLabels, Occupant, Pod, PolicyProtocol};
+use crate::kubernetes::policy::{NamedPort, ObjectLabels, Pod, PolicyProtocol, Workload};
+
+#[doc(hidden)]
+pub use crate::former_names::gossip_pods::*;
 
 /// The largest body. Ordinary pods take 100 to 500 bytes.
 pub const MAX_POD_BYTES: usize = 16 * 1024;
@@ -67,12 +70,12 @@ impl PodRecordHead {
     }
 }
 
-/// The body that describes an occupant. Nothing is ever left out, because a missing label can make a selector match.
+/// The body that describes a workload. Nothing is ever left out, because a missing label can make a selector match.
 ///
 /// # Errors
 /// When the pod takes more than [`MAX_POD_BYTES`], or has a text that Kubernetes would not accept.
-pub fn encode_occupant(occupant: &Occupant) -> Result<Vec<u8>, BodyError> {
-    let Occupant::Pod(pod) = occupant else { return Ok(vec![OTHER]) };
+pub fn encode_workload(workload: &Workload) -> Result<Vec<u8>, BodyError> {
+    let Workload::Pod(pod) = workload else { return Ok(vec![OTHER]) };
     let mut out = vec![POD];
     put_text(&mut out, "pod namespace", &pod.namespace)?;
     put_text(&mut out, "pod name", &pod.name)?;
@@ -97,14 +100,14 @@ pub fn encode_occupant(occupant: &Occupant) -> Result<Vec<u8>, BodyError> {
 /// Reads a body that is not empty. Bytes that a newer version has added at the end are ignored.
 ///
 /// # Errors
-/// When it is too long, cut short, or not what [`encode_occupant`] writes.
-pub fn decode_occupant(body: &[u8]) -> Result<Occupant, DecodeError> {
+/// When it is too long, cut short, or not what [`encode_workload`] writes.
+pub fn decode_workload(body: &[u8]) -> Result<Workload, DecodeError> {
     if body.len() > MAX_POD_BYTES {
         return Err(DecodeError::TooLong { field: "pod", max: MAX_POD_BYTES });
     }
     let reader = &mut Reader::new(body);
     match reader.u8("occupant")? {
-        OTHER => return Ok(Occupant::Other),
+        OTHER => return Ok(Workload::Other),
         POD => {}
         _ => return Err(DecodeError::Value { field: "occupant" }),
     }
@@ -124,7 +127,7 @@ pub fn decode_occupant(body: &[u8]) -> Result<Occupant, DecodeError> {
         let protocol = protocol.ok_or(DecodeError::Value { field: "port protocol" })?;
         ports.push(NamedPort { name, protocol, port: reader.u16("port")? });
     }
-    Ok(Occupant::Pod(Arc::new(Pod { namespace, name, labels, ports })))
+    Ok(Workload::Pod(Arc::new(Pod { namespace, name, labels, ports })))
 }
 
 fn put_key(out: &mut Vec<u8>, key: &str) -> Result<(), DecodeError> {
@@ -177,8 +180,8 @@ fn check<'a>(field: &'static str, bytes: &'a [u8], max: usize) -> Result<&'a str
 mod tests {
     use super::*;
 
-    fn pod(labels: &[(&str, &str)]) -> Occupant {
-        Occupant::Pod(Arc::new(Pod {
+    fn pod(labels: &[(&str, &str)]) -> Workload {
+        Workload::Pod(Arc::new(Pod {
             namespace: "ns".into(),
             name: "p".into(),
             labels: labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect(),
@@ -190,25 +193,25 @@ mod tests {
     fn pod_has_these_bytes() {
         let (pod, bytes) =
             (pod(&[("app", "w"), ("x", "")]), b"\x02\x02ns\x01p\0\x02\x01\x01w\0\0\x01x\0\0\x01\x01h\x84\0\x50");
-        assert_eq!(encode_occupant(&pod).as_deref(), Ok(&bytes[..]));
-        assert_eq!(decode_occupant(bytes), Ok(pod.clone()));
-        assert_eq!(decode_occupant(&[&bytes[..], b"newer"].concat()), Ok(pod));
-        assert!((0..bytes.len()).all(|length| decode_occupant(&bytes[..length]).is_err()));
-        assert_eq!(encode_occupant(&Occupant::Other), Ok(vec![1]));
+        assert_eq!(encode_workload(&pod).as_deref(), Ok(&bytes[..]));
+        assert_eq!(decode_workload(bytes), Ok(pod.clone()));
+        assert_eq!(decode_workload(&[&bytes[..], b"newer"].concat()), Ok(pod));
+        assert!((0..bytes.len()).all(|length| decode_workload(&bytes[..length]).is_err()));
+        assert_eq!(encode_workload(&Workload::Other), Ok(vec![1]));
     }
 
     #[test]
     fn longest_key_comes_back_and_a_longer_one_is_refused() {
         let longest = pod(&[(&"k".repeat(317), "")]);
-        assert_eq!(decode_occupant(&encode_occupant(&longest).unwrap()), Ok(longest));
-        assert!(encode_occupant(&pod(&[(&"k".repeat(318), "")])).is_err());
-        assert!(encode_occupant(&pod(&[("k", &"v".repeat(256))])).is_err());
-        assert!(encode_occupant(&pod(&[("k", "\x1b[2J")])).is_err());
+        assert_eq!(decode_workload(&encode_workload(&longest).unwrap()), Ok(longest));
+        assert!(encode_workload(&pod(&[(&"k".repeat(318), "")])).is_err());
+        assert!(encode_workload(&pod(&[("k", &"v".repeat(256))])).is_err());
+        assert!(encode_workload(&pod(&[("k", "\x1b[2J")])).is_err());
     }
 
     #[test]
     fn labels_that_encoding_would_not_write_are_refused() {
-        let with = |count: u8, labels: &[u8]| decode_occupant(&[b"\x02\0\0\0", &[count][..], labels, b"\0\0"].concat());
+        let with = |count: u8, labels: &[u8]| decode_workload(&[b"\x02\0\0\0", &[count][..], labels, b"\0\0"].concat());
         assert!(with(2, b"\x01\0\x02\0").is_ok(), "the control");
         assert!(with(2, b"\x02\0\x01\0").is_err(), "out of order");
         assert!(with(2, b"\x01\0\x01\0").is_err(), "twice");

@@ -48,7 +48,7 @@ impl RecordKind {
     /// Another member's certificate, which the owner reissued with different grants or rights. It applies whether or
     /// not that member publishes it.
     pub const REISSUED: Self = Self(13);
-    /// The occupant of one address of a Kubernetes node. These records are sent on request and never gossiped: see [`super::pods`].
+    /// The workload at one address of a Kubernetes node. These records are sent on request and never gossiped: see [`super::pods`].
     pub const PODS: Self = Self(14);
     /// The edge addresses that the host could announce, and its part in each.
     pub const EDGE_STANCES: Self = Self(15);

@@ -325,7 +325,7 @@ pub struct Pod {
 
 /// The workload that owns an address in a node's prefixes, as that node reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum Occupant {
+pub enum Workload {
     /// A pod.
     Pod(Arc<Pod>),
     /// Something else, such as a container of Docker. Only its address can match.

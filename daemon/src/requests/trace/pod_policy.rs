@@ -109,7 +109,7 @@ mod tests {
     use std::sync::Arc;
 
     use overlay_dataplane::policy::pod_policy::{PodPolicyBuilder, Policies, Population};
-    use overlay_wire::kubernetes::policy::{Occupant, PolicyTables};
+    use overlay_wire::kubernetes::policy::{PolicyTables, Workload};
 
     use super::*;
 
@@ -126,7 +126,7 @@ mod tests {
         tables.apply(serde_json::from_str(&changes).unwrap());
         let pod = |namespace: &str, name: &str| {
             let labels = [("app", name), ("pod-template-hash", "5d")].map(|(k, v)| (k.to_owned(), v.to_owned())).into();
-            Occupant::Pod(Arc::new(Pod { namespace: namespace.into(), name: name.into(), labels, ports: Vec::new() }))
+            Workload::Pod(Arc::new(Pod { namespace: namespace.into(), name: name.into(), labels, ports: Vec::new() }))
         };
         let population = Population {
             own_prefixes: vec!["10.42.1.0/24".parse().unwrap()],

@@ -31,7 +31,7 @@ pub enum Side {
     OwnPod(Arc<Profile>),
     /// Pods of other nodes.
     OtherPod(Arc<Profile>),
-    /// A pod address whose occupant has not been reported yet.
+    /// An address whose pod has not been reported yet.
     Unknown(IpAddr),
     /// An address that is not a pod's.
     Address(IpAddr),

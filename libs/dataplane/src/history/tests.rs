@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use overlay_wire::kubernetes::policy::{
-    LabelSelector, Namespaces, ObjectLabels, Occupant, Operator, Party, Pod, PodSet, Policy, PolicyChanges, PolicyRule,
-    PolicyTables, Ports, Requirement, RuleAction, SelectableNode, Tier,
+    LabelSelector, Namespaces, ObjectLabels, Operator, Party, Pod, PodSet, Policy, PolicyChanges, PolicyRule,
+    PolicyTables, Ports, Requirement, RuleAction, SelectableNode, Tier, Workload,
 };
 
 use super::*;
@@ -104,7 +104,7 @@ impl Node {
             occupants: self
                 .pods
                 .iter()
-                .map(|(address, pod)| (*address, Occupant::Pod(Arc::new(pod.clone()))))
+                .map(|(address, pod)| (*address, Workload::Pod(Arc::new(pod.clone()))))
                 .collect(),
             awaited: Vec::new(),
         };

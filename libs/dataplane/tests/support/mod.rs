@@ -10,8 +10,8 @@ use overlay_dataplane::policy::pod_policy::{PodPolicyBuilder, Policies, Populati
 use overlay_dataplane::{CompiledPolicy, Engine, Limits, LocalAddresses, PeerInfo, Reply, Route, Tables, Verdict};
 use overlay_routing::fib::Fib;
 use overlay_wire::kubernetes::policy::{
-    LabelSelector, Namespaces, Occupant, Operator, Party, Pod, PodSet, Policy, PolicyProtocol, PolicyRule,
-    PolicyTables, Ports, Requirement, RuleAction, Tier,
+    LabelSelector, Namespaces, Operator, Party, Pod, PodSet, Policy, PolicyProtocol, PolicyRule, PolicyTables, Ports,
+    Requirement, RuleAction, Tier, Workload,
 };
 use overlay_wire::packet::Headers;
 use overlay_wire::policy::PolicySet;
@@ -104,7 +104,7 @@ impl Node {
         let pod = |address: &str, n: u16| {
             let labels = [("app".to_owned(), format!("app{n}"))].into();
             let pod = Pod { namespace: "shop".to_owned(), labels, ..Pod::default() };
-            (address.parse().expect("an address"), Occupant::Pod(Arc::new(pod)))
+            (address.parse().expect("an address"), Workload::Pod(Arc::new(pod)))
         };
         let tables = PolicyTables {
             policies: (1..=count).map(policy).collect(),

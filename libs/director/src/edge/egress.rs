@@ -11,7 +11,7 @@ use overlay_plumbing::tables::edge::Translation;
 use overlay_wire::edge::{EdgeDefinition, Exit, Purpose};
 use overlay_wire::gossip::Labels;
 use overlay_wire::kubernetes::Cluster;
-use overlay_wire::kubernetes::policy::{Namespaces, Occupant, PodSet, PolicyTables};
+use overlay_wire::kubernetes::policy::{Namespaces, PodSet, PolicyTables, Workload};
 
 use super::DesiredAddresses;
 use crate::pod_policy::OwnPods;
@@ -80,7 +80,7 @@ impl Choice {
             Chooser::Pods(_) if !of_pods.contains(address) => Some(false),
             Chooser::Pods(set) => {
                 let (pods, tables) = pods?;
-                let Occupant::Pod(pod) = pods.occupants.get(address)? else { return Some(false) };
+                let Workload::Pod(pod) = pods.workloads.get(address)? else { return Some(false) };
                 let is_in_namespace = match &set.namespaces {
                     Namespaces::Named(name) => *name == pod.namespace,
                     Namespaces::Selected(selector) => selector.matches(tables.namespaces.get(&pod.namespace)?),

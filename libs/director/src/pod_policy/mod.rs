@@ -16,7 +16,7 @@ use overlay_dataplane::{HostPolicy, Published};
 use overlay_plumbing::lease::OwnLabels;
 use overlay_routing::gossip::GossipEvent;
 use overlay_wire::Prefix;
-use overlay_wire::kubernetes::policy::{Occupant, PolicyDirection};
+use overlay_wire::kubernetes::policy::{PolicyDirection, Workload};
 
 pub(crate) use self::pods::{OwnPods, Roster, SavedRoster};
 use crate::step_context::StepContext;
@@ -133,7 +133,7 @@ impl PodPolicyManager {
         self.basis().is_some_and(|basis| basis.policies.needs_counterparts(PolicyDirection::Ingress))
     }
 
-    /// The occupants of this node's addresses, if it has pod policies.
+    /// The workloads at this node's addresses, if it has pod policies.
     pub(crate) fn own_pods(&self) -> Option<&OwnPods> {
         self.basis().map(|basis| &basis.own)
     }
@@ -203,8 +203,8 @@ impl PodPolicyManager {
             population.node_prefixes.clone_from(&basis.node_prefixes);
             let is_remote = |address: IpAddr| !basis.own_prefixes.iter().any(|own| own.contains(address));
             let remote = context.gossip.pods().filter(|(address, _)| is_remote(*address));
-            population.occupants.extend(remote.map(|(address, occupant)| (address, occupant.clone())));
-            let (own, remote) = population.occupants.split_at(basis.own.occupants.len());
+            population.occupants.extend(remote.map(|(address, workload)| (address, workload.clone())));
+            let (own, remote) = population.occupants.split_at(basis.own.workloads.len());
             counts = (pod_count(own), pod_count(remote));
             (Arc::new(self.builder.build(&basis.policies, &population)), basis)
         });
@@ -215,10 +215,10 @@ impl PodPolicyManager {
     /// Lets other nodes ask for this node's pods, and records which pods cannot be served.
     fn publish_pods(&mut self, context: &mut StepContext<'_>, own: &OwnPods) {
         let now = context.now;
-        let too_large = context.gossip.publish_pods(&own.occupants, now);
-        let name = |address| match own.occupants.get(address)? {
-            Occupant::Pod(pod) => Some(format!("{}/{}", pod.namespace, pod.name)),
-            Occupant::Other => None,
+        let too_large = context.gossip.publish_pods(&own.workloads, now);
+        let name = |address| match own.workloads.get(address)? {
+            Workload::Pod(pod) => Some(format!("{}/{}", pod.namespace, pod.name)),
+            Workload::Other => None,
         };
         let census = &mut self.census;
         census.too_large = too_large.iter().filter_map(name).collect::<BTreeSet<_>>().into_iter().collect();
@@ -228,10 +228,10 @@ impl PodPolicyManager {
 }
 
 /// Counts a pod once, however many addresses it has.
-fn pod_count(occupants: &[(IpAddr, Occupant)]) -> usize {
-    let names = occupants.iter().filter_map(|(_, occupant)| match occupant {
-        Occupant::Pod(pod) => Some((&pod.namespace, &pod.name)),
-        Occupant::Other => None,
+fn pod_count(workloads: &[(IpAddr, Workload)]) -> usize {
+    let names = workloads.iter().filter_map(|(_, workload)| match workload {
+        Workload::Pod(pod) => Some((&pod.namespace, &pod.name)),
+        Workload::Other => None,
     });
     names.collect::<HashSet<_>>().len()
 }

@@ -7,15 +7,15 @@ use std::sync::Arc;
 use overlay_dataplane::policy::pod_policy::Population;
 use overlay_plumbing::lease::OwnLabels;
 use overlay_wire::Prefix;
-use overlay_wire::kubernetes::policy::{Occupant, Pod};
+use overlay_wire::kubernetes::policy::{Pod, Workload};
 
 use crate::NodePolicies;
 
-/// The occupants of this node's addresses.
+/// The workloads at this node's addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct OwnPods {
-    /// The addresses whose occupants are known.
-    pub(crate) occupants: BTreeMap<IpAddr, Occupant>,
+    /// The addresses whose workloads are known.
+    pub(crate) workloads: BTreeMap<IpAddr, Workload>,
     /// The addresses of pods that are cut off until their labels are known.
     pub(crate) awaited: Vec<IpAddr>,
     /// The names of those pods.
@@ -33,7 +33,7 @@ impl OwnPods {
         Population {
             own_prefixes: own_prefixes.to_vec(),
             node_prefixes: Vec::new(),
-            occupants: self.occupants.iter().map(|(address, occupant)| (*address, occupant.clone())).collect(),
+            occupants: self.workloads.iter().map(|(address, workload)| (*address, workload.clone())).collect(),
             awaited: self.awaited.clone(),
         }
     }
@@ -61,7 +61,7 @@ impl Roster {
     pub(crate) fn join(&mut self, leases: &OwnLabels, policies: &NodePolicies) -> OwnPods {
         let mut before = std::mem::take(&mut self.pods);
         let all = leases.known.keys().chain(&leases.awaited);
-        let mut own = OwnPods { occupants: all.map(|at| (*at, Occupant::Other)).collect(), ..OwnPods::default() };
+        let mut own = OwnPods { workloads: all.map(|at| (*at, Workload::Other)).collect(), ..OwnPods::default() };
         if policies.are_off() {
             return own;
         }
@@ -84,8 +84,8 @@ impl Roster {
             }
             for address in addresses {
                 match &known {
-                    Some((_, pod)) => own.occupants.insert(*address, Occupant::Pod(Arc::clone(pod))),
-                    None => own.occupants.remove(address),
+                    Some((_, pod)) => own.workloads.insert(*address, Workload::Pod(Arc::clone(pod))),
+                    None => own.workloads.remove(address),
                 };
             }
             self.pods.extend(known.map(|known| (*lease, known)));

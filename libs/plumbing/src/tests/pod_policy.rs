@@ -13,8 +13,8 @@ use overlay_dataplane::policy::pod_policy::{
 };
 use overlay_wire::kubernetes::ServiceProtocol;
 use overlay_wire::kubernetes::policy::{
-    LabelSelector, NamedPort, Namespaces, Occupant, Operator, Party, Pod, PodSet, Policy, PolicyProtocol, PolicyRule,
-    PolicyTables, Ports, Requirement, RuleAction, Tier,
+    LabelSelector, NamedPort, Namespaces, Operator, Party, Pod, PodSet, Policy, PolicyProtocol, PolicyRule,
+    PolicyTables, Ports, Requirement, RuleAction, Tier, Workload,
 };
 
 use super::host::{on_host, sh};
@@ -89,7 +89,7 @@ pub(crate) fn pod_policy_of(policies: Vec<Policy>, apps: &[Option<&str>]) -> Com
             labels: [("app".to_owned(), (*name).to_owned())].into(),
             ports: vec![NamedPort { name: "web".to_owned(), protocol: PolicyProtocol::Udp, port: POD_PORT }],
         });
-        population.occupants.extend(addresses_of(number).map(|address| (address, Occupant::Pod(Arc::clone(&pod)))));
+        population.occupants.extend(addresses_of(number).map(|address| (address, Workload::Pod(Arc::clone(&pod)))));
     }
     PodPolicyBuilder::default().build(&Arc::new(Policies::compile(&tables)), &population)
 }

@@ -4,20 +4,20 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Instant;
 
-use overlay_wire::kubernetes::policy::Occupant;
+use overlay_wire::kubernetes::policy::Workload;
 use overlay_wire::{HostId, Prefix};
 
 use crate::gossip::Gossip;
 
 impl Gossip {
-    /// Replaces the occupants of this node's addresses, and tells their subscribers. No request is answered before the first call,
+    /// Replaces the workloads at this node's addresses, and tells their subscribers. No request is answered before the first call,
     /// so that call must be complete. Returns the addresses whose pods do not fit a record, or have more than 200 labels and
     /// named ports; they stay unknown to other nodes.
-    pub fn publish_pods(&mut self, own: &BTreeMap<IpAddr, Occupant>, now: Instant) -> Vec<IpAddr> {
+    pub fn publish_pods(&mut self, own: &BTreeMap<IpAddr, Workload>, now: Instant) -> Vec<IpAddr> {
         self.pods.publish(&mut self.transport, own, now)
     }
 
-    /// Asks other nodes for the occupants of these addresses. Addresses that are known, or belong to no other node, are ignored.
+    /// Asks other nodes for the workloads at these addresses. Addresses that are known, or belong to no other node, are ignored.
     pub fn ask_pods(&mut self, addresses: &[IpAddr], now: Instant) {
         self.pods.ask(&mut self.transport, &self.store, addresses, now);
     }
@@ -27,15 +27,15 @@ impl Gossip {
         self.pods.introduce(&mut self.transport, &self.store, member, address, now);
     }
 
-    /// The known occupants of other nodes' addresses. A pod keeps its allocation while it does not change.
-    pub fn pods(&self) -> impl Iterator<Item = (IpAddr, &Occupant)> {
+    /// The known workloads at other nodes' addresses. A pod keeps its allocation while it does not change.
+    pub fn pods(&self) -> impl Iterator<Item = (IpAddr, &Workload)> {
         self.pods.known()
     }
 
-    /// The occupant of another node's address, if it is known.
+    /// The workload at another node's address, if it is known.
     #[must_use]
-    pub fn pod(&self, address: IpAddr) -> Option<&Occupant> {
-        self.pods.occupant(address)
+    pub fn pod(&self, address: IpAddr) -> Option<&Workload> {
+        self.pods.workload(address)
     }
 
     /// The container prefixes that other nodes own, in ascending order.

@@ -1,15 +1,15 @@
 //! The known pods of other nodes, and the chunks of incomplete records.
 //!
 //! Every node has a share of memory that nobody else can use up. A record that is refused, for whatever reason, leaves its address
-//! unknown: the occupant that was known before is not there any more.
+//! unknown: the workload that was known before is not there any more.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use overlay_wire::HostId;
 use overlay_wire::gossip::pod_message::PodRecordChunk;
-use overlay_wire::gossip::pods::{PodRecordHead, SIGNATURE_BYTES, decode_occupant, encode_occupant};
-use overlay_wire::kubernetes::policy::Occupant;
+use overlay_wire::gossip::pods::{PodRecordHead, SIGNATURE_BYTES, decode_workload, encode_workload};
+use overlay_wire::kubernetes::policy::Workload;
 
 use crate::gossip::labels::MAX_RECEIVED;
 use crate::gossip::saved::{Blob, SavedNode};
@@ -27,7 +27,7 @@ const OVERHEAD_BYTES: (usize, usize) = (768, 128);
 /// The most incomplete records of one node. Those with the lowest addresses stay, because they are repeated first.
 const MAX_INCOMPLETE: usize = 8;
 
-/// The occupants of other nodes' addresses.
+/// The workloads at other nodes' addresses.
 #[derive(Default)]
 pub(super) struct KnownPods {
     nodes: BTreeMap<HostId, NodePods>,
@@ -60,7 +60,7 @@ struct NodePods {
 type Incomplete = (u64, Vec<Option<Vec<u8>>>);
 
 struct Entry {
-    occupant: Occupant,
+    workload: Workload,
     /// `None` for a record of an earlier run, which any record of this run replaces.
     version: Option<u64>,
     bytes: usize,
@@ -69,7 +69,7 @@ struct Entry {
 impl KnownPods {
     pub(super) fn save(&self) -> Vec<SavedNode> {
         let pod =
-            |(address, it): (&IpAddr, &Entry)| Some((*address, it.version, Blob(encode_occupant(&it.occupant).ok()?)));
+            |(address, it): (&IpAddr, &Entry)| Some((*address, it.version, Blob(encode_workload(&it.workload).ok()?)));
         let node = |(host, it): (&HostId, &NodePods)| SavedNode {
             host: *host,
             newest: it.newest,
@@ -84,20 +84,20 @@ impl KnownPods {
             known.advance_to(host, newest);
             for (address, version, Blob(body)) in pods {
                 // An address that stays unknown is asked for again.
-                let Ok(occupant) = decode_occupant(&body) else { continue };
-                let bytes = memory_of(&occupant, body.len() + SIGNATURE_BYTES);
-                known.insert(host, address, Entry { occupant, version, bytes });
+                let Ok(workload) = decode_workload(&body) else { continue };
+                let bytes = memory_of(&workload, body.len() + SIGNATURE_BYTES);
+                known.insert(host, address, Entry { workload, version, bytes });
             }
         }
         known
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (IpAddr, &Occupant)> {
-        self.nodes.values().flat_map(|node| &node.entries).map(|(address, entry)| (*address, &entry.occupant))
+    pub(super) fn iter(&self) -> impl Iterator<Item = (IpAddr, &Workload)> {
+        self.nodes.values().flat_map(|node| &node.entries).map(|(address, entry)| (*address, &entry.workload))
     }
 
-    pub(super) fn get(&self, host: HostId, address: IpAddr) -> Option<&Occupant> {
-        Some(&self.nodes.get(&host)?.entries.get(&address)?.occupant)
+    pub(super) fn get(&self, host: HostId, address: IpAddr) -> Option<&Workload> {
+        Some(&self.nodes.get(&host)?.entries.get(&address)?.workload)
     }
 
     pub(super) fn addresses_of(&self, host: HostId) -> Vec<IpAddr> {
@@ -109,7 +109,7 @@ impl KnownPods {
         self.nodes.keys().copied().collect()
     }
 
-    /// Whether an occupant has changed since the last call.
+    /// Whether a workload has changed since the last call.
     pub(super) fn take_changed(&mut self) -> bool {
         std::mem::take(&mut self.is_changed)
     }
@@ -138,11 +138,11 @@ impl KnownPods {
         match signer.open(address, version, &record) {
             None => counters.records_refused += 1,
             Some(None) => {}
-            Some(Some(occupant)) => {
+            Some(Some(workload)) => {
                 let entry = Entry {
                     version: Some(version),
-                    bytes: memory_of(&occupant, record.len()),
-                    occupant: before.clone().filter(|before| *before == occupant).unwrap_or(occupant),
+                    bytes: memory_of(&workload, record.len()),
+                    workload: before.clone().filter(|before| *before == workload).unwrap_or(workload),
                 };
                 if !(signer.owns)(address) || !self.insert(signer.host, address, entry) {
                     counters.identities_refused += 1;
@@ -187,22 +187,22 @@ impl KnownPods {
         has_room
     }
 
-    fn remove(&mut self, host: HostId, address: IpAddr) -> Option<Occupant> {
+    fn remove(&mut self, host: HostId, address: IpAddr) -> Option<Workload> {
         let node = self.nodes.get_mut(&host)?;
         let entry = node.entries.remove(&address)?;
         self.common_bytes -= beyond_share(node.bytes) - beyond_share(node.bytes - entry.bytes);
         node.bytes -= entry.bytes;
-        Some(entry.occupant)
+        Some(entry.workload)
     }
 }
 
 impl Signer<'_> {
-    /// Verifies and decodes a record; `None` if it is forged or malformed. A withdrawal has no occupant.
-    fn open(&self, address: IpAddr, version: u64, record: &[u8]) -> Option<Option<Occupant>> {
+    /// Verifies and decodes a record; `None` if it is forged or malformed. A withdrawal has no workload.
+    fn open(&self, address: IpAddr, version: u64, record: &[u8]) -> Option<Option<Workload>> {
         let (body, signature) = record.split_last_chunk::<SIGNATURE_BYTES>()?;
         let head = PodRecordHead { owner: self.host, address, boot_epoch: self.boot_epoch, version };
         self.identity.verify(&head.signed_bytes(self.cluster, body), signature).ok()?;
-        if body.is_empty() { Some(None) } else { decode_occupant(body).ok().map(Some) }
+        if body.is_empty() { Some(None) } else { decode_workload(body).ok().map(Some) }
     }
 }
 
@@ -229,10 +229,10 @@ fn beyond_share(bytes: usize) -> usize {
     bytes.saturating_sub(OWN_SHARE_BYTES)
 }
 
-fn memory_of(occupant: &Occupant, record_bytes: usize) -> usize {
-    let items = match occupant {
-        Occupant::Pod(pod) => pod.labels.len() + pod.ports.len(),
-        Occupant::Other => 0,
+fn memory_of(workload: &Workload, record_bytes: usize) -> usize {
+    let items = match workload {
+        Workload::Pod(pod) => pod.labels.len() + pod.ports.len(),
+        Workload::Other => 0,
     };
     record_bytes + OVERHEAD_BYTES.0 + items * OVERHEAD_BYTES.1
 }
@@ -247,7 +247,7 @@ mod tests {
 
     /// Inserts entries of one size until one is refused, and returns how many there are.
     fn fill(known: &mut KnownPods, host: u8, bytes: usize) -> usize {
-        let entry = || Entry { occupant: Occupant::Other, version: Some(1), bytes };
+        let entry = || Entry { workload: Workload::Other, version: Some(1), bytes };
         (0..100_000).take_while(|at| known.insert(HostId([host; 16]), address(*at), entry())).count()
     }
 

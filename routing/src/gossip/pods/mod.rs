@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use overlay_wire::gossip::Message;
 use overlay_wire::gossip::body::FEATURE_PODS;
 use overlay_wire::gossip::pod_message::{Occasion, PodMessage};
-use overlay_wire::kubernetes::policy::Occupant;
+use overlay_wire::kubernetes::policy::Workload;
 use overlay_wire::{HostId, Prefix};
 
 use super::local::LocalHost;
@@ -90,11 +90,11 @@ impl PodExchange {
         outbox.emit(GossipEvent::PodsChanged);
     }
 
-    pub(super) fn known(&self) -> impl Iterator<Item = (IpAddr, &Occupant)> {
+    pub(super) fn known(&self) -> impl Iterator<Item = (IpAddr, &Workload)> {
         self.known.iter()
     }
 
-    pub(super) fn occupant(&self, address: IpAddr) -> Option<&Occupant> {
+    pub(super) fn workload(&self, address: IpAddr) -> Option<&Workload> {
         self.known.get(self.nodes.owner(address)?, address)
     }
 
@@ -114,15 +114,15 @@ impl PodExchange {
         self.subscriptions.retry(transport, &self.own, now);
     }
 
-    /// Replaces this node's occupants, notifies the nodes that asked for them, and returns the addresses that do not fit a record.
+    /// Replaces this node's workloads, notifies the nodes that asked for them, and returns the addresses that do not fit a record.
     pub(super) fn publish(
         &mut self,
         transport: &mut Transport,
-        occupants: &BTreeMap<IpAddr, Occupant>,
+        workloads: &BTreeMap<IpAddr, Workload>,
         now: Instant,
     ) -> Vec<IpAddr> {
         let is_first = !self.own.is_published();
-        let changed = self.own.replace(occupants);
+        let changed = self.own.replace(workloads);
         self.subscriptions.notify(transport, &self.own, &changed, now);
         for (member, asked) in &mut self.early {
             // Requests from before the first publication have had no answer at all.

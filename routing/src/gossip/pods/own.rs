@@ -8,8 +8,8 @@ use std::time::Instant;
 use overlay_wire::HostId;
 use overlay_wire::gossip::Message;
 use overlay_wire::gossip::pod_message::{Occasion, PodMessage, PodRecordChunk};
-use overlay_wire::gossip::pods::{PodRecordHead, SIGNATURE_BYTES, encode_occupant};
-use overlay_wire::kubernetes::policy::Occupant;
+use overlay_wire::gossip::pods::{PodRecordHead, SIGNATURE_BYTES, encode_workload};
+use overlay_wire::kubernetes::policy::Workload;
 
 use crate::gossip::local::LocalHost;
 use crate::gossip::sharing::is_node;
@@ -27,16 +27,16 @@ pub(super) struct OwnPods {
     local: Arc<LocalHost>,
     /// Counts the publications of this run.
     pub(super) version: u64,
-    /// The occupants as the driver supplied them.
-    occupants: BTreeMap<IpAddr, Occupant>,
-    /// The records of the occupants that fit one.
+    /// The workloads as the driver supplied them.
+    workloads: BTreeMap<IpAddr, Workload>,
+    /// The records of the workloads that fit one.
     records: BTreeMap<IpAddr, Vec<PodRecordChunk>>,
     withdrawals: BTreeMap<IpAddr, Vec<PodRecordChunk>>,
 }
 
 impl OwnPods {
     pub(super) fn new(local: Arc<LocalHost>) -> Self {
-        Self { local, version: 0, occupants: BTreeMap::new(), records: BTreeMap::new(), withdrawals: BTreeMap::new() }
+        Self { local, version: 0, workloads: BTreeMap::new(), records: BTreeMap::new(), withdrawals: BTreeMap::new() }
     }
 
     /// Whether the driver has published in this run. Until then, an address without a record may well have a pod.
@@ -44,15 +44,15 @@ impl OwnPods {
         self.version > 0
     }
 
-    /// Replaces the occupants, and returns the addresses that have changed.
-    pub(super) fn replace(&mut self, occupants: &BTreeMap<IpAddr, Occupant>) -> Vec<IpAddr> {
+    /// Replaces the workloads, and returns the addresses that have changed.
+    pub(super) fn replace(&mut self, workloads: &BTreeMap<IpAddr, Workload>) -> Vec<IpAddr> {
         self.version += 1;
-        let before = std::mem::replace(&mut self.occupants, occupants.clone());
-        let gone = before.keys().filter(|address| !occupants.contains_key(address));
-        let different = occupants.iter().filter(|(address, occupant)| before.get(address) != Some(occupant));
+        let before = std::mem::replace(&mut self.workloads, workloads.clone());
+        let gone = before.keys().filter(|address| !workloads.contains_key(address));
+        let different = workloads.iter().filter(|(address, workload)| before.get(address) != Some(workload));
         let changed: Vec<IpAddr> = gone.chain(different.map(|(address, _)| address)).copied().collect();
         for address in &changed {
-            if let Some(body) = occupants.get(address).and_then(body_of) {
+            if let Some(body) = workloads.get(address).and_then(body_of) {
                 self.records.insert(*address, self.sign(*address, body));
                 self.withdrawals.remove(address);
             } else if self.records.remove(address).is_some() {
@@ -65,9 +65,9 @@ impl OwnPods {
         changed
     }
 
-    /// The addresses whose occupants do not fit a record.
+    /// The addresses whose workloads do not fit a record.
     pub(super) fn left_out(&self) -> Vec<IpAddr> {
-        self.occupants.keys().filter(|address| !self.records.contains_key(address)).copied().collect()
+        self.workloads.keys().filter(|address| !self.records.contains_key(address)).copied().collect()
     }
 
     /// Sends a node as many records as its budget allows. A record is sent whole or not at all, or the last chunks of a large one
@@ -107,11 +107,11 @@ impl OwnPods {
     }
 }
 
-/// The body of an occupant's record, unless it is too large.
-fn body_of(occupant: &Occupant) -> Option<Vec<u8>> {
-    match occupant {
-        Occupant::Pod(pod) if pod.labels.len() + pod.ports.len() > MAX_LABELS_AND_PORTS => None,
-        _ => encode_occupant(occupant).ok(),
+/// The body of a workload's record, unless it is too large.
+fn body_of(workload: &Workload) -> Option<Vec<u8>> {
+    match workload {
+        Workload::Pod(pod) if pod.labels.len() + pod.ports.len() > MAX_LABELS_AND_PORTS => None,
+        _ => encode_workload(workload).ok(),
     }
 }
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use overlay_wire::gossip::body::{FEATURE_KEY_REPLACEMENT, FEATURE_PODS};
 use overlay_wire::gossip::pod_message::{Occasion, PodRecordChunk};
-use overlay_wire::gossip::pods::{MAX_POD_BYTES, PodRecordHead, encode_occupant};
+use overlay_wire::gossip::pods::{MAX_POD_BYTES, PodRecordHead, encode_workload};
 use overlay_wire::gossip::{Message, PodMessage, RecordKind};
 use overlay_wire::kubernetes::NODE_LABEL;
-use overlay_wire::kubernetes::policy::{NamedPort, Occupant, Pod, PolicyProtocol};
+use overlay_wire::kubernetes::policy::{NamedPort, Pod, PolicyProtocol, Workload};
 use overlay_wire::membership::{Certificate, Serial};
 
 use super::certified::{SECOND, all_know_all, announce, bare, ca, certify, issuer, membership, revoke, said};
@@ -67,24 +67,24 @@ fn ip(last: u8) -> IpAddr {
     IpAddr::from([10, 42, OWNER as u8 + 1, last])
 }
 
-fn pod(name: &str) -> Occupant {
+fn pod(name: &str) -> Workload {
     let labels = [("app".to_owned(), name.to_owned()), ("k".repeat(317), String::new())].into();
     let ports = vec![NamedPort { name: "http".into(), protocol: PolicyProtocol::Tcp, port: 8080 }];
-    Occupant::Pod(Arc::new(Pod { namespace: "shop".into(), name: name.into(), labels, ports }))
+    Workload::Pod(Arc::new(Pod { namespace: "shop".into(), name: name.into(), labels, ports }))
 }
 
 /// A pod whose body has exactly `bytes`, and whose every chunk depends on `letter`.
-fn large(letter: &str, bytes: usize) -> Occupant {
+fn large(letter: &str, bytes: usize) -> Workload {
     let (count, rest) = ((bytes - 7) / 90, (bytes - 7) % 90);
     let labels = (0..count).map(|at| (format!("{at:023}"), letter.repeat(63))).collect();
-    Occupant::Pod(Arc::new(Pod { name: letter.repeat(rest), labels, ..Pod::default() }))
+    Workload::Pod(Arc::new(Pod { name: letter.repeat(rest), labels, ..Pod::default() }))
 }
 
-fn by_address(pods: &[(u8, Occupant)]) -> BTreeMap<IpAddr, Occupant> {
-    pods.iter().map(|(last, occupant)| (ip(*last), occupant.clone())).collect()
+fn by_address(pods: &[(u8, Workload)]) -> BTreeMap<IpAddr, Workload> {
+    pods.iter().map(|(last, workload)| (ip(*last), workload.clone())).collect()
 }
 
-fn publish(sim: &mut Sim, pods: &[(u8, Occupant)]) -> Vec<IpAddr> {
+fn publish(sim: &mut Sim, pods: &[(u8, Workload)]) -> Vec<IpAddr> {
     sim.nodes[OWNER].gossip.publish_pods(&by_address(pods), sim.now)
 }
 
@@ -92,12 +92,12 @@ fn ask(sim: &mut Sim, at: usize, addresses: &[u8]) {
     sim.nodes[at].gossip.ask_pods(&addresses.iter().copied().map(ip).collect::<Vec<_>>(), sim.now);
 }
 
-fn known(sim: &Sim, at: usize) -> BTreeMap<IpAddr, Occupant> {
-    sim.nodes[at].gossip.pods().map(|(address, occupant)| (address, occupant.clone())).collect()
+fn known(sim: &Sim, at: usize) -> BTreeMap<IpAddr, Workload> {
+    sim.nodes[at].gossip.pods().map(|(address, workload)| (address, workload.clone())).collect()
 }
 
 #[track_caller]
-fn expect(sim: &mut Sim, limit: Duration, pods: &[(u8, Occupant)]) {
+fn expect(sim: &mut Sim, limit: Duration, pods: &[(u8, Workload)]) {
     let expected = by_address(pods);
     sim.run_until(limit, |sim| known(sim, REQUESTER) == expected);
 }
@@ -125,7 +125,7 @@ fn head(owner: usize, address: IpAddr) -> PodRecordHead {
 
 /// An update about an address, with a signature that `signer` has made over `head`.
 fn update(address: IpAddr, signer: usize, head: PodRecordHead) -> PodMessage {
-    let mut record = encode_occupant(&pod("made-up")).unwrap();
+    let mut record = encode_workload(&pod("made-up")).unwrap();
     record.extend(key(signer).sign(&head.signed_bytes(&cluster_id("prod"), &record)));
     PodMessage::Records { occasion: Occasion::Update, version: 50, pieces: PodRecordChunk::cut(address, 50, &record) }
 }
@@ -134,15 +134,15 @@ fn update(address: IpAddr, signer: usize, head: PodRecordHead) -> PodMessage {
 fn subscriber_follows_changes_at_once_and_others_hear_nothing() {
     let mut sim = subscribed(1);
     changes(&mut sim);
-    publish(&mut sim, &[(5, Occupant::Other), (7, pod("c"))]);
-    expect(&mut sim, AT_ONCE, &[(5, Occupant::Other)]);
+    publish(&mut sim, &[(5, Workload::Other), (7, pod("c"))]);
+    expect(&mut sim, AT_ONCE, &[(5, Workload::Other)]);
     assert_eq!(changes(&mut sim), 1);
-    assert_eq!(sim.nodes[REQUESTER].gossip.pod(ip(5)), Some(&Occupant::Other));
+    assert_eq!(sim.nodes[REQUESTER].gossip.pod(ip(5)), Some(&Workload::Other));
     sim.run_for(SECOND * 10);
     assert!(known(&sim, THIRD).is_empty());
     assert!(sim.nodes.iter().all(|node| node.gossip.records().all(|record| record.key.kind != RecordKind::PODS)));
     assert!(sim.nodes.iter().all(|node| node.gossip.pods.poll_timeout().is_none()), "nothing is repeated");
-    assert_eq!(sent_by(&mut sim, OWNER, |sim| drop(publish(sim, &[(5, Occupant::Other), (7, pod("c"))]))), 0);
+    assert_eq!(sent_by(&mut sim, OWNER, |sim| drop(publish(sim, &[(5, Workload::Other), (7, pod("c"))]))), 0);
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn loss_and_reordering_never_bring_back_an_older_pod() {
             for _ in 0..10 {
                 sim.run_for(SECOND / 200);
                 match sim.nodes[REQUESTER].gossip.pod(ip(5)) {
-                    Some(Occupant::Pod(pod)) => {
+                    Some(Workload::Pod(pod)) => {
                         assert!(pod.name >= newest, "seed {seed}: {} after {newest}", pod.name);
                         seen += usize::from(pod.name != newest);
                         newest.clone_from(&pod.name);
@@ -269,7 +269,7 @@ fn restarted_owner_withdraws_nothing_until_it_publishes() {
     assert_eq!((known(&sim, REQUESTER), changes(&mut sim)), (by_address(&old), 0));
     publish(&mut sim, &[(5, pod("a")), (6, pod("reused"))]);
     expect(&mut sim, AT_ONCE, &[(5, pod("a")), (6, pod("reused"))]);
-    let (Occupant::Pod(old), Occupant::Pod(new)) = (&before[&ip(5)], &known(&sim, REQUESTER)[&ip(5)]) else { panic!() };
+    let (Workload::Pod(old), Workload::Pod(new)) = (&before[&ip(5)], &known(&sim, REQUESTER)[&ip(5)]) else { panic!() };
     assert!(Arc::ptr_eq(old, new));
     publish(&mut sim, &[]);
     expect(&mut sim, AT_ONCE, &[]);
@@ -348,7 +348,7 @@ fn pod_with_more_than_200_labels_and_ports_is_left_out() {
     let with_labels = |count: usize| {
         let labels = (0..count).map(|at| (at.to_string(), String::new())).collect();
         let ports = vec![NamedPort { name: "web".into(), protocol: PolicyProtocol::Tcp, port: 80 }];
-        Occupant::Pod(Arc::new(Pod { labels, ports, ..Pod::default() }))
+        Workload::Pod(Arc::new(Pod { labels, ports, ..Pod::default() }))
     };
     let mut sim = cluster(10);
     assert_eq!(publish(&mut sim, &[(5, with_labels(199)), (6, with_labels(200))]), [ip(6)]);

@@ -4,7 +4,7 @@ use overlay_wire::gossip::codec::Reader;
 use overlay_wire::gossip::endpoint_names;
 use overlay_wire::gossip::envelope::{Content, Envelope, IntroduceAckContent, IntroduceContent};
 use overlay_wire::gossip::identities::{Identities, place};
-use overlay_wire::gossip::pods::{decode_occupant, encode_occupant};
+use overlay_wire::gossip::pods::{decode_workload, encode_workload};
 use overlay_wire::gossip::reach::ReachBody;
 use overlay_wire::gossip::{HostBody, IdentitiesBody, Message, NamesBody, NetworksBody, Record, RoutesBody};
 use overlay_wire::relay::{RelayHeader, hello, parse_hello};
@@ -71,8 +71,8 @@ pub fn record(bytes: &[u8]) {
         let overlay_wire::gossip::chunks::Placed { pieces, left_out } = place(Vec::new(), &all);
         assert!(left_out == 0 && pieces.len() <= 2 && pieces.iter().all(|piece| piece.encode().is_ok()));
     }
-    if let Ok(occupant) = decode_occupant(bytes) {
-        assert!(encode_occupant(&occupant).is_ok_and(|again| bytes.starts_with(&again)));
+    if let Ok(occupant) = decode_workload(bytes) {
+        assert!(encode_workload(&occupant).is_ok_and(|again| bytes.starts_with(&again)));
     }
     if let Ok(names) = endpoint_names::decode(bytes) {
         assert!(bytes.starts_with(&endpoint_names::encode(&names)));

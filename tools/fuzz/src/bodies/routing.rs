@@ -14,7 +14,7 @@ use overlay_routing::membership::CaKey;
 use overlay_wire::gossip::body::{FEATURE_BYPASS, FEATURE_CLOCK, FEATURE_PODS, FEATURE_RELAYS, FEATURE_USES_RELAYS};
 use overlay_wire::gossip::{Grant, RouteAnnouncement, envelope};
 use overlay_wire::kubernetes::NODE_LABEL;
-use overlay_wire::kubernetes::policy::{Occupant, Pod};
+use overlay_wire::kubernetes::policy::{Pod, Workload};
 use overlay_wire::membership::{AuthorityBody, Certificate, Labels, Rights, Serial};
 use overlay_wire::{Encapsulation, Mtu, Prefix};
 
@@ -136,7 +136,7 @@ fn script(bytes: &[u8], node: fn(usize, Instant, u64) -> Gossip, by_certificate:
 fn exchange_pods(nodes: &mut [Gossip; 2], at: usize, what: u8, now: Instant) {
     let address = IpAddr::from([10, 42, at as u8 + 1, 4 + (what & 1)]);
     let labels = (0..what >> 2).map(|key| (key.to_string(), "v".repeat(80))).collect();
-    let pod = (what >= 4).then(|| (address, Occupant::Pod(Arc::new(Pod { labels, ..Pod::default() }))));
+    let pod = (what >= 4).then(|| (address, Workload::Pod(Arc::new(Pod { labels, ..Pod::default() }))));
     assert!(nodes[at].publish_pods(&pod.into_iter().collect(), now).is_empty());
     if what & 2 == 0 {
         nodes[1 - at].ask_pods(&[address], now);

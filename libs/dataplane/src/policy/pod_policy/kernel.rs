@@ -66,7 +66,7 @@ pub struct Traffic {
     pub is_audited: bool,
 }
 
-/// The addresses of one node, with their occupants.
+/// The addresses of one node, with their pods.
 pub(in crate::policy) struct PodsOnNode<'a> {
     pod_policy: &'a CompiledPodPolicy,
     entries: BTreeMap<IpAddr, &'a Entry>,
@@ -75,7 +75,7 @@ pub(in crate::policy) struct PodsOnNode<'a> {
 impl<'a> PodsOnNode<'a> {
     pub(in crate::policy) fn of(pod_policy: &'a CompiledPodPolicy) -> Self {
         let own = pod_policy
-            .occupants
+            .entries
             .iter()
             .filter(|(address, _)| pod_policy.sites.lookup(**address) == Some(&Site::ThisNode));
         Self { pod_policy, entries: own.map(|(address, entry)| (*address, entry)).collect() }

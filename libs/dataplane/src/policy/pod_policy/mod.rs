@@ -73,7 +73,7 @@ impl Passage {
 #[derive(Clone, Debug, Default)]
 pub struct CompiledPodPolicy {
     policies: Arc<Policies>,
-    occupants: HashMap<IpAddr, Entry>,
+    entries: HashMap<IpAddr, Entry>,
     /// The prefixes of all nodes.
     sites: Fib<Site>,
     names: Option<Arc<dyn LearnedNames>>,
@@ -116,13 +116,13 @@ impl CompiledPodPolicy {
     /// The pod that has an address, if this node knows it.
     #[must_use]
     pub fn pod(&self, address: IpAddr) -> Option<&Arc<Pod>> {
-        match self.occupants.get(&address)? {
+        match self.entries.get(&address)? {
             Entry::Pod(pod, _) => Some(pod),
             Entry::Other | Entry::Awaited => None,
         }
     }
 
-    /// Whether an address belongs to another node that has not reported its occupant.
+    /// Whether an address belongs to another node that has not reported its pod.
     #[must_use]
     pub fn awaits_occupant(&self, address: IpAddr) -> bool {
         matches!(self.locate(address), Placement::Elsewhere(Counterpart::Unknown))
@@ -131,7 +131,7 @@ impl CompiledPodPolicy {
     /// The class of the pod at an address, if this node knows it.
     #[must_use]
     pub fn class(&self, address: IpAddr) -> Option<&Arc<PodClass>> {
-        match self.occupants.get(&address)? {
+        match self.entries.get(&address)? {
             Entry::Pod(_, class) => Some(class),
             Entry::Other | Entry::Awaited => None,
         }
@@ -159,7 +159,7 @@ impl CompiledPodPolicy {
             return Placement::Elsewhere(Counterpart::Address);
         };
         let index = address_bits(address) - address_bits(prefix.addr());
-        match (site, self.occupants.get(&address)) {
+        match (site, self.entries.get(&address)) {
             (Site::ThisNode, _) if index == 2 => Placement::Masked,
             _ if index < RESERVED_ADDRESSES => Placement::Elsewhere(Counterpart::Address),
             (_, Some(Entry::Other)) => Placement::Elsewhere(Counterpart::Address),

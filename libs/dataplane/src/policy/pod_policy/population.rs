@@ -1,4 +1,4 @@
-//! Builds [`Gates`] from compiled policies and the occupants of addresses.
+//! Builds a [`CompiledPodPolicy`] from compiled policies and the addresses of pods.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -6,19 +6,19 @@ use std::sync::Arc;
 
 use overlay_routing::fib::Fib;
 use overlay_wire::Prefix;
-use overlay_wire::kubernetes::policy::{Occupant, Pod};
+use overlay_wire::kubernetes::policy::{Pod, Workload};
 
 use super::{CompiledPodPolicy, Entry, LearnedNames, PodClass, Policies, Site};
 
-/// The occupant of each address, as far as one node knows.
+/// The workload at each address, as far as one node knows.
 #[derive(Clone, Debug, Default)]
 pub struct Population {
     /// The prefixes of this node's pods. While there are policies, an address in them that is not listed below is closed.
     pub own_prefixes: Vec<Prefix>,
     /// The prefixes of the other nodes' pods. An address in them that is not listed below is unknown.
     pub node_prefixes: Vec<Prefix>,
-    /// The addresses whose occupants are known, here and on other nodes.
-    pub occupants: Vec<(IpAddr, Occupant)>,
+    /// The addresses whose workloads are known, here and on other nodes.
+    pub occupants: Vec<(IpAddr, Workload)>,
     /// The addresses of this node's pods whose labels are not known. Their packets wait, even if there is no policy.
     pub awaited: Vec<IpAddr>,
 }
@@ -48,10 +48,10 @@ impl PodPolicyBuilder {
         }
         // The pods of one Deployment differ only in their names.
         let mut alike = HashMap::new();
-        let mut occupants = HashMap::with_capacity(population.occupants.len());
-        for (address, occupant) in &population.occupants {
-            let Occupant::Pod(pod) = occupant else {
-                occupants.insert(*address, Entry::Other);
+        let mut entries = HashMap::with_capacity(population.occupants.len());
+        for (address, workload) in &population.occupants {
+            let Workload::Pod(pod) = workload else {
+                entries.insert(*address, Entry::Other);
                 continue;
             };
             let key = Arc::as_ptr(pod).addr();
@@ -60,15 +60,15 @@ impl PodPolicyBuilder {
                 class.or_insert_with(|| policies.classify(pod).map(Arc::new)).clone()
             });
             self.entries.extend(class.iter().map(|class| (key, (Arc::clone(pod), Arc::clone(class)))));
-            occupants.insert(*address, class.map_or(Entry::Awaited, |class| Entry::Pod(Arc::clone(pod), class)));
+            entries.insert(*address, class.map_or(Entry::Awaited, |class| Entry::Pod(Arc::clone(pod), class)));
         }
-        occupants.extend(population.awaited.iter().map(|address| (*address, Entry::Awaited)));
+        entries.extend(population.awaited.iter().map(|address| (*address, Entry::Awaited)));
         let others = population.node_prefixes.iter().filter(|prefix| !population.own_prefixes.contains(prefix));
         let sites = others.map(|prefix| (*prefix, Site::OtherNode));
         let sites = sites.chain(population.own_prefixes.iter().map(|prefix| (*prefix, Site::ThisNode)));
         CompiledPodPolicy {
             policies: Arc::clone(policies),
-            occupants,
+            entries,
             sites: Fib::build(sites.collect()),
             names: self.names.clone(),
         }

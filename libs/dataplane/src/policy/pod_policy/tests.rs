@@ -1,8 +1,8 @@
 //! Tests of the pod policy on the packet path. The comparison with a reference model is in the crate `tests`.
 
 use overlay_wire::kubernetes::policy::{
-    LabelSelector, Namespaces, Occupant, Operator, Party, PodSet, Policy, PolicyProtocol, PolicyRule, PolicyTables,
-    Ports, RequestLimit, Requirement, RuleAction, Tier,
+    LabelSelector, Namespaces, Operator, Party, PodSet, Policy, PolicyProtocol, PolicyRule, PolicyTables, Ports,
+    RequestLimit, Requirement, RuleAction, Tier, Workload,
 };
 
 use super::*;
@@ -43,7 +43,7 @@ fn population() -> Population {
     let pod = |(address, name): (&str, &str)| {
         let labels = [("app".to_owned(), name.to_owned())].into();
         let pod = Pod { namespace: "shop".to_owned(), name: name.to_owned(), labels, ports: Vec::new() };
-        (ip(address), Occupant::Pod(Arc::new(pod)))
+        (ip(address), Workload::Pod(Arc::new(pod)))
     };
     Population {
         own_prefixes: vec![prefix("10.42.1.0/24")],

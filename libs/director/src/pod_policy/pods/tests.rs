@@ -58,10 +58,10 @@ fn joined(roster: &mut Roster, leases: &OwnLabels, policies: &NodePolicies) -> S
     if !own.need_pod_policy(policies) {
         return "no gates".to_owned();
     }
-    let word = |address| match own.occupants.get(address) {
+    let word = |address| match own.workloads.get(address) {
         _ if own.awaited.contains(address) => "awaited",
-        Some(Occupant::Pod(pod)) => &pod.labels["v"],
-        Some(Occupant::Other) => "other",
+        Some(Workload::Pod(pod)) => &pod.labels["v"],
+        Some(Workload::Other) => "other",
         None => "unknown",
     };
     leases.known.keys().map(word).collect::<Vec<&str>>().join(" ")
@@ -99,8 +99,8 @@ fn lost_or_stale_file_cuts_off_unknown_pods_until_the_agent_is_heard() {
     assert_eq!(join(sent(known())), "other a unknown unknown");
     assert_eq!(join(sent(None)), "no gates");
     assert_eq!(
-        Vec::from_iter(Roster::default().join(&leases, &sent(None)).occupants.into_values()),
-        vec![Occupant::Other; 4]
+        Vec::from_iter(Roster::default().join(&leases, &sent(None)).workloads.into_values()),
+        vec![Workload::Other; 4]
     );
 }
 
