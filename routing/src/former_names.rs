@@ -1,5 +1,9 @@
 //! The names that public items had in earlier releases. Each module re-exports its part, hidden, so that outside programs keep compiling.
 
+pub(crate) mod gossip {
+    pub use crate::gossip::IndirectPath as Bypass;
+}
+
 pub(crate) mod peering {
     pub use crate::peering::KeyOwners as KeyHolders;
 }

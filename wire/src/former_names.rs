@@ -4,6 +4,10 @@ pub(crate) mod gossip {
     pub use crate::gossip::chunks as pieces;
 }
 
+pub(crate) mod gossip_body {
+    pub use crate::gossip::body::FEATURE_INDIRECT_PATHS as FEATURE_BYPASS;
+}
+
 pub(crate) mod gossip_document {
     pub use crate::gossip::document::{ChunkHash as PieceHash, ChunkMessage as PieceMessage};
 }

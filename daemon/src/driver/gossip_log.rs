@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use overlay_control::api::Severity::{Error, Info, Warn};
-use overlay_routing::gossip::{Bypass, GossipEvent, Shares, Sharing};
+use overlay_routing::gossip::{GossipEvent, IndirectPath, Shares, Sharing};
 use overlay_wire::HostId;
 
 use crate::health::events::EventLog;
@@ -39,8 +39,8 @@ impl GossipLog {
             }
             GossipEvent::PathChanged { host, bypass } => {
                 let description = match bypass {
-                    Some(Bypass::Relay(relay)) => format!("through the relay {}", name(*relay)),
-                    Some(Bypass::Stream(_)) => "over TCP".to_owned(),
+                    Some(IndirectPath::Relay(relay)) => format!("through the relay {}", name(*relay)),
+                    Some(IndirectPath::Stream(_)) => "over TCP".to_owned(),
                     None => "directly".to_owned(),
                 };
                 (Info, "member-path", *host, format!("it is reached {description}"))

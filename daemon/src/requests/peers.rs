@@ -1,8 +1,8 @@
 //! The status of peers.
 
 pub(super) mod ask;
-pub(super) mod bypasses;
 pub(super) mod cipher;
+pub(super) mod indirect_paths;
 pub(super) mod no_path;
 pub(super) mod pings;
 pub(super) mod problems;
@@ -18,7 +18,7 @@ use overlay_director::{PeerTable, View};
 use overlay_forwarder::peers::{Peer, PeerKind};
 use overlay_forwarder::probe;
 use overlay_forwarder::snapshot::PathPeer;
-use overlay_routing::gossip::{Bypass, MemberState, MemberView};
+use overlay_routing::gossip::{IndirectPath, MemberState, MemberView};
 use overlay_routing::ownership::Owner;
 use overlay_wire::{Cipher, HostId, Prefix};
 
@@ -87,7 +87,7 @@ impl PeerReport {
             let asked = config.encapsulation_with(&member.name);
             status.endpoints = member.candidates.iter().map(ToString::to_string).collect();
             let trusted = &config.overlay.trusted_underlay;
-            self.add_bypass(&mut status, member, &view);
+            self.add_indirect_path(&mut status, member, &view);
             let here = Here {
                 gossip_view: &self.gossip_view,
                 config: &config,
@@ -170,17 +170,17 @@ impl PeerReport {
         }
     }
 
-    fn add_bypass(&self, status: &mut PeerStatus, member: &MemberView, view: &View) {
-        let Some(bypass) = member.bypass else { return };
-        let no_path = bypasses::no_direct_path(&self.gossip_view, &self.settings.config.load(), member);
-        let relay = bypasses::relay_of(view, member);
+    fn add_indirect_path(&self, status: &mut PeerStatus, member: &MemberView, view: &View) {
+        let Some(indirect_path) = member.bypass else { return };
+        let no_path = indirect_paths::no_direct_path(&self.gossip_view, &self.settings.config.load(), member);
+        let relay = indirect_paths::relay_of(view, member);
         status.relay = relay.map(|relay| relay.name.clone());
-        status.over_tcp = matches!(relay.unwrap_or(member).bypass, Some(Bypass::Stream(_)));
-        status.endpoint = match bypass {
-            Bypass::Stream(stream) => self.gossip_view.streams.end_of(stream).map(|end| end.remote.to_string()),
-            Bypass::Relay(_) => None,
+        status.over_tcp = matches!(relay.unwrap_or(member).bypass, Some(IndirectPath::Stream(_)));
+        status.endpoint = match indirect_path {
+            IndirectPath::Stream(stream) => self.gossip_view.streams.end_of(stream).map(|end| end.remote.to_string()),
+            IndirectPath::Relay(_) => None,
         };
-        status.no_direct_path = Some(bypasses::fallback(status.relay.as_deref(), vec![&member.name], no_path));
+        status.no_direct_path = Some(indirect_paths::fallback(status.relay.as_deref(), vec![&member.name], no_path));
     }
 
     fn add_probes(&self, status: &mut PeerStatus, peer: &Peer, now: Instant) {

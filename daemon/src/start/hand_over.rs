@@ -11,7 +11,7 @@ use overlay_director::View;
 use overlay_forwarder::peers::PeerKind;
 use overlay_forwarder::probe::DataState;
 use overlay_forwarder::shared::HandshakeMessage;
-use overlay_routing::gossip::Bypass;
+use overlay_routing::gossip::IndirectPath;
 use overlay_wire::HostId;
 
 use super::ports::Ports;
@@ -119,7 +119,7 @@ pub(super) async fn take(
 #[derive(PartialEq, Eq)]
 struct HandshakePath {
     boot_epoch: Option<u64>,
-    bypass: Option<Bypass>,
+    indirect_path: Option<IndirectPath>,
     relay_boot_epoch: Option<u64>,
 }
 
@@ -127,9 +127,9 @@ fn handshake_path_to(host: HostId, view: &View) -> HandshakePath {
     let member = |host: HostId| view.members.iter().find(|member| member.host == host);
     let boot_epoch = |host: HostId| Some(member(host)?.host_record.as_ref()?.boot_epoch);
 
-    let bypass = member(host).and_then(|member| member.bypass);
-    let relay_boot_epoch = if let Some(Bypass::Relay(relay)) = bypass { boot_epoch(relay) } else { None };
-    HandshakePath { boot_epoch: boot_epoch(host), bypass, relay_boot_epoch }
+    let indirect_path = member(host).and_then(|member| member.bypass);
+    let relay_boot_epoch = if let Some(IndirectPath::Relay(relay)) = indirect_path { boot_epoch(relay) } else { None };
+    HandshakePath { boot_epoch: boot_epoch(host), indirect_path, relay_boot_epoch }
 }
 
 /// The members that data probes come back from.

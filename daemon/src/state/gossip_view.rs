@@ -7,7 +7,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use overlay_config::HostName;
 use overlay_director::{PeerTable, View};
-use overlay_routing::gossip::{Bypass, MemberView, is_private};
+use overlay_routing::gossip::{IndirectPath, MemberView, is_private};
 use overlay_wire::HostId;
 use overlay_wire::gossip::body::{FEATURE_NAT, FEATURE_RELAYS};
 
@@ -46,7 +46,7 @@ impl GossipView {
             let public = known.clone().find(|at| !is_private(at.ip())).filter(|_| is_hidden || member.stream_port != 0);
             let at = public.or(known.clone().next().filter(|_| member.stream_port != 0)).filter(|_| passes_on)?;
             // A member that needs a relay, or has a router in front, is less likely to be open to a stranger.
-            let is_relayed = matches!(member.bypass, Some(Bypass::Relay(_)));
+            let is_relayed = matches!(member.bypass, Some(IndirectPath::Relay(_)));
             Some((member.stream_port == 0, is_relayed, !member.lacks(FEATURE_NAT), member.rtt, *at))
         };
         let mut helpers: Vec<_> = view.members.iter().filter_map(helper).collect();

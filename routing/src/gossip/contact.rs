@@ -149,7 +149,7 @@ impl Contacts {
         let attempt = peer.contact.attempt;
         peer.contact.attempt = attempt.wrapping_add(1);
         if self.crowd < PROBE_CROWD || attempt % 4 == 0 {
-            peer.seek_bypass(now);
+            peer.schedule_indirect_search(now);
         }
         if peer.pair.is_none() || self.crowd < PROBE_CROWD {
             peer.contact.next = Some(now + pause * (1 + crowd / 64));

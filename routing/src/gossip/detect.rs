@@ -11,7 +11,7 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::{Message, PlainStatus};
 use rand_core::RngCore as _;
 
-use super::bypass_state::Path;
+use super::indirect_state::Path;
 use super::peer::{HELP_RATE, Outcomes, ProbeStage, Verification};
 use super::peers::Peers;
 use super::replacement;
@@ -198,7 +198,7 @@ impl Detector {
             peer.seek(now);
         }
         if peer.is_failing() {
-            peer.bypass.next_seek = Some(now);
+            peer.indirect.next_seek = Some(now);
         }
         if verdict && by_others * 2 >= failed {
             // Others can reach it, so only our path is broken. Restart the count.
@@ -209,7 +209,7 @@ impl Detector {
                 peer.state = MemberState::Degraded;
                 peer.since = now;
                 peer.validated_source = None;
-                transport.drop_bypass(host);
+                transport.drop_indirect_path(host);
                 transport.outbox.emit(GossipEvent::MemberDegraded { host });
             }
         } else if verdict {
@@ -339,7 +339,7 @@ pub(super) fn handle_indirect_ack(peers: &mut Peers, helper: HostId, nonce: u64,
     if let Some(peer) = peers.get_mut(&target)
         && let Some(probe) = peer.probe.as_mut().filter(|it| it.nonce == nonce && it.stage == ProbeStage::Indirect)
     {
-        (probe.others_reach_it, peer.bypass.helper) = (true, Some(helper));
+        (probe.others_reach_it, peer.indirect.helper) = (true, Some(helper));
     }
 }
 

@@ -20,14 +20,14 @@ use x25519_dalek::StaticSecret;
 
 mod absences;
 mod box_keys;
-mod bypass;
-mod bypass_state;
 mod check;
 mod config;
 mod contact;
 mod coordinator;
 mod detect;
 mod documents;
+mod indirect_path;
+mod indirect_state;
 mod issuers;
 mod join_origin;
 mod joins;
@@ -81,10 +81,10 @@ pub use crate::policy::ClusterPolicy;
 pub use crate::rib::ForeignPrefixes;
 pub use crate::transmit::Transmit;
 pub use absences::{Absences, Overdue};
-pub use bypass_state::Bypass;
 pub use config::{GossipConfig, GossipError, OwnHost, StaticMember};
 pub use coordinator::Shortfalls;
 pub use documents::MissingDocument;
+pub use indirect_state::IndirectPath;
 pub use join_origin::JoinOrigin;
 pub use limiter::Shares;
 pub use membership::{Introduction, Membership};
@@ -125,6 +125,9 @@ use tables::Tables;
 use transport::Transport;
 use trust::Trust;
 use verdicts::VerdictPoller;
+
+#[doc(hidden)]
+pub use crate::former_names::gossip::*;
 
 /// The protocol versions this software speaks.
 pub const PROTOCOL_VERSIONS: (u16, u16) = (1, 1);

@@ -16,7 +16,7 @@ use overlay_wire::gossip::{HostBody, Message, Record};
 use overlay_wire::{HostId, Prefix};
 use rand_core::RngCore as _;
 
-use super::bypass_state::Path;
+use super::indirect_state::Path;
 use super::path_state::{Purpose, Trial};
 use super::peer::{MAX_CANDIDATES, Peer};
 use super::peers::Peers;
@@ -126,7 +126,7 @@ pub(super) fn note_data_path(transport: &mut Transport, member: HostId, found: D
     paths.detour_pause = (paths.detour_pause * 2).min(DETOUR_PAUSE.1);
     let current = match peer.path() {
         Some(Path::Direct(current)) if peer.endpoint.is_some() => current,
-        Some(Path::Bypass(_)) => return true,
+        Some(Path::IndirectPath(_)) => return true,
         _ => return false,
     };
     let others: Vec<SocketAddr> = peer.candidates().into_iter().filter(|other| *other != current).collect();
@@ -161,7 +161,7 @@ pub(super) fn handle_path_ack(
     now: Instant,
 ) -> bool {
     let leads = transport.host() < host;
-    let Some(peer) = transport.peers.get_mut(&host).filter(|peer| peer.bypass.in_use.is_none()) else { return false };
+    let Some(peer) = transport.peers.get_mut(&host).filter(|peer| peer.indirect.in_use.is_none()) else { return false };
     let is_answered = |trial: &Trial| trial.nonce == nonce && trial.to == from;
     let Some(at) = peer.paths.trials.iter().position(is_answered) else { return false };
     let trial = peer.paths.trials[at];

@@ -12,8 +12,8 @@ use rand_chacha::ChaCha20Rng;
 use rand_core::RngCore as _;
 use x25519_dalek::StaticSecret;
 
-use super::bypass_state::{BypassState, Path};
 use super::config::StaticMember;
+use super::indirect_state::{IndirectPathState, Path};
 use super::limiter::{Bucket, Rate};
 use super::offers::Offers;
 use super::pair::Pair;
@@ -96,7 +96,7 @@ pub(super) struct Peer {
     pub(super) round_began: Instant,
     pub(super) verification: Verification,
     pub(super) paths: Paths,
-    pub(super) bypass: BypassState,
+    pub(super) indirect: IndirectPathState,
     /// The feature bits of its HOST record, and its REACH record.
     pub(super) features: u64,
     pub(super) reach: ReachBody,
@@ -275,7 +275,7 @@ impl Peer {
             round_began: now,
             verification: Verification::default(),
             paths: Paths::default(),
-            bypass: BypassState::default(),
+            indirect: IndirectPathState::default(),
             features: 0,
             reach: ReachBody::default(),
             plain_ours: PlainStatus::default(),
@@ -301,7 +301,7 @@ impl Peer {
     /// When it next has something due: first contact, the deadline of a probe, the next round, a trial of another path.
     pub(super) fn due(&self) -> Option<Instant> {
         let round = if self.probe.is_some() { None } else { self.verification.next };
-        [self.contact.next, self.probe.map(|probe| probe.deadline), round, self.bypass.due()]
+        [self.contact.next, self.probe.map(|probe| probe.deadline), round, self.indirect.due()]
             .into_iter()
             .flatten()
             .min()
@@ -342,17 +342,17 @@ impl Peer {
 
     /// Whether it answered a probe on the path that datagrams take.
     pub(super) fn is_proven(&self) -> bool {
-        self.bypass.in_use.is_some() || self.validated_source.is_some() && self.validated_source == self.endpoint
+        self.indirect.in_use.is_some() || self.validated_source.is_some() && self.validated_source == self.endpoint
     }
 
     /// The path that datagrams take.
     pub(super) fn path(&self) -> Option<Path> {
-        self.bypass.current().map(Path::Bypass).or_else(|| self.address().map(Path::Direct))
+        self.indirect.current().map(Path::IndirectPath).or_else(|| self.address().map(Path::Direct))
     }
 
     /// Whether it is up, and reached without a relay or a stream.
     pub(super) fn is_up_directly(&self) -> bool {
-        self.state == MemberState::Up && self.bypass.in_use.is_none()
+        self.state == MemberState::Up && self.indirect.in_use.is_none()
     }
 
     /// Its address for a direct path.
@@ -365,8 +365,8 @@ impl Peer {
     ///
     /// Not so right after its restart. Those rounds have failed because it was down, and it would follow a probe to another address.
     pub(super) fn probe_path(&self, now: Instant) -> Option<Path> {
-        if let Some(bypass) = self.bypass.current() {
-            return Some(Path::Bypass(bypass));
+        if let Some(indirect) = self.indirect.current() {
+            return Some(Path::IndirectPath(indirect));
         }
         if self.keys_changed_at.is_some_and(|at| now.saturating_duration_since(at) < FRESH_KEYS) {
             return self.address().map(Path::Direct);

@@ -1,6 +1,6 @@
-//! Looks for a direct path while a bypass is in use, and returns to it.
+//! Looks for a direct path while an indirect path is in use, and returns to it.
 //!
-//! The host with the lower id asks the other through the bypass, and both send path probes at once. That opens NATs which keep their
+//! The host with the lower id asks the other through the indirect path, and both send path probes at once. That opens NATs which keep their
 //! ports. A router without an input filter remembers a probe that comes early, and then gives its own host another port. So two hosts
 //! behind NAT later stay silent until such entries have expired, and begin with a TTL that ends between their routers.
 
@@ -13,7 +13,7 @@ use overlay_wire::gossip::body::FEATURE_NAT;
 use overlay_wire::gossip::reach::ReachMessage;
 use rand_core::RngCore as _;
 
-use super::bypass_state::{Aim, BypassTrial, Path, Search};
+use super::indirect_state::{Aim, CandidateProbe, Path, Search};
 use super::paths;
 use super::peer::{HELP_RATE, Peer};
 use super::reflexive::{Reflexive, is_private};
@@ -43,35 +43,35 @@ const ANSWERS_LAST: Duration = Duration::from_secs(2);
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 const REST: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(300));
 
-/// The factor by which pauses grow with the number of bypasses, so that the probes of one host stay few.
+/// The factor by which pauses grow with the number of indirect paths, so that the probes of one host stay few.
 pub(super) fn slowness(transport: &Transport) -> u32 {
     1 + transport.relaying.bypassed / 32
 }
 
-/// Starts the search, when a member's first bypass is taken.
+/// Starts the search, when a member's first indirect path is taken.
 pub(super) fn begin_search(peer: &mut Peer, leads: bool, now: Instant) {
-    let unstable = peer.bypass.returned.filter(|(at, _)| now.saturating_duration_since(*at) < STABLE_AFTER);
+    let unstable = peer.indirect.returned.filter(|(at, _)| now.saturating_duration_since(*at) < STABLE_AFTER);
     let rest = unstable.map_or(Duration::ZERO, |(_, rest)| (rest * 2).clamp(REST.0, REST.1));
     let next_step = Some(now + rest + if leads { Duration::ZERO } else { COURTESY });
     let left = peer.endpoint.filter(|_| peer.state.is_reachable());
-    peer.bypass.search = Search { left, rests_until: Some(now + rest), next_step, ..Search::default() };
+    peer.indirect.search = Search { left, rests_until: Some(now + rest), next_step, ..Search::default() };
 }
 
 /// Starts the rounds again, because one of the two hosts has another address.
 pub(super) fn search_again(peer: &mut Peer, now: Instant) {
-    if peer.bypass.in_use.is_some() {
-        let search = &mut peer.bypass.search;
+    if peer.indirect.in_use.is_some() {
+        let search = &mut peer.indirect.search;
         (search.round, search.step, search.next_step) = (0, 0, search.rests_until.max(Some(now)));
     }
 }
 
 fn is_resting(peer: &Peer, now: Instant) -> bool {
-    peer.bypass.search.rests_until.is_some_and(|until| now < until)
+    peer.indirect.search.rests_until.is_some_and(|until| now < until)
 }
 
 /// The pause before a round, and its steps.
 fn plan(peer: &Peer, reflexive: &Reflexive, round: u32) -> (Duration, &'static [u8]) {
-    let plain_rounds = match peer.bypass.search.left {
+    let plain_rounds = match peer.indirect.search.left {
         None => Some(PLAIN_ROUNDS),
         Some(left) => (!is_private(left.ip())).then_some(PLAIN_ROUNDS_AFTER_OUTAGE),
     };
@@ -87,17 +87,17 @@ fn plan(peer: &Peer, reflexive: &Reflexive, round: u32) -> (Duration, &'static [
 pub(super) fn handle_timeout(transport: &mut Transport, reflexive: &Reflexive, host: HostId, now: Instant) {
     let slowness = slowness(transport);
     let Some(peer) = transport.peers.get_mut(&host) else { return };
-    let is_check_due = peer.bypass.search.next_check.take_if(|at| *at <= now).is_some();
-    let check = peer.bypass.search.answering.filter(|_| is_check_due);
-    if peer.bypass.search.next_step.is_some_and(|at| at <= now) {
-        let Search { round, step, .. } = peer.bypass.search;
+    let is_check_due = peer.indirect.search.next_check.take_if(|at| *at <= now).is_some();
+    let check = peer.indirect.search.answering.filter(|_| is_check_due);
+    if peer.indirect.search.next_step.is_some_and(|at| at <= now) {
+        let Search { round, step, .. } = peer.indirect.search;
         let (_, steps) = plan(peer, reflexive, round);
         let (next, pause) = if step + 1 < steps.len() {
             ((round, step + 1), STEP.max(peer.rtt.unwrap_or_default()))
         } else {
             ((round.saturating_add(1), 0), plan(peer, reflexive, round.saturating_add(1)).0 * slowness)
         };
-        let (search, ttl) = (&mut peer.bypass.search, steps.get(step).copied().unwrap_or(0));
+        let (search, ttl) = (&mut peer.indirect.search, steps.get(step).copied().unwrap_or(0));
         ((search.round, search.step), search.next_step) = (next, Some(now + pause));
         transport.send(host, &Message::Reach(ReachMessage::Punch { ttl, endpoints: reflexive.reported(now) }));
         punch(transport, host, ttl, now);
@@ -124,12 +124,12 @@ pub(super) fn handle_punch(
     if is_resting(peer, now) {
         return;
     }
-    if !leads && peer.bypass.in_use.is_some() {
+    if !leads && peer.indirect.in_use.is_some() {
         // Rounds of its own would break the leader's silence.
         let (longest, _) = plan(peer, reflexive, u32::MAX);
-        (peer.bypass.search.step, peer.bypass.search.next_step) = (0, Some(now + longest * slowness + COURTESY));
+        (peer.indirect.search.step, peer.indirect.search.next_step) = (0, Some(now + longest * slowness + COURTESY));
     }
-    peer.bypass.search.called_at = endpoints;
+    peer.indirect.search.called_at = endpoints;
     punch(transport, host, ttl, now);
 }
 
@@ -137,7 +137,7 @@ pub(super) fn handle_punch(
 fn punch(transport: &mut Transport, host: HostId, ttl: u8, now: Instant) {
     let Some(peer) = transport.peers.get(&host) else { return };
     let mut addresses = peer.candidates();
-    addresses.extend(&peer.bypass.search.called_at);
+    addresses.extend(&peer.indirect.search.called_at);
     addresses.sort_unstable();
     addresses.dedup();
     for to in addresses.into_iter().filter(|to| ttl == 0 || to.is_ipv4()) {
@@ -148,24 +148,24 @@ fn punch(transport: &mut Transport, host: HostId, ttl: u8, now: Instant) {
 fn probe(transport: &mut Transport, host: HostId, to: SocketAddr, ttl: u8, now: Instant) {
     let nonce = transport.rng.next_u64();
     let Some(peer) = transport.peers.get_mut(&host) else { return };
-    peer.bypass.add_trial(BypassTrial { nonce, path: Path::Direct(to), sent: now, aim: Aim::Return });
+    peer.indirect.add_trial(CandidateProbe { nonce, path: Path::Direct(to), sent: now, aim: Aim::Return });
     transport.send_with_ttl(host, &Message::PathProbe { nonce }, to, ttl);
 }
 
-/// Tests the direct path, after something came directly from a member that is reached by a bypass.
+/// Tests the direct path, after something came directly from a member that is reached by an indirect path.
 pub(super) fn handle_direct_datagram(transport: &mut Transport, host: HostId, from: SocketAddr, now: Instant) {
     let is_worth_it = |peer: &Peer| {
-        peer.bypass.in_use.is_some()
+        peer.indirect.in_use.is_some()
             && !is_resting(peer, now)
-            && peer.bypass.search.next_check.is_none()
-            && !peer.bypass.is_trying(Path::Direct(from), STEP / 2, now)
+            && peer.indirect.search.next_check.is_none()
+            && !peer.indirect.is_trying(Path::Direct(from), STEP / 2, now)
     };
     if transport.peers.get(&host).is_some_and(is_worth_it) {
         probe(transport, host, from, 0, now);
     }
 }
 
-/// Counts an answer from a direct address. Returns whether the bypass has ended.
+/// Counts an answer from a direct address. Returns whether the indirect path has ended.
 pub(super) fn handle_direct_answer(
     transport: &mut Transport,
     host: HostId,
@@ -174,18 +174,18 @@ pub(super) fn handle_direct_answer(
     now: Instant,
 ) -> bool {
     let Some(peer) = transport.peers.get_mut(&host) else { return false };
-    let (Some((_, since)), is_failing) = (peer.bypass.in_use, peer.is_failing()) else { return false };
+    let (Some((_, since)), is_failing) = (peer.indirect.in_use, peer.is_failing()) else { return false };
     let is_recent = |at: Instant| now.saturating_duration_since(at) < ANSWERS_LAST;
     if is_resting(peer, now) && !is_failing {
         return false;
     }
-    let search = &mut peer.bypass.search;
+    let search = &mut peer.indirect.search;
     let answers = match search.answering.filter(|(.., at)| is_recent(*at)) {
         Some((address, ..)) if address != from => return false,
         Some((_, answers, _)) => answers + 1,
         None => 1,
     };
-    // An address needs no probation if it has not failed: the bypass merely answered first.
+    // An address needs no probation if it has not failed: the indirect path merely answered first.
     let is_blameless = search.left.is_none_or(|left| left != from && is_recent(since));
     if answers < RETURN_AFTER && !is_blameless && !is_failing {
         (search.answering, search.next_check) = (Some((from, answers, now)), Some(now + STEP));
@@ -195,8 +195,8 @@ pub(super) fn handle_direct_answer(
         return false;
     }
     let rest = search.rests_until.map(|until| until.saturating_duration_since(since)).unwrap_or_default();
-    peer.bypass.end();
-    (peer.bypass.returned, peer.rtt) = (Some((now, rest)), Some(round_trip));
+    peer.indirect.end();
+    (peer.indirect.returned, peer.rtt) = (Some((now, rest)), Some(round_trip));
     peer.paths.meet(now);
     paths::use_path(transport, host, from, now);
     transport.outbox.emit(GossipEvent::PathChanged { host, bypass: None });

@@ -193,7 +193,7 @@ impl Reflexive {
         // A member without a direct path cannot correct its report.
         let answers = |state| matches!(state, MemberState::Up | MemberState::Suspect);
         let is_there =
-            |host: HostId| peers.get(&host).is_some_and(|peer| answers(peer.state) && peer.bypass.in_use.is_none());
+            |host: HostId| peers.get(&host).is_some_and(|peer| answers(peer.state) && peer.indirect.in_use.is_none());
         let outside = self.judge(own, is_there);
         if outside == self.outside {
             return false;

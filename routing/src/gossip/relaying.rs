@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::body::{FEATURE_BYPASS, FEATURE_NAT, FEATURE_RELAYS, FEATURE_USES_RELAYS};
+use overlay_wire::gossip::body::{FEATURE_INDIRECT_PATHS, FEATURE_NAT, FEATURE_RELAYS, FEATURE_USES_RELAYS};
 use overlay_wire::gossip::reach::{MAX_RELAYS, ReachBody};
 use overlay_wire::membership::SignedCertificate;
 use overlay_wire::relay::StreamId;
 
-use super::bypass_state::Bypass;
+use super::indirect_state::IndirectPath;
 use super::peer::Peer;
 use super::peers::Peers;
 use super::reflexive::is_private;
@@ -56,7 +56,7 @@ pub(super) struct Relaying {
     pub(super) has_label: bool,
     /// The best relays that it reaches.
     pub(super) home_relays: Vec<HostId>,
-    /// The number of members that are reached by a bypass.
+    /// The number of members that are reached by an indirect path.
     pub(super) bypassed: u32,
     pub(super) streams: Vec<StreamTarget>,
     /// The ids of its tokens, if it is an issuer.
@@ -66,16 +66,16 @@ pub(super) struct Relaying {
 impl Peer {
     /// The path to it without a relay, if it has answered there.
     pub(super) fn hop(&self) -> Option<Hop> {
-        let (to, source) = match self.bypass.current() {
-            Some(Bypass::Stream(stream)) => (stream.address(), None),
-            Some(Bypass::Relay(_)) => return None,
+        let (to, source) = match self.indirect.current() {
+            Some(IndirectPath::Stream(stream)) => (stream.address(), None),
+            Some(IndirectPath::Relay(_)) => return None,
             None => (self.validated_source?, self.source),
         };
         Some(Hop { to, source, tag: self.pair.as_ref()?.send_tag() })
     }
 
     fn lacks_direct_path(&self, now: Instant) -> bool {
-        self.bypass.in_use.is_some()
+        self.indirect.in_use.is_some()
             || self.state != MemberState::Up && now.saturating_duration_since(self.since) >= CALL_AFTER
     }
 }
@@ -102,11 +102,11 @@ impl Relaying {
     }
 
     pub(super) fn neighbour(&self, peer: &Peer) -> Neighbour {
-        let answering = peer.bypass.search.answering.map(|(address, ..)| address);
+        let answering = peer.indirect.search.answering.map(|(address, ..)| address);
         Neighbour {
             host: peer.host,
             hop: peer.hop().filter(|_| peer.features & FEATURE_USES_RELAYS != 0),
-            next_address: answering.or(peer.bypass.stream.map(StreamId::address)),
+            next_address: answering.or(peer.indirect.stream.map(StreamId::address)),
         }
     }
 
@@ -114,8 +114,8 @@ impl Relaying {
     pub(super) fn refresh(&mut self, peers: &Peers, is_behind_nat: bool) -> ReachBody {
         let (mut is_relayed, mut bypassed, mut misses_some) = (false, 0, false);
         for peer in peers.values() {
-            is_relayed |= matches!(peer.bypass.current(), Some(Bypass::Relay(_)));
-            bypassed += u32::from(peer.bypass.in_use.is_some());
+            is_relayed |= matches!(peer.indirect.current(), Some(IndirectPath::Relay(_)));
+            bypassed += u32::from(peer.indirect.in_use.is_some());
             misses_some |= peer.state != MemberState::Up;
         }
         self.bypassed = bypassed;
@@ -139,7 +139,7 @@ impl Relaying {
     /// The streams that are needed now. All hosts take listeners in the same order, so that two without UDP have a relay in common.
     pub(super) fn needed_streams(&self, peers: &Peers, now: Instant) -> Vec<StreamTarget> {
         let (mut needed, mut working, listeners) = (Vec::new(), 0, &self.settings.listeners);
-        if !self.has(FEATURE_BYPASS) {
+        if !self.has(FEATURE_INDIRECT_PATHS) {
             return needed;
         }
         for at in listeners {

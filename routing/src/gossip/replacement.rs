@@ -11,7 +11,7 @@
 use std::time::{Duration, Instant};
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::body::{FEATURE_BYPASS, FEATURE_KEY_REPLACEMENT};
+use overlay_wire::gossip::body::{FEATURE_INDIRECT_PATHS, FEATURE_KEY_REPLACEMENT};
 use overlay_wire::gossip::{Message, PlainStatus, Record};
 use rand_chacha::ChaCha20Rng;
 use rand_core::{RngCore as _, SeedableRng as _};
@@ -19,7 +19,7 @@ use x25519_dalek::StaticSecret;
 use zeroize::Zeroizing;
 
 use super::box_keys::{BoxKey, Stage};
-use super::bypass_state::Bypass;
+use super::indirect_state::IndirectPath;
 use super::pair::Pair;
 use super::peer::Peer;
 use super::transport::Transport;
@@ -74,8 +74,9 @@ pub(super) fn prepare_if_due(transport: &mut Transport, now: Instant) {
 /// member closes such a hop for a round trip, and nothing that this host sends can prevent that.
 fn would_lose_packets(transport: &Transport) -> bool {
     let reachable = || transport.peers.values().filter(|peer| peer.state.is_reachable());
-    let is_relayed = |peer: &Peer| peer.reach.is_relayed || matches!(peer.bypass.current(), Some(Bypass::Relay(_)));
-    let is_older = |peer: &Peer| peer.sees_new_key_as_restart() && peer.features & FEATURE_BYPASS != 0;
+    let is_relayed =
+        |peer: &Peer| peer.reach.is_relayed || matches!(peer.indirect.current(), Some(IndirectPath::Relay(_)));
+    let is_older = |peer: &Peer| peer.sees_new_key_as_restart() && peer.features & FEATURE_INDIRECT_PATHS != 0;
     let is_plain = |peer: &Peer| matches!(peer.plain_theirs, PlainStatus::Gre | PlainStatus::Ipip);
     (reachable().any(is_relayed) && reachable().any(is_older))
         || reachable().any(|peer| is_plain(peer) && peer.is_in_overlap())

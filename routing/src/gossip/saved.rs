@@ -12,7 +12,7 @@ use overlay_wire::gossip::{Labels, PlainStatus, RecordKey, RecordKind};
 use overlay_wire::{HostId, Prefix};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::bypass_state::Bypass;
+use super::indirect_state::IndirectPath;
 use super::view::{DownReason, MemberState};
 
 /// How far a successor's counters start above the saved ones. The predecessor goes on counting for a few seconds.
@@ -97,7 +97,7 @@ pub(super) struct SavedMember {
     pub(super) observed: Option<SocketAddr>,
     pub(super) near: Option<SocketAddr>,
     #[serde(default)]
-    pub(super) bypass: Option<Bypass>,
+    pub(super) bypass: Option<IndirectPath>,
     pub(super) silent_for: Option<Duration>,
     pub(super) rtt: Option<Duration>,
     /// The lost rounds as bits, and how many rounds are remembered.

@@ -16,7 +16,7 @@ use rand_chacha::ChaCha20Rng;
 use rand_core::RngCore as _;
 
 use super::box_keys::{BoxKeys, OVERLAP, Stage};
-use super::bypass_state::{Bypass, Path};
+use super::indirect_state::{IndirectPath, Path};
 use super::key_proofs::WireguardKeys;
 use super::local::LocalHost;
 use super::outbox::Outbox;
@@ -146,11 +146,11 @@ impl Transport {
 
     /// Seals a message for a member and queues it for one of its paths.
     pub(super) fn send_on(&mut self, host: HostId, message: &Message, path: Path) {
-        let bypass = match path {
+        let indirect = match path {
             Path::Direct(to) => return self.send_with_ttl(host, message, to, 0),
-            Path::Bypass(bypass) => bypass,
+            Path::IndirectPath(indirect) => indirect,
         };
-        if let Some((hop, header)) = self.route(host, bypass)
+        if let Some((hop, header)) = self.route(host, indirect)
             && let Some(mut datagram) = self.seal(host, message)
         {
             datagram.splice(..0, header.iter().flat_map(RelayHeader::emit));
@@ -192,11 +192,11 @@ impl Transport {
         self.peers.get(&relay).filter(|peer| self.relaying.may_use(peer))?.hop()
     }
 
-    /// The first hop of a bypass to a member, and the header that a relay needs.
-    pub(super) fn route(&self, host: HostId, bypass: Bypass) -> Option<(Hop, Option<RelayHeader>)> {
-        match bypass {
-            Bypass::Stream(stream) => Some((Hop { to: stream.address(), source: None, tag: [0; 8] }, None)),
-            Bypass::Relay(relay) => {
+    /// The first hop of an indirect path to a member, and the header that a relay needs.
+    pub(super) fn route(&self, host: HostId, indirect: IndirectPath) -> Option<(Hop, Option<RelayHeader>)> {
+        match indirect {
+            IndirectPath::Stream(stream) => Some((Hop { to: stream.address(), source: None, tag: [0; 8] }, None)),
+            IndirectPath::Relay(relay) => {
                 let hop = self.relay_hop(relay)?;
                 Some((hop, Some(RelayHeader { leg: Leg::ToRelay, tag: hop.tag, other: ShortId::of(host) })))
             }
@@ -219,9 +219,9 @@ impl Transport {
         }
     }
 
-    /// Stops using a member's bypass, because it does not answer there either.
-    pub(super) fn drop_bypass(&mut self, host: HostId) {
-        if self.peers.get_mut(&host).is_some_and(|peer| peer.bypass.end()) {
+    /// Stops using a member's indirect path, because it does not answer there either.
+    pub(super) fn drop_indirect_path(&mut self, host: HostId) {
+        if self.peers.get_mut(&host).is_some_and(|peer| peer.indirect.end()) {
             self.outbox.emit(GossipEvent::BypassLost { host });
         }
     }
@@ -262,7 +262,7 @@ impl Transport {
     pub(super) fn prompt_probe(&mut self, host: HostId, now: Instant) {
         let Some(peer) = self.peers.get_mut(&host) else { return };
         let recent = peer.last_prompt_probe.is_some_and(|last| now.saturating_duration_since(last) < PROMPT_GAP);
-        let has_answered = peer.validated_source.is_some() || peer.bypass.in_use.is_some();
+        let has_answered = peer.validated_source.is_some() || peer.indirect.in_use.is_some();
         if peer.probe.is_some() || recent || (peer.state == MemberState::Up && has_answered) {
             return;
         }
@@ -287,7 +287,7 @@ impl Transport {
             let delay = if reason == DownReason::Left { Duration::from_secs(1) } else { Duration::ZERO };
             peer.seek(now + delay);
         }
-        self.drop_bypass(host);
+        self.drop_indirect_path(host);
         self.outbox.emit(GossipEvent::MemberDown { host, reason });
     }
 
@@ -434,7 +434,7 @@ impl Transport {
             }
             peer.probe = None;
             if !peer.state.is_reachable() {
-                peer.seek_bypass(now);
+                peer.schedule_indirect_search(now);
             }
         }
         let cut_off = peer.pair.is_none() && peer.state.is_reachable();

@@ -8,7 +8,7 @@ use overlay_wire::gossip::{HostBody, PlainStatus, QueryMessage, Record, RecordKe
 use overlay_wire::membership::{CaId, Regrant, Rights, SignedCertificate};
 use serde::{Deserialize, Serialize};
 
-use super::bypass_state::Bypass;
+use super::indirect_state::IndirectPath;
 use super::join_origin::JoinOrigin;
 use crate::identity::IdentityPublic;
 use crate::policy::ClusterPolicy;
@@ -188,15 +188,15 @@ pub enum GossipEvent {
     PathChanged {
         /// The member.
         host: HostId,
-        /// The bypass now in use.
-        bypass: Option<Bypass>,
+        /// The indirect path now in use.
+        bypass: Option<IndirectPath>,
     },
-    /// A member's bypass has stopped answering, and nothing replaces it.
+    /// A member's indirect path has stopped answering, and nothing replaces it.
     BypassLost {
         /// The member.
         host: HostId,
     },
-    /// A direct path to a member with a bypass has begun to answer, which changes [`super::Gossip::relay_table`].
+    /// A direct path to a member with an indirect path has begun to answer, which changes [`super::Gossip::relay_table`].
     DirectPathAnswers {
         /// The member.
         host: HostId,
@@ -416,7 +416,7 @@ pub struct MemberView {
     /// Its address for a direct path; learned from the newest authenticated datagram, else configured.
     pub endpoint: Option<SocketAddr>,
     /// The relay or stream in use, while there is no direct path.
-    pub bypass: Option<Bypass>,
+    pub bypass: Option<IndirectPath>,
     /// The TCP port at which it accepts streams; 0 for none.
     pub stream_port: u16,
     /// Every address at which it is tried, starting with the one in use.

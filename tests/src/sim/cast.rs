@@ -7,7 +7,7 @@ use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::{CaKey, DEFAULT_VALIDITY_SECS, Issuer, IssuerConfig};
 use overlay_wire::gossip::Grant;
 use overlay_wire::gossip::body::{
-    FEATURE_BYPASS, FEATURE_LABEL_REQUESTS, FEATURE_PODS, FEATURE_RELAYS, FEATURE_USES_RELAYS,
+    FEATURE_INDIRECT_PATHS, FEATURE_LABEL_REQUESTS, FEATURE_PODS, FEATURE_RELAYS, FEATURE_USES_RELAYS,
 };
 use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::membership::{CaId, Certificate, ClusterSettings, Labels, Rights, Serial, SignedCertificate};
@@ -102,7 +102,7 @@ pub(crate) fn own_host(index: usize) -> OwnHost {
         wireguard_key,
         encapsulation: Encapsulation::Wireguard,
         mtu: Mtu::new(1420).expect("1420 is a valid MTU"),
-        features: FEATURE_BYPASS | FEATURE_USES_RELAYS | FEATURE_RELAYS,
+        features: FEATURE_INDIRECT_PATHS | FEATURE_USES_RELAYS | FEATURE_RELAYS,
         software: "0.1.0".into(),
         prefixes: vec![subnet(index)],
     }

@@ -9,6 +9,9 @@ use crate::codec::{DecodeError, Reader, put_name, put_prefix, put_socket_addr};
 use crate::gossip::record::MAX_BODY_BYTES;
 use crate::{Encapsulation, Mtu, Prefix};
 
+#[doc(hidden)]
+pub use crate::former_names::gossip_body::*;
+
 /// The largest HOST body, so that it also fits the INTRODUCE datagram.
 pub const MAX_HOST_BODY_BYTES: usize = 896;
 /// The largest HOST body of a host with a certificate: both travel in one INTRODUCE.
@@ -49,7 +52,7 @@ pub const FEATURE_DOCUMENTS: u64 = 2048;
 /// Feature bit: the host knows edge addresses with several users, and networks with several gateways.
 pub const FEATURE_SHARING: u64 = 4096;
 /// Feature bit: the host knows relays, streams and punching.
-pub const FEATURE_BYPASS: u64 = 8192;
+pub const FEATURE_INDIRECT_PATHS: u64 = 8192;
 /// Feature bit: the host sends and accepts datagrams through relays.
 pub const FEATURE_USES_RELAYS: u64 = 16_384;
 /// Feature bit: the host relays for others.

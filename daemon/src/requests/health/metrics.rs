@@ -268,7 +268,8 @@ impl MetricsPage {
             };
             page.put(Metric::PeerControl, &[&member.name], control);
             if member.bypass.is_some() {
-                let relay = crate::requests::peers::bypasses::relay_of(&view, member).map_or("", |relay| &relay.name);
+                let relay =
+                    crate::requests::peers::indirect_paths::relay_of(&view, member).map_or("", |relay| &relay.name);
                 page.put(Metric::PeerBypass, &[&member.name, relay], 1.0);
             }
             let probes = peer.probes.lock();

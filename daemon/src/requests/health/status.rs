@@ -33,7 +33,7 @@ use crate::mesh::MeshState;
 use crate::requests::endpoints::networks;
 use crate::requests::health::firewalls::{Closure, FirewallReader};
 use crate::requests::health::{fallbacks, slow_disk, trust};
-use crate::requests::peers::{bypasses, cipher, no_path};
+use crate::requests::peers::{cipher, indirect_paths, no_path};
 
 use crate::process::clock::{EARLIEST_UNIX, unix_ms};
 use crate::process::upgrades::Upgrades;
@@ -344,7 +344,7 @@ impl StatusReport {
         let all = plumbing.chain(self.host_problems()).chain(self.state_problems()).chain(self.engines.problems());
         let is_fallback =
             |it: &Problem| ProblemCode::from_name(&it.code).is_some_and(|it| it.scope() == Scope::Fallback);
-        let all = all.chain(bypasses::fallbacks(&self.gossip_view, &self.settings.config.load()));
+        let all = all.chain(indirect_paths::fallbacks(&self.gossip_view, &self.settings.config.load()));
         let all = all.chain(cipher::fallback(&self.gossip_view, &self.packet_path, &self.settings.config.load()));
         all.chain(fallbacks::all(&self.packet_path)).partition(|problem| !is_fallback(problem))
     }

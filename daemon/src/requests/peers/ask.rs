@@ -18,7 +18,7 @@ use crate::changes::asking::{MemberAnswer, MemberProbe};
 use crate::changes::director_handle::{Change, DirectorHandle};
 use crate::health::doctor::{self, Carrier, Data, PeerFindings, Sizes, Udp};
 use crate::requests::peers::PeerReport;
-use crate::requests::peers::bypasses;
+use crate::requests::peers::indirect_paths;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
@@ -115,7 +115,7 @@ impl Prober {
             no_path: (view
                 .as_ref()
                 .filter(|it| !matches!(it.state, MemberState::Up | MemberState::Suspect) || it.bypass.is_some()))
-            .map(|view| bypasses::no_direct_path(&self.gossip_view, &config, view)),
+            .map(|view| indirect_paths::no_direct_path(&self.gossip_view, &config, view)),
             udp,
             data: targets.iter().zip(&data).map(carried).collect(),
             plain_unused: configured.filter(|kind| !kind.is_encrypted() && status.encapsulation.is_encrypted()),

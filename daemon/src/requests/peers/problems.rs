@@ -9,7 +9,7 @@ use overlay_routing::gossip::{Authority, DownReason, MemberState, MemberView};
 use overlay_wire::{Encapsulation, Mtu, Prefix};
 
 use crate::health::doctor::NoPath;
-use crate::requests::peers::bypasses;
+use crate::requests::peers::indirect_paths;
 use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
 use crate::state::settings::Settings;
@@ -35,7 +35,7 @@ pub(crate) fn of_member(
     let port = config.overlay.listen_port;
     let is_known_by_others = member.state == MemberState::New && member.host_record.is_some();
     let explain = || {
-        let no_path = bypasses::no_direct_path(gossip_view, config, member);
+        let no_path = indirect_paths::no_direct_path(gossip_view, config, member);
         let call = gossip_view.streams.failure(member.host).map(|why| format!("; {why}")).unwrap_or_default();
         NoPath { why: no_path.why + &call, ..no_path }
     };
@@ -47,7 +47,7 @@ pub(crate) fn of_member(
             code: ProblemCode::NoDirectPath.into(),
             what: format!("{} is known through other members and does not answer this host", member.name),
             why,
-            next: format!("{next}; {}", bypasses::no_bypass(gossip_view, config, member)),
+            next: format!("{next}; {}", indirect_paths::no_indirect_path(gossip_view, config, member)),
         });
     }
     let endpoint = member.endpoint.map_or_else(|| "its address".to_owned(), |endpoint| endpoint.to_string());

@@ -52,7 +52,7 @@ pub(super) struct MemberInput<'a> {
     /// Whether it may refuse plain packets at any moment, because this host replaces its box key.
     pub(super) is_plain_paused: bool,
     /// Its relay or stream.
-    pub(super) bypass: Option<SendPath>,
+    pub(super) indirect_path: Option<SendPath>,
 }
 
 pub(super) struct Built {
@@ -169,7 +169,7 @@ impl Builder<'_> {
         let view = input.view;
         let peer = self.host.peers().peer(&PeerKind::Member(view.host), &view.name, || self.host.random());
         let endpoint = view.validated_source.or(view.endpoint);
-        let first_hop = input.bypass.map(|indirect| indirect.destination.to).or(endpoint);
+        let first_hop = input.indirect_path.map(|indirect| indirect.destination.to).or(endpoint);
         let mut route = first_hop.and_then(|to| self.host.route_to(to));
         if let Some(route) = route.as_mut().filter(|_| first_hop.and_then(StreamId::at).is_some()) {
             route.mtu = ASSUMED_MTU;
@@ -184,7 +184,7 @@ impl Builder<'_> {
             peer.state.lock().tunnel.iter_mut().for_each(|tunnel| tunnel.aes.set_parties(parties, self.now));
             self.hosts.extend(record.prefixes.iter().map(|prefix| (prefix.host_address(), peer.index)));
         }
-        let relay_overhead = set_bypass(&peer, input, endpoint);
+        let relay_overhead = set_indirect_path(&peer, input, endpoint);
         let requested = input.encapsulation.unwrap_or(self.config.overlay.encapsulation);
         let negotiation = Negotiation::with_member(view, requested, route.map(|route| route.source), input.source);
         let choice = self.plain_rules.choose(&negotiation);
@@ -454,14 +454,14 @@ impl Builder<'_> {
     }
 }
 
-/// Applies a member's bypass, or ends it. Returns the bytes that it needs beyond a direct path to its first hop.
-fn set_bypass(peer: &Peer, input: &MemberInput<'_>, endpoint: Option<SocketAddr>) -> u16 {
+/// Applies a member's indirect path, or ends it. Returns the bytes that it needs beyond a direct path to its first hop.
+fn set_indirect_path(peer: &Peer, input: &MemberInput<'_>, endpoint: Option<SocketAddr>) -> u16 {
     let state = &mut *peer.state.lock();
-    let before = std::mem::replace(&mut state.bypass, input.bypass);
-    if let (Some(_), None, Some(to)) = (before, input.bypass, endpoint) {
+    let before = std::mem::replace(&mut state.bypass, input.indirect_path);
+    if let (Some(_), None, Some(to)) = (before, input.indirect_path, endpoint) {
         Peer::learn_path(state, to, input.source);
     }
-    let Some(indirect) = input.bypass.filter(|indirect| indirect.header.is_some()) else { return 0 };
+    let Some(indirect) = input.indirect_path.filter(|indirect| indirect.header.is_some()) else { return 0 };
     // The relay may reach the member over IPv6, whose header has 20 bytes more.
     let may_grow = indirect.destination.to.is_ipv4() && input.view.candidates.iter().any(SocketAddr::is_ipv6);
     HEADER_BYTES as u16 + if may_grow { 20 } else { 0 }

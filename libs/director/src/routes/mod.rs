@@ -173,10 +173,10 @@ fn member_inputs<'a>(context: &StepContext<'_>, members: &'a [MemberView]) -> Ve
             destination: Destination { to: hop.to, source: hop.source, tos: 0 },
             header: header.map(|header| header.emit()),
         };
-        let (gre, bypass) =
+        let (gre, indirect_path) =
             (context.gossip.gre_keys(view.host, context.now), context.gossip.bypass_route(view.host).map(path));
         let is_plain_paused = context.gossip.pauses_plain(view.host);
-        Some(MemberInput { view, source, encapsulation, gre, is_plain_paused, bypass })
+        Some(MemberInput { view, source, encapsulation, gre, is_plain_paused, indirect_path })
     };
     members.iter().filter_map(input).collect()
 }

@@ -16,7 +16,7 @@ use overlay_control::ProblemCode;
 use overlay_dataplane::service::ServiceTable;
 use overlay_forwarder::probe::DataState;
 use overlay_routing::definitions::Entry;
-use overlay_routing::gossip::{Bypass, DownReason, GossipEvent, MemberView, ungranted_name};
+use overlay_routing::gossip::{DownReason, GossipEvent, IndirectPath, MemberView, ungranted_name};
 use overlay_services::assembly::{Assembler, HostServices, Input, MemberServices, SavedAssembler};
 use overlay_services::catalogue::{Author, Distance, StoredService};
 use overlay_services::{Catalogue, Watched};
@@ -113,7 +113,7 @@ impl Services {
         let mut catalogue = self.assembler.handle_input(input, now);
         if prefers_near(&catalogue) {
             let distance = |member: &MemberView| match member.bypass {
-                Some(Bypass::Relay(_)) => Some(Distance::Relayed),
+                Some(IndirectPath::Relay(_)) => Some(Distance::Relayed),
                 _ => self.distances.get(&member.host).copied(),
             };
             catalogue.distances =

@@ -10,13 +10,13 @@ use overlay_wire::gossip::{Message, PlainStatus, RecordKind};
 use overlay_wire::relay::{FROM_RELAY, HELLO, TO_RELAY};
 
 use crate::crypto::Sealed;
-use crate::gossip::bypass_state::{Aim, Bypass, Path};
 use crate::gossip::contact::FirstContact;
+use crate::gossip::indirect_state::{Aim, IndirectPath, Path};
 use crate::gossip::join_origin::{JoinOrigin, JoinPath};
 use crate::gossip::replication::Budget;
 use crate::gossip::spread::VersionList;
 use crate::gossip::view::{DownReason, GossipEvent, MemberState};
-use crate::gossip::{Gossip, bypass, detect, paths, punch, sources, spread, verdicts};
+use crate::gossip::{Gossip, detect, indirect_path, paths, punch, sources, spread, verdicts};
 
 impl Gossip {
     /// Handles a datagram from the underlay. One that fails authentication is counted and silently dropped.
@@ -152,14 +152,14 @@ impl Gossip {
 
     fn handle_path_probe(&mut self, host: HostId, from: Path, nonce: u64, now: Instant) {
         paths::handle_path_probe(&mut self.transport, host, from, nonce);
-        let (Path::Bypass(bypass), Some(peer)) = (from, self.transport.peers.get_mut(&host)) else { return };
-        match bypass {
-            Bypass::Relay(relay) => peer.bypass.helper = Some(relay),
-            Bypass::Stream(stream) => peer.bypass.stream = Some(stream),
+        let (Path::IndirectPath(indirect), Some(peer)) = (from, self.transport.peers.get_mut(&host)) else { return };
+        match indirect {
+            IndirectPath::Relay(relay) => peer.indirect.helper = Some(relay),
+            IndirectPath::Stream(stream) => peer.indirect.stream = Some(stream),
         }
         // The member has lost its path, and so this host's may be gone too.
         if peer.is_failing() {
-            peer.seek_bypass(now);
+            peer.schedule_indirect_search(now);
         } else {
             detect::handle_suspect(&mut self.transport, host, now);
         }
@@ -167,13 +167,15 @@ impl Gossip {
 
     fn handle_path_ack(&mut self, host: HostId, from: Path, answer: (u64, Option<SocketAddr>), now: Instant) {
         let (transport, (nonce, observed)) = (&mut self.transport, answer);
-        let trial = transport.peers.get_mut(&host).and_then(|peer| peer.bypass.take_trial(nonce, from, now));
+        let trial = transport.peers.get_mut(&host).and_then(|peer| peer.indirect.take_trial(nonce, from, now));
         match (from, trial) {
-            (Path::Bypass(found), Some(trial)) if bypass::handle_answer(transport, host, found, trial, now) => {
+            (Path::IndirectPath(found), Some(trial))
+                if indirect_path::handle_answer(transport, host, found, trial, now) =>
+            {
                 self.member_answers(host, now);
                 spread::answer_wants(&mut self.transport, &self.store, host, now);
             }
-            (Path::Bypass(_), _) => {}
+            (Path::IndirectPath(_), _) => {}
             (Path::Direct(from), Some(trial)) => {
                 let round_trip = now.saturating_duration_since(trial.sent);
                 if punch::handle_direct_answer(transport, host, from, round_trip, now) {
@@ -225,8 +227,8 @@ impl Gossip {
         }
         self.accept_record(content.record, now);
         self.contacts.answer_introduce(&mut self.transport, &self.store, &introducer);
-        if let stream @ Path::Bypass(_) = Path::of(from) {
-            bypass::try_path(&mut self.transport, introducer.host, stream, Aim::Replace, now);
+        if let stream @ Path::IndirectPath(_) = Path::of(from) {
+            indirect_path::try_path(&mut self.transport, introducer.host, stream, Aim::Replace, now);
         } else {
             self.transport.heard_from(introducer.host, from, now);
             self.transport.move_endpoint(introducer.host, from);
@@ -254,11 +256,11 @@ impl Gossip {
         let Some(peer) = self.transport.peers.get_mut(&host).filter(|_| !is_refusal) else { return };
         // Accept one answer per INTRODUCE: a duplicate no longer finds a pending entry.
         peer.contact.pending.clear();
-        if let stream @ Path::Bypass(_) = Path::of(from) {
-            return bypass::try_path(&mut self.transport, host, stream, Aim::Replace, now);
+        if let stream @ Path::IndirectPath(_) = Path::of(from) {
+            return indirect_path::try_path(&mut self.transport, host, stream, Aim::Replace, now);
         }
         let round_trip = now.saturating_duration_since(sent);
-        if peer.bypass.in_use.is_some() {
+        if peer.indirect.in_use.is_some() {
             if punch::handle_direct_answer(&mut self.transport, host, from, round_trip, now) {
                 self.member_answers(host, now);
             }
@@ -287,7 +289,7 @@ impl Gossip {
     ) {
         detect::note_plain(&mut self.transport, host, plain);
         if let (Path::Direct(_), Some(peer)) = (from, self.transport.peers.get_mut(&host)) {
-            peer.bypass.answered_directly = Some(now);
+            peer.indirect.answered_directly = Some(now);
         }
         if let Some(round_trip) = self.queries.handle_ack(host, nonce, now) {
             self.member_answers(host, now);

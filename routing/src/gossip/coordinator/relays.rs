@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use overlay_wire::HostId;
-use overlay_wire::gossip::body::FEATURE_BYPASS;
+use overlay_wire::gossip::body::FEATURE_INDIRECT_PATHS;
 use overlay_wire::gossip::envelope::{Envelope, JOIN_HEADER_BYTES, MAX_DATAGRAM_BYTES, SEALED};
 use overlay_wire::gossip::reach::{ReachBody, ReachMessage};
 use overlay_wire::gossip::{RecordKey, RecordKind};
@@ -12,13 +12,13 @@ use overlay_wire::membership::SignedCertificate;
 use overlay_wire::relay::{Leg, RelayHeader, ShortId, StreamId, parse_hello};
 
 use crate::crypto::Sealed;
-use crate::gossip::bypass_state::{Bypass, Path};
+use crate::gossip::indirect_state::{IndirectPath, Path};
 use crate::gossip::join_origin::{JoinOrigin, JoinPath};
 use crate::gossip::joins::JoinBudget;
 use crate::gossip::reflexive::is_reachable_from_elsewhere;
 use crate::gossip::relaying::{RelaySettings, StreamTarget};
 use crate::gossip::view::GossipEvent;
-use crate::gossip::{Gossip, bypass, joins, punch};
+use crate::gossip::{Gossip, indirect_path, joins, punch};
 use crate::relay::{Hop, RelayTable};
 
 impl Gossip {
@@ -57,7 +57,7 @@ impl Gossip {
     /// The route of a member's datagrams while it has no direct path, with the header that they need for a relay.
     #[must_use]
     pub fn bypass_route(&self, member: HostId) -> Option<(Hop, Option<RelayHeader>)> {
-        self.transport.route(member, self.transport.peers.get(&member)?.bypass.current()?)
+        self.transport.route(member, self.transport.peers.get(&member)?.indirect.current()?)
     }
 
     /// The table by which workers relay, and accept what others have relayed.
@@ -101,7 +101,7 @@ impl Gossip {
                 if transport.sender_of(&tag).is_some_and(|it| ShortId::of(it.host) == header.other) =>
             {
                 let sealed = Sealed { header: head, nonce, ciphertext };
-                self.handle_sealed(Path::Bypass(Bypass::Relay(relay)), tag, &sealed, now);
+                self.handle_sealed(Path::IndirectPath(IndirectPath::Relay(relay)), tag, &sealed, now);
             }
             (_, Err(_)) => self.transport.outbox.counters.malformed += 1,
             _ => self.transport.outbox.counters.unknown_sender += 1,
@@ -178,7 +178,7 @@ impl Gossip {
         self.joins.issuers.retain(|issuer| *issuer != key.owner);
         self.joins.issuers.extend((!peer.reach.tokens.is_empty()).then_some(key.owner));
         if !peer.state.is_reachable() && !peer.reach.relays.is_empty() {
-            peer.seek_bypass(now);
+            peer.schedule_indirect_search(now);
         }
     }
 
@@ -188,12 +188,12 @@ impl Gossip {
     }
 
     pub(super) fn relays_tick(&mut self, now: Instant) {
-        if !self.transport.relaying.has(FEATURE_BYPASS) {
+        if !self.transport.relaying.has(FEATURE_INDIRECT_PATHS) {
             return;
         }
         self.transport.relaying.has_label = self.transport.relaying.is_labelled(self.trust.certificate());
         self.publish_reach(now);
-        bypass::compare_tick(&mut self.transport, now);
+        indirect_path::compare_tick(&mut self.transport, now);
         let relaying = &mut self.transport.relaying;
         relaying.streams = relaying.needed_streams(&self.transport.peers, now);
     }

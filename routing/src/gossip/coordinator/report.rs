@@ -132,7 +132,7 @@ impl Gossip {
             since: peer.since,
             down_reason: peer.down_reason,
             endpoint: peer.address(),
-            bypass: peer.bypass.current(),
+            bypass: peer.indirect.current(),
             stream_port: peer.reach.stream_port,
             candidates: peer.candidates(),
             validated_source: peer.validated_source,

@@ -13,9 +13,9 @@ use rand_chacha::ChaCha20Rng;
 use rand_core::SeedableRng as _;
 
 use crate::definitions::Definitions;
-use crate::gossip::bypass_state::Bypass;
 use crate::gossip::config::{GossipConfig, GossipError};
 use crate::gossip::documents::document_key;
+use crate::gossip::indirect_state::IndirectPath;
 use crate::gossip::peer::{Outcomes, Peer};
 use crate::gossip::reflexive::Reflexive;
 use crate::gossip::saved::{Blob, LEAD, SavedDocument, SavedGossip, SavedMember, SentRecords, before};
@@ -174,7 +174,7 @@ impl Gossip {
             validated_source: peer.validated_source,
             observed: peer.observed,
             near: peer.paths.near,
-            bypass: peer.bypass.current(),
+            bypass: peer.indirect.current(),
             silent_for: peer.last_heard.map(|at| now.saturating_duration_since(at)),
             rtt: peer.rtt,
             rounds: peer.rounds.save(),
@@ -206,11 +206,11 @@ impl Gossip {
             peer.frozen.clone_from(&saved.frozen);
         }
         (peer.endpoint, peer.source, peer.paths.near) = (saved.endpoint, saved.source, saved.near);
-        peer.bypass.end();
-        if let Some(bypass) = saved.bypass {
+        peer.indirect.end();
+        if let Some(indirect) = saved.bypass {
             punch::begin_search(peer, leads, now);
-            peer.bypass.in_use = Some((bypass, now));
-            peer.bypass.next_compare = matches!(bypass, Bypass::Relay(_)).then_some(now);
+            peer.indirect.in_use = Some((indirect, now));
+            peer.indirect.next_compare = matches!(indirect, IndirectPath::Relay(_)).then_some(now);
         }
         (peer.validated_source, peer.observed) = (saved.validated_source, saved.observed);
         (peer.last_heard, peer.rtt) = (saved.silent_for.map(|age| before(now, age)), saved.rtt);

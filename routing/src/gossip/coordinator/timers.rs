@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::gossip::TICK;
-use crate::gossip::{Gossip, bypass, detect, paths, punch, spread};
+use crate::gossip::{Gossip, detect, indirect_path, paths, punch, spread};
 
 /// If a timer fires this late, the process must have been stalled.
 const STALL: Duration = Duration::from_secs(2);
@@ -34,8 +34,8 @@ impl Gossip {
                 self.send_recovery_notices(host, now);
                 self.contacts.send_introduce(&mut self.transport, &self.store, host, now);
             }
-            if self.transport.peers.get(&host).is_some_and(|peer| due(peer.bypass.next_seek)) {
-                bypass::rescue(&mut self.transport, host, self.contacts.crowd(), now);
+            if self.transport.peers.get(&host).is_some_and(|peer| due(peer.indirect.next_seek)) {
+                indirect_path::rescue(&mut self.transport, host, self.contacts.crowd(), now);
             }
             punch::handle_timeout(&mut self.transport, &self.reflexive, host, now);
         }

@@ -95,7 +95,7 @@ impl Server {
         }
 
         // A relay has one budget for all of a member's gossip, including its probes.
-        let has_budget = if peer.bypass.in_use.is_some() {
+        let has_budget = if peer.indirect.in_use.is_some() {
             peer.answers.take(ANSWER_RATE, bytes, now)
         } else {
             self.members.entry(host).or_insert_with(|| Bucket::full(MEMBER_RATE, now)).take(MEMBER_RATE, bytes, now)

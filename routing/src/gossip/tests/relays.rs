@@ -3,16 +3,16 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use overlay_wire::gossip::body::{FEATURE_BYPASS, FEATURE_RELAYS, FEATURE_USES_RELAYS};
+use overlay_wire::gossip::body::{FEATURE_INDIRECT_PATHS, FEATURE_RELAYS, FEATURE_USES_RELAYS};
 use overlay_wire::gossip::envelope::join_header;
 use overlay_wire::membership::{Certificate, Labels};
 use overlay_wire::relay::{FROM_RELAY, HEADER_BYTES, TO_RELAY};
 
 use super::certified::{SECOND, all_know_all, ca, certify, cluster, said};
 use super::sim::{Nat, NatKind, Sim, address, key, member, own_host};
-use crate::gossip::{Bypass, GossipEvent, MemberState, OwnHost, ReflexiveUse, RelaySettings};
+use crate::gossip::{GossipEvent, IndirectPath, MemberState, OwnHost, ReflexiveUse, RelaySettings};
 
-const ALL: u64 = FEATURE_BYPASS | FEATURE_USES_RELAYS | FEATURE_RELAYS;
+const ALL: u64 = FEATURE_INDIRECT_PATHS | FEATURE_USES_RELAYS | FEATURE_RELAYS;
 
 fn set_features(sim: &mut Sim, index: usize, features: u64) {
     let (gossip, now) = (&mut sim.nodes[index].gossip, sim.now);
@@ -41,19 +41,20 @@ fn behind(kind: NatKind, count: usize, seed: u64) -> Sim {
     sim
 }
 
-fn bypass(sim: &Sim, at: usize, of: usize) -> Option<Bypass> {
+fn indirect(sim: &Sim, at: usize, of: usize) -> Option<IndirectPath> {
     sim.nodes[at].gossip.member(sim.id(of)).unwrap().bypass
 }
 
 /// Whether the first two reach each other through this node.
 fn through(sim: &Sim, relay: usize) -> bool {
-    let is_so =
-        |at, of| bypass(sim, at, of) == Some(Bypass::Relay(sim.id(relay))) && sim.state(of, at) == MemberState::Up;
+    let is_so = |at, of| {
+        indirect(sim, at, of) == Some(IndirectPath::Relay(sim.id(relay))) && sim.state(of, at) == MemberState::Up
+    };
     is_so(0, 1) && is_so(1, 0)
 }
 
 fn is_direct(sim: &Sim) -> bool {
-    sim.all_up() && bypass(sim, 0, 1).is_none() && bypass(sim, 1, 0).is_none()
+    sim.all_up() && indirect(sim, 0, 1).is_none() && indirect(sim, 1, 0).is_none()
 }
 
 fn changes(sim: &Sim) -> usize {
@@ -128,7 +129,7 @@ fn other_relay_takes_over_when_one_dies() {
         let mut sim = behind(NatKind::Symmetric, 4, seed);
         sim.run_until(SECOND * 5, Sim::all_up);
         sim.run_for(SECOND * 5);
-        let dead = if bypass(&sim, 0, 1) == Some(Bypass::Relay(sim.id(2))) { 2 } else { 3 };
+        let dead = if indirect(&sim, 0, 1) == Some(IndirectPath::Relay(sim.id(2))) { 2 } else { 3 };
         sim.nodes[dead].alive = false;
         sim.run_until(SECOND * 5 / 2, |sim| through(sim, 5 - dead));
     }
@@ -197,7 +198,7 @@ fn label_confines_relaying() {
     sim.run_until(SECOND * 5, |sim| through(sim, 3));
     sim.nodes[3].alive = false;
     sim.run_for(SECOND * 20);
-    assert_eq!((sim.state(1, 0), bypass(&sim, 0, 1)), (MemberState::Degraded, None));
+    assert_eq!((sim.state(1, 0), indirect(&sim, 0, 1)), (MemberState::Degraded, None));
 }
 
 #[test]

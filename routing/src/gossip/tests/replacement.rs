@@ -4,7 +4,9 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use overlay_wire::gossip::Message;
-use overlay_wire::gossip::body::{FEATURE_BYPASS, FEATURE_KEY_REPLACEMENT, FEATURE_RELAYS, FEATURE_USES_RELAYS};
+use overlay_wire::gossip::body::{
+    FEATURE_INDIRECT_PATHS, FEATURE_KEY_REPLACEMENT, FEATURE_RELAYS, FEATURE_USES_RELAYS,
+};
 use overlay_wire::relay::RelayHeader;
 use overlay_wire::{Encapsulation, HostId};
 
@@ -20,7 +22,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 pub(super) const DAY: Duration = HOUR.saturating_mul(24);
 /// A whole replacement, with time to spare.
 const REPLACEMENT: Duration = Duration::from_secs(30);
-const OLDER: u64 = FEATURE_BYPASS | FEATURE_USES_RELAYS | FEATURE_RELAYS;
+const OLDER: u64 = FEATURE_INDIRECT_PATHS | FEATURE_USES_RELAYS | FEATURE_RELAYS;
 const NEWER: u64 = OLDER | FEATURE_KEY_REPLACEMENT;
 /// The interval between packets, and the time that each is under way.
 const STEP: Duration = Duration::from_millis(5);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use overlay_routing::gossip::{Bypass, MemberState, MemberView};
+use overlay_routing::gossip::{IndirectPath, MemberState, MemberView};
 
 use super::Request;
 use crate::sim::cast;
@@ -46,7 +46,7 @@ pub(super) fn run(request: &Request) -> Result<Outcome, Box<Violation>> {
     world.run_for(Duration::from_secs(20))?;
     let sent = world.traffic().iter().zip(before).map(|(now, before)| now.bytes - before.bytes).max().unwrap_or(0);
 
-    let dead = Some(Bypass::Relay(cast::identity(0).host_id()));
+    let dead = Some(IndirectPath::Relay(cast::identity(0).host_id()));
     let orphans = views(&world).filter(|(.., view)| view.bypass == dead).count();
     world.apply(Fault::Crash(0, Damage::None))?;
     let has_moved = |world: &World| views(world).all(|(.., it)| it.bypass != dead && it.state != MemberState::Degraded);

@@ -11,7 +11,9 @@ use overlay_routing::gossip::{
 };
 use overlay_routing::identity::IdentityKey;
 use overlay_routing::membership::CaKey;
-use overlay_wire::gossip::body::{FEATURE_BYPASS, FEATURE_CLOCK, FEATURE_PODS, FEATURE_RELAYS, FEATURE_USES_RELAYS};
+use overlay_wire::gossip::body::{
+    FEATURE_CLOCK, FEATURE_INDIRECT_PATHS, FEATURE_PODS, FEATURE_RELAYS, FEATURE_USES_RELAYS,
+};
 use overlay_wire::gossip::{Grant, RouteAnnouncement, envelope};
 use overlay_wire::kubernetes::NODE_LABEL;
 use overlay_wire::kubernetes::policy::{Pod, Workload};
@@ -190,7 +192,7 @@ fn node(index: usize, now: Instant, epoch: u64) -> Gossip {
             wireguard_key: [index as u8 + 1; 32],
             encapsulation: Encapsulation::Wireguard,
             mtu: Mtu::ETHERNET,
-            features: FEATURE_CLOCK | FEATURE_PODS | FEATURE_BYPASS | FEATURE_USES_RELAYS | FEATURE_RELAYS,
+            features: FEATURE_CLOCK | FEATURE_PODS | FEATURE_INDIRECT_PATHS | FEATURE_USES_RELAYS | FEATURE_RELAYS,
             software: "fuzz".to_owned(),
             prefixes: vec![prefix(index).parse().expect("a fixed prefix parses")],
         },

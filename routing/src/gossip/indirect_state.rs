@@ -14,7 +14,7 @@ const MAX_TRIALS: usize = 32;
 
 /// A path to a member through a relay or over TCP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Bypass {
+pub enum IndirectPath {
     /// Through this member.
     Relay(HostId),
     /// Over a TCP stream.
@@ -25,19 +25,19 @@ pub enum Bypass {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Path {
     Direct(SocketAddr),
-    Bypass(Bypass),
+    IndirectPath(IndirectPath),
 }
 
 impl Path {
     /// The path of a datagram that came from this address without a relay.
     pub(super) fn of(address: SocketAddr) -> Self {
-        StreamId::at(address).map_or(Self::Direct(address), |stream| Self::Bypass(Bypass::Stream(stream)))
+        StreamId::at(address).map_or(Self::Direct(address), |stream| Self::IndirectPath(IndirectPath::Stream(stream)))
     }
 
     pub(super) fn direct(self) -> Option<SocketAddr> {
         match self {
             Self::Direct(address) => Some(address),
-            Self::Bypass(_) => None,
+            Self::IndirectPath(_) => None,
         }
     }
 }
@@ -56,14 +56,14 @@ pub(super) enum Aim {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct BypassTrial {
+pub(super) struct CandidateProbe {
     pub(super) nonce: u64,
     pub(super) path: Path,
     pub(super) sent: Instant,
     pub(super) aim: Aim,
 }
 
-/// The search for a direct path while a bypass is in use.
+/// The search for a direct path while an indirect path is in use.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Search {
     /// The address that was in use before.
@@ -83,36 +83,36 @@ pub(super) struct Search {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct BypassState {
-    /// The bypass in use, and since when there has been one.
-    pub(super) in_use: Option<(Bypass, Instant)>,
+pub(super) struct IndirectPathState {
+    /// The indirect path in use, and since when there has been one.
+    pub(super) in_use: Option<(IndirectPath, Instant)>,
     pub(super) search: Search,
-    trials: Vec<BypassTrial>,
+    trials: Vec<CandidateProbe>,
     /// A member that has just reached it, or relayed for it.
     pub(super) helper: Option<HostId>,
     /// The stream on which it has last answered or sent a path probe.
     pub(super) stream: Option<StreamId>,
-    /// When bypasses are next tried.
+    /// When indirect paths are next tried.
     pub(super) next_seek: Option<Instant>,
     /// When other relays are next compared with the one in use, and the one that was faster last time.
     pub(super) next_compare: Option<Instant>,
     pub(super) faster: Option<HostId>,
     /// When it last answered any probe directly, however late.
     pub(super) answered_directly: Option<Instant>,
-    /// When the last bypass ended, and how long the search had rested before.
+    /// When the last indirect path ended, and how long the search had rested before.
     pub(super) returned: Option<(Instant, Duration)>,
 }
 
-impl BypassState {
-    pub(super) fn current(&self) -> Option<Bypass> {
-        self.in_use.map(|(bypass, _)| bypass)
+impl IndirectPathState {
+    pub(super) fn current(&self) -> Option<IndirectPath> {
+        self.in_use.map(|(indirect, _)| indirect)
     }
 
     pub(super) fn due(&self) -> Option<Instant> {
         [self.next_seek, self.search.next_step, self.search.next_check].into_iter().flatten().min()
     }
 
-    /// Stops using a bypass. Returns whether there was one.
+    /// Stops using an indirect path. Returns whether there was one.
     pub(super) fn end(&mut self) -> bool {
         (self.search, self.trials, self.next_compare, self.faster) = Default::default();
         self.in_use.take().is_some()
@@ -122,7 +122,7 @@ impl BypassState {
         self.trials.clear();
     }
 
-    pub(super) fn add_trial(&mut self, trial: BypassTrial) {
+    pub(super) fn add_trial(&mut self, trial: CandidateProbe) {
         self.trials.retain(|old| trial.sent.saturating_duration_since(old.sent) < TRIAL_LIFE);
         if self.trials.len() >= MAX_TRIALS {
             self.trials.remove(0);
@@ -136,7 +136,7 @@ impl BypassState {
     }
 
     /// Removes the trial that an answer on this path belongs to.
-    pub(super) fn take_trial(&mut self, nonce: u64, path: Path, now: Instant) -> Option<BypassTrial> {
+    pub(super) fn take_trial(&mut self, nonce: u64, path: Path, now: Instant) -> Option<CandidateProbe> {
         let at = self.trials.iter().position(|trial| trial.nonce == nonce && trial.path == path)?;
         Some(self.trials.remove(at)).filter(|trial| now.saturating_duration_since(trial.sent) < TRIAL_LIFE)
     }

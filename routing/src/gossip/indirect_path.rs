@@ -10,7 +10,7 @@ use overlay_wire::gossip::Message;
 use overlay_wire::gossip::body::FEATURE_USES_RELAYS;
 use rand_core::RngCore as _;
 
-use super::bypass_state::{Aim, Bypass, BypassTrial, Path};
+use super::indirect_state::{Aim, CandidateProbe, IndirectPath, Path};
 use super::peer::Peer;
 use super::punch;
 use super::transport::Transport;
@@ -36,51 +36,51 @@ impl Peer {
         !matches!(self.state, MemberState::Up | MemberState::Suspect) || self.verification.failed >= rounds
     }
 
-    /// Has bypasses tried soon, unless a direct answer comes first.
-    pub(super) fn seek_bypass(&mut self, now: Instant) {
-        if self.features & FEATURE_USES_RELAYS != 0 || self.bypass.stream.is_some() {
-            self.bypass.next_seek.get_or_insert(now + HEAD_START);
+    /// Schedules probes of indirect paths, unless a direct answer comes first.
+    pub(super) fn schedule_indirect_search(&mut self, now: Instant) {
+        if self.features & FEATURE_USES_RELAYS != 0 || self.indirect.stream.is_some() {
+            self.indirect.next_seek.get_or_insert(now + HEAD_START);
         }
     }
 }
 
-/// Tries the bypasses to a member whose path fails. `crowd` is the number of members that are away.
+/// Tries the indirect paths to a member whose path fails. `crowd` is the number of members that are away.
 pub(super) fn rescue(transport: &mut Transport, host: HostId, crowd: u32, now: Instant) {
     let Some(peer) = transport.peers.get_mut(&host) else { return };
-    peer.bypass.next_seek = None;
+    peer.indirect.next_seek = None;
     if !peer.is_failing() {
         return;
     }
-    let (stream, current) = (peer.bypass.stream.map(Bypass::Stream), peer.bypass.current());
+    let (stream, current) = (peer.indirect.stream.map(IndirectPath::Stream), peer.indirect.current());
     let mut relays = relays_to(transport, host);
     if crowd >= CROWD && relays.len() > 1 {
-        relays.retain(|relay| Some(Bypass::Relay(*relay)) != current);
+        relays.retain(|relay| Some(IndirectPath::Relay(*relay)) != current);
         relays = vec![relays[transport.rng.next_u32() as usize % relays.len()]];
     }
-    for bypass in stream.into_iter().chain(relays.into_iter().map(Bypass::Relay)) {
-        try_path(transport, host, Path::Bypass(bypass), Aim::Rescue, now);
+    for indirect_path in stream.into_iter().chain(relays.into_iter().map(IndirectPath::Relay)) {
+        try_path(transport, host, Path::IndirectPath(indirect_path), Aim::Rescue, now);
     }
 }
 
 /// Tries the relays other than the one in use.
 pub(super) fn try_other_relays(transport: &mut Transport, host: HostId, aim: Aim, now: Instant) {
-    let current = transport.peers.get(&host).and_then(|peer| peer.bypass.current());
-    for relay in relays_to(transport, host).into_iter().map(Bypass::Relay).filter(|it| Some(*it) != current) {
-        try_path(transport, host, Path::Bypass(relay), aim, now);
+    let current = transport.peers.get(&host).and_then(|peer| peer.indirect.current());
+    for relay in relays_to(transport, host).into_iter().map(IndirectPath::Relay).filter(|it| Some(*it) != current) {
+        try_path(transport, host, Path::IndirectPath(relay), aim, now);
     }
 }
 
 /// Compares the relays of a few members that are due.
 pub(super) fn compare_tick(transport: &mut Transport, now: Instant) {
-    let is_due = |peer: &&Peer| peer.bypass.next_compare.is_some_and(|at| at <= now);
+    let is_due = |peer: &&Peer| peer.indirect.next_compare.is_some_and(|at| at <= now);
     let due: Vec<HostId> = transport.peers.values().filter(is_due).map(|peer| peer.host).take(4).collect();
     let pause = COMPARE_EVERY * punch::slowness(transport);
     for host in due {
         let Some(peer) = transport.peers.get_mut(&host) else { continue };
-        peer.bypass.next_compare = Some(now + pause);
+        peer.indirect.next_compare = Some(now + pause);
         // A stream that has stalled once may work again.
-        if let Some(stream) = peer.bypass.stream {
-            try_path(transport, host, Path::Bypass(Bypass::Stream(stream)), Aim::Replace, now);
+        if let Some(stream) = peer.indirect.stream {
+            try_path(transport, host, Path::IndirectPath(IndirectPath::Stream(stream)), Aim::Replace, now);
         }
         try_other_relays(transport, host, Aim::Compare, now);
     }
@@ -91,7 +91,7 @@ fn relays_to(transport: &mut Transport, host: HostId) -> Vec<HostId> {
     let Some(peer) = transport.peers.get(&host).filter(|peer| peer.features & FEATURE_USES_RELAYS != 0) else {
         return Vec::new();
     };
-    let named = peer.bypass.helper.iter().chain(&peer.bypass.faster).chain(&peer.reach.relays);
+    let named = peer.indirect.helper.iter().chain(&peer.indirect.faster).chain(&peer.reach.relays);
     let named: Vec<HostId> = named.chain(&transport.relaying.home_relays).copied().collect();
     let mut found = Vec::new();
     for relay in named.into_iter().chain(transport.random_reachable(DRAWN, host)) {
@@ -105,35 +105,35 @@ fn relays_to(transport: &mut Transport, host: HostId) -> Vec<HostId> {
 pub(super) fn try_path(transport: &mut Transport, host: HostId, path: Path, aim: Aim, now: Instant) {
     let nonce = transport.rng.next_u64();
     let Some(peer) = transport.peers.get_mut(&host) else { return };
-    peer.bypass.add_trial(BypassTrial { nonce, path, sent: now, aim });
+    peer.indirect.add_trial(CandidateProbe { nonce, path, sent: now, aim });
     transport.send_on(host, &Message::PathProbe { nonce }, path);
 }
 
-/// Handles the answer to a trial of a bypass. Returns whether the bypass is now in use.
+/// Handles the answer to a probe of an indirect path. Returns whether that path is now in use.
 pub(super) fn handle_answer(
     transport: &mut Transport,
     host: HostId,
-    found: Bypass,
-    trial: BypassTrial,
+    found: IndirectPath,
+    trial: CandidateProbe,
     now: Instant,
 ) -> bool {
     let leads = transport.host() < host;
     let Some(peer) = transport.peers.get_mut(&host) else { return false };
-    let (round_trip, current) = (now.saturating_duration_since(trial.sent), peer.bypass.current());
-    if let Bypass::Stream(stream) = found {
-        peer.bypass.stream = Some(stream);
+    let (round_trip, current) = (now.saturating_duration_since(trial.sent), peer.indirect.current());
+    if let IndirectPath::Stream(stream) = found {
+        peer.indirect.stream = Some(stream);
     }
     let is_recent = |at: Instant| now.saturating_duration_since(at) < DIRECT_GRACE;
     let should_switch = match (current, trial.aim, found) {
-        (None, ..) => peer.is_failing() && !peer.bypass.answered_directly.is_some_and(is_recent),
+        (None, ..) => peer.is_failing() && !peer.indirect.answered_directly.is_some_and(is_recent),
         (Some(current), ..) if current == found => false,
         // Only a stream lets the member relay for this host.
-        (Some(Bypass::Relay(_)), _, Bypass::Stream(_)) | (_, Aim::Replace, _) => true,
-        (_, Aim::Compare, Bypass::Relay(relay)) => {
+        (Some(IndirectPath::Relay(_)), _, IndirectPath::Stream(_)) | (_, Aim::Replace, _) => true,
+        (_, Aim::Compare, IndirectPath::Relay(relay)) => {
             let is_faster = peer.rtt.is_some_and(|old| round_trip + MIN_GAIN.max(old / 5) <= old);
-            let was_faster = peer.bypass.faster.take_if(|faster| *faster == relay).is_some();
-            if is_faster && !was_faster && peer.bypass.faster.is_none() {
-                (peer.bypass.faster, peer.bypass.next_compare) = (Some(relay), Some(now));
+            let was_faster = peer.indirect.faster.take_if(|faster| *faster == relay).is_some();
+            if is_faster && !was_faster && peer.indirect.faster.is_none() {
+                (peer.indirect.faster, peer.indirect.next_compare) = (Some(relay), Some(now));
             }
             is_faster && was_faster
         }
@@ -142,14 +142,14 @@ pub(super) fn handle_answer(
     if !should_switch {
         return false;
     }
-    let since = peer.bypass.in_use.map_or(now, |(_, since)| since);
+    let since = peer.indirect.in_use.map_or(now, |(_, since)| since);
     if current.is_none() {
         punch::begin_search(peer, leads, now);
     }
-    peer.bypass.forget_trials();
-    peer.bypass.in_use = Some((found, since));
-    peer.bypass.next_compare = matches!(found, Bypass::Relay(_)).then_some(now + COMPARE_EVERY);
-    (peer.validated_source, peer.probe, peer.rtt, peer.bypass.faster) = (None, None, Some(round_trip), None);
+    peer.indirect.forget_trials();
+    peer.indirect.in_use = Some((found, since));
+    peer.indirect.next_compare = matches!(found, IndirectPath::Relay(_)).then_some(now + COMPARE_EVERY);
+    (peer.validated_source, peer.probe, peer.rtt, peer.indirect.faster) = (None, None, Some(round_trip), None);
     transport.outbox.emit(GossipEvent::PathChanged { host, bypass: Some(found) });
     true
 }

@@ -7,8 +7,8 @@ use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
 use overlay_director::View;
 use overlay_forwarder::underlay::route::are_private_elsewhere;
-use overlay_routing::gossip::{Bypass, MemberView};
-use overlay_wire::gossip::body::{FEATURE_BYPASS, FEATURE_USES_RELAYS};
+use overlay_routing::gossip::{IndirectPath, MemberView};
+use overlay_wire::gossip::body::{FEATURE_INDIRECT_PATHS, FEATURE_USES_RELAYS};
 
 use crate::health::doctor::{Cause, NoPath};
 use crate::requests::peers::no_path::{self, OwnSide};
@@ -16,14 +16,14 @@ use crate::state::gossip_view::GossipView;
 
 /// The relay through which a member is reached.
 pub(crate) fn relay_of<'a>(view: &'a View, member: &MemberView) -> Option<&'a MemberView> {
-    let Some(Bypass::Relay(relay)) = member.bypass else { return None };
+    let Some(IndirectPath::Relay(relay)) = member.bypass else { return None };
     view.members.get(view.members.binary_search_by_key(&relay, |it| it.host).ok()?)
 }
 
 /// Says why there is no direct path to a member, and what would give one.
 pub(crate) fn no_direct_path(gossip_view: &GossipView, config: &Config, member: &MemberView) -> NoPath {
     let (view, name, port) = (gossip_view.view.load(), &member.name, config.overlay.listen_port);
-    let is_stream = |it: &MemberView| matches!(it.bypass, Some(Bypass::Stream(_)));
+    let is_stream = |it: &MemberView| matches!(it.bypass, Some(IndirectPath::Stream(_)));
     let is_direct = |it: &MemberView| it.state.is_reachable() && it.bypass.is_none();
     let without_udp = |why: String, between: &str| NoPath {
         why,
@@ -41,11 +41,12 @@ pub(crate) fn no_direct_path(gossip_view: &GossipView, config: &Config, member: 
 }
 
 /// Says why no relay or stream reaches a member either.
-pub(crate) fn no_bypass(gossip_view: &GossipView, config: &Config, member: &MemberView) -> String {
+pub(crate) fn no_indirect_path(gossip_view: &GossipView, config: &Config, member: &MemberView) -> String {
     let (view, name) = (gossip_view.view.load(), &member.name);
-    let is_old = |it: &&MemberView| it.state.is_reachable() && it.host != member.host && it.lacks(FEATURE_BYPASS);
+    let is_old =
+        |it: &&MemberView| it.state.is_reachable() && it.host != member.host && it.lacks(FEATURE_INDIRECT_PATHS);
     let old: Vec<&str> = view.members.iter().filter(is_old).map(|it| it.name.as_str()).collect();
-    if member.lacks(FEATURE_BYPASS) {
+    if member.lacks(FEATURE_INDIRECT_PATHS) {
         format!("or upgrade {name}, whose release cannot use relays")
     } else if !config.relay.uses {
         "or allow a relay: relay.use is off on this host".to_owned()
