@@ -5,7 +5,7 @@
 //! It is the only part of the overlay that may read Secrets. It says nothing to a proxy until it has listed every kind, so that its own
 //! restart takes no route away. `docs/adr/0030-gateways-in-kubernetes.md` has the reasons for the design.
 //!
-//! Several run at once. All translate, and `standing` says which of them writes and which feeds the proxies.
+//! Several run at once. All translate, and `role` says which of them writes and which feeds the proxies.
 
 mod addresses;
 mod certificates;
@@ -27,9 +27,9 @@ mod port;
 mod proxy_names;
 mod report;
 mod resources;
+mod role;
 mod settings;
 mod shape;
-mod standing;
 mod state;
 mod status;
 #[cfg(test)]
@@ -63,8 +63,8 @@ use self::lease::Candidate;
 use self::objects::Stale;
 use self::peers::Peers;
 use self::port::Port;
+use self::role::ControllerRole;
 use self::settings::{FEED_PORT, GatewaySettings};
-use self::standing::Standing;
 use self::state::{Controller, State};
 use self::writer::Writer;
 use crate::api;
@@ -74,8 +74,8 @@ use crate::watch::Watcher;
 
 /// How often the names of backends are looked up.
 const LOOK_UP_EVERY: Duration = Duration::from_secs(5);
-/// How often the deadlines of the standing are checked.
-const CHECK_STANDING_EVERY: Duration = Duration::from_millis(250);
+/// How often the deadlines that decide this controller's role are checked.
+const CHECK_ROLE_EVERY: Duration = Duration::from_millis(250);
 
 /// Runs the controller until `stop` ends, and then releases the Lease.
 pub(crate) async fn run(common: Settings, stop: impl Future<Output = ()>) -> Result<()> {
@@ -90,7 +90,7 @@ pub(crate) async fn run(common: Settings, stop: impl Future<Output = ()>) -> Res
         () = &mut stop => return Ok(()),
     };
 
-    let mut state = State { standing: Standing::new(pod.name.clone(), pod.replicas), ..State::default() };
+    let mut state = State { role: ControllerRole::new(pod.name.clone(), pod.replicas), ..State::default() };
     state.cache.fallback = identity.fallback.clone();
     let controller = Controller::new(settings, state);
 
@@ -142,8 +142,8 @@ pub(crate) async fn run(common: Settings, stop: impl Future<Output = ()>) -> Res
 async fn take_part(feed: Feed, peers: &Peers, candidate: &Candidate<'_>, listener: TcpListener) -> Infallible {
     let check_deadlines = async {
         loop {
-            sleep(CHECK_STANDING_EVERY).await;
-            peers.controller.change_standing(|_| ());
+            sleep(CHECK_ROLE_EVERY).await;
+            peers.controller.change_role(|_| ());
         }
     };
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use overlay_control::api::{
-    CertifiedNode, CustodyRequest, CustodyResponse, NodeMembership, NodeStanding, SecretText, call,
+    CertifiedNode, CustodyRequest, CustodyResponse, NodeMembership, NodeMembershipStatus, SecretText, call,
 };
 use overlay_control::{ApiError, Code};
 use overlay_wire::{HostId, Prefix};
@@ -110,10 +110,10 @@ impl Joiner {
         let (mut pause, mut fine_at) = (PAUSE.0, Instant::now());
         loop {
             let seen = changes.borrow_and_update().clone();
-            let wait = match self.standing(&seen).await {
+            let wait = match self.node_status(&seen).await {
                 // An unreachable daemon is not a membership problem.
                 Err(_) => PAUSE.0,
-                Ok(standing) => match self.step(standing, &seen).await {
+                Ok(node_status) => match self.step(node_status, &seen).await {
                     Ok(()) => {
                         problems.set("join", Vec::new());
                         (pause, fine_at) = (PAUSE.0, Instant::now());
@@ -134,23 +134,23 @@ impl Joiner {
         }
     }
 
-    async fn standing(&self, seen: &Seen) -> Result<NodeStanding, ApiError> {
+    async fn node_status(&self, seen: &Seen) -> Result<NodeMembershipStatus, ApiError> {
         let issuer = seen.issuer.as_ref().and_then(|issuer| issuer.host);
         match ask_daemon(&self.daemon, CustodyRequest::Standing { issuer }).await? {
-            CustodyResponse::Standing(standing) => Ok(standing),
+            CustodyResponse::Standing(node_status) => Ok(node_status),
             _ => Err(admission::unexpected()),
         }
     }
 
-    async fn step(&mut self, standing: NodeStanding, seen: &Seen) -> Result<(), ApiError> {
-        let member = match standing {
-            NodeStanding::Foreign(cluster) => return Err(foreign(&cluster)),
+    async fn step(&mut self, node_status: NodeMembershipStatus, seen: &Seen) -> Result<(), ApiError> {
+        let member = match node_status {
+            NodeMembershipStatus::Foreign(cluster) => return Err(foreign(&cluster)),
             _ if seen.node == OwnNode::Deleted => return Err(deleted()),
-            NodeStanding::Standby => {
+            NodeMembershipStatus::Standby => {
                 self.setback.as_ref().map_or(Ok(()), |setback| setback.check(Instant::now()))?;
                 return self.consult(seen, None).await;
             }
-            NodeStanding::Node(member) => member,
+            NodeMembershipStatus::Node(member) => member,
         };
         self.setback = None;
         if let Some(cause) = outdated(&member, seen) {
@@ -217,8 +217,8 @@ impl Joiner {
         ask_daemon(&self.daemon, CustodyRequest::Leave { host, subnets }).await?;
         let left = async {
             loop {
-                match self.standing(seen).await {
-                    Ok(NodeStanding::Node(member)) if member.host == host => {}
+                match self.node_status(seen).await {
+                    Ok(NodeMembershipStatus::Node(member)) if member.host == host => {}
                     Err(_) => {}
                     Ok(_) => return,
                 }

@@ -12,7 +12,7 @@ use overlay_forwarder::peers::{Peer, PeerKind};
 use overlay_forwarder::probe::DataState;
 use overlay_forwarder::shared::Datagram;
 use overlay_routing::gossip::SentRecords;
-use overlay_services::edge::Standing;
+use overlay_services::edge::AnnouncerStatus;
 use overlay_wire::neighbour::Mac;
 
 use super::{Driver, DriverParts};
@@ -184,11 +184,11 @@ fn load_findings(parts: &DriverParts, saved: &SavedPeer) {
 
 fn save_election(outcome: Outcome, since: Instant, now: Instant) -> SavedElection {
     match outcome {
-        Outcome::OnLink(interface, Standing::Announcing { rivals }) => {
+        Outcome::OnLink(interface, AnnouncerStatus::Announcing { rivals }) => {
             SavedElection::Announcing { interface, age: now.saturating_duration_since(since), rivals }
         }
-        Outcome::OnLink(interface, Standing::Standby) => SavedElection::Standby { interface },
-        Outcome::OnLink(interface, Standing::Blocked(Mac(by))) => SavedElection::Blocked { interface, by },
+        Outcome::OnLink(interface, AnnouncerStatus::Standby) => SavedElection::Standby { interface },
+        Outcome::OnLink(interface, AnnouncerStatus::Blocked(Mac(by))) => SavedElection::Blocked { interface, by },
         Outcome::Own => SavedElection::Own,
         Outcome::Unfit(why) => SavedElection::Unfit(why),
     }
@@ -197,10 +197,10 @@ fn save_election(outcome: Outcome, since: Instant, now: Instant) -> SavedElectio
 fn load_election(saved: SavedElection) -> Outcome {
     match saved {
         SavedElection::Announcing { interface, rivals, .. } => {
-            Outcome::OnLink(interface, Standing::Announcing { rivals })
+            Outcome::OnLink(interface, AnnouncerStatus::Announcing { rivals })
         }
-        SavedElection::Standby { interface } => Outcome::OnLink(interface, Standing::Standby),
-        SavedElection::Blocked { interface, by } => Outcome::OnLink(interface, Standing::Blocked(Mac(by))),
+        SavedElection::Standby { interface } => Outcome::OnLink(interface, AnnouncerStatus::Standby),
+        SavedElection::Blocked { interface, by } => Outcome::OnLink(interface, AnnouncerStatus::Blocked(Mac(by))),
         SavedElection::Own => Outcome::Own,
         SavedElection::Unfit(why) => Outcome::Unfit(why),
     }

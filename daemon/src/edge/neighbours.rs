@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use overlay_director::elections::{Orders, Outcome, Outcomes};
 use overlay_forwarder::neighbours::{NeighbourSocket, wait};
-use overlay_services::edge::{Announcer, Candidacy, Standing};
+use overlay_services::edge::{Announcer, AnnouncerStatus, Candidacy};
 use overlay_wire::HostId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -149,7 +149,7 @@ struct Elections {
     announcer: Announcer,
     /// Sockets by interface index and whether they are IPv4.
     sockets: BTreeMap<(u32, bool), NeighbourSocket>,
-    /// The outcomes, apart from the standings in them.
+    /// The outcomes, apart from the roles in them.
     fixed: Outcomes,
     /// A predecessor's tenures, until the first scan. Its outcomes stay active until then.
     inherited: Option<Tenures>,
@@ -157,7 +157,7 @@ struct Elections {
 
 impl Elections {
     fn run(mut self, shared: &Shared, woken: &UnixDatagram, outcomes: &watch::Sender<Outcomes>) {
-        let mut standings = Vec::new();
+        let mut roles = Vec::new();
         loop {
             let is_woken = std::iter::from_fn(|| woken.recv(&mut [0]).ok()).count() > 0;
             if is_woken {
@@ -178,9 +178,9 @@ impl Elections {
             }
             self.announcer.handle_timeout(Instant::now());
             self.transmit();
-            if self.inherited.is_none() && (is_woken || !self.announcer.standings().eq(standings.iter().copied())) {
+            if self.inherited.is_none() && (is_woken || !self.announcer.standings().eq(roles.iter().copied())) {
                 *shared.announced.lock() = self.announcer.tenures().collect();
-                standings = self.announcer.standings().collect();
+                roles = self.announcer.standings().collect();
                 let next = self.outcomes();
                 outcomes.send_if_modified(|known| std::mem::replace(known, next) != *known);
             }
@@ -208,7 +208,7 @@ impl Elections {
                             candidacies
                                 .insert(*address, Candidacy { link: key.0, mac: interface.mac, turn: order.turn });
                             listening.entry(key).or_default().push(*address);
-                            Outcome::OnLink(interface.name.clone(), Standing::Standby)
+                            Outcome::OnLink(interface.name.clone(), AnnouncerStatus::Standby)
                         }
                         Err(error) => Outcome::Unfit(format!("no packet socket opens on {}: {error}", interface.name)),
                     }
@@ -243,9 +243,9 @@ impl Elections {
 
     fn outcomes(&self) -> Outcomes {
         let mut outcomes = self.fixed.clone();
-        for (address, standing) in self.announcer.standings() {
+        for (address, role) in self.announcer.standings() {
             if let Some(Outcome::OnLink(_, known)) = outcomes.get_mut(&address) {
-                *known = standing;
+                *known = role;
             }
         }
         outcomes

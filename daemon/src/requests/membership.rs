@@ -13,7 +13,7 @@ use overlay_control::api::{CertificateInfo, MembershipRequest, MembershipRespons
 use overlay_control::{ApiError, Code, Timestamp};
 use overlay_director::PeerTable;
 use overlay_director::revocation::Reason;
-use overlay_routing::gossip::{Authority, Standing};
+use overlay_routing::gossip::{Authority, CertificateStatus};
 use overlay_routing::membership::ca_id;
 use overlay_wire::HostId;
 use overlay_wire::membership::{CaId, GrantAction, Rights, SignedCertificate, TokenId};
@@ -234,7 +234,7 @@ impl MembershipRequests {
         let now = unix_now();
         let revoked = self.member_state.revoked.load();
         let authorities: Vec<CaId> = self.member_state.trusted.load().iter().map(ca_id).collect();
-        let mut known: BTreeMap<HostId, (SignedCertificate, Option<Standing>)> = BTreeMap::new();
+        let mut known: BTreeMap<HostId, (SignedCertificate, Option<CertificateStatus>)> = BTreeMap::new();
         if let Some(issuer) = &*self.member_state.issuer.load() {
             for signed in &issuer.issued {
                 if let Some(host) = custody::subject(signed) {
@@ -252,8 +252,8 @@ impl MembershipRequests {
         }
         let mut shown: Vec<CertificateInfo> = known
             .into_iter()
-            .map(|(host, (signed, standing))| {
-                let mut info = certificate_info(host, &signed, standing, now);
+            .map(|(host, (signed, status))| {
+                let mut info = certificate_info(host, &signed, status, now);
                 info.own = host == self.host_info.id;
                 // A certificate from a retired authority counts as revoked.
                 if revoked.contains(&host) || !authorities.contains(&signed.certificate.ca) {
@@ -267,12 +267,17 @@ impl MembershipRequests {
     }
 }
 
-fn certificate_info(host: HostId, signed: &SignedCertificate, standing: Option<Standing>, now: u64) -> CertificateInfo {
+fn certificate_info(
+    host: HostId,
+    signed: &SignedCertificate,
+    status: Option<CertificateStatus>,
+    now: u64,
+) -> CertificateInfo {
     let certificate = &signed.certificate;
-    let state = match standing {
-        Some(Standing::Expired) => Validity::Expired,
-        Some(Standing::NotYet) => Validity::Early,
-        // While the clock is suspect, all have full standing whatever their dates.
+    let state = match status {
+        Some(CertificateStatus::Expired) => Validity::Expired,
+        Some(CertificateStatus::NotYet) => Validity::Early,
+        // While the clock is suspect, all count as valid whatever their dates.
         _ if certificate.is_valid_at(now) => Validity::Valid,
         _ if now < certificate.not_before => Validity::Early,
         _ => Validity::Expired,

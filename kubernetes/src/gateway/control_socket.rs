@@ -22,8 +22,8 @@ use tokio::time::{sleep, timeout};
 use super::addresses;
 use super::peers::{Peers, Purpose};
 use super::report;
+use super::role::Feeder;
 use super::settings::GatewaySettings;
-use super::standing::Feeder;
 use super::state::{Controller, State};
 use crate::admission::tls::{receive, receive_at_most, send};
 

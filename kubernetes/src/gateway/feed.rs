@@ -176,7 +176,7 @@ impl Feed {
             settings: in_force.is_none().then(|| self.controller.settings.proxy_text(&account.key)),
             is_tapped: state.requests.is_tapped(),
             is_counted: state.counted_until.is_some(),
-            max_silence_ms: state.standing.silence.limit(Instant::now()).as_millis().try_into().ok(),
+            max_silence_ms: state.role.silence.limit(Instant::now()).as_millis().try_into().ok(),
             ..difference(in_force, &snapshot)
         };
         Some(PendingUpdate { update, snapshot, revision: state.revision })

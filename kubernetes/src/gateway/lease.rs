@@ -13,7 +13,7 @@ use overlay_control::api::GATEWAY_CONTROLLER;
 use tokio::time::{sleep, timeout};
 
 use super::identity::OwnPod;
-use super::standing::{LEASE_DURATION, LeaseRecord, Step};
+use super::role::{LEASE_DURATION, LeaseRecord, Step};
 use super::state::Controller;
 use crate::api;
 use crate::watch::{Collection, Event, Watcher};
@@ -51,7 +51,7 @@ impl Candidate<'_> {
 
     /// Gives the Lease up if this controller has it, so that the next leader need not wait.
     pub(super) async fn resign(&self) {
-        self.controller.change_standing(|standing| standing.election.resign());
+        self.controller.change_role(|role| role.election.resign());
 
         // A renewal that was still in flight causes a conflict.
         let release = async {
@@ -71,8 +71,7 @@ impl Candidate<'_> {
         let existing = self.request(leases.get_opt(GATEWAY_CONTROLLER)).await?;
 
         let now = Instant::now();
-        let step =
-            controller.change_standing(|standing| standing.election.handle_read(existing.as_ref().map(record), now));
+        let step = controller.change_role(|role| role.election.handle_read(existing.as_ref().map(record), now));
         let Some(step) = step else { return Ok(()) };
 
         let params = PostParams::default();
@@ -80,7 +79,7 @@ impl Candidate<'_> {
             Some(lease) => self.request(leases.replace(GATEWAY_CONTROLLER, &params, &self.edited(lease, step))).await?,
             None => self.request(leases.create(&params, &self.edited(Lease::default(), step))).await?,
         };
-        controller.change_standing(|standing| standing.election.handle_written(record(&written), now));
+        controller.change_role(|role| role.election.handle_written(record(&written), now));
         Ok(())
     }
 
@@ -91,7 +90,7 @@ impl Candidate<'_> {
 
         // A server that refuses or throttles this request still serves the watches.
         if result.as_ref().err().is_none_or(|error| matches!(api::status_code(error), Some(403 | 409 | 429))) {
-            self.controller.change_standing(|standing| standing.handle_api_response(Instant::now()));
+            self.controller.change_role(|role| role.handle_api_response(Instant::now()));
         }
         result
     }
@@ -158,7 +157,7 @@ pub(super) async fn follow_unelected(controller: &Controller, watcher: &Watcher)
         }
 
         if is_complete {
-            controller.change_standing(|standing| standing.unelected = Some(pods.clone()));
+            controller.change_role(|role| role.unelected = Some(pods.clone()));
         }
     };
     watcher.follower("watch the controllers' pods").run(collection, handle).await

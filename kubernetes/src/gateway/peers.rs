@@ -18,7 +18,7 @@ use tokio_rustls::client::TlsStream;
 
 use super::identity::Identity;
 use super::objects::Stale;
-use super::standing::{Feeder, Holder, Report};
+use super::role::{Feeder, Holder, Report};
 use super::state::Shared;
 use super::translate::HostnameOwners;
 use crate::admission::tls::{receive, receive_at_most, send};
@@ -97,7 +97,7 @@ impl Peers {
         loop {
             if let Holder::Peer(leader) = self.holder() {
                 let ended = self.report_to(leader).await;
-                let was_linked = self.controller.change_standing(|standing| standing.directed.take().is_some());
+                let was_linked = self.controller.change_role(|role| role.directed.take().is_some());
                 if let Err(error) = ended
                     && (was_linked || last_missed != Some(leader))
                 {
@@ -118,7 +118,7 @@ impl Peers {
                 let report: Report = self.unless_silent(Duration::ZERO, receive(&mut stream)).await?;
                 controller.handle_translation(report.translation_time);
                 let tolerance = controller.max_silence();
-                controller.change_standing(|standing| standing.handle_report(id, &report, tolerance, Instant::now()));
+                controller.change_role(|role| role.handle_report(id, &report, tolerance, Instant::now()));
 
                 let feeder = if let Feeder::Peer(standby) = controller.feeder() { standby } else { self.address };
                 let holders = self.correction(&report, &mut last_compared);
@@ -129,7 +129,7 @@ impl Peers {
         };
 
         let ended = directing.await;
-        controller.change_standing(|standing| standing.handle_standby_lost(id));
+        controller.change_role(|role| role.handle_standby_lost(id));
         ended
     }
 
@@ -137,7 +137,7 @@ impl Peers {
     /// may last while the two have different values.
     fn correction(&self, report: &Report, last_compared: &mut Option<[u64; 2]>) -> Option<HostnameOwners> {
         let state = self.controller.state.borrow();
-        if state.stale >= Stale::Routes || !state.standing.progress.is_level_with(&report.progress) {
+        if state.stale >= Stale::Routes || !state.role.progress.is_level_with(&report.progress) {
             return None;
         }
 
@@ -150,7 +150,7 @@ impl Peers {
         let controller = &self.controller;
         let mut stream = self.connect(leader, Purpose::Link).await?;
         while self.holder() == Holder::Peer(leader) {
-            let progress = controller.state.borrow().standing.progress.clone();
+            let progress = controller.state.borrow().role.progress.clone();
             let holders_digest = controller.state.borrow().owners_digest;
             let translation_time = controller.translation_time();
             let exchange = async {
@@ -162,7 +162,7 @@ impl Peers {
             controller.handle_translation(translation_time);
 
             let feeder = if feeder == self.address { Feeder::Here } else { Feeder::Peer(feeder) };
-            controller.change_standing(|standing| standing.directed = Some(feeder));
+            controller.change_role(|role| role.directed = Some(feeder));
             if let Some(holders) = holders {
                 controller.change(|state| {
                     holders.restore(&mut state.cache);
@@ -191,6 +191,6 @@ impl Peers {
     }
 
     fn holder(&self) -> Holder {
-        self.controller.state.borrow().standing.election.holder()
+        self.controller.state.borrow().role.election.holder()
     }
 }

@@ -19,7 +19,7 @@ use tokio_rustls::server::TlsStream;
 use super::control_socket;
 use super::feed::Feed;
 use super::peers::{PeerHello, Peers, Purpose};
-use super::standing::Feeder;
+use super::role::Feeder;
 use crate::admission::tls::receive;
 
 /// The time for the handshake and the first message.
@@ -147,7 +147,7 @@ impl Port {
     async fn stood_in_too_long(&self) {
         loop {
             sleep(MAX_STAND_IN).await;
-            if self.feed.controller.state.borrow().standing.misses_leader() {
+            if self.feed.controller.state.borrow().role.misses_leader() {
                 return;
             }
         }

@@ -15,8 +15,8 @@ use super::kind::ObjectId;
 use super::objects::{Objects, Stale};
 use super::outcome::Outcome;
 use super::resources::builtin::DataKey;
+use super::role::{ControllerRole, Feeder};
 use super::settings::GatewaySettings;
-use super::standing::{Feeder, Standing};
 use super::translate::{HostnameOwners, TranslationCache, translate};
 use crate::problems::Problems;
 
@@ -40,7 +40,7 @@ pub(super) struct Controller {
 
 #[derive(Default)]
 pub(super) struct State {
-    pub(super) standing: Standing,
+    pub(super) role: ControllerRole,
     /// Whether this controller holds the Lease.
     pub(super) is_leader: bool,
     pub(super) objects: Objects,
@@ -112,13 +112,13 @@ impl Controller {
         }
     }
 
-    /// Applies a change to the standing, and announces what follows from it and from the time.
-    pub(super) fn change_standing<T>(&self, change: impl FnOnce(&mut Standing) -> T) -> T {
+    /// Applies a change to the role, and announces what follows from it and from the time.
+    pub(super) fn change_role<T>(&self, change: impl FnOnce(&mut ControllerRole) -> T) -> T {
         let mut state = self.state.borrow_mut();
-        let result = change(&mut state.standing);
+        let result = change(&mut state.role);
         let now = Instant::now();
 
-        let is_leader = state.standing.election.is_leader(now);
+        let is_leader = state.role.election.is_leader(now);
         if is_leader != state.is_leader {
             tracing::info!("this controller {}", if is_leader { "leads" } else { "no longer leads" });
             state.is_leader = is_leader;
@@ -126,7 +126,7 @@ impl Controller {
             self.may_write.notify_one();
         }
 
-        let feeder = state.standing.feeder(now);
+        let feeder = state.role.feeder(now);
         if feeder != self.feeder() {
             match feeder {
                 Feeder::Here => tracing::info!("this controller feeds the proxies"),
@@ -155,17 +155,17 @@ impl Controller {
 
     /// The silence after which a controller counts as gone.
     pub(super) fn max_silence(&self) -> Duration {
-        self.state.borrow().standing.silence.limit(Instant::now())
+        self.state.borrow().role.silence.limit(Instant::now())
     }
 
     /// The duration of the longest recent translation.
     pub(super) fn translation_time(&self) -> Duration {
-        self.state.borrow().standing.silence.translation_time(Instant::now())
+        self.state.borrow().role.silence.translation_time(Instant::now())
     }
 
     /// Takes the duration of a translation here, or at a linked controller.
     pub(super) fn handle_translation(&self, duration: Duration) {
-        self.state.borrow_mut().standing.silence.handle_translation(duration, Instant::now());
+        self.state.borrow_mut().role.silence.handle_translation(duration, Instant::now());
     }
 }
 

@@ -45,7 +45,7 @@ pub(super) async fn follow(controller: &Controller, watcher: &Watcher, kind: Kin
         // A server that has just started may not serve a CRD yet, and routes must not vanish for that.
         if is_absent && !has_crd(watcher, kind).await {
             follower.report(None);
-            controller.change_standing(|standing| standing.progress.remove(kind.name()));
+            controller.change_role(|role| role.progress.remove(kind.name()));
             controller.change(|state| state.objects.set_absent(kind));
         }
         if is_absent {
@@ -57,9 +57,9 @@ pub(super) async fn follow(controller: &Controller, watcher: &Watcher, kind: Kin
 fn handle_event(controller: &Controller, kind: Kind, version: &'static str, event: Event<RawObject>) {
     controller.change(|state| {
         if !matches!(event, Event::Init | Event::Lost) {
-            state.standing.handle_api_response(Instant::now());
+            state.role.handle_api_response(Instant::now());
         }
-        state.standing.progress.handle_event(kind.name(), &event);
+        state.role.progress.handle_event(kind.name(), &event);
         state.objects.handle_event(kind, version, event)
     });
 }

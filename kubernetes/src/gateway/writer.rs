@@ -94,7 +94,7 @@ impl Writer<'_> {
     /// Reads the clock itself, because the process may have been frozen since anybody else did.
     fn may_write(&self) -> bool {
         let state = self.controller.state.borrow();
-        state.revision > 0 && state.standing.may_write(Instant::now())
+        state.revision > 0 && state.role.may_write(Instant::now())
     }
 
     fn expire_reconnecting(&self) {

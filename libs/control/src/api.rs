@@ -47,7 +47,8 @@ pub use capture::{CaptureRequest, CaptureVerdict, Captured, CapturedPacket, MAX_
 pub use container::{ContainerEnds, ContainerMatch, display_name, short_id};
 pub use container_list::{ContainerHealth, ContainerHost, ContainerInfo, ContainerList};
 pub use custody::{
-    CertifiedNode, Contact, CustodyRequest, CustodyResponse, Ledger, LedgerNode, Lending, NodeMembership, NodeStanding,
+    CertifiedNode, Contact, CustodyRequest, CustodyResponse, Ledger, LedgerNode, Lending, NodeMembership,
+    NodeMembershipStatus,
 };
 pub use definition::{
     Base, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionFault, DefinitionInfo, DefinitionList,

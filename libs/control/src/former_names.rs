@@ -3,6 +3,6 @@
 pub(crate) mod api {
     pub use crate::api::{
         CertifiedNode as NodeFacts, GatewayRouting as GatewayWay, MESH_NEEDED_FILE as MESH_WANTED_FILE,
-        PROXY_NEEDED_FILE as PROXY_WANTED_FILE,
+        NodeMembershipStatus as NodeStanding, PROXY_NEEDED_FILE as PROXY_WANTED_FILE,
     };
 }

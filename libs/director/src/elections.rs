@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use overlay_services::edge::Standing;
+use overlay_services::edge::AnnouncerStatus;
 
 /// The director's order for one address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub struct Orders {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// This host takes part in its election, on the interface with this name.
-    OnLink(String, Standing),
+    OnLink(String, AnnouncerStatus),
     /// This host has it on an interface.
     Own,
     /// This host cannot announce it, for this reason.

@@ -7,6 +7,9 @@ mod announcer;
 mod book;
 mod plan;
 
-pub use announcer::{Announcer, Candidacy, Standing};
+pub use announcer::{Announcer, AnnouncerStatus, Candidacy};
 pub use book::{Book, DefinitionKey};
 pub use plan::{Candidate, Placement, plan};
+
+#[doc(hidden)]
+pub use crate::former_names::edge::*;

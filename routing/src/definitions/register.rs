@@ -26,7 +26,7 @@ impl Register {
     pub fn in_force(&self, now_ms: u64) -> &Arc<Entry> {
         match &self.0[..] {
             [only] => only,
-            all => all.iter().max_by_key(|entry| self.standing(entry, now_ms)).unwrap_or(self.current()),
+            all => all.iter().max_by_key(|entry| self.sort_key(entry, now_ms)).unwrap_or(self.current()),
         }
     }
 
@@ -41,7 +41,7 @@ impl Register {
     pub fn covered(&self, now_ms: u64) -> Option<&Arc<Entry>> {
         let current = self.current();
         let next = self.0.get(1).filter(|_| current.is_running(now_ms))?;
-        (self.standing(next, now_ms) > self.standing(current, u64::MAX)).then_some(next)
+        (self.sort_key(next, now_ms) > self.sort_key(current, u64::MAX)).then_some(next)
     }
 
     /// Returns the versions that were overwritten unknowingly, and that nobody has accepted or restored.
@@ -96,7 +96,7 @@ impl Register {
     }
 
     /// Returns the key by which the active version is the greatest.
-    fn standing<'a>(&self, entry: &'a Entry, now_ms: u64) -> impl Ord + use<'a> {
+    fn sort_key<'a>(&self, entry: &'a Entry, now_ms: u64) -> impl Ord + use<'a> {
         let is_taken_back = entry.is_taken_back(now_ms);
         let rank = if entry.is_running(now_ms) {
             entry.version().rank
@@ -138,7 +138,7 @@ impl Register {
 
         let unordered = Self(entries);
         let mut ordered: Vec<&Arc<Entry>> = unordered.0.iter().collect();
-        ordered.sort_by_key(|&entry| Reverse(unordered.standing(entry, LAPSED)));
+        ordered.sort_by_key(|&entry| Reverse(unordered.sort_key(entry, LAPSED)));
         let mut entries: Vec<Arc<Entry>> = ordered.into_iter().cloned().collect();
 
         while entries.len() > MAX_VERSIONS {

@@ -15,7 +15,7 @@ use std::time::Instant;
 
 use overlay_wire::HostId;
 
-use super::view::{DownReason, MemberView, Standing};
+use super::view::{CertificateStatus, DownReason, MemberView};
 
 /// What an issuer knows of the silent members.
 #[derive(Debug, Default)]
@@ -74,7 +74,7 @@ impl Absences {
             Some(since) => *since == member.since,
             None => member.last_heard.is_none(),
         };
-        let has_ended = member.down_reason == Some(DownReason::Left) || member.standing == Standing::Expired;
+        let has_ended = member.down_reason == Some(DownReason::Left) || member.standing == CertificateStatus::Expired;
         !member.state.is_reachable() && (has_ended || self.gone.get(&member.host).is_some_and(is_same_silence))
     }
 

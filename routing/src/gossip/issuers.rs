@@ -15,7 +15,7 @@ use super::peers::Peers;
 use super::sources::Sources;
 use super::store::Store;
 use super::trust::Trust;
-use super::view::{GossipEvent, Standing};
+use super::view::{CertificateStatus, GossipEvent};
 use crate::membership::ClusterState;
 
 /// The initial and maximum interval between a member's requests for a certificate.
@@ -143,7 +143,7 @@ impl IssuerRole {
         request: Regrant,
         now: Instant,
     ) {
-        let peer = peers.get(&host).filter(|peer| peer.standing == Standing::Full);
+        let peer = peers.get(&host).filter(|peer| peer.cert_status == CertificateStatus::Full);
         if !self.is_issuer || !peer.is_some_and(|peer| peer.authority.has(Rights::POLICY)) {
             return;
         }

@@ -11,7 +11,7 @@ use super::peer::Peer;
 use super::peers::Peers;
 use super::store::Store;
 use super::trust::Trust;
-use super::view::{Authority, MemberState, Standing};
+use super::view::{Authority, CertificateStatus, MemberState};
 use crate::identity::IdentityPublic;
 use crate::policy::ClusterPolicy;
 use crate::rib::ClaimAuthority;
@@ -94,7 +94,7 @@ impl Peer {
             Authority::Certificate(held) => ClaimAuthority::Certificate {
                 admitted: held.certificate.admitted,
                 max_prefixes: held.certificate.max_prefixes.into(),
-                expired: (self.standing != Standing::Full).then(|| self.frozen.clone()),
+                expired: (self.cert_status != CertificateStatus::Full).then(|| self.frozen.clone()),
             },
         }
     }

@@ -97,7 +97,8 @@ pub use saved::{SavedGossip, SentRecords};
 pub use services::{DEFINING_RIGHT, ReceivedServices, SERVICES_LABEL, VIRTUAL_HOST_KEYS, ungranted_name};
 pub use trust::ExpiredMembers;
 pub use view::{
-    Authority, AuthorityView, DownReason, GossipCounters, GossipEvent, MemberState, MemberView, Sharing, Standing,
+    Authority, AuthorityView, CertificateStatus, DownReason, GossipCounters, GossipEvent, MemberState, MemberView,
+    Sharing,
 };
 
 use box_keys::BoxKeys;

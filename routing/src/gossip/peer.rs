@@ -18,7 +18,7 @@ use super::limiter::{Bucket, Rate};
 use super::offers::Offers;
 use super::pair::Pair;
 use super::path_state::Paths;
-use super::view::{Authority, DownReason, MemberState, Standing};
+use super::view::{Authority, CertificateStatus, DownReason, MemberState};
 use crate::crypto::IntroduceKeys;
 use crate::past_member::LastContact;
 
@@ -57,7 +57,7 @@ pub(super) const MAX_CANDIDATES: usize = 12;
 pub(super) struct Peer {
     pub(super) member: StaticMember,
     pub(super) authority: Authority,
-    pub(super) standing: Standing,
+    pub(super) cert_status: CertificateStatus,
     /// The pool prefixes that it may keep announcing while its certificate is outside its validity period.
     pub(super) frozen: BTreeSet<Prefix>,
     /// Whether its certificate has expired, and this host cuts such members off.
@@ -241,7 +241,7 @@ impl Peer {
     pub(super) fn new(member: StaticMember, authority: Authority, now: Instant, first_contact: Instant) -> Self {
         Self {
             authority,
-            standing: Standing::Full,
+            cert_status: CertificateStatus::Full,
             frozen: BTreeSet::new(),
             is_cut_off: false,
             host: member.host_id(),

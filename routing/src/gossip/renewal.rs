@@ -14,7 +14,7 @@ use super::sources::Sources;
 use super::store::Store;
 use super::transport::Transport;
 use super::trust::Trust;
-use super::view::{GossipEvent, Standing};
+use super::view::{CertificateStatus, GossipEvent};
 
 /// The progress of this host's renewal.
 #[derive(Debug, Default)]
@@ -56,7 +56,7 @@ impl Renewal {
                     peer.authority.certificate().is_some_and(|theirs| theirs.certificate.not_after <= unix)
                 });
         let is_needed = unix >= held.certificate.renewal_due()
-            || trust.standing() == Standing::NotYet
+            || trust.cert_status() == CertificateStatus::NotYet
             || trust.is_own_retired()
             || is_awaited;
         let is_due = self.forced || (is_needed && !issuer_role.is_clock_doubted(trust, &transport.peers, now));

@@ -1,6 +1,6 @@
 //! Which authorities are trusted, which hosts are revoked, and which certificates are currently valid.
 //!
-//! Keys and revocations are [final decisions](decisions). A certificate's standing follows the clock, and is judged anew each second.
+//! Keys and revocations are [final decisions](decisions). A certificate's status follows the clock, and is judged anew each second.
 
 mod decisions;
 mod history;
@@ -25,7 +25,7 @@ use super::peer::Peer;
 use super::peers::Peers;
 use super::store::{Store, record_hash};
 use super::transport::{Transport, record_messages};
-use super::view::{Authority, GossipEvent, MemberState, Standing};
+use super::view::{Authority, CertificateStatus, GossipEvent, MemberState};
 use crate::identity::IdentityPublic;
 use crate::membership::{CertificateError, is_older, is_signed_by, supersedes, verify_certificate};
 use crate::ownership::Owner;
@@ -67,7 +67,7 @@ pub(super) struct Trust {
     pub(super) expired_members: ExpiredMembers,
     pub(super) clock: WallClock,
     certificate: Option<SignedCertificate>,
-    standing: Standing,
+    cert_status: CertificateStatus,
 
     clock_suspect: bool,
     own_revoked: bool,
@@ -84,7 +84,7 @@ impl Trust {
             expired_members: ExpiredMembers::default(),
             clock: WallClock::default(),
             certificate: None,
-            standing: Standing::default(),
+            cert_status: CertificateStatus::default(),
             clock_suspect: false,
             own_revoked: false,
             reissued: BTreeMap::new(),
@@ -134,9 +134,9 @@ impl Trust {
         self.certificate.as_ref()
     }
 
-    /// The standing of this host's certificate.
-    pub(super) fn standing(&self) -> Standing {
-        self.standing
+    /// The status of this host's certificate.
+    pub(super) fn cert_status(&self) -> CertificateStatus {
+        self.cert_status
     }
 
     pub(super) fn is_clock_suspect(&self) -> bool {
@@ -225,12 +225,12 @@ impl Trust {
         self.clock.unix_now(now)
     }
 
-    /// A certificate's standing, judged by time alone.
-    fn by_time(&self, certificate: &SignedCertificate, unix: u64) -> Standing {
+    /// A certificate's status, judged by time alone.
+    fn by_time(&self, certificate: &SignedCertificate, unix: u64) -> CertificateStatus {
         match &certificate.certificate {
-            certificate if unix.max(self.clock.floor()) >= certificate.not_after => Standing::Expired,
-            certificate if unix < certificate.not_before => Standing::NotYet,
-            _ => Standing::Full,
+            certificate if unix.max(self.clock.floor()) >= certificate.not_after => CertificateStatus::Expired,
+            certificate if unix < certificate.not_before => CertificateStatus::NotYet,
+            _ => CertificateStatus::Full,
         }
     }
 
@@ -415,15 +415,21 @@ impl Trust {
         self.statements().chain(stored.filter(|record| record.key.shard != KEYS_SHARD)).cloned().collect()
     }
 
-    /// Checks every certificate against the wall clock. Returns whether any standing changed.
-    pub(super) fn judge_standings(&mut self, peers: &mut Peers, outbox: &mut Outbox, rib: &Rib, now: Instant) -> bool {
+    /// Checks every certificate against the wall clock. Returns whether any status changed.
+    pub(super) fn update_cert_statuses(
+        &mut self,
+        peers: &mut Peers,
+        outbox: &mut Outbox,
+        rib: &Rib,
+        now: Instant,
+    ) -> bool {
         let Some(unix) = self.unix_now(now) else { return false };
         let of_peers = peers.values().filter_map(|peer| match &peer.authority {
             Authority::Certificate(held) => Some((peer.host, self.by_time(held, unix))),
             Authority::Static => None,
         });
         let own = self.certificate.as_ref().map(|held| (self.local.host, self.by_time(held, unix)));
-        let mut standings: Vec<(HostId, Standing)> = of_peers.chain(own).collect();
+        let mut statuses: Vec<(HostId, CertificateStatus)> = of_peers.chain(own).collect();
         // A member that is gone renews nothing, so its expired certificate says nothing about our clock. Right after a
         // start it is not yet known who is gone.
         let is_gone = |host: &HostId| {
@@ -438,32 +444,34 @@ impl Trust {
             Some(peer) => peer.authority.certificate(),
             None => self.certificate.as_ref(),
         };
-        let has_issuer = standings.iter().any(|(host, standing)| {
+        let has_issuer = statuses.iter().any(|(host, standing)| {
             let is_issuer = certificate_of(host).is_some_and(|held| held.certificate.rights.contains(Rights::ISSUER));
-            is_issuer && *standing != Standing::Expired && !is_gone(host)
+            is_issuer && *standing != CertificateStatus::Expired && !is_gone(host)
         });
-        let long_expired: BTreeSet<HostId> = (standings.iter().map(|(host, _)| *host))
+        let long_expired: BTreeSet<HostId> = (statuses.iter().map(|(host, _)| *host))
             .filter(|host| certificate_of(host).is_some_and(|held| held.certificate.not_after <= self.clock.floor()))
             .filter(|_| has_issuer)
             .collect();
 
-        let witnesses = standings.iter().filter(|(host, _)| !is_gone(host) && !long_expired.contains(host));
-        let ended = witnesses.filter(|(_, standing)| *standing != Standing::Full).count();
-        let valid = standings.iter().filter(|(_, standing)| *standing == Standing::Full).count();
+        let witnesses = statuses.iter().filter(|(host, _)| !is_gone(host) && !long_expired.contains(host));
+        let ended = witnesses.filter(|(_, standing)| *standing != CertificateStatus::Full).count();
+        let valid = statuses.iter().filter(|(_, standing)| *standing == CertificateStatus::Full).count();
         // If most certificates seem to have ended, it is more likely that this host's clock is wrong.
         let suspect = ended > valid;
         if !suspect {
             self.clock.raise_floor(unix);
         }
 
-        let cuts_off = |host: HostId, standing: Standing| {
-            self.expired_members == ExpiredMembers::CutOff && standing == Standing::Expired && host != self.local.host
+        let cuts_off = |host: HostId, standing: CertificateStatus| {
+            self.expired_members == ExpiredMembers::CutOff
+                && standing == CertificateStatus::Expired
+                && host != self.local.host
         };
         let mut changed = false;
-        for (host, standing) in &mut standings {
+        for (host, standing) in &mut statuses {
             let is_cut_off = cuts_off(*host, *standing);
             if suspect && !is_cut_off && !long_expired.contains(host) {
-                *standing = Standing::Full;
+                *standing = CertificateStatus::Full;
             }
             if peers.get(host).is_some_and(|peer| peer.is_cut_off != is_cut_off)
                 && let Some(peer) = peers.get_mut(host)
@@ -479,16 +487,16 @@ impl Trust {
             self.clock_suspect = suspect;
             outbox.emit(GossipEvent::ClockSuspected { suspected: suspect });
         }
-        for (host, standing) in standings {
+        for (host, standing) in statuses {
             let before = if host == self.local.host {
-                std::mem::replace(&mut self.standing, standing)
+                std::mem::replace(&mut self.cert_status, standing)
             } else {
                 let Some(peer) = peers.get_mut(&host) else { continue };
-                let before = std::mem::replace(&mut peer.standing, standing);
-                if before == Standing::Full && standing != Standing::Full {
+                let before = std::mem::replace(&mut peer.cert_status, standing);
+                if before == CertificateStatus::Full && standing != CertificateStatus::Full {
                     let owner = Owner::Member(host);
                     peer.frozen = rib.best().filter(|claim| claim.owner == owner).map(|claim| claim.prefix).collect();
-                } else if standing == Standing::Full {
+                } else if standing == CertificateStatus::Full {
                     peer.frozen.clear();
                 }
                 before
@@ -528,11 +536,13 @@ impl Trust {
         let certificate = if host == self.local.host {
             self.certificate
                 .as_ref()
-                .filter(|_| self.standing == Standing::Full && !self.own_revoked && !self.is_own_retired())
+                .filter(|_| self.cert_status == CertificateStatus::Full && !self.own_revoked && !self.is_own_retired())
         } else {
-            peers.get(&host).filter(|peer| peer.standing == Standing::Full).and_then(|peer| match &peer.authority {
-                Authority::Certificate(held) => Some(&**held),
-                Authority::Static => None,
+            peers.get(&host).filter(|peer| peer.cert_status == CertificateStatus::Full).and_then(|peer| {
+                match &peer.authority {
+                    Authority::Certificate(held) => Some(&**held),
+                    Authority::Static => None,
+                }
             })
         };
         certificate.is_some_and(|held| held.certificate.rights.contains(Rights::POLICY))
@@ -562,7 +572,7 @@ impl Trust {
                 // A reissued certificate applies regardless of what the member presents, and the member may not have it
                 // yet.
                 Authority::Certificate(held) if self.reissued.get(&peer.host) == Some(held) => false,
-                Authority::Certificate(held) if peer.standing != Standing::NotYet => {
+                Authority::Certificate(held) if peer.cert_status != CertificateStatus::NotYet => {
                     is_older(&certificate.certificate, &held.certificate)
                 }
                 _ => false,

@@ -95,10 +95,10 @@ impl Authority {
     }
 }
 
-/// The current standing of a member's certificate.
+/// The current status of a member's certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub enum Standing {
-    /// In full standing: the member is configured here, or its certificate is valid.
+pub enum CertificateStatus {
+    /// The member is configured here, or its certificate is valid.
     #[default]
     Full,
     /// Its certificate has expired. It keeps its path and prefixes, but loses its rights and may not announce anything
@@ -292,8 +292,8 @@ pub enum GossipEvent {
     StandingChanged {
         /// The member, which may be this host.
         host: HostId,
-        /// The certificate's new standing.
-        standing: Standing,
+        /// The certificate's new status.
+        standing: CertificateStatus,
     },
     /// Authority records changed: store [`super::Gossip::records_to_save`] and [`super::Gossip::trusted`].
     TrustChanged,
@@ -441,8 +441,8 @@ pub struct MemberView {
     pub host_record: Option<HostBody>,
     /// The basis of its membership.
     pub authority: Authority,
-    /// The current standing of that membership.
-    pub standing: Standing,
+    /// The current status of that membership.
+    pub standing: CertificateStatus,
 }
 
 impl MemberView {

@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 
 use overlay_dataplane::egress::Gateway;
-use overlay_services::edge::Standing;
+use overlay_services::edge::AnnouncerStatus;
 use overlay_wire::edge::EdgeDefinition;
 
 use super::cast;
@@ -21,7 +21,7 @@ pub(crate) fn announced(machine: &Machine) -> impl Iterator<Item = IpAddr> {
     machine
         .announcer
         .standings()
-        .filter(|(_, it)| matches!(it, Standing::Announcing { .. }))
+        .filter(|(_, it)| matches!(it, AnnouncerStatus::Announcing { .. }))
         .map(|(address, _)| address)
 }
 

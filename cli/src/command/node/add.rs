@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::interrupt::Interrupt;
 use super::package::{self, Package, VERSION};
-use super::plan::{Plan, Roster, Source, Standing};
+use super::plan::{JoinStatus, Plan, Roster, Source};
 use super::shell::{Messages, Shell};
 use super::target::{SetupReport, Survey, Target};
 use super::{admission, ssh};
@@ -72,7 +72,8 @@ pub(super) fn run(context: &mut Context<'_>, args: &NodeAdd) -> Outcome {
     let login_host = ssh::short_host(&args.destination);
     let plan = Plan::decide(&survey, membership.as_ref(), &roster, source, args.member.name.as_deref(), login_host)?;
 
-    let recorded = if plan.standing == Standing::Member { setup::recorded_role(context, &plan.name)? } else { None };
+    let recorded =
+        if plan.join_status == JoinStatus::Member { setup::recorded_role(context, &plan.name)? } else { None };
     let role = if args.no_sites { SiteRole::Excluded } else { recorded.unwrap_or(SiteRole::Proxy) };
     context.disconnect();
 
@@ -157,11 +158,11 @@ impl Addition<'_> {
     }
 
     fn join(&mut self, context: &mut Context<'_>) -> Result<(), Failure> {
-        match self.plan.standing {
-            Standing::Member => return Ok(()),
-            Standing::Outside => {}
-            Standing::OldIdentity => self.target.retire_identity()?,
-            Standing::Removed => self.target.leave()?,
+        match self.plan.join_status {
+            JoinStatus::Member => return Ok(()),
+            JoinStatus::Outside => {}
+            JoinStatus::OldIdentity => self.target.retire_identity()?,
+            JoinStatus::Removed => self.target.leave()?,
         }
         self.target.start_daemon()?;
         say(context.output, "joining");
@@ -211,7 +212,7 @@ impl Addition<'_> {
         }
         let report = self.target.complete(&flags).map_err(unfinished)?;
         self.record(context.output, report);
-        if self.plan.standing != Standing::Member {
+        if self.plan.join_status != JoinStatus::Member {
             self.target.record_machine().map_err(unfinished)?;
         }
 

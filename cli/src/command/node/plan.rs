@@ -47,9 +47,9 @@ impl Roster {
 
 /// A host's relation to this cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum JoinStatus {
     Member,
-    /// It is in no cluster, and has no identity or one that is in good standing here.
+    /// It is in no cluster, and has no identity or one that is still usable here.
     Outside,
     /// It is in no cluster, and its identity may have been revoked.
     OldIdentity,
@@ -60,7 +60,7 @@ pub(super) enum Standing {
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) name: String,
-    pub(super) standing: Standing,
+    pub(super) join_status: JoinStatus,
     /// The package to install, unless the host has this release or a newer one.
     pub(super) install: Option<Format>,
 }
@@ -79,20 +79,20 @@ impl Plan {
             return Err(refusal(Code::Unsupported, "it does not run Linux with systemd or OpenRC", next));
         }
 
-        let standing = standing(survey, membership, roster)?;
-        if let Some(path) = survey.kubernetes.as_ref().filter(|_| standing != Standing::Member) {
+        let join_status = join_status(survey, membership, roster)?;
+        if let Some(path) = survey.kubernetes.as_ref().filter(|_| join_status != JoinStatus::Member) {
             let next = "install the Helm chart, as docs/guide/kubernetes.md describes";
             return Err(refusal(Code::Conflict, &format!("it is a Kubernetes node, since it has {path}"), next));
         }
 
         let name = match membership {
-            Some(member) if standing == Standing::Member => {
+            Some(member) if join_status == JoinStatus::Member => {
                 check_original(survey, member, asked_name.unwrap_or(login_host))?;
                 kept_name(member, asked_name)?
             }
             _ => free_name(survey, roster, asked_name.or(better_name(survey, roster, login_host).as_deref()))?,
         };
-        Ok(Self { name, standing, install: package(survey, source)? })
+        Ok(Self { name, join_status, install: package(survey, source)? })
     }
 
     /// The steps up to the membership, for the user to agree to.
@@ -108,18 +108,18 @@ impl Plan {
             });
         }
 
-        match self.standing {
-            Standing::Member => return steps,
-            Standing::Outside => {}
-            Standing::OldIdentity => steps.push("set its old identity key aside".to_owned()),
-            Standing::Removed => steps.push("end its old membership, which this cluster has revoked".to_owned()),
+        match self.join_status {
+            JoinStatus::Member => return steps,
+            JoinStatus::Outside => {}
+            JoinStatus::OldIdentity => steps.push("set its old identity key aside".to_owned()),
+            JoinStatus::Removed => steps.push("end its old membership, which this cluster has revoked".to_owned()),
         }
         steps.push(format!("join the cluster {cluster} as {}", self.name));
         steps
     }
 }
 
-fn standing(survey: &Survey, membership: Option<&Membership>, roster: &Roster) -> Result<Standing, ApiError> {
+fn join_status(survey: &Survey, membership: Option<&Membership>, roster: &Roster) -> Result<JoinStatus, ApiError> {
     let Some(member) = membership else {
         if let Some(sign) = &survey.sign_of_copy {
             return Err(refusal(Code::AlreadyMember, &format!("it shares a member's state: {sign}"), ADVICE_FOR_COPY));
@@ -130,7 +130,7 @@ fn standing(survey: &Survey, membership: Option<&Membership>, roster: &Roster) -
             return Err(refusal(Code::AlreadyMember, why, next));
         }
         let is_known = roster.certificates.iter().any(|known| !known.is_revoked() && holds(survey, known));
-        return Ok(if survey.identity.is_none() || is_known { Standing::Outside } else { Standing::OldIdentity });
+        return Ok(if survey.identity.is_none() || is_known { JoinStatus::Outside } else { JoinStatus::OldIdentity });
     };
 
     // A host can take its identity along to another cluster, whose name may be the same.
@@ -146,9 +146,9 @@ fn standing(survey: &Survey, membership: Option<&Membership>, roster: &Roster) -
             let next = "name another host; on a copy, run `overlayctl leave` first";
             Err(refusal(Code::AlreadyMember, "it is this host, or a copy of it", next))
         }
-        Some(known) if known.is_revoked() => Ok(Standing::Removed),
-        Some(known) if known.name == member.name => Ok(Standing::Member),
-        None if roster.admitted.contains(&member.id) => Ok(Standing::Removed),
+        Some(known) if known.is_revoked() => Ok(JoinStatus::Removed),
+        Some(known) if known.name == member.name => Ok(JoinStatus::Member),
+        None if roster.admitted.contains(&member.id) => Ok(JoinStatus::Removed),
         _ => Err(elsewhere()),
     }
 }

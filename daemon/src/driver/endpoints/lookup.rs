@@ -37,7 +37,7 @@ type Found = (HostName, Result<Vec<SocketAddr>, String>);
 
 /// The state of the peers behind a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Standing {
+pub(super) enum PeerActivity {
     /// They answer: nothing is looked up.
     Answers,
     /// They are quiet, perhaps for lack of traffic: the address is kept if the name still resolves to it.
@@ -56,7 +56,7 @@ pub(super) struct Lookups {
 
 #[derive(Debug)]
 struct Resolution {
-    standing: Standing,
+    activity: PeerActivity,
     address: Option<SocketAddr>,
     /// The last addresses that other hosts could use, as [`select`] chooses them.
     selected: Vec<SocketAddr>,
@@ -84,11 +84,11 @@ impl Lookups {
     }
 
     /// The names to look up now. Names not in `needed` are forgotten.
-    fn due(&mut self, needed: &BTreeMap<HostName, Standing>, now: Instant) -> Vec<HostName> {
+    fn due(&mut self, needed: &BTreeMap<HostName, PeerActivity>, now: Instant) -> Vec<HostName> {
         self.names.retain(|name, known| needed.contains_key(name) || known.is_asked);
-        for (name, standing) in needed {
+        for (name, activity) in needed {
             let known = self.names.entry(name.clone()).or_insert(Resolution {
-                standing: *standing,
+                activity: *activity,
                 address: None,
                 is_asked: false,
                 next: now,
@@ -96,14 +96,14 @@ impl Lookups {
                 selected: Vec::new(),
                 failure: None,
             });
-            known.standing = *standing;
-            if *standing == Standing::Answers && known.address.is_some() {
+            known.activity = *activity;
+            if *activity == PeerActivity::Answers && known.address.is_some() {
                 known.pause = PAUSE.0;
             }
         }
         let in_flight = self.names.values().filter(|known| known.is_asked).count();
         let is_due = |known: &Resolution| {
-            !known.is_asked && known.next <= now && (known.standing != Standing::Answers || known.address.is_none())
+            !known.is_asked && known.next <= now && (known.activity != PeerActivity::Answers || known.address.is_none())
         };
         let mut due: Vec<_> = self.names.iter_mut().filter(|(_, known)| is_due(known)).collect();
         // Members choose their names, and slow ones must not keep the others waiting for ever.
@@ -123,7 +123,7 @@ impl Lookups {
         let Some(known) = self.names.get_mut(&name) else { return };
         known.is_asked = false;
         known.next = now + known.pause;
-        let longest = if known.standing == Standing::Own { OWN_PAUSE } else { PAUSE.1 };
+        let longest = if known.activity == PeerActivity::Own { OWN_PAUSE } else { PAUSE.1 };
         known.pause = (known.pause * 2).min(longest);
         let mut addresses = match found {
             Ok(addresses) => addresses,
@@ -145,8 +145,8 @@ impl Lookups {
 
         addresses.truncate(MAX_ADDRESSES);
         let at = addresses.iter().position(|address| Some(*address) == known.address);
-        let next = match (at, known.standing) {
-            (Some(at), Standing::Silent) => addresses.get((at + 1) % addresses.len()),
+        let next = match (at, known.activity) {
+            (Some(at), PeerActivity::Silent) => addresses.get((at + 1) % addresses.len()),
             (Some(at), _) => addresses.get(at),
             (None, _) => addresses.first(),
         };
@@ -159,17 +159,17 @@ impl Lookups {
         &mut self,
         parts: &DriverParts,
         gossip: &mut Gossip,
-        published: BTreeMap<HostName, Standing>,
+        published: BTreeMap<HostName, PeerActivity>,
         now: Instant,
     ) {
         let config = parts.settings.config.load_full();
         while let Some(found) = self.answers.as_mut().and_then(|(_, answers)| answers.try_recv().ok()) {
             self.take(found, |address| config.is_underlay(address.ip()), now);
         }
-        let mut needed = standings(&parts.gossip_view, &parts.packet_path, &parts.peer_table, &config, now);
-        for (name, standing) in published {
-            let worst = needed.entry(name).or_insert(standing);
-            *worst = standing.max(*worst);
+        let mut needed = activities(&parts.gossip_view, &parts.packet_path, &parts.peer_table, &config, now);
+        for (name, activity) in published {
+            let worst = needed.entry(name).or_insert(activity);
+            *worst = activity.max(*worst);
         }
         if needed.is_empty() && self.names.is_empty() {
             return;
@@ -210,20 +210,20 @@ pub(super) fn select(addresses: impl IntoIterator<Item = SocketAddr>) -> Vec<Soc
 }
 
 /// The state of the peers whose endpoints are names.
-fn standings(
+fn activities(
     gossip_view: &GossipView,
     packet_path: &PacketPath,
     peer_table: &PeerTable,
     config: &Config,
     now: Instant,
-) -> BTreeMap<HostName, Standing> {
+) -> BTreeMap<HostName, PeerActivity> {
     let view = gossip_view.view.load();
     let mut needed = BTreeMap::new();
     for (whose, name) in config.names() {
-        let standing = match whose {
+        let activity = match whose {
             EndpointOwner::Member(member) => {
                 let is_reached = view.members.iter().any(|view| view.name == member && view.state.is_reachable());
-                if is_reached { Standing::Answers } else { Standing::Silent }
+                if is_reached { PeerActivity::Answers } else { PeerActivity::Silent }
             }
             EndpointOwner::Peer(peer) => {
                 let kind =
@@ -231,11 +231,11 @@ fn standings(
                 let peer = kind.and_then(|kind| peer_table.find_peer(&kind));
                 let heard = peer.map_or(0, |peer| peer.counters.last_rx_ms.load(std::sync::atomic::Ordering::Relaxed));
                 let is_heard = packet_path.age_of(heard, now).is_some_and(|age| age < FOREIGN_SILENCE);
-                if is_heard { Standing::Answers } else { Standing::Idle }
+                if is_heard { PeerActivity::Answers } else { PeerActivity::Idle }
             }
         };
-        let worst = needed.entry(name.clone()).or_insert(standing);
-        *worst = standing.max(*worst);
+        let worst = needed.entry(name.clone()).or_insert(activity);
+        *worst = activity.max(*worst);
     }
     needed
 }
@@ -277,9 +277,9 @@ mod tests {
         }
 
         /// Scans at this second and lets the resolver answer. Returns whether it was asked.
-        fn resolve(&mut self, after: u64, standing: Standing, answer: Result<&[u8], &str>) -> bool {
+        fn resolve(&mut self, after: u64, activity: PeerActivity, answer: Result<&[u8], &str>) -> bool {
             self.now += Duration::from_secs(after);
-            let due = self.lookups.due(&BTreeMap::from([(name("h2"), standing)]), self.now);
+            let due = self.lookups.due(&BTreeMap::from([(name("h2"), activity)]), self.now);
             for asked in &due {
                 let found = answer.map(|all| all.iter().map(|last| address(*last)).collect()).map_err(str::to_owned);
                 self.lookups.take((asked.clone(), found), |address| address.ip() != self::address(66).ip(), self.now);
@@ -295,38 +295,40 @@ mod tests {
     #[test]
     fn name_is_looked_up_again_while_nobody_answers_and_not_otherwise() {
         let mut bench = Bench::new();
-        assert!(bench.resolve(0, Standing::Silent, Ok(&[1])));
+        assert!(bench.resolve(0, PeerActivity::Silent, Ok(&[1])));
         assert_eq!(bench.address(), Some(address(1)));
-        assert!(!bench.resolve(3600, Standing::Answers, Ok(&[2])));
-        assert!(bench.resolve(10, Standing::Silent, Ok(&[2])), "it moved");
+        assert!(!bench.resolve(3600, PeerActivity::Answers, Ok(&[2])));
+        assert!(bench.resolve(10, PeerActivity::Silent, Ok(&[2])), "it moved");
         assert_eq!(bench.address(), Some(address(2)));
-        let asked = (0..3600).filter(|_| bench.resolve(1, Standing::Silent, Ok(&[2]))).count();
+        let asked = (0..3600).filter(|_| bench.resolve(1, PeerActivity::Silent, Ok(&[2]))).count();
         assert!((50..80).contains(&asked), "once a minute in the long run: {asked}");
     }
 
     #[test]
     fn other_addresses_of_a_silent_member_have_their_turn_and_an_idle_peer_stays() {
         let mut bench = Bench::new();
-        let mut seen = |standing| {
+        let mut seen = |activity| {
             (0..4)
                 .map(|_| {
-                    assert!(bench.resolve(60, standing, Ok(&[66, 1, 2])));
+                    assert!(bench.resolve(60, activity, Ok(&[66, 1, 2])));
                     bench.address()
                 })
                 .collect::<Vec<_>>()
         };
-        assert_eq!(seen(Standing::Silent), [1, 2, 1, 2].map(|last| Some(address(last))));
-        assert_eq!(seen(Standing::Idle), [2; 4].map(|last| Some(address(last))));
+        assert_eq!(seen(PeerActivity::Silent), [1, 2, 1, 2].map(|last| Some(address(last))));
+        assert_eq!(seen(PeerActivity::Idle), [2; 4].map(|last| Some(address(last))));
     }
 
     #[test]
     fn resolver_that_fails_takes_no_address_away_and_is_named() {
         let mut bench = Bench::new();
-        assert!(bench.resolve(0, Standing::Silent, Err("no such host")));
+        assert!(bench.resolve(0, PeerActivity::Silent, Err("no such host")));
         assert_eq!(bench.lookups.failure(&name("h2")), Some("no such host"));
-        assert!(bench.resolve(60, Standing::Silent, Ok(&[66])));
+        assert!(bench.resolve(60, PeerActivity::Silent, Ok(&[66])));
         assert!(bench.lookups.failure(&name("h2")).unwrap().contains("outside the overlay"));
-        assert!(bench.resolve(60, Standing::Silent, Ok(&[1])) && bench.resolve(60, Standing::Silent, Err("away")));
+        assert!(
+            bench.resolve(60, PeerActivity::Silent, Ok(&[1])) && bench.resolve(60, PeerActivity::Silent, Err("away"))
+        );
         assert_eq!(bench.address(), Some(address(1)));
         assert_eq!(bench.lookups.selected(&name("h2")), [address(1)]);
     }
@@ -334,7 +336,7 @@ mod tests {
     #[test]
     fn own_name_is_looked_up_twice_a_minute() {
         let mut bench = Bench::new();
-        let asked = (0..3600).filter(|_| bench.resolve(1, Standing::Own, Ok(&[1]))).count();
+        let asked = (0..3600).filter(|_| bench.resolve(1, PeerActivity::Own, Ok(&[1]))).count();
         assert!((120..125).contains(&asked), "{asked}");
     }
 
@@ -350,8 +352,8 @@ mod tests {
     #[test]
     fn few_names_are_asked_about_at_once_and_all_have_their_turn() {
         let (mut lookups, now) = (Lookups::default(), Instant::now());
-        let needed: BTreeMap<HostName, Standing> =
-            (0..20).map(|at| (name(&format!("h{at}")), Standing::Silent)).collect();
+        let needed: BTreeMap<HostName, PeerActivity> =
+            (0..20).map(|at| (name(&format!("h{at}")), PeerActivity::Silent)).collect();
         let first = lookups.due(&needed, now);
         assert_eq!((first.len(), lookups.due(&needed, now).len()), (AT_ONCE, 0));
         lookups.take((first[0].clone(), Ok(vec![address(1)])), |_| true, now);

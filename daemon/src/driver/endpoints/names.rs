@@ -16,7 +16,7 @@ use overlay_wire::HostId;
 use overlay_wire::gossip::body::MAX_ENDPOINTS;
 use overlay_wire::gossip::endpoint_names::EndpointName;
 
-use super::lookup::{Lookups, Standing, select};
+use super::lookup::{Lookups, PeerActivity, select};
 use crate::driver::DriverParts;
 use crate::health::problem_board::Reporter;
 use crate::net::nat64::Nat64;
@@ -45,9 +45,9 @@ pub(super) fn refresh(lookups: &mut Lookups, parts: &DriverParts, gossip: &mut G
     let behind_nat64: Vec<&MemberView> = lost.filter(|member| member.candidates.iter().any(needs_nat64)).collect();
 
     let mut needed = BTreeMap::new();
-    needed.extend(sought.iter().flat_map(|(_, names)| *names).map(|name| (name.clone(), Standing::Idle)));
-    needed.extend(behind_nat64.first().map(|_| (Nat64::name(), Standing::Idle)));
-    needed.extend(config.own_names().map(|name| (name.clone(), Standing::Own)));
+    needed.extend(sought.iter().flat_map(|(_, names)| *names).map(|name| (name.clone(), PeerActivity::Idle)));
+    needed.extend(behind_nat64.first().map(|_| (Nat64::name(), PeerActivity::Idle)));
+    needed.extend(config.own_names().map(|name| (name.clone(), PeerActivity::Own)));
     lookups.resolve_names(parts, gossip, needed, now);
 
     let mut resolved: BTreeMap<HostId, Vec<SocketAddr>> =

@@ -3,7 +3,7 @@
 use overlay_config::Config;
 use overlay_control::api::Problem;
 use overlay_control::{ProblemCode, first_names};
-use overlay_routing::gossip::{MemberView, Standing};
+use overlay_routing::gossip::{CertificateStatus, MemberView};
 use overlay_routing::membership::ca_id;
 use overlay_routing::policy::CLOCK_TOLERANCE;
 use overlay_wire::HostId;
@@ -81,7 +81,7 @@ fn rival_recovery_key(pinned: CaId, rivals: &[(HostId, CaId)], members: &[Member
 }
 
 fn expired(members: &[MemberView]) -> Option<Problem> {
-    let expired = members.iter().filter(|member| member.standing == Standing::Expired);
+    let expired = members.iter().filter(|member| member.standing == CertificateStatus::Expired);
     let names: Vec<&String> = expired.map(|member| &member.name).collect();
     (!names.is_empty()).then(|| Problem {
         code: ProblemCode::MemberExpired.into(),

@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use overlay_control::api::{Contact, CustodyRequest, CustodyResponse, NodeMembership, NodeStanding, Response};
+use overlay_control::api::{Contact, CustodyRequest, CustodyResponse, NodeMembership, NodeMembershipStatus, Response};
 use overlay_control::{ApiError, Code};
 use overlay_routing::gossip::Introduction;
 use overlay_routing::membership::ca_id;
@@ -18,7 +18,7 @@ impl MembershipRequests {
     pub(crate) async fn custody(&self, request: CustodyRequest) -> Result<Response, ApiError> {
         let config = self.settings.config.load_full();
         let response = match request {
-            CustodyRequest::Standing { issuer } => CustodyResponse::Standing(self.standing(issuer)),
+            CustodyRequest::Standing { issuer } => CustodyResponse::Standing(self.node_status(issuer)),
             _ if !self.is_node() => return Err(custody::foreign(&config.overlay.cluster)),
             CustodyRequest::Found { pod_ranges, outside_pool } => {
                 return custody::found(&pod_ranges, &outside_pool, &config).await;
@@ -51,13 +51,13 @@ impl MembershipRequests {
         self.member_state.own_certificate.load().as_deref().is_some_and(custody::is_node)
     }
 
-    fn standing(&self, issuer: Option<HostId>) -> NodeStanding {
+    fn node_status(&self, issuer: Option<HostId>) -> NodeMembershipStatus {
         let (config, host) = (self.settings.config.load(), self.host_info.id);
         let node = self.member_state.certificate().and_then(|own| custody::node_info(&own, &config.overlay.pool));
-        let Some(node) = node else { return NodeStanding::Foreign(config.overlay.cluster.clone()) };
+        let Some(node) = node else { return NodeMembershipStatus::Foreign(config.overlay.cluster.clone()) };
         let view = self.gossip_view.view.load();
         let answers = |issuer| view.member(issuer).is_some_and(|member| member.state.is_reachable());
-        NodeStanding::Node(Box::new(NodeMembership {
+        NodeMembershipStatus::Node(Box::new(NodeMembership {
             host,
             node,
             authorities: self.member_state.trusted.load().iter().map(|key| ca_id(key).to_string()).collect(),

@@ -145,7 +145,7 @@ pub(crate) fn for_kind(problem: Problem, kind: HostKind) -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use overlay_routing::gossip::{Authority, Standing};
+    use overlay_routing::gossip::{Authority, CertificateStatus};
     use overlay_routing::identity::IdentityKey;
     use overlay_wire::gossip::PlainStatus;
 
@@ -173,7 +173,7 @@ mod tests {
             plain_heard: PlainStatus::Unknown,
             host_record: None,
             authority: Authority::Static,
-            standing: Standing::Full,
+            standing: CertificateStatus::Full,
         }
     }
 

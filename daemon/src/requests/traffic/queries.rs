@@ -15,7 +15,7 @@ use overlay_control::api::{CheckInfo, RecordingAction};
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::policy::SIGHTING_DELAY;
 use overlay_director::exposure::{HostReport, Reports};
-use overlay_routing::gossip::{MemberView, Standing};
+use overlay_routing::gossip::{CertificateStatus, MemberView};
 use overlay_wire::gossip::body::FEATURE_QUERIES;
 use overlay_wire::gossip::query::{MAX_CHUNK_BYTES, MAX_CHUNKS};
 use overlay_wire::membership::{Certificate, Rights};
@@ -137,7 +137,7 @@ impl MemberQueries {
 
     fn is_answered(&self, member: &MemberView) -> bool {
         match member.authority.certificate() {
-            Some(held) => member.standing == Standing::Full && may_watch(&held.certificate),
+            Some(held) => member.standing == CertificateStatus::Full && may_watch(&held.certificate),
             None => self.member_state.certificate().is_none(),
         }
     }

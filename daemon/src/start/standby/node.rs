@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use overlay_config::{Config, PublicKey};
 use overlay_control::api::{
-    CustodyRequest, CustodyResponse, Lending, NodeMembership, NodeStanding, Response, SecretText,
+    CustodyRequest, CustodyResponse, Lending, NodeMembership, NodeMembershipStatus, Response, SecretText,
 };
 use overlay_control::{ApiError, Code};
 use overlay_plumbing::host_networks::HostNetworks;
@@ -25,7 +25,7 @@ const ANY_NAME: &str = "node";
 impl Standby {
     pub(super) async fn custody(&self, request: CustodyRequest) -> Result<Response, ApiError> {
         let response = match request {
-            CustodyRequest::Standing { .. } => CustodyResponse::Standing(self.standing()),
+            CustodyRequest::Standing { .. } => CustodyResponse::Standing(self.node_status()),
             CustodyRequest::Found { pod_ranges, outside_pool } => {
                 return custody::found(&pod_ranges, &outside_pool, &self.config().await?).await;
             }
@@ -41,15 +41,15 @@ impl Standby {
         Ok(custody::answer(response))
     }
 
-    fn standing(&self) -> NodeStanding {
+    fn node_status(&self) -> NodeMembershipStatus {
         let failure = self.failure.lock().clone();
-        let Some(saved) = self.store.saved_membership() else { return NodeStanding::Standby };
+        let Some(saved) = self.store.saved_membership() else { return NodeMembershipStatus::Standby };
         let own = saved.certificate();
         let node = own.and_then(|own| custody::subject(&own).zip(custody::node_info(&own, &saved.pool)));
-        let Some((host, node)) = node else { return NodeStanding::Foreign(saved.cluster) };
+        let Some((host, node)) = node else { return NodeMembershipStatus::Foreign(saved.cluster) };
         let keys = saved.authorities.iter().filter_map(|key| IdentityPublic::from_bytes(&key.0).ok());
         let authorities = keys.map(|key| ca_id(&key).to_string()).collect();
-        NodeStanding::Node(Box::new(NodeMembership {
+        NodeMembershipStatus::Node(Box::new(NodeMembership {
             host,
             node,
             authorities,
@@ -60,7 +60,7 @@ impl Standby {
     }
 
     async fn leave_as_node(&self, host: HostId, subnets: &[Prefix]) -> Result<(), ApiError> {
-        if !matches!(self.standing(), NodeStanding::Node(member) if member.host == host) {
+        if !matches!(self.node_status(), NodeMembershipStatus::Node(member) if member.host == host) {
             return Ok(());
         }
         let config = self.config().await?;
@@ -87,10 +87,10 @@ impl Standby {
     /// One step towards being the issuer. The certificate is used only once a lent state has it, and so the Secret too.
     async fn certify_self(&self, lending: &Lending) -> Result<CustodyResponse, ApiError> {
         let issuer = custody::restore(&lending.state)?;
-        match self.standing() {
-            NodeStanding::Standby => {}
-            NodeStanding::Foreign(cluster) => return Err(custody::foreign(&cluster)),
-            NodeStanding::Node(member) => {
+        match self.node_status() {
+            NodeMembershipStatus::Standby => {}
+            NodeMembershipStatus::Foreign(cluster) => return Err(custody::foreign(&cluster)),
+            NodeMembershipStatus::Node(member) => {
                 // Without a failure the daemon is about to start as a member.
                 let Some(failure) = member.failure else { return Ok(CustodyResponse::Pending) };
                 let saved = self.store.saved_membership();

@@ -40,7 +40,6 @@ impl Rollout<'_> {
     /// A proxy turns ready only once some controller has sent it the routes.
     fn may_be_fed_elsewhere(&self, proxies: &Key) -> bool {
         let deployment = self.state.objects.deployments.get(proxies);
-        self.state.standing.misses_standby()
-            && deployment.is_some_and(|deployment| deployment.status.ready_replicas > 0)
+        self.state.role.misses_standby() && deployment.is_some_and(|deployment| deployment.status.ready_replicas > 0)
     }
 }

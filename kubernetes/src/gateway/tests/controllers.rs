@@ -21,7 +21,7 @@ use crate::events::Events;
 use crate::gateway::identity::{Identity, OwnPod};
 use crate::gateway::lease::Candidate;
 use crate::gateway::peers::Peers;
-use crate::gateway::standing::{Feeder, Standing};
+use crate::gateway::role::{ControllerRole, Feeder};
 use crate::gateway::state::Controller;
 use crate::gateway::{take_part, translate_on_change};
 use crate::problems::Problems;
@@ -85,7 +85,7 @@ impl Running {
     async fn start(name: &str, client: &Client, mut cluster: Cluster) -> Self {
         let account = json!({ "metadata": { "namespace": "infra", "name": "edge-overlay", "uid": "account" } });
         cluster.tell(Kind::ServiceAccount, Event::Apply(serde_json::from_value(account).unwrap()));
-        cluster.state.standing = Standing::new(name.to_owned(), 2);
+        cluster.state.role = ControllerRole::new(name.to_owned(), 2);
 
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let pod = Rc::new(OwnPod { name: name.to_owned(), address: listener.local_addr().unwrap(), replicas: 2 });
@@ -134,7 +134,7 @@ impl Running {
 
     fn see_change(&self, version: &str) {
         let object: RawObject = serde_json::from_value(json!({ "metadata": { "resourceVersion": version } })).unwrap();
-        self.peers.controller.change_standing(|standing| standing.progress.handle_event("any", &Event::Apply(object)));
+        self.peers.controller.change_role(|role| role.progress.handle_event("any", &Event::Apply(object)));
     }
 }
 
@@ -144,7 +144,7 @@ async fn with_pair(first: Cluster, second: Cluster, test: impl AsyncFnOnce(Runni
         let leader = Running::start("first", &client, first).await;
         leader.until(|state| state.is_leader).await;
         let standby = Running::start("second", &client, second).await;
-        standby.until(|state| state.standing.directed.is_some()).await;
+        standby.until(|state| state.role.directed.is_some()).await;
         test(leader, standby).await;
     };
     LocalSet::new().run_until(all).await;
@@ -174,12 +174,12 @@ async fn all_proxies_are_with_the_leader_until_it_lags() {
         leader.see_change("1");
         standby.see_change("2");
         leader.until(|state| state.sessions.is_empty()).await;
-        standby.until(|state| state.standing.directed == Some(Feeder::Here)).await;
+        standby.until(|state| state.role.directed == Some(Feeder::Here)).await;
         leader.connect_proxy().await;
         standby.until(|state| acknowledgements(state) == 1).await;
 
         standby.until(|state| state.is_leader).await;
-        leader.until(|state| state.standing.directed == Some(Feeder::Peer(standby.pod.address))).await;
+        leader.until(|state| state.role.directed == Some(Feeder::Peer(standby.pod.address))).await;
         standby.until(|state| acknowledgements(state) == 1).await;
     })
     .await;
@@ -191,7 +191,7 @@ async fn both_controllers_allow_for_the_slower_one() {
         for (slower, other, seconds) in [(&leader, &standby, 2), (&standby, &leader, 4)] {
             let duration = Duration::from_secs(seconds);
             slower.peers.controller.handle_translation(duration);
-            other.until(|state| state.standing.silence.limit(Instant::now()) > duration * 3).await;
+            other.until(|state| state.role.silence.limit(Instant::now()) > duration * 3).await;
         }
     })
     .await;
@@ -289,7 +289,7 @@ async fn standby_with_another_history_gives_hosts_to_the_same_namespace() {
 fn status_waits_for_ready_proxies_that_an_unlinked_standby_may_feed() {
     for (controllers, ready, waits) in [(2, 1, true), (2, 0, false), (1, 1, false)] {
         let mut cluster = Cluster::new();
-        cluster.state.standing = Standing::new("first".to_owned(), controllers);
+        cluster.state.role = ControllerRole::new("first".to_owned(), controllers);
         let deployment = json!({ "spec": { "replicas": 1 }, "status": { "readyReplicas": ready } });
         cluster.put_whole(Kind::Deployment, PROXIES, deployment);
         assert_eq!(cluster.status(Kind::Gateway, "infra/edge").is_none(), waits);

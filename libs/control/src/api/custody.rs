@@ -143,7 +143,7 @@ pub struct Ledger {
 /// A host's membership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum NodeStanding {
+pub enum NodeMembershipStatus {
     /// Not a member of any cluster.
     Standby,
     /// A member of the named cluster, but not as a node.
@@ -195,5 +195,5 @@ pub enum CustodyResponse {
     /// A token for the node.
     Invitation(SecretText),
     /// This host's membership.
-    Standing(NodeStanding),
+    Standing(NodeMembershipStatus),
 }

@@ -18,7 +18,7 @@ use overlay_dataplane::egress::{EgressTable, Gateway};
 use overlay_plumbing::tables::edge::EdgeRules;
 use overlay_routing::gossip::{Gossip, GossipEvent, MemberView, Mirror};
 use overlay_routing::ownership::Owner;
-use overlay_services::edge::{Candidate, DefinitionKey, Placement, Standing, plan};
+use overlay_services::edge::{AnnouncerStatus, Candidate, DefinitionKey, Placement, plan};
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{EdgeDefinition, Exit, Purpose, Stance};
 use overlay_wire::gossip::body::FEATURE_NAT;
@@ -369,7 +369,7 @@ impl Edge {
         let stance = |(&address, outcome): (&IpAddr, &Outcome)| {
             let hosts = &desired.usable.get(&address).filter(|desired| desired.obstacle.is_none())?.hosts;
             let stance = match outcome {
-                Outcome::Own | Outcome::OnLink(_, Standing::Announcing { .. }) => Stance::Announcing {
+                Outcome::Own | Outcome::OnLink(_, AnnouncerStatus::Announcing { .. }) => Stance::Announcing {
                     term: match term_of(&self.own, address) {
                         // A new term makes the containers' hosts show their connections again.
                         Some(term) if has_met_rival(address) => next_term(address, hosts).max(term.saturating_add(1)),
@@ -377,8 +377,8 @@ impl Edge {
                         None => next_term(address, hosts),
                     },
                 },
-                Outcome::OnLink(_, Standing::Standby) => Stance::Standby,
-                Outcome::OnLink(_, Standing::Blocked(mac)) => Stance::Blocked { by: mac.0 },
+                Outcome::OnLink(_, AnnouncerStatus::Standby) => Stance::Standby,
+                Outcome::OnLink(_, AnnouncerStatus::Blocked(mac)) => Stance::Blocked { by: mac.0 },
                 Outcome::Unfit(_) => return None,
             };
             Some((address, stance))
@@ -541,7 +541,7 @@ fn direct_destinations(context: &StepContext<'_>, rules: &[Rule], members: &[Mem
 /// For each address that this host announces and has met a rival for, how often it has.
 fn rivals(outcomes: &Outcomes) -> BTreeMap<IpAddr, u32> {
     let count = |(address, outcome): (&IpAddr, &Outcome)| match outcome {
-        Outcome::OnLink(_, Standing::Announcing { rivals }) if *rivals > 0 => Some((*address, *rivals)),
+        Outcome::OnLink(_, AnnouncerStatus::Announcing { rivals }) if *rivals > 0 => Some((*address, *rivals)),
         _ => None,
     };
     outcomes.iter().filter_map(count).collect()

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use overlay_control::ProblemCode;
 use overlay_control::api::{EdgeAddress, EdgePart, Problem};
 use overlay_routing::gossip::MemberView;
-use overlay_services::edge::{Placement, Standing};
+use overlay_services::edge::{AnnouncerStatus, Placement};
 use overlay_wire::HostId;
 use overlay_wire::edge::Purpose;
 use overlay_wire::gossip::body::FEATURE_EDGE;
@@ -83,11 +83,11 @@ fn own_part(desired: &DesiredAddress, outcome: Option<&Outcome>) -> (EdgePart, S
         (None, None) => (EdgePart::NotACandidate, "this host is looking for its interface".to_owned()),
         (None, Some(Outcome::Unfit(why))) => (EdgePart::NotACandidate, why.clone()),
         (None, Some(Outcome::Own)) => (EdgePart::Announcing, "this host has it on an interface".to_owned()),
-        (None, Some(Outcome::OnLink(interface, standing))) => {
-            let part = match standing {
-                Standing::Announcing { .. } => EdgePart::Announcing,
-                Standing::Standby => EdgePart::Standby,
-                Standing::Blocked(_) => EdgePart::Blocked,
+        (None, Some(Outcome::OnLink(interface, status))) => {
+            let part = match status {
+                AnnouncerStatus::Announcing { .. } => EdgePart::Announcing,
+                AnnouncerStatus::Standby => EdgePart::Standby,
+                AnnouncerStatus::Blocked(_) => EdgePart::Blocked,
             };
             (part, format!("on {interface}"))
         }

@@ -2,7 +2,7 @@
 
 use overlay_control::{ApiError, Code};
 use overlay_routing::definitions::{Definitions, Edit};
-use overlay_routing::gossip::{MemberView, Standing};
+use overlay_routing::gossip::{CertificateStatus, MemberView};
 use overlay_routing::policy::{HISTORY, PolicyTracker, stored};
 use overlay_wire::membership::{PolicyDocument, PolicyMade, Rights};
 
@@ -58,7 +58,8 @@ pub fn policy_edit(
 /// Returns the refusal on a host that may not change the policy.
 #[must_use]
 pub fn no_policy_right(members: &[MemberView]) -> ApiError {
-    let may_write = |member: &&MemberView| member.standing == Standing::Full && member.authority.has(Rights::POLICY);
+    let may_write =
+        |member: &&MemberView| member.standing == CertificateStatus::Full && member.authority.has(Rights::POLICY);
     let writers: Vec<&str> = members.iter().filter(may_write).map(|member| &*member.name).collect();
     let next = if writers.is_empty() {
         "invite a host with `overlayctl invite --allow-policy` on an issuer, or import the authority's key here"

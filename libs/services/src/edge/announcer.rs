@@ -55,7 +55,7 @@ pub struct Candidacy {
 
 /// This host's part in an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum AnnouncerStatus {
     /// It would take the address over.
     Standby,
     /// It announces the address.
@@ -240,11 +240,11 @@ impl Announcer {
     }
 
     /// This host's part in each address.
-    pub fn standings(&self) -> impl Iterator<Item = (IpAddr, Standing)> {
+    pub fn standings(&self) -> impl Iterator<Item = (IpAddr, AnnouncerStatus)> {
         self.elections.iter().map(|(address, election)| match election.state {
-            State::Announcing(Tenure { rivals, .. }) => (*address, Standing::Announcing { rivals }),
-            State::Standby { owner: ObservedOwner::Stranger(mac), .. } => (*address, Standing::Blocked(mac)),
-            State::Standby { .. } | State::Claiming { .. } => (*address, Standing::Standby),
+            State::Announcing(Tenure { rivals, .. }) => (*address, AnnouncerStatus::Announcing { rivals }),
+            State::Standby { owner: ObservedOwner::Stranger(mac), .. } => (*address, AnnouncerStatus::Blocked(mac)),
+            State::Standby { .. } | State::Claiming { .. } => (*address, AnnouncerStatus::Standby),
         })
     }
 

@@ -14,7 +14,7 @@ use crate::gossip::documents::document_key;
 use crate::gossip::membership::{Introduction, Membership};
 use crate::gossip::renewal::Renewal;
 use crate::gossip::trust::{ExpiredMembers, Reissued};
-use crate::gossip::view::{GossipEvent, Standing};
+use crate::gossip::view::{CertificateStatus, GossipEvent};
 use crate::gossip::{Gossip, issuers, membership, reissued, sources};
 use crate::identity::IdentityPublic;
 use crate::membership::ClusterState;
@@ -49,7 +49,7 @@ impl Gossip {
         }
         self.trust.load_history(&membership.remembered);
         self.transport.refresh_endpoints();
-        self.refresh_standings(now);
+        self.refresh_cert_statuses(now);
         self.refresh_policy();
         self.rebuild_tables();
         Ok(())
@@ -92,7 +92,7 @@ impl Gossip {
         for key in reissued::stored_keys(&self.transport.peers, &self.store, self.local.host) {
             self.note_reissued(key, now);
         }
-        self.refresh_standings(now);
+        self.refresh_cert_statuses(now);
         self.rebuild_tables();
         // A revision that was too high for the clock may be valid now.
         self.refresh_policy();
@@ -135,7 +135,7 @@ impl Gossip {
         self.publisher.host_body(self.publisher.own(), &self.reflexive, Some(&certificate))?;
         self.trust.set_certificate(certificate, now);
         self.publish_certificate(now);
-        self.refresh_standings(now);
+        self.refresh_cert_statuses(now);
         self.rebuild_tables();
         Ok(())
     }
@@ -143,7 +143,7 @@ impl Gossip {
     /// Sets the treatment of members whose certificates have expired.
     pub fn set_expired_members(&mut self, treatment: ExpiredMembers, now: Instant) {
         self.trust.expired_members = treatment;
-        self.refresh_standings(now);
+        self.refresh_cert_statuses(now);
         self.rebuild_tables();
     }
 
@@ -187,10 +187,10 @@ impl Gossip {
         self.trust.certificate()
     }
 
-    /// The current standing of this host's certificate.
+    /// The current status of this host's certificate.
     #[must_use]
-    pub fn own_standing(&self) -> Standing {
-        self.trust.standing()
+    pub fn own_standing(&self) -> CertificateStatus {
+        self.trust.cert_status()
     }
 
     /// The keys of the currently trusted authorities. Save them for the next start.

@@ -15,7 +15,7 @@ use crate::gossip::membership::Introduction;
 use crate::gossip::peer::Peer;
 use crate::gossip::spread::urgency;
 use crate::gossip::validation::is_valid_body;
-use crate::gossip::view::{Authority, GossipEvent, Standing};
+use crate::gossip::view::{Authority, CertificateStatus, GossipEvent};
 use crate::gossip::{Gossip, membership};
 use crate::identity::IdentityPublic;
 
@@ -52,7 +52,7 @@ impl Gossip {
                     let moved = peer.member.endpoints != member.endpoints;
                     peer.member = member;
                     peer.authority = Authority::Static;
-                    peer.standing = Standing::Full;
+                    peer.cert_status = CertificateStatus::Full;
                     peer.is_cut_off = false;
                     if moved && !peer.state.is_reachable() {
                         peer.seek(now);
@@ -66,7 +66,7 @@ impl Gossip {
         }
         self.transport.refresh_endpoints();
         self.tables.invalidate();
-        self.refresh_standings(now);
+        self.refresh_cert_statuses(now);
         self.rebuild_tables();
         Ok(())
     }
@@ -134,7 +134,7 @@ impl Gossip {
         self.transport.peers.insert(host, peer);
         self.trust.note_admission(host, now);
         self.transport.outbox.emit(GossipEvent::MemberAdded { host });
-        self.refresh_standings(now);
+        self.refresh_cert_statuses(now);
         self.tables.invalidate();
         true
     }
@@ -177,7 +177,7 @@ impl Gossip {
                     self.transport.peers.get(&key.owner).is_some_and(|peer| peer.authority != Authority::Static);
                 if is_certified {
                     self.fall_back_to_certificate(key.owner, now);
-                    self.refresh_standings(now);
+                    self.refresh_cert_statuses(now);
                     self.refresh_policy();
                     self.read_recovery_announcement(key.owner, now);
                 }
@@ -227,13 +227,18 @@ impl Gossip {
         self.transport.refresh_endpoints();
         self.trust.report_own_revocation(&mut self.transport.outbox);
         self.transport.outbox.emit(GossipEvent::TrustChanged);
-        self.refresh_standings(now);
+        self.refresh_cert_statuses(now);
         self.refresh_policy();
     }
 
     /// Checks every certificate against the wall clock.
-    pub(super) fn refresh_standings(&mut self, now: Instant) {
-        if self.trust.judge_standings(&mut self.transport.peers, &mut self.transport.outbox, self.tables.rib(), now) {
+    pub(super) fn refresh_cert_statuses(&mut self, now: Instant) {
+        if self.trust.update_cert_statuses(
+            &mut self.transport.peers,
+            &mut self.transport.outbox,
+            self.tables.rib(),
+            now,
+        ) {
             self.tables.invalidate();
             self.refresh_policy();
         }

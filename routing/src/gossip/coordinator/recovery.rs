@@ -18,7 +18,7 @@ use crate::gossip::renewal::Renewal;
 use crate::gossip::store::{decode_records, encode_records};
 use crate::gossip::transport::record_messages;
 use crate::gossip::trust::PinUpdate;
-use crate::gossip::view::{AuthorityView, GossipEvent, Standing};
+use crate::gossip::view::{AuthorityView, CertificateStatus, GossipEvent};
 use crate::identity::IdentityPublic;
 use crate::membership::ca_id;
 use crate::past_member::{LastContact, PastMember};
@@ -212,5 +212,5 @@ impl Gossip {
 }
 
 fn may_announce(peer: &Peer) -> bool {
-    peer.authority.has(Rights::ISSUER) && peer.standing == Standing::Full
+    peer.authority.has(Rights::ISSUER) && peer.cert_status == CertificateStatus::Full
 }

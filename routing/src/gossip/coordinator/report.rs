@@ -144,7 +144,7 @@ impl Gossip {
             plain_heard: replacement::plain_heard(&self.transport, peer),
             host_record: record.map(HostBody::own_first),
             authority: peer.authority.clone(),
-            standing: peer.standing,
+            standing: peer.cert_status,
         }
     }
 }

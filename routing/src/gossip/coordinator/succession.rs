@@ -20,7 +20,7 @@ use crate::gossip::peer::{Outcomes, Peer};
 use crate::gossip::reflexive::Reflexive;
 use crate::gossip::saved::{Blob, LEAD, SavedDocument, SavedGossip, SavedMember, SentRecords, before};
 use crate::gossip::store::{decode_records, encode_records};
-use crate::gossip::view::{MemberState, Sharing, Standing};
+use crate::gossip::view::{CertificateStatus, MemberState, Sharing};
 use crate::gossip::{Gossip, punch};
 
 impl Gossip {
@@ -114,7 +114,7 @@ impl Gossip {
         self.spreader.keep_own(self.local.host);
 
         saved.members.iter().for_each(|member| self.load_member(member, now));
-        self.refresh_standings(now);
+        self.refresh_cert_statuses(now);
         self.tables.follow_gateways(&self.transport.peers, now);
         self.tables.invalidate();
         self.rebuild_tables();
@@ -202,7 +202,7 @@ impl Gossip {
         if let Some((pair, accepted)) = peer.pair.as_mut().zip(saved.accepted) {
             pair.refuse_up_to(accepted);
         }
-        if peer.standing != Standing::Full {
+        if peer.cert_status != CertificateStatus::Full {
             peer.frozen.clone_from(&saved.frozen);
         }
         (peer.endpoint, peer.source, peer.paths.near) = (saved.endpoint, saved.source, saved.near);

@@ -100,7 +100,7 @@ impl Gossip {
         self.detector.probe_tick(&mut self.transport, now);
         spread::digest_tick(&mut self.transport, &self.store);
         self.verdicts.tick(&mut self.transport, &self.publisher, now);
-        self.refresh_standings(now);
+        self.refresh_cert_statuses(now);
         self.definitions_tick(now);
         self.refresh_sharing(now);
         self.move_displaced_to_documents(now);

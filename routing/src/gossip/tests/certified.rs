@@ -8,8 +8,8 @@ use overlay_wire::membership::{Labels, PolicyOutcome, PolicyStatus, Rights, Seri
 
 use super::sim::{Sim, address, grant, key, member, own_host, prefix};
 use crate::gossip::{
-    Authority, ClusterPolicy, Gossip, GossipConfig, GossipError, GossipEvent, Introduction, MemberState, Membership,
-    Standing, cluster_id,
+    Authority, CertificateStatus, ClusterPolicy, Gossip, GossipConfig, GossipError, GossipEvent, Introduction,
+    MemberState, Membership, cluster_id,
 };
 use crate::membership::{CaKey, Issuer, IssuerConfig};
 use crate::ownership::Owner;
@@ -140,7 +140,7 @@ fn hosts_that_know_only_the_issuer_find_each_other() {
     assert!(took < SECOND * 6, "{took:?}");
     assert_eq!(owner(&sim, 3, "10.42.7.1"), Some(Owner::Member(key(6).host_id())));
     let view = sim.nodes[3].gossip.member(key(6).host_id()).expect("a member");
-    assert_eq!((view.name.as_str(), view.standing), ("h7", Standing::Full));
+    assert_eq!((view.name.as_str(), view.standing), ("h7", CertificateStatus::Full));
     assert_eq!(view.authority, Authority::Certificate(Box::new(certify(&ca(1), said(6)))));
 }
 
@@ -260,9 +260,9 @@ fn expired_member_keeps_path_and_prefixes_and_gains_nothing() {
     let owned = |sim: &Sim, ip: &str| (0..4).all(|at| owner(sim, at, ip) == Some(Owner::Member(key(4).host_id())));
     sim.run_until(SECOND * 5, |sim| owned(sim, "172.20.1.1"));
     set_time(&mut sim, NOW + 2 * DAY);
-    let standing = |sim: &Sim, at: usize| sim.nodes[at].gossip.member(key(4).host_id()).expect("a member").standing;
-    assert!((0..4).all(|at| standing(&sim, at) == Standing::Expired));
-    assert_eq!(sim.nodes[4].gossip.own_standing(), Standing::Expired);
+    let status = |sim: &Sim, at: usize| sim.nodes[at].gossip.member(key(4).host_id()).expect("a member").standing;
+    assert!((0..4).all(|at| status(&sim, at) == CertificateStatus::Expired));
+    assert_eq!(sim.nodes[4].gossip.own_standing(), CertificateStatus::Expired);
     announce(&mut sim, 4, &["172.20.1.0/24", "172.20.2.0/24"]);
     sim.run_for(SECOND * 5);
     assert!(owned(&sim, "10.42.5.1") && owned(&sim, "172.20.1.1"));
@@ -283,7 +283,7 @@ fn expired_member_keeps_path_and_prefixes_and_gains_nothing() {
     let renewed = Certificate { serial: Serial(500), not_after: NOW + 30 * DAY, ..said(4) };
     sim.nodes[4].gossip.set_certificate(certify(&ca(1), renewed), now).expect("its own");
     announce(&mut sim, 4, &["172.20.2.0/24"]);
-    sim.run_until(SECOND * 10, |sim| owned(sim, "172.20.2.1") && standing(sim, 0) == Standing::Full);
+    sim.run_until(SECOND * 10, |sim| owned(sim, "172.20.2.1") && status(sim, 0) == CertificateStatus::Full);
 }
 
 #[test]
@@ -296,7 +296,7 @@ fn clock_that_is_wrong_takes_nothing_away() {
         assert!(sim.nodes[2].gossip.is_clock_suspect());
         sim.run_for(SECOND * 3);
         assert!(sim.all_up());
-        assert!(sim.nodes[2].gossip.members().iter().all(|view| view.standing == Standing::Full));
+        assert!(sim.nodes[2].gossip.members().iter().all(|view| view.standing == CertificateStatus::Full));
         assert_eq!(owner(&sim, 2, "10.42.1.1"), Some(Owner::Member(key(0).host_id())));
         let now = sim.now;
         sim.nodes[2].gossip.set_unix_time(NOW, now);

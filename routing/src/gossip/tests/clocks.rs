@@ -4,7 +4,7 @@ use overlay_wire::membership::{Certificate, Serial};
 
 use super::certified::{DAY, NOW, SECOND, all_know_all, ca, certify, cluster, issuer, said, set_time};
 use super::sim::{Sim, key};
-use crate::gossip::{GossipEvent, Standing};
+use crate::gossip::{CertificateStatus, GossipEvent};
 use crate::membership::Issuer;
 
 /// Runs for some seconds, in which the hosts tell these times, and the issuer renews whoever asks.
@@ -113,6 +113,6 @@ fn expired_member_does_not_regain_its_rights_on_a_host_in_1970() {
     for unix in [NOW + 2 * DAY, 0] {
         let now = sim.now;
         sim.nodes[2].gossip.set_unix_time(unix, now);
-        assert_eq!(sim.nodes[2].gossip.member(key(1).host_id()).expect("known").standing, Standing::Expired);
+        assert_eq!(sim.nodes[2].gossip.member(key(1).host_id()).expect("known").standing, CertificateStatus::Expired);
     }
 }

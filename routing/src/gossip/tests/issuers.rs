@@ -6,7 +6,7 @@ use super::certified::{
     DAY, NOW, SECOND, all_know_all, announce, bare, ca, certify, cluster, issuer, membership, owner, said, set_time,
 };
 use super::sim::{Sim, address, grant, prefix};
-use crate::gossip::{GossipEvent, Membership, Standing};
+use crate::gossip::{CertificateStatus, GossipEvent, Membership};
 use crate::membership::{GrantRefusal, Issuer, Taken, grants_after};
 use crate::ownership::Owner;
 
@@ -45,8 +45,8 @@ fn renew(sim: &mut Sim, serial: u64, not_before: u64) {
     sim.run_for(SECOND * 2);
 }
 
-/// The serial and standing of node 1, as node 2 sees them.
-fn seen(sim: &Sim) -> (Serial, Standing) {
+/// The serial and status of node 1, as node 2 sees them.
+fn seen(sim: &Sim) -> (Serial, CertificateStatus) {
     let view = sim.nodes[2].gossip.member(sim.id(1)).expect("a member");
     (view.authority.certificate().expect("certified").certificate.serial, view.standing)
 }
@@ -134,9 +134,9 @@ fn members_inside_an_announced_network_are_still_found() {
 fn certificate_from_a_clock_that_is_ahead_waits_until_it_begins() {
     let mut sim = running_cluster(3, 304);
     renew(&mut sim, 100, NOW + 5 * DAY);
-    assert_eq!(seen(&sim), (said(1).serial, Standing::Full));
+    assert_eq!(seen(&sim), (said(1).serial, CertificateStatus::Full));
     set_time(&mut sim, NOW + 5 * DAY);
-    sim.run_until(SECOND * 5, |sim| seen(sim) == (Serial(100), Standing::Full));
+    sim.run_until(SECOND * 5, |sim| seen(sim) == (Serial(100), CertificateStatus::Full));
 }
 
 #[test]
@@ -145,10 +145,10 @@ fn certificate_that_has_not_begun_gives_way_to_one_that_ends_earlier() {
     let early = Certificate { serial: Serial(100), not_before: NOW + 5 * DAY, not_after: NOW + 35 * DAY, ..said(1) };
     sim.nodes[1].gossip.set_certificate(certify(&ca(1), early), sim.now).expect("its own");
     sim.run_for(SECOND * 3);
-    assert_eq!(seen(&sim), (Serial(100), Standing::NotYet));
+    assert_eq!(seen(&sim), (Serial(100), CertificateStatus::NotYet));
     assert_ne!(count(&sim, |event| matches!(event, GossipEvent::CertificateRequested { .. })), 0, "it asks by itself");
     renew(&mut sim, 101, NOW);
-    assert_eq!(seen(&sim), (Serial(101), Standing::Full));
+    assert_eq!(seen(&sim), (Serial(101), CertificateStatus::Full));
 }
 
 #[test]
@@ -205,5 +205,5 @@ fn reissued_certificate_counts_once_it_begins_and_only_from_an_issuer() {
     sim.run_for(SECOND * 3);
     assert_eq!(sim.nodes[1].gossip.certificate().map(|held| held.certificate.serial), Some(said(1).serial));
     set_time(&mut sim, NOW + 600);
-    assert_eq!(seen(&sim), (Serial(101), Standing::Full));
+    assert_eq!(seen(&sim), (Serial(101), CertificateStatus::Full));
 }

@@ -138,12 +138,12 @@ fn edits(member: &MemberGrants, changes: &MemberChanges, trial_ms: Option<u64>, 
     let granted = member.granted();
     let desired = networks_after(&granted, changes);
     let is_inside_change = |prefix: &Prefix| granted.symmetric_difference(&desired).any(|wider| wider.covers(prefix));
-    let standing = &(&member.certified - &member.removed) | &member.given;
+    let current = &(&member.certified - &member.removed) | &member.given;
 
     let mut edits = Vec::new();
-    for prefix in standing.iter().chain(changes.keys()).collect::<BTreeSet<_>>() {
+    for prefix in current.iter().chain(changes.keys()).collect::<BTreeSet<_>>() {
         let running = member.trial(*prefix, now_ms);
-        let is_changed = standing.contains(prefix) != desired.contains(prefix) && is_inside_change(prefix);
+        let is_changed = current.contains(prefix) != desired.contains(prefix) && is_inside_change(prefix);
         // A grant that is only on trial must be written again, to confirm it or to make it part of this trial.
         let is_repeated = changes.contains_key(prefix) && running.is_some();
         if !is_changed && !is_repeated {
@@ -151,7 +151,7 @@ fn edits(member: &MemberGrants, changes: &MemberChanges, trial_ms: Option<u64>, 
         }
 
         let text_in = |networks: &BTreeSet<Prefix>| networks.contains(prefix).then(|| member.host.to_string());
-        let before = running.map_or_else(|| text_in(&standing), |trial| trial.before.clone());
+        let before = running.map_or_else(|| text_in(&current), |trial| trial.before.clone());
         let trial = trial_ms.map(|trial_ms| Trial { until_ms: now_ms.saturating_add(trial_ms), before });
         edits.push(member.write(*prefix, Content { text: text_in(&desired), trial }));
     }

@@ -32,7 +32,7 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
 const PROXIES_MOVE_WITHIN: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
-pub(super) struct Standing {
+pub(super) struct ControllerRole {
     pub(super) election: Election,
     pub(super) progress: Progress,
     pub(super) silence: Silence,
@@ -80,7 +80,7 @@ struct Standby {
     last_report: Instant,
 }
 
-impl Standing {
+impl ControllerRole {
     pub(super) fn new(pod_name: String, replicas: u32) -> Self {
         Self { election: Election::new(pod_name), replicas, ..Self::default() }
     }

@@ -13,17 +13,17 @@ fn address(pod: usize) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, pod as u8], 9823))
 }
 
-fn started(pod: usize) -> Standing {
-    let mut standing = Standing::new(PODS[pod].to_owned(), 2);
-    standing.unelected = Some(BTreeMap::new());
-    standing.progress.handle_event("slices", &Event::<ConfigMap>::InitDone("1".to_owned()));
-    standing.progress.handle_event("routes", &Event::<ConfigMap>::InitDone("1".to_owned()));
-    standing
+fn started(pod: usize) -> ControllerRole {
+    let mut role = ControllerRole::new(PODS[pod].to_owned(), 2);
+    role.unelected = Some(BTreeMap::new());
+    role.progress.handle_event("slices", &Event::<ConfigMap>::InitDone("1".to_owned()));
+    role.progress.handle_event("routes", &Event::<ConfigMap>::InitDone("1".to_owned()));
+    role
 }
 
 /// Two controllers and their Lease.
 struct World {
-    pods: [Standing; 2],
+    pods: [ControllerRole; 2],
     lease: Option<LeaseRecord>,
     writes: u32,
     now: Instant,
@@ -120,8 +120,8 @@ fn leader_that_cannot_renew_stops_before_the_standby_begins() {
 
 #[test]
 fn stopped_or_restarted_leader_hands_over_at_once() {
-    let stop = |pod: &mut Standing| pod.election.resign();
-    let restart = |pod: &mut Standing| *pod = started(0);
+    let stop = |pod: &mut ControllerRole| pod.election.resign();
+    let restart = |pod: &mut ControllerRole| *pod = started(0);
     for end in [stop, restart] {
         let mut world = World::new();
         end(&mut world.pods[0]);
