@@ -13,7 +13,7 @@ use std::sync::Arc;
 use overlay_control::Timestamp;
 use overlay_control::api::{FlowLine, FlowVerdict, WatchCursor, WatchFilter, WatchedEnd};
 use overlay_dataplane::policy::pod_policy::{CompiledPodPolicy, FlowAge};
-use overlay_dataplane::policy::{DecidedBy, Grounds, Ruled, Sighting, SightingBatch};
+use overlay_dataplane::policy::{DecidedBy, DefaultReason, Ruled, Sighting, SightingBatch};
 use overlay_dataplane::{Tables, Tuple, trace};
 use overlay_plumbing::ports::table::NAMES_PORT;
 use overlay_wire::packet::protocol::{ICMPV6, UDP};
@@ -85,7 +85,7 @@ impl FlowWatch {
         for batch in batches {
             log.count_missed(batch.missed + batch.missed_drops, now_ms);
             // The daemons' own probes are left out, and so is the inner leg of a call that the mesh carries.
-            let is_inner = |by| matches!(by, DecidedBy::Default(Grounds::Hosts | Grounds::Mesh));
+            let is_inner = |by| matches!(by, DecidedBy::Default(DefaultReason::Hosts | DefaultReason::Mesh));
             for flow in batch.sightings.iter().filter(|it| !is_inner(it.fate.decision.by)) {
                 let verdict = if flow.fate.decision.allows() { FlowVerdict::Allowed } else { FlowVerdict::Denied };
                 log.insert(
@@ -158,8 +158,8 @@ fn describe_rules(tables: &Tables, pod_policy: Option<&CompiledPodPolicy>, flow:
             Some(vec![format!("rule {} of the previous policy", place + 1)])
         }
         DecidedBy::Gate(_) => earlier(true),
-        DecidedBy::Default(Grounds::Hosts | Grounds::Node | Grounds::Internal) => None,
-        DecidedBy::Default(grounds) => earlier(false).map(|texts| [texts, vec![grounds.to_string()]].concat()),
+        DecidedBy::Default(DefaultReason::Hosts | DefaultReason::Node | DefaultReason::Internal) => None,
+        DecidedBy::Default(reason) => earlier(false).map(|texts| [texts, vec![reason.to_string()]].concat()),
         _ => None,
     };
     texts.map_or_else(|| trace::describe_policy(tables, tuple, decision.by), |texts| texts.join("; "))

@@ -120,7 +120,7 @@ fn route(tables: &Tables, tuple: &Tuple) -> (Outcome, String, Option<(End, End, 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::{DecidedBy, Grounds};
+    use crate::policy::{DecidedBy, DefaultReason};
     use crate::testing::{ip, tables};
 
     const CONTAINER: &str = "10.42.1.5";
@@ -133,17 +133,38 @@ mod tests {
             let tuple = Tuple { src: ip(src), dst: ip(dst), protocol, src_port: 1000, dst_port };
             explain(&tables, &tuple, |address| address == nic).pop().expect("at least one step")
         };
-        let (rule, default) = (|place| Some(DecidedBy::Rule(place)), |grounds| Some(DecidedBy::Default(grounds)));
+        let (rule, default) = (|place| Some(DecidedBy::Rule(place)), |reason| Some(DecidedBy::Default(reason)));
         for (src, dst, protocol, port, outcome, by) in [
             (CONTAINER, "10.42.1.1", 6, 22, Outcome::Pass, rule(1)),
-            (CONTAINER, "10.42.1.1", 6, 23, Outcome::Reject(DropReason::PolicyDefault), default(Grounds::HostClosed)),
-            (CONTAINER, "10.42.1.1", 1, 0, Outcome::Pass, default(Grounds::HostEcho)),
+            (
+                CONTAINER,
+                "10.42.1.1",
+                6,
+                23,
+                Outcome::Reject(DropReason::PolicyDefault),
+                default(DefaultReason::HostClosed),
+            ),
+            (CONTAINER, "10.42.1.1", 1, 0, Outcome::Pass, default(DefaultReason::HostEcho)),
             (CONTAINER, "192.0.2.1", 6, 22, Outcome::Reject(DropReason::PolicyReject), rule(0)),
-            (CONTAINER, "192.0.2.1", 6, 23, Outcome::Reject(DropReason::PolicyDefault), default(Grounds::HostClosed)),
-            ("192.0.2.1", CONTAINER, 6, 23, Outcome::Pass, default(Grounds::Members)),
+            (
+                CONTAINER,
+                "192.0.2.1",
+                6,
+                23,
+                Outcome::Reject(DropReason::PolicyDefault),
+                default(DefaultReason::HostClosed),
+            ),
+            ("192.0.2.1", CONTAINER, 6, 23, Outcome::Pass, default(DefaultReason::Members)),
             // The same address on the outside is not a host.
-            (CONTAINER, "192.0.2.2", 6, 23, Outcome::Pass, default(Grounds::Egress)),
-            ("192.0.2.2", CONTAINER, 6, 23, Outcome::Reject(DropReason::PolicyDefault), default(Grounds::Stranger)),
+            (CONTAINER, "192.0.2.2", 6, 23, Outcome::Pass, default(DefaultReason::Egress)),
+            (
+                "192.0.2.2",
+                CONTAINER,
+                6,
+                23,
+                Outcome::Reject(DropReason::PolicyDefault),
+                default(DefaultReason::Stranger),
+            ),
             (CONTAINER, "10.42.1.1", 47, 0, Outcome::Drop(DropReason::NestedTunnel), None),
             (CONTAINER, "10.42.1.1", 58, 0, Outcome::Drop(DropReason::IcmpType), None),
             (CONTAINER, "127.0.0.1", 6, 22, Outcome::Drop(DropReason::Martian), None),

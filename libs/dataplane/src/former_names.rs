@@ -9,7 +9,7 @@ pub(crate) mod history {
 }
 
 pub(crate) mod policy {
-    pub use crate::policy::{HostDirection as HostWay, pod_policy as gates};
+    pub use crate::policy::{DefaultReason as Grounds, HostDirection as HostWay, pod_policy as gates};
 }
 
 pub(crate) mod policy_pod_policy {
@@ -17,7 +17,7 @@ pub(crate) mod policy_pod_policy {
 }
 
 pub(crate) mod root {
-    pub use crate::{HostDirection as HostWay, PacketQuery as Question};
+    pub use crate::{DefaultReason as Grounds, HostDirection as HostWay, PacketQuery as Question};
 }
 
 pub(crate) mod service {

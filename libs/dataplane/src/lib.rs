@@ -54,8 +54,8 @@ pub use explain::{direct, explain};
 pub use fair::{EvenShares, FairQueue, QueueKey};
 pub use note::{FlowNote, Notes, SizeNote, Stage};
 pub use policy::{
-    Addresses, CompiledPolicy, DecidedBy, Decision, FlowEnd, Grounds, HostDirection, HostPolicy, HostRule, LabelUse,
-    Opening, Published, RuleEvent, Served, Tuple, Warning,
+    Addresses, CompiledPolicy, DecidedBy, Decision, DefaultReason, FlowEnd, HostDirection, HostPolicy, HostRule,
+    LabelUse, Opening, Published, RuleEvent, Served, Tuple, Warning,
 };
 pub use rate::{Limit, MAX_RATE, MIN_BURST, MIN_RATE, Rate, RateTable};
 pub use reason::{Counters, DropReason, Traffic};

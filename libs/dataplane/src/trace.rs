@@ -11,7 +11,7 @@ use crate::note::{Notes, Stage};
 use crate::pending;
 use crate::policy::domains::is_public;
 use crate::policy::pod_policy::FlowAge;
-use crate::policy::{DecidedBy, Grounds, Tuple};
+use crate::policy::{DecidedBy, DefaultReason, Tuple};
 use crate::reason::DropReason;
 use crate::step::{Outcome, Step};
 use crate::tables::{Route, Tables};
@@ -193,9 +193,11 @@ fn describe_decider(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String {
             Some(rule) => format!("rule {}: {rule}", place + 1),
             None => format!("rule {}", place + 1),
         },
-        DecidedBy::Default(grounds @ (Grounds::Hosts | Grounds::Node | Grounds::Internal)) => grounds.to_string(),
-        DecidedBy::Default(grounds) => {
-            [describe_pod_policy(tables, tuple), vec![grounds.to_string()]].concat().join("; ")
+        DecidedBy::Default(reason @ (DefaultReason::Hosts | DefaultReason::Node | DefaultReason::Internal)) => {
+            reason.to_string()
+        }
+        DecidedBy::Default(reason) => {
+            [describe_pod_policy(tables, tuple), vec![reason.to_string()]].concat().join("; ")
         }
         DecidedBy::Gate(_) | DecidedBy::PodLabels(_) => describe_pod_policy(tables, tuple).join("; "),
         DecidedBy::Labels { rule, of } => {

@@ -11,7 +11,7 @@ use overlay_control::api::{DomainTest, Response, Trace, TraceOutcome, TraceReque
 use overlay_control::{ApiError, Code};
 use overlay_dataplane::learned::{LearnedAddress, LearnedTable, LocalPod, addresses_in};
 use overlay_dataplane::policy::{Query, QueryVerdict};
-use overlay_dataplane::{DecidedBy, DropReason, Grounds, Outcome, Stage, Step, Tables, Tuple, explain};
+use overlay_dataplane::{DecidedBy, DefaultReason, DropReason, Outcome, Stage, Step, Tables, Tuple, explain};
 use overlay_wire::packet::protocol::{ICMP, ICMPV6, has_ports};
 use overlay_wire::policy::{Protocol, domain};
 
@@ -118,7 +118,7 @@ impl Tracer {
         };
         if let Some((why, place)) = refusal {
             let query = format!("DNS gives no answer for {name}; {why}");
-            let decided_by = Some(place.map_or(DecidedBy::Default(Grounds::Deny), DecidedBy::Rule));
+            let decided_by = Some(place.map_or(DecidedBy::Default(DefaultReason::Deny), DecidedBy::Rule));
             let step = Step {
                 stage: Stage::Policy,
                 outcome: Outcome::Drop(DropReason::PolicyDeny),

@@ -1,6 +1,6 @@
 //! The advice beside a step that stops a packet.
 
-use overlay_dataplane::{DecidedBy, DropReason, FlowEnd, Grounds, Outcome, Route, Stage, Tables};
+use overlay_dataplane::{DecidedBy, DefaultReason, DropReason, FlowEnd, Outcome, Route, Stage, Tables};
 use overlay_wire::gossip;
 use overlay_wire::policy::Protocol;
 
@@ -46,10 +46,10 @@ impl Tracer {
                     Some(DecidedBy::Rule(place)) => {
                         format!("the rule `{rule}` in front of rule {} (`overlayctl policy apply FILE`)", place + 1)
                     }
-                    Some(DecidedBy::Default(Grounds::Internal)) => {
+                    Some(DecidedBy::Default(DefaultReason::Internal)) => {
                         "no rule does: an internal network has no route to the outside".to_owned()
                     }
-                    Some(DecidedBy::Default(Grounds::HostClosed)) => {
+                    Some(DecidedBy::Default(DefaultReason::HostClosed)) => {
                         format!("the rule `{rule}`, which opens the port of the host (`overlayctl policy apply FILE`)")
                     }
                     _ => format!("the rule `{rule}` (`overlayctl policy apply FILE`)"),

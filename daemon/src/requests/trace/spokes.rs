@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use overlay_control::api::{TraceOutcome, TraceStep};
 use overlay_control::{ApiError, Code};
-use overlay_dataplane::{DecidedBy, DropReason, Grounds, Route, Tables, Tuple};
+use overlay_dataplane::{DecidedBy, DefaultReason, DropReason, Route, Tables, Tuple};
 use overlay_routing::ownership::Owner;
 use overlay_wire::gossip::TracedPacket;
 use overlay_wire::packet::protocol;
@@ -115,13 +115,15 @@ impl Tracer {
                 let is_in_cluster = !tables.is_outside(dst) || self.packet_path.shared.services.load().is_virtual(dst);
                 self.announcement_advice(src).filter(|_| is_in_cluster)
             }
-            (_, Some(DecidedBy::Default(Grounds::DeviceExpired))) => {
+            (_, Some(DecidedBy::Default(DefaultReason::DeviceExpired))) => {
                 let mut devices = [src, dst].into_iter().filter_map(|end| tables.policy.devices().get(&end));
                 let name = &devices.find(|device| device.is_expired)?.name;
                 Some(format!("a later expiry: `overlayctl device set {name} --expires 30d`"))
             }
-            (_, Some(DecidedBy::Default(Grounds::DeviceUnknownThere))) => Some("an upgrade of that host".to_owned()),
-            (_, Some(DecidedBy::Default(Grounds::DeviceUnknownToProxy))) => {
+            (_, Some(DecidedBy::Default(DefaultReason::DeviceUnknownThere))) => {
+                Some("an upgrade of that host".to_owned())
+            }
+            (_, Some(DecidedBy::Default(DefaultReason::DeviceUnknownToProxy))) => {
                 Some("a few seconds' wait, or a running proxy of 0.4.0 or later: `overlayctl proxy list`".to_owned())
             }
             _ => None,

@@ -192,7 +192,7 @@ fn shown(shared: &SharedRef, index: &NameIndex, containers: &ContainerIndex, pac
         Verdict::Drop(reason) => format!("dropped: {reason}"),
         Verdict::DropWithReply(reason) => format!("dropped, and the sender told: {reason}"),
     };
-    // A rule's number is valid for as long as the list of rules. Other grounds are valid for one revision.
+    // A rule's number is valid for as long as the list of rules. Other reasons are valid for one revision.
     let decision = packet.notes.decision.filter(|decision| match decision.by {
         DecidedBy::Rule(_) => packet.rule_list == tables.policy.list(),
         _ => packet.revision == tables.revision,

@@ -17,7 +17,7 @@ use crate::conntrack::Conntrack;
 use crate::end::End;
 use crate::explain::direct;
 use crate::policy::domains::is_public;
-use crate::policy::{CompiledPolicy, DecidedBy, Grounds, LabelUse, SightingBatch, Tuple};
+use crate::policy::{CompiledPolicy, DecidedBy, DefaultReason, LabelUse, SightingBatch, Tuple};
 use crate::tables::Tables;
 
 /// The interval between scans. A closed connection stays in the flow table, and in the kernel's, for ten seconds.
@@ -86,7 +86,11 @@ impl Baseline {
         let is_exempt = matches!(
             decisions[0].by,
             DecidedBy::Default(
-                Grounds::Mesh | Grounds::Hosts | Grounds::Node | Grounds::Internal | Grounds::DeviceHost
+                DefaultReason::Mesh
+                    | DefaultReason::Hosts
+                    | DefaultReason::Node
+                    | DefaultReason::Internal
+                    | DefaultReason::DeviceHost
             )
         );
         (!is_exempt).then(|| (decisions.map(|decision| decision.allows()), labels))

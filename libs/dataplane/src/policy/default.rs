@@ -9,7 +9,7 @@ use crate::end::End;
 
 /// Why the default policy decided as it did.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Grounds {
+pub enum DefaultReason {
     /// The default is `open`.
     Open,
     /// Both ends are members.
@@ -64,7 +64,7 @@ pub enum Grounds {
     DeviceUnknownToProxy,
 }
 
-impl fmt::Display for Grounds {
+impl fmt::Display for DefaultReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Open => "default open: everything may pass",
@@ -100,19 +100,19 @@ impl fmt::Display for Grounds {
 }
 
 /// Decides where no rule matches. ICMP stands for echo here: no other message opens a flow.
-pub(super) fn decide(default: DefaultPolicy, number: u8, from: End, to: End) -> (Action, Grounds) {
+pub(super) fn decide(default: DefaultPolicy, number: u8, from: End, to: End) -> (Action, DefaultReason) {
     if default == DefaultPolicy::Deny {
-        return (Action::Deny, Grounds::Deny);
+        return (Action::Deny, DefaultReason::Deny);
     }
     let stranger = default == DefaultPolicy::Members && matches!(from, End::Foreign | End::Outside);
     match to {
-        _ if stranger => (Action::Reject, Grounds::Stranger),
-        End::Host if matches!(number, protocol::ICMP | protocol::ICMPV6) => (Action::Allow, Grounds::HostEcho),
-        End::Host => (Action::Reject, Grounds::HostClosed),
-        _ if default == DefaultPolicy::Open => (Action::Allow, Grounds::Open),
-        End::Member | End::Behind => (Action::Allow, Grounds::Members),
-        End::Outside => (Action::Allow, Grounds::Egress),
-        End::Foreign => (Action::Reject, Grounds::ForeignPeer),
+        _ if stranger => (Action::Reject, DefaultReason::Stranger),
+        End::Host if matches!(number, protocol::ICMP | protocol::ICMPV6) => (Action::Allow, DefaultReason::HostEcho),
+        End::Host => (Action::Reject, DefaultReason::HostClosed),
+        _ if default == DefaultPolicy::Open => (Action::Allow, DefaultReason::Open),
+        End::Member | End::Behind => (Action::Allow, DefaultReason::Members),
+        End::Outside => (Action::Allow, DefaultReason::Egress),
+        End::Foreign => (Action::Reject, DefaultReason::ForeignPeer),
     }
 }
 
@@ -142,7 +142,7 @@ mod tests {
     #[test]
     fn host_ports_are_closed_but_for_ping_in_every_default() {
         for default in [DefaultPolicy::Open, DefaultPolicy::Members] {
-            let closed = (Action::Reject, Grounds::HostClosed);
+            let closed = (Action::Reject, DefaultReason::HostClosed);
             assert_eq!(decide(default, protocol::TCP, End::Member, End::Host), closed);
             assert_eq!(decide(default, protocol::UDP, End::Member, End::Host), closed);
             assert_eq!(decide(default, protocol::ICMP, End::Member, End::Host).0, Action::Allow);
@@ -154,7 +154,7 @@ mod tests {
     fn deny_refuses_everything_silently() {
         for from in ENDS {
             for to in ENDS {
-                assert_eq!(decide(DefaultPolicy::Deny, protocol::ICMP, from, to), (Action::Deny, Grounds::Deny));
+                assert_eq!(decide(DefaultPolicy::Deny, protocol::ICMP, from, to), (Action::Deny, DefaultReason::Deny));
             }
         }
     }

@@ -14,7 +14,7 @@ use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, Rule, Selector};
 use siphasher::sip::SipHasher13;
 
-use super::{CompiledPolicy, DecidedBy, Decision, Grounds, Tuple};
+use super::{CompiledPolicy, DecidedBy, Decision, DefaultReason, Tuple};
 use crate::end::End;
 
 const DNS_PORT: u16 = 53;
@@ -149,9 +149,9 @@ impl CompiledPolicy {
         let destination = self.devices.by_address.get(&tuple.dst);
         let is_unreserved = self.devices.unreserved.contains(&tuple.src);
         let by_default = match (source, destination) {
-            _ if is_unreserved => reject(Grounds::DeviceUnreserved),
+            _ if is_unreserved => reject(DefaultReason::DeviceUnreserved),
             (None, None) => return None,
-            (_, Some(_)) => reject(Grounds::DeviceClosed),
+            (_, Some(_)) => reject(DefaultReason::DeviceClosed),
             (Some(device), None) => self.default_for(device, tuple, to),
         };
 
@@ -161,13 +161,13 @@ impl CompiledPolicy {
         let fixed = if is_unreserved {
             Some(by_default)
         } else if source.into_iter().chain(destination).any(|device| device.is_expired) {
-            Some(reject(Grounds::DeviceExpired))
+            Some(reject(DefaultReason::DeviceExpired))
         } else if is_dns && source.is_some_and(|device| device.host_addresses.contains(&tuple.dst)) {
-            Some(allow(Grounds::DeviceHost))
+            Some(allow(DefaultReason::DeviceHost))
         } else if self.devices.has_request_rules && self.devices.on_older_hosts.lookup(tuple.dst).is_some() {
-            Some(reject(Grounds::DeviceUnknownThere))
+            Some(reject(DefaultReason::DeviceUnknownThere))
         } else if source.is_some_and(|device| self.is_unknown_to_proxy(device, tuple)) {
-            Some(reject(Grounds::DeviceUnknownToProxy))
+            Some(reject(DefaultReason::DeviceUnknownToProxy))
         } else {
             None
         };
@@ -190,32 +190,32 @@ impl CompiledPolicy {
     fn default_for(&self, device: &DeviceAccess, tuple: &Tuple, to: End) -> Decision {
         let is_echo = matches!(tuple.protocol, protocol::ICMP | protocol::ICMPV6);
         if is_echo && device.host_addresses.contains(&tuple.dst) {
-            return allow(Grounds::DeviceHost);
+            return allow(DefaultReason::DeviceHost);
         }
         if to != End::Member || self.hosts.contains(&tuple.dst) {
-            return reject(Grounds::DeviceConfined);
+            return reject(DefaultReason::DeviceConfined);
         }
 
         if self.devices.proxies.contains(&tuple.dst) {
             // The proxy has to keep the device from the sites of other networks.
             if self.devices.on_older_hosts.lookup(tuple.dst).is_some() {
-                return reject(Grounds::DeviceUnknownThere);
+                return reject(DefaultReason::DeviceUnknownThere);
             }
             let is_for_site = tuple.protocol == protocol::TCP && SITE_PORTS.contains(&tuple.dst_port);
-            return if is_for_site { allow(Grounds::Proxy) } else { reject(Grounds::DeviceConfined) };
+            return if is_for_site { allow(DefaultReason::Proxy) } else { reject(DefaultReason::DeviceConfined) };
         }
 
         let is_in_network = device.networks.iter().any(|network| network.lookup(tuple.dst).is_some());
-        if is_in_network { allow(Grounds::DeviceNetwork) } else { reject(Grounds::DeviceConfined) }
+        if is_in_network { allow(DefaultReason::DeviceNetwork) } else { reject(DefaultReason::DeviceConfined) }
     }
 }
 
-fn allow(grounds: Grounds) -> Decision {
-    Decision { action: Action::Allow, by: DecidedBy::Default(grounds) }
+fn allow(reason: DefaultReason) -> Decision {
+    Decision { action: Action::Allow, by: DecidedBy::Default(reason) }
 }
 
-fn reject(grounds: Grounds) -> Decision {
-    Decision { action: Action::Reject, by: DecidedBy::Default(grounds) }
+fn reject(reason: DefaultReason) -> Decision {
+    Decision { action: Action::Reject, by: DecidedBy::Default(reason) }
 }
 
 #[cfg(test)]

@@ -45,7 +45,7 @@ use overlay_wire::mesh::{PROXY_PORT, is_ticket};
 use overlay_wire::packet::protocol;
 use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, PortRange, Rule, Selector};
 
-pub use default::Grounds;
+pub use default::DefaultReason;
 pub use devices::{DeviceAccess, DeviceTable, SITE_PORTS};
 pub use host::{Guarded, HostDirection, HostPolicy};
 pub use host_rule::HostRule;
@@ -121,8 +121,8 @@ impl fmt::Display for Tuple {
 pub enum DecidedBy {
     /// The rule at this place, counted from 0.
     Rule(u32),
-    /// The default policy, on these grounds.
-    Default(Grounds),
+    /// The default policy, for this reason.
+    Default(DefaultReason),
     /// Nothing yet: whether this rule matches depends on labels that are not known here.
     Labels {
         /// The rule's place, counted from 0.
@@ -492,7 +492,7 @@ impl CompiledPolicy {
     /// Whether a flow between containers is refused only because their networks differ, and its source may reach the outside.
     #[must_use]
     pub fn only_separates(&self, tuple: &Tuple) -> bool {
-        self.decide(tuple, End::Member, End::Member).by == DecidedBy::Default(Grounds::Apart)
+        self.decide(tuple, End::Member, End::Member).by == DecidedBy::Default(DefaultReason::Apart)
             && !self.networks.is_from_internal(tuple, End::Member)
     }
 
@@ -515,9 +515,9 @@ impl CompiledPolicy {
     /// Whether the refusal of a flow depends on what other hosts announce: which networks, services and prefixes exist.
     pub(crate) fn leans_on_others(&self, tuple: &Tuple, refusal: Decision) -> bool {
         let decides = match refusal.by {
-            DecidedBy::Default(Grounds::Apart | Grounds::DeviceConfined) => return true,
+            DecidedBy::Default(DefaultReason::Apart | DefaultReason::DeviceConfined) => return true,
             // An internal network must stay isolated, even while records are missing.
-            DecidedBy::Default(Grounds::Internal) => return false,
+            DecidedBy::Default(DefaultReason::Internal) => return false,
             DecidedBy::Default(_) | DecidedBy::Gate(_) | DecidedBy::PodLabels(_) => None,
             DecidedBy::Rule(rule) | DecidedBy::Labels { rule, .. } => Some(rule),
         };
@@ -563,7 +563,7 @@ impl CompiledPolicy {
         if !decision.allows() && !self.proxies.ports.is_empty() && self.device_name(tuple.src).is_none() {
             decision = self.proxies.overrule(self, tuple, ends, labels, decision.by).unwrap_or(decision);
         }
-        if ends.1 == End::Host && decision.allows() && decision.by != DecidedBy::Default(Grounds::DeviceHost) {
+        if ends.1 == End::Host && decision.allows() && decision.by != DecidedBy::Default(DefaultReason::DeviceHost) {
             decision = self.refusal_behind_port(tuple, ends.0, labels, decision.by).unwrap_or(decision);
         }
         if self.has_request_rules() && decision.allows() {
@@ -596,7 +596,7 @@ impl CompiledPolicy {
         if from == End::Behind && tuple.dst_port == PROXY_PORT && is_ticket(tuple.src)
             || to == End::Behind && is_ticket(tuple.dst)
         {
-            return Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Mesh) };
+            return Decision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Mesh) };
         }
         let device_flow = self.device_flow(tuple, to);
         if let Some(decision) = device_flow.and_then(|flow| flow.fixed) {
@@ -605,13 +605,13 @@ impl CompiledPolicy {
         let by_default = || device_flow.map_or_else(|| self.by_default(tuple, from, to), |flow| flow.by_default);
         let is_echo = matches!(tuple.protocol, protocol::ICMP | protocol::ICMPV6);
         if is_echo && self.hosts.contains(&tuple.src) && self.hosts.contains(&tuple.dst) {
-            return Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Hosts) };
+            return Decision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Hosts) };
         }
         if self.node.as_ref().is_some_and(|node| node.always_allows(tuple, from, to)) {
-            return Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Node) };
+            return Decision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Node) };
         }
-        if let Some(grounds) = self.networks.forbids(tuple, from, to) {
-            return Decision { action: Action::Reject, by: DecidedBy::Default(grounds) };
+        if let Some(reason) = self.networks.forbids(tuple, from, to) {
+            return Decision { action: Action::Reject, by: DecidedBy::Default(reason) };
         }
         let by_domain = self.domain_rules(tuple, (from, to), age);
         let matches =
@@ -671,7 +671,7 @@ impl CompiledPolicy {
 
     /// The decision where no rule matches.
     fn by_default(&self, tuple: &Tuple, from: End, to: End) -> Decision {
-        let allow = |grounds| Decision { action: Action::Allow, by: DecidedBy::Default(grounds) };
+        let allow = |reason| Decision { action: Action::Allow, by: DecidedBy::Default(reason) };
         let is_pod = |address| self.node.as_ref().is_some_and(|node| node.is_pod(address));
         let may_reach_host = || {
             to == End::Host && default::admits(self.set.default, from) && !self.networks.is_from_internal(tuple, from)
@@ -680,25 +680,25 @@ impl CompiledPolicy {
             return decision;
         }
         if may_reach_host() && self.served.has(tuple) {
-            return allow(Grounds::Served);
+            return allow(DefaultReason::Served);
         }
         if may_reach_host() && is_pod(tuple.src) {
-            return allow(Grounds::OwnNode);
+            return allow(DefaultReason::OwnNode);
         }
         // The kernel drops what the outside sends to a pod's own address, so such a packet has been translated.
         if (from, to) == (End::Outside, End::Member)
             && is_pod(tuple.dst)
             && default::admits(self.set.default, End::Member)
         {
-            return allow(Grounds::Exposed);
+            return allow(DefaultReason::Exposed);
         }
-        let (action, grounds) = default::decide(self.set.default, tuple.protocol, from, to);
+        let (action, reason) = default::decide(self.set.default, tuple.protocol, from, to);
         // Traffic that comes through this host belongs to no network, like the host itself.
         let are_apart = || self.networks.are_apart(tuple, from, to) && !self.published.stands_in(tuple.src);
         if action == Action::Allow && are_apart() {
-            return Decision { action: Action::Reject, by: DecidedBy::Default(Grounds::Apart) };
+            return Decision { action: Action::Reject, by: DecidedBy::Default(DefaultReason::Apart) };
         }
-        Decision { action, by: DecidedBy::Default(grounds) }
+        Decision { action, by: DecidedBy::Default(reason) }
     }
 }
 

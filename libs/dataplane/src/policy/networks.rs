@@ -7,7 +7,7 @@ use overlay_routing::fib::Fib;
 use overlay_routing::networks::Networks;
 use overlay_wire::Prefix;
 
-use super::{Grounds, Tuple};
+use super::{DefaultReason, Tuple};
 use crate::end::End;
 
 /// The cluster's networks, indexed for the filter.
@@ -65,15 +65,15 @@ impl NetworkIndex {
         self.is_internal(self.realm(tuple.src, from))
     }
 
-    /// The grounds for a denial that no rule can override, if any.
-    pub(super) fn forbids(&self, tuple: &Tuple, from: End, to: End) -> Option<Grounds> {
+    /// The reason for a denial that no rule can override, if any.
+    pub(super) fn forbids(&self, tuple: &Tuple, from: End, to: End) -> Option<DefaultReason> {
         if self.internal.is_empty() {
             return None;
         }
         let beyond = |end| matches!(end, End::Behind | End::Outside | End::Foreign);
         let out = beyond(to) && self.is_internal(self.realm(tuple.src, from));
         let into = beyond(from) && self.is_internal(self.realm(tuple.dst, to));
-        (out || into).then_some(Grounds::Internal)
+        (out || into).then_some(DefaultReason::Internal)
     }
 
     /// Whether a flow is between containers of different networks.
@@ -143,7 +143,7 @@ mod tests {
         for default in ["default members", "default open"] {
             let closed = policy(default);
             let open = policy(&format!("allow any from 10.42.1.224/27 to any\n{default}"));
-            let apart = (Action::Reject, DecidedBy::Default(Grounds::Apart));
+            let apart = (Action::Reject, DecidedBy::Default(DefaultReason::Apart));
             for (from, to) in [(WEB, DEFAULT), (DEFAULT, WEB), (WEB, QUIET), (QUIET, WEB)] {
                 let (from, to) = ((from, End::Member), (to, End::Member));
                 assert_eq!(decide(&closed, from, to), apart, "{from:?} to {to:?}");
@@ -181,7 +181,7 @@ mod tests {
     #[test]
     fn nothing_passes_between_an_internal_network_and_the_outside() {
         let all = policy("allow any from any to any");
-        let internal = (Action::Reject, DecidedBy::Default(Grounds::Internal));
+        let internal = (Action::Reject, DecidedBy::Default(DefaultReason::Internal));
         for beyond in [End::Behind, End::Outside, End::Foreign] {
             let (quiet, out) = ((QUIET, End::Member), (OUTSIDE, beyond));
             assert_eq!(decide(&all, quiet, out), internal);

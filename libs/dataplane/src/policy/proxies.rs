@@ -10,7 +10,7 @@ use overlay_wire::packet::protocol;
 use overlay_wire::policy::Action;
 
 use super::pod_policy::FlowAge;
-use super::{CompiledPolicy, DecidedBy, Decision, Grounds, LabelUse, Tuple, default};
+use super::{CompiledPolicy, DecidedBy, Decision, DefaultReason, LabelUse, Tuple, default};
 use crate::end::End;
 
 /// One port of a running proxy.
@@ -62,7 +62,7 @@ impl ProxyPorts {
         let called = SocketAddr::new(tuple.dst, tuple.dst_port);
         let is_from_here = self.is_local(tuple.src);
         let is_by_default = matches!(refusal, DecidedBy::Default(_));
-        let open = Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Proxy) };
+        let open = Decision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Proxy) };
 
         // Between this host and its own containers, the rules have seen the address that was called.
         if is_from_here && to == End::Host {

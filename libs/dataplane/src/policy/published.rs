@@ -12,7 +12,7 @@ use std::net::{IpAddr, SocketAddr};
 use overlay_wire::policy::Action;
 
 use super::pod_policy::FlowAge;
-use super::{CompiledPolicy, DecidedBy, Decision, Grounds, LabelUse, Tuple};
+use super::{CompiledPolicy, DecidedBy, Decision, DefaultReason, LabelUse, Tuple};
 use crate::end::End;
 
 /// One published port: protocol, address, port.
@@ -129,7 +129,7 @@ impl CompiledPolicy {
         // The kernel has judged the clients behind a stand-in. On a node, Services lead to the same targets.
         let is_exempt = is_exposed || from == End::Host || self.published.stands_in(tuple.src) || self.node.is_some();
         match self.closing_rule.filter(|_| !is_exempt) {
-            None => Some(Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Published) }),
+            None => Some(Decision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Published) }),
             // Such a network may call the container's own address, which looks the same.
             Some(_) if (from, to) == (End::Behind, End::Member) => None,
             Some(rule) => Some(Decision { action: Action::Deny, by: DecidedBy::Rule(rule) }),
@@ -196,7 +196,7 @@ mod tests {
             assert!(!allows(src, dst, protocol, port, from, to), "{src} to {dst} {protocol}/{port}");
         }
         let decision = policy.decide(&tuple("192.0.2.9", TARGET, 6, 80), End::Outside, End::Member);
-        assert_eq!(decision.by, DecidedBy::Default(Grounds::Published));
+        assert_eq!(decision.by, DecidedBy::Default(DefaultReason::Published));
     }
 
     #[test]

@@ -19,7 +19,7 @@ use super::devices::DeviceFlow;
 use super::learned_names::FlowAge;
 use super::matcher::EndRules;
 use super::queries::{Lookup, UNNAMED, bearing_rules, is_wide, refuses_all};
-use super::{CompiledPolicy, DecidedBy, Decision, FlowEnd, Grounds, HostResolver};
+use super::{CompiledPolicy, DecidedBy, Decision, DefaultReason, FlowEnd, HostResolver};
 
 /// The keys of the labels that stand for names. No real key has a colon.
 const HOST: &str = "host:";
@@ -215,9 +215,9 @@ impl RecordedFilter {
             }
             Some(rule) if from.role == Role::Anyone => Decision { action: Action::Deny, by: DecidedBy::Rule(rule) },
             _ if flow.passes_under(self.policy.default_policy()) => {
-                Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Open) }
+                Decision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Open) }
             }
-            _ => Decision { action: Action::Deny, by: DecidedBy::Default(Grounds::Deny) },
+            _ => Decision { action: Action::Deny, by: DecidedBy::Default(DefaultReason::Deny) },
         }
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::pod_policy::CompiledPodPolicy;
-use super::{CompiledPolicy, DecidedBy, Decision, Grounds, Tuple};
+use super::{CompiledPolicy, DecidedBy, Decision, DefaultReason, Tuple};
 use crate::DropReason;
 use crate::end::End;
 
@@ -135,7 +135,7 @@ impl CompiledPolicy {
     pub(crate) fn decider(&self, tuple: &Tuple, decision: Decision, (from, to): (End, End)) -> Option<Decider> {
         let is_up_to_pod_policy = match decision.by {
             DecidedBy::Labels { .. } | DecidedBy::PodLabels(_) => return None,
-            DecidedBy::Rule(_) | DecidedBy::Default(Grounds::Hosts | Grounds::Node) => false,
+            DecidedBy::Rule(_) | DecidedBy::Default(DefaultReason::Hosts | DefaultReason::Node) => false,
             DecidedBy::Default(_) => decision.allows(),
             DecidedBy::Gate(_) => self.by_default(tuple, from, to).allows(),
         };

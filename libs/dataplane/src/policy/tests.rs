@@ -72,7 +72,7 @@ fn first_match_decides_then_the_default() {
     assert_eq!(decide(tuple("10.42.1.5", "10.42.2.9", 6, 22)), rule(Action::Deny, 0));
     assert_eq!(decide(tuple("10.42.3.5", "10.42.2.9", 6, 22)), rule(Action::Allow, 1));
     assert_eq!(decide(tuple("10.42.3.5", "10.42.2.9", 17, 22)), rule(Action::Reject, 2));
-    let by_default = Decision { action: Action::Allow, by: DecidedBy::Default(Grounds::Members) };
+    let by_default = Decision { action: Action::Allow, by: DecidedBy::Default(DefaultReason::Members) };
     assert_eq!(decide(tuple("10.42.3.5", "10.42.2.8", 17, 22)), by_default);
 }
 

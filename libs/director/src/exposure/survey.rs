@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use overlay_dataplane::policy::Inspection;
 use overlay_dataplane::trace::describe_policy;
-use overlay_dataplane::{CompiledPolicy, DecidedBy, End, Grounds, LabelUse, Tuple};
+use overlay_dataplane::{CompiledPolicy, DecidedBy, DefaultReason, End, LabelUse, Tuple};
 use overlay_routing::ownership::Owner;
 use overlay_wire::gossip::networks::NetworkMode;
 use overlay_wire::packet::protocol::{ICMP, ICMPV6};
@@ -56,8 +56,8 @@ impl Verdict {
         Self { is_open, by: None, checks: Vec::new() }
     }
 
-    pub(crate) fn has_grounds(&self, grounds: &[Grounds]) -> bool {
-        matches!(self.by, Some(DecidedBy::Default(own)) if grounds.contains(&own))
+    pub(crate) fn has_reason(&self, reasons: &[DefaultReason]) -> bool {
+        matches!(self.by, Some(DecidedBy::Default(own)) if reasons.contains(&own))
     }
 
     /// Whether it lets through all that another does. Rules about requests are compared, but not interpreted.
@@ -104,9 +104,9 @@ impl Cluster<'_> {
     /// Pods may call their own node. The filter grants that to this host's pods at every host, so it is corrected here.
     fn at_own_node(&self, Flow { from, to, protocol, .. }: Flow, verdict: Verdict) -> Verdict {
         let by_default =
-            |is_open, grounds| Verdict { is_open, by: Some(DecidedBy::Default(grounds)), checks: Vec::new() };
-        if from.host != to.host && verdict.has_grounds(&[Grounds::OwnNode]) {
-            return by_default([ICMP, ICMPV6].contains(&protocol), Grounds::HostEcho);
+            |is_open, reasons| Verdict { is_open, by: Some(DecidedBy::Default(reasons)), checks: Vec::new() };
+        if from.host != to.host && verdict.has_reason(&[DefaultReason::OwnNode]) {
+            return by_default([ICMP, ICMPV6].contains(&protocol), DefaultReason::HostEcho);
         }
 
         let is_to_own_host = (from.role, to.role) == (Role::Container, Role::Host) && from.host == to.host;
@@ -114,7 +114,7 @@ impl Cluster<'_> {
         let is_default =
             matches!(verdict.by, Some(DecidedBy::Default(_))) && self.state.policy.default != DefaultPolicy::Deny;
         if is_to_own_host && is_default && to.host.is_some_and(is_other_node) {
-            return by_default(true, Grounds::OwnNode);
+            return by_default(true, DefaultReason::OwnNode);
         }
         verdict
     }

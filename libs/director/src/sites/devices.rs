@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use overlay_control::api::{DeviceGroup, PoolInstance, RefusedDevice};
-use overlay_dataplane::policy::{DecidedBy, Decision, Grounds, Inspection, LabelUse, SITE_PORTS};
+use overlay_dataplane::policy::{DecidedBy, Decision, DefaultReason, Inspection, LabelUse, SITE_PORTS};
 use overlay_dataplane::trace::describe_policy;
 use overlay_dataplane::{End, Tables, Tuple};
 use overlay_routing::ownership::Owner;
@@ -171,8 +171,11 @@ impl Refusal {
 
 /// Whether a refusal only says that nothing has allowed the call.
 fn is_overridden_by_list(refusal: Decision) -> bool {
-    let DecidedBy::Default(grounds) = refusal.by else { return false };
-    !matches!(grounds, Grounds::DeviceExpired | Grounds::DeviceUnreserved | Grounds::DeviceUnknownThere)
+    let DecidedBy::Default(reason) = refusal.by else { return false };
+    !matches!(
+        reason,
+        DefaultReason::DeviceExpired | DefaultReason::DeviceUnreserved | DefaultReason::DeviceUnknownThere
+    )
 }
 
 /// Returns the connection that the policy judges. One address stands for all of loopback, so one rule covers `localhost`.

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_control::api::{EntryPoint, EntryPointKind, Openness};
-use overlay_dataplane::{DecidedBy, Grounds};
+use overlay_dataplane::{DecidedBy, DefaultReason};
 use overlay_routing::ownership::Owner;
 use overlay_wire::Prefix;
 
@@ -80,8 +80,8 @@ impl Cluster<'_> {
             let (flow, mut verdict) = judged(direct);
             let is_confined =
                 self.judge(Flow { to: Place { address: at.ip(), host: None, role: Role::Outside }, ..direct });
-            verdict.is_open |= verdict.has_grounds(&[Grounds::Apart]);
-            verdict.is_open &= !is_confined.has_grounds(&[Grounds::Internal]);
+            verdict.is_open |= verdict.has_reason(&[DefaultReason::Apart]);
+            verdict.is_open &= !is_confined.has_reason(&[DefaultReason::Internal]);
             verdict.is_open &= !is_container || hosted.port.admits(from.address);
             return if is_container || from.role == Role::Host { vec![(flow, verdict)] } else { Vec::new() };
         }

@@ -8,7 +8,7 @@ use overlay_control::api::{EntryPoint, EntryPointKind, Openness};
 use overlay_control::first_names;
 use overlay_dataplane::policy::pod_policy::{FlowAge, LearnedNames};
 use overlay_dataplane::policy::{Lookup, SITE_PORTS, UNNAMED};
-use overlay_dataplane::{DecidedBy, Grounds};
+use overlay_dataplane::{DecidedBy, DefaultReason};
 use overlay_routing::fib::Fib;
 use overlay_routing::ownership::Owner;
 use overlay_wire::Prefix;
@@ -26,8 +26,8 @@ use crate::host_addresses;
 const DNS_PORT: u16 = 53;
 /// The most destinations that one row of a tunnel names.
 const MAX_DESTINATIONS: usize = 200;
-/// The grounds for ping and DNS at a host, which the list of all entry points leaves out.
-const TRIVIAL: [Grounds; 2] = [Grounds::HostEcho, Grounds::DeviceHost];
+/// The reasons for allowing ping and DNS at a host, which the list of all entry points leaves out.
+const TRIVIAL: [DefaultReason; 2] = [DefaultReason::HostEcho, DefaultReason::DeviceHost];
 
 /// The traffic that one decision lets through to a destination.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -91,7 +91,7 @@ impl Survey<'_> {
             let empty = tunnel.networks.difference(known_networks).filter(|name| !containers.contains_key(*name));
             own.extend(empty.filter(|_| detail == Detail::EntryPoint).map(|name| EntryPoint {
                 leads_to: vec![format!("net:{name}")],
-                decided_by: vec![Grounds::DeviceNetwork.to_string()],
+                decided_by: vec![DefaultReason::DeviceNetwork.to_string()],
                 ..EntryPoint::default()
             }));
             own.iter_mut().for_each(|entry_point| entry_point.openness = Openness::Restricted);
@@ -169,13 +169,13 @@ impl Survey<'_> {
                 self.access(from, *to, of_pod_policy.clone(), |state, flow| state.judge(flow))
             {
                 let is_selected = match detail {
-                    Detail::EntryPoint => !verdict.has_grounds(&TRIVIAL),
+                    Detail::EntryPoint => !verdict.has_reason(&TRIVIAL),
                     Detail::OwnContainers => matches!(verdict.by, Some(DecidedBy::Rule(_))),
                     Detail::Everything => true,
                 };
                 // Sites and published ports have rows of their own.
-                let is_listed_apart = verdict.has_grounds(&[Grounds::Proxy])
-                    || to.role == Role::Host && verdict.has_grounds(&[Grounds::Published]);
+                let is_listed_apart = verdict.has_reason(&[DefaultReason::Proxy])
+                    || to.role == Role::Host && verdict.has_reason(&[DefaultReason::Published]);
                 if is_selected && !is_listed_apart {
                     groups.entry(access).or_insert_with(|| (cluster.describe(flow, &verdict), Vec::new())).1.push(at);
                 }
@@ -265,7 +265,7 @@ impl Survey<'_> {
         }
 
         // Where all is open anyway, a published port is not an exception.
-        let is_exception = |(.., verdict): &&Sampled| !verdict.has_grounds(&[Grounds::Published]);
+        let is_exception = |(.., verdict): &&Sampled| !verdict.has_reason(&[DefaultReason::Published]);
         if open_ranges == ranges.len() && found.iter().filter(is_exception).count() == 1 {
             found.retain(|sampled| is_exception(&sampled));
             found[0].0.traffic.clear();
