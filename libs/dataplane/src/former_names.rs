@@ -13,7 +13,9 @@ pub(crate) mod policy {
 }
 
 pub(crate) mod policy_pod_policy {
-    pub use crate::policy::pod_policy::{CompiledPodPolicy as Gates, PodPolicyBuilder as GateBuilder};
+    pub use crate::policy::pod_policy::{
+        CompiledPodPolicy as Gates, PodPolicyBuilder as GateBuilder, PodVerdict as Ruling,
+    };
 }
 
 pub(crate) mod root {

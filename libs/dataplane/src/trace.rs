@@ -213,7 +213,7 @@ fn describe_decider(tables: &Tables, tuple: &Tuple, by: DecidedBy) -> String {
     }
 }
 
-/// Describes the rulings of Kubernetes' network policies on this node.
+/// Describes the verdicts of Kubernetes' network policies on this node.
 fn describe_pod_policy(tables: &Tables, tuple: &Tuple) -> Vec<String> {
     tables
         .policy

@@ -2,7 +2,7 @@
 //!
 //! Gossip keeps their time, and rolls them back by itself.
 
-mod ruling;
+mod end_request;
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use overlay_routing::definitions::{Definitions, Edit, Entry, has_trial};
 use overlay_routing::policy::stored as policy;
 use overlay_wire::definition::{Content, Key, Kind, TrialId};
 
-pub use self::ruling::{Decision, OwnTrials, Ruling};
+pub use self::end_request::{Decision, EndTrialRequest, OwnTrials};
 use crate::older::meaning;
 
 /// Returns the trials that are running, by their ends.
@@ -53,7 +53,7 @@ pub fn warning(store: &Definitions, now_ms: u64) -> Option<Problem> {
     })
 }
 
-/// Returns plain writes that end the trials in effect, for callers that know no [`Edit::EndTrial`]. The daemon uses a [`Ruling`].
+/// Returns plain writes that end the trials in effect, for callers that know no [`Edit::EndTrial`]. The daemon uses a [`EndTrialRequest`].
 #[must_use]
 pub fn end_trials(definitions: &Definitions, kinds: &[Kind], verdict: Verdict, now_ms: u64) -> Vec<Edit> {
     let write = |entry: &Entry| {

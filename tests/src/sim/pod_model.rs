@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_dataplane::Tuple;
-use overlay_dataplane::policy::pod_policy::{FlowAge, Ruling};
+use overlay_dataplane::policy::pod_policy::{FlowAge, PodVerdict};
 use overlay_director::NodePolicies;
 use overlay_plumbing::lease::PodClaim;
 use overlay_wire::kubernetes::policy::{
@@ -66,7 +66,7 @@ impl PodModel {
     }
 
     /// For every other pod, the ruling that stops its flow to a node's first pod, or `None` if it is admitted.
-    pub(crate) fn rulings(&self, at: usize, machine: &Machine) -> Vec<(IpAddr, Option<Ruling>)> {
+    pub(crate) fn rulings(&self, at: usize, machine: &Machine) -> Vec<(IpAddr, Option<PodVerdict>)> {
         let dst = cast::container(at, 0);
         let judge = |src| {
             let tuple = Tuple { src, dst, protocol: 6, src_port: 40_000, dst_port: 80 };
@@ -81,7 +81,7 @@ impl PodModel {
 
     pub(super) fn awaited(&self, at: usize, machine: &Machine) -> Vec<IpAddr> {
         let rulings = self.rulings(at, machine).into_iter();
-        rulings.filter(|(_, it)| matches!(it, Some(Ruling::AwaitsCounterpart(_)))).map(|(pod, _)| pod).collect()
+        rulings.filter(|(_, it)| matches!(it, Some(PodVerdict::AwaitsCounterpart(_)))).map(|(pod, _)| pod).collect()
     }
 
     pub(super) fn check(&self, at: usize, config: &HostConfig, machine: &Machine) -> Result<(), Broken> {
@@ -93,7 +93,7 @@ impl PodModel {
             if self.now[&pod] == admitted(config) {
                 ruling.is_none()
             } else {
-                matches!(ruling, Some(Ruling::Denied(_)))
+                matches!(ruling, Some(PodVerdict::Denied(_)))
             }
         })
     }
@@ -102,7 +102,7 @@ impl PodModel {
         &self,
         at: usize,
         machine: &Machine,
-        is_right: impl Fn(IpAddr, Option<Ruling>) -> bool,
+        is_right: impl Fn(IpAddr, Option<PodVerdict>) -> bool,
     ) -> Result<(), Broken> {
         match self.rulings(at, machine).into_iter().find(|(pod, ruling)| !is_right(*pod, *ruling)) {
             Some((pod, ruling)) => Err(("S12", format!("the obstacle on h{} for {pod} is {ruling:?}", at + 1))),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use overlay_dataplane::End;
 use overlay_dataplane::policy::pod_policy::{
-    FlowAge, LearnedNames, PodPolicyBuilder, Policies, Population, Ruling, Source,
+    FlowAge, LearnedNames, PodPolicyBuilder, PodVerdict, Policies, Population, Source,
 };
 use overlay_dataplane::policy::{CompiledPolicy, Node, Tuple};
 use overlay_formats::objects::{NodeObject, PolicyObject};
@@ -170,8 +170,8 @@ impl Enforcer {
                 [(PolicyDirection::Egress, passage.egress), (PolicyDirection::Ingress, passage.ingress)]
             {
                 let (true, verdict) = (is_here[gate as usize], verdicts[gate as usize]) else { continue };
-                let is_audited = matches!(ruling, Some(Ruling::Audited(_)));
-                if ruling.map(Ruling::allows) != Some(verdict.allows)
+                let is_audited = matches!(ruling, Some(PodVerdict::Audited(_)));
+                if ruling.map(PodVerdict::allows) != Some(verdict.allows)
                     || is_audited != (verdict.allows && verdict.is_audited)
                 {
                     return differs(format!("{gate}: {ruling:?}"));
@@ -239,8 +239,8 @@ fn number(protocol: Protocol, address: IpAddr) -> u8 {
 }
 
 /// How many rules the policies before the deciding one have.
-fn rules_before(policies: &Policies, gate: PolicyDirection, ruling: Ruling) -> Option<usize> {
-    let (Ruling::Accepted(rule) | Ruling::Denied(Source::Rule(rule))) = ruling else { return None };
+fn rules_before(policies: &Policies, gate: PolicyDirection, ruling: PodVerdict) -> Option<usize> {
+    let (PodVerdict::Accepted(rule) | PodVerdict::Denied(Source::Rule(rule))) = ruling else { return None };
     Some(policies.all()[..rule.policy as usize].iter().map(|(_, it)| it.rules(gate).map_or(0, <[_]>::len)).sum())
 }
 

@@ -5,7 +5,7 @@
 use std::net::IpAddr;
 
 use overlay_control::api::{TraceOutcome, TraceStep};
-use overlay_dataplane::policy::pod_policy::{CompiledPodPolicy, Counterpart, Flow, FlowAge, Ruling, Source};
+use overlay_dataplane::policy::pod_policy::{CompiledPodPolicy, Counterpart, Flow, FlowAge, PodVerdict, Source};
 use overlay_dataplane::{Route, Tables, Tuple};
 use overlay_wire::Prefix;
 use overlay_wire::gossip::TracedPacket;
@@ -35,7 +35,7 @@ pub(super) fn opening(
         None => Counterpart::Address,
     };
     let flow = Flow { tuple: &Tuple { src, dst, protocol, src_port, dst_port }, age: FlowAge::New, names: None };
-    let Ruling::Denied(source) = policies.judge(direction, pod_policy.class(own)?, counterpart, &flow) else {
+    let PodVerdict::Denied(source) = policies.judge(direction, pod_policy.class(own)?, counterpart, &flow) else {
         return None;
     };
     let policy = format!(

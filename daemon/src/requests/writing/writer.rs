@@ -12,7 +12,7 @@ use std::time::Duration;
 use overlay_control::api::{Base, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, Pruning};
 use overlay_control::{ApiError, Code, first_names};
 use overlay_definitions::proposal::{Proposal, Review, base_of, check_pruning, no_right, refusal};
-use overlay_definitions::trial::{self, Decision, OwnTrials, Ruling, Verdict};
+use overlay_definitions::trial::{self, Decision, EndTrialRequest, OwnTrials, Verdict};
 use overlay_director::exposure::Candidate;
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_wire::definition::{Key, Kind, TrialId};
@@ -131,15 +131,15 @@ impl DefinitionWriter {
         id: Option<TrialId>,
     ) -> Result<Committed, ApiError> {
         let kinds: Vec<Kind> = areas.iter().flat_map(|area| area.kinds()).copied().collect();
-        let ruling = Ruling { verdict, kinds: &kinds, id };
+        let end_request = EndTrialRequest { verdict, kinds: &kinds, id };
 
         // Hosts that do not answer must not make a confirmation late.
         let place = self.enter_queue().await?;
-        let deadline_ms = ruling.deadline_ms(&self.current(), unix_ms()).filter(|_| verdict == Verdict::Confirm);
+        let deadline_ms = end_request.deadline_ms(&self.current(), unix_ms()).filter(|_| verdict == Verdict::Confirm);
         let patience_ms = deadline_ms.map(|end_ms| end_ms.saturating_sub(unix_ms() + CONFIRMATION_LEAD_MS));
         let transaction = self.lock(place, patience_ms.map(Duration::from_millis)).await?;
 
-        let decision = ruling.decide(&transaction.current, &self.own_trials.lock(), unix_ms())?;
+        let decision = end_request.decide(&transaction.current, &self.own_trials.lock(), unix_ms())?;
         let (mut committed, failure) = match decision {
             Decision::Idle(reason) => {
                 let report = ChangeReport { notes: vec![reason], ..ChangeReport::default() };
@@ -150,7 +150,7 @@ impl DefinitionWriter {
                 (self.carry_out(transaction, areas, review).await?, failure)
             }
         };
-        self.own_trials.lock().handle_ruling(&ruling, &self.current(), unix_ms());
+        self.own_trials.lock().handle_end_request(&end_request, &self.current(), unix_ms());
 
         let Some(mut failure) = failure else { return Ok(committed) };
         if id.is_none() {

@@ -12,7 +12,7 @@ use overlay_wire::kubernetes::policy::PolicyDirection;
 
 use super::ends::describe_traffic;
 use crate::policy::Tuple;
-use crate::policy::pod_policy::{CompiledPodPolicy, EndOwner, FlowAge, Ruling};
+use crate::policy::pod_policy::{CompiledPodPolicy, EndOwner, FlowAge, PodVerdict};
 
 /// The log rate of a node.
 const LINES: Rate = Rate { per_second: 10, burst: 200 };
@@ -230,8 +230,8 @@ impl Audit {
 /// The directions in which a flow passes only thanks to audit, and why. There are none if an enforced policy drops it anyway.
 fn findings(pod_policy: &CompiledPodPolicy, tuple: &Tuple, age: FlowAge) -> Vec<(PolicyDirection, String)> {
     let passage = pod_policy.judge(tuple, age);
-    let audited = passage.rulings().filter_map(|(direction, ruling)| match ruling {
-        Ruling::Audited(source) if passage.obstacle().is_none() => {
+    let audited = passage.rulings().filter_map(|(direction, verdict)| match verdict {
+        PodVerdict::Audited(source) if passage.obstacle().is_none() => {
             Some((direction, pod_policy.policies().denial_words(direction, source)))
         }
         _ => None,
@@ -252,6 +252,6 @@ fn describe_end(pod_policy: &CompiledPodPolicy, address: IpAddr) -> Option<Strin
 
 /// Whether a verdict depends on the unknown labels of a remote pod.
 fn is_undecided(pod_policy: &CompiledPodPolicy, tuple: &Tuple, age: FlowAge) -> bool {
-    let needs_labels = |(_, ruling)| matches!(ruling, Ruling::AwaitsCounterpart(_) | Ruling::Undecided(_));
+    let needs_labels = |(_, verdict)| matches!(verdict, PodVerdict::AwaitsCounterpart(_) | PodVerdict::Undecided(_));
     pod_policy.judge(tuple, age).rulings().any(needs_labels)
 }

@@ -13,7 +13,7 @@ use super::ends::Side;
 use super::interleave::interleave_by_owner;
 use super::store::Remembered;
 use crate::policy::Decider;
-use crate::policy::pod_policy::{Counterpart, Flow, FlowAge, LearnedNames, Passage, PodClass, Policies, Ruling};
+use crate::policy::pod_policy::{Counterpart, Flow, FlowAge, LearnedNames, Passage, PodClass, PodVerdict, Policies};
 
 /// The effect of a change on a flow.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -117,8 +117,8 @@ impl Versions {
         }
         match (outcomes, after.obstacle()) {
             ([Some(false), Some(false)] | [Some(true), Some(true)], _) => Comparison::Same,
-            ([_, Some(false)], Some((direction, ruling))) if before.obstacle().is_none() => {
-                Comparison::Differs(Effect::Forbidden, self.after.policies.ruling_words(direction, ruling))
+            ([_, Some(false)], Some((direction, verdict))) if before.obstacle().is_none() => {
+                Comparison::Differs(Effect::Forbidden, self.after.policies.ruling_words(direction, verdict))
             }
             ([Some(false), Some(true)], _) => {
                 Comparison::Differs(Effect::Allowed, self.describe_opening(&before, &after))
@@ -130,9 +130,9 @@ impl Versions {
     /// Says why the directions that denied the flow now allow it.
     fn describe_opening(&self, before: &Passage, after: &Passage) -> String {
         let opened = before.rulings().zip(after.rulings()).filter(|((_, before), _)| !before.allows());
-        let reasons = opened.map(|(_, (direction, ruling))| match ruling {
-            Ruling::Open => format!("no policy would restrict its {direction}"),
-            ruling => self.after.policies.ruling_words(direction, ruling),
+        let reasons = opened.map(|(_, (direction, verdict))| match verdict {
+            PodVerdict::Open => format!("no policy would restrict its {direction}"),
+            verdict => self.after.policies.ruling_words(direction, verdict),
         });
         reasons.collect::<Vec<_>>().join("; ")
     }
@@ -142,7 +142,7 @@ impl Versions {
 fn outcome(flow: &Remembered, passage: &Passage) -> Option<bool> {
     let has_unknown_end = matches!(flow.from, Side::Unknown(_)) || matches!(flow.to, Side::Unknown(_));
     match passage.obstacle() {
-        Some((_, Ruling::Denied(_))) => Some(false),
+        Some((_, PodVerdict::Denied(_))) => Some(false),
         Some(_) => None,
         None => (!has_unknown_end).then_some(true),
     }

@@ -67,7 +67,7 @@ use crate::end::End;
 use crate::reason::DropReason;
 use matcher::{Matcher, Matches};
 use networks::NetworkIndex;
-use pod_policy::{CompiledPodPolicy, FlowAge, Ruling};
+use pod_policy::{CompiledPodPolicy, FlowAge, PodVerdict};
 pub use record::RuleEvent;
 pub(crate) use record::RuleLog;
 use selector::{ResolvedNames, is_name};
@@ -661,9 +661,11 @@ impl CompiledPolicy {
     /// The decision of Kubernetes' network policies, unless they let the flow pass.
     fn stopped_by_pod_policy(&self, tuple: &Tuple, age: FlowAge) -> Option<Decision> {
         let by = match self.pod_policy.as_ref()?.judge(tuple, age).obstacle()? {
-            (PolicyDirection::Egress, Ruling::AwaitsSubject)
-            | (PolicyDirection::Ingress, Ruling::AwaitsCounterpart(_)) => DecidedBy::PodLabels(FlowEnd::Source),
-            (_, Ruling::AwaitsSubject | Ruling::AwaitsCounterpart(_)) => DecidedBy::PodLabels(FlowEnd::Destination),
+            (PolicyDirection::Egress, PodVerdict::AwaitsSubject)
+            | (PolicyDirection::Ingress, PodVerdict::AwaitsCounterpart(_)) => DecidedBy::PodLabels(FlowEnd::Source),
+            (_, PodVerdict::AwaitsSubject | PodVerdict::AwaitsCounterpart(_)) => {
+                DecidedBy::PodLabels(FlowEnd::Destination)
+            }
             (direction, _) => DecidedBy::Gate(direction),
         };
         Some(Decision { action: Action::Deny, by })

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use overlay_control::api::{ChangeSet, ChangeSource, Pruning};
 use overlay_definitions::proposal::{Proposal, check_pruning};
-use overlay_definitions::trial::{Decision, OwnTrials, Ruling, Verdict};
+use overlay_definitions::trial::{Decision, EndTrialRequest, OwnTrials, Verdict};
 use overlay_director::Now;
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_routing::gossip::{Delivery, Gossip};
@@ -97,7 +97,7 @@ impl Command {
             }
             Step::AwaitLock(read) => match self.intent {
                 Intent::EndTrials(verdict, id) => {
-                    let ruling = Ruling { verdict, kinds: &Kind::ALL, id };
+                    let ruling = EndTrialRequest { verdict, kinds: &Kind::ALL, id };
                     Step::Sign(self.rule(&ruling, gossip.definitions(), own_trials, now.unix_ms))
                 }
                 _ => Step::Sign(self.intent.edits(read, gossip.definitions(), now.unix_ms)),
@@ -148,7 +148,13 @@ impl Command {
         Progress::Running
     }
 
-    fn rule(&mut self, ruling: &Ruling<'_>, newest: &Definitions, own_trials: &OwnTrials, now_ms: u64) -> Vec<Edit> {
+    fn rule(
+        &mut self,
+        ruling: &EndTrialRequest<'_>,
+        newest: &Definitions,
+        own_trials: &OwnTrials,
+        now_ms: u64,
+    ) -> Vec<Edit> {
         let decision = ruling.decide(newest, own_trials, now_ms);
         self.has_failed = matches!(decision, Err(_) | Ok(Decision::End { failure: Some(_), .. }));
         if let Ok(Decision::End { edits, .. }) = decision { edits } else { Vec::new() }

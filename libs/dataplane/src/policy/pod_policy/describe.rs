@@ -2,7 +2,7 @@
 
 use overlay_wire::kubernetes::policy::{HTTP_ANNOTATION, PolicyDirection, Tier};
 
-use super::{CompiledPodPolicy, Passage, Policies, RuleRef, Ruling, Source};
+use super::{CompiledPodPolicy, Passage, PodVerdict, Policies, RuleRef, Source};
 use crate::pending;
 use crate::policy::Tuple;
 
@@ -28,11 +28,11 @@ impl Policies {
 
     /// Says what was decided in one direction.
     #[must_use]
-    pub fn ruling_words(&self, direction: PolicyDirection, ruling: Ruling) -> String {
+    pub fn ruling_words(&self, direction: PolicyDirection, verdict: PodVerdict) -> String {
         let wait = format!("packets wait up to {} s for them, then they are denied", pending::WAIT.as_secs());
-        match ruling {
-            Ruling::Open => "no policy decides, so it passes".to_owned(),
-            Ruling::Accepted(rule)
+        match verdict {
+            PodVerdict::Open => "no policy decides, so it passes".to_owned(),
+            PodVerdict::Accepted(rule)
                 if direction == PolicyDirection::Ingress
                     && self.policy(rule.policy).is_some_and(|(_, it)| it.http.is_some()) =>
             {
@@ -41,21 +41,21 @@ impl Policies {
                     self.rule_words(direction, rule)
                 )
             }
-            Ruling::Accepted(rule) => format!("{} allows it", self.rule_words(direction, rule)),
-            Ruling::Audited(source) => {
+            PodVerdict::Accepted(rule) => format!("{} allows it", self.rule_words(direction, rule)),
+            PodVerdict::Audited(source) => {
                 format!(
                     "{}, but the policy is on audit, so it passes and is logged",
                     self.denial_words(direction, source)
                 )
             }
-            Ruling::Denied(source) => self.denial_words(direction, source),
-            Ruling::Vacant => "this node knows no pod with that address".to_owned(),
-            Ruling::AwaitsSubject => format!("the pod's labels are not known here; {wait}"),
-            Ruling::Undecided(rule) => {
+            PodVerdict::Denied(source) => self.denial_words(direction, source),
+            PodVerdict::Vacant => "this node knows no pod with that address".to_owned(),
+            PodVerdict::AwaitsSubject => format!("the pod's labels are not known here; {wait}"),
+            PodVerdict::Undecided(rule) => {
                 let rule = self.rule_words(direction, rule);
                 format!("{rule} needs the labels of the other pod; it passes, because no enforced policy can deny it")
             }
-            Ruling::AwaitsCounterpart(rule) => {
+            PodVerdict::AwaitsCounterpart(rule) => {
                 format!(
                     "{} needs the labels of the other pod, which are not known here; {wait}",
                     self.rule_words(direction, rule)
@@ -75,15 +75,15 @@ impl Policies {
 }
 
 impl CompiledPodPolicy {
-    /// Describes the ruling that stops a flow on this node, or else all its rulings. The list may be empty.
+    /// Describes the verdict that stops a flow on this node, or else all its verdicts. The list may be empty.
     #[must_use]
     pub fn passage_words(&self, tuple: &Tuple, passage: &Passage) -> Vec<String> {
-        let describe = |(direction, ruling)| {
+        let describe = |(direction, verdict)| {
             let (preposition, address) =
                 if direction == PolicyDirection::Egress { ("from", tuple.src) } else { ("to", tuple.dst) };
             let pod =
                 self.pod(address).map_or_else(|| address.to_string(), |it| format!("{}/{}", it.namespace, it.name));
-            format!("{direction} {preposition} {pod}: {}", self.policies.ruling_words(direction, ruling))
+            format!("{direction} {preposition} {pod}: {}", self.policies.ruling_words(direction, verdict))
         };
         match passage.obstacle() {
             Some(obstacle) => vec![describe(obstacle)],

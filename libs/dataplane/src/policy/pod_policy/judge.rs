@@ -46,7 +46,7 @@ pub enum Source {
 
 /// The decision on a flow at one pod's ingress or egress.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Ruling {
+pub enum PodVerdict {
     /// No policy decides, so it passes.
     Open,
     /// This rule lets it pass.
@@ -65,7 +65,7 @@ pub enum Ruling {
     Undecided(RuleRef),
 }
 
-impl Ruling {
+impl PodVerdict {
     /// Whether the flow passes.
     #[must_use]
     pub fn allows(self) -> bool {
@@ -82,9 +82,9 @@ impl Policies {
         subject: &PodClass,
         other: Counterpart<'_>,
         flow: &Flow<'_>,
-    ) -> Ruling {
+    ) -> PodVerdict {
         if !subject.is_subject(direction) {
-            return Ruling::Open;
+            return PodVerdict::Open;
         }
         let search = Search::new(self, direction, &subject.0[direction as usize], other, flow);
         let (tier, isolation) = (&search.list.namespace_tier, search.subject.isolation);
@@ -95,28 +95,29 @@ impl Policies {
             if matches!(other, Counterpart::Unknown)
                 && let Some(rule) = search.awaited(from..end, found)
             {
-                let ruling = if search.subject.may_drop { Ruling::AwaitsCounterpart } else { Ruling::Undecided };
-                return ruling(rule.origin);
+                let verdict =
+                    if search.subject.may_drop { PodVerdict::AwaitsCounterpart } else { PodVerdict::Undecided };
+                return verdict(rule.origin);
             }
             if let Some(isolation) = isolation.filter(|_| found.is_none_or(|rule| rule >= tier.end)) {
                 if !isolation.is_audited {
-                    return Ruling::Denied(Source::Isolation(isolation.policy));
+                    return PodVerdict::Denied(Source::Isolation(isolation.policy));
                 }
                 audited.get_or_insert(Source::Isolation(isolation.policy));
             }
             let Some((number, rule)) = found.and_then(|it| Some((it, search.list.rules.get(it as usize)?))) else {
-                return audited.map_or(Ruling::Open, Ruling::Audited);
+                return audited.map_or(PodVerdict::Open, PodVerdict::Audited);
             };
             from = match rule.action {
-                RuleAction::Accept => return audited.map_or(Ruling::Accepted(rule.origin), Ruling::Audited),
-                RuleAction::Deny if !rule.is_audited => return Ruling::Denied(Source::Rule(rule.origin)),
+                RuleAction::Accept => return audited.map_or(PodVerdict::Accepted(rule.origin), PodVerdict::Audited),
+                RuleAction::Deny if !rule.is_audited => return PodVerdict::Denied(Source::Rule(rule.origin)),
                 RuleAction::Deny => {
                     audited.get_or_insert(Source::Rule(rule.origin));
                     // The policy's later rules would not have been reached, so they must not open anything.
                     search.list.rules_of(rule.origin.policy).end
                 }
                 RuleAction::Pass if number < tier.start => tier.start,
-                RuleAction::Pass => return audited.map_or(Ruling::Open, Ruling::Audited),
+                RuleAction::Pass => return audited.map_or(PodVerdict::Open, PodVerdict::Audited),
             };
         }
     }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use overlay_wire::kubernetes::policy::{PolicyDirection, PolicyProtocol, Ports};
 use overlay_wire::packet::protocol;
 
-use super::{CompiledPodPolicy, Counterpart, Entry, Flow, FlowAge, PodClass, Policies, Ruling, Site};
+use super::{CompiledPodPolicy, Counterpart, Entry, Flow, FlowAge, PodClass, PodVerdict, Policies, Site};
 use crate::policy::bits::RuleBits;
 use crate::policy::{Opening, Tuple};
 
@@ -125,8 +125,8 @@ impl<'a> PodsOnNode<'a> {
                         )
                     };
                     // A pod always reaches itself.
-                    let ruling = if *client == pod { Ruling::Open } else { judge() };
-                    passing.insert(Some(named), (dst_port, dst_port), ruling);
+                    let verdict = if *client == pod { PodVerdict::Open } else { judge() };
+                    passing.insert(Some(named), (dst_port, dst_port), verdict);
                 }
                 (*client, passing.into_traffic())
             }))
@@ -177,11 +177,11 @@ struct Passing(BTreeMap<(Option<PolicyProtocol>, bool), Vec<PortSpan>>);
 
 impl Passing {
     /// The ranges of a protocol must come in ascending order.
-    fn insert(&mut self, protocol: Option<PolicyProtocol>, (first, last): PortSpan, ruling: Ruling) {
-        if !ruling.allows() {
+    fn insert(&mut self, protocol: Option<PolicyProtocol>, (first, last): PortSpan, verdict: PodVerdict) {
+        if !verdict.allows() {
             return;
         }
-        let ranges = self.0.entry((protocol, matches!(ruling, Ruling::Audited(_)))).or_default();
+        let ranges = self.0.entry((protocol, matches!(verdict, PodVerdict::Audited(_)))).or_default();
         match ranges.last_mut() {
             Some((_, end)) if first <= end.saturating_add(1) => *end = last,
             _ => ranges.push((first, last)),
@@ -202,7 +202,7 @@ struct Survey<'a> {
     known: HashMap<Outline, Vec<Arc<Traffic>>>,
 }
 
-/// The inputs that determine the rulings between a pod and an address.
+/// The inputs that determine the verdicts between a pod and an address.
 #[derive(PartialEq, Eq, Hash)]
 struct Outline {
     address: IpAddr,

@@ -24,7 +24,7 @@ use overlay_routing::fib::Fib;
 use overlay_wire::kubernetes::policy::{Pod, PolicyDirection};
 
 pub use class::PodClass;
-pub use judge::{Counterpart, Flow, Ruling, Source};
+pub use judge::{Counterpart, Flow, PodVerdict, Source};
 pub(super) use kernel::PodsOnNode;
 pub use kernel::{Crossing, Permit, PodGroup, PortSpan, Traffic};
 pub(crate) use owner::EndOwner;
@@ -47,25 +47,25 @@ const RESERVED_ADDRESSES: u128 = 4;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Passage {
     /// The verdict at the source's egress.
-    pub egress: Option<Ruling>,
+    pub egress: Option<PodVerdict>,
     /// The verdict at the destination's ingress.
-    pub ingress: Option<Ruling>,
+    pub ingress: Option<PodVerdict>,
 }
 
 impl Passage {
     /// The directions that apply, in order, with their verdicts.
-    pub fn rulings(&self) -> impl Iterator<Item = (PolicyDirection, Ruling)> {
+    pub fn rulings(&self) -> impl Iterator<Item = (PolicyDirection, PodVerdict)> {
         PolicyDirection::ALL
             .into_iter()
             .zip([self.egress, self.ingress])
-            .filter_map(|(direction, ruling)| Some((direction, ruling?)))
+            .filter_map(|(direction, verdict)| Some((direction, verdict?)))
     }
 
-    /// The ruling that stops the flow. A denial takes precedence, because waiting could not change the outcome.
+    /// The verdict that stops the flow. A denial takes precedence, because waiting could not change the outcome.
     #[must_use]
-    pub fn obstacle(&self) -> Option<(PolicyDirection, Ruling)> {
-        let denial = self.rulings().find(|(_, ruling)| matches!(ruling, Ruling::Denied(_) | Ruling::Vacant));
-        denial.or_else(|| self.rulings().find(|(_, ruling)| !ruling.allows()))
+    pub fn obstacle(&self) -> Option<(PolicyDirection, PodVerdict)> {
+        let denial = self.rulings().find(|(_, verdict)| matches!(verdict, PodVerdict::Denied(_) | PodVerdict::Vacant));
+        denial.or_else(|| self.rulings().find(|(_, verdict)| !verdict.allows()))
     }
 }
 
@@ -144,8 +144,8 @@ impl CompiledPodPolicy {
         let flow = Flow { tuple, age, names: self.names.as_deref() };
         let ask = |direction, subject: Placement<'_>, other: Placement<'_>| match subject {
             Placement::Here(class) => Some(self.policies.judge(direction, class, other.as_counterpart(), &flow)),
-            Placement::AwaitedHere => Some(Ruling::AwaitsSubject),
-            Placement::Vacant => (!self.policies.is_empty()).then_some(Ruling::Vacant),
+            Placement::AwaitedHere => Some(PodVerdict::AwaitsSubject),
+            Placement::Vacant => (!self.policies.is_empty()).then_some(PodVerdict::Vacant),
             Placement::Masked | Placement::Elsewhere(_) => None,
         };
         if matches!(from, Placement::Masked) {

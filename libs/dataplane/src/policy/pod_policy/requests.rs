@@ -7,7 +7,7 @@ use overlay_wire::policy::Requests;
 
 use super::judge::Search;
 use super::rule_list::Listed;
-use super::{CompiledPodPolicy, Counterpart, Flow, FlowAge, Placement, PodClass, Policies, Ruling, Source};
+use super::{CompiledPodPolicy, Counterpart, Flow, FlowAge, Placement, PodClass, PodVerdict, Policies, Source};
 use crate::policy::{FlowEnd, Inspection, Tuple};
 
 /// One line of a NetworkPolicy's limit.
@@ -69,13 +69,13 @@ impl Policies {
         subject: &PodClass,
         other: Counterpart<'_>,
         flow: &Flow<'_>,
-    ) -> Ruling {
-        let (ruling, class) = (self.judge(direction, subject, other, flow), &subject.0[direction as usize]);
-        let Some(isolation) = class.isolation.filter(|_| class.is_limited && ruling.allows()) else { return ruling };
+    ) -> PodVerdict {
+        let (verdict, class) = (self.judge(direction, subject, other, flow), &subject.0[direction as usize]);
+        let Some(isolation) = class.isolation.filter(|_| class.is_limited && verdict.allows()) else { return verdict };
         let search = Search::new(self, direction, class, other, flow);
         if !search.is_decided_by_admin() && search.limit() == Some(Inspection::Enforced) {
-            return Ruling::Denied(Source::Isolation(isolation.policy));
+            return PodVerdict::Denied(Source::Isolation(isolation.policy));
         }
-        ruling
+        verdict
     }
 }

@@ -158,14 +158,14 @@ fn audit_replaces_only_the_drops_of_its_own_policy() {
         |policies, port| pod_policy(policies, &population()).judge(&tuple(WEB, DB, port), FlowAge::New).ingress;
     let audited = |policy| Policy { audit: true, ..policy };
     let first = RuleRef { policy: 0, place: 0 };
-    assert_eq!(ingress(vec![audited(web_to_db())], 22), Some(Ruling::Audited(Source::Isolation(0))));
+    assert_eq!(ingress(vec![audited(web_to_db())], 22), Some(PodVerdict::Audited(Source::Isolation(0))));
     let closed = || into_db(Tier::Namespace, Vec::new());
-    assert_eq!(ingress(vec![audited(web_to_db()), closed()], 22), Some(Ruling::Denied(Source::Isolation(1))));
-    assert_eq!(ingress(vec![audited(web_to_db()), closed()], 5432), Some(Ruling::Accepted(first)));
+    assert_eq!(ingress(vec![audited(web_to_db()), closed()], 22), Some(PodVerdict::Denied(Source::Isolation(1))));
+    assert_eq!(ingress(vec![audited(web_to_db()), closed()], 5432), Some(PodVerdict::Accepted(first)));
     let deny = || into_db(Tier::Admin(1), vec![rule(RuleAction::Deny, Party::Anyone, 5432)]);
-    assert_eq!(ingress(vec![deny(), web_to_db()], 5432), Some(Ruling::Denied(Source::Rule(first))));
-    assert_eq!(ingress(vec![audited(deny()), web_to_db()], 5432), Some(Ruling::Audited(Source::Rule(first))));
-    assert_eq!(ingress(vec![audited(deny()), closed()], 5432), Some(Ruling::Denied(Source::Isolation(1))));
+    assert_eq!(ingress(vec![deny(), web_to_db()], 5432), Some(PodVerdict::Denied(Source::Rule(first))));
+    assert_eq!(ingress(vec![audited(deny()), web_to_db()], 5432), Some(PodVerdict::Audited(Source::Rule(first))));
+    assert_eq!(ingress(vec![audited(deny()), closed()], 5432), Some(PodVerdict::Denied(Source::Isolation(1))));
 }
 
 #[test]
@@ -276,9 +276,9 @@ fn unknown_client_waits_if_its_labels_decide_about_its_requests() {
     assert_eq!(verdict(vec![anyone_peeks(), web_reads()]), waits);
     assert_eq!(verdict(vec![open_to(Party::Pods(app("web"))), anyone_peeks()]), waits);
     assert_eq!(verdict(vec![anyone_peeks(), web_reads(), open_to(Party::Anyone)]), Verdict::Deliver);
-    let ruling =
+    let ingress =
         pod_policy(vec![anyone_peeks(), anyone_peeks()], &population()).judge(&tuple(UNKNOWN, DB, 80), FlowAge::New);
-    assert_eq!(ruling.obstacle(), None);
+    assert_eq!(ingress.obstacle(), None);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use overlay_dataplane::Published;
 use overlay_dataplane::policy::Node;
-use overlay_dataplane::policy::pod_policy::{CompiledPodPolicy, FlowAge, Ruling};
+use overlay_dataplane::policy::pod_policy::{CompiledPodPolicy, FlowAge, PodVerdict};
 use overlay_routing::networks::Networks;
 use overlay_wire::kubernetes::policy::{Party, Policy, PolicyProtocol, PolicyRule, Ports, RuleAction, Tier};
 use proptest::collection::vec;
@@ -106,7 +106,7 @@ proptest! {
             let flow = Tuple { src, dst, protocol, src_port: 40_000, dst_port };
             check(&set, &ruleset, &compiled, flow, HostDirection::ToHost);
             let is_gated = !matches!(compiled.decide(&flow, End::Member, End::Host).by, DecidedBy::Rule(_));
-            let is_audited = is_gated && matches!(pod_policy.judge(&flow, FlowAge::New).egress, Some(Ruling::Audited(_)));
+            let is_audited = is_gated && matches!(pod_policy.judge(&flow, FlowAge::New).egress, Some(PodVerdict::Audited(_)));
             // A flow that is remembered does not get to the pod policy again.
             prop_assert!(ruleset.audited.take() == is_audited || !seen.insert(flow), "{flow}");
             seen.insert(flow);
@@ -128,9 +128,9 @@ proptest! {
             for (crossing, src) in [(Crossing::FromOverlay, gateway), (Crossing::FromNeighbour, addresses_of(from)[family])] {
                 let flow = Tuple { src, dst: addresses_of(to)[family], protocol, src_port: 40_000, dst_port };
                 let expected = match pod_policy.judge(&flow, FlowAge::New).ingress.unwrap() {
-                    Ruling::AwaitsSubject => None,
+                    PodVerdict::AwaitsSubject => None,
                     _ if src == flow.dst => Some(false),
-                    ruling => ruling.allows().then_some(matches!(ruling, Ruling::Audited(_))),
+                    verdict => verdict.allows().then_some(matches!(verdict, PodVerdict::Audited(_))),
                 };
                 prop_assert_eq!(listed(&policy, crossing, &flow), expected, "{:?} {}", crossing, flow);
             }

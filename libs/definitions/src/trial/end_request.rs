@@ -20,7 +20,7 @@ const NOTHING_TRIED: &str = "nothing is on trial, because the last change was ac
 
 /// A request to end trials.
 #[derive(Debug, Clone, Copy)]
-pub struct Ruling<'a> {
+pub struct EndTrialRequest<'a> {
     /// The outcome.
     pub verdict: Verdict,
     /// The kinds of definition that it concerns.
@@ -29,7 +29,7 @@ pub struct Ruling<'a> {
     pub id: Option<TrialId>,
 }
 
-/// The effect of a ruling.
+/// The effect of a request to end trials.
 #[derive(Debug)]
 pub enum Decision {
     /// There is nothing to do, for this reason.
@@ -76,15 +76,15 @@ impl OwnTrials {
         self.unchanged_at_ms = written.is_empty().then_some(now_ms);
     }
 
-    /// Forgets the trials that a ruling has answered for. `store` has its edits.
+    /// Forgets the trials that a confirmation or rollback has answered for. `store` has its edits.
     ///
     /// A lapsed trial is not forgotten by a confirmation without an id, so that a pipeline cannot pass by trying again.
-    pub fn handle_ruling(&mut self, ruling: &Ruling<'_>, store: &Definitions, now_ms: u64) {
-        self.begun.retain(|&(id, _)| match ruling.id {
+    pub fn handle_end_request(&mut self, end_request: &EndTrialRequest<'_>, store: &Definitions, now_ms: u64) {
+        self.begun.retain(|&(id, _)| match end_request.id {
             Some(named) => id != named,
             None => match stage_among(store.registers(), id, now_ms) {
                 Some(TrialStage::Running) => true,
-                Some(TrialStage::TakenBack) => ruling.verdict == Verdict::Confirm,
+                Some(TrialStage::TakenBack) => end_request.verdict == Verdict::Confirm,
                 Some(TrialStage::Kept) | None => false,
             },
         });
@@ -95,7 +95,7 @@ impl OwnTrials {
     }
 }
 
-impl Ruling<'_> {
+impl EndTrialRequest<'_> {
     /// Decides what to write, and what to answer.
     ///
     /// # Errors
