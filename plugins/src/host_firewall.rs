@@ -97,9 +97,9 @@ fn closed_chain(ruleset: &str, query: &DnsQuery) -> Option<(Closed, String)> {
     let mut found: Option<(Closed, String)> = None;
     for table in tables(ruleset).iter().filter(|table| table.name != "firewalld") {
         for (chain, _) in table.chains_at("input") {
-            let fates = table.fates(chain, &packet);
-            if !fates.accepted || fates.dropped {
-                let closed = if fates.accepted { Closed::ToSome } else { Closed::ToAll };
+            let verdicts = table.fates(chain, &packet);
+            if !verdicts.accepted || verdicts.dropped {
+                let closed = if verdicts.accepted { Closed::ToSome } else { Closed::ToAll };
                 found = found.max(Some((closed, format!("{} {} {chain}", table.family, table.name))));
             }
         }

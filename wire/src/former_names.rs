@@ -41,3 +41,7 @@ pub(crate) mod kubernetes_policy {
 pub(crate) mod membership_policy {
     pub use crate::membership::policy::POLICY_CHUNK_BYTES as POLICY_PIECE_BYTES;
 }
+
+pub(crate) mod policy_recorded {
+    pub use crate::policy::recorded::RecordedOutcome as Fate;
+}

@@ -9,7 +9,7 @@ use overlay_dataplane::history::{self, Effect, HostRecording, Replay, Replayed, 
 use overlay_dataplane::policy::RecordedFilter;
 use overlay_wire::Prefix;
 use overlay_wire::membership::document::MAX_RULES_BYTES;
-use overlay_wire::policy::recorded::{Coverage, Fate, MAX_SECONDS};
+use overlay_wire::policy::recorded::{Coverage, MAX_SECONDS, RecordedOutcome};
 use overlay_wire::policy::{PolicySet, project};
 use serde_json::json;
 
@@ -297,9 +297,9 @@ pub(super) fn report(
     for (effect, flow) in changed.chain(unknown.into_iter().map(|it| ("unknown", it))) {
         let Replayed { from, to, traffic, fate, count, why, .. } = flow;
         let seen = match fate {
-            Fate::Needed => "set up".to_owned(),
-            Fate::Unanswered => format!("{}, unanswered", count.max(1)),
-            Fate::Answered | Fate::Refused => count.max(1).to_string(),
+            RecordedOutcome::Needed => "set up".to_owned(),
+            RecordedOutcome::Unanswered => format!("{}, unanswered", count.max(1)),
+            RecordedOutcome::Answered | RecordedOutcome::Refused => count.max(1).to_string(),
         };
         if context.output.json {
             flows.push(json!({ "effect": effect, "from": from, "to": to, "traffic": traffic, "fate": fate, "count": count, "why": why }));

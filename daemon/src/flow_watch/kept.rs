@@ -150,18 +150,25 @@ fn part_of(recorded: &Recorded, (ends, flows): (usize, usize), max_bytes: usize)
 
 #[cfg(test)]
 mod tests {
-    use overlay_wire::policy::recorded::{Fate, RecordedEnd, Role};
+    use overlay_wire::policy::recorded::{RecordedEnd, RecordedOutcome, Role};
 
     use super::*;
 
     #[test]
     fn parts_fit_their_room_and_add_up_to_the_whole() {
         let ends = (0..=255).map(|last| RecordedEnd::at(Role::Server, [192, 0, 2, last].into())).collect();
-        let (fate, count) = (Fate::Unanswered, u64::MAX);
+        let (outcome, count) = (RecordedOutcome::Unanswered, u64::MAX);
         let longest = "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff/128".parse().unwrap();
         let flow = |port| {
             let (between, refused_by) = (port % 2 == 0).then_some(([longest; 2], u32::MAX)).unzip();
-            RecordedFlow { from: 255, to: u32::MAX, count, between, refused_by, ..RecordedFlow::new(132, port, fate) }
+            RecordedFlow {
+                from: 255,
+                to: u32::MAX,
+                count,
+                between,
+                refused_by,
+                ..RecordedFlow::new(132, port, outcome)
+            }
         };
         let whole = Recorded { ends, flows: (65_000..=65_535).map(flow).collect(), ..Recorded::default() };
 

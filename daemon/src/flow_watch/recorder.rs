@@ -20,7 +20,7 @@ use overlay_plumbing::ports::{Flow, visit_flows};
 use overlay_routing::policy::stored;
 use overlay_wire::packet::protocol::TCP;
 use overlay_wire::policy::PolicySet;
-use overlay_wire::policy::recorded::{ANY_PROTOCOL, Fate, MAX_SECONDS, Recorded, RecordedEnd, Role};
+use overlay_wire::policy::recorded::{ANY_PROTOCOL, MAX_SECONDS, Recorded, RecordedEnd, RecordedOutcome, Role};
 use overlay_wire::service::Probe;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -156,8 +156,9 @@ impl Recorder {
 
                 for lookup in lookups {
                     let Some((description, tuple)) = describer.describe_lookup(lookup) else { continue };
-                    let fate = if lookup.refused_by.is_some() { Fate::Refused } else { Fate::Answered };
-                    recording.record(&description, &tuple, (fate, 1), unix_now());
+                    let outcome =
+                        if lookup.refused_by.is_some() { RecordedOutcome::Refused } else { RecordedOutcome::Answered };
+                    recording.record(&description, &tuple, (outcome, 1), unix_now());
                 }
             });
         }
@@ -254,9 +255,9 @@ impl Recorder {
             let now = unix_now();
             let describe = |tuple: &Tuple| describer.describe(tuple, FlowAge::Established);
             recording.scan(&self.flow_watch.packet_path.conntrack, describe, Instant::now(), now);
-            let mut record = |described, tuple: &Tuple, fate| {
+            let mut record = |described, tuple: &Tuple, outcome| {
                 if let Described::Known(description) = described {
-                    recording.record(&description, tuple, (fate, 0), now);
+                    recording.record(&description, tuple, (outcome, 0), now);
                 }
             };
 
@@ -266,7 +267,7 @@ impl Recorder {
                     direct
                         .extend(describer.direct(&flow).filter(|_| flow.has_reply).map(|tuple| (tuple, flow.to.ip())));
                     if let Some((described, tuple)) = describer.describe_masked(&flow).filter(|_| flow.has_reply) {
-                        record(described, &tuple, Fate::Answered);
+                        record(described, &tuple, RecordedOutcome::Answered);
                     }
                 };
                 if let Err(error) = visit_flows(address.is_ipv4(), visit) {
@@ -274,10 +275,14 @@ impl Recorder {
                 }
             }
             for (tuple, called) in direct {
-                record(describer.describe_call(&tuple, called, FlowAge::Established), &tuple, Fate::Answered);
+                record(
+                    describer.describe_call(&tuple, called, FlowAge::Established),
+                    &tuple,
+                    RecordedOutcome::Answered,
+                );
             }
             for (described, tuple) in self.needs(describer) {
-                record(described, &tuple, Fate::Needed);
+                record(described, &tuple, RecordedOutcome::Needed);
             }
         });
         state.kept(purpose).scan_fault = fault;

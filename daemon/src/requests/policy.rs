@@ -31,7 +31,7 @@ use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
 use overlay_wire::definition::Key;
 
-/// The fate of a call to this host that its kernel leads elsewhere.
+/// The outcome of a call to this host that its kernel leads elsewhere.
 #[derive(Debug)]
 pub(crate) enum OwnPort {
     /// A rule refuses its real sender.
@@ -134,12 +134,12 @@ impl PolicyRequests {
         let mark = self.settings.config.load().plumbing.mark_socket;
         // The kernel uses an address as the source towards itself exactly when it is one of the host's own.
         let is_own = |address| route_to((address, 9).into(), mark).is_ok_and(|route| route.source == address);
-        let fate = at_own_port(called).await;
+        let own_port = at_own_port(called).await;
         let snapshot = self.packet_path.shared.snapshot.load();
-        let tuple = if let Some(OwnPort::Led(led)) = fate { led } else { called };
+        let tuple = if let Some(OwnPort::Led(led)) = own_port { led } else { called };
         let mut steps = explain(&snapshot.tables, &tuple, is_own);
         let step = |stage, outcome, detail, decided_by| Step { stage, outcome, detail, decided_by };
-        match fate {
+        match own_port {
             Some(OwnPort::Led(led)) => {
                 steps.insert(0, step(Stage::Path, Outcome::Pass, format!("the port is published: {led}"), None));
             }

@@ -302,7 +302,7 @@ impl Engine {
     ) -> Outcome {
         recorder.note(|notes| notes.reached = Stage::Fragment);
         let now_ms = self.now_ms(packet.now);
-        let fate = if packet.headers.is_later_fragment() {
+        let outcome = if packet.headers.is_later_fragment() {
             match self.fragments.later(origin, bytes, packet.headers, now_ms) {
                 Later::Pass(path) => Outcome::Go(path),
                 Later::Pending => Outcome::Pending,
@@ -311,20 +311,20 @@ impl Engine {
         } else {
             match self.fragments.first(origin, bytes, packet.headers, now_ms) {
                 Ok(()) => {
-                    let fate = match self.admit(recorder, packet, bytes) {
+                    let outcome = match self.admit(recorder, packet, bytes) {
                         // Fragmented datagrams do not wait for labels.
                         Outcome::PendingLabels(_) => Outcome::Drop(DropReason::IdentityUnknown),
-                        fate => fate,
+                        outcome => outcome,
                     };
-                    let passed = if let Outcome::Go(path) = &fate { Some(*path) } else { None };
+                    let passed = if let Outcome::Go(path) = &outcome { Some(*path) } else { None };
                     self.fragments.decide(origin, packet.headers, passed);
-                    fate
+                    outcome
                 }
                 Err(reason) => Outcome::Drop(reason),
             }
         };
         self.count_lost_fragments();
-        fate
+        outcome
     }
 
     fn count_lost_fragments(&mut self) {

@@ -3,13 +3,13 @@
 //! [`tables`] splits a listing into tables, chains and rules. [`Table::fates`] follows a [`Packet`] through them.
 //! Unrecognised text is never an error: it is treated as a condition that may or may not match.
 
-mod fates;
 mod judgement;
+mod verdicts;
 
 use std::collections::BTreeMap;
 
-pub use fates::{Destination, Ends, Link, Outcomes, Packet, Tracking, network};
 pub use judgement::{Citation, Judgement};
+pub use verdicts::{Destination, Ends, Link, Outcomes, Packet, Tracking, network};
 
 /// The words of a rule, without quotes.
 pub type Rule<'a> = Vec<&'a str>;

@@ -9,7 +9,7 @@ use anyhow::Result;
 use overlay_netns_harness::timing::{self, MAX_WAIT};
 use overlay_netns_harness::{Binaries, wait_for};
 use overlay_tests::{Certified, Conversation, Echo, can_make_namespaces, is_published, lab_name};
-use overlay_wire::policy::recorded::{Coverage, Fate, Recorded, RecordedEnd, RecordedFlow, Role};
+use overlay_wire::policy::recorded::{Coverage, Recorded, RecordedEnd, RecordedFlow, RecordedOutcome, Role};
 use rand_chacha::ChaCha20Rng;
 use rand_core::{RngCore as _, SeedableRng as _};
 use serde_json::{Value, json};
@@ -215,7 +215,7 @@ fn large_recording_of_another_host_is_read_whole() -> Result<()> {
             from,
             to,
             count: u64::from(random.next_u32() % 1000),
-            ..RecordedFlow::new(6, 443, Fate::Answered)
+            ..RecordedFlow::new(6, 443, RecordedOutcome::Answered)
         }
     }));
 

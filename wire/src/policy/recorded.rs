@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 use super::DefaultPolicy;
 use crate::Prefix;
 
+#[doc(hidden)]
+pub use crate::former_names::policy_recorded::*;
+
 type Labels = BTreeMap<String, String>;
 
 /// The longest recording, in seconds.
@@ -142,7 +145,7 @@ impl RecordedEnd {
 /// What became of a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Fate {
+pub enum RecordedOutcome {
     /// It passed, and was answered.
     Answered,
     /// A check, a proxy or a device is set up to make it, whether or not it has.
@@ -153,7 +156,7 @@ pub enum Fate {
     Refused,
 }
 
-impl Fate {
+impl RecordedOutcome {
     /// Whether a suggested policy allows such a flow.
     #[must_use]
     pub fn is_wanted(self) -> bool {
@@ -173,7 +176,7 @@ pub struct RecordedFlow {
     /// The destination port, or 0.
     pub port: u16,
     /// What became of it.
-    pub fate: Fate,
+    pub fate: RecordedOutcome,
     /// Whether it passes without a rule, for each of [`DefaultPolicy::ALL`].
     pub defaults: [bool; 3],
     /// The connections that were counted. One between two hosts counts at its source.
@@ -189,7 +192,7 @@ pub struct RecordedFlow {
 impl RecordedFlow {
     /// A kind of flow between the first ends, which has not been counted and which no default passes.
     #[must_use]
-    pub fn new(protocol: u8, port: u16, fate: Fate) -> Self {
+    pub fn new(protocol: u8, port: u16, fate: RecordedOutcome) -> Self {
         Self { from: 0, to: 0, protocol, port, fate, defaults: [false; 3], count: 0, between: None, refused_by: None }
     }
 

@@ -1,4 +1,4 @@
-//! A query for a name that is not the overlay's. The policy decides its fate, and this carries that out.
+//! A query for a name that is not the overlay's. The policy decides the outcome, and this carries that out.
 
 use std::net::IpAddr;
 use std::sync::atomic::Ordering::Relaxed;

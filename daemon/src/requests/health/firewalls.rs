@@ -222,11 +222,11 @@ impl Closure {
 
 impl InputChain<'_> {
     fn drops(&self, protocol: PortProtocol, packet: &Packet<'_>) -> bool {
-        let fates = match protocol {
+        let verdicts = match protocol {
             PortProtocol::Tcp => self.table.tcp_fates(self.name, packet),
             PortProtocol::Udp => self.table.fates(self.name, packet),
         };
-        !fates.accepted
+        !verdicts.accepted
     }
 
     fn web(&self, port: u16) -> Problem {

@@ -26,7 +26,7 @@ const ASSUMED_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
 
 /// The decisions on the way to a domain.
 pub(crate) struct DomainPath {
-    /// The fate of the query, as text.
+    /// The outcome of the query, as text.
     pub(crate) query: String,
     pub(crate) tuple: Tuple,
     /// The last one decides. If the query is refused, there is only one.

@@ -137,10 +137,10 @@ impl Tracer {
 
     async fn through_port(&self, packet: &TracedPacket, sender: Sender, target: SocketAddr) -> Option<Arrival> {
         let called = tuple_of(packet);
-        let fate = self.at_own_port(&called).await;
+        let outcome = self.at_own_port(&called).await;
         let tables = &self.packet_path.shared.snapshot.load().tables;
         let is_local = tables.is_own_container(target.ip());
-        let src = match fate {
+        let src = match outcome {
             Some(OwnPort::Refused(refusal)) => return Some(Arrival::of(self.refusal_step(&called, refusal), None)),
             Some(OwnPort::Served(_)) => return None,
             Some(OwnPort::Led(led)) => led.src,

@@ -20,9 +20,9 @@ impl Tracer {
             return None;
         }
         if sender == Sender::Container
-            && let Some(fate) = self.at_own_server(*called).await
+            && let Some(outcome) = self.at_own_server(*called).await
         {
-            return Some(fate);
+            return Some(outcome);
         }
 
         // The guard keeps an internal network from the host's other addresses.
@@ -47,7 +47,7 @@ impl Tracer {
     /// Network policies still apply to the queries of pods.
     async fn at_own_server(&self, called: Tuple) -> Option<OwnPort> {
         let is_pod = self.directory().pod_at(called.src).is_some();
-        let fate = self.plumbing.read(move |plumber| {
+        let outcome = self.plumbing.read(move |plumber| {
             let asked = (called.dst, called.dst_port, called.protocol);
             plumber.servers().iter().find(|it| (it.address.ip(), it.asked, it.protocol.number()) == asked)?;
             if called.dst_port == NAMES_PORT {
@@ -59,7 +59,7 @@ impl Tracer {
                 OwnPort::Served("to this host's service API, which its containers reach unless a rule refuses");
             Some(plumber.host_policy().api_refusal(&called).map_or(served, OwnPort::Refused))
         });
-        fate.await.ok()?.filter(|fate| !is_pod || matches!(fate, OwnPort::Refused(_)))
+        outcome.await.ok()?.filter(|outcome| !is_pod || matches!(outcome, OwnPort::Refused(_)))
     }
 
     async fn sender_refusal(&self, called: Tuple, target: SocketAddr, is_near: bool) -> Option<Decision> {

@@ -69,7 +69,7 @@ pub struct WatchFilter {
     pub verdicts: Vec<FlowVerdict>,
 }
 
-/// The fate of a flow or a packet.
+/// The verdict on a flow or a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FlowVerdict {
@@ -116,7 +116,7 @@ pub struct WatchedEnd {
     pub project: Option<String>,
 }
 
-/// Flows or packets that differ only in their source ports, and had the same fate on one host.
+/// Flows or packets that differ only in their source ports, and had the same verdict on one host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlowLine {
     /// The time of the latest, by that host's clock.
@@ -127,7 +127,7 @@ pub struct FlowLine {
     pub count: u64,
     /// The host that decided.
     pub host: String,
-    /// Their fate.
+    /// Their verdict.
     pub verdict: FlowVerdict,
     /// The rule or default that decided, or the name of the drop reason.
     pub why: String,

@@ -201,7 +201,7 @@ impl Audit {
     }
 
     /// Queues a line unless it repeats a recent one. Returns false if there is no room for it.
-    fn log(&mut self, pod_policy: &CompiledPodPolicy, tuple: &Tuple, fate: &str, why: String, now: Instant) -> bool {
+    fn log(&mut self, pod_policy: &CompiledPodPolicy, tuple: &Tuple, outcome: &str, why: String, now: Instant) -> bool {
         let tuple = Tuple { src_port: 0, ..*tuple };
         let recent = self.recent.get(&tuple.src).map_or(&[][..], Vec::as_slice);
         if recent.iter().any(|line| line.tuple == tuple && line.why == why) {
@@ -212,7 +212,7 @@ impl Audit {
         }
         self.want_ends(pod_policy, &tuple);
         let ends = [tuple.src, tuple.dst].map(|address| describe_end(pod_policy, address));
-        self.waiting.push(Waiting { until: now + NAME_WAIT, tuple, ends, cause: format!("{fate}: {why}") });
+        self.waiting.push(Waiting { until: now + NAME_WAIT, tuple, ends, cause: format!("{outcome}: {why}") });
         self.recent.entry(tuple.src).or_default().push(Logged { at: now, tuple, why });
         true
     }

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_wire::policy::recorded::{Coverage, Fate, Recorded, RecordedEnd, Role};
+use overlay_wire::policy::recorded::{Coverage, Recorded, RecordedEnd, RecordedOutcome, Role};
 use overlay_wire::policy::{Action, DefaultPolicy, PolicySet, Rule, Selector};
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
@@ -130,7 +130,7 @@ fn recording(open: &World, tuple: &Tuple) -> [HostRecording; 1] {
         recording.record(
             &Description { ends, defaults, is_counted: true, refused_by: None },
             tuple,
-            (Fate::Answered, 1),
+            (RecordedOutcome::Answered, 1),
             0,
         );
     }

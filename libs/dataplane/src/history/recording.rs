@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use overlay_wire::Prefix;
 use overlay_wire::policy::DefaultPolicy;
-use overlay_wire::policy::recorded::{Circumstance, Coverage, Fate, Recorded, RecordedEnd, RecordedFlow};
+use overlay_wire::policy::recorded::{Circumstance, Coverage, Recorded, RecordedEnd, RecordedFlow, RecordedOutcome};
 
 use super::table::{FlowTable, Row};
 use crate::conntrack::Conntrack;
@@ -194,7 +194,7 @@ impl Recording {
             let (earlier, count) = pending.map_or((Described::Unknown, 0), |it| (it.described, it.count));
             match describe(&flow.tuple).or(earlier) {
                 Described::Known(description) => {
-                    self.record(&description, &flow.tuple, (Fate::Answered, count), unix_now)
+                    self.record(&description, &flow.tuple, (RecordedOutcome::Answered, count), unix_now)
                 }
                 Described::Unknown => self.table.recorded.coverage.missed += count,
                 Described::Exempt => {}
@@ -204,14 +204,20 @@ impl Recording {
         let is_over = |(_, is_refused): &(Tuple, bool), it: &mut Pending| *is_refused || now >= it.since + ANSWER_TIME;
         for ((tuple, is_refused), pending) in Vec::from_iter(self.pending.extract_if(is_over)) {
             if let Described::Known(description) = describe(&tuple).or(pending.described) {
-                let fate = if is_refused { Fate::Refused } else { Fate::Unanswered };
+                let fate = if is_refused { RecordedOutcome::Refused } else { RecordedOutcome::Unanswered };
                 self.record(&description, &tuple, (fate, pending.count), unix_now);
             }
         }
     }
 
-    /// Records a flow with its fate and the number of its new connections.
-    pub fn record(&mut self, description: &Description, tuple: &Tuple, (fate, count): (Fate, u64), unix_now: u64) {
+    /// Records a flow with its outcome and the number of its new connections.
+    pub fn record(
+        &mut self,
+        description: &Description,
+        tuple: &Tuple,
+        (fate, count): (RecordedOutcome, u64),
+        unix_now: u64,
+    ) {
         let Description { ends, defaults, is_counted, refused_by } = description;
         let flow = RecordedFlow {
             defaults: *defaults,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use overlay_wire::Prefix;
 use overlay_wire::policy::PolicySet;
-use overlay_wire::policy::recorded::{ANY_PROTOCOL, Circumstance, Fate, RecordedEnd, RecordedFlow, Role};
+use overlay_wire::policy::recorded::{ANY_PROTOCOL, Circumstance, RecordedEnd, RecordedFlow, RecordedOutcome, Role};
 
 use super::naming::{HostRecording, Namer};
 use super::{Effect, describe_traffic};
@@ -22,7 +22,7 @@ pub struct Replayed {
     /// Their protocol and port, or `dns` for a query.
     pub traffic: String,
     /// The best that became of them.
-    pub fate: Fate,
+    pub fate: RecordedOutcome,
     /// The connections that were counted.
     pub count: u64,
     /// The rule or default that would decide.
@@ -53,7 +53,7 @@ pub fn replay_all(recordings: &[HostRecording], policy: &PolicySet) -> Replay {
         let mut judge = Judge::new(&filter, recording);
         let names = Vec::from_iter(recording.recorded.ends.iter().map(|end| shown(end, &namer)));
         for (flow, ends) in recording.flows() {
-            let effect = if flow.fate == Fate::Refused { Effect::Allowed } else { Effect::Forbidden };
+            let effect = if flow.fate == RecordedOutcome::Refused { Effect::Allowed } else { Effect::Forbidden };
             let verdict = judge.decide(flow, ends);
             let lines = match (verdict, effect) {
                 (Verdict::Unknown(_), _) => &mut unknown,
@@ -73,7 +73,7 @@ pub fn findings(recordings: &[HostRecording], shadow: &PolicySet) -> Vec<Replaye
     let (namer, mut lines) = (Namer::new(recordings), Lines::default());
     for recording in recordings {
         let names = Vec::from_iter(recording.recorded.ends.iter().map(|end| shown(end, &namer)));
-        for (flow, [_, to]) in recording.flows().filter(|(flow, _)| flow.fate != Fate::Refused) {
+        for (flow, [_, to]) in recording.flows().filter(|(flow, _)| flow.fate != RecordedOutcome::Refused) {
             let verdict = if to.role == Role::Name { Verdict::Unanswered } else { Verdict::Refused };
             lines.insert(Effect::Forbidden, flow, to, &names, || verdict(flow.refused_by).describe(shadow, to));
         }
@@ -81,7 +81,7 @@ pub fn findings(recordings: &[HostRecording], shadow: &PolicySet) -> Vec<Replaye
     lines.into_sorted()
 }
 
-/// The fate of a recorded flow. A number is the place of the deciding rule; without one, the default decides.
+/// The verdict on a recorded flow. A number is the place of the deciding rule; without one, the default decides.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Verdict {
     Passes(Option<u32>),
@@ -140,7 +140,8 @@ pub(super) struct Judge<'a> {
 impl<'a> Judge<'a> {
     pub(super) fn new(filter: &'a RecordedFilter, recording: &'a HostRecording) -> Self {
         let sources = |is_meant: fn(&RecordedEnd) -> bool| {
-            let flows = recording.flows().filter(|(flow, [_, to])| flow.fate == Fate::Answered && is_meant(to));
+            let flows =
+                recording.flows().filter(|(flow, [_, to])| flow.fate == RecordedOutcome::Answered && is_meant(to));
             HashSet::<_>::from_iter(flows.map(|(_, [from, _])| container_key(from)))
         };
         // One whose names come from the host's servers, or that gets none from Docker, asks the other server by itself.
@@ -239,7 +240,8 @@ impl Lines {
     /// A query is listed only if no connection to its name is.
     fn into_sorted(self) -> Vec<Replayed> {
         let pair = |line: &Replayed| (line.effect, line.from.clone(), line.to.clone());
-        let connections = self.0.values().filter(|line| line.traffic != QUERY && line.fate != Fate::Unanswered);
+        let connections =
+            self.0.values().filter(|line| line.traffic != QUERY && line.fate != RecordedOutcome::Unanswered);
         let connections = BTreeSet::from_iter(connections.map(pair));
         self.0.into_values().filter(|line| line.traffic != QUERY || !connections.contains(&pair(line))).collect()
     }

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use overlay_wire::Prefix;
-use overlay_wire::policy::recorded::{Fate, RecordedEnd, RecordedFlow};
+use overlay_wire::policy::recorded::{RecordedEnd, RecordedFlow, RecordedOutcome};
 
 use super::ends::{Side, describe, is_own_pod, is_unknown_pod};
 use super::interleave::interleave_by_owner;
@@ -119,7 +119,7 @@ impl Store {
         let defaults = [decider == Decider::Gates; 3];
         self.add(
             [&from, &to],
-            RecordedFlow { defaults, ..RecordedFlow::new(tuple.protocol, tuple.dst_port, Fate::Answered) },
+            RecordedFlow { defaults, ..RecordedFlow::new(tuple.protocol, tuple.dst_port, RecordedOutcome::Answered) },
             used,
         );
         self.make_room(now);

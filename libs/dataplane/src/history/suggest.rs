@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use overlay_wire::Prefix;
-use overlay_wire::policy::recorded::{Circumstance, Fate, RecordedEnd, RecordedFlow, Role};
+use overlay_wire::policy::recorded::{Circumstance, RecordedEnd, RecordedFlow, RecordedOutcome, Role};
 use overlay_wire::policy::{DefaultPolicy, PolicySet, Selector, domain, project};
 
 use self::file::{Exceptions, File, Ownership};
@@ -155,7 +155,7 @@ fn collect(
             let verdict = of_rest.decide(flow, ends);
             // Strangers are refused all the time.
             let is_own = matches!(from.role, Role::Container | Role::Host | Role::Device);
-            if flow.fate == Fate::Refused && !(is_missing && is_own) || verdict == Verdict::Unneeded {
+            if flow.fate == RecordedOutcome::Refused && !(is_missing && is_own) || verdict == Verdict::Unneeded {
                 continue;
             }
 
@@ -175,7 +175,7 @@ fn collect(
                 }
                 lines.leave_out(format!("the rule `{rule}` refuses them."), flow, source, to, destination);
                 continue;
-            } else if flow.fate == Fate::Unanswered {
+            } else if flow.fate == RecordedOutcome::Unanswered {
                 lines.leave_out(UNANSWERED.to_owned(), flow, source, to, destination);
                 continue;
             }
@@ -187,7 +187,7 @@ fn collect(
             } else if to.circumstance == Some(Circumstance::OwnResolver) {
                 lines.warn(format!("{source} queries a DNS server directly, so any name can still get out."));
             }
-            if flow.fate == Fate::Needed && from.role == Role::Host {
+            if flow.fate == RecordedOutcome::Needed && from.role == Role::Host {
                 add_checks(&mut lines, flow, ends, destination, &around.hosts);
             }
             lines.insert(flow, ends, source, destination, scope);

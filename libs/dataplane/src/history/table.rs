@@ -1,6 +1,6 @@
 //! The table in which every history keeps its flows: a recording, the findings of a shadow policy, and the last hour of a node.
 //!
-//! Ends that no selector tells apart are kept once. A *kind* of flow is two ends, a protocol, a port and a fate. It has a row for
+//! Ends that no selector tells apart are kept once. A *kind* of flow is two ends, a protocol, a port and an outcome. It has a row for
 //! each of its first pairs of addresses, because rules can name those too, and its last row stands for all further ones. Rows are only
 //! appended, so a reader can page by position.
 

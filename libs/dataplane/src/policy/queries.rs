@@ -32,7 +32,7 @@ pub struct Query<'a> {
     pub has_engine: bool,
 }
 
-/// The fate of a query.
+/// The verdict on a query.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum QueryVerdict {
     /// This host asks its own servers.
@@ -61,7 +61,7 @@ pub enum Lookup {
 }
 
 impl Lookup {
-    /// The fate of the query that this was said of.
+    /// The final verdict on the query that this is about.
     #[must_use]
     pub fn verdict(self, query: &Query<'_>) -> QueryVerdict {
         match self {

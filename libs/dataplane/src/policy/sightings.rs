@@ -45,7 +45,7 @@ pub struct Ruled {
     pub decider: Decider,
 }
 
-/// Flows or packets that differ only in their source ports, and had the same fate.
+/// Flows or packets that differ only in their source ports, and had the same outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Sighting<Fate> {
     /// The first of them.

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::Table;
-use super::fates::{Ends, MAX_JUMP_DEPTH, Packet, Protocol};
+use super::verdicts::{Ends, MAX_JUMP_DEPTH, Packet, Protocol};
 
 /// The most rules that are read for one packet. Chains that call each other many times could take for ever.
 const MAX_STEPS: usize = 200_000;

@@ -36,8 +36,8 @@ fn packet_is_accepted_only_by_rules_that_can_match_it() {
         ("jump f", true, true),
     ] {
         let text = listing(rules);
-        let fates = tables(&text)[0].fates("f", &PACKET);
-        assert_eq!((fates.accepted, fates.dropped), (accepted, dropped), "{rules}");
+        let verdicts = tables(&text)[0].fates("f", &PACKET);
+        assert_eq!((verdicts.accepted, verdicts.dropped), (accepted, dropped), "{rules}");
     }
 }
 

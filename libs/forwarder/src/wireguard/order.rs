@@ -14,7 +14,7 @@ use parking_lot::{Condvar, Mutex};
 const MAX_AHEAD: u64 = 896;
 /// A worker flushes early when its own oldest datagram is this far behind, so that others seldom have to wait for it.
 const FLUSH_BEHIND: u64 = 256;
-/// The longest wait for another worker. After it, that worker's batch is left to its fate.
+/// The longest wait for another worker. After it, that worker's batch may be dropped as too old.
 const MAX_WAIT: Duration = Duration::from_millis(200);
 
 /// How often a worker has flushed.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// The longest wait. After it, the others' datagrams are left to their fate.
+/// The longest wait. After it, the others' datagrams may be dropped as too old.
 const MAX_WAIT: Duration = Duration::from_millis(200);
 const LOOK_EVERY: Duration = Duration::from_micros(50);
 

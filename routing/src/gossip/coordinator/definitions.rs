@@ -108,7 +108,7 @@ impl Gossip {
         self.advance_replication(now);
     }
 
-    /// Returns the fate of the last commit on each member, once all have responded or a few seconds have passed.
+    /// Returns the outcome of the last commit on each member, once all have responded or a few seconds have passed.
     #[must_use]
     pub fn deliveries(&self) -> Option<BTreeMap<HostId, Delivery>> {
         let deliveries = &self.replication.deliveries;

@@ -20,7 +20,7 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// Offers in one batch, so that the requests of a large cluster do not arrive all at once.
 const BATCH_SIZE: usize = 128;
 
-/// The fate of this host's last change on a member.
+/// The outcome of this host's last change on a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Delivery {
     /// The member has responded.

@@ -98,7 +98,7 @@ pub enum Reply {
     Receipt(u64),
 }
 
-/// The fate of offered definitions on a member.
+/// A member's acknowledgement of offered definitions, with the outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Receipt {
     /// They are on its disk.

@@ -12,10 +12,10 @@ fn describe(tuple: &Tuple) -> Described {
     Described::Known(Box::new(Description { ends, defaults: [true, true, false], is_counted: true, refused_by: None }))
 }
 
-fn record(recording: &mut Recording, source: &str, port: u16, fate: Fate) {
+fn record(recording: &mut Recording, source: &str, port: u16, outcome: RecordedOutcome) {
     let tuple = Tuple { src: ip(source), dst: ip("192.0.2.1"), protocol: 6, src_port: 0, dst_port: port };
     let Described::Known(description) = describe(&tuple) else { unreachable!() };
-    recording.record(&description, &tuple, (fate, 1), 7);
+    recording.record(&description, &tuple, (outcome, 1), 7);
 }
 
 #[test]
@@ -35,21 +35,25 @@ fn flow_is_recorded_with_its_fate_even_if_its_container_is_gone_by_the_scan() {
 
     let mut flows = Vec::from_iter(recording.recorded().flows.iter().map(|it| (it.port, it.fate, it.count)));
     flows.sort();
-    assert_eq!(flows, [(22, Fate::Refused, 1), (80, Fate::Answered, 2), (81, Fate::Unanswered, 1)]);
+    assert_eq!(
+        flows,
+        [(22, RecordedOutcome::Refused, 1), (80, RecordedOutcome::Answered, 2), (81, RecordedOutcome::Unanswered, 1)]
+    );
     assert_eq!(Recording::resume(recording.recorded().clone()).recorded(), recording.recorded());
 }
 
 #[test]
 fn scan_of_one_container_leaves_room_for_all_others_and_a_full_recording_says_so() {
     let mut recording = Recording::default();
-    (1..=u16::MAX).for_each(|port| record(&mut recording, "10.42.1.5", port, Fate::Unanswered));
-    record(&mut recording, "10.42.1.5", 80, Fate::Answered);
-    record(&mut recording, "10.42.1.6", 22, Fate::Refused);
+    (1..=u16::MAX).for_each(|port| record(&mut recording, "10.42.1.5", port, RecordedOutcome::Unanswered));
+    record(&mut recording, "10.42.1.5", 80, RecordedOutcome::Answered);
+    record(&mut recording, "10.42.1.6", 22, RecordedOutcome::Refused);
     let coverage = &recording.recorded().coverage;
     assert_eq!((coverage.kinds, coverage.lacks_failures, coverage.full_since), (4096 + 2, true, None));
 
     for source in 10..20 {
-        (1..=20_000).for_each(|port| record(&mut recording, &format!("10.42.1.{source}"), port, Fate::Answered));
+        (1..=20_000)
+            .for_each(|port| record(&mut recording, &format!("10.42.1.{source}"), port, RecordedOutcome::Answered));
     }
     let coverage = &recording.recorded().coverage;
     assert_eq!((coverage.kinds, coverage.full_since), (MAX_FLOWS, Some(7)));
@@ -70,7 +74,7 @@ fn kind_keeps_its_first_addresses_and_covers_the_rest() {
         recording.record(
             &Description { ends, defaults: [true; 3], is_counted: true, refused_by: None },
             &tuple,
-            (Fate::Answered, 1),
+            (RecordedOutcome::Answered, 1),
             7,
         );
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use overlay_wire::Prefix;
-use overlay_wire::policy::recorded::{ANY_PROTOCOL, Fate, RecordedEnd, RecordedFlow, Role};
+use overlay_wire::policy::recorded::{ANY_PROTOCOL, RecordedEnd, RecordedFlow, RecordedOutcome, Role};
 use overlay_wire::policy::{DefaultPolicy, MAX_PORT_RANGES, PortRange, Protocol, domain};
 
 use super::Scope;
@@ -56,7 +56,7 @@ impl Lines {
         let protocol = protocol_of(flow);
         let call = (source.to_owned(), protocol, flow.port);
         let names = Vec::from_iter(to.domains.iter().filter(|name| domain::is_name(name)).cloned());
-        if to.role == Role::Name && flow.fate == Fate::Refused {
+        if to.role == Role::Name && flow.fate == RecordedOutcome::Refused {
             self.warn(
                 "A refused query shows no port, so `icmp` only lets its name resolve; a shadow policy shows both."
                     .to_owned(),

@@ -21,38 +21,38 @@ fn outside(role: Role, address: &str, domains: &[&str]) -> RecordedEnd {
 }
 
 /// The recording of TCP flows. Those from anyone lead to a published port.
-fn recording(flows: Vec<(RecordedEnd, RecordedEnd, u16, Fate)>) -> [HostRecording; 1] {
+fn recording(flows: Vec<(RecordedEnd, RecordedEnd, u16, RecordedOutcome)>) -> [HostRecording; 1] {
     let mut recorded = Recorded::default();
     recorded.coverage.is_detailed = true;
-    for (source, destination, port, fate) in flows {
+    for (source, destination, port, outcome) in flows {
         let (from, defaults) = (recorded.ends.len() as u32, [true, true, source.role == Role::Anyone]);
         recorded.flows.push(RecordedFlow {
             from,
             to: from + 1,
             defaults,
             count: 1,
-            ..RecordedFlow::new(6, port, fate)
+            ..RecordedFlow::new(6, port, outcome)
         });
         recorded.ends.extend([source, destination]);
     }
     [HostRecording { host: "h1".to_owned(), recorded }]
 }
 
-fn shop() -> Vec<(RecordedEnd, RecordedEnd, u16, Fate)> {
+fn shop() -> Vec<(RecordedEnd, RecordedEnd, u16, RecordedOutcome)> {
     let [web, db] = ["web", "db"].map(|service| of_project("shop", service));
     let host = RecordedEnd { name: "h1".to_owned(), ..RecordedEnd::at(Role::Host, ip("10.42.1.1")) };
     let job = container(&[("run", "4f3a9c1d77"), ("team", "data")]);
     vec![
-        (web.clone(), db.clone(), 5432, Fate::Answered),
-        (web.clone(), db.clone(), 5433, Fate::Answered),
-        (web.clone(), db.clone(), 5433, Fate::Unanswered),
-        (web.clone(), db.clone(), 22, Fate::Unanswered),
-        (web.clone(), outside(Role::Server, "198.51.100.7", &["api.pay.test"]), 443, Fate::Answered),
-        (web.clone(), outside(Role::Machine, "192.168.1.9", &["nas.lan"]), 445, Fate::Answered),
-        (outside(Role::Anyone, "198.51.100.9", &[]), web.clone(), 80, Fate::Answered),
-        (host, web, 80, Fate::Needed),
-        (job, container(&[]), 6379, Fate::Answered),
-        (db, outside(Role::Server, "198.51.100.8", &[]), 25, Fate::Refused),
+        (web.clone(), db.clone(), 5432, RecordedOutcome::Answered),
+        (web.clone(), db.clone(), 5433, RecordedOutcome::Answered),
+        (web.clone(), db.clone(), 5433, RecordedOutcome::Unanswered),
+        (web.clone(), db.clone(), 22, RecordedOutcome::Unanswered),
+        (web.clone(), outside(Role::Server, "198.51.100.7", &["api.pay.test"]), 443, RecordedOutcome::Answered),
+        (web.clone(), outside(Role::Machine, "192.168.1.9", &["nas.lan"]), 445, RecordedOutcome::Answered),
+        (outside(Role::Anyone, "198.51.100.9", &[]), web.clone(), 80, RecordedOutcome::Answered),
+        (host, web, 80, RecordedOutcome::Needed),
+        (job, container(&[]), 6379, RecordedOutcome::Answered),
+        (db, outside(Role::Server, "198.51.100.8", &[]), 25, RecordedOutcome::Refused),
     ]
 }
 
@@ -80,7 +80,7 @@ fn file_allows_what_was_answered_by_names_that_outlast_containers() {
 
     let reversed = recording(shop().into_iter().rev().collect());
     assert_eq!(suggest(&reversed, Scope::Cluster, &[]).text, text);
-    assert!(replay(&reversed, &text.parse().unwrap()).iter().all(|it| it.fate == Fate::Unanswered));
+    assert!(replay(&reversed, &text.parse().unwrap()).iter().all(|it| it.fate == RecordedOutcome::Unanswered));
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn file_for_a_project_keeps_the_rest_and_replaces_its_own_earlier_part() {
     );
     assert!(text.contains("allow tcp/80 from any to project:shop/web\n"), "the published port stays open");
     assert_eq!(suggested(&text), text);
-    assert!(replay(&recording(shop()), &text.parse().unwrap()).iter().all(|it| it.fate == Fate::Unanswered));
+    assert!(replay(&recording(shop()), &text.parse().unwrap()).iter().all(|it| it.fate == RecordedOutcome::Unanswered));
 }
 
 #[test]
@@ -130,8 +130,9 @@ fn allow_before_a_refusal_keeps_only_the_ports_that_were_used() {
 
 #[test]
 fn scattered_ports_still_make_one_rule() {
-    let flows =
-        (1..500).map(|it| (container(&[]), container(&[]), it * 7 + (it % 5) * (it % 5) % 5, Fate::Answered)).collect();
+    let flows = (1..500)
+        .map(|it| (container(&[]), container(&[]), it * 7 + (it % 5) * (it % 5) % 5, RecordedOutcome::Answered))
+        .collect();
     let recordings = recording(flows);
     let policy: PolicySet = suggest(&recordings, Scope::Cluster, &[]).text.parse().unwrap();
     assert_eq!((policy.rules.len(), replay(&recordings, &policy)), (2, Vec::new()));
@@ -154,7 +155,7 @@ fn in_both_scopes(recordings: &[HostRecording], current: &str) -> [Suggestion; 2
 
 /// Whether a file lets a flow pass that the default would.
 fn passes(text: &str, from: &RecordedEnd, to: &RecordedEnd, port: u16) -> bool {
-    replay_all(&recording(vec![(from.clone(), to.clone(), port, Fate::Answered)]), &text.parse().unwrap())
+    replay_all(&recording(vec![(from.clone(), to.clone(), port, RecordedOutcome::Answered)]), &text.parse().unwrap())
         == Default::default()
 }
 
@@ -166,7 +167,8 @@ fn with(circumstance: Circumstance, end: RecordedEnd) -> RecordedEnd {
 fn refusals_and_the_exceptions_in_use_stay_in_front_with_their_comments() {
     let (agent, web) = (container(&[("role", "agent")]), of_project("shop", "web"));
     let github = outside(Role::Server, "198.51.100.20", &["github.test"]);
-    let recordings = recording([shop(), vec![(agent.clone(), github.clone(), 443, Fate::Answered)]].concat());
+    let recordings =
+        recording([shop(), vec![(agent.clone(), github.clone(), 443, RecordedOutcome::Answered)]].concat());
     let current = "allow tcp/443 from role=agent to domain:github.test\n# The sandbox\ndeny any from role=agent to any\n\
                    deny tcp/80 from 192.0.2.103 to project:shop/web # spam\nallow tcp/22 from any to any\ndefault members\n";
 
@@ -190,7 +192,7 @@ fn last_rule_that_refuses_everything_stays_last_and_no_line_is_useless() {
     for Suggestion { text, .. } in in_both_scopes(&recording(shop()), current) {
         assert_eq!(rules(&text).last(), Some(&"deny any from any to any"), "{text}");
         assert!(
-            replay(&recording(shop()), &text.parse().unwrap()).iter().all(|it| it.fate == Fate::Unanswered),
+            replay(&recording(shop()), &text.parse().unwrap()).iter().all(|it| it.fate == RecordedOutcome::Unanswered),
             "{text}"
         );
         assert!(!passes(&text, &web, &of_project("shop", "db"), 22), "{text}");
@@ -203,7 +205,7 @@ fn last_rule_that_refuses_everything_stays_last_and_no_line_is_useless() {
 #[test]
 fn device_gets_no_rule_that_outlasts_its_networks() {
     let laptop = RecordedEnd { name: "laptop".to_owned(), ..RecordedEnd::at(Role::Device, ip("10.42.1.250")) };
-    let mut recordings = recording(vec![(laptop, of_project("shop", "db"), 5432, Fate::Answered)]);
+    let mut recordings = recording(vec![(laptop, of_project("shop", "db"), 5432, RecordedOutcome::Answered)]);
     recordings[0].recorded.flows[0].defaults = [true; 3];
     for Suggestion { text, .. } in in_both_scopes(&recordings, "default members") {
         let mut later = recordings.clone();
@@ -222,7 +224,10 @@ fn queries_of_dockers_resolver_get_no_rule_and_another_resolver_makes_the_verdic
     let recorded = |circumstance| {
         let resolver = with(circumstance, outside(Role::Server, "192.0.2.254", &[]));
         let server = outside(Role::Server, "198.51.100.7", &["git.test"]);
-        recording(vec![(web.clone(), resolver, 53, Fate::Answered), (web.clone(), server, 443, Fate::Answered)])
+        recording(vec![
+            (web.clone(), resolver, 53, RecordedOutcome::Answered),
+            (web.clone(), server, 443, RecordedOutcome::Answered),
+        ])
     };
     for (circumstance, doubts) in [(Circumstance::HostResolver, 0), (Circumstance::OwnResolver, 1)] {
         for Suggestion { text, warnings, .. } in in_both_scopes(&recorded(circumstance), "default members") {
@@ -245,8 +250,12 @@ fn replay_knows_aliases_lookups_and_expired_answers_or_says_that_it_does_not() {
     assert!(!passes("deny any from any to domain:b.cdn.test", &web, &server, 443));
     assert!(passes("deny any from any to domain:c.cdn.test", &web, &server, 443));
 
-    let mut older =
-        recording(vec![(web.clone(), outside(Role::Server, "198.51.100.7", &["a.test"]), 443, Fate::Answered)]);
+    let mut older = recording(vec![(
+        web.clone(),
+        outside(Role::Server, "198.51.100.7", &["a.test"]),
+        443,
+        RecordedOutcome::Answered,
+    )]);
     older[0].recorded.coverage.is_detailed = false;
     for rule in ["deny any from any to domain:c.cdn.test", "deny tcp from 10.42.1.99 to any"] {
         assert_eq!(replay_all(&older, &rule.parse().unwrap()).unknown.len(), 1, "{rule}");
@@ -258,14 +267,16 @@ fn replay_knows_aliases_lookups_and_expired_answers_or_says_that_it_does_not() {
 
     let name = outside(Role::Name, "0.0.0.0", &["2.0.0.127.list.test"]);
     assert!(!passes(allowed, &web, &name, 53));
-    let text = suggest(&recording(vec![(web.clone(), name.clone(), 53, Fate::Answered)]), Scope::Cluster, &[]).text;
+    let text =
+        suggest(&recording(vec![(web.clone(), name.clone(), 53, RecordedOutcome::Answered)]), Scope::Cluster, &[]).text;
     assert!(passes(&text, &web, &name, 53), "{text}");
 }
 
 #[test]
 fn names_at_one_address_keep_their_own_ports() {
-    let call =
-        |names, port| (of_project("shop", "web"), outside(Role::Server, "198.51.100.7", names), port, Fate::Answered);
+    let call = |names, port| {
+        (of_project("shop", "web"), outside(Role::Server, "198.51.100.7", names), port, RecordedOutcome::Answered)
+    };
     let both = &["a.test", "mail.test"][..];
     let recordings = recording(vec![call(&both[..1], 443), call(both, 587), call(both, 443)]);
     let exact = "allow tcp/443 from any to domain:a.test\nallow tcp/587 from any to domain:mail.test\ndefault deny";
@@ -280,7 +291,7 @@ fn names_at_one_address_keep_their_own_ports() {
 #[test]
 fn many_names_get_a_wildcard_a_crawler_a_warning_and_a_check_all_hosts() {
     let call = |service, name: String| {
-        (of_project("shop", service), outside(Role::Server, "198.51.100.7", &[&name]), 443, Fate::Answered)
+        (of_project("shop", service), outside(Role::Server, "198.51.100.7", &[&name]), 443, RecordedOutcome::Answered)
     };
     let videos = (0..20).map(|it| call("player", format!("rr{it}---sn.video.example")));
     let crawled = (0..150).map(|it| call("crawler", format!("site{it}.example")));
@@ -300,9 +311,10 @@ fn many_names_get_a_wildcard_a_crawler_a_warning_and_a_check_all_hosts() {
 
 #[test]
 fn missing_lines_are_added_to_the_file_and_outrank_none_of_its_refusals() {
-    let nightly =
-        |name, port| (of_project("shop", "db"), outside(Role::Server, "198.51.100.30", &[name]), port, Fate::Refused);
-    let stranger = (outside(Role::Server, "203.0.113.9", &[]), of_project("shop", "db"), 22, Fate::Refused);
+    let nightly = |name, port| {
+        (of_project("shop", "db"), outside(Role::Server, "198.51.100.30", &[name]), port, RecordedOutcome::Refused)
+    };
+    let stranger = (outside(Role::Server, "203.0.113.9", &[]), of_project("shop", "db"), 22, RecordedOutcome::Refused);
     let later = recording(vec![nightly("backup.test", 443), nightly("mail.test", 25), stranger]);
 
     for Suggestion { text: current, .. } in
@@ -336,7 +348,7 @@ proptest! {
             let own = || word.to_owned();
             let from = RecordedEnd { services: vec![own()], ..container(&[(project::KEY, word), ("role", word), (word, "a")]) };
             let host = RecordedEnd { name: own(), ..RecordedEnd::at(Role::Host, ip("10.42.1.1")) };
-            let flows = [outside(Role::Server, "198.51.100.7", &[word]), host].map(|to| (from.clone(), to, 443, Fate::Answered));
+            let flows = [outside(Role::Server, "198.51.100.7", &[word]), host].map(|to| (from.clone(), to, 443, RecordedOutcome::Answered));
             suggest(&recording(flows.to_vec()), Scope::Cluster, &[own()]).text
         };
 

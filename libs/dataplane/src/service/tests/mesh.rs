@@ -18,14 +18,14 @@ type Pair = (SocketAddr, SocketAddr);
 
 /// The end of a packet.
 #[derive(PartialEq, Debug)]
-enum Fate {
+enum SendOutcome {
     ToPeer(Pair),
     ToDevice(Pair),
     Turned(Pair),
     Lost(DropReason),
 }
 
-impl Fate {
+impl SendOutcome {
     #[track_caller]
     fn ends(self) -> Pair {
         match self {
@@ -58,7 +58,7 @@ impl Host {
     }
 
     /// Sends a segment without data. The first byte of a direction is 1001 from the opener, and 5001 to it.
-    fn send(&mut self, (src, dst): Pair, flags: u8, is_reply: bool) -> Fate {
+    fn send(&mut self, (src, dst): Pair, flags: u8, is_reply: bool) -> SendOutcome {
         let (seq, ack) = if is_reply { (5001, 1001) } else { (1001, 5001) };
         let (seq, ack) = (seq - u32::from(flags & SYN != 0), if flags & ACK == 0 { 0 } else { ack });
         self.carry(&mut segment(
@@ -74,7 +74,7 @@ impl Host {
     }
 
     /// Sends a segment of an open connection.
-    fn send_data(&mut self, ends: Pair, seq: u32, ack: u32, len: usize) -> Fate {
+    fn send_data(&mut self, ends: Pair, seq: u32, ack: u32, len: usize) -> SendOutcome {
         let (src, dst) = ends;
         self.carry(&mut segment(
             &src.ip().to_string(),
@@ -99,7 +99,7 @@ impl Host {
         resets
     }
 
-    fn carry(&mut self, bytes: &mut [u8]) -> Fate {
+    fn carry(&mut self, bytes: &mut [u8]) -> SendOutcome {
         let (src, dst) = ends(bytes);
         let verdict = if self.world.tables.owner(src.ip()) == Some(Route::Peer(H2)) {
             self.world.from(H2, bytes)
@@ -107,19 +107,19 @@ impl Host {
             let (headers, now) = (Headers::parse(bytes).unwrap(), self.world.now);
             let translate = if self.services.is_virtual(dst.ip()) { Translator::forward } else { Translator::direct };
             match translate(&self.translator, self.context(), &headers, bytes, Sums::Complete, now) {
-                ForwardOutcome::Refused(reason) | ForwardOutcome::Dropped(reason) => return Fate::Lost(reason),
+                ForwardOutcome::Refused(reason) | ForwardOutcome::Dropped(reason) => return SendOutcome::Lost(reason),
                 _ => self.world.out(bytes),
             }
         };
         if verdict != Verdict::Deliver {
-            return verdict.drop_reason().map_or_else(|| Fate::ToPeer(ends(bytes)), Fate::Lost);
+            return verdict.drop_reason().map_or_else(|| SendOutcome::ToPeer(ends(bytes)), SendOutcome::Lost);
         }
         let headers = Headers::parse(bytes).unwrap();
         let inward = self.translator.inward(self.context(), &headers, bytes, Sums::Complete, self.world.now);
         match if inward == Back::Direct { self.backward(bytes) } else { inward } {
-            Back::Refused(reason) | Back::Dropped(reason) => Fate::Lost(reason),
-            Back::Turned { reset, .. } => Fate::Turned(ends(&reset)),
-            _ => (check(bytes), Fate::ToDevice(ends(bytes))).1,
+            Back::Refused(reason) | Back::Dropped(reason) => SendOutcome::Lost(reason),
+            Back::Turned { reset, .. } => SendOutcome::Turned(ends(&reset)),
+            _ => (check(bytes), SendOutcome::ToDevice(ends(bytes))).1,
         }
     }
 
@@ -135,8 +135,8 @@ impl Host {
     /// Connects the client to the service, and returns its ticket.
     fn call(&mut self, port: u16) -> IpAddr {
         let (client, instance) = (SocketAddr::new(ip(CLIENT), port), at(TWO[0]));
-        assert_eq!(self.send((client, at("10.96.0.1:80")), SYN, false), Fate::ToPeer((client, instance)));
-        assert_eq!(self.send((instance, client), SYN | ACK, true), Fate::Turned((client, instance)));
+        assert_eq!(self.send((client, at("10.96.0.1:80")), SYN, false), SendOutcome::ToPeer((client, instance)));
+        assert_eq!(self.send((instance, client), SYN | ACK, true), SendOutcome::Turned((client, instance)));
         let (ticket, to) = self.open((client, at("10.96.0.1:80")));
         assert_eq!((Side::of(ticket.ip()), to), (Some(Side::Client), proxy(PROXY_PORT)));
         ticket.ip()
@@ -162,26 +162,29 @@ fn filter_judges_the_client_and_not_the_proxy() {
     let rules = "deny tcp from 10.42.1.5 to 10.42.2.6\nallow tcp from 10.42.1.5 to any\ndefault deny";
     let mut host = Host::meshed(rules, mesh());
     let ticket = host.call(40_000);
-    assert_eq!(host.send((proxy(50_000), (ticket, 7).into()), SYN, false), Fate::Lost(DropReason::PolicyDeny));
+    assert_eq!(host.send((proxy(50_000), (ticket, 7).into()), SYN, false), SendOutcome::Lost(DropReason::PolicyDeny));
     let other = (at("10.42.1.7:40000"), at("10.96.0.1:80"));
-    assert_eq!(host.send(other, SYN, false), Fate::Lost(DropReason::PolicyDefault));
+    assert_eq!(host.send(other, SYN, false), SendOutcome::Lost(DropReason::PolicyDefault));
 }
 
 #[test]
 fn ticket_serves_only_the_proxy_only_for_its_service_and_only_while_its_client_is_there() {
     let mut host = Host::meshed("default members", mesh());
-    let (ticket, no_ticket) = (host.call(40_000), Fate::Lost(DropReason::NoTicket));
+    let (ticket, no_ticket) = (host.call(40_000), SendOutcome::Lost(DropReason::NoTicket));
     assert_eq!(host.send((at("10.42.1.7:50000"), (ticket, 7).into()), SYN, false), no_ticket);
     assert_eq!(host.send((proxy(50_000), (ticket, 8).into()), SYN, false), no_ticket);
     for side in [Side::Client, Side::Server] {
         assert_eq!(host.send((proxy(50_000), (side.ticket(ticket, 1), 7).into()), SYN, false), no_ticket);
     }
-    assert_eq!(host.send((at("10.42.2.5:50000"), (ticket, 7).into()), SYN, false), Fate::Lost(DropReason::Martian));
+    assert_eq!(
+        host.send((at("10.42.2.5:50000"), (ticket, 7).into()), SYN, false),
+        SendOutcome::Lost(DropReason::Martian)
+    );
     let held = (proxy(50_001), (ticket, 7).into());
     host.open(held);
     host.translator.end_tickets_of(&[ip(CLIENT)]);
     assert_eq!(host.send((proxy(50_002), (ticket, 7).into()), SYN, false), no_ticket);
-    assert_eq!(host.send(held, ACK, false), Fate::Lost(DropReason::TcpNoFlow));
+    assert_eq!(host.send(held, ACK, false), SendOutcome::Lost(DropReason::TcpNoFlow));
 }
 
 #[test]
@@ -207,11 +210,17 @@ fn nothing_passes_unchecked_unless_the_rule_is_on_audit() {
     let mut host = Host::meshed("default members", MeshTable { serving: Vec::new(), ..mesh() });
     host.open(old);
     host.world.set_policy(&format!("{RULE} audit"));
-    assert_eq!((host.send(old, ACK, false), host.send(new, SYN, false)), (Fate::ToDevice(old), Fate::ToDevice(new)));
+    assert_eq!(
+        (host.send(old, ACK, false), host.send(new, SYN, false)),
+        (SendOutcome::ToDevice(old), SendOutcome::ToDevice(new))
+    );
     host.world.set_policy(RULE);
-    assert_eq!(host.send_data(old, 1001, 5001, 1), Fate::Lost(DropReason::MeshBypass));
-    assert_eq!(host.send(new, SYN, false), Fate::Lost(DropReason::MeshDown));
-    assert_eq!(host.send((at("10.42.1.5:40000"), at("10.96.0.1:80")), SYN, false), Fate::Lost(DropReason::MeshDown));
+    assert_eq!(host.send_data(old, 1001, 5001, 1), SendOutcome::Lost(DropReason::MeshBypass));
+    assert_eq!(host.send(new, SYN, false), SendOutcome::Lost(DropReason::MeshDown));
+    assert_eq!(
+        host.send((at("10.42.1.5:40000"), at("10.96.0.1:80")), SYN, false),
+        SendOutcome::Lost(DropReason::MeshDown)
+    );
     let tuple = Tuple { src: old.0.ip(), dst: old.1.ip(), protocol: protocol::TCP, src_port: 40_000, dst_port: 8080 };
     host.services = ServiceTable::default();
     assert_eq!(
@@ -224,7 +233,7 @@ fn nothing_passes_unchecked_unless_the_rule_is_on_audit() {
         ),
         None
     );
-    assert_eq!(host.send(new, SYN, false), Fate::Lost(DropReason::MeshDown));
+    assert_eq!(host.send(new, SYN, false), SendOutcome::Lost(DropReason::MeshDown));
 }
 
 #[test]
@@ -239,7 +248,7 @@ fn tickets_survive_a_restart_and_a_take_over_with_their_flows() {
     host.translator.take_changes(now, &mut |changes| assert_eq!(successor.apply_changes(changes, now), 0));
     for (port, translator) in [(50_000, restarted), (50_002, successor)] {
         host.translator = translator;
-        assert_eq!(host.send(inbound, ACK, false), Fate::ToDevice(seen));
+        assert_eq!(host.send(inbound, ACK, false), SendOutcome::ToDevice(seen));
         assert_eq!(host.open((proxy(port), (ticket, 7).into())).0.ip(), ip(CLIENT));
         assert_eq!(host.open((proxy(port + 1), (seen.0.ip(), 8080).into())).0.ip(), inbound.0.ip());
     }
@@ -251,8 +260,8 @@ fn proxy_cannot_act_on_the_server_side_for_a_client_that_is_denied_now() {
     let ticket = (host.open((at("10.42.2.5:40000"), at(HERE))).0.ip(), 8080).into();
     host.open((proxy(50_000), ticket));
     host.world.set_policy(&format!("deny tcp from 10.42.2.5 to any\n{RULE}"));
-    assert_eq!(host.send((proxy(50_000), ticket), ACK, false), Fate::Lost(DropReason::PolicyRevoked));
-    assert_eq!(host.send((proxy(50_001), ticket), SYN, false), Fate::Lost(DropReason::PolicyRevoked));
+    assert_eq!(host.send((proxy(50_000), ticket), ACK, false), SendOutcome::Lost(DropReason::PolicyRevoked));
+    assert_eq!(host.send((proxy(50_001), ticket), SYN, false), SendOutcome::Lost(DropReason::PolicyRevoked));
 }
 
 #[test]
@@ -294,7 +303,7 @@ fn hidden_client_keeps_its_ticket_across_a_restart_and_a_take_over() {
         host.translator = translator;
         assert_eq!(host.translator.ticket(ticket).map(|it| it.client), Some(ip(CLIENT)));
         for (call, seen) in calls.iter().zip(&seen) {
-            assert_eq!(host.send(*call, ACK, false), Fate::ToDevice(*seen));
+            assert_eq!(host.send(*call, ACK, false), SendOutcome::ToDevice(*seen));
         }
     }
 }
@@ -316,7 +325,7 @@ fn older_connection_finishes_its_response_and_is_then_closed() {
     host.send_data(back, 5001, 1101, 100);
     assert_eq!(host.sweep_after(&mut sweep, Duration::from_secs(2)), [], "the response may be lost");
 
-    assert_eq!(host.send_data(forth, 1101, 5101, 0), Fate::ToDevice(forth));
+    assert_eq!(host.send_data(forth, 1101, 5101, 0), SendOutcome::ToDevice(forth));
     let resets = Resets { to_client: tcp_reset(at(HERE), client, 5101), to_server: tcp_reset(client, at(HERE), 1101) };
     assert_eq!(host.sweep_after(&mut sweep, Duration::from_millis(300)), [resets]);
 }

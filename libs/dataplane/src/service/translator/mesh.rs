@@ -220,7 +220,7 @@ impl Translator {
         Some(Ok(forward_ends(flow)))
     }
 
-    /// Leads a connection to the proxy if rules are about its requests. `Err` has the fate of a packet that does not go there.
+    /// Leads a connection to the proxy if rules are about its requests. `Err` has the outcome for a packet that does not go there.
     fn open_for_server(
         &self,
         context: NatContext<'_>,

@@ -24,7 +24,7 @@ fn delegated(text: &str) -> Cluster {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum Outcome {
     /// A guard keeps the request from the name's own servers.
     Refused,
     /// Nothing is there to serve it.
@@ -42,19 +42,19 @@ impl Cluster {
         }
     }
 
-    /// The fate of a stranger's request for a.apps.test, without a password.
-    fn fate(&mut self, path: &str) -> Fate {
+    /// The outcome of a stranger's request for a.apps.test, without a password.
+    fn outcome(&mut self, path: &str) -> Outcome {
         let mut sites = Names::default();
         for site in self.plan().tables.sites.unwrap() {
             sites.insert(&site.name, Site::parse(&site.name, &site.text).unwrap());
         }
-        let Some(site) = sites.find("a.apps.test") else { return Fate::Unserved };
+        let Some(site) = sites.find("a.apps.test") else { return Outcome::Unserved };
         let (head, ()) = http::Request::builder().uri(path).body(()).unwrap().into_parts();
         match site.find(&head).map(|at| &site.rules[at]) {
-            _ if site.settings.is_hidden() => Fate::Refused,
-            Ok(rule) if rule.authenticates() || !rule.admits(STRANGER.into()) => Fate::Refused,
-            Ok(_) => Fate::Passes,
-            Err(_) => Fate::Unserved,
+            _ if site.settings.is_hidden() => Outcome::Refused,
+            Ok(rule) if rule.authenticates() || !rule.admits(STRANGER.into()) => Outcome::Refused,
+            Ok(_) => Outcome::Passes,
+            Err(_) => Outcome::Unserved,
         }
     }
 
@@ -72,21 +72,21 @@ fn privacy_outlasts_its_container_until_that_drops_it_or_it_is_forgotten() {
     cluster.run(&[WIKI, API]);
     assert_eq!(cluster.plan().warnings, []);
     cluster.run(&[API]);
-    assert_eq!(cluster.fate("/api"), Fate::Refused);
+    assert_eq!(cluster.outcome("/api"), Outcome::Refused);
     assert_eq!(cluster.plan().warnings[0].what, "a.apps.test keeps `private` of wiki on h1");
 
     cluster.run(&[API, ("h1", "wiki", Some("host=a.apps.test share=api"))]);
-    assert_eq!((cluster.fate("/api"), cluster.plan().warnings), (Fate::Passes, Vec::new()));
+    assert_eq!((cluster.outcome("/api"), cluster.plan().warnings), (Outcome::Passes, Vec::new()));
 
     cluster.run(&[WIKI, API]);
     assert_eq!(cluster.forget("a.apps.test"), "", "its container runs");
     cluster.run(&[API]);
     assert!(cluster.forget("*.test").contains("removes protection from a.apps.test: `private` of wiki on h1"));
-    assert_eq!(cluster.fate("/api"), Fate::Passes);
+    assert_eq!(cluster.outcome("/api"), Outcome::Passes);
 
     cluster.run(&[WIKI, API]);
     cluster.run(&[API]);
-    assert_eq!(cluster.fate("/api"), Fate::Refused, "the earlier `site forget` is spent");
+    assert_eq!(cluster.outcome("/api"), Outcome::Refused, "the earlier `site forget` is spent");
 }
 
 #[test]
@@ -94,9 +94,9 @@ fn defined_site_gets_the_privacy_of_its_own_container_and_of_no_stranger() {
     let mut cluster = delegated(r#"{"hosts":"all"}"#);
     cluster.write(Subject::Site, "a.apps.test", r#"{"to":"wiki"}"#, None).unwrap();
     cluster.run(&[("h1", "other", WIKI.2), ("h3", "wiki", WIKI.2)]);
-    assert_eq!(cluster.fate("/"), Fate::Passes);
+    assert_eq!(cluster.outcome("/"), Outcome::Passes);
     cluster.run(&[WIKI]);
-    assert_eq!(cluster.fate("/"), Fate::Refused);
+    assert_eq!(cluster.outcome("/"), Outcome::Refused);
 }
 
 #[test]
@@ -165,7 +165,7 @@ proptest! {
             cluster.write(Subject::Site, "*", r#"{"to":"wiki"}"#, None).unwrap();
         }
         cluster.run(&all[..3]);
-        let refused = Vec::from_iter(PATHS.into_iter().filter(|path| cluster.fate(path) == Fate::Refused));
+        let refused = Vec::from_iter(PATHS.into_iter().filter(|path| cluster.outcome(path) == Outcome::Refused));
         prop_assert!(refused.contains(&"/admin"));
 
         for step in steps {
@@ -179,7 +179,7 @@ proptest! {
                 Step::Define(name) => cluster.write(Subject::Site, name, r#"{"to":"wiki","compress":true}"#, None).unwrap(),
             }
             for path in &refused {
-                prop_assert_ne!(cluster.fate(path), Fate::Passes, "{} after {:?}", path, step);
+                prop_assert_ne!(cluster.outcome(path), Outcome::Passes, "{} after {:?}", path, step);
             }
             cluster.is_listening = false;
         }

@@ -114,7 +114,7 @@ impl Packet {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Fate {
+enum PacketOutcome {
     Accept,
     Drop,
     Refuse,
@@ -156,11 +156,11 @@ impl Ruleset {
     }
 
     /// The verdict on a packet, and the comment of the deciding line. Base chains accept by default.
-    fn judge(&self, packet: &Packet) -> (Fate, String) {
-        self.chain(packet.hook, packet).unwrap_or_else(|| (Fate::Accept, String::new()))
+    fn judge(&self, packet: &Packet) -> (PacketOutcome, String) {
+        self.chain(packet.hook, packet).unwrap_or_else(|| (PacketOutcome::Accept, String::new()))
     }
 
-    fn chain(&self, name: &str, packet: &Packet) -> Option<(Fate, String)> {
+    fn chain(&self, name: &str, packet: &Packet) -> Option<(PacketOutcome, String)> {
         for line in &self.chains[name] {
             if line.starts_with("type filter hook") {
                 assert!(line.ends_with("policy accept;"));
@@ -180,13 +180,13 @@ impl Ruleset {
                     self.audited.set(true);
                     return self.chain("audited", packet);
                 }
-                Some(("accept", _)) => return Some((Fate::Accept, comment)),
-                Some(("drop", _)) => return Some((Fate::Drop, comment)),
-                Some(("goto", "refuse")) => return Some((Fate::Refuse, comment)),
+                Some(("accept", _)) => return Some((PacketOutcome::Accept, comment)),
+                Some(("drop", _)) => return Some((PacketOutcome::Drop, comment)),
+                Some(("goto", "refuse")) => return Some((PacketOutcome::Refuse, comment)),
                 // A `goto` does not return to the calling chain.
                 Some(("goto", target)) if target.starts_with("allow_") => {
-                    assert_eq!(self.chain(target, packet), Some((Fate::Accept, String::new())));
-                    return Some((Fate::Accept, comment));
+                    assert_eq!(self.chain(target, packet), Some((PacketOutcome::Accept, String::new())));
+                    return Some((PacketOutcome::Accept, comment));
                 }
                 Some(("goto", target)) => return self.chain(target, packet),
                 Some(("jump", target)) => {
@@ -342,17 +342,21 @@ fn check(set: &PolicySet, ruleset: &Ruleset, compiled: &CompiledPolicy, flow: Tu
         HostDirection::ToContainer => (End::Host, End::Member),
     };
     let decision = compiled.decide(&flow, from, to);
-    let fate = match decision.action {
-        Action::Allow => Fate::Accept,
-        Action::Deny => Fate::Drop,
-        Action::Reject => Fate::Refuse,
+    let outcome = match decision.action {
+        Action::Allow => PacketOutcome::Accept,
+        Action::Deny => PacketOutcome::Drop,
+        Action::Reject => PacketOutcome::Refuse,
     };
     let is_awaited = |address: IpAddr| AWAITED.iter().any(|awaited| awaited.parse() == Ok(address));
     if is_awaited(flow.src) || is_awaited(flow.dst) {
         for (state, direction) in [("new", "original"), ("established", "original"), ("established", "reply")] {
             let packet = Packet::of(flow, host_direction, state, direction);
             let (found, by) = ruleset.judge(&packet);
-            assert_eq!(found == Fate::Accept, decision.allows(), "{packet:?} by {by}, not {decision:?}\n{set}");
+            assert_eq!(
+                found == PacketOutcome::Accept,
+                decision.allows(),
+                "{packet:?} by {by}, not {decision:?}\n{set}"
+            );
         }
         return;
     }
@@ -368,8 +372,11 @@ fn check(set: &PolicySet, ruleset: &Ruleset, compiled: &CompiledPolicy, flow: Tu
     for (state, direction) in [("new", "original"), ("established", "original"), ("established", "reply")] {
         let packet = Packet::of(flow, host_direction, state, direction);
         let (found, by) = ruleset.judge(&packet);
-        assert_eq!(found, fate, "{packet:?} by {by}\n{set}");
-        assert!(by == comment || (by.is_empty() && fate == Fate::Accept), "{packet:?} by {by}, not {comment}\n{set}");
+        assert_eq!(found, outcome, "{packet:?} by {by}\n{set}");
+        assert!(
+            by == comment || (by.is_empty() && outcome == PacketOutcome::Accept),
+            "{packet:?} by {by}, not {comment}\n{set}"
+        );
     }
 }
 
@@ -462,9 +469,9 @@ fn flow(src: &str, dst: &str, protocol: u8, dst_port: u16) -> Tuple {
 fn what_no_rule_can_allow_opens_no_flow() {
     let ruleset = Ruleset::read(&script_of(&"allow any from any to any".parse().unwrap()));
     let new = |flow, host_direction| Packet::of(flow, host_direction, "new", "original");
-    let fate = |packet: Packet| ruleset.judge(&packet).0;
+    let outcome = |packet: Packet| ruleset.judge(&packet).0;
     let container = "10.42.1.4";
-    assert_eq!(fate(new(flow(container, NIC, 6, 22), HostDirection::ToHost)), Fate::Accept);
+    assert_eq!(outcome(new(flow(container, NIC, 6, 22), HostDirection::ToHost)), PacketOutcome::Accept);
     for (src, dst, protocol) in [
         (container, "127.0.0.1", 6),
         (container, "169.254.169.254", 6),
@@ -473,15 +480,19 @@ fn what_no_rule_can_allow_opens_no_flow() {
         (container, NIC, 58),
         ("fd42:0:0:1::4", "fd42:0:0:1::1", 1),
     ] {
-        assert_eq!(fate(new(flow(src, dst, protocol, 0), HostDirection::ToHost)), Fate::Drop, "{src} {dst} {protocol}");
+        assert_eq!(
+            outcome(new(flow(src, dst, protocol, 0), HostDirection::ToHost)),
+            PacketOutcome::Drop,
+            "{src} {dst} {protocol}"
+        );
     }
-    assert_eq!(fate(new(flow(NIC, "224.0.0.251", 17, 5353), HostDirection::ToContainer)), Fate::Drop);
+    assert_eq!(outcome(new(flow(NIC, "224.0.0.251", 17, 5353), HostDirection::ToContainer)), PacketOutcome::Drop);
     let tcp = new(flow(container, NIC, 6, 22), HostDirection::ToHost);
-    assert_eq!(fate(Packet { syn: false, ..tcp }), Fate::Drop, "a segment in mid-stream");
-    assert_eq!(fate(Packet { state: "invalid", ..tcp }), Fate::Drop);
-    assert_eq!(fate(Packet { state: "untracked", ..tcp }), Fate::Drop);
+    assert_eq!(outcome(Packet { syn: false, ..tcp }), PacketOutcome::Drop, "a segment in mid-stream");
+    assert_eq!(outcome(Packet { state: "invalid", ..tcp }), PacketOutcome::Drop);
+    assert_eq!(outcome(Packet { state: "untracked", ..tcp }), PacketOutcome::Drop);
     let timestamp = new(flow(container, NIC, 1, 0), HostDirection::ToHost);
-    assert_eq!(fate(Packet { icmp: "timestamp-request", ..timestamp }), Fate::Drop);
+    assert_eq!(outcome(Packet { icmp: "timestamp-request", ..timestamp }), PacketOutcome::Drop);
 }
 
 #[test]
@@ -489,16 +500,16 @@ fn container_whose_labels_are_awaited_is_denied_what_its_labels_may_forbid() {
     let rules = "deny tcp/22 from app=web to any\nreject tcp from any to app=web\nallow tcp/23 from app=web to any\n\
                  allow tcp from any to any";
     let ruleset = Ruleset::read(&script_of(&rules.parse().unwrap()));
-    let fate = |src, dst, port, host_direction| {
+    let outcome = |src, dst, port, host_direction| {
         ruleset.judge(&Packet::of(flow(src, dst, 6, port), host_direction, "new", "original")).0
     };
     let (awaited, other) = (AWAITED[0], "10.42.1.7");
-    assert_eq!(fate(awaited, NIC, 22, HostDirection::ToHost), Fate::Drop);
-    assert_eq!(fate(awaited, NIC, 23, HostDirection::ToHost), Fate::Accept);
-    assert_eq!(fate(NIC, awaited, 80, HostDirection::ToContainer), Fate::Drop);
-    assert_eq!(fate(NIC, "10.42.1.4", 80, HostDirection::ToContainer), Fate::Refuse, "it has the label");
-    assert_eq!(fate(other, NIC, 22, HostDirection::ToHost), Fate::Accept);
-    assert_eq!(fate(NIC, other, 80, HostDirection::ToContainer), Fate::Accept);
+    assert_eq!(outcome(awaited, NIC, 22, HostDirection::ToHost), PacketOutcome::Drop);
+    assert_eq!(outcome(awaited, NIC, 23, HostDirection::ToHost), PacketOutcome::Accept);
+    assert_eq!(outcome(NIC, awaited, 80, HostDirection::ToContainer), PacketOutcome::Drop);
+    assert_eq!(outcome(NIC, "10.42.1.4", 80, HostDirection::ToContainer), PacketOutcome::Refuse, "it has the label");
+    assert_eq!(outcome(other, NIC, 22, HostDirection::ToHost), PacketOutcome::Accept);
+    assert_eq!(outcome(NIC, other, 80, HostDirection::ToContainer), PacketOutcome::Accept);
 }
 
 #[test]
@@ -522,10 +533,10 @@ fn errors_pass_with_a_flow_from_containers_and_always_from_the_host() {
         let packet = Packet::of(flow("10.42.1.4", NIC, 1, 0), HostDirection::ToHost, state, "reply");
         ruleset.judge(&Packet { hook, icmp: "time-exceeded", ..packet }).0
     };
-    assert_eq!(error("input", "related"), Fate::Accept);
-    assert_eq!(error("input", "new"), Fate::Drop);
-    assert_eq!(error("output", "related"), Fate::Accept);
-    assert_eq!(error("output", "invalid"), Fate::Accept, "about a packet on its way to the TUN");
+    assert_eq!(error("input", "related"), PacketOutcome::Accept);
+    assert_eq!(error("input", "new"), PacketOutcome::Drop);
+    assert_eq!(error("output", "related"), PacketOutcome::Accept);
+    assert_eq!(error("output", "invalid"), PacketOutcome::Accept, "about a packet on its way to the TUN");
 }
 
 #[test]

@@ -28,7 +28,7 @@ pub(crate) struct Closure {
     source: Directive,
 }
 
-/// The fate of a closure's requests.
+/// The action for the requests that an override matches.
 #[derive(Debug, Clone)]
 pub(crate) enum Action {
     Respond(FixedResponse),

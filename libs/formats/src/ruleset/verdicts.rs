@@ -115,16 +115,16 @@ impl Table<'_> {
     /// Follows a UDP packet through a base chain and the chains it leads to. A table of another family accepts it.
     #[must_use]
     pub fn fates(&self, chain: &str, packet: &Packet<'_>) -> Outcomes {
-        self.fates_of(chain, packet, UDP)
+        self.verdicts_of(chain, packet, UDP)
     }
 
     /// The same for a TCP packet.
     #[must_use]
     pub fn tcp_fates(&self, chain: &str, packet: &Packet<'_>) -> Outcomes {
-        self.fates_of(chain, packet, TCP)
+        self.verdicts_of(chain, packet, TCP)
     }
 
-    fn fates_of(&self, chain: &str, packet: &Packet<'_>, protocol: Protocol) -> Outcomes {
+    fn verdicts_of(&self, chain: &str, packet: &Packet<'_>, protocol: Protocol) -> Outcomes {
         if !self.sees(packet.is_ipv4()) {
             return Outcomes { accepted: true, ..Outcomes::default() };
         }
