@@ -4,7 +4,7 @@
 
 pub(crate) mod chunks;
 mod diagnostic;
-mod entrances;
+mod external_ports;
 mod findings;
 pub(crate) mod limits;
 pub(crate) mod reduce;

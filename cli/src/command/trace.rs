@@ -1,7 +1,7 @@
 //! `overlayctl trace`.
 
+mod arrival;
 mod dns_challenge;
-mod entrance;
 mod gateway;
 mod mesh;
 mod request;

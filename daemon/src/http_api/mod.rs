@@ -9,9 +9,9 @@
 mod asked;
 mod caller;
 mod consul;
-mod entrance;
 mod eureka;
 mod guest;
+mod listener;
 mod machine;
 mod memory;
 mod native;
@@ -60,7 +60,7 @@ use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
 use crate::state::packet_path::PacketPath;
 use crate::state::settings::Settings;
-use entrance::{Entrance, per_client};
+use listener::{HttpListener, per_client};
 use memory::Memory;
 use refusal::Refusal;
 use rendered::Rendered;
@@ -245,21 +245,21 @@ impl Sockets {
         self.overlay.iter().map(one).collect()
     }
 
-    fn entrances(self, parts: &Arc<HttpParts>) -> std::io::Result<Vec<Entrance>> {
+    fn listeners(self, parts: &Arc<HttpParts>) -> std::io::Result<Vec<HttpListener>> {
         let guests = per_client(Limits::few().of_one());
         let users = per_client(Limits::default().of_user());
         let is_open = parts.settings.config.load().services.changes_over_loopback;
         let scope = if is_open { caller::Scope::All } else { caller::Scope::Registration };
-        let mut all = vec![Entrance::Loopback(tokio::net::TcpListener::from_std(self.loopback)?, users, scope)];
+        let mut all = vec![HttpListener::Loopback(tokio::net::TcpListener::from_std(self.loopback)?, users, scope)];
         if let Some(listener) = self.file {
             let listener = tokio::net::UnixListener::from_std(listener)?;
             let (access, users) =
                 (Access::new(overlay_forwarder::device::own_uid()), per_client(Limits::few().of_user()));
-            all.push(Entrance::File { listener, access, users });
+            all.push(HttpListener::File { listener, access, users });
         }
         for listener in self.overlay {
             let listener = tokio::net::TcpListener::from_std(listener)?;
-            all.push(Entrance::Overlay(listener, Arc::clone(parts), guests.clone()));
+            all.push(HttpListener::Overlay(listener, Arc::clone(parts), guests.clone()));
         }
         Ok(all)
     }
@@ -285,10 +285,11 @@ async fn serve(
         .fallback(unsupported::unknown)
         .with_state(Arc::clone(&http));
     let (memory, mut running) = (Memory::default(), tokio::task::JoinSet::new());
-    for entrance in sockets.entrances(&parts)? {
-        let router = server::guarded(router.clone(), entrance.local()?, memory.clone());
-        let limits = if matches!(entrance, Entrance::Loopback(..)) { Limits::default() } else { Limits::few() };
-        let server = server::Server { entrance, limits, figures: Arc::clone(&parts.http_figures) };
+    for http_listener in sockets.listeners(&parts)? {
+        let router = server::guarded(router.clone(), http_listener.local()?, memory.clone());
+        let limits =
+            if matches!(http_listener, HttpListener::Loopback(..)) { Limits::default() } else { Limits::few() };
+        let server = server::Server { http_listener, limits, figures: Arc::clone(&parts.http_figures) };
         running.spawn(server.run(router, halt.clone()));
     }
     let notifying = async {

@@ -23,7 +23,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::caller::{Client, container, is_by_file, may_ask};
-use super::entrance::{self, ClientSlot, Entrance, Stream};
+use super::listener::{self, ClientSlot, HttpListener, Stream};
 use super::memory::{Memory, SMALL_BYTES, Share};
 use super::refusal::Refusal;
 use super::timely::Timely;
@@ -107,7 +107,7 @@ fn files() -> usize {
 /// A listening socket with its limits.
 #[derive(Debug)]
 pub(super) struct Server {
-    pub(super) entrance: Entrance,
+    pub(super) http_listener: HttpListener,
     pub(super) limits: Limits,
     pub(super) figures: Arc<HttpFigures>,
 }
@@ -139,7 +139,7 @@ impl Server {
                     }
                     return Ok(());
                 }
-                accepted = accept(&self.entrance, &permits) => accepted,
+                accepted = accept(&self.http_listener, &permits) => accepted,
             };
             match accepted {
                 Ok((permit, (stream, client, slot))) => {
@@ -147,7 +147,7 @@ impl Server {
                     tokio::spawn(async move {
                         match stream {
                             Stream::Tcp(stream) => {
-                                entrance::limit(&stream, limits.answer);
+                                listener::limit(&stream, limits.answer);
                                 connection(stream, client, router, limits, &halt).await;
                             }
                             Stream::Unix(stream) => connection(stream, client, router, limits, &halt).await,
@@ -165,11 +165,11 @@ impl Server {
 }
 
 async fn accept(
-    entrance: &Entrance,
+    http_listener: &HttpListener,
     permits: &Arc<Semaphore>,
 ) -> std::io::Result<(OwnedSemaphorePermit, (Stream, Client, Option<ClientSlot>))> {
     let permit = Arc::clone(permits).acquire_owned().await.map_err(std::io::Error::other)?;
-    Ok((permit, entrance.accept().await?))
+    Ok((permit, http_listener.accept().await?))
 }
 
 async fn connection<S: AsyncRead + AsyncWrite + Unpin>(

@@ -14,7 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use super::caller::{Client, Scope, User};
-use super::entrance::{Entrance, per_client};
+use super::listener::{HttpListener, per_client};
 use super::memory::Memory;
 use super::server::{Limits, Server, guarded};
 use super::*;
@@ -52,7 +52,7 @@ fn with_server<T>(limits: Limits, work: impl AsyncFnOnce(SocketAddr, Arc<HttpFig
         let address = listener.local_addr().expect("bound");
         let (stop, stopped) = watch::channel(Halt::Not);
         let server = Server {
-            entrance: Entrance::Loopback(listener, per_client(usize::MAX), Scope::Registration),
+            http_listener: HttpListener::Loopback(listener, per_client(usize::MAX), Scope::Registration),
             limits,
             figures: Arc::clone(&figures),
         };

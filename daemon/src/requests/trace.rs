@@ -144,11 +144,11 @@ impl Tracer {
         );
         let filter = backend.and_then(|backend| self.service_filter(&packet, backend));
         let mut last = packet;
-        let entrance = self.mesh_step(&packet).filter(|_| arrival.is_none() && is_translated);
+        let mesh_entry = self.mesh_step(&packet).filter(|_| arrival.is_none() && is_translated);
         let (mut steps, mut missing) = match (arrival, lead) {
-            _ if entrance.as_ref().is_some_and(|step| step.outcome != TraceOutcome::Pass) => (Vec::new(), None),
+            _ if mesh_entry.as_ref().is_some_and(|step| step.outcome != TraceOutcome::Pass) => (Vec::new(), None),
             // The rules of a service without instances may lead to others.
-            (None, Some((_, None))) if entrance.is_some() => {
+            (None, Some((_, None))) if mesh_entry.is_some() => {
                 (Vec::new(), Some("the rest depends on the request; give `overlayctl trace` its URL".to_owned()))
             }
             (Some(edge::Arrival { steps, led: None, missing }), _) => (steps, missing),
@@ -182,7 +182,7 @@ impl Tracer {
                 (steps, missing)
             }
         };
-        steps.splice(..0, entrance);
+        steps.splice(..0, mesh_entry);
         if let Some(step) = self.lookup_step(&request.to, &packet) {
             steps = vec![step];
         }

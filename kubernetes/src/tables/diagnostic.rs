@@ -38,7 +38,7 @@ pub(crate) enum ObjectDiagnostic {
     /// It has an external address in a range of Services or pods.
     InsideCluster(IpAddr),
     /// Another Service has one of its NodePorts, or a port of one of its external addresses.
-    EntranceTaken { lost: String, shared: String, owner: String },
+    ExternalPortTaken { lost: String, shared: String, owner: String },
     /// It has more external addresses than this.
     TooManyAddresses(usize),
     /// It has a malformed source range.
@@ -123,7 +123,7 @@ impl ObjectDiagnostic {
                 "Services or pods get their addresses from that range, and it would take their traffic".to_owned(),
                 "give it an external address outside the cluster's ranges",
             ),
-            Self::EntranceTaken { lost, shared, owner } => (
+            Self::ExternalPortTaken { lost, shared, owner } => (
                 format!("{object} is not reachable at {lost}"),
                 format!("the Service {owner} has {shared} and keeps it"),
                 "give one of the two another port or address",

@@ -11,7 +11,7 @@ use overlay_wire::edge::AddressRange;
 use overlay_wire::kubernetes::{Cluster, EndpointSlice, EndpointState, MeshRoutes, PodEgress, Service, TableChanges};
 
 use super::diagnostic::ObjectDiagnostic;
-use super::entrances::{Entrance, Entrances};
+use super::external_ports::{ExternalPortClaims, ExternalServicePort};
 use super::findings::Findings;
 use super::reduce::mesh::{self, ReducedMesh};
 use super::reduce::{MAX_DIAGNOSTICS, Record, ReducedNode, ReducedService, ReducedSlice};
@@ -105,7 +105,7 @@ pub(crate) struct Store {
     /// Whether the tables wait for `unmoved`. Without it, they would cut those nodes off.
     awaits_unmoved: bool,
     edge: Edge,
-    entrances: Entrances,
+    external_ports: ExternalPortClaims,
     /// The Services that have each ClusterIP, as creation time and key. The first one keeps it.
     claims: BTreeMap<IpAddr, BTreeSet<(i64, String)>>,
     /// The ranges of the setting or of the ServiceCIDR objects, sorted and disjoint.
@@ -138,7 +138,7 @@ impl Store {
                 }
                 self.may_ranges_differ |= !contains(&self.declared_ranges, *address);
             }
-            self.changed_services.extend(self.entrances.replace(
+            self.changed_services.extend(self.external_ports.replace(
                 &key,
                 former.as_ref(),
                 self.services.records.get(&key),
@@ -272,7 +272,8 @@ impl Store {
     /// The health checks by port.
     pub(crate) fn health_checks(&self) -> BTreeMap<u16, HealthCheck> {
         let ports = self.services.values().filter_map(|(key, service)| Some((key.as_str(), service.health_port?)));
-        let owned = ports.filter(|(key, port)| self.entrances.owner(Entrance::health_port(*port)) == Some(*key));
+        let owned = ports
+            .filter(|(key, port)| self.external_ports.owner(ExternalServicePort::health_port(*port)) == Some(*key));
         let mut found: BTreeMap<_, _> = owned.map(|(key, port)| (key, (port, BTreeSet::new()))).collect();
         for (_, ReducedSlice { entry, .. }) in self.slices.values() {
             if let Some((_, addresses)) = found.get_mut(entry.service.as_str()) {
@@ -382,18 +383,19 @@ impl Store {
         service: &'a ReducedService,
         ranges: &'a [Prefix],
     ) -> impl Iterator<Item = ObjectDiagnostic> {
-        let node_ports = service.entry.external.iter().flat_map(|it| &it.node_ports).map(Entrance::node_port);
-        let ports = node_ports.chain(service.health_port.map(Entrance::health_port));
+        let node_ports =
+            service.entry.external.iter().flat_map(|it| &it.node_ports).map(ExternalServicePort::node_port);
+        let ports = node_ports.chain(service.health_port.map(ExternalServicePort::health_port));
         let of_addresses = external_addresses(&service.entry)
             .filter_map(move |address| self.diagnose_external_address(key, &service.entry, address, ranges));
-        ports.filter_map(move |entrance| self.diagnose_external_port(key, entrance)).chain(of_addresses)
+        ports.filter_map(move |external_port| self.diagnose_external_port(key, external_port)).chain(of_addresses)
     }
 
-    fn diagnose_external_port(&self, key: &str, entrance: Entrance) -> Option<ObjectDiagnostic> {
-        let owner = self.entrances.owner(entrance).filter(|owner| *owner != key)?;
-        Some(ObjectDiagnostic::EntranceTaken {
-            lost: entrance.loss(),
-            shared: entrance.to_string(),
+    fn diagnose_external_port(&self, key: &str, external_port: ExternalServicePort) -> Option<ObjectDiagnostic> {
+        let owner = self.external_ports.owner(external_port).filter(|owner| *owner != key)?;
+        Some(ObjectDiagnostic::ExternalPortTaken {
+            lost: external_port.loss(),
+            shared: external_port.to_string(),
             owner: owner.to_owned(),
         })
     }
@@ -408,7 +410,8 @@ impl Store {
         if contains(ranges, address) || contains(&self.pool, address) {
             return Some(ObjectDiagnostic::InsideCluster(address));
         }
-        Entrance::all_at(address, service).find_map(|entrance| self.diagnose_external_port(key, entrance))
+        ExternalServicePort::all_at(address, service)
+            .find_map(|external_port| self.diagnose_external_port(key, external_port))
     }
 
     fn owner(&self, address: IpAddr) -> Option<&str> {
@@ -474,7 +477,9 @@ impl Store {
             };
             external.addresses.retain(is_usable);
             external.balancer_addresses.retain(is_usable);
-            external.node_ports.retain(|port| self.diagnose_external_port(key, Entrance::node_port(port)).is_none());
+            external
+                .node_ports
+                .retain(|port| self.diagnose_external_port(key, ExternalServicePort::node_port(port)).is_none());
             service.external = Some(external);
         }
         (!service.addresses.is_empty()).then_some(service)

@@ -23,7 +23,7 @@ pub(crate) mod root {
 }
 
 pub(crate) mod service {
-    pub use crate::service::{ForwardOutcome as Way, NatContext as Scene};
+    pub use crate::service::{ForwardOutcome as Way, MeshFrontend as Entrance, NatContext as Scene};
 }
 
 pub(crate) mod trace {

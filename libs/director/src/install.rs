@@ -52,7 +52,7 @@ impl Installer {
             .table
             .joined(frontends.ranges(), further, self.revisions.services)
             .awaiting(edge.public.awaited.clone());
-        let has_outside_clients = !frontends.ranges().is_empty() || edge.public.entrances.is_some();
+        let has_outside_clients = !frontends.ranges().is_empty() || edge.public.external_ports.is_some();
         let addresses = has_outside_clients.then(|| node_addresses(&context.host_info.config));
         let mesh = context.inputs.mesh.table(&services.bridged, &context.inputs.openings.addresses);
         context.out.services =
@@ -92,12 +92,12 @@ impl Installer {
         edge: &Edge,
     ) {
         let is_node = HostKind::in_gossip(context.gossip) == HostKind::Node;
-        let external_ports = match &edge.public.entrances {
+        let external_ports = match &edge.public.external_ports {
             None => is_node.then(|| Arc::clone(&self.node_ports)),
-            Some(entrances) => {
+            Some(port_entries) => {
                 let mut ports = ExternalPorts { is_plain_host: !is_node, ..ExternalPorts::clone(&self.node_ports) };
                 ports.service_ranges.extend(&self.own_ranges);
-                ports.entrances.extend(entrances.clone());
+                ports.entrances.extend(port_entries.clone());
                 Some(Arc::new(ports))
             }
         };

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use overlay_control::api::MeshRun;
-use overlay_dataplane::service::{Entrance, MeshTable};
+use overlay_dataplane::service::{MeshFrontend, MeshTable};
 use overlay_wire::Prefix;
 use serde::{Deserialize, Serialize};
 
@@ -53,16 +53,16 @@ impl MeshRequirements {
     /// The packet path's table, on such a host.
     pub(crate) fn table(&self, bridged: &[Prefix], host_addresses: &[IpAddr]) -> Option<Arc<MeshTable>> {
         self.ranges().next()?;
-        let entrances = self.ways.ports.iter().flat_map(|port| {
+        let frontends = self.ways.ports.iter().flat_map(|port| {
             let targets = port.to.iter().filter_map(|to| Some((*self.ways.numbers.get(to)?, *to))).collect();
-            let entrance = Arc::new(Entrance { is_open: port.is_open, targets });
-            port.at.iter().map(move |at| (*at, Arc::clone(&entrance)))
+            let frontend = Arc::new(MeshFrontend { is_open: port.is_open, targets });
+            port.at.iter().map(move |at| (*at, Arc::clone(&frontend)))
         });
         Some(Arc::new(MeshTable {
             serving: self.serving.clone(),
             is_starting: self.run == MeshRun::Starting,
             proxies: self.proxies.clone(),
-            entrances: entrances.collect(),
+            entrances: frontends.collect(),
             bridged: bridged.to_vec(),
             host_addresses: host_addresses.to_vec(),
         }))

@@ -15,3 +15,7 @@ pub(crate) mod ipam {
 pub(crate) mod root {
     pub use crate::attachment as resident;
 }
+
+pub(crate) mod tables_external_ports {
+    pub use crate::tables::external_ports::ExternalPort as Entrance;
+}

@@ -55,7 +55,7 @@ use crate::netlink::{Kernel, Link};
 use crate::ports::table::OwnServer;
 use crate::protected::ProtectedNetworks;
 use crate::tables::edge::EdgeRules;
-use crate::tables::external_ports::Entrance;
+use crate::tables::external_ports::ExternalPort;
 use crate::tables::host_policy::Callers;
 use crate::{LearnedRoutes, PlumbingConfig, PlumbingError, TeardownErrors, endpoint, foreign_rules};
 
@@ -698,7 +698,7 @@ impl Plumber {
         self.external.destination(protocol, to, self.routing.host_addresses())
     }
 
-    /// Returns all entrances of services that the kernel has.
+    /// Returns all external ports of services that the kernel has.
     #[must_use]
     pub fn entrances(&self) -> Arc<crate::tables::external_ports::ExternalPorts> {
         self.external.in_force()
@@ -730,9 +730,9 @@ impl Plumber {
     }
 
     fn callers(&self) -> Callers {
-        let entrances = self.routing.learned().external_ports.iter().flat_map(|ports| ports.entrances.keys());
-        let public = entrances.filter_map(|(protocol, entrance)| match entrance {
-            Entrance::Address(at) if !self.config.is_node => Some((protocol.number(), *at)),
+        let external_ports = self.routing.learned().external_ports.iter().flat_map(|ports| ports.entrances.keys());
+        let public = external_ports.filter_map(|(protocol, external_port)| match external_port {
+            ExternalPort::Address(at) if !self.config.is_node => Some((protocol.number(), *at)),
             _ => None,
         });
         let is_behind = |address| self.routing.learned().announced.iter().any(|prefix| prefix.contains(address));

@@ -19,8 +19,8 @@ pub(crate) fn injected_faults(tables: &Tables) -> Vec<Problem> {
         }
     }
 
-    let entrances = tables.mesh.entrances.values().filter(|entrance| !entrance.is_ending());
-    for compiled in entrances.flat_map(|entrance| entrance.sites()) {
+    let frontends = tables.mesh.frontends.values().filter(|frontend| !frontend.is_ending());
+    for compiled in frontends.flat_map(|frontend| frontend.sites()) {
         if let Some(fallback) = fallback(compiled, Owner::Service) {
             by_name.insert(&compiled.name, fallback);
         }

@@ -69,7 +69,7 @@ async fn redeem_ticket(opening: &mut Opening) -> Option<Arc<Ticket>> {
 /// The packet path hears of a new service before the proxy does.
 async fn wait_for_service(shared: &Shared, address: SocketAddr) {
     let deadline_ms = now_ms() + TABLES_TIMEOUT_MS;
-    while !shared.tables.load().mesh.entrances.contains_key(&address) && now_ms() < deadline_ms {
+    while !shared.tables.load().mesh.frontends.contains_key(&address) && now_ms() < deadline_ms {
         tokio::time::sleep(TABLES_POLL_INTERVAL).await;
     }
 }

@@ -77,7 +77,7 @@ impl FailureReport {
 
     /// `local_pools` are those of the server's side, each with its name.
     pub(crate) fn of_mesh(tables: &Tables, local_pools: &[(String, Arc<Pool>)], now_ms: u64) -> Self {
-        let sites = tables.mesh.entrances.values().flat_map(|entrance| entrance.sites());
+        let sites = tables.mesh.frontends.values().flat_map(|frontend| frontend.sites());
         let mut report = Self::collect(Role::Mesh, sites, now_ms);
 
         let transport_id = Mesh::server_side().plans[0].backends[0].transport.settings_id();

@@ -21,7 +21,7 @@ const UPGRADE: &str = "if overlayd is newer than the proxy, run `systemctl reloa
 #[derive(Debug, Default)]
 pub(crate) struct Mesh {
     /// Their ports, by virtual address.
-    pub(crate) entrances: HashMap<SocketAddr, Arc<Entrance>>,
+    pub(crate) frontends: HashMap<SocketAddr, Arc<CompiledFrontend>>,
 }
 
 impl Mesh {
@@ -35,13 +35,13 @@ impl Mesh {
 
 /// One port of a service.
 #[derive(Debug)]
-pub(crate) struct Entrance {
+pub(crate) struct CompiledFrontend {
     service: MeshService,
     /// Its rules, by the namespace of the clients. An empty one stands for all others.
     sites: BTreeMap<String, Arc<CompiledSite>>,
 }
 
-impl Entrance {
+impl CompiledFrontend {
     pub(crate) fn rules_for(&self, namespace: Option<&str>) -> Option<&Arc<CompiledSite>> {
         namespace.and_then(|namespace| self.sites.get(namespace)).or_else(|| self.sites.get(""))
     }
@@ -59,7 +59,7 @@ impl Entrance {
 pub(crate) struct MeshCompiler {
     pools: Compiler,
     transports: Transports,
-    entrances: BTreeMap<(String, u16), Arc<Entrance>>,
+    frontends: BTreeMap<(String, u16), Arc<CompiledFrontend>>,
     /// The causes of refusals, by their subject.
     refused: BTreeMap<String, String>,
 }
@@ -73,15 +73,15 @@ impl MeshCompiler {
             mesh::settings("{}")
         })?;
 
-        let mut previous = std::mem::take(&mut self.entrances);
-        let mut entrances = HashMap::new();
+        let mut previous = std::mem::take(&mut self.frontends);
+        let mut frontends = HashMap::new();
         for service in snapshot.services {
             let key = (service.name.clone(), service.port);
-            let entrance = Arc::new(self.compile_entrance(service, previous.remove(&key)));
-            for address in &entrance.service.addresses {
-                entrances.insert(SocketAddr::new(*address, entrance.service.port), Arc::clone(&entrance));
+            let frontend = Arc::new(self.compile_frontend(service, previous.remove(&key)));
+            for address in &frontend.service.addresses {
+                frontends.insert(SocketAddr::new(*address, frontend.service.port), Arc::clone(&frontend));
             }
-            self.entrances.insert(key, entrance);
+            self.frontends.insert(key, frontend);
         }
 
         self.pools.number(&snapshot.pools, &snapshot.numbers);
@@ -92,17 +92,17 @@ impl MeshCompiler {
             settings,
             host: snapshot.host,
             is_tapped: snapshot.is_tapped,
-            mesh: Mesh { entrances },
+            mesh: Mesh { frontends },
             ..Tables::default()
         })
     }
 
-    fn compile_entrance(&mut self, service: MeshService, previous: Option<Arc<Entrance>>) -> Entrance {
+    fn compile_frontend(&mut self, service: MeshService, previous: Option<Arc<CompiledFrontend>>) -> CompiledFrontend {
         if let Some(previous) = previous
             && previous.service.rules == service.rules
             && !previous.sites.is_empty()
         {
-            return Entrance { service, sites: previous.sites.clone() };
+            return CompiledFrontend { service, sites: previous.sites.clone() };
         }
 
         // Old rules must not stay, because the new ones may protect more.
@@ -110,7 +110,7 @@ impl MeshCompiler {
             self.refused.insert(format!("the rules of {}", service.name), format!("{why:#}"));
             BTreeMap::new()
         });
-        Entrance { service, sites }
+        CompiledFrontend { service, sites }
     }
 
     fn compile_sites(&mut self, service: &MeshService) -> Result<BTreeMap<String, Arc<CompiledSite>>> {

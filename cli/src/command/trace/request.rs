@@ -20,7 +20,7 @@ use overlay_routes::values::is_in;
 use overlay_routes::{ProxyDefinition, Reason, Rule, Site, forwarded};
 use overlay_wire::definition::Kind;
 
-use super::entrance::{self, Connection};
+use super::arrival::{self, Connection};
 use super::tracer::{Asked, RequestTracer, begin, choose_rule, packet, serve};
 use super::visitor::{self, DnsClientKind};
 use super::{dns_challenge, gateway, mesh, url};
@@ -57,14 +57,14 @@ pub(super) fn trace(context: &mut Context<'_>, args: &Words) -> Result<Trace, Fa
         return through_site(context, args, cluster, head, scheme, port, None);
     };
 
-    match entrance::connect(context, args, &[address], port)? {
+    match arrival::connect(context, args, &[address], port)? {
         // Neither end is ours, so a router in front may lead the address to a proxy.
         Connection::Traced(connection)
             if connection.outcome == TraceOutcome::AntiSpoof && !cluster.has(address) && !proxies.is_empty() =>
         {
             through_site(context, args, cluster, head, scheme, port, None)
         }
-        Connection::Traced(connection) if entrance::find(&connection, &proxies).is_none() => {
+        Connection::Traced(connection) if arrival::find(&connection, &proxies).is_none() => {
             mesh::follow(context, args, head, *connection)
         }
         Connection::Unknown(_) if !cluster.has_proxy_at(address) && !names_site => {
@@ -171,8 +171,8 @@ fn through_site(
         match (client_kind.resolve(detail.as_deref(), host), &client_kind) {
             (None, DnsClientKind::Device(device)) => given = Some(visitor::leave_tunnel(&mut tracer, device)),
             (addresses, _) => {
-                let addresses = addresses.unwrap_or_else(|| entrance::likely_addresses(proxy, host, cluster.status));
-                connection = Some(entrance::connect(context, args, &addresses, port)?);
+                let addresses = addresses.unwrap_or_else(|| arrival::likely_addresses(proxy, host, cluster.status));
+                connection = Some(arrival::connect(context, args, &addresses, port)?);
             }
         }
     }
@@ -195,10 +195,10 @@ fn through_site(
             return Ok(tracer.carry(&mut asked, *connection, trace));
         }
         Some(Connection::Traced(connection)) => {
-            if let Some(entrance) = entrance::find(&connection, cluster.proxies) {
-                serving.retain(|(_, host)| host.name == entrance.host);
-                asked.client = entrance.client;
-                asked.is_inside = entrance.is_inner;
+            if let Some(arrival) = arrival::find(&connection, cluster.proxies) {
+                serving.retain(|(_, host)| host.name == arrival.host);
+                asked.client = arrival.client;
+                asked.is_inside = arrival.is_inner;
             }
             tracer.pass(
                 "connection",

@@ -82,7 +82,7 @@ impl Tracer {
         let is_beside_overlay = self.is_beside_overlay(packet.dst);
         match sender {
             Sender::Host if is_beside_overlay || is_to_host => {
-                self.through_entrance(packet).or_else(|| end("route", TraceOutcome::Pass, BY_OWN_ROUTES))
+                self.through_frontend(packet).or_else(|| end("route", TraceOutcome::Pass, BY_OWN_ROUTES))
             }
             Sender::Outside if is_beside_overlay && self.host_at(packet.dst).is_some() => {
                 end("route", TraceOutcome::Pass, "to a host's own address, where its firewall decides")
@@ -160,7 +160,7 @@ impl Tracer {
     }
 
     /// The host's own packet to a service's public address, where this host could announce that.
-    fn through_entrance(&self, packet: &TracedPacket) -> Option<Arrival> {
+    fn through_frontend(&self, packet: &TracedPacket) -> Option<Arrival> {
         let table = self.packet_path.shared.services.load();
         let public = table.find((packet.dst, packet.dst_port).into(), packet.protocol)?;
         if !table.all_frontends().any(|other| other.service == public.service && other.clients.are_outside()) {

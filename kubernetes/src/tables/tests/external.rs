@@ -10,7 +10,7 @@ fn older(object: Value) -> Value {
     with(object, &["metadata", "creationTimestamp"], json!("2025-01-01T00:00:00Z"))
 }
 
-/// The entrances of `shop/web` in the tables, and the findings.
+/// The external ports of `shop/web` in the tables, and the findings.
 fn entry_points(services: &[Value]) -> (Value, Vec<String>) {
     let (tables, reported) = outcome(services, &[]);
     (tables["services"]["shop/web"]["external"].clone(), reported)

@@ -17,7 +17,7 @@ pub struct MeshTable {
     /// The addresses that may use tickets. They include those of a proxy that only finishes its connections.
     pub proxies: Vec<IpAddr>,
     /// The ports of services, by their virtual addresses.
-    pub entrances: HashMap<SocketAddr, Arc<Entrance>>,
+    pub entrances: HashMap<SocketAddr, Arc<MeshFrontend>>,
     /// The blocks of this host whose containers are neighbours on a bridge.
     pub bridged: Vec<Prefix>,
     /// The host's addresses outside the overlay.
@@ -26,7 +26,7 @@ pub struct MeshTable {
 
 /// One port of a service in the mesh.
 #[derive(Clone, Debug, Default)]
-pub struct Entrance {
+pub struct MeshFrontend {
     /// Whether new connections go to the proxy. After the service has left the mesh, only old ones do.
     pub is_open: bool,
     /// The instances that its clients' tickets lead to, by the ticket's port.

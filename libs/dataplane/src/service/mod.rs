@@ -33,7 +33,7 @@ use crate::conntrack::Conntrack;
 use crate::tables::Tables;
 pub use handover::Translation;
 pub use log::{EndedFlow, FlowLog, Outcome};
-pub use mesh_table::{Entrance, MeshTable};
+pub use mesh_table::{MeshFrontend, MeshTable};
 pub use overlay_wire::service::Algorithm;
 pub use recent::{LastingMemory, RECENT_WORDS, RecentFlows};
 pub use saved::SavedFlow;

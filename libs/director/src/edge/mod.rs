@@ -231,7 +231,7 @@ impl Edge {
             context.agenda.defer(Step::Routes);
         }
         context.agenda.mark_if(!self.public.has_frontends_of(&public), Step::ServiceTable);
-        context.agenda.mark_if(public.entrances != self.public.entrances, Step::Plumbing);
+        context.agenda.mark_if(public.external_ports != self.public.external_ports, Step::Plumbing);
         self.public = public;
 
         for (_, desired) in desired.usable.iter_mut().filter(|(it, _)| !inputs.edge_rules.addresses.contains(it)) {

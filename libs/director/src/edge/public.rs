@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use overlay_dataplane::Opening;
 use overlay_dataplane::service::{Backend, Clients, Frontend, FrontendState, ServiceTable};
-use overlay_plumbing::tables::external_ports::{Destination, Entrance};
+use overlay_plumbing::tables::external_ports::{Destination, ExternalPort};
 use overlay_wire::edge::{EdgeDefinition, Public, Purpose, TrafficPolicy};
 use overlay_wire::kubernetes::ServiceProtocol;
 
@@ -16,13 +16,13 @@ use crate::{PublicProxy, address_user};
 
 type Key = (SocketAddr, u8, Clients);
 
-/// The frontends and the kernel's entrances for all public addresses.
+/// The frontends and the kernel's external ports for all public addresses.
 #[derive(Debug, Default)]
 pub(crate) struct PublicPorts {
     /// Each frontend, with the service's own that it was made from.
     frontends: HashMap<Key, (Arc<Frontend>, Arc<Frontend>)>,
     /// `None` if no service has a public address.
-    pub(crate) entrances: Option<BTreeMap<(ServiceProtocol, Entrance), Destination>>,
+    pub(crate) external_ports: Option<BTreeMap<(ServiceProtocol, ExternalPort), Destination>>,
     /// The instances on this host that see the addresses of their clients.
     pub(crate) exposed: Vec<Opening>,
     /// The addresses that belong to proxies.
@@ -42,7 +42,7 @@ impl PublicPorts {
         let is_there = |(key, (_, it)): (&Key, &(_, Arc<Frontend>))| {
             other.frontends.get(key).is_some_and(|(_, theirs)| Arc::ptr_eq(it, theirs))
         };
-        self.entrances.is_some() == other.entrances.is_some()
+        self.external_ports.is_some() == other.external_ports.is_some()
             && self.of_proxies == other.of_proxies
             && self.awaited == other.awaited
             && self.frontends.len() == other.frontends.len()
@@ -71,9 +71,9 @@ impl PublicPorts {
                 continue;
             };
             for (public, port) in PUBLIC_PORTS.into_iter().zip(ports).filter(|_| !is_blocked) {
-                let entrance = (ServiceProtocol::Tcp, Entrance::Address((*address, public).into()));
+                let external_port = (ServiceProtocol::Tcp, ExternalPort::Address((*address, public).into()));
                 let destination = Destination { address: (*host, port).into(), sources: None };
-                self.entrances.get_or_insert_default().insert(entrance, destination);
+                self.external_ports.get_or_insert_default().insert(external_port, destination);
             }
         }
     }
@@ -97,7 +97,7 @@ impl PublicPorts {
         let mut clashes = Vec::new();
         for (name, definition) in definitions {
             let EdgeDefinition::Public(Public { addresses, traffic, .. }) = definition else { continue };
-            next.entrances.get_or_insert_default();
+            next.external_ports.get_or_insert_default();
             let is_local = *traffic == TrafficPolicy::Local;
             let serves = |backend: &Backend| !is_local || is_own_container(backend.address.ip());
             for address in addresses {
@@ -122,7 +122,9 @@ impl PublicPorts {
                     let clients = if is_local { Clients::Outside } else { Clients::OutsideMasked };
                     next.add(self, port, (port.vip, clients), serves);
                     let destination = Destination { address: port.vip, sources: None };
-                    next.entrances.get_or_insert_default().insert((protocol, Entrance::Address(at)), destination);
+                    next.external_ports
+                        .get_or_insert_default()
+                        .insert((protocol, ExternalPort::Address(at)), destination);
                     let exposed = port.backends().iter().filter(|it| is_local && serves(it));
                     next.exposed.extend(exposed.map(|it| (port.protocol, it.address.ip(), it.address.port())));
                 }

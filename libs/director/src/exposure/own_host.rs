@@ -8,7 +8,7 @@ use overlay_control::api::{EntryPoint, EntryPointKind, Openness};
 use overlay_control::first_names;
 use overlay_dataplane::service::{Clients, ServiceTable};
 use overlay_plumbing::desired::Family;
-use overlay_plumbing::tables::external_ports::{Entrance, ExternalPorts};
+use overlay_plumbing::tables::external_ports::{ExternalPort, ExternalPorts};
 
 use super::ExposureContext;
 use super::cluster::Cluster;
@@ -61,18 +61,22 @@ impl HostReport {
     }
 }
 
-/// A node's entrances of Services, each with the endpoints that this node can judge: all but the pods of other nodes.
+/// A node's external ports of Services, each with the endpoints that this node can judge: all but the pods of other nodes.
 fn service_ports(context: &ExposureContext, external: &ExternalPorts, services: &ServiceTable) -> Vec<ForwardedPort> {
     let tables = &context.host.snapshot.tables;
     let outer = services.all_frontends().filter(|frontend| frontend.clients.are_outside());
     let frontends: HashMap<_, _> = outer.map(|frontend| ((frontend.protocol, frontend.vip), frontend)).collect();
 
     let mut ports = Vec::new();
-    for ((protocol, entrance), destination) in &external.entrances {
-        let (kind, at) = match *entrance {
-            Entrance::NodePort(Family::V4, port) => (EntryPointKind::NodePort, (Ipv4Addr::UNSPECIFIED, port).into()),
-            Entrance::NodePort(Family::V6, port) => (EntryPointKind::NodePort, (Ipv6Addr::UNSPECIFIED, port).into()),
-            Entrance::Address(at) => (EntryPointKind::Balancer, at),
+    for ((protocol, external_port), destination) in &external.entrances {
+        let (kind, at) = match *external_port {
+            ExternalPort::NodePort(Family::V4, port) => {
+                (EntryPointKind::NodePort, (Ipv4Addr::UNSPECIFIED, port).into())
+            }
+            ExternalPort::NodePort(Family::V6, port) => {
+                (EntryPointKind::NodePort, (Ipv6Addr::UNSPECIFIED, port).into())
+            }
+            ExternalPort::Address(at) => (EntryPointKind::Balancer, at),
         };
         let key = if destination.sources.is_some() { "`loadBalancerSourceRanges`" } else { "the Service" };
         let mut port = ForwardedPort {

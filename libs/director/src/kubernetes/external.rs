@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use overlay_plumbing::desired::Family;
 use overlay_plumbing::protected::ProtectedNetworks;
-use overlay_plumbing::tables::external_ports::{Destination, Entrance};
+use overlay_plumbing::tables::external_ports::{Destination, ExternalPort};
 use overlay_services::kubernetes::{Share, Target};
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::{External, Port, ServiceProtocol};
@@ -36,15 +36,15 @@ impl ThisNode<'_> {
     }
 }
 
-/// The entrances that lead to a port at a ClusterIP, each with the clients that may use it. None takes an address of the overlay or of a
+/// The external ports that lead to a port at a ClusterIP, each with the clients that may use it. None takes an address of the overlay or of a
 /// Service, or the port that carries the overlay.
-pub(super) fn entrances<'a>(
+pub(super) fn external_ports<'a>(
     external: &'a External,
     cluster_ip: IpAddr,
     port: &Port,
     node: ThisNode<'_>,
     service_ranges: &[Prefix],
-) -> Vec<(Entrance, Option<&'a [Prefix]>)> {
+) -> Vec<(ExternalPort, Option<&'a [Prefix]>)> {
     // The kernel would send packets for such a ClusterIP to the host's router.
     if !service_ranges.iter().any(|range| range.contains(cluster_ip)) {
         return Vec::new();
@@ -61,8 +61,10 @@ pub(super) fn entrances<'a>(
     let node_ports = external.node_ports.iter().filter(|it| it.name == port.name && it.protocol == port.protocol);
     node_ports
         .filter(|it| !node.is_underlay(it.protocol, it.port))
-        .map(|it| (Entrance::NodePort(Family::of(cluster_ip), it.port), None))
-        .chain(addresses.map(|(address, sources)| (Entrance::Address(SocketAddr::new(address, port.port)), sources)))
+        .map(|it| (ExternalPort::NodePort(Family::of(cluster_ip), it.port), None))
+        .chain(
+            addresses.map(|(address, sources)| (ExternalPort::Address(SocketAddr::new(address, port.port)), sources)),
+        )
         .collect()
 }
 

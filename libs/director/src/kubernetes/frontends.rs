@@ -9,7 +9,7 @@ use std::time::Duration;
 use overlay_dataplane::service::{
     Algorithm, Backend, Clients, Frontend, FrontendOptions, FrontendState, MAX_BACKENDS, ServiceCounts, Unlisted,
 };
-use overlay_plumbing::tables::external_ports::{Destination, Entrance, ExternalPorts};
+use overlay_plumbing::tables::external_ports::{Destination, ExternalPort, ExternalPorts};
 use overlay_services::kubernetes::{Share, Tables, Target};
 use overlay_wire::Prefix;
 use overlay_wire::kubernetes::{Port, Service, ServiceProtocol, TrafficPolicy};
@@ -17,13 +17,13 @@ use overlay_wire::kubernetes::{Port, Service, ServiceProtocol, TrafficPolicy};
 use super::external::{self, ThisNode};
 
 /// Entries for the kernel's maps.
-type Entrances = Vec<((ServiceProtocol, Entrance), Destination)>;
+type PortEntries = Vec<((ServiceProtocol, ExternalPort), Destination)>;
 
 /// The frontends of all Services, the ranges of their addresses, and their external ports.
 #[derive(Debug, Default)]
 pub(crate) struct Frontends {
     by_service: BTreeMap<String, Vec<Arc<Frontend>>>,
-    entrances: BTreeMap<String, Entrances>,
+    port_entries: BTreeMap<String, PortEntries>,
     external_ports: Arc<ExternalPorts>,
 }
 
@@ -55,11 +55,11 @@ impl Frontends {
         let mut is_different = false;
         for key in changed {
             let before = self.by_service.remove(&key).unwrap_or_default();
-            let (next, entrances) = build(tables, &key, &before, node);
+            let (next, port_entries) = build(tables, &key, &before, node);
             is_different |= next.len() != before.len() || next.iter().zip(&before).any(|(a, b)| !Arc::ptr_eq(a, b));
-            have_ports_moved |= self.entrances.remove(&key).unwrap_or_default() != entrances;
-            if !entrances.is_empty() {
-                self.entrances.insert(key.clone(), entrances);
+            have_ports_moved |= self.port_entries.remove(&key).unwrap_or_default() != port_entries;
+            if !port_entries.is_empty() {
+                self.port_entries.insert(key.clone(), port_entries);
             }
             if !next.is_empty() {
                 self.by_service.insert(key, next);
@@ -70,14 +70,19 @@ impl Frontends {
                 is_plain_host: false,
                 service_ranges: tables.service_ranges().to_vec(),
                 node_port_ranges: tables.node_port_ranges().to_vec(),
-                entrances: self.entrances.values().flatten().cloned().collect(),
+                entrances: self.port_entries.values().flatten().cloned().collect(),
             });
         }
         is_different || have_ports_moved
     }
 }
 
-fn build(tables: &Tables, key: &str, before: &[Arc<Frontend>], node: ThisNode<'_>) -> (Vec<Arc<Frontend>>, Entrances) {
+fn build(
+    tables: &Tables,
+    key: &str,
+    before: &[Arc<Frontend>],
+    node: ThisNode<'_>,
+) -> (Vec<Arc<Frontend>>, PortEntries) {
     let Some(service) = tables.service(key) else { return Default::default() };
     let mut builder = Builder {
         tables,
@@ -87,7 +92,7 @@ fn build(tables: &Tables, key: &str, before: &[Arc<Frontend>], node: ThisNode<'_
         counts: before.first().map(|it| Arc::clone(&it.state.counts)).unwrap_or_default(),
         before: before.iter().map(|it| ((it.vip, it.protocol, it.clients), it)).collect(),
         frontends: Vec::new(),
-        entrances: Vec::new(),
+        port_entries: Vec::new(),
     };
     for address in &service.addresses {
         for port in &service.ports {
@@ -95,7 +100,7 @@ fn build(tables: &Tables, key: &str, before: &[Arc<Frontend>], node: ThisNode<'_
         }
     }
     builder.frontends.shrink_to_fit();
-    (builder.frontends, builder.entrances)
+    (builder.frontends, builder.port_entries)
 }
 
 /// Builds one Service.
@@ -107,11 +112,11 @@ struct Builder<'a> {
     counts: Arc<ServiceCounts>,
     before: HashMap<(SocketAddr, u8, Clients), &'a Arc<Frontend>>,
     frontends: Vec<Arc<Frontend>>,
-    entrances: Entrances,
+    port_entries: PortEntries,
 }
 
 impl Builder<'_> {
-    /// Adds the frontends and entrances of a port at a ClusterIP. `internalTrafficPolicy` is for clients inside that call the ClusterIP,
+    /// Adds the frontends and external ports of a port at a ClusterIP. `internalTrafficPolicy` is for clients inside that call the ClusterIP,
     /// and `externalTrafficPolicy` for clients outside. All others get any endpoint.
     fn add_port(&mut self, vip: SocketAddr, port: &Port) {
         let (tables, node, service, key) = (self.tables, self.node, self.service, Arc::clone(&self.key));
@@ -126,8 +131,8 @@ impl Builder<'_> {
             self.add(vip, port, Clients::Gateway, &targets(TrafficPolicy::Cluster));
         }
         let Some(external) = &service.external else { return };
-        let entrances = external::entrances(external, vip.ip(), port, node, tables.service_ranges());
-        if entrances.is_empty() {
+        let port_entries = external::external_ports(external, vip.ip(), port, node, tables.service_ranges());
+        if port_entries.is_empty() {
             return;
         }
         let (any, mut target) = (targets(TrafficPolicy::Cluster), vip);
@@ -140,11 +145,11 @@ impl Builder<'_> {
                 self.add(vip, port, Clients::Outside, &local);
             }
         }
-        for (entrance, sources) in entrances {
-            self.entrances.push(((port.protocol, entrance), external::destination(target, sources)));
+        for (external_port, sources) in port_entries {
+            self.port_entries.push(((port.protocol, external_port), external::destination(target, sources)));
             // Pods outside the ranges need the frontend too, which drops them. Without it they would leave with their node's
             // address, and come back as outside clients that neither the ranges nor a NetworkPolicy can tell from the node.
-            if let Entrance::Address(address) = entrance {
+            if let ExternalPort::Address(address) = external_port {
                 self.insert(self.frontend(address, port, Clients::InsideAtExternalAddress, &any).only_for(sources));
             }
         }

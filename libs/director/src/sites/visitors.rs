@@ -170,7 +170,11 @@ pub(super) fn addresses(
         public.flat_map(|it| it.public.addresses.clone()).collect(),
         own.clone(),
     ];
-    let entrances = choices.into_iter().find(|addresses| !addresses.is_empty()).unwrap_or_default();
+    let listener_addresses = choices.into_iter().find(|addresses| !addresses.is_empty()).unwrap_or_default();
 
-    ListedName { visitors: visitors.to_vec(), proxies: own, entrances: may_have_containers.then_some(entrances) }
+    ListedName {
+        visitors: visitors.to_vec(),
+        proxies: own,
+        entrances: may_have_containers.then_some(listener_addresses),
+    }
 }

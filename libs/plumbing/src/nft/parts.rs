@@ -98,7 +98,7 @@ mod tests {
         format!("table inet t\ndelete table inet t\ntable inet t {{\n{}\n}}\n", parts.join("\n"))
     }
 
-    fn entrance(priority: u8, rule: &str) -> String {
+    fn external_port(priority: u8, rule: &str) -> String {
         format!("chain input {{\ntype filter hook input priority {priority}; policy accept;\n{rule}\n}}")
     }
 
@@ -111,14 +111,14 @@ mod tests {
             "map way { type ipv4_addr : verdict; elements = { 10.0.0.1 : goto first } }",
             STAYS,
             "chain first {\nip saddr @old drop\n}",
-            &entrance(0, "ip daddr vmap @way"),
+            &external_port(0, "ip daddr vmap @way"),
         ]);
         let other = script(&[
             "set young { type ipv4_addr; elements = { 10.0.0.2 } }",
             "map way { type ipv4_addr : verdict; elements = { 10.0.0.2 : goto later } }",
             STAYS,
             "chain later {\nip saddr @young accept\n}",
-            &entrance(0, "ip saddr vmap @way"),
+            &external_port(0, "ip saddr vmap @way"),
         ]);
         crate::tests::host::on_host(|_| async move {
             let load = |script: &str| {
@@ -140,10 +140,10 @@ mod tests {
 
     #[test]
     fn another_hook_or_an_unknown_part_has_the_table_replaced() {
-        let base = script(&[&entrance(0, "accept")]);
+        let base = script(&[&external_port(0, "accept")]);
         assert_eq!(difference(&base, &base).as_deref(), Some(""));
-        assert_eq!(difference(&base, &script(&[&entrance(1, "accept")])), None);
-        assert_eq!(difference(&base, &script(&["counter c { }", &entrance(0, "accept")])), None);
+        assert_eq!(difference(&base, &script(&[&external_port(1, "accept")])), None);
+        assert_eq!(difference(&base, &script(&["counter c { }", &external_port(0, "accept")])), None);
         assert_eq!(difference(&base, &format!("{base}table arp t {{\n}}\n")), None);
     }
 }

@@ -10,7 +10,7 @@ use super::outcome::{Reconciled, Scope};
 use crate::PlumbingConfig;
 use crate::nft::Installation;
 use crate::ports::{Flow, forget, forget_of_any_protocol};
-use crate::tables::external_ports::{self, Destination, Entrance, ExternalPorts};
+use crate::tables::external_ports::{self, Destination, ExternalPort, ExternalPorts};
 
 /// The external ports and their nft table.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ impl External {
         }
     }
 
-    /// Returns the destination of an entrance that is active.
+    /// Returns the destination of an external port that is active.
     pub(super) fn destination(
         &self,
         protocol: ServiceProtocol,
@@ -114,8 +114,8 @@ fn forget_stale_flows(before: &ExternalPorts, now: &ExternalPorts, host_addresse
 /// A client that called an address before its Service existed has an untranslated entry, which its retries from the same port keep alive.
 fn forget_early_attempts(before: &ExternalPorts, now: &ExternalPorts) {
     let mut added = BTreeSet::new();
-    for key @ (protocol, entrance) in now.entrances.keys() {
-        if let Entrance::Address(address) = entrance
+    for key @ (protocol, external_port) in now.entrances.keys() {
+        if let ExternalPort::Address(address) = external_port
             && *protocol != ServiceProtocol::Udp
             && !before.entrances.contains_key(key)
         {

@@ -91,7 +91,7 @@ pub(crate) fn script_beside<'a>(
     own_servers(&mut text, servers);
     translations(&mut text, config, taken, ports);
     sources(&mut text, config);
-    entrances(&mut text, config);
+    base_chains(&mut text, config);
     line(&mut text, 0, format_args!("}}"));
     text
 }
@@ -225,7 +225,7 @@ fn sources(text: &mut String, config: &PlumbingConfig) {
     line(text, 1, format_args!("}}"));
 }
 
-fn entrances(text: &mut String, config: &PlumbingConfig) {
+fn base_chains(text: &mut String, config: &PlumbingConfig) {
     let mut contents = Vec::new();
     // Outside packets for a loopback address are invalid, but the kernel checks that only after translation.
     let guard = ["  ip daddr 127.0.0.0/8 return", "  ip6 daddr ::1 return"];

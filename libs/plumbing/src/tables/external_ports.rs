@@ -27,28 +27,31 @@ use crate::PlumbingConfig;
 use crate::desired::{Family, gateway_address, source_for};
 use crate::nft::{FROM_OTHERS, dns_bridge_sets, line, list_of, prefix_set};
 
+#[doc(hidden)]
+pub use crate::former_names::tables_external_ports::*;
+
 /// The bit by which kube-proxy marks the packets that it is going to masquerade.
 const KUBE_PROXY_MARK: u32 = 0x4000;
 
 /// An address or port to which clients outside the cluster connect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Entrance {
+pub enum ExternalPort {
     /// A port at the node's addresses of a family.
     NodePort(Family, u16),
     /// An external address or that of a load balancer.
     Address(SocketAddr),
 }
 
-/// The target of an entrance.
+/// The target of an external port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Destination {
     /// A ClusterIP, or a program on this node.
     pub address: SocketAddr,
-    /// The clients that may use an [`Entrance::Address`]; `None` if all may.
+    /// The clients that may use an [`ExternalPort::Address`]; `None` if all may.
     pub sources: Option<Vec<Prefix>>,
 }
 
-/// The entrances of services, for clients outside the cluster.
+/// The external ports of services, for clients outside the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExternalPorts {
     /// Whether this host is not a Kubernetes node, and so has no pods with `hostNetwork`.
@@ -57,18 +60,18 @@ pub struct ExternalPorts {
     pub service_ranges: Vec<Prefix>,
     /// NodePorts are served at the node's addresses in these ranges.
     pub node_port_ranges: Vec<Prefix>,
-    /// Every entrance.
-    pub entrances: BTreeMap<(ServiceProtocol, Entrance), Destination>,
+    /// Every external port.
+    pub entrances: BTreeMap<(ServiceProtocol, ExternalPort), Destination>,
 }
 
 impl ExternalPorts {
     /// The protocols, ports and addresses at which a node's Services win over its host ports, as they do with kube-proxy.
     pub(crate) fn taken_ports(&self) -> Vec<(ServiceProtocol, u16, Prefix)> {
         let mut taken = Vec::new();
-        for &(protocol, entrance) in self.entrances.keys().filter(|_| !self.is_plain_host) {
-            match entrance {
-                Entrance::Address(at) => taken.push((protocol, at.port(), Prefix::host(at.ip()))),
-                Entrance::NodePort(family, port) => {
+        for &(protocol, external_port) in self.entrances.keys().filter(|_| !self.is_plain_host) {
+            match external_port {
+                ExternalPort::Address(at) => taken.push((protocol, at.port(), Prefix::host(at.ip()))),
+                ExternalPort::NodePort(family, port) => {
                     taken.extend(
                         widest(&self.node_port_ranges, family).into_iter().map(|range| (protocol, port, range)),
                     );
@@ -92,9 +95,9 @@ impl ExternalPorts {
     ) -> Option<&Destination> {
         let is_node = host_addresses.contains(&to.ip()) && self.node_port_ranges.iter().any(|it| it.contains(to.ip()));
         let node_port =
-            (is_node || to.ip() == Ipv4Addr::LOCALHOST).then(|| Entrance::NodePort(Family::of(to.ip()), to.port()));
-        let mut entrances = [Some(Entrance::Address(to)), node_port].into_iter().flatten();
-        entrances.find_map(|entrance| self.entrances.get(&(protocol, entrance)))
+            (is_node || to.ip() == Ipv4Addr::LOCALHOST).then(|| ExternalPort::NodePort(Family::of(to.ip()), to.port()));
+        let mut external_ports = [Some(ExternalPort::Address(to)), node_port].into_iter().flatten();
+        external_ports.find_map(|external_port| self.entrances.get(&(protocol, external_port)))
     }
 }
 
@@ -143,8 +146,8 @@ fn family_names(family: Family) -> (&'static str, &'static str, u8) {
 
 fn node_port_map(text: &mut String, family: Family, ports: &ExternalPorts) {
     let mut elements = Vec::new();
-    for ((protocol, entrance), Destination { address: to, .. }) in &ports.entrances {
-        if let Entrance::NodePort(of, port) = *entrance
+    for ((protocol, external_port), Destination { address: to, .. }) in &ports.entrances {
+        if let ExternalPort::NodePort(of, port) = *external_port
             && of == family
         {
             elements.push(format!("{} . {port} : {} . {}", protocol.number(), to.ip(), to.port()));
@@ -159,8 +162,8 @@ fn node_port_map(text: &mut String, family: Family, ports: &ExternalPorts) {
 /// The targets of external addresses. Each protocol has its own map, because `nft` 0.9.8 refuses a key with more parts than the value.
 fn address_map(text: &mut String, family: Family, protocol: ServiceProtocol, ports: &ExternalPorts) {
     let mut elements = Vec::new();
-    for ((of, entrance), Destination { address: to, .. }) in &ports.entrances {
-        if let Entrance::Address(at) = entrance
+    for ((of, external_port), Destination { address: to, .. }) in &ports.entrances {
+        if let ExternalPort::Address(at) = external_port
             && *of == protocol
             && Family::of(at.ip()) == family
         {
@@ -179,7 +182,7 @@ fn address_map(text: &mut String, family: Family, protocol: ServiceProtocol, por
 fn source_sets(text: &mut String, family: Family, protocol: ServiceProtocol, ports: &ExternalPorts) {
     let (mut restricted, mut allowed) = (Vec::new(), Vec::new());
     for (key, destination) in &ports.entrances {
-        let ((of, Entrance::Address(at)), Some(sources)) = (key, &destination.sources) else { continue };
+        let ((of, ExternalPort::Address(at)), Some(sources)) = (key, &destination.sources) else { continue };
         if *of == protocol && Family::of(at.ip()) == family {
             let key = format!("{} . {}", at.ip(), at.port());
             allowed.extend(widest(sources, family).into_iter().map(|range| format!("{key} . {range}")));
@@ -299,12 +302,12 @@ mod tests {
     fn ports(node_ports: u16) -> ExternalPorts {
         let open = |address| Destination { address: at(address), sources: None };
         let node_port =
-            |port| ((ServiceProtocol::Udp, Entrance::NodePort(Family::V4, 30_000 + port)), open("10.96.0.7:80"));
+            |port| ((ServiceProtocol::Udp, ExternalPort::NodePort(Family::V4, 30_000 + port)), open("10.96.0.7:80"));
         let mut entrances: BTreeMap<_, _> = (0..node_ports).map(node_port).collect();
         let sources = Some(prefixes(&["198.51.100.7/32", "198.51.100.0/24", "198.51.100.0/24", "2001:db8:7::/48"]));
         for (from, to) in [("203.0.113.1:443", "10.96.0.8:443"), ("[2001:db8:1::1]:443", "[fd00:96::8]:443")] {
             let destination = Destination { sources: sources.clone(), ..open(to) };
-            entrances.insert((ServiceProtocol::Tcp, Entrance::Address(at(from))), destination);
+            entrances.insert((ServiceProtocol::Tcp, ExternalPort::Address(at(from))), destination);
         }
         let (service_ranges, node_port_ranges) = (prefixes(&["10.96.0.0/12"]), prefixes(&["192.0.2.0/24"]));
         ExternalPorts { is_plain_host: false, service_ranges, node_port_ranges, entrances }

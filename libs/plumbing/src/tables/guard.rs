@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use overlay_wire::Prefix;
 
 use super::border::BorderRules;
-use super::external_ports::Entrance;
+use super::external_ports::ExternalPort;
 use super::transit::Transit;
 use crate::desired::{Attachment, Family, Mark, gateway_address, service_addresses};
 use crate::flannel::GuardRules;
@@ -91,8 +91,8 @@ fn sets(text: &mut String, config: &PlumbingConfig, learned: &LearnedRoutes, att
 /// Keeps a container's packets in the host's stack if a public address leads them to this host's proxy, which then sees their source.
 fn to_own_proxy(config: &PlumbingConfig, learned: &LearnedRoutes) -> Vec<String> {
     let mut rules = Vec::new();
-    for ((protocol, entrance), target) in learned.external_ports.iter().flat_map(|ports| &ports.entrances) {
-        if let Entrance::Address(at) = entrance
+    for ((protocol, external_port), target) in learned.external_ports.iter().flat_map(|ports| &ports.entrances) {
+        if let ExternalPort::Address(at) = external_port
             && config.host_addresses.contains(&target.address.ip())
         {
             let family = family_of(&Prefix::host(at.ip()));

@@ -162,7 +162,7 @@ pub(crate) fn script_after(
         memory(&mut text, host_direction, stamp.finish());
     }
     text.push_str(&chains);
-    entrances(&mut text, config, policy, to_api);
+    base_chains(&mut text, config, policy, to_api);
     let guarded = guarded::for_host(config, policy);
     if !guarded.is_empty() || diverted == Diverted::Earlier {
         guarded::host_chains(&mut text, config, &guarded);
@@ -231,7 +231,7 @@ fn query_rules(config: &PlumbingConfig, verdict: &str) -> Vec<String> {
 }
 
 /// The base chains. The side that opened a flow decides which rules apply.
-fn entrances(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy, to_api: Vec<String>) {
+fn base_chains(text: &mut String, config: &PlumbingConfig, policy: &HostPolicy, to_api: Vec<String>) {
     let query_verdict = pod_policy::query_verdict(policy);
     // A DNS cache on a node switches tracking off for its own traffic.
     let untracked =

@@ -24,7 +24,7 @@ use crate::desired::Family;
 use crate::plumber::Scope;
 use crate::ports::own;
 use crate::ports::table::OwnServer;
-use crate::tables::external_ports::{Destination, Entrance, ExternalPorts};
+use crate::tables::external_ports::{Destination, ExternalPort, ExternalPorts};
 
 const NODE: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
 const HOST: [&str; 2] = ["10.42.1.1", "fd42:0:0:1::1"];
@@ -332,23 +332,23 @@ fn flow_that_is_translated_behind_the_tun_meets_the_ingress_gate_as_the_gateway_
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn external_address_with_the_number_of_a_host_port_does_not_make_clients_look_like_the_node() {
-    assert_service_sees_client(at("203.0.113.1", HOST_PORT), Entrance::Address);
+    assert_service_sees_client(at("203.0.113.1", HOST_PORT), ExternalPort::Address);
 }
 
 /// The load balancer of k3s gives Services the nodes' addresses, and relays the same ports through host ports.
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn external_address_of_the_node_wins_over_its_host_port() {
-    assert_service_sees_client(at(NODE[0], HOST_PORT), Entrance::Address);
+    assert_service_sees_client(at(NODE[0], HOST_PORT), ExternalPort::Address);
 }
 
 #[test]
 #[ignore = "needs the lab: cargo lab test"]
 fn node_port_wins_over_a_host_port() {
-    assert_service_sees_client(at(NODE[0], HOST_PORT), |public| Entrance::NodePort(Family::V4, public.port()));
+    assert_service_sees_client(at(NODE[0], HOST_PORT), |public| ExternalPort::NodePort(Family::V4, public.port()));
 }
 
-fn assert_service_sees_client(public: SocketAddr, entrance: fn(SocketAddr) -> Entrance) {
+fn assert_service_sees_client(public: SocketAddr, external_port: fn(SocketAddr) -> ExternalPort) {
     on_host(move |config| async move {
         let mut node = Node::new(config).await;
         let range = vec!["10.96.0.0/16".parse().unwrap()];
@@ -356,7 +356,7 @@ fn assert_service_sees_client(public: SocketAddr, entrance: fn(SocketAddr) -> En
         let ports = ExternalPorts {
             service_ranges: range.clone(),
             node_port_ranges: vec!["0.0.0.0/0".parse().unwrap()],
-            entrances: [((ServiceProtocol::Udp, entrance(public)), destination)].into(),
+            entrances: [((ServiceProtocol::Udp, external_port(public)), destination)].into(),
             is_plain_host: false,
         };
         let external_ports = Some(Arc::new(ports));

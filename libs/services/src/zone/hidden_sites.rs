@@ -29,17 +29,17 @@ impl Zone {
         self.private_sites.insert(name.into(), proxies.map(collect).map_or(HiddenSite::Public, HiddenSite::Private));
     }
 
-    /// Adds a site with a list. Its `devices` get its `proxies`, and containers its `entrances`, if any container may be listed.
+    /// Adds a site with a list. Its `devices` get its `proxies`, and containers its `frontends`, if any container may be listed.
     /// Others get the outside address, at which a device in the LAN is a client like any other.
     pub fn add_listed_site(
         &mut self,
         name: &str,
         devices: Vec<IpAddr>,
         proxies: &[IpAddr],
-        entrances: Option<&[IpAddr]>,
+        frontends: Option<&[IpAddr]>,
     ) {
         let site =
-            HiddenSite::Listed { devices, for_devices: collect(proxies), for_containers: entrances.map(collect) };
+            HiddenSite::Listed { devices, for_devices: collect(proxies), for_containers: frontends.map(collect) };
         self.private_sites.insert(name.into(), site);
     }
 
@@ -70,14 +70,14 @@ mod tests {
 
     #[test]
     fn each_asker_gets_the_address_that_works_for_it() {
-        let [phone, laptop, container, proxy, entrance, lan]: [IpAddr; 6] =
+        let [phone, laptop, container, proxy, frontend, lan]: [IpAddr; 6] =
             ["10.42.1.7", "10.42.1.8", "10.42.1.9", "10.42.2.4", "10.42.2.1", "192.168.1.9"]
                 .map(|it| it.parse().unwrap());
         let mut zone = Zone::new("overlay.internal", &["10.42.0.0/16".parse().unwrap()], &[], 1).unwrap();
         zone.add_device(&[phone, laptop], &Default::default());
-        zone.add_listed_site("a.test", vec![phone], &[proxy], Some(&[entrance]));
+        zone.add_listed_site("a.test", vec![phone], &[proxy], Some(&[frontend]));
 
-        for (client, answer) in [(phone, Some(proxy)), (laptop, None), (container, Some(entrance)), (lan, None)] {
+        for (client, answer) in [(phone, Some(proxy)), (laptop, None), (container, Some(frontend)), (lan, None)] {
             let found = zone.find_private_site(&[b"a", b"test"], client).map(|all| format!("{all:?}"));
             assert_eq!(found, answer.map(|address| format!("{:?}", collect(&[address]))), "{client}");
         }

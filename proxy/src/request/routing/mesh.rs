@@ -80,11 +80,11 @@ fn choose_site<'a>(
         return Ok(Mesh::server_side());
     }
 
-    let entrance = mesh.entrances.get(&info.called);
-    if entrance.is_none_or(|entrance| entrance.is_ending()) {
+    let frontend = mesh.frontends.get(&info.called);
+    if frontend.is_none_or(|frontend| frontend.is_ending()) {
         caller.permit.end_connection();
     }
-    entrance.ok_or(Reason::NotInMesh)?.rules_for(info.namespace.as_deref()).ok_or(Reason::NoBackend)
+    frontend.ok_or(Reason::NotInMesh)?.rules_for(info.namespace.as_deref()).ok_or(Reason::NoBackend)
 }
 
 fn check_policy(

@@ -143,7 +143,7 @@ impl<'a> Watchdog<'a> {
 
 /// Whether the service that a connection has called needs the proxy no longer.
 pub(in crate::serve) fn has_left_mesh(shared: &Shared, side: Side, called: SocketAddr) -> bool {
-    side == Side::Client && shared.tables.load().mesh.entrances.get(&called).is_none_or(|entrance| entrance.is_ending())
+    side == Side::Client && shared.tables.load().mesh.frontends.get(&called).is_none_or(|frontend| frontend.is_ending())
 }
 
 fn restart(mut timer: Pin<&mut Sleep>, context: &mut Context<'_>) {

@@ -40,8 +40,8 @@ fn proxy(port: u16) -> SocketAddr {
 }
 
 fn mesh() -> MeshTable {
-    let entrance = Arc::new(Entrance { is_open: true, targets: [(7, at(TWO[1]))].into() });
-    let entrances = [(at("10.96.0.1:80"), entrance)].into();
+    let frontend = Arc::new(MeshFrontend { is_open: true, targets: [(7, at(TWO[1]))].into() });
+    let entrances = [(at("10.96.0.1:80"), frontend)].into();
     MeshTable { serving: vec![ip(PROXY)], proxies: vec![ip(PROXY)], entrances, ..MeshTable::default() }
 }
 

@@ -18,7 +18,7 @@ use crate::sites::admits_client;
 
 /// The address at which a client calls a proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Entrance {
+enum ProxyAddressKind {
     /// One of its host's, or a public one.
     Host,
     /// Its own in the overlay, where private sites and inner names exist too.
@@ -77,16 +77,16 @@ impl Cluster<'_> {
         self.refusal_behind(site, instances).map_or_else(|| self.checks_behind(site, instances), |(_, verdict)| verdict)
     }
 
-    /// The entrances of a proxy's host that are open to a source.
-    fn entrances(&self, from: Place, proxy: &ProxyInfo, host: &ProxyHost) -> Vec<Entrance> {
+    /// The listener addresses of a proxy's host that are open to a source.
+    fn listener_addresses(&self, from: Place, proxy: &ProxyInfo, host: &ProxyHost) -> Vec<ProxyAddressKind> {
         let is_open =
             |to: Place, port| from.has_path_to(to) && self.judge(Flow { from, to, protocol: TCP, port }).is_open;
         let outside = |address| Place { address, host: None, role: Role::Outside };
-        let mut entrances = Vec::new();
+        let mut listener_addresses = Vec::new();
 
         let is_own_open = |address: &IpAddr| PUBLIC_PORTS.into_iter().any(|port| is_open(self.place(*address), port));
         if host.addresses.contains(&from.address) || host.addresses.iter().any(is_own_open) {
-            entrances.push(Entrance::Own);
+            listener_addresses.push(ProxyAddressKind::Own);
         }
 
         let listener = self.state.plan.facts.listeners.iter().find(|it| it.proxy == proxy.name && it.host == host.name);
@@ -101,17 +101,17 @@ impl Cluster<'_> {
         let is_public_open =
             || proxy.public.iter().any(|it| PUBLIC_PORTS.into_iter().any(|port| is_open(outside(*it), port)));
         if matches!(from.role, Role::Outside | Role::Behind | Role::Host) || is_host_open || is_public_open() {
-            entrances.push(Entrance::Host);
+            listener_addresses.push(ProxyAddressKind::Host);
         }
-        entrances
+        listener_addresses
     }
 
     /// Whether a site lets a client through one of its rules, apart from logins.
-    fn admits(&self, site: &ServedSite, rule: &Rule, from: Place, entrance: Entrance) -> bool {
+    fn admits(&self, site: &ServedSite, rule: &Rule, from: Place, listener_address: ProxyAddressKind) -> bool {
         let Some(settings) = site.site().map(|site| &site.settings) else { return false };
         let exists_on_host =
             !settings.private && (!site.detail.is_inner || !rule.sources.is_empty() || !settings.visitors.is_empty());
-        if entrance == Entrance::Host && !exists_on_host {
+        if listener_address == ProxyAddressKind::Host && !exists_on_host {
             return false;
         }
         if matches!(from.role, Role::Container | Role::Device) {
@@ -121,7 +121,7 @@ impl Cluster<'_> {
         }
 
         // A host can also call from its addresses outside the overlay.
-        let host = from.host.filter(|_| from.role == Role::Host && entrance == Entrance::Host);
+        let host = from.host.filter(|_| from.role == Role::Host && listener_address == ProxyAddressKind::Host);
         let outer = host.and_then(|owner| self.hosts[&owner].report).into_iter().flat_map(|report| &report.addresses);
         outer.chain([&from.address]).any(|address| {
             let is_visitor = settings.visitors.iter().any(|visitor| visitor.has_address(*address));
@@ -266,20 +266,25 @@ impl Survey<'_> {
     /// The rules of sites that a source can use. As part of an entry point into the cluster, only those count that strangers cannot.
     pub(crate) fn sites_from(&self, from: Place, detail: Detail) -> Vec<EntryPoint> {
         let cluster = self.cluster;
-        let entrances_in = |state: &Cluster<'_>| {
-            let mut by_proxy: BTreeMap<String, Vec<Entrance>> = BTreeMap::new();
+        let listener_addresses_in = |state: &Cluster<'_>| {
+            let mut by_proxy: BTreeMap<String, Vec<ProxyAddressKind>> = BTreeMap::new();
             for proxy in &state.state.plan.list.proxies {
                 let running = proxy.hosts.iter().filter(|host| host.state == ProxyRun::Running);
-                by_proxy
-                    .insert(proxy.name.clone(), running.flat_map(|host| state.entrances(from, proxy, host)).collect());
+                by_proxy.insert(
+                    proxy.name.clone(),
+                    running.flat_map(|host| state.listener_addresses(from, proxy, host)).collect(),
+                );
             }
             by_proxy
         };
-        let entrances = entrances_in(cluster);
-        let entrances_before = self.baseline.map(entrances_in).unwrap_or_default();
-        let can_use = |state: &Cluster<'_>, entrances: &BTreeMap<String, Vec<Entrance>>, site: &ServedSite, rule| {
-            let mut open = site.detail.info.proxies.iter().filter_map(|proxy| entrances.get(proxy)).flatten();
-            open.any(|entrance| state.admits(site, rule, from, *entrance))
+        let listener_addresses = listener_addresses_in(cluster);
+        let listener_addresses_before = self.baseline.map(listener_addresses_in).unwrap_or_default();
+        let can_use = |state: &Cluster<'_>,
+                       listener_addresses: &BTreeMap<String, Vec<ProxyAddressKind>>,
+                       site: &ServedSite,
+                       rule| {
+            let mut open = site.detail.info.proxies.iter().filter_map(|proxy| listener_addresses.get(proxy)).flatten();
+            open.any(|listener_address| state.admits(site, rule, from, *listener_address))
         };
 
         let mut entry_points = Vec::new();
@@ -288,7 +293,7 @@ impl Survey<'_> {
             if detail == Detail::Everything {
                 let rows = site.entry_points().into_iter().zip(self.current_entry_points(site));
                 let usable = rows.filter(|((rule, _), entry_point)| {
-                    entry_point.openness != Openness::Nobody && can_use(cluster, &entrances, site, rule)
+                    entry_point.openness != Openness::Nobody && can_use(cluster, &listener_addresses, site, rule)
                 });
                 entry_points.extend(usable.map(|(_, entry_point)| entry_point));
             } else if info.is_private || !info.visitors.is_empty() || site.detail.is_inner {
@@ -297,12 +302,12 @@ impl Survey<'_> {
                 let is_new = |rule| match before {
                     None => true,
                     Some((state, old)) => old.is_some_and(|old| {
-                        old.detail.text == site.detail.text && !can_use(state, &entrances_before, site, rule)
+                        old.detail.text == site.detail.text && !can_use(state, &listener_addresses_before, site, rule)
                     }),
                 };
                 let mut rules =
                     site.site().into_iter().flat_map(|site| &site.rules).filter(|rule| !rule.to.0.is_empty());
-                if rules.any(|rule| can_use(cluster, &entrances, site, rule) && is_new(rule)) {
+                if rules.any(|rule| can_use(cluster, &listener_addresses, site, rule) && is_new(rule)) {
                     let (leads_to, decided_by) = (vec![format!("site {name}")], vec!["the site's keys".to_owned()]);
                     entry_points.push(EntryPoint { leads_to, decided_by, ..EntryPoint::default() });
                 }

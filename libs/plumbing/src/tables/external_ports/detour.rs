@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::{Entrance, ExternalPorts, family_names};
+use super::{ExternalPort, ExternalPorts, family_names};
 use crate::PlumbingConfig;
 use crate::desired::Family;
 use crate::nft::list_of;
@@ -40,9 +40,9 @@ fn chain(name: &str, hook: &str, exempt: &str, rules: Vec<String>) -> Vec<String
 
 fn sets(config: &PlumbingConfig, ports: &ExternalPorts, family: Family) -> [String; 3] {
     let (mut keys, mut addresses) = (Vec::new(), BTreeSet::new());
-    for ((protocol, entrance), target) in &ports.entrances {
+    for ((protocol, external_port), target) in &ports.entrances {
         // The host's proxy gets its clients from the kernel.
-        if let Entrance::Address(at) = entrance
+        if let ExternalPort::Address(at) = external_port
             && Family::of(at.ip()) == family
             && !config.host_addresses.contains(&target.address.ip())
         {

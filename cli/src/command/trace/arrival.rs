@@ -19,7 +19,7 @@ pub(super) enum Connection {
 }
 
 /// The end of a connection at a proxy.
-pub(super) struct Entrance {
+pub(super) struct ProxyArrival {
     pub(super) host: String,
     pub(super) client: IpAddr,
     /// Whether it is at the proxy's own address, and not at a port of its host.
@@ -47,13 +47,13 @@ pub(super) fn connect(
 }
 
 /// The proxy at which a connection arrives.
-pub(super) fn find(connection: &Trace, proxies: &[ProxyInfo]) -> Option<Entrance> {
+pub(super) fn find(connection: &Trace, proxies: &[ProxyInfo]) -> Option<ProxyArrival> {
     if let Some(receiver) = connection.receiver.as_ref().filter(|receiver| receiver.is_proxy) {
-        return Some(Entrance { host: receiver.host.clone(), client: receiver.source, is_inner: false });
+        return Some(ProxyArrival { host: receiver.host.clone(), client: receiver.source, is_inner: false });
     }
     let host = proxies.iter().flat_map(|proxy| &proxy.hosts).find(|host| host.addresses.contains(&connection.to))?;
     let arrives = connection.outcome == TraceOutcome::Pass && matches!(connection.port, 80 | 443);
-    arrives.then(|| Entrance { host: host.name.clone(), client: connection.from, is_inner: true })
+    arrives.then(|| ProxyArrival { host: host.name.clone(), client: connection.from, is_inner: true })
 }
 
 /// The addresses that a public name probably has: the proxy's public ones, or else those of its host.

@@ -14,14 +14,14 @@ use super::reduce::{Record, ReducedService};
 
 /// A port at which clients outside the cluster reach a Service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Entrance {
+pub(crate) struct ExternalServicePort {
     /// Absent for a NodePort.
     address: Option<IpAddr>,
     protocol: ServiceProtocol,
     port: u16,
 }
 
-impl Entrance {
+impl ExternalServicePort {
     pub(super) fn node_port(port: &Port) -> Self {
         Self { address: None, protocol: port.protocol, port: port.port }
     }
@@ -41,7 +41,7 @@ impl Entrance {
     }
 }
 
-impl fmt::Display for Entrance {
+impl fmt::Display for ExternalServicePort {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let protocol = self.protocol.name();
         match self.address {
@@ -51,14 +51,14 @@ impl fmt::Display for Entrance {
     }
 }
 
-/// The lowest rank wins: whether the Service has the entrance from `externalIPs`, then its creation time.
+/// The lowest rank wins: whether the Service has the port from `externalIPs`, then its creation time.
 type Rank = (bool, i64);
 
-/// The entrances that Services want, each with the Service's rank and key.
+/// The external ports that Services want, each with the Service's rank and key.
 #[derive(Debug, Default)]
-pub(super) struct Entrances(BTreeSet<(Entrance, Rank, Arc<str>)>);
+pub(super) struct ExternalPortClaims(BTreeSet<(ExternalServicePort, Rank, Arc<str>)>);
 
-impl Entrances {
+impl ExternalPortClaims {
     /// Replaces what one Service wants. Returns the keys of the Services that may have won or lost something by that.
     pub(super) fn replace(
         &mut self,
@@ -68,33 +68,39 @@ impl Entrances {
     ) -> BTreeSet<String> {
         let (key, before, after) = (Arc::<str>::from(key), requested_ports(before), requested_ports(after));
         let owners = |all: &Self| -> BTreeSet<String> {
-            before.iter().chain(&after).filter_map(|(entrance, _)| all.owner(*entrance)).map(str::to_owned).collect()
+            before
+                .iter()
+                .chain(&after)
+                .filter_map(|(external_port, _)| all.owner(*external_port))
+                .map(str::to_owned)
+                .collect()
         };
         let mut concerned = owners(self);
-        for (entrance, rank) in &before {
-            self.0.remove(&(*entrance, *rank, Arc::clone(&key)));
+        for (external_port, rank) in &before {
+            self.0.remove(&(*external_port, *rank, Arc::clone(&key)));
         }
-        self.0.extend(after.iter().map(|(entrance, rank)| (*entrance, *rank, Arc::clone(&key))));
+        self.0.extend(after.iter().map(|(external_port, rank)| (*external_port, *rank, Arc::clone(&key))));
         concerned.extend(owners(self));
         concerned
     }
 
-    /// The key of the Service that has an entrance.
-    pub(super) fn owner(&self, entrance: Entrance) -> Option<&str> {
-        let (found, _, key) = self.0.range((entrance, (false, i64::MIN), Arc::default())..).next()?;
-        (*found == entrance).then_some(&**key)
+    /// The key of the Service that has an external port.
+    pub(super) fn owner(&self, external_port: ExternalServicePort) -> Option<&str> {
+        let (found, _, key) = self.0.range((external_port, (false, i64::MIN), Arc::default())..).next()?;
+        (*found == external_port).then_some(&**key)
     }
 }
 
-fn requested_ports(record: Option<&Record<ReducedService>>) -> Vec<(Entrance, Rank)> {
+fn requested_ports(record: Option<&Record<ReducedService>>) -> Vec<(ExternalServicePort, Rank)> {
     let Some(Record { created_s, value: Some(service), .. }) = record else { return Vec::new() };
-    let (mut assigned, mut chosen) = (Vec::from_iter(service.health_port.map(Entrance::health_port)), Vec::new());
+    let (mut assigned, mut chosen) =
+        (Vec::from_iter(service.health_port.map(ExternalServicePort::health_port)), Vec::new());
     if let Some(external) = &service.entry.external {
-        let all_at = |address: &IpAddr| Entrance::all_at(*address, &service.entry);
-        assigned.extend(external.node_ports.iter().map(Entrance::node_port));
+        let all_at = |address: &IpAddr| ExternalServicePort::all_at(*address, &service.entry);
+        assigned.extend(external.node_ports.iter().map(ExternalServicePort::node_port));
         assigned.extend(external.balancer_addresses.iter().flat_map(all_at));
         chosen.extend(external.addresses.iter().flat_map(all_at));
     }
-    let assigned = assigned.into_iter().map(|entrance| (entrance, (false, *created_s)));
-    assigned.chain(chosen.into_iter().map(|entrance| (entrance, (true, *created_s)))).collect()
+    let assigned = assigned.into_iter().map(|external_port| (external_port, (false, *created_s)));
+    assigned.chain(chosen.into_iter().map(|external_port| (external_port, (true, *created_s)))).collect()
 }

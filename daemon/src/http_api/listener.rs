@@ -16,7 +16,7 @@ use crate::net::quota::{Exceeded, Quota, Slot};
 
 /// One listening socket, with its quota of connections per user id or container address.
 #[derive(Debug)]
-pub(super) enum Entrance {
+pub(super) enum HttpListener {
     Loopback(TcpListener, Quota<ClientId>, Scope),
     /// The socket file.
     File {
@@ -34,7 +34,7 @@ pub(super) enum Stream {
     Unix(UnixStream),
 }
 
-impl Entrance {
+impl HttpListener {
     /// The local address to check `Host` headers against.
     pub(super) fn local(&self) -> io::Result<IpAddr> {
         match self {
