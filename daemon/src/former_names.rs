@@ -4,6 +4,10 @@ pub(crate) mod changes_asking {
     pub use crate::changes::asking::MemberProbe as Question;
 }
 
+pub(crate) mod changes_director_handle {
+    pub use crate::changes::director_handle::GossipInputs as SiteNews;
+}
+
 pub(crate) mod health_doctor {
     pub use crate::health::doctor::{CheckContext as Facts, context as facts, describe_route as route_words};
 }

@@ -75,7 +75,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), ApiError> {
 /// Supplies overlayd with tables and problems, and the cluster with events.
 async fn supply(settings: &Settings, watcher: &Watcher, state: &State) -> Infallible {
     let daemon = Daemon::new(&settings.socket);
-    // Each kind of report has its own queue, so that many bad objects cannot hold up the news about this node.
+    // Each kind of report has its own queue, so that many bad objects cannot hold up the events about this node.
     let events = || Events::start(watcher.client.clone(), COMPONENT, &settings.node_name);
     tokio::select! {
         never = watches::run(watcher, settings, state) => never,

@@ -60,7 +60,7 @@ struct Nodes {
 }
 
 impl Nodes {
-    /// Applies an event, and returns whether there is news.
+    /// Applies an event, and returns whether anything has changed.
     fn handle_event(&mut self, event: Event<Node>) -> bool {
         match event {
             Event::Init => self.listed.clear(),

@@ -13,6 +13,6 @@ mod store;
 pub(crate) mod tests;
 
 pub(crate) use batch::Batch;
-pub(crate) use list::{Census, News, Scope};
+pub(crate) use list::{Census, Scope, WatchUpdate};
 pub(crate) use object::{Object, Reduce, key_of};
 pub(crate) use store::{PolicyStore, Source};

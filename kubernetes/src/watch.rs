@@ -33,7 +33,7 @@ const PROOF: Duration = Duration::from_secs(1);
 /// How long one reading of the server's version serves all watches. They resume within [`MAX_PAUSE`] of each other.
 const VERSION_SERVES_FOR: Duration = Duration::from_secs(20);
 
-/// News about a collection. The objects of a list count only once it is complete.
+/// An update about a collection. The objects of a list count only once it is complete.
 #[derive(Debug)]
 pub(crate) enum Event<T> {
     /// A list begins.
@@ -130,7 +130,7 @@ impl<'a> Follower<'a> {
         Self { restart: Some(restart), ..self }
     }
 
-    /// Passes on the news of a collection for ever.
+    /// Passes on the events of a collection for ever.
     pub(crate) async fn run<T: Versioned>(
         mut self,
         collection: Collection,

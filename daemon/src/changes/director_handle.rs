@@ -8,7 +8,7 @@ use overlay_config::Config;
 use overlay_control::ApiError;
 use overlay_director::Input;
 use overlay_director::coordinator::Publication;
-pub use overlay_director::sites::SiteNews;
+pub use overlay_director::sites::GossipInputs;
 use overlay_routing::definitions::{Definitions, Edit, EditError, Entry};
 use overlay_routing::gossip::{Introduction, MemberView, PastMember};
 use overlay_wire::HostId;
@@ -20,6 +20,9 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use crate::changes::asking::{MemberAnswer, MemberProbe};
 use crate::changes::saved_driver::{Occasion, SavedDriver};
 use crate::process::errors::ended;
+
+#[doc(hidden)]
+pub use crate::former_names::changes_director_handle::*;
 
 /// A request to the director.
 #[derive(Debug)]
@@ -57,7 +60,7 @@ pub enum Change {
     /// Apply the inputs that have changed.
     Turn(oneshot::Sender<()>),
     /// Read these members' documents about sites. Changes nothing.
-    ReadSites(BTreeSet<HostId>, oneshot::Sender<SiteNews>),
+    ReadSites(BTreeSet<HostId>, oneshot::Sender<GossipInputs>),
     /// Publish this host's, and import older members' definitions. The reply comes once the proxies' requirements are active.
     PublishSites(Publication, oneshot::Sender<()>),
     /// Apply the Kubernetes tables, and reply once the packet path has them.

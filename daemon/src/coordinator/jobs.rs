@@ -25,9 +25,10 @@ impl JobRunner {
     pub(super) async fn run(self: Arc<Self>, job: Job) -> Result<JobResult, ApiError> {
         match job {
             Job::PlanSites { inputs, unread } => {
-                let news = self.director.call(|done| Change::ReadSites(unread, done)).await?;
-                let planning =
-                    self.sites.with_planner("planner of sites", move |planner| planner.plan(&inputs, &news, unix_ms()));
+                let update = self.director.call(|done| Change::ReadSites(unread, done)).await?;
+                let planning = self
+                    .sites
+                    .with_planner("planner of sites", move |planner| planner.plan(&inputs, &update, unix_ms()));
                 Ok(JobResult::SitesPlanned(Box::new(planning.await?)))
             }
             Job::OpenSiteWays { facts, publication } => {

@@ -99,7 +99,7 @@ impl Driver {
         }
         self.io.listeners.notify(event);
         let name = |host| self.gossip.member(host).map_or_else(|| host.to_string(), |member| member.name);
-        // What a successor learns from its predecessor is not news.
+        // What a successor learns from its predecessor is not a change.
         if !self.io.succession.is_muted {
             self.io.log.record(&self.parts.events, event, name, now);
         }

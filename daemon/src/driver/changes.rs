@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 
 use super::{Driver, announcements, endpoints, expired_members, foreign_prefixes, own_host, static_members};
 use crate::changes::asking::{MemberAnswer, MemberProbe};
-use crate::changes::director_handle::{Change, SiteNews};
+use crate::changes::director_handle::{Change, GossipInputs};
 use crate::process::clock::unix_ms;
 use crate::state::settings::check_identities;
 
@@ -36,7 +36,7 @@ impl Driver {
             Change::Turn(done) => self.reply_after(&[], done, ()),
             Change::ReadSites(members, done) => {
                 let view = self.parts.gossip_view.view.load();
-                let _ = done.send(SiteNews::read(&self.gossip, &view, &members));
+                let _ = done.send(GossipInputs::read(&self.gossip, &view, &members));
             }
             Change::PublishSites(publication, done) => {
                 publication.apply(&mut self.gossip, super::now());

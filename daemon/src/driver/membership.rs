@@ -243,7 +243,7 @@ impl MembershipLink {
                 self.must_save = true;
             }
             GossipEvent::TrustChanged => {
-                parts.member_state.issuer_news.send_modify(|_| ());
+                parts.member_state.issuer_updates.send_modify(|_| ());
                 self.must_save = true;
             }
             GossipEvent::RecoveryKeyPinned { key } => {
@@ -288,7 +288,7 @@ impl MembershipLink {
                     self.must_save = self.address_saves.take(ADDRESS_SAVES, 1, Instant::now());
                 }
                 if FOR_ISSUERS.contains(&key.kind) {
-                    parts.member_state.issuer_news.send_modify(|_| ());
+                    parts.member_state.issuer_updates.send_modify(|_| ());
                 }
             }
             _ => {}
@@ -298,7 +298,7 @@ impl MembershipLink {
     /// Saves what cannot wait, and returns when the rest should be saved.
     pub(super) fn end_iteration(&mut self, parts: &DriverParts, gossip: &Gossip, now: Instant) -> Option<Instant> {
         if gossip.has_caught_up() {
-            parts.member_state.issuer_news.send_if_modified(|has_caught_up| !std::mem::replace(has_caught_up, true));
+            parts.member_state.issuer_updates.send_if_modified(|has_caught_up| !std::mem::replace(has_caught_up, true));
         }
         let is_due = self.has_unsaved_changes && self.next_save <= now;
         if is_due {

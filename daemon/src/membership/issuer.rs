@@ -56,7 +56,7 @@ pub(crate) use ephemeral::EphemeralWatch;
 use lent::Custody;
 use rights::Transfers;
 
-/// Interval at which an idle issuer checks gossip for news for its ledger.
+/// Interval at which an idle issuer checks gossip for updates to its ledger.
 const FOLLOW_EVERY: Duration = Duration::from_secs(1);
 
 pub(crate) struct IssuerTask {
@@ -99,8 +99,8 @@ impl IssuerTask {
     pub(crate) async fn run(&mut self, mut stop: watch::Receiver<bool>) {
         self.publish();
         self.publish_tokens().await;
-        let mut news = self.member_state.issuer_news.subscribe();
-        news.mark_changed();
+        let mut updates = self.member_state.issuer_updates.subscribe();
+        updates.mark_changed();
         let mut follow_timer = crate::process::clock::beats(FOLLOW_EVERY);
         let mut is_first = true;
         loop {
@@ -125,25 +125,25 @@ impl IssuerTask {
             if matches!(work, Some(Work::Ask(IssuerRequest::Custody(CustodyRequest::Lend(_)), _))) {
                 // The pod does not poll while it lends, so nothing could be saved.
             } else if self.custody.loan.is_some() && is_for_nodes {
-                let has_news = news.has_changed().unwrap_or(false);
-                news.mark_unchanged();
-                if has_news || self.lags {
+                let has_updates = updates.has_changed().unwrap_or(false);
+                updates.mark_unchanged();
+                if has_updates || self.lags {
                     self.follow().await;
                 }
             } else if self.issuer.is_some()
                 || matches!(work, Some(Work::Ask(IssuerRequest::Import(..), _) | Work::Rights(RightsWork::Accept(..))))
             {
-                let has_news = news.has_changed().unwrap_or(false) || !*news.borrow();
+                let has_updates = updates.has_changed().unwrap_or(false) || !*updates.borrow();
                 // The ledger may be an old copy, so sign nothing until gossip has caught up.
                 tokio::select! {
                     _ = stop.changed() => return,
-                    _ = news.wait_for(|has_caught_up| *has_caught_up) => {}
+                    _ = updates.wait_for(|has_caught_up| *has_caught_up) => {}
                 }
-                if has_news || (self.lags && work.is_none()) {
+                if has_updates || (self.lags && work.is_none()) {
                     self.follow().await;
                 }
             }
-            let has_caught_up = *news.borrow();
+            let has_caught_up = *updates.borrow();
             match work {
                 Some(work) => self.take(work).await,
                 None if self.issuer.is_some() && has_caught_up => self.watch_ephemeral_hosts().await,

@@ -40,8 +40,8 @@ pub(crate) struct MembershipState {
     pub(crate) is_removed: AtomicBool,
     /// The issuer, where this host is one.
     pub(crate) issuer: ArcSwapOption<IssuerView>,
-    /// Whether gossip has caught up with the members; marked as changed whenever it has news for an issuer.
-    pub(crate) issuer_news: watch::Sender<bool>,
+    /// Whether gossip has caught up with the members; marked as changed whenever it has updates for an issuer.
+    pub(crate) issuer_updates: watch::Sender<bool>,
     /// The queue of the issuer's task.
     pub(crate) work: mpsc::Sender<Work>,
     /// Requests of older members to change a grant. The issuer passes them on, because they have to be stored too.

@@ -129,7 +129,7 @@ pub(super) fn assemble(process: &Process, config: Config, ingredients: Ingredien
             time_floor: Default::default(),
             is_removed: Default::default(),
             issuer: Default::default(),
-            issuer_news: watch::Sender::new(false),
+            issuer_updates: watch::Sender::new(false),
             older_regrants: tokio::sync::broadcast::Sender::new(32),
             rights_change: Default::default(),
             work,

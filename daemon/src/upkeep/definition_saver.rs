@@ -36,10 +36,10 @@ impl DefinitionSaver {
                 return;
             }
 
-            let news =
+            let update =
                 if failure.is_none() { StoreRequest::Saved(generation) } else { StoreRequest::Unsaved(generation) };
             // The driver may have ended.
-            let _ = self.director.changes.send(Change::Definitions(news)).await;
+            let _ = self.director.changes.send(Change::Definitions(update)).await;
 
             tokio::select! {
                 _ = stop.changed() => is_stopping = true,

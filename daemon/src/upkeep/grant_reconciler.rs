@@ -89,7 +89,7 @@ impl GrantReconciler {
 
             sleep(CHECK_INTERVAL).await;
             let current = requests.writer.current();
-            let has_caught_up = *requests.member_state.issuer_news.borrow();
+            let has_caught_up = *requests.member_state.issuer_updates.borrow();
             if !has_caught_up || !requests.writer.has_right() {
                 self.problem_board.set(Reporter::Grants, None);
                 continue;

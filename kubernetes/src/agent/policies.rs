@@ -13,9 +13,9 @@ use overlay_wire::kubernetes::policy::ObjectLabels;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
-use self::sources::{CLUSTER_POLICY_VERSIONS, as_news};
+use self::sources::{CLUSTER_POLICY_VERSIONS, as_updates};
 use super::state::State;
-use crate::policies::{News, Object, PolicyStore, Reduce, Source};
+use crate::policies::{Object, PolicyStore, Reduce, Source, WatchUpdate};
 use crate::watch::{ABSENT_PAUSE, Event, Follower, Watcher};
 use crate::{api, edge};
 
@@ -69,8 +69,8 @@ pub(super) async fn run(watcher: &Watcher, state: &State) -> Infallible {
     }
 }
 
-fn into_store<T: 'static>(state: &State, update: fn(&mut PolicyStore, News<T>)) -> impl FnMut(Event<Object<T>>) {
-    as_news(move |news| state.change_policies(|store| update(store, news)))
+fn into_store<T: 'static>(state: &State, update: fn(&mut PolicyStore, WatchUpdate<T>)) -> impl FnMut(Event<Object<T>>) {
+    as_updates(move |change| state.change_policies(|store| update(store, change)))
 }
 
 /// Follows one of the overlay's own kinds. Without its CRD there are no such objects.
@@ -78,7 +78,7 @@ async fn follow_ours<T: Reduce + 'static>(
     mut follower: Follower<'_>,
     state: &State,
     plural: &'static str,
-    update: fn(&mut PolicyStore, News<T>),
+    update: fn(&mut PolicyStore, WatchUpdate<T>),
 ) -> Infallible {
     let mut tell = into_store(state, update);
     let collection = sources::ours(plural);
@@ -86,7 +86,7 @@ async fn follow_ours<T: Reduce + 'static>(
         let failure = match follower.list(&collection, &mut tell).await {
             Ok(version) => follower.watch(&collection, version, &mut tell).await,
             Err(error) if api::status_code(&error) == Some(404) => {
-                state.change_policies(|store| update(store, News::All(BTreeMap::new(), String::new())));
+                state.change_policies(|store| update(store, WatchUpdate::All(BTreeMap::new(), String::new())));
                 follower.report(None);
                 follower.pause(MISSING_PAUSE).await;
                 None
@@ -113,16 +113,16 @@ async fn follow_nodes(watcher: &Watcher, state: &State) -> Infallible {
 
 /// Says whether the CRD of ClusterNetworkPolicy exists, whenever it changes. This spares the server a poll from every node.
 async fn follow_definition(watcher: &Watcher, is_defined: &watch::Sender<bool>) -> Infallible {
-    let tell = |news: News<ObjectLabels>| {
-        let exists = match news {
-            News::All(entries, _) => !entries.is_empty(),
-            News::One(_, entry, _) => entry.is_some(),
-            News::Bookmark(_) | News::Lost => return,
+    let tell = |change: WatchUpdate<ObjectLabels>| {
+        let exists = match change {
+            WatchUpdate::All(entries, _) => !entries.is_empty(),
+            WatchUpdate::One(_, entry, _) => entry.is_some(),
+            WatchUpdate::Bookmark(_) | WatchUpdate::Lost => return,
         };
         // One that is there may have gained a version.
         is_defined.send_if_modified(|known| std::mem::replace(known, exists) || exists);
     };
-    watcher.follower("watch the CRD of ClusterNetworkPolicy").run(sources::definition(), as_news(tell)).await
+    watcher.follower("watch the CRD of ClusterNetworkPolicy").run(sources::definition(), as_updates(tell)).await
 }
 
 /// Follows ClusterNetworkPolicies in the newest version that the server has. If it has none, there are no policies.
@@ -154,7 +154,7 @@ async fn follow_cluster_policies(
             changed_at = Instant::now();
             continue 'again;
         }
-        state.change_policies(|store| store.update_cluster_policies(News::All(BTreeMap::new(), String::new())));
+        state.change_policies(|store| store.update_cluster_policies(WatchUpdate::All(BTreeMap::new(), String::new())));
         let (pause, problem) = match (*is_defined.borrow(), changed_at.elapsed() < ESTABLISHING) {
             (false, _) => (ABSENT_PAUSE, None),
             (true, true) => (ESTABLISHING_PAUSE, None),

@@ -9,7 +9,7 @@ use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec};
 use kube::api::PostParams;
 use kube::{Api, Client};
 use overlay_control::api::{
-    GATEWAY_CONTROLLER, GatewayHello, GatewayNews, GatewayUpdate, MAX_NEWS_BYTES, UpstreamFailure,
+    GATEWAY_CONTROLLER, GatewayHello, GatewayProxyReport, GatewayUpdate, MAX_PROXY_REPORT_BYTES, UpstreamFailure,
 };
 use overlay_routes::kubernetes::Key;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
@@ -182,7 +182,7 @@ impl Feed {
         Some(PendingUpdate { update, snapshot, revision: state.revision })
     }
 
-    fn handle_report(&self, proxies: &Key, id: u64, report: GatewayNews) {
+    fn handle_report(&self, proxies: &Key, id: u64, report: GatewayProxyReport) {
         let mut state = self.controller.state.borrow_mut();
         if state.counted_until.is_some() {
             state.requests.add_figures(&report.figures);
@@ -209,11 +209,11 @@ impl Feed {
 async fn exchange(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     update: GatewayUpdate,
-) -> io::Result<GatewayNews> {
+) -> io::Result<GatewayProxyReport> {
     send(stream, &update).await?;
     // A full snapshot is large, and the proxy may take long to respond.
     drop(update);
-    receive_at_most(stream, MAX_NEWS_BYTES).await
+    receive_at_most(stream, MAX_PROXY_REPORT_BYTES).await
 }
 
 /// The update that takes a proxy from one snapshot to another. This is where rules become text.

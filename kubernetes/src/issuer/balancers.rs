@@ -134,9 +134,9 @@ fn owners<'a>(all: impl Iterator<Item = (&'a String, &'a Vec<IpAddr>)>) -> BTree
 
 async fn keep_assigning(cluster: &Cluster, objects: &Objects) {
     let mut allocator = Allocator::default();
-    // Each kind of event has its own queue, so that many waiting Services cannot hold up other news.
+    // Each kind of event has its own queue, so that many waiting Services cannot hold up other events.
     let queue = || Events::start(cluster.client.clone(), "overlay-issuer", &cluster.settings.node_name);
-    let (news, warnings) = (queue(), queue());
+    let (notices, warnings) = (queue(), queue());
     let own_node = events::node(&cluster.settings.node_name);
     loop {
         let _ = timeout(ROUND_GAP.1, objects.changed.notified()).await;
@@ -155,7 +155,7 @@ async fn keep_assigning(cluster: &Cluster, objects: &Objects) {
         let mut problems = Vec::new();
         for change in plan.changes {
             match write(&cluster.client, &change).await {
-                Ok(true) => tell(&news, &change),
+                Ok(true) => tell(&notices, &change),
                 Ok(false) => {}
                 Err(ApiError { code, what, why, next, .. }) => {
                     let problem = Problem { code: ProblemCode::KubernetesApi.into(), what, why, next };

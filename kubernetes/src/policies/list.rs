@@ -8,7 +8,7 @@ use crate::tables::{Findings, Kind};
 
 /// An update from a watch.
 #[derive(Debug)]
-pub(crate) enum News<T> {
+pub(crate) enum WatchUpdate<T> {
     /// These are all the objects at this `resourceVersion`.
     All(BTreeMap<String, Entry<T>>, String),
     /// One object has changed or is gone, at this `resourceVersion`.
@@ -57,10 +57,10 @@ impl<T> Default for List<T> {
 }
 
 impl<T: PartialEq> List<T> {
-    /// Applies news. Returns the keys whose values have changed, each with its former value.
-    pub(super) fn apply(&mut self, news: News<T>) -> Vec<(String, Option<Arc<T>>)> {
-        let (mut former, version) = match news {
-            News::All(entries, version) => {
+    /// Applies an update. Returns the keys whose values have changed, each with its former value.
+    pub(super) fn apply(&mut self, update: WatchUpdate<T>) -> Vec<(String, Option<Arc<T>>)> {
+        let (mut former, version) = match update {
+            WatchUpdate::All(entries, version) => {
                 self.is_complete = true;
                 let before = std::mem::replace(&mut self.entries, entries);
                 let added = self.entries.keys().filter(|key| !before.contains_key(*key));
@@ -68,15 +68,15 @@ impl<T: PartialEq> List<T> {
                 former.extend(before.into_iter().map(|(key, entry)| (key, entry.value)));
                 (former, version)
             }
-            News::One(key, entry, version) => {
+            WatchUpdate::One(key, entry, version) => {
                 let before = match entry {
                     Some(entry) => self.entries.insert(key.clone(), entry),
                     None => self.entries.remove(&key),
                 };
                 (vec![(key, before.and_then(|entry| entry.value))], version)
             }
-            News::Bookmark(version) => (Vec::new(), version),
-            News::Lost => (Vec::new(), String::new()),
+            WatchUpdate::Bookmark(version) => (Vec::new(), version),
+            WatchUpdate::Lost => (Vec::new(), String::new()),
         };
         self.position = version.parse().ok();
         former.retain(|(key, value)| self.value(key) != value.as_ref());

@@ -10,7 +10,7 @@ use overlay_wire::kubernetes::policy::{ObjectLabels, Party, Pod, Policy, Selecta
 use super::batch::Batch;
 use super::budget::Budget;
 use super::edge::EdgeLists;
-use super::list::{Census, List, News};
+use super::list::{Census, List, WatchUpdate};
 use super::object::OwnPod;
 use crate::edge::{EgressRule, Pool};
 use crate::tables::{Edge, Findings, ObjectDiagnostic};
@@ -47,20 +47,20 @@ pub(crate) struct PolicyStore {
 }
 
 impl PolicyStore {
-    pub(crate) fn update_namespaces(&mut self, news: News<ObjectLabels>) {
-        self.namespaces.apply(news);
+    pub(crate) fn update_namespaces(&mut self, update: WatchUpdate<ObjectLabels>) {
+        self.namespaces.apply(update);
         self.revision += 1;
     }
 
-    pub(crate) fn update_network_policies(&mut self, news: News<Policy>) {
-        for (key, before) in self.network_policies.apply(news) {
+    pub(crate) fn update_network_policies(&mut self, update: WatchUpdate<Policy>) {
+        for (key, before) in self.network_policies.apply(update) {
             self.budget.count(&key, before.as_ref(), self.network_policies.value(&key));
         }
         self.revision += 1;
     }
 
-    pub(crate) fn update_cluster_policies(&mut self, news: News<Policy>) {
-        for (key, _) in self.cluster_policies.apply(news) {
+    pub(crate) fn update_cluster_policies(&mut self, update: WatchUpdate<Policy>) {
+        for (key, _) in self.cluster_policies.apply(update) {
             let rules = self.cluster_policies.value(&key).into_iter().flat_map(|policy| policy.egress.iter().flatten());
             if rules.flat_map(|rule| &rule.parties).any(|party| matches!(party, Party::Nodes(_))) {
                 self.node_selectors.insert(key);
@@ -76,25 +76,25 @@ impl PolicyStore {
         !self.node_selectors.is_empty()
     }
 
-    /// Applies news about all nodes.
-    pub(crate) fn update_nodes(&mut self, news: News<SelectableNode>) {
-        self.nodes.apply(news);
+    /// Applies an update about all nodes.
+    pub(crate) fn update_nodes(&mut self, update: WatchUpdate<SelectableNode>) {
+        self.nodes.apply(update);
         self.revision += 1;
     }
 
     /// Removes the nodes, which are no longer watched.
     pub(crate) fn forget_nodes(&mut self) {
-        self.update_nodes(News::All(BTreeMap::new(), String::new()));
+        self.update_nodes(WatchUpdate::All(BTreeMap::new(), String::new()));
         self.nodes.is_complete = false;
     }
 
-    pub(crate) fn update_pools(&mut self, news: News<Pool>) {
-        self.edge.pools.apply(news);
+    pub(crate) fn update_pools(&mut self, update: WatchUpdate<Pool>) {
+        self.edge.pools.apply(update);
         self.revision += 1;
     }
 
-    pub(crate) fn update_egress(&mut self, news: News<EgressRule>) {
-        self.edge.egress.apply(news);
+    pub(crate) fn update_egress(&mut self, update: WatchUpdate<EgressRule>) {
+        self.edge.egress.apply(update);
         self.revision += 1;
     }
 
@@ -103,10 +103,10 @@ impl PolicyStore {
         self.edge.take()
     }
 
-    /// Applies news about this node's pods. Those of the first list need no release, so the other kinds must be listed after it.
-    pub(crate) fn update_pods(&mut self, news: News<OwnPod>) {
+    /// Applies an update about this node's pods. Those of the first list need no release, so the other kinds must be listed after it.
+    pub(crate) fn update_pods(&mut self, update: WatchUpdate<OwnPod>) {
         let is_first_list = !self.pods.is_complete;
-        for (key, before) in self.pods.apply(news) {
+        for (key, before) in self.pods.apply(update) {
             self.may_pods_differ = true;
             let after = self.pods.value(&key);
             if before.as_ref().map(|it| &it.uid) == after.map(|it| &it.uid) || is_first_list {

@@ -50,19 +50,19 @@ fn at(version: u32, object: Value) -> Value {
     with(object, &["metadata", "resourceVersion"], json!(version.to_string()))
 }
 
-fn all<T: Reduce>(objects: &[Value]) -> News<T> {
+fn all<T: Reduce>(objects: &[Value]) -> WatchUpdate<T> {
     let objects = objects.iter().map(|object| serde_json::from_value::<Object<T>>(object.clone()).unwrap());
-    News::All(objects.map(|object| (object.key, object.entry)).collect(), "10".to_owned())
+    WatchUpdate::All(objects.map(|object| (object.key, object.entry)).collect(), "10".to_owned())
 }
 
-fn one<T: Reduce>(object: Value) -> News<T> {
+fn one<T: Reduce>(object: Value) -> WatchUpdate<T> {
     let Object { key, entry } = serde_json::from_value::<Object<T>>(object).unwrap();
     let version = entry.version.clone();
-    News::One(key, Some(entry), version)
+    WatchUpdate::One(key, Some(entry), version)
 }
 
-fn gone<T>(key: &str, version: u32) -> News<T> {
-    News::One(key.to_owned(), None, version.to_string())
+fn gone<T>(key: &str, version: u32) -> WatchUpdate<T> {
+    WatchUpdate::One(key.to_owned(), None, version.to_string())
 }
 
 fn store(pods: &[Value], policies: &[Value]) -> PolicyStore {
@@ -148,15 +148,15 @@ fn census_is_reached_by_the_same_objects_or_by_a_later_version() {
     let mut store = store(&[], &[at(3, network_policy("old")), at(4, network_policy("kept")), elsewhere]);
     let versions = [("shop/kept", "4"), ("shop/new", "11")].map(|(key, version)| (key.into(), version.into()));
     let census = Census { scope: Scope::Namespace("shop".into()), versions: versions.into(), version: "20".into() };
-    let mut after = |news| {
-        store.update_network_policies(news);
+    let mut after = |update| {
+        store.update_network_policies(update);
         store.has_reached(Source::NetworkPolicies, &census)
     };
-    assert!(!after(News::Bookmark("10".into())));
+    assert!(!after(WatchUpdate::Bookmark("10".into())));
     assert!(!after(one(at(11, network_policy("new")))), "a deleted policy may allow too much");
     assert!(after(gone("shop/old", 12)));
     assert!(after(gone("shop/new", 100)));
-    assert!(!after(News::Lost), "the server may have gone back in time");
+    assert!(!after(WatchUpdate::Lost), "the server may have gone back in time");
 }
 
 #[test]

@@ -18,7 +18,7 @@ use super::reduce::{MAX_DIAGNOSTICS, Record, ReducedNode, ReducedService, Reduce
 use crate::api::outermost;
 use crate::endpoint_state::keep_last_proxies;
 
-/// News about one kind of object.
+/// An update about one kind of object.
 #[derive(Debug)]
 pub(crate) enum Update<T> {
     /// One object has changed or is gone.
@@ -155,7 +155,7 @@ impl Store {
         }
     }
 
-    /// Applies news about the ConfigMaps of the mesh.
+    /// Applies an update about the ConfigMaps of the mesh.
     pub(crate) fn update_mesh(&mut self, update: Update<ReducedMesh>) {
         for (key, _) in self.mesh.apply(update) {
             self.has_cluster_changed |= mesh::service_of(&key).is_none();
@@ -173,7 +173,7 @@ impl Store {
         self.awaits_mesh = false;
     }
 
-    /// Applies news about ServiceCIDRs.
+    /// Applies an update about ServiceCIDRs.
     pub(crate) fn update_cidrs(&mut self, update: Update<Vec<Prefix>>) {
         self.cidrs.apply(update);
         self.declare_ranges(self.cidrs.values().flat_map(|(_, ranges)| ranges).copied().collect());
@@ -192,7 +192,7 @@ impl Store {
         self.cidrs.is_complete = true;
     }
 
-    /// Applies news about this node's Node. One that is gone keeps its addresses and its zone, since its pods still run.
+    /// Applies an update about this node's Node. One that is gone keeps its addresses and its zone, since its pods still run.
     pub(crate) fn update_node(&mut self, update: Update<ReducedNode>) {
         let record = match update {
             Update::One(_, record) => record,

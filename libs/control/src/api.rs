@@ -71,7 +71,8 @@ pub use exposure::{
     UnansweredHost,
 };
 pub use gateway::{
-    GATEWAY_CONTROLLER, GatewayHello, GatewayNews, GatewayRouting, GatewayUpdate, MAX_NEWS_BYTES, MAX_UPDATE_BYTES,
+    GATEWAY_CONTROLLER, GatewayHello, GatewayProxyReport, GatewayRouting, GatewayUpdate, MAX_PROXY_REPORT_BYTES,
+    MAX_UPDATE_BYTES,
 };
 pub use gateway_report::{GatewayReport, ProxySetReport};
 pub use kubernetes::{
@@ -84,8 +85,8 @@ pub use membership::{
     Promotion, RestoreRequest, TokenInfo, Validity,
 };
 pub use mesh::{
-    MESH_NAME, MESH_NEEDED_FILE, MeshFigure, MeshNews, MeshProxyRequest, MeshRequest, MeshRules, MeshRun, MeshService,
-    MeshServiceInfo, MeshStatus, MeshTables, TicketInfo, caller_key,
+    MESH_NAME, MESH_NEEDED_FILE, MeshFigure, MeshProxyRequest, MeshRequest, MeshRules, MeshRun, MeshService,
+    MeshServiceInfo, MeshStatus, MeshTables, MeshUpdate, TicketInfo, caller_key,
 };
 pub use nat::{NatRequest, PortProtocol, PortSelector, PublishRequest, PublishedPort, UnknownProtocol};
 pub use network::{

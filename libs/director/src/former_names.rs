@@ -17,5 +17,5 @@ pub(crate) mod root {
 }
 
 pub(crate) mod sites {
-    pub use crate::sites::{NameOwners as Holders, SiteContext as Surroundings};
+    pub use crate::sites::{GossipInputs as SiteNews, NameOwners as Holders, SiteContext as Surroundings};
 }

@@ -101,15 +101,15 @@ impl Stored {
     /// Its headers, brought up to date by a 304 (section 3.2).
     #[must_use]
     pub fn updated(&self, answer: &HeaderMap) -> HeaderMap {
-        let (mut headers, mut news) = (self.headers.clone(), answer.clone());
+        let (mut headers, mut updates) = (self.headers.clone(), answer.clone());
         headers.remove(header::AGE);
         headers.remove(header::DATE);
         // These describe the stored bytes.
         for name in [header::CONTENT_LENGTH, header::CONTENT_ENCODING, header::CONTENT_RANGE, header::ETAG] {
-            news.remove(name);
+            updates.remove(name);
         }
-        news.remove("content-md5");
-        headers.extend(news);
+        updates.remove("content-md5");
+        headers.extend(updates);
         headers
     }
 

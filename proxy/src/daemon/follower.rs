@@ -90,7 +90,7 @@ impl<S: Subscriber> Follower<S> {
         }
     }
 
-    /// Makes one request, which the daemon holds for a few seconds if it has no news.
+    /// Makes one request, which the daemon holds for a few seconds if it has no update.
     pub(super) fn poll(&mut self) -> NextPoll {
         let next = match self.connection.call(self.subscriber.watch()) {
             Ok(update) => self.handle_update(update),

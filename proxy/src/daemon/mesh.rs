@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use overlay_control::api::{MESH_NEEDED_FILE, MeshNews, MeshTables, call};
+use overlay_control::api::{MESH_NEEDED_FILE, MeshTables, MeshUpdate, call};
 use overlay_wire::mesh::{PROXY_PORT, Side};
 use tokio::sync::{mpsc, watch};
 
@@ -70,7 +70,7 @@ impl Subscriber for MeshSubscriber {
         call::mesh_proxy::Watch { revision: self.revision, filter: self.filter_revision }
     }
 
-    fn handle_update(&mut self, update: MeshNews) {
+    fn handle_update(&mut self, update: MeshUpdate) {
         if update.filter != self.filter_revision {
             self.filter_revision = update.filter;
             self.shared.tickets.note_new_filter();

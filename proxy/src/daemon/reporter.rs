@@ -75,7 +75,7 @@ impl<C: Call<Answer = Done>> Reporter<C> {
         }
     }
 
-    /// Sends all news, and returns the time until the next report.
+    /// Sends all updates, and returns the time until the next report.
     pub(super) fn report(&mut self) -> Result<Duration, ControlError> {
         let (lines, lost_lines) = self.shared.observers.take_tapped();
 

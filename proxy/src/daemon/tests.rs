@@ -9,7 +9,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::{fs, thread};
 
 use overlay_control::api::{
-    MeshNews, MeshTables, PROXY_NEEDED_FILE, ProxyReport, ProxyRequest, ProxyTables, SiteText, call,
+    MeshTables, MeshUpdate, PROXY_NEEDED_FILE, ProxyReport, ProxyRequest, ProxyTables, SiteText, call,
 };
 use overlay_control::frame::{
     self, MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PROTOCOL_VERSION, Reply, ReplyFrame, RequestFrame,
@@ -224,7 +224,7 @@ fn unneeded_mesh_proxy_ends_unless_it_runs_in_a_pod() {
         let daemon = FakeDaemon::start();
         let mut proxy = mesh_proxy(&daemon, unneeded);
         let tables = MeshTables { is_wanted: false, ..MeshTables::default() };
-        daemon.queue(Response::MeshNews(MeshNews { filter: 1, tables: Some(Box::new(tables)) }));
+        daemon.queue(Response::MeshNews(MeshUpdate { filter: 1, tables: Some(Box::new(tables)) }));
 
         assert_eq!(proxy.follower.poll(), NextPoll::Now);
         assert_eq!(*proxy.origin.borrow(), origin);
@@ -235,7 +235,7 @@ fn unneeded_mesh_proxy_ends_unless_it_runs_in_a_pod() {
 async fn new_filter_or_reconnect_outdates_the_checks_of_tickets() {
     let daemon = FakeDaemon::start();
     let mut proxy = mesh_proxy(&daemon, Unneeded::End);
-    let queue_filter = |filter| daemon.queue(Response::MeshNews(MeshNews { filter, tables: None }));
+    let queue_filter = |filter| daemon.queue(Response::MeshNews(MeshUpdate { filter, tables: None }));
 
     let tickets = &proxy.shared.tickets;
     answer_lookups(tickets, &["10.0.0.1", "10.0.0.1"]);

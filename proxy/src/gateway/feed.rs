@@ -1,4 +1,4 @@
-//! The thread that talks to the controller: it applies each update, and then says so with its news.
+//! The thread that talks to the controller: it applies each update, and then acknowledges it with a report.
 
 use std::convert::Infallible;
 use std::io;
@@ -9,7 +9,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use overlay_control::api::{GatewayHello, GatewayNews, GatewayUpdate, MAX_NEWS_BYTES, MAX_UPDATE_BYTES, SecretText};
+use overlay_control::api::{
+    GatewayHello, GatewayProxyReport, GatewayUpdate, MAX_PROXY_REPORT_BYTES, MAX_UPDATE_BYTES, SecretText,
+};
 use overlay_control::frame::{self, FrameError};
 use overlay_routes::gateway::authorities;
 use tokio::runtime::Handle;
@@ -95,7 +97,11 @@ impl Follower {
 
         let mut stream = dial(*address, tls::for_servers(Some(&trusted), tls::HTTP1)?)?;
         limit_silence(&stream, IDLE_TIMEOUT)?;
-        frame::write(&mut stream, &GatewayHello { token: SecretText::new(token.trim().to_owned()) }, MAX_NEWS_BYTES)?;
+        frame::write(
+            &mut stream,
+            &GatewayHello { token: SecretText::new(token.trim().to_owned()) },
+            MAX_PROXY_REPORT_BYTES,
+        )?;
         Ok(stream)
     }
 
@@ -110,14 +116,14 @@ impl Follower {
 
         loop {
             limit_silence(&stream, update.max_silence_ms.map_or(IDLE_TIMEOUT, Duration::from_millis))?;
-            let news = self.apply(update);
-            frame::write(&mut stream, &news, MAX_NEWS_BYTES)?;
+            let report = self.apply(update);
+            frame::write(&mut stream, &report, MAX_PROXY_REPORT_BYTES)?;
             update = read_update(&mut stream)?;
         }
     }
 
     /// Applies an update, and returns the response to it.
-    fn apply(&mut self, update: GatewayUpdate) -> GatewayNews {
+    fn apply(&mut self, update: GatewayUpdate) -> GatewayProxyReport {
         let shared = self.shared;
         let was_counted = shared.tables.load().is_counted;
 
@@ -138,7 +144,7 @@ impl Follower {
         metrics.truncate(if was_counted { MAX_SERIES } else { 0 });
         let (lines, lost_lines) = shared.observers.take_tapped();
 
-        GatewayNews { problems, failures: upstreams.failures, figures: metrics, lines, lost_lines }
+        GatewayProxyReport { problems, failures: upstreams.failures, figures: metrics, lines, lost_lines }
     }
 }
 

@@ -13,7 +13,7 @@ use super::event::Event;
 
 #[derive(Debug, Default)]
 pub(crate) struct Series {
-    has_news: AtomicBool,
+    has_updates: AtomicBool,
     statuses: [AtomicU64; 5],
     latencies: [AtomicU64; WAIT_BOUNDS_MS.len() + 1],
     latency_us: AtomicU64,
@@ -30,12 +30,12 @@ impl Series {
         if let Some(reason) = reason {
             *self.reasons.lock().entry(reason).or_default() += 1;
         }
-        self.has_news.store(true, Relaxed);
+        self.has_updates.store(true, Relaxed);
     }
 
     pub(super) fn count_bytes(&self, bytes: u64) {
         self.sent_bytes.fetch_add(bytes, Relaxed);
-        self.has_news.store(true, Relaxed);
+        self.has_updates.store(true, Relaxed);
     }
 
     pub(crate) fn count(&self, event: Event) {
@@ -45,7 +45,7 @@ impl Series {
     pub(crate) fn add(&self, event: Event, times: u64) {
         if times > 0 {
             *self.events.lock().entry(event).or_default() += times;
-            self.has_news.store(true, Relaxed);
+            self.has_updates.store(true, Relaxed);
         }
     }
 
@@ -98,7 +98,7 @@ impl Metrics {
         let mut taken = Vec::new();
         self.series.lock().retain(|(site, service), series| {
             let is_in_use = Arc::strong_count(series) > 1;
-            if series.has_news.swap(false, Relaxed) {
+            if series.has_updates.swap(false, Relaxed) {
                 taken.push(series.take(site, service));
             }
             is_in_use

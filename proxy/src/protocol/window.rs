@@ -22,7 +22,7 @@ const HEADROOM: u64 = 8;
 /// The pause after a measurement that has changed nothing.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The news from the readers of a connection's bodies.
+/// The feedback from the readers of a connection's bodies.
 #[derive(Debug, Default)]
 pub(crate) struct Consumption {
     pub(super) bytes: AtomicU64,

@@ -33,7 +33,7 @@ impl Import {
         let Self { key, rank, content, author } = self;
         let at_ms = if key.kind == Kind::POLICY { now_ms } else { rank };
 
-        let is_news = match known.register(&key).map(|register| register.newest().version()) {
+        let is_new = match known.register(&key).map(|register| register.newest().version()) {
             // Older hosts repeat what they were told, and some of their formats cannot express a trial.
             Some(newest) if newest.content.trial.is_some() && !key.kind.is_http() => {
                 rank > newest.rank.saturating_add(1)
@@ -53,12 +53,12 @@ impl Import {
             at_ms,
             author,
         };
-        (is_news && version.is_well_formed()).then(|| Entry::new(version, None))
+        (is_new && version.is_well_formed()).then(|| Entry::new(version, None))
     }
 }
 
 impl Definitions {
-    /// Adds versions from the state files of an older release, as far as they are news.
+    /// Adds versions from the state files of an older release, if they are new.
     pub fn import(&mut self, imports: impl IntoIterator<Item = Import>, now_ms: u64) {
         for import in imports {
             // The file's copy of the active version may lack the settings of a later release.

@@ -186,8 +186,8 @@ impl LabelTable {
                 continue;
             }
             let (labels, refused) = labels_of(store, peer, rib, self.received_from(peer.host));
-            let is_news = self.members.get(&peer.host).is_none_or(|(known, _)| *known != stamp);
-            if let Some(address) = refused.first().filter(|_| is_news) {
+            let has_changed = self.members.get(&peer.host).is_none_or(|(known, _)| *known != stamp);
+            if let Some(address) = refused.first().filter(|_| has_changed) {
                 refusals.push((peer.host, *address, refused.len()));
             }
             self.members.insert(peer.host, (stamp, Arc::new(labels)));

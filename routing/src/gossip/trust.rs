@@ -604,15 +604,15 @@ impl Trust {
         }
         let signed = decode_certificate_body(&store.get(&key)?.body).ok()?;
         let host = self.verify(&signed).ok()?.host_id();
-        let is_news = |held: &SignedCertificate| supersedes(&signed.certificate, &held.certificate);
+        let is_newer = |held: &SignedCertificate| supersedes(&signed.certificate, &held.certificate);
         // A date in the future would suspend the member's rights.
-        if !self.has_begun(&signed, now) || !self.reissued.get(&host).is_none_or(is_news) {
+        if !self.has_begun(&signed, now) || !self.reissued.get(&host).is_none_or(is_newer) {
             return None;
         }
         if host != self.local.host {
             self.reissued.insert(host, signed);
             Some(Reissued::Member(host))
-        } else if self.certificate.as_ref().is_some_and(is_news) {
+        } else if self.certificate.as_ref().is_some_and(is_newer) {
             Some(Reissued::Own(Box::new(signed)))
         } else {
             None

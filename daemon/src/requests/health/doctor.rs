@@ -115,13 +115,13 @@ impl Examiner {
 
     /// The problems from `status` that `doctor` does not check itself.
     fn known_problems(&self) -> Vec<Finding> {
-        let is_news = |problem: &Problem| !ASKED_FOR.contains(&problem.code.as_str());
+        let is_unreported = |problem: &Problem| !ASKED_FOR.contains(&problem.code.as_str());
         let of_peers = self.peer_report.peers().into_iter().flat_map(|peer| peer.problems);
         let keys = of_peers.filter(|problem| problem.code == PRESHARED_KEY);
         let (problems, mut worked_around) = self.status_report.problems_and_fallbacks();
         let of_packet_path = fallbacks::all(&self.packet_path);
         worked_around.retain(|fallback| of_packet_path.iter().all(|shown| shown.code != fallback.code));
-        let problems = problems.into_iter().filter(is_news).chain(keys);
+        let problems = problems.into_iter().filter(is_unreported).chain(keys);
         let finding = |problem: Problem| Finding {
             check: "status".to_owned(),
             status: FindingStatus::Bad,

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use overlay_control::api::{MeshNews, MeshProxyRequest, MeshRequest, MeshRun, MeshTables, Response, TicketInfo};
+use overlay_control::api::{MeshProxyRequest, MeshRequest, MeshRun, MeshTables, MeshUpdate, Response, TicketInfo};
 use overlay_control::{ApiError, Code};
 use overlay_wire::mesh::Side;
 
@@ -67,7 +67,7 @@ impl MeshRequests {
     }
 
     /// Waits a moment for tables or a filter that the proxy does not have.
-    async fn watch(&self, tables_revision: u64, filter_revision: u64) -> MeshNews {
+    async fn watch(&self, tables_revision: u64, filter_revision: u64) -> MeshUpdate {
         let is_newer = |tables: &Arc<MeshTables>| tables.revision != 0 && tables.revision != tables_revision;
         let mut tables = self.mesh.tables.subscribe();
         let mut filter = self.mesh.filter.subscribe();
@@ -79,7 +79,7 @@ impl MeshRequests {
 
         let current = Arc::clone(&tables.borrow());
         let newer = is_newer(&current).then(|| Box::new(MeshTables::clone(&current)));
-        MeshNews { filter: filter.borrow().revision, tables: newer }
+        MeshUpdate { filter: filter.borrow().revision, tables: newer }
     }
 
     /// The meaning of a ticket, while it is valid.

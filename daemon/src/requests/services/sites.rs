@@ -11,7 +11,7 @@ use overlay_definitions::older::meaning;
 use overlay_director::address_user;
 use overlay_director::coordinator::Coordinator;
 use overlay_director::definitions::{Proposal, Review, Verdict, no_right};
-use overlay_director::sites::{self, Planner, SiteContext, SiteInputs, SiteNews, trusted_servers};
+use overlay_director::sites::{self, GossipInputs, Planner, SiteContext, SiteInputs, trusted_servers};
 use overlay_routing::definitions::{Definitions, Edit, Entry};
 use overlay_wire::definition::{Key, Kind};
 use overlay_wire::edge::{EdgeDefinition, Public};
@@ -159,10 +159,10 @@ impl SiteRequests {
             return Ok(review);
         }
 
-        let (inputs, news) = self.read_inputs().await?;
+        let (inputs, update) = self.read_inputs().await?;
         let proposal = proposal.clone();
         let work = move |planner: &mut Planner| {
-            planner.review_urls(&proposal, &inputs, &news, &mut review);
+            planner.review_urls(&proposal, &inputs, &update, &mut review);
             review
         };
         self.sites.with_planner("planner of sites", work).await
@@ -182,16 +182,16 @@ impl SiteRequests {
         now_ms: u64,
         query: impl FnOnce(&SiteContext<'_>) -> T + Send + 'static,
     ) -> Result<T, ApiError> {
-        let (inputs, news) = self.read_inputs().await?;
-        let thread = tokio::task::spawn_blocking(move || query(&inputs.surroundings(&news, now_ms)));
+        let (inputs, update) = self.read_inputs().await?;
+        let thread = tokio::task::spawn_blocking(move || query(&inputs.surroundings(&update, now_ms)));
         thread.await.map_err(|_| ended("planner of sites"))
     }
 
-    async fn read_inputs(&self) -> Result<(SiteInputs, SiteNews), ApiError> {
+    async fn read_inputs(&self) -> Result<(SiteInputs, GossipInputs), ApiError> {
         let host = self.host_reader.read();
         let inputs = self.coordinator.read().site_inputs(&host);
-        let news = self.director.call(|done| Change::ReadSites(BTreeSet::new(), done)).await?;
-        Ok((inputs, news))
+        let update = self.director.call(|done| Change::ReadSites(BTreeSet::new(), done)).await?;
+        Ok((inputs, update))
     }
 
     /// Refuses on a host without a proxy.

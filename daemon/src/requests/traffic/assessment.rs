@@ -148,9 +148,9 @@ impl Assessor {
         let mut planning = None;
         if candidate.needs_planner() {
             let inputs = self.coordinator.read().site_inputs(&context.host);
-            let news = self.member_queries.director.call(|done| Change::ReadSites(Default::default(), done)).await?;
+            let update = self.member_queries.director.call(|done| Change::ReadSites(Default::default(), done)).await?;
             let planner = self.exposure_reader.sites.with_planner("planner of sites", |it| it.scratch_copy()).await?;
-            planning = Some((planner, inputs, news));
+            planning = Some((planner, inputs, update));
         }
         on_thread(move || exposure::assess(&context, &reports, &candidate, planning)).await
     }

@@ -1,9 +1,9 @@
-//! The collections that policies are made from, and their news in the form that the policy store takes.
+//! The collections that policies are made from, and their updates in the form that the policy store takes.
 
 use std::collections::BTreeMap;
 
 use crate::edge;
-use crate::policies::{News, Object, Reduce, Scope};
+use crate::policies::{Object, Reduce, Scope, WatchUpdate};
 use crate::watch::{Collection, Event, Versioned};
 
 /// The versions of ClusterNetworkPolicy that are understood, the newest first.
@@ -56,19 +56,19 @@ impl<T: Reduce + 'static> Versioned for Object<T> {
     }
 }
 
-/// Turns a watch's events into news. A list is handed on only when it is complete.
-pub(super) fn as_news<T>(tell: impl Fn(News<T>)) -> impl FnMut(Event<Object<T>>) {
+/// Turns a watch's events into updates. A list is handed on only when it is complete.
+pub(super) fn as_updates<T>(tell: impl Fn(WatchUpdate<T>)) -> impl FnMut(Event<Object<T>>) {
     let mut listed = BTreeMap::new();
     move |event| match event {
         Event::Init => listed.clear(),
         Event::InitApply(Object { key, entry }) => drop(listed.insert(key, entry)),
-        Event::InitDone(version) => tell(News::All(std::mem::take(&mut listed), version)),
+        Event::InitDone(version) => tell(WatchUpdate::All(std::mem::take(&mut listed), version)),
         Event::Apply(Object { key, entry }) => {
             let version = entry.version.clone();
-            tell(News::One(key, Some(entry), version));
+            tell(WatchUpdate::One(key, Some(entry), version));
         }
-        Event::Delete(Object { key, entry }) => tell(News::One(key, None, entry.version)),
-        Event::Bookmark(version) => tell(News::Bookmark(version)),
-        Event::Lost => tell(News::Lost),
+        Event::Delete(Object { key, entry }) => tell(WatchUpdate::One(key, None, entry.version)),
+        Event::Bookmark(version) => tell(WatchUpdate::Bookmark(version)),
+        Event::Lost => tell(WatchUpdate::Lost),
     }
 }

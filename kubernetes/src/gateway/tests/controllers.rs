@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use hyper::Method;
 use kube::client::Body;
 use kube::{Api, Client};
-use overlay_control::api::{GATEWAY_CONTROLLER, GatewayNews, GatewayUpdate};
+use overlay_control::api::{GATEWAY_CONTROLLER, GatewayProxyReport, GatewayUpdate};
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
@@ -126,7 +126,7 @@ impl Running {
     async fn connect_proxy(&self) {
         let (mut stream, _) = self.greet(json!({ "token": "valid" })).await.unwrap();
         spawn_local(async move {
-            while send(&mut stream, &GatewayNews::default()).await.is_ok()
+            while send(&mut stream, &GatewayProxyReport::default()).await.is_ok()
                 && receive::<GatewayUpdate>(&mut stream).await.is_ok()
             {}
         });

@@ -218,8 +218,8 @@ impl<'a> Round<'a> {
             match self.objection_to_keeping(applicant, address) {
                 None => self.grant(applicant, address),
                 Some(why) => {
-                    let is_news = applicant.released.iter().all(|(other, _)| *other != address);
-                    if is_news && applicant.claim.ingress.contains(&address) {
+                    let is_new = applicant.released.iter().all(|(other, _)| *other != address);
+                    if is_new && applicant.claim.ingress.contains(&address) {
                         applicant.released.push((address, why));
                     }
                     self.leaving.insert(address);

@@ -28,8 +28,12 @@ fn entries(tables: &PolicyTables) -> usize {
     tables.policies.values().map(|policy| policy_entries(policy)).sum()
 }
 
-fn follow(store: &mut PolicyStore, tables: &mut PolicyTables, news: News<overlay_wire::kubernetes::policy::Policy>) {
-    store.update_network_policies(news);
+fn follow(
+    store: &mut PolicyStore,
+    tables: &mut PolicyTables,
+    update: WatchUpdate<overlay_wire::kubernetes::policy::Policy>,
+) {
+    store.update_network_policies(update);
     difference(store).into_iter().for_each(|chunk| tables.apply(chunk));
 }
 

@@ -1,7 +1,7 @@
 //! The conversation between the proxies of a Kubernetes Gateway and their controller, and what `overlayctl trace` learns of a Gateway.
 //!
-//! A proxy sends [`GatewayHello`] over TLS, and then [`GatewayNews`] and [`GatewayUpdate`] take turns. Each is a frame. The proxy sends
-//! its news once the last update is active, and the controller answers when something has changed or a heartbeat is due.
+//! A proxy sends [`GatewayHello`] over TLS, and then [`GatewayProxyReport`] and [`GatewayUpdate`] take turns. Each is a frame. The proxy sends
+//! its report once the last update is active, and the controller answers when something has changed or a heartbeat is due.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +14,8 @@ use super::proxy::{PoolInstance, RequestLine, SiteFigure, UpstreamFailure};
 pub const GATEWAY_CONTROLLER: &str = "overlay-gateway";
 /// The largest update, in bytes. The first has all routes and keys of a Gateway.
 pub const MAX_UPDATE_BYTES: usize = 256 << 20;
-/// The largest news, in bytes.
-pub const MAX_NEWS_BYTES: usize = 4 << 20;
+/// The largest report of a proxy, in bytes.
+pub const MAX_PROXY_REPORT_BYTES: usize = 4 << 20;
 
 /// The first message of a proxy.
 #[derive(Clone, Serialize, Deserialize)]
@@ -24,10 +24,10 @@ pub struct GatewayHello {
     pub token: super::secret::SecretText,
 }
 
-/// News from a proxy.
+/// A report from a proxy.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct GatewayNews {
+pub struct GatewayProxyReport {
     /// The parts of the updates so far that it cannot honour.
     pub problems: Vec<Problem>,
     /// Its lasting failures towards instances.

@@ -47,12 +47,12 @@ requests! {
             revision: u64,
             /// The last revision of the filter that it has heard of.
             filter: u64,
-        } => changes: true; answer: MeshNews,
+        } => changes: true; answer: MeshUpdate,
         /// Says that the proxy runs, at least once a second. The answer has `changed` if the daemon lacks its state.
         Report {
             /// The addresses of its endpoint.
             addresses: Vec<IpAddr>,
-            /// Its news. The site of a figure is made by [`caller_key`].
+            /// Its report. The `site` of its stats is made by [`caller_key`].
             report: Box<ProxyReport>,
         } => changes: true; answer: Done,
         /// Asks what a ticket stands for.
@@ -131,7 +131,7 @@ pub struct MeshServiceInfo {
 /// The answer to a proxy's watch.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct MeshNews {
+pub struct MeshUpdate {
     /// The revision of the filter. When it changes, the checks of tickets may have changed.
     pub filter: u64,
     /// The tables, if they have changed.

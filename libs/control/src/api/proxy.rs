@@ -340,7 +340,7 @@ impl ProxyState {
     pub const MAX_KEY_HOLDERS: usize = 256;
 }
 
-/// News from a proxy.
+/// A report from a proxy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ProxyReport {

@@ -25,7 +25,7 @@ use super::limit::{LimitInfo, LimitRequest};
 use super::membership::{
     CertificateInfo, Export, Invitation, Joined, MembershipRequest, MembershipResponse, TokenInfo,
 };
-use super::mesh::{MeshFigure, MeshNews, MeshProxyRequest, MeshRequest, MeshStatus, MeshTables, TicketInfo};
+use super::mesh::{MeshFigure, MeshProxyRequest, MeshRequest, MeshStatus, MeshTables, MeshUpdate, TicketInfo};
 use super::nat::{NatRequest, PublishedPort};
 use super::network::{
     DoctorMode, Event, Finding, Flow, FlowSelector, PingProgress, PolicyView, RouteAdded, RouteEntry, RouteWhy,
@@ -357,8 +357,8 @@ requests! {
         MeshTables(Box<MeshTables>),
         /// That proxy's counters.
         MeshFigures(Vec<MeshFigure>),
-        /// The news for that proxy.
-        MeshNews(MeshNews),
+        /// The update for that proxy.
+        MeshNews(MeshUpdate),
         /// The meaning of a ticket, if it is valid.
         Ticket(Option<Box<TicketInfo>>),
         /// The addresses of a name.

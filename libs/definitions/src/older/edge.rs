@@ -10,7 +10,7 @@ use overlay_wire::edge::{EdgeDefinition, Purpose};
 use overlay_wire::gossip::edge::{EdgeDefinitions, TimedEdgeDefinition};
 
 use super::Exchange;
-use super::timed::{import_of, is_news, plain_versions};
+use super::timed::{import_of, is_update, plain_versions};
 use crate::stored::{ParsedDefinitions, edge_key};
 
 /// Returns the imports for the state file of the host `owner`.
@@ -20,7 +20,7 @@ pub fn edge_imports(book: &Book, owner: &Author) -> Vec<Import> {
     versions.map(|((purpose, name), version)| import_of(edge_key(purpose, &name), &version, owner.clone())).collect()
 }
 
-/// Imports the news in a member's records, if it is an older author. Returns whether some are from a fast clock, and have to be
+/// Imports the updates in a member's records, if it is an older author. Returns whether some are from a fast clock, and have to be
 /// tried again.
 pub fn import(
     here: &mut Exchange<'_>,
@@ -35,7 +35,7 @@ pub fn import(
     let mut imports = Vec::new();
     for ((purpose, name), version) in versions {
         let key = edge_key(*purpose, name);
-        if is_news(known, &key, version) {
+        if is_update(known, &key, version) {
             imports.push(import_of(key, version, Author { host: member.host, name: member.name.clone() }));
         }
     }

@@ -13,7 +13,7 @@ use overlay_wire::gossip::services::{HostZone, TimedDefinition};
 use overlay_wire::service::Definition;
 
 use super::Exchange;
-use super::timed::{import_of, is_news, plain_versions};
+use super::timed::{import_of, is_update, plain_versions};
 use crate::stored::{ParsedDefinitions, ParsedVersion, configured_text, is_configured};
 
 /// Service definitions in the older formats.
@@ -52,7 +52,7 @@ impl ServiceMirror {
         self.mirror != Some(gossip.mirror())
     }
 
-    /// Imports the news from older members and from this host's state file.
+    /// Imports the updates from older members and from this host's state file.
     pub fn import(
         &self,
         here: &mut Exchange<'_>,
@@ -74,7 +74,7 @@ impl ServiceMirror {
             }
 
             let author = Author { host: member.host, name: member.name.clone() };
-            for import in news(known, &records.definitions, &author) {
+            for import in updates(known, &records.definitions, &author) {
                 if is_older || here.gossip.definitions().current(&import.key).is_none() {
                     let list = if records.copies.contains(&import.key.name) { &mut copies } else { &mut originals };
                     list.push(import);
@@ -82,7 +82,7 @@ impl ServiceMirror {
             }
         }
 
-        for import in news(known, &saved.definitions, &own) {
+        for import in updates(known, &saved.definitions, &own) {
             if !saved.copies.contains(&import.key.name) {
                 originals.push(import);
             } else if import.content.text.is_none()
@@ -177,14 +177,14 @@ fn awaits_import(here: &Exchange<'_>, name: &str, version: &TimedDefinition) -> 
     }
 }
 
-fn news(
+fn updates(
     known: &ParsedDefinitions<Definition>,
     versions: &BTreeMap<String, TimedDefinition>,
     author: &Author,
 ) -> Vec<Import> {
     let keyed = versions.iter().map(|(name, version)| (Key::new(Kind::SERVICE, name), version));
-    let news = keyed.filter(|(key, version)| is_news(known, key, version));
-    news.map(|(key, version)| import_of(key, version, author.clone())).collect()
+    let updates = keyed.filter(|(key, version)| is_update(known, key, version));
+    updates.map(|(key, version)| import_of(key, version, author.clone())).collect()
 }
 
 /// Returns the services of the configuration that the store lacks, or has not marked as such.
@@ -200,7 +200,7 @@ fn configured_imports(
         let key = Key::new(Kind::SERVICE, name);
         let is_marked = here.gossip.definitions().text(&key, here.unix_ms).is_some_and(is_configured);
 
-        if !is_marked || is_news(known, &key, version) {
+        if !is_marked || is_update(known, &key, version) {
             let mut import = import_of(key, version, own.clone());
             import.content.text = version.definition.as_ref().map(configured_text);
             imports.push(import);

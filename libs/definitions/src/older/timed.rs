@@ -12,8 +12,8 @@ use crate::stored::{ParsedDefinitions, ParsedVersion, StoredText};
 /// The most removals in the older formats, whose room is limited. Older releases keep as many.
 const MAX_REMOVALS: usize = 1024;
 
-/// Whether an older release's version may be news, rather than outdated or an echo of the active version.
-pub(super) fn is_news<T: StoredText>(known: &ParsedDefinitions<T>, key: &Key, version: &Timed<T>) -> bool {
+/// Whether an older release's version may be an update, rather than outdated or an echo of the active version.
+pub(super) fn is_update<T: StoredText>(known: &ParsedDefinitions<T>, key: &Key, version: &Timed<T>) -> bool {
     match known.versions.get(key) {
         Some(current) => version.at_ms >= current.entry.version().rank && *version != current.timed,
         None => known.source.current(key).is_none_or(|unreadable| version.at_ms > unreadable.version().rank),

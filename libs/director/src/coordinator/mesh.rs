@@ -201,9 +201,9 @@ impl Feature for Mesh {
     }
 
     fn due(&self, context: &RoundContext<'_>) -> Due {
-        let has_news =
+        let has_updates =
             if self.is_in_use() { self.progress.has_new_attachments } else { context.host.has_request_rules };
-        if has_news || self.progress.is_plan_outdated { Due::At(context.now.instant) } else { Due::Never }
+        if has_updates || self.progress.is_plan_outdated { Due::At(context.now.instant) } else { Due::Never }
     }
 
     fn handle_tick(&mut self, now: Instant) {

@@ -160,7 +160,7 @@ impl Rounds {
             Due::At(time) => Some(time),
             Due::Never => None,
         };
-        let for_proxy = feature.supervisor().has_news().then_some(now);
+        let for_proxy = feature.supervisor().has_updates().then_some(now);
         let for_tick = feature.is_in_use().then_some(schedule.next_tick);
 
         let earliest = [for_feature, for_proxy, for_tick].into_iter().flatten().min()?;
@@ -176,7 +176,7 @@ impl Rounds {
             feature.handle_tick(now);
         }
 
-        feature.supervisor().clear_news();
+        feature.supervisor().clear_updates();
         self.current = Some(Round { began: now, remaining: ORDER.iter(), has_job_in_flight: false });
     }
 

@@ -57,7 +57,7 @@ pub(super) struct Sites {
 /// The state that is reset at every start.
 #[derive(Debug, Default)]
 struct Progress {
-    has_news: bool,
+    has_updates: bool,
     has_new_definitions: bool,
     is_in_use: bool,
     /// The inputs of the newest plan.
@@ -103,20 +103,20 @@ impl Sites {
         self.supervisor.start(Phase::Unneeded);
         self.unread.extend(host.view.members.iter().map(|member| member.host));
         // Only a plan can tell that there are no sites.
-        self.progress = Progress { has_news: true, is_in_use: true, ..Progress::default() };
+        self.progress = Progress { has_updates: true, is_in_use: true, ..Progress::default() };
     }
 
     pub(super) fn handle_input(&mut self, input: Input) {
         match input {
-            Input::Catalogue => self.progress.has_news = true,
-            Input::Residents => self.progress.has_news |= self.progress.is_in_use,
+            Input::Catalogue => self.progress.has_updates = true,
+            Input::Residents => self.progress.has_updates |= self.progress.is_in_use,
             Input::Kubernetes | Input::Filter => {}
             Input::Document(member) => {
                 self.unread.insert(member);
-                self.progress.has_news = true;
+                self.progress.has_updates = true;
             }
             Input::MembersHeard => {
-                self.progress.has_news |= !self.has_heard_members;
+                self.progress.has_updates |= !self.has_heard_members;
                 self.has_heard_members = true;
             }
         }
@@ -127,7 +127,7 @@ impl Sites {
         let forgets_guards = !definitions.has_same(&self.definitions, Kind::KEPT_GUARDS);
         if mirror != self.mirror || concerns_urls || forgets_guards || !has_same_sites(definitions, &self.definitions) {
             self.progress.has_new_definitions = true;
-            self.progress.has_news = true;
+            self.progress.has_updates = true;
         }
 
         self.definitions = definitions.clone();
@@ -147,7 +147,7 @@ impl Sites {
     }
 
     pub(super) fn handle_lookup(&mut self, name: &str, result: Result<Resolved, String>) {
-        self.progress.has_news |= self.lookups.handle_result(name, result);
+        self.progress.has_updates |= self.lookups.handle_result(name, result);
     }
 
     pub(super) fn handle_report(&mut self, report: ProxyReport) -> Receipt {
@@ -277,7 +277,7 @@ impl Feature for Sites {
         if self.has_unplanned_write() {
             return Due::Immediately;
         }
-        if self.progress.has_news {
+        if self.progress.has_updates {
             return Due::At(context.now.instant);
         }
 
@@ -291,7 +291,7 @@ impl Feature for Sites {
     }
 
     fn plan(&mut self, context: &mut RoundContext<'_>) -> Option<Job> {
-        self.progress.has_news = false;
+        self.progress.has_updates = false;
 
         let inputs = self.inputs(context.host);
         if !self.is_plan_outdated(&inputs, context.now.unix_ms) {

@@ -113,7 +113,7 @@ pub struct ProxySupervisor {
     processes: Vec<Process>,
     /// `None` if the service manager must be told at once.
     last_signal: Option<Signal>,
-    has_news: bool,
+    has_updates: bool,
     pub(super) requests: RequestLog,
 }
 
@@ -164,7 +164,7 @@ impl ProxySupervisor {
             phase: Phase::Unneeded,
             processes: saved.into_iter().map(|endpoint| Process { endpoint, ..Process::default() }).collect(),
             last_signal: None,
-            has_news: false,
+            has_updates: false,
             requests: RequestLog::default(),
         }
     }
@@ -190,7 +190,7 @@ impl ProxySupervisor {
             process.problems = problems;
             process.endpoint.is_serving = state.is_serving;
             process.has_reported_state = true;
-            self.has_news = true;
+            self.has_updates = true;
         }
 
         // A process that has been replaced reports no connections, and must not keep its successor alive.
@@ -199,7 +199,7 @@ impl ProxySupervisor {
             process.silent_ticks = 0;
         }
 
-        self.has_news |= process.current_endpoint() != before;
+        self.has_updates |= process.current_endpoint() != before;
         self.requests.add_lines(report.lines, report.lost_lines);
 
         if process.has_reported_state { Receipt::Complete } else { Receipt::StateMissing }
@@ -211,13 +211,13 @@ impl ProxySupervisor {
         for process in &mut self.processes {
             if process.has_reported_state && process.is_serving() {
                 process.silent_ticks = MAX_SILENT_TICKS + 1;
-                self.has_news = true;
+                self.has_updates = true;
             }
         }
     }
 
     pub(super) fn handle_tap(&mut self, from: Option<u64>, now: Instant) -> Tapped {
-        self.has_news |= !self.requests.is_tapped();
+        self.has_updates |= !self.requests.is_tapped();
         self.requests.tap(from, now)
     }
 
@@ -276,12 +276,12 @@ impl ProxySupervisor {
     }
 
     /// Whether a report or a new tap calls for a round.
-    pub(super) fn has_news(&self) -> bool {
-        self.has_news
+    pub(super) fn has_updates(&self) -> bool {
+        self.has_updates
     }
 
-    pub(super) fn clear_news(&mut self) {
-        self.has_news = false;
+    pub(super) fn clear_updates(&mut self) {
+        self.has_updates = false;
     }
 
     /// The addresses of the process that gets new connections.

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use super::*;
 use crate::definitions::Proposal;
 use crate::sites::tests::commit;
-use crate::sites::{Planner, SavedSites, SiteNews, change_set, review};
+use crate::sites::{GossipInputs, Planner, SavedSites, change_set, review};
 
 const OWN: HostId = HostId([1; 16]);
 const CONFIG: &str =
@@ -105,8 +105,8 @@ impl Driver {
 
     fn define(&mut self, subject: Subject, name: &str, text: &str, trial_ms: Option<u64>) -> WriteId {
         let inputs = self.coordinator.site_inputs(&self.host);
-        let news = SiteNews::alone(OWN, &self.store);
-        let here = inputs.surroundings(&news, self.now.unix_ms);
+        let gossip_inputs = GossipInputs::alone(OWN, &self.store);
+        let here = inputs.surroundings(&gossip_inputs, self.now.unix_ms);
         let change = SiteDefinition { subject, name: name.into(), text: Some(text.into()) };
 
         let request = change_set(vec![change], trial_ms).unwrap();
@@ -165,8 +165,8 @@ impl Driver {
             Job::PlanSites { inputs, .. } => {
                 self.seen.site_plans += 1;
                 assert!(self.seen.site_plans < 100, "the coordinator plans without end");
-                let news = SiteNews::alone(OWN, &self.store);
-                JobResult::SitesPlanned(Box::new(self.planner.plan(&inputs, &news, self.now.unix_ms)))
+                let gossip_inputs = GossipInputs::alone(OWN, &self.store);
+                JobResult::SitesPlanned(Box::new(self.planner.plan(&inputs, &gossip_inputs, self.now.unix_ms)))
             }
             Job::OpenSiteWays { .. } => JobResult::WayOpened(ProxyKind::Sites),
             Job::SaveSites => {

@@ -17,7 +17,7 @@ use super::survey::Survey;
 use super::{ExposureContext, Reports, unjudged_notes};
 use crate::devices::{DeviceState, Devices, KnownDevice};
 use crate::plain_policy;
-use crate::sites::{Plan, Planner, SiteInputs, SiteNews};
+use crate::sites::{GossipInputs, Plan, Planner, SiteInputs};
 
 /// A change that has passed its review.
 #[derive(Debug, Clone)]
@@ -79,7 +79,7 @@ pub fn assess(
     context: &ExposureContext,
     reports: &Reports,
     candidate: &Candidate,
-    planning: Option<(Planner, SiteInputs, SiteNews)>,
+    planning: Option<(Planner, SiteInputs, GossipInputs)>,
 ) -> ExposureChange {
     let doubt = |why: String| ExposureChange { doubts: vec![why], ..ExposureChange::default() };
     let definitions = match definitions_after(context, candidate) {
@@ -172,13 +172,13 @@ fn devices_after(context: &ExposureContext, candidate: &Candidate, definitions: 
 
 /// Plans both states from the same inputs, so that a container which starts meanwhile is not taken for part of the change.
 fn plans(
-    (mut planner, inputs, mut news): (Planner, SiteInputs, SiteNews),
+    (mut planner, inputs, mut gossip_inputs): (Planner, SiteInputs, GossipInputs),
     context: &ExposureContext,
     after: &Definitions,
 ) -> [Plan; 2] {
     [&context.definitions, after].map(|definitions| {
-        news.definitions = definitions.clone();
-        planner.plan(&inputs, &news, context.now_ms).plan
+        gossip_inputs.definitions = definitions.clone();
+        planner.plan(&inputs, &gossip_inputs, context.now_ms).plan
     })
 }
 

@@ -38,7 +38,7 @@ pub(crate) struct SavedGateway {
 pub(crate) struct Kubernetes {
     pub(crate) frontends: Frontends,
     pub(crate) gateways: Gateways,
-    /// Whether the next update follows a predecessor, which has taken the news of changed Services.
+    /// Whether the next update follows a predecessor, which has taken the list of changed Services.
     is_loaded: bool,
     /// The host of the chosen gateway.
     current: Option<HostId>,

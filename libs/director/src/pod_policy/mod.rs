@@ -22,7 +22,7 @@ pub(crate) use self::pods::{OwnPods, Roster, SavedRoster};
 use crate::step_context::StepContext;
 use crate::{Census, HostKind, NodePolicies, Step, host_addresses};
 
-/// How long news of other nodes' pods is gathered while no policy needs it. The flow history and `trace` still read it.
+/// How long updates of other nodes' pods are gathered while no policy needs it. The flow history and `trace` still read it.
 const GATHER: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Default)]

@@ -42,7 +42,7 @@ pub struct SiteInputs {
 
 /// The inputs that come from gossip.
 #[derive(Debug)]
-pub struct SiteNews {
+pub struct GossipInputs {
     pub(crate) definitions: Definitions,
     pub(crate) is_receiving_definitions: bool,
     pub(crate) mirror: Mirror,
@@ -59,14 +59,14 @@ pub struct SiteNews {
 impl SiteInputs {
     /// Combines the inputs from both sources.
     #[must_use]
-    pub fn surroundings<'a>(&'a self, news: &'a SiteNews, now_ms: u64) -> SiteContext<'a> {
+    pub fn surroundings<'a>(&'a self, gossip_inputs: &'a GossipInputs, now_ms: u64) -> SiteContext<'a> {
         SiteContext {
             own: self.own,
             config: &self.config,
             view: &self.view,
             catalogue: &self.catalogue,
-            definers: &news.definers,
-            revoked: &news.revoked,
+            definers: &gossip_inputs.definers,
+            revoked: &gossip_inputs.revoked,
             proxy: &self.proxy,
             endpoint: &self.endpoint,
             has_heard_members: self.has_heard_members,
@@ -90,7 +90,7 @@ impl SiteInputs {
     }
 }
 
-impl SiteNews {
+impl GossipInputs {
     /// Reads the definitions, the rights of all hosts, and the documents of the `unread` members.
     #[must_use]
     pub fn read(gossip: &Gossip, view: &View, unread: &BTreeSet<HostId>) -> Self {
@@ -113,8 +113,8 @@ impl SiteNews {
 }
 
 #[cfg(test)]
-impl SiteNews {
-    /// The news of a host that has the permission, and no members.
+impl GossipInputs {
+    /// The gossip inputs of a host that has the permission, and no members.
     pub(crate) fn alone(own: HostId, definitions: &Definitions) -> Self {
         Self {
             definitions: definitions.clone(),

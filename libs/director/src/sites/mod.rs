@@ -50,7 +50,7 @@ pub use self::change::{public_addresses, review, review_verdict, verdict_notes};
 pub use self::claims::has_claims;
 pub use self::definitions::{MeshDefinitions, ServiceOutline};
 pub use self::devices::refused_devices;
-pub use self::inputs::{SiteInputs, SiteNews};
+pub use self::inputs::{GossipInputs, SiteInputs};
 pub(crate) use self::lookups::LookupSchedule;
 pub use self::lookups::Resolved;
 pub use self::name_owners::NameOwners;

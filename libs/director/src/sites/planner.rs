@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::backend_access::{BackendAccess, SavedAccess};
 use super::definitions::Definitions;
-use super::inputs::{SiteInputs, SiteNews};
+use super::inputs::{GossipInputs, SiteInputs};
 use super::kept_guards::KeptGuards;
 use super::lookups::Lookups;
 use super::name_owners::NameOwners;
@@ -116,22 +116,28 @@ impl Planner {
     }
 
     /// Works out everything that follows from the definitions.
-    pub fn plan(&mut self, inputs: &SiteInputs, news: &SiteNews, now_ms: u64) -> PlannedSites {
-        let mut here = inputs.surroundings(news, now_ms);
-        self.recovery.advance(self.checkpoint.dependencies.as_ref(), news, &here);
+    pub fn plan(&mut self, inputs: &SiteInputs, gossip_inputs: &GossipInputs, now_ms: u64) -> PlannedSites {
+        let mut here = inputs.surroundings(gossip_inputs, now_ms);
+        self.recovery.advance(self.checkpoint.dependencies.as_ref(), gossip_inputs, &here);
         let is_complete = self.recovery == Recovery::Complete;
         here.has_heard_members &= is_complete;
 
-        self.read(news, &here);
+        self.read(gossip_inputs, &here);
         let name_of = |host| here.view.member(host).map_or_else(|| host.to_string(), |member| member.name.clone());
-        let imports = self.importer.poll_imports(&news.definitions, &news.older_authors, here.revoked, name_of, now_ms);
+        let imports = self.importer.poll_imports(
+            &gossip_inputs.definitions,
+            &gossip_inputs.older_authors,
+            here.revoked,
+            name_of,
+            now_ms,
+        );
 
         let proxies = proxies::assemble(&self.definitions, &self.presences, &inputs.own_addresses, &here);
-        self.adopt_guards(&proxies, news, &here);
+        self.adopt_guards(&proxies, gossip_inputs, &here);
         let claims = claims::assign(&mut self.holders, &self.definitions, &proxies, &here, |labelled, claims| {
-            self.guards.apply(labelled, claims, &self.definitions, &news.definitions, &here);
+            self.guards.apply(labelled, claims, &self.definitions, &gossip_inputs.definitions, &here);
         });
-        let mut urls = UrlPools::new(inputs, &news.definitions, &proxies, &here);
+        let mut urls = UrlPools::new(inputs, &gossip_inputs.definitions, &proxies, &here);
         let mut plan = Plan::new((&mut self.definitions, &mut self.backend_access), &mut urls, &proxies, claims, &here);
         plan.urls = urls.needs;
         plan.facts.listeners =
@@ -146,7 +152,7 @@ impl Planner {
         plan.warnings.extend(privacy::warnings(&self.definitions, &proxies, &here));
         plan.tables.former = self.former.update(&plan.tables.pools, here.catalogue, now_ms);
         plan.mesh = self.definitions.mesh.clone();
-        plan.published = self.document(&proxies, &plan.urls.lookups, news, &here);
+        plan.published = self.document(&proxies, &plan.urls.lookups, gossip_inputs, &here);
         plan.due_ms = self.due_ms(inputs, now_ms);
 
         if is_complete {
@@ -174,10 +180,16 @@ impl Planner {
     }
 
     /// Adds a fault to a review for each new URL that leads to the cluster's own ports or names.
-    pub fn review_urls(&self, proposal: &Proposal, inputs: &SiteInputs, news: &SiteNews, review: &mut Review) {
-        let here = inputs.surroundings(news, proposal.now_ms);
+    pub fn review_urls(
+        &self,
+        proposal: &Proposal,
+        inputs: &SiteInputs,
+        gossip_inputs: &GossipInputs,
+        review: &mut Review,
+    ) {
+        let here = inputs.surroundings(gossip_inputs, proposal.now_ms);
         let proxies = proxies::assemble(&self.definitions, &self.presences, &inputs.own_addresses, &here);
-        UrlPools::new(inputs, &news.definitions, &proxies, &here).review(proposal, review);
+        UrlPools::new(inputs, &gossip_inputs.definitions, &proxies, &here).review(proposal, review);
     }
 
     /// Returns the edit that ends the guards which labels have left on a name, or on the names below a wildcard.
@@ -203,30 +215,36 @@ impl Planner {
         Ok(())
     }
 
-    fn read(&mut self, news: &SiteNews, here: &SiteContext<'_>) {
-        for (member, document) in &news.documents {
+    fn read(&mut self, gossip_inputs: &GossipInputs, here: &SiteContext<'_>) {
+        for (member, document) in &gossip_inputs.documents {
             self.handle_parts(*member, document);
         }
         self.presences.forget_revoked(here);
 
-        self.is_unsaved |= !super::has_same_sites(&news.definitions, &self.definitions.source);
-        self.definitions.read(&news.definitions, here.now_ms);
+        self.is_unsaved |= !super::has_same_sites(&gossip_inputs.definitions, &self.definitions.source);
+        self.definitions.read(&gossip_inputs.definitions, here.now_ms);
     }
 
     /// The record of a host that is away may be out of date, so it does not count.
-    fn adopt_guards(&mut self, proxies: &[Proxy], news: &SiteNews, here: &SiteContext<'_>) {
+    fn adopt_guards(&mut self, proxies: &[Proxy], gossip_inputs: &GossipInputs, here: &SiteContext<'_>) {
         let of_proxies = proxies.iter().flat_map(|proxy| &proxy.hosts).filter_map(|host| host.id);
         for host in of_proxies.chain(here.definers.iter().copied()) {
             if here.view.member(host).is_some_and(|member| member.state.is_reachable())
                 && let Some(theirs) = self.presences.guards_of(host)
             {
-                self.guards.adopt(theirs, &news.definitions);
+                self.guards.adopt(theirs, &gossip_inputs.definitions);
             }
         }
     }
 
-    fn document(&self, proxies: &[Proxy], lookups: &Lookups, news: &SiteNews, here: &SiteContext<'_>) -> Parts {
-        let mut document = older::mirrored(&news.definitions, news.mirror, here.own, here.now_ms);
+    fn document(
+        &self,
+        proxies: &[Proxy],
+        lookups: &Lookups,
+        gossip_inputs: &GossipInputs,
+        here: &SiteContext<'_>,
+    ) -> Parts {
+        let mut document = older::mirrored(&gossip_inputs.definitions, gossip_inputs.mirror, here.own, here.now_ms);
 
         let mut hosts = proxies.iter().flat_map(|proxy| &proxy.hosts);
         let guards = self.guards.to_publish();

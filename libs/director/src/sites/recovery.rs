@@ -11,7 +11,7 @@ use overlay_wire::HostId;
 use serde::{Deserialize, Serialize};
 
 use super::SiteContext;
-use super::inputs::SiteNews;
+use super::inputs::GossipInputs;
 use super::proxies::Proxy;
 
 /// The longest wait for a member's large list of instances. It arrives at 48 KiB/s.
@@ -83,21 +83,31 @@ pub(super) enum Recovery {
 
 impl Recovery {
     /// Moves on. `saved` is absent if the last run had no proxies, or has not recorded its dependencies.
-    pub(super) fn advance(&mut self, saved: Option<&Dependencies>, news: &SiteNews, here: &SiteContext<'_>) {
+    pub(super) fn advance(
+        &mut self,
+        saved: Option<&Dependencies>,
+        gossip_inputs: &GossipInputs,
+        here: &SiteContext<'_>,
+    ) {
         let since_ms = match *self {
             Self::Starting => here.now_ms,
             Self::Waiting { since_ms } => since_ms,
             Self::Complete => return,
         };
 
-        let is_complete = knows_enough(saved, news, here, here.now_ms.abs_diff(since_ms));
+        let is_complete = knows_enough(saved, gossip_inputs, here, here.now_ms.abs_diff(since_ms));
         *self = if is_complete { Self::Complete } else { Self::Waiting { since_ms } };
     }
 }
 
-fn knows_enough(saved: Option<&Dependencies>, news: &SiteNews, here: &SiteContext<'_>, waited_ms: u64) -> bool {
-    if overlay_definitions::http_entries(&news.definitions).next().is_none() {
-        return here.has_heard_members && !news.is_receiving_definitions;
+fn knows_enough(
+    saved: Option<&Dependencies>,
+    gossip_inputs: &GossipInputs,
+    here: &SiteContext<'_>,
+    waited_ms: u64,
+) -> bool {
+    if overlay_definitions::http_entries(&gossip_inputs.definitions).next().is_none() {
+        return here.has_heard_members && !gossip_inputs.is_receiving_definitions;
     }
     let Some(saved) = saved else { return here.has_heard_members };
 
@@ -106,10 +116,13 @@ fn knows_enough(saved: Option<&Dependencies>, news: &SiteNews, here: &SiteContex
         // A site may have got a guard while this host was down.
         let has_contact =
             here.view.members.is_empty() || here.view.members.iter().any(|member| member.state.is_reachable());
-        return has_contact && !news.is_receiving_definitions && awaited.is_empty() && saved.are_proxy_hosts_back(here);
+        return has_contact
+            && !gossip_inputs.is_receiving_definitions
+            && awaited.is_empty()
+            && saved.are_proxy_hosts_back(here);
     }
 
-    let mut senders = news.sending_instances.iter().filter_map(|host| here.view.member(*host));
+    let mut senders = gossip_inputs.sending_instances.iter().filter_map(|host| here.view.member(*host));
     let is_downloading = senders.any(|member| member.state.is_reachable() && awaited.contains(member.name.as_str()));
     !is_downloading || waited_ms >= MAX_DOWNLOAD_MS
 }

@@ -131,13 +131,17 @@ impl Cluster {
         }
     }
 
-    fn news(&self) -> SiteNews {
-        SiteNews { definers: [OWN, OLDER].into(), older_authors: [OLDER].into(), ..SiteNews::alone(OWN, &self.store) }
+    fn gossip_inputs(&self) -> GossipInputs {
+        GossipInputs {
+            definers: [OWN, OLDER].into(),
+            older_authors: [OLDER].into(),
+            ..GossipInputs::alone(OWN, &self.store)
+        }
     }
 
     fn review(&self, request: ChangeSet) -> Review {
         let proposal = Proposal::new(self.store.clone(), request, self.now_ms).unwrap();
-        review(&proposal, &self.inputs().surroundings(&self.news(), self.now_ms))
+        review(&proposal, &self.inputs().surroundings(&self.gossip_inputs(), self.now_ms))
     }
 
     fn write(&mut self, subject: Subject, name: &str, text: &str, trial_ms: Option<u64>) -> Result<(), ApiError> {
@@ -148,20 +152,23 @@ impl Cluster {
 
     /// Confirms the running trials, and returns their number.
     fn confirm(&mut self) -> usize {
-        let review =
-            review_verdict(&self.store, Verdict::Confirm, &self.inputs().surroundings(&self.news(), self.now_ms));
+        let review = review_verdict(
+            &self.store,
+            Verdict::Confirm,
+            &self.inputs().surroundings(&self.gossip_inputs(), self.now_ms),
+        );
         let count = review.edits.len();
         commit(&mut self.store, review, self.now_ms).unwrap();
         count
     }
 
-    fn plan_with(&mut self, news: &SiteNews) -> PlannedSites {
-        self.planner.plan(&self.inputs(), news, self.now_ms)
+    fn plan_with(&mut self, gossip_inputs: &GossipInputs) -> PlannedSites {
+        self.planner.plan(&self.inputs(), gossip_inputs, self.now_ms)
     }
 
     fn plan(&mut self) -> Plan {
         self.store.lapse_trials(self.now_ms);
-        self.plan_with(&self.news()).plan
+        self.plan_with(&self.gossip_inputs()).plan
     }
 
     /// Returns the state file.
@@ -272,7 +279,7 @@ fn member_without_the_right_defines_nothing_and_an_unreadable_site_is_closed() {
             cluster.now_ms,
         );
         cluster.planner.handle_parts(HostId([host; 16]), &sites::emit(&theirs.all()));
-        let imports = cluster.plan_with(&cluster.news()).imports;
+        let imports = cluster.plan_with(&cluster.gossip_inputs()).imports;
         cluster.store.import(imports, cluster.now_ms);
 
         assert_eq!(cluster.served("s.test"), expected);

@@ -125,7 +125,7 @@ impl Watched {
             };
         }
 
-        // No restart brings a name to another host, so that is reported at once. A third host is news only to itself.
+        // No restart brings a name to another host, so that is reported at once. A move to a third host is reported only there.
         if placement.keys().any(|host| !self.settled.contains_key(host)) {
             let kind = if placement.contains_key(own) && !self.settled.contains_key(own) {
                 Some(MoveKind::ArrivedHere)

@@ -26,7 +26,7 @@ impl Gossip {
         self.transport.peers.get(&host).is_some_and(is_older) && self.may_define_services(host)
     }
 
-    /// Adds versions from an older author's records, as far as they are news and not [early](Import::is_early).
+    /// Adds versions from an older author's records, if they are new and not [early](Import::is_early).
     pub fn import_definitions(&mut self, imports: impl IntoIterator<Item = Import>, now_ms: u64, now: Instant) {
         for import in imports {
             self.replication.replica.import(import, now_ms);

@@ -28,7 +28,7 @@ impl Gossip {
     /// [`Self::hold_box_key`] first.
     pub fn save(&self, sent: &mut SentRecords, now: Instant) -> SavedGossip {
         let generation = self.definitions_generation();
-        let has_news = generation > sent.definitions_generation.max(self.replication.receipts.saved);
+        let has_updates = generation > sent.definitions_generation.max(self.replication.receipts.saved);
         sent.definitions_generation = generation;
 
         let mut records = Vec::new();
@@ -54,7 +54,7 @@ impl Gossip {
             introduce_counter: self.contacts.introduce_counter,
             records: Blob(records),
             decisions: Blob(encode_records(&self.trust.save())),
-            definitions: has_news.then(|| Blob(self.definitions().encode(&self.local.cluster))),
+            definitions: has_updates.then(|| Blob(self.definitions().encode(&self.local.cluster))),
             documents: self.store.documents().filter_map(document).collect(),
             members: self.transport.peers.values().map(|peer| self.save_member(peer, now)).collect(),
             reflexive: self.reflexive.save(now),

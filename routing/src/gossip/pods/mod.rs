@@ -157,8 +157,8 @@ impl PodExchange {
         address: IpAddr,
         now: Instant,
     ) {
-        let is_news = self.own.has(&address) && !self.subscriptions.is_subscribed(member, address);
-        if is_news && self.nodes.speaks_with(store, member) {
+        let is_new = self.own.has(&address) && !self.subscriptions.is_subscribed(member, address);
+        if is_new && self.nodes.speaks_with(store, member) {
             self.subscriptions.subscribe(transport, &self.own, member, &[address], now);
         }
     }

@@ -10,7 +10,7 @@ use overlay_control::api::Problem;
 use overlay_director::coordinator::{Coordinator, HostState, Input, Job, JobResult, ProxyKind, SavedMesh};
 use overlay_director::definitions::Review;
 use overlay_director::exposure::ExposureContext;
-use overlay_director::sites::{Plan, Planner, SavedSites, SiteContext, SiteNews};
+use overlay_director::sites::{GossipInputs, Plan, Planner, SavedSites, SiteContext};
 use overlay_director::{Director, Input as DirectorInput, Now, Outputs};
 use overlay_routing::definitions::Definitions;
 use overlay_routing::gossip::{Gossip, GossipEvent};
@@ -148,7 +148,7 @@ impl Daemon {
         for (_, job) in due {
             let result = match job {
                 Job::PlanSites { inputs, unread } => {
-                    let news = SiteNews::read(gossip, &self.host.view, &unread);
+                    let news = GossipInputs::read(gossip, &self.host.view, &unread);
                     JobResult::SitesPlanned(Box::new(self.planner.plan(&inputs, &news, now.unix_ms)))
                 }
                 Job::OpenSiteWays { facts, publication } => {
@@ -182,7 +182,7 @@ impl Daemon {
         decide: impl FnOnce(&Definitions, &SiteContext<'_>) -> Review,
     ) {
         let inputs = self.coordinator.site_inputs(&self.host);
-        let news = SiteNews::read(gossip, &self.host.view, &BTreeSet::new());
+        let news = GossipInputs::read(gossip, &self.host.view, &BTreeSet::new());
         let review = decide(gossip.definitions(), &inputs.surroundings(&news, now.unix_ms));
         assert_eq!(review.faults, []);
 

@@ -24,20 +24,20 @@ pub(super) fn locate(
 ) -> (bool, bool) {
     let addresses = attachments.values().flat_map(|one| one.addresses.iter().map(move |ip| (*ip, one)));
     let at = LazyCell::new(|| addresses.collect::<BTreeMap<IpAddr, &LocalAttachment>>());
-    let (mut is_news, mut is_unsaved) = (false, false);
+    let (mut has_changed, mut is_unsaved) = (false, false);
     for entry in entries.values_mut().filter(|entry| entry.attachment.is_none()) {
         let there = at.get(&entry.registration.address).copied();
         let is_home = |there: &&LocalAttachment| entry.home.as_ref().is_none_or(|home| home.is(there));
         let host = there.filter(is_home);
         let is_away = entry.home.is_some() && host.is_none();
-        is_news |= std::mem::replace(&mut entry.is_away, is_away) != is_away;
+        has_changed |= std::mem::replace(&mut entry.is_away, is_away) != is_away;
         // Its names may have come later.
         if let Some(home) = host.map(Home::of).filter(|home| entry.home.as_ref() != Some(home)) {
             entry.home = Some(home);
             is_unsaved = true;
         }
     }
-    (is_news, is_unsaved)
+    (has_changed, is_unsaved)
 }
 
 impl Registry {

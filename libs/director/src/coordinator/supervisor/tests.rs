@@ -19,7 +19,7 @@ fn running(kind: ProxyKind, now: Instant) -> ProxySupervisor {
     let mut supervisor = ProxySupervisor::new(kind, Vec::new());
     supervisor.handle_report("proxy", &[], full_report(Vec::new()));
     supervisor.handle_demand(Demand::Wanted, now);
-    supervisor.clear_news();
+    supervisor.clear_updates();
     supervisor
 }
 
@@ -79,10 +79,10 @@ fn silent_proxy_is_revived_by_a_heartbeat_but_not_by_a_replaced_process() {
     fall_silent(&mut supervisor, now);
 
     supervisor.handle_report("proxy", &[], ProxyReport::default());
-    assert!(!supervisor.is_serving() && !supervisor.has_news());
+    assert!(!supervisor.is_serving() && !supervisor.has_updates());
 
     supervisor.handle_report("proxy", &[], heartbeat());
-    assert!(supervisor.is_serving() && supervisor.has_news());
+    assert!(supervisor.is_serving() && supervisor.has_updates());
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn exit_stops_a_proxy_at_once_unless_it_has_never_reported() {
     let mut restarted = ProxySupervisor::new(ProxyKind::Sites, supervisor.endpoints());
 
     supervisor.handle_exit();
-    assert!(!supervisor.is_serving() && supervisor.has_news());
+    assert!(!supervisor.is_serving() && supervisor.has_updates());
 
     restarted.handle_exit();
     assert!(restarted.is_serving());

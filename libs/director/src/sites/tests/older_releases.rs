@@ -21,11 +21,11 @@ fn document_has_definitions_only_for_older_members_and_its_echo_is_no_news() {
     let keys = Vec::from_iter(sites::parse(&cluster.plan().published).into_keys());
     assert_eq!(keys, [(Subject::Presence, String::new())]);
 
-    let document = cluster.plan_with(&SiteNews { mirror: Mirror::All, ..cluster.news() }).plan.published;
+    let document = cluster.plan_with(&GossipInputs { mirror: Mirror::All, ..cluster.gossip_inputs() }).plan.published;
     assert_eq!(sites::parse(&document).len(), 4);
 
     cluster.planner.handle_parts(OLDER, &document);
-    assert_eq!(cluster.plan_with(&cluster.news()).imports, []);
+    assert_eq!(cluster.plan_with(&cluster.gossip_inputs()).imports, []);
 }
 
 #[test]
@@ -47,9 +47,9 @@ fn older_host_gets_a_closed_stand_in_that_never_replaces_the_definition() {
     let mut cluster = Cluster::new();
     cluster.write(Subject::Site, "s.test", r#"{"min_tls":1.3,"to":"a"}"#, None).unwrap();
 
-    let document = cluster.plan_with(&SiteNews { mirror: Mirror::All, ..cluster.news() }).plan.published;
+    let document = cluster.plan_with(&GossipInputs { mirror: Mirror::All, ..cluster.gossip_inputs() }).plan.published;
     cluster.planner.handle_parts(OLDER, &document);
-    assert_eq!(cluster.plan_with(&cluster.news()).imports, []);
+    assert_eq!(cluster.plan_with(&cluster.gossip_inputs()).imports, []);
 
     let mut entries = sites::parse(&document);
     let edited = entries.get_mut(&(Subject::Site, "s.test".to_owned())).unwrap();
@@ -59,7 +59,7 @@ fn older_host_gets_a_closed_stand_in_that_never_replaces_the_definition() {
     *text = site::text(site::table(text).unwrap());
     edited.at_ms += 1;
     cluster.planner.handle_parts(OLDER, &sites::emit(&entries));
-    assert_eq!(cluster.plan_with(&cluster.news()).imports, []);
+    assert_eq!(cluster.plan_with(&cluster.gossip_inputs()).imports, []);
 
     let mut upgraded = Definitions::default();
     upgraded.import(serde_json::from_value::<SavedSites>(cluster.save()).unwrap().take_imports(&author()), 0);
@@ -74,12 +74,12 @@ fn version_waits_for_its_time_and_for_the_right_of_its_publisher() {
     let mut theirs = SiteBook::default();
     theirs.write((Subject::Proxy, "edge".to_owned()), None, LATER_MS);
     cluster.planner.handle_parts(OLDER, &sites::emit(&theirs.all()));
-    assert_eq!(cluster.plan_with(&cluster.news()).imports, []);
+    assert_eq!(cluster.plan_with(&cluster.gossip_inputs()).imports, []);
 
     cluster.now_ms = LATER_MS;
-    let waiting = cluster.plan_with(&SiteNews::alone(OWN, &cluster.store));
+    let waiting = cluster.plan_with(&GossipInputs::alone(OWN, &cluster.store));
     assert_eq!(waiting.imports, []);
     assert!(waiting.plan.due_ms.is_some());
 
-    assert_eq!(cluster.plan_with(&cluster.news()).imports.len(), 1);
+    assert_eq!(cluster.plan_with(&cluster.gossip_inputs()).imports.len(), 1);
 }

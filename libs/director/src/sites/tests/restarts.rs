@@ -3,7 +3,7 @@
 use super::*;
 
 fn is_complete(cluster: &mut Cluster) -> bool {
-    cluster.plan_with(&cluster.news()).is_complete
+    cluster.plan_with(&cluster.gossip_inputs()).is_complete
 }
 
 #[test]
@@ -35,7 +35,7 @@ fn instance_that_stays_away_delays_plans_only_until_the_members_are_heard() {
 #[test]
 fn empty_store_does_not_count_while_definitions_arrive() {
     let mut cluster = Cluster::default();
-    let planned = cluster.plan_with(&SiteNews { is_receiving_definitions: true, ..cluster.news() });
+    let planned = cluster.plan_with(&GossipInputs { is_receiving_definitions: true, ..cluster.gossip_inputs() });
     assert!(!planned.is_complete);
     assert!(planned.plan.due_ms.is_some());
 

@@ -20,7 +20,7 @@ fn plan(cluster: &mut Cluster) -> Plan {
         daemon_ports: vec![40_000],
         ..cluster.inputs()
     };
-    cluster.planner.plan(&inputs, &cluster.news(), cluster.now_ms).plan
+    cluster.planner.plan(&inputs, &cluster.gossip_inputs(), cluster.now_ms).plan
 }
 
 fn answer(cluster: &mut Cluster, addresses: &str) -> Plan {
@@ -69,7 +69,7 @@ fn addresses_outlast_failed_lookups_and_a_restart() {
     cluster.lookups = LookupSchedule::new(saved.checkpoint.lookups);
     cluster.restart();
 
-    let PlannedSites { plan, is_complete, .. } = cluster.plan_with(&cluster.news());
+    let PlannedSites { plan, is_complete, .. } = cluster.plan_with(&cluster.gossip_inputs());
     assert!(is_complete);
     assert_eq!(servers(&plan), ["192.0.2.7:443"]);
     assert!(plan.list.sites[0].notes[0].contains("no answer"));
