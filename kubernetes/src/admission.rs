@@ -10,7 +10,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::api::core::v1::ConfigMap;
-use overlay_control::api::{Contact, CustodyRequest, CustodyResponse, Problem, SecretText, call};
+use overlay_control::api::{Contact, NodeMembershipRequest, NodeMembershipResponse, Problem, SecretText, call};
 use overlay_control::{ApiError, ControlError, ProblemCode};
 use overlay_wire::HostId;
 use serde::{Deserialize, Serialize};
@@ -92,7 +92,10 @@ impl Published {
 ///
 /// # Errors
 /// When the daemon refuses or does not answer.
-pub(crate) async fn ask_daemon(daemon: &Daemon, request: CustodyRequest) -> Result<CustodyResponse, ApiError> {
+pub(crate) async fn ask_daemon(
+    daemon: &Daemon,
+    request: NodeMembershipRequest,
+) -> Result<NodeMembershipResponse, ApiError> {
     daemon.call_within(call::membership::Custody(request), DAEMON_TIMEOUT).await
 }
 

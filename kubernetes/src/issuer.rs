@@ -16,7 +16,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_control::api::{CustodyRequest, CustodyResponse, Lending, SecretText};
+use overlay_control::api::{Lending, NodeMembershipRequest, NodeMembershipResponse, SecretText};
 use overlay_control::{ApiError, Code};
 use rand_core::{OsRng, RngCore as _};
 use tokio::net::TcpListener;
@@ -133,8 +133,8 @@ async fn found(cluster: &Cluster, daemon: &Daemon, vault: &mut Vault) -> Result<
     let (pod_ranges, outside_pool) = founding::ranges(cluster).await?;
     let message =
         format!("Created the overlay: pods in {}, outside members in {}", list(&pod_ranges), list(&outside_pool));
-    let CustodyResponse::Save { state, .. } =
-        ask_daemon(daemon, CustodyRequest::Found { pod_ranges, outside_pool }).await?
+    let NodeMembershipResponse::Save { state, .. } =
+        ask_daemon(daemon, NodeMembershipRequest::Found { pod_ranges, outside_pool }).await?
     else {
         return Err(admission::unexpected());
     };
@@ -151,8 +151,8 @@ fn list(ranges: &[overlay_wire::Prefix]) -> String {
 async fn lend(cluster: &Cluster, daemon: &Daemon, vault: &mut Vault, state: SecretText) -> Result<u64, ApiError> {
     let nodes = cluster.nodes().await?;
     let own = cluster.node(&cluster.settings.node_name).await?;
-    let CustodyResponse::PodRanges(ranges) =
-        ask_daemon(daemon, CustodyRequest::PodRanges { state: state.clone() }).await?
+    let NodeMembershipResponse::PodRanges(ranges) =
+        ask_daemon(daemon, NodeMembershipRequest::PodRanges { state: state.clone() }).await?
     else {
         return Err(admission::unexpected());
     };
@@ -165,13 +165,13 @@ async fn lend(cluster: &Cluster, daemon: &Daemon, vault: &mut Vault, state: Secr
     let session = OsRng.next_u64();
     let mut lending = Lending { session, state, node: own.certificate_info, addresses: own.addresses, seeds };
     for _ in 0..LENDING_STEPS {
-        match ask_daemon(daemon, CustodyRequest::Lend(Box::new(lending.clone()))).await? {
-            CustodyResponse::Lent => return Ok(session),
-            CustodyResponse::Save { state, .. } => {
+        match ask_daemon(daemon, NodeMembershipRequest::Lend(Box::new(lending.clone()))).await? {
+            NodeMembershipResponse::Lent => return Ok(session),
+            NodeMembershipResponse::Save { state, .. } => {
                 vault.save(&state).await?;
                 lending.state = state;
             }
-            CustodyResponse::Pending => sleep(PAUSE.0).await,
+            NodeMembershipResponse::Pending => sleep(PAUSE.0).await,
             _ => return Err(admission::unexpected()),
         }
     }
@@ -182,19 +182,19 @@ async fn lend(cluster: &Cluster, daemon: &Daemon, vault: &mut Vault, state: Secr
 async fn save_changes(cluster: &Cluster, daemon: &Daemon, vault: &mut Vault, session: u64) -> Result<(), ApiError> {
     let (mut saved, mut checked) = (0, Instant::now());
     loop {
-        let polled = match ask_daemon(daemon, CustodyRequest::Poll { session, saved }).await {
+        let polled = match ask_daemon(daemon, NodeMembershipRequest::Poll { session, saved }).await {
             Err(error) if error.code == Code::NotIssuer.name() => return Ok(()),
             polled => polled?,
         };
         match polled {
-            CustodyResponse::Save { number, state } => {
+            NodeMembershipResponse::Save { number, state } => {
                 vault.save(&state).await?;
                 (saved, checked) = (number, Instant::now());
                 cluster.changed.notify_one();
             }
-            CustodyResponse::Pending if checked.elapsed() < CHECK_EVERY => {}
-            CustodyResponse::Pending if vault.has_changed().await => return Ok(()),
-            CustodyResponse::Pending => checked = Instant::now(),
+            NodeMembershipResponse::Pending if checked.elapsed() < CHECK_EVERY => {}
+            NodeMembershipResponse::Pending if vault.has_changed().await => return Ok(()),
+            NodeMembershipResponse::Pending => checked = Instant::now(),
             _ => return Err(admission::unexpected()),
         }
     }

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use overlay_control::api::{
-    CertifiedNode, CustodyRequest, CustodyResponse, NodeMembership, NodeMembershipStatus, SecretText, call,
+    CertifiedNode, NodeMembership, NodeMembershipRequest, NodeMembershipResponse, NodeMembershipStatus, SecretText,
+    call,
 };
 use overlay_control::{ApiError, Code};
 use overlay_wire::{HostId, Prefix};
@@ -136,8 +137,8 @@ impl Joiner {
 
     async fn node_status(&self, seen: &Seen) -> Result<NodeMembershipStatus, ApiError> {
         let issuer = seen.issuer.as_ref().and_then(|issuer| issuer.host);
-        match ask_daemon(&self.daemon, CustodyRequest::Standing { issuer }).await? {
-            CustodyResponse::Standing(node_status) => Ok(node_status),
+        match ask_daemon(&self.daemon, NodeMembershipRequest::Standing { issuer }).await? {
+            NodeMembershipResponse::Standing(node_status) => Ok(node_status),
             _ => Err(admission::unexpected()),
         }
     }
@@ -188,7 +189,9 @@ impl Joiner {
         let host = member.filter(|member| !has_lost_identity(member)).map(|member| member.host);
         match ask_issuer(seen, host).await? {
             Answer::Refused(error) => Err(error),
-            Answer::Member(contact) => ask_daemon(&self.daemon, CustodyRequest::Introduce(contact)).await.map(drop),
+            Answer::Member(contact) => {
+                ask_daemon(&self.daemon, NodeMembershipRequest::Introduce(contact)).await.map(drop)
+            }
             Answer::Invitation { token, subnets } => {
                 if let Some(member) = member {
                     tracing::info!(host = %member.host, "giving up a membership that the issuer no longer accepts");
@@ -198,7 +201,7 @@ impl Joiner {
                         self.events.warning(&events::node(&self.node_name), "OverlayPodCidrChanged", PODS_CUT_OFF);
                     }
                 }
-                match ask_daemon(&self.daemon, CustodyRequest::Join { token }).await {
+                match ask_daemon(&self.daemon, NodeMembershipRequest::Join { token }).await {
                     Ok(_) => {
                         tracing::info!("joined the overlay");
                         Ok(())
@@ -214,7 +217,7 @@ impl Joiner {
     }
 
     async fn leave(&self, host: HostId, subnets: Vec<Prefix>, seen: &Seen) -> Result<(), ApiError> {
-        ask_daemon(&self.daemon, CustodyRequest::Leave { host, subnets }).await?;
+        ask_daemon(&self.daemon, NodeMembershipRequest::Leave { host, subnets }).await?;
         let left = async {
             loop {
                 match self.node_status(seen).await {

@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use overlay_control::api::{
-    CustodyRequest, Invitation, InviteRequest, MembershipResponse, Response, SecretText, TokenInfo,
+    Invitation, InviteRequest, MembershipResponse, NodeMembershipRequest, Response, SecretText, TokenInfo,
 };
 use overlay_control::{ApiError, Code, Timestamp, first_names};
 use overlay_director::PeerTable;
@@ -38,7 +38,7 @@ use overlay_wire::membership::{GrantAction, Regrant, Rights, SignedCertificate, 
 use rand_core::{OsRng, RngCore};
 use tokio::sync::{mpsc, watch};
 
-use super::custody;
+use super::issuer_state;
 use super::messages::{IssuerRequest, IssuerView, RightsWork, Unrenewed, Work};
 use super::refusals::{clock_doubted, followed, left_to, not_issuer, private_only, refused, retired};
 use super::store::Store;
@@ -53,7 +53,7 @@ use crate::state::gossip_view::GossipView;
 use crate::state::host_info::StaticHostInfo;
 use crate::state::settings::Settings;
 pub(crate) use ephemeral::EphemeralWatch;
-use lent::Custody;
+use lent::LentIssuerState;
 use rights::Transfers;
 
 /// Interval at which an idle issuer checks gossip for updates to its ledger.
@@ -80,7 +80,7 @@ pub(crate) struct IssuerTask {
     /// Whether the ledger failed to follow the members, and has to try again.
     pub(crate) lags: bool,
     /// The loan of the state, on a Kubernetes node.
-    pub(crate) custody: Custody,
+    pub(crate) lent_state: LentIssuerState,
     pub(crate) transfers: Transfers,
     pub(crate) ephemeral: EphemeralWatch,
 }
@@ -110,21 +110,21 @@ impl IssuerTask {
                 _ = follow_timer.tick(), if self.issuer.is_some() => None,
                 Some(work) = self.work.recv() => Some(work),
             };
-            if self.custody.loan.as_ref().is_some_and(|loan| loan.has_lapsed()) {
+            if self.lent_state.loan.as_ref().is_some_and(|loan| loan.has_lapsed()) {
                 self.end_loan("the issuer's pod is gone").await;
             }
             // Kubernetes assigns the subnets of nodes, so even an old copy of the ledger may admit them at once.
             let is_for_nodes = match &work {
-                None | Some(Work::Ask(IssuerRequest::Custody(_), _)) => true,
+                None | Some(Work::Ask(IssuerRequest::IssuerState(_), _)) => true,
                 // A join with an unknown token gets no answer, and must not hold up the nodes.
                 Some(Work::Join { datagram, .. }) => {
                     !self.issuer.as_ref().is_some_and(|issuer| issuer.may_allocate(datagram))
                 }
                 Some(_) => false,
             };
-            if matches!(work, Some(Work::Ask(IssuerRequest::Custody(CustodyRequest::Lend(_)), _))) {
+            if matches!(work, Some(Work::Ask(IssuerRequest::IssuerState(NodeMembershipRequest::Lend(_)), _))) {
                 // The pod does not poll while it lends, so nothing could be saved.
-            } else if self.custody.loan.is_some() && is_for_nodes {
+            } else if self.lent_state.loan.is_some() && is_for_nodes {
                 let has_updates = updates.has_changed().unwrap_or(false);
                 updates.mark_unchanged();
                 if has_updates || self.lags {
@@ -171,7 +171,7 @@ impl IssuerTask {
                 }
             }
             // The issuer's pod has given up, and asks again if it still needs to.
-            Work::Ask(IssuerRequest::Custody(_), done) if done.is_closed() => {}
+            Work::Ask(IssuerRequest::IssuerState(_), done) if done.is_closed() => {}
             Work::Ask(request, done) => {
                 // The caller may be gone; the change stays.
                 let _ = done.send(self.ask(request).await);
@@ -193,7 +193,7 @@ impl IssuerTask {
             tokens: issuer.tokens(),
             tokens_in_use: issuer.tokens_in_use(),
             problems: self.problems(issuer),
-            loan: self.custody.loan.clone(),
+            loan: self.lent_state.loan.clone(),
         });
         self.member_state.issuer.store(view.map(Arc::new));
     }
@@ -223,10 +223,10 @@ impl IssuerTask {
 
     /// Saves a change durably, applies it, and returns its result.
     async fn commit<T>(&mut self, pending: Pending<T>) -> Result<T, ApiError> {
-        match self.custody.loan.clone() {
+        match self.lent_state.loan.clone() {
             None => self.write(pending.state_bytes()).await?,
             Some(loan) => {
-                let state = custody::to_save(loan.next_number(), &pending.state_bytes())?;
+                let state = issuer_state::to_save(loan.next_number(), &pending.state_bytes())?;
                 if let Err(error) = loan.save(state).await {
                     self.end_loan(&error.why).await;
                     return Err(error);
@@ -241,8 +241,8 @@ impl IssuerTask {
     }
 
     fn issuer(&self) -> Result<&Issuer, ApiError> {
-        let is_node = || self.member_state.certificate().as_ref().is_some_and(custody::is_node);
-        self.issuer.as_ref().ok_or_else(|| if is_node() { custody::not_lent() } else { not_issuer() })
+        let is_node = || self.member_state.certificate().as_ref().is_some_and(issuer_state::is_node);
+        self.issuer.as_ref().ok_or_else(|| if is_node() { issuer_state::not_lent() } else { not_issuer() })
     }
 
     /// The issuer, if members still trust its key.
@@ -375,7 +375,7 @@ impl IssuerTask {
     /// Tells the members which requests to pass on. Tokens that are used up count too, so that their refusals get back.
     async fn publish_tokens(&self) {
         // Kubernetes nodes reach each other, and each has a token of its own.
-        let Some(issuer) = self.issuer.as_ref().filter(|_| self.custody.loan.is_none()) else { return };
+        let Some(issuer) = self.issuer.as_ref().filter(|_| self.lent_state.loan.is_none()) else { return };
         let rank = |token: &TokenView| (token.uses_left == 0 || token.is_revoked, Reverse(token.expires));
         let mut tokens: Vec<_> = issuer.tokens().iter().map(|token| (rank(token), token.id.0)).collect();
         tokens.sort_unstable();
@@ -549,7 +549,7 @@ impl IssuerTask {
                 self.regrant(requester, request).await?;
                 Ok(done("the certificate is reissued"))
             }
-            IssuerRequest::Custody(request) => self.custody(request).await.map(custody::answer),
+            IssuerRequest::IssuerState(request) => self.lent_state(request).await.map(issuer_state::answer),
         }
     }
 

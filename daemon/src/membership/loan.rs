@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use overlay_control::api::CustodyResponse;
+use overlay_control::api::NodeMembershipResponse;
 use overlay_control::{ApiError, Code};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -22,7 +22,7 @@ pub(crate) struct Loan {
     /// This host's endpoints according to its Node object.
     pub(crate) endpoints: Vec<SocketAddr>,
     /// The state that waits to be saved.
-    unsaved: watch::Sender<Option<CustodyResponse>>,
+    unsaved: watch::Sender<Option<NodeMembershipResponse>>,
     /// The number of the last state that the pod has saved.
     saved: watch::Sender<u64>,
     polled: Mutex<Instant>,
@@ -46,20 +46,20 @@ impl Loan {
     }
 
     /// Answers a poll of the pod.
-    pub(crate) async fn poll(&self, saved: u64) -> CustodyResponse {
+    pub(crate) async fn poll(&self, saved: u64) -> NodeMembershipResponse {
         *self.polled.lock() = Instant::now();
         self.saved.send_if_modified(|known| std::mem::replace(known, saved.max(*known)) < saved);
         let mut unsaved = self.unsaved.subscribe();
-        let is_new = |waiting: &Option<CustodyResponse>| matches!(waiting, Some(CustodyResponse::Save { number, .. }) if *number > saved);
+        let is_new = |waiting: &Option<NodeMembershipResponse>| matches!(waiting, Some(NodeMembershipResponse::Save { number, .. }) if *number > saved);
         let waiting = timeout(POLL_WAIT, unsaved.wait_for(is_new)).await;
-        waiting.ok().and_then(|waiting| waiting.ok()?.clone()).unwrap_or(CustodyResponse::Pending)
+        waiting.ok().and_then(|waiting| waiting.ok()?.clone()).unwrap_or(NodeMembershipResponse::Pending)
     }
 
     /// Hands a `Save` with [`Self::next_number`] to the pod and waits for its confirmation.
     ///
     /// # Errors
     /// When none comes. The Secret may then hold either state, so the loan must end.
-    pub(crate) async fn save(&self, state: CustodyResponse) -> Result<(), ApiError> {
+    pub(crate) async fn save(&self, state: NodeMembershipResponse) -> Result<(), ApiError> {
         let (number, mut saved) = (self.next_number(), self.saved.subscribe());
         self.unsaved.send_replace(Some(state));
         let is_saved = timeout(SILENCE, saved.wait_for(|saved| *saved >= number)).await.is_ok();
@@ -79,7 +79,7 @@ impl Loan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::custody::to_save;
+    use crate::membership::issuer_state::to_save;
 
     #[tokio::test]
     async fn change_is_saved_only_once_a_poll_confirms_its_number() {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use overlay_control::ApiError;
-use overlay_control::api::{CustodyRequest, InviteRequest, Problem, Response, SecretText};
+use overlay_control::api::{InviteRequest, NodeMembershipRequest, Problem, Response, SecretText};
 use overlay_director::revocation::Reason;
 use overlay_routing::membership::{CaKey, RecoveryPlan};
 use overlay_routing::membership::{TokenInUse, TokenView};
@@ -74,7 +74,7 @@ pub(crate) enum IssuerRequest {
     /// Give a member the rights that go by its name.
     GrantName(HostId),
     /// A request of the issuer's pod.
-    Custody(CustodyRequest),
+    IssuerState(NodeMembershipRequest),
 }
 
 /// A recovery whose statement has been verified.

@@ -3,9 +3,9 @@
 
 mod backup;
 pub(crate) mod copies;
-pub(crate) mod custody;
 mod found;
 mod issuer;
+pub(crate) mod issuer_state;
 mod join;
 mod join_calls;
 mod keeper;

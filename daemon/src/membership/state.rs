@@ -14,7 +14,7 @@ use overlay_wire::{HostId, Prefix};
 use tokio::sync::{Mutex, broadcast, mpsc, oneshot, watch};
 
 use super::messages::{Reply, RightsWork};
-use super::{IssuerView, Store, Work, custody};
+use super::{IssuerView, Store, Work, issuer_state};
 use crate::changes::director_handle::{Change, DirectorHandle, MembershipChange, RecoveryChange};
 use crate::process::errors::ended;
 use crate::state::gossip_view::GossipView;
@@ -102,7 +102,7 @@ impl MembershipState {
     /// # Errors
     /// When a file cannot be removed.
     pub(crate) fn leave_to_rejoin(&self, config: &Config, next_subnets: &[Prefix]) -> Result<(), ApiError> {
-        let outcome = custody::leave_to_rejoin(&self.store, config, next_subnets);
+        let outcome = issuer_state::leave_to_rejoin(&self.store, config, next_subnets);
         if self.store.saved_membership().is_none() {
             self.leave.send_replace(true);
         }

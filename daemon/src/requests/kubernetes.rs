@@ -1,6 +1,6 @@
 //! Requests of `overlay-kubernetes`: tables and reports.
 
-mod custody;
+mod issuer_state;
 pub(super) mod trial;
 
 use std::sync::Arc;

@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 
 use crate::changes::director_handle::{Change, DirectorHandle, MembershipChange};
 use crate::membership::NamedHosts;
-use crate::membership::{IssuerRequest, MembershipState, Unrenewed, Work, custody, decode_export, ended_tokens};
+use crate::membership::{IssuerRequest, MembershipState, Unrenewed, Work, decode_export, ended_tokens, issuer_state};
 use crate::process::clock::unix_now;
 use crate::process::errors::ended;
 use crate::requests::traffic::queries::MemberQueries;
@@ -89,9 +89,9 @@ impl MembershipRequests {
             }
             MembershipRequest::RouteGrant { prefix, member } => self.regrant(prefix, &member, GrantAction::Give).await,
             MembershipRequest::RouteRevoke { prefix, member } => self.regrant(prefix, &member, GrantAction::End).await,
-            MembershipRequest::Custody(request) => self.custody(request).await,
+            MembershipRequest::Custody(request) => self.issuer_state(request).await,
             MembershipRequest::CaExport { .. } | MembershipRequest::CaImport { .. } if self.is_node() => {
-                Err(custody::kept_in_secret())
+                Err(issuer_state::kept_in_secret())
             }
             MembershipRequest::CaExport { passphrase } => self.ask_issuer(IssuerRequest::Export(passphrase)).await,
             MembershipRequest::CaImport { export, passphrase } => {
@@ -237,7 +237,7 @@ impl MembershipRequests {
         let mut known: BTreeMap<HostId, (SignedCertificate, Option<CertificateStatus>)> = BTreeMap::new();
         if let Some(issuer) = &*self.member_state.issuer.load() {
             for signed in &issuer.issued {
-                if let Some(host) = custody::subject(signed) {
+                if let Some(host) = issuer_state::subject(signed) {
                     known.insert(host, (signed.clone(), None));
                 }
             }

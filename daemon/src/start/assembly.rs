@@ -487,7 +487,7 @@ fn issuer(parts: &Parts, identity: &IdentityKey, work: mpsc::Receiver<Work>) -> 
         work,
         was_restored: false,
         lags: false,
-        custody: Default::default(),
+        lent_state: Default::default(),
         transfers: Default::default(),
         ephemeral: EphemeralWatch::load(parts.member_state.store.directory()),
         definitions: parts.definitions.clone(),

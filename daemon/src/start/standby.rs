@@ -505,7 +505,7 @@ impl Backend for Standby {
                 *self.failure.lock() = None;
                 Ok(Response::Done { changed: true, notes: vec!["this host is no longer a member".to_owned()] })
             }
-            Request::Membership(MembershipRequest::Custody(request)) => self.custody(request).await,
+            Request::Membership(MembershipRequest::Custody(request)) => self.issuer_state(request).await,
             Request::Kubernetes(KubernetesRequest::Report { mut problems, .. }) => {
                 // A migration is not a reason for standby, so it is not shown as one.
                 let moves = problems.extract_if(.., |problem| problem.code == ProblemCode::KubernetesMigration.name());
@@ -546,7 +546,7 @@ async fn clear_host(state_dir: &Path) {
 mod tests {
     use std::path::Path;
 
-    use overlay_control::api::{CertifiedNode, CustodyRequest, CustodyResponse, Lending};
+    use overlay_control::api::{CertifiedNode, Lending, NodeMembershipRequest, NodeMembershipResponse};
     use overlay_wire::Encapsulation;
     use overlay_wire::policy::DefaultPolicy;
 
@@ -664,8 +664,10 @@ mod tests {
         let place = tempfile::tempdir().expect("a directory");
         let (standby, paths) = standby(place.path());
         std::fs::write(&standby.config_path, paths).expect("writable");
-        let ask = async |request| match standby.custody(request).await.expect("an answer") {
-            Response::Membership(MembershipResponse::Custody(CustodyResponse::Save { state, .. })) => Some(state),
+        let ask = async |request| match standby.issuer_state(request).await.expect("an answer") {
+            Response::Membership(MembershipResponse::Custody(NodeMembershipResponse::Save { state, .. })) => {
+                Some(state)
+            }
             _ => None,
         };
         let [pods, outside, subnets] =
@@ -673,9 +675,10 @@ mod tests {
         let node = CertifiedNode { name: "n1".to_owned(), label: "uid".to_owned(), subnets: subnets.clone() };
         let lend = |state| {
             let lending = Lending { session: 1, state, node: node.clone(), addresses: Vec::new(), seeds: Vec::new() };
-            CustodyRequest::Lend(Box::new(lending))
+            NodeMembershipRequest::Lend(Box::new(lending))
         };
-        let founded = ask(CustodyRequest::Found { pod_ranges: pods, outside_pool: outside }).await.expect("a state");
+        let founded =
+            ask(NodeMembershipRequest::Found { pod_ranges: pods, outside_pool: outside }).await.expect("a state");
         ask(lend(founded.clone())).await.expect("a state that is never saved");
         let certified = ask(lend(founded)).await.expect("a state with the certificate");
         assert_eq!(standby.store.saved_membership(), None);

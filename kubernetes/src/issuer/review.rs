@@ -6,7 +6,7 @@ use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, TokenRe
 use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
 use kube::api::PostParams;
-use overlay_control::api::{CustodyRequest, CustodyResponse, SecretText};
+use overlay_control::api::{NodeMembershipRequest, NodeMembershipResponse, SecretText};
 use overlay_control::{ApiError, Code};
 use overlay_wire::{HostId, Prefix};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -155,9 +155,9 @@ async fn admit(cluster: &Cluster, bearer: &Bearer, host: Option<HostId>) -> Resu
     check_subnets(&node, nodes.values(), &cluster.pod_ranges.lock())?;
     let subnets = node.certificate_info.subnets.clone();
     // All admissions share one connection, so that a crowd of nodes leaves room on the control socket.
-    match ask_daemon(&cluster.daemon, CustodyRequest::Admit { node: node.certificate_info, host }).await? {
-        CustodyResponse::Member(contact) => Ok(Answer::Member(contact)),
-        CustodyResponse::Invitation(token) => {
+    match ask_daemon(&cluster.daemon, NodeMembershipRequest::Admit { node: node.certificate_info, host }).await? {
+        NodeMembershipResponse::Member(contact) => Ok(Answer::Member(contact)),
+        NodeMembershipResponse::Invitation(token) => {
             tracing::info!(node = node.name, "invited a node");
             Ok(Answer::Invitation { token, subnets })
         }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::{Node, Service};
 use kube::Api;
 use kube::api::ListParams;
-use overlay_control::api::{CustodyRequest, CustodyResponse, Ledger, LedgerNode, call};
+use overlay_control::api::{Ledger, LedgerNode, NodeMembershipRequest, NodeMembershipResponse, call};
 use overlay_control::{ApiError, Code};
 use overlay_wire::membership::certificate::MAX_GRANTS;
 use overlay_wire::{HostId, Prefix};
@@ -62,7 +62,8 @@ impl Upkeep<'_> {
     /// Returns what failed. One step's failure does not keep the others from running.
     async fn round(&mut self) -> Vec<ApiError> {
         // Without a ledger the loan has ended, which is reported elsewhere.
-        let Ok(CustodyResponse::Ledger(ledger)) = ask_daemon(&self.daemon, CustodyRequest::Ledger).await else {
+        let Ok(NodeMembershipResponse::Ledger(ledger)) = ask_daemon(&self.daemon, NodeMembershipRequest::Ledger).await
+        else {
             return Vec::new();
         };
         let Ok(nodes) = self.cluster.nodes().await else { return Vec::new() };
@@ -96,8 +97,11 @@ impl Upkeep<'_> {
         if !is_complete || gone.is_empty() {
             return Ok(());
         }
-        ask_daemon(&self.daemon, CustodyRequest::Remove { hosts: gone.iter().map(|member| member.host).collect() })
-            .await?;
+        ask_daemon(
+            &self.daemon,
+            NodeMembershipRequest::Remove { hosts: gone.iter().map(|member| member.host).collect() },
+        )
+        .await?;
         for LedgerNode { host, node, .. } in gone {
             tracing::info!(node = node.name, %host, "revoked the member of a deleted Node");
         }
@@ -133,7 +137,8 @@ impl Upkeep<'_> {
         let mut ranges = fitting_ranges(all, MAX_GRANTS);
         loop {
             let domain = self.cluster.settings.cluster_domain.clone();
-            let request = CustodyRequest::Gateways { hosts: hosts.to_vec(), ranges: ranges.clone(), domain, dns };
+            let request =
+                NodeMembershipRequest::Gateways { hosts: hosts.to_vec(), ranges: ranges.clone(), domain, dns };
             match ask_daemon(&self.daemon, request).await {
                 Err(error) if error.code == Code::Invalid.name() && ranges.len() > 1 => {
                     ranges = fitting_ranges(all, ranges.len() - 1);

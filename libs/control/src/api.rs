@@ -6,7 +6,6 @@ pub mod call;
 mod capture;
 mod container;
 mod container_list;
-mod custody;
 mod definition;
 mod device;
 mod dns;
@@ -24,6 +23,7 @@ mod mesh;
 mod nat;
 mod network;
 mod networks;
+mod node_membership;
 mod policy;
 mod proxy;
 mod recording;
@@ -46,10 +46,6 @@ pub use answer::{Done, Flows, Killed, PingStarted, Ready};
 pub use capture::{CaptureRequest, CaptureVerdict, Captured, CapturedPacket, MAX_SNAPLEN};
 pub use container::{ContainerEnds, ContainerMatch, display_name, short_id};
 pub use container_list::{ContainerHealth, ContainerHost, ContainerInfo, ContainerList};
-pub use custody::{
-    CertifiedNode, Contact, CustodyRequest, CustodyResponse, Ledger, LedgerNode, Lending, NodeMembership,
-    NodeMembershipStatus,
-};
 pub use definition::{
     Base, ChangeReport, ChangeSet, ChangeSource, DefinitionChange, DefinitionFault, DefinitionInfo, DefinitionList,
     DefinitionRequest, LostVersion, NetworkDefinition, Pruning, RunningTrial, SETUP_RECORD, VersionSummary,
@@ -97,6 +93,10 @@ pub use network::{
 pub use networks::{
     AddressState, IpamAddress, IpamFinding, IpamRequest, IpamResponse, IpamUsage, NetworkCreate, NetworkHost,
     NetworkInfo, NetworkRequest, RememberedAddress,
+};
+pub use node_membership::{
+    CertifiedNode, Contact, Ledger, LedgerNode, Lending, NodeMembership, NodeMembershipRequest, NodeMembershipResponse,
+    NodeMembershipStatus,
 };
 pub use policy::{
     ClusterPolicyStatus, PolicyHost, PolicyHostState, PolicyRequest, PolicyRevision, PolicyStage, PolicyTexts,

@@ -84,7 +84,7 @@ impl IssuerTask {
             });
         }
         // A node that was the issuer before looks like a twin until it has heard that it lost its rights.
-        if let Some(twin) = issuer.twin().filter(|_| self.custody.loan.is_none()) {
+        if let Some(twin) = issuer.twin().filter(|_| self.lent_state.loan.is_none()) {
             let name = self.gossip_view.name_of(twin, &self.peer_table);
             problems.push(Problem {
                 code: ProblemCode::IssuerTwice.into(),

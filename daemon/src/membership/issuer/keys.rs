@@ -119,7 +119,7 @@ impl IssuerTask {
         self.send_to_director(MembershipChange::PublishAuthority(records)).await;
         self.listen().await;
         self.renew_own().await?;
-        if self.custody.loan.is_some() {
+        if self.lent_state.loan.is_some() {
             return Ok(done(
                 "the authority has a new key; run `overlayctl cert renew` on every member, then `overlayctl ca rotate --finish`",
             ));

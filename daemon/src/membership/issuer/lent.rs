@@ -6,7 +6,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use overlay_control::api::{
-    CertifiedNode, Contact, CustodyRequest, CustodyResponse, Ledger, LedgerNode, Lending, SecretText,
+    CertifiedNode, Contact, Ledger, LedgerNode, Lending, NodeMembershipRequest, NodeMembershipResponse, SecretText,
 };
 use overlay_control::{ApiError, Code};
 use overlay_routing::membership::{Gateways, Issuer, Quota, ca_id};
@@ -18,7 +18,7 @@ use rand_core::{OsRng, RngCore};
 
 use super::IssuerTask;
 use crate::changes::director_handle::MembershipChange;
-use crate::membership::custody::{self, node_refused, not_lent};
+use crate::membership::issuer_state::{self, node_refused, not_lent};
 use crate::membership::loan::Loan;
 use crate::membership::refusals::refused;
 use crate::process::clock::unix_now;
@@ -30,13 +30,13 @@ const INVITATIONS: (usize, u64) = (12, 60);
 
 /// The loan, and the limits on each Node, which outlast it.
 #[derive(Debug)]
-pub(crate) struct Custody {
+pub(crate) struct LentIssuerState {
     pub(super) loan: Option<Arc<Loan>>,
     replacements: Quota,
     invitations: Quota,
 }
 
-impl Default for Custody {
+impl Default for LentIssuerState {
     fn default() -> Self {
         Self {
             loan: None,
@@ -48,13 +48,16 @@ impl Default for Custody {
 
 impl IssuerTask {
     /// Answers the issuer's pod.
-    pub(super) async fn custody(&mut self, request: CustodyRequest) -> Result<CustodyResponse, ApiError> {
+    pub(super) async fn lent_state(
+        &mut self,
+        request: NodeMembershipRequest,
+    ) -> Result<NodeMembershipResponse, ApiError> {
         match request {
-            CustodyRequest::Lend(lending) => self.borrow_state(&lending).await,
-            CustodyRequest::Ledger => self.ledger().map(CustodyResponse::Ledger),
-            CustodyRequest::Admit { node, host } => self.admit_node(&node, host).await,
-            CustodyRequest::Remove { hosts } => self.remove_nodes(&hosts).await,
-            CustodyRequest::Gateways { hosts, ranges, domain, dns } => {
+            NodeMembershipRequest::Lend(lending) => self.borrow_state(&lending).await,
+            NodeMembershipRequest::Ledger => self.ledger().map(NodeMembershipResponse::Ledger),
+            NodeMembershipRequest::Admit { node, host } => self.admit_node(&node, host).await,
+            NodeMembershipRequest::Remove { hosts } => self.remove_nodes(&hosts).await,
+            NodeMembershipRequest::Gateways { hosts, ranges, domain, dns } => {
                 // Without the label, outside members still reach Services by address.
                 let dns = dns.map(|address| address.to_string()).filter(|text| text.len() <= MAX_LABEL_BYTES);
                 self.set_gateways(&Gateways { hosts, ranges, domain, dns }).await
@@ -65,7 +68,7 @@ impl IssuerTask {
 
     /// Forgets the lent state, and with it the authority's key.
     pub(super) async fn end_loan(&mut self, cause: &str) {
-        if self.custody.loan.take().is_none() {
+        if self.lent_state.loan.take().is_none() {
             return;
         }
         self.issuer = None;
@@ -77,7 +80,7 @@ impl IssuerTask {
     /// The endpoints at which a joining host reaches this one.
     pub(super) fn endpoints(&self) -> Vec<SocketAddr> {
         let mut endpoints = self.gossip_view.reached_at();
-        let of_node = self.custody.loan.as_ref().map_or(&[][..], |loan| &loan.endpoints);
+        let of_node = self.lent_state.loan.as_ref().map_or(&[][..], |loan| &loan.endpoints);
         // A token has room for few, and other nodes are sure to reach the Node's own address.
         for endpoint in of_node.iter().take(2).rev() {
             endpoints.retain(|other| other != endpoint);
@@ -104,7 +107,7 @@ impl IssuerTask {
     /// Counts and publishes the replacement of a node's earlier identity.
     pub(super) async fn note_replacement(&mut self, admitted: &SignedCertificate) {
         let Some(label) = admitted.certificate.labels.get(NODE_LABEL) else { return };
-        self.custody.replacements.count(label, unix_now());
+        self.lent_state.replacements.count(label, unix_now());
         self.events.info("node-replaced", Some(&admitted.certificate.name), "its earlier identity is revoked");
         self.follow().await;
     }
@@ -122,36 +125,36 @@ impl IssuerTask {
     }
 
     fn lent(&self) -> Result<&Issuer, ApiError> {
-        self.issuer.as_ref().filter(|_| self.custody.loan.is_some()).ok_or_else(not_lent)
+        self.issuer.as_ref().filter(|_| self.lent_state.loan.is_some()).ok_or_else(not_lent)
     }
 
-    async fn borrow_state(&mut self, lending: &Lending) -> Result<CustodyResponse, ApiError> {
+    async fn borrow_state(&mut self, lending: &Lending) -> Result<NodeMembershipResponse, ApiError> {
         let config = self.settings.config.load_full();
-        let own = self.member_state.certificate().filter(custody::is_node);
-        let own = own.ok_or_else(|| custody::foreign(&config.overlay.cluster))?;
-        let mut issuer = custody::restore(&lending.state)?;
+        let own = self.member_state.certificate().filter(issuer_state::is_node);
+        let own = own.ok_or_else(|| issuer_state::foreign(&config.overlay.cluster))?;
+        let mut issuer = issuer_state::restore(&lending.state)?;
         self.end_loan("the state is lent again").await;
         let heard = self.heard().await;
         if issuer.is_retired(&self.member_state.trusted.load(), &heard.authority) {
-            return Err(custody::retired());
+            return Err(issuer_state::retired());
         }
         let is_revoked = self.member_state.revoked.load().contains(&self.host_info.id);
-        if is_revoked || !custody::is_current(&issuer, &own, &lending.node) {
+        if is_revoked || !issuer_state::is_current(&issuer, &own, &lending.node) {
             self.events.warn("node-rejoins", None, "its certificate is for another Node or from another authority");
             self.member_state.leave_to_rejoin(&config, &lending.node.subnets)?;
-            return Ok(CustodyResponse::Pending);
+            return Ok(NodeMembershipResponse::Pending);
         }
         issuer.hear(heard);
-        let change = issuer.take_over(&self.identity.public(), &custody::node(&lending.node), unix_now());
+        let change = issuer.take_over(&self.identity.public(), &issuer_state::node(&lending.node), unix_now());
         if let Some(pending) = change.map_err(|error| node_refused(&lending.node.name, &error))? {
-            return custody::to_save(0, &pending.state_bytes());
+            return issuer_state::to_save(0, &pending.state_bytes());
         }
-        for seed in custody::seeds(&issuer, lending) {
+        for seed in issuer_state::seeds(&issuer, lending) {
             self.send_to_director(MembershipChange::Introduce(Box::new(seed))).await;
         }
         let port = config.overlay.listen_port;
         let endpoints = lending.addresses.iter().map(|address| SocketAddr::new(*address, port)).collect();
-        self.custody.loan = Some(Arc::new(Loan::new(lending.session, endpoints)));
+        self.lent_state.loan = Some(Arc::new(Loan::new(lending.session, endpoints)));
         self.issuer = Some(issuer);
         self.send_to_director(MembershipChange::BecomeIssuer).await;
         self.publish_certificates().await;
@@ -159,14 +162,14 @@ impl IssuerTask {
         // Following may change the ledger, which has to wait until the pod polls.
         self.lags = true;
         self.events.info("issuer", None, "the issuer's pod has lent this host the authority's key");
-        Ok(CustodyResponse::Lent)
+        Ok(NodeMembershipResponse::Lent)
     }
 
     fn ledger(&self) -> Result<Ledger, ApiError> {
         let issuer = self.lent()?;
         let entry = |(host, signed): (HostId, &SignedCertificate)| {
             let is_gateway = signed.certificate.labels.contains_key(GATEWAY_LABEL);
-            Some(LedgerNode { host, node: custody::node_info(signed, &issuer.settings().pool)?, is_gateway })
+            Some(LedgerNode { host, node: issuer_state::node_info(signed, &issuer.settings().pool)?, is_gateway })
         };
         Ok(Ledger {
             issuer: self.host_info.id,
@@ -175,38 +178,46 @@ impl IssuerTask {
         })
     }
 
-    async fn admit_node(&mut self, node: &CertifiedNode, host: Option<HostId>) -> Result<CustodyResponse, ApiError> {
+    async fn admit_node(
+        &mut self,
+        node: &CertifiedNode,
+        host: Option<HostId>,
+    ) -> Result<NodeMembershipResponse, ApiError> {
         let (issuer, endpoints, now) = (self.lent()?, self.endpoints(), unix_now());
         let present = issuer.nodes().find(|(_, signed)| signed.certificate.name == node.name);
-        if present.is_some_and(|(known, signed)| Some(known) == host && custody::is_current(issuer, signed, node)) {
+        if present.is_some_and(|(known, signed)| Some(known) == host && issuer_state::is_current(issuer, signed, node))
+        {
             let own = self.member_state.certificate().ok_or_else(not_lent)?;
-            return Ok(CustodyResponse::Member(Contact { certificate: STANDARD.encode(own.to_bytes()), endpoints }));
+            return Ok(NodeMembershipResponse::Member(Contact {
+                certificate: STANDARD.encode(own.to_bytes()),
+                endpoints,
+            }));
         }
         if present.is_some_and(|(known, _)| known == self.host_info.id) {
             let (why, next) = ("the issuer runs on a node with that name", "the node keeps trying");
             return Err(ApiError::new(Code::Busy, format!("the node {} has to wait", node.name), why, next));
         }
-        self.custody.check_quotas(node, present.is_some(), now)?;
+        self.lent_state.check_quotas(node, present.is_some(), now)?;
         self.clock_is_believed()?;
         let mut random = [0; 24];
         OsRng.fill_bytes(&mut random);
-        let invited = issuer.invite_node(&custody::node(node), &self.identity.public(), &endpoints, &random, now);
+        let invited = issuer.invite_node(&issuer_state::node(node), &self.identity.public(), &endpoints, &random, now);
         let token = self.commit(invited.map_err(|error| node_refused(&node.name, &error))?).await?;
-        self.custody.invitations.count(&node.label, now);
-        Ok(CustodyResponse::Invitation(SecretText::new(token.to_text().to_string())))
+        self.lent_state.invitations.count(&node.label, now);
+        Ok(NodeMembershipResponse::Invitation(SecretText::new(token.to_text().to_string())))
     }
 
-    async fn remove_nodes(&mut self, hosts: &[HostId]) -> Result<CustodyResponse, ApiError> {
+    async fn remove_nodes(&mut self, hosts: &[HostId]) -> Result<NodeMembershipResponse, ApiError> {
         let pending = self.lent()?.remove_nodes(hosts, unix_now()).map_err(|error| refused(&error))?;
         self.commit(pending).await?;
         self.follow().await;
         if hosts.contains(&self.host_info.id) {
             self.end_loan("its own Node was deleted").await;
         }
-        Ok(CustodyResponse::Done)
+        Ok(NodeMembershipResponse::Done)
     }
 
-    async fn set_gateways(&mut self, gateways: &Gateways) -> Result<CustodyResponse, ApiError> {
+    async fn set_gateways(&mut self, gateways: &Gateways) -> Result<NodeMembershipResponse, ApiError> {
         let change = self.lent()?.set_gateways(gateways, unix_now()).map_err(|error| {
             let next = "a certificate can hold six Service ranges outside the pool and a domain of 31 characters; \
                         check OVERLAY_SERVICE_RANGES and OVERLAY_CLUSTER_DOMAIN";
@@ -217,11 +228,11 @@ impl IssuerTask {
             self.commit(pending).await?;
             self.follow().await;
         }
-        Ok(CustodyResponse::Done)
+        Ok(NodeMembershipResponse::Done)
     }
 }
 
-impl Custody {
+impl LentIssuerState {
     fn check_quotas(&self, node: &CertifiedNode, is_known: bool, now: u64) -> Result<(), ApiError> {
         let name = &node.name;
         if let Some(wait) = self.replacements.wait_secs(&node.label, now).filter(|_| is_known) {
@@ -252,13 +263,13 @@ mod tests {
     #[test]
     fn node_that_keeps_losing_its_identity_waits_unless_its_node_is_new() {
         let node = |label: &str| CertifiedNode { name: "n1".to_owned(), label: label.to_owned(), subnets: Vec::new() };
-        let mut custody = Custody::default();
+        let mut lent_state = LentIssuerState::default();
         for _ in 0..REPLACEMENTS.0 {
-            custody.check_quotas(&node("a"), true, 1000).expect("within the quota");
-            custody.replacements.count("a", 1000);
+            lent_state.check_quotas(&node("a"), true, 1000).expect("within the quota");
+            lent_state.replacements.count("a", 1000);
         }
-        assert!(custody.check_quotas(&node("a"), true, 2000).expect_err("used up").what.contains("too often"));
-        custody.check_quotas(&node("b"), true, 2000).expect("another UID");
-        custody.check_quotas(&node("a"), true, 1000 + REPLACEMENTS.1).expect("a day later");
+        assert!(lent_state.check_quotas(&node("a"), true, 2000).expect_err("used up").what.contains("too often"));
+        lent_state.check_quotas(&node("b"), true, 2000).expect("another UID");
+        lent_state.check_quotas(&node("a"), true, 1000 + REPLACEMENTS.1).expect("a day later");
     }
 }

@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 
 use super::{IssuerTask, not_committed};
 use crate::changes::director_handle::MembershipChange;
-use crate::membership::custody;
+use crate::membership::issuer_state;
 use crate::membership::messages::{AuthorityChunk, RightsWork};
 use crate::membership::refusals::refused;
 use crate::process::clock::unix_now;
@@ -172,7 +172,11 @@ impl IssuerTask {
     }
 
     fn refuse_on_node(&self) -> Result<(), ApiError> {
-        if custody::is_node(&self.held_by(self.host_info.id)?) { Err(custody::kept_in_secret()) } else { Ok(()) }
+        if issuer_state::is_node(&self.held_by(self.host_info.id)?) {
+            Err(issuer_state::kept_in_secret())
+        } else {
+            Ok(())
+        }
     }
 
     fn held_by(&self, host: HostId) -> Result<SignedCertificate, ApiError> {

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{MembershipRequests, POLL};
 use crate::changes::director_handle::{Change, MembershipChange};
-use crate::membership::{RightsWork, custody};
+use crate::membership::{RightsWork, issuer_state};
 use crate::requests::traffic::queries::MemberQuery;
 use crate::requests::{done, not_found};
 
@@ -90,7 +90,7 @@ impl MembershipRequests {
         let mut administrators =
             others.chain([&own]).filter(|signed| signed.certificate.rights.contains(Rights::POLICY));
         let sole = administrators.next()?;
-        if administrators.next().is_some() || custody::is_node(sole) {
+        if administrators.next().is_some() || issuer_state::is_node(sole) {
             return None;
         }
 
@@ -123,7 +123,7 @@ impl MembershipRequests {
         let unknown = || not_found("member", name, "overlayctl node list");
         let host = CertificateInfo::find(&self.certificates(), name)?.ok_or_else(unknown)?.id;
         let held = self.member_state.certificate_of(host, &self.gossip_view).ok_or_else(unknown)?;
-        if custody::is_node(&held) {
+        if issuer_state::is_node(&held) {
             return Err(ApiError::new(
                 Code::Conflict,
                 format!("{name} is a Kubernetes node"),
@@ -144,7 +144,7 @@ impl MembershipRequests {
     async fn send_authority(&self, host: HostId, name: &str) -> Result<(), ApiError> {
         let policy_only = format!("run `overlayctl node promote {name} --policy-only`");
         if self.is_node() {
-            return Err(ApiError { next: policy_only, ..custody::kept_in_secret() });
+            return Err(ApiError { next: policy_only, ..issuer_state::kept_in_secret() });
         }
         self.check_release(host, name, &format!("upgrade it, use `overlayctl ca import` there, or {policy_only}"))?;
 

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use overlay_config::{Config, PublicKey};
 use overlay_control::api::{
-    CustodyRequest, CustodyResponse, Lending, NodeMembership, NodeMembershipStatus, Response, SecretText,
+    Lending, NodeMembership, NodeMembershipRequest, NodeMembershipResponse, NodeMembershipStatus, Response, SecretText,
 };
 use overlay_control::{ApiError, Code};
 use overlay_plumbing::host_networks::HostNetworks;
@@ -16,36 +16,38 @@ use overlay_wire::membership::JoinRefusal;
 use overlay_wire::{HostId, Prefix};
 
 use super::{Standby, authority_exists, clear_host, leaves_services, refuse_overlap};
-use crate::membership::{Bytes, SavedMembership, SavedPeer, custody, identity_or_new, is_refusal, join, leave};
+use crate::membership::{Bytes, SavedMembership, SavedPeer, identity_or_new, is_refusal, issuer_state, join, leave};
 use crate::process::clock::unix_now;
 
 /// The name in a node's JOIN. Its token decides the real one.
 const ANY_NAME: &str = "node";
 
 impl Standby {
-    pub(super) async fn custody(&self, request: CustodyRequest) -> Result<Response, ApiError> {
+    pub(super) async fn issuer_state(&self, request: NodeMembershipRequest) -> Result<Response, ApiError> {
         let response = match request {
-            CustodyRequest::Standing { .. } => CustodyResponse::Standing(self.node_status()),
-            CustodyRequest::Found { pod_ranges, outside_pool } => {
-                return custody::found(&pod_ranges, &outside_pool, &self.config().await?).await;
+            NodeMembershipRequest::Standing { .. } => NodeMembershipResponse::Standing(self.node_status()),
+            NodeMembershipRequest::Found { pod_ranges, outside_pool } => {
+                return issuer_state::found(&pod_ranges, &outside_pool, &self.config().await?).await;
             }
-            CustodyRequest::PodRanges { state } => CustodyResponse::PodRanges(custody::restore(&state)?.pod_ranges()),
-            CustodyRequest::Lend(lending) => self.certify_self(&lending).await?,
-            CustodyRequest::Join { token } => self.join_as_node(&token).await?,
-            CustodyRequest::Leave { host, subnets } => {
+            NodeMembershipRequest::PodRanges { state } => {
+                NodeMembershipResponse::PodRanges(issuer_state::restore(&state)?.pod_ranges())
+            }
+            NodeMembershipRequest::Lend(lending) => self.certify_self(&lending).await?,
+            NodeMembershipRequest::Join { token } => self.join_as_node(&token).await?,
+            NodeMembershipRequest::Leave { host, subnets } => {
                 self.leave_as_node(host, &subnets).await?;
-                CustodyResponse::Done
+                NodeMembershipResponse::Done
             }
-            _ => return Err(custody::not_lent()),
+            _ => return Err(issuer_state::not_lent()),
         };
-        Ok(custody::answer(response))
+        Ok(issuer_state::answer(response))
     }
 
     fn node_status(&self) -> NodeMembershipStatus {
         let failure = self.failure.lock().clone();
         let Some(saved) = self.store.saved_membership() else { return NodeMembershipStatus::Standby };
         let own = saved.certificate();
-        let node = own.and_then(|own| custody::subject(&own).zip(custody::node_info(&own, &saved.pool)));
+        let node = own.and_then(|own| issuer_state::subject(&own).zip(issuer_state::node_info(&own, &saved.pool)));
         let Some((host, node)) = node else { return NodeMembershipStatus::Foreign(saved.cluster) };
         let keys = saved.authorities.iter().filter_map(|key| IdentityPublic::from_bytes(&key.0).ok());
         let authorities = keys.map(|key| ca_id(&key).to_string()).collect();
@@ -64,7 +66,7 @@ impl Standby {
             return Ok(());
         }
         let config = self.config().await?;
-        custody::leave_to_rejoin(&self.store, &config, subnets)?;
+        issuer_state::leave_to_rejoin(&self.store, &config, subnets)?;
         if !self.store.keeps_plumbing() {
             clear_host(&config.paths.state_dir).await;
         }
@@ -72,11 +74,11 @@ impl Standby {
         Ok(())
     }
 
-    async fn join_as_node(&self, token: &SecretText) -> Result<CustodyResponse, ApiError> {
+    async fn join_as_node(&self, token: &SecretText) -> Result<NodeMembershipResponse, ApiError> {
         let mut text = self.text.lock().await;
         let (config, identity) = self.prepare(&mut text)?;
         match join((token.reveal(), None), &identity, ANY_NAME, &config).await {
-            Ok(saved) => self.become_node(&text, saved, &identity).await.map(|()| CustodyResponse::Done),
+            Ok(saved) => self.become_node(&text, saved, &identity).await.map(|()| NodeMembershipResponse::Done),
             Err(error) if is_refusal(&error, JoinRefusal::Revoked) => {
                 leave(&self.store, &config, false).and(Err(error))
             }
@@ -85,20 +87,20 @@ impl Standby {
     }
 
     /// One step towards being the issuer. The certificate is used only once a lent state has it, and so the Secret too.
-    async fn certify_self(&self, lending: &Lending) -> Result<CustodyResponse, ApiError> {
-        let issuer = custody::restore(&lending.state)?;
+    async fn certify_self(&self, lending: &Lending) -> Result<NodeMembershipResponse, ApiError> {
+        let issuer = issuer_state::restore(&lending.state)?;
         match self.node_status() {
             NodeMembershipStatus::Standby => {}
-            NodeMembershipStatus::Foreign(cluster) => return Err(custody::foreign(&cluster)),
+            NodeMembershipStatus::Foreign(cluster) => return Err(issuer_state::foreign(&cluster)),
             NodeMembershipStatus::Node(member) => {
                 // Without a failure the daemon is about to start as a member.
-                let Some(failure) = member.failure else { return Ok(CustodyResponse::Pending) };
+                let Some(failure) = member.failure else { return Ok(NodeMembershipResponse::Pending) };
                 let saved = self.store.saved_membership();
                 if saved.as_ref().is_some_and(|saved| knows_as_retired(saved, &issuer)) {
-                    return Err(custody::retired());
+                    return Err(issuer_state::retired());
                 }
                 let own = saved.and_then(|saved| saved.certificate());
-                let is_current = own.is_some_and(|own| custody::is_current(&issuer, &own, &lending.node));
+                let is_current = own.is_some_and(|own| issuer_state::is_current(&issuer, &own, &lending.node));
                 if is_current && failure.code != Code::Identity.name() {
                     return Err(failure);
                 }
@@ -108,14 +110,14 @@ impl Standby {
         let mut text = self.text.lock().await;
         let (config, identity) = self.prepare(&mut text)?;
         if issuer.revoked().contains(&identity.host_id()) {
-            return leave(&self.store, &config, false).map(|()| CustodyResponse::Pending);
+            return leave(&self.store, &config, false).map(|()| NodeMembershipResponse::Pending);
         }
-        let change = issuer.take_over(&identity.public(), &custody::node(&lending.node), unix_now());
-        if let Some(pending) = change.map_err(|error| custody::node_refused(&lending.node.name, &error))? {
-            return custody::to_save(0, &pending.state_bytes());
+        let change = issuer.take_over(&identity.public(), &issuer_state::node(&lending.node), unix_now());
+        if let Some(pending) = change.map_err(|error| issuer_state::node_refused(&lending.node.name, &error))? {
+            return issuer_state::to_save(0, &pending.state_bytes());
         }
-        let saved = membership_from(&issuer, identity.host_id(), lending).ok_or_else(custody::not_lent)?;
-        self.become_node(&text, saved, &identity).await.map(|()| CustodyResponse::Pending)
+        let saved = membership_from(&issuer, identity.host_id(), lending).ok_or_else(issuer_state::not_lent)?;
+        self.become_node(&text, saved, &identity).await.map(|()| NodeMembershipResponse::Pending)
     }
 
     fn prepare(&self, text: &mut String) -> Result<(Config, IdentityKey), ApiError> {
@@ -160,7 +162,7 @@ fn membership_from(issuer: &Issuer, host: HostId, lending: &Lending) -> Option<S
     let (_, own) = issuer.nodes().find(|(known, _)| *known == host)?;
     let authorities = issuer.trusted().iter().map(|key| PublicKey(*key.as_bytes())).collect();
     let mut saved = SavedMembership::new(issuer.settings(), authorities, own);
-    let seeds = custody::seeds(issuer, lending).into_iter();
+    let seeds = issuer_state::seeds(issuer, lending).into_iter();
     saved.peers = seeds
         .map(|seed| SavedPeer { certificate: Bytes(seed.certificate.to_bytes()), endpoints: seed.endpoints })
         .collect();

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ApiError;
 use super::answer::Done;
-use super::custody::{CustodyRequest, CustodyResponse};
+use super::node_membership::{NodeMembershipRequest, NodeMembershipResponse};
 use super::recovery::{RecoverRequest, Recovery, RecoveryKeyInfo};
 use super::request_table::requests;
 use super::secret::SecretText;
@@ -216,7 +216,7 @@ requests! {
         /// Replaces the authority, and makes this host its issuer.
         CaRecover(request: RecoverRequest) => changes: true; answer: Recovery,
         /// A request about the membership of a Kubernetes cluster.
-        Custody(request: CustodyRequest) => changes: true; answer: CustodyResponse,
+        Custody(request: NodeMembershipRequest) => changes: true; answer: NodeMembershipResponse,
     }
 }
 
@@ -403,7 +403,7 @@ pub enum MembershipResponse {
     /// The effect of a recovery.
     Recovery(Recovery),
     /// An answer about the membership of a Kubernetes cluster.
-    Custody(CustodyResponse),
+    Custody(NodeMembershipResponse),
 }
 
 #[cfg(test)]

@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 use super::address::{AddressBook, HeldAddress};
 use super::answer::{Done, Flows, Killed, PingStarted, Ready};
 use super::capture::{CaptureRequest, Captured};
-use super::custody::CustodyResponse;
 use super::definition::{ChangeReport, DefinitionList, DefinitionRequest, LostVersion, RunningTrial};
 use super::device::{DeviceAdded, DeviceList, DeviceRequest, DeviceTunnel};
 use super::dns::{DnsRequest, DnsStatus};
@@ -32,6 +31,7 @@ use super::network::{
     TestVerdict,
 };
 use super::networks::{IpamAddress, IpamFinding, IpamRequest, IpamResponse, IpamUsage, NetworkInfo, NetworkRequest};
+use super::node_membership::NodeMembershipResponse;
 use super::policy::{ClusterPolicyStatus, PolicyRequest, PolicyTexts, PolicyWritten};
 use super::proxy::{ProxyRequest, ProxyTables, SiteFigure};
 use super::recording::{RecordingAnswer, RecordingRequest};
@@ -395,7 +395,7 @@ requests!(@answer Vec<CertificateInfo>, MembershipResponse::Certificates(answer)
 requests!(@answer Export, MembershipResponse::Export(answer) => answer);
 requests!(@answer RecoveryKeyInfo, MembershipResponse::RecoveryKey(answer) => answer);
 requests!(@answer Recovery, MembershipResponse::Recovery(answer) => answer);
-requests!(@answer CustodyResponse, MembershipResponse::Custody(answer) => answer);
+requests!(@answer NodeMembershipResponse, MembershipResponse::Custody(answer) => answer);
 requests!(@answer Vec<IpamUsage>, IpamResponse::Usage(answer) => answer);
 requests!(@answer Vec<IpamAddress>, IpamResponse::Addresses(answer) => answer);
 requests!(@answer Vec<super::networks::RememberedAddress>, IpamResponse::Remembered(answer) => answer);

@@ -2,7 +2,9 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use overlay_control::api::{Contact, CustodyRequest, CustodyResponse, NodeMembership, NodeMembershipStatus, Response};
+use overlay_control::api::{
+    Contact, NodeMembership, NodeMembershipRequest, NodeMembershipResponse, NodeMembershipStatus, Response,
+};
 use overlay_control::{ApiError, Code};
 use overlay_routing::gossip::Introduction;
 use overlay_routing::membership::ca_id;
@@ -10,50 +12,54 @@ use overlay_wire::HostId;
 use overlay_wire::membership::SignedCertificate;
 
 use crate::changes::director_handle::{Change, MembershipChange};
-use crate::membership::{IssuerRequest, custody};
+use crate::membership::{IssuerRequest, issuer_state};
 use crate::process::errors::ended;
 use crate::requests::membership::MembershipRequests;
 
 impl MembershipRequests {
-    pub(crate) async fn custody(&self, request: CustodyRequest) -> Result<Response, ApiError> {
+    pub(crate) async fn issuer_state(&self, request: NodeMembershipRequest) -> Result<Response, ApiError> {
         let config = self.settings.config.load_full();
         let response = match request {
-            CustodyRequest::Standing { issuer } => CustodyResponse::Standing(self.node_status(issuer)),
-            _ if !self.is_node() => return Err(custody::foreign(&config.overlay.cluster)),
-            CustodyRequest::Found { pod_ranges, outside_pool } => {
-                return custody::found(&pod_ranges, &outside_pool, &config).await;
+            NodeMembershipRequest::Standing { issuer } => NodeMembershipResponse::Standing(self.node_status(issuer)),
+            _ if !self.is_node() => return Err(issuer_state::foreign(&config.overlay.cluster)),
+            NodeMembershipRequest::Found { pod_ranges, outside_pool } => {
+                return issuer_state::found(&pod_ranges, &outside_pool, &config).await;
             }
-            CustodyRequest::PodRanges { state } => CustodyResponse::PodRanges(custody::restore(&state)?.pod_ranges()),
+            NodeMembershipRequest::PodRanges { state } => {
+                NodeMembershipResponse::PodRanges(issuer_state::restore(&state)?.pod_ranges())
+            }
             // The issuer's task waits for the poll, so it cannot answer it.
-            CustodyRequest::Poll { session, saved } => {
+            NodeMembershipRequest::Poll { session, saved } => {
                 let loan = self.member_state.issuer.load().as_ref().and_then(|issuer| issuer.loan.clone());
-                loan.filter(|loan| loan.session == session).ok_or_else(custody::not_lent)?.poll(saved).await
+                loan.filter(|loan| loan.session == session).ok_or_else(issuer_state::not_lent)?.poll(saved).await
             }
-            CustodyRequest::Join { .. } => return Err(self.already_member()),
-            CustodyRequest::Leave { host, subnets } => {
+            NodeMembershipRequest::Join { .. } => return Err(self.already_member()),
+            NodeMembershipRequest::Leave { host, subnets } => {
                 if host == self.host_info.id {
                     self.member_state.leave_to_rejoin(&config, &subnets)?;
                 }
-                CustodyResponse::Done
+                NodeMembershipResponse::Done
             }
-            CustodyRequest::Introduce(contact) => self.introduce(contact).await?,
-            CustodyRequest::Lend(_)
-            | CustodyRequest::Ledger
-            | CustodyRequest::Admit { .. }
-            | CustodyRequest::Remove { .. }
-            | CustodyRequest::Gateways { .. } => return self.ask_issuer(IssuerRequest::Custody(request)).await,
+            NodeMembershipRequest::Introduce(contact) => self.introduce(contact).await?,
+            NodeMembershipRequest::Lend(_)
+            | NodeMembershipRequest::Ledger
+            | NodeMembershipRequest::Admit { .. }
+            | NodeMembershipRequest::Remove { .. }
+            | NodeMembershipRequest::Gateways { .. } => {
+                return self.ask_issuer(IssuerRequest::IssuerState(request)).await;
+            }
         };
-        Ok(custody::answer(response))
+        Ok(issuer_state::answer(response))
     }
 
     /// Whether this host is a member as a Kubernetes node.
     pub(crate) fn is_node(&self) -> bool {
-        self.member_state.own_certificate.load().as_deref().is_some_and(custody::is_node)
+        self.member_state.own_certificate.load().as_deref().is_some_and(issuer_state::is_node)
     }
 
     fn node_status(&self, issuer: Option<HostId>) -> NodeMembershipStatus {
         let (config, host) = (self.settings.config.load(), self.host_info.id);
-        let node = self.member_state.certificate().and_then(|own| custody::node_info(&own, &config.overlay.pool));
+        let node = self.member_state.certificate().and_then(|own| issuer_state::node_info(&own, &config.overlay.pool));
         let Some(node) = node else { return NodeMembershipStatus::Foreign(config.overlay.cluster.clone()) };
         let view = self.gossip_view.view.load();
         let answers = |issuer| view.member(issuer).is_some_and(|member| member.state.is_reachable());
@@ -68,7 +74,7 @@ impl MembershipRequests {
     }
 
     /// Gossip checks the certificate's signature.
-    async fn introduce(&self, Contact { certificate, endpoints }: Contact) -> Result<CustodyResponse, ApiError> {
+    async fn introduce(&self, Contact { certificate, endpoints }: Contact) -> Result<NodeMembershipResponse, ApiError> {
         let certificate = STANDARD.decode(certificate).ok().and_then(|bytes| SignedCertificate::decode(&bytes).ok());
         let certificate = certificate.ok_or_else(|| {
             let next = "use the same image for the issuer and the nodes";
@@ -76,6 +82,6 @@ impl MembershipRequests {
         })?;
         let change = MembershipChange::Introduce(Box::new(Introduction { certificate, endpoints }));
         self.director.changes.send(Change::Membership(change)).await.map_err(|_| ended("director"))?;
-        Ok(CustodyResponse::Done)
+        Ok(NodeMembershipResponse::Done)
     }
 }

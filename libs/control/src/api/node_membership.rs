@@ -1,7 +1,7 @@
 //! Membership in a Kubernetes cluster: the loan of the issuer's state to a daemon, and a node's own membership.
 //!
-//! The issuer's pod keeps the state in a Secret. It sends [`CustodyRequest::Lend`] until the answer is `Lent`, and then
-//! [`CustodyRequest::Poll`] for as long as it lives. Whenever an answer is `Save`, it writes that state to the Secret first.
+//! The issuer's pod keeps the state in a Secret. It sends [`NodeMembershipRequest::Lend`] until the answer is `Lent`, and then
+//! [`NodeMembershipRequest::Poll`] for as long as it lives. Whenever an answer is `Save`, it writes that state to the Secret first.
 //! The daemon commits a change once a poll confirms it, and forgets the state when a confirmation or the polls stay away.
 
 use std::net::{IpAddr, SocketAddr};
@@ -50,7 +50,7 @@ pub struct Contact {
 /// Membership requests from `overlay-kubernetes`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum CustodyRequest {
+pub enum NodeMembershipRequest {
     /// Makes the state of a new cluster's issuer. The daemon keeps nothing of it. Answer: `Save`.
     Found {
         /// The ranges that Kubernetes takes podCIDRs from.
@@ -169,10 +169,10 @@ pub struct NodeMembership {
     pub failure: Option<ApiError>,
 }
 
-/// The answers to [`CustodyRequest`].
+/// The answers to [`NodeMembershipRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum CustodyResponse {
+pub enum NodeMembershipResponse {
     /// It is done.
     Done,
     /// Nothing yet; ask again.

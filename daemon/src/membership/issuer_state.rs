@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use overlay_config::Config;
-use overlay_control::api::{CertifiedNode, CustodyResponse, Lending, MembershipResponse, Response, SecretText};
+use overlay_control::api::{CertifiedNode, Lending, MembershipResponse, NodeMembershipResponse, Response, SecretText};
 use overlay_control::{ApiError, Code};
 use overlay_plumbing::host_networks::HostNetworks;
 use overlay_routing::gossip::Introduction;
@@ -34,7 +34,7 @@ const SEEDS: usize = 16;
 const FOUND_AGAIN: &str = "`kubectl -n overlay-system patch secret overlay-authority -p '{\"data\":null}'` creates the cluster \
                            again; nodes follow by themselves, and other members have to join again";
 
-pub(crate) fn answer(response: CustodyResponse) -> Response {
+pub(crate) fn answer(response: NodeMembershipResponse) -> Response {
     Response::Membership(MembershipResponse::Custody(response))
 }
 
@@ -42,7 +42,7 @@ pub(crate) fn answer(response: CustodyResponse) -> Response {
 ///
 /// # Errors
 /// When the state is too large.
-pub(crate) fn to_save(number: u64, state: &[u8]) -> Result<CustodyResponse, ApiError> {
+pub(crate) fn to_save(number: u64, state: &[u8]) -> Result<NodeMembershipResponse, ApiError> {
     if state.len() > MAX_STATE_BYTES {
         return Err(ApiError::new(
             Code::Conflict,
@@ -51,7 +51,7 @@ pub(crate) fn to_save(number: u64, state: &[u8]) -> Result<CustodyResponse, ApiE
             "remove members that are gone with `overlayctl node rm`",
         ));
     }
-    Ok(CustodyResponse::Save { number, state: SecretText::new(STANDARD.encode(state)) })
+    Ok(NodeMembershipResponse::Save { number, state: SecretText::new(STANDARD.encode(state)) })
 }
 
 /// Makes the state of a new cluster's issuer.
@@ -252,7 +252,9 @@ mod tests {
 
     #[test]
     fn largest_state_fits_a_request() {
-        let Ok(CustodyResponse::Save { state, .. }) = to_save(1, &vec![0; MAX_STATE_BYTES]) else { panic!("it fits") };
+        let Ok(NodeMembershipResponse::Save { state, .. }) = to_save(1, &vec![0; MAX_STATE_BYTES]) else {
+            panic!("it fits")
+        };
         assert!(state.reveal().len() + 32_000 < overlay_control::frame::MAX_REQUEST_BYTES);
         assert!(to_save(1, &vec![0; MAX_STATE_BYTES + 1]).is_err());
     }
